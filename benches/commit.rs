@@ -4,7 +4,7 @@
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use distributed_rate_limiter::SlotTime;
-use distributed_rate_limiter::internals::Commits;
+use distributed_rate_limiter::internals::CommitBench;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -13,7 +13,7 @@ fn commit(criterion: &mut Criterion) {
     let keys: Vec<u128> = (0..100_000).map(|_| random.random()).collect();
     let mut group = criterion.benchmark_group("checks and their commit");
     for checks in [1, 16, 256] {
-        let mut commits = Commits::new("1000000/min".parse().expect("a limit"));
+        let mut commits = CommitBench::new("1000000/min".parse().expect("a limit"));
         let mut now = SlotTime::ZERO;
         let mut next = keys.iter().cycle();
         group.throughput(Throughput::Elements(checks));

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use crate::limiter::codec::{decode_row, encode_row};
 use crate::limiter::policy::{Limit, Limits};
 use crate::limiter::reservation::Reservations;
-use crate::limiter::shape::{Shape, ShapeId};
-use crate::limiter::table::{self, Asked, Capacity, Table};
+use crate::limiter::shape::{LayoutId, WindowLayout};
+use crate::limiter::table::{self, KeyQuery, Table, TableCapacity};
 use crate::limiter::{KeyState, SlotClocks};
 pub use crate::sim::{Coverage, Outcome, Plan, Violation, mutations};
 use crate::types::{Epoch, NodeId, Slot, SlotTime, StateId};
@@ -16,7 +16,12 @@ const ID: StateId = StateId(7);
 
 /// The row of a state that was counted under `limits`.
 pub fn encode(state: &KeyState, limits: &Limits) -> Vec<u8> {
-    encode_row(ID, state, &Shape::of(limits), &Reservations::default())
+    encode_row(
+        ID,
+        state,
+        &WindowLayout::from_limits(limits),
+        &Reservations::default(),
+    )
 }
 
 /// Number of buckets in a row of [`encode`]; 0 if it cannot be read.
@@ -26,33 +31,33 @@ pub fn decode(row: &[u8]) -> usize {
 
 /// A table with a journal behind it that forgets everything.
 #[derive(Debug)]
-pub struct Commits {
+pub struct CommitBench {
     table: Table,
     limits: Limits,
-    shape: ShapeId,
+    shape: LayoutId,
     record: Vec<u8>,
 }
 
-impl Commits {
+impl CommitBench {
     /// An empty table in which every key has this limit.
     pub fn new(limit: Limit) -> Self {
-        let capacity = Capacity {
-            keys_max: u64::MAX,
-            bytes_max: u64::MAX,
-            evicts: false,
+        let capacity = TableCapacity {
+            max_keys: u64::MAX,
+            max_bytes: u64::MAX,
+            can_evict: false,
         };
         let limits = Limits::from(limit);
         let clocks = Arc::new(SlotClocks::default());
         let table = Table::new(capacity, 1, NodeId(1), clocks);
         for slot in Slot::all() {
-            table.hold_unmarked(slot);
-            table.serve_own(slot, Epoch::ZERO);
+            table.load_without_manifest(slot);
+            table.serve_standalone(slot, Epoch::ZERO);
         }
         // The first shape of a table is always named.
         let shape = table
-            .shapes
-            .intern(Shape::of(&limits))
-            .unwrap_or(ShapeId::FIRST);
+            .layouts
+            .intern(WindowLayout::from_limits(&limits))
+            .unwrap_or(LayoutId::FIRST);
         Self {
             table,
             limits,
@@ -63,15 +68,15 @@ impl Commits {
 
     /// Checks the key of this hash at `now`; whether it was granted.
     pub fn check(&self, hash: u128, now: SlotTime) -> bool {
-        let asked = Asked {
+        let asked = KeyQuery {
             id: StateId(hash),
             limits: &self.limits,
-            shape: self.shape,
+            layout: self.shape,
             cost: 1,
             journaled: true,
             absent_at: None,
         };
-        matches!(self.table.check(now, &asked), table::Outcome::Decided { verdict, .. } if verdict.granted)
+        matches!(self.table.check(now, &asked), table::CheckOutcome::Decided { verdict, .. } if verdict.granted)
     }
 
     /// Commits all that has changed; bytes of the commit record.

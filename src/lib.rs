@@ -144,7 +144,7 @@ mod types;
 
 pub use protocol::error::WireError;
 pub use types::{
-    Decision, Grant, KEY_BYTES_MAX, KeyError, MonoTime, ReservationId, SlotTime, Source,
+    Decision, Grant, KeyError, MAX_KEY_BYTES, MonoTime, ReservationId, SlotTime, Source,
 };
 
 /// The programs that the README shows, compiled by the documentation tests.

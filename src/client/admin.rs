@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use super::client::target;
 use super::dial::Session;
-use super::error::CheckError;
+use super::error::Error;
 use crate::protocol::admin::{
-    AdminRequest, AdminResponse, HotKeys, Inspected, NodeCommand, Owner, PolicyFile, PolicyLine,
-    Ring, Status,
+    ActivePolicies, AdminRequest, AdminResponse, HotKeys, KeyInspection, KeyOwner, NodeCommand,
+    NodeStatus, PolicySummary, RingStatus,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{
-    ADMIN_ANSWER_BYTES_MAX, ADMIN_REQUEST_BYTES_MAX, FrameBuffer, decode, encode_within,
+    FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode, encode_within,
 };
 use crate::protocol::hello::POLICY_REPLACE_SINCE;
 use crate::protocol::replicas::SlotView;
-use crate::types::check_key;
+use crate::types::validate_key;
 
 /// Bytes of an answer's length before its body.
 const LENGTH_BYTES: usize = 4;
@@ -62,11 +62,11 @@ impl Admin {
     /// What is counted of `key` under `policy`.
     ///
     /// # Errors
-    /// [`CheckError`].
-    pub async fn inspect(&self, policy: &str, key: &str) -> Result<Inspected, CheckError> {
+    /// [`Error`].
+    pub async fn inspect(&self, policy: &str, key: &str) -> Result<KeyInspection, Error> {
         let request = AdminRequest::Inspect(target(policy, key)?);
         match self.ask(&request).await? {
-            AdminResponse::Inspected(inspected) => Ok(inspected),
+            AdminResponse::KeyInspection(inspected) => Ok(inspected),
             other => Err(unexpected(other)),
         }
     }
@@ -74,8 +74,8 @@ impl Admin {
     /// The node's policies, by name, those that requests brought along included.
     ///
     /// # Errors
-    /// [`CheckError`].
-    pub async fn policies(&self) -> Result<Vec<PolicyLine>, CheckError> {
+    /// [`Error`].
+    pub async fn policies(&self) -> Result<Vec<PolicySummary>, Error> {
         match self.ask(&AdminRequest::Policies).await? {
             AdminResponse::Policies(lines) => Ok(lines),
             other => Err(unexpected(other)),
@@ -85,10 +85,10 @@ impl Admin {
     /// How the node is.
     ///
     /// # Errors
-    /// [`CheckError`].
-    pub async fn status(&self) -> Result<Status, CheckError> {
-        match self.ask(&AdminRequest::Status).await? {
-            AdminResponse::Status(status) => Ok(*status),
+    /// [`Error`].
+    pub async fn status(&self) -> Result<NodeStatus, Error> {
+        match self.ask(&AdminRequest::NodeStatus).await? {
+            AdminResponse::NodeStatus(status) => Ok(*status),
             other => Err(unexpected(other)),
         }
     }
@@ -96,8 +96,8 @@ impl Admin {
     /// The keys that are asked for most at the node, of those that it decides for.
     ///
     /// # Errors
-    /// [`CheckError`].
-    pub async fn hot(&self) -> Result<HotKeys, CheckError> {
+    /// [`Error`].
+    pub async fn hot_keys(&self) -> Result<HotKeys, Error> {
         match self.ask(&AdminRequest::Hot).await? {
             AdminResponse::Hot(hot) => Ok(*hot),
             other => Err(unexpected(other)),
@@ -107,10 +107,10 @@ impl Admin {
     /// The cluster as the node sees it.
     ///
     /// # Errors
-    /// [`CheckError`].
-    pub async fn ring(&self) -> Result<Ring, CheckError> {
-        match self.ask(&AdminRequest::Ring).await? {
-            AdminResponse::Ring(ring) => Ok(*ring),
+    /// [`Error`].
+    pub async fn ring(&self) -> Result<RingStatus, Error> {
+        match self.ask(&AdminRequest::RingStatus).await? {
+            AdminResponse::RingStatus(ring) => Ok(*ring),
             other => Err(unexpected(other)),
         }
     }
@@ -118,11 +118,11 @@ impl Admin {
     /// Who owns `key`, as the node knows it.
     ///
     /// # Errors
-    /// [`CheckError`].
-    pub async fn owner(&self, key: &str) -> Result<Owner, CheckError> {
-        check_key(key)?;
-        match self.ask(&AdminRequest::Owner(key)).await? {
-            AdminResponse::Owner(owner) => Ok(owner),
+    /// [`Error`].
+    pub async fn owner(&self, key: &str) -> Result<KeyOwner, Error> {
+        validate_key(key)?;
+        match self.ask(&AdminRequest::KeyOwner(key)).await? {
+            AdminResponse::KeyOwner(owner) => Ok(owner),
             other => Err(unexpected(other)),
         }
     }
@@ -130,8 +130,8 @@ impl Admin {
     /// What the node knows and holds of a slot, 0 to 4095.
     ///
     /// # Errors
-    /// [`CheckError`].
-    pub async fn slot(&self, slot: u16) -> Result<SlotView, CheckError> {
+    /// [`Error`].
+    pub async fn slot(&self, slot: u16) -> Result<SlotView, Error> {
         match self.ask(&AdminRequest::Slot(slot)).await? {
             AdminResponse::Slot(view) => Ok(*view),
             other => Err(unexpected(other)),
@@ -142,8 +142,8 @@ impl Admin {
     /// it then goes on to carry out (see [`Admin::ring`]).
     ///
     /// # Errors
-    /// [`CheckError`]: [`CommandRefused`](WireError::CommandRefused) if it does not fit how things stand,
-    /// and then nothing has changed. After [`CheckError::maybe_counted`] it may have been accepted or
+    /// [`Error`]: [`CommandRefused`](WireError::CommandRefused) if it does not fit how things stand,
+    /// and then nothing has changed. After [`Error::maybe_counted`] it may have been accepted or
     /// not; asking again does no harm.
     ///
     /// ```no_run
@@ -155,7 +155,7 @@ impl Admin {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn node(&self, command: NodeCommand) -> Result<(), CheckError> {
+    pub async fn node_command(&self, command: NodeCommand) -> Result<(), Error> {
         match self.ask(&AdminRequest::Node(command)).await? {
             AdminResponse::Done => Ok(()),
             other => Err(unexpected(other)),
@@ -165,10 +165,10 @@ impl Admin {
     /// The policy set in force on the node, as text.
     ///
     /// # Errors
-    /// [`CheckError`].
-    pub async fn policy_file(&self) -> Result<PolicyFile, CheckError> {
-        match self.ask(&AdminRequest::PolicyFile).await? {
-            AdminResponse::PolicyFile(file) => Ok(file),
+    /// [`Error`].
+    pub async fn policy_file(&self) -> Result<ActivePolicies, Error> {
+        match self.ask(&AdminRequest::ActivePolicies).await? {
+            AdminResponse::ActivePolicies(file) => Ok(file),
             other => Err(unexpected(other)),
         }
     }
@@ -177,10 +177,10 @@ impl Admin {
     /// returns the set when the node has it, and the other nodes follow.
     ///
     /// # Errors
-    /// [`CheckError`]: [`Malformed`](WireError::Malformed) with all that is wrong in the text, or
+    /// [`Error`]: [`Malformed`](WireError::Malformed) with all that is wrong in the text, or
     /// [`CommandRefused`](WireError::CommandRefused) if it does not fit how things stand, and then nothing
     /// has changed. Applying the same text again does no harm.
-    pub async fn policy_apply(&self, text: &str) -> Result<PolicyFile, CheckError> {
+    pub async fn apply_policies(&self, text: &str) -> Result<ActivePolicies, Error> {
         match self.ask(&AdminRequest::PolicyApply(text)).await? {
             AdminResponse::Applied(file) => Ok(file),
             other => Err(unexpected(other)),
@@ -192,13 +192,13 @@ impl Admin {
     ///
     /// # Errors
     /// The same; [`CommandRefused`](WireError::CommandRefused) also if another set is in force by now.
-    pub async fn policy_replace(
+    pub async fn replace_policies(
         &self,
-        shown: &PolicyFile,
+        shown: &ActivePolicies,
         text: &str,
-    ) -> Result<PolicyFile, CheckError> {
+    ) -> Result<ActivePolicies, Error> {
         if self.session.welcome.version < POLICY_REPLACE_SINCE {
-            return self.policy_apply(text).await;
+            return self.apply_policies(text).await;
         }
         let request = AdminRequest::PolicyReplace((shown.version, shown.hash), text);
         match self.ask(&request).await? {
@@ -207,26 +207,26 @@ impl Admin {
         }
     }
 
-    async fn ask(&self, request: &AdminRequest<'_>) -> Result<AdminResponse, CheckError> {
+    async fn ask(&self, request: &AdminRequest<'_>) -> Result<AdminResponse, Error> {
         let mut frame = Vec::new();
-        encode_within(ADMIN_REQUEST_BYTES_MAX, request, &mut frame).map_err(|error| {
+        encode_within(MAX_ADMIN_REQUEST_BYTES, request, &mut frame).map_err(|error| {
             WireError::Malformed {
                 reason: error.to_string(),
             }
         })?;
         match tokio::time::timeout(self.deadline, self.exchange(&frame)).await {
             Ok(answer) => answer,
-            Err(_) => Err(CheckError::Timeout {
+            Err(_) => Err(Error::Timeout {
                 after: self.deadline,
                 maybe_counted: true,
             }),
         }
     }
 
-    async fn exchange(&self, frame: &[u8]) -> Result<AdminResponse, CheckError> {
+    async fn exchange(&self, frame: &[u8]) -> Result<AdminResponse, Error> {
         let lost = |error: &dyn std::error::Error| {
             tracing::debug!(error = %error, address = %self.session.address, "request failed");
-            CheckError::ConnectionLost
+            Error::ConnectionLost
         };
         let (mut send, mut recv) = self
             .session
@@ -239,30 +239,30 @@ impl Admin {
             return Err(lost(&error));
         }
         let answer = recv
-            .read_to_end(ADMIN_ANSWER_BYTES_MAX + LENGTH_BYTES)
+            .read_to_end(MAX_ADMIN_RESPONSE_BYTES + LENGTH_BYTES)
             .await
             .map_err(|error| lost(&error))?;
-        let mut frames = FrameBuffer::with_max(ADMIN_ANSWER_BYTES_MAX);
+        let mut frames = FrameBuffer::with_max(MAX_ADMIN_RESPONSE_BYTES);
         frames.push(&answer);
         let body = frames.take().ok().flatten();
         body.and_then(|body| decode(body).ok())
-            .ok_or(CheckError::UnexpectedAnswer)
+            .ok_or(Error::UnexpectedResponse)
     }
 }
 
-fn unexpected(response: AdminResponse) -> CheckError {
+fn unexpected(response: AdminResponse) -> Error {
     match response {
         AdminResponse::Failed(error) => error.into(),
         AdminResponse::Retired
-        | AdminResponse::Inspected(_)
+        | AdminResponse::KeyInspection(_)
         | AdminResponse::Policies(_)
-        | AdminResponse::Status(_)
-        | AdminResponse::Ring(_)
-        | AdminResponse::Owner(_)
+        | AdminResponse::NodeStatus(_)
+        | AdminResponse::RingStatus(_)
+        | AdminResponse::KeyOwner(_)
         | AdminResponse::Done
-        | AdminResponse::PolicyFile(_)
+        | AdminResponse::ActivePolicies(_)
         | AdminResponse::Applied(_)
         | AdminResponse::Hot(_)
-        | AdminResponse::Slot(_) => CheckError::UnexpectedAnswer,
+        | AdminResponse::Slot(_) => Error::UnexpectedResponse,
     }
 }

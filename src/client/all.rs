@@ -22,7 +22,7 @@ use futures_util::future::join_all;
 use super::check::Check;
 use super::client::Client;
 use super::core::Core;
-use super::error::CheckError;
+use super::error::Error;
 use super::held::Held;
 use super::reservation::reserve_one;
 use super::rest::Rest;
@@ -32,7 +32,7 @@ use crate::transport::Backoff;
 use crate::types::Decision;
 
 /// Most parts of one [`Client::check_all`].
-pub const ALL_MAX: usize = 16;
+pub const MAX_ATOMIC_CHECKS: usize = 16;
 
 /// What a reservation lives longer than both its round trips may take.
 const TTL_MARGIN: Duration = Duration::from_secs(1);
@@ -46,9 +46,9 @@ const ROUND_TIME: Duration = Duration::from_millis(5);
 /// The answer to a [`Client::check_all`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct AllDecision {
+pub struct AtomicDecision {
     /// Whether all parts may pass: then each is counted. Else none is, but for
-    /// [`AllDecision::left_counted`].
+    /// [`AtomicDecision::left_counted`].
     pub allowed: bool,
     /// Which parts were denied, by their place in the request.
     pub denied: Vec<usize>,
@@ -58,18 +58,18 @@ pub struct AllDecision {
     pub degraded: bool,
     /// If denied, the permits of other parts that could not be given back for certain. Zero in
     /// normal operation.
-    pub left_counted: u64,
+    pub unrefunded: u64,
 }
 
 impl Client {
     /// Asks whether all of these may pass, and counts all of them if so, else none.
     ///
     /// The parts may have different owners. A part that stands there twice, with the same policy and
-    /// key, is asked once, with the sum of the costs. At most [`ALL_MAX`] parts; none are allowed.
+    /// key, is asked once, with the sum of the costs. At most [`MAX_ATOMIC_CHECKS`] parts; none are allowed.
     ///
     /// If a part is denied, or cannot be decided, what was counted for the others is given back, each
     /// at most once and in its own bucket. A part whose answer was lost stays counted, or may: that
-    /// is told by [`AllDecision::left_counted`] and [`CheckError::LeftCounted`]. Until it is given
+    /// is told by [`AtomicDecision::left_counted`] and [`Error::RollbackIncomplete`]. Until it is given
     /// back, a part counts for everyone else, so that two such requests at the same moment may both
     /// be denied although one of them alone would have passed.
     ///
@@ -77,7 +77,7 @@ impl Client {
     /// and what is on its way stays counted.
     ///
     /// # Errors
-    /// [`CheckError`] of the first part that failed if none was denied; unless
+    /// [`Error`] of the first part that failed if none was denied; unless
     /// [`OnUnavailable`](super::OnUnavailable) answers for such a part.
     ///
     /// ```no_run
@@ -95,10 +95,10 @@ impl Client {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn check_all<'a>(
+    pub async fn check_atomic<'a>(
         &self,
         parts: impl IntoIterator<Item = impl Into<Check<'a>>>,
-    ) -> Result<AllDecision, CheckError> {
+    ) -> Result<AtomicDecision, Error> {
         let parts = Part::all(parts.into_iter().map(Into::into))?;
         let asked = Asked {
             core: self.core(),
@@ -113,7 +113,7 @@ impl Client {
         let mut backoff = Backoff::up_to(PLACE_WAIT_MAX);
         let mut least_time = Duration::ZERO;
         loop {
-            let rest = backoff.next_wait();
+            let rest = backoff.next_delay();
             let late = asked.until.saturating_sub(rest.saturating_add(ROUND_TIME));
             let round = parts
                 .iter()
@@ -135,12 +135,12 @@ struct Part<'a> {
 
 impl<'a> Part<'a> {
     /// The parts of a request, those of one key and policy put together.
-    fn all(checks: impl Iterator<Item = Check<'a>>) -> Result<Vec<Self>, CheckError> {
+    fn all(checks: impl Iterator<Item = Check<'a>>) -> Result<Vec<Self>, Error> {
         let mut parts: Vec<Self> = Vec::new();
         let mut items: u32 = 0;
         for (n, check) in checks.enumerate() {
             items = items.saturating_add(1);
-            if n >= ALL_MAX {
+            if n >= MAX_ATOMIC_CHECKS {
                 continue;
             }
             check.target()?;
@@ -156,7 +156,7 @@ impl<'a> Part<'a> {
                 });
             }
         }
-        let max = u32::try_from(ALL_MAX).unwrap_or(u32::MAX);
+        let max = u32::try_from(MAX_ATOMIC_CHECKS).unwrap_or(u32::MAX);
         if items > max {
             return Err(WireError::BatchTooLarge { items, max }.into());
         }
@@ -166,7 +166,7 @@ impl<'a> Part<'a> {
 
 /// What became of a part.
 struct Outcome<'a> {
-    answer: Result<Decision, CheckError>,
+    answer: Result<Decision, Error>,
     /// What is to be undone if it comes to that.
     held: Option<Held<'a>>,
     /// Permits that may be counted, and cannot be given back.
@@ -183,9 +183,9 @@ struct Asked<'a> {
 
 impl<'a> Asked<'a> {
     /// The denial of those parts that earlier denials answer, if any are.
-    fn known_denials(&self, parts: &[Part<'_>]) -> Option<AllDecision> {
+    fn known_denials(&self, parts: &[Part<'_>]) -> Option<AtomicDecision> {
         let now = self.core.now();
-        let mut denied = AllDecision::allowed();
+        let mut denied = AtomicDecision::allowed();
         for Part { check, places } in parts {
             if let Some(decision) = self.core.denial(check, self.core.aim(check), now) {
                 denied.deny(places, &decision);
@@ -204,7 +204,7 @@ impl<'a> Asked<'a> {
             .saturating_add(TTL_MARGIN);
         let left = self.until.saturating_sub(self.core.now());
         let reserved = if left < least_time {
-            Err(CheckError::Overloaded)
+            Err(Error::Overloaded)
         } else {
             reserve_one(self.core, left, &part.check, ttl).await
         };
@@ -235,8 +235,8 @@ impl<'a> Asked<'a> {
         &self,
         parts: &[Part<'_>],
         outcomes: Vec<Outcome<'a>>,
-    ) -> Result<AllDecision, CheckError> {
-        let mut decision = AllDecision::allowed();
+    ) -> Result<AtomicDecision, Error> {
+        let mut decision = AtomicDecision::allowed();
         let (mut failed, mut held, mut left_counted) = (None, Vec::new(), 0_u64);
         for (part, outcome) in parts.iter().zip(outcomes) {
             held.extend(outcome.held);
@@ -259,7 +259,7 @@ impl<'a> Asked<'a> {
         }
         let undone = join_all(held.into_iter().map(|held| held.undo(self.until))).await;
         left_counted = undone.into_iter().fold(left_counted, u64::saturating_add);
-        decision.left_counted = left_counted;
+        decision.unrefunded = left_counted;
         match failed {
             Some(error) if decision.allowed => Err(failure(error, left_counted)),
             Some(_) | None => Ok(decision),
@@ -268,41 +268,38 @@ impl<'a> Asked<'a> {
 }
 
 /// Whether a key had too many open reservations: the request may come again.
-const fn lacks_place(error: &CheckError) -> bool {
-    matches!(
-        error,
-        CheckError::Refused(WireError::TooManyReservations { .. })
-    )
+const fn lacks_place(error: &Error) -> bool {
+    matches!(error, Error::Refused(WireError::TooManyReservations { .. }))
 }
 
 /// The error of a request that does not come again. That others have all places is no mistake of the caller.
-fn for_good(error: CheckError) -> CheckError {
+fn for_good(error: Error) -> Error {
     if lacks_place(&error) {
-        CheckError::Overloaded
+        Error::Overloaded
     } else {
         error
     }
 }
 
 /// The error for a part that failed, while so many permits may be counted.
-fn failure(error: CheckError, left_counted: u64) -> CheckError {
+fn failure(error: Error, left_counted: u64) -> Error {
     if left_counted == 0 {
         return error;
     }
-    CheckError::LeftCounted {
+    Error::RollbackIncomplete {
         permits: left_counted,
         source: for_good(error).into(),
     }
 }
 
-impl AllDecision {
+impl AtomicDecision {
     const fn allowed() -> Self {
         Self {
             allowed: true,
             denied: Vec::new(),
             retry_after: Duration::ZERO,
             degraded: false,
-            left_counted: 0,
+            unrefunded: 0,
         }
     }
 

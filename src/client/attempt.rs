@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use super::aim::Aim;
 use super::core::Core;
-use super::error::CheckError;
+use super::error::Error;
 use super::health::Doubt;
 use super::rest::Rests;
 use super::waiters::Outcome;
@@ -143,7 +143,7 @@ impl Attempt {
         let Some(rest) = self.rests.next(error, left, rand::random()) else {
             return Again::No;
         };
-        if matches!(error, WireError::AnswerLost) {
+        if matches!(error, WireError::ResponseLost) {
             self.note_lost();
         }
         self.redirected = false;
@@ -196,34 +196,34 @@ impl Attempt {
     }
 
     /// What the outcome means to the caller.
-    pub(super) fn conclude(&self, outcome: Outcome) -> Result<ResponseBody, CheckError> {
+    pub(super) fn conclude(&self, outcome: Outcome) -> Result<ResponseBody, Error> {
         let answer = match outcome {
             Outcome::Answered(body) => Ok(body),
-            Outcome::Decided(Ok(_)) | Outcome::Misfit => Err(CheckError::UnexpectedAnswer),
+            Outcome::Decided(Ok(_)) | Outcome::Misfit => Err(Error::UnexpectedResponse),
             Outcome::Decided(Err(error)) => Err(error.into()),
             Outcome::TimedOut { sent } => Err(self.timeout(sent)),
             Outcome::Unsent => Err(self.timeout(false)),
-            Outcome::Lost { .. } => Err(CheckError::ConnectionLost),
-            Outcome::Unreachable(error) => Err(CheckError::Unreachable(error)),
-            Outcome::Closed => Err(CheckError::Closed),
+            Outcome::Lost { .. } => Err(Error::ConnectionLost),
+            Outcome::Unreachable(error) => Err(Error::Unreachable(error)),
+            Outcome::Closed => Err(Error::Closed),
         };
         answer.map_err(|error| self.told(error))
     }
 
     /// The error of a call of which an earlier sending may have been counted.
-    pub(super) fn told(&self, error: CheckError) -> CheckError {
+    pub(super) fn told(&self, error: Error) -> Error {
         if self.lost == Lost::Never || !error.is_unavailable() || error.maybe_counted() {
             return error;
         }
         match error {
-            CheckError::Timeout { .. } => self.timeout(true),
-            _ => CheckError::ConnectionLost,
+            Error::Timeout { .. } => self.timeout(true),
+            _ => Error::ConnectionLost,
         }
     }
 
     /// The error of a call whose deadline has passed.
-    pub(super) const fn timeout(&self, maybe_counted: bool) -> CheckError {
-        CheckError::Timeout {
+    pub(super) const fn timeout(&self, maybe_counted: bool) -> Error {
+        Error::Timeout {
             after: self.after,
             maybe_counted,
         }

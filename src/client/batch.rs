@@ -16,8 +16,8 @@ use serde::Serialize;
 
 use super::pending::{Expecting, Sent};
 use super::waiters::WaiterId;
-use crate::protocol::client::Ask;
-use crate::protocol::frame::FRAME_BYTES_MAX;
+use crate::protocol::client::CheckRequest;
+use crate::protocol::frame::MAX_FRAME_BYTES;
 
 /// Longest encoded check: name (64), key (256), four limits of two numbers, a cost, lengths.
 pub(super) const ASK_BYTES_MAX: usize = 512;
@@ -26,7 +26,7 @@ pub(super) const ASK_BYTES_MAX: usize = 512;
 const HEAD_BYTES_MAX: usize = 32;
 
 /// Most bytes of checks in one frame.
-pub(super) const ASKS_BYTES_MAX: usize = FRAME_BYTES_MAX - HEAD_BYTES_MAX;
+pub(super) const ASKS_BYTES_MAX: usize = MAX_FRAME_BYTES - HEAD_BYTES_MAX;
 
 /// Most checks merged into one frame. CPU per check of client and node together, 800 callers on one
 /// connection, dev profile: 2.1 µs unmerged, 1.2 µs by 32, 1.2 µs by 256; more gain nothing, and a
@@ -50,7 +50,10 @@ pub(super) const CHECK_VARIANT: u32 = 0;
 pub(super) const PEEK_VARIANT: u32 = 1;
 
 /// Writes `ask` into `room`; `None` if it does not fit, which no valid name and key can cause.
-pub(super) fn encode_ask<'a>(ask: &Ask<'_>, room: &'a mut [u8; ASK_BYTES_MAX]) -> Option<&'a [u8]> {
+pub(super) fn encode_ask<'a>(
+    ask: &CheckRequest<'_>,
+    room: &'a mut [u8; ASK_BYTES_MAX],
+) -> Option<&'a [u8]> {
     postcard::to_slice(ask, room).ok().map(|bytes| &*bytes)
 }
 

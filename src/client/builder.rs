@@ -10,14 +10,14 @@ use tokio::task::JoinSet;
 use super::admin::Admin;
 use super::client::Client;
 use super::core::Core;
-use super::dial::{Dialer, Greeting, Session};
+use super::dial::{Dialer, Handshake, Session};
 use super::error::ConnectError;
 use super::keeper::keep_links;
 use super::link::Link;
 use super::place::Shape;
 use super::seats::SEEDS;
 use super::seed::Seed;
-use super::settings::{Hedging, OnUnavailable, ResendLost, Routing, Settings};
+use super::settings::{Hedging, OnUnavailable, RetryPolicy, Routing, Settings};
 use super::watch::watch_routes;
 use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT};
 use crate::transport::endpoint::client_config;
@@ -25,50 +25,50 @@ use crate::transport::tls::Credentials;
 use crate::types::NodeId;
 
 /// Most connections of one client.
-pub const CONNECTIONS_MAX: usize = 1024;
+pub const MAX_CONNECTIONS: usize = 1024;
 
 /// Default number of connections: two, so that one goes on when the other is lost, and a node can
 /// serve them on two cores.
-pub const CONNECTIONS_DEFAULT: usize = 2;
+pub const DEFAULT_CONNECTIONS: usize = 2;
 
-/// Default of [`Builder::waiting_max`]: far above what a node needs to be busy, and a few megabytes
+/// Default of [`ClientBuilder::waiting_max`]: far above what a node needs to be busy, and a few megabytes
 /// at most.
-pub const WAITING_MAX_DEFAULT: usize = 16_384;
+pub const DEFAULT_MAX_PENDING: usize = 16_384;
 
-/// Default of [`Builder::denial_cache`]: about a megabyte.
-pub const DENIALS_DEFAULT: usize = 10_000;
+/// Default of [`ClientBuilder::denial_cache`]: about a megabyte.
+pub const DEFAULT_DENIAL_CACHE_SIZE: usize = 10_000;
 
 /// Most denials that a client keeps.
-pub const DENIALS_MAX: usize = 1 << 20;
+pub const MAX_DENIAL_CACHE_SIZE: usize = 1 << 20;
 
 /// Describes a [`Client`]; see [`Client::builder`].
 #[derive(Debug, Clone)]
 #[must_use = "nothing happens until it connects"]
-pub struct Builder {
+pub struct ClientBuilder {
     seeds: Vec<Seed>,
     tls: Option<Credentials>,
     settings: Settings,
     connections: usize,
-    waiting_max: usize,
+    max_pending: usize,
     denials_max: usize,
     routing: Routing,
 }
 
-impl Default for Builder {
+impl Default for ClientBuilder {
     fn default() -> Self {
         Self {
             seeds: Vec::new(),
             tls: None,
             settings: Settings::default(),
-            connections: CONNECTIONS_DEFAULT,
-            waiting_max: WAITING_MAX_DEFAULT,
-            denials_max: DENIALS_DEFAULT,
+            connections: DEFAULT_CONNECTIONS,
+            max_pending: DEFAULT_MAX_PENDING,
+            denials_max: DEFAULT_DENIAL_CACHE_SIZE,
             routing: Routing::default(),
         }
     }
 }
 
-impl Builder {
+impl ClientBuilder {
     /// Nodes to ask first: `host:port` strings, resolved anew at every attempt (a name may stand for
     /// many nodes), or socket addresses. The first that answers is used, and tells of the others;
     /// when it is lost, the first that answers then, the nodes of the cluster after the seeds. All must
@@ -90,14 +90,14 @@ impl Builder {
 
     /// By when each call ends;
     /// [`DEADLINE_DEFAULT`](super::DEADLINE_DEFAULT) unless told. Kept to a few milliseconds.
-    pub const fn deadline(mut self, deadline: Duration) -> Self {
+    pub const fn timeout(mut self, deadline: Duration) -> Self {
         self.settings.deadline = deadline;
         self
     }
 
     /// What calls are answered that no node decides; the error unless told. To fail open takes more: see
-    /// [`OnUnavailable`]. [`Builder::connect`] fails all the same if it reaches no node,
-    /// [`Builder::connect_lazy`] does not.
+    /// [`OnUnavailable`]. [`ClientBuilder::connect`] fails all the same if it reaches no node,
+    /// [`ClientBuilder::connect_lazy`] does not.
     pub const fn on_unavailable(mut self, on_unavailable: OnUnavailable) -> Self {
         self.settings.on_unavailable = on_unavailable;
         self
@@ -105,7 +105,7 @@ impl Builder {
 
     /// Whether checks that were on their way when a connection was lost are sent again; once unless
     /// told.
-    pub const fn resend_lost(mut self, resend_lost: ResendLost) -> Self {
+    pub const fn retry_policy(mut self, resend_lost: RetryPolicy) -> Self {
         self.settings.resend_lost = resend_lost;
         self
     }
@@ -116,17 +116,17 @@ impl Builder {
         self
     }
 
-    /// Connections to keep to the seeds, and to each node that is asked, 1 to [`CONNECTIONS_MAX`]; [`CONNECTIONS_DEFAULT`] unless told.
+    /// Connections to keep to the seeds, and to each node that is asked, 1 to [`MAX_CONNECTIONS`]; [`DEFAULT_CONNECTIONS`] unless told.
     pub fn connections(mut self, connections: usize) -> Self {
-        self.connections = connections.clamp(1, CONNECTIONS_MAX);
+        self.connections = connections.clamp(1, MAX_CONNECTIONS);
         self
     }
 
     /// Most calls that wait for an answer at once on each connection, at least 1; the next is turned
     /// away with [`Overloaded`](super::CheckError::Overloaded). What gives permits back, such as a refund,
-    /// goes to another node then, which passes it on. [`WAITING_MAX_DEFAULT`] unless told.
-    pub fn waiting_max(mut self, calls: usize) -> Self {
-        self.waiting_max = calls.max(1);
+    /// goes to another node then, which passes it on. [`DEFAULT_MAX_PENDING`] unless told.
+    pub fn max_pending(mut self, calls: usize) -> Self {
+        self.max_pending = calls.max(1);
         self
     }
 
@@ -136,7 +136,7 @@ impl Builder {
         self
     }
 
-    /// Denials to remember, at most [`DENIALS_MAX`]; [`DENIALS_DEFAULT`] unless told, 0 turns it
+    /// Denials to remember, at most [`MAX_DENIAL_CACHE_SIZE`]; [`DEFAULT_DENIAL_CACHE_SIZE`] unless told, 0 turns it
     /// off.
     ///
     /// Who was denied with a time to come back ([`Decision::retry_after`](crate::Decision)) is
@@ -159,7 +159,7 @@ impl Builder {
     /// # Ok(()) }
     /// ```
     pub fn denial_cache(mut self, denials: usize) -> Self {
-        self.denials_max = denials.min(DENIALS_MAX);
+        self.denials_max = denials.min(MAX_DENIAL_CACHE_SIZE);
         self
     }
 
@@ -169,11 +169,11 @@ impl Builder {
     /// among them the one that ends calls at their deadlines. A `current_thread` runtime runs them only
     /// inside its `block_on`: until it is there again, calls that are awaited elsewhere wait, also past
     /// their deadlines. When the runtime ends, nobody can be asked any more: calls are answered
-    /// [`Closed`](super::CheckError::Closed), or as [`Builder::on_unavailable`] says, and the log tells why.
+    /// [`Closed`](super::CheckError::Closed), or as [`ClientBuilder::on_unavailable`] says, and the log tells why.
     ///
     /// # Errors
     /// [`ConnectError`], the most telling one of all seeds, if none can be reached: to have a client all
-    /// the same, use [`Builder::connect_lazy`]. Cancel safe.
+    /// the same, use [`ClientBuilder::connect_lazy`]. Cancel safe.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let dialer = self.client_dialer()?;
         let first = dialer.connect(Vec::new()).await?;
@@ -181,7 +181,7 @@ impl Builder {
     }
 
     /// Returns at once and connects in the background, for programs that must start though no node can
-    /// be reached. Until one is, calls are answered as [`Builder::on_unavailable`] says: at their
+    /// be reached. Until one is, calls are answered as [`ClientBuilder::on_unavailable`] says: at their
     /// deadlines while the first attempt lasts, then at once. The log says why attempts fail.
     ///
     /// ```no_run
@@ -199,7 +199,7 @@ impl Builder {
     /// [`ConnectError`], if the builder lacks something or what it has cannot be used.
     ///
     /// # Panics
-    /// Outside a tokio runtime, which it needs as [`Builder::connect`] does.
+    /// Outside a tokio runtime, which it needs as [`ClientBuilder::connect`] does.
     pub fn connect_lazy(self) -> Result<Client, ConnectError> {
         let dialer = self.client_dialer()?;
         Ok(self.start(dialer, None))
@@ -219,7 +219,7 @@ impl Builder {
         let dialer = Arc::new(dialer);
         let shape = Shape {
             connections: self.connections,
-            waiting_max: self.waiting_max,
+            waiting_max: self.max_pending,
             routing: self.routing,
         };
         let core = Arc::new(Core::new(shape, self.denials_max));
@@ -243,7 +243,7 @@ impl Builder {
         Client::new(core, tasks, self.settings)
     }
 
-    /// Connects to the first seed that answers as an admin, whose certificate [`Builder::tls`] must
+    /// Connects to the first seed that answers as an admin, whose certificate [`ClientBuilder::tls`] must
     /// hold. Of the other settings only the deadline is used.
     ///
     /// # Errors
@@ -268,7 +268,7 @@ impl Builder {
             seeds,
             order: None,
             config: client_config(tls, alpn)?,
-            greeting: Greeting::of_client(),
+            greeting: Handshake::client(),
             from: None,
         })
     }

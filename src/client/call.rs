@@ -11,7 +11,7 @@ use super::batch::ASK_BYTES_MAX;
 use super::check::Check;
 use super::core::Core;
 use super::denial_cache::Asked;
-use super::error::CheckError;
+use super::error::Error;
 use super::rest::Rest;
 use super::settings::Settings;
 use super::turn::Turn;
@@ -44,14 +44,14 @@ impl<'a> CheckCall<'a> {
     }
 
     /// Another deadline than the client's.
-    pub const fn deadline(mut self, deadline: Duration) -> Self {
+    pub const fn timeout(mut self, deadline: Duration) -> Self {
         self.settings.deadline = deadline;
         self
     }
 }
 
 impl<'a> IntoFuture for CheckCall<'a> {
-    type Output = Result<Decision, CheckError>;
+    type Output = Result<Decision, Error>;
     type IntoFuture = CheckFuture<'a>;
 
     fn into_future(self) -> CheckFuture<'a> {
@@ -97,7 +97,7 @@ struct Began {
 
 impl CheckFuture<'_> {
     /// Answers from an earlier denial, or queues the check for the first time.
-    fn begin(&mut self, cx: &Context<'_>) -> Result<Option<Decision>, CheckError> {
+    fn begin(&mut self, cx: &Context<'_>) -> Result<Option<Decision>, Error> {
         let CheckCall {
             core,
             settings,
@@ -123,7 +123,7 @@ impl CheckFuture<'_> {
         outcome: Outcome,
         node: NodeId,
         cx: &Context<'_>,
-    ) -> Option<Result<Decision, CheckError>> {
+    ) -> Option<Result<Decision, Error>> {
         let CheckCall { core, check, .. } = &self.call;
         let Some(Began {
             aim,
@@ -131,7 +131,7 @@ impl CheckFuture<'_> {
             attempt,
         }) = &mut self.began
         else {
-            return Some(Err(CheckError::Closed));
+            return Some(Err(Error::Closed));
         };
         if let Outcome::Decided(Ok(decision)) = outcome {
             let decision = decision.decision(check.asked());
@@ -141,7 +141,7 @@ impl CheckFuture<'_> {
         match attempt.again(core, node, &outcome) {
             Again::No => {
                 let answer = attempt.conclude(outcome);
-                Some(answer.and(Err(CheckError::UnexpectedAnswer)))
+                Some(answer.and(Err(Error::UnexpectedResponse)))
             }
             Again::Now => self.queue(cx).map(Err),
             Again::After(rest) => {
@@ -152,9 +152,9 @@ impl CheckFuture<'_> {
     }
 
     /// Queues the check again; why not, if not.
-    fn queue(&mut self, cx: &Context<'_>) -> Option<CheckError> {
+    fn queue(&mut self, cx: &Context<'_>) -> Option<Error> {
         let Some(Began { attempt, .. }) = &self.began else {
-            return Some(CheckError::Closed);
+            return Some(Error::Closed);
         };
         match queue(&self.call, attempt, cx) {
             Ok(waiting) => {
@@ -166,7 +166,7 @@ impl CheckFuture<'_> {
     }
 
     /// Goes on until it waits for something, or there is an answer.
-    fn go_on(&mut self, cx: &mut Context<'_>) -> Poll<Result<Decision, CheckError>> {
+    fn go_on(&mut self, cx: &mut Context<'_>) -> Poll<Result<Decision, Error>> {
         loop {
             let answer = match &mut self.stage {
                 Stage::New => {
@@ -203,14 +203,14 @@ fn queue<'a>(
     call: &CheckCall<'a>,
     attempt: &Attempt,
     cx: &Context<'_>,
-) -> Result<Waiting<'a>, CheckError> {
+) -> Result<Waiting<'a>, Error> {
     let mut room = [0; ASK_BYTES_MAX];
     let ask = call.check.encode(&mut room)?;
     call.core.queue_check(attempt, ask, cx.waker())
 }
 
 impl Future for CheckFuture<'_> {
-    type Output = Result<Decision, CheckError>;
+    type Output = Result<Decision, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let settings = self.call.settings;

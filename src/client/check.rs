@@ -5,11 +5,11 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::batch::{ASK_BYTES_MAX, encode_ask};
-use super::error::CheckError;
-use crate::limiter::policy::{Limits, POLICY_NAME_BYTES_MAX, is_policy_name};
-use crate::protocol::client::{Ask, PolicyRef, RequestBody, Target};
+use super::error::Error;
+use crate::limiter::policy::{Limits, MAX_POLICY_NAME_BYTES, is_policy_name};
+use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, RequestBody};
 use crate::protocol::error::WireError;
-use crate::types::check_key;
+use crate::types::validate_key;
 
 /// One check of a list; see [`Client::check_many`](super::Client::check_many).
 #[derive(Clone, PartialEq, Eq)]
@@ -79,14 +79,14 @@ impl<'a> Check<'a> {
     }
 
     /// The key under its policy, if name and key can be ones.
-    pub(super) fn target(&self) -> Result<Target<'a>, CheckError> {
-        check_key(self.key)?;
+    pub(super) fn target(&self) -> Result<PolicyKey<'a>, Error> {
+        validate_key(self.key)?;
         if !is_policy_name(self.policy) {
             return Err(self.bad_name().into());
         }
         let policy = match &self.limits {
             None => PolicyRef::Named(self.policy),
-            Some(limits) => PolicyRef::Carried {
+            Some(limits) => PolicyRef::Inline {
                 name: self.policy,
                 limits: limits
                     .as_slice()
@@ -95,33 +95,30 @@ impl<'a> Check<'a> {
                     .collect(),
             },
         };
-        Ok(Target {
+        Ok(PolicyKey {
             policy,
             key: self.key,
         })
     }
 
     /// As it travels, if name and key can be ones.
-    pub(super) fn ask(&self) -> Result<Ask<'a>, CheckError> {
-        Ok(Ask {
+    pub(super) fn ask(&self) -> Result<CheckRequest<'a>, Error> {
+        Ok(CheckRequest {
             target: self.target()?,
             cost: self.cost,
         })
     }
 
     /// Writes it into `room` as it travels.
-    pub(super) fn encode<'r>(
-        &self,
-        room: &'r mut [u8; ASK_BYTES_MAX],
-    ) -> Result<&'r [u8], CheckError> {
+    pub(super) fn encode<'r>(&self, room: &'r mut [u8; ASK_BYTES_MAX]) -> Result<&'r [u8], Error> {
         encode_ask(&self.ask()?, room).ok_or_else(|| self.bad_name().into())
     }
 
     fn bad_name(&self) -> WireError {
-        let name: String = self.policy.chars().take(POLICY_NAME_BYTES_MAX).collect();
+        let name: String = self.policy.chars().take(MAX_POLICY_NAME_BYTES).collect();
         match self.limits {
             None => WireError::UnknownPolicy { name },
-            Some(_) => WireError::BadRequestLimit {
+            Some(_) => WireError::InvalidInlineLimit {
                 name,
                 reason: "a name has 1 to 64 ASCII letters, digits, `-`, `_`, `.` and `:`"
                     .to_owned(),
@@ -156,10 +153,10 @@ impl<'a> From<(&'a str, &'a str, u64)> for Check<'a> {
 }
 
 /// A request's body as it travels.
-pub(super) fn encode_body(body: &RequestBody<'_>) -> Result<Bytes, CheckError> {
+pub(super) fn encode_body(body: &RequestBody<'_>) -> Result<Bytes, Error> {
     match postcard::to_stdvec(body) {
         Ok(bytes) => Ok(bytes.into()),
-        Err(error) => Err(CheckError::Refused(WireError::Malformed {
+        Err(error) => Err(Error::Refused(WireError::Malformed {
             reason: error.to_string(),
         })),
     }
@@ -170,27 +167,29 @@ mod tests {
     use super::*;
     use crate::types::KeyError;
 
-    type Refused = fn(&CheckError) -> bool;
+    type Refused = fn(&Error) -> bool;
 
     #[test]
     fn what_cannot_be_asked_is_refused_before_it_is_sent() {
         let long = "k".repeat(257);
         let cases: [(&str, &str, Refused); 6] = [
             ("api", "user", |_| false),
-            ("api", "", |e| matches!(e, CheckError::Key(KeyError::Empty))),
+            ("api", "", |e| {
+                matches!(e, Error::InvalidKey(KeyError::Empty))
+            }),
             ("api", &long, |e| {
-                matches!(e, CheckError::Key(KeyError::TooLong { bytes: 257 }))
+                matches!(e, Error::InvalidKey(KeyError::TooLong { bytes: 257 }))
             }),
             ("", "user", |e| {
-                matches!(e, CheckError::Refused(WireError::UnknownPolicy { .. }))
+                matches!(e, Error::Refused(WireError::UnknownPolicy { .. }))
             }),
             ("a b", "user", |e| {
-                matches!(e, CheckError::Refused(WireError::UnknownPolicy { .. }))
+                matches!(e, Error::Refused(WireError::UnknownPolicy { .. }))
             }),
             (
                 &long,
                 "user",
-                |e| matches!(e, CheckError::Refused(WireError::UnknownPolicy { name }) if name.len() == 64),
+                |e| matches!(e, Error::Refused(WireError::UnknownPolicy { name }) if name.len() == 64),
             ),
         ];
         for (policy, key, refused) in cases {

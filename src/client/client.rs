@@ -9,16 +9,16 @@ use tokio::task::JoinSet;
 use tokio::task::coop::unconstrained;
 
 use super::batch::{CHECK_VARIANT, PEEK_VARIANT};
-use super::builder::Builder;
+use super::builder::ClientBuilder;
 use super::call::CheckCall;
 use super::check::Check;
 use super::core::Core;
-use super::error::{CheckError, unfitting};
+use super::error::{Error, unfitting};
 use super::many::ask_all;
 use super::reservation::ReserveCall;
-use super::settings::{OnUnavailable, ResendLost, Settings};
+use super::settings::{OnUnavailable, RetryPolicy, Settings};
 use crate::limiter::policy::Limits;
-use crate::protocol::client::{RequestBody, ResponseBody, Target};
+use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
 use crate::types::{Decision, Grant};
 
 /// Asks nodes for decisions, over a few long-lived connections that all clones share.
@@ -26,7 +26,7 @@ use crate::types::{Decision, Grant};
 /// Cheap to clone. Calls that are ready at the same time travel in one frame, so thousands of
 /// concurrent callers are welcome. While a node is busy, calls to it wait for the answers to those
 /// before them, for at most 5 ms, so that more travel together. While the runtime runs that it was
-/// connected in ([`Builder::connect`]), every call ends by its deadline, with a decision or with an error
+/// connected in ([`ClientBuilder::connect`]), every call ends by its deadline, with a decision or with an error
 /// that says whether a permit may have been counted. A lost connection is made again in the background.
 ///
 /// In a cluster the client learns from any seed which node owns which keys, and hears of every
@@ -34,7 +34,7 @@ use crate::types::{Decision, Grant};
 /// while it has no connection to an owner, or the owner is silent, the replica that would take over
 /// is asked, or another node, which passes the call on
 /// ([`Source::Proxied`](crate::Source::Proxied)). A denial is remembered until it ends
-/// ([`Builder::denial_cache`]).
+/// ([`ClientBuilder::denial_cache`]).
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -73,8 +73,8 @@ struct Shared {
 
 impl Client {
     /// Begins to describe a client.
-    pub fn builder() -> Builder {
-        Builder::default()
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
     }
 
     /// To be called inside the runtime that runs its tasks.
@@ -105,10 +105,7 @@ impl Client {
 
     /// Begins to end a reservation, and does not wait. It is queued when this returns, before all that is asked
     /// later.
-    pub(super) fn begin(
-        &self,
-        call: impl Future<Output = Result<(), CheckError>> + Send + 'static,
-    ) {
+    pub(super) fn begin(&self, call: impl Future<Output = Result<(), Error>> + Send + 'static) {
         // The caller's task may have used up its budget.
         let mut call = unconstrained(async move {
             if let Err(error) = call.await {
@@ -123,7 +120,7 @@ impl Client {
 
     /// A clone whose calls have another deadline.
     #[must_use]
-    pub fn with_deadline(&self, deadline: Duration) -> Self {
+    pub fn with_timeout(&self, deadline: Duration) -> Self {
         let mut clone = self.clone();
         clone.settings.deadline = deadline;
         clone
@@ -139,7 +136,7 @@ impl Client {
 
     /// A clone whose lost checks are sent again, or not.
     #[must_use]
-    pub fn with_resend_lost(&self, resend_lost: ResendLost) -> Self {
+    pub fn with_retry_policy(&self, resend_lost: RetryPolicy) -> Self {
         let mut clone = self.clone();
         clone.settings.resend_lost = resend_lost;
         clone
@@ -154,12 +151,12 @@ impl Client {
 
     /// Asks whether `key` may pass `policy`, and counts it if so.
     ///
-    /// If the connection is lost on the way, it is sent once more ([`ResendLost`]): then the key may
+    /// If the connection is lost on the way, it is sent once more ([`RetryPolicy`]): then the key may
     /// be charged twice, never let through too often. If the node that is asked turns out not to be
     /// the owner any more, nothing was counted, and it is sent once to the one that it names.
     ///
     /// # Errors
-    /// When awaited, [`CheckError`]; unless [`OnUnavailable`] says otherwise.
+    /// When awaited, [`Error`]; unless [`OnUnavailable`] says otherwise.
     ///
     /// ```no_run
     /// # async fn example(client: distributed_rate_limiter::client::Client)
@@ -181,7 +178,7 @@ impl Client {
     /// `allow_request_limits` is set.
     ///
     /// # Errors
-    /// When awaited, [`CheckError`]; unless [`OnUnavailable`] says otherwise.
+    /// When awaited, [`Error`]; unless [`OnUnavailable`] says otherwise.
     ///
     /// ```no_run
     /// use distributed_rate_limiter::client::Limit;
@@ -221,10 +218,10 @@ impl Client {
     /// }
     /// # }
     /// ```
-    pub async fn check_many<'a>(
+    pub async fn check_batch<'a>(
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
-    ) -> Vec<Result<Decision, CheckError>> {
+    ) -> Vec<Result<Decision, Error>> {
         let checks: Vec<Check<'a>> = checks.into_iter().map(Into::into).collect();
         ask_all(self.core(), self.settings, CHECK_VARIANT, &checks).await
     }
@@ -233,7 +230,7 @@ impl Client {
     /// node is asked too; see [`Hedging`](super::Hedging).
     ///
     /// # Errors
-    /// [`CheckError`]; unless [`OnUnavailable`] says otherwise.
+    /// [`Error`]; unless [`OnUnavailable`] says otherwise.
     ///
     /// ```no_run
     /// # async fn example(client: distributed_rate_limiter::client::Client)
@@ -241,28 +238,28 @@ impl Client {
     /// println!("{} left", client.peek("api", "user-7").await?.remaining);
     /// # Ok(()) }
     /// ```
-    pub async fn peek(&self, policy: &str, key: &str) -> Result<Decision, CheckError> {
+    pub async fn peek(&self, policy: &str, key: &str) -> Result<Decision, Error> {
         self.peek_one(Check::new(policy, key)).await
     }
 
     /// Asks whether `check` would pass, and counts nothing.
     ///
     /// # Errors
-    /// [`CheckError`]; unless [`OnUnavailable`] says otherwise.
-    pub async fn peek_one(&self, check: impl Into<Check<'_>>) -> Result<Decision, CheckError> {
+    /// [`Error`]; unless [`OnUnavailable`] says otherwise.
+    pub async fn peek_one(&self, check: impl Into<Check<'_>>) -> Result<Decision, Error> {
         let checks = [check.into()];
         let mut answers = ask_all(self.core(), self.settings, PEEK_VARIANT, &checks).await;
-        answers.pop().unwrap_or(Err(CheckError::UnexpectedAnswer))
+        answers.pop().unwrap_or(Err(Error::UnexpectedResponse))
     }
 
     /// Gives back what a check counted (its [`Decision::grant`]), if it still counts; returns how
     /// many permits were given back.
     ///
-    /// Never sent twice: if it fails with [`CheckError::maybe_counted`], it may have been carried
+    /// Never sent twice: if it fails with [`Error::maybe_counted`], it may have been carried
     /// out or not, and must not be repeated.
     ///
     /// # Errors
-    /// [`CheckError`].
+    /// [`Error`].
     ///
     /// ```no_run
     /// # async fn example(client: distributed_rate_limiter::client::Client)
@@ -274,7 +271,7 @@ impl Client {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, CheckError> {
+    pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, Error> {
         let body = RequestBody::Refund {
             target: target(policy, key)?,
             at_ms: grant.at.as_ms(),
@@ -300,7 +297,7 @@ impl Client {
     /// [time to live](ReserveCall::ttl).
     ///
     /// # Errors
-    /// When awaited, [`CheckError`]; unless [`OnUnavailable`] says otherwise, and then there is
+    /// When awaited, [`Error`]; unless [`OnUnavailable`] says otherwise, and then there is
     /// nothing to settle.
     ///
     /// ```no_run
@@ -331,7 +328,7 @@ impl Client {
     /// Forgets all counts of `key` under `policy`. This takes a certificate, also where checks take none.
     ///
     /// # Errors
-    /// [`CheckError`]: [`CommandRefused`](crate::WireError::CommandRefused), and nothing has changed, if the
+    /// [`Error`]: [`CommandRefused`](crate::WireError::CommandRefused), and nothing has changed, if the
     /// key would stay denied since counts of its whole slot may be lost. The reason says for how long, as does
     /// the [`Decision::retry_after`] of a [`Client::peek`].
     ///
@@ -341,7 +338,7 @@ impl Client {
     /// client.reset("api", "user-7").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn reset(&self, policy: &str, key: &str) -> Result<(), CheckError> {
+    pub async fn reset(&self, policy: &str, key: &str) -> Result<(), Error> {
         let target = target(policy, key)?;
         self.give_back(policy, key, &RequestBody::Reset { target })
             .await
@@ -353,7 +350,7 @@ impl Client {
         policy: &str,
         key: &str,
         body: &RequestBody<'_>,
-    ) -> Result<(), CheckError> {
+    ) -> Result<(), Error> {
         let core = self.core();
         let aim = core.aim_at(policy, key);
         let _given_back = core.giving_back(aim);
@@ -365,6 +362,6 @@ impl Client {
 }
 
 /// A key under a policy of the node's, if name and key can be ones.
-pub(super) fn target<'a>(policy: &'a str, key: &'a str) -> Result<Target<'a>, CheckError> {
+pub(super) fn target<'a>(policy: &'a str, key: &'a str) -> Result<PolicyKey<'a>, Error> {
     Check::new(policy, key).target()
 }

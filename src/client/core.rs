@@ -12,7 +12,7 @@ use super::attempt::Attempt;
 use super::check::encode_body;
 use super::clock::Clock;
 use super::denials::Denials;
-use super::error::CheckError;
+use super::error::Error;
 use super::health::Health;
 use super::holders::HoldersBySlot;
 use super::lane::Lane;
@@ -140,7 +140,7 @@ impl Core {
         aim: Option<Aim>,
         body: &RequestBody<'_>,
         after: Duration,
-    ) -> Result<ResponseBody, CheckError> {
+    ) -> Result<ResponseBody, Error> {
         let mut attempt = Attempt::new(self.now(), aim, 1, after);
         // It may end at once: a loop around it is to let the client's own tasks run too.
         Turn::default().await;

@@ -17,7 +17,7 @@ use super::place::Spoken;
 use super::seed::Seed;
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{self, FrameBuffer};
-use crate::protocol::hello::{Hello, HelloAnswer, VERSIONS, Welcome};
+use crate::protocol::hello::{Hello, HelloResponse, VERSIONS, Welcome};
 use crate::transport::TransportError;
 use crate::transport::endpoint::client_endpoint_from;
 use crate::types::NodeId;
@@ -51,7 +51,7 @@ pub(super) struct Session {
 impl Session {
     /// Checks that the node takes in flight on each stream.
     pub(super) fn in_flight_max(&self) -> usize {
-        usize::try_from(self.welcome.in_flight_max).unwrap_or(usize::MAX)
+        usize::try_from(self.welcome.max_in_flight).unwrap_or(usize::MAX)
     }
 
     /// The connection without its first stream.
@@ -66,16 +66,16 @@ impl Session {
 
 /// The first words on a connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Greeting {
+pub(crate) struct Handshake {
     /// What is said first: one frame.
     pub(crate) hello: Bytes,
     /// Reads the body of the frame that answers it; `None` if it is no answer.
-    pub(crate) answer: fn(&[u8]) -> Option<HelloAnswer>,
+    pub(crate) decode_reply: fn(&[u8]) -> Option<HelloResponse>,
 }
 
-impl Greeting {
+impl Handshake {
     /// What clients and admins say.
-    pub(crate) fn of_client() -> Self {
+    pub(crate) fn client() -> Self {
         let mut hello = Vec::new();
         let words = Hello {
             oldest: VERSIONS.0,
@@ -87,7 +87,7 @@ impl Greeting {
         }
         Self {
             hello: hello.into(),
-            answer: |body| frame::decode(body).ok(),
+            decode_reply: |body| frame::decode(body).ok(),
         }
     }
 }
@@ -99,7 +99,7 @@ pub(super) struct Dialer {
     /// The order of the addresses behind one name; that of the resolver unless told.
     pub(super) order: Option<RandomState>,
     pub(super) config: ClientConfig,
-    pub(super) greeting: Greeting,
+    pub(super) greeting: Handshake,
     /// The address that packets come from; any unless told.
     pub(super) from: Option<IpAddr>,
 }
@@ -178,12 +178,12 @@ async fn attempt(
     (from, address): (Option<IpAddr>, SocketAddr),
     host: &str,
     config: ClientConfig,
-    greeting: &Greeting,
+    greeting: &Handshake,
 ) -> Result<Session, ConnectError> {
     let opened = open((from, address), host, config, greeting);
     match tokio::time::timeout(ADDRESS_WAIT_MAX, opened).await {
         Ok(outcome) => outcome,
-        Err(_) => Err(ConnectError::Silent {
+        Err(_) => Err(ConnectError::Timeout {
             address,
             after: ADDRESS_WAIT_MAX,
         }),
@@ -194,7 +194,7 @@ async fn open(
     (from, address): (Option<IpAddr>, SocketAddr),
     host: &str,
     config: ClientConfig,
-    greeting: &Greeting,
+    greeting: &Handshake,
 ) -> Result<Session, ConnectError> {
     let endpoint = client_endpoint_from(from, address).map_err(|error| match error {
         TransportError::Socket { source, .. } => ConnectError::Socket(source),
@@ -204,7 +204,7 @@ async fn open(
     })?;
     let connecting = endpoint
         .connect_with(config, address, host)
-        .map_err(|error| ConnectError::BadSeed {
+        .map_err(|error| ConnectError::InvalidSeed {
             seed: format!("{host} ({error})"),
         })?;
     let connection = connecting.await.map_err(|error| broken(address, error))?;
@@ -214,7 +214,7 @@ async fn open(
 async fn say_hello(
     connection: Connection,
     address: SocketAddr,
-    greeting: &Greeting,
+    greeting: &Handshake,
 ) -> Result<Session, ConnectError> {
     let (mut send, mut recv) = connection
         .open_bi()
@@ -247,14 +247,14 @@ async fn read_answer(
     connection: &Connection,
     recv: &mut RecvStream,
     read: &mut FrameBuffer,
-    (address, greeting): (SocketAddr, &Greeting),
-) -> Result<HelloAnswer, ConnectError> {
-    let garbled = || ConnectError::Garbled { address };
+    (address, greeting): (SocketAddr, &Handshake),
+) -> Result<HelloResponse, ConnectError> {
+    let garbled = || ConnectError::InvalidResponse { address };
     loop {
         if let Some(body) = read.take().map_err(|_| garbled())? {
-            return (greeting.answer)(body).ok_or_else(garbled);
+            return (greeting.decode_reply)(body).ok_or_else(garbled);
         }
-        match recv.read_chunk(frame::FRAME_BYTES_MAX, true).await {
+        match recv.read_chunk(frame::MAX_FRAME_BYTES, true).await {
             Ok(Some(chunk)) => read.push(&chunk.bytes),
             Ok(None) => return Err(garbled()),
             Err(quinn::ReadError::ConnectionLost(error)) => return Err(broken(address, error)),

@@ -7,7 +7,7 @@ use quinn::{ConnectionError, TransportErrorCode};
 use super::dial::ADDRESS_WAIT_MAX;
 use super::error::ConnectError;
 use crate::protocol::error::WireError;
-use crate::transport::{CloseCode, EXPIRED, alert};
+use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert};
 
 /// The TLS alert `no_application_protocol`.
 const NO_COMMON_ALPN: u64 = 120;
@@ -17,9 +17,9 @@ const REFUSED_RETRY_MS: u32 = 1000;
 
 /// Why the connection to `address` failed while it was made.
 pub(super) fn broken(address: SocketAddr, error: ConnectionError) -> ConnectError {
-    let alert = alert(&error);
+    let alert = tls_alert(&error);
     match error {
-        ConnectionError::TimedOut => ConnectError::Silent {
+        ConnectionError::TimedOut => ConnectError::Timeout {
             address,
             after: ADDRESS_WAIT_MAX,
         },
@@ -27,7 +27,7 @@ pub(super) fn broken(address: SocketAddr, error: ConnectionError) -> ConnectErro
         // Found on this side: the node's certificate, or what it speaks.
         ConnectionError::TransportError(error) => match alert {
             Some(NO_COMMON_ALPN) => ConnectError::WrongProtocol { address },
-            Some(EXPIRED) => ConnectError::NodeExpired {
+            Some(ALERT_CERT_EXPIRED) => ConnectError::NodeExpired {
                 address,
                 reason: error.reason,
             },
@@ -35,7 +35,7 @@ pub(super) fn broken(address: SocketAddr, error: ConnectionError) -> ConnectErro
                 address,
                 reason: error.reason,
             },
-            None => ConnectError::Broken {
+            None => ConnectError::Transport {
                 address,
                 source: ConnectionError::TransportError(error),
             },
@@ -43,7 +43,7 @@ pub(super) fn broken(address: SocketAddr, error: ConnectionError) -> ConnectErro
         // Told by the node: this client's certificate, or what it speaks.
         ConnectionError::ConnectionClosed(close) => match alert {
             Some(NO_COMMON_ALPN) => ConnectError::WrongProtocol { address },
-            Some(EXPIRED) => ConnectError::CertificateExpired {
+            Some(ALERT_CERT_EXPIRED) => ConnectError::CertificateExpired {
                 address,
                 reason: String::from_utf8_lossy(&close.reason).into_owned(),
             },
@@ -52,7 +52,7 @@ pub(super) fn broken(address: SocketAddr, error: ConnectionError) -> ConnectErro
                 reason: String::from_utf8_lossy(&close.reason).into_owned(),
             },
             None if close.error_code == TransportErrorCode::CONNECTION_REFUSED => full(address),
-            None => ConnectError::Broken {
+            None => ConnectError::Transport {
                 address,
                 source: ConnectionError::ConnectionClosed(close),
             },
@@ -77,9 +77,9 @@ pub(super) fn broken(address: SocketAddr, error: ConnectionError) -> ConnectErro
                     | CloseCode::BadFrame
                     | CloseCode::Interrupted
                     | CloseCode::NotAdmitted
-                    | CloseCode::Renewed,
+                    | CloseCode::Replaced,
                 )
-                | None => ConnectError::Broken {
+                | None => ConnectError::Transport {
                     address,
                     source: ConnectionError::ApplicationClosed(close),
                 },
@@ -87,7 +87,7 @@ pub(super) fn broken(address: SocketAddr, error: ConnectionError) -> ConnectErro
         }
         source @ (ConnectionError::Reset
         | ConnectionError::LocallyClosed
-        | ConnectionError::CidsExhausted) => ConnectError::Broken { address, source },
+        | ConnectionError::CidsExhausted) => ConnectError::Transport { address, source },
     }
 }
 
@@ -113,9 +113,9 @@ const fn tells(error: &ConnectError) -> u8 {
     match error {
         ConnectError::NoSeeds | ConnectError::NoTls => 0,
         ConnectError::Resolve { .. } => 1,
-        ConnectError::Silent { .. } | ConnectError::Socket(_) => 2,
-        ConnectError::Broken { .. } => 3,
-        ConnectError::BadSeed { .. }
+        ConnectError::Timeout { .. } | ConnectError::Socket(_) => 2,
+        ConnectError::Transport { .. } => 3,
+        ConnectError::InvalidSeed { .. }
         | ConnectError::Tls(_)
         | ConnectError::NodeNotTrusted { .. }
         | ConnectError::NodeExpired { .. }
@@ -124,8 +124,8 @@ const fn tells(error: &ConnectError) -> u8 {
         | ConnectError::WrongProtocol { .. }
         | ConnectError::VersionMismatch { .. }
         | ConnectError::Refused { .. }
-        | ConnectError::OtherCluster { .. }
-        | ConnectError::Garbled { .. } => 4,
+        | ConnectError::WrongCluster { .. }
+        | ConnectError::InvalidResponse { .. } => 4,
     }
 }
 
@@ -134,7 +134,7 @@ mod tests {
     use quinn::ConnectionClose;
 
     use super::*;
-    use crate::transport::IF_EXPIRED;
+    use crate::transport::CERT_EXPIRED_HINT;
 
     #[test]
     fn a_certificate_refused_for_its_time_may_be_a_wrong_clock() {
@@ -147,7 +147,7 @@ mod tests {
         };
         for error in [found_here, ConnectionError::ConnectionClosed(told)] {
             let told = broken(([127, 0, 0, 1], 7400).into(), error).to_string();
-            assert!(told.ends_with(IF_EXPIRED), "{told}");
+            assert!(told.ends_with(CERT_EXPIRED_HINT), "{told}");
         }
     }
 }

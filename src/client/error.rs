@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
-use crate::transport::{CertError, IF_EXPIRED};
+use crate::transport::{CERT_EXPIRED_HINT, CertError};
 use crate::types::KeyError;
 
 /// Why a call got no decision: a variant for each thing a caller can do about it.
 ///
-/// [`CheckError::maybe_counted`] tells whether a permit may have been counted all the same;
-/// [`CheckError::is_unavailable`] whether it is the kind that
+/// [`Error::maybe_counted`] tells whether a permit may have been counted all the same;
+/// [`Error::is_unavailable`] whether it is the kind that
 /// [`OnUnavailable`](super::OnUnavailable) answers.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
-pub enum CheckError {
+pub enum Error {
     /// The key cannot be one; nothing was sent. A mistake of the caller.
     #[error(transparent)]
-    Key(#[from] KeyError),
+    InvalidKey(#[from] KeyError),
     /// As many calls as [`Builder::waiting_max`](super::Builder::waiting_max) allows wait already; or
     /// others held as many reservations of a key as it may have until the deadline of a
     /// [`check_all`](super::Client::check_all); or, seldom, a connection came or went just when the call
@@ -50,12 +50,12 @@ pub enum CheckError {
     /// The node answered with something else than was asked: a bug, on one side or the other. It
     /// may have been counted.
     #[error("the node's answer does not fit the request; check that both are of one version")]
-    UnexpectedAnswer,
+    UnexpectedResponse,
     /// Of a [`check_all`](super::Client::check_all) one part failed with `source`, and what was
     /// counted for other parts could not be given back for certain: up to `permits` stay counted.
     /// Nothing is given back twice.
     #[error("a part of the request failed, and up to {permits} permits of others stay counted")]
-    LeftCounted {
+    RollbackIncomplete {
         /// Permits of all parts that may be counted.
         permits: u64,
         /// Why the part failed.
@@ -69,24 +69,24 @@ pub enum CheckError {
     Closed,
 }
 
-impl CheckError {
+impl Error {
     /// Whether a permit may have been counted although there is no decision.
     pub const fn maybe_counted(&self) -> bool {
         match self {
             Self::Timeout { maybe_counted, .. } => *maybe_counted,
             Self::ConnectionLost
-            | Self::UnexpectedAnswer
-            | Self::LeftCounted { .. }
+            | Self::UnexpectedResponse
+            | Self::RollbackIncomplete { .. }
             | Self::Closed => true,
             Self::Refused(error) => {
-                matches!(error, WireError::StorageFailed | WireError::AnswerLost)
+                matches!(error, WireError::StorageFailed | WireError::ResponseLost)
             }
-            Self::Key(_) | Self::Overloaded | Self::Unreachable(_) => false,
+            Self::InvalidKey(_) | Self::Overloaded | Self::Unreachable(_) => false,
         }
     }
 
     /// Whether no node could decide, so that [`OnUnavailable`](super::OnUnavailable) applies; false for a
-    /// caller's own mistakes. Another attempt may succeed, but not after [`CheckError::Closed`]: this client
+    /// caller's own mistakes. Another attempt may succeed, but not after [`Error::Closed`]: this client
     /// reaches no node any more.
     pub fn is_unavailable(&self) -> bool {
         match self {
@@ -94,25 +94,25 @@ impl CheckError {
             | Self::Timeout { .. }
             | Self::ConnectionLost
             | Self::Unreachable(_)
-            | Self::UnexpectedAnswer
+            | Self::UnexpectedResponse
             | Self::Closed => true,
-            Self::LeftCounted { source, .. } => source.is_unavailable(),
-            Self::Key(_) => false,
+            Self::RollbackIncomplete { source, .. } => source.is_unavailable(),
+            Self::InvalidKey(_) => false,
             Self::Refused(error) => match error {
                 WireError::Overloaded { .. }
                 | WireError::DeadlineExceeded
                 | WireError::Unavailable
                 | WireError::StorageFailed
                 | WireError::NotOwner { .. }
-                | WireError::AnswerLost => true,
+                | WireError::ResponseLost => true,
                 WireError::UnknownPolicy { .. }
                 | WireError::KeyEmpty
                 | WireError::KeyTooLong { .. }
                 | WireError::CostAboveLimit { .. }
                 | WireError::VersionMismatch { .. }
                 | WireError::Malformed { .. }
-                | WireError::RequestLimitsOff
-                | WireError::BadRequestLimit { .. }
+                | WireError::InlineLimitsDisabled
+                | WireError::InvalidInlineLimit { .. }
                 | WireError::TooManyPolicies { .. }
                 | WireError::TooManyReservations { .. }
                 | WireError::UnknownReservation
@@ -125,9 +125,9 @@ impl CheckError {
 }
 
 /// Why a call failed whose answer is not of the kind that was asked for.
-pub(super) fn unfitting(answer: ResponseBody) -> CheckError {
-    let failure = answer.failure();
-    failure.map_or(CheckError::UnexpectedAnswer, CheckError::Refused)
+pub(super) fn unfitting(answer: ResponseBody) -> Error {
+    let failure = answer.into_error();
+    failure.map_or(Error::UnexpectedResponse, Error::Refused)
 }
 
 /// Why no connection could be made. Nothing was counted by any of them.
@@ -142,7 +142,7 @@ pub enum ConnectError {
     NoTls,
     /// The seed is not of the form `host:port`.
     #[error("`{seed}` is not an address; write host:port, such as limits.example:7400")]
-    BadSeed {
+    InvalidSeed {
         /// The seed as given.
         seed: String,
     },
@@ -166,7 +166,7 @@ pub enum ConnectError {
         "nothing answers at {address} within {} ms; check that ratelimitd listens there and that \
          UDP passes the firewall", after.as_millis()
     )]
-    Silent {
+    Timeout {
         /// Where.
         address: SocketAddr,
         /// How long was waited.
@@ -184,7 +184,7 @@ pub enum ConnectError {
         reason: String,
     },
     /// The node's certificate has expired or is not valid yet, by this machine's clock.
-    #[error("the certificate of the node at {address} is refused ({reason}); {IF_EXPIRED}")]
+    #[error("the certificate of the node at {address} is refused ({reason}); {CERT_EXPIRED_HINT}")]
     NodeExpired {
         /// Where.
         address: SocketAddr,
@@ -203,7 +203,9 @@ pub enum ConnectError {
         reason: String,
     },
     /// This client's certificate has expired or is not valid yet, by the node's clock.
-    #[error("the node at {address} refused this client's certificate ({reason}); {IF_EXPIRED}")]
+    #[error(
+        "the node at {address} refused this client's certificate ({reason}); {CERT_EXPIRED_HINT}"
+    )]
     CertificateExpired {
         /// Where.
         address: SocketAddr,
@@ -246,7 +248,7 @@ pub enum ConnectError {
         "the node at {address} is of another cluster; check the address that the cluster's node \
          advertises"
     )]
-    OtherCluster {
+    WrongCluster {
         /// Where.
         address: SocketAddr,
     },
@@ -255,13 +257,13 @@ pub enum ConnectError {
         "the first answer of {address} cannot be read; check that it is a ratelimitd of a fitting \
          version"
     )]
-    Garbled {
+    InvalidResponse {
         /// Where.
         address: SocketAddr,
     },
     /// The connection broke while it was made.
     #[error("the connection to {address} broke while it was made")]
-    Broken {
+    Transport {
         /// Where.
         address: SocketAddr,
         /// Why.

@@ -17,7 +17,7 @@ use futures_util::future::{Either, select};
 
 use super::attempt::Attempt;
 use super::core::Core;
-use super::error::CheckError;
+use super::error::Error;
 use super::health::Health;
 use super::lane::Lane;
 use super::place::Place;
@@ -47,7 +47,7 @@ impl Core {
         attempt: &mut Attempt,
         (body, peeks): (&Bytes, usize),
         waiting: Waiting<'a>,
-    ) -> Result<ResponseBody, CheckError> {
+    ) -> Result<ResponseBody, Error> {
         if self.spread() == Spread::One {
             return self.finish(attempt, body, peeks, waiting).await;
         }

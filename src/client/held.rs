@@ -9,7 +9,7 @@ use super::aim::Aim;
 use super::attempt::Attempt;
 use super::check::{Check, encode_body};
 use super::client::Client;
-use super::error::{CheckError, unfitting};
+use super::error::{Error, unfitting};
 use super::rest::Rest;
 use crate::protocol::client::{RequestBody, ResponseBody};
 
@@ -88,7 +88,7 @@ impl Drop for Held<'_> {
 }
 
 /// Has this cancellation carried out. What denied the key before its answer is forgotten then.
-async fn give_back(client: Client, aim: Option<Aim>, cancel: Bytes) -> Result<(), CheckError> {
+async fn give_back(client: Client, aim: Option<Aim>, cancel: Bytes) -> Result<(), Error> {
     let core = client.core();
     let _given_back = core.giving_back(aim);
     match core.ask(&mut attempt(&client, aim), &cancel, 1).await? {

@@ -6,23 +6,23 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use super::batch::Whom;
 use super::core::Core;
 use super::seats::{NODES_MAX, SEEDS};
-use crate::types::{HOLDERS_TOLD, SLOT_COUNT, Slot};
+use crate::types::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT, Slot};
 
 /// Stands for a node that has no place.
 const ANYWHERE: u8 = u8::MAX;
 
-const _: () = assert!(NODES_MAX < ANYWHERE as usize && HOLDERS_TOLD <= size_of::<u32>());
+const _: () = assert!(NODES_MAX < ANYWHERE as usize && MAX_ADVERTISED_REPLICAS <= size_of::<u32>());
 
 /// See the module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Holders([u8; HOLDERS_TOLD]);
+pub(super) struct Holders([u8; MAX_ADVERTISED_REPLICAS]);
 
 impl Holders {
     /// Nobody is known.
-    pub(super) const NONE: Self = Self([ANYWHERE; HOLDERS_TOLD]);
+    pub(super) const NONE: Self = Self([ANYWHERE; MAX_ADVERTISED_REPLICAS]);
 
     /// The owner's place and the others', the next to take over first; `None` for who has none.
-    pub(super) fn new(places: [Option<usize>; HOLDERS_TOLD]) -> Self {
+    pub(super) fn new(places: [Option<usize>; MAX_ADVERTISED_REPLICAS]) -> Self {
         let byte = |place: usize| u8::try_from(place).ok();
         Self(places.map(|place| place.and_then(byte).unwrap_or(ANYWHERE)))
     }

@@ -8,7 +8,7 @@ use quinn::ClientConfig;
 use tokio::task::JoinSet;
 
 use super::core::Core;
-use super::dial::{Dialer, Greeting};
+use super::dial::{Dialer, Handshake};
 use super::link::Link;
 use super::place::Stage;
 
@@ -63,7 +63,7 @@ impl Keeper {
                 seeds: vec![address],
                 order: None,
                 config: self.config.clone(),
-                greeting: Greeting::of_client(),
+                greeting: Handshake::client(),
                 from: None,
             });
             for n in 0..core.shape.connections {

@@ -16,7 +16,7 @@ use super::seats::SEEDS;
 use super::stream::{StreamEnd, read_answers, write_requests};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::FrameBuffer;
-use crate::transport::{Backoff, CloseCode, LogPace, with_causes};
+use crate::transport::{Backoff, CloseCode, ConnectionLog, error_chain};
 use crate::types::NodeId;
 
 /// Longest time for which calls to a node that has left the routes are still waited for: more than most
@@ -63,7 +63,7 @@ impl Link {
         let Some(lane) = self.lane() else { return };
         let mut backoff = Backoff::up_to(REDIAL_WAIT_MAX);
         let mut full = Backoff::up_to(FULL_WAIT_MAX);
-        let mut log_pace = LogPace::default();
+        let mut log_pace = ConnectionLog::default();
         while self.place().stage() != Stage::Retiring {
             let first = session.take();
             let connected = tokio::select! {
@@ -86,14 +86,14 @@ impl Link {
                         full.reset();
                     }
                     log_pace.lost(self.core.now(), address, &ended.cause);
-                    backoff.next_wait()
+                    backoff.next_delay()
                 }
                 Err(error) => {
                     log_pace.failed(self.core.now(), &error);
                     let wait = if is_full(&error) {
-                        full.next_wait()
+                        full.next_delay()
                     } else {
-                        backoff.next_wait()
+                        backoff.next_delay()
                     };
                     lane.set_down(&Arc::new(error));
                     wait
@@ -128,7 +128,7 @@ impl Link {
         if Some(session.welcome.cluster) != self.core.cluster() {
             let address = session.address;
             session.connection.close(CloseCode::Done.number(), b"");
-            return Err(ConnectError::OtherCluster { address });
+            return Err(ConnectError::WrongCluster { address });
         }
         Ok(session)
     }
@@ -151,7 +151,7 @@ impl Link {
         let cause = tokio::select! {
             // All arms are cancel safe.
             Some(ended) = tasks.join_next() => match ended {
-                Ok(end) => with_causes(&end),
+                Ok(end) => error_chain(&end),
                 Err(error) => error.to_string(),
             },
             () = self.drained(lane) => "the node owns nothing any more".to_owned(),

@@ -13,12 +13,12 @@ use super::batch::{ASK_BYTES_MAX, ASKS_BYTES_MAX, CHECK_VARIANT, PEEK_VARIANT, e
 use super::check::Check;
 use super::core::Core;
 use super::denial_cache::Asked;
-use super::error::{CheckError, unfitting};
+use super::error::{Error, unfitting};
 use super::rest::{Rest, Rests};
 use super::settings::{Hedging, Settings};
 use super::turn::Turn;
 use super::waiting::Waiting;
-use crate::protocol::client::{BATCH_MAX, ResponseBody};
+use crate::protocol::client::{MAX_BATCH_SIZE, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::types::Decision;
 
@@ -26,7 +26,7 @@ use crate::types::Decision;
 /// node busy, and a bound on the memory of a very long list.
 const FRAMES_AT_ONCE: usize = 8;
 
-type Answer = Result<Decision, CheckError>;
+type Answer = Result<Decision, Error>;
 
 /// Asks each of `checks` by requests of this variant (of `RequestBody`); one answer each, in order.
 ///
@@ -59,7 +59,7 @@ pub(super) async fn ask_all(
     let owners = owners.map(|numbers| list.clone().ask_rounds(numbers));
     for Told { n, answer, lost } in join_all(owners).await.into_iter().flatten() {
         if let (Some(place), Some(doubtful)) = (answers.get_mut(n), doubtful.get_mut(n)) {
-            *doubtful |= lost || matches!(answer, Err(CheckError::Refused(WireError::AnswerLost)));
+            *doubtful |= lost || matches!(answer, Err(Error::Refused(WireError::ResponseLost)));
             *place = Some(answer);
         }
     }
@@ -67,7 +67,7 @@ pub(super) async fn ask_all(
     list.attempt.note_lost();
     let each = answers.into_iter().zip(doubtful);
     each.map(|(answer, doubtful)| {
-        let answer = answer.unwrap_or(Err(CheckError::UnexpectedAnswer));
+        let answer = answer.unwrap_or(Err(Error::UnexpectedResponse));
         settings.settle_for(answer.map_err(|error| {
             if doubtful {
                 list.attempt.told(error)
@@ -106,7 +106,7 @@ struct Rounds {
 impl Rounds {
     /// Takes notice of the answer to the `n`th check.
     fn sort(&mut self, core: &Core, n: usize, answer: &Answer) {
-        let Err(CheckError::Refused(error)) = answer else {
+        let Err(Error::Refused(error)) = answer else {
             return;
         };
         // Each is believed, though one is followed.
@@ -134,7 +134,7 @@ impl Rounds {
         let left = attempt.deadline.saturating_sub(core.now());
         let retry_ms = std::mem::take(&mut self.retry_ms);
         let error = if std::mem::take(&mut self.lost) {
-            WireError::AnswerLost
+            WireError::ResponseLost
         } else {
             WireError::Overloaded { retry_ms }
         };
@@ -251,7 +251,7 @@ impl<'l> List<'l> {
         attempt: &mut Attempt,
         (body, checks): (&Bytes, usize),
         waiting: Waiting<'l>,
-    ) -> Result<ResponseBody, CheckError> {
+    ) -> Result<ResponseBody, Error> {
         let core = self.core;
         match self.hedging {
             Hedging::Peeks => core.finish_peek(attempt, (body, checks), waiting).await,
@@ -268,7 +268,8 @@ impl<'l> List<'l> {
             let encoded = self.checks.get(n).map(|check| check.encode(&mut room));
             match encoded {
                 Some(Ok(ask)) => {
-                    if checks == BATCH_MAX || asks.len().saturating_add(ask.len()) > ASKS_BYTES_MAX
+                    if checks == MAX_BATCH_SIZE
+                        || asks.len().saturating_add(ask.len()) > ASKS_BYTES_MAX
                     {
                         break;
                     }
@@ -295,11 +296,11 @@ impl<'l> List<'l> {
         &self,
         chunk: Chunk,
         attempt: &Attempt,
-        answer: Result<ResponseBody, CheckError>,
+        answer: Result<ResponseBody, Error>,
         answers: &mut Vec<Told>,
     ) {
         let mut fitting = Vec::new();
-        let mut otherwise = CheckError::UnexpectedAnswer;
+        let mut otherwise = Error::UnexpectedResponse;
         match answer {
             Ok(ResponseBody::Decisions(list)) if list.len() == chunk.checks => fitting = list,
             Ok(other) => otherwise = unfitting(other),
@@ -337,7 +338,7 @@ impl<'l> List<'l> {
 }
 
 /// A queued frame; none if it would be empty.
-type Queued<'a> = Result<Option<Waiting<'a>>, CheckError>;
+type Queued<'a> = Result<Option<Waiting<'a>>, Error>;
 
 /// The checks of one frame.
 struct Chunk {
@@ -345,7 +346,7 @@ struct Chunk {
     /// Checks in `body`.
     checks: usize,
     /// Each check's number in the list, and why it is not in `body` if it is not.
-    places: Vec<(usize, Option<CheckError>)>,
+    places: Vec<(usize, Option<Error>)>,
     /// Where the first one belongs; the others belong to the same owner.
     aim: Option<Aim>,
 }

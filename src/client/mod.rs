@@ -74,29 +74,29 @@ mod watch;
 
 pub use crate::limiter::policy::{Limit, LimitError, Limits};
 pub use crate::protocol::admin::{
-    HandOff, HotKey, HotKeys, Inspected, InspectedLimit, NodeCommand, NodeLoad, Owner, PolicyFile,
-    PolicyLine, Ring, RingNode, Status,
+    ActivePolicies, HandOff, HotKey, HotKeys, KeyInspection, KeyOwner, LimitInspection,
+    NodeCommand, NodeLoad, NodeStatus, PolicySummary, RingNode, RingStatus,
 };
 pub use crate::protocol::replicas::{
-    ReplicaLink, ReplicaSet, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
+    ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
 };
 pub use crate::transport::{CertError, Role, tls::Credentials};
 pub use admin::Admin;
-pub use all::{ALL_MAX, AllDecision};
+pub use all::{AtomicDecision, MAX_ATOMIC_CHECKS};
 #[cfg(feature = "server")]
 pub(crate) use batch::deadline_slack;
 pub use builder::{
-    Builder, CONNECTIONS_DEFAULT, CONNECTIONS_MAX, DENIALS_DEFAULT, DENIALS_MAX,
-    WAITING_MAX_DEFAULT,
+    ClientBuilder, DEFAULT_CONNECTIONS, DEFAULT_DENIAL_CACHE_SIZE, DEFAULT_MAX_PENDING,
+    MAX_CONNECTIONS, MAX_DENIAL_CACHE_SIZE,
 };
 pub use call::{CheckCall, CheckFuture};
 pub use check::Check;
 pub use client::Client;
 #[cfg(feature = "server")]
-pub(crate) use dial::Greeting;
-pub use error::{CheckError, ConnectError};
+pub(crate) use dial::Handshake;
+pub use error::{ConnectError, Error};
 #[cfg(feature = "tower")]
 pub use layer::{RateLimit, RateLimitFuture, RateLimitLayer};
-pub use reservation::{RESERVATION_TTL_DEFAULT, Reservation, ReserveCall, Reserved};
+pub use reservation::{DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved};
 pub use seed::Seed;
-pub use settings::{DEADLINE_DEFAULT, Hedging, OnUnavailable, ResendLost, Routing};
+pub use settings::{DEFAULT_TIMEOUT, Hedging, OnUnavailable, RetryPolicy, Routing};

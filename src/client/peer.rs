@@ -1,7 +1,7 @@
 //! A node's way to another node: the requests that it passes on, over one connection with one
 //! stream, in the same frames as a client's.
 //!
-//! Everything is bounded: the checks that wait at once by a [`Backlog`], each by its deadline. A
+//! Everything is bounded: the checks that wait at once by a [`PeerBacklog`], each by its deadline. A
 //! lost connection is made again in the background, and while there is none because an attempt
 //! failed, requests are turned away at once.
 
@@ -19,11 +19,11 @@ use tokio::task::JoinSet;
 
 use super::attempt::Attempt;
 use super::clock::Clock;
-use super::dial::{Dialer, Greeting, REDIAL_WAIT_MAX, Session};
-use super::error::{CheckError, ConnectError};
+use super::dial::{Dialer, Handshake, REDIAL_WAIT_MAX, Session};
+use super::error::{ConnectError, Error};
 use super::health::{Health, Turned};
 use super::lane::Lane;
-use super::peer_request::PeerRequest;
+use super::peer_request::EncodedRequest;
 use super::quiet::{QUIET, quiet};
 use super::seed::Seed;
 use super::stream::{Spread, StreamEnd, read_answers, write_requests};
@@ -31,7 +31,7 @@ use super::timekeeper::Timekeeper;
 use super::waiters::Outcome;
 use super::waiting::Waiting;
 use crate::protocol::client::ResponseBody;
-use crate::transport::{Backoff, CloseCode, LogPace, with_causes};
+use crate::transport::{Backoff, CloseCode, ConnectionLog, error_chain};
 use crate::types::NodeId;
 
 /// An attempt to connect that has taken so long has lost its first packet, which was sent before the
@@ -40,23 +40,23 @@ const STALE_AFTER: Duration = Duration::from_millis(100);
 
 /// How connections to peers are made.
 #[derive(Debug, Clone)]
-pub(crate) struct PeerSetup {
+pub(crate) struct PeerClientConfig {
     /// The node's certificate, and the protocol to speak.
     pub(crate) config: ClientConfig,
     /// The first words.
-    pub(crate) greeting: Greeting,
+    pub(crate) handshake: Handshake,
     /// The address that packets come from; any unless told.
-    pub(crate) from: Option<IpAddr>,
+    pub(crate) bind_ip: Option<IpAddr>,
 }
 
 /// The checks that wait for one peer, whichever worker asks it.
 #[derive(Debug)]
-pub(crate) struct Backlog {
+pub(crate) struct PeerBacklog {
     checks: AtomicUsize,
     checks_max: usize,
 }
 
-impl Backlog {
+impl PeerBacklog {
     /// Nothing waits yet. Requests come in, each as a whole, while fewer than `checks_max` checks wait.
     pub(crate) const fn new(checks_max: usize) -> Self {
         Self {
@@ -70,18 +70,18 @@ impl Backlog {
 #[derive(Debug)]
 pub(crate) struct PeerClient {
     line: Arc<Line>,
-    backlog: Arc<Backlog>,
+    backlog: Arc<PeerBacklog>,
     _tasks: JoinSet<()>,
 }
 
 impl PeerClient {
     /// A connection to the node at `address` (`host:port`), which is made in the background; requests
     /// wait for it, in the node's `backlog`. Must be called inside the tokio runtime that is to run it.
-    pub(crate) fn new(address: &str, setup: PeerSetup, backlog: Arc<Backlog>) -> Self {
-        let PeerSetup {
+    pub(crate) fn new(address: &str, setup: PeerClientConfig, backlog: Arc<PeerBacklog>) -> Self {
+        let PeerClientConfig {
             config,
-            greeting,
-            from,
+            handshake: greeting,
+            bind_ip: from,
         } = setup;
         let line = Arc::new(Line {
             lane: Lane::new(backlog.checks_max),
@@ -116,7 +116,7 @@ impl PeerClient {
 
     /// Says that the peer lives, or has just begun to: if there is no connection one is made at once,
     /// and requests wait for it.
-    pub(crate) fn hurry(&self) {
+    pub(crate) fn reconnect_now(&self) {
         if self.line.lane.health() != Health::Up {
             self.line.lane.retry();
             self.line.reachable.notify_one();
@@ -135,14 +135,13 @@ impl PeerClient {
     /// Cancel safe: a dropped request is not sent, if it was not yet, and its answer is dropped.
     ///
     /// # Errors
-    /// [`CheckError::Overloaded`] if too much waits for this peer; when awaited, any other one that
+    /// [`Error::Overloaded`] if too much waits for this peer; when awaited, any other one that
     /// is not the node's own answer.
     pub(crate) fn request(
         &self,
-        request: PeerRequest,
+        request: EncodedRequest,
         after: Duration,
-    ) -> Result<impl Future<Output = Result<ResponseBody, CheckError>> + Send + use<>, CheckError>
-    {
+    ) -> Result<impl Future<Output = Result<ResponseBody, Error>> + Send + use<>, Error> {
         let counted = Counted::enter(&self.backlog, request.checks)?;
         let line = Arc::clone(&self.line);
         Ok(async move {
@@ -173,17 +172,12 @@ struct Line {
 }
 
 impl Line {
-    fn enter(
-        &self,
-        body: &Bytes,
-        checks: usize,
-        deadline: Duration,
-    ) -> Result<Waiting<'_>, CheckError> {
+    fn enter(&self, body: &Bytes, checks: usize, deadline: Duration) -> Result<Waiting<'_>, Error> {
         let entered = self.lane.request(body, checks, deadline, None);
         let waiter = entered.map_err(|turned| match turned {
-            Turned::Full => CheckError::Overloaded,
-            Turned::Down(error) => CheckError::Unreachable(error),
-            Turned::Doubted | Turned::Vacant | Turned::Closed => CheckError::Closed,
+            Turned::Full => Error::Overloaded,
+            Turned::Down(error) => Error::Unreachable(error),
+            Turned::Doubted | Turned::Vacant | Turned::Closed => Error::Closed,
         })?;
         self.timekeeper.watch(deadline);
         Ok(Waiting::new(&self.lane, waiter))
@@ -215,7 +209,7 @@ impl Line {
     /// Keeps the connection up, for ever.
     async fn run(&self, dialer: &Dialer) {
         let mut backoff = Backoff::up_to(REDIAL_WAIT_MAX);
-        let mut log_pace = LogPace::default();
+        let mut log_pace = ConnectionLog::default();
         loop {
             match self.connect(dialer).await {
                 Ok(session) => {
@@ -227,7 +221,7 @@ impl Line {
                     }
                     match cause {
                         Some(cause) => log_pace.lost(self.clock.now(), address, &cause),
-                        None => log_pace.ended(self.clock.now(), address),
+                        None => log_pace.closed_by_peer(self.clock.now(), address),
                     }
                 }
                 Err(error) => {
@@ -237,7 +231,7 @@ impl Line {
             }
             tokio::select! {
                 // Both arms are cancel safe.
-                () = tokio::time::sleep(backoff.next_wait()) => {}
+                () = tokio::time::sleep(backoff.next_delay()) => {}
                 () = self.reachable.notified() => {}
             }
         }
@@ -256,10 +250,10 @@ impl Line {
         let end = tokio::select! {
             // Whichever ends, the stream has.
             end = write_requests((now, || Spread::Several), &self.lane, &mut send) => {
-                Some(with_causes(&end))
+                Some(error_chain(&end))
             }
             end = read_answers(now, &self.lane, &mut receive, session.read) => {
-                (!matches!(end, StreamEnd::Finished)).then(|| with_causes(&end))
+                (!matches!(end, StreamEnd::Finished)).then(|| error_chain(&end))
             }
             () = quiet(&connection, || self.lane.is_owed(), |_| {}) => Some(QUIET.to_owned()),
         };
@@ -280,19 +274,19 @@ impl Drop for CloseWithTask {
 
 /// Checks that are counted until this is dropped.
 struct Counted {
-    backlog: Arc<Backlog>,
+    backlog: Arc<PeerBacklog>,
     checks: usize,
 }
 
 impl Counted {
-    fn enter(backlog: &Arc<Backlog>, checks: usize) -> Result<Self, CheckError> {
+    fn enter(backlog: &Arc<PeerBacklog>, checks: usize) -> Result<Self, Error> {
         let before = backlog.checks.fetch_add(checks, Ordering::Relaxed);
         let counted = Self {
             backlog: Arc::clone(backlog),
             checks,
         };
         if before >= backlog.checks_max {
-            return Err(CheckError::Overloaded);
+            return Err(Error::Overloaded);
         }
         Ok(counted)
     }

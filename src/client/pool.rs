@@ -183,7 +183,7 @@ impl Core {
 
     fn tell_calls(&self, known: &Known) {
         let mut places = known.places();
-        if self.shape.routing == Routing::Others && !places.is_empty() {
+        if self.shape.routing == Routing::NonOwners && !places.is_empty() {
             // The node behind the owner, by id, is another one if there is one.
             places.rotate_left(1);
         }

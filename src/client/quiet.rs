@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quinn::Connection;
 
-use crate::transport::endpoint::probe;
+use crate::transport::endpoint::send_probe;
 
 /// Why a connection to such a node is given up.
 pub(super) const QUIET: &str = "the node acknowledges nothing";
@@ -37,7 +37,7 @@ pub(super) async fn quiet(connection: &Connection, owes: impl Fn() -> bool, tell
         let was_suspect = ear.is_suspect();
         let (heard, said) = (stats.udp_rx.datagrams, stats.udp_tx.datagrams);
         if ear.look(heard, said, &owes) {
-            probe(connection);
+            send_probe(connection);
         }
         if ear.is_suspect() != was_suspect {
             tell(ear.is_suspect());

@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use super::check::Check;
 use super::client::Client;
 use super::core::Core;
-use super::error::{CheckError, unfitting};
+use super::error::{Error, unfitting};
 use super::turn::Turn;
-use crate::protocol::client::{RequestBody, ResponseBody, Target};
+use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::types::{Decision, ReservationId};
 
 /// How long a reservation stays open unless told.
-pub const RESERVATION_TTL_DEFAULT: Duration = Duration::from_secs(60);
+pub const DEFAULT_RESERVATION_TTL: Duration = Duration::from_secs(60);
 
 /// A reservation to be awaited; see [`Client::reserve`].
 #[derive(Clone)]
@@ -54,18 +54,18 @@ impl<'a> ReserveCall<'a> {
             policy,
             key,
             estimate,
-            ttl: RESERVATION_TTL_DEFAULT,
+            ttl: DEFAULT_RESERVATION_TTL,
         }
     }
 
     /// How long it may stay open, at most a day: a longer time is cut to that.
-    /// [`RESERVATION_TTL_DEFAULT`] unless told. What is settled later stays counted in full.
+    /// [`DEFAULT_RESERVATION_TTL`] unless told. What is settled later stays counted in full.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    async fn reserve(self) -> Result<Reserved, CheckError> {
+    async fn reserve(self) -> Result<Reserved, Error> {
         let (client, estimate, ttl) = (self.client.clone(), self.estimate, self.ttl);
         let (policy, key) = (self.policy.to_owned(), self.key.to_owned());
         let asked = async move {
@@ -98,7 +98,7 @@ impl<'a> ReserveCall<'a> {
 /// A request that was begun. Dropped, it goes on, and what it reserves is given back: nobody works by that.
 struct Asked<'a> {
     client: &'a Client,
-    call: Fuse<BoxFuture<'static, Result<Reserved, CheckError>>>,
+    call: Fuse<BoxFuture<'static, Result<Reserved, Error>>>,
 }
 
 impl Drop for Asked<'_> {
@@ -116,7 +116,7 @@ impl Drop for Asked<'_> {
 }
 
 impl<'a> IntoFuture for ReserveCall<'a> {
-    type Output = Result<Reserved, CheckError>;
+    type Output = Result<Reserved, Error>;
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
@@ -130,7 +130,7 @@ pub(super) async fn reserve_one(
     deadline: Duration,
     check: &Check<'_>,
     ttl: Duration,
-) -> Result<(Decision, Option<u64>), CheckError> {
+) -> Result<(Decision, Option<u64>), Error> {
     let (aim, now) = (core.aim(check), core.now());
     if let Some(denial) = core.denial(check, aim, now) {
         // A loop around it is to let the client's own tasks run too.
@@ -139,7 +139,7 @@ pub(super) async fn reserve_one(
     }
     let asked = core.denials.asked(now);
     let body = RequestBody::Reserve {
-        ask: check.ask()?,
+        check: check.ask()?,
         ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
     };
     match core.request(aim, &body, deadline).await? {
@@ -206,9 +206,9 @@ impl Reservation {
     /// `tokio::spawn(async move { reservation.settle(used).await })`.
     ///
     /// # Errors
-    /// [`CheckError::Refused`] with [`UnknownReservation`](crate::WireError::UnknownReservation) if
+    /// [`Error::Refused`] with [`UnknownReservation`](crate::WireError::UnknownReservation) if
     /// it has expired, or an earlier call has ended it; else as for a check.
-    pub async fn settle(&self, actual: u64) -> Result<(), CheckError> {
+    pub async fn settle(&self, actual: u64) -> Result<(), Error> {
         let body = RequestBody::Settle {
             target: self.target(),
             reservation: self.id.0,
@@ -221,7 +221,7 @@ impl Reservation {
     ///
     /// # Errors
     /// As for [`Reservation::settle`].
-    pub async fn cancel(&self) -> Result<(), CheckError> {
+    pub async fn cancel(&self) -> Result<(), Error> {
         let body = RequestBody::Cancel {
             target: self.target(),
             reservation: self.id.0,
@@ -230,17 +230,17 @@ impl Reservation {
     }
 
     /// Has `body` sent, after which so much is to stay counted.
-    async fn end(&self, actual: u64, body: &RequestBody<'_>) -> Result<(), CheckError> {
+    async fn end(&self, actual: u64, body: &RequestBody<'_>) -> Result<(), Error> {
         *self.open.lock() = Some(actual);
         let answer = self.client.give_back(&self.policy, &self.key, body).await;
-        if let Ok(()) | Err(CheckError::Refused(WireError::UnknownReservation)) = answer {
+        if let Ok(()) | Err(Error::Refused(WireError::UnknownReservation)) = answer {
             *self.open.lock() = None;
         }
         answer
     }
 
-    fn target(&self) -> Target<'_> {
-        Target::named(&self.policy, &self.key)
+    fn target(&self) -> PolicyKey<'_> {
+        PolicyKey::named(&self.policy, &self.key)
     }
 }
 
@@ -254,7 +254,7 @@ impl Drop for Reservation {
         let [policy, key] = [&mut self.policy, &mut self.key].map(std::mem::take);
         self.client.begin(async move {
             let body = RequestBody::Settle {
-                target: Target::named(&policy, &key),
+                target: PolicyKey::named(&policy, &key),
                 reservation,
                 actual,
             };

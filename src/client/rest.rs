@@ -1,7 +1,7 @@
 //! Calls that were turned away come again a little later: how long they rest, and who wakes them.
 //!
 //! A node that answers [`WireError::Overloaded`] has counted nothing and says when to come back; a
-//! slot that moves has a new owner by then. One that answers [`WireError::AnswerLost`] may have counted,
+//! slot that moves has a new owner by then. One that answers [`WireError::ResponseLost`] may have counted,
 //! so that only a check is sent again, and at most [`LOST_RESENDS_MAX`] times. A call is sent again after
 //! the time it was told, a little more at random so that all who were turned away do not come back at
 //! once, twice as long at each further time, and only if its deadline leaves the time. Invariant: a call
@@ -59,7 +59,7 @@ impl Rests {
     pub(super) const fn is_for(self, error: &WireError) -> bool {
         let may = match error {
             WireError::Overloaded { .. } => true,
-            WireError::AnswerLost => self.resends > 0,
+            WireError::ResponseLost => self.resends > 0,
             _ => false,
         };
         may && self.rested < RESTS_MAX
@@ -197,11 +197,11 @@ mod tests {
         let mut rests = Rests::of(true);
         for n in 0..LOST_RESENDS_MAX {
             let lost = Duration::from_millis(u64::from(LOST_RETRY_MS << n));
-            assert_eq!(rests.next(&WireError::AnswerLost, left, 0.0), Some(lost));
+            assert_eq!(rests.next(&WireError::ResponseLost, left, 0.0), Some(lost));
         }
-        assert_eq!(rests.next(&WireError::AnswerLost, left, 0.0), None);
+        assert_eq!(rests.next(&WireError::ResponseLost, left, 0.0), None);
         assert_eq!(
-            Rests::of(false).next(&WireError::AnswerLost, left, 0.0),
+            Rests::of(false).next(&WireError::ResponseLost, left, 0.0),
             None
         );
     }

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use super::seed::Seed;
-use crate::protocol::routes::{NOBODY, ReplicaRoutes};
-use crate::types::{HOLDERS_TOLD, NodeId, SLOT_COUNT, Slot};
+use crate::protocol::routes::{NO_INDEX, ReplicaRoutes};
+use crate::types::{MAX_ADVERTISED_REPLICAS, NodeId, SLOT_COUNT, Slot};
 
 /// See the module.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) struct RouteCache {
 
 /// Who holds a slot, by their places in [`RouteCache::nodes`]: its owner, then those who would take it
 /// over, the next one first.
-pub(super) type Holding = [Option<u16>; HOLDERS_TOLD];
+pub(super) type Holding = [Option<u16>; MAX_ADVERTISED_REPLICAS];
 
 /// A node, and where it says that it can be reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -173,7 +173,7 @@ fn holders(routes: &ReplicaRoutes) -> Result<Vec<Holding>, BadRoutes> {
         let mut holding = Holding::default();
         for (place, told) in holding.iter_mut().zip(set.ok_or(BadRoutes::Missing)?) {
             *place = match *told {
-                NOBODY => None,
+                NO_INDEX => None,
                 told if usize::from(told) < routes.nodes.len() => Some(told),
                 _missing => return Err(BadRoutes::Missing),
             };
@@ -197,12 +197,12 @@ mod tests {
             node,
             address: format!("node-{node}.example:7400"),
         });
-        let sets = places.chain([NOBODY]);
+        let sets = places.chain([NO_INDEX]);
         ReplicaRoutes {
             tag,
             policies: 1,
             nodes: nodes.collect(),
-            sets: sets.map(|place| [place, NOBODY, NOBODY]).collect(),
+            sets: sets.map(|place| [place, NO_INDEX, NO_INDEX]).collect(),
             runs: runs.to_vec(),
         }
     }
@@ -246,7 +246,7 @@ mod tests {
             assert_eq!(owner(&cache, 9), Some(7));
         }
         let mut missing = routes(6, &[8], &[(4096, 0)]);
-        missing.sets[0] = [0, NOBODY, 1];
+        missing.sets[0] = [0, NO_INDEX, 1];
         assert_eq!(cache.accept(&missing), Err(BadRoutes::Missing));
     }
 

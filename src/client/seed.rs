@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::ConnectError;
-use crate::types::host_and_port;
+use crate::types::parse_host_port;
 
 /// Longest wait for a name to be resolved: one question to a name server that is not answered.
 const RESOLVE_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -47,16 +47,16 @@ impl From<&String> for Seed {
 impl Seed {
     /// Itself, if it is of the form `host:port`.
     pub(super) fn checked(self) -> Result<Self, ConnectError> {
-        match host_and_port(&self.text) {
+        match parse_host_port(&self.text) {
             Some(_) => Ok(self),
-            None => Err(ConnectError::BadSeed { seed: self.text }),
+            None => Err(ConnectError::InvalidSeed { seed: self.text }),
         }
     }
 
     /// Its addresses now, each with the name that the node's certificate must be for.
     pub(super) async fn resolve(self) -> Result<Vec<(SocketAddr, Arc<str>)>, ConnectError> {
-        let Some((host, port)) = host_and_port(&self.text) else {
-            return Err(ConnectError::BadSeed {
+        let Some((host, port)) = parse_host_port(&self.text) else {
+            return Err(ConnectError::InvalidSeed {
                 seed: self.text.clone(),
             });
         };

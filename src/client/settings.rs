@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use super::dial::REDIAL_WAIT_MAX;
-use super::error::CheckError;
+use super::error::Error;
 use crate::types::{Decision, Source};
 
 /// Default deadline of a call: far more than a healthy node needs, and short enough that callers do
 /// not pile up behind one that is not.
-pub const DEADLINE_DEFAULT: Duration = Duration::from_millis(500);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a call is answered that no node decides: none can be reached, none answers in time, or the one asked
-/// fails or has too much to do (see [`CheckError::is_unavailable`]).
+/// fails or has too much to do (see [`Error::is_unavailable`]).
 ///
 /// A node that answers without the key's counts, since their owner is down or they may be lost, does decide:
 /// as the policy's `on_failure` says, which is to deny unless told. This changes nothing of that. **To fail
@@ -19,7 +19,7 @@ pub const DEADLINE_DEFAULT: Duration = Duration::from_millis(500);
 ///
 /// Mistakes, such as an unknown policy, are errors whatever it says. A client that outlives its runtime can
 /// ask nobody any more: all its calls are answered like this then, and the log says why
-/// ([`CheckError::Closed`]).
+/// ([`Error::Closed`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum OnUnavailable {
     /// The error, so that the caller decides. The default.
@@ -37,14 +37,14 @@ pub enum OnUnavailable {
 /// lets more through. Refunds, settlements and everything else are never sent twice. The same goes for a
 /// node that says that it lost its answer, as it may while its slots move: up to twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum ResendLost {
+pub enum RetryPolicy {
     /// Once, on another connection, if there is one before the deadline; and if that one turns out
     /// to be dead too, as after a restart of the whole cluster, on one that is known to live. The
     /// default.
     #[default]
-    Once,
-    /// Never: the call ends with [`CheckError::ConnectionLost`].
-    Never,
+    AtLeastOnce,
+    /// Never: the call ends with [`Error::ConnectionLost`].
+    AtMostOnce,
 }
 
 /// Whether what has no answer for longer than usual is asked of a second node too, and the first
@@ -72,7 +72,7 @@ pub enum Routing {
     /// The seeds only, as a client that knows nothing of owners; they pass checks on.
     Seeds,
     /// A node that is not the owner, where there is one: to measure what passing on costs.
-    Others,
+    NonOwners,
 }
 
 /// Settings of calls; each clone of a client has its own.
@@ -80,16 +80,16 @@ pub enum Routing {
 pub(super) struct Settings {
     pub(super) deadline: Duration,
     pub(super) on_unavailable: OnUnavailable,
-    pub(super) resend_lost: ResendLost,
+    pub(super) resend_lost: RetryPolicy,
     pub(super) hedging: Hedging,
 }
 
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            deadline: DEADLINE_DEFAULT,
+            deadline: DEFAULT_TIMEOUT,
             on_unavailable: OnUnavailable::default(),
-            resend_lost: ResendLost::default(),
+            resend_lost: RetryPolicy::default(),
             hedging: Hedging::default(),
         }
     }
@@ -99,8 +99,8 @@ impl Settings {
     /// How often a check may be sent.
     pub(super) const fn sends(self) -> u8 {
         match self.resend_lost {
-            ResendLost::Once => 2,
-            ResendLost::Never => 1,
+            RetryPolicy::AtLeastOnce => 2,
+            RetryPolicy::AtMostOnce => 1,
         }
     }
 
@@ -110,10 +110,7 @@ impl Settings {
     }
 
     /// The answer to a call that ended so.
-    pub(super) fn settle_for(
-        self,
-        outcome: Result<Decision, CheckError>,
-    ) -> Result<Decision, CheckError> {
+    pub(super) fn settle_for(self, outcome: Result<Decision, Error>) -> Result<Decision, Error> {
         match (outcome, self.on_unavailable) {
             (Err(error), OnUnavailable::Allow) if error.is_unavailable() => Ok(degraded(true)),
             (Err(error), OnUnavailable::Deny) if error.is_unavailable() => Ok(degraded(false)),
@@ -143,13 +140,13 @@ mod tests {
     #[test]
     fn on_unavailable_answers_what_nobody_could_decide_and_nothing_else() {
         let unavailable = [
-            CheckError::Overloaded,
-            CheckError::ConnectionLost,
-            CheckError::Refused(WireError::Unavailable),
-            CheckError::Refused(WireError::StorageFailed),
-            CheckError::Refused(WireError::Overloaded { retry_ms: 5 }),
+            Error::Overloaded,
+            Error::ConnectionLost,
+            Error::Refused(WireError::Unavailable),
+            Error::Refused(WireError::StorageFailed),
+            Error::Refused(WireError::Overloaded { retry_ms: 5 }),
         ];
-        let mistake = CheckError::Refused(WireError::RequestLimitsOff);
+        let mistake = Error::Refused(WireError::InlineLimitsDisabled);
         let decided = Decision::new(true, 5, 4, Source::Owner);
         for (on_unavailable, allowed) in [
             (OnUnavailable::Error, None),

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::attempt::{Again, Attempt};
 use super::batch::{Trip, Whom};
 use super::core::Core;
-use super::error::CheckError;
+use super::error::Error;
 use super::health::{Doubt, Health, Turned};
 use super::lane::Lane;
 use super::place::Place;
@@ -85,7 +85,7 @@ impl Core {
         attempt: &Attempt,
         ask: &[u8],
         waker: &Waker,
-    ) -> Result<Waiting<'_>, CheckError> {
+    ) -> Result<Waiting<'_>, Error> {
         self.enter(attempt, |lane, whom, doubt| {
             let trip = Trip {
                 whom,
@@ -102,7 +102,7 @@ impl Core {
         attempt: &Attempt,
         body: &Bytes,
         checks: usize,
-    ) -> Result<Waiting<'_>, CheckError> {
+    ) -> Result<Waiting<'_>, Error> {
         let deadline = attempt.deadline;
         self.enter(attempt, |lane, _whom, doubt| {
             lane.request(body, checks, deadline, doubt)
@@ -115,7 +115,7 @@ impl Core {
         attempt: &mut Attempt,
         body: &Bytes,
         checks: usize,
-    ) -> Result<ResponseBody, CheckError> {
+    ) -> Result<ResponseBody, Error> {
         let waiting = self.queue_request(attempt, body, checks)?;
         self.finish(attempt, body, checks, waiting).await
     }
@@ -127,7 +127,7 @@ impl Core {
         body: &Bytes,
         checks: usize,
         mut waiting: Waiting<'a>,
-    ) -> Result<ResponseBody, CheckError> {
+    ) -> Result<ResponseBody, Error> {
         loop {
             let outcome = (&mut waiting).await;
             match attempt.again(self, waiting.node(), &outcome) {
@@ -146,13 +146,13 @@ impl Core {
         &self,
         attempt: &Attempt,
         enter: impl Fn(&Lane, Whom, Option<Doubt>) -> Result<WaiterId, Turned>,
-    ) -> Result<Waiting<'_>, CheckError> {
+    ) -> Result<Waiting<'_>, Error> {
         if self.closed.load(Ordering::Relaxed) {
             // What gives permits back may come from a call that is dropped as the program ends.
             if !attempt.gives_back {
                 self.tell_closed();
             }
-            return Err(CheckError::Closed);
+            return Err(Error::Closed);
         }
         let holders = self.holders(attempt.slot);
         let owner = holders.owner();
@@ -203,12 +203,10 @@ impl Core {
             }
         }
         Err(match entry.turned {
-            Turned::Down(error) => CheckError::Unreachable(error),
-            Turned::Closed if self.closed.load(Ordering::Relaxed) => CheckError::Closed,
+            Turned::Down(error) => Error::Unreachable(error),
+            Turned::Closed if self.closed.load(Ordering::Relaxed) => Error::Closed,
             // All are full, or have changed while they were looked at: the next call finds one.
-            Turned::Full | Turned::Doubted | Turned::Vacant | Turned::Closed => {
-                CheckError::Overloaded
-            }
+            Turned::Full | Turned::Doubted | Turned::Vacant | Turned::Closed => Error::Overloaded,
         })
     }
 

@@ -19,7 +19,7 @@ use super::place::{Place, Spoken};
 use super::route_cache::BadRoutes;
 use crate::protocol::client::{RequestBody, Response, ResponseBody};
 use crate::protocol::error::WireError;
-use crate::protocol::frame::{self, FRAME_BYTES_MAX, FrameBuffer};
+use crate::protocol::frame::{self, FrameBuffer, MAX_FRAME_BYTES};
 use crate::protocol::routes::ReplicaRoutes;
 use crate::transport::Backoff;
 
@@ -72,7 +72,7 @@ pub(super) async fn watch_routes(core: Arc<Core>, dialer: Arc<Dialer>) {
             cut_off.clear();
         }
         turn = turn.wrapping_add(1);
-        tokio::time::sleep(backoff.next_wait()).await;
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
@@ -131,7 +131,7 @@ async fn watch_on(core: &Core, spoken: &Spoken, backoff: &mut Backoff) -> WatchE
             return error.into();
         }
         if routes.tag == known && core.now().saturating_sub(asked_at) < SAME_ROUTES_EVERY {
-            tokio::time::sleep(backoff.next_wait()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         } else {
             backoff.reset();
         }
@@ -162,7 +162,7 @@ async fn ask(
                 | ResponseBody::Retired => return Err(WatchEnd::Garbled),
             }
         }
-        match recv.read_chunk(FRAME_BYTES_MAX, true).await {
+        match recv.read_chunk(MAX_FRAME_BYTES, true).await {
             Ok(Some(chunk)) => frames.push(&chunk.bytes),
             Ok(None) | Err(_) => return Err(WatchEnd::Lost),
         }

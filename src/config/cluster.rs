@@ -11,10 +11,10 @@ use super::diagnostic::{Diagnostic, Severity};
 use super::node::NodeConfig;
 use super::node_file::{Origin, count};
 use super::reader::{Found, Reader, Table};
-use crate::types::{WEIGHT_MAX, host_and_port};
+use crate::types::{MAX_WEIGHT, parse_host_port};
 
 /// Bounds of `weight`.
-const WEIGHT: RangeInclusive<u64> = 1..=WEIGHT_MAX as u64;
+const WEIGHT: RangeInclusive<u64> = 1..=MAX_WEIGHT as u64;
 
 /// Bounds of `hand_off_bytes_per_second`: below it a hand-off takes hours.
 const HAND_OFF_BYTES: RangeInclusive<u64> = 64 << 10..=16 << 30;
@@ -208,7 +208,7 @@ fn address(text: &str) -> Result<(&str, u16), Wrong> {
         let is_name = !text.is_empty() && !text.contains(char::is_whitespace);
         return Err(if is_name { Wrong::NoPort } else { Wrong::Form });
     }
-    host_and_port(text)
+    parse_host_port(text)
         .filter(|(host, _)| !host.contains(['/', ' ', ',']))
         .ok_or(Wrong::Form)
 }
@@ -226,7 +226,7 @@ impl NodeConfig {
     /// Where other nodes and clients are told to reach this node: `advertise`, or `listen` if that
     /// is one address. `None`: nowhere, so that no other node can join. A port of 0 stands for the
     /// one that the node gets.
-    pub fn advertised(&self) -> Option<String> {
+    pub fn advertised_address(&self) -> Option<String> {
         let listen = (!self.listen.ip().is_unspecified()).then(|| self.listen.to_string());
         self.cluster.advertise.clone().or(listen)
     }
@@ -248,7 +248,7 @@ impl NodeConfig {
             let hint = "the first node is started with --create, all others with --join";
             found.push(error(place, message, hint));
         }
-        if self.advertised().is_none() {
+        if self.advertised_address().is_none() {
             let listen = self.listen;
             let message = format!(
                 "a node that joins must be reached by others, and `listen` is {listen}, which leads nobody to it"
@@ -256,7 +256,7 @@ impl NodeConfig {
             let hint = "set `advertise`, or --advertise HOST:PORT, to its name or address";
             found.push(error(origin.listen.as_ref(), &message, hint));
         }
-        if let Some(advertised) = self.advertised()
+        if let Some(advertised) = self.advertised_address()
             && is_loopback(&advertised) == Some(true)
             && let Some(far) = join.iter().find(|other| is_loopback(other) == Some(false))
         {

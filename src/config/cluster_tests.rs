@@ -1,4 +1,4 @@
-use super::super::diagnostic::{Checked, ConfigError};
+use super::super::diagnostic::{ConfigError, Validated};
 use super::super::node_file::read_node;
 use super::super::overrides::NodeOverrides;
 use super::super::source::Source;
@@ -14,7 +14,7 @@ fn mistakes(text: &str) -> Vec<String> {
 
 fn told(diagnostics: &[Diagnostic]) -> Vec<String> {
     let told = diagnostics.iter().map(|it| {
-        let place = it.place.as_ref();
+        let place = it.location.as_ref();
         let place = place.map_or_else(
             || it.file.clone(),
             |it| format!("{}:{}", it.line, it.column),
@@ -68,7 +68,7 @@ fn load(in_use: bool, set: impl FnOnce(&mut NodeOverrides)) -> Result<Vec<String
     };
     set(&mut overrides);
     match NodeConfig::load(overrides) {
-        Ok(Checked { warnings, .. }) => Ok(told(&warnings)),
+        Ok(Validated { warnings, .. }) => Ok(told(&warnings)),
         Err(ConfigError::Invalid { diagnostics, .. }) => Err(told(&diagnostics)),
         Err(other) => panic!("{other}"),
     }
@@ -201,6 +201,6 @@ fn what_is_advertised_is_what_is_listened_on_unless_that_is_nobodys() {
             ..NodeConfig::default()
         };
         config.cluster.advertise = advertise.map(str::to_owned);
-        assert_eq!(config.advertised().as_deref(), expected, "{listen}");
+        assert_eq!(config.advertised_address().as_deref(), expected, "{listen}");
     }
 }

@@ -37,7 +37,7 @@ impl fmt::Display for Severity {
 
 /// Where in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct SourceLocation {
     /// Line, from 1.
     pub line: usize,
     /// Column in characters, from 1.
@@ -57,7 +57,7 @@ pub struct Diagnostic {
     /// The file's name as it was given, or where else the setting came from.
     pub file: String,
     /// Where in the file; absent when the mistake has no one place.
-    pub place: Option<Place>,
+    pub location: Option<SourceLocation>,
     /// What is wrong, with the offending text.
     pub message: String,
     /// What was probably meant, or what to do.
@@ -70,14 +70,14 @@ impl Diagnostic {
     pub(super) fn new(
         severity: Severity,
         file: &str,
-        place: Option<Place>,
+        place: Option<SourceLocation>,
         message: &str,
         hint: Option<&str>,
     ) -> Self {
         Self {
             severity,
             file: file.to_owned(),
-            place,
+            location: place,
             message: printable(message),
             hint: hint.map(printable),
         }
@@ -85,7 +85,7 @@ impl Diagnostic {
 
     /// Leaves the file's line out: what is wrong with policies is logged, and keys stand in their lines.
     pub(super) fn leave_line_out(&mut self) {
-        if let Some(place) = &mut self.place {
+        if let Some(place) = &mut self.location {
             place.excerpt.clear();
             place.underline.clear();
         }
@@ -112,11 +112,11 @@ fn printable(text: &str) -> String {
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:", self.file)?;
-        if let Some(place) = &self.place {
+        if let Some(place) = &self.location {
             write!(f, "{}:{}:", place.line, place.column)?;
         }
         write!(f, " {}: {}", self.severity, self.message)?;
-        if let Some(place) = &self.place
+        if let Some(place) = &self.location
             && !place.underline.is_empty()
         {
             let number = place.line.to_string();
@@ -134,7 +134,7 @@ impl fmt::Display for Diagnostic {
 /// Something read from a file that has no errors, and what looks odd about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Checked<T> {
+pub struct Validated<T> {
     /// What the file says.
     pub value: T,
     /// Warnings, in the file's order; to be logged.
@@ -154,12 +154,12 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The file, or the settings together, have mistakes: all of them, warnings included.
-    #[error("{}", Listing { diagnostics, left_out: *left_out })]
+    #[error("{}", Listing { diagnostics, omitted: *omitted })]
     Invalid {
         /// At most a hundred, in the file's order.
         diagnostics: Vec<Diagnostic>,
         /// How many more there are.
-        left_out: usize,
+        omitted: usize,
     },
 }
 
@@ -173,7 +173,7 @@ impl ConfigError {
     }
 
     /// The same without the file's lines, for a log.
-    pub(crate) fn without_lines(mut self) -> Self {
+    pub(crate) fn without_excerpts(mut self) -> Self {
         if let Self::Invalid { diagnostics, .. } = &mut self {
             diagnostics.iter_mut().for_each(Diagnostic::leave_line_out);
         }
@@ -184,7 +184,7 @@ impl ConfigError {
 /// All diagnostics of a file, one below the other.
 struct Listing<'a> {
     diagnostics: &'a [Diagnostic],
-    left_out: usize,
+    omitted: usize,
 }
 
 impl fmt::Display for Listing<'_> {
@@ -195,7 +195,7 @@ impl fmt::Display for Listing<'_> {
             }
             diagnostic.fmt(f)?;
         }
-        match self.left_out {
+        match self.omitted {
             0 => Ok(()),
             more => write!(f, "\n… and {more} more"),
         }
@@ -208,15 +208,15 @@ pub(super) fn conclude<T>(
     value: T,
     diagnostics: Vec<Diagnostic>,
     left_out: usize,
-) -> Result<Checked<T>, ConfigError> {
+) -> Result<Validated<T>, ConfigError> {
     let is_error = |diagnostic: &Diagnostic| diagnostic.severity == Severity::Error;
     if diagnostics.iter().any(is_error) {
         Err(ConfigError::Invalid {
             diagnostics,
-            left_out,
+            omitted: left_out,
         })
     } else {
-        Ok(Checked {
+        Ok(Validated {
             value,
             warnings: diagnostics,
         })

@@ -30,8 +30,8 @@ use super::keys::Keys;
 use super::limits::{TOP_KEYS, shortened, warn_inner_star};
 use super::reader::{Found, Reader, Table};
 use crate::limiter::descriptors::{
-    DescriptorRule, DescriptorRules, DomainRules, ENTRIES_MAX, EntryMatch, HeaderStyle,
-    KeyTemplate, Then, ValueMatch,
+    DescriptorRule, DescriptorRules, DomainRules, EntryMatch, HeaderStyle, KeyTemplate,
+    MAX_ENTRIES, RuleAction, ValueMatch,
 };
 
 const DOMAIN_KEYS: &[&str] = &["domain", "headers", "rule"];
@@ -114,17 +114,24 @@ fn rule(
     let entries = entries(reader, table);
     let then = then(reader, table, policies);
     let (entries, mut then) = (entries?, then?);
-    if let Then::Limit { key, .. } = &mut then {
+    if let RuleAction::Limit { key, .. } = &mut then {
         *key = template(reader, table, &entries);
     } else if let Some(found) = table.get("key") {
         let message = "`key` means nothing in a rule without `policy`";
         reader.error(&found.span, message, None);
     }
-    Some(DescriptorRule { entries, then })
+    Some(DescriptorRule {
+        entries,
+        action: then,
+    })
 }
 
 /// What the rule says to do, of which exactly one must be there.
-fn then(reader: &mut Reader<'_>, table: &Table<'_>, policies: &BTreeSet<&str>) -> Option<Then> {
+fn then(
+    reader: &mut Reader<'_>,
+    table: &Table<'_>,
+    policies: &BTreeSet<&str>,
+) -> Option<RuleAction> {
     let policy = reader.text(table, "policy");
     if let Some(name) = &policy
         && !policies.contains(name.value)
@@ -137,12 +144,12 @@ fn then(reader: &mut Reader<'_>, table: &Table<'_>, policies: &BTreeSet<&str>) -
     let unlimited = reader.flag(table, "unlimited").unwrap_or_default();
     let blocked = reader.flag(table, "blocked").unwrap_or_default();
     match (table.get("policy"), unlimited, blocked) {
-        (Some(_), false, false) => policy.map(|name| Then::Limit {
+        (Some(_), false, false) => policy.map(|name| RuleAction::Limit {
             policy: name.value.to_owned(),
             key: None,
         }),
-        (None, true, false) => Some(Then::Unlimited),
-        (None, false, true) => Some(Then::Blocked),
+        (None, true, false) => Some(RuleAction::Unlimited),
+        (None, false, true) => Some(RuleAction::Blocked),
         (None, false, false) => {
             missing(reader, table, "`policy`", "add `policy = \"…\"`");
             None
@@ -169,7 +176,7 @@ fn template(
         }
     };
     let keys = entries.iter().map(|entry| entry.key.as_str());
-    if let Some(lacking) = template.lacking(&keys) {
+    if let Some(lacking) = template.first_missing_entry(&keys) {
         let message = format!("`match` has no entry `{}`", shortened(&lacking));
         let span = reader.part(&text.span, &lacking);
         let hint = reader.did_you_mean(&lacking, keys);
@@ -190,8 +197,8 @@ fn entries(reader: &mut Reader<'_>, table: &Table<'_>) -> Option<Vec<EntryMatch>
         DeValue::Array(items) => items.len(),
         _ => return None,
     };
-    if !(1..=ENTRIES_MAX).contains(&count) {
-        let message = format!("`match` has {count} entries; it must have 1 to {ENTRIES_MAX}");
+    if !(1..=MAX_ENTRIES).contains(&count) {
+        let message = format!("`match` has {count} entries; it must have 1 to {MAX_ENTRIES}");
         reader.error(&found.span, message, None);
     }
     let entries: Vec<_> = tables.iter().map(|table| entry(reader, table)).collect();

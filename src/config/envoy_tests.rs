@@ -47,10 +47,10 @@ fn rules_say_what_holds_for_a_descriptor() {
     assert_eq!(edge.headers(), HeaderStyle::Ietf);
     let held = |entries: &[(&str, &str)]| {
         let rule = edge.find(entries)?;
-        let policy = match &rule.then {
-            Then::Limit { policy, .. } => policy.as_str(),
-            Then::Unlimited => "unlimited",
-            Then::Blocked => "blocked",
+        let policy = match &rule.action {
+            RuleAction::Limit { policy, .. } => policy.as_str(),
+            RuleAction::Unlimited => "unlimited",
+            RuleAction::Blocked => "blocked",
         };
         Some((policy, rule.key(entries)))
     };
@@ -158,14 +158,17 @@ fn any_rule() -> impl Strategy<Value = DescriptorRule> {
     ];
     let entry = ("[ab\"{\\\\]{1,3}", value).prop_map(|(key, value)| EntryMatch { key, value });
     let then = prop_oneof![
-        Just(Then::Unlimited),
-        Just(Then::Blocked),
-        prop::option::of("[x\"é]{0,2}\\{\\{\\}\\}").prop_map(|key| Then::Limit {
+        Just(RuleAction::Unlimited),
+        Just(RuleAction::Blocked),
+        prop::option::of("[x\"é]{0,2}\\{\\{\\}\\}").prop_map(|key| RuleAction::Limit {
             policy: "api".into(),
             key: key.map(|key| KeyTemplate::parse(&key).unwrap()),
         }),
     ];
-    (vec(entry, 1..4), then).prop_map(|(entries, then)| DescriptorRule { entries, then })
+    (vec(entry, 1..4), then).prop_map(|(entries, then)| DescriptorRule {
+        entries,
+        action: then,
+    })
 }
 
 proptest! {

@@ -5,7 +5,7 @@
 //! backslashes there are one; elsewhere both mean themselves. In a TOML string with double quotes
 //! each backslash is written twice, so a literal string is easier to read: `'5\*'`.
 
-use crate::types::KEY_BYTES_MAX;
+use crate::types::MAX_KEY_BYTES;
 
 /// The keys that an override names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(super) enum KeysError {
     #[error("`*` would replace the policy's own limits for every key")]
     All,
     /// No key is as long.
-    #[error("the key has {bytes} bytes, at most {KEY_BYTES_MAX} are allowed")]
+    #[error("the key has {bytes} bytes, at most {MAX_KEY_BYTES} are allowed")]
     TooLong { bytes: usize },
 }
 
@@ -49,7 +49,7 @@ impl Keys {
         match &keys {
             Self::Exact(key) if key.is_empty() => Err(KeysError::Empty),
             Self::Prefix(prefix) if prefix.is_empty() => Err(KeysError::All),
-            Self::Exact(key) | Self::Prefix(key) if key.len() > KEY_BYTES_MAX => {
+            Self::Exact(key) | Self::Prefix(key) if key.len() > MAX_KEY_BYTES => {
                 Err(KeysError::TooLong { bytes: key.len() })
             }
             Self::Exact(_) | Self::Prefix(_) => Ok(keys),
@@ -102,14 +102,14 @@ mod tests {
 
     #[test]
     fn keys_are_as_long_as_a_request_may_make_them() {
-        let longest = "k".repeat(KEY_BYTES_MAX);
+        let longest = "k".repeat(MAX_KEY_BYTES);
         assert_eq!(Keys::parse(&longest), Ok(Keys::Exact(longest.clone())));
         assert_eq!(
             Keys::parse(&format!("{longest}*")),
             Ok(Keys::Prefix(longest.clone()))
         );
         for text in [format!("{longest}k"), format!("{longest}k*")] {
-            let bytes = KEY_BYTES_MAX + 1;
+            let bytes = MAX_KEY_BYTES + 1;
             assert_eq!(Keys::parse(&text), Err(KeysError::TooLong { bytes }));
         }
     }

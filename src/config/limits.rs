@@ -21,15 +21,15 @@ use std::collections::BTreeSet;
 use toml::Spanned;
 use toml::de::{DeString, DeValue};
 
-use super::diagnostic::{Checked, ConfigError, Diagnostic, Severity};
+use super::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
 use super::envoy::descriptor_rules;
 use super::keys::Keys;
 use super::reader::{Found, Reader, Table, read};
 use super::redundant::redundant;
 use super::source::{Source, Span};
 use crate::limiter::policy::{
-    Durability, LIMITS_MAX, Limit, LimitError, Limits, MAX_POLICIES_DEFAULT, OnFailure,
-    POLICY_NAME_BYTES_MAX, Policy, PolicySet, UNITS, is_policy_name,
+    DEFAULT_MAX_POLICIES, Durability, Limit, LimitError, Limits, MAX_LIMITS, MAX_POLICY_NAME_BYTES,
+    OnFailure, Policy, PolicySet, UNITS, is_policy_name,
 };
 
 /// Largest `max_policies`: names of policies are kept in memory and in metrics.
@@ -47,7 +47,7 @@ const POLICY_KEYS: &[&str] = &[
 ];
 
 /// Reads a policy set, or all that is wrong with it.
-pub(super) fn parse_policies(source: &Source) -> Result<Checked<PolicySet>, ConfigError> {
+pub(super) fn parse_policies(source: &Source) -> Result<Validated<PolicySet>, ConfigError> {
     let mut checked = read(source, policy_set)?;
     if checked.value.is_empty() {
         checked.warnings.push(Diagnostic::new(
@@ -65,7 +65,7 @@ fn policy_set(reader: &mut Reader<'_>, top: &Table<'_>) -> PolicySet {
     reader.only(top, TOP_KEYS, &[("policy.NAME", POLICY_KEYS)]);
     let mut set = PolicySet::default();
     if let Some(max) = reader.whole(top, "max_policies", 1..=MAX_POLICIES_MAX) {
-        set.max_policies = usize::try_from(max).unwrap_or(MAX_POLICIES_DEFAULT);
+        set.max_policies = usize::try_from(max).unwrap_or(DEFAULT_MAX_POLICIES);
     }
     if let Some(allow) = reader.flag(top, "allow_request_limits") {
         set.allow_request_limits = allow;
@@ -109,7 +109,7 @@ fn policy_name(reader: &mut Reader<'_>, name: &Spanned<DeString<'_>>) {
         return;
     }
     let message = format!(
-        "`{text}` cannot name a policy; use 1 to {POLICY_NAME_BYTES_MAX} ASCII letters, digits, \
+        "`{text}` cannot name a policy; use 1 to {MAX_POLICY_NAME_BYTES} ASCII letters, digits, \
          `-`, `_`, `.`, `:`"
     );
     reader.error(&name.span(), message, None);
@@ -248,9 +248,9 @@ fn limits(reader: &mut Reader<'_>, found: &Found<'_, &DeValue<'_>>) -> Option<Li
         })
         .collect();
     let count = given.len();
-    if !(1..=LIMITS_MAX).contains(&count) {
+    if !(1..=MAX_LIMITS).contains(&count) {
         let message = format!(
-            "`{}` has {count} limits; it must have 1 to {LIMITS_MAX}",
+            "`{}` has {count} limits; it must have 1 to {MAX_LIMITS}",
             found.key
         );
         reader.error(&found.span, message, None);
@@ -296,7 +296,7 @@ fn one_limit_of(
 
 fn bad_limit(reader: &mut Reader<'_>, text: &Found<'_, &str>, error: &LimitError) {
     let (part, hint) = match error {
-        LimitError::Form { .. } => ("", None),
+        LimitError::Syntax { .. } => ("", None),
         LimitError::Permits { text } | LimitError::Window { text } => (text.as_str(), None),
         LimitError::Unit { text } => {
             let known = UNITS.iter().map(|(word, _)| *word);

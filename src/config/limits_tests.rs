@@ -3,9 +3,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::config::render_policies;
-use crate::limiter::policy::WINDOW_MS_MAX;
+use crate::limiter::policy::MAX_WINDOW_MS;
 
-fn parse(text: &str) -> Result<Checked<PolicySet>, ConfigError> {
+fn parse(text: &str) -> Result<Validated<PolicySet>, ConfigError> {
     parse_policies(&Source::new("f", text))
 }
 
@@ -74,7 +74,7 @@ fn told(text: &str) -> Vec<(String, Option<String>)> {
     diagnostics
         .into_iter()
         .map(|it| {
-            let place = it.place.unwrap();
+            let place = it.location.unwrap();
             let told = format!(
                 "{}:{}: {}: {}",
                 place.line, place.column, it.severity, it.message
@@ -264,7 +264,7 @@ fn a_file_full_of_mistakes_is_told_in_bounded_length() {
     }
     let ConfigError::Invalid {
         diagnostics,
-        left_out,
+        omitted: left_out,
     } = parse(&text).unwrap_err()
     else {
         panic!("the file cannot be read");
@@ -289,9 +289,9 @@ fn what_was_meant_is_looked_for_no_more_often_than_mistakes_are_told() {
 }
 
 fn any_limits() -> impl Strategy<Value = Limits> {
-    let limit = (1..u64::MAX, 1..=WINDOW_MS_MAX)
-        .prop_map(|(permits, window_ms)| Limit::new(permits, window_ms).unwrap());
-    vec(limit, 1..=LIMITS_MAX).prop_map(|limits| Limits::new(limits).unwrap())
+    let limit = (1..u64::MAX, 1..=MAX_WINDOW_MS)
+        .prop_map(|(permits, window_ms)| Limit::from_millis(permits, window_ms).unwrap());
+    vec(limit, 1..=MAX_LIMITS).prop_map(|limits| Limits::new(limits).unwrap())
 }
 
 prop_compose! {
@@ -325,7 +325,7 @@ proptest! {
             let lines = text.split('\n').count();
             prop_assert!(!error.diagnostics().is_empty());
             for diagnostic in error.diagnostics() {
-                let place = diagnostic.place.as_ref().unwrap();
+                let place = diagnostic.location.as_ref().unwrap();
                 prop_assert!((1..=lines).contains(&place.line));
                 let line = text.split('\n').nth(place.line - 1).unwrap();
                 prop_assert!((1..=line.chars().count() + 1).contains(&place.column));

@@ -24,19 +24,19 @@ mod suggest;
 mod units;
 mod validate;
 
-pub use crate::types::{BearerToken, HeaderStyle, KeyFrom, NotAToken};
+pub use crate::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom};
 pub use cluster::ClusterConfig;
-pub use diagnostic::{Checked, ConfigError, Diagnostic, Place, Severity};
+pub use diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, Validated};
 pub use http::HttpConfig;
 pub use node::{
     AfterPowerLoss, ClockConfig, LogConfig, NodeConfig, ServerConfig, StorageConfig, TableConfig,
 };
 pub use overrides::NodeOverrides;
-pub use reload::{PolicyFile, Watch};
+pub use reload::{PolicyFile, PolicyFileWatcher};
 pub use render::render_policies;
 pub use resp::{Password, PasswordError, RespConfig};
 pub use units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
-pub use validate::{FileKind, validate};
+pub use validate::{ConfigFileKind, validate};
 
 #[cfg(test)]
 mod samples;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::cluster::ClusterConfig;
-use super::diagnostic::{Checked, ConfigError, Diagnostic, Place, Severity, conclude};
+use super::diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, Validated, conclude};
 use super::http::HttpConfig;
 use super::node_file::{Origin, read_node};
 use super::overrides::NodeOverrides;
@@ -228,7 +228,7 @@ impl NodeConfig {
     ///
     /// # Errors
     /// [`ConfigError`] with every mistake of the file, or of the settings together.
-    pub fn load(overrides: NodeOverrides) -> Result<Checked<Self>, ConfigError> {
+    pub fn load(overrides: NodeOverrides) -> Result<Validated<Self>, ConfigError> {
         let mut origin = Origin::default();
         let mut config = Self::default();
         let mut diagnostics = Vec::new();
@@ -380,7 +380,7 @@ impl Origin {
     pub(super) fn diagnostic(
         &self,
         severity: Severity,
-        place: Option<&Place>,
+        place: Option<&SourceLocation>,
         message: &str,
         hint: &str,
     ) -> Diagnostic {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use toml::de::DeValue;
 
 use super::cluster::{CLUSTER_KEYS, cluster};
-use super::diagnostic::{Checked, ConfigError, Place};
+use super::diagnostic::{ConfigError, SourceLocation, Validated};
 use super::http::{HTTP_KEYS, HTTP_TLS_KEYS, http};
 use super::node::{
     AfterPowerLoss, ClockConfig, LogConfig, NodeConfig, ServerConfig, StorageConfig, TableConfig,
@@ -73,19 +73,19 @@ pub(super) const TABLES: &[(&str, &[&str])] = &[
 #[derive(Debug, Clone, Default)]
 pub(super) struct Origin {
     pub(super) file: Option<String>,
-    pub(super) listen: Option<Place>,
-    pub(super) insecure: Option<Place>,
-    pub(super) join: Option<Place>,
-    pub(super) http: Option<Place>,
-    pub(super) http_tls: Option<Place>,
-    pub(super) resp: Option<Place>,
+    pub(super) listen: Option<SourceLocation>,
+    pub(super) insecure: Option<SourceLocation>,
+    pub(super) join: Option<SourceLocation>,
+    pub(super) http: Option<SourceLocation>,
+    pub(super) http_tls: Option<SourceLocation>,
+    pub(super) resp: Option<SourceLocation>,
 }
 
 /// Reads a node's configuration; its relative paths are relative to `base`.
 pub(super) fn read_node(
     source: &Source,
     base: Option<&Path>,
-) -> Result<(Checked<NodeConfig>, Origin), ConfigError> {
+) -> Result<(Validated<NodeConfig>, Origin), ConfigError> {
     let mut origin = Origin {
         file: Some(source.file.clone()),
         ..Origin::default()

@@ -17,14 +17,14 @@ fn dir_with(text: &str) -> (TempDir, NodeOverrides) {
 }
 
 /// `place: severity: message` and the hint of every diagnostic.
-fn told(result: Result<Checked<NodeConfig>, ConfigError>) -> Vec<(String, Option<String>)> {
+fn told(result: Result<Validated<NodeConfig>, ConfigError>) -> Vec<(String, Option<String>)> {
     let diagnostics = match result {
         Ok(checked) => checked.warnings,
         Err(error) => error.diagnostics().to_vec(),
     };
     let told = |it: Diagnostic| {
         let place = it
-            .place
+            .location
             .map_or(it.file, |place| format!("{}:{}", place.line, place.column));
         (format!("{place}: {}: {}", it.severity, it.message), it.hint)
     };
@@ -300,7 +300,7 @@ fn the_password_is_the_first_line_of_its_file_and_never_shown() {
     ] {
         std::fs::write(dir.path().join("secret"), text).unwrap();
         let password = config.resp.load_password().ok().flatten();
-        assert_eq!(password.as_ref().map(Password::reveal), expected);
+        assert_eq!(password.as_ref().map(Password::expose_secret), expected);
         assert!(!format!("{password:?}").contains("sesame"));
     }
 }

@@ -9,7 +9,7 @@ use std::fmt;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::diagnostic::{Checked, ConfigError, DIAGNOSTICS_MAX, Diagnostic, Severity, conclude};
+use super::diagnostic::{ConfigError, DIAGNOSTICS_MAX, Diagnostic, Severity, Validated, conclude};
 use super::source::{Source, Span};
 use super::suggest;
 
@@ -17,7 +17,7 @@ use super::suggest;
 pub(super) fn read<T>(
     source: &Source,
     convert: impl FnOnce(&mut Reader<'_>, &Table<'_>) -> T,
-) -> Result<Checked<T>, ConfigError> {
+) -> Result<Validated<T>, ConfigError> {
     let (root, errors) = DeTable::parse_recoverable(&source.text);
     let mut reader = Reader {
         source,

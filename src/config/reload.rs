@@ -6,7 +6,7 @@
 //! decided by its bytes. Every so often they are looked at without an event too, as events of
 //! some file systems never come; if the watch cannot be had at all, that is done more often.
 //!
-//! Reading is not asynchronous: it blocks for as long as the disk takes. Await [`Watch::changed`]
+//! Reading is not asynchronous: it blocks for as long as the disk takes. Await [`PolicyFileWatcher::changed`]
 //! where nothing else waits for the thread.
 
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::diagnostic::{Checked, ConfigError};
+use super::diagnostic::{ConfigError, Validated};
 use super::limits::parse_policies;
 use super::source::{Source, read_bounded};
 use crate::limiter::policy::PolicySet;
@@ -58,7 +58,7 @@ impl PolicyFile {
     ///
     /// # Errors
     /// [`ConfigError`] with every mistake of the file, if it cannot be used.
-    pub fn load(&self) -> Result<Checked<PolicySet>, ConfigError> {
+    pub fn load(&self) -> Result<Validated<PolicySet>, ConfigError> {
         parse_policies(&Source::read(&self.path)?)
     }
 
@@ -66,7 +66,7 @@ impl PolicyFile {
     ///
     /// # Errors
     /// [`ConfigError`] with every mistake of the text, if it cannot be used.
-    pub fn parse(file: &str, text: &str) -> Result<Checked<PolicySet>, ConfigError> {
+    pub fn parse(file: &str, text: &str) -> Result<Validated<PolicySet>, ConfigError> {
         parse_policies(&Source::new(file, text))
     }
 }
@@ -74,7 +74,7 @@ impl PolicyFile {
 /// Tells when a policy file changes. Dropping it ends the watch. What is wrong with the file is told without
 /// its lines, since it is for a log.
 #[derive(Debug)]
-pub struct Watch {
+pub struct PolicyFileWatcher {
     file: PolicyFile,
     events: Arc<Notify>,
     /// Absent where directories cannot be watched.
@@ -90,8 +90,8 @@ pub struct Watch {
     stirred: bool,
 }
 
-impl Watch {
-    /// Starts to watch `file`. Call [`Watch::load`] next: what happens in between is not missed.
+impl PolicyFileWatcher {
+    /// Starts to watch `file`. Call [`PolicyFileWatcher::load`] next: what happens in between is not missed.
     pub fn start(file: PolicyFile) -> Self {
         let events = Arc::new(Notify::new());
         let mut watch = Self {
@@ -126,7 +126,7 @@ impl Watch {
     ///
     /// # Errors
     /// [`ConfigError`] if it cannot be used: the set in use should be kept.
-    pub fn load(&mut self) -> Result<Checked<PolicySet>, ConfigError> {
+    pub fn load(&mut self) -> Result<Validated<PolicySet>, ConfigError> {
         let path = &self.file.path;
         let bytes = read_bounded(path);
         self.seen = bytes.as_deref().ok().map(xxh3_128);
@@ -136,7 +136,7 @@ impl Watch {
         })?;
         let source = Source::from_bytes(&path.display().to_string(), bytes);
         let read = source.and_then(|source| Ok((parse_policies(&source)?, source.text)));
-        let (mut checked, text) = read.map_err(ConfigError::without_lines)?;
+        let (mut checked, text) = read.map_err(ConfigError::without_excerpts)?;
         for warning in &mut checked.warnings {
             warning.leave_line_out();
         }
@@ -155,7 +155,7 @@ impl Watch {
     /// # Errors
     /// [`ConfigError`] if the file changed but cannot be used: the set in use should be kept. It is
     /// returned once for each change.
-    pub async fn changed(&mut self) -> Result<Checked<PolicySet>, ConfigError> {
+    pub async fn changed(&mut self) -> Result<Validated<PolicySet>, ConfigError> {
         loop {
             if !self.stirred {
                 let event = timeout(self.look_interval, self.events.notified()).await;

@@ -8,8 +8,8 @@ use super::*;
 /// Longer than any machine takes; reached only if a change is never noticed.
 const FAR: Duration = Duration::from_secs(60);
 
-fn watched(dir: &TempDir, name: &str) -> Watch {
-    let mut watch = Watch::start(PolicyFile::new(dir.path().join(name)));
+fn watched(dir: &TempDir, name: &str) -> PolicyFileWatcher {
+    let mut watch = PolicyFileWatcher::start(PolicyFile::new(dir.path().join(name)));
     assert!(!watch.is_polling());
     // Only an event can end the wait in time.
     watch.look_interval = 2 * FAR;
@@ -21,7 +21,7 @@ fn with_limit(limit: &str) -> String {
     format!("policy.p.limit = \"{limit}\"")
 }
 
-async fn next_limit(watch: &mut Watch) -> String {
+async fn next_limit(watch: &mut PolicyFileWatcher) -> String {
     let changed = timeout(FAR, watch.changed())
         .await
         .expect("the change is not noticed");
@@ -83,7 +83,7 @@ async fn a_swapped_directory_link_is_followed_as_kubernetes_swaps_it() {
 #[test]
 fn what_is_wrong_is_told_without_the_keys_of_overrides() {
     let dir = tempfile::tempdir().unwrap();
-    let mut watch = Watch::start(PolicyFile::new(dir.path().join("limits.toml")));
+    let mut watch = PolicyFileWatcher::start(PolicyFile::new(dir.path().join("limits.toml")));
     for lines in [
         "[policy.a.override]\n\"me@home\" = \"5/fortnight\"",
         "[policy.a.override]\n\"me@home\" = 5",
@@ -147,7 +147,7 @@ async fn other_files_of_the_directory_and_the_same_text_are_no_change() {
 async fn without_events_the_file_is_looked_at() {
     let dir = tempfile::tempdir().unwrap();
     write(&dir, "limits.toml", &with_limit("1/s"));
-    let mut watch = Watch::start(PolicyFile::new(dir.path().join("limits.toml")));
+    let mut watch = PolicyFileWatcher::start(PolicyFile::new(dir.path().join("limits.toml")));
     watch.poll("the test wants it so");
     assert!(watch.is_polling());
     assert_eq!(watch.look_interval, POLL_INTERVAL);
@@ -160,7 +160,7 @@ async fn without_events_the_file_is_looked_at() {
 #[tokio::test]
 async fn a_directory_that_is_not_there_is_looked_for() {
     let dir = tempfile::tempdir().unwrap();
-    let mut watch = Watch::start(PolicyFile::new(dir.path().join("later/limits.toml")));
+    let mut watch = PolicyFileWatcher::start(PolicyFile::new(dir.path().join("later/limits.toml")));
     assert!(watch.is_polling());
     watch.look_interval = Duration::from_millis(1);
     assert!(matches!(watch.load(), Err(ConfigError::Read { .. })));

@@ -3,7 +3,9 @@
 use std::fmt::{self, Write};
 
 use super::keys::Keys;
-use crate::limiter::descriptors::{DescriptorRule, DomainRules, EntryMatch, Then, ValueMatch};
+use crate::limiter::descriptors::{
+    DescriptorRule, DomainRules, EntryMatch, RuleAction, ValueMatch,
+};
 use crate::limiter::policy::{Limits, Policy, PolicySet};
 
 /// The set as a `limits.toml` that reads as the same set, every key shown.
@@ -77,16 +79,16 @@ fn write_rule(out: &mut String, rule: &DescriptorRule) -> fmt::Result {
     let entries: Vec<_> = rule.entries.iter().map(entry_value).collect();
     writeln!(out, "\n[[envoy.rule]]")?;
     writeln!(out, "match = [{}]", entries.join(", "))?;
-    match &rule.then {
-        Then::Limit { policy, key } => {
+    match &rule.action {
+        RuleAction::Limit { policy, key } => {
             writeln!(out, "policy = {}", quoted(policy))?;
             match key {
                 Some(key) => writeln!(out, "key = {}", quoted(key.as_str())),
                 None => Ok(()),
             }
         }
-        Then::Unlimited => writeln!(out, "unlimited = true"),
-        Then::Blocked => writeln!(out, "blocked = true"),
+        RuleAction::Unlimited => writeln!(out, "unlimited = true"),
+        RuleAction::Blocked => writeln!(out, "blocked = true"),
     }
 }
 

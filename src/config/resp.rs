@@ -63,7 +63,7 @@ impl Password {
     }
 
     /// The password itself.
-    pub fn reveal(&self) -> &str {
+    pub fn expose_secret(&self) -> &str {
         &self.0
     }
 }

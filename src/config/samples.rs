@@ -36,7 +36,10 @@ fn the_node_sample_shows_every_key_at_its_default() {
     let mut config = checked.value;
     assert_eq!(config.certs_dir(), NodeConfig::default().certs_dir());
     config.certs = None;
-    assert_eq!(config.advertised(), NodeConfig::default().advertised());
+    assert_eq!(
+        config.advertised_address(),
+        NodeConfig::default().advertised_address()
+    );
     config.cluster.advertise = None;
     config.table.max_memory_bytes = None;
     (config.http.listen, config.http.token_file) = (None, None);

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::path::Path;
 
-use super::diagnostic::{ConfigError, Diagnostic, Place, Severity, conclude};
+use super::diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, conclude};
 use super::suggest::nearest;
 
 /// Largest file that is read: a hundred thousand overrides fit, and `/dev/zero` does not hurt.
@@ -89,7 +89,7 @@ impl Source {
     }
 
     /// Line and column of a span's start, its line, and what to underline.
-    pub(super) fn place(&self, span: &Span) -> Place {
+    pub(super) fn place(&self, span: &Span) -> SourceLocation {
         let start = self.boundary(span.start);
         let (before, after) = self.text.split_at(start);
         let line_start = before.rfind('\n').map_or(0, |at| at + 1);
@@ -99,7 +99,7 @@ impl Source {
         let marked_end = self.boundary(span.end).clamp(start, line_end);
         let marked = self.text[start..marked_end].chars().count().max(1);
         let (excerpt, underline) = excerpt(without_secrets(line), column, marked);
-        Place {
+        SourceLocation {
             line: before.matches('\n').count() + 1,
             column: column + 1,
             excerpt,
@@ -205,7 +205,7 @@ mod tests {
             ("x", 900..901, (1, 2), "x", " ^"),
         ];
         for (text, span, (line, column), excerpt, underline) in cases {
-            let expected = Place {
+            let expected = SourceLocation {
                 line,
                 column,
                 excerpt: excerpt.into(),

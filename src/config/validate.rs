@@ -4,7 +4,7 @@ use std::path::Path;
 
 use toml::de::DeTable;
 
-use super::diagnostic::{Checked, ConfigError, conclude};
+use super::diagnostic::{ConfigError, Validated, conclude};
 use super::limits::{self, parse_policies};
 use super::node_file::{self, read_node};
 use super::source::Source;
@@ -12,7 +12,7 @@ use super::source::Source;
 /// Which configuration file a file is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum FileKind {
+pub enum ConfigFileKind {
     /// Policies: `limits.toml`.
     Limits,
     /// A node's settings: `node.toml`.
@@ -24,32 +24,32 @@ pub enum FileKind {
 ///
 /// # Errors
 /// [`ConfigError`] with every mistake of the file.
-pub fn validate(path: &Path) -> Result<Checked<FileKind>, ConfigError> {
+pub fn validate(path: &Path) -> Result<Validated<ConfigFileKind>, ConfigError> {
     let source = Source::read(path)?;
     let kind = kind_of(&source);
     let warnings = match kind {
-        FileKind::Limits => parse_policies(&source)?.warnings,
-        FileKind::Node => {
+        ConfigFileKind::Limits => parse_policies(&source)?.warnings,
+        ConfigFileKind::Node => {
             let (file, origin) = read_node(&source, path.parent())?;
             let mut warnings = file.warnings;
             warnings.extend(file.value.check_edges(&origin));
             conclude((), warnings, 0)?.warnings
         }
     };
-    Ok(Checked {
+    Ok(Validated {
         value: kind,
         warnings,
     })
 }
 
-fn kind_of(source: &Source) -> FileKind {
+fn kind_of(source: &Source) -> ConfigFileKind {
     let (root, _) = DeTable::parse_recoverable(&source.text);
     let keys = || root.get_ref().keys().map(|key| key.get_ref().as_ref());
     let of = |known: &[&str]| keys().filter(|key| known.contains(key)).count();
     if of(node_file::TOP_KEYS) > of(limits::TOP_KEYS) {
-        FileKind::Node
+        ConfigFileKind::Node
     } else {
-        FileKind::Limits
+        ConfigFileKind::Limits
     }
 }
 
@@ -60,11 +60,14 @@ mod tests {
     #[test]
     fn a_file_is_read_as_what_it_mostly_is() {
         let cases = [
-            ("", FileKind::Limits),
-            ("[policy.a]\nlimit = \"1/s\"", FileKind::Limits),
-            ("listen = \"127.0.0.1:1\"\n[log]", FileKind::Node),
-            ("listen = \n", FileKind::Node),
-            ("max_policies = 1\n[policy.a]\n[log]", FileKind::Limits),
+            ("", ConfigFileKind::Limits),
+            ("[policy.a]\nlimit = \"1/s\"", ConfigFileKind::Limits),
+            ("listen = \"127.0.0.1:1\"\n[log]", ConfigFileKind::Node),
+            ("listen = \n", ConfigFileKind::Node),
+            (
+                "max_policies = 1\n[policy.a]\n[log]",
+                ConfigFileKind::Limits,
+            ),
         ];
         for (text, expected) in cases {
             assert_eq!(kind_of(&Source::new("f", text)), expected, "{text}");
@@ -93,6 +96,6 @@ mod tests {
         }
         // Whether certificates are there is a matter of the machine that serves.
         std::fs::write(&path, "listen = \"0.0.0.0:1\"").unwrap();
-        assert_eq!(validate(&path).unwrap().value, FileKind::Node);
+        assert_eq!(validate(&path).unwrap().value, ConfigFileKind::Node);
     }
 }

@@ -17,10 +17,10 @@
 //! Groups are also what goes to replicas: cut out of the record as they are, and put into a record of
 //! the replica's own.
 
-use super::codec::{CodecError, Decoded, Reader, put_body, put_reservations, put_varint};
+use super::codec::{CodecError, DecodedState, Reader, put_body, put_reservations, put_varint};
 use super::key_state::KeyState;
 use super::reservation::Reservations;
-use super::shape::Shape;
+use super::shape::WindowLayout;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotTime, StateId};
 
 const VERSION: u8 = 3;
@@ -34,15 +34,15 @@ const HEADER_BYTES: usize = 37;
 
 /// Packs one commit record.
 #[derive(Debug)]
-pub(crate) struct RecordWriter<'a> {
+pub(crate) struct CommitWriter<'a> {
     out: &'a mut Vec<u8>,
     /// Where the record begins in `out`.
     from: usize,
     /// Where the length of the open slot group stands.
-    group: Option<(Slot, usize)>,
+    write_raw_group: Option<(Slot, usize)>,
 }
 
-impl<'a> RecordWriter<'a> {
+impl<'a> CommitWriter<'a> {
     /// Begins a record of `owner` at the end of `out`.
     pub(crate) fn new(out: &'a mut Vec<u8>, number: u64, stamp: SlotTime, owner: NodeId) -> Self {
         let from = out.len();
@@ -54,7 +54,7 @@ impl<'a> RecordWriter<'a> {
         Self {
             out,
             from,
-            group: None,
+            write_raw_group: None,
         }
     }
 
@@ -65,7 +65,7 @@ impl<'a> RecordWriter<'a> {
 
     /// The slot whose group is open.
     pub(crate) fn open_slot(&self) -> Option<Slot> {
-        self.group.map(|(slot, _)| slot)
+        self.write_raw_group.map(|(slot, _)| slot)
     }
 
     /// Closes the open group and begins that of `slot`, whose state it brings to `at`, in a reign of
@@ -74,18 +74,18 @@ impl<'a> RecordWriter<'a> {
         self.end_slot();
         self.out.extend_from_slice(&slot.number().to_le_bytes());
         put_varint(self.out, at.epoch.counter);
-        put_varint(self.out, at.n);
+        put_varint(self.out, at.index);
         put_varint(self.out, clock.as_ms());
-        self.group = Some((slot, self.out.len()));
+        self.write_raw_group = Some((slot, self.out.len()));
         self.out.extend_from_slice(&[0; 4]);
     }
 
     /// Adds the buckets of a state that may have changed since `since`.
-    pub(crate) fn changed(
+    pub(crate) fn write_delta(
         &mut self,
         id: StateId,
         state: &KeyState,
-        shape: &Shape,
+        shape: &WindowLayout,
         since: SlotTime,
     ) {
         self.out.extend_from_slice(&id.to_bytes());
@@ -94,11 +94,11 @@ impl<'a> RecordWriter<'a> {
     }
 
     /// Adds a whole state.
-    pub(crate) fn whole(
+    pub(crate) fn write_full(
         &mut self,
         id: StateId,
         state: &KeyState,
-        shape: &Shape,
+        shape: &WindowLayout,
         reservations: &Reservations,
     ) {
         self.out.extend_from_slice(&id.to_bytes());
@@ -107,9 +107,9 @@ impl<'a> RecordWriter<'a> {
         put_reservations(self.out, reservations);
     }
 
-    /// Closes the open group and adds a whole one, as [`Group::raw`] gave it, of a reign of the
+    /// Closes the open group and adds a whole one, as [`SlotGroup::raw`] gave it, of a reign of the
     /// record's owner.
-    pub(crate) fn group(&mut self, raw: &[u8]) {
+    pub(crate) fn write_raw_group(&mut self, raw: &[u8]) {
         self.end_slot();
         self.out.extend_from_slice(raw);
     }
@@ -126,7 +126,7 @@ impl<'a> RecordWriter<'a> {
     }
 
     fn end_slot(&mut self) {
-        let Some((_, at)) = self.group.take() else {
+        let Some((_, at)) = self.write_raw_group.take() else {
             return;
         };
         let entries_from = at.saturating_add(4);
@@ -140,9 +140,9 @@ impl<'a> RecordWriter<'a> {
 
 /// A record's head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RecordHead {
+pub(crate) struct CommitHeader {
     /// The commit's number.
-    pub(crate) number: u64,
+    pub(crate) seq: u64,
     /// What the node's clock showed when it was taken.
     pub(crate) stamp: SlotTime,
     /// Whose record it is.
@@ -151,29 +151,29 @@ pub(crate) struct RecordHead {
 
 /// One entry of a record.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct CommitEntry {
     /// Whose.
     pub(crate) id: StateId,
     /// Whether it replaces the state, or only sets the buckets it lists.
-    pub(crate) whole: bool,
+    pub(crate) is_full: bool,
     /// What it says.
-    pub(crate) state: Decoded,
+    pub(crate) state: DecodedState,
 }
 
 /// What happened in one slot between two commits: the bytes of a group, and where they belong.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Group<'a> {
+pub(crate) struct SlotGroup<'a> {
     /// Which slot.
     pub(crate) slot: Slot,
     /// What it brings the slot's state to.
-    pub(crate) at: Position,
+    pub(crate) position: Position,
     /// What the slot's clock showed.
     pub(crate) clock: SlotTime,
     raw: &'a [u8],
     entries: &'a [u8],
 }
 
-impl<'a> Group<'a> {
+impl<'a> SlotGroup<'a> {
     /// The whole group, for another record or a frame.
     pub(crate) const fn raw(&self) -> &'a [u8] {
         self.raw
@@ -185,7 +185,7 @@ impl<'a> Group<'a> {
     }
 
     /// Its entries, in order. Nothing of the group may be used if one of them is an error.
-    pub(crate) fn entries(&self) -> impl Iterator<Item = Result<Entry, CodecError>> + 'a {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Result<CommitEntry, CodecError>> + 'a {
         let slot = self.slot;
         let mut bytes = Reader(self.entries);
         std::iter::from_fn(move || {
@@ -194,7 +194,7 @@ impl<'a> Group<'a> {
             }
             let entry = read_entry(&mut bytes).and_then(|entry| {
                 let fits = entry.id.slot() == slot;
-                fits.then_some(entry).ok_or(CodecError::Content)
+                fits.then_some(entry).ok_or(CodecError::Malformed)
             });
             if entry.is_err() {
                 bytes = Reader(&[]);
@@ -206,32 +206,32 @@ impl<'a> Group<'a> {
 
 /// The groups of a record, in order; ends behind the first that is damaged.
 #[derive(Debug)]
-pub(crate) struct Groups<'a> {
+pub(crate) struct SlotGroups<'a> {
     bytes: Reader<'a>,
     owner: NodeId,
 }
 
-impl<'a> Groups<'a> {
-    fn read(&mut self) -> Result<Group<'a>, CodecError> {
+impl<'a> SlotGroups<'a> {
+    fn for_each_entry(&mut self) -> Result<SlotGroup<'a>, CodecError> {
         let from = self.bytes.0;
         let bytes = &mut self.bytes;
-        let slot = Slot::new(u16::from_le_bytes(bytes.take()?)).ok_or(CodecError::Content)?;
+        let slot = Slot::new(u16::from_le_bytes(bytes.take()?)).ok_or(CodecError::Malformed)?;
         let (counter, n) = (bytes.varint()?, bytes.varint()?);
         let clock = SlotTime::from_ms(bytes.varint()?);
         let length = usize::try_from(u32::from_le_bytes(bytes.take()?));
         let (entries, rest) = length
             .ok()
             .and_then(|length| bytes.0.split_at_checked(length))
-            .ok_or(CodecError::Content)?;
+            .ok_or(CodecError::Malformed)?;
         self.bytes = Reader(rest);
         let length = from.len().saturating_sub(rest.len());
         let epoch = Epoch {
             counter,
             node: self.owner,
         };
-        Ok(Group {
+        Ok(SlotGroup {
             slot,
-            at: Position { epoch, n },
+            position: Position { epoch, index: n },
             clock,
             raw: from.get(..length).unwrap_or(&[]),
             entries,
@@ -239,14 +239,14 @@ impl<'a> Groups<'a> {
     }
 }
 
-impl<'a> Iterator for Groups<'a> {
-    type Item = Result<Group<'a>, CodecError>;
+impl<'a> Iterator for SlotGroups<'a> {
+    type Item = Result<SlotGroup<'a>, CodecError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.bytes.is_empty() {
             return None;
         }
-        let group = self.read();
+        let group = self.for_each_entry();
         if group.is_err() {
             self.bytes = Reader(&[]);
         }
@@ -256,8 +256,10 @@ impl<'a> Iterator for Groups<'a> {
 
 /// Cuts a record into groups, without looking at their entries. The checksum covers all of it, so
 /// groups are only seen of a record that is as it was written.
-pub(crate) fn groups(record: &[u8]) -> Result<(RecordHead, Groups<'_>), CodecError> {
-    let (crc, rest) = record.split_first_chunk::<4>().ok_or(CodecError::Content)?;
+pub(crate) fn parse(record: &[u8]) -> Result<(CommitHeader, SlotGroups<'_>), CodecError> {
+    let (crc, rest) = record
+        .split_first_chunk::<4>()
+        .ok_or(CodecError::Malformed)?;
     if u32::from_le_bytes(*crc) != crc32fast::hash(rest) {
         return Err(CodecError::Checksum);
     }
@@ -265,41 +267,43 @@ pub(crate) fn groups(record: &[u8]) -> Result<(RecordHead, Groups<'_>), CodecErr
 }
 
 /// As [`groups`], of a record that this process has just packed: its checksum is not looked at.
-pub(crate) fn groups_of_packed(record: &[u8]) -> Result<(RecordHead, Groups<'_>), CodecError> {
-    let (_crc, rest) = record.split_first_chunk::<4>().ok_or(CodecError::Content)?;
+pub(crate) fn parse_unchecked(record: &[u8]) -> Result<(CommitHeader, SlotGroups<'_>), CodecError> {
+    let (_crc, rest) = record
+        .split_first_chunk::<4>()
+        .ok_or(CodecError::Malformed)?;
     groups_behind(rest)
 }
 
 /// Cuts what stands behind the checksum.
-fn groups_behind(bytes: &[u8]) -> Result<(RecordHead, Groups<'_>), CodecError> {
+fn groups_behind(bytes: &[u8]) -> Result<(CommitHeader, SlotGroups<'_>), CodecError> {
     let mut bytes = Reader(bytes);
     let version = bytes.byte()?;
     if version != VERSION {
         return Err(CodecError::Version(version));
     }
-    let head = RecordHead {
-        number: u64::from_le_bytes(bytes.take()?),
+    let head = CommitHeader {
+        seq: u64::from_le_bytes(bytes.take()?),
         stamp: SlotTime::from_ms(u64::from_le_bytes(bytes.take()?)),
         owner: NodeId(u128::from_le_bytes(bytes.take()?)),
     };
-    let groups = Groups {
+    let groups = SlotGroups {
         bytes,
         owner: head.owner,
     };
     Ok((head, groups))
 }
 
-/// Cuts groups of the reigns of `owner` that stand back to back, as [`Group::raw`] gave them. There is
+/// Cuts groups of the reigns of `owner` that stand back to back, as [`SlotGroup::raw`] gave them. There is
 /// no checksum over them: whoever carried them answers for that.
-pub(crate) const fn cut(owner: NodeId, groups: &[u8]) -> Groups<'_> {
-    Groups {
+pub(crate) const fn split_groups(owner: NodeId, groups: &[u8]) -> SlotGroups<'_> {
+    SlotGroups {
         bytes: Reader(groups),
         owner,
     }
 }
 
 /// All of these groups, unless one is damaged.
-pub(crate) fn all(groups: Groups<'_>) -> Result<Vec<Group<'_>>, CodecError> {
+pub(crate) fn collect_groups(groups: SlotGroups<'_>) -> Result<Vec<SlotGroup<'_>>, CodecError> {
     // Most groups are of one entry that changes one bucket, which is little less than this.
     const GROUP_BYTES: usize = 48;
     let mut all = Vec::with_capacity(groups.bytes.0.len() / GROUP_BYTES);
@@ -309,20 +313,23 @@ pub(crate) fn all(groups: Groups<'_>) -> Result<Vec<Group<'_>>, CodecError> {
     Ok(all)
 }
 
-/// Appends a record of whole groups of the reigns of `owner`, as [`Group::raw`] gave them.
+/// Appends a record of whole groups of the reigns of `owner`, as [`SlotGroup::raw`] gave them.
 pub(crate) fn write_groups<'g>(
     out: &mut Vec<u8>,
     (number, stamp, owner): (u64, SlotTime, NodeId),
     groups: impl Iterator<Item = &'g [u8]>,
 ) {
-    let mut writer = RecordWriter::new(out, number, stamp, owner);
-    groups.for_each(|group| writer.group(group));
+    let mut writer = CommitWriter::new(out, number, stamp, owner);
+    groups.for_each(|group| writer.write_raw_group(group));
     writer.finish();
 }
 
 /// Reads a record and hands its entries to `visit`, in order.
-pub(crate) fn read(record: &[u8], mut visit: impl FnMut(Entry)) -> Result<RecordHead, CodecError> {
-    let (head, groups) = groups(record)?;
+pub(crate) fn for_each_entry(
+    record: &[u8],
+    mut visit: impl FnMut(CommitEntry),
+) -> Result<CommitHeader, CodecError> {
+    let (head, groups) = parse(record)?;
     for group in groups {
         for entry in group?.entries() {
             visit(entry?);
@@ -331,12 +338,12 @@ pub(crate) fn read(record: &[u8], mut visit: impl FnMut(Entry)) -> Result<Record
     Ok(head)
 }
 
-fn read_entry(bytes: &mut Reader<'_>) -> Result<Entry, CodecError> {
+fn read_entry(bytes: &mut Reader<'_>) -> Result<CommitEntry, CodecError> {
     let id = StateId::from_bytes(bytes.take()?);
     let whole = match bytes.byte()? {
         CHANGED => false,
         WHOLE => true,
-        _ => return Err(CodecError::Content),
+        _ => return Err(CodecError::Malformed),
     };
     let (shape, buckets) = bytes.body()?;
     let reservations = if whole {
@@ -344,11 +351,11 @@ fn read_entry(bytes: &mut Reader<'_>) -> Result<Entry, CodecError> {
     } else {
         Reservations::default()
     };
-    Ok(Entry {
+    Ok(CommitEntry {
         id,
-        whole,
-        state: Decoded {
-            shape,
+        is_full: whole,
+        state: DecodedState {
+            layout: shape,
             buckets,
             reservations,
             quarantined_since: None,

@@ -18,18 +18,18 @@ const INSTALLED: u8 = 1;
 
 /// What the store says about a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SlotMark {
+pub(crate) enum SlotManifest {
     /// The state went to another node: what the journal still has of it is not the slot's.
     Dropped,
     /// The state is here.
-    Installed(Installed),
+    Installed(InstalledSlot),
 }
 
 /// A state as it was installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Installed {
+pub(crate) struct InstalledSlot {
     /// How far it is.
-    pub(crate) at: Position,
+    pub(crate) position: Position,
     /// Commits up to here are part of the rows, or of a state that was replaced.
     pub(crate) replay_after: Position,
     /// What the slot's clock showed.
@@ -39,16 +39,16 @@ pub(crate) struct Installed {
 }
 
 /// In the place of an offset: the slot's clock does not run here, and shows what was told of it.
-pub(super) const STANDS: i64 = i64::MIN;
+pub(super) const CLOCK_STOPPED: i64 = i64::MIN;
 
-impl Installed {
+impl InstalledSlot {
     /// A state that is installed at `at` when the node's clock shows `node_now`, and runs on from
     /// `clock`, the highest that the state has seen. `node_now` is read after whoever owned the slot
     /// before has stopped, so that the slot's clock never outruns real time.
     ///
     /// The clock runs from here on, served or not, and over restarts: `offset_ms` is stored, and a
     /// clock that stood still until it is served would jump ahead when it is read back.
-    pub(crate) fn new(
+    pub(crate) fn owned(
         at: Position,
         replay_after: Position,
         clock: SlotTime,
@@ -56,7 +56,7 @@ impl Installed {
     ) -> Self {
         let ms = |time: SlotTime| i64::try_from(time.as_ms()).unwrap_or(i64::MAX);
         Self {
-            at,
+            position: at,
             replay_after,
             clock,
             // The node's clock may show a millisecond that is nearly over. Were it taken for one that
@@ -69,17 +69,17 @@ impl Installed {
     /// run by itself, not even slowly: this node's may drift ahead of the owner's, and a clock that
     /// counts among those of the reign, and is later than the owner ever granted at, would let windows
     /// end too early.
-    pub(crate) const fn followed(at: Position, replay_after: Position, clock: SlotTime) -> Self {
+    pub(crate) const fn replica(at: Position, replay_after: Position, clock: SlotTime) -> Self {
         Self {
-            at,
+            position: at,
             replay_after,
             clock,
-            offset_ms: STANDS,
+            offset_ms: CLOCK_STOPPED,
         }
     }
 }
 
-impl SlotMark {
+impl SlotManifest {
     /// The mark's bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let installed = match self {
@@ -87,7 +87,7 @@ impl SlotMark {
             Self::Installed(installed) => installed,
         };
         let mut bytes = vec![VERSION, INSTALLED];
-        for Position { epoch, n } in [installed.at, installed.replay_after] {
+        for Position { epoch, index: n } in [installed.position, installed.replay_after] {
             bytes.extend_from_slice(&epoch.counter.to_le_bytes());
             bytes.extend_from_slice(&epoch.node.0.to_le_bytes());
             bytes.extend_from_slice(&n.to_le_bytes());
@@ -97,7 +97,7 @@ impl SlotMark {
         bytes
     }
 
-    /// The reverse of [`SlotMark::encode`].
+    /// The reverse of [`SlotManifest::encode`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut bytes = Reader(bytes);
         let version = bytes.byte()?;
@@ -106,13 +106,13 @@ impl SlotMark {
         }
         let mark = match bytes.byte()? {
             DROPPED => Self::Dropped,
-            INSTALLED => Self::Installed(Installed {
-                at: position(&mut bytes)?,
+            INSTALLED => Self::Installed(InstalledSlot {
+                position: position(&mut bytes)?,
                 replay_after: position(&mut bytes)?,
                 clock: SlotTime::from_ms(u64::from_le_bytes(bytes.take()?)),
                 offset_ms: i64::from_le_bytes(bytes.take()?),
             }),
-            _ => return Err(CodecError::Content),
+            _ => return Err(CodecError::Malformed),
         };
         bytes.end()?;
         Ok(mark)
@@ -125,7 +125,7 @@ fn position(bytes: &mut Reader<'_>) -> Result<Position, CodecError> {
         node: NodeId(u128::from_le_bytes(bytes.take()?)),
     };
     let n = u64::from_le_bytes(bytes.take()?);
-    Ok(Position { epoch, n })
+    Ok(Position { epoch, index: n })
 }
 
 #[cfg(test)]
@@ -135,16 +135,16 @@ mod tests {
     fn at(counter: u64, node: u128, n: u64) -> Position {
         let node = NodeId(node);
         let epoch = Epoch { counter, node };
-        Position { epoch, n }
+        Position { epoch, index: n }
     }
 
-    fn installed() -> Installed {
+    fn installed() -> InstalledSlot {
         let [clock, now] = [500, 1500].map(SlotTime::from_ms);
-        Installed::new(at(3, 0x0a, 7), at(2, 0x0b, 9), clock, now)
+        InstalledSlot::owned(at(3, 0x0a, 7), at(2, 0x0b, 9), clock, now)
     }
 
-    fn followed() -> Installed {
-        Installed::followed(at(3, 0x0a, 7), at(3, 0x0a, 7), SlotTime::from_ms(500))
+    fn followed() -> InstalledSlot {
+        InstalledSlot::replica(at(3, 0x0a, 7), at(3, 0x0a, 7), SlotTime::from_ms(500))
     }
 
     fn hex(bytes: &[u8]) -> String {
@@ -155,30 +155,30 @@ mod tests {
     #[test]
     fn marks_keep_their_format() {
         assert_eq!(
-            hex(&SlotMark::Installed(installed()).encode()),
+            hex(&SlotManifest::Installed(installed()).encode()),
             "0201\
              03000000000000000a0000000000000000000000000000000700000000000000\
              02000000000000000b0000000000000000000000000000000900000000000000\
              f40100000000000017fcffffffffffff"
         );
-        assert_eq!(SlotMark::Dropped.encode(), [2, 0]);
+        assert_eq!(SlotManifest::Dropped.encode(), [2, 0]);
     }
 
     #[test]
     fn a_mark_reads_back_whole_or_not_at_all() {
-        let installed = [installed(), followed()].map(SlotMark::Installed);
-        for mark in [SlotMark::Dropped].into_iter().chain(installed) {
+        let installed = [installed(), followed()].map(SlotManifest::Installed);
+        for mark in [SlotManifest::Dropped].into_iter().chain(installed) {
             let bytes = mark.encode();
-            assert_eq!(SlotMark::decode(&bytes), Ok(mark));
+            assert_eq!(SlotManifest::decode(&bytes), Ok(mark));
             for len in 0..bytes.len() {
-                assert!(SlotMark::decode(&bytes[..len]).is_err(), "{len} bytes");
+                assert!(SlotManifest::decode(&bytes[..len]).is_err(), "{len} bytes");
             }
-            assert!(SlotMark::decode(&[bytes, vec![0]].concat()).is_err());
+            assert!(SlotManifest::decode(&[bytes, vec![0]].concat()).is_err());
         }
         for version in [1, 3] {
-            let read = SlotMark::decode(&[version, 0]);
+            let read = SlotManifest::decode(&[version, 0]);
             assert_eq!(read, Err(CodecError::Version(version)));
         }
-        assert_eq!(SlotMark::decode(&[2, 9]), Err(CodecError::Content));
+        assert_eq!(SlotManifest::decode(&[2, 9]), Err(CodecError::Malformed));
     }
 }

@@ -54,11 +54,13 @@ pub(crate) mod transfer;
 pub(crate) mod window;
 
 #[cfg(feature = "server")]
-pub(crate) use reservation::RESERVATIONS_MAX;
+pub(crate) use reservation::MAX_RESERVATIONS;
 #[cfg(feature = "server")]
-pub(crate) use slot_bits::SlotBits;
+pub(crate) use slot_bits::AtomicSlotSet;
 #[cfg(feature = "server")]
-pub(crate) use slot_clock::{ClockStamp, SlotClock, StartClocks, real_ms, resume};
+pub(crate) use slot_clock::{
+    ClockStamp, SlotClock, StartupClocks, resume_slot_clock, slot_to_real_ms,
+};
 #[cfg(feature = "server")]
 pub(crate) use slot_clocks::SlotClocks;
 

@@ -1,26 +1,26 @@
 //! What most groups of a commit say: one state under a single limit has one bucket that is new or has
 //! grown. It is read by itself, without room for all that others may say.
 
-use super::codec::{Decoded, Listed, Reader};
-use super::commit_record::{CHANGED, Entry, Group};
-use super::shape::{Shape, Span};
+use super::codec::{DecodedBuckets, DecodedState, Reader};
+use super::commit_record::{CHANGED, CommitEntry, SlotGroup};
+use super::shape::{WindowLayout, WindowSpec};
 use super::window::Bucket;
 use crate::types::StateId;
 
 /// See the module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct OneBucket {
+pub(crate) struct SingleBucketUpdate {
     /// Whose.
     pub(crate) id: StateId,
     /// Of the only limit.
-    pub(crate) span: Span,
+    pub(crate) spec: WindowSpec,
     /// The bucket with its absolute count.
     pub(crate) bucket: Bucket,
 }
 
-impl OneBucket {
+impl SingleBucketUpdate {
     /// What the group says, if it is no more than this.
-    pub(crate) fn of(group: &Group<'_>) -> Option<Self> {
+    pub(crate) fn of(group: &SlotGroup<'_>) -> Option<Self> {
         let mut bytes = Reader(group.entry_bytes());
         let id = StateId::from_bytes(bytes.take().ok()?);
         let [kind, limits] = bytes.take().ok()?;
@@ -30,21 +30,31 @@ impl OneBucket {
         let span = bytes.span().ok()?;
         let buckets = bytes.byte().ok()?;
         let bucket = bytes.bucket(span).ok()?;
-        (buckets == 1 && bytes.is_empty()).then_some(Self { id, span, bucket })
+        (buckets == 1 && bytes.is_empty()).then_some(Self {
+            id,
+            spec: span,
+            bucket,
+        })
     }
 }
 
-impl From<OneBucket> for Entry {
-    fn from(OneBucket { id, span, bucket }: OneBucket) -> Self {
-        let mut buckets = Listed::default();
+impl From<SingleBucketUpdate> for CommitEntry {
+    fn from(
+        SingleBucketUpdate {
+            id,
+            spec: span,
+            bucket,
+        }: SingleBucketUpdate,
+    ) -> Self {
+        let mut buckets = DecodedBuckets::default();
         buckets.push(0, bucket);
         Self {
             id,
-            whole: false,
-            state: Decoded {
-                shape: Shape::from_spans(std::iter::once(span)),
+            is_full: false,
+            state: DecodedState {
+                layout: WindowLayout::from_specs(std::iter::once(span)),
                 buckets,
-                ..Decoded::default()
+                ..DecodedState::default()
             },
         }
     }

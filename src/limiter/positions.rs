@@ -18,14 +18,16 @@ const VERSION: u8 = 1;
 pub(crate) fn encode(positions: &[SlotPosition]) -> Vec<u8> {
     let mut out = Vec::with_capacity(positions.len().saturating_mul(8));
     out.push(VERSION);
-    for run in positions.chunk_by(|a, b| a.at.epoch == b.at.epoch) {
-        let epoch = run.first().map_or(Epoch::ZERO, |first| first.at.epoch);
+    for run in positions.chunk_by(|a, b| a.position.epoch == b.position.epoch) {
+        let epoch = run
+            .first()
+            .map_or(Epoch::ZERO, |first| first.position.epoch);
         put_varint(&mut out, epoch.counter);
         out.extend_from_slice(&epoch.node.0.to_le_bytes());
         put_varint(&mut out, u64::try_from(run.len()).unwrap_or(0));
         for it in run {
             out.extend_from_slice(&it.slot.number().to_le_bytes());
-            put_varint(&mut out, it.at.n);
+            put_varint(&mut out, it.position.index);
             put_varint(&mut out, it.clock.as_ms());
         }
     }
@@ -46,14 +48,14 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<SlotPosition>, CodecError> {
             node: NodeId(u128::from_le_bytes(bytes.take()?)),
         };
         for _ in 0..bytes.varint()? {
-            let slot = Slot::new(u16::from_le_bytes(bytes.take()?)).ok_or(CodecError::Content)?;
+            let slot = Slot::new(u16::from_le_bytes(bytes.take()?)).ok_or(CodecError::Malformed)?;
             if positions.last().is_some_and(|last| last.slot >= slot) {
-                return Err(CodecError::Content);
+                return Err(CodecError::Malformed);
             }
             let n = bytes.varint()?;
             positions.push(SlotPosition {
                 slot,
-                at: Position { epoch, n },
+                position: Position { epoch, index: n },
                 clock: SlotTime::from_ms(bytes.varint()?),
             });
         }
@@ -74,7 +76,7 @@ mod tests {
         };
         SlotPosition {
             slot: Slot::new(slot).unwrap(),
-            at: Position { epoch, n },
+            position: Position { epoch, index: n },
             clock: SlotTime::from_ms(clock_ms),
         }
     }

@@ -9,11 +9,11 @@
 
 use super::key_state::KeyState;
 use super::policy::Limits;
-use super::shape::Shape;
+use super::shape::WindowLayout;
 use crate::types::{Grant, ReservationId, SlotTime};
 
 /// Most open reservations of one key: two kilobytes. A reset takes the place of one for a window.
-pub(crate) const RESERVATIONS_MAX: usize = 64;
+pub(crate) const MAX_RESERVATIONS: usize = 64;
 
 /// Names the entry that a reset leaves, which nobody can settle.
 const RESET: ReservationId = ReservationId(u64::MAX);
@@ -23,7 +23,7 @@ const ENTRY_BYTES: usize = 64;
 
 /// One open reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Open {
+pub(crate) struct ReservationEntry {
     /// Its name.
     pub(crate) id: ReservationId,
     /// Where its estimate was counted.
@@ -35,7 +35,7 @@ pub(crate) struct Open {
 /// The open reservations of one key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Reservations {
-    open: Vec<Open>,
+    open: Vec<ReservationEntry>,
 }
 
 /// No open reservation has this id: it was settled, cancelled or has expired.
@@ -43,7 +43,7 @@ pub(crate) struct Reservations {
 #[error("no open reservation has this id; it was settled, cancelled or has expired")]
 pub(crate) struct UnknownReservation;
 
-impl Open {
+impl ReservationEntry {
     fn is_open(&self, now: SlotTime) -> bool {
         self.id != RESET && self.expires_at > now
     }
@@ -51,12 +51,12 @@ impl Open {
 
 impl Reservations {
     /// Those that are open at `now`.
-    pub(crate) fn open_at(&self, now: SlotTime) -> impl Iterator<Item = &Open> {
+    pub(crate) fn open_at(&self, now: SlotTime) -> impl Iterator<Item = &ReservationEntry> {
         self.open.iter().filter(move |open| open.is_open(now))
     }
 
     /// All entries, expired ones included.
-    pub(crate) fn entries(&self) -> &[Open] {
+    pub(crate) fn entries(&self) -> &[ReservationEntry] {
         &self.open
     }
 
@@ -65,7 +65,7 @@ impl Reservations {
         match self.open.capacity() {
             0 => 0,
             room => room
-                .saturating_mul(size_of::<Open>())
+                .saturating_mul(size_of::<ReservationEntry>())
                 .saturating_add(ENTRY_BYTES),
         }
     }
@@ -87,11 +87,11 @@ impl Reservations {
     /// Whether no other one may be opened at `now`.
     pub(crate) fn is_full(&self, now: SlotTime) -> bool {
         let taken = self.open.iter().filter(|open| open.expires_at > now);
-        taken.count() >= RESERVATIONS_MAX
+        taken.count() >= MAX_RESERVATIONS
     }
 
     /// Remembers a reservation whose estimate was just counted.
-    pub(crate) fn remember(&mut self, open: Open, now: SlotTime) {
+    pub(crate) fn insert(&mut self, open: ReservationEntry, now: SlotTime) {
         self.open.retain(|old| old.expires_at > now);
         self.open.push(open);
     }
@@ -133,12 +133,12 @@ impl Reservations {
 
     /// Forgets the counts of `state` and all reservations, and remembers for as long as any of that would
     /// have counted that it did.
-    pub(crate) fn reset(&mut self, state: &mut KeyState, shape: &Shape, now: SlotTime) {
+    pub(crate) fn reset(&mut self, state: &mut KeyState, shape: &WindowLayout, now: SlotTime) {
         let expires_at = state.expires_at(shape).max(self.expires_at());
         state.reset();
         self.open.clear();
         if expires_at > now {
-            self.open.push(Open {
+            self.open.push(ReservationEntry {
                 id: RESET,
                 grant: Grant { at: now, cost: 0 },
                 expires_at,
@@ -148,27 +148,27 @@ impl Reservations {
 
     /// Has a reset be remembered for as long as what it forgot would have counted under `shape` too, the new
     /// one of the state: for so long a refund of that finds a bucket to take from.
-    pub(crate) fn prolong_reset(&mut self, shape: &Shape) {
+    pub(crate) fn extend_reset_marker(&mut self, shape: &WindowLayout) {
         for reset in self.open.iter_mut().filter(|open| open.id == RESET) {
             let at = reset.grant.at;
-            let left = shape.spans().iter().map(|span| span.leaves_at(at));
+            let left = shape.specs().iter().map(|span| span.bucket_expiry(at));
             reset.expires_at = reset.expires_at.max(left.max().unwrap_or_default());
         }
     }
 
     /// Whether a reset has forgotten what was granted at `at`, or may have: in the same millisecond.
-    pub(crate) fn has_forgotten(&self, at: SlotTime, now: SlotTime) -> bool {
-        let is_reset = |open: &Open| open.id == RESET && open.expires_at > now;
+    pub(crate) fn was_reset_after(&self, at: SlotTime, now: SlotTime) -> bool {
+        let is_reset = |open: &ReservationEntry| open.id == RESET && open.expires_at > now;
         self.open
             .iter()
             .any(|open| is_reset(open) && at <= open.grant.at)
     }
 }
 
-impl FromIterator<Open> for Reservations {
-    fn from_iter<I: IntoIterator<Item = Open>>(entries: I) -> Self {
+impl FromIterator<ReservationEntry> for Reservations {
+    fn from_iter<I: IntoIterator<Item = ReservationEntry>>(entries: I) -> Self {
         Self {
-            open: entries.into_iter().take(RESERVATIONS_MAX).collect(),
+            open: entries.into_iter().take(MAX_RESERVATIONS).collect(),
         }
     }
 }

@@ -5,7 +5,7 @@
 //! and widths share one.
 //!
 //! A number is given to another shape only when nothing goes by it any more: no state in memory, and nobody
-//! who holds [`ShapePins`]. Rows and commits tell shapes in full.
+//! who holds [`LayoutPins`]. Rows and commits tell shapes in full.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,39 +13,39 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 
-use super::policy::{LIMITS_MAX, Limit, Limits};
+use super::policy::{Limit, Limits, MAX_LIMITS};
 use crate::types::SlotTime;
 
 /// Window and bucket width of each limit of a policy, in milliseconds; zeros behind the last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(crate) struct Shape {
-    windows: [Span; LIMITS_MAX],
+pub(crate) struct WindowLayout {
+    windows: [WindowSpec; MAX_LIMITS],
 }
 
 /// One limit's window and bucket width, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(crate) struct Span {
+pub(crate) struct WindowSpec {
     pub(crate) window_ms: u64,
     pub(crate) bucket_ms: u64,
 }
 
-impl Span {
+impl WindowSpec {
     /// The first time at which the bucket that starts at `start` no longer counts.
     #[inline]
-    pub(crate) const fn leaves_at(self, start: SlotTime) -> SlotTime {
+    pub(crate) const fn bucket_expiry(self, start: SlotTime) -> SlotTime {
         start.plus_ms(self.window_ms).plus_ms(self.bucket_ms)
     }
 
     /// The earliest start that still counts at `now`. It need not be a multiple of the bucket's width: no
     /// bucket starts between it and the oldest one that counts, so that to compare with it needs no division.
     #[inline]
-    pub(crate) const fn oldest_counting(self, now: SlotTime) -> SlotTime {
+    pub(crate) const fn oldest_live_start(self, now: SlotTime) -> SlotTime {
         now.minus_ms(self.window_ms)
             .minus_ms(self.bucket_ms.saturating_sub(1))
     }
 }
 
-impl From<Limit> for Span {
+impl From<Limit> for WindowSpec {
     #[inline]
     fn from(limit: Limit) -> Self {
         Self {
@@ -55,14 +55,14 @@ impl From<Limit> for Span {
     }
 }
 
-impl Shape {
+impl WindowLayout {
     /// The shape of states counted under `limits`.
-    pub(crate) fn of(limits: &Limits) -> Self {
-        Self::from_spans(limits.as_slice().iter().map(|&limit| limit.into()))
+    pub(crate) fn from_limits(limits: &Limits) -> Self {
+        Self::from_specs(limits.as_slice().iter().map(|&limit| limit.into()))
     }
 
-    /// A shape of at most [`LIMITS_MAX`] spans; more are left out.
-    pub(crate) fn from_spans(spans: impl Iterator<Item = Span>) -> Self {
+    /// A shape of at most [`MAX_LIMITS`] spans; more are left out.
+    pub(crate) fn from_specs(spans: impl Iterator<Item = WindowSpec>) -> Self {
         let mut shape = Self::default();
         for (place, span) in shape.windows.iter_mut().zip(spans) {
             *place = span;
@@ -77,7 +77,7 @@ impl Shape {
     }
 
     /// The spans, one a limit.
-    pub(crate) fn spans(&self) -> &[Span] {
+    pub(crate) fn specs(&self) -> &[WindowSpec] {
         let len = self
             .windows
             .iter()
@@ -89,53 +89,53 @@ impl Shape {
 
 /// Number of a shape in this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(crate) struct ShapeId(u16);
+pub(crate) struct LayoutId(u16);
 
-impl ShapeId {
+impl LayoutId {
     /// Whatever shape was seen first; a placeholder in a state that has counted nothing.
     pub(crate) const FIRST: Self = Self(0);
 }
 
 /// The shapes that this process goes by, at most 65,536.
 #[derive(Debug, Default)]
-pub(crate) struct Shapes {
+pub(crate) struct LayoutRegistry {
     known: RwLock<Known>,
 }
 
 #[derive(Debug, Default)]
 struct Known {
     by_id: Vec<Numbered>,
-    ids: BTreeMap<Shape, ShapeId>,
+    ids: BTreeMap<WindowLayout, LayoutId>,
     /// Numbers that no shape has any more.
-    free: Vec<ShapeId>,
+    free: Vec<LayoutId>,
 }
 
 #[derive(Debug)]
 struct Numbered {
-    shape: Shape,
-    /// Whoever holds [`ShapePins`] has a clone.
+    shape: WindowLayout,
+    /// Whoever holds [`LayoutPins`] has a clone.
     pin: Arc<()>,
-    /// Whether the number was asked for, or seen in a state, since [`Shapes::release`] last began.
+    /// Whether the number was asked for, or seen in a state, since [`LayoutRegistry::release`] last began.
     in_use: AtomicBool,
 }
 
 /// Keeps the numbers that were asked for with it from being given to other shapes, until it is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct ShapePins {
-    last: Option<(Shape, ShapeId, Arc<()>)>,
-    earlier: BTreeMap<ShapeId, Arc<()>>,
+pub(crate) struct LayoutPins {
+    last: Option<(WindowLayout, LayoutId, Arc<()>)>,
+    earlier: BTreeMap<LayoutId, Arc<()>>,
 }
 
-impl ShapePins {
+impl LayoutPins {
     /// The shape that was asked for last, and its number.
-    pub(crate) fn last(&self) -> Option<(&Shape, ShapeId)> {
+    pub(crate) fn last(&self) -> Option<(&WindowLayout, LayoutId)> {
         self.last.as_ref().map(|(shape, id, _)| (shape, *id))
     }
 }
 
 /// How many shapes there may be before limits that requests bring along get no new ones. The rest is
 /// for configured policies, and for what other nodes have counted under limits of their clients.
-const CARRIED_MAX: usize = 4096;
+const MAX_INLINE_LAYOUTS: usize = 4096;
 
 /// More different shapes than there are numbers for; only a flood of carried limits can cause it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -143,21 +143,21 @@ const CARRIED_MAX: usize = 4096;
     "too many different combinations of windows are in use; use fewer, or try again later: one is free \
      some minutes after the last count under it has expired"
 )]
-pub(crate) struct TooManyShapes;
+pub(crate) struct TooManyLayouts;
 
-impl Shapes {
+impl LayoutRegistry {
     /// The number of `shape`, given out now if it is new. It is for who has locked the stripe of the state
-    /// that gets it; all others need [`Shapes::pinned`].
-    pub(crate) fn intern(&self, shape: Shape) -> Result<ShapeId, TooManyShapes> {
+    /// that gets it; all others need [`LayoutRegistry::pinned`].
+    pub(crate) fn intern(&self, shape: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
         self.intern_below(usize::MAX, shape, |id, _| id)
     }
 
     /// The same, and the number stays the shape's as long as there are these `pins`.
-    pub(crate) fn pinned(
+    pub(crate) fn intern_pinned(
         &self,
-        shape: Shape,
-        pins: &mut ShapePins,
-    ) -> Result<ShapeId, TooManyShapes> {
+        shape: WindowLayout,
+        pins: &mut LayoutPins,
+    ) -> Result<LayoutId, TooManyLayouts> {
         if let Some((last, id)) = pins.last()
             && *last == shape
         {
@@ -171,18 +171,18 @@ impl Shapes {
         Ok(id)
     }
 
-    /// As [`Shapes::intern`], for limits that a request brings along: whoever sends ever new ones uses up
+    /// As [`LayoutRegistry::intern`], for limits that a request brings along: whoever sends ever new ones uses up
     /// their share only.
-    pub(crate) fn intern_carried(&self, shape: Shape) -> Result<ShapeId, TooManyShapes> {
-        self.intern_below(CARRIED_MAX, shape, |id, _| id)
+    pub(crate) fn intern_inline(&self, shape: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
+        self.intern_below(MAX_INLINE_LAYOUTS, shape, |id, _| id)
     }
 
     fn intern_below<T>(
         &self,
         max: usize,
-        shape: Shape,
-        take: impl FnOnce(ShapeId, &Arc<()>) -> T,
-    ) -> Result<T, TooManyShapes> {
+        shape: WindowLayout,
+        take: impl FnOnce(LayoutId, &Arc<()>) -> T,
+    ) -> Result<T, TooManyLayouts> {
         if let Some((id, pin)) = self.known.read().find(&shape) {
             return Ok(take(id, pin));
         }
@@ -191,11 +191,11 @@ impl Shapes {
             return Ok(take(id, pin));
         }
         if known.ids.len() >= max {
-            return Err(TooManyShapes);
+            return Err(TooManyLayouts);
         }
         let id = match known.free.pop() {
             Some(id) => id,
-            None => ShapeId(u16::try_from(known.by_id.len()).map_err(|_| TooManyShapes)?),
+            None => LayoutId(u16::try_from(known.by_id.len()).map_err(|_| TooManyLayouts)?),
         };
         let numbered = Numbered {
             shape,
@@ -214,9 +214,9 @@ impl Shapes {
     /// Frees the numbers that nothing goes by any more, if requests may soon find none left. `states` tells
     /// the numbers of all states, stripe by stripe, each when it is asked for and under the stripe's lock: a
     /// state that gets one later has asked for it since this began, or somebody had it pinned.
-    pub(crate) fn release(&self, states: impl Iterator<Item = Vec<ShapeId>>) {
+    pub(crate) fn release(&self, states: impl Iterator<Item = Vec<LayoutId>>) {
         let mut known = self.known.write();
-        if known.ids.len() < CARRIED_MAX / 2 {
+        if known.ids.len() < MAX_INLINE_LAYOUTS / 2 {
             return;
         }
         for numbered in &mut known.by_id {
@@ -233,7 +233,7 @@ impl Shapes {
         }
         let mut known = self.known.write();
         let Known { by_id, ids, free } = &mut *known;
-        for (id, numbered) in (0..=u16::MAX).map(ShapeId).zip(by_id) {
+        for (id, numbered) in (0..=u16::MAX).map(LayoutId).zip(by_id) {
             // One that is free still tells the shape that it had, which may have another number by now.
             if !*numbered.in_use.get_mut() && ids.get(&numbered.shape) == Some(&id) {
                 ids.remove(&numbered.shape);
@@ -243,7 +243,7 @@ impl Shapes {
     }
 
     /// The shape numbered `id`.
-    pub(crate) fn get(&self, id: ShapeId) -> Shape {
+    pub(crate) fn get(&self, id: LayoutId) -> WindowLayout {
         let known = self.known.read();
         let numbered = known.by_id.get(usize::from(id.0));
         numbered.map(|it| it.shape).unwrap_or_default()
@@ -252,7 +252,7 @@ impl Shapes {
 
 impl Known {
     /// The number of a shape that has one, and its pin; it is in use from now on.
-    fn find(&self, shape: &Shape) -> Option<(ShapeId, &Arc<()>)> {
+    fn find(&self, shape: &WindowLayout) -> Option<(LayoutId, &Arc<()>)> {
         let id = *self.ids.get(shape)?;
         let numbered = self.by_id.get(usize::from(id.0))?;
         numbered.in_use.store(true, Ordering::Relaxed);

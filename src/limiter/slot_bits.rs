@@ -6,15 +6,15 @@ use crate::types::{SLOT_COUNT, Slot};
 
 /// A set of slots.
 #[derive(Debug)]
-pub(crate) struct SlotBits([AtomicU64; SLOT_COUNT as usize / 64]);
+pub(crate) struct AtomicSlotSet([AtomicU64; SLOT_COUNT as usize / 64]);
 
-impl Default for SlotBits {
+impl Default for AtomicSlotSet {
     fn default() -> Self {
         Self(std::array::from_fn(|_| AtomicU64::new(0)))
     }
 }
 
-impl SlotBits {
+impl AtomicSlotSet {
     /// Whether the slot is in it.
     pub(crate) fn contains(&self, slot: Slot) -> bool {
         let word = self.0.get(slot.index() / 64);

@@ -51,7 +51,7 @@ pub(crate) struct ClockStamp {
 
 /// The clocks at a start: a [`ClockStamp`] without a slot time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StartClocks {
+pub(crate) struct StartupClocks {
     /// What the monotonic clock shows.
     pub(crate) mono: MonoTime,
     /// What the wall clock shows, in milliseconds since 1970.
@@ -66,10 +66,10 @@ pub(crate) struct StartClocks {
 /// Within one boot the monotonic clock tells the time away. After a reboot it is the wall clocks'
 /// difference less twice `max_error`: it bounds how wrong one reading may be, and the first may be behind,
 /// the second ahead. `None` credits nothing. A negative time is never credited.
-pub(crate) fn resume(
+pub(crate) fn resume_slot_clock(
     stamp: Option<&ClockStamp>,
     highest_seen: SlotTime,
-    now: &StartClocks,
+    now: &StartupClocks,
     max_error: Option<Duration>,
 ) -> SlotClock {
     let resumed = stamp.map_or(SlotTime::ZERO, |stamp| {
@@ -78,7 +78,7 @@ pub(crate) fn resume(
     SlotClock::new(resumed.max(highest_seen), now.mono)
 }
 
-fn time_away_ms(stamp: &ClockStamp, now: &StartClocks, max_error: Option<Duration>) -> u64 {
+fn time_away_ms(stamp: &ClockStamp, now: &StartupClocks, max_error: Option<Duration>) -> u64 {
     if stamp.boot_id == now.boot_id && !now.boot_id.is_empty() {
         return slowed_ms(now.mono.since(stamp.mono));
     }
@@ -90,7 +90,7 @@ fn time_away_ms(stamp: &ClockStamp, now: &StartClocks, max_error: Option<Duratio
 /// The time on the machine's monotonic clock within which a slot clock surely advances by `slot_ms`, in
 /// milliseconds: what a caller must wait. One whose own clock is faster comes a little early, and waits again.
 #[inline]
-pub(crate) const fn real_ms(slot_ms: u64) -> u64 {
+pub(crate) const fn slot_to_real_ms(slot_ms: u64) -> u64 {
     if slot_ms == 0 {
         return 0;
     }
@@ -119,17 +119,17 @@ mod tests {
         }
     }
 
-    fn start(mono_s: u64, wall_ms: u64, boot_id: &str) -> StartClocks {
-        StartClocks {
+    fn start(mono_s: u64, wall_ms: u64, boot_id: &str) -> StartupClocks {
+        StartupClocks {
             mono: MonoTime::from_ns(mono_s * SECOND),
             wall_ms,
             boot_id: boot_id.into(),
         }
     }
 
-    fn resumed_ms(now: &StartClocks, max_error: Option<u64>) -> u64 {
+    fn resumed_ms(now: &StartupClocks, max_error: Option<u64>) -> u64 {
         let max_error = max_error.map(Duration::from_millis);
-        let clock = resume(Some(&stamp()), SlotTime::ZERO, now, max_error);
+        let clock = resume_slot_clock(Some(&stamp()), SlotTime::ZERO, now, max_error);
         clock.read(now.mono).as_ms()
     }
 
@@ -188,9 +188,9 @@ mod tests {
     #[test]
     fn it_resumes_above_the_newest_commit() {
         let now = start(60, 0, "b");
-        let clock = resume(Some(&stamp()), SlotTime::from_ms(99_000), &now, None);
+        let clock = resume_slot_clock(Some(&stamp()), SlotTime::from_ms(99_000), &now, None);
         assert_eq!(clock.read(now.mono).as_ms(), 99_000);
-        let fresh = resume(None, SlotTime::ZERO, &now, None);
+        let fresh = resume_slot_clock(None, SlotTime::ZERO, &now, None);
         assert_eq!(fresh.read(now.mono), SlotTime::ZERO);
     }
 
@@ -210,7 +210,7 @@ mod tests {
             start in 0..10_000_000_000_000u64, slot_ms in 0..40_000_000_000u64,
         ) {
             let clock = SlotClock::new(SlotTime::from_ms(7), MonoTime::from_ns(0));
-            let (now, wait) = (MonoTime::from_ns(start), Duration::from_millis(real_ms(slot_ms)));
+            let (now, wait) = (MonoTime::from_ns(start), Duration::from_millis(slot_to_real_ms(slot_ms)));
             let waited = clock.read(now.plus(wait)).ms_since(clock.read(now));
             prop_assert!(waited >= slot_ms);
             prop_assert!(waited <= slot_ms + slot_ms / 100_000 + 2);

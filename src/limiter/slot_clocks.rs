@@ -45,7 +45,7 @@ impl SlotClocks {
 
     /// A time that the slot's clock has reached; `None` while the slot is neither served nor followed,
     /// or no time was published yet.
-    pub(crate) fn reached(&self, slot: Slot) -> Option<SlotTime> {
+    pub(crate) fn lower_bound(&self, slot: Slot) -> Option<SlotTime> {
         // In this order: a slot that is served anew meanwhile has an offset that makes an older
         // time of the node a lower one of the slot.
         let node_ms = self.node_ms.load(Ordering::Acquire);
@@ -59,7 +59,7 @@ impl SlotClocks {
     }
 
     /// The slot is not served, but follows an owner elsewhere, whose clock of it has reached this.
-    pub(crate) fn stand(&self, slot: Slot, reached: SlotTime) {
+    pub(crate) fn set_replica_time(&self, slot: Slot, reached: SlotTime) {
         if let Some(stands_at) = self.stands_at.get(slot.index()) {
             stands_at.store(reached.as_ms(), Ordering::Release);
         }
@@ -67,7 +67,7 @@ impl SlotClocks {
 
     /// The slot is served from now on.
     pub(crate) fn open(&self, slot: Slot, offset_ms: i64) {
-        self.stand(slot, SlotTime::ZERO);
+        self.set_replica_time(slot, SlotTime::ZERO);
         if let Some(offset) = self.offsets.get(slot.index()) {
             offset.store(offset_ms.max(CLOSED.saturating_add(1)), Ordering::Release);
         }
@@ -75,7 +75,7 @@ impl SlotClocks {
 
     /// The slot is neither served nor followed any more.
     pub(crate) fn close(&self, slot: Slot) {
-        self.stand(slot, SlotTime::ZERO);
+        self.set_replica_time(slot, SlotTime::ZERO);
         if let Some(offset) = self.offsets.get(slot.index()) {
             offset.store(CLOSED, Ordering::Release);
         }
@@ -95,13 +95,16 @@ mod tests {
     fn a_clock_is_known_while_its_slot_is_served_and_a_time_was_published() {
         let (clocks, slot) = (SlotClocks::default(), Slot::new(7).unwrap());
         clocks.open(slot, -30);
-        assert_eq!((clocks.is_served(slot), clocks.reached(slot)), (true, None));
+        assert_eq!(
+            (clocks.is_served(slot), clocks.lower_bound(slot)),
+            (true, None)
+        );
         clocks.publish(SlotTime::from_ms(100));
-        assert_eq!(clocks.reached(slot), Some(SlotTime::from_ms(70)));
-        assert_eq!(clocks.reached(Slot::new(8).unwrap()), None);
+        assert_eq!(clocks.lower_bound(slot), Some(SlotTime::from_ms(70)));
+        assert_eq!(clocks.lower_bound(Slot::new(8).unwrap()), None);
         clocks.close(slot);
         assert_eq!(
-            (clocks.is_served(slot), clocks.reached(slot)),
+            (clocks.is_served(slot), clocks.lower_bound(slot)),
             (false, None)
         );
     }
@@ -109,19 +112,19 @@ mod tests {
     #[test]
     fn the_clock_of_a_followed_slot_stands_at_what_its_owner_told() {
         let (clocks, slot) = (SlotClocks::default(), Slot::new(7).unwrap());
-        clocks.stand(slot, SlotTime::from_ms(50));
+        clocks.set_replica_time(slot, SlotTime::from_ms(50));
         clocks.publish(SlotTime::from_ms(100));
         let told = Some(SlotTime::from_ms(50));
         assert_eq!(
-            (clocks.is_served(slot), clocks.reached(slot)),
+            (clocks.is_served(slot), clocks.lower_bound(slot)),
             (false, told)
         );
         clocks.close(slot);
-        assert_eq!(clocks.reached(slot), None);
-        clocks.stand(slot, SlotTime::from_ms(60));
+        assert_eq!(clocks.lower_bound(slot), None);
+        clocks.set_replica_time(slot, SlotTime::from_ms(60));
         clocks.open(slot, -30);
-        assert_eq!(clocks.reached(slot), Some(SlotTime::from_ms(70)));
+        assert_eq!(clocks.lower_bound(slot), Some(SlotTime::from_ms(70)));
         clocks.close(slot);
-        assert_eq!(clocks.reached(slot), None);
+        assert_eq!(clocks.lower_bound(slot), None);
     }
 }

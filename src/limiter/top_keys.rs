@@ -19,12 +19,12 @@ const SETS: usize = 32;
 /// Names and counts of the keys that were counted most.
 #[derive(Debug)]
 pub(crate) struct TopKeys {
-    entries: Vec<Entry>,
+    entries: Vec<TopKey>,
 }
 
 /// A key that has an entry.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Entry {
+pub(crate) struct TopKey {
     id: u128,
     /// Name of the policy.
     pub(crate) policy: String,
@@ -35,12 +35,12 @@ pub(crate) struct Entry {
     /// By how much that may be too high.
     pub(crate) error: u64,
     /// How often it was counted as marked since it has the entry.
-    pub(crate) marked: u64,
+    pub(crate) denials: u64,
 }
 
 /// What is counted.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Counted<'a> {
+pub(crate) struct KeySample<'a> {
     /// The state of the key under the policy.
     pub(crate) id: StateId,
     /// Name of the policy.
@@ -48,20 +48,20 @@ pub(crate) struct Counted<'a> {
     /// The key.
     pub(crate) key: &'a str,
     /// Whether it is one of those that are counted by themselves too.
-    pub(crate) marked: bool,
+    pub(crate) denied: bool,
 }
 
 impl Default for TopKeys {
     fn default() -> Self {
         Self {
-            entries: vec![Entry::default(); SETS.saturating_mul(WAYS)],
+            entries: vec![TopKey::default(); SETS.saturating_mul(WAYS)],
         }
     }
 }
 
 impl TopKeys {
     /// Counts a key once.
-    pub(crate) fn count(&mut self, counted: &Counted<'_>) {
+    pub(crate) fn record(&mut self, counted: &KeySample<'_>) {
         let id = counted.id.0;
         // The lowest bits are mixed of the key and the policy.
         let [low, ..] = id.to_le_bytes();
@@ -87,14 +87,14 @@ impl TopKeys {
             counted.policy.clone_into(&mut entry.policy);
             counted.key.clone_into(&mut entry.key);
             entry.error = entry.count;
-            entry.marked = 0;
+            entry.denials = 0;
         }
         entry.count = entry.count.saturating_add(1);
-        entry.marked = entry.marked.saturating_add(u64::from(counted.marked));
+        entry.denials = entry.denials.saturating_add(u64::from(counted.denied));
     }
 
     /// All entries in use, in no order.
-    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &TopKey> {
         self.entries.iter().filter(|entry| entry.count > 0)
     }
 
@@ -114,12 +114,12 @@ mod tests {
 
     use super::*;
 
-    fn counted(name: &(u128, String)) -> Counted<'_> {
-        Counted {
+    fn counted(name: &(u128, String)) -> KeySample<'_> {
+        KeySample {
             id: StateId(name.0),
             policy: "p",
             key: &name.1,
-            marked: name.0.is_multiple_of(3),
+            denied: name.0.is_multiple_of(3),
         }
     }
 
@@ -131,13 +131,13 @@ mod tests {
             let mut top = TopKeys::default();
             let mut exact: BTreeMap<u128, u64> = BTreeMap::new();
             for id in &keys {
-                top.count(&counted(&(*id, format!("k{id}"))));
+                top.record(&counted(&(*id, format!("k{id}"))));
                 *exact.entry(*id).or_default() += 1;
             }
             for entry in top.entries() {
                 let id: u128 = entry.key[1..].parse().unwrap();
                 prop_assert!(entry.count - entry.error <= exact[&id] && exact[&id] <= entry.count);
-                prop_assert!(entry.marked <= exact[&id] && (entry.marked == 0 || id.is_multiple_of(3)));
+                prop_assert!(entry.denials <= exact[&id] && (entry.denials == 0 || id.is_multiple_of(3)));
             }
             let in_set = |set| exact.iter().filter(move |(id, _)| *id % 32 == set);
             for set in 0..32 {
@@ -158,13 +158,13 @@ mod tests {
         for _ in 0..2 {
             for n in 0..100_u128 {
                 for _ in 0..=n {
-                    top.count(&counted(&(n, n.to_string())));
+                    top.record(&counted(&(n, n.to_string())));
                 }
             }
             for entry in top.entries() {
                 let n: u64 = entry.key.parse().unwrap();
                 assert_eq!((entry.count, entry.error), (n + 1, 0));
-                assert_eq!(entry.marked, if n.is_multiple_of(3) { n + 1 } else { 0 });
+                assert_eq!(entry.denials, if n.is_multiple_of(3) { n + 1 } else { 0 });
             }
             assert_eq!(top.entries().count(), 100);
             top.clear();

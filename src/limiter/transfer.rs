@@ -12,18 +12,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::codec::{CodecError, counts_at, decode_row};
+use super::codec::{CodecError, decode_row, is_live_at};
 use crate::types::{Slot, SlotTime, StateId};
 
 /// A state's id and its row.
 pub(crate) type Row = (StateId, Vec<u8>);
 
 /// Rows are handed out in chunks of about so many bytes at most.
-pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
+pub(crate) const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 /// Most bytes of a row: [`super::RESERVATIONS_MAX`] reservations and four times 255 buckets, all of
 /// the widest integers.
-const ROW_BYTES_MAX: usize = 32 << 10;
+const MAX_ROW_BYTES: usize = 32 << 10;
 
 /// How many states a slot has that count, and the xor of the hashes of their rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -57,7 +57,7 @@ pub(crate) fn row_hash(id: StateId, row: &[u8]) -> u128 {
 pub(crate) enum StagingError {
     /// A state of another slot.
     #[error("state {id} is not of slot {slot}")]
-    OtherSlot {
+    WrongSlot {
         /// The slot that is being received.
         slot: Slot,
         /// The state.
@@ -65,7 +65,7 @@ pub(crate) enum StagingError {
     },
     /// A row was damaged on its way.
     #[error("the row of state {id} is damaged")]
-    Damaged {
+    Corrupt {
         /// The state.
         id: StateId,
         /// What is wrong with it.
@@ -73,16 +73,16 @@ pub(crate) enum StagingError {
         source: CodecError,
     },
     /// The slot is larger than this node takes.
-    #[error("slot {slot} has more than {bytes_max} bytes of states; raise max_memory on this node")]
+    #[error("slot {slot} has more than {max_bytes} bytes of states; raise max_memory on this node")]
     TooLarge {
         /// The slot.
         slot: Slot,
         /// The bound.
-        bytes_max: usize,
+        max_bytes: usize,
     },
     /// What came is not what the sender has.
     #[error("slot {slot} came as {} states, but the sender has {}, or some differ", got.count, expected.count)]
-    Mismatch {
+    DigestMismatch {
         /// The slot.
         slot: Slot,
         /// The sender's digest.
@@ -91,12 +91,12 @@ pub(crate) enum StagingError {
         got: SlotDigest,
     },
     /// Not as many rows came of a slot that is served as the sender has told.
-    #[error("{got} rows came of slot {slot}, but the sender has told {told}")]
-    Count {
+    #[error("{got} rows came of slot {slot}, but the sender has told {expected}")]
+    RowCountMismatch {
         /// The slot.
         slot: Slot,
         /// The sender's count.
-        told: u64,
+        expected: u64,
         /// Rows that came.
         got: u64,
     },
@@ -104,27 +104,27 @@ pub(crate) enum StagingError {
 
 /// A slot's state as far as it has come.
 #[derive(Debug)]
-pub(crate) struct Staging {
+pub(crate) struct StagedSnapshot {
     slot: Slot,
     rows: BTreeMap<StateId, Vec<u8>>,
     /// States whose rows have come, or gone, since all others were stored; `None` if none were.
-    since_stored: Option<BTreeSet<StateId>>,
+    changed_since_stored: Option<BTreeSet<StateId>>,
     /// Rows that came, each time.
-    taken: u64,
+    received: u64,
     bytes: usize,
-    bytes_max: usize,
+    max_bytes: usize,
 }
 
-impl Staging {
+impl StagedSnapshot {
     /// Nothing yet of `slot`, and room for `bytes_max`.
     pub(crate) const fn new(slot: Slot, bytes_max: usize) -> Self {
         Self {
             slot,
             rows: BTreeMap::new(),
-            since_stored: None,
-            taken: 0,
+            changed_since_stored: None,
+            received: 0,
             bytes: 0,
-            bytes_max,
+            max_bytes: bytes_max,
         }
     }
 
@@ -138,27 +138,30 @@ impl Staging {
     ///
     /// # Errors
     /// [`StagingError`]; what is staged is as before.
-    pub(crate) fn take(&mut self, id: StateId, row: Vec<u8>) -> Result<(), StagingError> {
+    pub(crate) fn insert(&mut self, id: StateId, row: Vec<u8>) -> Result<(), StagingError> {
         let slot = self.slot;
         if id.slot() != slot {
-            return Err(StagingError::OtherSlot { slot, id });
+            return Err(StagingError::WrongSlot { slot, id });
         }
-        let damaged = |source| StagingError::Damaged { id, source };
-        if row.len() > ROW_BYTES_MAX {
-            return Err(damaged(CodecError::Content));
+        let damaged = |source| StagingError::Corrupt { id, source };
+        if row.len() > MAX_ROW_BYTES {
+            return Err(damaged(CodecError::Malformed));
         }
         if !row.is_empty() {
             decode_row(id, &row).map_err(damaged)?;
         }
         let old = self.rows.get(&id).map_or(0, Vec::len);
         let bytes = self.bytes.saturating_sub(old).saturating_add(row.len());
-        if bytes > self.bytes_max {
-            let bytes_max = self.bytes_max;
-            return Err(StagingError::TooLarge { slot, bytes_max });
+        if bytes > self.max_bytes {
+            let bytes_max = self.max_bytes;
+            return Err(StagingError::TooLarge {
+                slot,
+                max_bytes: bytes_max,
+            });
         }
         self.bytes = bytes;
-        self.taken = self.taken.saturating_add(1);
-        if let Some(since_stored) = &mut self.since_stored {
+        self.received = self.received.saturating_add(1);
+        if let Some(since_stored) = &mut self.changed_since_stored {
             since_stored.insert(id);
         }
         if row.is_empty() {
@@ -172,14 +175,14 @@ impl Staging {
     /// The rows that have come so far, for the caller to store. From now on it is remembered which of them
     /// are outdated.
     pub(crate) fn rows_to_store(&mut self) -> impl Iterator<Item = Row> + '_ {
-        self.since_stored = Some(BTreeSet::new());
+        self.changed_since_stored = Some(BTreeSet::new());
         self.rows.iter().map(|(id, row)| (*id, row.clone()))
     }
 
-    /// The states that must still be stored after [`Staging::rows_to_store`]: their rows have come since. `None`
+    /// The states that must still be stored after [`StagedSnapshot::rows_to_store`]: their rows have come since. `None`
     /// if all must be, since none was, or one that was is gone.
-    pub(crate) fn since_stored(&self) -> Option<BTreeSet<StateId>> {
-        let since_stored = self.since_stored.as_ref()?;
+    pub(crate) fn changed_since_stored(&self) -> Option<BTreeSet<StateId>> {
+        let since_stored = self.changed_since_stored.as_ref()?;
         let are_here = since_stored.iter().all(|id| self.rows.contains_key(id));
         are_here.then(|| since_stored.clone())
     }
@@ -188,39 +191,39 @@ impl Staging {
     /// sender has told. Each row has a checksum of its own; what it lacks is in the commits behind.
     ///
     /// # Errors
-    /// [`StagingError::Count`].
-    pub(crate) fn finish_served(
-        self,
-        clock: SlotTime,
-        told: u64,
-    ) -> Result<Vec<Row>, StagingError> {
-        let (slot, got) = (self.slot, self.taken);
+    /// [`StagingError::RowCountMismatch`].
+    pub(crate) fn finish_fuzzy(self, clock: SlotTime, told: u64) -> Result<Vec<Row>, StagingError> {
+        let (slot, got) = (self.slot, self.received);
         if got != told {
-            return Err(StagingError::Count { slot, told, got });
+            return Err(StagingError::RowCountMismatch {
+                slot,
+                expected: told,
+                got,
+            });
         }
         let rows = self.rows.into_iter();
-        let rows = rows.filter(|(_, row)| counts_at(row, clock));
+        let rows = rows.filter(|(_, row)| is_live_at(row, clock));
         Ok(rows.collect())
     }
 
     /// The rows that count at `clock`, the frozen slot's, if they are what the sender has.
     ///
     /// # Errors
-    /// [`StagingError::Mismatch`].
+    /// [`StagingError::DigestMismatch`].
     pub(crate) fn finish(
         self,
         clock: SlotTime,
         expected: SlotDigest,
     ) -> Result<Vec<Row>, StagingError> {
         let rows = self.rows.into_iter();
-        let rows = rows.filter(|(_, row)| counts_at(row, clock));
+        let rows = rows.filter(|(_, row)| is_live_at(row, clock));
         let rows: Vec<Row> = rows.collect();
         let mut got = SlotDigest::default();
         for (id, row) in &rows {
             got.add(row_hash(*id, row));
         }
         if got != expected {
-            return Err(StagingError::Mismatch {
+            return Err(StagingError::DigestMismatch {
                 slot: self.slot,
                 expected,
                 got,
@@ -240,7 +243,7 @@ mod tests {
     }
 
     fn row(n: u128, since_ms: u64) -> Row {
-        let id = StateId(StateId::first_of(slot()).0 | n);
+        let id = StateId(StateId::first_in_slot(slot()).0 | n);
         (id, quarantine_row(id, SlotTime::from_ms(since_ms)))
     }
 
@@ -252,10 +255,10 @@ mod tests {
         digest
     }
 
-    fn staged(rows: &[Row]) -> Staging {
-        let mut staging = Staging::new(slot(), 1 << 20);
+    fn staged(rows: &[Row]) -> StagedSnapshot {
+        let mut staging = StagedSnapshot::new(slot(), 1 << 20);
         for (id, row) in rows {
-            staging.take(*id, row.clone()).unwrap();
+            staging.insert(*id, row.clone()).unwrap();
         }
         staging
     }
@@ -276,20 +279,20 @@ mod tests {
     #[test]
     fn of_rows_that_were_stored_only_those_that_came_since_are_stored_again() {
         let mut staging = staged(&[row(1, 10), row(2, 10)]);
-        assert_eq!(staging.since_stored(), None);
+        assert_eq!(staging.changed_since_stored(), None);
         assert_eq!(
             staging.rows_to_store().collect::<Vec<_>>(),
             [row(1, 10), row(2, 10)]
         );
-        assert_eq!(staging.since_stored(), Some(BTreeSet::new()));
+        assert_eq!(staging.changed_since_stored(), Some(BTreeSet::new()));
         for (id, row) in [row(2, 20), row(3, 20)] {
-            staging.take(id, row).unwrap();
+            staging.insert(id, row).unwrap();
         }
         let since = [2, 3].map(|n| row(n, 0).0);
-        assert_eq!(staging.since_stored(), Some(since.into()));
+        assert_eq!(staging.changed_since_stored(), Some(since.into()));
         // The store has a row of what is gone.
-        staging.take(row(1, 0).0, Vec::new()).unwrap();
-        assert_eq!(staging.since_stored(), None);
+        staging.insert(row(1, 0).0, Vec::new()).unwrap();
+        assert_eq!(staging.changed_since_stored(), None);
     }
 
     #[test]
@@ -316,7 +319,7 @@ mod tests {
         ];
         for case in cases {
             let finished = staged(case).finish(SlotTime::ZERO, expected);
-            assert!(matches!(finished, Err(StagingError::Mismatch { .. })));
+            assert!(matches!(finished, Err(StagingError::DigestMismatch { .. })));
         }
         assert!(staged(&[b, a]).finish(SlotTime::ZERO, expected).is_ok());
     }
@@ -324,23 +327,23 @@ mod tests {
     #[test]
     fn rows_that_are_damaged_of_another_slot_or_too_many_are_refused() {
         let (id, good) = row(1, 10);
-        let mut staging = Staging::new(slot(), good.len());
+        let mut staging = StagedSnapshot::new(slot(), good.len());
         let other = StateId(1);
         assert!(matches!(
-            staging.take(other, good.clone()),
-            Err(StagingError::OtherSlot { .. })
+            staging.insert(other, good.clone()),
+            Err(StagingError::WrongSlot { .. })
         ));
         let mut bad = good.clone();
         bad[9] ^= 1;
-        for bad in [bad, vec![0; ROW_BYTES_MAX + 1]] {
-            let refused = staging.take(id, bad);
-            assert!(matches!(refused, Err(StagingError::Damaged { .. })));
+        for bad in [bad, vec![0; MAX_ROW_BYTES + 1]] {
+            let refused = staging.insert(id, bad);
+            assert!(matches!(refused, Err(StagingError::Corrupt { .. })));
         }
-        staging.take(id, good.clone()).unwrap();
-        staging.take(id, good).unwrap();
+        staging.insert(id, good.clone()).unwrap();
+        staging.insert(id, good).unwrap();
         let (second, row) = row(2, 10);
         assert!(matches!(
-            staging.take(second, row),
+            staging.insert(second, row),
             Err(StagingError::TooLarge { .. })
         ));
     }

@@ -10,7 +10,7 @@
 //! so its bucket was in the sum when `t` was granted.
 
 use super::policy::Limit;
-use super::shape::Span;
+use super::shape::WindowSpec;
 use crate::types::SlotTime;
 
 /// Permits granted from `start` on, for one bucket's width.
@@ -23,7 +23,7 @@ pub(crate) struct Bucket {
 }
 
 /// The start of the bucket that a grant at `now` falls into.
-pub(crate) fn bucket_of(limit: Limit, now: SlotTime) -> SlotTime {
+pub(crate) fn bucket_start(limit: Limit, now: SlotTime) -> SlotTime {
     let into_ms = now.as_ms().checked_rem(limit.bucket_ms()).unwrap_or(0);
     now.minus_ms(into_ms)
 }
@@ -42,16 +42,16 @@ pub(super) fn buckets_since(limit: Limit, earlier: SlotTime, now: SlotTime) -> u
     }
 }
 
-/// As [`Span::oldest_counting`].
+/// As [`WindowSpec::oldest_counting`].
 #[inline]
-pub(crate) fn oldest_counting(limit: Limit, now: SlotTime) -> SlotTime {
-    Span::from(limit).oldest_counting(now)
+pub(crate) fn oldest_live_start(limit: Limit, now: SlotTime) -> SlotTime {
+    WindowSpec::from(limit).oldest_live_start(now)
 }
 
-/// As [`Span::leaves_at`].
+/// As [`WindowSpec::leaves_at`].
 #[inline]
-pub(crate) fn leaves_at(limit: Limit, start: SlotTime) -> SlotTime {
-    Span::from(limit).leaves_at(start)
+pub(crate) fn bucket_expiry(limit: Limit, start: SlotTime) -> SlotTime {
+    WindowSpec::from(limit).bucket_expiry(start)
 }
 
 /// Time from `now` until so many buckets have left that `excess` permits more have room.
@@ -62,22 +62,22 @@ pub(crate) fn retry_after_ms(
     now: SlotTime,
 ) -> u64 {
     let mut wait_until = now;
-    for bucket in counting(limit, buckets, now) {
+    for bucket in live_buckets(limit, buckets, now) {
         if excess == 0 {
             break;
         }
         excess = excess.saturating_sub(bucket.permits);
-        wait_until = leaves_at(limit, bucket.start);
+        wait_until = bucket_expiry(limit, bucket.start);
     }
     wait_until.ms_since(now)
 }
 
 /// The buckets that count at `now`; `buckets` are in order of their start.
-pub(crate) fn counting(
+pub(crate) fn live_buckets(
     limit: Limit,
     buckets: impl Iterator<Item = Bucket>,
     now: SlotTime,
 ) -> impl Iterator<Item = Bucket> {
-    let oldest = oldest_counting(limit, now);
+    let oldest = oldest_live_start(limit, now);
     buckets.skip_while(move |bucket| bucket.start < oldest)
 }

@@ -19,7 +19,7 @@ pub(crate) struct ClusterSettings {
 /// A number of replicas that no cluster has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a slot has 1 or 3 replicas, not {0}: with 2, the loss of either stops grants")]
-pub(crate) struct NotReplicas(pub(crate) u8);
+pub(crate) struct InvalidReplicaCount(pub(crate) u8);
 
 impl Default for ClusterSettings {
     fn default() -> Self {
@@ -34,11 +34,11 @@ impl ClusterSettings {
     /// Those of another node, or a cluster's first ones.
     ///
     /// # Errors
-    /// [`NotReplicas`].
-    pub(crate) fn new(version: u64, replicas: u8) -> Result<Self, NotReplicas> {
+    /// [`InvalidReplicaCount`].
+    pub(crate) fn new(version: u64, replicas: u8) -> Result<Self, InvalidReplicaCount> {
         match replicas {
             1 | 3 => Ok(Self { version, replicas }),
-            other => Err(NotReplicas(other)),
+            other => Err(InvalidReplicaCount(other)),
         }
     }
 
@@ -55,8 +55,8 @@ impl ClusterSettings {
     /// What holds after an operator has asked for `replicas`.
     ///
     /// # Errors
-    /// [`NotReplicas`].
-    pub(crate) fn with_replicas(self, replicas: u8) -> Result<Self, NotReplicas> {
+    /// [`InvalidReplicaCount`].
+    pub(crate) fn with_replicas(self, replicas: u8) -> Result<Self, InvalidReplicaCount> {
         Self::new(self.version.saturating_add(1), replicas)
     }
 
@@ -131,6 +131,6 @@ mod tests {
         for bad in [[&bytes[..9], &[2]].concat(), [&bytes[..], &[0]].concat()] {
             assert_eq!(ClusterSettings::from_bytes(&bad), None);
         }
-        assert_eq!(ClusterSettings::new(1, 2), Err(NotReplicas(2)));
+        assert_eq!(ClusterSettings::new(1, 2), Err(InvalidReplicaCount(2)));
     }
 }

@@ -1,8 +1,8 @@
 //! What can happen to a node among members, what it wants done, and what becomes known.
 
-use super::identity::Identity;
+use super::identity::MemberId;
 #[cfg(doc)]
-use super::swim::{MEMBERS_MAX, PACKET_BYTES_MAX};
+use super::swim::{MAX_MEMBERS, MAX_PACKET_BYTES};
 use crate::types::{MonoTime, NodeId};
 
 /// What can happen.
@@ -20,11 +20,11 @@ pub(crate) enum SwimEvent {
     /// There is a new connection to this node: it lives; tell it that we are here, until it answers.
     Announce {
         /// Whom; as it has introduced itself on the connection.
-        to: Identity,
+        to: MemberId,
     },
     /// The connection to a node was lost: suspect it now instead of at the next probe. If it lives,
     /// others reach it, or a new connection does.
-    Doubt {
+    Suspect {
         /// Whom.
         node: NodeId,
     },
@@ -38,24 +38,24 @@ pub(crate) enum SwimEffect {
     /// Send a datagram if there is a connection to the node; else drop it.
     Send {
         /// To whom.
-        to: Identity,
-        /// At most [`PACKET_BYTES_MAX`].
+        to: MemberId,
+        /// At most [`MAX_PACKET_BYTES`].
         bytes: Vec<u8>,
     },
     /// A member answers: it is new, or back, or no longer suspected.
     MemberUp {
         /// Who.
-        member: Identity,
+        member: MemberId,
     },
     /// A member may be down. Until it is said to be, it counts as up.
     MemberSuspect {
         /// Who.
-        member: Identity,
+        member: MemberId,
     },
     /// A member is down, or has left.
     MemberDown {
         /// Who.
-        member: Identity,
+        member: MemberId,
     },
     /// Another member answers: the node is not alone (any more).
     Joined,
@@ -64,7 +64,7 @@ pub(crate) enum SwimEffect {
     /// The others took the node for dead; it lives on under this identity.
     Renewed {
         /// The new one.
-        identity: Identity,
+        identity: MemberId,
     },
     /// Send [`SwimEvent::Tick`] at this time, if nothing happens before.
     WakeAt(MonoTime),
@@ -83,13 +83,13 @@ pub(crate) enum Liveness {
 
 /// How many datagrams were refused, and why. None of them changed anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct SwimRefusals {
+pub(crate) struct DroppedPackets {
     /// The packet names another sender than the node that it came from.
     pub(crate) forged: u64,
     /// Not a packet, or a longer one than there are.
-    pub(crate) unreadable: u64,
-    /// It would have made the node remember more than [`MEMBERS_MAX`] nodes.
-    pub(crate) crowded: u64,
+    pub(crate) malformed: u64,
+    /// It would have made the node remember more than [`MAX_MEMBERS`] nodes.
+    pub(crate) over_capacity: u64,
     /// The library made nothing of it: it claims our own id, or makes no sense.
-    pub(crate) senseless: u64,
+    pub(crate) invalid: u64,
 }

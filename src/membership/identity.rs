@@ -11,10 +11,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{BootCounter, NodeId, host_and_port};
+use crate::types::{BootCounter, NodeId, parse_host_port};
 
 /// Longest address: a DNS name of 253 bytes, a colon and a port.
-pub(crate) const ADDRESS_BYTES_MAX: usize = 259;
+pub(crate) const MAX_ADDRESS_BYTES: usize = 259;
 
 /// Where a node is reached: `host:port`, with a DNS name or an IP address (`[v6]:port`).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,9 +23,9 @@ pub(crate) struct Address(Box<str>);
 impl Address {
     /// The address that `text` spells, or `None` if it is not of the form `host:port`.
     pub(crate) fn new(text: &str) -> Option<Self> {
-        let sound = text.len() <= ADDRESS_BYTES_MAX
+        let sound = text.len() <= MAX_ADDRESS_BYTES
             && text.bytes().all(|byte| byte.is_ascii_graphic())
-            && host_and_port(text).is_some();
+            && parse_host_port(text).is_some();
         sound.then(|| Self(text.into()))
     }
 
@@ -37,7 +37,7 @@ impl Address {
     /// The name or IP address, without brackets, and the port.
     pub(crate) fn host_and_port(&self) -> (&str, u16) {
         // `new` has made sure that there are both.
-        host_and_port(&self.0).unwrap_or((&self.0, 0))
+        parse_host_port(&self.0).unwrap_or((&self.0, 0))
     }
 }
 
@@ -49,8 +49,8 @@ impl fmt::Display for Address {
 
 /// A member: one life of a node, between two times that it was taken for dead.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(into = "Spoken", try_from = "Spoken")]
-pub(crate) struct Identity {
+#[serde(into = "WireMemberId", try_from = "WireMemberId")]
+pub(crate) struct MemberId {
     /// Which node.
     pub(crate) node: NodeId,
     /// Where the others reach it.
@@ -61,7 +61,7 @@ pub(crate) struct Identity {
     pub(crate) renewal: u32,
 }
 
-impl Identity {
+impl MemberId {
     /// A node that has just started.
     pub(crate) const fn new(node: NodeId, address: Address, boot: BootCounter) -> Self {
         Self {
@@ -72,12 +72,12 @@ impl Identity {
         }
     }
 
-    const fn life(&self) -> (u64, u32) {
+    const fn incarnation(&self) -> (u64, u32) {
         (self.boot.0, self.renewal)
     }
 }
 
-impl foca::Identity for Identity {
+impl foca::Identity for MemberId {
     type Addr = NodeId;
 
     fn renew(&self) -> Option<Self> {
@@ -94,16 +94,16 @@ impl foca::Identity for Identity {
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         // Of two that claim the same life all nodes must keep the same one, whichever.
-        (self.life(), &self.address) > (adversary.life(), &adversary.address)
+        (self.incarnation(), &self.address) > (adversary.incarnation(), &adversary.address)
     }
 }
 
-/// An [`Identity`] as it is sent.
+/// An [`MemberId`] as it is sent.
 #[derive(Serialize, Deserialize)]
-struct Spoken(u128, String, u64, u32);
+struct WireMemberId(u128, String, u64, u32);
 
-impl From<Identity> for Spoken {
-    fn from(identity: Identity) -> Self {
+impl From<MemberId> for WireMemberId {
+    fn from(identity: MemberId) -> Self {
         Self(
             identity.node.0,
             identity.address.0.into(),
@@ -116,16 +116,16 @@ impl From<Identity> for Spoken {
 /// An identity with an address that is none.
 #[derive(Debug, thiserror::Error)]
 #[error("a member's address is not of the form host:port")]
-struct BadAddress;
+struct InvalidAddress;
 
-impl TryFrom<Spoken> for Identity {
-    type Error = BadAddress;
+impl TryFrom<WireMemberId> for MemberId {
+    type Error = InvalidAddress;
 
-    fn try_from(spoken: Spoken) -> Result<Self, BadAddress> {
-        let Spoken(node, address, boot, renewal) = spoken;
+    fn try_from(spoken: WireMemberId) -> Result<Self, InvalidAddress> {
+        let WireMemberId(node, address, boot, renewal) = spoken;
         Ok(Self {
             node: NodeId(node),
-            address: Address::new(&address).ok_or(BadAddress)?,
+            address: Address::new(&address).ok_or(InvalidAddress)?,
             boot: BootCounter(boot),
             renewal,
         })
@@ -138,8 +138,8 @@ mod tests {
 
     use super::*;
 
-    fn identity(address: &str, boot: u64, renewal: u32) -> Identity {
-        Identity {
+    fn identity(address: &str, boot: u64, renewal: u32) -> MemberId {
+        MemberId {
             node: NodeId(300),
             address: Address::new(address).unwrap(),
             boot: BootCounter(boot),
@@ -163,7 +163,7 @@ mod tests {
             let parts = address.as_ref().map(Address::host_and_port);
             assert_eq!(parts, expected, "{text:?}");
         }
-        let long = format!("{}:7400", "h".repeat(ADDRESS_BYTES_MAX - 5));
+        let long = format!("{}:7400", "h".repeat(MAX_ADDRESS_BYTES - 5));
         assert!(Address::new(&long).is_some());
         assert!(Address::new(&format!("h{long}")).is_none());
     }
@@ -193,9 +193,9 @@ mod tests {
     fn identities_keep_their_bytes_and_bad_addresses_are_refused() {
         let bytes = postcard::to_stdvec(&identity("a:1", 2, 3)).unwrap();
         assert_eq!(bytes, [0xac, 0x02, 3, b'a', b':', b'1', 2, 3]);
-        let back: Identity = postcard::from_bytes(&bytes).unwrap();
+        let back: MemberId = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(back, identity("a:1", 2, 3));
         let bad = [0xac, 0x02, 3, b'a', b':', b'0', 2, 3];
-        assert!(postcard::from_bytes::<Identity>(&bad).is_err());
+        assert!(postcard::from_bytes::<MemberId>(&bad).is_err());
     }
 }

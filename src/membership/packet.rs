@@ -9,21 +9,21 @@
 
 use foca::{Header, Member, Message};
 
-use super::identity::Identity;
+use super::identity::MemberId;
 use crate::types::NodeId;
 
 /// Who speaks in a packet, and of whom.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Packet {
+pub(super) struct PacketSummary {
     /// The identity that the sender claims.
-    pub(super) sender: Identity,
+    pub(super) sender: MemberId,
     /// The nodes of which it tells something; some may be there twice.
     pub(super) mentioned: Vec<NodeId>,
 }
 
 /// Reads a packet; `None` if it is not exactly one.
-pub(super) fn read(bytes: &[u8]) -> Option<Packet> {
-    let (header, mut rest) = postcard::take_from_bytes::<Header<Identity>>(bytes).ok()?;
+pub(super) fn inspect(bytes: &[u8]) -> Option<PacketSummary> {
+    let (header, mut rest) = postcard::take_from_bytes::<Header<MemberId>>(bytes).ok()?;
     let mut mentioned = Vec::new();
     let bare = match header.message {
         Message::Announce | Message::TurnUndead => true,
@@ -42,19 +42,19 @@ pub(super) fn read(bytes: &[u8]) -> Option<Packet> {
         let (count, members) = rest.split_first_chunk::<2>()?;
         rest = members;
         for _ in 0..u16::from_be_bytes(*count) {
-            let (member, behind) = postcard::take_from_bytes::<Member<Identity>>(rest).ok()?;
+            let (member, behind) = postcard::take_from_bytes::<Member<MemberId>>(rest).ok()?;
             mentioned.push(member.id().node);
             rest = behind;
         }
     }
-    rest.is_empty().then_some(Packet {
+    rest.is_empty().then_some(PacketSummary {
         sender: header.src,
         mentioned,
     })
 }
 
 /// Whether a packet tells its receiver that it is taken for dead.
-pub(super) fn is_notice_of_death(bytes: &[u8]) -> bool {
-    let header = postcard::take_from_bytes::<Header<Identity>>(bytes);
+pub(super) fn is_down_notice(bytes: &[u8]) -> bool {
+    let header = postcard::take_from_bytes::<Header<MemberId>>(bytes);
     header.is_ok_and(|(header, _)| header.message == Message::TurnUndead)
 }

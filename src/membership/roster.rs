@@ -15,32 +15,32 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::identity::Address;
 use super::roster_bytes;
-use crate::types::{BootCounter, NODES_REMEMBERED_MAX, NodeId, WEIGHT_MAX};
+use crate::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 
 /// Most nodes that are part of the cluster.
-pub(crate) const NODES_MAX: usize = 256;
+pub(crate) const MAX_NODES: usize = 256;
 
 /// With room for fewer new nodes than this, the log says so.
-const ROOM_FEW: usize = NODES_REMEMBERED_MAX / 4;
+const LOW_CAPACITY_THRESHOLD: usize = MAX_KNOWN_NODES / 4;
 
 /// It says so again each time this many more have joined.
-const ROOM_STEP: usize = ROOM_FEW / 8;
+const CAPACITY_WARNING_STEP: usize = LOW_CAPACITY_THRESHOLD / 8;
 
 /// Most addresses of a node.
-pub(crate) const ADDRESSES_MAX: usize = 4;
+pub(crate) const MAX_ADDRESSES: usize = 4;
 
 /// Longest name of a certificate or zone.
-pub(crate) const NAME_BYTES_MAX: usize = 64;
+pub(crate) const MAX_NAME_BYTES: usize = 64;
 
 /// Seed of the digest, so that it is no other hash by accident.
 const DIGEST_SEED: u64 = 0x726f_7374_6572_0001;
 
 /// How a node begins anew. Its certificates are in `certs`, and maybe the cluster's only `ca.key`.
-const ANEW: &str = "start it with --join and a data directory that is empty but for `certs`";
+const REJOIN_HINT: &str = "start it with --join and a data directory that is empty but for `certs`";
 
 /// What a node is to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Standing {
+pub(crate) enum MemberStatus {
     /// It takes slots.
     Active,
     /// It gives its slots to others.
@@ -64,12 +64,12 @@ pub(crate) struct RosterEntry {
     /// Counts the changes within that start.
     pub(crate) revision: u64,
     /// What it is to the cluster.
-    pub(crate) standing: Standing,
-    /// Its share of the slots, relative to the others'; 1 to [`WEIGHT_MAX`].
+    pub(crate) status: MemberStatus,
+    /// Its share of the slots, relative to the others'; 1 to [`MAX_WEIGHT`].
     pub(crate) weight: u32,
     /// Hash of the policy set that it has in force.
-    pub(crate) policies: u64,
-    /// Where it is reached; at least one, at most [`ADDRESSES_MAX`].
+    pub(crate) policy_hash: u64,
+    /// Where it is reached; at least one, at most [`MAX_ADDRESSES`].
     pub(crate) addresses: Vec<Address>,
     /// The name in its certificate; empty if none is known.
     pub(crate) certificate: String,
@@ -79,34 +79,34 @@ pub(crate) struct RosterEntry {
 
 impl RosterEntry {
     /// Whether every field is within its bounds; one that is not is never taken into a roster.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let name_is_sound =
-            |name: &str| name.len() <= NAME_BYTES_MAX && !name.chars().any(char::is_control);
-        (1..=ADDRESSES_MAX).contains(&self.addresses.len())
-            && (1..=WEIGHT_MAX).contains(&self.weight)
+            |name: &str| name.len() <= MAX_NAME_BYTES && !name.chars().any(char::is_control);
+        (1..=MAX_ADDRESSES).contains(&self.addresses.len())
+            && (1..=MAX_WEIGHT).contains(&self.weight)
             && name_is_sound(&self.certificate)
             && name_is_sound(&self.zone)
     }
 
     /// Whether the node is part of the cluster, and has not gone for good.
-    pub(crate) const fn is_part(&self) -> bool {
-        match self.standing {
-            Standing::Active | Standing::Draining | Standing::Stopping => true,
-            Standing::Left | Standing::Removed => false,
+    pub(crate) const fn is_member(&self) -> bool {
+        match self.status {
+            MemberStatus::Active | MemberStatus::Draining | MemberStatus::Stopping => true,
+            MemberStatus::Left | MemberStatus::Removed => false,
         }
     }
 
     /// The order in which copies win; of two equal ranks the rest decides, alike everywhere.
-    fn rank(&self) -> (bool, BootCounter, bool, u64, &Self) {
-        let removed = self.standing == Standing::Removed;
-        let left = self.standing == Standing::Left;
+    fn merge_order(&self) -> (bool, BootCounter, bool, u64, &Self) {
+        let removed = self.status == MemberStatus::Removed;
+        let left = self.status == MemberStatus::Left;
         (removed, self.boot, left, self.revision, self)
     }
 }
 
 /// What a node claims to be when it connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Claim<'a> {
+pub(crate) struct IdentityClaim<'a> {
     /// Its id.
     pub(crate) node: NodeId,
     /// Its boot counter.
@@ -121,7 +121,7 @@ pub(crate) struct Claim<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RosterError {
     /// An operator has removed the node.
-    #[error("node {node} was removed from the cluster; {ANEW}")]
+    #[error("node {node} was removed from the cluster; {REJOIN_HINT}")]
     Removed {
         /// Which.
         node: NodeId,
@@ -130,10 +130,10 @@ pub(crate) enum RosterError {
     /// copied and started elsewhere.
     #[error(
         "node {node} has started {claimed} times, but was seen with {known}: its data directory is \
-         an old copy or runs elsewhere too; {ANEW}, but go on with the one that has started {known} \
+         an old copy or runs elsewhere too; {REJOIN_HINT}, but go on with the one that has started {known} \
          times, if there is one"
     )]
-    LowerBoot {
+    StaleBoot {
         /// Which.
         node: NodeId,
         /// Its boot counter.
@@ -145,7 +145,7 @@ pub(crate) enum RosterError {
     /// directory. The one that was let in has the newer counts, also if it has stopped since.
     #[error(
         "node {node} was started at {known} already, on a copy of the same data directory: go on \
-         with that one; stop the one at {claimed}, then {ANEW}"
+         with that one; stop the one at {claimed}, then {REJOIN_HINT}"
     )]
     Cloned {
         /// Which.
@@ -160,7 +160,7 @@ pub(crate) enum RosterError {
         "node {node} belongs to the certificate `{known}` but has shown `{claimed}`; give it its \
          own certificate, or remove the node and let it join anew"
     )]
-    OtherCertificate {
+    WrongCertificate {
         /// Which node.
         node: NodeId,
         /// The name in the certificate that it has shown.
@@ -170,13 +170,13 @@ pub(crate) enum RosterError {
     },
     /// There are no more nodes.
     #[error(
-        "the cluster has {NODES_MAX} nodes already (remove those that are gone), or has had \
-         {NODES_REMEMBERED_MAX} (start this one on the data directory of one that has left)"
+        "the cluster has {MAX_NODES} nodes already (remove those that are gone), or has had \
+         {MAX_KNOWN_NODES} (start this one on the data directory of one that has left)"
     )]
     Full,
     /// A field of the entry is out of bounds.
     #[error("the entry of node {node} is out of bounds")]
-    Unsound {
+    InvalidEntry {
         /// Whose.
         node: NodeId,
     },
@@ -203,20 +203,20 @@ impl Roster {
     /// Takes a copy of an entry; whether anything has changed.
     ///
     /// # Errors
-    /// [`RosterError::Unsound`], [`RosterError::Full`]; nothing has changed then.
+    /// [`RosterError::InvalidEntry`], [`RosterError::Full`]; nothing has changed then.
     pub(crate) fn merge(&mut self, entry: RosterEntry) -> Result<bool, RosterError> {
         let node = entry.node;
-        if !entry.is_sound() {
-            return Err(RosterError::Unsound { node });
+        if !entry.is_valid() {
+            return Err(RosterError::InvalidEntry { node });
         }
-        let full = !self.entries.contains_key(&node) && self.is_full(entry.is_part());
+        let full = !self.entries.contains_key(&node) && self.is_full(entry.is_member());
         match self.entries.entry(node) {
             Place::Vacant(_) if full => Err(RosterError::Full),
             Place::Vacant(place) => {
                 place.insert(entry);
                 Ok(true)
             }
-            Place::Occupied(mut place) if entry.rank() > place.get().rank() => {
+            Place::Occupied(mut place) if entry.merge_order() > place.get().merge_order() => {
                 place.insert(entry);
                 Ok(true)
             }
@@ -229,11 +229,11 @@ impl Roster {
     /// node says so.
     ///
     /// # Errors
-    /// [`RosterError::Removed`], [`RosterError::Unsound`], [`RosterError::Full`].
+    /// [`RosterError::Removed`], [`RosterError::InvalidEntry`], [`RosterError::Full`].
     pub(crate) fn publish(&mut self, mut own: RosterEntry) -> Result<bool, RosterError> {
         let node = own.node;
         if let Some(known) = self.entries.get(&node) {
-            if known.standing == Standing::Removed {
+            if known.status == MemberStatus::Removed {
                 return Err(RosterError::Removed { node });
             }
             own.revision = known.revision;
@@ -250,19 +250,19 @@ impl Roster {
     /// Removes a node for ever, on the word of an operator; whether it was not removed before.
     /// `false` too if the node is not known.
     pub(crate) fn remove(&mut self, node: NodeId) -> bool {
-        self.restate(node, Standing::Removed)
+        self.set_status(node, MemberStatus::Removed)
     }
 
     /// Changes what a node is to the cluster, as its next revision; whether that changed anything.
     /// A node that was removed stays so.
-    pub(crate) fn restate(&mut self, node: NodeId, standing: Standing) -> bool {
+    pub(crate) fn set_status(&mut self, node: NodeId, standing: MemberStatus) -> bool {
         let Some(entry) = self.entries.get_mut(&node) else {
             return false;
         };
-        if entry.standing == Standing::Removed || entry.standing == standing {
+        if entry.status == MemberStatus::Removed || entry.status == standing {
             return false;
         }
-        entry.standing = standing;
+        entry.status = standing;
         entry.revision = entry.revision.saturating_add(1);
         true
     }
@@ -271,7 +271,7 @@ impl Roster {
     ///
     /// # Errors
     /// [`RosterError`], with what to do about it.
-    pub(crate) fn admit(&self, claim: Claim<'_>) -> Result<(), RosterError> {
+    pub(crate) fn admit(&self, claim: IdentityClaim<'_>) -> Result<(), RosterError> {
         let node = claim.node;
         let Some(known) = self.entries.get(&node) else {
             return if self.is_full(true) {
@@ -280,19 +280,19 @@ impl Roster {
                 Ok(())
             };
         };
-        if known.standing == Standing::Removed {
+        if known.status == MemberStatus::Removed {
             return Err(RosterError::Removed { node });
         }
         // First, since an old copy must stop, whatever certificate it was given.
         if claim.boot < known.boot {
-            return Err(RosterError::LowerBoot {
+            return Err(RosterError::StaleBoot {
                 node,
                 claimed: claim.boot,
                 known: known.boot,
             });
         }
         if !known.certificate.is_empty() && known.certificate != claim.certificate {
-            return Err(RosterError::OtherCertificate {
+            return Err(RosterError::WrongCertificate {
                 node,
                 claimed: claim.certificate.to_owned(),
                 known: known.certificate.clone(),
@@ -315,31 +315,33 @@ impl Roster {
     /// Whether there is no room for a node that is not known; `is_part` if it is one of the cluster, and
     /// not only to be remembered.
     fn is_full(&self, is_part: bool) -> bool {
-        let parts = || self.entries.values().filter(|it| it.is_part()).count();
-        self.entries.len() >= NODES_REMEMBERED_MAX || is_part && parts() >= NODES_MAX
+        let parts = || self.entries.values().filter(|it| it.is_member()).count();
+        self.entries.len() >= MAX_KNOWN_NODES || is_part && parts() >= MAX_NODES
     }
 
     /// How many nodes can join that were never part of the cluster, if it is to be said now: they are few,
     /// and nodes have joined since `before` were known.
-    pub(crate) fn room_to_tell(&self, before: usize) -> Option<usize> {
-        let room = |known: usize| NODES_REMEMBERED_MAX.saturating_sub(known);
+    pub(crate) fn capacity_warning(&self, before: usize) -> Option<usize> {
+        let room = |known: usize| MAX_KNOWN_NODES.saturating_sub(known);
         let now = room(self.entries.len());
-        (now < ROOM_FEW && now / ROOM_STEP != room(before) / ROOM_STEP).then_some(now)
+        (now < LOW_CAPACITY_THRESHOLD
+            && now / CAPACITY_WARNING_STEP != room(before) / CAPACITY_WARNING_STEP)
+            .then_some(now)
     }
 
     /// The nodes that an operator has removed.
     pub(crate) fn removed(&self) -> impl Iterator<Item = NodeId> {
         let entries = self.entries.values();
-        let removed = entries.filter(|entry| entry.standing == Standing::Removed);
+        let removed = entries.filter(|entry| entry.status == MemberStatus::Removed);
         removed.map(|entry| entry.node)
     }
 
     /// The nodes that slots should be on, by node id: those that take slots, and those that will be
     /// back. One that does not answer stays among them.
     pub(crate) fn ring_members(&self) -> impl Iterator<Item = &RosterEntry> {
-        let of_ring = [Standing::Active, Standing::Stopping];
+        let of_ring = [MemberStatus::Active, MemberStatus::Stopping];
         let entries = self.entries.values();
-        entries.filter(move |entry| of_ring.contains(&entry.standing))
+        entries.filter(move |entry| of_ring.contains(&entry.status))
     }
 
     /// A hash of the whole list: two nodes with the same one know the same.
@@ -357,7 +359,7 @@ impl Roster {
         let mut roster = Self::default();
         for entry in roster_bytes::decode(bytes)? {
             // Nodes that had left may be back, and be more than would be let in anew.
-            if !entry.is_sound() || roster.entries.insert(entry.node, entry).is_some() {
+            if !entry.is_valid() || roster.entries.insert(entry.node, entry).is_some() {
                 return None;
             }
         }

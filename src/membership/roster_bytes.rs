@@ -11,30 +11,30 @@
 //! Storage adds a checksum to what it keeps.
 
 use super::identity::Address;
-use super::roster::{ADDRESSES_MAX, RosterEntry, Standing};
-use crate::types::{BootCounter, NODES_REMEMBERED_MAX, NodeId};
+use super::roster::{MAX_ADDRESSES, MemberStatus, RosterEntry};
+use crate::types::{BootCounter, MAX_KNOWN_NODES, NodeId};
 
 const VERSION: u8 = 1;
 
 /// The bytes of these entries.
 pub(super) fn encode<'a>(entries: impl ExactSizeIterator<Item = &'a RosterEntry>) -> Vec<u8> {
     let mut out = vec![VERSION];
-    // At most `NODES_REMEMBERED_MAX`, which fits.
+    // At most `MAX_KNOWN_NODES`, which fits.
     let count = u16::try_from(entries.len()).unwrap_or(u16::MAX);
     out.extend_from_slice(&count.to_le_bytes());
     for entry in entries {
         out.extend_from_slice(&entry.node.0.to_le_bytes());
         out.extend_from_slice(&entry.boot.0.to_le_bytes());
         out.extend_from_slice(&entry.revision.to_le_bytes());
-        out.push(match entry.standing {
-            Standing::Active => 0,
-            Standing::Draining => 1,
-            Standing::Left => 2,
-            Standing::Removed => 3,
-            Standing::Stopping => 4,
+        out.push(match entry.status {
+            MemberStatus::Active => 0,
+            MemberStatus::Draining => 1,
+            MemberStatus::Left => 2,
+            MemberStatus::Removed => 3,
+            MemberStatus::Stopping => 4,
         });
         out.extend_from_slice(&entry.weight.to_le_bytes());
-        out.extend_from_slice(&entry.policies.to_le_bytes());
+        out.extend_from_slice(&entry.policy_hash.to_le_bytes());
         out.push(u8::try_from(entry.addresses.len()).unwrap_or(u8::MAX));
         for address in &entry.addresses {
             put_text(&mut out, address.as_str());
@@ -52,7 +52,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Vec<RosterEntry>> {
         return None;
     }
     let count = usize::from(u16::from_le_bytes(take(&mut rest)?));
-    if count > NODES_REMEMBERED_MAX {
+    if count > MAX_KNOWN_NODES {
         return None;
     }
     let mut entries = Vec::with_capacity(count);
@@ -67,17 +67,17 @@ fn take_entry(rest: &mut &[u8]) -> Option<RosterEntry> {
     let boot = BootCounter(u64::from_le_bytes(take(rest)?));
     let revision = u64::from_le_bytes(take(rest)?);
     let standing = match take::<1>(rest)? {
-        [0] => Standing::Active,
-        [1] => Standing::Draining,
-        [2] => Standing::Left,
-        [3] => Standing::Removed,
-        [4] => Standing::Stopping,
+        [0] => MemberStatus::Active,
+        [1] => MemberStatus::Draining,
+        [2] => MemberStatus::Left,
+        [3] => MemberStatus::Removed,
+        [4] => MemberStatus::Stopping,
         [_] => return None,
     };
     let weight = u32::from_le_bytes(take(rest)?);
     let policies = u64::from_le_bytes(take(rest)?);
     let [addresses] = take::<1>(rest)?;
-    if usize::from(addresses) > ADDRESSES_MAX {
+    if usize::from(addresses) > MAX_ADDRESSES {
         return None;
     }
     let addresses = (0..addresses).map(|_| Address::new(take_text(rest)?));
@@ -85,9 +85,9 @@ fn take_entry(rest: &mut &[u8]) -> Option<RosterEntry> {
         node,
         boot,
         revision,
-        standing,
+        status: standing,
         weight,
-        policies,
+        policy_hash: policies,
         addresses: addresses.collect::<Option<_>>()?,
         certificate: take_text(rest)?.to_owned(),
         zone: take_text(rest)?.to_owned(),

@@ -5,28 +5,28 @@
 
 use std::sync::Arc;
 
-use super::decide::{Moment, OnCold};
-use super::engine::{Engine, Mode, decided, not_here};
-use super::policies::{ActivePolicy, ActiveSet};
-use super::tally::Run;
-use crate::limiter::table::{Asked, Outcome, prefetch_text};
-use crate::limiter::top_keys::Counted;
-use crate::protocol::client::{Ask, PolicyRef};
+use super::decide::{DecisionContext, OnEvicted};
+use super::engine::{CheckMode, Engine, decided, placeholder};
+use super::policies::{ActivePolicy, PolicySnapshot};
+use super::tally::CounterBatch;
+use crate::limiter::table::{CheckOutcome, KeyQuery, prefetch_str};
+use crate::limiter::top_keys::KeySample;
+use crate::protocol::client::{CheckRequest, PolicyRef};
 use crate::protocol::error::WireError;
-use crate::server::Answer;
+use crate::server::PendingDecision;
 
 /// A check that is ready for the table, and its policy; or why it can be none.
-type Ready<'a> = Result<(Asked<'a>, &'a ActivePolicy), WireError>;
+type Ready<'a> = Result<(KeyQuery<'a>, &'a ActivePolicy), WireError>;
 
 impl Engine {
     /// Decides `asks` as one batch and appends one answer for each, in order. All states are on
     /// their way from memory before the first is looked at. Returns the places of those whose slots
     /// are not served here, or that are left over as `on_cold` says: their answers stand for nothing.
-    pub(super) fn batch(
+    pub(super) fn check_batch(
         &self,
-        asks: &[Ask<'_>],
-        (mode, on_cold): (Mode, OnCold),
-        answers: &mut Vec<Answer>,
+        asks: &[CheckRequest<'_>],
+        (mode, on_cold): (CheckMode, OnEvicted),
+        answers: &mut Vec<PendingDecision>,
     ) -> Vec<usize> {
         let carried = self.carried(asks);
         let set = self.policies.current();
@@ -34,7 +34,7 @@ impl Engine {
         let found = asks.iter().enumerate().map(|(n, ask)| {
             let policy = match &ask.target.policy {
                 PolicyRef::Named(name) => named.get(name)?,
-                PolicyRef::Carried { .. } => carried_at(&carried, n)?,
+                PolicyRef::Inline { .. } => carried_at(&carried, n)?,
             };
             self.ready(policy, ask.target.key, ask.cost)
         });
@@ -43,9 +43,9 @@ impl Engine {
         let first = answers.len();
         answers.reserve(asks.len());
         let left = self.decide_all(&found, &moment, &mut Behind(first, answers));
-        if mode == Mode::Count {
+        if mode == CheckMode::Consume {
             tally(&found, answers.get(first..).unwrap_or_default(), &left);
-            self.counts.hot.sample(asks.len(), moment.now, |n| {
+            self.counters.hot_keys.sample(asks.len(), moment.now, |n| {
                 let decided = answers.get(first.saturating_add(n))?;
                 let marked = match &decided.decision {
                     Ok(decision) => !decision.allowed || decision.shadow_denied,
@@ -53,11 +53,11 @@ impl Engine {
                     Err(_) => return None,
                 };
                 let (asked, policy) = found.get(n)?.as_ref().ok()?;
-                Some(Counted {
+                Some(KeySample {
                     id: asked.id,
                     policy: &policy.name,
                     key: asks.get(n)?.target.key,
-                    marked,
+                    denied: marked,
                 })
             });
         }
@@ -66,10 +66,14 @@ impl Engine {
 
     /// Decides requests in process: a policy's name, a key and a cost each. Reads the store if need be.
     #[inline]
-    pub(super) fn batch_named(&self, requests: &[(&str, &str, u64)], answers: &mut impl Answers) {
+    pub(super) fn check_batch_named(
+        &self,
+        requests: &[(&str, &str, u64)],
+        answers: &mut impl DecisionSink,
+    ) {
         // No cache has keys that the program has held for a while: all are sent for before one is hashed.
         for (_, key, _) in requests {
-            prefetch_text(key);
+            prefetch_str(key);
         }
         let set = self.policies.current();
         let mut named = Named::new(&set);
@@ -77,14 +81,14 @@ impl Engine {
             .iter()
             .map(|(policy, key, cost)| self.ready(named.get(policy)?, key, *cost));
         let found: Vec<Ready<'_>> = found.collect();
-        let moment = self.moment(Mode::Count, OnCold::Read);
+        let moment = self.moment(CheckMode::Consume, OnEvicted::Load);
         self.decide_all(&found, &moment, answers);
     }
 
     /// What the table is to be asked.
     #[inline]
     fn ready<'a>(&self, policy: &'a ActivePolicy, key: &str, cost: u64) -> Ready<'a> {
-        Ok((self.asked(policy, key, cost)?, policy))
+        Ok((self.key_query(policy, key, cost)?, policy))
     }
 
     /// Decides what is `found` in two goes: first what takes no more than a state's record, while the rest
@@ -93,10 +97,10 @@ impl Engine {
     fn decide_all(
         &self,
         found: &[Ready<'_>],
-        moment: &Moment,
-        answers: &mut impl Answers,
+        moment: &DecisionContext,
+        answers: &mut impl DecisionSink,
     ) -> Vec<usize> {
-        let near = moment.mode == Mode::Count && moment.is_plain();
+        let near = moment.mode == CheckMode::Consume && moment.is_plain();
         let mut left = Vec::new();
         // In one go, not while the keys are hashed: so the processor looks up several pages at a time.
         for (asked, _) in found.iter().flatten() {
@@ -105,26 +109,26 @@ impl Engine {
         for (n, one) in found.iter().enumerate() {
             if let Ok((asked, policy)) = one
                 && near
-                && let Some(Outcome::Decided {
+                && let Some(CheckOutcome::Decided {
                     verdict,
                     at,
-                    ticket,
-                }) = self.table.check_near(moment.now, asked)
+                    commit_seq: ticket,
+                }) = self.table.check_fast_path(moment.now, asked)
             {
                 let slot = asked.id.slot();
-                let answer = decided((verdict, at, ticket), policy, slot, Mode::Count);
+                let answer = decided((verdict, at, ticket), policy, slot, CheckMode::Consume);
                 answers.put(n, answer);
             } else {
                 // Once for all that may follow.
                 left.reserve(found.len().saturating_sub(n));
                 left.push(n);
-                aside(answers, n, not_here());
+                aside(answers, n, placeholder());
             }
         }
         left.retain(|&n| {
             let decided = match found.get(n) {
                 Some(Ok((asked, policy))) => self.decide_one(asked, policy, moment),
-                Some(Err(error)) => Some(self.refuse(error.clone())),
+                Some(Err(error)) => Some(self.reject(error.clone())),
                 None => None,
             };
             let Some(decided) = decided else { return true };
@@ -135,11 +139,14 @@ impl Engine {
     }
 
     /// The policies that requests of a batch bring along, by their place in it.
-    fn carried(&self, asks: &[Ask<'_>]) -> Vec<(usize, Result<Arc<ActivePolicy>, WireError>)> {
+    fn carried(
+        &self,
+        asks: &[CheckRequest<'_>],
+    ) -> Vec<(usize, Result<Arc<ActivePolicy>, WireError>)> {
         // Most batches that bring limits along bring one, many times.
         let mut last: Option<(&PolicyRef<'_>, Result<Arc<ActivePolicy>, WireError>)> = None;
         let carried = asks.iter().enumerate().filter_map(|(n, ask)| {
-            let PolicyRef::Carried { name, limits } = &ask.target.policy else {
+            let PolicyRef::Inline { name, limits } = &ask.target.policy else {
                 return None;
             };
             if let Some((policy, found)) = &last
@@ -147,7 +154,7 @@ impl Engine {
             {
                 return Some((n, found.clone()));
             }
-            let found = self.carried_policy(name, limits);
+            let found = self.inline_policy(name, limits);
             last = Some((&ask.target.policy, found.clone()));
             Some((n, found))
         });
@@ -157,12 +164,12 @@ impl Engine {
 
 /// The named policies of a batch: most name one, many times.
 struct Named<'a, 'n> {
-    set: &'a ActiveSet,
+    set: &'a PolicySnapshot,
     last: Option<(&'n str, &'a ActivePolicy)>,
 }
 
 impl<'a, 'n> Named<'a, 'n> {
-    const fn new(set: &'a ActiveSet) -> Self {
+    const fn new(set: &'a PolicySnapshot) -> Self {
         Self { set, last: None }
     }
 
@@ -183,23 +190,23 @@ fn carried_at(
 ) -> Result<&ActivePolicy, WireError> {
     match carried.binary_search_by_key(&n, |(n, _)| *n) {
         Ok(at) => carried[at].1.as_deref().map_err(WireError::clone),
-        Err(_) => Err(WireError::RequestLimitsOff),
+        Err(_) => Err(WireError::InlineLimitsDisabled),
     }
 }
 
 /// Takes the answers of a batch. Where that is a method, and not a closure, it can be made a part of the
 /// loop over the batch, which saves a tenth of a check's time.
-pub(super) trait Answers {
+pub(super) trait DecisionSink {
     /// Takes the answer to the `n`th: in order, and some a second time, which is what holds.
-    fn put(&mut self, n: usize, answer: Answer);
+    fn put(&mut self, n: usize, answer: PendingDecision);
 }
 
 /// Answers behind so many others.
-struct Behind<'a>(usize, &'a mut Vec<Answer>);
+struct Behind<'a>(usize, &'a mut Vec<PendingDecision>);
 
-impl Answers for Behind<'_> {
+impl DecisionSink for Behind<'_> {
     #[inline]
-    fn put(&mut self, n: usize, answer: Answer) {
+    fn put(&mut self, n: usize, answer: PendingDecision) {
         put(self.1, self.0.saturating_add(n), answer);
     }
 }
@@ -207,7 +214,7 @@ impl Answers for Behind<'_> {
 /// Puts an answer that most checks do not get, so that what puts the others stays one run of code.
 #[cold]
 #[inline(never)]
-fn aside(answers: &mut impl Answers, n: usize, answer: Answer) {
+fn aside(answers: &mut impl DecisionSink, n: usize, answer: PendingDecision) {
     answers.put(n, answer);
 }
 
@@ -221,9 +228,9 @@ pub(super) fn put<T>(items: &mut Vec<T>, at: usize, item: T) {
 }
 
 /// Counts for the metrics how a batch was answered, but for what is left over.
-fn tally(found: &[Ready<'_>], answers: &[Answer], left: &[usize]) {
+fn tally(found: &[Ready<'_>], answers: &[PendingDecision], left: &[usize]) {
     let mut left = left.iter().peekable();
-    let mut run = Run::default();
+    let mut run = CounterBatch::default();
     for (n, (found, answer)) in found.iter().zip(answers).enumerate() {
         if left.next_if_eq(&&n).is_none()
             && let Ok((_, policy)) = found

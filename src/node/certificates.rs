@@ -9,9 +9,9 @@ use super::http;
 use super::run::{Node, NodeOptions};
 use crate::membership::identity::Address;
 use crate::storage::store::{Store, StoreError};
-use crate::transport::endpoint::ServerSetup;
+use crate::transport::endpoint::ServerEndpointConfig;
 use crate::transport::tls::web::WebTls;
-use crate::transport::tls::{Credentials, Term};
+use crate::transport::tls::{CertExpiry, Credentials};
 
 /// Name of the meta value.
 const RESET_SECRET: &str = "reset_secret";
@@ -36,9 +36,9 @@ impl Certificates {
     }
 
     /// When each of them ends, and that of the node's authority.
-    pub(super) fn terms(&self) -> Vec<Term> {
-        let mut terms = self.own.terms();
-        terms.extend(self.web.as_ref().and_then(|web| web.term()));
+    pub(super) fn terms(&self) -> Vec<CertExpiry> {
+        let mut terms = self.own.expiries();
+        terms.extend(self.web.as_ref().and_then(|web| web.expiry()));
         terms
     }
 }
@@ -55,9 +55,9 @@ fn host(options: &NodeOptions) -> Option<String> {
 impl Node {
     /// Says in the log which certificates have ended or will within 30 days, and whether the node's own is
     /// for another host than others look for it at; and how to get new ones.
-    pub fn warn_of_certificates(&self) {
+    pub fn log_certificate_warnings(&self) {
         if let Some(host) = &self.certificates.host
-            && !self.certificates.own.is_for(host)
+            && !self.certificates.own.is_valid_for(host)
         {
             tracing::warn!(
                 "other machines will refuse this node: its certificate is not for {host}; make it again with \
@@ -66,12 +66,12 @@ impl Node {
         }
         let now_s = clock::wall_now_ms() / 1000;
         let terms = self.certificates.terms();
-        for term in terms.iter().filter(|term| term.ends_soon(now_s)) {
+        for term in terms.iter().filter(|term| term.is_near(now_s)) {
             tracing::warn!(
                 file = %term.file.display(),
-                ends = %term.ends,
+                ends = %term.not_after,
                 "a certificate ends soon or has ended; {}",
-                term.kind.renewal()
+                term.kind.renewal_hint()
             );
         }
     }
@@ -81,7 +81,7 @@ impl Node {
     ///
     /// # Errors
     /// [`StartError::Credentials`]; what was read before stays.
-    pub fn read_certificate_again(&self) -> Result<bool, StartError> {
+    pub fn reload_certificate(&self) -> Result<bool, StartError> {
         let read = self.certificates.own.reload();
         let is_another = read.map_err(StartError::Credentials)?;
         if !is_another {
@@ -95,7 +95,7 @@ impl Node {
     ///
     /// # Errors
     /// [`StartError::Http`]; what was read before stays.
-    pub fn read_http_certificate_again(&self) -> Result<bool, StartError> {
+    pub fn reload_http_certificate(&self) -> Result<bool, StartError> {
         let Some(web) = &self.certificates.web else {
             return Ok(false);
         };
@@ -108,13 +108,13 @@ impl Node {
 /// Has a node sign its stateless resets with the secret that its store keeps; at first that is the one of
 /// its certificate. A client believes a reset by the secret that the node had when it connected: if each
 /// renewal brought another one, it would wait in vain for a node that was killed and is back.
-pub(super) fn keep_reset_secret(
-    setup: &mut ServerSetup,
+pub(super) fn persist_reset_secret(
+    setup: &mut ServerEndpointConfig,
     own: &Credentials,
     store: &dyn Store,
 ) -> Result<(), StoreError> {
     if let Some(kept) = store.meta(RESET_SECRET)? {
-        setup.sign_resets_with(&kept);
+        setup.set_reset_secret(&kept);
     } else if let Some(first) = own.reset_secret() {
         store.put_meta(RESET_SECRET, first.as_ref())?;
     }
@@ -128,17 +128,17 @@ mod tests {
     use super::*;
     use crate::storage::memory::MemoryStore;
     use crate::transport::Role;
-    use crate::transport::certs::Authority;
+    use crate::transport::certs::CertificateAuthority;
     use crate::transport::endpoint::bind;
     use crate::transport::tls::ClientAuth;
 
     /// By what clients know a reset of a node with a new certificate and this store: the last 16 bytes of
     /// its answer to a packet (of a short header, so 0x40) whose connection it does not know.
-    async fn reset_token(authority: &Authority, store: &dyn Store) -> Vec<u8> {
+    async fn reset_token(authority: &CertificateAuthority, store: &dyn Store) -> Vec<u8> {
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
         let own = Credentials::issued(authority, &issued).unwrap();
-        let mut setup = ServerSetup::new(&own, ClientAuth::Required).unwrap();
-        keep_reset_secret(&mut setup, &own, store).unwrap();
+        let mut setup = ServerEndpointConfig::new(&own, ClientAuth::Required).unwrap();
+        persist_reset_secret(&mut setup, &own, store).unwrap();
         let mut sockets = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap();
         let endpoint = setup.endpoint(sockets.pop().unwrap()).unwrap();
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -151,7 +151,7 @@ mod tests {
 
     #[tokio::test]
     async fn clients_believe_the_resets_of_a_node_whose_certificate_was_renewed() {
-        let authority = Authority::create("test").unwrap();
+        let authority = CertificateAuthority::create("test").unwrap();
         let store = MemoryStore::new();
         let token = reset_token(&authority, &store).await;
         assert_eq!(reset_token(&authority, &store.kill()).await, token);

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::limiter::StartClocks;
+use crate::limiter::StartupClocks;
 use crate::types::MonoTime;
 
 /// The machine's monotonic clock now, which all processes of one boot and time namespace share. It is the one
@@ -53,11 +53,11 @@ fn boot_of_clock(boot_id: String, offsets: &str) -> String {
 }
 
 /// All clocks, as a start needs them.
-pub(crate) fn start_clocks() -> StartClocks {
+pub(crate) fn start_clocks() -> StartupClocks {
     let (mono, wall_ms) = (mono_now(), wall_now_ms());
     // Missing where the kernel has no time namespaces.
     let offsets = std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
-    StartClocks {
+    StartupClocks {
         mono,
         wall_ms,
         boot_id: boot_of_clock(boot_id(), &offsets),

@@ -3,28 +3,28 @@
 use std::iter;
 use std::sync::Arc;
 
-use super::decide::OnCold;
+use super::decide::OnEvicted;
 use super::engine::Engine;
 use super::slots_tests::{check_all, open_with, policies};
 use super::upkeep::write_checkpoint;
 use crate::limiter::policy::{Durability, OnFailure};
 use crate::limiter::table::ExportError;
-use crate::protocol::client::{Ask, RequestBody, ResponseBody, Target, WireSource};
+use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::Mode;
+use crate::server::CheckMode;
 use crate::storage::memory::MemoryStore;
 use crate::storage::store::Store as _;
 use crate::types::SlotSet;
 
-fn ask(key: &str) -> Ask<'_> {
-    Ask::named("api", key, 1)
+fn ask(key: &str) -> CheckRequest<'_> {
+    CheckRequest::named("api", key, 1)
 }
 
 /// How many of these checks are left over by who must not wait.
 fn left_over(engine: &Engine, keys: &[String]) -> usize {
     let asks: Vec<_> = keys.iter().map(|key| ask(key)).collect();
     let mut answers = Vec::new();
-    let late = engine.batch(&asks, (Mode::Count, OnCold::LeaveOver), &mut answers);
+    let late = engine.check_batch(&asks, (CheckMode::Consume, OnEvicted::Defer), &mut answers);
     assert_eq!(answers.len(), keys.len());
     late.len()
 }
@@ -44,13 +44,13 @@ async fn what_only_the_store_can_tell_is_left_over_and_then_read() {
     assert_eq!(left_over(&engine, &keys), keys.len());
     assert_eq!(engine.table.counters().grants, grants, "nothing is counted");
     let reset = RequestBody::Reset {
-        target: Target::named("api", "key-7"),
+        target: PolicyKey::named("api", "key-7"),
     };
-    assert!(engine.command(&reset, OnCold::LeaveOver).is_none());
+    assert!(engine.command(&reset, OnEvicted::Defer).is_none());
     assert!(check_all(&engine).iter().all(|it| *it == Ok(false)));
     assert_eq!(left_over(&engine, &keys), 0, "they are here again");
     assert!(engine.table.evict_all(engine.now()) > 0);
-    let (done, _) = engine.command(&reset, OnCold::Read).unwrap();
+    let (done, _) = engine.command(&reset, OnEvicted::Load).unwrap();
     assert_eq!(done, ResponseBody::Done);
     // Of keys that it certainly never had, the store is not asked.
     let fresh: Vec<String> = (0..400).map(|n| format!("fresh-{n}")).collect();
@@ -68,7 +68,7 @@ async fn a_read_that_fails_costs_no_counts() {
     let store = Arc::new(MemoryStore::new());
     Arc::get_mut(&mut engine).unwrap().store = store.clone();
     for policy in ["api", "open"].repeat(3) {
-        assert!(engine.one(policy, "key", 1).decision.unwrap().allowed);
+        assert!(engine.check_one(policy, "key", 1).decision.unwrap().allowed);
     }
     engine.committer.flush().await.unwrap();
     write_checkpoint(&engine).unwrap();
@@ -83,19 +83,22 @@ async fn a_read_that_fails_costs_no_counts() {
     let before = rows();
 
     store.fail_read(1);
-    let refused = engine.one("api", "key", 1).decision;
+    let refused = engine.check_one("api", "key", 1).decision;
     assert_eq!(refused, Err(WireError::StorageFailed));
     store.fail_read(1);
-    let passed = engine.one("open", "key", 1).decision.unwrap();
+    let passed = engine.check_one("open", "key", 1).decision.unwrap();
     assert!(passed.allowed && passed.source == WireSource::Degraded);
     store.fail_read(1);
     let ask = ask("key");
-    let reserve = RequestBody::Reserve { ask, ttl_ms: 1000 };
-    let (refused, _) = engine.command(&reserve, OnCold::Read).unwrap();
+    let reserve = RequestBody::Reserve {
+        check: ask,
+        ttl_ms: 1000,
+    };
+    let (refused, _) = engine.command(&reserve, OnEvicted::Load).unwrap();
     assert_eq!(refused, ResponseBody::Failed(WireError::StorageFailed));
     assert_eq!(rows(), before);
     for policy in ["api", "open"] {
-        let denied = engine.one(policy, "key", 1).decision.unwrap();
+        let denied = engine.check_one(policy, "key", 1).decision.unwrap();
         assert!(!denied.allowed && denied.source == WireSource::Owner);
     }
 }
@@ -109,19 +112,23 @@ async fn a_read_that_fails_in_a_hand_off_denies_no_key() {
     let (table, stored) = (&engine.table, engine.stored_rows());
     let slots: SlotSet = iter::once(engine.slot_of("key")).collect();
     let (mut export, mut rows) = (table.begin_export(slots.clone()), Vec::new());
-    assert!(!table.export_copy(&mut export, &stored, &mut rows).unwrap());
-    assert!(engine.one("api", "key", 1).decision.unwrap().allowed);
+    assert!(
+        !table
+            .export_snapshot(&mut export, &stored, &mut rows)
+            .unwrap()
+    );
+    assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.committer.flush().await.unwrap();
     write_checkpoint(&engine).unwrap();
     assert_eq!(table.evict_all(engine.now()), 1);
     engine.freeze(&slots).await.unwrap();
 
     store.fail_read(1);
-    let refused = table.export_rest(&mut export, &stored, &mut rows);
+    let refused = table.export_delta(&mut export, &stored, &mut rows);
     assert!(matches!(refused, Err(ExportError::Store(_))), "{refused:?}");
     // It is tried again from the start.
     let mut export = table.begin_export(slots);
-    while table.export_rest(&mut export, &stored, &mut rows).unwrap() {}
+    while table.export_delta(&mut export, &stored, &mut rows).unwrap() {}
     assert_eq!(rows.len(), 1);
     assert_eq!(table.quarantined_count(engine.now(), 3_600_000), 0);
 }
@@ -135,14 +142,15 @@ async fn a_full_table_whose_states_all_changed_turns_no_key_away() {
     for keys in keys.chunks(50) {
         let asks: Vec<_> = keys.iter().map(|key| ask(key)).collect();
         let mut answers = Vec::new();
-        let places = engine.batch(&asks, (Mode::Count, OnCold::LeaveOver), &mut answers);
+        let places =
+            engine.check_batch(&asks, (CheckMode::Consume, OnEvicted::Defer), &mut answers);
         late += places.len();
         let asks: Vec<_> = places.iter().map(|place| asks[*place].clone()).collect();
         engine.committer.flush().await.unwrap();
         let mut read = Vec::new();
         assert!(
             engine
-                .batch(&asks, (Mode::Count, OnCold::Read), &mut read)
+                .check_batch(&asks, (CheckMode::Consume, OnEvicted::Load), &mut read)
                 .is_empty()
         );
         for (place, answer) in places.into_iter().zip(read) {
@@ -163,8 +171,11 @@ async fn a_full_table_takes_reservations_of_new_keys() {
     for n in 0..3000 {
         let key = format!("key-{n}");
         let ask = ask(&key);
-        let reserve = RequestBody::Reserve { ask, ttl_ms: 1000 };
-        let (reserved, _) = engine.command(&reserve, OnCold::Read).unwrap();
+        let reserve = RequestBody::Reserve {
+            check: ask,
+            ttl_ms: 1000,
+        };
+        let (reserved, _) = engine.command(&reserve, OnEvicted::Load).unwrap();
         assert!(
             matches!(reserved, ResponseBody::Reserved { .. }),
             "{key}: {reserved:?}"

@@ -7,13 +7,13 @@ use std::{fs, io};
 use serde::Serialize;
 
 use crate::limiter::{codec, commit_record};
-use crate::storage::inspect::{self, Inside};
+use crate::storage::inspect::{self, DatabaseReport};
 use crate::storage::layout::is_new;
-use crate::storage::recovery::{BadRecord, Recovery, RecoverySink};
+use crate::storage::recovery::{BadRecord, RecoveryReport, RecoverySink};
 use crate::types::{SlotTime, StateId};
 
 /// Damaged records that are told one by one.
-const SHOWN_MAX: usize = 20;
+const MAX_LISTED_ERRORS: usize = 20;
 
 /// A data directory, as far as it can be read. What cannot be read is `None`.
 /// `ratelimitctl wal -o json` shows it to scripts, which rely on the names of its fields.
@@ -71,7 +71,7 @@ pub enum DirectoryError {
 }
 
 /// Whether a node has begun to keep anything in a directory.
-pub fn holds_counts(dir: &Path) -> bool {
+pub fn is_initialized(dir: &Path) -> bool {
     !is_new(dir)
 }
 
@@ -87,24 +87,24 @@ pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
         source,
     };
     fs::read_dir(dir).map_err(unreadable)?;
-    let mut checked = Checked::default();
+    let mut checked = RecordVerifier::default();
     let found =
         inspect::verify(dir, &mut checked).map_err(|error| unreadable(io::Error::other(error)))?;
     let mut report = DataReport {
         files: found.files,
         bytes: found.bytes,
-        closed: found.mark.is_some_and(|mark| mark.clean),
+        closed: found.watermark.is_some_and(|mark| mark.clean),
         rows: checked.rows,
         records: checked.records,
         changes: checked.changes,
         newest_stamp_ms: checked.newest_stamp.map(SlotTime::as_ms),
-        synced: found.mark.map(|mark| mark.synced),
+        synced: found.watermark.map(|mark| mark.synced),
         ..DataReport::default()
     };
-    let whole = found.is_whole();
+    let whole = found.is_intact();
     match found.database {
         Ok(inside) => report.add(inside),
-        Err(source) if found.mark.is_none() => {
+        Err(source) if found.watermark.is_none() => {
             return Err(DirectoryError::NotADataDirectory {
                 path: path(),
                 source,
@@ -128,7 +128,7 @@ pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
 }
 
 impl DataReport {
-    fn add(&mut self, inside: Inside) {
+    fn add(&mut self, inside: DatabaseReport) {
         self.format = inside.format;
         self.node = inside
             .identity
@@ -158,7 +158,7 @@ impl DataReport {
         }
     }
 
-    fn judge(&mut self, recovery: &Recovery) {
+    fn judge(&mut self, recovery: &RecoveryReport) {
         self.last_commit = recovery.next_commit.checked_sub(1);
         if let Some((from, to)) = recovery.unreadable {
             let end = |id: Option<StateId>, open: &str| {
@@ -176,7 +176,7 @@ impl DataReport {
 
 /// Checks rows and records, and counts them.
 #[derive(Debug, Default)]
-struct Checked {
+struct RecordVerifier {
     rows: u64,
     records: u64,
     changes: u64,
@@ -186,9 +186,9 @@ struct Checked {
     more_bad: u64,
 }
 
-impl Checked {
+impl RecordVerifier {
     fn note(&mut self, what: String) {
-        if self.bad.len() < SHOWN_MAX {
+        if self.bad.len() < MAX_LISTED_ERRORS {
             self.bad.push(what);
         } else {
             self.more_bad = self.more_bad.saturating_add(1);
@@ -201,7 +201,7 @@ impl Checked {
     }
 }
 
-impl RecoverySink for Checked {
+impl RecoverySink for RecordVerifier {
     fn load_row(&mut self, id: StateId, row: &[u8]) -> Result<(), BadRecord> {
         match codec::decode_row(id, row) {
             Ok(_) => {
@@ -222,12 +222,11 @@ impl RecoverySink for Checked {
 
     fn replay(&mut self, _number: u64, record: &[u8]) -> Result<(), BadRecord> {
         let mut changes = 0_u64;
-        // A record that is damaged is told by `Recovery::lost_commits`.
-        let head = commit_record::read(record, |_| changes = changes.saturating_add(1)).map_err(
-            |error| BadRecord {
-                reason: error.to_string(),
-            },
-        )?;
+        // A record that is damaged is told by `RecoveryReport::lost_commits`.
+        let head = commit_record::for_each_entry(record, |_| changes = changes.saturating_add(1))
+            .map_err(|error| BadRecord {
+            reason: error.to_string(),
+        })?;
         self.records = self.records.saturating_add(1);
         self.changes = self.changes.saturating_add(changes);
         self.newest_stamp = self.newest_stamp.max(Some(head.stamp));

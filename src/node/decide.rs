@@ -1,11 +1,11 @@
 //! One check: what stands in the way of a decision by the counts, and the answer to what the table says.
 
-use super::cold::Unready;
-use super::engine::{Engine, Mode, decided, not_here};
+use super::cold::StateUnavailable;
+use super::engine::{CheckMode, Engine, decided, placeholder};
 use super::policies::ActivePolicy;
-use crate::limiter::table::{Asked, Outcome, Reserve, quarantine_left_ms};
+use crate::limiter::table::{CheckOutcome, KeyQuery, ReservationRequest, quarantine_left_ms};
 use crate::protocol::client::WireSource;
-use crate::server::{Answer, Lack};
+use crate::server::{DegradedReason, PendingDecision};
 use crate::types::SlotTime;
 
 /// How often a question that the store has a part in is asked again before the caller is turned away:
@@ -18,21 +18,21 @@ const MAJORITY_RETRY_MS: u64 = 1000;
 
 /// What to do about a state that is only in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnCold {
+pub(crate) enum OnEvicted {
     /// Read it. Blocks.
-    Read,
+    Load,
     /// Leave it over.
-    LeaveOver,
+    Defer,
 }
 
 /// What holds for all decisions of a batch.
 #[derive(Debug)]
-pub(super) struct Moment {
+pub(super) struct DecisionContext {
     pub(super) now: SlotTime,
-    pub(super) mode: Mode,
+    pub(super) mode: CheckMode,
     /// What is counted is remembered as this reservation.
-    pub(super) reserve: Option<Reserve>,
-    on_cold: OnCold,
+    pub(super) reserve: Option<ReservationRequest>,
+    on_cold: OnEvicted,
     /// The storage failed: nothing is granted any more.
     fenced: bool,
     /// Since when the whole node is in quarantine.
@@ -41,7 +41,7 @@ pub(super) struct Moment {
     thin: bool,
 }
 
-impl Moment {
+impl DecisionContext {
     /// The table alone decides.
     pub(super) const fn is_plain(&self) -> bool {
         !self.fenced && self.quarantined_since.is_none() && !self.thin
@@ -50,57 +50,57 @@ impl Moment {
 
 impl Engine {
     /// Decides one check of a named policy; reads the store if need be.
-    pub(super) fn one(&self, policy: &str, key: &str, cost: u64) -> Answer {
+    pub(super) fn check_one(&self, policy: &str, key: &str, cost: u64) -> PendingDecision {
         let set = self.policies.current();
         let found = set
             .named(policy)
-            .and_then(|policy| Ok((self.asked(policy, key, cost)?, policy)));
+            .and_then(|policy| Ok((self.key_query(policy, key, cost)?, policy)));
         match found {
             Ok((asked, policy)) => {
                 self.table.prefetch(asked.id);
-                let moment = self.moment(Mode::Count, OnCold::Read);
+                let moment = self.moment(CheckMode::Consume, OnEvicted::Load);
                 self.decide_one(&asked, policy, &moment)
-                    .unwrap_or_else(not_here)
+                    .unwrap_or_else(placeholder)
             }
-            Err(error) => self.refuse(error),
+            Err(error) => self.reject(error),
         }
     }
 
     /// What holds for all decisions that are made now.
-    pub(super) fn moment(&self, mode: Mode, on_cold: OnCold) -> Moment {
+    pub(super) fn moment(&self, mode: CheckMode, on_cold: OnEvicted) -> DecisionContext {
         let now = self.now();
-        Moment {
+        DecisionContext {
             now,
             mode,
             reserve: None,
             on_cold,
-            fenced: self.fence.is_closed(),
+            fenced: self.fail_stop.is_tripped(),
             quarantined_since: self.quarantined_since(now),
-            thin: self.replication.some_without_majority(),
+            thin: self.replication.any_slot_without_quorum(),
         }
     }
 
     /// The answer; `None` if the slot is not served here, or the check is left over.
     pub(super) fn decide_one(
         &self,
-        asked: &Asked<'_>,
+        asked: &KeyQuery<'_>,
         policy: &ActivePolicy,
-        moment: &Moment,
-    ) -> Option<Answer> {
+        moment: &DecisionContext,
+    ) -> Option<PendingDecision> {
         if !moment.is_plain() && !self.serves(asked.id.slot()) {
             return None;
         }
         if moment.fenced {
-            return Some(self.unready(policy, asked.limits, Unready::StorageFailed));
+            return Some(self.unready(policy, asked.limits, StateUnavailable::StorageFailed));
         }
         if let Some(since) = moment.quarantined_since {
             let left_ms = quarantine_left_ms(since, asked.limits.longest_window_ms(), moment.now);
             if left_ms > 0 {
-                let lack = (Lack::Quarantine, left_ms);
-                return Some(self.without_counts(policy, asked.limits, lack));
+                let lack = (DegradedReason::Quarantine, left_ms);
+                return Some(self.degraded_decision(policy, asked.limits, lack));
             }
         }
-        if moment.thin && self.lacks_majority(asked.id.slot()) {
+        if moment.thin && self.lacks_quorum(asked.id.slot()) {
             return self.look(asked, policy, moment);
         }
         let outcome = self.ask(asked, moment);
@@ -112,25 +112,25 @@ impl Engine {
     #[inline]
     fn settle(
         &self,
-        outcome: Outcome,
-        asked: &Asked<'_>,
+        outcome: CheckOutcome,
+        asked: &KeyQuery<'_>,
         policy: &ActivePolicy,
-        moment: &Moment,
-    ) -> Option<Answer> {
+        moment: &DecisionContext,
+    ) -> Option<PendingDecision> {
         let slot = asked.id.slot();
         match outcome {
-            Outcome::Decided {
+            CheckOutcome::Decided {
                 verdict,
                 at,
-                ticket,
+                commit_seq: ticket,
             } => Some(decided((verdict, at, ticket), policy, slot, moment.mode)),
-            Outcome::NotServed => None,
-            Outcome::Cold { .. } | Outcome::Full => {
+            CheckOutcome::NotServed => None,
+            CheckOutcome::NotLoaded { .. } | CheckOutcome::Full => {
                 self.settle_stored(outcome, *asked, policy, moment)
             }
-            Outcome::CostAboveLimit(_)
-            | Outcome::Quarantined { .. }
-            | Outcome::TooManyReservations => {
+            CheckOutcome::CostAboveLimit(_)
+            | CheckOutcome::Quarantined { .. }
+            | CheckOutcome::TooManyReservations => {
                 Some(self.answer((asked, outcome), policy, moment.mode))
             }
         }
@@ -139,12 +139,17 @@ impl Engine {
     /// The answer where nothing may be granted because too few replicas can be reached: what is over
     /// the limit is denied by the counts, and of the rest the policy says what is answered without
     /// them. `None` if the slot is not served here.
-    fn look(&self, asked: &Asked<'_>, policy: &ActivePolicy, moment: &Moment) -> Option<Answer> {
-        let looking = Moment {
-            mode: Mode::Look,
+    fn look(
+        &self,
+        asked: &KeyQuery<'_>,
+        policy: &ActivePolicy,
+        moment: &DecisionContext,
+    ) -> Option<PendingDecision> {
+        let looking = DecisionContext {
+            mode: CheckMode::Peek,
             ..*moment
         };
-        let counts = moment.mode == Mode::Count && asked.cost > 0;
+        let counts = moment.mode == CheckMode::Consume && asked.cost > 0;
         let outcome = self.ask(asked, &looking);
         let answer = self.settle(outcome, asked, policy, &looking)?;
         // What a quarantine lets pass is answered without the counts already.
@@ -153,7 +158,11 @@ impl Engine {
             Ok(it) if it.allowed && !it.shadow_denied && it.source == WireSource::Owner
         );
         Some(if grants && counts {
-            self.without_counts(policy, asked.limits, (Lack::Majority, MAJORITY_RETRY_MS))
+            self.degraded_decision(
+                policy,
+                asked.limits,
+                (DegradedReason::NoQuorum, MAJORITY_RETRY_MS),
+            )
         } else {
             answer
         })
@@ -164,22 +173,22 @@ impl Engine {
     fn settle_absent(
         &self,
         evictions: u64,
-        mut asked: Asked<'_>,
-        moment: &Moment,
-    ) -> Option<Outcome> {
-        if !self.store.surely_lacks(asked.id) {
+        mut asked: KeyQuery<'_>,
+        moment: &DecisionContext,
+    ) -> Option<CheckOutcome> {
+        if !self.store.is_known_absent(asked.id) {
             return None;
         }
         asked.absent_at = Some(evictions);
         let outcome = self.ask(&asked, moment);
-        (!matches!(outcome, Outcome::Cold { .. } | Outcome::Full)).then_some(outcome)
+        (!matches!(outcome, CheckOutcome::NotLoaded { .. } | CheckOutcome::Full)).then_some(outcome)
     }
 
-    fn ask(&self, asked: &Asked<'_>, moment: &Moment) -> Outcome {
+    fn ask(&self, asked: &KeyQuery<'_>, moment: &DecisionContext) -> CheckOutcome {
         match (moment.mode, moment.reserve) {
-            (Mode::Count, None) => self.table.check(moment.now, asked),
-            (Mode::Count, Some(reserve)) => self.table.reserve(moment.now, asked, reserve),
-            (Mode::Look, _) => self.table.peek(moment.now, asked),
+            (CheckMode::Consume, None) => self.table.check(moment.now, asked),
+            (CheckMode::Consume, Some(reserve)) => self.table.reserve(moment.now, asked, reserve),
+            (CheckMode::Peek, _) => self.table.peek(moment.now, asked),
         }
     }
 
@@ -188,38 +197,39 @@ impl Engine {
     #[cold]
     fn settle_stored(
         &self,
-        outcome: Outcome,
-        asked: Asked<'_>,
+        outcome: CheckOutcome,
+        asked: KeyQuery<'_>,
         policy: &ActivePolicy,
-        moment: &Moment,
-    ) -> Option<Answer> {
+        moment: &DecisionContext,
+    ) -> Option<PendingDecision> {
         let outcome = match (moment.on_cold, outcome) {
-            (OnCold::Read, _) => match self.ask_again(outcome, asked, moment) {
+            (OnEvicted::Load, _) => match self.ask_again(outcome, asked, moment) {
                 Ok(outcome) => outcome,
                 Err(why) => return Some(self.unready(policy, asked.limits, why)),
             },
-            (OnCold::LeaveOver, Outcome::Cold { evictions }) => {
+            (OnEvicted::Defer, CheckOutcome::NotLoaded { evictions }) => {
                 self.settle_absent(evictions, asked, moment)?
             }
-            (OnCold::LeaveOver, _) if self.about.keeps => return None,
-            (OnCold::LeaveOver, _) => outcome,
+            (OnEvicted::Defer, _) if self.info.persistent => return None,
+            (OnEvicted::Defer, _) => outcome,
         };
-        (outcome != Outcome::NotServed).then(|| self.answer((&asked, outcome), policy, moment.mode))
+        (outcome != CheckOutcome::NotServed)
+            .then(|| self.answer((&asked, outcome), policy, moment.mode))
     }
 
     /// Reads the state from the store or makes room for it, and asks again.
     fn ask_again(
         &self,
-        mut outcome: Outcome,
-        mut asked: Asked<'_>,
-        moment: &Moment,
-    ) -> Result<Outcome, Unready> {
+        mut outcome: CheckOutcome,
+        mut asked: KeyQuery<'_>,
+        moment: &DecisionContext,
+    ) -> Result<CheckOutcome, StateUnavailable> {
         for _ in 0..ASKS_MAX {
             match outcome {
-                Outcome::Cold { evictions } => {
+                CheckOutcome::NotLoaded { evictions } => {
                     asked.absent_at = self.reload_state(asked.id, evictions, moment.now)?;
                 }
-                Outcome::Full => self.make_room_for(asked.id)?,
+                CheckOutcome::Full => self.make_room_for(asked.id)?,
                 settled => return Ok(settled),
             }
             outcome = self.ask(&asked, moment);

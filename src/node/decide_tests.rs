@@ -1,11 +1,11 @@
-use super::{Mode, OnCold};
+use super::{CheckMode, OnEvicted};
 use crate::limiter::policy::{Durability, Limit, OnFailure, Policy, PolicySet};
-use crate::node::forward::Local as _;
+use crate::node::forward::LocalLimiter as _;
 use crate::node::slots_tests::{open_with, policies};
-use crate::protocol::client::{Ask, RequestBody, ResponseBody, WireSource};
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::Lack;
-use crate::storage::store::{Operation, StoreError};
+use crate::server::DegradedReason;
+use crate::storage::store::{StoreError, StoreOp};
 
 #[tokio::test]
 async fn when_the_storage_has_failed_a_policy_in_shadow_mode_lets_pass_and_others_refuse() {
@@ -18,20 +18,20 @@ async fn when_the_storage_has_failed_a_policy_in_shadow_mode_lets_pass_and_other
         set.policies.insert(name.to_owned(), policy);
     }
     let engine = open_with(dir.path(), &set);
-    engine.fence.close(StoreError::Failed {
-        operation: Operation::Append,
+    engine.fail_stop.trip(StoreError::Failed {
+        operation: StoreOp::Append,
         source: "injected".into(),
     });
-    let passed = engine.one("trial", "key", 1).decision.unwrap();
+    let passed = engine.check_one("trial", "key", 1).decision.unwrap();
     assert!(passed.allowed && passed.source == WireSource::Degraded);
-    let refused = engine.one("plain", "key", 1).decision;
+    let refused = engine.check_one("plain", "key", 1).decision;
     assert_eq!(refused, Err(WireError::StorageFailed));
-    let place = Lack::ALL
+    let place = DegradedReason::ALL
         .iter()
-        .position(|it| *it == Lack::Storage)
+        .position(|it| *it == DegradedReason::StorageFailed)
         .unwrap();
-    for policy in engine.policies.figures() {
-        let told = policy.without_counts[place];
+    for policy in engine.policies.metrics() {
+        let told = policy.degraded_by_reason[place];
         let expected = (u64::from(policy.policy == "trial"), 0);
         assert_eq!((told.allowed, told.denied), expected);
     }
@@ -50,12 +50,12 @@ async fn without_the_counts_shadow_mode_tells_a_denial_only_where_the_policy_den
         set.policies.insert(name.to_owned(), policy);
     }
     let engine = open_with(dir.path(), &set);
-    engine.fence.close(StoreError::Failed {
-        operation: Operation::Append,
+    engine.fail_stop.trip(StoreError::Failed {
+        operation: StoreOp::Append,
         source: "injected".into(),
     });
     for (name, on_failure) in cases {
-        let passed = engine.one(name, "key", 1).decision.unwrap();
+        let passed = engine.check_one(name, "key", 1).decision.unwrap();
         let told = (passed.allowed, passed.shadow_denied);
         assert_eq!(told, (true, on_failure == OnFailure::Deny), "{name}");
     }
@@ -70,7 +70,7 @@ async fn a_policy_in_shadow_mode_lets_a_cost_above_its_limit_pass() {
     set.policies.insert("trial".to_owned(), policy);
     let engine = open_with(dir.path(), &set);
     for (cost, shadow_denied, remaining) in [(4, true, 3), (1, false, 2), (4, true, 2)] {
-        let passed = engine.one("trial", "key", cost).decision.unwrap();
+        let passed = engine.check_one("trial", "key", cost).decision.unwrap();
         assert!(passed.allowed, "{passed:?}");
         let told = (passed.shadow_denied, passed.remaining);
         assert_eq!(told, (shadow_denied, remaining), "a cost of {cost}");
@@ -85,11 +85,11 @@ async fn a_cost_above_the_limit_counts_as_denied_and_not_as_an_error() {
     let limit: Limit = "3/hour".parse().unwrap();
     set.policies.insert("api".to_owned(), Policy::new(limit));
     let engine = open_with(dir.path(), &set);
-    let (asks, mut answers) = ([Ask::named("api", "key", 4)], Vec::new());
-    engine.decide(&asks, Mode::Count, OnCold::Read, &mut answers);
+    let (asks, mut answers) = ([CheckRequest::named("api", "key", 4)], Vec::new());
+    engine.decide(&asks, CheckMode::Consume, OnEvicted::Load, &mut answers);
     let above = WireError::CostAboveLimit { cost: 4, limit: 3 };
     assert_eq!(answers[0].decision, Err(above));
-    assert_eq!(engine.policies.figures()[0].denied, 1);
+    assert_eq!(engine.policies.metrics()[0].denied, 1);
     let status = engine.status();
     assert_eq!((status.denials, status.errors), (1, 0));
 }
@@ -107,9 +107,11 @@ async fn without_its_counts_a_key_is_told_the_limit_that_holds_for_it() {
     let now = engine.now();
     engine.quarantine.begin(&*engine.store, now).unwrap();
     for (key, expected) in [("own", 9), ("other", 5)] {
-        let denied = engine.one("api", key, 1).decision.unwrap();
+        let denied = engine.check_one("api", key, 1).decision.unwrap();
         assert_eq!((denied.allowed, denied.limit), (false, expected));
-        let unowned = engine.without_owner(&Ask::named("api", key, 1)).unwrap();
+        let unowned = engine
+            .owner_unreachable(&CheckRequest::named("api", key, 1))
+            .unwrap();
         assert_eq!((unowned.allowed, unowned.limit), (false, expected));
     }
 }
@@ -118,17 +120,20 @@ async fn without_its_counts_a_key_is_told_the_limit_that_holds_for_it() {
 async fn a_reservation_refused_for_its_cost_is_a_denial_and_one_that_has_ended_no_error() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
-    let ask = Ask::named("api", "key", 4);
+    let ask = CheckRequest::named("api", "key", 4);
     let target = ask.target.clone();
-    let reserve = RequestBody::Reserve { ask, ttl_ms: 1000 };
-    let (refused, _) = engine.command(&reserve, OnCold::Read).unwrap();
+    let reserve = RequestBody::Reserve {
+        check: ask,
+        ttl_ms: 1000,
+    };
+    let (refused, _) = engine.command(&reserve, OnEvicted::Load).unwrap();
     let expected = WireError::CostAboveLimit { cost: 4, limit: 3 };
     assert_eq!(refused, ResponseBody::Failed(expected));
     let cancel = RequestBody::Cancel {
         target,
         reservation: 7,
     };
-    let (unknown, _) = engine.command(&cancel, OnCold::Read).unwrap();
+    let (unknown, _) = engine.command(&cancel, OnEvicted::Load).unwrap();
     assert_eq!(unknown, ResponseBody::Failed(WireError::UnknownReservation));
     let status = engine.status();
     assert_eq!((status.denials, status.errors), (1, 0));
@@ -138,14 +143,14 @@ async fn a_reservation_refused_for_its_cost_is_a_denial_and_one_that_has_ended_n
 async fn a_key_with_many_open_reservations_is_refused_another() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
-    let ask = Ask::named("api", "key", 0);
+    let ask = CheckRequest::named("api", "key", 0);
     let reserve = RequestBody::Reserve {
-        ask,
+        check: ask,
         ttl_ms: 60_000,
     };
     let mut answers = Vec::new();
     for _ in 0..=64 {
-        answers.push(engine.command(&reserve, OnCold::LeaveOver).unwrap().0);
+        answers.push(engine.command(&reserve, OnEvicted::Defer).unwrap().0);
     }
     let refused = ResponseBody::Failed(WireError::TooManyReservations { max: 64 });
     let at = answers.iter().position(|answer| *answer == refused);

@@ -6,26 +6,27 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 
 use super::error::StartError;
-use crate::server::{Protocol, Server, Service, Stopping, Task, serve_tcp};
+use crate::server::{Backend, BoxedTask, Server, ShutdownSignal, TcpFrontend, serve_tcp};
 use crate::transport::endpoint::bind_tcp;
 
 /// Serves one protocol on one socket until told to stop, inside the caller's runtime. Who calls it while another
 /// one serves there shares the connections with that one.
-pub(super) type Serve<S> = Arc<dyn Fn(Arc<Server<S>>, Stopping) -> Task<()> + Send + Sync>;
+pub(super) type ServeFn<S> =
+    Arc<dyn Fn(Arc<Server<S>>, ShutdownSignal) -> BoxedTask<()> + Send + Sync>;
 
 /// One protocol on one address.
-pub(super) struct Edge<S> {
+pub(super) struct BoundListener<S> {
     address: SocketAddr,
     /// One for each worker that has not begun yet.
-    workers: Vec<Serve<S>>,
+    workers: Vec<ServeFn<S>>,
 }
 
-impl<S: Service> Edge<S> {
+impl<S: Backend> BoundListener<S> {
     /// Binds `address` for so many workers, which will serve `protocol` there.
     ///
     /// # Errors
     /// [`StartError::Listen`].
-    pub(super) fn bind<P: Protocol<S>>(
+    pub(super) fn bind<P: TcpFrontend<S>>(
         address: SocketAddr,
         workers: usize,
         protocol: &Arc<P>,
@@ -35,7 +36,7 @@ impl<S: Service> Edge<S> {
             .first()
             .and_then(|socket| socket.local_addr().ok())
             .unwrap_or(address);
-        let workers = sockets.into_iter().map(|socket| -> Serve<S> {
+        let workers = sockets.into_iter().map(|socket| -> ServeFn<S> {
             let protocol = Arc::clone(protocol);
             Arc::new(move |server, stopping| {
                 let (socket, protocol) = (socket.try_clone(), Arc::clone(&protocol));
@@ -61,17 +62,17 @@ impl<S: Service> Edge<S> {
     }
 
     /// What all workers are to run that have not begun yet.
-    pub(super) fn workers(&self) -> &[Serve<S>] {
+    pub(super) fn workers(&self) -> &[ServeFn<S>] {
         &self.workers
     }
 
     /// What the next worker is to run.
-    pub(super) fn next_worker(&mut self) -> Option<Serve<S>> {
+    pub(super) fn next_worker(&mut self) -> Option<ServeFn<S>> {
         self.workers.pop()
     }
 }
 
-impl<S> std::fmt::Debug for Edge<S> {
+impl<S> std::fmt::Debug for BoundListener<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Edge")
             .field("address", &self.address)

@@ -7,86 +7,86 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use super::clock;
-use super::cluster::Cluster;
-use super::hot::Hot;
-use super::incomplete::Incomplete;
-use super::journal::Journal;
-use super::policies::{ActivePolicy, Policies};
-use super::quarantine::Quarantine;
-use super::replication::Replication;
-use super::upkeep::Upkeep;
+use super::cluster::ClusterHandle;
+use super::hot::HotKeySampler;
+use super::incomplete::IncompleteSlots;
+use super::journal::WalSource;
+use super::policies::{ActivePolicy, PolicyRegistry};
+use super::quarantine::NodeQuarantine;
+use super::replication::Replicator;
+use super::upkeep::MaintenanceSignal;
 use crate::limiter::policy::{Durability, Limits, OnFailure};
-use crate::limiter::table::{Asked, Outcome, Table};
-use crate::limiter::{RESERVATIONS_MAX, SlotClock, SlotClocks, Verdict, real_ms};
+use crate::limiter::table::{CheckOutcome, KeyQuery, Table};
+use crate::limiter::{MAX_RESERVATIONS, SlotClock, SlotClocks, Verdict, slot_to_real_ms};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
-pub(super) use crate::server::Mode;
-use crate::server::{Answer, Kept, Lack, Wait};
+pub(super) use crate::server::CheckMode;
+use crate::server::{CommitBarrier, CommitOutcome, DegradedReason, PendingDecision};
 use crate::storage::committer::Committer;
-use crate::storage::fence::{Fence, StorageFailed};
-use crate::storage::replace::{RowTurn, RowWriter};
+use crate::storage::fence::{FailStop, StorageFailed};
+use crate::storage::replace::{RowLock, RowWriter};
 use crate::storage::store::Store;
-use crate::transport::LogPace;
-use crate::types::{MonoTime, NodeId, Slot, SlotTime, StateId, check_key};
+use crate::transport::ConnectionLog;
+use crate::types::{MonoTime, NodeId, Slot, SlotTime, StateId, validate_key};
 
 /// Everything that decides, behind one door.
 pub(crate) struct Engine {
     pub(super) table: Arc<Table>,
     pub(super) clock: SlotClock,
-    pub(super) policies: Policies,
+    pub(super) policies: PolicyRegistry,
     pub(super) store: Arc<dyn Store>,
-    pub(super) committer: Committer<Journal, dyn Store>,
-    pub(super) fence: Arc<Fence>,
-    pub(super) upkeep: Upkeep,
-    pub(super) counts: Counts,
-    pub(super) about: About,
+    pub(super) committer: Committer<WalSource, dyn Store>,
+    pub(super) fail_stop: Arc<FailStop>,
+    pub(super) maintenance: MaintenanceSignal,
+    pub(super) counters: EngineCounters,
+    pub(super) info: NodeInfo,
     /// Which commits are on a majority of their slots' replicas.
-    pub(crate) replication: Arc<Replication>,
+    pub(crate) replication: Arc<Replicator>,
     /// The cluster that the node is part of; none for a limiter in process.
-    pub(crate) cluster: OnceLock<Arc<Cluster>>,
-    pub(super) quarantine: Quarantine,
+    pub(crate) cluster: OnceLock<Arc<ClusterHandle>>,
+    pub(super) quarantine: NodeQuarantine,
     /// The slots' clocks as the store's compactions see them.
     pub(super) slot_clocks: Arc<SlotClocks>,
     /// Held by whoever writes rows of states.
-    pub(super) row_turn: RowTurn,
+    pub(super) row_lock: RowLock,
     /// The registers that the start found, in order of their slots; none on a new directory, and
     /// where no cluster ever was.
-    pub(crate) found_registers: Vec<(Slot, Vec<u8>)>,
+    pub(crate) stored_acceptor_states: Vec<(Slot, Vec<u8>)>,
     /// The slots held with other nodes whose state here may lack something (R5): their registers must
     /// say so, synced, before anything else is done. Then [`Engine::incomplete_is_stored`].
-    pub(crate) incomplete: Incomplete,
+    pub(crate) incomplete_slots: IncompleteSlots,
 }
 
 /// What the node is, for answers.
 #[derive(Debug, Clone)]
-pub(crate) struct About {
+pub(crate) struct NodeInfo {
     pub(crate) node: NodeId,
     pub(crate) cluster: u128,
     pub(crate) key_secret: [u8; 16],
     /// Whether it created its cluster, and so owns all slots of which nothing else is known.
-    pub(crate) founder: bool,
-    pub(crate) boots: u64,
+    pub(crate) is_bootstrap_node: bool,
+    pub(crate) boot_counter: u64,
     pub(crate) started: MonoTime,
     pub(crate) data_dir: String,
-    pub(crate) in_flight_max: u32,
+    pub(crate) max_in_flight: u32,
     /// Whether anything is kept on disk; if not, all policies count in memory only.
-    pub(crate) keeps: bool,
+    pub(crate) persistent: bool,
 }
 
 /// What the table does not count by itself.
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct EngineCounters {
     pub(crate) degraded: AtomicU64,
     pub(crate) errors: AtomicU64,
     pub(crate) overloaded: AtomicU64,
     pub(crate) connections: AtomicU64,
     /// Which keys are asked for most.
-    pub(super) hot: Hot,
+    pub(super) hot_keys: HotKeySampler,
     /// When it was last told that states cannot be read.
-    pub(super) unread: Mutex<LogPace>,
+    pub(super) read_error_log: Mutex<ConnectionLog>,
 }
 
-impl Counts {
+impl EngineCounters {
     pub(super) fn add(counter: &AtomicU64) {
         counter.fetch_add(1, Ordering::Relaxed);
     }
@@ -102,8 +102,8 @@ impl Engine {
     pub(super) fn row_writer(&self) -> RowWriter<'_> {
         RowWriter {
             store: &*self.store,
-            turn: &self.row_turn,
-            fence: &self.fence,
+            lock: &self.row_lock,
+            fail_stop: &self.fail_stop,
         }
     }
 
@@ -113,7 +113,7 @@ impl Engine {
     /// [`StorageFailed`]; the fence is then closed.
     pub(super) fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StorageFailed> {
         let put = self.store.put_meta(name, value);
-        put.map_err(|error| self.fence.close(error))
+        put.map_err(|error| self.fail_stop.trip(error))
     }
 
     /// Whether the slot was served here a moment ago. What counts is what the table says under its
@@ -129,30 +129,30 @@ impl Engine {
 
     /// The question about a key's state under a policy.
     #[inline]
-    pub(super) fn asked<'a>(
+    pub(super) fn key_query<'a>(
         &self,
         policy: &'a ActivePolicy,
         key: &str,
         cost: u64,
-    ) -> Result<Asked<'a>, WireError> {
-        check_key(key)?;
-        let plan = policy.plan_for(key);
+    ) -> Result<KeyQuery<'a>, WireError> {
+        validate_key(key)?;
+        let plan = policy.limits_for(key);
         let id = self.state_id(policy, key);
-        Ok(Asked {
+        Ok(KeyQuery {
             id,
             limits: &plan.limits,
-            shape: plan.shape,
+            layout: plan.shape,
             cost,
-            journaled: self.about.keeps && policy.policy.durability != Durability::None,
+            journaled: self.info.persistent && policy.policy.durability != Durability::None,
             absent_at: None,
         })
     }
 
     /// What the change under `ticket` of a policy's key waits for. What is journaled is waited for:
     /// `none` is kept like `process` where a slot has several replicas.
-    pub(super) fn wait_for(ticket: u64, policy: &ActivePolicy, slot: Slot) -> Wait {
-        Wait {
-            ticket,
+    pub(super) fn barrier_for(ticket: u64, policy: &ActivePolicy, slot: Slot) -> CommitBarrier {
+        CommitBarrier {
+            commit: ticket,
             durability: policy.policy.durability.max(Durability::Process),
             slot,
         }
@@ -166,34 +166,36 @@ impl Engine {
     /// The answer to an outcome.
     pub(super) fn answer(
         &self,
-        (asked, outcome): (&Asked<'_>, Outcome),
+        (asked, outcome): (&KeyQuery<'_>, CheckOutcome),
         policy: &ActivePolicy,
-        mode: Mode,
-    ) -> Answer {
+        mode: CheckMode,
+    ) -> PendingDecision {
         match outcome {
-            Outcome::Decided {
+            CheckOutcome::Decided {
                 verdict,
                 at,
-                ticket,
+                commit_seq: ticket,
             } => decided((verdict, at, ticket), policy, asked.id.slot(), mode),
-            Outcome::CostAboveLimit(error) if policy.policy.shadow => {
+            CheckOutcome::CostAboveLimit(error) if policy.policy.shadow => {
                 self.above_limit_in_shadow((asked, error.limit), policy, mode)
             }
             // It counts as denied, as in shadow mode: the node did not fail.
-            Outcome::CostAboveLimit(error) => Answer {
+            CheckOutcome::CostAboveLimit(error) => PendingDecision {
                 decision: Err(WireError::CostAboveLimit {
                     cost: error.cost,
                     limit: error.limit,
                 }),
-                wait: None,
+                barrier: None,
             },
-            Outcome::NotServed => not_here(),
-            Outcome::Quarantined { retry_after_ms } => {
-                self.without_counts(policy, asked.limits, (Lack::Quarantine, retry_after_ms))
-            }
-            Outcome::Cold { .. } | Outcome::Full => self.refuse(self.no_room()),
-            Outcome::TooManyReservations => self.refuse(WireError::TooManyReservations {
-                max: u32::try_from(RESERVATIONS_MAX).unwrap_or(u32::MAX),
+            CheckOutcome::NotServed => placeholder(),
+            CheckOutcome::Quarantined { retry_after_ms } => self.degraded_decision(
+                policy,
+                asked.limits,
+                (DegradedReason::Quarantine, retry_after_ms),
+            ),
+            CheckOutcome::NotLoaded { .. } | CheckOutcome::Full => self.reject(self.no_room()),
+            CheckOutcome::TooManyReservations => self.reject(WireError::TooManyReservations {
+                max: u32::try_from(MAX_RESERVATIONS).unwrap_or(u32::MAX),
             }),
         }
     }
@@ -202,12 +204,13 @@ impl Engine {
     #[cold]
     fn above_limit_in_shadow(
         &self,
-        (asked, limit): (&Asked<'_>, u64),
+        (asked, limit): (&KeyQuery<'_>, u64),
         policy: &ActivePolicy,
-        mode: Mode,
-    ) -> Answer {
-        let (now, nothing) = (self.now(), Asked { cost: 0, ..*asked });
-        let verdict = if let Outcome::Decided { verdict, .. } = self.table.peek(now, &nothing) {
+        mode: CheckMode,
+    ) -> PendingDecision {
+        let (now, nothing) = (self.now(), KeyQuery { cost: 0, ..*asked });
+        let verdict = if let CheckOutcome::Decided { verdict, .. } = self.table.peek(now, &nothing)
+        {
             Verdict {
                 granted: false,
                 ..verdict
@@ -226,57 +229,62 @@ impl Engine {
     }
 
     #[inline(never)]
-    pub(super) fn refuse(&self, error: WireError) -> Answer {
-        Counts::add(&self.counts.errors);
-        Answer {
+    pub(super) fn reject(&self, error: WireError) -> PendingDecision {
+        EngineCounters::add(&self.counters.errors);
+        PendingDecision {
             decision: Err(error),
-            wait: None,
+            barrier: None,
         }
     }
 
     /// What the policy's `on_failure` says, since `lack` keeps the counts from deciding; `limits` are those
     /// that hold for the key.
     #[inline(never)]
-    pub(super) fn without_counts(
+    pub(super) fn degraded_decision(
         &self,
         policy: &ActivePolicy,
         limits: &Limits,
-        (lack, retry_after_ms): (Lack, u64),
-    ) -> Answer {
-        Counts::add(&self.counts.degraded);
-        let retry_after_ms = real_ms(retry_after_ms);
-        let allowed = policy.policy.passes_uncounted();
-        policy.tally.without_counts(lack, allowed);
+        (lack, retry_after_ms): (DegradedReason, u64),
+    ) -> PendingDecision {
+        EngineCounters::add(&self.counters.degraded);
+        let retry_after_ms = slot_to_real_ms(retry_after_ms);
+        let allowed = policy.policy.fails_open();
+        policy.counters.without_counts(lack, allowed);
         let decision = WireDecision {
             allowed,
             shadow_denied: policy.policy.shadow && policy.policy.on_failure == OnFailure::Deny,
-            limit: limits.least_permits(),
+            limit: limits.min_permits(),
             remaining: 0,
             reset_after_ms: retry_after_ms,
             retry_after_ms: if allowed { 0 } else { retry_after_ms },
             source: WireSource::Degraded,
             granted_at_ms: None,
         };
-        Answer {
+        PendingDecision {
             decision: Ok(decision),
-            wait: None,
+            barrier: None,
         }
     }
 
     /// Resolves when `wait` holds: here, and on a majority of the replicas of each slot that has
     /// several. Cancel safe.
-    pub(crate) async fn kept(&self, wait: Wait) -> Result<Kept, StorageFailed> {
+    pub(crate) async fn wait_durable(
+        &self,
+        wait: CommitBarrier,
+    ) -> Result<CommitOutcome, StorageFailed> {
         // Before the commit is taken, so that the replicas sync it while this node does.
         let wants_sync = self.replication.is_active() && wait.durability == Durability::Fsync;
-        let _wanted = wants_sync.then(|| self.replication.wants_sync());
-        self.committer.kept(wait.ticket, wait.durability).await?;
-        Ok(self.replication.kept(wait).await)
+        let _wanted = wants_sync.then(|| self.replication.register_sync_waiter());
+        self.committer
+            .wait_durable(wait.commit, wait.durability)
+            .await?;
+        Ok(self.replication.wait_replicated(wait).await)
     }
 
     /// Whether nothing may be granted in the slot: it has several replicas, and too few of them can be
     /// reached. What is looked at may still be denied.
-    pub(super) fn lacks_majority(&self, slot: Slot) -> bool {
-        self.replication.some_without_majority() && !self.replication.has_majority(slot)
+    pub(super) fn lacks_quorum(&self, slot: Slot) -> bool {
+        self.replication.any_slot_without_quorum() && !self.replication.has_quorum(slot)
     }
 }
 
@@ -286,42 +294,42 @@ pub(super) fn decided(
     (verdict, at, ticket): (Verdict, SlotTime, Option<u64>),
     policy: &ActivePolicy,
     slot: Slot,
-    mode: Mode,
-) -> Answer {
+    mode: CheckMode,
+) -> PendingDecision {
     let shadow_denied = policy.policy.shadow && !verdict.granted;
-    let counted = verdict.granted && mode == Mode::Count;
+    let counted = verdict.granted && mode == CheckMode::Consume;
     let retry_after_ms = if shadow_denied {
         0
     } else {
-        real_ms(verdict.retry_after_ms)
+        slot_to_real_ms(verdict.retry_after_ms)
     };
-    Answer {
+    PendingDecision {
         decision: Ok(WireDecision {
             allowed: verdict.granted || shadow_denied,
             shadow_denied,
             limit: verdict.limit,
             remaining: verdict.remaining,
-            reset_after_ms: real_ms(verdict.reset_after_ms),
+            reset_after_ms: slot_to_real_ms(verdict.reset_after_ms),
             retry_after_ms,
             source: WireSource::Owner,
             granted_at_ms: counted.then(|| at.as_ms()),
         }),
-        wait: ticket.map(|ticket| Engine::wait_for(ticket, policy, slot)),
+        barrier: ticket.map(|ticket| Engine::barrier_for(ticket, policy, slot)),
     }
 }
 
 /// Stands where a check is decided elsewhere.
-pub(super) const fn not_here() -> Answer {
-    Answer {
+pub(super) const fn placeholder() -> PendingDecision {
+    PendingDecision {
         decision: Err(WireError::Unavailable),
-        wait: None,
+        barrier: None,
     }
 }
 
 impl std::fmt::Debug for Engine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Engine")
-            .field("about", &self.about)
+            .field("about", &self.info)
             .finish_non_exhaustive()
     }
 }

@@ -1,10 +1,10 @@
 //! Why a node does not start.
 
 use crate::config::PasswordError;
-use crate::limiter::shape::TooManyShapes;
+use crate::limiter::shape::TooManyLayouts;
 use crate::storage::fence::StorageFailed;
 use crate::storage::open::OpenError;
-use crate::storage::store::{BEGIN_ANEW, StoreError};
+use crate::storage::store::{REINITIALIZE_HINT, StoreError};
 use crate::transport::{CertError, TransportError};
 
 /// Why a node, or a limiter in this process, does not start. Nothing serves then, and no count
@@ -33,7 +33,7 @@ pub enum StartError {
     /// A limiter in process was given the directory of a cluster's node, whose slots may by now be
     /// another node's.
     #[error("the data directory is a cluster node's; give the limiter one of its own")]
-    OfCluster,
+    ClusterDataDirectory,
     /// No address is known by which other nodes could reach this one.
     #[error("`{advertise}` cannot be advertised: it is not of the form host:port")]
     Advertise {
@@ -56,7 +56,7 @@ pub enum StartError {
     #[error("cannot join the cluster")]
     Join(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// What the node has stored about its cluster cannot be read.
-    #[error("what is stored about the cluster ({what}) is damaged; {BEGIN_ANEW}")]
+    #[error("what is stored about the cluster ({what}) is damaged; {REINITIALIZE_HINT}")]
     Damaged {
         /// Which part.
         what: String,
@@ -66,7 +66,7 @@ pub enum StartError {
     NotReady,
     /// The cluster does not let this node grant any more.
     #[error("the cluster has shut this node out: {reason}")]
-    ShutOut {
+    Evicted {
         /// Why, and what to do about it.
         reason: String,
     },
@@ -99,8 +99,8 @@ impl From<StorageFailed> for StartError {
     }
 }
 
-impl From<TooManyShapes> for StartError {
-    fn from(error: TooManyShapes) -> Self {
+impl From<TooManyLayouts> for StartError {
+    fn from(error: TooManyLayouts) -> Self {
         Self::Policies(Box::new(error))
     }
 }

@@ -5,30 +5,30 @@
 //! what [`Engine::take_in`] has taken in counts for a majority once it is kept.
 
 use super::engine::Engine;
-use super::journal::Journal;
-use crate::limiter::commit_record::{Group, write_groups};
-use crate::limiter::installed::SlotMark;
-use crate::limiter::table::{Applied, LoadError, NotInstalled};
+use super::journal::WalSource;
+use crate::limiter::commit_record::{SlotGroup, write_groups};
+use crate::limiter::installed::SlotManifest;
+use crate::limiter::table::{GroupOutcome, NotInstalled, TableLoadError};
 use crate::storage::fence::StorageFailed;
-use crate::storage::followed::{Followed, Waiting};
+use crate::storage::followed::{QueuedRecord, ReplicatedRecord};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime};
 
 /// Why a group was not taken in, and is not known either.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refused {
-    /// See [`Applied::Gap`].
+pub(crate) enum ApplyRejection {
+    /// See [`GroupOutcome::Gap`].
     Gap,
-    /// See [`Applied::Closed`].
+    /// See [`GroupOutcome::NotFollowing`].
     Closed,
-    /// See [`Applied::Full`]. Room is being made.
+    /// See [`GroupOutcome::Full`]. Room is being made.
     Full,
     /// The group, or what is here of the slot, cannot be used: its state must be copied anew.
     Unusable,
 }
 
 /// Groups that are in the table, on their way to the journal.
-struct Taken {
-    journal: Journal,
+struct AppliedGroups {
+    journal: WalSource,
     owner: NodeId,
     stamp: SlotTime,
     /// Whole groups, back to back.
@@ -37,7 +37,7 @@ struct Taken {
     at: Vec<(Slot, Position)>,
 }
 
-impl Followed for Taken {
+impl ReplicatedRecord for AppliedGroups {
     fn owner(&self) -> NodeId {
         self.owner
     }
@@ -46,15 +46,15 @@ impl Followed for Taken {
         &self.bytes
     }
 
-    fn pack(&self, number: u64, behind: &[Waiting], record: &mut Vec<u8>) {
+    fn encode(&self, number: u64, behind: &[QueuedRecord], record: &mut Vec<u8>) {
         let behind = behind.iter().map(|(taken, _)| taken.groups());
         let groups = std::iter::once(self.groups()).chain(behind);
         write_groups(record, (number, self.stamp, self.owner), groups);
     }
 
-    fn appended(&self) {
+    fn on_appended(&self) {
         for &(slot, at) in &self.at {
-            self.journal.table.journaled(slot, at);
+            self.journal.table.mark_journaled(slot, at);
         }
     }
 }
@@ -69,15 +69,15 @@ impl Engine {
     /// Blocks for rows of evicted states that the store has, and while others are written there to make
     /// room. To be called by one task at a time for
     /// an owner.
-    pub(crate) fn take_in<'e>(
+    pub(crate) fn apply_replicated<'e>(
         &'e self,
         owner: NodeId,
-        groups: &[Group<'_>],
+        groups: &[SlotGroup<'_>],
     ) -> (
-        Vec<(usize, Refused)>,
+        Vec<(usize, ApplyRejection)>,
         impl Future<Output = Result<u64, StorageFailed>> + Send + use<'e>,
     ) {
-        let mut taken = Taken {
+        let mut taken = AppliedGroups {
             journal: self.committer.source().clone(),
             owner,
             // Not the owner's, which would move this node's clock when it is read back.
@@ -87,29 +87,31 @@ impl Engine {
         };
         let (mut known, mut refused, mut place) = (false, Vec::new(), 0_usize);
         self.table
-            .apply_all(groups, &self.stored_rows(), |group, applied| {
+            .apply_groups(groups, &self.stored_rows(), |group, applied| {
                 match applied {
-                    Ok(Applied::Done) => {
+                    Ok(GroupOutcome::Applied) => {
                         taken.bytes.extend_from_slice(group.raw());
-                        taken.at.push((group.slot, group.at));
+                        taken.at.push((group.slot, group.position));
                     }
-                    Ok(Applied::Known) => known = true,
-                    Ok(Applied::Gap { .. }) => refused.push((place, Refused::Gap)),
-                    Ok(Applied::Closed { .. }) => refused.push((place, Refused::Closed)),
-                    Ok(Applied::Full) => {
-                        self.upkeep.make_room();
-                        refused.push((place, Refused::Full));
+                    Ok(GroupOutcome::Duplicate) => known = true,
+                    Ok(GroupOutcome::Gap { .. }) => refused.push((place, ApplyRejection::Gap)),
+                    Ok(GroupOutcome::NotFollowing { .. }) => {
+                        refused.push((place, ApplyRejection::Closed))
+                    }
+                    Ok(GroupOutcome::Full) => {
+                        self.maintenance.make_room();
+                        refused.push((place, ApplyRejection::Full));
                     }
                     Err(error) => {
                         tell_unusable(group.slot, owner, error);
                         self.table.unfollow(group.slot);
-                        refused.push((place, Refused::Unusable));
+                        refused.push((place, ApplyRejection::Unusable));
                     }
                 }
                 place = place.saturating_add(1);
             });
         let appended =
-            (!taken.bytes.is_empty()).then(|| self.committer.append_followed(Box::new(taken)));
+            (!taken.bytes.is_empty()).then(|| self.committer.append_replicated(Box::new(taken)));
         (refused, async move {
             match appended {
                 // What was known is in the queue before it, if it is not appended.
@@ -136,25 +138,25 @@ impl Engine {
     ///
     /// # Errors
     /// [`StorageFailed`].
-    pub(crate) fn become_epoch(
+    pub(crate) fn adopt_epoch(
         &self,
         epoch: Epoch,
         slots: &[SlotPosition],
     ) -> Result<SlotSet, StorageFailed> {
         let (now, committed) = (self.now(), self.committer.committed());
         let marks = slots.iter().filter_map(|it| {
-            let installed = self.table.mark_if_at(*it, epoch, now, committed)?;
+            let installed = self.table.try_adopt_epoch(*it, epoch, now, committed)?;
             Some((it.slot, installed))
         });
         let marks: Vec<_> = marks.collect();
         let encoded: Vec<_> = marks
             .iter()
-            .map(|(slot, installed)| (*slot, SlotMark::Installed(*installed).encode()))
+            .map(|(slot, installed)| (*slot, SlotManifest::Installed(*installed).encode()))
             .collect();
         if !encoded.is_empty() {
-            self.row_writer().mark(&encoded, || {
+            self.row_writer().put_manifests(&encoded, || {
                 for (slot, installed) in &marks {
-                    self.table.install_own(*slot, installed);
+                    self.table.install_local_state(*slot, installed);
                 }
             })?;
         }
@@ -162,7 +164,7 @@ impl Engine {
     }
 }
 
-fn tell_unusable(slot: Slot, owner: NodeId, error: LoadError) {
+fn tell_unusable(slot: Slot, owner: NodeId, error: TableLoadError) {
     tracing::warn!(%slot, %owner, %error, "a commit cannot be taken in; the slot's state is copied anew");
 }
 

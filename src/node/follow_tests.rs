@@ -2,19 +2,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::*;
-use crate::limiter::commit_record::{cut, groups};
+use crate::limiter::commit_record::{parse, split_groups};
 use crate::limiter::policy::Durability;
-use crate::limiter::table::ServedCopy;
-use crate::node::decide::OnCold;
+use crate::limiter::table::FuzzySnapshot;
+use crate::node::decide::OnEvicted;
 use crate::node::peers::ClusterIdentity;
-use crate::node::slots::{Installation, NewState};
+use crate::node::slots::{Installation, SlotSource};
 use crate::node::slots_tests::{options, policies};
-use crate::node::start::Birth;
+use crate::node::start::NodeRole;
 use crate::node::upkeep::write_checkpoint;
-use crate::protocol::client::Ask;
-use crate::server::Mode;
+use crate::protocol::client::CheckRequest;
+use crate::server::CheckMode;
 
-pub(in crate::node) fn open(dir: &Path, birth: Birth) -> Arc<Engine> {
+pub(in crate::node) fn open(dir: &Path, birth: NodeRole) -> Arc<Engine> {
     Engine::open(&options(Some(dir), birth), &policies(Durability::Process)).unwrap()
 }
 
@@ -23,24 +23,24 @@ pub(in crate::node) fn open(dir: &Path, birth: Birth) -> Arc<Engine> {
     clippy::type_complexity,
     reason = "what `Engine::take_in` returns, told by slots"
 )]
-pub(in crate::node) fn take_in<'e>(
+pub(in crate::node) fn apply_frames<'e>(
     replica: &'e Engine,
     owner: NodeId,
     frames: &[&[u8]],
 ) -> (
-    Vec<(Slot, Position, Refused)>,
+    Vec<(Slot, Position, ApplyRejection)>,
     impl Future<Output = Result<u64, StorageFailed>> + use<'e>,
 ) {
-    let groups = frames.iter().flat_map(|frame| cut(owner, frame));
+    let groups = frames.iter().flat_map(|frame| split_groups(owner, frame));
     let groups: Vec<_> = groups.map(Result::unwrap).collect();
-    let (refused, appended) = replica.take_in(owner, &groups);
+    let (refused, appended) = replica.apply_replicated(owner, &groups);
     let refused = refused.into_iter();
-    let told = refused.map(|(place, why)| (groups[place].slot, groups[place].at, why));
+    let told = refused.map(|(place, why)| (groups[place].slot, groups[place].position, why));
     (told.collect(), appended)
 }
 
 /// An owner of all slots and a replica that follows, of one cluster, with what the one commits.
-pub(in crate::node) struct Pair {
+pub(in crate::node) struct ReplicaPair {
     pub(in crate::node) dirs: [tempfile::TempDir; 2],
     pub(in crate::node) owner: Arc<Engine>,
     pub(in crate::node) replica: Arc<Engine>,
@@ -51,41 +51,41 @@ fn all() -> impl Iterator<Item = Slot> {
     Slot::all()
 }
 
-fn joins(owner: &Engine) -> Birth {
-    Birth::Joins {
+fn joins(owner: &Engine) -> NodeRole {
+    NodeRole::Join {
         node: NodeId(77),
         cluster: ClusterIdentity {
-            cluster: owner.about.cluster,
-            key_secret: owner.about.key_secret,
+            cluster: owner.info.cluster,
+            key_secret: owner.info.key_secret,
             slot_count: crate::types::SLOT_COUNT,
         },
     }
 }
 
-fn install(engine: &Engine, epoch: Epoch, n: u64, state: impl Fn() -> NewState) {
+fn install(engine: &Engine, epoch: Epoch, n: u64, state: impl Fn() -> SlotSource) {
     let installations = all().map(|slot| Installation {
         slot,
         n,
-        register: Vec::new(),
+        acceptor_state: Vec::new(),
         clock: engine.table.slot_now(slot, engine.now()),
         state: state(),
     });
     engine.install(epoch, installations.collect()).unwrap();
 }
 
-impl Pair {
+impl ReplicaPair {
     pub(in crate::node) fn new() -> Self {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let owner = open(dirs[0].path(), Birth::Founder);
+        let owner = open(dirs[0].path(), NodeRole::Bootstrap);
         let replica = open(dirs[1].path(), joins(&owner));
         let epoch = Epoch {
             counter: 5,
-            node: owner.about.node,
+            node: owner.info.node,
         };
-        install(&owner, epoch, 0, || NewState::Own);
+        install(&owner, epoch, 0, || SlotSource::Local);
         let slots: Vec<_> = all().map(|slot| (slot, epoch)).collect();
         owner.serve(&slots).unwrap();
-        install(&replica, epoch, 0, || NewState::Rows(Vec::new()));
+        install(&replica, epoch, 0, || SlotSource::Rows(Vec::new()));
         replica.follow(&slots).unwrap();
         Self {
             dirs,
@@ -98,10 +98,13 @@ impl Pair {
     /// Grants a permit of each key; the groups of the commit.
     pub(in crate::node) fn grant(&self, keys: std::ops::Range<usize>) -> Vec<u8> {
         let keys: Vec<String> = keys.map(|n| format!("key-{n}")).collect();
-        let asks: Vec<_> = keys.iter().map(|key| Ask::named("api", key, 1)).collect();
+        let asks: Vec<_> = keys
+            .iter()
+            .map(|key| CheckRequest::named("api", key, 1))
+            .collect();
         let mut answers = Vec::new();
         self.owner
-            .batch(&asks, (Mode::Count, OnCold::Read), &mut answers);
+            .check_batch(&asks, (CheckMode::Consume, OnEvicted::Load), &mut answers);
         assert!(
             answers
                 .iter()
@@ -109,7 +112,7 @@ impl Pair {
         );
         let mut record = Vec::new();
         self.owner.table.take_commit(self.owner.now(), &mut record);
-        let (_, groups) = groups(&record).unwrap();
+        let (_, groups) = parse(&record).unwrap();
         let raw = groups.map(|group| group.unwrap().raw().to_vec());
         raw.collect::<Vec<_>>().concat()
     }
@@ -142,10 +145,10 @@ impl Pair {
 #[tokio::test]
 async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts() {
     for (checkpoints, clean) in [(false, false), (true, false), (false, true), (true, true)] {
-        let mut pair = Pair::new();
+        let mut pair = ReplicaPair::new();
         for _ in 0..3 {
             let frame = pair.grant(0..40);
-            let (refused, appended) = take_in(&pair.replica, pair.epoch.node, &[&frame]);
+            let (refused, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
             assert!(refused.is_empty());
             appended.await.unwrap();
             if checkpoints {
@@ -155,10 +158,10 @@ async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts
         }
         // In a slot with keys these would have expired.
         let table = &pair.replica.table;
-        let bare = all().find(|slot| table.position(*slot).n == 0).unwrap();
-        table.note_clock(bare, pair.epoch, SlotTime::from_ms(99_000_000));
+        let bare = all().find(|slot| table.position(*slot).index == 0).unwrap();
+        table.advance_replica_clock(bare, pair.epoch, SlotTime::from_ms(99_000_000));
         let before = pair.positions();
-        assert!(before.iter().any(|(at, _)| at.n == 3));
+        assert!(before.iter().any(|(at, _)| at.index == 3));
         assert!(before.iter().map(|it| it.0).eq(pair.owner_positions()));
         pair.restart(clean).await;
         let after = pair.positions();
@@ -175,7 +178,7 @@ async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts
         let slots: Vec<_> = all().map(|slot| (slot, pair.epoch)).collect();
         pair.replica.follow(&slots).unwrap();
         let frame = pair.grant(40..50);
-        let (refused, appended) = take_in(&pair.replica, pair.epoch.node, &[&frame]);
+        let (refused, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
         assert!(refused.is_empty());
         appended.await.unwrap();
     }
@@ -183,58 +186,64 @@ async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts
 
 #[tokio::test]
 async fn an_owners_own_position_survives_a_checkpoint() {
-    let pair = Pair::new();
+    let pair = ReplicaPair::new();
     for _ in 0..3 {
-        let asks = [Ask::named("api", "one", 1)];
-        pair.owner
-            .batch(&asks, (Mode::Count, OnCold::Read), &mut Vec::new());
+        let asks = [CheckRequest::named("api", "one", 1)];
+        pair.owner.check_batch(
+            &asks,
+            (CheckMode::Consume, OnEvicted::Load),
+            &mut Vec::new(),
+        );
         pair.owner.committer.flush().await.unwrap();
     }
     let slot = pair.owner.slot_of("one");
-    assert_eq!(pair.owner.table.position(slot).n, 3);
+    assert_eq!(pair.owner.table.position(slot).index, 3);
     write_checkpoint(&pair.owner).unwrap();
     pair.owner.close().await.unwrap();
-    let Pair { dirs, owner, .. } = pair;
+    let ReplicaPair { dirs, owner, .. } = pair;
     drop(owner);
-    let owner = open(dirs[0].path(), Birth::Founder);
+    let owner = open(dirs[0].path(), NodeRole::Bootstrap);
     let at = owner.table.position(slot);
-    assert_eq!((at.epoch, at.n), (pair_epoch(&owner), 3));
+    assert_eq!((at.epoch, at.index), (pair_epoch(&owner), 3));
 }
 
 fn pair_epoch(owner: &Engine) -> Epoch {
     Epoch {
         counter: 5,
-        node: owner.about.node,
+        node: owner.info.node,
     }
 }
 
 #[tokio::test]
 async fn groups_come_again_with_gaps_or_as_nonsense_and_only_the_next_is_taken_in() {
-    let pair = Pair::new();
+    let pair = ReplicaPair::new();
     let frames = [(); 3].map(|()| pair.grant(0..1));
     let slot = pair.owner.slot_of("key-0");
     let owner = pair.epoch.node;
     let replica = &pair.replica;
-    let (refused, appended) = take_in(replica, owner, &[&frames[0], &frames[0], &frames[2]]);
+    let (refused, appended) = apply_frames(replica, owner, &[&frames[0], &frames[0], &frames[2]]);
     let at = |n| Position {
         epoch: pair.epoch,
-        n,
+        index: n,
     };
-    let gap = Refused::Gap;
+    let gap = ApplyRejection::Gap;
     assert_eq!(refused, [(slot, at(3), gap)]);
     let number = appended.await.unwrap();
-    assert_eq!(replica.table.positions(u64::MAX)[slot.index()].at, at(1));
-    let (refused, appended) = take_in(replica, owner, &[&frames[0]]);
+    assert_eq!(
+        replica.table.durable_positions(u64::MAX)[slot.index()].position,
+        at(1)
+    );
+    let (refused, appended) = apply_frames(replica, owner, &[&frames[0]]);
     assert!(refused.is_empty());
     assert!(appended.await.unwrap() >= number, "acknowledged again");
-    let (refused, _) = take_in(replica, NodeId(3), &[&frames[1]]);
-    assert!(matches!(refused[..], [(_, _, Refused::Closed)]));
-    let (refused, appended) = take_in(replica, owner, &[&frames[1]]);
+    let (refused, _) = apply_frames(replica, NodeId(3), &[&frames[1]]);
+    assert!(matches!(refused[..], [(_, _, ApplyRejection::Closed)]));
+    let (refused, appended) = apply_frames(replica, owner, &[&frames[1]]);
     assert!(refused.is_empty());
     let number = appended.await.unwrap();
     replica
         .committer
-        .kept(number, Durability::Fsync)
+        .wait_durable(number, Durability::Fsync)
         .await
         .unwrap();
     assert!(replica.committer.synced() >= number);
@@ -243,14 +252,18 @@ async fn groups_come_again_with_gaps_or_as_nonsense_and_only_the_next_is_taken_i
 
 #[tokio::test]
 async fn a_known_group_is_acknowledged_only_once_it_is_appended() {
-    let pair = Pair::new();
+    let pair = ReplicaPair::new();
     let frame = pair.grant(0..1);
     let slot = pair.owner.slot_of("key-0");
-    let (_, appended) = take_in(&pair.replica, pair.epoch.node, &[&frame]);
+    let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
     drop(appended);
-    let written = || pair.replica.table.positions(u64::MAX)[slot.index()].at.n;
+    let written = || {
+        pair.replica.table.durable_positions(u64::MAX)[slot.index()]
+            .position
+            .index
+    };
     assert_eq!(written(), 0);
-    let (refused, appended) = take_in(&pair.replica, pair.epoch.node, &[&frame]);
+    let (refused, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
     assert!(refused.is_empty());
     appended.await.unwrap();
     assert_eq!(written(), 1);
@@ -258,9 +271,9 @@ async fn a_known_group_is_acknowledged_only_once_it_is_appended() {
 
 #[tokio::test]
 async fn a_replica_that_has_it_all_becomes_the_new_reigns_durably_and_others_do_not() {
-    let mut pair = Pair::new();
+    let mut pair = ReplicaPair::new();
     let frame = pair.grant(0..40);
-    let (_, appended) = take_in(&pair.replica, pair.epoch.node, &[&frame]);
+    let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
     appended.await.unwrap();
     let (first, second) = (pair.owner.slot_of("key-0"), Slot::new(4000).unwrap());
     let next = Epoch {
@@ -269,46 +282,56 @@ async fn a_replica_that_has_it_all_becomes_the_new_reigns_durably_and_others_do_
     };
     let clock = SlotTime::from_ms(4_000_000);
     let at = pair.replica.table.position(first);
-    let wrong = Position { n: at.n + 7, ..at };
-    let told = [(first, at), (second, wrong)].map(|(slot, at)| SlotPosition { slot, at, clock });
-    let became = pair.replica.become_epoch(next, &told).unwrap();
+    let wrong = Position {
+        index: at.index + 7,
+        ..at
+    };
+    let told = [(first, at), (second, wrong)].map(|(slot, at)| SlotPosition {
+        slot,
+        position: at,
+        clock,
+    });
+    let became = pair.replica.adopt_epoch(next, &told).unwrap();
     assert!(became.contains(first) && became.len() == 1);
-    let begun = Position { epoch: next, n: 0 };
+    let begun = Position {
+        epoch: next,
+        index: 0,
+    };
     let keys = pair.replica.table.counters().keys;
-    let registers = pair.replica.store.registers().unwrap();
+    let registers = pair.replica.store.acceptor_states().unwrap();
     pair.restart(false).await;
     let table = &pair.replica.table;
     assert_eq!(table.position(first), begun);
     assert_eq!(table.slot_now(first, pair.replica.now()), clock);
     assert_ne!(table.position(second).epoch, next);
     assert_eq!(table.counters().keys, keys, "with all of its counts");
-    assert_eq!(pair.replica.store.registers().unwrap(), registers);
+    assert_eq!(pair.replica.store.acceptor_states().unwrap(), registers);
     pair.replica.follow(&[(first, next)]).unwrap();
 }
 
 #[tokio::test]
 async fn a_copy_at_a_position_goes_on_from_there_after_a_restart() {
-    let mut pair = Pair::new();
+    let mut pair = ReplicaPair::new();
     let frames = [(); 2].map(|()| pair.grant(0..1));
     let slot = pair.owner.slot_of("key-0");
     let owner = pair.epoch.node;
-    let (_, appended) = take_in(&pair.replica, owner, &[&frames[0]]);
+    let (_, appended) = apply_frames(&pair.replica, owner, &[&frames[0]]);
     appended.await.unwrap();
     // A copy of all that the owner has at its second commit, and a little more.
-    let mut copy = ServedCopy::new([slot].into_iter().collect());
+    let mut copy = FuzzySnapshot::new([slot].into_iter().collect());
     let (mut rows, stored) = (Vec::new(), pair.owner.stored_rows());
     while pair
         .owner
         .table
-        .copy_served(&mut copy, &stored, &mut rows)
+        .export_fuzzy(&mut copy, &stored, &mut rows)
         .unwrap()
     {}
     let installation = Installation {
         slot,
         n: 2,
-        register: Vec::new(),
+        acceptor_state: Vec::new(),
         clock: SlotTime::from_ms(1234),
-        state: NewState::Rows(rows),
+        state: SlotSource::Rows(rows),
     };
     pair.replica
         .install(pair.epoch, vec![installation])
@@ -316,7 +339,7 @@ async fn a_copy_at_a_position_goes_on_from_there_after_a_restart() {
     pair.restart(false).await;
     // The first commit is in the journal still, and part of the copy.
     let at = pair.replica.table.position(slot);
-    assert_eq!((at.epoch, at.n), (pair.epoch, 2));
+    assert_eq!((at.epoch, at.index), (pair.epoch, 2));
     assert_eq!(
         pair.replica
             .table
@@ -325,7 +348,7 @@ async fn a_copy_at_a_position_goes_on_from_there_after_a_restart() {
         1234
     );
     pair.replica.follow(&[(slot, pair.epoch)]).unwrap();
-    let (refused, _) = take_in(&pair.replica, owner, &[&frames[1], &pair.grant(0..1)]);
+    let (refused, _) = apply_frames(&pair.replica, owner, &[&frames[1], &pair.grant(0..1)]);
     assert!(refused.is_empty());
-    assert_eq!(pair.replica.table.position(slot).n, 3);
+    assert_eq!(pair.replica.table.position(slot).index, 3);
 }

@@ -1,6 +1,6 @@
 //! Which keys are asked for most: a sample of all checks that this node decides.
 //!
-//! Each thread samples one check in [`EVERY`] on average, at random distances: at equal ones, a client
+//! Each thread samples one check in [`SAMPLE_INTERVAL`] on average, at random distances: at equal ones, a client
 //! that always sends its keys in the same order would be seen wrong. What is sampled is counted in the
 //! sketches of the time that runs; a sample that finds them locked is left out, so that nobody waits.
 //! Only here are texts of keys kept: those of the sketches' few entries, in memory.
@@ -11,33 +11,33 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use crate::limiter::top_keys::{Counted, TopKeys};
+use crate::limiter::top_keys::{KeySample, TopKeys};
 use crate::protocol::admin::{HotKey, HotKeys};
 use crate::types::SlotTime;
 
 /// One check in so many is sampled.
-const EVERY: u64 = 128;
+const SAMPLE_INTERVAL: u64 = 128;
 
 /// How long a set of sketches is counted in, on the node's clock. Two are shown: the one that runs and
 /// the one before, so 10 to 20 seconds.
-const TURN_MS: u64 = 10_000;
+const PERIOD_MS: u64 = 10_000;
 
 /// Most keys of each list that are told.
-const TOLD_MAX: usize = 64;
+const MAX_REPORTED_KEYS: usize = 64;
 
 /// Samples that a key needs to be told. One stands for 12 checks a second, and may be the only check of a
 /// key that was ever made.
-const SAMPLES_MIN: u64 = 4;
+const MIN_SAMPLES: u64 = 4;
 
 thread_local! {
     /// Checks until the next sample, and the state of the distances. The first is as far as others are on
-    /// average: else the first check of each thread would always count for [`EVERY`].
+    /// average: else the first check of each thread would always count for [`SAMPLE_INTERVAL`].
     static NEXT: Cell<(usize, u64)> = const { Cell::new((127, 0x9e37_79b9_7f4a_7c15)) };
 }
 
 /// The keys that are asked for, and those that are denied, most.
 #[derive(Debug, Default)]
-pub(crate) struct Hot {
+pub(crate) struct HotKeySampler {
     turns: Mutex<Turns>,
 }
 
@@ -57,15 +57,15 @@ struct Turn {
     denied: TopKeys,
 }
 
-impl Hot {
-    /// Samples a batch of `checks`, decided at `now`: has `look` tell of one in [`EVERY`] by its place.
+impl HotKeySampler {
+    /// Samples a batch of `checks`, decided at `now`: has `look` tell of one in [`SAMPLE_INTERVAL`] by its place.
     /// What it does not tell of was not decided here.
     #[inline]
     pub(super) fn sample<'a>(
         &self,
         checks: usize,
         now: SlotTime,
-        look: impl Fn(usize) -> Option<Counted<'a>>,
+        look: impl Fn(usize) -> Option<KeySample<'a>>,
     ) {
         NEXT.with(|next| {
             let (left, state) = next.get();
@@ -83,7 +83,7 @@ impl Hot {
         (first, checks): (usize, usize),
         mut state: u64,
         now: SlotTime,
-        look: impl Fn(usize) -> Option<Counted<'a>>,
+        look: impl Fn(usize) -> Option<KeySample<'a>>,
     ) -> (usize, u64) {
         let mut turns = self.turns.try_lock();
         let mut place = first;
@@ -97,7 +97,7 @@ impl Hot {
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
-            let gap = (state >> 32) % (2 * EVERY - 1);
+            let gap = (state >> 32) % (2 * SAMPLE_INTERVAL - 1);
             place = place
                 .saturating_add(1)
                 .saturating_add(usize::try_from(gap).unwrap_or(0));
@@ -106,43 +106,43 @@ impl Hot {
     }
 
     /// What was sampled in the last 10 to 20 seconds, as if every check had been.
-    pub(super) fn told(&self, now: SlotTime) -> HotKeys {
+    pub(super) fn report(&self, now: SlotTime) -> HotKeys {
         let mut turns = self.turns.lock();
         turns.turn(now);
         let span_ms =
             now.ms_since(turns.began)
-                .saturating_add(if turns.has_last { TURN_MS } else { 0 });
+                .saturating_add(if turns.has_last { PERIOD_MS } else { 0 });
         HotKeys {
             span_ms,
-            sampled: EVERY,
-            asked: merged(&turns.last.asked, &turns.now.asked),
+            sampled: SAMPLE_INTERVAL,
+            requested: merged(&turns.last.asked, &turns.now.asked),
             denied: merged(&turns.last.denied, &turns.now.denied),
         }
     }
 }
 
 impl Turns {
-    fn count(&mut self, counted: &Counted<'_>, now: SlotTime) {
+    fn count(&mut self, counted: &KeySample<'_>, now: SlotTime) {
         self.turn(now);
-        self.now.asked.count(counted);
-        if counted.marked {
-            self.now.denied.count(counted);
+        self.now.asked.record(counted);
+        if counted.denied {
+            self.now.denied.record(counted);
         }
     }
 
     /// Begins a new turn if the one that runs is over.
     fn turn(&mut self, now: SlotTime) {
         let passed = now.ms_since(self.began);
-        if passed < TURN_MS {
+        if passed < PERIOD_MS {
             return;
         }
         std::mem::swap(&mut self.now, &mut self.last);
         self.now.asked.clear();
         self.now.denied.clear();
         // Nothing was sampled for a whole turn, or it is the first.
-        self.has_last = passed < 2 * TURN_MS;
+        self.has_last = passed < 2 * PERIOD_MS;
         if self.has_last {
-            self.began = self.began.plus_ms(TURN_MS);
+            self.began = self.began.plus_ms(PERIOD_MS);
         } else {
             self.last.asked.clear();
             self.last.denied.clear();
@@ -163,17 +163,19 @@ fn merged(last: &TopKeys, now: &TopKeys) -> Vec<HotKey> {
         });
         line.checks = line
             .checks
-            .saturating_add(entry.count.saturating_mul(EVERY));
-        line.error = line.error.saturating_add(entry.error.saturating_mul(EVERY));
+            .saturating_add(entry.count.saturating_mul(SAMPLE_INTERVAL));
+        line.error = line
+            .error
+            .saturating_add(entry.error.saturating_mul(SAMPLE_INTERVAL));
         line.denied = line
             .denied
-            .saturating_add(entry.marked.saturating_mul(EVERY));
+            .saturating_add(entry.denials.saturating_mul(SAMPLE_INTERVAL));
     }
     let certain = |line: &HotKey| line.checks.saturating_sub(line.error);
     let mut all: Vec<HotKey> = all.into_values().collect();
-    all.retain(|line| certain(line) >= SAMPLES_MIN * EVERY);
+    all.retain(|line| certain(line) >= MIN_SAMPLES * SAMPLE_INTERVAL);
     all.sort_by_key(|line| Reverse(certain(line)));
-    all.truncate(TOLD_MAX);
+    all.truncate(MAX_REPORTED_KEYS);
     all
 }
 
@@ -187,16 +189,16 @@ mod tests {
     }
 
     /// Samples batches of these keys, of which those that begin with `d` are denied.
-    fn batches(hot: &Hot, keys: &[&str], times: usize, now: SlotTime) {
+    fn batches(hot: &HotKeySampler, keys: &[&str], times: usize, now: SlotTime) {
         for _ in 0..times {
             hot.sample(keys.len(), now, |n| {
                 let key = keys[n];
                 let id = key.bytes().fold(0, |id, byte| id * 251 + u128::from(byte));
-                (key != "elsewhere").then_some(Counted {
+                (key != "elsewhere").then_some(KeySample {
                     id: StateId(id),
                     policy: "api",
                     key,
-                    marked: key.starts_with('d'),
+                    denied: key.starts_with('d'),
                 })
             });
         }
@@ -214,48 +216,55 @@ mod tests {
         let mut keys = vec!["a"; 64];
         (keys[3], keys[9], keys[10]) = ("b", "d1", "elsewhere");
         for length in [1, 7, 64] {
-            let hot = Hot::default();
+            let hot = HotKeySampler::default();
             let keys: Vec<&str> = (0..length).map(|n| keys[n * 64 / length]).collect();
             batches(&hot, &keys, 640_000 / length, at(1));
-            let told = hot.told(at(1));
+            let told = hot.report(at(1));
             let share = |key: &str| keys.iter().filter(|it| **it == key).count() * 640_000 / length;
             let expected = share("a") as u64;
-            let a = lines(&told.asked)["a"].0;
+            let a = lines(&told.requested)["a"].0;
             assert!(
                 a.abs_diff(expected) < expected / 20,
                 "{length}: {a} for {expected}"
             );
-            assert_eq!(told.asked[0].key, "a");
-            assert!(told.asked.iter().all(|line| line.key != "elsewhere"));
-            assert_eq!(lines(&told.asked).get("d1"), lines(&told.denied).get("d1"));
+            assert_eq!(told.requested[0].key, "a");
+            assert!(told.requested.iter().all(|line| line.key != "elsewhere"));
+            assert_eq!(
+                lines(&told.requested).get("d1"),
+                lines(&told.denied).get("d1")
+            );
         }
     }
 
     #[test]
     fn a_first_check_is_no_sample() {
-        let hot = Hot::default();
+        let hot = HotKeySampler::default();
         batches(&hot, &["a"], 1, at(1));
-        assert!(hot.told(at(1)).asked.is_empty());
+        assert!(hot.report(at(1)).requested.is_empty());
     }
 
     #[test]
     fn keys_that_are_asked_for_once_are_not_told() {
-        let hot = Hot::default();
+        let hot = HotKeySampler::default();
         let once: Vec<String> = (0..10_000).map(|n| format!("d{n}")).collect();
         let once: Vec<&str> = once.iter().map(String::as_str).collect();
         batches(&hot, &["a"], 10_000, at(1));
         batches(&hot, &once, 1, at(1));
-        let told = hot.told(at(1));
-        let asked: Vec<&str> = told.asked.iter().map(|line| line.key.as_str()).collect();
+        let told = hot.report(at(1));
+        let asked: Vec<&str> = told
+            .requested
+            .iter()
+            .map(|line| line.key.as_str())
+            .collect();
         assert_eq!((asked, told.denied), (vec!["a"], Vec::new()));
     }
 
     #[test]
     fn what_is_told_is_10_to_20_seconds_old_at_most() {
-        let hot = Hot::default();
+        let hot = HotKeySampler::default();
         let named = |ms: u64| {
-            let told = hot.told(at(ms));
-            let keys: Vec<String> = told.asked.into_iter().map(|line| line.key).collect();
+            let told = hot.report(at(ms));
+            let keys: Vec<String> = told.requested.into_iter().map(|line| line.key).collect();
             (keys, told.span_ms)
         };
         let start = 1_000_000;

@@ -5,33 +5,33 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::certificates::Certificates;
-use super::edges::Edge;
+use super::edges::BoundListener;
 use super::engine::Engine;
 use super::error::StartError;
-use super::forward::Clustered;
+use super::forward::Router;
 use super::run::Node;
-use crate::config::{BearerToken, HttpConfig, NotAToken};
-use crate::server::{CommitFigures, Figures, Http, HttpSettings, NodeFigures};
+use crate::config::{BearerToken, HttpConfig, InvalidToken};
+use crate::server::{CommitLatencies, Figures, HttpFrontend, HttpSettings, NodeFigures};
 use crate::transport::tls::web::{WebTls, WebTlsFiles};
 
 /// Most bytes of a token's file that are read.
-const TOKEN_FILE_BYTES_MAX: u64 = 4096;
+const MAX_TOKEN_FILE_BYTES: u64 = 4096;
 
 /// What is spoken over TLS, best first.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The edge of a node that runs: where it is, and what its token is read from again.
 #[derive(Debug)]
-pub(super) struct HttpEdge {
+pub(super) struct HttpHandle {
     pub(super) address: SocketAddr,
-    pub(super) protocol: Arc<Http>,
+    pub(super) protocol: Arc<HttpFrontend>,
     token_file: Option<PathBuf>,
 }
 
 /// One file of TLS was named without the others that it needs.
 #[derive(Debug, thiserror::Error)]
 #[error("`{given}` was set without `{missing}`; set both, or neither for HTTP in the clear")]
-struct HalfTls {
+struct IncompleteTlsConfig {
     given: &'static str,
     missing: &'static str,
 }
@@ -41,7 +41,11 @@ pub(super) fn tls(config: &HttpConfig) -> Result<Option<Arc<WebTls>>, StartError
     if config.listen.is_none() {
         return Ok(None);
     }
-    let half = |given, missing| Err(StartError::Http(HalfTls { given, missing }.into()));
+    let half = |given, missing| {
+        Err(StartError::Http(
+            IncompleteTlsConfig { given, missing }.into(),
+        ))
+    };
     match (&config.tls_cert, &config.tls_key, &config.tls_client_ca) {
         (Some(cert), Some(key), client_ca) => {
             let files = WebTlsFiles {
@@ -63,7 +67,7 @@ pub(super) fn tls(config: &HttpConfig) -> Result<Option<Arc<WebTls>>, StartError
 
 /// What is wrong with the files that `config` names, of TLS and of the token, as a node would find that
 /// starts now; nothing if it answers no HTTP.
-pub fn unusable_http_files(config: &HttpConfig) -> Vec<StartError> {
+pub fn check_http_files(config: &HttpConfig) -> Vec<StartError> {
     if config.listen.is_none() {
         return Vec::new();
     }
@@ -76,8 +80,8 @@ pub(super) fn listen(
     (config, certificates): (&HttpConfig, &Certificates),
     engine: &Arc<Engine>,
     workers: usize,
-    edges: &mut Vec<Edge<Clustered<Engine>>>,
-) -> Result<Option<HttpEdge>, StartError> {
+    edges: &mut Vec<BoundListener<Router<Engine>>>,
+) -> Result<Option<HttpHandle>, StartError> {
     let Some(listen) = config.listen else {
         return Ok(None);
     };
@@ -91,16 +95,17 @@ pub(super) fn listen(
         tls: certificates.web.clone(),
         wall_ms: super::clock::wall_now_ms,
     };
-    let figures = Arc::new(Told {
+    let figures = Arc::new(NodeMetricsSource {
         engine: Arc::clone(engine),
         certificates: certificates.clone(),
     });
-    let protocol = Http::new(&settings, figures).map_err(|error| StartError::Http(error.into()))?;
+    let protocol =
+        HttpFrontend::new(&settings, figures).map_err(|error| StartError::Http(error.into()))?;
     let protocol = Arc::new(protocol);
-    let edge = Edge::bind(listen, workers, &protocol)?;
+    let edge = BoundListener::bind(listen, workers, &protocol)?;
     let address = edge.address();
     edges.push(edge);
-    Ok(Some(HttpEdge {
+    Ok(Some(HttpHandle {
         address,
         protocol,
         token_file: config.token_file.clone(),
@@ -112,22 +117,22 @@ impl Node {
     /// now. False if the node answers no HTTP or has no such file.
     ///
     /// # Errors
-    /// [`StartError::Http`]; what was read before stays.
-    pub fn read_token_again(&self) -> Result<bool, StartError> {
+    /// [`StartError::HttpFrontend`]; what was read before stays.
+    pub fn reload_token(&self) -> Result<bool, StartError> {
         let Some(http) = &self.http else {
             return Ok(false);
         };
         let Some(file) = &http.token_file else {
             return Ok(false);
         };
-        http.protocol.renew_token(&token_in(file)?);
+        http.protocol.set_token(&read_token_file(file)?);
         Ok(true)
     }
 }
 
 /// Why a token's file cannot be used.
 #[derive(Debug, thiserror::Error)]
-enum TokenFile {
+enum TokenFileError {
     /// It cannot be read.
     #[error("cannot read the token in {path}; check that it is there and may be read")]
     Read {
@@ -140,53 +145,55 @@ enum TokenFile {
     Parse {
         path: String,
         #[source]
-        source: NotAToken,
+        source: InvalidToken,
     },
 }
 
 fn token(config: &HttpConfig) -> Result<Option<BearerToken>, StartError> {
     match &config.token_file {
-        Some(file) => token_in(file).map(Some),
+        Some(file) => read_token_file(file).map(Some),
         None => Ok(config.token.clone()),
     }
 }
 
-fn token_in(file: &Path) -> Result<BearerToken, StartError> {
+fn read_token_file(file: &Path) -> Result<BearerToken, StartError> {
     use std::io::Read as _;
     let path = file.display().to_string();
     let mut text = String::new();
     let read = std::fs::File::open(file)
-        .and_then(|file| file.take(TOKEN_FILE_BYTES_MAX).read_to_string(&mut text));
+        .and_then(|file| file.take(MAX_TOKEN_FILE_BYTES).read_to_string(&mut text));
     if let Err(source) = read {
-        return Err(StartError::Http(TokenFile::Read { path, source }.into()));
+        return Err(StartError::Http(
+            TokenFileError::Read { path, source }.into(),
+        ));
     }
-    let token = BearerToken::parse(&text).map_err(|source| TokenFile::Parse { path, source });
+    let token = BearerToken::parse(&text).map_err(|source| TokenFileError::Parse { path, source });
     token.map_err(|error| StartError::Http(error.into()))
 }
 
 /// What metrics are told of.
 #[derive(Debug)]
-struct Told {
+struct NodeMetricsSource {
     engine: Arc<Engine>,
     certificates: Certificates,
 }
 
-impl Figures for Told {
+impl Figures for NodeMetricsSource {
     fn figures(&self) -> NodeFigures {
         let engine = &self.engine;
         let timings = engine.committer.timings();
         let cluster = engine.cluster.get();
         NodeFigures {
             wall_ms: super::clock::wall_now_ms(),
-            policies: engine.policies.figures(),
-            policies_version: cluster.map_or(0, |it| it.policies_in_force().version),
+            policies: engine.policies.metrics(),
+            policies_version: cluster.map_or(0, |it| it.active_policies().version),
             commit_bytes: engine.committer.bytes(),
-            commits: CommitFigures {
-                whole: timings.commits(),
+            commits: CommitLatencies {
+                total: timings.commits(),
                 writes: timings.writes(),
                 syncs: timings.syncs(),
             },
-            unsaved_keys: if engine.about.keeps {
+            unsaved_keys: if engine.info.persistent {
                 engine.table.unsaved_count()
             } else {
                 0
@@ -197,6 +204,6 @@ impl Figures for Told {
 
     fn has_policies(&self) -> bool {
         let cluster = self.engine.cluster.get();
-        cluster.is_none_or(|cluster| cluster.policies_in_force().version > 0)
+        cluster.is_none_or(|cluster| cluster.active_policies().version > 0)
     }
 }

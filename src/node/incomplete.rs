@@ -14,9 +14,9 @@ use super::error::StartError;
 use crate::config::AfterPowerLoss;
 use crate::limiter::codec::quarantine_row;
 use crate::limiter::table::Table;
-use crate::ownership::register::Register;
+use crate::ownership::register::AcceptorState;
 use crate::storage::fence::StorageFailed;
-use crate::storage::recovery::Recovery;
+use crate::storage::recovery::RecoveryReport;
 use crate::storage::store::{StateRow, Store};
 use crate::types::{NodeId, SLOT_COUNT, Slot, SlotSet, SlotTime, StateId};
 
@@ -28,32 +28,32 @@ const SET_BYTES: usize = SLOT_COUNT as usize / 8;
 
 /// Slots that the node holds with others, and whose state here may lack something.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Incomplete {
+pub(crate) struct IncompleteSlots {
     /// All of them.
     pub(crate) slots: SlotSet,
     /// Those that lack no more than what was not synced when the machine lost power.
-    pub(crate) cut_short: SlotSet,
+    pub(crate) truncated: SlotSet,
 }
 
 /// The slots whose states here count, by whether other nodes hold them too.
 #[derive(Debug)]
-pub(super) struct Held {
-    alone: SlotSet,
+pub(super) struct HeldSlots {
+    unreplicated: SlotSet,
     replicated: SlotSet,
 }
 
-impl Held {
+impl HeldSlots {
     /// By the registers of `me`, as they are stored, and the states that were recovered.
     pub(super) fn by(me: NodeId, registers: &[(Slot, Vec<u8>)], table: &Table) -> Self {
-        let (mut alone, mut replicated) = (table.held(), SlotSet::EMPTY);
+        let (mut alone, mut replicated) = (table.local_slots(), SlotSet::EMPTY);
         for (slot, register) in registers {
             // One that is damaged is refused by the ownership, before anything is served.
-            let Ok(register) = Register::decode(register) else {
+            let Ok(register) = AcceptorState::decode(register) else {
                 continue;
             };
-            let is_shared = register.is_shared(me, table.position(*slot).epoch);
+            let is_shared = register.is_replicated(me, table.position(*slot).epoch);
             // What counts for nothing since an earlier start can lose no more.
-            if is_shared && register.has_state() && alone.contains(*slot) {
+            if is_shared && register.has_data() && alone.contains(*slot) {
                 replicated.insert(*slot);
             }
             // What is not complete counts for nothing, as of a slot that another node owns.
@@ -61,7 +61,10 @@ impl Held {
                 alone.remove(*slot);
             }
         }
-        Self { alone, replicated }
+        Self {
+            unreplicated: alone,
+            replicated,
+        }
     }
 
     /// The slots held with others whose state may not be whole, by what recovery found and by earlier
@@ -69,11 +72,11 @@ impl Held {
     pub(super) fn incomplete(
         &self,
         store: &dyn Store,
-        recovery: &Recovery,
+        recovery: &RecoveryReport,
         after_power_loss: AfterPowerLoss,
-    ) -> Result<Incomplete, StartError> {
+    ) -> Result<IncompleteSlots, StartError> {
         let stored = store.meta(INCOMPLETE)?.unwrap_or_default();
-        let before = Incomplete::decode(&stored);
+        let before = IncompleteSlots::decode(&stored);
         let accepts = after_power_loss == AfterPowerLoss::Accept;
         let lost_power = recovery.may_have_lost_power();
         let (mut slots, mut cut_short) = (SlotSet::EMPTY, SlotSet::EMPTY);
@@ -83,12 +86,15 @@ impl Held {
                 continue;
             }
             slots.insert(slot);
-            let was_usable = !doubted || before.cut_short.contains(slot);
+            let was_usable = !doubted || before.truncated.contains(slot);
             if was_usable && !damaged && (accepts || !lost_power) {
                 cut_short.insert(slot);
             }
         }
-        let incomplete = Incomplete { slots, cut_short };
+        let incomplete = IncompleteSlots {
+            slots,
+            truncated: cut_short,
+        };
         if incomplete != before {
             store.put_meta(INCOMPLETE, &incomplete.encode())?;
         }
@@ -105,13 +111,13 @@ impl Held {
         table: &Table,
         now: SlotTime,
     ) -> Result<bool, StartError> {
-        if self.alone.len() == usize::from(SLOT_COUNT) {
+        if self.unreplicated.len() == usize::from(SLOT_COUNT) {
             return Ok(false);
         }
         let rows: Vec<StateRow> = self
-            .alone
+            .unreplicated
             .iter()
-            .map(|slot| deny_slot(table, slot, now))
+            .map(|slot| quarantine_slot(table, slot, now))
             .collect();
         store.put_states(&rows)?;
         store.sync()?;
@@ -119,9 +125,9 @@ impl Held {
     }
 }
 
-impl Incomplete {
+impl IncompleteSlots {
     fn tell(&self) {
-        let cut_short = self.cut_short.len();
+        let cut_short = self.truncated.len();
         if cut_short > 0 {
             tracing::warn!(
                 slots = cut_short,
@@ -142,16 +148,16 @@ impl Incomplete {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let words = self.slots.words().iter().chain(self.cut_short.words());
+        let words = self.slots.words().iter().chain(self.truncated.words());
         words.flat_map(|word| word.to_le_bytes()).collect()
     }
 
-    /// The reverse of [`Incomplete::encode`]; of an earlier version of the software, nothing is cut short.
+    /// The reverse of [`IncompleteSlots::encode`]; of an earlier version of the software, nothing is cut short.
     fn decode(bytes: &[u8]) -> Self {
         let (slots, cut_short) = bytes.split_at_checked(SET_BYTES).unwrap_or((bytes, &[]));
         Self {
             slots: decode_set(slots),
-            cut_short: decode_set(cut_short),
+            truncated: decode_set(cut_short),
         }
     }
 }
@@ -161,23 +167,23 @@ impl Engine {
     ///
     /// # Errors
     /// [`StorageFailed`].
-    pub(crate) fn incomplete_is_stored(&self) -> Result<(), StorageFailed> {
-        self.fence.check()?;
+    pub(crate) fn clear_incomplete_slots(&self) -> Result<(), StorageFailed> {
+        self.fail_stop.check()?;
         self.put_meta(INCOMPLETE, &[])
     }
 }
 
 /// Denies all keys of a slot for one window from `now` on, by the node's clock. The row that says so
 /// belongs to the slot's state, so that whoever gets that state denies them too.
-pub(super) fn deny_slot(table: &Table, slot: Slot, now: SlotTime) -> StateRow {
+pub(super) fn quarantine_slot(table: &Table, slot: Slot, now: SlotTime) -> StateRow {
     let since = table.slot_now(slot, now);
     table.quarantine_slot(slot, since);
-    let id = StateId::first_of(slot);
+    let id = StateId::first_in_slot(slot);
     (id, quarantine_row(id, since))
 }
 
 /// Whether changes of the slot may be missing that had been synced.
-fn is_damaged(recovery: &Recovery, slot: Slot) -> bool {
+fn is_damaged(recovery: &RecoveryReport, slot: Slot) -> bool {
     let in_range = |(after, before): (Option<StateId>, Option<StateId>)| {
         after.is_none_or(|after| after.slot() <= slot)
             && before.is_none_or(|before| slot <= before.slot())

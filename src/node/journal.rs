@@ -4,23 +4,23 @@ use std::sync::Arc;
 
 use crate::limiter::SlotClock;
 use crate::limiter::positions;
-use crate::limiter::table::{Table, TakenCommit, UnsavedCursor};
+use crate::limiter::table::{CheckpointCursor, Table, TakenCommit};
 use crate::storage::checkpoint::CheckpointSource;
 use crate::storage::committer::CommitSource;
 use crate::storage::store::StateRow;
 
 use super::clock;
-use super::replication::Replication;
+use super::replication::Replicator;
 
 /// The table as the storage sees it.
 #[derive(Debug, Clone)]
-pub(crate) struct Journal {
+pub(crate) struct WalSource {
     pub(crate) table: Arc<Table>,
     pub(crate) clock: SlotClock,
-    pub(crate) replication: Arc<Replication>,
+    pub(crate) replication: Arc<Replicator>,
 }
 
-impl CommitSource for Journal {
+impl CommitSource for WalSource {
     fn take_commit(&self, record: &mut Vec<u8>) -> TakenCommit {
         let from = record.len();
         let taken = self
@@ -28,27 +28,27 @@ impl CommitSource for Journal {
             .take_commit(self.clock.read(clock::mono_now()), record);
         // O2: it may leave before it is written here, since no reign goes on after a start (O5).
         let packed = record.get(from..).unwrap_or_default();
-        self.replication.commit(taken.number, packed, taken.empty);
+        self.replication.on_commit(taken.seq, packed, taken.empty);
         taken
     }
 
-    fn take_number(&self) -> u64 {
-        self.table.take_number()
+    fn reserve_seq(&self) -> u64 {
+        self.table.allocate_commit_seq()
     }
 }
 
-impl CheckpointSource for Journal {
-    type Cursor = UnsavedCursor;
+impl CheckpointSource for WalSource {
+    type Cursor = CheckpointCursor;
 
-    fn unsaved(&self, cursor: &mut UnsavedCursor, rows: &mut Vec<StateRow>) -> bool {
-        self.table.unsaved(cursor, rows)
+    fn next_unsaved(&self, cursor: &mut CheckpointCursor, rows: &mut Vec<StateRow>) -> bool {
+        self.table.collect_unsaved(cursor, rows)
     }
 
     fn positions(&self, committed: u64) -> Vec<u8> {
-        positions::encode(&self.table.positions(committed))
+        positions::encode(&self.table.durable_positions(committed))
     }
 
-    fn saved(&self, rows: &[StateRow]) {
-        self.table.saved(rows);
+    fn mark_saved(&self, rows: &[StateRow]) {
+        self.table.mark_saved(rows);
     }
 }

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use tokio::sync::OnceCell;
 
-use super::batch::{Answers, put};
-use super::decide::OnCold;
+use super::batch::{DecisionSink, put};
+use super::decide::OnEvicted;
 use super::engine::Engine;
 use super::error::StartError;
-use super::start::{Birth, EngineOptions};
-use super::upkeep::{UpkeepThread, write_checkpoint};
+use super::start::{EngineOptions, NodeRole};
+use super::upkeep::{MaintenanceThread, write_checkpoint};
 use crate::config::{AfterPowerLoss, StorageConfig};
 use crate::limiter::policy::PolicySet;
-use crate::protocol::client::{Ask, RequestBody, ResponseBody, Target};
+use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
-use crate::server::{Answer, Host, Mode, Wait};
+use crate::server::{CheckMode, CommitBarrier, Host, PendingDecision};
 use crate::types::{Decision, Grant};
 
 /// How a [`Limiter`] is to run.
@@ -91,7 +91,7 @@ pub type CheckError = WireError;
 #[derive(Debug, Clone)]
 pub struct Limiter {
     engine: Arc<Engine>,
-    upkeep: Arc<parking_lot::Mutex<UpkeepThread>>,
+    upkeep: Arc<parking_lot::Mutex<MaintenanceThread>>,
     /// How closing went: a store is closed once, whoever of the clones asks.
     closed: Arc<OnceCell<Result<(), CheckError>>>,
 }
@@ -106,17 +106,17 @@ impl Limiter {
             &EngineOptions {
                 data_dir: options.data_dir,
                 create: true,
-                keys_max: options.max_keys,
-                bytes_max: options.max_memory_bytes,
+                max_keys: options.max_keys,
+                max_bytes: options.max_memory_bytes,
                 sync_interval: options.storage.sync_interval,
                 max_clock_error: Some(Duration::from_secs(5)),
                 after_power_loss: options.after_power_loss,
-                in_flight_max: 0,
-                birth: Birth::Alone,
+                max_in_flight: 0,
+                role: NodeRole::Standalone,
             },
             &options.policies,
         )?;
-        let upkeep = UpkeepThread::start(Arc::clone(&engine), options.storage);
+        let upkeep = MaintenanceThread::start(Arc::clone(&engine), options.storage);
         let upkeep = upkeep.map_err(StartError::Thread)?;
         Ok(Self {
             engine,
@@ -134,8 +134,8 @@ impl Limiter {
     /// # Errors
     /// [`CheckError`]; after `StorageFailed` the grant may have been counted.
     pub async fn check(&self, policy: &str, key: &str, cost: u64) -> Result<Decision, CheckError> {
-        let answer = self.engine.one(policy, key, cost);
-        if let Some(wait) = answer.wait {
+        let answer = self.engine.check_one(policy, key, cost);
+        if let Some(wait) = answer.barrier {
             self.kept(wait).await?;
         }
         Ok(answer.decision?.decision(cost))
@@ -152,13 +152,16 @@ impl Limiter {
             decisions: Vec::with_capacity(requests.len()),
             waits: Vec::new(),
         };
-        self.engine.batch_named(requests, &mut decided);
+        self.engine.check_batch_named(requests, &mut decided);
         let Decided {
             mut decisions,
             waits,
             ..
         } = decided;
-        if let Some(wait) = waits.iter().map(|(_, wait)| *wait).reduce(Wait::join)
+        if let Some(wait) = waits
+            .iter()
+            .map(|(_, wait)| *wait)
+            .reduce(CommitBarrier::join)
             && let Err(error) = self.kept(wait).await
         {
             for (n, _) in waits {
@@ -174,9 +177,9 @@ impl Limiter {
     /// [`CheckError`].
     pub fn peek(&self, policy: &str, key: &str, cost: u64) -> Result<Decision, CheckError> {
         let mut answers = Vec::with_capacity(1);
-        let asks = [Ask::named(policy, key, cost)];
+        let asks = [CheckRequest::named(policy, key, cost)];
         self.engine
-            .batch(&asks, (Mode::Look, OnCold::Read), &mut answers);
+            .check_batch(&asks, (CheckMode::Peek, OnEvicted::Load), &mut answers);
         let answer = answers.pop().ok_or(CheckError::Unavailable)?;
         answer.decision.map(|decision| decision.decision(cost))
     }
@@ -186,7 +189,7 @@ impl Limiter {
     /// # Errors
     /// [`CheckError`]; after `StorageFailed` it may have been given back.
     pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, CheckError> {
-        let target = Target::named(policy, key);
+        let target = PolicyKey::named(policy, key);
         let body = RequestBody::Refund {
             target,
             at_ms: grant.at.as_ms(),
@@ -205,7 +208,7 @@ impl Limiter {
     /// would stay denied since counts of many may be lost. The reason says for how long.
     pub async fn reset(&self, policy: &str, key: &str) -> Result<(), CheckError> {
         self.command(RequestBody::Reset {
-            target: Target::named(policy, key),
+            target: PolicyKey::named(policy, key),
         })
         .await
         .map(drop)
@@ -216,7 +219,7 @@ impl Limiter {
     /// # Errors
     /// [`StartError::Policies`]; the old set stays in force.
     pub fn set_policies(&self, policies: &PolicySet) -> Result<(), StartError> {
-        self.engine.put_in_force(policies)
+        self.engine.activate_policies(policies)
     }
 
     /// Commits and syncs all counts and closes the store. From here on other clones grant
@@ -235,13 +238,13 @@ impl Limiter {
     }
 
     /// Waits until a change is kept. There are no other nodes, so nothing is lost on them.
-    async fn kept(&self, wait: Wait) -> Result<(), CheckError> {
-        Host::kept(&*self.engine, wait).await.map(drop)
+    async fn kept(&self, wait: CommitBarrier) -> Result<(), CheckError> {
+        Host::wait_durable(&*self.engine, wait).await.map(drop)
     }
 
     async fn command(&self, body: RequestBody<'_>) -> Result<ResponseBody, CheckError> {
         // In process all slots are served here.
-        let done = self.engine.command(&body, OnCold::Read);
+        let done = self.engine.command(&body, OnEvicted::Load);
         let (response, wait) = done.ok_or(CheckError::Unavailable)?;
         if let Some(wait) = wait {
             self.kept(wait).await?;
@@ -257,15 +260,15 @@ impl Limiter {
 struct Decided<'a> {
     requests: &'a [(&'a str, &'a str, u64)],
     decisions: Vec<Result<Decision, CheckError>>,
-    waits: Vec<(usize, Wait)>,
+    waits: Vec<(usize, CommitBarrier)>,
 }
 
-impl Answers for Decided<'_> {
+impl DecisionSink for Decided<'_> {
     #[expect(clippy::inline_always, reason = "see `Answers`")]
     #[inline(always)]
-    fn put(&mut self, n: usize, answer: Answer) {
+    fn put(&mut self, n: usize, answer: PendingDecision) {
         let cost = self.requests.get(n).map_or(0, |(_, _, cost)| *cost);
-        self.waits.extend(answer.wait.map(|wait| (n, wait)));
+        self.waits.extend(answer.barrier.map(|wait| (n, wait)));
         let decision = answer.decision.map(|known| known.decision(cost));
         put(&mut self.decisions, n, decision);
     }
@@ -275,7 +278,7 @@ impl Engine {
     /// Commits, checkpoints and syncs what there is, and marks the store as cleanly closed.
     pub(crate) async fn close(&self) -> Result<(), WireError> {
         let failed = |_| WireError::StorageFailed;
-        if self.about.keeps {
+        if self.info.persistent {
             super::stamp::put(self).map_err(failed)?;
             self.committer.flush().await.map_err(failed)?;
             write_checkpoint(self).map_err(failed)?;
@@ -283,6 +286,6 @@ impl Engine {
         self.committer.close().await.map_err(failed)?;
         self.store
             .close()
-            .map_err(|error| failed(self.fence.close(error)))
+            .map_err(|error| failed(self.fail_stop.trip(error)))
     }
 }

@@ -11,29 +11,29 @@
 use std::iter;
 
 use super::error::StartError;
-use super::incomplete::{Held, deny_slot};
-use super::journal::Journal;
-use super::quarantine::Quarantine;
+use super::incomplete::{HeldSlots, quarantine_slot};
+use super::journal::WalSource;
+use super::quarantine::NodeQuarantine;
 use crate::config::AfterPowerLoss;
 use crate::limiter::codec::quarantine_row;
 use crate::limiter::table::Table;
-use crate::storage::fence::Fence;
-use crate::storage::recovery::Recovery;
-use crate::storage::replace::{RowTurn, RowWriter};
-use crate::storage::store::{Scan, StateRow, Store};
+use crate::storage::fence::FailStop;
+use crate::storage::recovery::RecoveryReport;
+use crate::storage::replace::{RowLock, RowWriter};
+use crate::storage::store::{ScanOutcome, StateRow, Store};
 use crate::types::{Slot, SlotSet, SlotTime, StateId};
 
 /// What is mended, before anything else uses it.
-pub(super) struct Mending<'a> {
+pub(super) struct Repair<'a> {
     pub(super) store: &'a dyn Store,
-    pub(super) journal: &'a Journal,
-    pub(super) fence: &'a Fence,
+    pub(super) journal: &'a WalSource,
+    pub(super) fence: &'a FailStop,
     /// Which slots the node holds alone, and which with others.
-    pub(super) held: &'a Held,
+    pub(super) held: &'a HeldSlots,
     pub(super) now: SlotTime,
 }
 
-impl Mending<'_> {
+impl Repair<'_> {
     /// Puts in quarantine what `recovery` could not vouch for, and mends what is damaged. Returns the
     /// quarantine of the whole node.
     ///
@@ -42,10 +42,10 @@ impl Mending<'_> {
     /// start does it again.
     pub(super) fn judge(
         &self,
-        recovery: &Recovery,
+        recovery: &RecoveryReport,
         after_power_loss: AfterPowerLoss,
-    ) -> Result<Quarantine, StartError> {
-        let quarantine = Quarantine::read(self.store)?;
+    ) -> Result<NodeQuarantine, StartError> {
+        let quarantine = NodeQuarantine::read(self.store)?;
         if let Some(why) = why_all(recovery, after_power_loss) {
             self.deny_all(&quarantine, &why)?;
         }
@@ -58,7 +58,7 @@ impl Mending<'_> {
 
     /// Denies all keys whose counts nobody else has: those of the whole node, unless other nodes hold
     /// slots too. What comes from there, or is copied anew (R5), lacks nothing.
-    fn deny_all(&self, quarantine: &Quarantine, why: &str) -> Result<(), StartError> {
+    fn deny_all(&self, quarantine: &NodeQuarantine, why: &str) -> Result<(), StartError> {
         let (store, table, now) = (self.store, self.table(), self.now);
         if self.held.quarantine_alone(store, table, now)? {
             tracing::error!(
@@ -76,7 +76,7 @@ impl Mending<'_> {
         Ok(())
     }
 
-    fn mend_states(&self, recovery: &Recovery) -> Result<(), StartError> {
+    fn mend_states(&self, recovery: &RecoveryReport) -> Result<(), StartError> {
         let mut rows: Vec<StateRow> = Vec::new();
         for &id in &recovery.bad_rows {
             tracing::error!(state = %id, "the stored state is damaged; its key is denied for one window");
@@ -84,7 +84,7 @@ impl Mending<'_> {
             rows.push((id, quarantine_row(id, since)));
         }
         if let Some(unreadable) = recovery.unreadable {
-            self.store.mend_states(&mut |copied| {
+            self.store.repair_states(&mut |copied| {
                 rows.extend(self.deny_unreadable(unreadable, copied));
                 std::mem::take(&mut rows)
             })?;
@@ -98,14 +98,14 @@ impl Mending<'_> {
 
     /// Denies the slots whose rows recovery could not read, and those whose rows it could but that could not be
     /// copied now.
-    fn deny_unreadable(&self, unreadable: Between, copied: Scan<StateId>) -> Vec<StateRow> {
+    fn deny_unreadable(&self, unreadable: Between, copied: ScanOutcome<StateId>) -> Vec<StateRow> {
         let uncopied = match copied {
-            Scan::Whole => None,
-            Scan::Broken { after, before } => Some((after, before)),
+            ScanOutcome::Complete => None,
+            ScanOutcome::Damaged { after, before } => Some((after, before)),
         };
         let slots = iter::once(unreadable).chain(uncopied);
         let slots = slots.flat_map(slots_between);
-        let slots: SlotSet = slots.filter(|slot| self.table().holds(*slot)).collect();
+        let slots: SlotSet = slots.filter(|slot| self.table().has_slot(*slot)).collect();
         tracing::error!(
             first = slots.iter().next().map(|slot| slot.to_string()),
             last = slots.iter().last().map(|slot| slot.to_string()),
@@ -114,21 +114,21 @@ impl Mending<'_> {
              their window has passed"
         );
         let denied = slots.iter();
-        let denied = denied.map(|slot| deny_slot(self.table(), slot, self.now));
+        let denied = denied.map(|slot| quarantine_slot(self.table(), slot, self.now));
         denied.collect()
     }
 
     /// Writes all that was recovered as rows, so that no commit record is needed any more.
-    fn mend_journal(&self, recovery: &Recovery) -> Result<(), StartError> {
+    fn mend_journal(&self, recovery: &RecoveryReport) -> Result<(), StartError> {
         let through = recovery.next_commit.saturating_sub(1);
         let writer = RowWriter {
             store: self.store,
-            turn: &RowTurn::default(),
-            fence: self.fence,
+            lock: &RowLock::default(),
+            fail_stop: self.fence,
         };
         writer.checkpoint(self.journal, through)?;
         if recovery.journal_is_broken {
-            self.store.mend_journal()?;
+            self.store.repair_journal()?;
             tracing::warn!("the journal begins anew; the damage is mended");
         }
         Ok(())
@@ -151,7 +151,7 @@ fn slots_between((after, before): Between) -> impl Iterator<Item = Slot> {
 }
 
 /// Why all keys are to be denied, if they are.
-fn why_all(recovery: &Recovery, after_power_loss: AfterPowerLoss) -> Option<String> {
+fn why_all(recovery: &RecoveryReport, after_power_loss: AfterPowerLoss) -> Option<String> {
     if let Some(lost) = &recovery.lost_commits {
         return Some(lost.to_string());
     }

@@ -54,9 +54,9 @@ mod resp;
 mod run;
 mod stand_in;
 
-pub use data_dir::{DataReport, DirectoryError, holds_counts, read_data_dir};
+pub use data_dir::{DataReport, DirectoryError, is_initialized, read_data_dir};
 pub use error::StartError;
-pub use http::unusable_http_files;
+pub use http::check_http_files;
 pub use limiter::{CheckError, Limiter, LimiterOptions};
 pub use run::{Node, NodeOptions};
 

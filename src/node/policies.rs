@@ -10,27 +10,27 @@ use rpds::RedBlackTreeMapSync;
 
 use super::engine::Engine;
 use super::error::StartError;
-use super::tally::Tally;
+use super::tally::PolicyCounters;
 use crate::limiter::descriptors::DescriptorRules;
 use crate::limiter::longest_prefix::longest_prefix;
 use crate::limiter::policy::{Limit, Limits, Policy, PolicySet, is_policy_name};
-use crate::limiter::real_ms;
-use crate::limiter::shape::{Shape, ShapeId, ShapePins, Shapes, TooManyShapes};
+use crate::limiter::shape::{LayoutId, LayoutPins, LayoutRegistry, TooManyLayouts, WindowLayout};
+use crate::limiter::slot_to_real_ms;
 use crate::protocol::client::PolicyRef;
 use crate::protocol::error::WireError;
 use crate::routing::KeyHasher;
-use crate::server::PolicyFigures;
+use crate::server::PolicyMetrics;
 
 /// How metrics call all policies together that requests bring along. No policy can have this name.
-pub(crate) const FROM_REQUESTS: &str = "(from requests)";
+pub(crate) const INLINE_POLICIES_LABEL: &str = "(from requests)";
 
 /// Limits of some keys, ready for the table.
 #[derive(Debug, Clone)]
-pub(crate) struct Plan {
+pub(crate) struct ResolvedLimits {
     /// The limits.
     pub(crate) limits: Limits,
     /// Their shape.
-    pub(crate) shape: ShapeId,
+    pub(crate) shape: LayoutId,
 }
 
 /// A policy in force.
@@ -43,14 +43,14 @@ pub(crate) struct ActivePolicy {
     /// What it says.
     pub(crate) policy: Policy,
     /// Whether a request brought it along.
-    pub(crate) carried: bool,
+    pub(crate) is_inline: bool,
     /// How its checks were answered; one for all that requests bring along.
-    pub(crate) tally: Arc<Tally>,
-    plan: Plan,
-    exact: HashMap<String, Plan>,
-    prefixes: BTreeMap<String, Plan>,
+    pub(crate) counters: Arc<PolicyCounters>,
+    plan: ResolvedLimits,
+    exact: HashMap<String, ResolvedLimits>,
+    prefixes: BTreeMap<String, ResolvedLimits>,
     /// Of the plans' shapes.
-    _pins: ShapePins,
+    _pins: LayoutPins,
 }
 
 impl ActivePolicy {
@@ -59,13 +59,13 @@ impl ActivePolicy {
         policy: Policy,
         carried: bool,
         hasher: &KeyHasher,
-        shapes: &Shapes,
-    ) -> Result<Self, TooManyShapes> {
-        let mut pins = ShapePins::default();
-        let mut plan = |limits: &Limits| -> Result<Plan, TooManyShapes> {
-            Ok(Plan {
+        shapes: &LayoutRegistry,
+    ) -> Result<Self, TooManyLayouts> {
+        let mut pins = LayoutPins::default();
+        let mut plan = |limits: &Limits| -> Result<ResolvedLimits, TooManyLayouts> {
+            Ok(ResolvedLimits {
                 limits: limits.clone(),
-                shape: shapes.pinned(Shape::of(limits), &mut pins)?,
+                shape: shapes.intern_pinned(WindowLayout::from_limits(limits), &mut pins)?,
             })
         };
         let exact = policy
@@ -83,8 +83,8 @@ impl ActivePolicy {
             hash: hasher.policy(name),
             plan: plan(&policy.limits)?,
             policy,
-            carried,
-            tally: Arc::default(),
+            is_inline: carried,
+            counters: Arc::default(),
             exact,
             prefixes,
             _pins: pins,
@@ -93,14 +93,14 @@ impl ActivePolicy {
 
     /// What holds for `key`: the limits that [`Policy::limits_for`] finds, with their shape.
     #[inline]
-    pub(crate) fn plan_for(&self, key: &str) -> &Plan {
+    pub(crate) fn limits_for(&self, key: &str) -> &ResolvedLimits {
         if self.exact.is_empty() && self.prefixes.is_empty() {
             return &self.plan;
         }
         self.override_for(key).unwrap_or(&self.plan)
     }
 
-    fn override_for(&self, key: &str) -> Option<&Plan> {
+    fn override_for(&self, key: &str) -> Option<&ResolvedLimits> {
         self.exact
             .get(key)
             .or_else(|| longest_prefix(&self.prefixes, key))
@@ -113,58 +113,62 @@ type ByName = RedBlackTreeMapSync<String, Arc<ActivePolicy>>;
 
 /// All policies in force at one time.
 #[derive(Debug, Default)]
-pub(crate) struct ActiveSet {
+pub(crate) struct PolicySnapshot {
     by_name: ByName,
     max_policies: usize,
     /// How many of them requests may bring along: what the configured ones leave.
-    max_carried: usize,
+    max_inline: usize,
     allow_request_limits: bool,
     descriptors: Arc<DescriptorRules>,
 }
 
 /// The policies in force, replaced as a whole.
 #[derive(Debug)]
-pub(crate) struct Policies {
+pub(crate) struct PolicyRegistry {
     hasher: KeyHasher,
-    current: ArcSwap<ActiveSet>,
+    current: ArcSwap<PolicySnapshot>,
     /// The names that requests brought along and that are in force, in the order in which they came.
     /// Locked by whoever replaces the set, so that no check waits while the next one is made.
-    carried_names: Mutex<VecDeque<String>>,
+    inline_names: Mutex<VecDeque<String>>,
     /// Of all that requests ever brought along: there is no end of their names.
-    carried_tally: Arc<Tally>,
+    inline_counters: Arc<PolicyCounters>,
 }
 
-impl Policies {
+impl PolicyRegistry {
     /// No policies yet; names are hashed with `hasher`.
     pub(crate) fn new(hasher: KeyHasher) -> Self {
         Self {
             hasher,
             current: ArcSwap::default(),
-            carried_names: Mutex::default(),
-            carried_tally: Arc::default(),
+            inline_names: Mutex::default(),
+            inline_counters: Arc::default(),
         }
     }
 
     /// The policies in force now. Every batch of every thread asks for them: a lock, or a count of who
     /// uses them, would have all cores write to the same memory in turn.
-    pub(crate) fn current(&self) -> Guard<Arc<ActiveSet>> {
+    pub(crate) fn current(&self) -> Guard<Arc<PolicySnapshot>> {
         self.current.load()
     }
 
     /// Puts a new configured set in force. Counts stay with the names. Of the policies that requests
     /// brought along, those that came last stay, as many as the new set has room for.
-    pub(crate) fn replace(&self, set: &PolicySet, shapes: &Shapes) -> Result<(), TooManyShapes> {
+    pub(crate) fn replace(
+        &self,
+        set: &PolicySet,
+        shapes: &LayoutRegistry,
+    ) -> Result<(), TooManyLayouts> {
         let before = self.current();
         let mut by_name = ByName::default();
         for (name, policy) in &set.policies {
             let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher, shapes)?;
-            if let Some(earlier) = before.by_name.get(name).filter(|it| !it.carried) {
-                active.tally = Arc::clone(&earlier.tally);
+            if let Some(earlier) = before.by_name.get(name).filter(|it| !it.is_inline) {
+                active.counters = Arc::clone(&earlier.counters);
             }
             by_name.insert_mut(name.clone(), Arc::new(active));
         }
         let max_carried = set.max_policies.saturating_sub(by_name.size());
-        let mut carried = self.carried_names.lock();
+        let mut carried = self.inline_names.lock();
         let current = self.current();
         carried.retain(|name| set.allow_request_limits && !by_name.contains_key(name));
         let surplus = carried.len().saturating_sub(max_carried);
@@ -174,10 +178,10 @@ impl Policies {
                 by_name.insert_mut(name.clone(), Arc::clone(policy));
             }
         }
-        self.current.store(Arc::new(ActiveSet {
+        self.current.store(Arc::new(PolicySnapshot {
             by_name,
             max_policies: set.max_policies,
-            max_carried,
+            max_inline: max_carried,
             allow_request_limits: set.allow_request_limits,
             descriptors: Arc::new(set.descriptors.clone()),
         }));
@@ -186,19 +190,19 @@ impl Policies {
 
     /// The policy that a request brings along, put in force if it is new; its longest window in
     /// milliseconds is told to `expect` before.
-    pub(crate) fn carried(
+    pub(crate) fn get_or_insert_inline(
         &self,
         name: &str,
         limits: &[(u64, u64)],
-        shapes: &Shapes,
+        shapes: &LayoutRegistry,
         expect: impl FnOnce(u64) -> Result<(), WireError>,
     ) -> Result<Arc<ActivePolicy>, WireError> {
         let bad = |reason: &str| bad_request_limit(name, reason);
         let set = self.current();
-        set.takes_carried(name)?;
+        set.check_inline_allowed(name)?;
         let limits: Option<Vec<Limit>> = limits
             .iter()
-            .map(|&(permits, window_ms)| Limit::new(permits, window_ms))
+            .map(|&(permits, window_ms)| Limit::from_millis(permits, window_ms))
             .collect();
         let limits = limits.and_then(Limits::new).ok_or_else(|| {
             bad("send one to four limits of at least 1 permit, with windows of 1 ms to 366 days")
@@ -213,27 +217,27 @@ impl Policies {
                 "a name has 1 to 64 letters, digits, `-`, `_`, `.` or `:`",
             ));
         }
-        let too_many = |error: TooManyShapes| bad(&error.to_string());
-        if let Err(error) = shapes.intern_carried(Shape::of(&limits)) {
-            self.give_up_first();
+        let too_many = |error: TooManyLayouts| bad(&error.to_string());
+        if let Err(error) = shapes.intern_inline(WindowLayout::from_limits(&limits)) {
+            self.evict_oldest_inline();
             return Err(too_many(error));
         }
         expect(limits.longest_window_ms())?;
         let policy = ActivePolicy::new(name, Policy::new(limits), true, &self.hasher, shapes);
-        self.put_carried(policy.map_err(too_many)?)
+        self.insert_inline(policy.map_err(too_many)?)
     }
 
     /// Puts a policy that a request brought along in force. If its name is new and there is no room, the
     /// name that came first gives way: its counts stay, since they hang on its hash.
-    fn put_carried(&self, mut policy: ActivePolicy) -> Result<Arc<ActivePolicy>, WireError> {
-        let mut carried = self.carried_names.lock();
+    fn insert_inline(&self, mut policy: ActivePolicy) -> Result<Arc<ActivePolicy>, WireError> {
+        let mut carried = self.inline_names.lock();
         // Another set may have been put in force meanwhile.
         let current = self.current();
-        current.takes_carried(&policy.name)?;
-        policy.tally = Arc::clone(&self.carried_tally);
+        current.check_inline_allowed(&policy.name)?;
+        policy.counters = Arc::clone(&self.inline_counters);
         let mut by_name = current.by_name.clone();
         if !by_name.contains_key(&policy.name) {
-            if carried.len() >= current.max_carried
+            if carried.len() >= current.max_inline
                 && let Some(first) = carried.pop_front()
             {
                 by_name.remove_mut(&first);
@@ -242,26 +246,26 @@ impl Policies {
         }
         let policy = Arc::new(policy);
         by_name.insert_mut(policy.name.clone(), Arc::clone(&policy));
-        self.put_names(&current, by_name);
+        self.publish(&current, by_name);
         Ok(policy)
     }
 
     /// Has the name that a request brought first give way, so that its windows make room for others once
     /// nothing is counted under them. Names that are still asked for come again.
-    fn give_up_first(&self) {
-        let mut carried = self.carried_names.lock();
+    fn evict_oldest_inline(&self) {
+        let mut carried = self.inline_names.lock();
         let Some(first) = carried.pop_front() else {
             return;
         };
         let current = self.current();
         let mut by_name = current.by_name.clone();
         by_name.remove_mut(&first);
-        self.put_names(&current, by_name);
+        self.publish(&current, by_name);
     }
 
     /// Puts `current` in force with other policies; the names that requests brought are locked.
-    fn put_names(&self, current: &ActiveSet, by_name: ByName) {
-        self.current.store(Arc::new(ActiveSet {
+    fn publish(&self, current: &PolicySnapshot, by_name: ByName) {
+        self.current.store(Arc::new(PolicySnapshot {
             by_name,
             descriptors: Arc::clone(&current.descriptors),
             ..*current
@@ -269,12 +273,12 @@ impl Policies {
     }
 
     /// What was counted, in order of name.
-    pub(crate) fn figures(&self) -> Vec<PolicyFigures> {
+    pub(crate) fn metrics(&self) -> Vec<PolicyMetrics> {
         let set = self.current();
-        let carried = || self.carried_tally.figures(FROM_REQUESTS);
+        let carried = || self.inline_counters.figures(INLINE_POLICIES_LABEL);
         let carried = set.allow_request_limits.then(carried);
-        let configured = set.all().filter(|policy| !policy.carried);
-        let configured = configured.map(|policy| policy.tally.figures(&policy.name));
+        let configured = set.all().filter(|policy| !policy.is_inline);
+        let configured = configured.map(|policy| policy.counters.figures(&policy.name));
         carried.into_iter().chain(configured).collect()
     }
 
@@ -284,7 +288,7 @@ impl Policies {
     }
 }
 
-impl ActiveSet {
+impl PolicySnapshot {
     /// The policy of this name.
     pub(crate) fn named(&self, name: &str) -> Result<&Arc<ActivePolicy>, WireError> {
         self.by_name
@@ -295,17 +299,17 @@ impl ActiveSet {
     }
 
     /// Whether a request may bring limits along under this name.
-    fn takes_carried(&self, name: &str) -> Result<(), WireError> {
+    fn check_inline_allowed(&self, name: &str) -> Result<(), WireError> {
         if !self.allow_request_limits {
-            return Err(WireError::RequestLimitsOff);
+            return Err(WireError::InlineLimitsDisabled);
         }
         match self.by_name.get(name) {
-            Some(known) if known.carried => Ok(()),
+            Some(known) if known.is_inline => Ok(()),
             Some(_) => {
                 let reason = "a configured policy has this name; choose another";
                 Err(bad_request_limit(name, reason))
             }
-            None if self.max_carried == 0 => Err(WireError::TooManyPolicies {
+            None if self.max_inline == 0 => Err(WireError::TooManyPolicies {
                 max: self.max_policies as u64,
             }),
             None => Ok(()),
@@ -333,15 +337,15 @@ impl Engine {
     ///
     /// # Errors
     /// [`StartError`]; the old set stays in force.
-    pub(super) fn put_in_force(&self, set: &PolicySet) -> Result<(), StartError> {
+    pub(super) fn activate_policies(&self, set: &PolicySet) -> Result<(), StartError> {
         let longest_ms = longest_window_ms(set);
-        self.expect_window(longest_ms)?;
-        self.policies.replace(set, &self.table.shapes)?;
+        self.record_window(longest_ms)?;
+        self.policies.replace(set, &self.table.layouts)?;
         let (slots, left_ms) = self.table.quarantined_slots(self.now(), longest_ms);
         if slots > 0 {
             tracing::warn!(
                 slots,
-                left_s = real_ms(left_ms).div_ceil(1000),
+                left_s = slot_to_real_ms(left_ms).div_ceil(1000),
                 "counts of these slots were lost, and their keys are denied until their window has \
                  passed since; if no window was as long then, `ratelimitctl cluster end-quarantine` \
                  ends that sooner"
@@ -351,18 +355,18 @@ impl Engine {
     }
 
     /// The policy that a request brings along.
-    pub(super) fn carried_policy(
+    pub(super) fn inline_policy(
         &self,
         name: &str,
         limits: &[(u64, u64)],
     ) -> Result<Arc<ActivePolicy>, WireError> {
         let expect = |window_ms: u64| {
             // Rounded up: else ever longer ones would each be synced while all others of the thread wait.
-            let expected = self.expect_window(window_ms.next_power_of_two());
+            let expected = self.record_window(window_ms.next_power_of_two());
             expected.map_err(|_| WireError::StorageFailed)
         };
         self.policies
-            .carried(name, limits, &self.table.shapes, expect)
+            .get_or_insert_inline(name, limits, &self.table.layouts, expect)
     }
 
     /// The policy that a request names or brings along.
@@ -372,7 +376,7 @@ impl Engine {
     ) -> Result<Arc<ActivePolicy>, WireError> {
         match policy {
             PolicyRef::Named(name) => self.policies.current().named(name).cloned(),
-            PolicyRef::Carried { name, limits } => self.carried_policy(name, limits),
+            PolicyRef::Inline { name, limits } => self.inline_policy(name, limits),
         }
     }
 }
@@ -387,7 +391,7 @@ fn longest_window_ms(set: &PolicySet) -> u64 {
 }
 
 fn bad_request_limit(name: &str, reason: &str) -> WireError {
-    WireError::BadRequestLimit {
+    WireError::InvalidInlineLimit {
         name: name.chars().take(64).collect(),
         reason: reason.to_owned(),
     }

@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use super::engine::Engine;
 use super::policies::ActivePolicy;
 use crate::limiter::codec::empty_row;
-use crate::limiter::real_ms;
-use crate::limiter::table::{Asked, quarantine_left_ms};
+use crate::limiter::slot_to_real_ms;
+use crate::limiter::table::{KeyQuery, quarantine_left_ms};
 use crate::protocol::error::WireError;
-use crate::storage::fence::{Fence, StorageFailed};
+use crate::storage::fence::{FailStop, StorageFailed};
 use crate::storage::store::{Store, StoreError};
 use crate::types::{SlotTime, StateId};
 
@@ -32,7 +32,7 @@ const NEVER: u64 = u64::MAX;
 
 /// Since when all keys of the node are denied, and how long at most.
 #[derive(Debug)]
-pub(crate) struct Quarantine {
+pub(crate) struct NodeQuarantine {
     /// [`NEVER`]: they are not.
     since_ms: AtomicU64,
     /// As stored.
@@ -43,7 +43,7 @@ pub(crate) struct Quarantine {
     storing: Mutex<()>,
 }
 
-impl Quarantine {
+impl NodeQuarantine {
     /// What the store says.
     pub(super) fn read(store: &dyn Store) -> Result<Self, StoreError> {
         let number = |name| -> Result<Option<u64>, StoreError> {
@@ -96,7 +96,7 @@ impl Quarantine {
     }
 
     /// Time left; 0 if no key is denied by it.
-    pub(super) fn left_ms(&self, now: SlotTime) -> u64 {
+    pub(super) fn remaining_ms(&self, now: SlotTime) -> u64 {
         let since = self.since(now);
         since.map_or(0, |since| self.ends_at(since).ms_since(now))
     }
@@ -109,10 +109,10 @@ impl Quarantine {
     /// To be called before a window of this length is in force: what is granted in it may be lost,
     /// and then counts for so long. Blocks for a synced write where it is the longest so far, which
     /// at most a few windows ever are.
-    pub(super) fn expect_window(
+    pub(super) fn record_window(
         &self,
         store: &dyn Store,
-        fence: &Fence,
+        fence: &FailStop,
         window_ms: u64,
     ) -> Result<(), StorageFailed> {
         if window_ms <= self.longest_ms() {
@@ -138,13 +138,13 @@ impl Engine {
         self.quarantine.since(now)
     }
 
-    /// See [`Quarantine::expect_window`].
-    pub(super) fn expect_window(&self, window_ms: u64) -> Result<(), StorageFailed> {
+    /// See [`NodeQuarantine::expect_window`].
+    pub(super) fn record_window(&self, window_ms: u64) -> Result<(), StorageFailed> {
         // Whatever else the thread has to do for clients waits for the sync as well.
         let is_longer = window_ms > self.quarantine.longest_ms();
-        let _wanted = is_longer.then(|| self.replication.wants_sync());
+        let _wanted = is_longer.then(|| self.replication.register_sync_waiter());
         self.quarantine
-            .expect_window(&*self.store, &self.fence, window_ms)
+            .record_window(&*self.store, &self.fail_stop, window_ms)
     }
 
     /// Refuses to reset a key that would stay denied: a reset ends the quarantine of its key, but not that of
@@ -155,7 +155,7 @@ impl Engine {
     pub(super) fn check_reset(
         &self,
         policy: &ActivePolicy,
-        asked: &Asked<'_>,
+        asked: &KeyQuery<'_>,
     ) -> Result<(), WireError> {
         let now = self.now();
         let window_ms = asked.limits.longest_window_ms();
@@ -163,10 +163,10 @@ impl Engine {
             .quarantined_since(now)
             .map_or(0, |since| quarantine_left_ms(since, window_ms, now));
         let left_ms = of_node_ms.max(self.table.slot_quarantine_left_ms(now, asked));
-        if left_ms == 0 || policy.policy.passes_uncounted() {
+        if left_ms == 0 || policy.policy.fails_open() {
             return Ok(());
         }
-        let left_s = real_ms(left_ms).div_ceil(1000);
+        let left_s = slot_to_real_ms(left_ms).div_ceil(1000);
         Err(WireError::CommandRefused {
             reason: format!(
                 "counts of the key's slot may be lost, so that it stays denied for {left_s} s more, \
@@ -179,11 +179,11 @@ impl Engine {
     /// later brings it back.
     pub(super) fn forget_ended_quarantines(&self) -> Result<(), StorageFailed> {
         let now = self.now();
-        self.table.forget_ended_quarantines(now);
+        self.table.purge_expired_quarantines(now);
         let ended = self.quarantined_since(now).is_none();
         if ended && self.quarantine.stored_ms.load(Ordering::Acquire) != NEVER {
             let set = self.quarantine.set(&*self.store, NEVER);
-            set.map_err(|error| self.fence.close(error))?;
+            set.map_err(|error| self.fail_stop.trip(error))?;
         }
         Ok(())
     }
@@ -202,17 +202,19 @@ impl Engine {
         let since = self.quarantined_since(now);
         if since.is_some_and(|since| since.plus_ms(window_ms) < now) {
             let ended = self.quarantine.end(&*self.store);
-            ended.map_err(|error| self.fence.close(error))?;
+            ended.map_err(|error| self.fail_stop.trip(error))?;
         }
         let ended = self.table.end_slot_quarantines(now, window_ms);
-        let stored = ended.iter().filter(|_| self.about.keeps);
+        let stored = ended.iter().filter(|_| self.info.persistent);
         let rows = stored.map(|slot| {
-            let id = StateId::first_of(slot);
+            let id = StateId::first_in_slot(slot);
             (id, empty_row(id))
         });
         self.row_writer().put_rows(rows)?;
         // Once the operator is told, no power loss brings them back.
-        self.store.sync().map_err(|error| self.fence.close(error))
+        self.store
+            .sync()
+            .map_err(|error| self.fail_stop.trip(error))
     }
 }
 

@@ -5,17 +5,17 @@ use super::*;
 use crate::config::AfterPowerLoss;
 use crate::limiter::codec::quarantine_row;
 use crate::limiter::policy::{Durability, OnFailure, PolicySet};
-use crate::node::decide::OnCold;
-use crate::node::follow::Refused;
-use crate::node::follow::tests::{Pair, open, take_in};
-use crate::node::incomplete::deny_slot;
-use crate::node::policies::FROM_REQUESTS;
+use crate::node::decide::OnEvicted;
+use crate::node::follow::ApplyRejection;
+use crate::node::follow::tests::{ReplicaPair, apply_frames, open};
+use crate::node::incomplete::quarantine_slot;
+use crate::node::policies::INLINE_POLICIES_LABEL;
 use crate::node::slots_tests::{lose_power, open_after, open_with, policies};
-use crate::node::start::Birth;
+use crate::node::start::NodeRole;
 use crate::protocol::client::{
-    Ask, PolicyRef, RequestBody, ResponseBody, Target, WireDecision, WireSource,
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
 };
-use crate::server::{Lack, Mode};
+use crate::server::{CheckMode, DegradedReason};
 use crate::types::Slot;
 
 /// A set in which only the window of a second is configured.
@@ -31,14 +31,14 @@ fn short_windows() -> PolicySet {
 
 /// Asks under an hourly limit that the request brings along.
 fn check_hourly(engine: &Engine, key: &str) -> WireDecision {
-    let policy = PolicyRef::Carried {
+    let policy = PolicyRef::Inline {
         name: "hourly",
         limits: vec![(1, 3_600_000)],
     };
-    let target = Target { policy, key };
+    let target = PolicyKey { policy, key };
     let mut answers = Vec::new();
-    let asks = [Ask { target, cost: 1 }];
-    engine.batch(&asks, (Mode::Count, OnCold::Read), &mut answers);
+    let asks = [CheckRequest { target, cost: 1 }];
+    engine.check_batch(&asks, (CheckMode::Consume, OnEvicted::Load), &mut answers);
     answers.pop().unwrap().decision.unwrap()
 }
 
@@ -56,11 +56,13 @@ async fn it_outlasts_a_window_that_nobody_knows_of_after_a_restart() {
     let denied = check_hourly(&engine, "two");
     assert!(!denied.allowed && denied.source == WireSource::Degraded);
     assert!(denied.retry_after_ms > 3_000_000, "{denied:?}");
-    let mut policies = engine.policies.figures().into_iter();
-    let hourly = policies.find(|it| it.policy == FROM_REQUESTS).unwrap();
+    let mut policies = engine.policies.metrics().into_iter();
+    let hourly = policies
+        .find(|it| it.policy == INLINE_POLICIES_LABEL)
+        .unwrap();
     assert_eq!((hourly.denied, hourly.degraded), (0, 1));
-    for (lack, count) in Lack::ALL.iter().zip(hourly.without_counts) {
-        let expected = u64::from(*lack == Lack::Quarantine);
+    for (lack, count) in DegradedReason::ALL.iter().zip(hourly.degraded_by_reason) {
+        let expected = u64::from(*lack == DegradedReason::Quarantine);
         assert_eq!((count.allowed, count.denied), (0, expected), "{lack:?}");
     }
     let longest_ms = 3_600_000_u64.next_power_of_two();
@@ -80,7 +82,7 @@ async fn ever_longer_windows_of_requests_are_stored_a_few_times_only() {
     let engine = open_with(dir.path(), &short_windows());
     let bring = |minutes: u64| {
         let limits = [(1, minutes * 60_000)];
-        engine.carried_policy("own", &limits).unwrap();
+        engine.inline_policy("own", &limits).unwrap();
         engine.quarantine.longest_ms()
     };
     let mut stored: Vec<u64> = (1..=1000).map(bring).collect();
@@ -98,12 +100,12 @@ fn a_request_whose_window_is_being_stored_waits_for_a_sync() {
         scope.spawn(|| check_hourly(&engine, "one"));
         let is_awaited = (0..1000).any(|_| {
             thread::sleep(Duration::from_millis(5));
-            engine.replication.is_sync_awaited()
+            engine.replication.has_sync_waiters()
         });
         drop(storing);
         is_awaited
     });
-    assert!(is_awaited && !engine.replication.is_sync_awaited());
+    assert!(is_awaited && !engine.replication.has_sync_waiters());
 }
 
 #[tokio::test]
@@ -129,7 +131,7 @@ async fn that_of_a_lost_slot_ends_for_later_windows_on_an_operators_word() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     let lost_at = engine.now();
-    let rows = Slot::all().map(|slot| deny_slot(&engine.table, slot, lost_at));
+    let rows = Slot::all().map(|slot| quarantine_slot(&engine.table, slot, lost_at));
     let rows: Vec<_> = rows.collect();
     engine.store.put_states(&rows).unwrap();
     // The hourly window is new since then, but no node can know that.
@@ -148,7 +150,7 @@ async fn that_of_a_slot_which_a_longer_window_brings_back_is_told() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     let lost_at = engine.now();
-    deny_slot(&engine.table, engine.slot_of("key"), lost_at);
+    quarantine_slot(&engine.table, engine.slot_of("key"), lost_at);
     let later = lost_at.plus_ms(60_000);
     let told = |window_ms| engine.table.quarantined_slots(later, window_ms);
     assert_eq!(told(1000), (0, 0));
@@ -164,12 +166,12 @@ async fn after_a_power_loss_the_counts_are_used_or_every_key_is_denied_as_the_op
     ] {
         let dir = tempfile::tempdir().unwrap();
         let engine = open_with(dir.path(), &set);
-        engine.one("api", "key", 1).decision.unwrap();
+        engine.check_one("api", "key", 1).decision.unwrap();
         engine.committer.flush().await.unwrap();
         drop(engine);
         lose_power(dir.path());
         let engine = open_after(after, dir.path(), &set);
-        let decision = engine.one("api", "key", 1).decision.unwrap();
+        let decision = engine.check_one("api", "key", 1).decision.unwrap();
         assert_eq!((decision.allowed, decision.source), expected, "{after:?}");
         assert_eq!(decision.remaining, u64::from(decision.allowed));
     }
@@ -189,9 +191,9 @@ async fn a_reset_serves_its_key_again_or_says_how_long_it_stays_denied() {
     set.policies.insert("open".to_owned(), open);
     let engine = open_with(dir.path(), &set);
     let reset = |policy, key| {
-        let target = Target::named(policy, key);
+        let target = PolicyKey::named(policy, key);
         let body = RequestBody::Reset { target };
-        engine.command(&body, OnCold::Read).unwrap().0
+        engine.command(&body, OnEvicted::Load).unwrap().0
     };
     let stays_denied = |answer: ResponseBody| {
         let ResponseBody::Failed(WireError::CommandRefused { reason }) = answer else {
@@ -202,10 +204,10 @@ async fn a_reset_serves_its_key_again_or_says_how_long_it_stays_denied() {
     };
     engine.table.quarantine(id_of(&engine, "key"), engine.now());
     assert_eq!(reset("api", "key"), ResponseBody::Done);
-    assert!(engine.one("api", "key", 1).decision.unwrap().allowed);
-    deny_slot(&engine.table, engine.slot_of("key"), engine.now());
+    assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
+    quarantine_slot(&engine.table, engine.slot_of("key"), engine.now());
     assert!(stays_denied(reset("api", "key")));
-    assert!(!engine.one("api", "key", 1).decision.unwrap().allowed);
+    assert!(!engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine
         .quarantine
         .begin(&*engine.store, engine.now())
@@ -216,30 +218,30 @@ async fn a_reset_serves_its_key_again_or_says_how_long_it_stays_denied() {
 
 #[tokio::test]
 async fn a_commit_on_top_of_lost_counts_is_refused() {
-    let pair = Pair::new();
+    let pair = ReplicaPair::new();
     let frames = [(); 2].map(|()| pair.grant(0..1));
     let (owner, replica) = (pair.epoch.node, &pair.replica);
-    let (_, appended) = take_in(replica, owner, &[&frames[0]]);
+    let (_, appended) = apply_frames(replica, owner, &[&frames[0]]);
     appended.await.unwrap();
     let id = id_of(replica, "key-0");
     replica.table.quarantine(id, replica.now());
-    let (refused, _) = take_in(replica, owner, &[&frames[1]]);
+    let (refused, _) = apply_frames(replica, owner, &[&frames[1]]);
     assert!(
-        matches!(refused[..], [(_, _, Refused::Unusable)]),
+        matches!(refused[..], [(_, _, ApplyRejection::Unusable)]),
         "{refused:?}"
     );
 }
 
 #[tokio::test]
 async fn the_journal_brings_back_no_part_of_lost_counts() {
-    let Pair { dirs, owner, .. } = Pair::new();
-    owner.one("api", "key", 1).decision.unwrap();
+    let ReplicaPair { dirs, owner, .. } = ReplicaPair::new();
+    owner.check_one("api", "key", 1).decision.unwrap();
     owner.committer.flush().await.unwrap();
     let id = id_of(&owner, "key");
     let since = owner.table.quarantine(id, owner.now());
     let row = (id, quarantine_row(id, since));
     owner.store.put_states(&[row]).unwrap();
     drop(owner);
-    let owner = open(dirs[0].path(), Birth::Founder);
+    let owner = open(dirs[0].path(), NodeRole::Bootstrap);
     assert_eq!(owner.table.counters().keys, 0);
 }

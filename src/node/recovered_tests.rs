@@ -6,44 +6,44 @@ use crate::limiter::KeyState;
 use crate::limiter::codec::{encode_row, quarantine_row};
 use crate::limiter::policy::{Durability, Limit, Limits};
 use crate::limiter::reservation::Reservations;
-use crate::limiter::shape::Shape;
-use crate::limiter::table::{Capacity, ServedCopy};
+use crate::limiter::shape::WindowLayout;
+use crate::limiter::table::{FuzzySnapshot, TableCapacity};
 use crate::node::engine::Engine;
 use crate::node::slots_tests::{check_all, open_with, policies};
 use crate::node::upkeep::write_checkpoint;
 use crate::storage::memory::MemoryStore;
-use crate::storage::recovery::{Recovery, recover};
+use crate::storage::recovery::{RecoveryReport, recover};
 use crate::storage::store::{ALL_IDS, StateRow};
 use crate::types::NodeId;
 
 /// What so many threads recover of an engine's store, and what the table then holds.
-fn recovered(engine: &Engine, threads: usize) -> (Recovery, BTreeMap<StateId, Vec<u8>>) {
+fn recovered(engine: &Engine, threads: usize) -> (RecoveryReport, BTreeMap<StateId, Vec<u8>>) {
     recovered_into(engine.table.capacity(), engine, threads)
 }
 
 /// The same, into a table of this capacity.
 fn recovered_into(
-    capacity: Capacity,
+    capacity: TableCapacity,
     engine: &Engine,
     threads: usize,
-) -> (Recovery, BTreeMap<StateId, Vec<u8>>) {
+) -> (RecoveryReport, BTreeMap<StateId, Vec<u8>>) {
     recovered_if_read(capacity, engine, threads).unwrap()
 }
 
 /// The same, if the store can be read.
 fn recovered_if_read(
-    capacity: Capacity,
+    capacity: TableCapacity,
     engine: &Engine,
     threads: usize,
-) -> Option<(Recovery, BTreeMap<StateId, Vec<u8>>)> {
+) -> Option<(RecoveryReport, BTreeMap<StateId, Vec<u8>>)> {
     let table = Table::new(capacity, 1, NodeId(1), Arc::default());
-    Slot::all().for_each(|slot| table.hold_unmarked(slot));
-    let mut sink = Recovered::new(&table, &*engine.store, SlotTime::ZERO);
+    Slot::all().for_each(|slot| table.load_without_manifest(slot));
+    let mut sink = TableLoader::new(&table, &*engine.store, SlotTime::ZERO);
     sink.threads = threads;
     let recovery = recover(&*engine.store, &mut sink).ok()?;
-    let mut copy = ServedCopy::new(Slot::all().collect());
+    let mut copy = FuzzySnapshot::new(Slot::all().collect());
     let (stored, mut rows) = (engine.stored_rows(), Vec::new());
-    while table.copy_served(&mut copy, &stored, &mut rows).ok()? {}
+    while table.export_fuzzy(&mut copy, &stored, &mut rows).ok()? {}
     Some((recovery, rows.into_iter().collect()))
 }
 
@@ -72,7 +72,7 @@ async fn however_many_threads_load_them_the_same_rows_are_there_and_the_same_are
     assert_eq!(recovery.rows, (rows.len() - damaged.len()) as u64);
     rows.retain(|(id, _)| !damaged.contains(id));
     assert!(held.keys().eq(rows.iter().map(|(id, _)| id)));
-    for threads in 2..=THREADS_MAX {
+    for threads in 2..=MAX_THREADS {
         assert_eq!(recovered(&engine, threads), first, "{threads} threads");
     }
 }
@@ -85,7 +85,7 @@ async fn a_commit_on_top_of_a_damaged_row_denies_no_other_key() {
     set.policies.insert("other".to_owned(), other);
     let engine = open_with(dir.path(), &set);
     for policy in ["api", "other"] {
-        assert!(engine.one(policy, "key", 1).decision.unwrap().allowed);
+        assert!(engine.check_one(policy, "key", 1).decision.unwrap().allowed);
     }
     engine.committer.flush().await.unwrap();
     write_checkpoint(&engine).unwrap();
@@ -93,12 +93,12 @@ async fn a_commit_on_top_of_a_damaged_row_denies_no_other_key() {
     let mut row = engine.store.state(id).unwrap().unwrap();
     row[0] ^= 1;
     engine.store.put_states(&[(id, row)]).unwrap();
-    assert!(engine.one("api", "key", 1).decision.unwrap().allowed);
+    assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.committer.flush().await.unwrap();
 
     // Rows stay in the store, and are fetched when a commit changes their states.
-    let capacity = Capacity {
-        keys_max: 0,
+    let capacity = TableCapacity {
+        max_keys: 0,
         ..engine.table.capacity()
     };
     let (recovery, _) = recovered_into(capacity, &engine, 1);
@@ -113,19 +113,19 @@ async fn reads_that_fail_cost_a_start_or_deny_a_key_but_cost_no_counts() {
     let store = Arc::new(MemoryStore::new());
     let journal = std::mem::replace(&mut Arc::get_mut(&mut engine).unwrap().store, store.clone());
     for _ in 0..2 {
-        assert!(engine.one("api", "key", 1).decision.unwrap().allowed);
+        assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     }
     engine.committer.flush().await.unwrap();
     write_checkpoint(&engine).unwrap();
-    assert!(engine.one("api", "key", 1).decision.unwrap().allowed);
+    assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.committer.flush().await.unwrap();
     // The last commit alone does not tell what was counted before.
     let mut last = (0, Vec::new());
     let mut note = |number, record: &[u8]| last = (number, record.to_vec());
     journal.scan_journal(&mut note).unwrap();
     store.append_commit(last.0, &last.1).unwrap();
-    let capacity = Capacity {
-        keys_max: 0,
+    let capacity = TableCapacity {
+        max_keys: 0,
         ..engine.table.capacity()
     };
     let (_, whole) = recovered_into(capacity, &engine, 1);
@@ -141,7 +141,7 @@ async fn reads_that_fail_cost_a_start_or_deny_a_key_but_cost_no_counts() {
                 "read {nth} failed"
             );
         }
-        store.fail_reads(nth, READS as u64);
+        store.fail_reads(nth, MAX_READ_ATTEMPTS as u64);
         if let Some((recovery, rows)) = recovered_if_read(capacity, &engine, 1) {
             let is_denied = recovery.bad_rows == key;
             assert!(is_denied || rows == whole, "reads from {nth} on failed");
@@ -156,11 +156,16 @@ async fn more_windows_than_there_are_numbers_for_harm_no_start_once_they_have_ex
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
     let counted = |window_ms: u64| {
-        let limits = Limits::from(Limit::new(1, window_ms).unwrap());
+        let limits = Limits::from(Limit::from_millis(1, window_ms).unwrap());
         let mut state = KeyState::new();
         state.count(&limits, 1, SlotTime::ZERO);
         let id = StateId(window_ms.into());
-        let row = encode_row(id, &state, &Shape::of(&limits), &Reservations::default());
+        let row = encode_row(
+            id,
+            &state,
+            &WindowLayout::from_limits(&limits),
+            &Reservations::default(),
+        );
         (id, row)
     };
     let rows: Vec<StateRow> = (5_000..75_000).map(counted).collect();

@@ -1,12 +1,12 @@
 //! Reservations: checks whose cost is known only afterwards.
 
-use super::decide::OnCold;
-use super::engine::{Engine, Mode};
-use super::service::Undone;
-use super::tally::Run;
-use crate::limiter::table::Reserve;
-use crate::protocol::client::{Ask, ResponseBody};
-use crate::server::Wait;
+use super::decide::OnEvicted;
+use super::engine::{CheckMode, Engine};
+use super::service::NotExecuted;
+use super::tally::CounterBatch;
+use crate::limiter::table::ReservationRequest;
+use crate::protocol::client::{CheckRequest, ResponseBody};
+use crate::server::CommitBarrier;
 use crate::types::ReservationId;
 
 /// Longest time that a reservation may stay open: a day.
@@ -16,25 +16,25 @@ impl Engine {
     /// Counts an estimate under an id, or answers as a check would that is not granted.
     pub(super) fn reserve(
         &self,
-        ask: &Ask<'_>,
+        ask: &CheckRequest<'_>,
         ttl_ms: u64,
-        on_cold: OnCold,
-    ) -> Result<(ResponseBody, Option<Wait>), Undone> {
+        on_cold: OnEvicted,
+    ) -> Result<(ResponseBody, Option<CommitBarrier>), NotExecuted> {
         // Its owner may know policies that this node does not.
         if !self.serves(self.slot_of(ask.target.key)) {
-            return Err(Undone::LeftOver);
+            return Err(NotExecuted::Deferred);
         }
         let policy = self.find_policy(&ask.target.policy)?;
-        let asked = self.asked(&policy, ask.target.key, ask.cost)?;
+        let asked = self.key_query(&policy, ask.target.key, ask.cost)?;
         let id = ReservationId(rand::random());
-        let mut moment = self.moment(Mode::Count, on_cold);
-        moment.reserve = Some(Reserve {
+        let mut moment = self.moment(CheckMode::Consume, on_cold);
+        moment.reserve = Some(ReservationRequest {
             id,
             ttl_ms: ttl_ms.clamp(1, TTL_MS_MAX),
         });
         let answer = self.decide_one(&asked, &policy, &moment);
-        let answer = answer.ok_or(Undone::LeftOver)?;
-        let mut run = Run::default();
+        let answer = answer.ok_or(NotExecuted::Deferred)?;
+        let mut run = CounterBatch::default();
         run.add(&policy, &answer.decision);
         run.tell();
         let body = match answer.decision {
@@ -42,9 +42,9 @@ impl Engine {
                 decision,
                 reservation: decision.granted_at_ms.map(|_counted| id.0),
             },
-            // Not as `Undone`: it is counted already.
+            // Not as `NotExecuted`: it is counted already.
             Err(error) => ResponseBody::Failed(error),
         };
-        Ok((body, answer.wait))
+        Ok((body, answer.barrier))
     }
 }

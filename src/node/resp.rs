@@ -3,19 +3,19 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::edges::Edge;
+use super::edges::BoundListener;
 use super::engine::Engine;
 use super::error::StartError;
-use super::forward::Clustered;
+use super::forward::Router;
 use super::run::Node;
 use crate::config::{Password, RespConfig};
-use crate::server::Resp;
+use crate::server::RespFrontend;
 
 /// The edge of a node that runs: where it is, and what its password is read from again.
 #[derive(Debug)]
-pub(super) struct RespEdge {
+pub(super) struct RespHandle {
     pub(super) address: SocketAddr,
-    protocol: Arc<Resp>,
+    protocol: Arc<RespFrontend>,
     config: RespConfig,
 }
 
@@ -23,17 +23,17 @@ pub(super) struct RespEdge {
 pub(super) fn listen(
     (config, password): (&RespConfig, Option<Password>),
     workers: usize,
-    edges: &mut Vec<Edge<Clustered<Engine>>>,
-) -> Result<Option<RespEdge>, StartError> {
+    edges: &mut Vec<BoundListener<Router<Engine>>>,
+) -> Result<Option<RespHandle>, StartError> {
     let Some(listen) = config.listen else {
         return Ok(None);
     };
-    let password = password.as_ref().map(Password::reveal);
-    let protocol = Arc::new(Resp::new(password));
-    let edge = Edge::bind(listen, workers, &protocol)?;
+    let password = password.as_ref().map(Password::expose_secret);
+    let protocol = Arc::new(RespFrontend::new(password));
+    let edge = BoundListener::bind(listen, workers, &protocol)?;
     let address = edge.address();
     edges.push(edge);
-    Ok(Some(RespEdge {
+    Ok(Some(RespHandle {
         address,
         protocol,
         config: config.clone(),
@@ -47,13 +47,13 @@ impl Node {
     ///
     /// # Errors
     /// [`StartError::Password`]; what was read before stays.
-    pub fn read_password_again(&self) -> Result<bool, StartError> {
+    pub fn reload_password(&self) -> Result<bool, StartError> {
         let resp = self.resp.as_ref();
         let Some(resp) = resp.filter(|resp| resp.config.password_file.is_some()) else {
             return Ok(false);
         };
         if let Some(password) = resp.config.load_password()? {
-            resp.protocol.renew_password(password.reveal());
+            resp.protocol.set_password(password.expose_secret());
         }
         Ok(true)
     }

@@ -7,30 +7,32 @@ use std::time::Duration;
 
 use tokio::runtime::Builder;
 
-use super::certificates::{Certificates, keep_reset_secret};
+use super::certificates::{Certificates, persist_reset_secret};
 use super::clock;
-use super::cluster::{ControlThread, Part, PolicyText, birth, set_of};
+use super::cluster::{
+    ClusterOptions, ControllerThread, LoadedPolicyFile, bootstrap, to_versioned_set,
+};
 use super::engine::Engine;
 use super::error::StartError;
-use super::forward::Clustered;
-use super::http::HttpEdge;
-use super::policy_sets::rule::FileState;
-use super::resp::RespEdge;
-use super::stand_in::StandIn;
-use super::start::{Birth, EngineOptions};
-use super::upkeep::UpkeepThread;
+use super::forward::Router;
+use super::http::HttpHandle;
+use super::policy_sets::rule::PolicyFileState;
+use super::resp::RespHandle;
+use super::stand_in::FallbackWorker;
+use super::start::{EngineOptions, NodeRole};
+use super::upkeep::MaintenanceThread;
 use super::workers::Workers;
 use crate::config::{AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig};
 use crate::limiter::policy::PolicySet;
 use crate::protocol::error::WireError;
-use crate::server::{Bounds, Server};
+use crate::server::{Server, ServerLimits};
 use crate::storage::layout::is_new;
-use crate::transport::endpoint::{ServerSetup, bind};
+use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::{ClientAuth, Credentials};
 
 /// How long a node that answers HTTP is there after it has said that it stops: it says so to gRPC's health
 /// checks within a second, they come once a second (`config/envoy.yaml`), and wait a second for the answer.
-const NOTICE_TIME: Duration = Duration::from_secs(3);
+const HEALTH_CHECK_GRACE: Duration = Duration::from_secs(3);
 
 /// How a [`Node`] is to run. The command line's `ratelimitd serve` fills it from `node.toml`.
 #[derive(Debug, Clone)]
@@ -78,7 +80,7 @@ pub struct NodeOptions {
 impl NodeOptions {
     /// A node with these credentials on a free port of the loopback address, counting in memory.
     pub fn new(credentials: Credentials) -> Self {
-        let bounds = Bounds::default();
+        let bounds = ServerLimits::default();
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             credentials,
@@ -93,15 +95,15 @@ impl NodeOptions {
             storage: StorageConfig::default(),
             max_clock_error: Some(Duration::from_secs(5)),
             after_power_loss: AfterPowerLoss::Accept,
-            max_connections: bounds.connections_max,
-            max_tcp_connections: bounds.tcp_connections_max,
-            max_in_flight: bounds.in_flight_total_max,
+            max_connections: bounds.max_connections,
+            max_tcp_connections: bounds.max_tcp_connections,
+            max_in_flight: bounds.max_total_in_flight,
             http: HttpConfig::default(),
             resp: RespConfig::default(),
         }
     }
 
-    fn part(&self, address: SocketAddr) -> Part<'_> {
+    fn part(&self, address: SocketAddr) -> ClusterOptions<'_> {
         let advertise = match &self.cluster.advertise {
             None => address.to_string(),
             Some(given) => match given.strip_suffix(":0") {
@@ -109,22 +111,22 @@ impl NodeOptions {
                 None => given.clone(),
             },
         };
-        Part {
+        ClusterOptions {
             credentials: &self.credentials,
-            cluster: self.cluster.clone(),
+            config: self.cluster.clone(),
             advertise,
-            from: Some(address.ip()).filter(|ip| !ip.is_unspecified()),
-            owner_checks_max: self.bounds().owner_max(),
+            source_ip: Some(address.ip()).filter(|ip| !ip.is_unspecified()),
+            max_forwarded_checks: self.bounds().max_deferred_per_owner(),
         }
     }
 
-    fn bounds(&self) -> Bounds {
-        let bounds = Bounds::default();
-        Bounds {
-            connections_max: self.max_connections,
-            tcp_connections_max: self.max_tcp_connections,
-            in_flight_max: bounds.in_flight_max.min(self.max_in_flight),
-            in_flight_total_max: self.max_in_flight,
+    fn bounds(&self) -> ServerLimits {
+        let bounds = ServerLimits::default();
+        ServerLimits {
+            max_connections: self.max_connections,
+            max_tcp_connections: self.max_tcp_connections,
+            max_in_flight: bounds.max_in_flight.min(self.max_in_flight),
+            max_total_in_flight: self.max_in_flight,
             ..bounds
         }
     }
@@ -135,15 +137,15 @@ impl NodeOptions {
 pub struct Node {
     engine: Arc<Engine>,
     address: SocketAddr,
-    upkeep: UpkeepThread,
-    control: ControlThread,
-    server: Arc<Server<Clustered<Engine>>>,
+    maintenance: MaintenanceThread,
+    control: ControllerThread,
+    server: Arc<Server<Router<Engine>>>,
     /// `None`: it answers no HTTP.
-    pub(super) http: Option<HttpEdge>,
+    pub(super) http: Option<HttpHandle>,
     /// `None`: it does not serve the Redis protocol.
-    pub(super) resp: Option<RespEdge>,
+    pub(super) resp: Option<RespHandle>,
     workers: Workers,
-    _stand_in: StandIn,
+    _stand_in: FallbackWorker,
     drain_timeout: Duration,
     pub(super) certificates: Certificates,
 }
@@ -173,17 +175,17 @@ impl Node {
         Self::begin(options, Err(why))
     }
 
-    fn begin(options: &NodeOptions, policies: PolicyText<'_>) -> Result<Self, StartError> {
+    fn begin(options: &NodeOptions, policies: LoadedPolicyFile<'_>) -> Result<Self, StartError> {
         let auth = if options.insecure {
             ClientAuth::Optional
         } else {
             ClientAuth::Required
         };
-        let mut setup =
-            ServerSetup::new(&options.credentials, auth).map_err(StartError::Credentials)?;
+        let mut setup = ServerEndpointConfig::new(&options.credentials, auth)
+            .map_err(StartError::Credentials)?;
         let certificates = Certificates::of(options)?;
         let count = match options.workers {
-            0 => Workers::count_by_default(),
+            0 => Workers::default_count(),
             count => count,
         };
         let sockets = bind(options.listen, count).map_err(StartError::Listen)?;
@@ -193,44 +195,44 @@ impl Node {
             .unwrap_or(options.listen);
         let password = options.resp.load_password()?;
         let part = options.part(address);
-        let birth = birth(&part, options.data_dir.as_deref())?;
+        let birth = bootstrap(&part, options.data_dir.as_deref())?;
         // Until the stored set is put in force, before anything is served.
         let none = PolicySet::default();
         let engine = Engine::open(
             &EngineOptions {
                 data_dir: options.data_dir.clone(),
                 // To join is to begin in a new directory.
-                create: options.create || matches!(birth, Birth::Joins { .. }),
-                birth,
-                keys_max: options.max_keys,
-                bytes_max: options.max_memory_bytes,
+                create: options.create || matches!(birth, NodeRole::Join { .. }),
+                role: birth,
+                max_keys: options.max_keys,
+                max_bytes: options.max_memory_bytes,
                 sync_interval: options.storage.sync_interval,
                 max_clock_error: options.max_clock_error,
                 after_power_loss: options.after_power_loss,
-                in_flight_max: u32::try_from(options.bounds().in_flight_max).unwrap_or(u32::MAX),
+                max_in_flight: u32::try_from(options.bounds().max_in_flight).unwrap_or(u32::MAX),
             },
             policies.unwrap_or(&none),
         )?;
-        keep_reset_secret(&mut setup, &options.credentials, &*engine.store)?;
+        persist_reset_secret(&mut setup, &options.credentials, &*engine.store)?;
         // Not before: who was let in while the node joins or recovers would get no answer.
         let mut edges = Vec::new();
         let resp = super::resp::listen((&options.resp, password), count, &mut edges)?;
         let http = (&options.http, &certificates);
         let http = super::http::listen(http, &engine, count, &mut edges)?;
-        let upkeep = UpkeepThread::start(Arc::clone(&engine), options.storage.clone());
+        let upkeep = MaintenanceThread::start(Arc::clone(&engine), options.storage.clone());
         let upkeep = upkeep.map_err(StartError::Thread)?;
         let workers = Workers::start(count).map_err(StartError::Thread)?;
-        let control = ControlThread::start(&engine, &part, policies, workers.runtimes())?;
+        let control = ControllerThread::start(&engine, &part, policies, workers.runtimes())?;
         let cluster = Arc::clone(&control.cluster);
-        let service = Clustered::new(Arc::clone(&engine), Arc::clone(&cluster.forwarder));
+        let service = Router::new(Arc::clone(&engine), Arc::clone(&cluster.forwarder));
         engine.cluster.get_or_init(|| cluster);
         let server = Server::new(Arc::new(service), options.bounds(), clock::mono_now);
-        server.open_to_peers(Arc::clone(&control.door) as _);
-        let stand_in = StandIn::start((&engine, &server), http.as_ref(), &edges);
+        server.set_peer_acceptor(Arc::clone(&control.listener) as _);
+        let stand_in = FallbackWorker::start((&engine, &server), http.as_ref(), &edges);
         let mut node = Self {
             engine,
             address,
-            upkeep,
+            maintenance: upkeep,
             control,
             server,
             http,
@@ -247,8 +249,8 @@ impl Node {
 
     /// Where the tests of edges ask.
     #[cfg(test)]
-    pub(crate) fn desk(&self) -> crate::server::Desk<impl crate::server::Service + use<>> {
-        crate::server::Desk::new(Arc::clone(&self.server))
+    pub(crate) fn desk(&self) -> crate::server::Dispatcher<impl crate::server::Backend + use<>> {
+        crate::server::Dispatcher::new(Arc::clone(&self.server))
     }
 
     /// Where tests hold up what the node does.
@@ -279,9 +281,9 @@ impl Node {
 
     /// Says why the node's policy file cannot be used now: the log and the status tell it. Nothing
     /// else changes.
-    pub fn policies_broken(&self, why: &str) {
+    pub fn report_policy_file_error(&self, why: &str) {
         let cluster = &self.control.cluster;
-        cluster.policies(&self.engine, |sets| sets.file_broken(why.into()));
+        cluster.policies(&self.engine, |sets| sets.on_file_invalid(why.into()));
     }
 
     /// Says what the node's policy file holds now. A node that is alone in its cluster puts it in
@@ -293,17 +295,17 @@ impl Node {
     /// # Errors
     /// [`StartError::Policies`]; nothing has changed.
     pub fn set_policies(&self, policies: &PolicySet) -> Result<bool, StartError> {
-        let file = set_of(policies)?;
+        let file = to_versioned_set(policies)?;
         let cluster = &self.control.cluster;
-        cluster.policies(&self.engine, |sets| sets.file_read(file));
-        Ok(cluster.file_state() == FileState::Same)
+        cluster.policies(&self.engine, |sets| sets.on_file_loaded(file));
+        Ok(cluster.policy_file_state() == PolicyFileState::Same)
     }
 
     /// Resolves when the node has given up: its storage failed, and other nodes hold what it held. They
     /// take its slots over; stop it, and start it again when its storage is well. A node that holds
     /// slots alone never gives up. Cancel safe.
-    pub fn stood_down(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.control.cluster.stood_down()
+    pub fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.control.cluster.stepped_down()
     }
 
     /// Stops: hands its slots to other nodes, for at most the drain timeout, and passes checks on to them
@@ -316,14 +318,14 @@ impl Node {
         let begun = clock::mono_now();
         let handed_over = self.control.drain(self.drain_timeout);
         if handed_over && self.http.is_some() {
-            let notice = NOTICE_TIME.min(self.drain_timeout);
+            let notice = HEALTH_CHECK_GRACE.min(self.drain_timeout);
             std::thread::sleep(notice.saturating_sub(clock::mono_now().since(begun)));
         }
-        self.control.say_goodbye();
+        self.control.announce_leave();
         self.server.shutdown(drain);
         self.workers.join();
         self.control.stop();
-        self.upkeep.stop();
+        self.maintenance.stop();
         let close = || {
             let runtime = Builder::new_current_thread().build();
             runtime

@@ -3,20 +3,22 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::cluster::{self, Cluster};
-use super::decide::OnCold;
-use super::engine::{Counts, Engine, Mode};
-use super::forward::Local;
-use super::policy_sets::rule::ApplyError;
+use super::cluster::{self, ClusterHandle};
+use super::decide::OnEvicted;
+use super::engine::{CheckMode, Engine, EngineCounters};
+use super::forward::LocalLimiter;
+use super::policy_sets::rule::PolicyApplyError;
 use crate::limiter::descriptors::DescriptorRules;
 use crate::limiter::policy::Limits;
-use crate::limiter::table::{Asked, Change, ChangeError};
-use crate::protocol::admin::{AdminRequest, AdminResponse, PolicyFile};
-use crate::protocol::client::{Ask, RequestBody, ResponseBody, Target};
+use crate::limiter::table::{KeyQuery, KeyUpdate, UpdateError};
+use crate::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
+use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::hello::Welcome;
 use crate::protocol::replicas::SlotView;
-use crate::server::{Answer, Decided, Host, Kept, Lack, Wait};
+use crate::server::{
+    CheckResult, CommitBarrier, CommitOutcome, DegradedReason, Host, PendingDecision,
+};
 use crate::types::{Grant, ReservationId, SLOT_COUNT, Slot, SlotTime};
 
 /// Most times a change is tried whose state was evicted, or found no room.
@@ -25,7 +27,7 @@ const TRIES_MAX: usize = 4;
 /// When who is denied since the key's owner cannot be reached should come back.
 const OWNER_RETRY_MS: u64 = 1000;
 
-impl Local for Engine {
+impl LocalLimiter for Engine {
     fn slot(&self, key: &str) -> Slot {
         self.slot_of(key)
     }
@@ -36,27 +38,31 @@ impl Local for Engine {
 
     fn decide(
         &self,
-        asks: &[Ask<'_>],
-        mode: Mode,
-        on_cold: OnCold,
-        answers: &mut Vec<Answer>,
+        asks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        on_cold: OnEvicted,
+        answers: &mut Vec<PendingDecision>,
     ) -> Vec<usize> {
-        self.batch(asks, (mode, on_cold), answers)
+        self.check_batch(asks, (mode, on_cold), answers)
     }
 
-    fn without_owner(&self, ask: &Ask<'_>) -> Decided {
+    fn owner_unreachable(&self, ask: &CheckRequest<'_>) -> CheckResult {
         let policy = self.find_policy(&ask.target.policy)?;
-        policy.tally.degraded();
-        let limits = &policy.plan_for(ask.target.key).limits;
-        self.without_counts(&policy, limits, (Lack::Owner, OWNER_RETRY_MS))
-            .decision
+        policy.counters.degraded();
+        let limits = &policy.limits_for(ask.target.key).limits;
+        self.degraded_decision(
+            &policy,
+            limits,
+            (DegradedReason::OwnerUnreachable, OWNER_RETRY_MS),
+        )
+        .decision
     }
 
-    fn carry_out(
+    fn execute(
         &self,
         body: &RequestBody<'_>,
-        on_cold: OnCold,
-    ) -> Option<(ResponseBody, Option<Wait>)> {
+        on_cold: OnEvicted,
+    ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
         self.command(body, on_cold)
     }
 }
@@ -65,20 +71,20 @@ impl Host for Engine {
     fn welcome(&self, version: u16) -> Welcome {
         Welcome {
             version,
-            node: self.about.node.0,
-            cluster: self.about.cluster,
+            node: self.info.node.0,
+            cluster: self.info.cluster,
             slot_count: SLOT_COUNT,
-            key_secret: self.about.key_secret,
-            in_flight_max: self.about.in_flight_max,
+            key_secret: self.info.key_secret,
+            max_in_flight: self.info.max_in_flight,
         }
     }
 
     fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError> {
         let set = self.policies.current();
-        Ok(set.named(policy)?.plan_for(key).limits.clone())
+        Ok(set.named(policy)?.limits_for(key).limits.clone())
     }
 
-    fn descriptors(&self) -> Arc<DescriptorRules> {
+    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
         Arc::clone(self.policies.current().descriptors())
     }
 
@@ -87,29 +93,29 @@ impl Host for Engine {
         answer.unwrap_or_else(AdminResponse::Failed)
     }
 
-    async fn kept(&self, wait: Wait) -> Result<Kept, WireError> {
-        Self::kept(self, wait)
+    async fn wait_durable(&self, wait: CommitBarrier) -> Result<CommitOutcome, WireError> {
+        Self::wait_durable(self, wait)
             .await
             .map_err(|_| WireError::StorageFailed)
     }
 
-    fn is_lost(&self, wait: Wait) -> bool {
-        self.replication.is_lost(wait)
+    fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
+        self.replication.is_in_doubt(wait)
     }
 
-    fn connections_changed(&self, open: usize) {
-        self.counts
+    fn set_open_connections(&self, open: usize) {
+        self.counters
             .connections
             .store(u64::try_from(open).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    fn failed_later(&self, answers: usize) {
+    fn record_late_errors(&self, answers: usize) {
         let answers = u64::try_from(answers).unwrap_or(u64::MAX);
-        self.counts.errors.fetch_add(answers, Ordering::Relaxed);
+        self.counters.errors.fetch_add(answers, Ordering::Relaxed);
     }
 
-    fn turned_away(&self) {
-        Counts::add(&self.counts.overloaded);
+    fn record_overload(&self) {
+        EngineCounters::add(&self.counters.overloaded);
     }
 }
 
@@ -119,8 +125,8 @@ impl Engine {
     pub(super) fn command(
         &self,
         body: &RequestBody<'_>,
-        on_cold: OnCold,
-    ) -> Option<(ResponseBody, Option<Wait>)> {
+        on_cold: OnEvicted,
+    ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
         let done = match body {
             RequestBody::Refund {
                 target,
@@ -131,26 +137,26 @@ impl Engine {
                     at: SlotTime::from_ms(*at_ms),
                     cost: *cost,
                 };
-                self.change(target, Change::Refund(grant), on_cold)
+                self.change(target, KeyUpdate::Refund(grant), on_cold)
                     .map(|(permits, wait)| (ResponseBody::Refunded { permits }, wait))
             }
-            RequestBody::Reserve { ask, ttl_ms } => self.reserve(ask, *ttl_ms, on_cold),
+            RequestBody::Reserve { check: ask, ttl_ms } => self.reserve(ask, *ttl_ms, on_cold),
             RequestBody::Settle {
                 target,
                 reservation,
                 actual,
             } => {
-                let settle = Change::Settle(ReservationId(*reservation), *actual);
+                let settle = KeyUpdate::Settle(ReservationId(*reservation), *actual);
                 self.done(target, settle, on_cold)
             }
             RequestBody::Cancel {
                 target,
                 reservation,
             } => {
-                let cancel = Change::Settle(ReservationId(*reservation), 0);
+                let cancel = KeyUpdate::Settle(ReservationId(*reservation), 0);
                 self.done(target, cancel, on_cold)
             }
-            RequestBody::Reset { target } => self.done(target, Change::Reset, on_cold),
+            RequestBody::Reset { target } => self.done(target, KeyUpdate::Reset, on_cold),
             RequestBody::Check(_)
             | RequestBody::Peek(_)
             | RequestBody::Retired
@@ -161,11 +167,11 @@ impl Engine {
         };
         match done {
             Ok(done) => Some(done),
-            Err(Undone::LeftOver) => None,
-            Err(Undone::Refused(error)) => {
+            Err(NotExecuted::Deferred) => None,
+            Err(NotExecuted::Rejected(error)) => {
                 // Nothing else here is a check, and a client may well settle what has expired.
                 if let RequestBody::Reserve { .. } = body {
-                    Counts::add(&self.counts.errors);
+                    EngineCounters::add(&self.counters.errors);
                 }
                 Some((ResponseBody::Failed(error), None))
             }
@@ -178,23 +184,29 @@ impl Engine {
     ) -> Result<AdminResponse, WireError> {
         let cluster = self.cluster.get().ok_or(WireError::Unavailable);
         Ok(match request {
-            AdminRequest::Inspect(target) => AdminResponse::Inspected(self.inspect(target)?),
+            AdminRequest::Inspect(target) => AdminResponse::KeyInspection(self.inspect(target)?),
             AdminRequest::Policies => {
                 AdminResponse::Policies(self.apart(Self::policy_lines).await?)
             }
-            AdminRequest::Status => AdminResponse::Status(self.apart(Self::status).await?.into()),
-            AdminRequest::Hot => AdminResponse::Hot(self.counts.hot.told(self.now()).into()),
-            AdminRequest::Ring => AdminResponse::Ring(cluster::ring(self, cluster?).await.into()),
-            AdminRequest::Owner(key) => {
-                AdminResponse::Owner(cluster::owner(self, cluster?, key).await)
+            AdminRequest::NodeStatus => {
+                AdminResponse::NodeStatus(self.apart(Self::status).await?.into())
+            }
+            AdminRequest::Hot => {
+                AdminResponse::Hot(self.counters.hot_keys.report(self.now()).into())
+            }
+            AdminRequest::RingStatus => {
+                AdminResponse::RingStatus(cluster::ring_status(self, cluster?).await.into())
+            }
+            AdminRequest::KeyOwner(key) => {
+                AdminResponse::KeyOwner(cluster::key_owner(self, cluster?, key).await)
             }
             AdminRequest::Slot(number) => AdminResponse::Slot(slot_view(cluster?, *number).await?),
             AdminRequest::Node(command) => {
                 cluster?.node_command(*command).await?;
                 AdminResponse::Done
             }
-            AdminRequest::PolicyFile => {
-                AdminResponse::PolicyFile(cluster?.policies_in_force().to_admin())
+            AdminRequest::ActivePolicies => {
+                AdminResponse::ActivePolicies(cluster?.active_policies().to_admin())
             }
             AdminRequest::PolicyApply(text) => {
                 AdminResponse::Applied(self.apply_policies(cluster?, None, text).await?)
@@ -224,18 +236,18 @@ impl Engine {
     /// On a thread that may block: a worker that waited for the disk would hold up all its streams.
     async fn apply_policies(
         self: &Arc<Self>,
-        cluster: &Arc<Cluster>,
+        cluster: &Arc<ClusterHandle>,
         seen: Option<(u64, u64)>,
         text: &str,
-    ) -> Result<PolicyFile, WireError> {
+    ) -> Result<ActivePolicies, WireError> {
         let (engine, cluster, text) = (Arc::clone(self), Arc::clone(cluster), text.to_owned());
         let apply = move || cluster.apply_policies(&engine, seen, &text);
         let applied = tokio::task::spawn_blocking(apply).await;
-        match applied.map_err(|_| WireError::AnswerLost)? {
+        match applied.map_err(|_| WireError::ResponseLost)? {
             // They may not have been stored, nor be in force here.
-            Ok(_) if self.fence.is_closed() => Err(WireError::StorageFailed),
+            Ok(_) if self.fail_stop.is_tripped() => Err(WireError::StorageFailed),
             Ok(applied) => Ok(applied),
-            Err(error @ (ApplyError::Invalid(_) | ApplyError::TooLong { .. })) => {
+            Err(error @ (PolicyApplyError::Invalid(_) | PolicyApplyError::TooLong { .. })) => {
                 Err(WireError::Malformed {
                     reason: error.to_string(),
                 })
@@ -248,33 +260,35 @@ impl Engine {
 
     fn done(
         &self,
-        target: &Target<'_>,
-        change: Change,
-        on_cold: OnCold,
-    ) -> Result<(ResponseBody, Option<Wait>), Undone> {
+        target: &PolicyKey<'_>,
+        change: KeyUpdate,
+        on_cold: OnEvicted,
+    ) -> Result<(ResponseBody, Option<CommitBarrier>), NotExecuted> {
         self.change(target, change, on_cold)
             .map(|(_, wait)| (ResponseBody::Done, wait))
     }
 
     fn change(
         &self,
-        target: &Target<'_>,
-        change: Change,
-        on_cold: OnCold,
-    ) -> Result<(u64, Option<Wait>), Undone> {
+        target: &PolicyKey<'_>,
+        change: KeyUpdate,
+        on_cold: OnEvicted,
+    ) -> Result<(u64, Option<CommitBarrier>), NotExecuted> {
         self.served(target.key)?;
-        self.fence.check().map_err(|_| WireError::StorageFailed)?;
+        self.fail_stop
+            .check()
+            .map_err(|_| WireError::StorageFailed)?;
         let policy = self.find_policy(&target.policy)?;
-        let mut asked = self.asked(&policy, target.key, 0)?;
-        if change == Change::Reset {
+        let mut asked = self.key_query(&policy, target.key, 0)?;
+        if change == KeyUpdate::Reset {
             self.check_reset(&policy, &asked)?;
         }
         for _ in 0..TRIES_MAX {
             let now = self.now();
-            match self.table.change(now, &asked, change) {
+            match self.table.update(now, &asked, change) {
                 Ok((permits, ticket)) => {
                     let slot = asked.id.slot();
-                    let wait = ticket.map(|ticket| Self::wait_for(ticket, &policy, slot));
+                    let wait = ticket.map(|ticket| Self::barrier_for(ticket, &policy, slot));
                     return Ok((permits, wait));
                 }
                 Err(error) => self.recover_change(error, &mut asked, (now, on_cold))?,
@@ -287,33 +301,33 @@ impl Engine {
     /// errors are the answer.
     pub(super) fn recover_change(
         &self,
-        error: ChangeError,
-        asked: &mut Asked<'_>,
-        (now, on_cold): (SlotTime, OnCold),
-    ) -> Result<(), Undone> {
+        error: UpdateError,
+        asked: &mut KeyQuery<'_>,
+        (now, on_cold): (SlotTime, OnEvicted),
+    ) -> Result<(), NotExecuted> {
         match error {
-            ChangeError::Cold { evictions } => {
-                if on_cold == OnCold::LeaveOver {
-                    return Err(Undone::LeftOver);
+            UpdateError::NotLoaded { evictions } => {
+                if on_cold == OnEvicted::Defer {
+                    return Err(NotExecuted::Deferred);
                 }
                 asked.absent_at = self
                     .reload_state(asked.id, evictions, now)
                     .map_err(|why| self.unready_error(why))?;
                 Ok(())
             }
-            ChangeError::NotServed => Err(Undone::LeftOver),
-            ChangeError::UnknownReservation(_) => Err(WireError::UnknownReservation.into()),
+            UpdateError::NotServed => Err(NotExecuted::Deferred),
+            UpdateError::UnknownReservation(_) => Err(WireError::UnknownReservation.into()),
         }
     }
 
     /// Refuses what another node is to be asked, before anything else is said of it; and what could
     /// not be kept since too few replicas can be reached.
-    fn served(&self, key: &str) -> Result<(), Undone> {
+    fn served(&self, key: &str) -> Result<(), NotExecuted> {
         let slot = self.slot_of(key);
         if !self.serves(slot) {
-            return Err(Undone::LeftOver);
+            return Err(NotExecuted::Deferred);
         }
-        if self.lacks_majority(slot) {
+        if self.lacks_quorum(slot) {
             return Err(WireError::Unavailable.into());
         }
         Ok(())
@@ -321,34 +335,34 @@ impl Engine {
 }
 
 /// What the node knows of the slot of this number.
-async fn slot_view(cluster: &Cluster, number: u16) -> Result<Box<SlotView>, WireError> {
+async fn slot_view(cluster: &ClusterHandle, number: u16) -> Result<Box<SlotView>, WireError> {
     let slot = Slot::new(number).ok_or_else(|| WireError::Malformed {
         reason: format!("a slot is 0 to {}", SLOT_COUNT.saturating_sub(1)),
     })?;
-    cluster.slot(slot).await.map(Box::new)
+    cluster.slot_view(slot).await.map(Box::new)
 }
 
 /// Why a command was not carried out; nothing has changed.
 #[derive(Debug)]
-pub(super) enum Undone {
+pub(super) enum NotExecuted {
     /// Its slot is not served here; or its state must be read from the store, or others written there to make
     /// room, and the caller must not wait for that.
-    LeftOver,
+    Deferred,
     /// For this reason.
-    Refused(WireError),
+    Rejected(WireError),
 }
 
-impl From<Undone> for WireError {
-    fn from(undone: Undone) -> Self {
+impl From<NotExecuted> for WireError {
+    fn from(undone: NotExecuted) -> Self {
         match undone {
-            Undone::LeftOver => Self::Unavailable,
-            Undone::Refused(error) => error,
+            NotExecuted::Deferred => Self::Unavailable,
+            NotExecuted::Rejected(error) => error,
         }
     }
 }
 
-impl From<WireError> for Undone {
+impl From<WireError> for NotExecuted {
     fn from(error: WireError) -> Self {
-        Self::Refused(error)
+        Self::Rejected(error)
     }
 }

@@ -8,13 +8,13 @@ use std::fmt::Display;
 
 use super::engine::Engine;
 use crate::limiter::codec::quarantine_row;
-use crate::limiter::installed::{Installed, SlotMark};
+use crate::limiter::installed::{InstalledSlot, SlotManifest};
 use crate::limiter::positions;
-use crate::limiter::table::{NotInstalled, Prepared, StoredRows, Table};
-use crate::limiter::transfer::{CHUNK_BYTES_MAX, Row};
-use crate::storage::checkpoint::POSITIONS;
+use crate::limiter::table::{NotInstalled, PreparedSlot, RowStore, Table};
+use crate::limiter::transfer::{MAX_CHUNK_BYTES, Row};
+use crate::storage::checkpoint::POSITIONS_KEY;
 use crate::storage::fence::StorageFailed;
-use crate::storage::store::{Operation, SlotInstall, Store, StoreError};
+use crate::storage::store::{SlotInstall, Store, StoreError, StoreOp};
 use crate::types::{Epoch, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId};
 
 /// A slot whose state is to be installed.
@@ -25,22 +25,22 @@ pub(crate) struct Installation {
     /// The commits of the epoch that are part of its state.
     pub(crate) n: u64,
     /// Written with it.
-    pub(crate) register: Vec<u8>,
+    pub(crate) acceptor_state: Vec<u8>,
     /// The highest slot time that the state has seen.
     pub(crate) clock: SlotTime,
     /// The state.
-    pub(crate) state: NewState,
+    pub(crate) state: SlotSource,
 }
 
 /// Where the state of an [`Installation`] comes from.
 #[derive(Debug)]
-pub(crate) enum NewState {
+pub(crate) enum SlotSource {
     /// It is here.
-    Own,
+    Local,
     /// These rows are all of it.
     Rows(Vec<Row>),
     /// The same, and [`Engine::store_ahead`] has stored them, but for those of these states.
-    Stored(Vec<Row>, BTreeSet<StateId>),
+    Prestored(Vec<Row>, BTreeSet<StateId>),
     /// Nobody has it: it is empty, and all its keys are denied for one window.
     Lost,
 }
@@ -67,7 +67,7 @@ impl Engine {
         self.committer.flush().await?;
         let report = |slot| SlotPosition {
             slot,
-            at: self.table.position(slot),
+            position: self.table.position(slot),
             clock: self.table.slot_now(slot, now),
         };
         Ok(slots.iter().map(report).collect())
@@ -103,7 +103,7 @@ impl Engine {
             for (slot, prepared, installed) in taken_in {
                 match prepared {
                     Some(prepared) => self.table.install(prepared, &installed),
-                    None => self.table.install_own(slot, &installed),
+                    None => self.table.install_local_state(slot, &installed),
                 }
             }
         })
@@ -113,61 +113,68 @@ impl Engine {
     /// next promise would store that, and the state that was here before would pass for the new one.
     pub(crate) fn cannot_install(&self, slot: Slot, why: &dyn Display) -> StorageFailed {
         tracing::error!(%slot, %why, "the state of a slot cannot be installed");
-        let operation = Operation::ReplaceSlots;
-        self.fence.close(StoreError::Abandoned { operation })
+        let operation = StoreOp::ReplaceSlots;
+        self.fail_stop.trip(StoreError::Abandoned { operation })
     }
 
     /// What is to be written of a slot, and to be taken into the table. `late` gets rows that its
-    /// [`NewState::Stored`] lacks.
+    /// [`SlotSource::StoredRowReader`] lacks.
     fn prepare(
         &self,
         (epoch, now): (Epoch, SlotTime),
         installation: Installation,
         late: &mut Vec<Row>,
-    ) -> Result<(SlotInstall, Option<Prepared>, Installed), StorageFailed> {
+    ) -> Result<(SlotInstall, Option<PreparedSlot>, InstalledSlot), StorageFailed> {
         let Installation {
             slot,
             n,
-            register,
+            acceptor_state: register,
             clock,
             state,
         } = installation;
         let mut is_stored = false;
         let rows = match state {
-            NewState::Own if self.table.holds(slot) => None,
-            NewState::Own => Some(Vec::new()),
-            NewState::Rows(rows) => Some(rows),
-            NewState::Stored(rows, since) => {
+            SlotSource::Local if self.table.has_slot(slot) => None,
+            SlotSource::Local => Some(Vec::new()),
+            SlotSource::Rows(rows) => Some(rows),
+            SlotSource::Prestored(rows, since) => {
                 is_stored = true;
                 late.extend(rows.iter().filter(|(id, _)| since.contains(id)).cloned());
                 Some(rows)
             }
-            NewState::Lost => {
-                let id = StateId::first_of(slot);
+            SlotSource::Lost => {
+                let id = StateId::first_in_slot(slot);
                 Some(vec![(id, quarantine_row(id, clock))])
             }
         };
-        let prepared = rows.as_deref().map(|rows| self.table.prepare(slot, rows));
+        let prepared = rows
+            .as_deref()
+            .map(|rows| self.table.prepare_install(slot, rows));
         let prepared = prepared
             .transpose()
             .map_err(|error| self.cannot_install(slot, &error))?;
-        let at = Position { epoch, n };
-        let longest = prepared.as_ref().map_or(0, Prepared::longest_window_ms);
-        self.expect_window(longest)?;
+        let at = Position { epoch, index: n };
+        let longest = prepared.as_ref().map_or(0, PreparedSlot::longest_window_ms);
+        self.record_window(longest)?;
         let installed = if rows.is_some() {
-            self.table.mark(at, at, clock, now)
+            self.table.manifest(at, at, clock, now)
         } else {
             let committed = self.committer.committed();
-            self.table.mark_of_own((slot, at), committed, clock, now)
+            self.table
+                .manifest_for_local_state((slot, at), committed, clock, now)
         };
         // In memory only, the table holds them all.
-        let rows = rows
-            .filter(|_| !is_stored)
-            .map(|rows| if self.about.keeps { rows } else { Vec::new() });
+        let rows = rows.filter(|_| !is_stored).map(|rows| {
+            if self.info.persistent {
+                rows
+            } else {
+                Vec::new()
+            }
+        });
         let write = SlotInstall {
             slot,
-            register,
-            mark: SlotMark::Installed(installed).encode(),
+            acceptor_state: register,
+            manifest: SlotManifest::Installed(installed).encode(),
             rows,
         };
         Ok((write, prepared, installed))
@@ -175,7 +182,7 @@ impl Engine {
 
     /// Replaces all that the store has of these slots by `rows`, of a state that is served elsewhere, so
     /// that little is left to be written and synced once that is sealed. Until it is installed as
-    /// [`NewState::Stored`] it counts for nothing, also after a crash. Blocks.
+    /// [`SlotSource::StoredRowReader`] it counts for nothing, also after a crash. Blocks.
     ///
     /// # Errors
     /// [`StorageFailed`].
@@ -187,7 +194,9 @@ impl Engine {
         self.drop_slots(slots)?;
         self.row_writer().put_rows(rows)?;
         // Else it is synced with the next promise: if that takes long, the move is given up.
-        self.store.sync().map_err(|error| self.fence.close(error))
+        self.store
+            .sync()
+            .map_err(|error| self.fail_stop.trip(error))
     }
 
     /// Serves slots that were installed at these epochs.
@@ -206,78 +215,78 @@ impl Engine {
     /// [`StorageFailed`].
     pub(crate) fn drop_slots(&self, slots: &SlotSet) -> Result<(), StorageFailed> {
         self.table.freeze(slots, self.now());
-        let mark = SlotMark::Dropped.encode();
+        let mark = SlotManifest::Dropped.encode();
         self.row_writer().drop_slots((slots, &mark), || {
             slots.iter().for_each(|slot| self.table.drop_slot(slot));
         })
     }
 
     /// The rows behind the table, for copies of slots.
-    pub(crate) fn stored_rows(&self) -> Stored<'_> {
-        Stored(self)
+    pub(crate) fn stored_rows(&self) -> StoredRowReader<'_> {
+        StoredRowReader(self)
     }
 
     /// What a node does whose slots nobody else may own: it serves all that it holds, by right of
     /// having been started, at an epoch above all that it ever had.
     ///
     /// A node of a cluster runs the ownership's procedure instead.
-    pub(super) fn serve_alone(&self) {
-        let counter = self.table.highest_counter().saturating_add(1);
+    pub(super) fn serve_standalone(&self) {
+        let counter = self.table.max_epoch_counter().saturating_add(1);
         let epoch = Epoch {
-            counter: counter.max(self.about.boots),
-            node: self.about.node,
+            counter: counter.max(self.info.boot_counter),
+            node: self.info.node,
         };
-        for slot in self.table.held().iter() {
-            self.table.serve_own(slot, epoch);
+        for slot in self.table.local_slots().iter() {
+            self.table.serve_standalone(slot, epoch);
         }
     }
 }
 
 /// Takes the slots for the node's own whose marks say so, or that have none, and how far they are.
 pub(super) fn hold(table: &Table, store: &dyn Store) -> Result<(), StoreError> {
-    let mut marks = store.slot_marks()?.into_iter().peekable();
+    let mut marks = store.slot_manifests()?.into_iter().peekable();
     for slot in Slot::all() {
         let Some((_, mark)) = marks.next_if(|(of, _)| *of == slot) else {
-            table.hold_unmarked(slot);
+            table.load_without_manifest(slot);
             continue;
         };
-        match SlotMark::decode(&mark) {
-            Ok(SlotMark::Installed(installed)) => table.hold(slot, &installed),
-            Ok(SlotMark::Dropped) => {}
+        match SlotManifest::decode(&mark) {
+            Ok(SlotManifest::Installed(installed)) => table.load_manifest(slot, &installed),
+            Ok(SlotManifest::Dropped) => {}
             Err(_) => {
                 let name = format!("slot/{slot}");
                 return Err(StoreError::MetaUnreadable { name });
             }
         }
     }
-    let stored = store.meta(POSITIONS)?.unwrap_or_default();
+    let stored = store.meta(POSITIONS_KEY)?.unwrap_or_default();
     let stored = Some(stored).filter(|stored| !stored.is_empty());
     let positions = stored.map(|stored| positions::decode(&stored)).transpose();
     let positions = positions.map_err(|_| StoreError::MetaUnreadable {
-        name: POSITIONS.to_owned(),
+        name: POSITIONS_KEY.to_owned(),
     })?;
     for it in positions.into_iter().flatten() {
-        table.restore(it.slot, it.at, it.clock);
+        table.restore_position(it.slot, it.position, it.clock);
     }
     Ok(())
 }
 
 /// See [`Engine::stored_rows`].
-pub(crate) struct Stored<'a>(&'a Engine);
+pub(crate) struct StoredRowReader<'a>(&'a Engine);
 
-impl StoredRows for Stored<'_> {
+impl RowStore for StoredRowReader<'_> {
     type Error = StoreError;
 
     fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError> {
         self.0.store.state(id)
     }
 
-    fn is_damage(error: &StoreError) -> bool {
+    fn is_corruption(error: &StoreError) -> bool {
         matches!(error, StoreError::Unreadable { .. })
     }
 
     fn rows(&self, slot: Slot, after: Option<StateId>) -> Result<Vec<Row>, StoreError> {
-        self.0.store.slot_rows(slot, after, CHUNK_BYTES_MAX)
+        self.0.store.slot_rows(slot, after, MAX_CHUNK_BYTES)
     }
 
     fn make_room_for(&self, id: StateId) {
@@ -286,7 +295,7 @@ impl StoredRows for Stored<'_> {
     }
 }
 
-impl std::fmt::Debug for Stored<'_> {
+impl std::fmt::Debug for StoredRowReader<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Stored").finish_non_exhaustive()
     }
@@ -306,16 +315,16 @@ mod tests {
         let installation = Installation {
             slot,
             n: 0,
-            register: b"register".to_vec(),
+            acceptor_state: b"register".to_vec(),
             clock: SlotTime::ZERO,
-            state: NewState::Rows(vec![(StateId::first_of(slot), b"no row".to_vec())]),
+            state: SlotSource::Rows(vec![(StateId::first_in_slot(slot), b"no row".to_vec())]),
         };
         let epoch = Epoch {
             counter: 10,
-            node: engine.about.node,
+            node: engine.info.node,
         };
         engine.install(epoch, vec![installation]).unwrap_err();
-        assert!(engine.fence.is_closed());
-        assert_eq!(engine.store.registers().unwrap(), []);
+        assert!(engine.fail_stop.is_tripped());
+        assert_eq!(engine.store.acceptor_states().unwrap(), []);
     }
 }

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use super::engine::Engine;
 use super::error::StartError;
-use super::slots::{Installation, NewState};
-use super::start::{Birth, EngineOptions};
+use super::slots::{Installation, SlotSource};
+use super::start::{EngineOptions, NodeRole};
 use crate::config::AfterPowerLoss;
 use crate::limiter::policy::{Durability, Limit, Policy, PolicySet};
-use crate::limiter::transfer::{Row, Staging};
-use crate::node::decide::OnCold;
-use crate::ownership::register::Register;
-use crate::protocol::client::{Ask, WireSource};
+use crate::limiter::transfer::{Row, StagedSnapshot};
+use crate::node::decide::OnEvicted;
+use crate::ownership::register::AcceptorState;
+use crate::protocol::client::{CheckRequest, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::Mode;
-use crate::storage::watermark::{BootId, Mark, Watermark};
+use crate::server::CheckMode;
+use crate::storage::watermark::{BootId, Watermark, WatermarkFile};
 use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime, StateId};
 
 const KEYS: usize = 40;
@@ -33,17 +33,17 @@ pub(super) fn policies(durability: Durability) -> PolicySet {
 }
 
 /// What an engine of at most a thousand keys is opened with; it keeps its counts in `data_dir`, if any.
-pub(super) fn options(data_dir: Option<&Path>, birth: Birth) -> EngineOptions {
+pub(super) fn options(data_dir: Option<&Path>, birth: NodeRole) -> EngineOptions {
     EngineOptions {
         data_dir: data_dir.map(Path::to_owned),
         create: true,
-        keys_max: 1000,
-        bytes_max: u64::MAX,
+        max_keys: 1000,
+        max_bytes: u64::MAX,
         sync_interval: Duration::from_secs(1),
         max_clock_error: None,
         after_power_loss: AfterPowerLoss::Accept,
-        in_flight_max: 0,
-        birth,
+        max_in_flight: 0,
+        role: birth,
     }
 }
 
@@ -62,12 +62,12 @@ pub(super) fn open_after(
     dir: &Path,
     policies: &PolicySet,
 ) -> Arc<Engine> {
-    let mut options = options(Some(dir), Birth::Alone);
+    let mut options = options(Some(dir), NodeRole::Standalone);
     options.after_power_loss = after_power_loss;
     match Engine::open(&options, policies) {
         // It was moved from or to, so it is a cluster's: nothing is served until that is decided.
-        Err(StartError::OfCluster) => {
-            options.birth = Birth::Founder;
+        Err(StartError::ClusterDataDirectory) => {
+            options.role = NodeRole::Bootstrap;
             Engine::open(&options, policies).unwrap()
         }
         opened => opened.unwrap(),
@@ -76,10 +76,10 @@ pub(super) fn open_after(
 
 /// As if all in `dir` had been written in an earlier boot of the machine, which then lost power.
 pub(super) fn lose_power(dir: &Path) {
-    let (mut file, mark) = Watermark::open(&dir.join("watermark")).unwrap();
+    let (mut file, mark) = WatermarkFile::open(&dir.join("watermark")).unwrap();
     let mark = mark.unwrap();
     let boot = BootId(!mark.boot.0);
-    file.put(Mark { boot, ..mark }).unwrap();
+    file.put(Watermark { boot, ..mark }).unwrap();
 }
 
 /// What each key is answered: allowed or not, or the error.
@@ -90,9 +90,12 @@ pub(super) fn check_all(engine: &Engine) -> Vec<Result<bool, WireError>> {
 /// The same of some keys.
 fn check(engine: &Engine, keys: Range<usize>) -> Vec<Result<bool, WireError>> {
     let keys: Vec<String> = keys.map(|n| format!("key-{n}")).collect();
-    let asks: Vec<_> = keys.iter().map(|key| Ask::named("api", key, 1)).collect();
+    let asks: Vec<_> = keys
+        .iter()
+        .map(|key| CheckRequest::named("api", key, 1))
+        .collect();
     let mut answers = Vec::new();
-    engine.batch(&asks, (Mode::Count, OnCold::Read), &mut answers);
+    engine.check_batch(&asks, (CheckMode::Consume, OnEvicted::Load), &mut answers);
     let allowed = answers.into_iter().map(|answer| {
         let decision = answer.decision?;
         Ok(decision.allowed && decision.source == WireSource::Owner)
@@ -107,7 +110,7 @@ fn all() -> SlotSet {
 /// A slot as another node takes it.
 struct Taken {
     rows: Vec<Row>,
-    /// See [`Staging::since_stored`].
+    /// See [`StagedSnapshot::since_stored`].
     since_stored: Option<BTreeSet<StateId>>,
     clock: SlotTime,
 }
@@ -116,14 +119,18 @@ struct Taken {
 /// with which `copied` may do something.
 async fn take_from(
     engine: &Engine,
-    copied: impl FnOnce(&mut BTreeMap<Slot, Staging>),
+    copied: impl FnOnce(&mut BTreeMap<Slot, StagedSnapshot>),
 ) -> BTreeMap<Slot, Taken> {
     let stored = engine.stored_rows();
-    let staging = Slot::all().map(|slot| (slot, Staging::new(slot, 1 << 20)));
+    let staging = Slot::all().map(|slot| (slot, StagedSnapshot::new(slot, 1 << 20)));
     let mut staging: BTreeMap<_, _> = staging.collect();
-    let stage = |staging: &mut BTreeMap<Slot, Staging>, rows: &mut Vec<Row>| {
+    let stage = |staging: &mut BTreeMap<Slot, StagedSnapshot>, rows: &mut Vec<Row>| {
         for (id, row) in rows.drain(..) {
-            staging.get_mut(&id.slot()).unwrap().take(id, row).unwrap();
+            staging
+                .get_mut(&id.slot())
+                .unwrap()
+                .insert(id, row)
+                .unwrap();
         }
     };
     let mut export = engine.table.begin_export(all());
@@ -132,7 +139,7 @@ async fn take_from(
     assert!(check(engine, 0..half).iter().all(|it| *it == Ok(true)));
     while engine
         .table
-        .export_copy(&mut export, &stored, &mut rows)
+        .export_snapshot(&mut export, &stored, &mut rows)
         .unwrap()
     {}
     stage(&mut staging, &mut rows);
@@ -142,7 +149,7 @@ async fn take_from(
     assert_eq!(frozen.len(), Slot::all().len());
     while engine
         .table
-        .export_rest(&mut export, &stored, &mut rows)
+        .export_delta(&mut export, &stored, &mut rows)
         .unwrap()
     {}
     stage(&mut staging, &mut rows);
@@ -151,7 +158,7 @@ async fn take_from(
         assert_eq!((frozen.slot, frozen.clock), (slot, clock));
         let staging = staging.remove(&slot).unwrap();
         let taken = Taken {
-            since_stored: staging.since_stored(),
+            since_stored: staging.changed_since_stored(),
             rows: staging.finish(clock, digest).unwrap(),
             clock,
         };
@@ -163,17 +170,21 @@ async fn take_from(
 fn epoch_of(engine: &Engine, counter: u64) -> Epoch {
     Epoch {
         counter,
-        node: engine.about.node,
+        node: engine.info.node,
     }
 }
 
-fn install_and_serve(engine: &Engine, counter: u64, state: impl Fn(Slot) -> (NewState, SlotTime)) {
+fn install_and_serve(
+    engine: &Engine,
+    counter: u64,
+    state: impl Fn(Slot) -> (SlotSource, SlotTime),
+) {
     let installations = Slot::all().map(|slot| {
         let (state, clock) = state(slot);
         Installation {
             slot,
             n: 0,
-            register: b"register".to_vec(),
+            acceptor_state: b"register".to_vec(),
             clock,
             state,
         }
@@ -219,7 +230,7 @@ async fn slots_take_their_counts_along_and_over_restarts() {
         new.drop_slots(&all()).unwrap();
         install_and_serve(&new, 10, |slot| {
             let taken = &taken[&slot];
-            (NewState::Rows(taken.rows.clone()), taken.clock)
+            (SlotSource::Rows(taken.rows.clone()), taken.clock)
         });
         old.drop_slots(&all()).unwrap();
         for expected in [true, false] {
@@ -229,29 +240,33 @@ async fn slots_take_their_counts_along_and_over_restarts() {
         drop(new);
 
         let new = open(new_dir.path(), durability);
-        assert_eq!(new.found_registers.len(), Slot::all().len());
+        assert_eq!(new.stored_acceptor_states.len(), Slot::all().len());
         assert!(
             check_all(&new)
                 .iter()
                 .all(|it| *it == Err(WireError::Unavailable))
         );
         let frozen = new.freeze(&all()).await.unwrap();
-        assert!(frozen.iter().all(|it| it.at.epoch == epoch_of(&new, 10)));
+        assert!(
+            frozen
+                .iter()
+                .all(|it| it.position.epoch == epoch_of(&new, 10))
+        );
         let clocks: BTreeMap<_, _> = frozen.into_iter().map(|it| (it.slot, it.clock)).collect();
-        install_and_serve(&new, 11, |slot| (NewState::Own, clocks[&slot]));
+        install_and_serve(&new, 11, |slot| (SlotSource::Local, clocks[&slot]));
         assert!(check_all(&new).iter().all(|it| *it == Ok(false)));
         // A crash, with all that was installed as the node's own.
         drop(new);
         let new = open(new_dir.path(), durability);
         install_and_serve(&new, 12, |slot| {
-            (NewState::Own, new.table.slot_now(slot, new.now()))
+            (SlotSource::Local, new.table.slot_now(slot, new.now()))
         });
         assert!(check_all(&new).iter().all(|it| *it == Ok(false)));
 
         old.close().await.unwrap();
         drop(old);
         let old = open(old_dir.path(), durability);
-        assert!(old.table.held().is_empty());
+        assert!(old.table.local_slots().is_empty());
         assert!(
             check_all(&old)
                 .iter()
@@ -265,15 +280,15 @@ async fn what_is_stored_ahead_counts_once_it_is_installed_and_not_before() {
     let [old_dir, new_dir] = twins().await;
     let old = open(old_dir.path(), Durability::Process);
     assert!(check_all(&old).iter().all(|it| *it == Ok(true)));
-    let store = |staging: &mut BTreeMap<Slot, Staging>| {
+    let store = |staging: &mut BTreeMap<Slot, StagedSnapshot>| {
         // The first is cut short by a crash.
         for _ in 0..2 {
             let new = open(new_dir.path(), Durability::Process);
-            let rows = staging.values_mut().flat_map(Staging::rows_to_store);
+            let rows = staging.values_mut().flat_map(StagedSnapshot::rows_to_store);
             new.store_ahead(&all(), rows).unwrap();
             drop(new);
             let new = open(new_dir.path(), Durability::Process);
-            assert!(new.table.held().is_empty());
+            assert!(new.table.local_slots().is_empty());
             assert_eq!(new.table.counters().keys, 0);
         }
     };
@@ -285,13 +300,16 @@ async fn what_is_stored_ahead_counts_once_it_is_installed_and_not_before() {
     install_and_serve(&new, 10, |slot| {
         let taken = &taken[&slot];
         let since = taken.since_stored.clone().unwrap();
-        (NewState::Stored(taken.rows.clone(), since), taken.clock)
+        (
+            SlotSource::Prestored(taken.rows.clone(), since),
+            taken.clock,
+        )
     });
     // Now from what the store has.
     drop(new);
     let new = open(new_dir.path(), Durability::Process);
     install_and_serve(&new, 11, |slot| {
-        (NewState::Own, new.table.slot_now(slot, new.now()))
+        (SlotSource::Local, new.table.slot_now(slot, new.now()))
     });
     for expected in [true, false] {
         assert!(check_all(&new).iter().all(|it| *it == Ok(expected)));
@@ -303,13 +321,13 @@ async fn a_slot_that_nobody_has_denies_its_keys() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::Process);
     engine.freeze(&all()).await.unwrap();
-    install_and_serve(&engine, 7, |_| (NewState::Lost, SlotTime::from_ms(5)));
+    install_and_serve(&engine, 7, |_| (SlotSource::Lost, SlotTime::from_ms(5)));
     assert!(check_all(&engine).iter().all(|it| *it == Ok(false)));
     // A crash: the quarantine goes on.
     drop(engine);
     let engine = open(dir.path(), Durability::Process);
     install_and_serve(&engine, 8, |slot| {
-        (NewState::Own, engine.table.slot_now(slot, engine.now()))
+        (SlotSource::Local, engine.table.slot_now(slot, engine.now()))
     });
     assert!(check_all(&engine).iter().all(|it| *it == Ok(false)));
 }
@@ -326,11 +344,11 @@ async fn a_nodes_quarantine_goes_with_its_slots() {
     let (mut rows, stored) = (Vec::new(), engine.stored_rows());
     while engine
         .table
-        .export_rest(&mut export, &stored, &mut rows)
+        .export_delta(&mut export, &stored, &mut rows)
         .unwrap()
     {}
     let ids: Vec<StateId> = rows.iter().map(|(id, _)| *id).collect();
-    assert_eq!(ids, [StateId::first_of(slot)]);
+    assert_eq!(ids, [StateId::first_in_slot(slot)]);
 }
 
 #[tokio::test]
@@ -341,15 +359,15 @@ async fn slots_that_come_whole_to_a_node_that_has_lost_counts_are_served() {
     let new = open(new_dir.path(), Durability::Process);
     let comes = |slot: Slot| slot.number().is_multiple_of(2);
     let registers = Slot::all().map(|slot| {
-        let mut register = Register::of_creator(new.about.node);
+        let mut register = AcceptorState::bootstrap(new.info.node);
         if comes(slot) {
-            register = Register::of_creator(NodeId(2));
-            register.doubt(true);
+            register = AcceptorState::bootstrap(NodeId(2));
+            register.mark_data_loss(true);
         }
         (slot, register.encode())
     });
     let registers: Vec<_> = registers.collect();
-    new.store.put_registers(&registers).unwrap();
+    new.store.put_acceptor_states(&registers).unwrap();
     drop(new);
     lose_power(new_dir.path());
     let policies = policies(Durability::Process);
@@ -357,9 +375,9 @@ async fn slots_that_come_whole_to_a_node_that_has_lost_counts_are_served() {
     install_and_serve(&new, 10, |slot| {
         let taken = &taken[&slot];
         let state = if comes(slot) {
-            NewState::Rows(taken.rows.clone())
+            SlotSource::Rows(taken.rows.clone())
         } else {
-            NewState::Own
+            SlotSource::Local
         };
         (state, taken.clock)
     });
@@ -376,7 +394,7 @@ async fn a_node_alone_serves_all_slots_at_epochs_that_only_rise() {
     for start in 0..4 {
         let engine = open(dir.path(), Durability::Process);
         assert!(Slot::all().all(|slot| engine.table.is_served(slot)));
-        assert_eq!(engine.found_registers, []);
+        assert_eq!(engine.stored_acceptor_states, []);
         let counter = engine.table.position(Slot::new(3).unwrap()).epoch.counter;
         assert!(counter > before);
         before = counter;

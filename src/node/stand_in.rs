@@ -14,49 +14,53 @@ use futures_util::future::{join, join_all};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use super::edges::{Edge, Serve};
+use super::edges::{BoundListener, ServeFn};
 use super::engine::Engine;
-use super::forward::Clustered;
-use super::http::HttpEdge;
+use super::forward::Router;
+use super::http::HttpHandle;
 use super::workers::{NodeServer, runtime};
-use crate::server::Stopping;
+use crate::server::ShutdownSignal;
 use crate::telemetry::join_threads;
 
 /// How often the disk is looked at.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long connections may take to end here once the disk is well: new ones are the workers' again.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running thread; it ends when this is dropped.
 #[derive(Debug)]
-pub(super) struct StandIn {
+pub(super) struct FallbackWorker {
     /// Dropped, it ends the thread.
     stop: Option<oneshot::Sender<Infallible>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl StandIn {
+impl FallbackWorker {
     /// Starts the thread. It also looks whether the node should be asked, for all whom `http` tells.
     ///
     /// # Errors
     /// If it cannot be started.
     pub(super) fn start(
         (engine, server): (&Arc<Engine>, &NodeServer),
-        http: Option<&HttpEdge>,
-        edges: &[Edge<Clustered<Engine>>],
+        http: Option<&HttpHandle>,
+        edges: &[BoundListener<Router<Engine>>],
     ) -> std::io::Result<Self> {
         let runtime = runtime()?;
         if let Some(http) = http {
             let _inside = runtime.enter();
-            http.protocol.begin(server);
+            http.protocol.start_readiness_probe(server);
         }
         let (stop, stopped) = oneshot::channel();
-        let node_stops = server.stopping().begun();
+        let node_stops = server.shutdown_signal().triggered();
         let watch = watch(
             Arc::clone(engine),
             Arc::clone(server),
-            edges.iter().flat_map(Edge::workers).cloned().collect(),
+            edges
+                .iter()
+                .flat_map(BoundListener::workers)
+                .cloned()
+                .collect(),
         );
         let work = async move {
             // What is dropped here keeps the sockets open.
@@ -76,7 +80,7 @@ impl StandIn {
     }
 }
 
-impl Drop for StandIn {
+impl Drop for FallbackWorker {
     fn drop(&mut self) {
         drop(self.stop.take());
         join_threads(self.thread.take());
@@ -87,14 +91,14 @@ impl Drop for StandIn {
 async fn watch(
     engine: Arc<Engine>,
     server: NodeServer,
-    sockets: Vec<Serve<Clustered<Engine>>>,
+    sockets: Vec<ServeFn<Router<Engine>>>,
 ) -> Infallible {
     let committer = &engine.committer;
     // That has been told.
-    let has_failed = || engine.fence.is_closed();
+    let has_failed = || engine.fail_stop.is_tripped();
     loop {
-        while !committer.disk_is_unwell() {
-            sleep(LOOK).await;
+        while !committer.disk_is_slow() {
+            sleep(POLL_INTERVAL).await;
         }
         if !has_failed() {
             tracing::warn!(
@@ -102,21 +106,21 @@ async fn watch(
                  no replicated slots from others"
             );
         }
-        let (stop, stopping) = Stopping::of_part();
+        let (stop, stopping) = ShutdownSignal::channel();
         let serving = sockets.iter();
         let serving = serving.map(|serve| serve(Arc::clone(&server), stopping.clone()));
         let until_well = async {
-            while committer.disk_is_unwell() {
-                sleep(LOOK).await;
+            while committer.disk_is_slow() {
+                sleep(POLL_INTERVAL).await;
             }
             if !has_failed() {
                 tracing::info!(
                     "the disk has been well for 10 s: this node takes slots from others again"
                 );
             }
-            stop.send_replace(Some(DRAIN));
+            stop.send_replace(Some(DRAIN_TIMEOUT));
         };
         join(join_all(serving), until_well).await;
-        server.service().leave();
+        server.service().close_thread_connections();
     }
 }

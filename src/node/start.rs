@@ -6,30 +6,30 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::clock;
-use super::engine::{About, Counts, Engine};
+use super::engine::{Engine, EngineCounters, NodeInfo};
 use super::error::StartError;
-use super::incomplete::Held;
-use super::journal::Journal;
-use super::mend::Mending;
+use super::incomplete::HeldSlots;
+use super::journal::WalSource;
+use super::mend::Repair;
 use super::peers::ClusterIdentity;
-use super::policies::Policies;
-use super::recovered::Recovered;
-use super::replication::Replication;
+use super::policies::PolicyRegistry;
+use super::recovered::TableLoader;
+use super::replication::Replicator;
 use super::slots;
 use super::stamp;
-use super::upkeep::Upkeep;
+use super::upkeep::MaintenanceSignal;
 use crate::config::AfterPowerLoss;
 use crate::limiter::policy::PolicySet;
-use crate::limiter::table::{Capacity, Table};
-use crate::limiter::{SlotClocks, resume};
+use crate::limiter::table::{Table, TableCapacity};
+use crate::limiter::{SlotClocks, resume_slot_clock};
 use crate::routing::KeyHasher;
-use crate::storage::Identity;
+use crate::storage::NodeIdentity;
 use crate::storage::committer::Committer;
-use crate::storage::fence::Fence;
+use crate::storage::fence::FailStop;
 use crate::storage::memory::MemoryStore;
-use crate::storage::open::OpenOptions;
-use crate::storage::recovery::{Recovery, recover};
-use crate::storage::replace::RowTurn;
+use crate::storage::open::StoreOptions;
+use crate::storage::recovery::{RecoveryReport, recover};
+use crate::storage::replace::RowLock;
 use crate::storage::rocks::RocksStore;
 use crate::storage::store::Store;
 use crate::storage::watermark::BootId;
@@ -42,25 +42,25 @@ pub(crate) struct EngineOptions {
     pub(crate) data_dir: Option<PathBuf>,
     /// Make the directory if it is missing or empty.
     pub(crate) create: bool,
-    pub(crate) keys_max: u64,
-    pub(crate) bytes_max: u64,
+    pub(crate) max_keys: u64,
+    pub(crate) max_bytes: u64,
     pub(crate) sync_interval: Duration,
     /// By how much the wall clock may be wrong; `None`: no time is credited after a reboot.
     pub(crate) max_clock_error: Option<Duration>,
     pub(crate) after_power_loss: AfterPowerLoss,
-    pub(crate) in_flight_max: u32,
-    pub(crate) birth: Birth,
+    pub(crate) max_in_flight: u32,
+    pub(crate) role: NodeRole,
 }
 
 /// What the node is, and what it becomes if its directory is created now.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Birth {
+pub(crate) enum NodeRole {
     /// A limiter by itself: it serves all slots at once.
-    Alone,
+    Standalone,
     /// A node of a cluster, which it creates; what it serves is decided by its ownership.
-    Founder,
+    Bootstrap,
     /// A node of a cluster that is there already.
-    Joins {
+    Join {
         /// The id that it has told the cluster.
         node: NodeId,
         /// What it was told.
@@ -71,47 +71,50 @@ pub(crate) enum Birth {
 /// A store and who it belongs to.
 struct Opened {
     store: Arc<dyn Store>,
-    identity: Identity,
+    identity: NodeIdentity,
     boots: u64,
     slot_clocks: Arc<SlotClocks>,
 }
 
 impl Engine {
-    /// Builds an engine with `set` in force. It serves all slots at once if it is [`Birth::Alone`];
+    /// Builds an engine with `set` in force. It serves all slots at once if it is [`NodeRole::Standalone`];
     /// else none, until who owns them is worked out from [`Engine::found_registers`].
     ///
     /// # Errors
     /// [`StartError`]; nothing serves then.
     pub(crate) fn open(options: &EngineOptions, set: &PolicySet) -> Result<Arc<Self>, StartError> {
         let opened = open_store(options)?;
-        let fence = Arc::new(Fence::new());
+        let fence = Arc::new(FailStop::new());
         let stored = stamp::read(&*opened.store)?;
         let clocks = clock::start_clocks();
-        let known = resume(
+        let known = resume_slot_clock(
             stored.as_ref(),
             SlotTime::ZERO,
             &clocks,
             options.max_clock_error,
         );
         let mut table = new_table(options, &opened)?;
-        let registers = opened.store.registers()?;
-        if matches!(options.birth, Birth::Alone) && !registers.is_empty() {
-            return Err(StartError::OfCluster);
+        let registers = opened.store.acceptor_states()?;
+        if matches!(options.role, NodeRole::Standalone) && !registers.is_empty() {
+            return Err(StartError::ClusterDataDirectory);
         }
         let (recovery, newest) = replay(&opened, &table, known.read(clocks.mono))?;
-        let clock = resume(stored.as_ref(), newest, &clocks, options.max_clock_error);
-        table.start_commits_at(recovery.next_commit);
+        let clock = resume_slot_clock(stored.as_ref(), newest, &clocks, options.max_clock_error);
+        table.set_next_commit_seq(recovery.next_commit);
         let table = Arc::new(table);
         let now = clock.read(clock::mono_now());
-        let held = Held::by(opened.identity.node, &registers, &table);
+        let held = HeldSlots::by(opened.identity.node, &registers, &table);
         let incomplete = held.incomplete(&*opened.store, &recovery, options.after_power_loss)?;
-        let replication = Arc::new(Replication::new(opened.identity.node, &table.shared));
-        let journal = Journal {
+        let replication = Arc::new(Replicator::new(
+            opened.identity.node,
+            &table.replicated_slots,
+        ));
+        let journal = WalSource {
             table: Arc::clone(&table),
             clock,
             replication: Arc::clone(&replication),
         };
-        let mending = Mending {
+        let mending = Repair {
             store: &*opened.store,
             journal: &journal,
             fence: &fence,
@@ -131,66 +134,66 @@ impl Engine {
         let engine = Arc::new(Self {
             table,
             clock,
-            policies: Policies::new(KeyHasher::new(&opened.identity.key_secret)),
+            policies: PolicyRegistry::new(KeyHasher::new(&opened.identity.key_secret)),
             store: opened.store,
             committer,
-            fence,
-            upkeep: Upkeep::default(),
-            counts: Counts::default(),
-            about,
+            fail_stop: fence,
+            maintenance: MaintenanceSignal::default(),
+            counters: EngineCounters::default(),
+            info: about,
             replication,
             cluster: OnceLock::new(),
             quarantine,
             slot_clocks: opened.slot_clocks,
-            row_turn: RowTurn::default(),
-            found_registers: registers,
-            incomplete,
+            row_lock: RowLock::default(),
+            stored_acceptor_states: registers,
+            incomplete_slots: incomplete,
         });
-        engine.put_in_force(set)?;
+        engine.activate_policies(set)?;
         engine.forget_ended_quarantines()?;
-        if let Birth::Alone = options.birth {
-            engine.serve_alone();
+        if let NodeRole::Standalone = options.role {
+            engine.serve_standalone();
         }
         engine.tell_start(&recovery);
         Ok(engine)
     }
 
-    fn tell_start(&self, recovery: &Recovery) {
+    fn tell_start(&self, recovery: &RecoveryReport) {
         tracing::info!(
-            node = %self.about.node,
-            boot = self.about.boots,
+            node = %self.info.node,
+            boot = self.info.boot_counter,
             keys = self.table.counters().keys,
             rows = recovery.rows,
             records = recovery.records,
             unclean = recovery.unclean,
-            data_dir = self.about.data_dir,
+            data_dir = self.info.data_dir,
             "counts recovered"
         );
     }
 }
 
-fn about(options: &EngineOptions, opened: &Opened) -> About {
+fn about(options: &EngineOptions, opened: &Opened) -> NodeInfo {
     let data_dir = options.data_dir.as_deref();
     let data_dir = data_dir.map_or_else(|| "memory".into(), Path::to_string_lossy);
-    About {
+    NodeInfo {
         node: opened.identity.node,
         cluster: opened.identity.cluster,
         key_secret: opened.identity.key_secret,
-        founder: opened.identity.founder,
-        boots: opened.boots,
+        is_bootstrap_node: opened.identity.bootstrapped,
+        boot_counter: opened.boots,
         started: clock::mono_now(),
         data_dir: data_dir.into_owned(),
-        in_flight_max: options.in_flight_max,
-        keeps: options.data_dir.is_some(),
+        max_in_flight: options.max_in_flight,
+        persistent: options.data_dir.is_some(),
     }
 }
 
 /// A table that holds the slots that are the node's own, and nothing of them yet.
 fn new_table(options: &EngineOptions, opened: &Opened) -> Result<Table, StartError> {
-    let capacity = Capacity {
-        keys_max: options.keys_max,
-        bytes_max: options.bytes_max,
-        evicts: options.data_dir.is_some(),
+    let capacity = TableCapacity {
+        max_keys: options.max_keys,
+        max_bytes: options.max_bytes,
+        can_evict: options.data_dir.is_some(),
     };
     let clocks = Arc::clone(&opened.slot_clocks);
     let table = Table::new(capacity, 1, opened.identity.node, clocks);
@@ -203,28 +206,28 @@ fn replay(
     opened: &Opened,
     table: &Table,
     now: SlotTime,
-) -> Result<(Recovery, SlotTime), StartError> {
-    let mut sink = Recovered::new(table, &*opened.store, now);
+) -> Result<(RecoveryReport, SlotTime), StartError> {
+    let mut sink = TableLoader::new(table, &*opened.store, now);
     let recovery = recover(&*opened.store, &mut sink)?;
     Ok((recovery, sink.newest_stamp()))
 }
 
 fn open_store(options: &EngineOptions) -> Result<Opened, StartError> {
     let slot_clocks = Arc::new(SlotClocks::default());
-    let newborn = match options.birth {
-        Birth::Alone | Birth::Founder => Identity {
+    let newborn = match options.role {
+        NodeRole::Standalone | NodeRole::Bootstrap => NodeIdentity {
             node: NodeId(rand::random()),
             cluster: rand::random(),
             key_secret: rand::random(),
             slot_count: SLOT_COUNT,
-            founder: true,
+            bootstrapped: true,
         },
-        Birth::Joins { node, cluster } => Identity {
+        NodeRole::Join { node, cluster } => NodeIdentity {
             node,
             cluster: cluster.cluster,
             key_secret: cluster.key_secret,
             slot_count: cluster.slot_count,
-            founder: false,
+            bootstrapped: false,
         },
     };
     let Some(path) = &options.data_dir else {
@@ -236,18 +239,18 @@ fn open_store(options: &EngineOptions) -> Result<Opened, StartError> {
             slot_clocks,
         });
     };
-    let store = RocksStore::open(&OpenOptions {
+    let store = RocksStore::open(&StoreOptions {
         path: path.clone(),
         create: options.create,
-        newborn,
+        new_identity: newborn,
         // One that cannot be read is taken for another one than before: for a reboot.
         boot: BootId::parse(&clock::boot_id()).unwrap_or_else(|| BootId(rand::random())),
         slot_clocks: Arc::clone(&slot_clocks),
     })?;
-    if options.create && !store.found().created {
+    if options.create && !store.open_state().created {
         tracing::info!(path = %path.display(), "--create has no effect: the directory is in use already");
     }
-    let (identity, boots) = (store.identity(), store.boots().0);
+    let (identity, boots) = (store.identity(), store.boot_counter().0);
     Ok(Opened {
         store: Arc::new(store),
         identity,

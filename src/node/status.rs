@@ -3,34 +3,34 @@
 use std::sync::atomic::Ordering;
 
 use super::clock;
-use super::decide::OnCold;
+use super::decide::OnEvicted;
 use super::engine::Engine;
-use super::policy_sets::rule::FileState;
+use super::policy_sets::rule::PolicyFileState;
 use crate::limiter::policy::Durability;
-use crate::limiter::table::Seen;
-use crate::protocol::admin::{Inspected, InspectedLimit, PolicyLine, RingNode, Status};
-use crate::protocol::client::Target;
+use crate::limiter::table::KeyDetails;
+use crate::protocol::admin::{KeyInspection, LimitInspection, NodeStatus, PolicySummary, RingNode};
+use crate::protocol::client::PolicyKey;
 use crate::protocol::error::WireError;
 use crate::protocol::replicas::ReplicaLink;
-use crate::replication::{PeerView, Refusal, Refusals};
-use crate::transport::with_causes;
+use crate::replication::{AckRejection, AckRejectionCounts, ReplicaLag};
+use crate::transport::error_chain;
 
 /// Most characters that the status tells of what is wrong with the policy file.
 const FILE_ERROR_MAX: usize = 1000;
 
 impl Engine {
     /// The state of one key.
-    pub(super) fn inspect(&self, target: &Target<'_>) -> Result<Inspected, WireError> {
+    pub(super) fn inspect(&self, target: &PolicyKey<'_>) -> Result<KeyInspection, WireError> {
         let policy = self.find_policy(&target.policy)?;
-        let mut asked = self.asked(&policy, target.key, 0)?;
+        let mut asked = self.key_query(&policy, target.key, 0)?;
         let seen = loop {
             let now = self.now();
             match self.table.inspect(now, &asked) {
                 Ok(seen) => break seen,
-                Err(error) => self.recover_change(error, &mut asked, (now, OnCold::Read))?,
+                Err(error) => self.recover_change(error, &mut asked, (now, OnEvicted::Load))?,
             }
         };
-        let Seen {
+        let KeyDetails {
             at: now,
             buckets,
             reservations,
@@ -41,7 +41,7 @@ impl Engine {
             .as_slice()
             .iter()
             .zip(buckets)
-            .map(|(limit, buckets)| InspectedLimit {
+            .map(|(limit, buckets)| LimitInspection {
                 permits: limit.permits(),
                 window_ms: limit.window_ms(),
                 bucket_ms: limit.bucket_ms(),
@@ -50,7 +50,7 @@ impl Engine {
                     .map(|b| (b.start.as_ms(), b.permits))
                     .collect(),
             });
-        Ok(Inspected {
+        Ok(KeyInspection {
             slot: asked.id.slot().number(),
             now_ms: now.as_ms(),
             limits: limits.collect(),
@@ -58,17 +58,17 @@ impl Engine {
                 .iter()
                 .map(|open| (open.id.0, open.grant.cost, open.expires_at.ms_since(now)))
                 .collect(),
-            quarantine_ms: quarantine_ms.max(self.quarantine.left_ms(self.now())),
+            quarantine_ms: quarantine_ms.max(self.quarantine.remaining_ms(self.now())),
         })
     }
 
     /// The policies in force, by name.
-    pub(super) fn policy_lines(&self) -> Vec<PolicyLine> {
+    pub(super) fn policy_lines(&self) -> Vec<PolicySummary> {
         let set = self.policies.current();
         let line = |active: &std::sync::Arc<super::policies::ActivePolicy>| {
             let policy = &active.policy;
             let overrides = policy.exact.len().saturating_add(policy.prefixes.len());
-            PolicyLine {
+            PolicySummary {
                 name: active.name.clone(),
                 limits: policy
                     .limits
@@ -80,14 +80,14 @@ impl Engine {
                 durability: policy.durability.as_str().to_owned(),
                 shadow: policy.shadow,
                 overrides: u32::try_from(overrides).unwrap_or(u32::MAX),
-                carried: active.carried,
+                inline: active.is_inline,
             }
         };
         set.all().map(line).collect()
     }
 
     /// How the node is.
-    pub(crate) fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> NodeStatus {
         let table = self.table.counters();
         let set = self.policies.current();
         let of = |durability| {
@@ -98,25 +98,25 @@ impl Engine {
         let cluster = self.cluster.get();
         let forwarded = cluster.map(|cluster| cluster.forwarder.counts());
         let forwarded = forwarded.unwrap_or_default();
-        let file = cluster.map(|cluster| cluster.file_state());
+        let file = cluster.map(|cluster| cluster.policy_file_state());
         let view = cluster.map(|cluster| cluster.view()).unwrap_or_default();
-        let uptime = clock::mono_now().since(self.about.started).as_millis();
-        Status {
+        let uptime = clock::mono_now().since(self.info.started).as_millis();
+        NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            node: self.about.node.to_string(),
-            boot_counter: self.about.boots,
+            node: self.info.node.to_string(),
+            boot_counter: self.info.boot_counter,
             uptime_ms: u64::try_from(uptime).unwrap_or(u64::MAX),
             keys: table.keys,
-            keys_max: self.table.capacity().keys_max,
+            keys_max: self.table.capacity().max_keys,
             table_bytes: table.bytes,
-            table_bytes_max: self.table.capacity().bytes_max,
+            table_bytes_max: self.table.capacity().max_bytes,
             resident_bytes: clock::resident_bytes(),
             checks: table.grants.saturating_add(table.denials),
             grants: table.grants,
             denials: table.denials,
-            degraded: load(&self.counts.degraded),
-            errors: load(&self.counts.errors),
-            overloaded: load(&self.counts.overloaded),
+            degraded: load(&self.counters.degraded),
+            errors: load(&self.counters.errors),
+            overloaded: load(&self.counters.overloaded),
             evictions: table.evictions,
             commits: self.committer.commits(),
             committed: self.committer.committed(),
@@ -124,10 +124,10 @@ impl Engine {
             quarantined_keys: self
                 .table
                 .quarantined_count(self.now(), self.quarantine.longest_ms()),
-            quarantine_ms: self.quarantine.left_ms(self.now()),
+            quarantine_ms: self.quarantine.remaining_ms(self.now()),
             storage: self.storage(),
-            data_dir: self.about.data_dir.clone(),
-            connections: load(&self.counts.connections),
+            data_dir: self.info.data_dir.clone(),
+            connections: load(&self.counters.connections),
             policies: set.all().len() as u64,
             policies_max: set.max_policies() as u64,
             durability: [
@@ -135,36 +135,38 @@ impl Engine {
                 of(Durability::Process),
                 of(Durability::Fsync),
             ],
-            policy_file_differs: file == Some(FileState::Differs),
+            policy_file_differs: file == Some(PolicyFileState::Differs),
             not_owner: forwarded.not_owner,
-            sealed_out: forwarded.sealed_out,
-            peers_refused: view.refused,
+            handoff_timeouts: forwarded.owner_wait_timeouts,
+            peers_refused: view.rejected_messages,
             policy_file_error: match file {
-                Some(FileState::Broken(why)) => why.chars().take(FILE_ERROR_MAX).collect(),
-                Some(FileState::Same | FileState::Differs) | None => String::new(),
+                Some(PolicyFileState::Invalid(why)) => why.chars().take(FILE_ERROR_MAX).collect(),
+                Some(PolicyFileState::Same | PolicyFileState::Differs) | None => String::new(),
             },
-            seals: view.seals.0,
-            seal_longest_ms: u64::try_from(view.seals.1.as_millis()).unwrap_or(u64::MAX),
-            shut_out: view.shut_out.clone().unwrap_or_default(),
-            replica_links: replica_links(&self.replication.peers(), &view.nodes),
-            without_majority: self.replication.without_majority(),
+            freezes: view.freezes.0,
+            longest_freeze_ms: u64::try_from(view.freezes.1.as_millis()).unwrap_or(u64::MAX),
+            evicted_from_cluster: view.eviction_reason.clone().unwrap_or_default(),
+            replica_links: replica_links(&self.replication.replica_lags(), &view.nodes),
+            without_majority: self.replication.slots_without_quorum(),
             acknowledgements_refused: self.acknowledgements_refused(),
-            disk_is_slow: !self.fence.is_closed() && self.committer.disk_is_unwell(),
+            disk_is_slow: !self.fail_stop.is_tripped() && self.committer.disk_is_slow(),
         }
     }
 
     /// `ok`, or why nothing is granted.
     fn storage(&self) -> String {
-        match self.fence.cause() {
-            Some(cause) => with_causes(cause),
-            None if self.committer.disk_stops_grants() => "the disk hangs".to_owned(),
+        match self.fail_stop.cause() {
+            Some(cause) => error_chain(cause),
+            None if self.committer.disk_blocks_grants() => "the disk hangs".to_owned(),
             None => "ok".to_owned(),
         }
     }
 
     fn acknowledgements_refused(&self) -> Vec<(String, u64)> {
-        let refusals = self.replication.refusals();
-        let counts = Refusals::ALL.iter().map(|it| (*it, refusals.count(*it)));
+        let refusals = self.replication.rejections();
+        let counts = AckRejectionCounts::ALL
+            .iter()
+            .map(|it| (*it, refusals.count(*it)));
         let some = counts.filter(|(_, count)| *count > 0);
         some.map(|(why, count)| (reason(why).to_owned(), count))
             .collect()
@@ -172,34 +174,34 @@ impl Engine {
 }
 
 /// The links to peers, without those that have gone from the cluster for good: they stay down.
-fn replica_links(peers: &[PeerView], nodes: &[RingNode]) -> Vec<ReplicaLink> {
+fn replica_links(peers: &[ReplicaLag], nodes: &[RingNode]) -> Vec<ReplicaLink> {
     let count = |count: usize| u64::try_from(count).unwrap_or(u64::MAX);
-    let has_gone = |peer: &PeerView| {
+    let has_gone = |peer: &ReplicaLag| {
         let node = nodes.iter().find(|it| it.node == peer.node.0);
         node.is_some_and(|it| ["left", "removed"].contains(&it.state.as_str()))
     };
     let links = peers.iter().filter(|peer| !has_gone(peer));
     let links = links.map(|peer| ReplicaLink {
         node: peer.node.0,
-        linked: peer.linked,
-        owed: count(peer.owed),
+        linked: peer.connected,
+        unacked: count(peer.unacked),
         unsynced: count(peer.unsynced),
     });
     links.collect()
 }
 
 /// Why what a replica said was refused.
-const fn reason(refusal: Refusal) -> &'static str {
+const fn reason(refusal: AckRejection) -> &'static str {
     match refusal {
-        Refusal::ForeignLink => "of an earlier link",
-        Refusal::NeverSent => "of what was never sent",
-        Refusal::Backwards => "taken back",
-        Refusal::NotApplied => "synced before it was applied",
-        Refusal::NotServed => "of slots not served here",
-        Refusal::OtherEpoch => "of another epoch",
-        Refusal::Position => "of a position that cannot be",
-        Refusal::NotFed => "of slots that are not sent there",
-        Refusal::Busy => "too many learners",
+        AckRejection::StaleStream => "of an earlier link",
+        AckRejection::NeverSent => "of what was never sent",
+        AckRejection::Regressed => "taken back",
+        AckRejection::NotApplied => "synced before it was applied",
+        AckRejection::NotServed => "of slots not served here",
+        AckRejection::WrongEpoch => "of another epoch",
+        AckRejection::InvalidPosition => "of a position that cannot be",
+        AckRejection::NotSubscribed => "of slots that are not sent there",
+        AckRejection::TooManyLearners => "too many learners",
     }
 }
 
@@ -219,11 +221,11 @@ mod tests {
                 ..RingNode::default()
             })
             .collect();
-        let peers: Vec<PeerView> = (1..=5)
-            .map(|node| PeerView {
+        let peers: Vec<ReplicaLag> = (1..=5)
+            .map(|node| ReplicaLag {
                 node: NodeId(node),
-                linked: false,
-                owed: 0,
+                connected: false,
+                unacked: 0,
                 unsynced: 0,
             })
             .collect();

@@ -6,53 +6,52 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::policies::ActivePolicy;
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::{Decided, Lack, PolicyFigures, WithoutCounts};
+use crate::server::{CheckResult, DegradedCounts, DegradedReason, PolicyMetrics};
 
 /// What was counted of one policy, or of all that requests bring along, since the process began; it outlives
 /// changes of the policy.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct PolicyCounters {
     allowed: AtomicU64,
     denied: AtomicU64,
     shadow_denied: AtomicU64,
     degraded: AtomicU64,
-    /// Let through and denied without the counts, in the order of [`Lack::ALL`].
-    without_counts: [[AtomicU64; 2]; Lack::ALL.len()],
+    /// Let through and denied without the counts, in the order of [`DegradedReason::ALL`].
+    without_counts: [[AtomicU64; 2]; DegradedReason::ALL.len()],
 }
 
 /// Some checks that their tally is not told of yet.
 #[derive(Debug, Default)]
-pub(super) struct Run<'a> {
-    tally: Option<&'a Tally>,
+pub(super) struct CounterBatch<'a> {
+    tally: Option<&'a PolicyCounters>,
     allowed: u64,
     denied: u64,
     shadow_denied: u64,
     degraded: u64,
 }
 
-impl Tally {
+impl PolicyCounters {
     /// As the metrics tell it.
-    pub(super) fn figures(&self, policy: &str) -> PolicyFigures {
+    pub(super) fn figures(&self, policy: &str) -> PolicyMetrics {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        PolicyFigures {
+        PolicyMetrics {
             policy: policy.to_owned(),
             allowed: load(&self.allowed),
             denied: load(&self.denied),
             shadow_denied: load(&self.shadow_denied),
             degraded: load(&self.degraded),
-            without_counts: self
-                .without_counts
-                .each_ref()
-                .map(|[allowed, denied]| WithoutCounts {
+            degraded_by_reason: self.without_counts.each_ref().map(|[allowed, denied]| {
+                DegradedCounts {
                     allowed: load(allowed),
                     denied: load(denied),
-                }),
+                }
+            }),
         }
     }
 
     /// Counts one answer without the counts, which are not known for the lack of this.
-    pub(super) fn without_counts(&self, lack: Lack, allowed: bool) {
-        let place = Lack::ALL.iter().position(|it| *it == lack);
+    pub(super) fn without_counts(&self, lack: DegradedReason, allowed: bool) {
+        let place = DegradedReason::ALL.iter().position(|it| *it == lack);
         if let Some([let_through, denied]) = place.and_then(|at| self.without_counts.get(at)) {
             let counter = if allowed { let_through } else { denied };
             counter.fetch_add(1, Ordering::Relaxed);
@@ -65,12 +64,12 @@ impl Tally {
     }
 }
 
-impl<'a> Run<'a> {
+impl<'a> CounterBatch<'a> {
     /// Counts one check of `policy`, unless it failed.
     #[inline]
-    pub(super) fn add(&mut self, policy: &'a ActivePolicy, answer: &Decided) {
+    pub(super) fn add(&mut self, policy: &'a ActivePolicy, answer: &CheckResult) {
         // Nearly all batches have one tally: they are of one policy, or of names that requests bring along.
-        let tally = &*policy.tally;
+        let tally = &*policy.counters;
         if !self.tally.is_some_and(|of| std::ptr::eq(of, tally)) {
             self.tell();
             self.tally = Some(tally);

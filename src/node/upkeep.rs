@@ -28,7 +28,7 @@ const TICKS_PER_RELEASE: u64 = 600;
 
 /// Asks the upkeep thread for something.
 #[derive(Debug, Default)]
-pub(crate) struct Upkeep {
+pub(crate) struct MaintenanceSignal {
     wanted: Mutex<Wanted>,
     changed: Condvar,
 }
@@ -39,7 +39,7 @@ struct Wanted {
     stop: bool,
 }
 
-impl Upkeep {
+impl MaintenanceSignal {
     /// Asks for a checkpoint now, so that states can be evicted.
     pub(super) fn make_room(&self) {
         self.wanted.lock().room = true;
@@ -65,12 +65,12 @@ impl Upkeep {
 
 /// The running thread; it ends when this is dropped or stopped.
 #[derive(Debug)]
-pub(super) struct UpkeepThread {
+pub(super) struct MaintenanceThread {
     engine: Arc<Engine>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl UpkeepThread {
+impl MaintenanceThread {
     /// Starts the thread, which writes checkpoints as `config` says.
     pub(super) fn start(engine: Arc<Engine>, config: StorageConfig) -> std::io::Result<Self> {
         let of_thread = Arc::clone(&engine);
@@ -85,12 +85,12 @@ impl UpkeepThread {
 
     /// Ends the thread and waits for it.
     pub(super) fn stop(&mut self) {
-        self.engine.upkeep.stop();
+        self.engine.maintenance.stop();
         join_threads(self.thread.take());
     }
 }
 
-impl Drop for UpkeepThread {
+impl Drop for MaintenanceThread {
     fn drop(&mut self) {
         self.stop();
     }
@@ -100,7 +100,7 @@ fn run(engine: &Engine, config: &StorageConfig) {
     let ticks_per_checkpoint = config.checkpoint_interval.as_secs().max(1);
     let (mut bytes_saved, mut next_checkpoint) = (0, ticks_per_checkpoint);
     for tick in 1u64.. {
-        let wanted = engine.upkeep.wait();
+        let wanted = engine.maintenance.wait();
         if wanted.stop {
             return;
         }
@@ -110,10 +110,10 @@ fn run(engine: &Engine, config: &StorageConfig) {
         }
         // First after the first sweep: the journal may have told many shapes of states that had expired.
         if tick % TICKS_PER_RELEASE == TICKS_PER_SWEEP {
-            engine.table.release_shapes();
+            engine.table.release_unused_layouts();
         }
         engine.table.settle_pages(sweeps);
-        if !engine.about.keeps || engine.fence.is_closed() {
+        if !engine.info.persistent || engine.fail_stop.is_tripped() {
             if wanted.room {
                 std::thread::sleep(ROOM_PAUSE);
             }
@@ -125,7 +125,7 @@ fn run(engine: &Engine, config: &StorageConfig) {
         let bytes = engine.committer.bytes();
         let many_bytes = bytes.saturating_sub(bytes_saved) >= config.checkpoint_bytes;
         // Keys that were there grow as well.
-        let wants_room = wanted.room || engine.table.is_too_large();
+        let wants_room = wanted.room || engine.table.is_over_memory_limit();
         if wants_room || many_bytes || tick >= next_checkpoint {
             bytes_saved = bytes;
             next_checkpoint = tick.saturating_add(ticks_per_checkpoint);

@@ -15,16 +15,16 @@ use quinn::Endpoint;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{oneshot, watch};
 
-use super::edges::{Edge, Serve};
+use super::edges::{BoundListener, ServeFn};
 use super::engine::Engine;
 use super::error::StartError;
-use super::forward::Clustered;
+use super::forward::Router;
 use crate::server::Server;
 use crate::telemetry::join_threads;
-use crate::transport::endpoint::ServerSetup;
+use crate::transport::endpoint::ServerEndpointConfig;
 
 /// The server of a node.
-pub(super) type NodeServer = Arc<Server<Clustered<Engine>>>;
+pub(super) type NodeServer = Arc<Server<Router<Engine>>>;
 
 /// See the module. Dropped, those that do not serve end; of the others the server is to be shut down
 /// before.
@@ -47,7 +47,7 @@ struct Worker {
 struct Work {
     server: NodeServer,
     endpoint: Endpoint,
-    edges: Vec<Serve<Clustered<Engine>>>,
+    edges: Vec<ServeFn<Router<Engine>>>,
 }
 
 impl std::fmt::Debug for Work {
@@ -79,7 +79,7 @@ impl Workers {
     /// One for each core but one. That one has the network, the storage's threads and whatever else is
     /// on the machine to do. On two cores, with the clients beside it, a second worker cost a fifth of
     /// the checks over HTTP.
-    pub(super) fn count_by_default() -> usize {
+    pub(super) fn default_count() -> usize {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         cores.saturating_sub(1).max(1)
     }
@@ -114,8 +114,8 @@ impl Workers {
         &mut self,
         server: &NodeServer,
         sockets: Vec<UdpSocket>,
-        setup: &ServerSetup,
-        edges: &mut [Edge<Clustered<Engine>>],
+        setup: &ServerEndpointConfig,
+        edges: &mut [BoundListener<Router<Engine>>],
     ) -> Result<(), StartError> {
         for (worker, socket) in self.list.iter_mut().zip(sockets) {
             let endpoint = {
@@ -128,7 +128,10 @@ impl Workers {
                 begin.send(Work {
                     server: Arc::clone(server),
                     endpoint,
-                    edges: edges.iter_mut().filter_map(Edge::next_worker).collect(),
+                    edges: edges
+                        .iter_mut()
+                        .filter_map(BoundListener::next_worker)
+                        .collect(),
                 })
             }));
         }
@@ -161,9 +164,10 @@ impl Worker {
             let mut all = serving.subscribe();
             let server = &work.server;
             let edges = work.edges.into_iter();
-            let edges = join_all(edges.map(|serve| serve(Arc::clone(server), server.stopping())));
-            let (endpoint, _) = join(Arc::clone(server).run(work.endpoint), edges).await;
-            server.service().leave();
+            let edges =
+                join_all(edges.map(|serve| serve(Arc::clone(server), server.shutdown_signal())));
+            let (endpoint, _) = join(Arc::clone(server).serve_quic(work.endpoint), edges).await;
+            server.service().close_thread_connections();
             // The connections' own tasks tell the other nodes.
             tokio::task::yield_now().await;
             drop(own);

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use super::event::Event;
-use super::message::Message;
-use super::ownership::Ownership;
+use super::event::ConsensusEvent;
+use super::message::ConsensusMessage;
+use super::ownership::Consensus;
 use crate::types::NodeId;
 
 /// Every slot is where it should be, and nothing is under way.
@@ -16,18 +16,18 @@ pub(super) struct AtRest {
     pub(super) owners: BTreeSet<NodeId>,
 }
 
-impl Ownership {
+impl Consensus {
     /// Something happens: the rest is over, unless it says no more than that time has passed or that
-    /// others are there. (If a record that comes along is news, [`Ownership::reconcile`] ends it.)
-    pub(super) fn stir(&mut self, event: &Event) {
+    /// others are there. (If a record that comes along is news, [`Consensus::reconcile`] ends it.)
+    pub(super) fn stir(&mut self, event: &ConsensusEvent) {
         let is_routine = matches!(
             event,
-            Event::Tick
-                | Event::Heard { .. }
-                | Event::Received {
-                    message: Message::Digest { .. }
-                        | Message::AskHeard { .. }
-                        | Message::Heard { .. },
+            ConsensusEvent::Tick
+                | ConsensusEvent::HeardFrom { .. }
+                | ConsensusEvent::Received {
+                    message: ConsensusMessage::Digest { .. }
+                        | ConsensusMessage::PreVote { .. }
+                        | ConsensusMessage::PreVoteReply { .. },
                     ..
                 }
         );

@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::candidate::{Candidate, Next, Step, Vote};
-use super::event::{Origin, TaskId};
-use super::ledger::Ledger;
-use super::message::{Proposal, SealedSlot};
+use super::event::{DataSource, TaskId};
+use super::ledger::SlotTable;
+use super::message::{Proposal, SlotPromise};
 use super::outbox::ToInstall;
-use super::refusal::Refusal;
-use super::register::is_sound;
-use crate::types::{Configuration, Epoch, MonoTime, NodeId, Slot, SlotSet};
+use super::refusal::IgnoreReason;
+use super::register::is_well_formed;
+use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig, SlotSet};
 
 /// Why an attempt was begun.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub(super) struct Attempt {
 
 impl Attempt {
     /// T1: a new ballot, promised to this node itself first.
-    pub(super) fn begin(&mut self, ledger: &mut Ledger) {
+    pub(super) fn begin(&mut self, ledger: &mut SlotTable) {
         self.ballot = ledger.next_ballot();
         self.phase = Phase::Promising;
         for candidate in self.slots.values_mut() {
@@ -92,7 +92,12 @@ impl Attempt {
     }
 
     /// Answers to the seal; those of this node itself start the seal of the others.
-    pub(super) fn on_sealed(&mut self, ledger: &mut Ledger, from: NodeId, slots: &[SealedSlot]) {
+    pub(super) fn on_sealed(
+        &mut self,
+        ledger: &mut SlotTable,
+        from: NodeId,
+        slots: &[SlotPromise],
+    ) {
         for answer in slots {
             let slot = answer.slot;
             let Some(candidate) = self.slots.get_mut(&slot) else {
@@ -100,13 +105,13 @@ impl Attempt {
             };
             let asked = from == ledger.me || candidate.sealed.contains(&from);
             // Nothing at or above the ballot was installed when it was promised.
-            if !asked || candidate.has_answered(from) || answer.at.epoch >= self.ballot {
-                ledger.refusals.add(Refusal::Unasked);
+            if !asked || candidate.has_answered(from) || answer.position.epoch >= self.ballot {
+                ledger.refusals.record(IgnoreReason::Unsolicited);
                 continue;
             }
             // A found configuration may be chosen (T4), so it must be one.
-            if answer.accepted.is_some_and(|it| !is_sound(&it.1)) {
-                ledger.refusals.add(Refusal::Unsound);
+            if answer.accepted.is_some_and(|it| !is_well_formed(&it.1)) {
+                ledger.refusals.record(IgnoreReason::MalformedConfiguration);
                 continue;
             }
             candidate.answer(from, answer);
@@ -118,7 +123,7 @@ impl Attempt {
             }
             if from == ledger.me {
                 let took = ledger.now.since(candidate.since);
-                if self.why == Why::Move && took > ledger.settings.answer {
+                if self.why == Why::Move && took > ledger.settings.reply_timeout {
                     // An owner that is sealed takes the slot back before a disk as slow as this has it
                     // installed: better not to seal it.
                     self.end(slot, End::Failed);
@@ -141,14 +146,14 @@ impl Attempt {
     /// T1: asks those of the base's replicas that were not asked yet and can be. In a move the owner is
     /// asked first, and the others only if its answer is late or not enough: until it has stopped they take
     /// in what it grants, so that no grant is lost for want of a majority.
-    pub(super) fn seal_others(&mut self, ledger: &mut Ledger, slot: Slot) {
+    pub(super) fn seal_others(&mut self, ledger: &mut SlotTable, slot: Slot) {
         let candidate = self.slots.get_mut(&slot);
         let Some(candidate) = candidate.filter(|it| {
             it.step == Step::Sealing && it.is_answered(ledger.me, &ledger.removed) != Some(true)
         }) else {
             return;
         };
-        let (owner, patience) = (candidate.base.owner, ledger.settings.owner_first);
+        let (owner, patience) = (candidate.base.owner, ledger.settings.owner_first_timeout);
         let is_late =
             candidate.sealed.contains(&owner) && ledger.now.since(candidate.since) >= patience;
         let waits = self.why == Why::Move
@@ -169,7 +174,7 @@ impl Attempt {
     }
 
     /// What to do with a slot whose answers have changed: T4, T5, T6.
-    pub(super) fn advance(&mut self, ledger: &mut Ledger, slot: Slot) {
+    pub(super) fn advance(&mut self, ledger: &mut SlotTable, slot: Slot) {
         let Some(candidate) = self.slots.get_mut(&slot) else {
             return;
         };
@@ -190,7 +195,7 @@ impl Attempt {
                 self.propose(ledger, slot, found);
             }
             Next::Install { origin, at, clock } => {
-                let lost = origin == Origin::Lost;
+                let lost = origin == DataSource::Lost;
                 if lost && !candidate.settle_for_same(ledger.me) {
                     self.end(slot, End::Failed);
                     return;
@@ -211,7 +216,7 @@ impl Attempt {
     /// T6: the state at `(ballot, 0)`. Where this node is of the old set too, and nobody else needs
     /// to have the state first, its own acceptance (T7) is in the same write, so that neither is
     /// there without the other.
-    pub(super) fn install(&mut self, ledger: &mut Ledger, slot: Slot, origin: Origin) {
+    pub(super) fn install(&mut self, ledger: &mut SlotTable, slot: Slot, origin: DataSource) {
         let (me, ballot) = (ledger.me, self.ballot);
         let Some(candidate) = self.slots.get_mut(&slot) else {
             return;
@@ -247,7 +252,7 @@ impl Attempt {
     }
 
     /// T6: the state is installed here; now it may be elsewhere, or (T7) the configuration accepted.
-    pub(super) fn on_installed(&mut self, ledger: &mut Ledger, task: TaskId) {
+    pub(super) fn on_installed(&mut self, ledger: &mut SlotTable, task: TaskId) {
         let installing = Step::Installing { task };
         let slots = self.slots.iter().filter(|it| it.1.step == installing);
         for slot in slots.map(|it| *it.0).collect::<Vec<Slot>>() {
@@ -267,7 +272,7 @@ impl Attempt {
     }
 
     /// T7: enough of the new set have the state.
-    pub(super) fn propose_own(&mut self, ledger: &mut Ledger, slot: Slot) {
+    pub(super) fn propose_own(&mut self, ledger: &mut SlotTable, slot: Slot) {
         let Some(candidate) = self.slots.get_mut(&slot) else {
             return;
         };
@@ -287,7 +292,7 @@ impl Attempt {
     }
 
     /// Asks the base's replicas to accept.
-    fn propose(&mut self, ledger: &mut Ledger, slot: Slot, proposed: Configuration) {
+    fn propose(&mut self, ledger: &mut SlotTable, slot: Slot, proposed: SlotConfig) {
         let (me, ballot) = (ledger.me, self.ballot);
         let Some(candidate) = self.slots.get_mut(&slot) else {
             return;
@@ -310,13 +315,13 @@ impl Attempt {
     }
 
     /// Acceptances have arrived.
-    pub(super) fn on_accepted(&mut self, ledger: &mut Ledger, from: NodeId, slots: &SlotSet) {
+    pub(super) fn on_accepted(&mut self, ledger: &mut SlotTable, from: NodeId, slots: &SlotSet) {
         for slot in slots.iter() {
             let Some(candidate) = self.slots.get_mut(&slot) else {
                 continue;
             };
             let Some(version) = candidate.answered_proposal(from) else {
-                ledger.refusals.add(Refusal::Unasked);
+                ledger.refusals.record(IgnoreReason::Unsolicited);
                 continue;
             };
             candidate.accepted_by(from, version);
@@ -325,7 +330,7 @@ impl Attempt {
     }
 
     /// T4 and T8, once a configuration is chosen.
-    pub(super) fn conclude(&mut self, ledger: &mut Ledger, slot: Slot) {
+    pub(super) fn conclude(&mut self, ledger: &mut SlotTable, slot: Slot) {
         let Some(candidate) = self.slots.get(&slot) else {
             return;
         };
@@ -346,7 +351,7 @@ impl Attempt {
     }
 
     /// A pre-copy or fetch has ended.
-    pub(super) fn on_fetched(&mut self, ledger: &mut Ledger, task: TaskId, fetched: &SlotSet) {
+    pub(super) fn on_fetched(&mut self, ledger: &mut SlotTable, task: TaskId, fetched: &SlotSet) {
         if self.phase == (Phase::PreCopying { task }) {
             let failed = self.slots.keys().filter(|it| !fetched.contains(**it));
             for slot in failed.copied().collect::<Vec<Slot>>() {
@@ -362,7 +367,7 @@ impl Attempt {
         );
         for slot in mine.map(|it| *it.0).collect::<Vec<Slot>>() {
             if fetched.contains(slot) {
-                self.install(ledger, slot, Origin::Fetched);
+                self.install(ledger, slot, DataSource::Fetched);
             } else {
                 self.end(slot, End::Failed);
             }

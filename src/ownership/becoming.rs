@@ -6,11 +6,11 @@
 //! another state takes in no more commits of a lower reign (R3).
 
 use super::event::TaskId;
-use super::ledger::Ledger;
-use super::message::Message;
-use super::ownership::Ownership;
-use super::refusal::Refusal;
-use super::settings::OWED_MAX;
+use super::ledger::SlotTable;
+use super::message::ConsensusMessage;
+use super::ownership::Consensus;
+use super::refusal::IgnoreReason;
+use super::settings::MAX_PENDING_REPLIES;
 use crate::types::{Epoch, NodeId, SLOT_COUNT, Slot, SlotPosition, SlotSet};
 
 /// Slots that are becoming, of one message.
@@ -33,7 +33,7 @@ impl Pending {
     }
 }
 
-impl Ownership {
+impl Consensus {
     /// Whether a slot may be about to follow a candidate.
     pub(super) fn is_becoming(&self, slot: Slot) -> bool {
         self.becoming.iter().any(|it| it.slots.contains(slot))
@@ -43,14 +43,14 @@ impl Ownership {
     pub(super) fn on_become(&mut self, from: NodeId, ballot: Epoch, slots: &[SlotPosition]) {
         let ledger = &mut self.ledger;
         if slots.len() > usize::from(SLOT_COUNT) {
-            ledger.refusals.add(Refusal::Size);
+            ledger.refusals.record(IgnoreReason::WrongSize);
             return;
         }
         if !ledger.is_ballot_of(from, ballot) {
             return;
         }
-        if self.becoming.len() >= OWED_MAX {
-            ledger.refusals.add(Refusal::Busy);
+        if self.becoming.len() >= MAX_PENDING_REPLIES {
+            ledger.refusals.record(IgnoreReason::Busy);
             return;
         }
         let mut pending = Pending {
@@ -64,7 +64,7 @@ impl Ownership {
         };
         for it in slots {
             if pending.slots.contains(it.slot) || pending.refused.contains(it.slot) {
-                ledger.refusals.add(Refusal::Size);
+                ledger.refusals.record(IgnoreReason::WrongSize);
             } else if may_become(ledger, ballot, it) {
                 pending.slots.insert(it.slot);
                 pending.persist = ledger.promise(it.slot, ballot).or(pending.persist);
@@ -126,10 +126,10 @@ impl Ownership {
             let Some(to) = pending.to else {
                 continue;
             };
-            let answer = Message::Became {
+            let answer = ConsensusMessage::EpochAdopted {
                 ballot: pending.ballot,
                 slots: pending.became,
-                refused: pending.refused,
+                rejected: pending.refused,
             };
             ledger.out.answer(to, answer);
         }
@@ -138,8 +138,8 @@ impl Ownership {
 }
 
 /// R2: nothing higher was promised, nothing newer is chosen, and the state is all there (R5).
-fn may_become(ledger: &Ledger, ballot: Epoch, it: &SlotPosition) -> bool {
+fn may_become(ledger: &SlotTable, ballot: Epoch, it: &SlotPosition) -> bool {
     let register = ledger.register(it.slot);
     let newer = register.chosen.is_some_and(|chosen| chosen.epoch > ballot);
-    register.promised <= ballot && !newer && register.is_complete() && it.at.epoch < ballot
+    register.promised <= ballot && !newer && register.is_complete() && it.position.epoch < ballot
 }

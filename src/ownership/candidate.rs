@@ -10,10 +10,10 @@
 
 use std::collections::BTreeSet;
 
-use super::event::{Origin, TaskId};
-use super::message::SealedSlot;
+use super::event::{DataSource, TaskId};
+use super::message::SlotPromise;
 use super::register::same_nodes;
-use crate::types::{Configuration, Epoch, MonoTime, NodeId, Position, Replicas, SlotTime};
+use crate::types::{Epoch, MonoTime, NodeId, Position, Replicas, SlotConfig, SlotTime};
 
 /// How far a slot of an attempt is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub(super) enum Wanted {
 /// Who has accepted what.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Vote {
-    pub(super) proposed: Configuration,
+    pub(super) proposed: SlotConfig,
     pub(super) by: Vec<NodeId>,
 }
 
@@ -67,10 +67,10 @@ pub(super) enum Next {
     /// There are too few.
     Wait,
     /// T4.
-    Finish(Configuration),
+    Finish(SlotConfig),
     /// T5: the state is here already, or nowhere.
     Install {
-        origin: Origin,
+        origin: DataSource,
         at: Position,
         clock: SlotTime,
     },
@@ -83,13 +83,13 @@ pub(super) enum Next {
 }
 
 /// Whether the state of an answer counts.
-type Counts = fn(&SealedSlot) -> bool;
+type Counts = fn(&SlotPromise) -> bool;
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Candidate {
     /// T1: the newest configuration known to be chosen.
-    pub(super) base: Configuration,
+    pub(super) base: SlotConfig,
     wanted: Wanted,
     pub(super) step: Step,
     /// Since when it waits for an answer.
@@ -106,14 +106,14 @@ pub(super) struct Candidate {
     mute: Vec<NodeId>,
     /// Who was told to become what this node has installed.
     told: Vec<NodeId>,
-    answers: Vec<(NodeId, SealedSlot)>,
+    answers: Vec<(NodeId, SlotPromise)>,
     /// Proposals that are not answered, in the order in which they were sent: a late answer to one
     /// must not count for the next.
     asked: Vec<(NodeId, u64)>,
 }
 
 impl Candidate {
-    pub(super) fn new(base: Configuration, wanted: Wanted) -> Self {
+    pub(super) fn new(base: SlotConfig, wanted: Wanted) -> Self {
         Self {
             base,
             wanted,
@@ -142,7 +142,7 @@ impl Candidate {
     /// set stays, or is this node. (Another set needs the state at other replicas first.)
     pub(super) fn one_install_is_enough(&self) -> bool {
         let wanted = self.wanted();
-        wanted.majority() == 1 || same_nodes(&wanted, &self.base.replicas)
+        wanted.quorum() == 1 || same_nodes(&wanted, &self.base.replicas)
     }
 
     /// Nobody can become what nobody has: an empty state needs the replicas that there are. Whether
@@ -155,7 +155,7 @@ impl Candidate {
     }
 
     /// Keeps an answer to the seal.
-    pub(super) fn answer(&mut self, from: NodeId, answer: &SealedSlot) {
+    pub(super) fn answer(&mut self, from: NodeId, answer: &SlotPromise) {
         self.answers.retain(|it| it.0 != from);
         self.answers.push((from, *answer));
     }
@@ -181,8 +181,8 @@ impl Candidate {
     pub(super) fn next(&self, me: NodeId, removed: &BTreeSet<NodeId>) -> Next {
         let replicas = &self.base.replicas;
         let of_base = self.answers.iter().filter(|it| replicas.contains(it.0));
-        let of_base: Vec<&(NodeId, SealedSlot)> = of_base.collect();
-        if of_base.len() < replicas.majority() {
+        let of_base: Vec<&(NodeId, SlotPromise)> = of_base.collect();
+        if of_base.len() < replicas.quorum() {
             return Next::Wait;
         }
         if let Some(found) = self.found(&of_base) {
@@ -190,42 +190,43 @@ impl Candidate {
         }
         let is_majority = |counts: Counts| {
             let states = of_base.iter().filter(|it| counts(&it.1));
-            states.count() >= replicas.majority()
+            states.count() >= replicas.quorum()
         };
-        let counts: Counts = if is_majority(SealedSlot::is_complete) {
-            SealedSlot::is_complete
+        let counts: Counts = if is_majority(SlotPromise::is_complete) {
+            SlotPromise::is_complete
         } else {
             let may_answer = |it: &NodeId| !self.has_answered(*it) && !removed.contains(it);
             if replicas.as_slice().iter().any(may_answer) {
                 return Next::Wait;
             }
-            SealedSlot::has_state
+            SlotPromise::has_data
         };
         let states: Vec<_> = of_base.iter().filter(|it| counts(&it.1)).collect();
-        let best = states.iter().map(|it| it.1.at).max();
+        let best = states.iter().map(|it| it.1.position).max();
         let Some(best) = best.filter(|_| is_majority(counts)) else {
             // Nobody is left who may know more: start empty, denied for a window.
             let clock = of_base.iter().map(|it| it.1.clock).max();
             let clock = clock.unwrap_or(SlotTime::ZERO);
             return Next::Install {
-                origin: Origin::Lost,
+                origin: DataSource::Lost,
                 at: Position::default(),
                 clock,
             };
         };
         // T5: never a clock of a lower epoch, which may have run ahead of this one.
-        let of_epoch = states.iter().filter(|it| it.1.at.epoch == best.epoch);
+        let of_epoch = states.iter().filter(|it| it.1.position.epoch == best.epoch);
         let clock = of_epoch.map(|it| it.1.clock).max();
         let clock = clock.unwrap_or(SlotTime::ZERO);
-        let here = |it: &(NodeId, SealedSlot)| it.0 == me && counts(&it.1) && it.1.at == best;
+        let here =
+            |it: &(NodeId, SlotPromise)| it.0 == me && counts(&it.1) && it.1.position == best;
         if self.answers.iter().any(here) {
             return Next::Install {
-                origin: Origin::Own,
+                origin: DataSource::Local,
                 at: best,
                 clock,
             };
         }
-        let holder = states.iter().find(|it| it.1.at == best);
+        let holder = states.iter().find(|it| it.1.position == best);
         holder.map_or(Next::Wait, |it| Next::Fetch {
             from: it.0,
             at: best,
@@ -237,14 +238,14 @@ impl Candidate {
     pub(super) fn is_answered(&self, me: NodeId, removed: &BTreeSet<NodeId>) -> Option<bool> {
         match &self.step {
             Step::Sealing => Some(self.next(me, removed) != Next::Wait),
-            Step::Becoming { by, .. } => Some(by.len() >= self.wanted().majority()),
+            Step::Becoming { by, .. } => Some(by.len() >= self.wanted().quorum()),
             Step::Finishing(_) | Step::Accepting(_) => Some(self.chosen().is_some()),
             Step::Fetching { .. } | Step::Installing { .. } => None,
         }
     }
 
     /// T4: of the configurations behind the base that were accepted, the one of the highest ballot.
-    fn found(&self, of_base: &[&(NodeId, SealedSlot)]) -> Option<Configuration> {
+    fn found(&self, of_base: &[&(NodeId, SlotPromise)]) -> Option<SlotConfig> {
         let version = self.base.version.checked_add(1)?;
         let accepted = of_base.iter().filter_map(|it| it.1.accepted);
         let behind = accepted.filter(|it| it.1.version == version);
@@ -252,8 +253,8 @@ impl Candidate {
     }
 
     /// T7: this node's own proposal.
-    pub(super) fn own_proposal(&self, me: NodeId, ballot: Epoch) -> Option<Configuration> {
-        Some(Configuration {
+    pub(super) fn own_proposal(&self, me: NodeId, ballot: Epoch) -> Option<SlotConfig> {
+        Some(SlotConfig {
             version: self.base.version.checked_add(1)?,
             epoch: ballot,
             owner: me,
@@ -295,9 +296,9 @@ impl Candidate {
     }
 
     /// T4, T7: what is chosen by a majority of the *old* set, if anything.
-    pub(super) fn chosen(&self) -> Option<Configuration> {
+    pub(super) fn chosen(&self) -> Option<SlotConfig> {
         let vote = self.vote()?;
-        (vote.by.len() >= self.base.replicas.majority()).then_some(vote.proposed)
+        (vote.by.len() >= self.base.replicas.quorum()).then_some(vote.proposed)
     }
 
     /// Nothing more will come of what was sent to `peer` (R6).
@@ -314,7 +315,7 @@ impl Candidate {
     pub(super) fn tell(&mut self, node: NodeId) -> Option<Position> {
         let at = self.made_of?;
         let answer = self.answers.iter().find(|it| it.0 == node);
-        let may = answer.is_none_or(|it| it.1.complete && it.1.at == at);
+        let may = answer.is_none_or(|it| it.1.complete && it.1.position == at);
         if !may || self.told.contains(&node) {
             return None;
         }
@@ -340,7 +341,7 @@ impl Candidate {
                     by.contains(it)
                         || (reached(**it) && self.told.contains(it) && !refused_by.contains(it))
                 });
-                return may.count() >= wanted.majority();
+                return may.count() >= wanted.quorum();
             }
             Step::Sealing => replicas
                 .filter(|it| {
@@ -357,11 +358,11 @@ impl Candidate {
                 })
                 .count(),
         };
-        may_answer >= self.base.replicas.majority()
+        may_answer >= self.base.replicas.quorum()
     }
 
     /// T3: starts again from a newer base, with the same ballot; answers stay.
-    pub(super) fn rebase(&mut self, base: Configuration) {
+    pub(super) fn rebase(&mut self, base: SlotConfig) {
         self.base = base;
         self.step = Step::Sealing;
         self.accepts_itself = false;

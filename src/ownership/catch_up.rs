@@ -8,12 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::coordinator::{Progress, Stage};
-use super::event::{Copied, TaskId};
-use super::ledger::Ledger;
-use super::message::{Message, Refused};
+use super::coordinator::{MoveProgress, MoveStage};
+use super::event::{CaughtUpSlot, TaskId};
+use super::ledger::SlotTable;
+use super::message::{ConsensusMessage, SlotRejection};
 use super::outbox::ToInstall;
-use super::ownership::Ownership;
+use super::ownership::Consensus;
 use crate::types::{Epoch, MonoTime, NodeId, SLOT_COUNT, Slot, SlotSet};
 
 /// A copy under way.
@@ -66,12 +66,12 @@ impl CatchUps {
         self.copying.is_empty() && self.installing.is_empty()
     }
 
-    pub(super) fn progress(&self, me: NodeId) -> impl Iterator<Item = Progress> {
-        self.copying.values().map(move |it| Progress {
+    pub(super) fn progress(&self, me: NodeId) -> impl Iterator<Item = MoveProgress> {
+        self.copying.values().map(move |it| MoveProgress {
             from: it.from,
             to: me,
             slots: it.slots.len(),
-            step: Stage::CatchUp,
+            stage: MoveStage::CatchUp,
         })
     }
 
@@ -86,7 +86,7 @@ impl CatchUps {
     }
 
     /// A register has changed: a copy of an older reign is of no use.
-    pub(super) fn obey(&mut self, ledger: &Ledger, slot: Slot) {
+    pub(super) fn obey(&mut self, ledger: &SlotTable, slot: Slot) {
         let chosen = ledger.chosen(slot).map(|it| it.epoch);
         self.abandon(slot, |epoch| Some(epoch) != chosen);
     }
@@ -117,13 +117,13 @@ impl CatchUps {
         }
     }
 
-    fn failed(&mut self, ledger: &mut Ledger, slot: Slot) {
+    fn failed(&mut self, ledger: &mut SlotTable, slot: Slot) {
         let Some(wait) = self.waits.get_mut(slot.index()) else {
             return;
         };
         wait.failures = wait.failures.saturating_add(1);
-        let after = ledger.settings.retry_after(wait.failures);
-        let after = ledger.jitter.stretch(after);
+        let after = ledger.settings.backoff(wait.failures);
+        let after = ledger.jitter.add_to(after);
         wait.not_before = ledger.now.plus(after);
         ledger.out.wake(wait.not_before);
     }
@@ -140,11 +140,11 @@ impl CatchUps {
     }
 
     /// Whether the owner of a slot is to be told that this node is deaf to it, and now.
-    fn is_deaf_for_long(&mut self, ledger: &Ledger, slot: Slot) -> bool {
+    fn is_deaf_for_long(&mut self, ledger: &SlotTable, slot: Slot) -> bool {
         let Some(wait) = self.waits.get_mut(slot.index()) else {
             return false;
         };
-        let next = ledger.now.plus(ledger.settings.deaf);
+        let next = ledger.now.plus(ledger.settings.preempted_timeout);
         let due = *wait.deaf_at.get_or_insert(next) <= ledger.now;
         if due {
             wait.deaf_at = Some(next);
@@ -153,7 +153,7 @@ impl CatchUps {
     }
 }
 
-impl Ownership {
+impl Consensus {
     /// Slots that do not follow `owner` any more. One that was taken over may go on committing for a while:
     /// what follows the new owner, or is copied from it, lacks nothing of that.
     pub(super) fn on_behind(&mut self, owner: NodeId, slots: &SlotSet) {
@@ -168,14 +168,14 @@ impl Ownership {
     }
 
     /// Copies have come: those that still count are installed.
-    pub(super) fn on_caught_up(&mut self, task: TaskId, slots: &[Copied]) {
+    pub(super) fn on_caught_up(&mut self, task: TaskId, slots: &[CaughtUpSlot]) {
         let Some(copying) = self.catch_ups.copying.remove(&task) else {
             return;
         };
         for (slot, epoch) in copying.slots {
             self.catch_ups.busy.remove(slot);
             let copied = slots.iter().find(|it| it.slot == slot);
-            let copied = copied.filter(|it| it.at.epoch == epoch);
+            let copied = copied.filter(|it| it.position.epoch == epoch);
             let Some(copied) = copied.filter(|_| !copying.spoiled.contains(slot)) else {
                 self.catch_ups.failed(&mut self.ledger, slot);
                 continue;
@@ -189,8 +189,8 @@ impl Ownership {
                 epoch,
                 ToInstall {
                     slot,
-                    origin: copied.origin,
-                    n: copied.at.n,
+                    origin: copied.source,
+                    n: copied.position.index,
                     clock: copied.clock,
                     vouched: None,
                 },
@@ -247,14 +247,14 @@ impl Ownership {
     /// time.
     pub(super) fn begin_catch_ups(&mut self) {
         let mut due: BTreeMap<NodeId, [Vec<(Slot, Epoch)>; 2]> = BTreeMap::new();
-        let mut deaf: BTreeMap<(NodeId, Epoch), Vec<Refused>> = BTreeMap::new();
+        let mut deaf: BTreeMap<(NodeId, Epoch), Vec<SlotRejection>> = BTreeMap::new();
         for slot in self.ledger.held.clone().iter() {
             let Some((owner, epoch)) = self.lacks(slot) else {
                 continue;
             };
             let register = self.ledger.register(slot);
             if register.promised > epoch {
-                let refused = Refused {
+                let refused = SlotRejection {
                     slot,
                     promised: register.promised,
                     chosen: register.chosen,
@@ -293,10 +293,10 @@ impl Ownership {
         let catch_ups = &mut self.catch_ups;
         let running: BTreeSet<NodeId> = catch_ups.copying.values().map(|it| it.from).collect();
         let settings = &self.ledger.settings;
-        if running.contains(&owner) || running.len() >= settings.catch_ups_max {
+        if running.contains(&owner) || running.len() >= settings.max_concurrent_catch_ups {
             return;
         }
-        let slots: Vec<(Slot, Epoch)> = slots.take(settings.catch_up_slots_max).collect();
+        let slots: Vec<(Slot, Epoch)> = slots.take(settings.max_catch_up_slots).collect();
         if slots.is_empty() {
             return;
         }
@@ -314,12 +314,12 @@ impl Ownership {
 
     /// Tells owners that this node has promised more than their reigns, as a refused seal would: only
     /// a new reign of theirs will be heard here (liveness).
-    fn tell_deaf(&mut self, deaf: BTreeMap<(NodeId, Epoch), Vec<Refused>>) {
+    fn tell_deaf(&mut self, deaf: BTreeMap<(NodeId, Epoch), Vec<SlotRejection>>) {
         for ((owner, ballot), refused) in deaf {
-            let message = Message::Sealed {
+            let message = ConsensusMessage::Promise {
                 ballot,
                 slots: Vec::new(),
-                refused,
+                rejected: refused,
             };
             self.ledger.out.answer(owner, message);
         }

@@ -7,20 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::attempt::{Attempt, End, Phase, Why};
 use super::candidate::{Candidate, Step, Wanted};
 use super::event::TaskId;
-use super::ledger::Ledger;
-use super::message::Message;
-use super::refusal::Refusal;
+use super::ledger::SlotTable;
+use super::message::ConsensusMessage;
+use super::refusal::IgnoreReason;
 use crate::types::{Epoch, NodeId, Slot, SlotSet};
 
 /// How far a batch is, by its slowest slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Stage {
+pub(crate) enum MoveStage {
     /// A replica copies the state while its owner goes on serving; no owner changes.
     CatchUp,
     /// The state is copied while its owner goes on serving.
     PreCopy,
     /// T1, T2.
-    Seal,
+    Prepare,
     /// T4.
     Finish,
     /// T5.
@@ -28,14 +28,14 @@ pub(crate) enum Stage {
     /// T6.
     Install,
     /// T6, at others.
-    Become,
+    AdoptEpoch,
     /// T7.
     Accept,
 }
 
 /// A batch of slots on its way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct MoveProgress {
     /// Whose they were, or are.
     pub(crate) from: NodeId,
     /// Whose they become, or who gets a copy; this node.
@@ -43,7 +43,7 @@ pub(crate) struct Progress {
     /// How many are not done.
     pub(crate) slots: usize,
     /// How far.
-    pub(crate) step: Stage,
+    pub(crate) stage: MoveStage,
 }
 
 /// See the module.
@@ -92,7 +92,7 @@ impl Coordinator {
     }
 
     /// Runs the procedure on slots of this node itself, whose replicas stay.
-    pub(super) fn take_back(&mut self, ledger: &mut Ledger, slots: &[Slot]) {
+    pub(super) fn take_back(&mut self, ledger: &mut SlotTable, slots: &[Slot]) {
         let slots: Vec<_> = slots.iter().map(|slot| (*slot, Wanted::Same)).collect();
         self.run(ledger, (ledger.me, Why::TakeBack), &slots);
     }
@@ -100,7 +100,7 @@ impl Coordinator {
     /// Runs the procedure on slots of which nothing need be copied first.
     pub(super) fn run(
         &mut self,
-        ledger: &mut Ledger,
+        ledger: &mut SlotTable,
         (from, why): (NodeId, Why),
         slots: &[(Slot, Wanted)],
     ) {
@@ -114,7 +114,7 @@ impl Coordinator {
     /// Moves slots from `from` to this node, with a pre-copy first.
     pub(super) fn start_move(
         &mut self,
-        ledger: &mut Ledger,
+        ledger: &mut SlotTable,
         from: NodeId,
         slots: &[(Slot, Wanted)],
     ) {
@@ -129,7 +129,7 @@ impl Coordinator {
 
     fn attempt(
         &mut self,
-        ledger: &Ledger,
+        ledger: &SlotTable,
         (from, why): (NodeId, Why),
         slots: &[(Slot, Wanted)],
     ) -> Attempt {
@@ -143,13 +143,13 @@ impl Coordinator {
             }
         }
         let settings = &ledger.settings;
-        let transmission = settings.transmission(candidates.len());
+        let transmission = settings.transmission_allowance(candidates.len());
         Attempt {
             ballot: Epoch::ZERO,
             from,
             why,
             phase: Phase::Promising,
-            patience: settings.answer.saturating_add(transmission),
+            patience: settings.reply_timeout.saturating_add(transmission),
             slots: candidates,
             waits_since: None,
             ended: Vec::new(),
@@ -164,7 +164,7 @@ impl Coordinator {
     }
 
     /// A slot's register has changed.
-    pub(super) fn reconcile(&mut self, ledger: &mut Ledger, slot: Slot) {
+    pub(super) fn reconcile(&mut self, ledger: &mut SlotTable, slot: Slot) {
         if self.busy.contains(slot) {
             for attempt in &mut self.attempts {
                 attempt.reconcile(ledger, slot);
@@ -186,54 +186,59 @@ impl Coordinator {
     }
 
     /// An answer, of another node or this one.
-    pub(super) fn on_answer(&mut self, ledger: &mut Ledger, from: NodeId, message: &Message) {
+    pub(super) fn on_answer(
+        &mut self,
+        ledger: &mut SlotTable,
+        from: NodeId,
+        message: &ConsensusMessage,
+    ) {
         match message {
-            Message::Sealed {
+            ConsensusMessage::Promise {
                 ballot,
                 slots,
-                refused,
+                rejected: refused,
             } => {
                 if let Some(attempt) = self.answered(ledger, from, *ballot) {
                     attempt.on_seal_refused(ledger, refused);
                     attempt.on_sealed(ledger, from, slots);
                 }
             }
-            Message::Accepted {
+            ConsensusMessage::Accepted {
                 ballot,
                 slots,
-                refused,
+                rejected: refused,
             } => {
                 if let Some(attempt) = self.answered(ledger, from, *ballot) {
                     attempt.on_accept_refused(ledger, from, refused);
                     attempt.on_accepted(ledger, from, slots);
                 }
             }
-            Message::Seal { .. }
-            | Message::Accept { .. }
-            | Message::Digest { .. }
-            | Message::Chosen { .. }
-            | Message::Become { .. }
-            | Message::Became { .. }
-            | Message::AskHeard { .. }
-            | Message::Heard { .. } => {}
+            ConsensusMessage::Prepare { .. }
+            | ConsensusMessage::Accept { .. }
+            | ConsensusMessage::Digest { .. }
+            | ConsensusMessage::Chosen { .. }
+            | ConsensusMessage::AdoptEpoch { .. }
+            | ConsensusMessage::EpochAdopted { .. }
+            | ConsensusMessage::PreVote { .. }
+            | ConsensusMessage::PreVoteReply { .. } => {}
         }
     }
 
     /// The attempt that an answer is for, if it runs still.
     fn answered(
         &mut self,
-        ledger: &mut Ledger,
+        ledger: &mut SlotTable,
         from: NodeId,
         ballot: Epoch,
     ) -> Option<&mut Attempt> {
         if ballot.node != ledger.me {
-            ledger.refusals.add(Refusal::ForeignBallot);
+            ledger.refusals.record(IgnoreReason::ForeignBallot);
             return None;
         }
         let attempt = self.attempts.iter_mut().find(|it| it.ballot == ballot);
         // Two answers of three are enough, and the third comes when the attempt has ended.
         if attempt.is_none() && from != ledger.me && !ledger.has_made(ballot) {
-            ledger.refusals.add(Refusal::Unasked);
+            ledger.refusals.record(IgnoreReason::Unsolicited);
         }
         attempt
     }
@@ -241,7 +246,7 @@ impl Coordinator {
     /// Answers to being told to become. Returns those slots that no attempt knows.
     pub(super) fn on_became(
         &mut self,
-        ledger: &mut Ledger,
+        ledger: &mut SlotTable,
         from: NodeId,
         (ballot, slots, refused): (Epoch, &SlotSet, &SlotSet),
     ) -> SlotSet {
@@ -253,32 +258,32 @@ impl Coordinator {
         slots
     }
 
-    pub(super) fn on_fetched(&mut self, ledger: &mut Ledger, task: TaskId, slots: &SlotSet) {
+    pub(super) fn on_fetched(&mut self, ledger: &mut SlotTable, task: TaskId, slots: &SlotSet) {
         for attempt in &mut self.attempts {
             attempt.on_fetched(ledger, task, slots);
         }
     }
 
-    pub(super) fn on_installed(&mut self, ledger: &mut Ledger, task: TaskId) {
+    pub(super) fn on_installed(&mut self, ledger: &mut SlotTable, task: TaskId) {
         for attempt in &mut self.attempts {
             attempt.on_installed(ledger, task);
         }
     }
 
-    pub(super) fn on_connected(&mut self, ledger: &mut Ledger) {
+    pub(super) fn on_connected(&mut self, ledger: &mut SlotTable) {
         for attempt in &mut self.attempts {
             attempt.on_connected(ledger);
         }
     }
 
-    pub(super) fn on_lost(&mut self, ledger: &mut Ledger, peer: NodeId) {
+    pub(super) fn on_lost(&mut self, ledger: &mut SlotTable, peer: NodeId) {
         for attempt in &mut self.attempts {
             attempt.on_lost(ledger, peer);
         }
     }
 
     /// These were taken out for good: what waited for their answers goes on at once.
-    pub(super) fn on_removed(&mut self, ledger: &mut Ledger, nodes: BTreeSet<NodeId>) {
+    pub(super) fn on_removed(&mut self, ledger: &mut SlotTable, nodes: BTreeSet<NodeId>) {
         if ledger.removed == nodes {
             return;
         }
@@ -288,37 +293,37 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn on_tick(&mut self, ledger: &mut Ledger) {
+    pub(super) fn on_tick(&mut self, ledger: &mut SlotTable) {
         for attempt in &mut self.attempts {
             attempt.on_tick(ledger);
         }
     }
 
-    pub(super) fn progress(&self, me: NodeId) -> Vec<Progress> {
+    pub(super) fn progress(&self, me: NodeId) -> Vec<MoveProgress> {
         let running = self.attempts.iter().filter(|it| !it.slots.is_empty());
-        let progress = running.map(|it| Progress {
+        let progress = running.map(|it| MoveProgress {
             from: it.from,
             to: me,
             slots: it.slots.len(),
-            step: stage(it),
+            stage: stage(it),
         });
         progress.collect()
     }
 }
 
-fn stage(attempt: &Attempt) -> Stage {
+fn stage(attempt: &Attempt) -> MoveStage {
     match attempt.phase {
-        Phase::PreCopying { .. } => return Stage::PreCopy,
-        Phase::Promising => return Stage::Seal,
+        Phase::PreCopying { .. } => return MoveStage::PreCopy,
+        Phase::Promising => return MoveStage::Prepare,
         Phase::Running => {}
     }
     let stages = attempt.slots.values().map(|it| match it.step {
-        Step::Sealing => Stage::Seal,
-        Step::Finishing(_) => Stage::Finish,
-        Step::Fetching { .. } => Stage::Fetch,
-        Step::Installing { .. } => Stage::Install,
-        Step::Becoming { .. } => Stage::Become,
-        Step::Accepting(_) => Stage::Accept,
+        Step::Sealing => MoveStage::Prepare,
+        Step::Finishing(_) => MoveStage::Finish,
+        Step::Fetching { .. } => MoveStage::Fetch,
+        Step::Installing { .. } => MoveStage::Install,
+        Step::Becoming { .. } => MoveStage::AdoptEpoch,
+        Step::Accepting(_) => MoveStage::Accept,
     });
-    stages.min().unwrap_or(Stage::Accept)
+    stages.min().unwrap_or(MoveStage::Accept)
 }

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use super::message::Message;
-use super::register::Register;
+use super::message::ConsensusMessage;
+use super::register::AcceptorState;
 use crate::types::{
-    Configuration, Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotPosition, SlotRecord,
+    Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotRecord,
     SlotSet, SlotTime,
 };
 
@@ -23,10 +23,10 @@ pub(crate) struct TaskId(pub(crate) u64);
     clippy::large_enum_variant,
     reason = "few at a time, each consumed at once"
 )]
-pub(crate) enum Event {
+pub(crate) enum ConsensusEvent {
     /// The process has started and recovered: run the procedure on its own slots (O5).
     Start,
-    /// Time has passed; sent at least every 100 ms, and when [`Effect::WakeAt`] asked for it.
+    /// Time has passed; sent at least every 100 ms, and when [`ConsensusEffect::WakeAt`] asked for it.
     Tick,
     /// A connection to `peer` works in both directions; messages sent before are gone (R6).
     Connected {
@@ -34,7 +34,7 @@ pub(crate) enum Event {
         peer: NodeId,
     },
     /// The connection to `peer` is lost, and with it all messages on their way.
-    Lost {
+    Disconnected {
         /// Who.
         peer: NodeId,
     },
@@ -43,10 +43,10 @@ pub(crate) enum Event {
         /// Who sent it.
         from: NodeId,
         /// What it says.
-        message: Message,
+        message: ConsensusMessage,
     },
     /// The members or their weights have changed: who should hold each slot now.
-    Retargeted {
+    TargetsChanged {
         /// Of each slot, in order, who should hold it; the first should own it.
         targets: Vec<Replicas>,
         /// Nodes that can be talked to now, this one included; none if it is to take no slots from others.
@@ -54,16 +54,16 @@ pub(crate) enum Event {
     },
     /// These nodes, and no others, an operator has taken out for good: nobody waits for what they may
     /// know.
-    Removed {
+    NodesRemoved {
         /// Who.
         nodes: BTreeSet<NodeId>,
     },
-    /// [`Effect::Persist`] is synced.
+    /// [`ConsensusEffect::Persist`] is synced.
     Persisted {
         /// Which.
         task: TaskId,
     },
-    /// [`Effect::Freeze`] is done: nothing is granted in these slots any more, and all that was is
+    /// [`ConsensusEffect::Freeze`] is done: nothing is granted in these slots any more, and all that was is
     /// in their state, committed and synced.
     Frozen {
         /// Which.
@@ -71,35 +71,35 @@ pub(crate) enum Event {
         /// Of each slot of the effect how far its state is.
         slots: Vec<SlotPosition>,
     },
-    /// [`Effect::Fetch`] has ended.
+    /// [`ConsensusEffect::Fetch`] has ended.
     Fetched {
         /// Which.
         task: TaskId,
         /// The slots whose state is here, whole and as its digest says. All others failed.
         slots: SlotSet,
     },
-    /// [`Effect::Install`] is synced.
+    /// [`ConsensusEffect::Install`] is synced.
     Installed {
         /// Which.
         task: TaskId,
     },
     /// What a node commits of these slots does not reach their state here: a commit was missing, or could
     /// not be taken in. Also told when the link from it is made anew.
-    Behind {
+    FellBehind {
         /// Whose commits. Another may own the slots by now.
         owner: NodeId,
         /// Which slots.
         slots: SlotSet,
     },
-    /// [`Effect::CatchUp`] has ended.
+    /// [`ConsensusEffect::CatchUp`] has ended.
     CaughtUp {
         /// Which.
         task: TaskId,
         /// The slots whose state is here, whole. All others failed.
-        slots: Vec<Copied>,
+        slots: Vec<CaughtUpSlot>,
     },
-    /// [`Effect::Become`] is synced.
-    Became {
+    /// [`ConsensusEffect::AdoptEpoch`] is synced.
+    EpochAdopted {
         /// Which.
         task: TaskId,
         /// The slots whose state was exactly as told. All others are as they were.
@@ -121,21 +121,21 @@ pub(crate) enum Event {
         slots: SlotSet,
     },
     /// A replica takes no commits of this owner's reign any more: it has promised these.
-    Deaf {
+    StaleEpoch {
         /// Who.
         peer: NodeId,
         /// Each slot and what was promised.
         slots: Vec<(Slot, Epoch)>,
     },
     /// These nodes were heard of directly since this was said last.
-    Heard {
+    HeardFrom {
         /// Who.
         peers: Vec<NodeId>,
     },
     /// The operator vouches that `gone` is gone for good: slots of which all replicas are, this
     /// node perhaps excepted, start empty, in quarantine, at this node. Only one node is told, and the
     /// same one again if need be.
-    Vouched {
+    ForceRecover {
         /// Who is gone.
         gone: NodeId,
     },
@@ -143,9 +143,9 @@ pub(crate) enum Event {
 
 /// Where the state comes from that is installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum DataSource {
     /// The node's own frozen state.
-    Own,
+    Local,
     /// What was fetched.
     Fetched,
     /// Nobody has it any more: empty, and denied for one window.
@@ -158,25 +158,25 @@ pub(crate) enum Origin {
     clippy::large_enum_variant,
     reason = "few at a time, each consumed at once"
 )]
-pub(crate) enum Effect {
+pub(crate) enum ConsensusEffect {
     /// Send a message if there is a connection; else drop it.
     Send {
         /// To whom; never this node itself.
         to: NodeId,
         /// What.
-        message: Message,
+        message: ConsensusMessage,
     },
-    /// Write these registers and sync; [`Event::Persisted`] follows. Registers of one slot reach the
-    /// disk in the order of the effects, those of [`Effect::Install`] included: each holds all that
+    /// Write these registers and sync; [`ConsensusEvent::Persisted`] follows. Registers of one slot reach the
+    /// disk in the order of the effects, those of [`ConsensusEffect::Install`] included: each holds all that
     /// the ones before it hold, and an older one on top of a newer would take a promise back.
     Persist {
         /// Names it.
         task: TaskId,
         /// The whole register of each slot.
-        registers: Vec<(Slot, Register)>,
+        states: Vec<(Slot, AcceptorState)>,
     },
     /// Stop granting in these slots at once. Then commit and sync what was granted, and report
-    /// [`Event::Frozen`]. Checks of these slots wait a while for a new owner. A slot that is not
+    /// [`ConsensusEvent::Frozen`]. Checks of these slots wait a while for a new owner. A slot that is not
     /// served is just reported.
     Freeze {
         /// Names it.
@@ -185,7 +185,7 @@ pub(crate) enum Effect {
         slots: SlotSet,
     },
     /// Copy the state of these slots from `from`, which goes on serving them; what it changes
-    /// meanwhile comes with the `Fetch` that has the same slots. [`Event::Fetched`] follows, and is
+    /// meanwhile comes with the `Fetch` that has the same slots. [`ConsensusEvent::Fetched`] follows, and is
     /// not the end of it. The copy is kept beside what the node holds of the slots and replaces
     /// nothing: that may be the only state of a configuration whose fate is not known yet.
     PreCopy {
@@ -197,7 +197,7 @@ pub(crate) enum Effect {
         slots: SlotSet,
     },
     /// Fetch the frozen state of these slots, as far as no pre-copy has it, and check it against
-    /// the holder's digest; [`Event::Fetched`] follows.
+    /// the holder's digest; [`ConsensusEvent::Fetched`] follows.
     Fetch {
         /// Names it.
         task: TaskId,
@@ -209,19 +209,19 @@ pub(crate) enum Effect {
         slots: Vec<(Slot, Position)>,
     },
     /// Make these states the node's own, whole, at `(epoch, n)`, replacing what it held of the slot
-    /// (R2); write them with their registers, all or nothing, and sync; [`Event::Installed`] follows.
+    /// (R2); write them with their registers, all or nothing, and sync; [`ConsensusEvent::SlotInstall`] follows.
     Install {
         /// Names it.
         task: TaskId,
         /// The new epoch.
         epoch: Epoch,
         /// What to install.
-        slots: Vec<Installed>,
+        slots: Vec<SlotInstall>,
     },
     /// R2, for a replica or learner that lacks what the owner has: copy the state of these slots from
-    /// `from`, which goes on serving them at these epochs; [`Event::CaughtUp`] follows. The copy is
-    /// kept beside what the node holds, until [`Effect::Install`]. What the owner commits meanwhile is
-    /// kept too, and taken in at [`Effect::Follow`].
+    /// `from`, which goes on serving them at these epochs; [`ConsensusEvent::CaughtUp`] follows. The copy is
+    /// kept beside what the node holds, until [`ConsensusEffect::Install`]. What the owner commits meanwhile is
+    /// kept too, and taken in at [`ConsensusEffect::Follow`].
     CatchUp {
         /// Names it.
         task: TaskId,
@@ -231,9 +231,9 @@ pub(crate) enum Effect {
         slots: Vec<(Slot, Epoch)>,
     },
     /// R2, for a replica that has exactly what the candidate has: where the state is at the position
-    /// told, write and sync that it is now at `(epoch, 0)`; [`Event::Became`] follows. Where commits of
+    /// told, write and sync that it is now at `(epoch, 0)`; [`ConsensusEvent::EpochAdopted`] follows. Where commits of
     /// that reign are still on their way here it waits for them, a little.
-    Become {
+    AdoptEpoch {
         /// Names it.
         task: TaskId,
         /// The new epoch.
@@ -250,7 +250,7 @@ pub(crate) enum Effect {
     /// committed to its replicas. Their state is installed.
     Serve {
         /// Which slots.
-        slots: Vec<(Slot, Configuration)>,
+        slots: Vec<(Slot, SlotConfig)>,
     },
     /// R8: these slots are another node's; their state may go. Their registers stay.
     Drop {
@@ -262,34 +262,34 @@ pub(crate) enum Effect {
         /// Newer than what was announced before for their slots.
         records: Vec<SlotRecord>,
     },
-    /// Send [`Event::Tick`] at this time, if none comes before.
+    /// Send [`ConsensusEvent::Tick`] at this time, if none comes before.
     WakeAt(MonoTime),
 }
 
-/// One slot's part of [`Effect::Install`].
+/// One slot's part of [`ConsensusEffect::Install`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Installed {
+pub(crate) struct SlotInstall {
     /// Which slot.
     pub(crate) slot: Slot,
     /// Where its state comes from.
-    pub(crate) origin: Origin,
+    pub(crate) source: DataSource,
     /// The commits of the epoch that are part of it: none where a candidate installs.
     pub(crate) n: u64,
     /// What the slot clock shows when it is served first: the highest that the state has seen (T5).
     pub(crate) clock: SlotTime,
     /// The register to write with it.
-    pub(crate) register: Register,
+    pub(crate) acceptor_state: AcceptorState,
 }
 
-/// One slot's part of [`Event::CaughtUp`].
+/// One slot's part of [`ConsensusEvent::CaughtUp`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Copied {
+pub(crate) struct CaughtUpSlot {
     /// Which slot.
     pub(crate) slot: Slot,
-    /// [`Origin::Own`] where the node had it all already, else [`Origin::Fetched`].
-    pub(crate) origin: Origin,
+    /// [`DataSource::Local`] where the node had it all already, else [`DataSource::Fetched`].
+    pub(crate) source: DataSource,
     /// How far it is.
-    pub(crate) at: Position,
+    pub(crate) position: Position,
     /// The highest slot time that it has seen.
     pub(crate) clock: SlotTime,
 }

@@ -4,7 +4,7 @@
 //! newer is chosen, a commit was missed, or the connection to its owner is lost (R6). Nothing of it is
 //! durable: after a start nothing follows.
 
-use super::ledger::Ledger;
+use super::ledger::SlotTable;
 use crate::types::{Epoch, NodeId, SLOT_COUNT, Slot};
 
 /// See the module.
@@ -26,13 +26,13 @@ impl Following {
     }
 
     /// Whether the commits of the present owner are taken in.
-    pub(super) fn is_current(&self, ledger: &Ledger, slot: Slot) -> bool {
+    pub(super) fn is_current(&self, ledger: &SlotTable, slot: Slot) -> bool {
         let epoch = self.epoch(slot);
         epoch.is_some() && epoch == ledger.chosen(slot).map(|it| it.epoch)
     }
 
     /// Whole at `epoch`, and from now on taking in its commits.
-    pub(super) fn follow(&mut self, ledger: &mut Ledger, slot: Slot, epoch: Epoch) {
+    pub(super) fn follow(&mut self, ledger: &mut SlotTable, slot: Slot, epoch: Epoch) {
         if let Some(followed) = self.epochs.get_mut(slot.index()) {
             *followed = Some(epoch);
             ledger.out.follow(slot, epoch);
@@ -46,7 +46,7 @@ impl Following {
     }
 
     /// A register has changed: what is below its promise or older than what is chosen is over.
-    pub(super) fn obey(&mut self, ledger: &Ledger, slot: Slot) {
+    pub(super) fn obey(&mut self, ledger: &SlotTable, slot: Slot) {
         let register = ledger.register(slot);
         let chosen = register.chosen.map_or(Epoch::ZERO, |it| it.epoch);
         let newest = register.promised.max(chosen);

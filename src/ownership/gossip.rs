@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::ledger::Ledger;
-use super::message::Message;
-use super::refusal::Refusal;
-use super::register::Register;
+use super::ledger::SlotTable;
+use super::message::ConsensusMessage;
+use super::refusal::IgnoreReason;
+use super::register::AcceptorState;
 use crate::types::{MonoTime, NodeId, SLOT_COUNT, Slot, SlotRecord};
 
 /// Slots under one hash.
@@ -31,11 +31,11 @@ pub(super) struct Gossip {
 
 impl Gossip {
     /// Tells the next peer in turn, if it is time.
-    pub(super) fn on_tick(&mut self, ledger: &mut Ledger) {
+    pub(super) fn on_tick(&mut self, ledger: &mut SlotTable) {
         if ledger.now < self.next_at {
             return;
         }
-        self.next_at = ledger.now.plus(ledger.settings.digest);
+        self.next_at = ledger.now.plus(ledger.settings.digest_interval);
         let after = |it: &&NodeId| self.last.is_none_or(|last| **it > last);
         let next = ledger.peers.iter().find(after);
         let Some(&peer) = next.or_else(|| ledger.peers.first()) else {
@@ -47,9 +47,9 @@ impl Gossip {
 
     /// Answers a digest with the records of all groups that differ. Not while earlier ones may be on their
     /// way: told again each second, they would hold up all that comes after them.
-    pub(super) fn on_digest(&mut self, ledger: &mut Ledger, from: NodeId, groups: &[u64]) {
+    pub(super) fn on_digest(&mut self, ledger: &mut SlotTable, from: NodeId, groups: &[u64]) {
         if groups.len() != GROUPS {
-            ledger.refusals.add(Refusal::Size);
+            ledger.refusals.record(IgnoreReason::WrongSize);
             return;
         }
         let until = self.on_their_way.get(&from);
@@ -96,7 +96,7 @@ impl Digest {
     }
 
     /// Of each group of slots, in order, its hash.
-    pub(super) fn of(&mut self, registers: &[Register]) -> Vec<u64> {
+    pub(super) fn of(&mut self, registers: &[AcceptorState]) -> Vec<u64> {
         let groups = self.0.iter_mut().zip(registers.chunks(GROUP_SLOTS));
         let groups = groups.zip((0..).step_by(GROUP_SLOTS));
         let groups = groups.map(|((group, registers), first)| {
@@ -107,15 +107,15 @@ impl Digest {
 }
 
 /// Tells a peer the hashes of all records.
-pub(super) fn tell_digest(ledger: &mut Ledger, peer: NodeId) {
+pub(super) fn tell_digest(ledger: &mut SlotTable, peer: NodeId) {
     let groups = ledger.digest();
-    ledger.out.answer(peer, Message::Digest { groups });
+    ledger.out.answer(peer, ConsensusMessage::Digest { groups });
 }
 
 /// Learns what is newer.
-pub(super) fn on_chosen(ledger: &mut Ledger, records: &[SlotRecord]) {
+pub(super) fn on_chosen(ledger: &mut SlotTable, records: &[SlotRecord]) {
     if records.len() > usize::from(SLOT_COUNT) {
-        ledger.refusals.add(Refusal::Size);
+        ledger.refusals.record(IgnoreReason::WrongSize);
         return;
     }
     for it in records {
@@ -125,7 +125,7 @@ pub(super) fn on_chosen(ledger: &mut Ledger, records: &[SlotRecord]) {
 
 /// Of the records of a group one hash: xxh3 over slot (u16), version (u64), counter (u64) and node
 /// (u128) of the epoch, little-endian, of each slot of which something is known.
-fn hash<'r>(registers: impl Iterator<Item = (Slot, &'r Register)>) -> u64 {
+fn hash<'r>(registers: impl Iterator<Item = (Slot, &'r AcceptorState)>) -> u64 {
     let mut bytes = Vec::with_capacity(GROUP_SLOTS * 34);
     for (slot, register) in registers {
         let Some(chosen) = &register.chosen else {

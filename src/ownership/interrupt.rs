@@ -5,13 +5,13 @@
 
 use super::attempt::{Attempt, End, Phase, Why};
 use super::candidate::{Candidate, Step};
-use super::ledger::Ledger;
-use super::message::Refused;
+use super::ledger::SlotTable;
+use super::message::SlotRejection;
 use crate::types::{Epoch, NodeId, Slot};
 
 impl Attempt {
     /// T9: what was promised to a higher ballot is lost, and nothing need be undone.
-    pub(super) fn on_seal_refused(&mut self, ledger: &mut Ledger, refused: &[Refused]) {
+    pub(super) fn on_seal_refused(&mut self, ledger: &mut SlotTable, refused: &[SlotRejection]) {
         for it in refused {
             if Self::is_above(self.ballot, ledger, it) && !self.is_chosen(it.slot) {
                 self.end(it.slot, End::Failed);
@@ -22,9 +22,9 @@ impl Attempt {
     /// T9 for a proposal: whatever the reason, it will not be accepted there.
     pub(super) fn on_accept_refused(
         &mut self,
-        ledger: &mut Ledger,
+        ledger: &mut SlotTable,
         from: NodeId,
-        refused: &[Refused],
+        refused: &[SlotRejection],
     ) {
         for it in refused {
             let above = Self::is_above(self.ballot, ledger, it);
@@ -44,7 +44,7 @@ impl Attempt {
     }
 
     /// Takes up what a refusal tells; whether it is for a ballot above this one.
-    fn is_above(ballot: Epoch, ledger: &mut Ledger, it: &Refused) -> bool {
+    fn is_above(ballot: Epoch, ledger: &mut SlotTable, it: &SlotRejection) -> bool {
         let known = ledger.heard(it.promised);
         if let Some(chosen) = it.chosen {
             ledger.hear(it.slot, chosen);
@@ -53,7 +53,7 @@ impl Attempt {
     }
 
     /// A slot's register has changed: T9, T3.
-    pub(super) fn reconcile(&mut self, ledger: &mut Ledger, slot: Slot) {
+    pub(super) fn reconcile(&mut self, ledger: &mut SlotTable, slot: Slot) {
         let register = *ledger.register(slot);
         let Some(candidate) = self.slots.get_mut(&slot) else {
             return;
@@ -86,7 +86,7 @@ impl Attempt {
     }
 
     /// A connection works: who was not asked yet can be.
-    pub(super) fn on_connected(&mut self, ledger: &mut Ledger) {
+    pub(super) fn on_connected(&mut self, ledger: &mut SlotTable) {
         if self.phase != Phase::Running {
             return;
         }
@@ -100,7 +100,7 @@ impl Attempt {
     }
 
     /// R6: what was sent to `peer` is not answered any more; if it is the owner, the others are asked.
-    pub(super) fn on_lost(&mut self, ledger: &mut Ledger, peer: NodeId) {
+    pub(super) fn on_lost(&mut self, ledger: &mut SlotTable, peer: NodeId) {
         let me = ledger.me;
         let pre_copying = matches!(self.phase, Phase::PreCopying { .. }) && self.from == peer;
         let mut hopeless = Vec::new();
@@ -120,7 +120,7 @@ impl Attempt {
     }
 
     /// T5: fewer are left who may know more.
-    pub(super) fn on_removed(&mut self, ledger: &mut Ledger) {
+    pub(super) fn on_removed(&mut self, ledger: &mut SlotTable) {
         if self.phase != Phase::Running {
             return;
         }
@@ -130,7 +130,7 @@ impl Attempt {
     }
 
     /// Asks the other replicas where the owner was asked first and does not answer.
-    fn seal_all_others(&mut self, ledger: &mut Ledger) {
+    fn seal_all_others(&mut self, ledger: &mut SlotTable) {
         if self.why == Why::Move {
             for slot in self.slots.keys().copied().collect::<Vec<Slot>>() {
                 self.seal_others(ledger, slot);
@@ -139,7 +139,7 @@ impl Attempt {
     }
 
     /// Gives up slots that others have been silent about for too long, or will be.
-    pub(super) fn on_tick(&mut self, ledger: &mut Ledger) {
+    pub(super) fn on_tick(&mut self, ledger: &mut SlotTable) {
         if self.phase != Phase::Running {
             return;
         }

@@ -9,40 +9,40 @@ use std::collections::BTreeSet;
 
 use super::event::TaskId;
 use super::gossip::Digest;
-use super::member::Owed;
+use super::member::PendingReply;
 use super::outbox::Outbox;
-use super::refusal::{Refusal, Refusals};
-use super::register::{Extent, Register, is_sound};
-use super::settings::{COUNTER_HONEST_MAX, COUNTER_JUMP_MAX, Jitter, Settings};
-use crate::types::{Configuration, Epoch, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotSet};
+use super::refusal::{IgnoreReason, IgnoredCounts};
+use super::register::{AcceptorState, Completeness, is_well_formed};
+use super::settings::{ConsensusConfig, Jitter, MAX_COUNTER_JUMP, MAX_PLAUSIBLE_COUNTER};
+use crate::types::{Epoch, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet};
 
-const UNKNOWN: &Register = &Register {
+const UNKNOWN: &AcceptorState = &AcceptorState {
     promised: Epoch::ZERO,
     chosen: None,
     accepted: None,
-    extent: Extent::Nothing,
+    completeness: Completeness::Invalid,
 };
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Ledger {
+pub(super) struct SlotTable {
     pub(super) me: NodeId,
     pub(super) now: MonoTime,
-    pub(super) settings: Settings,
+    pub(super) settings: ConsensusConfig,
     pub(super) out: Outbox,
-    pub(super) refusals: Refusals,
+    pub(super) refusals: IgnoredCounts,
     pub(super) jitter: Jitter,
     /// Who is connected.
     pub(super) peers: BTreeSet<NodeId>,
     /// Who was taken out for good.
     pub(super) removed: BTreeSet<NodeId>,
     /// Answers that wait for the disk.
-    pub(super) owed: Vec<Owed>,
+    pub(super) owed: Vec<PendingReply>,
     /// Slots of which something has changed in this step.
     pub(super) changed: SlotSet,
     /// Slots whose newest configuration names others, and whose state has not been dropped yet.
     pub(super) leaving: SlotSet,
-    pub(super) registers: Vec<Register>,
+    pub(super) registers: Vec<AcceptorState>,
     /// Of each slot, who should hold it; the first should own it. None before that was told.
     pub(super) targets: Vec<Replicas>,
     /// Slots that several nodes hold, or should hold: all others have no replicas to look after.
@@ -57,23 +57,23 @@ pub(super) struct Ledger {
     made: Option<(u64, u64)>,
 }
 
-impl Ledger {
+impl SlotTable {
     pub(super) fn new(
         me: NodeId,
-        registers: Vec<Option<Register>>,
-        settings: Settings,
+        registers: Vec<Option<AcceptorState>>,
+        settings: ConsensusConfig,
         seed: u64,
     ) -> Self {
         let stored = registers.into_iter().map(Option::unwrap_or_default);
-        let mut registers: Vec<Register> = stored.collect();
-        registers.resize(usize::from(SLOT_COUNT), Register::default());
+        let mut registers: Vec<AcceptorState> = stored.collect();
+        registers.resize(usize::from(SLOT_COUNT), AcceptorState::default());
         let counter = registers.iter().map(Self::counter_in).max().unwrap_or(0);
         let mut ledger = Self {
             me,
             now: MonoTime::default(),
             settings,
             out: Outbox::default(),
-            refusals: Refusals::default(),
+            refusals: IgnoredCounts::default(),
             jitter: Jitter::new(seed),
             peers: BTreeSet::new(),
             removed: BTreeSet::new(),
@@ -93,7 +93,7 @@ impl Ledger {
         ledger
     }
 
-    fn counter_in(register: &Register) -> u64 {
+    fn counter_in(register: &AcceptorState) -> u64 {
         let chosen = register.chosen.map_or(0, |it| it.epoch.counter);
         let accepted = register.accepted.map_or(0, |it| it.0.counter);
         register.promised.counter.max(chosen).max(accepted)
@@ -104,12 +104,12 @@ impl Ledger {
         self.digest.of(&self.registers)
     }
 
-    pub(super) fn register(&self, slot: Slot) -> &Register {
+    pub(super) fn register(&self, slot: Slot) -> &AcceptorState {
         self.registers.get(slot.index()).unwrap_or(UNKNOWN)
     }
 
     /// What is known to be chosen of a slot.
-    pub(super) fn chosen(&self, slot: Slot) -> Option<&Configuration> {
+    pub(super) fn chosen(&self, slot: Slot) -> Option<&SlotConfig> {
         self.register(slot).chosen.as_ref()
     }
 
@@ -133,7 +133,7 @@ impl Ledger {
     fn note_replicas(&mut self, slot: Slot) {
         let wanted = !self.wanted_replicas(slot).as_slice().is_empty();
         let chosen = self.chosen(slot);
-        let replicated = chosen.is_some_and(|it| wanted || it.replicas.majority() > 1);
+        let replicated = chosen.is_some_and(|it| wanted || it.replicas.quorum() > 1);
         let owned = chosen.is_some_and(|it| it.owner == self.me);
         let held = !owned && self.should_hold(slot);
         self.replicated.set(slot, replicated);
@@ -185,12 +185,12 @@ impl Ledger {
 
     /// Takes note of a counter that was heard, if it can be.
     pub(super) fn heard(&mut self, epoch: Epoch) -> bool {
-        let near = self.counter.saturating_add(COUNTER_JUMP_MAX);
-        let may = epoch.counter <= near.max(COUNTER_HONEST_MAX);
+        let near = self.counter.saturating_add(MAX_COUNTER_JUMP);
+        let may = epoch.counter <= near.max(MAX_PLAUSIBLE_COUNTER);
         if may {
             self.counter = self.counter.max(epoch.counter);
         } else {
-            self.refusals.add(Refusal::Counter);
+            self.refusals.record(IgnoreReason::ImplausibleCounter);
         }
         may
     }
@@ -209,8 +209,8 @@ impl Ledger {
         &mut self,
         slot: Slot,
         ballot: Epoch,
-        base: Configuration,
-        proposed: Configuration,
+        base: SlotConfig,
+        proposed: SlotConfig,
     ) -> bool {
         let was_replica = self.is_one_of_several(slot);
         let Some(register) = self.registers.get_mut(slot.index()) else {
@@ -228,7 +228,7 @@ impl Ledger {
     }
 
     /// Takes note of a configuration that is chosen, if it is news.
-    pub(super) fn learn(&mut self, slot: Slot, chosen: Configuration) -> bool {
+    pub(super) fn learn(&mut self, slot: Slot, chosen: SlotConfig) -> bool {
         let was_replica = self.is_one_of_several(slot);
         let Some(register) = self.registers.get_mut(slot.index()) else {
             return false;
@@ -245,10 +245,10 @@ impl Ledger {
     /// Whether this node is one of several replicas: it may hold something even if it is not whole.
     fn is_one_of_several(&self, slot: Slot) -> bool {
         let chosen = self.chosen(slot);
-        chosen.is_some_and(|it| it.replicas.majority() > 1 && it.replicas.contains(self.me))
+        chosen.is_some_and(|it| it.replicas.quorum() > 1 && it.replicas.contains(self.me))
     }
 
-    fn note_chosen(&mut self, slot: Slot, chosen: Configuration, was_replica: bool) {
+    fn note_chosen(&mut self, slot: Slot, chosen: SlotConfig, was_replica: bool) {
         self.out.announce(slot);
         self.digest.forget(slot);
         self.note_replicas(slot);
@@ -256,19 +256,19 @@ impl Ledger {
         // node proposed and does not know the fate of.
         if chosen.replicas.contains(self.me) {
             self.leaving.remove(slot);
-        } else if was_replica || self.register(slot).has_state() {
+        } else if was_replica || self.register(slot).has_data() {
             self.leaving.insert(slot);
         }
     }
 
-    /// Like [`Ledger::learn`], for what another node says.
-    pub(super) fn hear(&mut self, slot: Slot, chosen: Configuration) -> bool {
-        if !is_sound(&chosen) {
-            self.refusals.add(Refusal::Unsound);
+    /// Like [`SlotTable::learn`], for what another node says.
+    pub(super) fn hear(&mut self, slot: Slot, chosen: SlotConfig) -> bool {
+        if !is_well_formed(&chosen) {
+            self.refusals.record(IgnoreReason::MalformedConfiguration);
             return false;
         }
         if !self.register(slot).agrees_with(&chosen) {
-            self.refusals.add(Refusal::Contradiction);
+            self.refusals.record(IgnoreReason::Contradiction);
             return false;
         }
         self.heard(chosen.epoch) && self.learn(slot, chosen)

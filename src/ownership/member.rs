@@ -7,20 +7,20 @@
 //! it can not change any more).
 
 use super::event::TaskId;
-use super::ledger::Ledger;
-use super::message::{Message, Proposal, Refused, SealedSlot};
-use super::refusal::Refusal;
-use super::register::is_sound;
-use super::settings::OWED_MAX;
+use super::ledger::SlotTable;
+use super::message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
+use super::refusal::IgnoreReason;
+use super::register::is_well_formed;
+use super::settings::MAX_PENDING_REPLIES;
 use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet};
 
 /// An answer that waits for the disk.
 #[derive(Debug)]
-pub(super) struct Owed {
+pub(super) struct PendingReply {
     to: NodeId,
     ballot: Epoch,
     granted: SlotSet,
-    refused: Vec<Refused>,
+    refused: Vec<SlotRejection>,
     persist: Option<TaskId>,
     /// Only a seal waits for a freeze too.
     freeze: Option<TaskId>,
@@ -28,13 +28,13 @@ pub(super) struct Owed {
     frozen: Option<Vec<SlotPosition>>,
 }
 
-impl Ledger {
+impl SlotTable {
     /// R3: promise, sync, freeze, then answer.
     pub(super) fn seal_for(&mut self, to: NodeId, ballot: Epoch, slots: &SlotSet) {
         if self.is_busy(to) {
             return;
         }
-        let mut owed = Owed {
+        let mut owed = PendingReply {
             to,
             ballot,
             granted: SlotSet::EMPTY,
@@ -60,7 +60,7 @@ impl Ledger {
         if self.is_busy(to) {
             return;
         }
-        let mut owed = Owed {
+        let mut owed = PendingReply {
             to,
             ballot,
             granted: SlotSet::EMPTY,
@@ -87,38 +87,38 @@ impl Ledger {
     /// that was found (T4), for replicas that this node is one of.
     fn may_be_proposed(&mut self, ballot: Epoch, it: &Proposal) -> bool {
         let register = self.register(it.slot);
-        let wrong = if !is_sound(&it.base) || !is_sound(&it.proposed) {
-            Refusal::Unsound
+        let wrong = if !is_well_formed(&it.base) || !is_well_formed(&it.proposed) {
+            IgnoreReason::MalformedConfiguration
         } else if it.base.version.checked_add(1) != Some(it.proposed.version)
             || it.proposed.epoch > ballot
             || it.base.epoch >= it.proposed.epoch
         {
-            Refusal::Sequence
+            IgnoreReason::OutOfSequence
         } else if !it.base.replicas.contains(self.me) {
-            Refusal::NoReplica
+            IgnoreReason::NotAnAcceptor
         } else if !register.agrees_with(&it.base) {
-            Refusal::Contradiction
-        } else if it.base.replicas == Replicas::one(self.me) && register.promised < ballot {
+            IgnoreReason::Contradiction
+        } else if it.base.replicas == Replicas::single(self.me) && register.promised < ballot {
             // T2: alone it is the majority that must have promised first.
-            Refusal::Unsealed
+            IgnoreReason::NotPrepared
         } else {
             return true;
         };
-        self.refusals.add(wrong);
+        self.refusals.record(wrong);
         false
     }
 
     fn is_busy(&mut self, to: NodeId) -> bool {
-        let busy = to != self.me && self.owed.len() >= OWED_MAX;
+        let busy = to != self.me && self.owed.len() >= MAX_PENDING_REPLIES;
         if busy {
-            self.refusals.add(Refusal::Busy);
+            self.refusals.record(IgnoreReason::Busy);
         }
         busy
     }
 
-    fn refused(&self, slot: Slot) -> Refused {
+    fn refused(&self, slot: Slot) -> SlotRejection {
         let register = self.register(slot);
-        Refused {
+        SlotRejection {
             slot,
             promised: register.promised,
             chosen: register.chosen,
@@ -150,9 +150,9 @@ impl Ledger {
     }
 
     /// Gives the answers that wait for nothing any more, and returns those to this node itself.
-    pub(super) fn give_answers(&mut self) -> Vec<Message> {
-        let ready = |it: &mut Owed| it.persist.is_none() && it.freeze.is_none();
-        let ready: Vec<Owed> = self.owed.extract_if(.., ready).collect();
+    pub(super) fn give_answers(&mut self) -> Vec<ConsensusMessage> {
+        let ready = |it: &mut PendingReply| it.persist.is_none() && it.freeze.is_none();
+        let ready: Vec<PendingReply> = self.owed.extract_if(.., ready).collect();
         let mut own = Vec::new();
         for owed in ready {
             let to = owed.to;
@@ -168,8 +168,8 @@ impl Ledger {
         own
     }
 
-    fn answer(&self, owed: Owed) -> Message {
-        let Owed {
+    fn answer(&self, owed: PendingReply) -> ConsensusMessage {
+        let PendingReply {
             ballot,
             granted,
             mut refused,
@@ -178,10 +178,10 @@ impl Ledger {
         } = owed;
         let Some(frozen) = frozen else {
             let slots = granted;
-            return Message::Accepted {
+            return ConsensusMessage::Accepted {
                 ballot,
                 slots,
-                refused,
+                rejected: refused,
             };
         };
         let mut slots = Vec::with_capacity(granted.len());
@@ -193,23 +193,23 @@ impl Ledger {
             }
             slots.push(self.sealed(slot, &frozen));
         }
-        Message::Sealed {
+        ConsensusMessage::Promise {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         }
     }
 
-    fn sealed(&self, slot: Slot, frozen: &[SlotPosition]) -> SealedSlot {
+    fn sealed(&self, slot: Slot, frozen: &[SlotPosition]) -> SlotPromise {
         let register = self.register(slot);
         let found = frozen.binary_search_by_key(&slot, |it| it.slot).ok();
         let found = found.and_then(|place| frozen.get(place));
-        let (at, clock) = found.map(|it| (it.at, it.clock)).unwrap_or_default();
-        SealedSlot {
+        let (at, clock) = found.map(|it| (it.position, it.clock)).unwrap_or_default();
+        SlotPromise {
             slot,
             chosen: register.chosen,
             accepted: register.accepted,
-            at: if register.has_state() {
+            position: if register.has_data() {
                 at
             } else {
                 Position::default()

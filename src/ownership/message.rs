@@ -5,7 +5,7 @@
 //! covers all that a message asks for.
 
 use crate::types::{
-    Configuration, Epoch, NodeId, Position, Slot, SlotPosition, SlotRecord, SlotSet, SlotTime,
+    Epoch, NodeId, Position, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet, SlotTime,
 };
 
 /// See the module.
@@ -14,22 +14,22 @@ use crate::types::{
     clippy::large_enum_variant,
     reason = "few at a time, each consumed at once"
 )]
-pub(crate) enum Message {
+pub(crate) enum ConsensusMessage {
     /// T1: promise this ballot for these slots, and tell what you hold.
-    Seal {
+    Prepare {
         /// The sender's ballot; its node is the sender.
         ballot: Epoch,
         /// Which slots.
         slots: SlotSet,
     },
     /// R3: promised; or, for a slot that was promised to a higher ballot, what was.
-    Sealed {
-        /// The ballot of the `Seal`.
+    Promise {
+        /// The ballot of the `Prepare`.
         ballot: Epoch,
         /// Each slot that the ballot was promised.
-        slots: Vec<SealedSlot>,
+        slots: Vec<SlotPromise>,
         /// Each that it was not.
-        refused: Vec<Refused>,
+        rejected: Vec<SlotRejection>,
     },
     /// T7, or T4 for a configuration that was found: accept these.
     Accept {
@@ -45,7 +45,7 @@ pub(crate) enum Message {
         /// The slots that were accepted.
         slots: SlotSet,
         /// Those that were not.
-        refused: Vec<Refused>,
+        rejected: Vec<SlotRejection>,
     },
     /// Hashes of the sender's newest records, 64 slots to a group: what differs is told in answer.
     Digest {
@@ -58,74 +58,74 @@ pub(crate) enum Message {
         records: Vec<SlotRecord>,
     },
     /// T6, for replicas that hold exactly what the candidate has installed: it becomes `(ballot, 0)`.
-    Become {
+    AdoptEpoch {
         /// The sender's ballot.
         ballot: Epoch,
         /// Of each slot what the candidate's state was made of, and the highest slot time that it has seen.
         slots: Vec<SlotPosition>,
     },
     /// R2: these are at `(ballot, 0)`, synced.
-    Became {
-        /// The ballot of the `Become`.
+    EpochAdopted {
+        /// The ballot of the `AdoptEpoch`.
         ballot: Epoch,
         /// The slots that are.
         slots: SlotSet,
         /// Those that are not: something higher was promised, or the state is another.
-        refused: SlotSet,
+        rejected: SlotSet,
     },
     /// Has this owner spoken to you lately?
-    AskHeard {
+    PreVote {
         /// The owner that the sender does not hear any more.
         owner: NodeId,
     },
     /// It has, or has not.
-    Heard {
+    PreVoteReply {
         /// The owner that was asked about.
         owner: NodeId,
         /// Whether it has.
-        lately: bool,
+        owner_alive: bool,
     },
 }
 
 /// What a replica that has promised holds of a slot. Below the promised ballot none of it can change
 /// any more, so that the state itself may be fetched later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SealedSlot {
+pub(crate) struct SlotPromise {
     /// Which slot.
     pub(crate) slot: Slot,
     /// The newest configuration known to be chosen.
-    pub(crate) chosen: Option<Configuration>,
+    pub(crate) chosen: Option<SlotConfig>,
     /// What it has accepted but does not know to be chosen.
-    pub(crate) accepted: Option<(Epoch, Configuration)>,
+    pub(crate) accepted: Option<(Epoch, SlotConfig)>,
     /// How far its state is; [`Position::default`] if nobody can say.
-    pub(crate) at: Position,
+    pub(crate) position: Position,
     /// The highest slot time that its state has seen.
     pub(crate) clock: SlotTime,
     /// Whether the state is all there. If not, and it has a position, it was cut short by a loss of power.
     pub(crate) complete: bool,
 }
 
-impl SealedSlot {
+impl SlotPromise {
     /// R5: whether the state is all there.
     pub(super) const fn is_complete(&self) -> bool {
         self.complete
     }
 
     /// Whether the state is all there, or lacks only what was not synced when the power failed.
-    pub(crate) fn has_state(&self) -> bool {
-        self.complete || self.at != Position::default()
+    pub(crate) fn has_data(&self) -> bool {
+        self.complete || self.position != Position::default()
     }
 }
 
 /// Why a slot was refused: both are above what the sender of the request knew.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Refused {
+pub(crate) struct SlotRejection {
     /// Which slot.
     pub(crate) slot: Slot,
     /// What was promised.
     pub(crate) promised: Epoch,
     /// The newest configuration known to be chosen.
-    pub(crate) chosen: Option<Configuration>,
+    pub(crate) chosen: Option<SlotConfig>,
 }
 
 /// A configuration to accept.
@@ -134,7 +134,7 @@ pub(crate) struct Proposal {
     /// Which slot.
     pub(crate) slot: Slot,
     /// What the proposer knows to be chosen.
-    pub(crate) base: Configuration,
+    pub(crate) base: SlotConfig,
     /// Of the version behind it.
-    pub(crate) proposed: Configuration,
+    pub(crate) proposed: SlotConfig,
 }

@@ -103,9 +103,9 @@ mod vouch;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use coordinator::Stage;
-pub(crate) use ownership::Ownership;
+pub(crate) use coordinator::MoveStage;
+pub(crate) use ownership::Consensus;
 #[cfg(test)]
-pub(crate) use ownership::Standing;
-pub(crate) use refusal::{Refusal, Refusals};
-pub(crate) use settings::Settings;
+pub(crate) use ownership::SlotRole;
+pub(crate) use refusal::{IgnoreReason, IgnoredCounts};
+pub(crate) use settings::ConsensusConfig;

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::event::{Effect, Installed, Origin, TaskId};
-use super::message::{Message, Proposal};
-use super::register::{Extent, Register};
+use super::event::{ConsensusEffect, DataSource, SlotInstall, TaskId};
+use super::message::{ConsensusMessage, Proposal};
+use super::register::{AcceptorState, Completeness};
 use crate::types::{
-    Configuration, Epoch, MonoTime, NodeId, Position, Slot, SlotPosition, SlotRecord, SlotSet,
+    Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet,
     SlotTime,
 };
 
@@ -17,11 +17,11 @@ use crate::types::{
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ToInstall {
     pub(super) slot: Slot,
-    pub(super) origin: Origin,
+    pub(super) origin: DataSource,
     pub(super) n: u64,
     pub(super) clock: SlotTime,
     /// Written as chosen with it, although it is not known to be: the operator says so.
-    pub(super) vouched: Option<Configuration>,
+    pub(super) vouched: Option<SlotConfig>,
 }
 
 /// What to take for what a candidate has: where each slot must be.
@@ -51,7 +51,7 @@ pub(super) struct Outbox {
     seal: BTreeMap<(NodeId, Epoch), SlotSet>,
     accept: BTreeMap<(NodeId, Epoch), Vec<Proposal>>,
     become_at: BTreeMap<(NodeId, Epoch), Vec<SlotPosition>>,
-    answers: Vec<(NodeId, Message)>,
+    answers: Vec<(NodeId, ConsensusMessage)>,
     tell: Option<SlotSet>,
     tell_one: BTreeMap<NodeId, SlotSet>,
     wake: Option<MonoTime>,
@@ -167,7 +167,7 @@ impl Outbox {
             .collect()
     }
 
-    pub(super) fn answer(&mut self, to: NodeId, message: Message) {
+    pub(super) fn answer(&mut self, to: NodeId, message: ConsensusMessage) {
         self.answers.push((to, message));
     }
 
@@ -189,7 +189,11 @@ impl Outbox {
     }
 
     /// The effects of the step, in order; what was gathered is gone.
-    pub(super) fn take(&mut self, registers: &[Register], peers: &BTreeSet<NodeId>) -> Vec<Effect> {
+    pub(super) fn take(
+        &mut self,
+        registers: &[AcceptorState],
+        peers: &BTreeSet<NodeId>,
+    ) -> Vec<ConsensusEffect> {
         let mut effects = Vec::new();
         let gathered = std::mem::replace(
             self,
@@ -200,33 +204,33 @@ impl Outbox {
         );
         gathered.local(registers, &mut effects);
         gathered.spoken(registers, peers, &mut effects);
-        effects.extend(gathered.wake.map(Effect::WakeAt));
+        effects.extend(gathered.wake.map(ConsensusEffect::WakeAt));
         effects
     }
 
-    fn local(&self, registers: &[Register], effects: &mut Vec<Effect>) {
+    fn local(&self, registers: &[AcceptorState], effects: &mut Vec<ConsensusEffect>) {
         let register = |slot: Slot| registers.get(slot.index()).copied().unwrap_or_default();
         if let Some((task, slots)) = self.freeze.clone() {
-            effects.push(Effect::Freeze { task, slots });
+            effects.push(ConsensusEffect::Freeze { task, slots });
         }
         // What goes with an installed state must not be on the disk without it: a register that
         // says that the state is whole, or that this node has accepted a configuration for it.
         self.installs(false, registers, effects);
         if let Some((task, slots)) = &self.persist {
             let registers = slots.iter().map(|slot| (slot, register(slot))).collect();
-            effects.push(Effect::Persist {
+            effects.push(ConsensusEffect::Persist {
                 task: *task,
-                registers,
+                states: registers,
             });
         }
         // What the operator vouches for comes last: no other write may hold less.
         self.installs(true, registers, effects);
         self.replicas(effects);
         for (task, from, slots) in self.pre_copy.clone() {
-            effects.push(Effect::PreCopy { task, from, slots });
+            effects.push(ConsensusEffect::PreCopy { task, from, slots });
         }
         for (&(from, ballot), (task, slots)) in &self.fetch {
-            effects.push(Effect::Fetch {
+            effects.push(ConsensusEffect::Fetch {
                 task: *task,
                 from,
                 ballot,
@@ -241,27 +245,32 @@ impl Outbox {
                 let current = chosen.epoch == *epoch && register.promised <= *epoch;
                 current.then_some((*slot, chosen))
             });
-            effects.push(Effect::Serve {
+            effects.push(ConsensusEffect::Serve {
                 slots: slots.collect(),
             });
         }
         if let Some(slots) = self.drop.clone() {
-            effects.push(Effect::Drop { slots });
+            effects.push(ConsensusEffect::Drop { slots });
         }
         if let Some(slots) = &self.announce {
             let records = records(registers, slots);
-            effects.push(Effect::Announce { records });
+            effects.push(ConsensusEffect::Announce { records });
         }
     }
 
-    fn installs(&self, vouched: bool, registers: &[Register], effects: &mut Vec<Effect>) {
+    fn installs(
+        &self,
+        vouched: bool,
+        registers: &[AcceptorState],
+        effects: &mut Vec<ConsensusEffect>,
+    ) {
         let register = |slot: Slot| registers.get(slot.index()).copied().unwrap_or_default();
         for (&epoch, (task, slots)) in &self.install {
             if slots.iter().any(|it| it.vouched.is_some()) != vouched {
                 continue;
             }
             let slots = slots.iter().map(|it| it.with(&register(it.slot)));
-            effects.push(Effect::Install {
+            effects.push(ConsensusEffect::Install {
                 task: *task,
                 epoch,
                 slots: slots.collect(),
@@ -270,37 +279,42 @@ impl Outbox {
     }
 
     /// What a replica does to follow its owner.
-    fn replicas(&self, effects: &mut Vec<Effect>) {
+    fn replicas(&self, effects: &mut Vec<ConsensusEffect>) {
         for (&epoch, (task, slots)) in &self.becoming {
-            effects.push(Effect::Become {
+            effects.push(ConsensusEffect::AdoptEpoch {
                 task: *task,
                 epoch,
                 slots: slots.clone(),
             });
         }
         for (task, from, slots) in self.catch_up.clone() {
-            effects.push(Effect::CatchUp { task, from, slots });
+            effects.push(ConsensusEffect::CatchUp { task, from, slots });
         }
         if !self.follow.is_empty() {
-            effects.push(Effect::Follow {
+            effects.push(ConsensusEffect::Follow {
                 slots: self.follow.clone(),
             });
         }
     }
 
-    fn spoken(&self, registers: &[Register], peers: &BTreeSet<NodeId>, out: &mut Vec<Effect>) {
-        let mut send = |to, message| out.push(Effect::Send { to, message });
+    fn spoken(
+        &self,
+        registers: &[AcceptorState],
+        peers: &BTreeSet<NodeId>,
+        out: &mut Vec<ConsensusEffect>,
+    ) {
+        let mut send = |to, message| out.push(ConsensusEffect::Send { to, message });
         for (&(to, ballot), slots) in &self.seal {
             let slots = slots.clone();
-            send(to, Message::Seal { ballot, slots });
+            send(to, ConsensusMessage::Prepare { ballot, slots });
         }
         for (&(to, ballot), proposals) in &self.accept {
             let slots = proposals.clone();
-            send(to, Message::Accept { ballot, slots });
+            send(to, ConsensusMessage::Accept { ballot, slots });
         }
         for (&(to, ballot), becoming) in &self.become_at {
             let slots = becoming.clone();
-            send(to, Message::Become { ballot, slots });
+            send(to, ConsensusMessage::AdoptEpoch { ballot, slots });
         }
         for (to, message) in self.answers.clone() {
             send(to, message);
@@ -308,7 +322,7 @@ impl Outbox {
         let mut chosen = |to, slots: &SlotSet| {
             let records = records(registers, slots);
             if !records.is_empty() {
-                send(to, Message::Chosen { records });
+                send(to, ConsensusMessage::Chosen { records });
             }
         };
         if let Some(slots) = &self.tell {
@@ -323,27 +337,27 @@ impl Outbox {
 }
 
 impl ToInstall {
-    fn with(&self, register: &Register) -> Installed {
+    fn with(&self, register: &AcceptorState) -> SlotInstall {
         let register = match self.vouched {
             None => *register,
-            Some(chosen) => Register {
+            Some(chosen) => AcceptorState {
                 chosen: Some(chosen),
                 accepted: None,
-                extent: Extent::Complete,
+                completeness: Completeness::Complete,
                 ..*register
             },
         };
-        Installed {
+        SlotInstall {
             slot: self.slot,
-            origin: self.origin,
+            source: self.origin,
             n: self.n,
             clock: self.clock,
-            register,
+            acceptor_state: register,
         }
     }
 }
 
-fn records(registers: &[Register], slots: &SlotSet) -> Vec<SlotRecord> {
+fn records(registers: &[AcceptorState], slots: &SlotSet) -> Vec<SlotRecord> {
     let chosen = |slot: Slot| registers.get(slot.index()).and_then(|it| it.chosen);
     let records = slots.iter().filter_map(|slot| {
         let chosen = chosen(slot)?;

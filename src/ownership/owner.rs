@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::ledger::Ledger;
+use super::ledger::SlotTable;
 use crate::types::{Epoch, MonoTime, SLOT_COUNT, Slot};
 
 /// What a slot waits for.
@@ -56,7 +56,7 @@ impl Owner {
 
     /// O4: stops granting where a higher epoch was promised, or another configuration was chosen.
     /// Returns whether it did.
-    pub(super) fn obey(&mut self, ledger: &Ledger, slot: Slot) -> bool {
+    pub(super) fn obey(&mut self, ledger: &SlotTable, slot: Slot) -> bool {
         let Some(epoch) = self.serving(slot) else {
             return false;
         };
@@ -77,10 +77,10 @@ impl Owner {
     }
 
     /// An attempt on the slot has failed: the next comes later, `stretch` longer.
-    pub(super) fn failed(&mut self, ledger: &Ledger, slot: Slot, stretch: Duration) {
+    pub(super) fn failed(&mut self, ledger: &SlotTable, slot: Slot, stretch: Duration) {
         if let Some(wait) = self.wait(slot) {
             wait.failures = wait.failures.saturating_add(1);
-            let after = ledger.settings.retry_after(wait.failures);
+            let after = ledger.settings.backoff(wait.failures);
             wait.not_before = ledger.now.plus(after.saturating_add(stretch));
         }
     }

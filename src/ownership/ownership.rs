@@ -9,35 +9,35 @@ use super::at_rest::AtRest;
 use super::attempt::End;
 use super::becoming::Pending;
 use super::catch_up::CatchUps;
-use super::coordinator::{Coordinator, Progress};
-use super::event::{Effect, Event, TaskId};
+use super::coordinator::{Coordinator, MoveProgress};
+use super::event::{ConsensusEffect, ConsensusEvent, TaskId};
 use super::following::Following;
 use super::gossip::{self, Gossip};
-use super::ledger::Ledger;
-use super::message::Message;
+use super::ledger::SlotTable;
+use super::message::ConsensusMessage;
 use super::owner::Owner;
 use super::rebalance::Rebalance;
 use super::reconfigure::Reconfigure;
-use super::refusal::{Refusal, Refusals};
-use super::register::Register;
-use super::settings::Settings;
+use super::refusal::{IgnoreReason, IgnoredCounts};
+use super::register::AcceptorState;
+use super::settings::ConsensusConfig;
 use super::takeover::Takeover;
 use super::vouch::Vouched;
-use crate::types::{Configuration, Epoch, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotSet};
+use crate::types::{Epoch, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet};
 
 /// What a slot is to this node.
 #[cfg(any(test, feature = "internals"))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum SlotRole {
     /// This node decides.
     Serving {
         /// At this epoch.
         epoch: Epoch,
     },
     /// This node owns it but may not decide: it has just started, or another is taking it over.
-    Sealed,
+    Suspended,
     /// Another decides.
-    Elsewhere {
+    Remote {
         /// Who.
         owner: NodeId,
     },
@@ -47,9 +47,9 @@ pub(crate) enum Standing {
 
 /// How the replicas of a slot stand, as this node knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SlotReplicas {
+pub(crate) struct ReplicaStatus {
     /// The slot's register at this node.
-    pub(crate) register: Register,
+    pub(crate) acceptor_state: AcceptorState,
     /// The reign whose commits this node takes in as a replica or learner.
     pub(crate) followed: Option<Epoch>,
     /// Who has all that this node has committed as the owner, and follows.
@@ -58,8 +58,8 @@ pub(crate) struct SlotReplicas {
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Ownership {
-    pub(super) ledger: Ledger,
+pub(crate) struct Consensus {
+    pub(super) ledger: SlotTable,
     pub(super) coordinator: Coordinator,
     pub(super) owner: Owner,
     pub(super) rebalance: Rebalance,
@@ -84,17 +84,17 @@ pub(crate) struct Ownership {
     pub(super) vouched: BTreeMap<TaskId, Vouched>,
 }
 
-impl Ownership {
+impl Consensus {
     /// The ownership of node `me` in a new life of its process. `registers` are those of all slots
     /// as recovered, not complete where state was lost (R5); `seed` only spreads waits.
     pub(crate) fn new(
         me: NodeId,
-        registers: Vec<Option<Register>>,
-        settings: Settings,
+        registers: Vec<Option<AcceptorState>>,
+        settings: ConsensusConfig,
         seed: u64,
     ) -> Self {
         Self {
-            ledger: Ledger::new(me, registers, settings, seed),
+            ledger: SlotTable::new(me, registers, settings, seed),
             coordinator: Coordinator::new(),
             owner: Owner::new(),
             rebalance: Rebalance::default(),
@@ -114,19 +114,19 @@ impl Ownership {
     }
 
     /// The registers of a node that creates a cluster, and so owns all slots.
-    pub(crate) fn founding(me: NodeId) -> Vec<Option<Register>> {
-        vec![Some(Register::of_creator(me)); usize::from(SLOT_COUNT)]
+    pub(crate) fn bootstrap_states(me: NodeId) -> Vec<Option<AcceptorState>> {
+        vec![Some(AcceptorState::bootstrap(me)); usize::from(SLOT_COUNT)]
     }
 
     /// Takes an event; what is to be done about it, in order.
-    pub(crate) fn step(&mut self, now: MonoTime, event: Event) -> Vec<Effect> {
+    pub(crate) fn step(&mut self, now: MonoTime, event: ConsensusEvent) -> Vec<ConsensusEffect> {
         self.ledger.now = self.ledger.now.max(now);
         self.stir(&event);
         self.take(event);
         self.draw_consequences();
         self.begin_what_is_due();
         self.draw_consequences();
-        let Ledger {
+        let SlotTable {
             out,
             registers,
             peers,
@@ -135,41 +135,45 @@ impl Ownership {
         out.take(registers, peers)
     }
 
-    fn take(&mut self, event: Event) {
+    fn take(&mut self, event: ConsensusEvent) {
         let ledger = &mut self.ledger;
         match event {
-            Event::Start => self.start(),
-            Event::Tick => {
+            ConsensusEvent::Start => self.start(),
+            ConsensusEvent::Tick => {
                 self.coordinator.on_tick(ledger);
                 self.gossip.on_tick(ledger);
                 self.look_unless_at_rest();
                 self.watch_owners();
             }
-            Event::Connected { peer } => self.on_connected(peer),
-            Event::Lost { peer } => self.on_lost(peer),
-            Event::Received { from, message } => self.on_message(from, &message),
-            Event::Retargeted { targets, reachable } => self.on_retargeted(targets, reachable),
-            Event::Removed { nodes } => self.coordinator.on_removed(ledger, nodes),
-            Event::Persisted { task } => {
+            ConsensusEvent::Connected { peer } => self.on_connected(peer),
+            ConsensusEvent::Disconnected { peer } => self.on_lost(peer),
+            ConsensusEvent::Received { from, message } => self.on_message(from, &message),
+            ConsensusEvent::TargetsChanged { targets, reachable } => {
+                self.on_retargeted(targets, reachable)
+            }
+            ConsensusEvent::NodesRemoved { nodes } => self.coordinator.on_removed(ledger, nodes),
+            ConsensusEvent::Persisted { task } => {
                 ledger.note_persisted(task);
                 self.note_persisted_promise(task);
                 self.on_persisted(task);
             }
-            Event::Frozen { task, slots } => ledger.note_frozen(task, &slots),
-            Event::Fetched { task, slots } => self.coordinator.on_fetched(ledger, task, &slots),
-            Event::Installed { task } => {
+            ConsensusEvent::Frozen { task, slots } => ledger.note_frozen(task, &slots),
+            ConsensusEvent::Fetched { task, slots } => {
+                self.coordinator.on_fetched(ledger, task, &slots)
+            }
+            ConsensusEvent::Installed { task } => {
                 self.coordinator.on_installed(ledger, task);
                 self.on_vouched_installed(task);
                 self.on_caught_up_installed(task);
             }
-            Event::Vouched { gone } => self.vouch(gone),
-            Event::Behind { owner, slots } => self.on_behind(owner, &slots),
-            Event::CaughtUp { task, slots } => self.on_caught_up(task, &slots),
-            Event::Became { task, slots } => self.on_became(task, &slots),
-            Event::InSync { peer, slots } => self.on_in_sync(peer, &slots),
-            Event::OutOfSync { peer, slots } => self.on_out_of_sync(peer, &slots),
-            Event::Deaf { peer, slots } => self.on_deaf(peer, slots.into_iter()),
-            Event::Heard { peers } => {
+            ConsensusEvent::ForceRecover { gone } => self.vouch(gone),
+            ConsensusEvent::FellBehind { owner, slots } => self.on_behind(owner, &slots),
+            ConsensusEvent::CaughtUp { task, slots } => self.on_caught_up(task, &slots),
+            ConsensusEvent::EpochAdopted { task, slots } => self.on_became(task, &slots),
+            ConsensusEvent::InSync { peer, slots } => self.on_in_sync(peer, &slots),
+            ConsensusEvent::OutOfSync { peer, slots } => self.on_out_of_sync(peer, &slots),
+            ConsensusEvent::StaleEpoch { peer, slots } => self.on_deaf(peer, slots.into_iter()),
+            ConsensusEvent::HeardFrom { peers } => {
                 let now = ledger.now;
                 for peer in peers {
                     self.takeover.hear(now, peer);
@@ -207,7 +211,7 @@ impl Ownership {
     fn on_retargeted(&mut self, targets: Vec<Replicas>, reachable: Vec<NodeId>) {
         let ledger = &mut self.ledger;
         if targets.len() != usize::from(SLOT_COUNT) {
-            ledger.refusals.add(Refusal::Size);
+            ledger.refusals.record(IgnoreReason::WrongSize);
             return;
         }
         let me = ledger.me;
@@ -221,82 +225,87 @@ impl Ownership {
         self.recheck = true;
     }
 
-    fn on_message(&mut self, from: NodeId, message: &Message) {
+    fn on_message(&mut self, from: NodeId, message: &ConsensusMessage) {
         let ledger = &mut self.ledger;
         if from == ledger.me {
-            ledger.refusals.add(Refusal::OwnName);
+            ledger.refusals.record(IgnoreReason::FromSelf);
             return;
         }
         self.takeover.hear(ledger.now, from);
         match message {
-            Message::Seal { ballot, slots } => {
+            ConsensusMessage::Prepare { ballot, slots } => {
                 if ledger.is_ballot_of(from, *ballot) {
                     ledger.seal_for(from, *ballot, slots);
                 }
             }
-            Message::Accept { ballot, slots } => {
+            ConsensusMessage::Accept { ballot, slots } => {
                 if slots.len() > usize::from(SLOT_COUNT) {
-                    ledger.refusals.add(Refusal::Size);
+                    ledger.refusals.record(IgnoreReason::WrongSize);
                 } else if ledger.is_ballot_of(from, *ballot) {
                     ledger.accept_for(from, *ballot, slots);
                 }
             }
-            Message::Sealed {
-                ballot, refused, ..
+            ConsensusMessage::Promise {
+                ballot,
+                rejected: refused,
+                ..
             } => {
                 let deaf = self.on_refused_by_deaf(from, *ballot, refused);
                 if !deaf || self.coordinator.is_running(*ballot) {
                     self.coordinator.on_answer(&mut self.ledger, from, message);
                 }
             }
-            Message::Accepted { .. } => self.coordinator.on_answer(ledger, from, message),
-            Message::Digest { groups } => self.gossip.on_digest(ledger, from, groups),
-            Message::Chosen { records } => gossip::on_chosen(ledger, records),
-            Message::Become { ballot, slots } => self.on_become(from, *ballot, slots),
-            Message::Became {
+            ConsensusMessage::Accepted { .. } => self.coordinator.on_answer(ledger, from, message),
+            ConsensusMessage::Digest { groups } => self.gossip.on_digest(ledger, from, groups),
+            ConsensusMessage::Chosen { records } => gossip::on_chosen(ledger, records),
+            ConsensusMessage::AdoptEpoch { ballot, slots } => self.on_become(from, *ballot, slots),
+            ConsensusMessage::EpochAdopted {
                 ballot,
                 slots,
-                refused,
+                rejected: refused,
             } => self.on_others_became(from, *ballot, (slots, refused)),
-            Message::AskHeard { owner } => self.on_ask_heard(from, *owner),
-            Message::Heard { owner, lately } => self.on_heard(from, *owner, *lately),
+            ConsensusMessage::PreVote { owner } => self.on_ask_heard(from, *owner),
+            ConsensusMessage::PreVoteReply {
+                owner,
+                owner_alive: lately,
+            } => self.on_heard(from, *owner, *lately),
         }
     }
 
     /// What is known to be chosen of a slot.
-    pub(crate) fn record(&self, slot: Slot) -> Option<Configuration> {
+    pub(crate) fn chosen(&self, slot: Slot) -> Option<SlotConfig> {
         self.ledger.chosen(slot).copied()
     }
 
     /// The register of a slot, as it is or is about to be stored.
-    pub(crate) fn register(&self, slot: Slot) -> Register {
+    pub(crate) fn acceptor_state(&self, slot: Slot) -> AcceptorState {
         *self.ledger.register(slot)
     }
 
     /// What a slot is to this node.
     #[cfg(any(test, feature = "internals"))]
-    pub(crate) fn standing(&self, slot: Slot) -> Standing {
+    pub(crate) fn role(&self, slot: Slot) -> SlotRole {
         if let Some(epoch) = self.owner.serving(slot) {
-            return Standing::Serving { epoch };
+            return SlotRole::Serving { epoch };
         }
         match self.ledger.chosen(slot) {
-            None => Standing::Unknown,
-            Some(it) if it.owner == self.ledger.me => Standing::Sealed,
-            Some(it) => Standing::Elsewhere { owner: it.owner },
+            None => SlotRole::Unknown,
+            Some(it) if it.owner == self.ledger.me => SlotRole::Suspended,
+            Some(it) => SlotRole::Remote { owner: it.owner },
         }
     }
 
     /// How the replicas of a slot stand.
-    pub(crate) fn replicas(&self, slot: Slot) -> SlotReplicas {
-        SlotReplicas {
-            register: self.register(slot),
+    pub(crate) fn replica_status(&self, slot: Slot) -> ReplicaStatus {
+        ReplicaStatus {
+            acceptor_state: self.acceptor_state(slot),
             followed: self.following.epoch(slot),
             in_sync: self.reconfigure.in_sync(slot),
         }
     }
 
     /// The batches that move to this node now, or are copied to it.
-    pub(crate) fn progress(&self) -> Vec<Progress> {
+    pub(crate) fn progress(&self) -> Vec<MoveProgress> {
         let mut progress = self.coordinator.progress(self.ledger.me);
         progress.extend(self.catch_ups.progress(self.ledger.me));
         progress
@@ -322,12 +331,12 @@ impl Ownership {
     }
 
     /// How many slots this node owns, served or not.
-    pub(crate) fn owned(&self) -> usize {
+    pub(crate) fn owned_count(&self) -> usize {
         self.ledger.owned.len()
     }
 
     /// What was refused so far.
-    pub(crate) const fn refusals(&self) -> &Refusals {
+    pub(crate) const fn ignored(&self) -> &IgnoredCounts {
         &self.ledger.refusals
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::candidate::Wanted;
 use super::following::Following;
-use super::ledger::Ledger;
+use super::ledger::SlotTable;
 use super::owner::Owner;
 use crate::types::{MonoTime, NodeId, Replicas, Slot, SlotSet};
 
@@ -41,7 +41,7 @@ impl Rebalance {
     /// Takes new targets; returns when they count.
     pub(super) fn retarget(
         &mut self,
-        ledger: &mut Ledger,
+        ledger: &mut SlotTable,
         targets: Vec<Replicas>,
         reachable: Vec<NodeId>,
     ) -> MonoTime {
@@ -50,7 +50,7 @@ impl Rebalance {
             let is_mine = |it: &(Slot, &Replicas)| it.1.as_slice().first() == Some(&ledger.me);
             let mine = Slot::all().zip(&targets).filter(is_mine);
             self.mine = mine.map(|it| it.0).collect();
-            self.settled_at = ledger.now.plus(ledger.settings.settle);
+            self.settled_at = ledger.now.plus(ledger.settings.rebalance_delay);
             ledger.retarget(targets);
         }
         self.reachable = reachable.into_iter().collect();
@@ -67,7 +67,7 @@ impl Rebalance {
     /// learns, until the owner makes it a replica.)
     pub(super) fn move_of(
         &self,
-        ledger: &Ledger,
+        ledger: &SlotTable,
         following: &Following,
         slot: Slot,
     ) -> Option<Move> {
@@ -92,12 +92,15 @@ impl Rebalance {
     /// The next batches: one from each owner that none is `moving` from, at most `batches`.
     pub(super) fn plan(
         &self,
-        ledger: &Ledger,
+        ledger: &SlotTable,
         (owner, following): (&Owner, &Following),
         busy: &SlotSet,
         moving: &[NodeId],
     ) -> Vec<Batch> {
-        let batches = ledger.settings.batches_max.saturating_sub(moving.len());
+        let batches = ledger
+            .settings
+            .max_concurrent_moves
+            .saturating_sub(moving.len());
         if !self.is_settled(ledger.now) || batches == 0 {
             return Vec::new();
         }
@@ -114,7 +117,7 @@ impl Rebalance {
                 held,
                 slots: Vec::new(),
             });
-            let room = batch.slots.len() < ledger.settings.batch_slots_max;
+            let room = batch.slots.len() < ledger.settings.max_batch_slots;
             if room && batch.held == held {
                 batch.slots.push((slot, wanted));
             }

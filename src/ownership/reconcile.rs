@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use super::attempt::Why;
 use super::event::TaskId;
-use super::ledger::Ledger;
-use super::ownership::Ownership;
-use super::refusal::Refusal;
+use super::ledger::SlotTable;
+use super::ownership::Consensus;
+use super::refusal::IgnoreReason;
 use super::vouch::Vouched;
 use crate::types::{Epoch, NodeId, Slot, SlotSet};
 
 /// Most attempts on own slots at a time; more begin when one has ended.
 const TAKE_BACKS_MAX: usize = 4;
 
-impl Ledger {
+impl SlotTable {
     /// Whether a ballot that a node sent is its own, and can be.
     pub(super) fn is_ballot_of(&mut self, node: NodeId, ballot: Epoch) -> bool {
         if ballot.node != node {
-            self.refusals.add(Refusal::ForeignBallot);
+            self.refusals.record(IgnoreReason::ForeignBallot);
             return false;
         }
         self.heard(ballot)
@@ -32,7 +32,7 @@ impl Ledger {
             return false;
         };
         let register = self.register(slot);
-        let (nodes, majority) = (chosen.replicas.as_slice(), chosen.replicas.majority());
+        let (nodes, majority) = (chosen.replicas.as_slice(), chosen.replicas.quorum());
         let others = nodes.iter().filter(|it| self.peers.contains(it)).count();
         let here = usize::from(nodes.contains(&self.me));
         if register.is_complete() || register.accepted.is_some() {
@@ -45,12 +45,12 @@ impl Ledger {
     }
 }
 
-impl Ownership {
+impl Consensus {
     /// A random wait of up to half of the shortest retry; one for all slots of a step, so that they
     /// stay together.
     pub(super) fn stretch(&mut self) -> Duration {
-        let least = self.ledger.settings.retry_min;
-        self.ledger.jitter.stretch(least).saturating_sub(least)
+        let least = self.ledger.settings.min_backoff;
+        self.ledger.jitter.add_to(least).saturating_sub(least)
     }
 
     /// Draws the consequences of changed registers that concern what is served and held.
@@ -119,9 +119,9 @@ impl Ownership {
         let promised = ledger.register(slot).promised;
         let sealed = promised > chosen.epoch && promised.node != ledger.me;
         let wait = if sealed {
-            ledger.settings.deaf
+            ledger.settings.preempted_timeout
         } else {
-            ledger.settings.resume
+            ledger.settings.reelection_delay
         };
         let at = ledger.now.plus(wait.saturating_add(stretch));
         if let Some(at) = self.owner.take_back_at(slot, at) {
@@ -139,9 +139,9 @@ impl Ownership {
             let Some(chosen) = register.chosen else {
                 continue;
             };
-            let copied = learned.contains(slot) || chosen.replicas.majority() > 1;
+            let copied = learned.contains(slot) || chosen.replicas.quorum() > 1;
             let known = register.promised <= chosen.epoch;
-            if copied && known && register.has_state() && !self.ledger.should_hold(slot) {
+            if copied && known && register.has_data() && !self.ledger.should_hold(slot) {
                 self.ledger.leaving.insert(slot);
                 self.ledger.changed.insert(slot);
             }
@@ -167,7 +167,7 @@ impl Ownership {
     /// Begins to take back and to move what is due.
     pub(super) fn begin_what_is_due(&mut self) {
         let ledger = &mut self.ledger;
-        let (now, later) = (ledger.now, ledger.now.plus(ledger.settings.retry_min));
+        let (now, later) = (ledger.now, ledger.now.plus(ledger.settings.min_backoff));
         if self.coordinator.take_backs(ledger.me) < TAKE_BACKS_MAX {
             let reachable = |slot: Slot| ledger.can_reach_majority(slot);
             let due = self.owner.take_due(now, later, reachable);

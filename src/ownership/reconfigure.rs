@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 
 use super::attempt::Why;
 use super::candidate::Wanted;
-use super::message::Refused;
-use super::ownership::Ownership;
-use super::refusal::Refusal;
+use super::message::SlotRejection;
+use super::ownership::Consensus;
+use super::refusal::IgnoreReason;
 use super::register::same_nodes;
 use crate::types::{Epoch, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotSet};
 
@@ -68,7 +68,7 @@ impl Reconfigure {
     }
 }
 
-impl Ownership {
+impl Consensus {
     /// A peer has all of these slots.
     pub(super) fn on_in_sync(&mut self, peer: NodeId, slots: &SlotSet) {
         if peer == self.ledger.me || !self.ledger.peers.contains(&peer) {
@@ -110,7 +110,7 @@ impl Ownership {
             }
             let at = ledger
                 .now
-                .plus(ledger.settings.deaf.saturating_add(stretch));
+                .plus(ledger.settings.preempted_timeout.saturating_add(stretch));
             if let Some(at) = self.owner.take_back_at(slot, at) {
                 ledger.out.wake(at);
             }
@@ -123,9 +123,9 @@ impl Ownership {
         &mut self,
         from: NodeId,
         ballot: Epoch,
-        refused: &[Refused],
+        refused: &[SlotRejection],
     ) -> bool {
-        let served = |it: &&Refused| self.owner.serving(it.slot) == Some(ballot);
+        let served = |it: &&SlotRejection| self.owner.serving(it.slot) == Some(ballot);
         let deaf: Vec<(Slot, Epoch)> = refused
             .iter()
             .filter(served)
@@ -146,7 +146,7 @@ impl Ownership {
     ) {
         let ledger = &mut self.ledger;
         if ballot.node != ledger.me {
-            ledger.refusals.add(Refusal::ForeignBallot);
+            ledger.refusals.record(IgnoreReason::ForeignBallot);
             return;
         }
         let answer = (ballot, slots, refused);
@@ -155,7 +155,7 @@ impl Ownership {
             |slot: Slot| ledger.has_made(ballot) && ledger.register(slot).promised >= ballot;
         let was_asked = |slot: Slot| self.owner.serving(slot) == Some(ballot) || is_late(slot);
         if !left.iter().all(was_asked) {
-            ledger.refusals.add(Refusal::Unasked);
+            ledger.refusals.record(IgnoreReason::Unsolicited);
         }
     }
 
@@ -182,9 +182,9 @@ impl Ownership {
                 .partition(|it| base.replicas.contains(**it));
             let by_cost = held.into_iter().chain(new);
             let nodes: Vec<NodeId> = [me, first].into_iter().chain(by_cost).collect();
-            let nodes = Replicas::of(&nodes);
+            let nodes = Replicas::from_nodes(&nodes);
             let room = targets.as_slice().len();
-            Replicas::of(nodes.as_slice().get(..room).unwrap_or(nodes.as_slice()))
+            Replicas::from_nodes(nodes.as_slice().get(..room).unwrap_or(nodes.as_slice()))
         };
         (!same_nodes(&wanted, &base.replicas)).then_some(wanted)
     }
@@ -199,10 +199,10 @@ impl Ownership {
         let slots = ledger.owned.iter();
         let slots = slots.filter(|slot| ledger.replicated.contains(*slot));
         let slots = slots.filter_map(|slot| self.ready_to_change(slot));
-        let slots: Vec<(Slot, Wanted)> = slots.take(ledger.settings.batch_slots_max).collect();
+        let slots: Vec<(Slot, Wanted)> = slots.take(ledger.settings.max_batch_slots).collect();
         let settings = ledger.settings;
         for (slot, _) in &slots {
-            let retry = |count| settings.retry_after(count);
+            let retry = |count| settings.backoff(count);
             self.reconfigure.note_try(*slot, self.ledger.now, retry);
         }
         let why = (self.ledger.me, Why::Reconfigure);

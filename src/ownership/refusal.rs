@@ -3,38 +3,38 @@
 
 /// Why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Refusal {
+pub(crate) enum IgnoreReason {
     /// It claims to come from this node.
-    OwnName,
+    FromSelf,
     /// Its ballot is another node's than the sender's, or the answer's is not of this node.
     ForeignBallot,
     /// Its counter is far above all seen.
-    Counter,
+    ImplausibleCounter,
     /// Its configuration cannot be: an owner that is no replica, or reigns by another's ballot.
-    Unsound,
+    MalformedConfiguration,
     /// It does not follow on its base, or its epoch is not above that of the base.
-    Sequence,
+    OutOfSequence,
     /// It contradicts what is known to be chosen.
     Contradiction,
     /// It asks this node to accept for replicas that it is none of.
-    NoReplica,
+    NotAnAcceptor,
     /// It answers nothing that was asked; also normal after a timeout.
-    Unasked,
+    Unsolicited,
     /// Too many answers are owed already.
     Busy,
     /// It has too many or too few parts.
-    Size,
+    WrongSize,
     /// The operator vouches for a node that is connected, or for this one.
-    Alive,
+    NodeAlive,
     /// It proposes for a slot that it has not sealed here, though only this node could have told it
     /// the state.
-    Unsealed,
+    NotPrepared,
 }
 
-impl Refusal {
+impl IgnoreReason {
     /// Whether only a node says so that is wrong, old, or broken: an answer may also be late, and a node busy.
-    pub(crate) const fn is_misconduct(self) -> bool {
-        !matches!(self, Self::Unasked | Self::Busy)
+    pub(crate) const fn is_protocol_violation(self) -> bool {
+        !matches!(self, Self::Unsolicited | Self::Busy)
     }
 }
 
@@ -42,34 +42,34 @@ const KINDS: usize = 12;
 
 /// How often each was.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Refusals([u64; KINDS]);
+pub(crate) struct IgnoredCounts([u64; KINDS]);
 
-impl Refusals {
+impl IgnoredCounts {
     /// All kinds, in order.
-    pub(crate) const ALL: [Refusal; KINDS] = [
-        Refusal::OwnName,
-        Refusal::ForeignBallot,
-        Refusal::Counter,
-        Refusal::Unsound,
-        Refusal::Sequence,
-        Refusal::Contradiction,
-        Refusal::NoReplica,
-        Refusal::Unasked,
-        Refusal::Busy,
-        Refusal::Size,
-        Refusal::Alive,
-        Refusal::Unsealed,
+    pub(crate) const ALL: [IgnoreReason; KINDS] = [
+        IgnoreReason::FromSelf,
+        IgnoreReason::ForeignBallot,
+        IgnoreReason::ImplausibleCounter,
+        IgnoreReason::MalformedConfiguration,
+        IgnoreReason::OutOfSequence,
+        IgnoreReason::Contradiction,
+        IgnoreReason::NotAnAcceptor,
+        IgnoreReason::Unsolicited,
+        IgnoreReason::Busy,
+        IgnoreReason::WrongSize,
+        IgnoreReason::NodeAlive,
+        IgnoreReason::NotPrepared,
     ];
 
     /// Counts one.
-    pub(super) fn add(&mut self, refusal: Refusal) {
+    pub(super) fn record(&mut self, refusal: IgnoreReason) {
         if let Some(count) = self.0.get_mut(refusal as usize) {
             *count = count.saturating_add(1);
         }
     }
 
     /// How often it was.
-    pub(crate) fn count(&self, refusal: Refusal) -> u64 {
+    pub(crate) fn count(&self, refusal: IgnoreReason) -> u64 {
         self.0.get(refusal as usize).copied().unwrap_or(0)
     }
 }

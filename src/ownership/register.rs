@@ -16,74 +16,74 @@
 //!
 //! All integers are little-endian. The checksum is that of the value of `meta` it is stored in.
 
-use crate::types::{Configuration, Epoch, NodeId, REPLICAS_MAX, Replicas};
+use crate::types::{Epoch, MAX_REPLICAS, NodeId, Replicas, SlotConfig};
 
 const FORMAT: u8 = 1;
 const COMPLETE: u8 = 1;
 const CHOSEN: u8 = 2;
 const ACCEPTED: u8 = 4;
-const CUT_SHORT: u8 = 8;
+const TRUNCATED: u8 = 8;
 
 /// What a node has promised and accepted about a slot, and what it knows to be chosen. Durable and
 /// synced before anything that rests on it is said (R3, R4). It is never deleted: for a slot that
 /// the node no longer holds it is the tombstone (R8).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Register {
+pub(crate) struct AcceptorState {
     /// No message of a lower epoch is taken any more.
     pub(crate) promised: Epoch,
     /// The newest configuration known to be chosen.
-    pub(crate) chosen: Option<Configuration>,
+    pub(crate) chosen: Option<SlotConfig>,
     /// A configuration of the version behind `chosen` that this node has accepted, and under which
     /// ballot. Accepted is not chosen.
-    pub(crate) accepted: Option<(Epoch, Configuration)>,
+    pub(crate) accepted: Option<(Epoch, SlotConfig)>,
     /// How much is there of the state that goes with the register (R5).
-    pub(crate) extent: Extent,
+    pub(crate) completeness: Completeness,
 }
 
 /// How much of a state is there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) enum Extent {
+pub(crate) enum Completeness {
     /// Nothing that counts.
     #[default]
-    Nothing,
+    Invalid,
     /// All but what was not synced when the machine lost power: it counts in the last resort (T5).
-    CutShort,
+    Truncated,
     /// All of it.
     Complete,
 }
 
 /// Bytes that are no register. Nothing of them may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum RegisterError {
+pub(crate) enum AcceptorStateError {
     /// Written by a newer version of the software.
     #[error("its format {0} is not known to this version of the software")]
-    Format(u8),
+    UnknownFormat(u8),
     /// The bytes end too early, hold too much, or a value is out of bounds.
     #[error("its content is not well formed")]
-    Content,
+    Malformed,
 }
 
-impl Register {
+impl AcceptorState {
     /// Of each slot of a cluster that `node` creates: it owns it, and its empty state is whole.
-    pub(crate) fn of_creator(node: NodeId) -> Self {
+    pub(crate) fn bootstrap(node: NodeId) -> Self {
         let epoch = Epoch { counter: 1, node };
         Self {
             promised: epoch,
-            chosen: Some(Configuration {
+            chosen: Some(SlotConfig {
                 version: 1,
                 epoch,
                 owner: node,
-                replicas: Replicas::one(node),
+                replicas: Replicas::single(node),
             }),
             accepted: None,
-            extent: Extent::Complete,
+            completeness: Completeness::Complete,
         }
     }
 
     /// Whether other nodes hold the slot too, or are about to, by what `me` knows, whose own state is of
     /// the epoch `held`. One of another node's epoch follows that node, and may have acknowledged its
     /// grants although the configuration that names it as a replica has not come yet.
-    pub(crate) fn is_shared(&self, me: NodeId, held: Epoch) -> bool {
+    pub(crate) fn is_replicated(&self, me: NodeId, held: Epoch) -> bool {
         let accepted = self.accepted.map(|(_, accepted)| accepted);
         let mut known = [self.chosen, accepted].into_iter().flatten();
         let follows = held != Epoch::default() && held.node != me;
@@ -92,31 +92,31 @@ impl Register {
 
     /// R5: the machine may have lost power, and with it what was not synced; if it is `damaged`, nobody can say
     /// how much is gone. A state that did not count before does not now.
-    pub(crate) fn doubt(&mut self, damaged: bool) {
+    pub(crate) fn mark_data_loss(&mut self, damaged: bool) {
         let left = if damaged {
-            Extent::Nothing
+            Completeness::Invalid
         } else {
-            Extent::CutShort
+            Completeness::Truncated
         };
-        self.extent = self.extent.min(left);
+        self.completeness = self.completeness.min(left);
     }
 
     /// Whether the state is all there.
     pub(crate) fn is_complete(&self) -> bool {
-        self.extent == Extent::Complete
+        self.completeness == Completeness::Complete
     }
 
     /// Whether the state counts, if only in the last resort (T5).
-    pub(crate) fn has_state(&self) -> bool {
-        self.extent != Extent::Nothing
+    pub(crate) fn has_data(&self) -> bool {
+        self.completeness != Completeness::Invalid
     }
 
     /// Says whether the state is all there; one that is not counts for nothing.
     pub(super) fn set_complete(&mut self, complete: bool) {
-        self.extent = if complete {
-            Extent::Complete
+        self.completeness = if complete {
+            Completeness::Complete
         } else {
-            Extent::Nothing
+            Completeness::Invalid
         };
     }
 
@@ -136,12 +136,7 @@ impl Register {
 
     /// R4: accepts `proposed` on top of `base` iff nothing higher was promised and nothing newer
     /// than `base` is known to be chosen. It counts once it is synced.
-    pub(super) fn accept(
-        &mut self,
-        ballot: Epoch,
-        base: Configuration,
-        proposed: Configuration,
-    ) -> bool {
+    pub(super) fn accept(&mut self, ballot: Epoch, base: SlotConfig, proposed: SlotConfig) -> bool {
         let may = self.promised <= ballot
             && self.version() <= base.version
             && self.agrees_with(&base)
@@ -155,7 +150,7 @@ impl Register {
     }
 
     /// Takes note that `chosen` is chosen, if that is news.
-    pub(super) fn learn(&mut self, chosen: Configuration) -> bool {
+    pub(super) fn learn(&mut self, chosen: SlotConfig) -> bool {
         let news = self.version() < chosen.version;
         if news {
             self.chosen = Some(chosen);
@@ -166,7 +161,7 @@ impl Register {
 
     /// Whether `other` does not contradict what is known to be chosen: one configuration is chosen
     /// for each version, and epochs rise with versions (I4).
-    pub(super) fn agrees_with(&self, other: &Configuration) -> bool {
+    pub(super) fn agrees_with(&self, other: &SlotConfig) -> bool {
         self.chosen
             .is_none_or(|it| match it.version.cmp(&other.version) {
                 std::cmp::Ordering::Less => it.epoch < other.epoch,
@@ -178,10 +173,10 @@ impl Register {
     /// The bytes of the module's table.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-        let extent = match self.extent {
-            Extent::Nothing => 0,
-            Extent::CutShort => CUT_SHORT,
-            Extent::Complete => COMPLETE,
+        let extent = match self.completeness {
+            Completeness::Invalid => 0,
+            Completeness::Truncated => TRUNCATED,
+            Completeness::Complete => COMPLETE,
         };
         let flags =
             extent | flag(self.chosen.is_some(), CHOSEN) | flag(self.accepted.is_some(), ACCEPTED);
@@ -198,26 +193,26 @@ impl Register {
         bytes
     }
 
-    /// The reverse of [`Register::encode`].
+    /// The reverse of [`AcceptorState::encode`].
     ///
     /// # Errors
-    /// [`RegisterError`] for all that `encode` does not write.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, RegisterError> {
+    /// [`AcceptorStateError`] for all that `encode` does not write.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, AcceptorStateError> {
         match bytes.first() {
-            None => return Err(RegisterError::Content),
+            None => return Err(AcceptorStateError::Malformed),
             Some(&FORMAT) => {}
-            Some(&newer) => return Err(RegisterError::Format(newer)),
+            Some(&newer) => return Err(AcceptorStateError::UnknownFormat(newer)),
         }
         let mut rest = Rest(bytes.get(1..).unwrap_or_default());
         rest.register()
             .filter(|_| rest.0.is_empty())
-            .ok_or(RegisterError::Content)
+            .ok_or(AcceptorStateError::Malformed)
     }
 }
 
 /// Whether a configuration can have been chosen at all: an owner reigns by its own ballot, and is
 /// one of the replicas.
-pub(super) fn is_sound(configuration: &Configuration) -> bool {
+pub(super) fn is_well_formed(configuration: &SlotConfig) -> bool {
     configuration.version > 0
         && configuration.epoch.counter > 0
         && configuration.owner == configuration.epoch.node
@@ -235,7 +230,7 @@ fn put_epoch(bytes: &mut Vec<u8>, epoch: Epoch) {
     bytes.extend(epoch.node.0.to_le_bytes());
 }
 
-fn put_configuration(bytes: &mut Vec<u8>, it: &Configuration) {
+fn put_configuration(bytes: &mut Vec<u8>, it: &SlotConfig) {
     bytes.extend(it.version.to_le_bytes());
     put_epoch(bytes, it.epoch);
     bytes.extend(it.owner.0.to_le_bytes());
@@ -267,17 +262,17 @@ impl Rest<'_> {
         })
     }
 
-    fn configuration(&mut self) -> Option<Configuration> {
+    fn configuration(&mut self) -> Option<SlotConfig> {
         let version = u64::from_le_bytes(self.take()?);
         let epoch = self.epoch()?;
         let owner = self.node()?;
         let [count] = self.take()?;
         let nodes: Vec<NodeId> = (0..count).map_while(|_| self.node()).collect();
-        let replicas = Replicas::of(&nodes);
+        let replicas = Replicas::from_nodes(&nodes);
         let whole = nodes.len() == usize::from(count)
-            && nodes.len() <= REPLICAS_MAX
+            && nodes.len() <= MAX_REPLICAS
             && replicas.as_slice().len() == nodes.len();
-        whole.then_some(Configuration {
+        whole.then_some(SlotConfig {
             version,
             epoch,
             owner,
@@ -285,12 +280,12 @@ impl Rest<'_> {
         })
     }
 
-    fn register(&mut self) -> Option<Register> {
+    fn register(&mut self) -> Option<AcceptorState> {
         let [flags] = self.take()?;
         let extent = match flags & !(CHOSEN | ACCEPTED) {
-            0 => Extent::Nothing,
-            CUT_SHORT => Extent::CutShort,
-            COMPLETE => Extent::Complete,
+            0 => Completeness::Invalid,
+            TRUNCATED => Completeness::Truncated,
+            COMPLETE => Completeness::Complete,
             _ => return None,
         };
         let promised = self.epoch()?;
@@ -302,11 +297,11 @@ impl Rest<'_> {
             0 => None,
             _ => Some((self.epoch()?, self.configuration()?)),
         };
-        Some(Register {
+        Some(AcceptorState {
             promised,
             chosen,
             accepted,
-            extent,
+            completeness: extent,
         })
     }
 }

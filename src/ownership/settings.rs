@@ -6,95 +6,97 @@ use crate::types::SplitMix64;
 
 /// Most answers that are owed at a time, while they wait for the disk; beyond, a request is refused
 /// unheard and its sender tries again.
-pub(super) const OWED_MAX: usize = 1024;
+pub(super) const MAX_PENDING_REPLIES: usize = 1024;
 /// No honest counter gets so far, so up to here a node takes any, also one that has just joined and seen none.
 /// What raises them most is the operator's word: by 2^28 at most for each node that is removed.
-pub(super) const COUNTER_HONEST_MAX: u64 = 1 << 48;
+pub(super) const MAX_PLAUSIBLE_COUNTER: u64 = 1 << 48;
 /// Beyond that, how far above all that was seen a counter in a message may be: a liar shall not use up the
 /// numbers.
-pub(super) const COUNTER_JUMP_MAX: u64 = 1 << 32;
+pub(super) const MAX_COUNTER_JUMP: u64 = 1 << 32;
 
 /// How long and how much.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Settings {
+pub(crate) struct ConsensusConfig {
     /// Most slots that move in one batch: small enough that a seal lasts a few milliseconds, and that
     /// each of its messages is one frame.
-    pub(crate) batch_slots_max: usize,
+    pub(crate) max_batch_slots: usize,
     /// Most batches that move to this node at a time, each from another owner.
-    pub(crate) batches_max: usize,
+    pub(crate) max_concurrent_moves: usize,
     /// After a change of targets, until the first move: several nodes often come and go at once.
-    pub(crate) settle: Duration,
+    pub(crate) rebalance_delay: Duration,
     /// How long the answer to a seal or accept may take: a few synced writes of a busy disk.
-    pub(crate) answer: Duration,
+    pub(crate) reply_timeout: Duration,
     /// How long in a move the owner alone is asked to seal, before the other replicas are too: as long as
     /// its answer may take, since what it grants after they have promised is lost. Zero asks all at once.
-    pub(crate) owner_first: Duration,
+    pub(crate) owner_first_timeout: Duration,
     /// How long a slot that has its answers waits for others of its batch, in each phase: together less than
     /// checks wait for a sealed slot, and longer than a node takes for a synced write.
-    pub(crate) together: Duration,
+    pub(crate) batch_linger: Duration,
     /// How long an owner stays sealed without a newer configuration before it takes the slot back.
-    pub(crate) deaf: Duration,
+    pub(crate) preempted_timeout: Duration,
     /// How long an owner that does not serve waits before it runs the procedure.
-    pub(crate) resume: Duration,
+    pub(crate) reelection_delay: Duration,
     /// Wait after a first failure; doubled at each further one.
-    pub(crate) retry_min: Duration,
+    pub(crate) min_backoff: Duration,
     /// Longest such wait.
-    pub(crate) retry_max: Duration,
+    pub(crate) max_backoff: Duration,
     /// How long an owner of which this node is a replica may be silent, before others are asked.
-    pub(crate) silence: Duration,
+    pub(crate) failure_timeout: Duration,
     /// How long those who are asked about a silent owner may take.
-    pub(crate) ask: Duration,
+    pub(crate) pre_vote_timeout: Duration,
     /// How much later the next replica by rank takes over: time for the one before to be done.
-    pub(crate) rank: Duration,
+    pub(crate) rank_delay: Duration,
     /// How much longer that, or an answer, may take for each slot beyond a batch: what nodes say of one is
     /// some 500 bytes, and a long path that loses packets may carry 25 KB a second.
-    pub(crate) slot_transmission: Duration,
+    pub(crate) transmission_per_slot: Duration,
     /// Most slots of one copy to a replica.
-    pub(crate) catch_up_slots_max: usize,
+    pub(crate) max_catch_up_slots: usize,
     /// Most copies to this node at a time, each from another owner.
-    pub(crate) catch_ups_max: usize,
+    pub(crate) max_concurrent_catch_ups: usize,
     /// How often one peer is told what this node knows.
-    pub(crate) digest: Duration,
+    pub(crate) digest_interval: Duration,
 }
 
-impl Default for Settings {
+impl Default for ConsensusConfig {
     fn default() -> Self {
         Self {
-            batch_slots_max: 64,
-            batches_max: 4,
-            settle: Duration::from_millis(300),
-            answer: Duration::from_secs(2),
-            owner_first: Duration::from_secs(2),
-            together: Duration::from_millis(30),
-            deaf: Duration::from_secs(1),
-            resume: Duration::from_millis(200),
-            retry_min: Duration::from_millis(250),
-            retry_max: Duration::from_secs(5),
-            silence: Duration::from_secs(1),
-            ask: Duration::from_millis(300),
-            rank: Duration::from_millis(300),
-            slot_transmission: Duration::from_millis(20),
-            catch_up_slots_max: 128,
-            catch_ups_max: 4,
-            digest: Duration::from_secs(1),
+            max_batch_slots: 64,
+            max_concurrent_moves: 4,
+            rebalance_delay: Duration::from_millis(300),
+            reply_timeout: Duration::from_secs(2),
+            owner_first_timeout: Duration::from_secs(2),
+            batch_linger: Duration::from_millis(30),
+            preempted_timeout: Duration::from_secs(1),
+            reelection_delay: Duration::from_millis(200),
+            min_backoff: Duration::from_millis(250),
+            max_backoff: Duration::from_secs(5),
+            failure_timeout: Duration::from_secs(1),
+            pre_vote_timeout: Duration::from_millis(300),
+            rank_delay: Duration::from_millis(300),
+            transmission_per_slot: Duration::from_millis(20),
+            max_catch_up_slots: 128,
+            max_concurrent_catch_ups: 4,
+            digest_interval: Duration::from_secs(1),
         }
     }
 }
 
-impl Settings {
+impl ConsensusConfig {
     /// The wait after so many failures in a row.
-    pub(super) fn retry_after(&self, failures: u8) -> Duration {
+    pub(super) fn backoff(&self, failures: u8) -> Duration {
         let doubled = 1u32
             .checked_shl(u32::from(failures.saturating_sub(1)))
             .unwrap_or(u32::MAX);
-        self.retry_min.saturating_mul(doubled).min(self.retry_max)
+        self.min_backoff
+            .saturating_mul(doubled)
+            .min(self.max_backoff)
     }
 
     /// How much longer than for a batch to wait where so many slots are taken at once.
-    pub(super) fn transmission(&self, slots: usize) -> Duration {
-        let beyond = slots.saturating_sub(self.batch_slots_max);
+    pub(super) fn transmission_allowance(&self, slots: usize) -> Duration {
+        let beyond = slots.saturating_sub(self.max_batch_slots);
         let beyond = u32::try_from(beyond).unwrap_or(u32::MAX);
-        self.slot_transmission.saturating_mul(beyond)
+        self.transmission_per_slot.saturating_mul(beyond)
     }
 }
 
@@ -108,7 +110,7 @@ impl Jitter {
     }
 
     /// `wait` and up to half as much again.
-    pub(super) fn stretch(&mut self, wait: Duration) -> Duration {
+    pub(super) fn add_to(&mut self, wait: Duration) -> Duration {
         let half_ms = u64::try_from(wait.as_millis() / 2).unwrap_or(u64::MAX);
         let extra_ms = self.0.next().checked_rem(half_ms).unwrap_or(0);
         wait.saturating_add(Duration::from_millis(extra_ms))

@@ -7,13 +7,13 @@
 
 use super::attempt::{Attempt, End};
 use super::candidate::Step;
-use super::ledger::Ledger;
-use super::refusal::Refusal;
+use super::ledger::SlotTable;
+use super::refusal::IgnoreReason;
 use crate::types::{NodeId, Slot, SlotPosition, SlotSet};
 
 impl Attempt {
     /// Tells those of the new set that can be told and were not yet.
-    pub(super) fn spread(&mut self, ledger: &mut Ledger, slot: Slot) {
+    pub(super) fn spread(&mut self, ledger: &mut SlotTable, slot: Slot) {
         let Some(candidate) = self.slots.get_mut(&slot) else {
             return;
         };
@@ -27,7 +27,7 @@ impl Attempt {
 
     /// The configuration is chosen: tells the rest of the new set. (Learners catch up anew: only a
     /// copy begins what they are fed.)
-    pub(super) fn spread_to_all(&mut self, ledger: &mut Ledger, slot: Slot) {
+    pub(super) fn spread_to_all(&mut self, ledger: &mut SlotTable, slot: Slot) {
         let Some(candidate) = self.slots.get(&slot) else {
             return;
         };
@@ -35,7 +35,7 @@ impl Attempt {
         self.tell_to_become(ledger, slot, wanted.as_slice());
     }
 
-    fn tell_to_become(&mut self, ledger: &mut Ledger, slot: Slot, nodes: &[NodeId]) {
+    fn tell_to_become(&mut self, ledger: &mut SlotTable, slot: Slot, nodes: &[NodeId]) {
         let Some(candidate) = self.slots.get_mut(&slot) else {
             return;
         };
@@ -45,7 +45,11 @@ impl Attempt {
                 && let Some(at) = candidate.tell(node)
             {
                 let clock = candidate.clock;
-                let made_of = SlotPosition { slot, at, clock };
+                let made_of = SlotPosition {
+                    slot,
+                    position: at,
+                    clock,
+                };
                 ledger.out.become_at(node, self.ballot, made_of);
             }
         }
@@ -55,7 +59,7 @@ impl Attempt {
     /// both sets.
     pub(super) fn on_became(
         &mut self,
-        ledger: &mut Ledger,
+        ledger: &mut SlotTable,
         from: NodeId,
         slots: &mut SlotSet,
         refused: &mut SlotSet,
@@ -69,7 +73,7 @@ impl Attempt {
             slots.remove(slot);
             refused.remove(slot);
             if !candidate.was_told(from) {
-                ledger.refusals.add(Refusal::Unasked);
+                ledger.refusals.record(IgnoreReason::Unsolicited);
                 continue;
             }
             let wanted = candidate.wanted();
@@ -86,7 +90,7 @@ impl Attempt {
         self.go_on(ledger);
     }
 
-    fn end_without_hope(&mut self, ledger: &Ledger, slot: Slot) {
+    fn end_without_hope(&mut self, ledger: &SlotTable, slot: Slot) {
         let reached = |node: NodeId| ledger.peers.contains(&node);
         let candidate = self.slots.get(&slot);
         if candidate.is_some_and(|it| !it.has_hope(ledger.me, reached)) {

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use super::attempt::Why;
 use super::candidate::Wanted;
-use super::ledger::Ledger;
-use super::message::Message;
-use super::ownership::Ownership;
-use super::refusal::Refusal;
-use crate::types::{Configuration, MonoTime, NodeId, Slot};
+use super::ledger::SlotTable;
+use super::message::ConsensusMessage;
+use super::ownership::Consensus;
+use super::refusal::IgnoreReason;
+use crate::types::{MonoTime, NodeId, Slot, SlotConfig};
 
 /// Most batches that are taken over at a time.
 const TAKE_OVERS_MAX: usize = 8;
@@ -57,15 +57,15 @@ impl Takeover {
         }
     }
 
-    fn is_silent(&mut self, ledger: &Ledger, node: NodeId) -> bool {
+    fn is_silent(&mut self, ledger: &SlotTable, node: NodeId) -> bool {
         let since = *self.since.get_or_insert(ledger.now);
         let heard = self.heard.get(&node).copied().unwrap_or(since);
-        ledger.now.since(heard) > ledger.settings.silence
+        ledger.now.since(heard) > ledger.settings.failure_timeout
     }
 
     /// Forgets when a node was heard unless it is connected, or owns what this node holds.
-    fn prune(&mut self, ledger: &Ledger, owners: &BTreeSet<NodeId>) {
-        let silence = ledger.settings.silence;
+    fn prune(&mut self, ledger: &SlotTable, owners: &BTreeSet<NodeId>) {
+        let silence = ledger.settings.failure_timeout;
         self.heard.retain(|node, at| {
             let of_use = ledger.peers.contains(node) || owners.contains(node);
             of_use || ledger.now.since(*at) <= silence
@@ -73,7 +73,7 @@ impl Takeover {
     }
 }
 
-impl Ledger {
+impl SlotTable {
     /// The other owners of slots that this node is a replica of.
     pub(super) fn watched_owners(&self) -> BTreeSet<NodeId> {
         let slots = self.held.iter();
@@ -91,9 +91,9 @@ impl Ledger {
     }
 }
 
-impl Ownership {
+impl Consensus {
     /// When a node has said something last; always known of one that is connected.
-    pub(crate) fn heard_at(&self, node: NodeId) -> Option<MonoTime> {
+    pub(crate) fn last_heard(&self, node: NodeId) -> Option<MonoTime> {
         self.takeover.heard.get(&node).copied()
     }
 
@@ -101,7 +101,13 @@ impl Ownership {
     pub(super) fn on_ask_heard(&mut self, from: NodeId, owner: NodeId) {
         let ledger = &mut self.ledger;
         let lately = owner == ledger.me || !self.takeover.is_silent(ledger, owner);
-        ledger.out.answer(from, Message::Heard { owner, lately });
+        ledger.out.answer(
+            from,
+            ConsensusMessage::PreVoteReply {
+                owner,
+                owner_alive: lately,
+            },
+        );
     }
 
     /// An answer to that.
@@ -109,7 +115,7 @@ impl Ownership {
         let suspect = self.takeover.suspects.get_mut(&owner);
         let Some(suspect) = suspect.filter(|it| it.asked.contains(&from)) else {
             // Normal where the owner has been heard meanwhile.
-            self.ledger.refusals.add(Refusal::Unasked);
+            self.ledger.refusals.record(IgnoreReason::Unsolicited);
             return;
         };
         suspect.answers.insert(from, lately);
@@ -168,20 +174,20 @@ impl Ownership {
 
 impl Takeover {
     /// Asks about a silent owner, now and again.
-    fn suspect(&mut self, ledger: &mut Ledger, owner: NodeId) {
+    fn suspect(&mut self, ledger: &mut SlotTable, owner: NodeId) {
         let suspect = self.suspects.entry(owner).or_insert_with(|| {
-            let rank = ledger.settings.rank;
+            let rank = ledger.settings.rank_delay;
             let slots = ledger.watched_of(owner);
             Suspect {
                 asked_at: MonoTime::default(),
                 asked: BTreeSet::new(),
                 answers: BTreeMap::new(),
                 judged_at: None,
-                transmission: ledger.settings.transmission(slots),
-                jitter: ledger.jitter.stretch(rank).saturating_sub(rank),
+                transmission: ledger.settings.transmission_allowance(slots),
+                jitter: ledger.jitter.add_to(rank).saturating_sub(rank),
             }
         });
-        if ledger.now.since(suspect.asked_at) > ledger.settings.silence {
+        if ledger.now.since(suspect.asked_at) > ledger.settings.failure_timeout {
             suspect.asked.clear();
             suspect.answers.clear();
         }
@@ -191,10 +197,12 @@ impl Takeover {
         if !unasked.is_empty() {
             suspect.asked_at = ledger.now;
             for &peer in &unasked {
-                ledger.out.answer(peer, Message::AskHeard { owner });
+                ledger.out.answer(peer, ConsensusMessage::PreVote { owner });
             }
             suspect.asked.extend(unasked);
-            ledger.out.wake(ledger.now.plus(ledger.settings.ask));
+            ledger
+                .out
+                .wake(ledger.now.plus(ledger.settings.pre_vote_timeout));
         }
         if suspect.is_judged(ledger) {
             suspect.judged_at.get_or_insert(ledger.now);
@@ -204,15 +212,15 @@ impl Takeover {
 
 impl Suspect {
     /// Whether some were asked, and all of them have answered or had the time to.
-    fn is_judged(&self, ledger: &Ledger) -> bool {
-        let waited = ledger.now.since(self.asked_at) >= ledger.settings.ask;
+    fn is_judged(&self, ledger: &SlotTable) -> bool {
+        let waited = ledger.now.since(self.asked_at) >= ledger.settings.pre_vote_timeout;
         let all_answered = self.asked.iter().all(|it| self.answers.contains_key(it));
         !self.asked.is_empty() && (waited || all_answered)
     }
 
     /// Whether this replica's turn has come, and the owner is not heard by so many that it may go on
     /// serving.
-    fn is_due(&self, ledger: &Ledger, chosen: &Configuration) -> bool {
+    fn is_due(&self, ledger: &SlotTable, chosen: &SlotConfig) -> bool {
         let owner = chosen.owner;
         let others = chosen.replicas.as_slice().iter().filter(|it| **it != owner);
         let heard = others
@@ -230,19 +238,19 @@ impl Suspect {
         let rank = u32::try_from(rank).unwrap_or(u32::MAX);
         let wait = ledger
             .settings
-            .rank
+            .rank_delay
             .saturating_mul(rank)
             .saturating_add(transmission)
             .saturating_add(self.jitter);
-        heard.saturating_add(1) < chosen.replicas.majority()
+        heard.saturating_add(1) < chosen.replicas.quorum()
             && self.judged_at.is_some_and(|it| it.plus(wait) <= ledger.now)
     }
 }
 
 /// What is chosen of a slot that this node holds for another and could take over.
-fn watched(ledger: &Ledger, slot: Slot) -> Option<&Configuration> {
+fn watched(ledger: &SlotTable, slot: Slot) -> Option<&SlotConfig> {
     let chosen = ledger.chosen(slot)?;
-    let watched = chosen.replicas.majority() > 1
+    let watched = chosen.replicas.quorum() > 1
         && chosen.owner != ledger.me
         && chosen.replicas.contains(ledger.me);
     watched.then_some(chosen)

@@ -10,13 +10,13 @@ use std::mem::{Discriminant, discriminant};
 
 use super::attempt::{Attempt, Phase};
 use super::candidate::Step;
-use super::ledger::Ledger;
+use super::ledger::SlotTable;
 use crate::types::Slot;
 
 impl Attempt {
     /// Goes on with the slots that have their answers, but for those whose neighbours are as far and may
     /// have theirs soon.
-    pub(super) fn go_on(&mut self, ledger: &mut Ledger) {
+    pub(super) fn go_on(&mut self, ledger: &mut SlotTable) {
         if self.phase != Phase::Running {
             return;
         }
@@ -31,7 +31,7 @@ impl Attempt {
             }
         }
         let since = *self.waits_since.get_or_insert(ledger.now);
-        let until = since.plus(ledger.settings.together);
+        let until = since.plus(ledger.settings.batch_linger);
         if ledger.now < until && answered.iter().any(|it| awaited.contains(&it.1)) {
             ledger.out.wake(until);
             answered.retain(|it| !awaited.contains(&it.1));
@@ -43,7 +43,7 @@ impl Attempt {
         }
     }
 
-    fn take_next_step(&mut self, ledger: &mut Ledger, slot: Slot) {
+    fn take_next_step(&mut self, ledger: &mut SlotTable, slot: Slot) {
         match self.slots.get(&slot).map(|it| &it.step) {
             Some(Step::Sealing) => self.advance(ledger, slot),
             Some(Step::Becoming { .. }) => self.propose_own(ledger, slot),

@@ -16,29 +16,29 @@
 
 use std::collections::BTreeSet;
 
-use super::event::{Origin, TaskId};
+use super::event::{DataSource, TaskId};
 use super::outbox::ToInstall;
-use super::ownership::Ownership;
-use super::refusal::Refusal;
-use crate::types::{Configuration, Epoch, NodeId, Replicas, Slot, SlotSet, SlotTime};
+use super::ownership::Consensus;
+use super::refusal::IgnoreReason;
+use crate::types::{Epoch, NodeId, Replicas, Slot, SlotConfig, SlotSet, SlotTime};
 
 /// How far above the last known the version and the ballot are at least: far more than a lone node uses
 /// up by restarting.
-pub(super) const VOUCHED_JUMP: u64 = 1 << 20;
+pub(super) const FORCED_JUMP: u64 = 1 << 20;
 
 /// Slots that are being installed on the operator's word.
 #[derive(Debug)]
 pub(super) struct Vouched {
     pub(super) ballot: Epoch,
     pub(super) slots: SlotSet,
-    chosen: Vec<(Slot, Configuration)>,
+    chosen: Vec<(Slot, SlotConfig)>,
 }
 
-impl Ownership {
+impl Consensus {
     /// The operator vouches that `gone` is gone.
     pub(super) fn vouch(&mut self, gone: NodeId) {
         if gone == self.ledger.me || self.ledger.peers.contains(&gone) {
-            self.ledger.refusals.add(Refusal::Alive);
+            self.ledger.refusals.record(IgnoreReason::NodeAlive);
             return;
         }
         self.gone.insert(gone);
@@ -55,7 +55,7 @@ impl Ownership {
         }
         // Of two that are told at once one must be ahead by version and by epoch, whatever moves since.
         let before = self.ledger.peers.range(..self.ledger.me);
-        let jump = before.fold(VOUCHED_JUMP, |jump, _| jump.saturating_add(VOUCHED_JUMP));
+        let jump = before.fold(FORCED_JUMP, |jump, _| jump.saturating_add(FORCED_JUMP));
         self.ledger.skip_ballots(jump);
         let ballot = self.ledger.next_ballot();
         let mut vouched: Option<(TaskId, Vouched)> = None;
@@ -80,7 +80,7 @@ impl Ownership {
     }
 
     /// Whether any slot would start empty here if the operator vouched that all these are gone.
-    pub(crate) fn has_orphans_of(&self, gone: &BTreeSet<NodeId>) -> bool {
+    pub(crate) fn would_force_recover(&self, gone: &BTreeSet<NodeId>) -> bool {
         let mut chosen = Slot::all().filter_map(|slot| self.ledger.chosen(slot));
         chosen.any(|it| self.is_orphaned(&it.replicas, gone))
     }
@@ -91,25 +91,25 @@ impl Ownership {
         let nodes = replicas.as_slice();
         let lost = nodes.iter().filter(|it| gone.contains(it)).count();
         let left = nodes.iter().filter(|it| !gone.contains(it));
-        lost >= replicas.majority() && left.into_iter().all(|it| *it == self.ledger.me)
+        lost >= replicas.quorum() && left.into_iter().all(|it| *it == self.ledger.me)
     }
 
-    fn install_vouched(&mut self, slot: Slot, ballot: Epoch) -> Option<(TaskId, Configuration)> {
+    fn install_vouched(&mut self, slot: Slot, ballot: Epoch) -> Option<(TaskId, SlotConfig)> {
         let ledger = &mut self.ledger;
         let base = *ledger.chosen(slot)?;
-        let configuration = Configuration {
+        let configuration = SlotConfig {
             // By the ballot, so that the newer of two is so by both.
-            version: base.version.checked_add(VOUCHED_JUMP)?.max(ballot.counter),
+            version: base.version.checked_add(FORCED_JUMP)?.max(ballot.counter),
             epoch: ballot,
             owner: ledger.me,
-            replicas: Replicas::one(ledger.me),
+            replicas: Replicas::single(ledger.me),
         };
         ledger.promise(slot, ballot)?;
         let task = ledger.out.install(
             ballot,
             ToInstall {
                 slot,
-                origin: Origin::Lost,
+                origin: DataSource::Lost,
                 n: 0,
                 clock: SlotTime::ZERO,
                 vouched: Some(configuration),

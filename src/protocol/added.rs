@@ -19,17 +19,17 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D:
 
 #[cfg(test)]
 mod tests {
-    use crate::protocol::admin::{AdminResponse, Status};
+    use crate::protocol::admin::{AdminResponse, NodeStatus};
     use crate::protocol::frame::{decode, encode};
 
     #[test]
     fn a_flag_that_is_not_set_changes_no_byte() {
         let [without, with] = [false, true].map(|disk_is_slow| {
-            let status = Status {
+            let status = NodeStatus {
                 disk_is_slow,
-                ..Status::default()
+                ..NodeStatus::default()
             };
-            let message = AdminResponse::Status(Box::new(status));
+            let message = AdminResponse::NodeStatus(Box::new(status));
             let mut frame = Vec::new();
             encode(&message, &mut frame).unwrap();
             assert_eq!(decode(&frame[4..]), Ok(message));

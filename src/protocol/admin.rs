@@ -6,30 +6,30 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::client::Target;
+use super::client::PolicyKey;
 use super::error::WireError;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
-use crate::types::NODES_REMEMBERED_MAX;
+use crate::types::MAX_KNOWN_NODES;
 
 /// What an admin asks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdminRequest<'a> {
     /// See [`super`]; answered by `Failed`.
     Retired,
-    /// The state of one key; answered by `Inspected`.
-    Inspect(#[serde(borrow)] Target<'a>),
+    /// The state of one key; answered by `KeyInspection`.
+    Inspect(#[serde(borrow)] PolicyKey<'a>),
     /// The policy set; answered by `Policies`.
     Policies,
-    /// How the node is; answered by `Status`.
-    Status,
-    /// The cluster as this node sees it; answered by `Ring`.
-    Ring,
-    /// Who owns a key; answered by `Owner`.
-    Owner(&'a str),
+    /// How the node is; answered by `NodeStatus`.
+    NodeStatus,
+    /// The cluster as this node sees it; answered by `RingStatus`.
+    RingStatus,
+    /// Who owns a key; answered by `KeyOwner`.
+    KeyOwner(&'a str),
     /// Change a node's part in the cluster; answered by `Done`.
     Node(NodeCommand),
-    /// The text of the policy set in force, and its place; answered by `PolicyFile`.
-    PolicyFile,
+    /// The text of the policy set in force, and its place; answered by `ActivePolicies`.
+    ActivePolicies,
     /// Put this text of a `limits.toml` in force on the whole cluster; answered by `Applied`.
     PolicyApply(&'a str),
     /// What the node knows and holds of a slot; answered by `Slot`.
@@ -46,23 +46,23 @@ pub(crate) enum AdminResponse {
     /// See [`super`]; never sent.
     Retired,
     /// A key's state.
-    Inspected(Inspected),
+    KeyInspection(KeyInspection),
     /// The policies, by name.
-    Policies(Vec<PolicyLine>),
+    Policies(Vec<PolicySummary>),
     /// How the node is.
-    Status(Box<Status>),
+    NodeStatus(Box<NodeStatus>),
     /// The request was not carried out.
     Failed(WireError),
     /// The cluster as the node sees it.
-    Ring(Box<Ring>),
+    RingStatus(Box<RingStatus>),
     /// Who owns a key.
-    Owner(Owner),
+    KeyOwner(KeyOwner),
     /// It is done.
     Done,
     /// The policy set in force.
-    PolicyFile(PolicyFile),
+    ActivePolicies(ActivePolicies),
     /// The set is in force here, and on its way to all other nodes.
-    Applied(PolicyFile),
+    Applied(ActivePolicies),
     /// A slot at this node.
     Slot(Box<SlotView>),
     /// The keys that are asked for most.
@@ -98,7 +98,7 @@ pub enum NodeCommand {
 /// The cluster as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Ring {
+pub struct RingStatus {
     /// Id of the node that answers.
     pub node: u128,
     /// All nodes of the cluster that it knows, itself included, by id.
@@ -114,7 +114,7 @@ pub struct Ring {
     pub replicas: RingReplicas,
 }
 
-impl Ring {
+impl RingStatus {
     /// How many slots the node owns. It serves fewer while some are sealed for a hand-off, which are
     /// still its own until another node is chosen: a node that is to be stopped has given all away once
     /// it owns none.
@@ -130,8 +130,8 @@ impl Ring {
 
     /// How many new nodes the cluster can still remember, as it does all that it ever had: at most 4096.
     #[must_use]
-    pub fn new_nodes_possible(&self) -> u64 {
-        let possible = NODES_REMEMBERED_MAX.saturating_sub(self.nodes.len());
+    pub fn remaining_node_ids(&self) -> u64 {
+        let possible = MAX_KNOWN_NODES.saturating_sub(self.nodes.len());
         u64::try_from(possible).unwrap_or(u64::MAX)
     }
 }
@@ -199,7 +199,7 @@ pub struct NodeLoad {
 )]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Owner {
+pub struct KeyOwner {
     /// The key's slot.
     pub slot: u16,
     /// Counter of the owner's epoch.
@@ -229,7 +229,7 @@ pub struct HotKeys {
     /// One check in so many was looked at; all counts are multiplied by it.
     pub sampled: u64,
     /// The keys asked for most, at most 64, the first first; none that was sampled a few times only.
-    pub asked: Vec<HotKey>,
+    pub requested: Vec<HotKey>,
     /// The keys denied most; their `checks` are denials.
     pub denied: Vec<HotKey>,
 }
@@ -253,7 +253,7 @@ pub struct HotKey {
 /// A policy set as text.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct PolicyFile {
+pub struct ActivePolicies {
     /// Higher than that of any set before: when it was applied, in seconds since 1970, or somewhat more.
     pub version: u64,
     /// Hash of the set.
@@ -265,13 +265,13 @@ pub struct PolicyFile {
 /// A key's state under a policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Inspected {
+pub struct KeyInspection {
     /// The key's slot.
     pub slot: u16,
     /// The slot clock now; bucket starts are on the same clock.
     pub now_ms: u64,
     /// One entry a limit of the policy, in its order.
-    pub limits: Vec<InspectedLimit>,
+    pub limits: Vec<LimitInspection>,
     /// Open reservations: id, permits, and milliseconds until they expire.
     pub reservations: Vec<(u64, u64, u64)>,
     /// Time left in quarantine; 0 if the key is in none.
@@ -281,7 +281,7 @@ pub struct Inspected {
 /// What one limit of a key has counted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct InspectedLimit {
+pub struct LimitInspection {
     /// Permits in any window.
     pub permits: u64,
     /// The window's length.
@@ -296,7 +296,7 @@ pub struct InspectedLimit {
 /// of its fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct PolicyLine {
+pub struct PolicySummary {
     /// Its name.
     pub name: String,
     /// Its limits, as written.
@@ -310,13 +310,13 @@ pub struct PolicyLine {
     /// Number of overrides.
     pub overrides: u32,
     /// Whether a request brought it along.
-    pub carried: bool,
+    pub inline: bool,
 }
 
 /// How a node is. Counters start at zero with the process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Status {
+pub struct NodeStatus {
     /// Version of the software.
     pub version: String,
     /// Id of the node, as printed.
@@ -376,17 +376,17 @@ pub struct Status {
     /// Checks that came to this node although another one owns their slot, and were answered so.
     pub not_owner: u64,
     /// Checks that waited in vain for a slot that was moving.
-    pub sealed_out: u64,
+    pub handoff_timeouts: u64,
     /// What other nodes said or claimed that was refused: strangers, wrong roles, forged or odd messages.
     pub peers_refused: u64,
     /// Why the node's policy file cannot be used, so that an earlier set stays in force; empty if it can.
     pub policy_file_error: String,
     /// Slots that were sealed here while they moved, each time counted, and are served again.
-    pub seals: u64,
+    pub freezes: u64,
     /// The longest of these seals; checks of its keys waited for so long.
-    pub seal_longest_ms: u64,
+    pub longest_freeze_ms: u64,
     /// Why the cluster has shut this node out, so that it serves nothing, and what to do; empty if it has not.
-    pub shut_out: String,
+    pub evicted_from_cluster: String,
     /// The links on which commits go to replicas.
     pub replica_links: Vec<ReplicaLink>,
     /// Slots that it serves and in which it grants nothing, since too few of their replicas can be reached.

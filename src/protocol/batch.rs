@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::client::{Ask, BATCH_MAX, RequestBody};
+use super::client::{CheckRequest, MAX_BATCH_SIZE, RequestBody};
 use super::error::WireError;
 use super::frame;
 
@@ -52,8 +52,8 @@ pub(crate) struct BadRequest {
 /// [`BadRequest`], with the id if it could be read.
 pub(crate) fn read_request<'a>(
     body: &'a [u8],
-    checks: &mut Vec<Ask<'a>>,
-    peeks: &mut Vec<Ask<'a>>,
+    checks: &mut Vec<CheckRequest<'a>>,
+    peeks: &mut Vec<CheckRequest<'a>>,
 ) -> Result<BatchedRequest<'a>, BadRequest> {
     let (id, after_id) = postcard::take_from_bytes::<u64>(body)
         .map_err(|_| malformed(None, "the frame has no request id"))?;
@@ -62,8 +62,8 @@ pub(crate) fn read_request<'a>(
     let (variant, items) = postcard::take_from_bytes::<u32>(after_deadline)
         .map_err(|_| malformed(Some(id), "the request has no body"))?;
     let body = match variant {
-        CHECK => BatchedBody::Check(read_asks(id, items, checks)?),
-        PEEK => BatchedBody::Peek(read_asks(id, items, peeks)?),
+        CHECK => BatchedBody::Check(read_checks(id, items, checks)?),
+        PEEK => BatchedBody::Peek(read_checks(id, items, peeks)?),
         _command => frame::decode(after_deadline)
             .map(BatchedBody::Command)
             .map_err(|error| malformed(Some(id), &error.to_string()))?,
@@ -75,20 +75,20 @@ pub(crate) fn read_request<'a>(
     })
 }
 
-fn read_asks<'a>(
+fn read_checks<'a>(
     id: u64,
     items: &'a [u8],
-    asks: &mut Vec<Ask<'a>>,
+    asks: &mut Vec<CheckRequest<'a>>,
 ) -> Result<Range<usize>, BadRequest> {
     let start = asks.len();
     let (count, mut rest) = postcard::take_from_bytes::<u32>(items)
         .map_err(|_| malformed(Some(id), "the request has no number of checks"))?;
-    if usize::try_from(count).is_ok_and(|count| count > BATCH_MAX) {
+    if usize::try_from(count).is_ok_and(|count| count > MAX_BATCH_SIZE) {
         return Err(BadRequest {
             id: Some(id),
             error: WireError::BatchTooLarge {
                 items: count,
-                max: u32::try_from(BATCH_MAX).unwrap_or(u32::MAX),
+                max: u32::try_from(MAX_BATCH_SIZE).unwrap_or(u32::MAX),
             },
         });
     }

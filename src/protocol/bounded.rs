@@ -8,19 +8,19 @@ use std::marker::PhantomData;
 
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
-use super::client::BATCH_MAX;
+use super::client::MAX_BATCH_SIZE;
 
 /// Items for which room is made before the first one was read.
 const FIRST_ITEMS: usize = 16;
 
-/// Reads a list of at most [`BATCH_MAX`] items; for `#[serde(deserialize_with)]`.
+/// Reads a list of at most [`MAX_BATCH_SIZE`] items; for `#[serde(deserialize_with)]`.
 pub(super) fn batch<'de, D, T>(from: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
 {
     from.deserialize_seq(BoundedList {
-        items_max: BATCH_MAX,
+        items_max: MAX_BATCH_SIZE,
         item: PhantomData,
     })
 }

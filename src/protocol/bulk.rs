@@ -1,8 +1,8 @@
-//! What is fetched from a node, on a stream of its own: one [`BulkRequest`], then [`BulkChunk`]s to
-//! [`BulkChunk::End`] or [`BulkChunk::Refused`]. A stream that ends otherwise was cut off, and what
+//! What is fetched from a node, on a stream of its own: one [`SnapshotRequest`], then [`SnapshotChunk`]s to
+//! [`SnapshotChunk::End`] or [`SnapshotChunk::Rejected`]. A stream that ends otherwise was cut off, and what
 //! came on it counts for nothing.
 //!
-//! Frames are at most [`BULK_FRAME_BYTES_MAX`] long.
+//! Frames are at most [`MAX_SNAPSHOT_FRAME_BYTES`] long.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,24 +10,24 @@ use super::bounded;
 use super::ownership::{SLOTS_MAX, WireEpoch, WirePosition, WireSlots};
 
 /// Longest body of a frame on a bulk stream.
-pub(crate) const BULK_FRAME_BYTES_MAX: usize = 1024 * 1024;
+pub(crate) const MAX_SNAPSHOT_FRAME_BYTES: usize = 1024 * 1024;
 
 /// Most rows in a chunk. A row is 60 bytes or more, so a full chunk has fewer anyway.
-pub(crate) const ROWS_MAX: usize = 16 * 1024;
+pub(crate) const MAX_CHUNK_ROWS: usize = 16 * 1024;
 
 /// Bytes that an empty row takes besides its content, at most: its id and its length.
 pub(crate) const ROW_OVERHEAD_BYTES: usize = 19 + 3;
 
 /// What is asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum BulkRequest {
+pub(crate) enum SnapshotRequest {
     /// The state of these slots, which the owner goes on serving.
     PreCopy {
         /// Which slots.
         slots: WireSlots,
     },
     /// The state of sealed slots, as far as a pre-copy on this peer's behalf has not told it.
-    Rest {
+    FinalDelta {
         /// Under which ballot they were sealed.
         ballot: WireEpoch,
         /// Each slot and the position that its state must have.
@@ -60,13 +60,13 @@ pub(crate) struct WireRow<'a> {
 
 /// A piece of what was asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum BulkChunk<'a> {
+pub(crate) enum SnapshotChunk<'a> {
     /// Rows of one slot.
     Rows {
         /// Which slot.
         slot: u16,
         /// The rows.
-        #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, ROWS_MAX>")]
+        #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_CHUNK_ROWS>")]
         rows: Vec<WireRow<'a>>,
     },
     /// A slot is told whole, by all chunks on this stream and those of the pre-copy before.
@@ -85,13 +85,13 @@ pub(crate) enum BulkChunk<'a> {
     /// Nothing more comes.
     End,
     /// It will not be told.
-    Refused(BulkRefusal),
+    Rejected(SnapshotRejection),
     /// The policy set, as its room writes it.
     Policies(#[serde(borrow, serialize_with = "bounded::raw")] &'a [u8]),
     /// A slot that is still served is told: what its rows lack is in its commits behind `at`, which
     /// the replica is fed. Rows may hold some of those already, which does no harm: counts are
     /// absolute.
-    CopyEnd {
+    CatchUpEnd {
         /// Which slot.
         slot: u16,
         /// All commits up to here are in the rows.
@@ -102,7 +102,7 @@ pub(crate) enum BulkChunk<'a> {
         count: u64,
     },
     /// The replica's own state of a slot is all that the owner has.
-    Same {
+    UpToDate {
         /// Which slot.
         slot: u16,
         /// How far it is.
@@ -119,7 +119,7 @@ pub(crate) enum BulkChunk<'a> {
 
 /// Why nothing is told. None of it changes anything at the node that is asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum BulkRefusal {
+pub(crate) enum SnapshotRejection {
     /// The node is not the owner of one of the slots, or has not sealed it under this ballot.
     #[error("slot {slot} is not the node's to tell; the hand-off starts anew by itself")]
     NotHeld {

@@ -7,7 +7,7 @@ use super::error::WireError;
 use super::routes::ReplicaRoutes;
 
 /// Most checks in one request.
-pub(crate) const BATCH_MAX: usize = 1024;
+pub(crate) const MAX_BATCH_SIZE: usize = 1024;
 
 /// One request; several are in flight on a stream at once.
 #[cfg_attr(
@@ -32,14 +32,14 @@ pub(crate) struct Request<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RequestBody<'a> {
     /// Decide each of these by itself; answered by `Decisions` of the same length and order.
-    Check(#[serde(borrow, deserialize_with = "bounded::batch")] Vec<Ask<'a>>),
+    Check(#[serde(borrow, deserialize_with = "bounded::batch")] Vec<CheckRequest<'a>>),
     /// Like `Check`, but nothing is ever counted.
-    Peek(#[serde(borrow, deserialize_with = "bounded::batch")] Vec<Ask<'a>>),
+    Peek(#[serde(borrow, deserialize_with = "bounded::batch")] Vec<CheckRequest<'a>>),
     /// Give back what a check counted; answered by `Refunded`. Never sent twice.
     Refund {
         /// Whose state.
         #[serde(borrow)]
-        target: Target<'a>,
+        target: PolicyKey<'a>,
         /// Slot time of the grant; [`u64::MAX`] if it is not known: then the oldest are given back.
         at_ms: u64,
         /// Permits to give back.
@@ -49,7 +49,7 @@ pub(crate) enum RequestBody<'a> {
     Reserve {
         /// Policy, key and estimated cost.
         #[serde(borrow)]
-        ask: Ask<'a>,
+        check: CheckRequest<'a>,
         /// How long the reservation stays open; the node keeps none for more than a day.
         ttl_ms: u64,
     },
@@ -57,7 +57,7 @@ pub(crate) enum RequestBody<'a> {
     Settle {
         /// Whose state.
         #[serde(borrow)]
-        target: Target<'a>,
+        target: PolicyKey<'a>,
         /// Which reservation.
         reservation: u64,
         /// Permits really used.
@@ -67,7 +67,7 @@ pub(crate) enum RequestBody<'a> {
     Cancel {
         /// Whose state.
         #[serde(borrow)]
-        target: Target<'a>,
+        target: PolicyKey<'a>,
         /// Which reservation.
         reservation: u64,
     },
@@ -75,7 +75,7 @@ pub(crate) enum RequestBody<'a> {
     Reset {
         /// Whose state.
         #[serde(borrow)]
-        target: Target<'a>,
+        target: PolicyKey<'a>,
     },
     /// See [`super`]; answered by `Failed`.
     Retired,
@@ -89,26 +89,26 @@ pub(crate) enum RequestBody<'a> {
 
 /// A check: policy, key, cost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Ask<'a> {
+pub(crate) struct CheckRequest<'a> {
     /// Whose state.
     #[serde(borrow)]
-    pub(crate) target: Target<'a>,
+    pub(crate) target: PolicyKey<'a>,
     /// Permits asked for; 0 only looks.
     pub(crate) cost: u64,
 }
 
 #[cfg(any(test, feature = "server"))]
-impl<'a> Ask<'a> {
+impl<'a> CheckRequest<'a> {
     /// A check under a policy of the node's set.
     pub(crate) const fn named(policy: &'a str, key: &'a str, cost: u64) -> Self {
-        let target = Target::named(policy, key);
+        let target = PolicyKey::named(policy, key);
         Self { target, cost }
     }
 }
 
 /// A key under a policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Target<'a> {
+pub(crate) struct PolicyKey<'a> {
     /// Which policy.
     #[serde(borrow)]
     pub(crate) policy: PolicyRef<'a>,
@@ -116,7 +116,7 @@ pub(crate) struct Target<'a> {
     pub(crate) key: &'a str,
 }
 
-impl<'a> Target<'a> {
+impl<'a> PolicyKey<'a> {
     /// A key under a policy of the node's set.
     pub(crate) const fn named(policy: &'a str, key: &'a str) -> Self {
         let policy = PolicyRef::Named(policy);
@@ -130,7 +130,7 @@ pub(crate) enum PolicyRef<'a> {
     /// A policy of the node's set.
     Named(&'a str),
     /// The request's own limits under its own name, where the set allows it.
-    Carried {
+    Inline {
         /// Name under which the counts are kept.
         name: &'a str,
         /// One to four (permits, `window_ms`).
@@ -177,7 +177,7 @@ pub(crate) enum ResponseBody {
 
 impl ResponseBody {
     /// The error, if it is one. Who asked for something else takes `None` for a mistake of the node's.
-    pub(crate) fn failure(self) -> Option<WireError> {
+    pub(crate) fn into_error(self) -> Option<WireError> {
         match self {
             Self::Failed(error) => Some(error),
             Self::Decisions(_)

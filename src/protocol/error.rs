@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{KEY_BYTES_MAX, KeyError};
+use crate::types::{KeyError, MAX_KEY_BYTES};
 
 /// Why a request was not decided. Unless a variant says otherwise, nothing was counted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -63,10 +63,10 @@ pub enum WireError {
     },
     /// The policy set does not let requests carry a limit of their own.
     #[error("requests may not carry their own limit here; set allow_request_limits in limits.toml")]
-    RequestLimitsOff,
+    InlineLimitsDisabled,
     /// The limit carried by the request is not a valid one, or its name is a configured policy's.
     #[error("the limit carried under `{name}` cannot be used: {reason}")]
-    BadRequestLimit {
+    InvalidInlineLimit {
         /// The name as sent.
         name: String,
         /// What is wrong with it, in a few words.
@@ -117,7 +117,7 @@ pub enum WireError {
     /// not enough replicas have said that they know of it. It may have been carried out, and must not
     /// be repeated if it gives permits back.
     #[error("the answer was lost; the request may have been carried out")]
-    AnswerLost,
+    ResponseLost,
     /// An operator's command does not fit how things stand. Nothing has changed, unless the reason says so.
     #[error("{reason}")]
     CommandRefused {
@@ -131,7 +131,7 @@ impl From<KeyError> for WireError {
         match error {
             KeyError::Empty => Self::KeyEmpty,
             KeyError::TooLong { bytes } => {
-                debug_assert!(bytes > KEY_BYTES_MAX);
+                debug_assert!(bytes > MAX_KEY_BYTES);
                 Self::KeyTooLong {
                     bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
                 }

@@ -2,7 +2,7 @@
 //!
 //! | bytes | what |
 //! |---|---|
-//! | 4 | length of the body, little-endian, at most [`FRAME_BYTES_MAX`] |
+//! | 4 | length of the body, little-endian, at most [`MAX_FRAME_BYTES`] |
 //! | length | one message, as `postcard` writes it, with nothing behind it |
 //!
 //! Invariant: no memory is taken because a length was *announced*, only for bytes that are there.
@@ -14,18 +14,18 @@ use serde::{Deserialize, Serialize};
 
 /// Longest body of a frame: a batch of [`super::client::BATCH_MAX`] checks of ordinary keys fits,
 /// and a connection that sends rubbish costs no more than this.
-pub(crate) const FRAME_BYTES_MAX: usize = 64 * 1024;
+pub(crate) const MAX_FRAME_BYTES: usize = 64 * 1024;
 
 /// Longest body of an admin's request, which may bring a whole policy file along.
-pub(crate) const ADMIN_REQUEST_BYTES_MAX: usize = 1024 * 1024;
+pub(crate) const MAX_ADMIN_REQUEST_BYTES: usize = 1024 * 1024;
 
 /// Longest body of an answer to an admin: all policies of a file of 16 MiB, the longest that a node reads,
 /// with each setting written out. Admins alone are answered so, and each connection has a few streams.
-pub(crate) const ADMIN_ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(crate) const MAX_ADMIN_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Capacity that an empty [`FrameBuffer`] keeps; more is given back once it is empty, so that
 /// thousands of streams that were busy once do not hold on to it.
-const IDLE_BYTES_MAX: usize = 32 * 1024;
+const MAX_IDLE_CAPACITY: usize = 32 * 1024;
 
 /// Bytes of the length before each body.
 const LENGTH_BYTES: usize = 4;
@@ -50,12 +50,12 @@ pub(crate) enum FrameError {
     },
 }
 
-/// Appends `message` as one frame of at most [`FRAME_BYTES_MAX`] bytes of body.
+/// Appends `message` as one frame of at most [`MAX_FRAME_BYTES`] bytes of body.
 ///
 /// # Errors
 /// [`FrameError::TooLarge`]; `out` is then as it was.
 pub(crate) fn encode(message: &impl Serialize, out: &mut Vec<u8>) -> Result<(), FrameError> {
-    encode_within(FRAME_BYTES_MAX, message, out)
+    encode_within(MAX_FRAME_BYTES, message, out)
 }
 
 /// Appends `message` as one frame of at most `body_bytes_max` bytes of body.
@@ -160,12 +160,12 @@ pub(crate) struct FrameBuffer {
     bytes: Vec<u8>,
     /// How many bytes at the front are done with.
     done: usize,
-    body_bytes_max: usize,
+    max_body_bytes: usize,
 }
 
 impl Default for FrameBuffer {
     fn default() -> Self {
-        Self::with_max(FRAME_BYTES_MAX)
+        Self::with_max(MAX_FRAME_BYTES)
     }
 }
 
@@ -175,15 +175,15 @@ impl FrameBuffer {
         Self {
             bytes: Vec::new(),
             done: 0,
-            body_bytes_max,
+            max_body_bytes: body_bytes_max,
         }
     }
 
     /// The same, for frames of at most `body_bytes_max` bytes of body from here on.
     #[cfg(feature = "server")]
-    pub(crate) fn widened(self, body_bytes_max: usize) -> Self {
+    pub(crate) fn with_limit(self, body_bytes_max: usize) -> Self {
         Self {
-            body_bytes_max,
+            max_body_bytes: body_bytes_max,
             ..self
         }
     }
@@ -233,8 +233,8 @@ impl FrameBuffer {
     pub(crate) fn frames(&self) -> Frames<'_> {
         Frames {
             rest: self.bytes.get(self.done..).unwrap_or_default(),
-            body_bytes_max: self.body_bytes_max,
-            seen: 0,
+            max_body_bytes: self.max_body_bytes,
+            bytes_read: 0,
         }
     }
 
@@ -244,8 +244,8 @@ impl FrameBuffer {
         if self.is_empty() {
             self.bytes.clear();
             self.done = 0;
-            if self.bytes.capacity() > IDLE_BYTES_MAX {
-                self.bytes.shrink_to(IDLE_BYTES_MAX);
+            if self.bytes.capacity() > MAX_IDLE_CAPACITY {
+                self.bytes.shrink_to(MAX_IDLE_CAPACITY);
             }
         }
     }
@@ -255,15 +255,15 @@ impl FrameBuffer {
 #[derive(Debug)]
 pub(crate) struct Frames<'a> {
     rest: &'a [u8],
-    body_bytes_max: usize,
-    seen: usize,
+    max_body_bytes: usize,
+    bytes_read: usize,
 }
 
 impl Frames<'_> {
     /// Bytes of the frames given out so far, lengths included.
     #[cfg(feature = "server")]
-    pub(crate) const fn seen(&self) -> usize {
-        self.seen
+    pub(crate) const fn bytes_read(&self) -> usize {
+        self.bytes_read
     }
 
     /// Length of the next frame's body, if the frame is whole.
@@ -272,9 +272,9 @@ impl Frames<'_> {
             return Ok(None);
         };
         match usize::try_from(u32::from_le_bytes(*length)) {
-            Ok(bytes) if bytes <= self.body_bytes_max => Ok((bytes <= rest.len()).then_some(bytes)),
+            Ok(bytes) if bytes <= self.max_body_bytes => Ok((bytes <= rest.len()).then_some(bytes)),
             Ok(_) | Err(_) => Err(FrameError::TooLarge {
-                max: self.body_bytes_max,
+                max: self.max_body_bytes,
             }),
         }
     }
@@ -291,7 +291,7 @@ impl<'a> Iterator for Frames<'a> {
         let frame_bytes = body_bytes.saturating_add(LENGTH_BYTES);
         let (frame, rest) = self.rest.split_at_checked(frame_bytes)?;
         self.rest = rest;
-        self.seen = self.seen.saturating_add(frame_bytes);
+        self.bytes_read = self.bytes_read.saturating_add(frame_bytes);
         frame.get(LENGTH_BYTES..).map(Ok)
     }
 }

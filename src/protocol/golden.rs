@@ -5,15 +5,16 @@ use std::fmt::Debug;
 use serde::{Deserialize, Serialize};
 
 use super::admin::{
-    AdminRequest, AdminResponse, HotKey, HotKeys, Inspected, InspectedLimit, NodeCommand,
-    PolicyLine, Status,
+    AdminRequest, AdminResponse, HotKey, HotKeys, KeyInspection, LimitInspection, NodeCommand,
+    NodeStatus, PolicySummary,
 };
 use super::client::{
-    Ask, PolicyRef, Request, RequestBody, Response, ResponseBody, Target, WireDecision, WireSource,
+    CheckRequest, PolicyKey, PolicyRef, Request, RequestBody, Response, ResponseBody, WireDecision,
+    WireSource,
 };
 use super::error::WireError;
 use super::frame::{decode, encode};
-use super::hello::{Hello, HelloAnswer, Welcome};
+use super::hello::{Hello, HelloResponse, Welcome};
 use super::replicas::ReplicaLink;
 
 pub(super) fn hex(bytes: &[u8]) -> String {
@@ -42,11 +43,11 @@ fn pinned_bytes(message: &impl Serialize, golden: &str) {
     assert_eq!(hex(&frame), golden);
 }
 
-const NAMED: Target<'static> = Target::named("api", "k1");
+const NAMED: PolicyKey<'static> = PolicyKey::named("api", "k1");
 
-fn carried() -> Target<'static> {
-    Target {
-        policy: PolicyRef::Carried {
+fn carried() -> PolicyKey<'static> {
+    PolicyKey {
+        policy: PolicyRef::Inline {
             name: "c",
             limits: vec![(100, 60_000), (1, 2)],
         },
@@ -68,9 +69,9 @@ fn hellos_keep_their_bytes() {
         cluster: 5,
         slot_count: 4096,
         key_secret: *b"0123456789abcdef",
-        in_flight_max: 4096,
+        max_in_flight: 4096,
     };
-    pinned::<HelloAnswer>(
+    pinned::<HelloResponse>(
         &Ok(welcome),
         "1b000000000184868808058020303132333435363738396162636465668020",
     );
@@ -78,12 +79,12 @@ fn hellos_keep_their_bytes() {
         oldest: 1,
         newest: 2,
     };
-    pinned::<HelloAnswer>(&Err(mismatch), "0400000001080102");
+    pinned::<HelloResponse>(&Err(mismatch), "0400000001080102");
 }
 
 #[test]
 fn requests_keep_their_bytes() {
-    let ask = |target, cost| Ask { target, cost };
+    let ask = |target, cost| CheckRequest { target, cost };
     let cases = [
         (
             RequestBody::Check(vec![ask(NAMED, 1), ask(carried(), 300)]),
@@ -103,7 +104,7 @@ fn requests_keep_their_bytes() {
         ),
         (
             RequestBody::Reserve {
-                ask: ask(NAMED, 7),
+                check: ask(NAMED, 7),
                 ttl_ms: 500,
             },
             "0f000000c80132030003617069026b3107f403",
@@ -209,9 +210,9 @@ fn errors_keep_their_bytes() {
             "03000000080102",
         ),
         (WireError::Malformed { reason: text() }, "0400000009027879"),
-        (WireError::RequestLimitsOff, "010000000a"),
+        (WireError::InlineLimitsDisabled, "010000000a"),
         (
-            WireError::BadRequestLimit {
+            WireError::InvalidInlineLimit {
                 name: text(),
                 reason: "z".to_owned(),
             },
@@ -239,7 +240,7 @@ fn errors_keep_their_bytes() {
             },
             "0500000011ff1f0301",
         ),
-        (WireError::AnswerLost, "0100000012"),
+        (WireError::ResponseLost, "0100000012"),
         (
             WireError::CommandRefused { reason: text() },
             "0400000013027879",
@@ -255,7 +256,7 @@ fn admin_requests_keep_their_bytes() {
     let cases = [
         (AdminRequest::Inspect(NAMED), "09000000010003617069026b31"),
         (AdminRequest::Policies, "0100000002"),
-        (AdminRequest::Status, "0100000003"),
+        (AdminRequest::NodeStatus, "0100000003"),
         (
             AdminRequest::Node(NodeCommand::EndQuarantines(5)),
             "03000000060605",
@@ -273,10 +274,10 @@ fn admin_requests_keep_their_bytes() {
 
 #[test]
 fn admin_answers_keep_their_bytes() {
-    let inspected = Inspected {
+    let inspected = KeyInspection {
         slot: 4095,
         now_ms: 1000,
-        limits: vec![InspectedLimit {
+        limits: vec![LimitInspection {
             permits: 100,
             window_ms: 60_000,
             bucket_ms: 1000,
@@ -285,18 +286,18 @@ fn admin_answers_keep_their_bytes() {
         reservations: vec![(1, 2, 3)],
         quarantine_ms: 4,
     };
-    let line = PolicyLine {
+    let line = PolicySummary {
         name: "api".to_owned(),
         limits: vec!["100/min".to_owned()],
         on_failure: "deny".to_owned(),
         durability: "process".to_owned(),
         shadow: false,
         overrides: 1,
-        carried: true,
+        inline: true,
     };
     let cases = [
         (
-            AdminResponse::Inspected(inspected),
+            AdminResponse::KeyInspection(inspected),
             "1700000001ff1fe8070164e0d403e807020001e807020101020304",
         ),
         (
@@ -304,7 +305,7 @@ fn admin_answers_keep_their_bytes() {
             "1f00000002010361706901073130302f6d696e0464656e790770726f63657373000101",
         ),
         (
-            AdminResponse::Status(Box::new(status())),
+            AdminResponse::NodeStatus(Box::new(status())),
             "3b0000000305302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
              01652223017201240125262701017728",
         ),
@@ -326,7 +327,7 @@ fn hot_keys() -> HotKeys {
     HotKeys {
         span_ms: 1,
         sampled: 2,
-        asked: vec![HotKey {
+        requested: vec![HotKey {
             policy: "api".to_owned(),
             key: "k1".to_owned(),
             checks: 3,
@@ -338,8 +339,8 @@ fn hot_keys() -> HotKeys {
 }
 
 /// A status whose numbers name their places.
-fn status() -> Status {
-    Status {
+fn status() -> NodeStatus {
+    NodeStatus {
         version: "0.1.0".to_owned(),
         node: "n".to_owned(),
         boot_counter: 1,
@@ -369,16 +370,16 @@ fn status() -> Status {
         durability: [23, 24, 25],
         policy_file_differs: true,
         not_owner: 31,
-        sealed_out: 32,
+        handoff_timeouts: 32,
         peers_refused: 33,
         policy_file_error: "e".to_owned(),
-        seals: 34,
-        seal_longest_ms: 35,
-        shut_out: "r".to_owned(),
+        freezes: 34,
+        longest_freeze_ms: 35,
+        evicted_from_cluster: "r".to_owned(),
         replica_links: vec![ReplicaLink {
             node: 36,
             linked: true,
-            owed: 37,
+            unacked: 37,
             unsynced: 38,
         }],
         without_majority: 39,

@@ -56,15 +56,15 @@ pub(crate) struct Welcome {
     /// The cluster's key-hash secret, so that a client can route to owners itself.
     pub(crate) key_secret: [u8; 16],
     /// Most checks that the node takes in flight on one stream; more are answered `Overloaded`.
-    pub(crate) in_flight_max: u32,
+    pub(crate) max_in_flight: u32,
 }
 
 /// The answer to a [`Hello`].
-pub(crate) type HelloAnswer = Result<Welcome, WireError>;
+pub(crate) type HelloResponse = Result<Welcome, WireError>;
 
 /// The newest version that both sides speak, if there is one; the other speaks `oldest` to `newest`.
 #[cfg(feature = "server")]
-pub(crate) fn common_version(oldest: u16, newest: u16) -> Option<u16> {
+pub(crate) fn negotiate_version(oldest: u16, newest: u16) -> Option<u16> {
     let newest = newest.min(VERSIONS.1);
     (newest >= oldest.max(VERSIONS.0)).then_some(newest)
 }

@@ -11,7 +11,7 @@ use super::object::objects;
 /// The body of a check of one policy; what is missing may be in the query.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct OneBody<'a> {
+pub(crate) struct SingleCheckBody<'a> {
     /// The key that is limited.
     #[serde(borrow, default)]
     pub(crate) key: Option<Cow<'a, str>>,
@@ -23,16 +23,16 @@ pub(crate) struct OneBody<'a> {
 /// The body of several checks.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ManyBody<'a> {
+pub(crate) struct BatchBody<'a> {
     /// Each is decided by itself.
     #[serde(borrow, deserialize_with = "objects")]
-    pub(crate) checks: Vec<CheckBody<'a>>,
+    pub(crate) checks: Vec<BatchItem<'a>>,
 }
 
 /// One of several checks.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct CheckBody<'a> {
+pub(crate) struct BatchItem<'a> {
     /// Name of the policy.
     #[serde(borrow)]
     pub(crate) policy: Cow<'a, str>,
@@ -86,7 +86,7 @@ pub(crate) const fn source(source: WireSource) -> &'static str {
 /// The answer to one of several checks.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub(crate) enum AnswerBody<'a> {
+pub(crate) enum BatchItemResult<'a> {
     /// It was decided.
     Decided(DecisionBody<'a>),
     /// It was not.
@@ -111,9 +111,9 @@ pub(crate) struct ErrorBody {
 
 /// The answers to several checks, in the order asked.
 #[derive(Debug, Serialize)]
-pub(crate) struct AnswersBody<'a> {
+pub(crate) struct BatchResults<'a> {
     /// One for each.
-    pub(crate) answers: Vec<AnswerBody<'a>>,
+    pub(crate) answers: Vec<BatchItemResult<'a>>,
 }
 
 /// What is wrong, as RFC 9457 has it.
@@ -138,5 +138,5 @@ pub(crate) struct ProblemBody<'a> {
     pub(crate) decision: Option<DecisionBody<'a>>,
     /// Of several checks: all answers.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    pub(crate) answers: Option<AnswersBody<'a>>,
+    pub(crate) answers: Option<BatchResults<'a>>,
 }

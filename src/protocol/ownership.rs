@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bounded;
 use crate::types::{
-    Configuration, Epoch, NodeId, Position, REPLICAS_MAX, Replicas, SLOT_COUNT, Slot, SlotSet,
+    Epoch, MAX_REPLICAS, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet,
 };
 
 /// Most slots that a [`WireMessage::Sealed`] answers with a promise: at their longest they fit a
@@ -69,7 +69,7 @@ pub(crate) struct WireConfiguration {
     /// Who decides.
     pub(crate) owner: u128,
     /// Who holds the state.
-    #[serde(deserialize_with = "bounded::at_most::<_, _, REPLICAS_MAX>")]
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_REPLICAS>")]
     pub(crate) replicas: Vec<u128>,
 }
 
@@ -236,7 +236,7 @@ impl From<Position> for WirePosition {
     fn from(position: Position) -> Self {
         Self {
             epoch: position.epoch.into(),
-            n: position.n,
+            n: position.index,
         }
     }
 }
@@ -245,7 +245,7 @@ impl From<WirePosition> for Position {
     fn from(position: WirePosition) -> Self {
         Self {
             epoch: position.epoch.into(),
-            n: position.n,
+            index: position.n,
         }
     }
 }
@@ -269,8 +269,8 @@ impl From<&WireSlots> for SlotSet {
     }
 }
 
-impl From<&Configuration> for WireConfiguration {
-    fn from(configuration: &Configuration) -> Self {
+impl From<&SlotConfig> for WireConfiguration {
+    fn from(configuration: &SlotConfig) -> Self {
         let replicas = configuration.replicas.as_slice();
         Self {
             version: configuration.version,
@@ -295,12 +295,12 @@ pub(crate) enum BadWire {
     Node,
 }
 
-impl TryFrom<&WireConfiguration> for Configuration {
+impl TryFrom<&WireConfiguration> for SlotConfig {
     type Error = BadWire;
 
     fn try_from(wire: &WireConfiguration) -> Result<Self, BadWire> {
         let nodes: Vec<NodeId> = wire.replicas.iter().copied().map(NodeId).collect();
-        let replicas = Replicas::of(&nodes);
+        let replicas = Replicas::from_nodes(&nodes);
         let owner = NodeId(wire.owner);
         if replicas.as_slice() != nodes || !replicas.contains(owner) {
             return Err(BadWire::Replicas);

@@ -1,17 +1,17 @@
 //! What nodes tell each other on `drl-peer/1`: who they are, and what is new.
 //!
-//! The first stream of a connection carries a [`PeerHello`] one way and a [`PeerAnswer`] the other.
-//! What follows depends on the hello's [`Purpose`]:
+//! The first stream of a connection carries a [`PeerHello`] one way and a [`PeerHelloResponse`] the other.
+//! What follows depends on the hello's [`ConnectionKind`]:
 //!
 //! | purpose | what follows |
 //! |---|---|
-//! | `Control` | [`PeerFound`], then [`PeerFrame`]s behind the hello, one way, and gossip in datagrams; the other node talks back on a connection of its own |
+//! | `Control` | [`PeerConfirm`], then [`PeerFrame`]s behind the hello, one way, and gossip in datagrams; the other node talks back on a connection of its own |
 //! | `Requests` | [`super::client::Request`]s and responses, as on `drl-client/1` |
-//! | `Bulk` | on each further stream one [`super::bulk::BulkRequest`] and its chunks |
+//! | `Snapshot` | on each further stream one [`super::bulk::BulkRequest`] and its chunks |
 //! | `Join` | nothing: the welcome holds all that a node needs to be born into the cluster |
-//! | `Replicate` | [`PeerFound`], then behind the hello the commits of the node that dials, behind the welcome what the other one acknowledges: a *link* |
+//! | `Replicate` | [`PeerConfirm`], then behind the hello the commits of the node that dials, behind the welcome what the other one acknowledges: a *link* |
 //!
-//! A refused node is told why, as a [`PeerRefusal`]; then the connection is closed. Frames are at
+//! A refused node is told why, as a [`PeerRejection`]; then the connection is closed. Frames are at
 //! most [`super::frame::FRAME_BYTES_MAX`] long, and every list has a bound.
 
 use serde::{Deserialize, Serialize};
@@ -21,26 +21,26 @@ use super::ownership::WireMessage;
 
 /// What a connection between nodes is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Purpose {
+pub(crate) enum ConnectionKind {
     /// To tell what is new: ownership, roster, policies, gossip.
     Control,
     /// To pass checks on to the owner of their keys.
     Requests,
     /// To fetch the state of slots, or other things of size.
-    Bulk,
+    Snapshot,
     /// To be born into the cluster, or to learn which node lives at an address.
     Join,
     /// To carry the commits of the node that dials to a replica: a link.
     Replicate,
 }
 
-impl Purpose {
+impl ConnectionKind {
     /// Whether the connection takes the place of an earlier one, so that its dialler must say that it is
-    /// to count ([`PeerFound`]).
-    pub(crate) const fn takes_a_place(self) -> bool {
+    /// to count ([`PeerConfirm`]).
+    pub(crate) const fn replaces_previous(self) -> bool {
         match self {
             Self::Control | Self::Replicate => true,
-            Self::Requests | Self::Bulk | Self::Join => false,
+            Self::Requests | Self::Snapshot | Self::Join => false,
         }
     }
 }
@@ -52,7 +52,7 @@ pub(crate) struct PeerHello {
     pub(crate) oldest: u16,
     /// Newest protocol version that the sender speaks.
     pub(crate) newest: u16,
-    /// Id of its cluster; 0 if it has none yet, which only [`Purpose::Join`] may say.
+    /// Id of its cluster; 0 if it has none yet, which only [`ConnectionKind::Join`] may say.
     pub(crate) cluster: u128,
     /// Number of slots of its cluster; 0 if it has none yet.
     pub(crate) slot_count: u16,
@@ -65,7 +65,7 @@ pub(crate) struct PeerHello {
     /// Name and version of the software, for logs; at most 64 bytes are kept.
     pub(crate) agent: String,
     /// What the connection is for.
-    pub(crate) purpose: Purpose,
+    pub(crate) kind: ConnectionKind,
 }
 
 /// What the other node answers.
@@ -83,10 +83,10 @@ pub(crate) struct PeerWelcome {
     pub(crate) boot: u64,
     /// Where it is reached, `host:port`.
     pub(crate) address: String,
-    /// The cluster's key-hash secret; only for [`Purpose::Join`].
+    /// The cluster's key-hash secret; only for [`ConnectionKind::Join`].
     pub(crate) key_secret: Option<[u8; 16]>,
-    /// Most checks that the node takes in flight on one stream, for [`Purpose::Requests`].
-    pub(crate) in_flight_max: u32,
+    /// Most checks that the node takes in flight on one stream, for [`ConnectionKind::Requests`].
+    pub(crate) max_in_flight: u32,
 }
 
 impl std::fmt::Debug for PeerWelcome {
@@ -102,20 +102,20 @@ impl std::fmt::Debug for PeerWelcome {
 }
 
 /// The answer to a [`PeerHello`].
-pub(crate) type PeerAnswer = Result<PeerWelcome, PeerRefusal>;
+pub(crate) type PeerHelloResponse = Result<PeerWelcome, PeerRejection>;
 
-/// What the node that connects says once it knows who has answered, where [`Purpose::takes_a_place`]: it
+/// What the node that connects says once it knows who has answered, where [`ConnectionKind::takes_a_place`]: it
 /// is the one that was looked for. Before that the connection counts for nothing, since at an address may
 /// live another node than did, and who dials may have given up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PeerFound {
+pub(crate) struct PeerConfirm {
     /// Id of the node that was looked for and found.
     pub(crate) node: u128,
 }
 
 /// Why a node is not let in. Each says what to do at the node that is refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum PeerRefusal {
+pub(crate) enum PeerRejection {
     /// No protocol version in common; normal only while a cluster is upgraded by two versions.
     #[error("this node speaks protocol versions {oldest} to {newest}; upgrade the older one")]
     VersionMismatch {
@@ -135,13 +135,13 @@ pub(crate) enum PeerRefusal {
         "this node is of cluster {cluster:032x}; correct the addresses in [cluster] join, or join \
          this cluster with a data directory that is empty but for `certs`"
     )]
-    OtherCluster {
+    ClusterMismatch {
         /// The cluster of the refusing node.
         cluster: u128,
     },
     /// The clusters have as many names but not as many slots; a bug or a forged hello.
     #[error("this cluster has {slot_count} slots")]
-    OtherSlotCount {
+    SlotCountMismatch {
         /// Slots of the refusing node's cluster.
         slot_count: u16,
     },
@@ -163,7 +163,7 @@ pub(crate) enum PeerRefusal {
     /// The node claims the id of the node that it talks to, and others say which of the two gives way, or
     /// have said it.
     #[error("another node of this id runs there; the cluster lets in only one of the two")]
-    Namesake,
+    DuplicateNodeId,
     /// An operator has removed the node that is refused: it must grant nothing any more.
     #[error(
         "node {node:032x} was removed from the cluster; stop it, and have it join as a new node: start \
@@ -176,7 +176,7 @@ pub(crate) enum PeerRefusal {
     /// The data directory of the node that is refused is a copy, or an old one: it must grant
     /// nothing any more, since it does not know what was granted.
     #[error("{reason}")]
-    OldCopy {
+    StaleDataDir {
         /// Why, and what to do about it.
         reason: String,
     },
@@ -186,10 +186,10 @@ pub(crate) enum PeerRefusal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerFrame {
     /// About slots and who owns them.
-    Ownership(WireMessage),
-    /// Nodes of the cluster, as the sender knows them; see [`ROSTER_ENTRIES_MAX`].
+    Consensus(WireMessage),
+    /// Nodes of the cluster, as the sender knows them; see [`MAX_ROSTER_ENTRIES`].
     Roster(
-        #[serde(deserialize_with = "bounded::at_most::<_, _, ROSTER_ENTRIES_MAX>")] Vec<WireNode>,
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_ROSTER_ENTRIES>")] Vec<WireNode>,
     ),
     /// A hash of the sender's roster; who has another one sends its own.
     RosterDigest(u64),
@@ -211,14 +211,14 @@ pub(crate) enum PeerFrame {
 }
 
 /// Most nodes in one [`PeerFrame::Roster`]: so many fit at their longest. More go in several.
-pub(crate) const ROSTER_ENTRIES_MAX: usize = 48;
+pub(crate) const MAX_ROSTER_ENTRIES: usize = 48;
 
 /// Most addresses of a [`WireNode`].
-pub(crate) const NODE_ADDRESSES_MAX: usize = 4;
+pub(crate) const MAX_NODE_ADDRESSES: usize = 4;
 
 /// What a node is to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum WireStanding {
+pub(crate) enum WireMemberState {
     /// It takes slots.
     Active,
     /// It gives its slots to others.
@@ -241,13 +241,13 @@ pub(crate) struct WireNode {
     /// Counts changes within that start.
     pub(crate) revision: u64,
     /// What it is to the cluster.
-    pub(crate) standing: WireStanding,
+    pub(crate) state: WireMemberState,
     /// Its share of the slots, relative to the others'.
     pub(crate) weight: u32,
     /// Hash of the policy set that it has in force.
     pub(crate) policies: u64,
     /// Where it is reached, `host:port` each.
-    #[serde(deserialize_with = "bounded::at_most::<_, _, NODE_ADDRESSES_MAX>")]
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_NODE_ADDRESSES>")]
     pub(crate) addresses: Vec<String>,
     /// The name in its certificate; may be empty.
     pub(crate) certificate: String,

@@ -3,7 +3,7 @@
 
 use serde::Serialize;
 
-use super::bulk::{BulkChunk, BulkRefusal, BulkRequest, WireRow};
+use super::bulk::{SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow};
 use super::frame::{decode, encode};
 use super::golden::{hex, pinned};
 use super::ownership::{
@@ -11,8 +11,8 @@ use super::ownership::{
     WireRecord, WireRefused, WireSealed, WireSlots,
 };
 use super::peer::{
-    PeerAnswer, PeerFound, PeerFrame, PeerHello, PeerRefusal, PeerWelcome, Purpose, WireNode,
-    WireStanding,
+    ConnectionKind, PeerConfirm, PeerFrame, PeerHello, PeerHelloResponse, PeerRejection,
+    PeerWelcome, WireMemberState, WireNode,
 };
 use crate::types::{Slot, SlotSet};
 
@@ -50,20 +50,20 @@ fn hellos_keep_their_bytes() {
         boot: 7,
         address: "a:1".to_owned(),
         agent: "drl".to_owned(),
-        purpose,
+        kind: purpose,
     };
     let purposes = [
-        (Purpose::Control, "00"),
-        (Purpose::Requests, "01"),
-        (Purpose::Bulk, "02"),
-        (Purpose::Join, "03"),
-        (Purpose::Replicate, "04"),
+        (ConnectionKind::Control, "00"),
+        (ConnectionKind::Requests, "01"),
+        (ConnectionKind::Snapshot, "02"),
+        (ConnectionKind::Join, "03"),
+        (ConnectionKind::Replicate, "04"),
     ];
     for (purpose, last) in purposes {
         let golden = format!("110000000101058020ac020703613a310364726c{last}");
         pinned(&hello(purpose), &golden);
     }
-    pinned(&PeerFound { node: 300 }, "02000000ac02");
+    pinned(&PeerConfirm { node: 300 }, "02000000ac02");
     let welcome = |key_secret| PeerWelcome {
         version: 1,
         cluster: 5,
@@ -72,10 +72,10 @@ fn hellos_keep_their_bytes() {
         boot: 7,
         address: "a:1".to_owned(),
         key_secret,
-        in_flight_max: 8192,
+        max_in_flight: 8192,
     };
-    pinned::<PeerAnswer>(&Ok(welcome(None)), "0f0000000001058020ac020703613a31008040");
-    pinned::<PeerAnswer>(
+    pinned::<PeerHelloResponse>(&Ok(welcome(None)), "0f0000000001058020ac020703613a31008040");
+    pinned::<PeerHelloResponse>(
         &Ok(welcome(Some(*b"0123456789abcdef"))),
         "1f0000000001058020ac020703613a3101303132333435363738396162636465668040",
     );
@@ -86,38 +86,38 @@ fn refusals_keep_their_bytes() {
     let reason = || "x".to_owned();
     let cases = [
         (
-            PeerRefusal::VersionMismatch {
+            PeerRejection::VersionMismatch {
                 oldest: 1,
                 newest: 2,
             },
             "0400000001000102",
         ),
         (
-            PeerRefusal::Malformed { reason: reason() },
+            PeerRejection::Malformed { reason: reason() },
             "0400000001010178",
         ),
         (
-            PeerRefusal::OtherCluster { cluster: 300 },
+            PeerRejection::ClusterMismatch { cluster: 300 },
             "040000000102ac02",
         ),
         (
-            PeerRefusal::OtherSlotCount { slot_count: 16 },
+            PeerRejection::SlotCountMismatch { slot_count: 16 },
             "03000000010310",
         ),
         (
-            PeerRefusal::NotAdmitted { reason: reason() },
+            PeerRejection::NotAdmitted { reason: reason() },
             "0400000001040178",
         ),
-        (PeerRefusal::SameNode { node: 300 }, "040000000105ac02"),
-        (PeerRefusal::Namesake, "020000000106"),
-        (PeerRefusal::Removed { node: 300 }, "040000000107ac02"),
+        (PeerRejection::SameNode { node: 300 }, "040000000105ac02"),
+        (PeerRejection::DuplicateNodeId, "020000000106"),
+        (PeerRejection::Removed { node: 300 }, "040000000107ac02"),
         (
-            PeerRefusal::OldCopy { reason: reason() },
+            PeerRejection::StaleDataDir { reason: reason() },
             "0400000001080178",
         ),
     ];
     for (refusal, golden) in cases {
-        pinned::<PeerAnswer>(&Err(refusal), golden);
+        pinned::<PeerHelloResponse>(&Err(refusal), golden);
     }
 }
 
@@ -127,7 +127,7 @@ fn control_frames_keep_their_bytes() {
         node: 300,
         boot: 1,
         revision: 2,
-        standing,
+        state: standing,
         weight: 3,
         policies: 4,
         addresses: vec!["a:1".to_owned()],
@@ -137,11 +137,11 @@ fn control_frames_keep_their_bytes() {
     let cases = [
         (
             PeerFrame::Roster(vec![
-                node(WireStanding::Active),
-                node(WireStanding::Draining),
-                node(WireStanding::Left),
-                node(WireStanding::Removed),
-                node(WireStanding::Stopping),
+                node(WireMemberState::Active),
+                node(WireMemberState::Draining),
+                node(WireMemberState::Left),
+                node(WireMemberState::Removed),
+                node(WireMemberState::Stopping),
             ]),
             "520000000105ac0201020003040103613a310163017aac0201020103040103613a310163017aac0201020203040103613a310163017aac0201020303040103613a310163017aac0201020403040103613a310163017a",
         ),
@@ -236,7 +236,7 @@ fn ownership_messages_keep_their_bytes() {
         ),
     ];
     for (message, golden) in cases {
-        pinned(&PeerFrame::Ownership(message), golden);
+        pinned(&PeerFrame::Consensus(message), golden);
     }
 }
 
@@ -273,7 +273,7 @@ fn what_replicas_tell_each_other_keeps_its_bytes() {
         ),
     ];
     for (message, golden) in cases {
-        pinned(&PeerFrame::Ownership(message), golden);
+        pinned(&PeerFrame::Consensus(message), golden);
     }
 }
 
@@ -281,20 +281,20 @@ fn what_replicas_tell_each_other_keeps_its_bytes() {
 fn bulk_requests_keep_their_bytes() {
     let cases = [
         (
-            BulkRequest::PreCopy { slots: slots() },
+            SnapshotRequest::PreCopy { slots: slots() },
             "050000000002810401",
         ),
         (
-            BulkRequest::Rest {
+            SnapshotRequest::FinalDelta {
                 ballot: EPOCH,
                 slots: vec![(9, position())],
                 copied: true,
             },
             "0b00000001ac02010109ac02010501",
         ),
-        (BulkRequest::Policies, "0100000002"),
+        (SnapshotRequest::Policies, "0100000002"),
         (
-            BulkRequest::CatchUp {
+            SnapshotRequest::CatchUp {
                 slots: vec![(9, EPOCH, None), (10, EPOCH, Some(position()))],
             },
             "10000000030209ac0201000aac020101ac020105",
@@ -305,11 +305,11 @@ fn bulk_requests_keep_their_bytes() {
     }
 }
 
-fn pinned_chunk(chunk: &BulkChunk<'_>, golden: &str) {
+fn pinned_chunk(chunk: &SnapshotChunk<'_>, golden: &str) {
     let mut frame = Vec::new();
     encode(chunk, &mut frame).unwrap();
     assert_eq!(hex(&frame), golden, "{chunk:?}");
-    assert_eq!(decode::<BulkChunk<'_>>(&frame[4..]).as_ref(), Ok(chunk));
+    assert_eq!(decode::<SnapshotChunk<'_>>(&frame[4..]).as_ref(), Ok(chunk));
 }
 
 #[test]
@@ -319,24 +319,24 @@ fn bulk_chunks_keep_their_bytes() {
         bytes: b"row",
     };
     let refusals = [
-        BulkRefusal::NotHeld { slot: 9 },
-        BulkRefusal::Busy,
-        BulkRefusal::StorageFailed,
-        BulkRefusal::Malformed {
+        SnapshotRejection::NotHeld { slot: 9 },
+        SnapshotRejection::Busy,
+        SnapshotRejection::StorageFailed,
+        SnapshotRejection::Malformed {
             reason: "x".to_owned(),
         },
     ];
-    let [not_held, busy, storage, malformed] = refusals.map(BulkChunk::Refused);
+    let [not_held, busy, storage, malformed] = refusals.map(SnapshotChunk::Rejected);
     let cases = [
         (
-            BulkChunk::Rows {
+            SnapshotChunk::Rows {
                 slot: 9,
                 rows: vec![row],
             },
             "09000000000901ac0203726f77",
         ),
         (
-            BulkChunk::SlotEnd {
+            SnapshotChunk::SlotEnd {
                 slot: 9,
                 count: 1,
                 digest: 300,
@@ -345,14 +345,14 @@ fn bulk_chunks_keep_their_bytes() {
             },
             "0b000000010901ac02ac020105e807",
         ),
-        (BulkChunk::End, "0100000002"),
+        (SnapshotChunk::End, "0100000002"),
         (not_held, "03000000030009"),
         (busy, "020000000301"),
         (storage, "020000000302"),
         (malformed, "0400000003030178"),
-        (BulkChunk::Policies(b"set"), "050000000403736574"),
+        (SnapshotChunk::Policies(b"set"), "050000000403736574"),
         (
-            BulkChunk::CopyEnd {
+            SnapshotChunk::CatchUpEnd {
                 slot: 9,
                 at: position(),
                 clock_ms: 1000,
@@ -361,14 +361,14 @@ fn bulk_chunks_keep_their_bytes() {
             "090000000509ac020105e80703",
         ),
         (
-            BulkChunk::Same {
+            SnapshotChunk::UpToDate {
                 slot: 9,
                 at: position(),
                 clock_ms: 1000,
             },
             "080000000609ac020105e807",
         ),
-        (BulkChunk::NotServed { slot: 9 }, "020000000709"),
+        (SnapshotChunk::NotServed { slot: 9 }, "020000000709"),
     ];
     for (chunk, golden) in cases {
         pinned_chunk(&chunk, golden);

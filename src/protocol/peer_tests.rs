@@ -4,19 +4,21 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::bulk::{BULK_FRAME_BYTES_MAX, BulkChunk, BulkRequest, ROW_OVERHEAD_BYTES, WireRow};
+use super::bulk::{
+    MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SnapshotChunk, SnapshotRequest, WireRow,
+};
 use super::frame::{decode, encode, encode_within};
-use super::hello::{VERSIONS, common_version};
+use super::hello::{VERSIONS, negotiate_version};
 use super::ownership::{
     PROPOSALS_MAX, RECORDS_MAX, WireConfiguration, WireEpoch, WireMessage, WirePosition, WireRecord,
 };
-use super::peer::{PeerAnswer, PeerFrame, PeerHello};
+use super::peer::{PeerFrame, PeerHello, PeerHelloResponse};
 
 #[test]
 fn versions_meet_at_the_newest_that_both_speak() {
-    assert_eq!(common_version(0, 9), Some(VERSIONS.1));
-    assert_eq!(common_version(VERSIONS.1 + 1, 9), None);
-    assert_eq!(common_version(0, VERSIONS.0 - 1), None);
+    assert_eq!(negotiate_version(0, 9), Some(VERSIONS.1));
+    assert_eq!(negotiate_version(VERSIONS.1 + 1, 9), None);
+    assert_eq!(negotiate_version(0, VERSIONS.0 - 1), None);
 }
 
 #[test]
@@ -36,7 +38,7 @@ fn a_list_above_its_bound_is_refused_whatever_it_holds() {
             chosen: chosen.clone(),
         };
         let records = vec![record; count];
-        let message = PeerFrame::Ownership(WireMessage::Chosen { records });
+        let message = PeerFrame::Consensus(WireMessage::Chosen { records });
         let mut frame = Vec::new();
         encode(&message, &mut frame).unwrap();
         assert_eq!(decode::<PeerFrame>(&frame[4..]).is_ok(), fits);
@@ -52,18 +54,21 @@ fn a_list_above_its_bound_is_refused_whatever_it_holds() {
 fn a_full_chunk_of_rows_fits_its_frame() {
     let row = [7; 978];
     let each = row.len() + ROW_OVERHEAD_BYTES;
-    let count = (BULK_FRAME_BYTES_MAX - 16) / each;
+    let count = (MAX_SNAPSHOT_FRAME_BYTES - 16) / each;
     let row = WireRow {
         id: u128::MAX,
         bytes: &row,
     };
-    let chunk = BulkChunk::Rows {
+    let chunk = SnapshotChunk::Rows {
         slot: 4095,
         rows: vec![row; count],
     };
     let mut frame = Vec::new();
-    encode_within(BULK_FRAME_BYTES_MAX, &chunk, &mut frame).unwrap();
-    assert_eq!(decode::<BulkChunk<'_>>(&frame[4..]).as_ref(), Ok(&chunk));
+    encode_within(MAX_SNAPSHOT_FRAME_BYTES, &chunk, &mut frame).unwrap();
+    assert_eq!(
+        decode::<SnapshotChunk<'_>>(&frame[4..]).as_ref(),
+        Ok(&chunk)
+    );
 
     let at = WirePosition {
         epoch: WireEpoch {
@@ -72,14 +77,14 @@ fn a_full_chunk_of_rows_fits_its_frame() {
         },
         n: u64::MAX,
     };
-    let rest = BulkRequest::Rest {
+    let rest = SnapshotRequest::FinalDelta {
         ballot: at.epoch,
         slots: (0..4096).map(|slot| (slot, at)).collect(),
         copied: false,
     };
     frame.clear();
-    encode_within(BULK_FRAME_BYTES_MAX, &rest, &mut frame).unwrap();
-    assert_eq!(decode::<BulkRequest>(&frame[4..]).as_ref(), Ok(&rest));
+    encode_within(MAX_SNAPSHOT_FRAME_BYTES, &rest, &mut frame).unwrap();
+    assert_eq!(decode::<SnapshotRequest>(&frame[4..]).as_ref(), Ok(&rest));
 }
 
 proptest! {
@@ -88,14 +93,14 @@ proptest! {
         let mut begun = vec![first];
         begun.extend_from_slice(&bytes);
         for bytes in [bytes, begun] {
-            if let Ok(PeerFrame::Ownership(message)) = decode::<PeerFrame>(&bytes) {
+            if let Ok(PeerFrame::Consensus(message)) = decode::<PeerFrame>(&bytes) {
                 prop_assert_eq!(message.clone().split(), [message]);
             }
             // Outcomes do not matter, only that there are some.
             drop(decode::<PeerHello>(&bytes));
-            drop(decode::<PeerAnswer>(&bytes));
-            drop(decode::<BulkRequest>(&bytes));
-            drop(decode::<BulkChunk<'_>>(&bytes));
+            drop(decode::<PeerHelloResponse>(&bytes));
+            drop(decode::<SnapshotRequest>(&bytes));
+            drop(decode::<SnapshotChunk<'_>>(&bytes));
         }
     }
 }

@@ -68,7 +68,7 @@ pub struct SlotView {
 /// Nodes that hold slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct ReplicaSet {
+pub struct ReplicaGroup {
     /// Their ids, the owner included.
     pub replicas: Vec<u128>,
     /// Those among them that have all of the slots and follow, by their places, the lowest bit first;
@@ -87,7 +87,7 @@ pub struct RingReplicas {
     /// Nodes that take slots, those that are down included until they are given up.
     pub members: u32,
     /// The sets of nodes that hold what this node serves, each once.
-    pub sets: Vec<ReplicaSet>,
+    pub sets: Vec<ReplicaGroup>,
     /// Runs of slots in order: how many, and the place of their set in `sets` (65535: this node
     /// does not serve them).
     pub runs: Vec<(u16, u16)>,
@@ -106,7 +106,7 @@ pub struct ReplicaLink {
     /// Whether it is up.
     pub linked: bool,
     /// Commits that were sent and are not acknowledged.
-    pub owed: u64,
+    pub unacked: u64,
     /// Commits that it was asked to sync, since somebody waits for it, and has not.
     pub unsynced: u64,
 }
@@ -114,7 +114,7 @@ pub struct ReplicaLink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::admin::{AdminRequest, AdminResponse, Owner, Ring, RingNode};
+    use crate::protocol::admin::{AdminRequest, AdminResponse, KeyOwner, RingNode, RingStatus};
     use crate::protocol::golden::pinned;
 
     fn epoch(counter: u64) -> SlotEpoch {
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn rings_and_owners_keep_their_bytes() {
-        let ring = Ring {
+        let ring = RingStatus {
             node: 1,
             nodes: vec![RingNode::default()],
             runs: vec![(4096, 0, 65_535)],
@@ -168,7 +168,7 @@ mod tests {
                 wanted: 3,
                 possible: 1,
                 members: 2,
-                sets: vec![ReplicaSet {
+                sets: vec![ReplicaGroup {
                     replicas: vec![1, 2],
                     in_sync: 0b10,
                 }],
@@ -176,13 +176,13 @@ mod tests {
                 held: 4,
                 behind: 5,
             },
-            ..Ring::default()
+            ..RingStatus::default()
         };
         pinned(
-            &AdminResponse::Ring(Box::new(ring)),
+            &AdminResponse::RingStatus(Box::new(ring)),
             "2b0000000501010000000000000001802000ffff030000000000000000030102010201020202ff1f0001ffff030405",
         );
-        let owner = Owner {
+        let owner = KeyOwner {
             slot: 1,
             epoch: 2,
             version: 3,
@@ -194,7 +194,7 @@ mod tests {
             in_sync: vec![6],
         };
         pinned(
-            &AdminResponse::Owner(owner),
+            &AdminResponse::KeyOwner(owner),
             "10000000060102030403613a3105020406010106",
         );
     }

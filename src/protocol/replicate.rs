@@ -5,7 +5,7 @@
 //! frame is cut between groups into several of one number; the `last` of them makes the number
 //! complete, and only then is it acknowledged.
 //!
-//! Bodies are at most [`LINK_FRAME_BYTES_MAX`] long; nothing is taken on trust of an announced length.
+//! Bodies are at most [`MAX_REPLICATION_FRAME_BYTES`] long; nothing is taken on trust of an announced length.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,10 +13,10 @@ use super::bounded;
 use super::ownership::{SLOTS_MAX, WireEpoch, WirePosition, WireSlots};
 
 /// Most bytes of groups in a frame.
-pub(crate) const GROUPS_BYTES_MAX: usize = 1024 * 1024;
+pub(crate) const MAX_GROUPS_BYTES: usize = 1024 * 1024;
 
 /// Longest body of a frame on a link: groups, and the head before them.
-pub(crate) const LINK_FRAME_BYTES_MAX: usize = GROUPS_BYTES_MAX + 64;
+pub(crate) const MAX_REPLICATION_FRAME_BYTES: usize = MAX_GROUPS_BYTES + 64;
 
 /// From the owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub(crate) enum ReplicaFrame {
         /// A number that was sent.
         through: u64,
         /// The slots of which something was refused.
-        refused: WireSlots,
+        rejected: WireSlots,
     },
     /// What was taken in up to this number is synced.
     Synced {
@@ -79,7 +79,7 @@ pub(crate) enum ReplicaFrame {
         slots: WireSlots,
     },
     /// Nothing of the owner's reign is taken in any more: these higher ones are promised.
-    Deaf {
+    StaleEpoch {
         /// Each slot and what was promised.
         #[serde(deserialize_with = "bounded::at_most::<_, _, SLOTS_MAX>")]
         slots: Vec<(u16, WireEpoch)>,
@@ -130,7 +130,7 @@ mod tests {
             (
                 ReplicaFrame::Applied {
                     through: 300,
-                    refused: slots(),
+                    rejected: slots(),
                 },
                 "0700000000ac0202810401",
             ),
@@ -146,7 +146,7 @@ mod tests {
                 "050000000302810401",
             ),
             (
-                ReplicaFrame::Deaf {
+                ReplicaFrame::StaleEpoch {
                     slots: vec![(9, EPOCH)],
                 },
                 "06000000040109ac0201",
@@ -160,14 +160,14 @@ mod tests {
     /// As `pinned`, for what borrows from its bytes.
     fn pinned_borrowed(frame: &OwnerFrame<'_>, golden: &str) {
         let mut bytes = Vec::new();
-        encode_within(LINK_FRAME_BYTES_MAX, frame, &mut bytes).unwrap();
+        encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut bytes).unwrap();
         assert_eq!(crate::protocol::golden::hex(&bytes), golden);
         assert_eq!(&decode::<OwnerFrame<'_>>(&bytes[4..]).unwrap(), frame);
     }
 
     #[test]
     fn the_fullest_frames_fit() {
-        let groups = vec![7; GROUPS_BYTES_MAX];
+        let groups = vec![7; MAX_GROUPS_BYTES];
         let commit = OwnerFrame::Commit {
             number: u64::MAX,
             stamp_ms: u64::MAX,
@@ -188,19 +188,19 @@ mod tests {
             slots: (0..SLOT_COUNT).map(|n| (n, u64::MAX, u64::MAX)).collect(),
         };
         let mut bytes = Vec::new();
-        encode_within(LINK_FRAME_BYTES_MAX, &commit, &mut bytes).unwrap();
-        encode_within(LINK_FRAME_BYTES_MAX, &in_sync, &mut bytes).unwrap();
-        encode_within(LINK_FRAME_BYTES_MAX, &clocks, &mut bytes).unwrap();
+        encode_within(MAX_REPLICATION_FRAME_BYTES, &commit, &mut bytes).unwrap();
+        encode_within(MAX_REPLICATION_FRAME_BYTES, &in_sync, &mut bytes).unwrap();
+        encode_within(MAX_REPLICATION_FRAME_BYTES, &clocks, &mut bytes).unwrap();
     }
 
     #[test]
     fn a_list_above_its_bound_is_refused() {
         for (count, fits) in [(SLOT_COUNT, true), (SLOT_COUNT + 1, false)] {
-            let frame = ReplicaFrame::Deaf {
+            let frame = ReplicaFrame::StaleEpoch {
                 slots: (0..count).map(|_| (1, EPOCH)).collect(),
             };
             let mut bytes = Vec::new();
-            encode_within(LINK_FRAME_BYTES_MAX, &frame, &mut bytes).unwrap();
+            encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut bytes).unwrap();
             assert_eq!(decode::<ReplicaFrame>(&bytes[4..]).is_ok(), fits);
         }
     }
@@ -210,11 +210,11 @@ mod tests {
         fn any_bytes_are_read_or_refused(bytes in vec(any::<u8>(), 0..200)) {
             if let Ok(frame) = decode::<OwnerFrame<'_>>(&bytes) {
                 let mut again = Vec::new();
-                encode_within(LINK_FRAME_BYTES_MAX, &frame, &mut again).unwrap();
+                encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut again).unwrap();
             }
             if let Ok(frame) = decode::<ReplicaFrame>(&bytes) {
                 let mut again = Vec::new();
-                encode_within(LINK_FRAME_BYTES_MAX, &frame, &mut again).unwrap();
+                encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut again).unwrap();
             }
         }
     }

@@ -9,10 +9,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
-use crate::types::{HOLDERS_TOLD, SLOT_COUNT};
+use crate::types::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT};
 
 /// Most runs and sets: one a slot.
-const RUNS_MAX: usize = SLOT_COUNT as usize;
+const MAX_RUNS: usize = SLOT_COUNT as usize;
 
 /// Owners of all slots and who would take them over, as one node knows them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,17 +26,17 @@ pub(crate) struct ReplicaRoutes {
     #[serde(deserialize_with = "bounded::batch")]
     pub(crate) nodes: Vec<RouteNode>,
     /// The sets of nodes that hold slots, each once, by their places in `nodes`: the owner, then the
-    /// others by the rank in which they would take over; [`NOBODY`] where there are fewer, or the
+    /// others by the rank in which they would take over; [`NO_INDEX`] where there are fewer, or the
     /// owner is not known.
-    #[serde(deserialize_with = "bounded::at_most::<_, _, RUNS_MAX>")]
-    pub(crate) sets: Vec<[u16; HOLDERS_TOLD]>,
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_RUNS>")]
+    pub(crate) sets: Vec<[u16; MAX_ADVERTISED_REPLICAS]>,
     /// Runs of slots, from slot 0 to the last: how many, and the place of their set in `sets`.
-    #[serde(deserialize_with = "bounded::at_most::<_, _, RUNS_MAX>")]
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_RUNS>")]
     pub(crate) runs: Vec<(u16, u16)>,
 }
 
 /// Stands for none where the place of a node, or of a set of them, is expected.
-pub(crate) const NOBODY: u16 = u16::MAX;
+pub(crate) const NO_INDEX: u16 = u16::MAX;
 
 /// A node, and where clients reach it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ pub(crate) struct RouteNode {
 mod tests {
     use super::*;
     use crate::protocol::client::{RequestBody, Response, ResponseBody};
-    use crate::protocol::frame::{FRAME_BYTES_MAX, decode, encode};
+    use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
     use crate::protocol::golden::{hex, pinned};
 
     #[test]
@@ -67,7 +67,7 @@ mod tests {
             tag: 300,
             policies: 7,
             nodes: vec![node(1), node(2)],
-            sets: vec![[0, 1, NOBODY], [0, NOBODY, NOBODY], [1, 0, NOBODY]],
+            sets: vec![[0, 1, NO_INDEX], [0, NO_INDEX, NO_INDEX], [1, 0, NO_INDEX]],
             runs: vec![(1000, 0), (2000, 1), (1096, 2)],
         };
         let body = ResponseBody::ReplicaRoutes(Box::new(routes));
@@ -80,17 +80,19 @@ mod tests {
     #[test]
     fn more_sets_or_runs_than_slots_are_refused() {
         let fitting = ReplicaRoutes {
-            sets: vec![[1, 2, 3]; RUNS_MAX],
-            runs: vec![(1, 9); RUNS_MAX],
+            sets: vec![[1, 2, 3]; MAX_RUNS],
+            runs: vec![(1, 9); MAX_RUNS],
             ..ReplicaRoutes::default()
         };
         for (sets, runs) in [(0, 0), (1, 0), (0, 1)] {
             let mut routes = fitting.clone();
-            routes.sets.resize(RUNS_MAX + sets, [0; HOLDERS_TOLD]);
-            routes.runs.resize(RUNS_MAX + runs, (0, 0));
+            routes
+                .sets
+                .resize(MAX_RUNS + sets, [0; MAX_ADVERTISED_REPLICAS]);
+            routes.runs.resize(MAX_RUNS + runs, (0, 0));
             let mut frame = Vec::new();
             encode(&routes, &mut frame).unwrap();
-            assert!(frame.len() < FRAME_BYTES_MAX / 2, "one set a slot");
+            assert!(frame.len() < MAX_FRAME_BYTES / 2, "one set a slot");
             let read = decode::<ReplicaRoutes>(&frame[4..]);
             assert_eq!(read.is_ok(), sets + runs == 0);
         }

@@ -9,19 +9,23 @@ use proptest::prelude::*;
 use super::admin::{AdminRequest, AdminResponse};
 use super::batch::{BadRequest, BatchedBody, read_request};
 use super::client::{
-    Ask, BATCH_MAX, PolicyRef, Request, RequestBody, Response, ResponseBody, Target, WireDecision,
-    WireSource,
+    CheckRequest, MAX_BATCH_SIZE, PolicyKey, PolicyRef, Request, RequestBody, Response,
+    ResponseBody, WireDecision, WireSource,
 };
 use super::error::WireError;
-use super::frame::{FRAME_BYTES_MAX, FrameBuffer, FrameError, decode, encode, encode_within};
-use super::hello::{Hello, HelloAnswer};
+use super::frame::{FrameBuffer, FrameError, MAX_FRAME_BYTES, decode, encode, encode_within};
+use super::hello::{Hello, HelloResponse};
 use crate::types::{Decision, Grant, SlotTime, Source};
 
 fn check(id: u64, keys: &[&'static str]) -> Request<'static> {
     Request {
         id,
         deadline_ms: 100,
-        body: RequestBody::Check(keys.iter().map(|key| Ask::named("api", key, 1)).collect()),
+        body: RequestBody::Check(
+            keys.iter()
+                .map(|key| CheckRequest::named("api", key, 1))
+                .collect(),
+        ),
     }
 }
 
@@ -34,9 +38,9 @@ fn body_of(message: &impl serde::Serialize) -> Vec<u8> {
 #[test]
 fn a_frame_above_the_cap_leaves_the_output_as_it_was() {
     let mut out = b"before".to_vec();
-    let text = "x".repeat(FRAME_BYTES_MAX);
+    let text = "x".repeat(MAX_FRAME_BYTES);
     let too_large = Err(FrameError::TooLarge {
-        max: FRAME_BYTES_MAX,
+        max: MAX_FRAME_BYTES,
     });
     assert_eq!(encode(&text, &mut out), too_large);
     assert_eq!(out, b"before");
@@ -51,13 +55,13 @@ fn a_frame_above_the_cap_leaves_the_output_as_it_was() {
 #[test]
 fn an_announced_length_above_the_cap_is_refused_before_its_bytes_arrive() {
     let mut buffer = FrameBuffer::default();
-    let above = u32::try_from(FRAME_BYTES_MAX).unwrap() + 1;
+    let above = u32::try_from(MAX_FRAME_BYTES).unwrap() + 1;
     buffer.push(&above.to_le_bytes());
     for _ in 0..2 {
         assert_eq!(
             buffer.take().unwrap_err(),
             FrameError::TooLarge {
-                max: FRAME_BYTES_MAX
+                max: MAX_FRAME_BYTES
             }
         );
     }
@@ -97,7 +101,7 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
     };
     let response = Response {
         id: u64::MAX,
-        body: ResponseBody::Decisions(vec![Ok(decision); BATCH_MAX]),
+        body: ResponseBody::Decisions(vec![Ok(decision); MAX_BATCH_SIZE]),
     };
     assert_eq!(encode(&response, &mut Vec::new()), Ok(()));
 }
@@ -124,10 +128,10 @@ fn a_batch_above_the_bound_is_told_before_its_checks_are_read() {
 fn a_cut_off_batch_leaves_no_checks_behind() {
     let body = body_of(&check(3, &["one", "two", "three"]));
     for end in 0..body.len() {
-        let mut checks = vec![Ask::named("api", "earlier", 1)];
+        let mut checks = vec![CheckRequest::named("api", "earlier", 1)];
         let error = read_request(&body[..end], &mut checks, &mut Vec::new()).unwrap_err();
         assert_eq!(error.id, (end > 0).then_some(3), "cut to {end} bytes");
-        assert_eq!(checks, [Ask::named("api", "earlier", 1)]);
+        assert_eq!(checks, [CheckRequest::named("api", "earlier", 1)]);
     }
 }
 
@@ -164,20 +168,20 @@ prop_compose! {
 
 type AnyTarget = (String, String, Option<Vec<(u64, u64)>>);
 
-fn target((policy, key, limits): &AnyTarget) -> Target<'_> {
+fn target((policy, key, limits): &AnyTarget) -> PolicyKey<'_> {
     let policy = match limits {
         None => PolicyRef::Named(policy),
-        Some(limits) => PolicyRef::Carried {
+        Some(limits) => PolicyRef::Inline {
             name: policy,
             limits: limits.clone(),
         },
     };
-    Target { policy, key }
+    PolicyKey { policy, key }
 }
 
 fn body(which: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<'_> {
     let asks = || {
-        let ask = |given| Ask {
+        let ask = |given| CheckRequest {
             target: target(given),
             cost: numbers.0,
         };
@@ -194,7 +198,7 @@ fn body(which: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<'_
             cost: numbers.1,
         },
         3 => RequestBody::Reserve {
-            ask: Ask {
+            check: CheckRequest {
                 target,
                 cost: numbers.0,
             },
@@ -250,7 +254,7 @@ proptest! {
         prop_assert!(checks.capacity().max(peeks.capacity()) <= bytes.len().max(4));
         for outcome in [
             decode::<Response>(&bytes).err(),
-            decode::<HelloAnswer>(&bytes).err(),
+            decode::<HelloResponse>(&bytes).err(),
             decode::<Hello>(&bytes).err(),
             decode::<AdminRequest<'_>>(&bytes).err(),
             decode::<AdminResponse>(&bytes).err(),
@@ -293,7 +297,7 @@ proptest! {
             } else {
                 let mut frames = buffer.frames();
                 seen.extend(frames.by_ref().map(|frame| frame.unwrap().to_vec()));
-                let done = frames.seen();
+                let done = frames.bytes_read();
                 buffer.consume(done);
             }
             if rest.is_empty() {

@@ -16,14 +16,14 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::types::{Epoch, NodeId, Position, SLOT_COUNT, Slot, SlotSet, SlotTime};
 
 /// Most bytes that are kept for later, of one link: what an owner commits in some seconds.
-pub(crate) const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub(crate) const MAX_BUFFERED_BYTES: usize = 16 * 1024 * 1024;
 
 /// Bytes that a kept group takes besides its own.
 const GROUP_OVERHEAD_BYTES: usize = 96;
 
 /// One slot's part of a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Group {
+pub(crate) struct BufferedGroup {
     /// What it brings the slot's state to.
     pub(crate) at: Position,
     /// The slot's clock at the commit.
@@ -34,27 +34,27 @@ pub(crate) struct Group {
 
 /// What is to be done with a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Taken {
+pub(crate) enum GroupAction {
     /// Give it to the table, and say what it found by [`Follower::applied`].
     Apply,
     /// Nothing: it is kept until the slot has caught up, or is known already. Until then it is told as
     /// refused.
-    Kept,
+    Buffered,
     /// Nothing: it is refused.
-    Refused,
+    Rejected,
 }
 
 /// What the table found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum ApplyOutcome {
     /// It is applied, now or before.
     #[cfg_attr(
         not(any(test, feature = "internals")),
         expect(dead_code, reason = "a link tells only of what was not")
     )]
-    Done,
+    Applied,
     /// A commit before it is missing, or it is of another reign.
-    Gap,
+    BacklogGap,
     /// The slot takes nothing in: it is not held, or was sealed.
     Closed,
 }
@@ -62,7 +62,7 @@ pub(crate) enum Found {
 /// A commit is missing between the state and what was kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("slot {slot} has a gap behind its commit {at:?}; it catches up anew")]
-pub(crate) struct Gap {
+pub(crate) struct BacklogGap {
     /// Of which slot.
     pub(crate) slot: Slot,
     /// How far its state is.
@@ -71,9 +71,9 @@ pub(crate) struct Gap {
 
 /// How a slot stands.
 #[derive(Debug)]
-enum Standing {
+enum FollowState {
     /// Its state is here, in this reign, and takes in what comes.
-    Follows(Epoch),
+    Following(Epoch),
     /// Its state lacks something.
     Behind(Box<Backlog>),
 }
@@ -82,14 +82,14 @@ enum Standing {
 #[derive(Debug, Default)]
 struct Backlog {
     epoch: Epoch,
-    groups: VecDeque<Group>,
+    groups: VecDeque<BufferedGroup>,
     /// Something of this reign was not kept.
     has_gap: bool,
 }
 
 /// How each slot stands that a group came of: looked up for every group.
 #[derive(Debug)]
-struct Standings(Vec<Option<Standing>>);
+struct Standings(Vec<Option<FollowState>>);
 
 /// See the module.
 #[derive(Debug)]
@@ -98,14 +98,14 @@ pub(crate) struct Follower {
     slots: Standings,
     /// The last commit of each slot that came since it last followed.
     unapplied: BTreeMap<Slot, Position>,
-    kept_bytes: usize,
-    kept_bytes_max: usize,
+    buffered_bytes: usize,
+    max_buffered_bytes: usize,
     /// To be told to the ownership.
     behind: SlotSet,
     /// To be told to the owner.
-    refused: SlotSet,
+    rejected: SlotSet,
     /// See [`Follower::take_handed_back`].
-    handed_back: bool,
+    replayed: bool,
 }
 
 impl Follower {
@@ -116,31 +116,31 @@ impl Follower {
             owner,
             slots: Standings::default(),
             unapplied: BTreeMap::new(),
-            kept_bytes: 0,
-            kept_bytes_max: KEPT_BYTES_MAX,
+            buffered_bytes: 0,
+            max_buffered_bytes: MAX_BUFFERED_BYTES,
             behind,
-            refused: SlotSet::EMPTY,
-            handed_back: false,
+            rejected: SlotSet::EMPTY,
+            replayed: false,
         }
     }
 
     /// A group has arrived.
-    pub(crate) fn take(
+    pub(crate) fn on_group(
         &mut self,
         slot: Slot,
         at: Position,
         clock: SlotTime,
         bytes: &[u8],
-    ) -> Taken {
+    ) -> GroupAction {
         if at.epoch.node != self.owner {
             return self.refuse(slot);
         }
         match self.slots.get(slot) {
-            Some(Standing::Follows(epoch)) if at.epoch == *epoch => Taken::Apply,
+            Some(FollowState::Following(epoch)) if at.epoch == *epoch => GroupAction::Apply,
             // The owner has given that reign up itself, and need not be told.
-            Some(Standing::Follows(epoch)) if at.epoch < *epoch => Taken::Refused,
-            Some(Standing::Behind(_)) => self.keep(slot, at, clock, bytes),
-            Some(Standing::Follows(_)) | None => {
+            Some(FollowState::Following(epoch)) if at.epoch < *epoch => GroupAction::Rejected,
+            Some(FollowState::Behind(_)) => self.keep(slot, at, clock, bytes),
+            Some(FollowState::Following(_)) | None => {
                 self.fall_behind(slot);
                 self.keep(slot, at, clock, bytes)
             }
@@ -149,25 +149,25 @@ impl Follower {
 
     /// What the table found about a group that was to be applied. Where it could not be, it is kept
     /// or refused as [`Follower::take`] says; true if the slot's state has all up to it.
-    pub(crate) fn applied(
+    pub(crate) fn on_apply_outcome(
         &mut self,
         slot: Slot,
         group: (Position, SlotTime, &[u8]),
-        found: Found,
+        found: ApplyOutcome,
     ) -> bool {
         let (at, clock, bytes) = group;
         match found {
-            Found::Done => return true,
-            Found::Gap => {
+            ApplyOutcome::Applied => return true,
+            ApplyOutcome::BacklogGap => {
                 self.fall_behind(slot);
                 self.keep(slot, at, clock, bytes);
             }
-            Found::Closed => {
+            ApplyOutcome::Closed => {
                 self.fall_behind(slot);
                 self.note_unapplied(slot, at);
             }
         }
-        self.refused.insert(slot);
+        self.rejected.insert(slot);
         false
     }
 
@@ -175,41 +175,45 @@ impl Follower {
     /// applied before anything else of the slot; from then on the slot follows.
     ///
     /// # Errors
-    /// [`Gap`]; the slot is behind still.
-    pub(crate) fn follow(&mut self, slot: Slot, at: Position) -> Result<Vec<Group>, Gap> {
+    /// [`BacklogGap`]; the slot is behind still.
+    pub(crate) fn follow(
+        &mut self,
+        slot: Slot,
+        at: Position,
+    ) -> Result<Vec<BufferedGroup>, BacklogGap> {
         let backlog = match self.slots.take(slot) {
-            Some(Standing::Behind(backlog)) => backlog,
-            Some(Standing::Follows(epoch)) if epoch == at.epoch => {
-                self.slots.put(slot, Standing::Follows(epoch));
+            Some(FollowState::Behind(backlog)) => backlog,
+            Some(FollowState::Following(epoch)) if epoch == at.epoch => {
+                self.slots.put(slot, FollowState::Following(epoch));
                 return Ok(Vec::new());
             }
-            Some(Standing::Follows(_)) | None => Box::default(),
+            Some(FollowState::Following(_)) | None => Box::default(),
         };
-        self.kept_bytes = self.kept_bytes.saturating_sub(backlog.bytes());
+        self.buffered_bytes = self.buffered_bytes.saturating_sub(backlog.bytes());
         let unapplied = self.unapplied.get(&slot).copied().unwrap_or_default();
         if !backlog.continues(at) || !backlog.reaches(at, unapplied) {
             self.fall_behind(slot);
-            return Err(Gap { slot, at });
+            return Err(BacklogGap { slot, at });
         }
         self.unapplied.remove(&slot);
         self.behind.remove(slot);
-        self.refused.remove(slot);
-        self.slots.put(slot, Standing::Follows(at.epoch));
+        self.rejected.remove(slot);
+        self.slots.put(slot, FollowState::Following(at.epoch));
         let kept = backlog.groups.into_iter();
-        let above = kept.filter(|group| group.at.epoch == at.epoch && group.at.n > at.n);
-        let above: Vec<Group> = above.collect();
-        self.handed_back |= !above.is_empty();
+        let above = kept.filter(|group| group.at.epoch == at.epoch && group.at.index > at.index);
+        let above: Vec<BufferedGroup> = above.collect();
+        self.replayed |= !above.is_empty();
         Ok(above)
     }
 
     /// These slots are about to catch up: what comes from here on is kept, whatever was refused
     /// before. The owner is told of those that followed, as of what was refused: what is only kept
     /// must not count.
-    pub(crate) fn restart(&mut self, slots: &SlotSet) {
+    pub(crate) fn begin_catch_up(&mut self, slots: &SlotSet) {
         for slot in slots.iter() {
             self.stop_following(slot);
             self.behind.remove(slot);
-            let backlog = Standing::Behind(Box::default());
+            let backlog = FollowState::Behind(Box::default());
             self.slots.put(slot, backlog);
         }
     }
@@ -230,25 +234,25 @@ impl Follower {
 
     /// The slots of which something was not applied since this was asked last, for the next
     /// acknowledgement.
-    pub(crate) fn take_refused(&mut self) -> SlotSet {
-        std::mem::take(&mut self.refused)
+    pub(crate) fn take_rejected(&mut self) -> SlotSet {
+        std::mem::take(&mut self.rejected)
     }
 
     /// Whether anything that was kept was handed back since this was asked last. It is not refused any
     /// more: the next acknowledgement may cover it, and so waits until it is appended.
-    pub(crate) fn take_handed_back(&mut self) -> bool {
-        std::mem::take(&mut self.handed_back)
+    pub(crate) fn take_replayed(&mut self) -> bool {
+        std::mem::take(&mut self.replayed)
     }
 
     /// Whether the slot follows in this reign.
-    pub(crate) fn follows(&self, slot: Slot, epoch: Epoch) -> bool {
-        matches!(self.slots.get(slot), Some(Standing::Follows(of)) if *of == epoch)
+    pub(crate) fn is_following(&self, slot: Slot, epoch: Epoch) -> bool {
+        matches!(self.slots.get(slot), Some(FollowState::Following(of)) if *of == epoch)
     }
 
     /// Bytes that are kept for later.
     #[cfg(test)]
-    pub(crate) const fn kept_bytes(&self) -> usize {
-        self.kept_bytes
+    pub(crate) const fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
     }
 
     fn note_unapplied(&mut self, slot: Slot, at: Position) {
@@ -263,47 +267,47 @@ impl Follower {
     }
 
     /// Keeps a group of a slot that is behind, if there is room and it goes on from the last.
-    fn keep(&mut self, slot: Slot, at: Position, clock: SlotTime, bytes: &[u8]) -> Taken {
+    fn keep(&mut self, slot: Slot, at: Position, clock: SlotTime, bytes: &[u8]) -> GroupAction {
         self.note_unapplied(slot, at);
-        self.refused.insert(slot);
-        let Some(Standing::Behind(backlog)) = self.slots.get_mut(slot) else {
+        self.rejected.insert(slot);
+        let Some(FollowState::Behind(backlog)) = self.slots.get_mut(slot) else {
             return self.refuse(slot);
         };
         if at.epoch > backlog.epoch {
-            self.kept_bytes = self.kept_bytes.saturating_sub(backlog.bytes());
+            self.buffered_bytes = self.buffered_bytes.saturating_sub(backlog.bytes());
             **backlog = Backlog {
                 epoch: at.epoch,
                 ..Backlog::default()
             };
         }
         if at.epoch < backlog.epoch {
-            return Taken::Refused;
+            return GroupAction::Rejected;
         }
         if backlog.has_gap {
             return self.refuse(slot);
         }
-        match backlog.groups.back().map(|last| last.at.n) {
-            Some(last) if at.n <= last => return Taken::Kept,
-            Some(last) if at.n.checked_sub(1) != Some(last) => return self.give_up(slot),
+        match backlog.groups.back().map(|last| last.at.index) {
+            Some(last) if at.index <= last => return GroupAction::Buffered,
+            Some(last) if at.index.checked_sub(1) != Some(last) => return self.give_up(slot),
             Some(_) | None => {}
         }
         let size = bytes.len().saturating_add(GROUP_OVERHEAD_BYTES);
-        if self.kept_bytes.saturating_add(size) > self.kept_bytes_max {
+        if self.buffered_bytes.saturating_add(size) > self.max_buffered_bytes {
             return self.give_up(slot);
         }
-        self.kept_bytes = self.kept_bytes.saturating_add(size);
-        backlog.groups.push_back(Group {
+        self.buffered_bytes = self.buffered_bytes.saturating_add(size);
+        backlog.groups.push_back(BufferedGroup {
             at,
             clock,
             bytes: bytes.to_vec(),
         });
-        Taken::Kept
+        GroupAction::Buffered
     }
 
     /// Keeps nothing more of the reign: it would have a gap.
-    fn give_up(&mut self, slot: Slot) -> Taken {
-        if let Some(Standing::Behind(backlog)) = self.slots.get_mut(slot) {
-            self.kept_bytes = self.kept_bytes.saturating_sub(backlog.bytes());
+    fn give_up(&mut self, slot: Slot) -> GroupAction {
+        if let Some(FollowState::Behind(backlog)) = self.slots.get_mut(slot) {
+            self.buffered_bytes = self.buffered_bytes.saturating_sub(backlog.bytes());
             backlog.groups = VecDeque::new();
             backlog.has_gap = true;
         }
@@ -311,14 +315,14 @@ impl Follower {
         self.refuse(slot)
     }
 
-    fn refuse(&mut self, slot: Slot) -> Taken {
-        self.refused.insert(slot);
-        Taken::Refused
+    fn refuse(&mut self, slot: Slot) -> GroupAction {
+        self.rejected.insert(slot);
+        GroupAction::Rejected
     }
 
     fn stop_following(&mut self, slot: Slot) {
-        if let Some(Standing::Follows(_)) = self.slots.get(slot) {
-            self.refused.insert(slot);
+        if let Some(FollowState::Following(_)) = self.slots.get(slot) {
+            self.rejected.insert(slot);
         }
         self.forget(slot);
     }
@@ -326,13 +330,13 @@ impl Follower {
     fn fall_behind(&mut self, slot: Slot) {
         self.stop_following(slot);
         self.behind.insert(slot);
-        let backlog = Standing::Behind(Box::default());
+        let backlog = FollowState::Behind(Box::default());
         self.slots.put(slot, backlog);
     }
 
     fn forget(&mut self, slot: Slot) {
-        if let Some(Standing::Behind(backlog)) = self.slots.take(slot) {
-            self.kept_bytes = self.kept_bytes.saturating_sub(backlog.bytes());
+        if let Some(FollowState::Behind(backlog)) = self.slots.take(slot) {
+            self.buffered_bytes = self.buffered_bytes.saturating_sub(backlog.bytes());
         }
     }
 }
@@ -344,21 +348,21 @@ impl Default for Standings {
 }
 
 impl Standings {
-    fn get(&self, slot: Slot) -> Option<&Standing> {
+    fn get(&self, slot: Slot) -> Option<&FollowState> {
         self.0.get(slot.index())?.as_ref()
     }
 
-    fn get_mut(&mut self, slot: Slot) -> Option<&mut Standing> {
+    fn get_mut(&mut self, slot: Slot) -> Option<&mut FollowState> {
         self.0.get_mut(slot.index())?.as_mut()
     }
 
-    fn put(&mut self, slot: Slot, standing: Standing) {
+    fn put(&mut self, slot: Slot, standing: FollowState) {
         if let Some(place) = self.0.get_mut(slot.index()) {
             *place = Some(standing);
         }
     }
 
-    fn take(&mut self, slot: Slot) -> Option<Standing> {
+    fn take(&mut self, slot: Slot) -> Option<FollowState> {
         self.0.get_mut(slot.index())?.take()
     }
 }
@@ -380,8 +384,8 @@ impl Backlog {
         if self.epoch > at.epoch || self.has_gap {
             return false;
         }
-        let first = self.groups.front().map(|first| first.at.n);
-        first.is_none_or(|first| first <= at.n.saturating_add(1))
+        let first = self.groups.front().map(|first| first.at.index);
+        first.is_none_or(|first| first <= at.index.saturating_add(1))
     }
 
     /// Whether a state at this position has, with what was kept, all up to a commit that came.

@@ -1,19 +1,19 @@
 //! How far commits are kept, as numbers of commits, in each of the two ways to keep one.
 
-use crate::types::Goal;
+use crate::types::DurabilityLevel;
 
 /// Up to which commit all are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Marks {
+pub(crate) struct Watermarks {
     /// Up to here they are appended.
     pub(crate) appended: u64,
     /// Up to here they are synced; never above `appended`.
     pub(crate) synced: u64,
 }
 
-impl Marks {
+impl Watermarks {
     /// Above all commits.
-    pub(super) const ALL: Self = Self::both(u64::MAX);
+    pub(super) const MAX: Self = Self::both(u64::MAX);
 
     /// The same for both.
     pub(super) const fn both(number: u64) -> Self {
@@ -24,10 +24,10 @@ impl Marks {
     }
 
     /// The mark of a goal.
-    pub(crate) const fn of(self, goal: Goal) -> u64 {
+    pub(crate) const fn get(self, goal: DurabilityLevel) -> u64 {
         match goal {
-            Goal::Appended => self.appended,
-            Goal::Synced => self.synced,
+            DurabilityLevel::Appended => self.appended,
+            DurabilityLevel::Synced => self.synced,
         }
     }
 
@@ -51,8 +51,8 @@ impl Marks {
 
     /// These marks where `number` is above them, else no bound.
     #[must_use]
-    pub(super) const fn holding_back(self, number: u64) -> Self {
-        let all = Self::ALL;
+    pub(super) const fn bound_for(self, number: u64) -> Self {
+        let all = Self::MAX;
         Self {
             appended: if number > self.appended {
                 self.appended

@@ -27,10 +27,10 @@ mod waiters;
 mod tests;
 
 #[cfg(any(test, feature = "internals"))]
-pub(crate) use follower::Group;
-pub(crate) use follower::{Follower, Found, Taken};
-pub(crate) use marks::Marks;
-pub(crate) use refusal::{Refusal, Refusals};
-pub(crate) use report::Report;
-pub(crate) use tracker::{Parts, PeerView, Tracker};
+pub(crate) use follower::BufferedGroup;
+pub(crate) use follower::{ApplyOutcome, Follower, GroupAction};
+pub(crate) use marks::Watermarks;
+pub(crate) use refusal::{AckRejection, AckRejectionCounts};
+pub(crate) use report::ReplicaReport;
+pub(crate) use tracker::{CommitFanout, QuorumTracker, ReplicaLag};
 pub(crate) use waiters::{Queue, Waiters};

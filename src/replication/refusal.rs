@@ -3,58 +3,58 @@
 
 /// Why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Refusal {
+pub(crate) enum AckRejection {
     /// It is of a link that is not the peer's current one; normal just after a reconnect.
-    ForeignLink,
+    StaleStream,
     /// It acknowledges a number that was never sent on this link.
     NeverSent,
     /// It takes an acknowledgement back.
-    Backwards,
+    Regressed,
     /// It says that something is synced that it has not said to be applied.
     NotApplied,
     /// It is about a slot that is not served here; normal just after the slot has moved.
     NotServed,
     /// It is about another reign than the one in which the slot is served; normal just after a
     /// change of reign.
-    OtherEpoch,
+    WrongEpoch,
     /// It claims a position that the slot has not reached, or one before the first commit that was
     /// sent on this link.
-    Position,
+    InvalidPosition,
     /// It is about a slot whose commits the peer does not get.
-    NotFed,
+    NotSubscribed,
     /// As many nodes get the slot's commits as may.
-    Busy,
+    TooManyLearners,
 }
 
 const KINDS: usize = 9;
 
 /// How often each was.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Refusals([u64; KINDS]);
+pub(crate) struct AckRejectionCounts([u64; KINDS]);
 
-impl Refusals {
+impl AckRejectionCounts {
     /// All kinds, in order.
-    pub(crate) const ALL: [Refusal; KINDS] = [
-        Refusal::ForeignLink,
-        Refusal::NeverSent,
-        Refusal::Backwards,
-        Refusal::NotApplied,
-        Refusal::NotServed,
-        Refusal::OtherEpoch,
-        Refusal::Position,
-        Refusal::NotFed,
-        Refusal::Busy,
+    pub(crate) const ALL: [AckRejection; KINDS] = [
+        AckRejection::StaleStream,
+        AckRejection::NeverSent,
+        AckRejection::Regressed,
+        AckRejection::NotApplied,
+        AckRejection::NotServed,
+        AckRejection::WrongEpoch,
+        AckRejection::InvalidPosition,
+        AckRejection::NotSubscribed,
+        AckRejection::TooManyLearners,
     ];
 
     /// Counts one.
-    pub(super) fn add(&mut self, refusal: Refusal) {
+    pub(super) fn add(&mut self, refusal: AckRejection) {
         if let Some(count) = self.0.get_mut(refusal as usize) {
             *count = count.saturating_add(1);
         }
     }
 
     /// How often it was.
-    pub(crate) fn count(&self, refusal: Refusal) -> u64 {
+    pub(crate) fn count(&self, refusal: AckRejection) -> u64 {
         self.0.get(refusal as usize).copied().unwrap_or(0)
     }
 }

@@ -8,7 +8,7 @@ use crate::types::{Epoch, NodeId, Slot, SlotSet};
 
 /// One thing to tell.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Report {
+pub(crate) enum ReplicaReport {
     /// The peer has all of what is committed of these slots, and follows.
     InSync {
         /// Who.
@@ -24,7 +24,7 @@ pub(crate) enum Report {
         slots: SlotSet,
     },
     /// It takes no commits of the reign any more.
-    Deaf {
+    StaleEpoch {
         /// Who.
         peer: NodeId,
         /// Each slot and what the peer has promised.
@@ -35,7 +35,7 @@ pub(crate) enum Report {
         /// Who.
         peer: NodeId,
         /// On which link.
-        link: u64,
+        stream_id: u64,
         /// Which slots.
         slots: SlotSet,
     },
@@ -48,14 +48,14 @@ struct Pending {
     out: SlotSet,
     deaf: BTreeMap<Slot, Epoch>,
     behind: SlotSet,
-    link: u64,
+    stream_id: u64,
 }
 
 /// What is to be told of all.
 #[derive(Debug, Default)]
-pub(super) struct Reports(BTreeMap<NodeId, Box<Pending>>);
+pub(super) struct PendingReports(BTreeMap<NodeId, Box<Pending>>);
 
-impl Reports {
+impl PendingReports {
     pub(super) fn in_sync(&mut self, peer: NodeId, slot: Slot) {
         let pending = self.of(peer);
         pending.out.remove(slot);
@@ -76,15 +76,15 @@ impl Reports {
 
     pub(super) fn behind(&mut self, peer: NodeId, link: u64, slot: Slot) {
         let pending = self.of(peer);
-        if pending.link != link {
+        if pending.stream_id != link {
             pending.behind = SlotSet::EMPTY;
-            pending.link = link;
+            pending.stream_id = link;
         }
         pending.behind.insert(slot);
     }
 
     /// All of it, and forgets it.
-    pub(super) fn take(&mut self) -> Vec<Report> {
+    pub(super) fn take(&mut self) -> Vec<ReplicaReport> {
         let mut reports = Vec::new();
         for (peer, pending) in std::mem::take(&mut self.0) {
             let Pending {
@@ -92,18 +92,18 @@ impl Reports {
                 out,
                 deaf,
                 behind,
-                link,
+                stream_id: link,
             } = *pending;
             let told = [
-                (!out.is_empty()).then_some(Report::OutOfSync { peer, slots: out }),
-                (!into.is_empty()).then_some(Report::InSync { peer, slots: into }),
-                (!deaf.is_empty()).then(|| Report::Deaf {
+                (!out.is_empty()).then_some(ReplicaReport::OutOfSync { peer, slots: out }),
+                (!into.is_empty()).then_some(ReplicaReport::InSync { peer, slots: into }),
+                (!deaf.is_empty()).then(|| ReplicaReport::StaleEpoch {
                     peer,
                     slots: deaf.into_iter().collect(),
                 }),
-                (!behind.is_empty()).then_some(Report::Behind {
+                (!behind.is_empty()).then_some(ReplicaReport::Behind {
                     peer,
-                    link,
+                    stream_id: link,
                     slots: behind,
                 }),
             ];

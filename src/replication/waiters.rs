@@ -10,8 +10,8 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use super::marks::Marks;
-use crate::types::{Goal, Guarded};
+use super::marks::Watermarks;
+use crate::types::{DurabilityLevel, GenericMutex};
 
 /// All waits, by their tickets and the order in which they came. Bounded by the answers that wait.
 #[derive(Debug, Default)]
@@ -34,14 +34,14 @@ pub(crate) struct Waiters<G> {
 }
 
 /// The future of [`Waiters::reached`]. Cancel safe.
-pub(crate) struct Reached<'a, G: Guarded<Queue>> {
+pub(crate) struct Reached<'a, G: GenericMutex<Queue>> {
     waiters: &'a Waiters<G>,
     ticket: u64,
-    goal: Goal,
+    goal: DurabilityLevel,
     place: Option<Place>,
 }
 
-impl<G: Guarded<Queue>> Waiters<G> {
+impl<G: GenericMutex<Queue>> Waiters<G> {
     /// Nobody waits, and nothing is replicated.
     pub(crate) fn new() -> Self {
         Self {
@@ -52,15 +52,15 @@ impl<G: Guarded<Queue>> Waiters<G> {
     }
 
     /// The watermarks.
-    pub(crate) fn marks(&self) -> Marks {
-        Marks {
-            appended: self.mark(Goal::Appended).load(Ordering::Acquire),
-            synced: self.mark(Goal::Synced).load(Ordering::Acquire),
+    pub(crate) fn marks(&self) -> Watermarks {
+        Watermarks {
+            appended: self.mark(DurabilityLevel::Appended).load(Ordering::Acquire),
+            synced: self.mark(DurabilityLevel::Synced).load(Ordering::Acquire),
         }
     }
 
     /// Waits until the watermark of `goal` is at `ticket` or above.
-    pub(crate) const fn reached(&self, ticket: u64, goal: Goal) -> Reached<'_, G> {
+    pub(crate) const fn reached(&self, ticket: u64, goal: DurabilityLevel) -> Reached<'_, G> {
         Reached {
             waiters: self,
             ticket,
@@ -70,14 +70,14 @@ impl<G: Guarded<Queue>> Waiters<G> {
     }
 
     /// Raises the watermarks and wakes who waited for that. `wake` is scratch space.
-    pub(crate) fn publish(&self, marks: Marks, wake: &mut Vec<Waker>) {
+    pub(crate) fn publish(&self, marks: Watermarks, wake: &mut Vec<Waker>) {
         let now = self.marks();
         if marks.appended <= now.appended && marks.synced <= now.synced {
             return;
         }
         self.queue.with(|queue| {
-            for goal in [Goal::Appended, Goal::Synced] {
-                let mark = marks.of(goal);
+            for goal in [DurabilityLevel::Appended, DurabilityLevel::Synced] {
+                let mark = marks.get(goal);
                 self.mark(goal).fetch_max(mark, Ordering::AcqRel);
                 let waits = queue.of(goal);
                 while let Some(first) = waits.first_entry()
@@ -92,32 +92,32 @@ impl<G: Guarded<Queue>> Waiters<G> {
 
     /// Whether somebody waits for `goal`.
     #[cfg(test)]
-    pub(crate) fn is_waited_for(&self, goal: Goal) -> bool {
+    pub(crate) fn is_waited_for(&self, goal: DurabilityLevel) -> bool {
         self.queue.with(|queue| !queue.of(goal).is_empty())
     }
 
-    fn is_over(&self, ticket: u64, goal: Goal) -> bool {
+    fn is_over(&self, ticket: u64, goal: DurabilityLevel) -> bool {
         self.mark(goal).load(Ordering::Acquire) >= ticket
     }
 
-    const fn mark(&self, goal: Goal) -> &AtomicU64 {
+    const fn mark(&self, goal: DurabilityLevel) -> &AtomicU64 {
         match goal {
-            Goal::Appended => &self.appended,
-            Goal::Synced => &self.synced,
+            DurabilityLevel::Appended => &self.appended,
+            DurabilityLevel::Synced => &self.synced,
         }
     }
 }
 
 impl Queue {
-    const fn of(&mut self, goal: Goal) -> &mut BTreeMap<Place, Waker> {
+    const fn of(&mut self, goal: DurabilityLevel) -> &mut BTreeMap<Place, Waker> {
         match goal {
-            Goal::Appended => &mut self.appended,
-            Goal::Synced => &mut self.synced,
+            DurabilityLevel::Appended => &mut self.appended,
+            DurabilityLevel::Synced => &mut self.synced,
         }
     }
 }
 
-impl<G: Guarded<Queue>> Reached<'_, G> {
+impl<G: GenericMutex<Queue>> Reached<'_, G> {
     fn leave(&mut self) {
         if let Some(place) = self.place.take() {
             let goal = self.goal;
@@ -131,7 +131,7 @@ impl<G: Guarded<Queue>> Reached<'_, G> {
     }
 }
 
-impl<G: Guarded<Queue>> Future for Reached<'_, G> {
+impl<G: GenericMutex<Queue>> Future for Reached<'_, G> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -159,13 +159,13 @@ impl<G: Guarded<Queue>> Future for Reached<'_, G> {
     }
 }
 
-impl<G: Guarded<Queue>> Drop for Reached<'_, G> {
+impl<G: GenericMutex<Queue>> Drop for Reached<'_, G> {
     fn drop(&mut self) {
         self.leave();
     }
 }
 
-impl<G: Guarded<Queue>> fmt::Debug for Waiters<G> {
+impl<G: GenericMutex<Queue>> fmt::Debug for Waiters<G> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Waiters")
             .field("marks", &self.marks())
@@ -173,7 +173,7 @@ impl<G: Guarded<Queue>> fmt::Debug for Waiters<G> {
     }
 }
 
-impl<G: Guarded<Queue>> fmt::Debug for Reached<'_, G> {
+impl<G: GenericMutex<Queue>> fmt::Debug for Reached<'_, G> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reached")
             .field("ticket", &self.ticket)

@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 
-use super::ring::Ring;
+use super::ring::PlacementRing;
 use crate::types::{NodeId, Replicas, Slot};
 
 /// Fewest nodes among which slots can have more than one replica. Two would gain nothing: the loss
 /// of either would stop grants.
-pub(crate) const NODES_MIN: usize = 3;
+pub(crate) const MIN_NODES_FOR_REPLICATION: usize = 3;
 
 /// A node that slots may be on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Member {
+pub(crate) struct PlacementNode {
     /// Which one.
     pub(crate) node: NodeId,
     /// Its share, relative to the others'.
@@ -22,24 +22,28 @@ pub(crate) struct Member {
     /// Where it stands; empty: somewhere of its own.
     pub(crate) zone: String,
     /// It is about to stop, or down, and may be back: it should own nothing, but keeps its replicas.
-    pub(crate) away: bool,
+    pub(crate) unavailable: bool,
 }
 
 /// How many replicas a slot can have among so many nodes, where `wanted` are wanted.
-pub(crate) const fn replicas_among(nodes: usize, wanted: usize) -> usize {
-    if nodes < NODES_MIN { 1 } else { wanted }
+pub(crate) const fn effective_replicas(nodes: usize, wanted: usize) -> usize {
+    if nodes < MIN_NODES_FOR_REPLICATION {
+        1
+    } else {
+        wanted
+    }
 }
 
 /// Who should hold each slot, the owner first; `None` if no node can take any.
-pub(crate) fn targets(members: &[Member], wanted: usize) -> Option<Vec<Replicas>> {
-    let replicas = replicas_among(members.len(), wanted);
-    let of_ring = members.iter().filter(|it| replicas > 1 || !it.away);
-    let of_ring: Vec<&Member> = of_ring.collect();
+pub(crate) fn targets(members: &[PlacementNode], wanted: usize) -> Option<Vec<Replicas>> {
+    let replicas = effective_replicas(members.len(), wanted);
+    let of_ring = members.iter().filter(|it| replicas > 1 || !it.unavailable);
+    let of_ring: Vec<&PlacementNode> = of_ring.collect();
     if of_ring.is_empty() {
         return None;
     }
     let weights: Vec<(NodeId, u32)> = of_ring.iter().map(|it| (it.node, it.weight)).collect();
-    let ring = Ring::new(&weights);
+    let ring = PlacementRing::new(&weights);
     let zones = Zones::of(&of_ring);
     Some(
         Slot::all()
@@ -53,21 +57,22 @@ struct Zones<'a> {
     of_nodes: Vec<(NodeId, Option<&'a str>)>,
     /// How many there are, each node without one for itself.
     count: usize,
-    away: BTreeSet<NodeId>,
+    unavailable: BTreeSet<NodeId>,
 }
 
 impl<'a> Zones<'a> {
-    fn of(members: &[&'a Member]) -> Self {
-        let zone = |it: &&'a Member| (it.node, Some(it.zone.as_str()).filter(|it| !it.is_empty()));
+    fn of(members: &[&'a PlacementNode]) -> Self {
+        let zone =
+            |it: &&'a PlacementNode| (it.node, Some(it.zone.as_str()).filter(|it| !it.is_empty()));
         let mut zones: Vec<(NodeId, Option<&str>)> = members.iter().map(zone).collect();
         zones.sort_unstable();
         let named: BTreeSet<&str> = zones.iter().filter_map(|it| it.1).collect();
         let alone = zones.iter().filter(|it| it.1.is_none()).count();
-        let away = members.iter().filter(|it| it.away).map(|it| it.node);
+        let away = members.iter().filter(|it| it.unavailable).map(|it| it.node);
         Self {
             count: named.len().saturating_add(alone),
             of_nodes: zones,
-            away: away.collect(),
+            unavailable: away.collect(),
         }
     }
 
@@ -83,7 +88,7 @@ impl<'a> Zones<'a> {
         walked.iter().filter(first).copied().collect()
     }
 
-    fn choose(&self, ring: &Ring, slot: Slot, replicas: usize) -> Replicas {
+    fn choose(&self, ring: &PlacementRing, slot: Slot, replicas: usize) -> Replicas {
         let apart = replicas.min(self.count);
         let walked = ring.walk(slot, |found| {
             found.len() >= replicas && self.apart(found).len() >= apart
@@ -95,8 +100,8 @@ impl<'a> Zones<'a> {
         let rest: Vec<NodeId> = rest.take(replicas.saturating_sub(chosen.len())).collect();
         chosen.extend(rest);
         // Who is away should not own, if another can.
-        chosen.sort_by_key(|node| self.away.contains(node));
-        Replicas::of(&chosen)
+        chosen.sort_by_key(|node| self.unavailable.contains(node));
+        Replicas::from_nodes(&chosen)
     }
 }
 
@@ -106,13 +111,13 @@ mod tests {
 
     use super::*;
 
-    fn members(zones: &[&str]) -> Vec<Member> {
+    fn members(zones: &[&str]) -> Vec<PlacementNode> {
         let numbered = zones.iter().zip(1..);
-        let member = |(zone, id): (&&str, u128)| Member {
+        let member = |(zone, id): (&&str, u128)| PlacementNode {
             node: NodeId(id * 0x9e37_79b9),
             weight: 1,
             zone: (*zone).to_owned(),
-            away: false,
+            unavailable: false,
         };
         numbered.map(member).collect()
     }
@@ -130,7 +135,7 @@ mod tests {
     fn the_owner_is_the_one_that_the_ring_names() {
         let members = members(&["", "", "", "", ""]);
         let weights: Vec<_> = members.iter().map(|it| (it.node, it.weight)).collect();
-        let owners = Ring::new(&weights).owners().unwrap();
+        let owners = PlacementRing::new(&weights).owners().unwrap();
         for wanted in [1, 3] {
             let targets = targets(&members, wanted).unwrap();
             let first: Vec<_> = targets.iter().map(|it| it.as_slice()[0]).collect();
@@ -165,7 +170,7 @@ mod tests {
     fn a_node_that_is_away_owns_nothing_and_keeps_its_replicas() {
         let mut members = members(&["", "", "", ""]);
         let before = targets(&members, 3).unwrap();
-        members[1].away = true;
+        members[1].unavailable = true;
         let away = members[1].node;
         let after = targets(&members, 3).unwrap();
         for (before, after) in before.iter().zip(&after) {

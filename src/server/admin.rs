@@ -8,24 +8,25 @@ use tokio::time::timeout;
 use super::bounds::ROUND_BYTES_MAX;
 use super::pieces::End;
 use super::quic::Server;
-use super::service::Service;
+use super::service::Backend;
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{
-    ADMIN_ANSWER_BYTES_MAX, ADMIN_REQUEST_BYTES_MAX, FrameBuffer, FrameError, decode, encode_within,
+    FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode,
+    encode_within,
 };
 use crate::protocol::hello::SLOW_DISK_SINCE;
 use crate::transport::CloseCode;
 
 /// Reads the request, has it carried out, and answers.
-pub(super) async fn serve<S: Service>(
+pub(super) async fn serve<S: Backend>(
     server: Arc<Server<S>>,
     version: u16,
     mut send: SendStream,
     mut receive: RecvStream,
 ) -> End {
     let bounds = server.admission().bounds;
-    let mut buffer = FrameBuffer::with_max(ADMIN_REQUEST_BYTES_MAX);
+    let mut buffer = FrameBuffer::with_max(MAX_ADMIN_REQUEST_BYTES);
     let request = timeout(bounds.slow_frame_timeout, read(&mut receive, &mut buffer)).await;
     let frame = match request {
         Ok(Ok(())) => buffer.take(),
@@ -37,7 +38,7 @@ pub(super) async fn serve<S: Service>(
         Some(Err(error)) => failed(error.to_string()),
         None => return reset(End::Reset(CloseCode::BadFrame), &mut send),
     };
-    if let AdminResponse::Status(status) = &mut answer
+    if let AdminResponse::NodeStatus(status) = &mut answer
         && version < SLOW_DISK_SINCE
     {
         // It could not be read.
@@ -67,7 +68,7 @@ async fn read(receive: &mut RecvStream, buffer: &mut FrameBuffer) -> Result<(), 
 
 async fn write(send: &mut SendStream, answer: AdminResponse) -> End {
     let mut frame = Vec::new();
-    match encode_within(ADMIN_ANSWER_BYTES_MAX, &answer, &mut frame) {
+    match encode_within(MAX_ADMIN_RESPONSE_BYTES, &answer, &mut frame) {
         Ok(()) => {}
         Err(FrameError::TooLarge { max }) => {
             let short = failed(format!("the answer has more than {max} bytes"));

@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::bounds::Bounds;
+use super::bounds::ServerLimits;
 use super::places::{Place, Places};
-use super::service::{Answer, Mode, Service, fail};
+use super::service::{Backend, CheckMode, PendingDecision, fail_checks};
 use super::shares::{Share, Shares};
-use crate::protocol::client::Ask;
+use crate::protocol::client::CheckRequest;
 use crate::protocol::error::WireError;
 
 /// The error for who comes when there is too much; to try again a few syncs or commits later.
@@ -20,7 +20,7 @@ pub(super) const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };
 /// What is in progress on a node, over all its runtimes.
 #[derive(Debug)]
 pub(super) struct Admission {
-    pub(super) bounds: Bounds,
+    pub(super) bounds: ServerLimits,
     pub(super) handshakes: Places,
     tcp_connections: Places,
     client_connections: Places,
@@ -70,7 +70,7 @@ impl Drop for Counted {
 }
 
 impl Admission {
-    pub(super) fn new(bounds: Bounds) -> Self {
+    pub(super) fn new(bounds: ServerLimits) -> Self {
         Self {
             bounds,
             handshakes: Places::default(),
@@ -90,20 +90,20 @@ impl Admission {
         if !validated && self.handshakes.count() >= self.bounds.handshakes_before_retry {
             return Knock::ComeAgain;
         }
-        let handshake = self.handshakes.take(from, self.bounds.handshakes_max);
+        let handshake = self.handshakes.take(from, self.bounds.max_handshakes);
         handshake.map_or(Knock::Refuse, Knock::Come)
     }
 
     /// The place of a client's connection over QUIC; `None` if there are too many.
     pub(super) fn connect_client(&self, from: IpAddr) -> Option<Place> {
         self.client_connections
-            .take(from, self.bounds.connections_max)
+            .take(from, self.bounds.max_connections)
     }
 
     /// Counts a connection of another node or an admin; `None` if there are too many. They are counted
     /// apart, so that clients never keep a node out of its cluster.
     pub(super) fn connect_cluster(&self) -> Option<Counted> {
-        let max = self.bounds.cluster_connections_max;
+        let max = self.bounds.max_cluster_connections;
         take(&self.cluster_connections, 1, max)
     }
 
@@ -111,7 +111,7 @@ impl Admission {
     /// that these are counted apart too: who has shown a certificate is not kept out by strangers.
     pub(super) fn connect_tcp(&self, from: IpAddr) -> Option<Place> {
         self.tcp_connections
-            .take(from, self.bounds.tcp_connections_max)
+            .take(from, self.bounds.max_tcp_connections)
     }
 
     /// Open connections.
@@ -123,41 +123,41 @@ impl Admission {
     }
 
     /// Whether answers to more checks may be made to wait.
-    pub(super) fn may_wait(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         let deferred = self.deferred.load(Ordering::Relaxed);
         let waiting = self.in_flight.load(Ordering::Relaxed);
-        waiting.saturating_add(deferred) < self.bounds.in_flight_total_max
+        waiting.saturating_add(deferred) < self.bounds.max_total_in_flight
     }
 
     /// Whether more may wait for another node or the disk.
-    pub(super) fn may_defer(&self) -> bool {
-        self.deferred.load(Ordering::Relaxed) < self.bounds.deferred_max()
-            && self.held.load(Ordering::Relaxed) < self.bounds.held_max()
+    pub(super) fn can_defer(&self) -> bool {
+        self.deferred.load(Ordering::Relaxed) < self.bounds.max_deferred()
+            && self.held.load(Ordering::Relaxed) < self.bounds.max_buffered_decisions()
     }
 
-    /// Has `service` decide a batch, as [`Service::decide`] does, into `answers`, which is empty. What it
+    /// Has `service` decide a batch, as [`Backend::decide`] does, into `answers`, which is empty. What it
     /// leaves over is turned away if no more may be deferred.
-    pub(super) fn decide<S: Service>(
+    pub(super) fn decide<S: Backend>(
         &self,
         service: &Arc<S>,
-        asks: &[Ask<'_>],
-        mode: Mode,
-        answers: &mut Vec<Answer>,
+        asks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        answers: &mut Vec<PendingDecision>,
     ) -> Vec<usize> {
         let deferred_places = service.decide(asks, mode, answers);
         // To send the answers to other checks would be worse than to stop.
         assert_eq!(answers.len(), asks.len(), "one answer a check");
-        if deferred_places.is_empty() || self.may_defer() {
+        if deferred_places.is_empty() || self.can_defer() {
             return deferred_places;
         }
-        service.turned_away();
-        fail(answers, &deferred_places, &OVERLOADED);
+        service.record_overload();
+        fail_checks(answers, &deferred_places, &OVERLOADED);
         Vec::new()
     }
 
     /// Counts checks whose answers have to wait, although there may be too many by now: they are
     /// decided already.
-    pub(super) fn waiting(&self, checks: usize) -> Counted {
+    pub(super) fn track_in_flight(&self, checks: usize) -> Counted {
         add(&self.in_flight, checks).1
     }
 
@@ -173,15 +173,15 @@ impl Admission {
     }
 
     /// Counts bytes of answers over QUIC that their reader does not take; `None` if there are too many.
-    pub(super) fn unread(&self, bytes: usize) -> Option<Counted> {
-        take(&self.unread_bytes, bytes, self.bounds.unread_total_max)
+    pub(super) fn reserve_unread_quic(&self, bytes: usize) -> Option<Counted> {
+        take(&self.unread_bytes, bytes, self.bounds.max_unread_bytes)
     }
 
     /// The same over TCP, where nobody has to show a certificate; `None` also if the reader's host would have
     /// more than it leaves to others.
     pub(super) fn unread_tcp(&self, reader: IpAddr, bytes: usize) -> Option<Share> {
         let mut share = self.unread_tcp.begin(reader);
-        let has_room = share.add(bytes, self.bounds.unread_total_max);
+        let has_room = share.add(bytes, self.bounds.max_unread_bytes);
         has_room.then_some(share)
     }
 }

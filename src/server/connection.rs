@@ -9,20 +9,20 @@ use quinn::{Connection, ConnectionError, Incoming, TransportErrorCode};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
-use super::hello::Greeted;
-use super::peer_door::Stranger;
+use super::hello::HelloStream;
+use super::peer_door::RejectReason;
 use super::pieces::End;
 use super::places::Place;
-use super::quic::{Presence, Server, Stopping};
-use super::service::{Service, Via};
+use super::quic::{Presence, Server, ShutdownSignal};
+use super::service::{Backend, Hop};
 use super::stream::Stream;
 use super::{admin, hello, peer_door};
 use crate::protocol::frame::FrameBuffer;
-use crate::transport::tls::{Alpn, Remote};
-use crate::transport::{CloseCode, EXPIRED, Role, alert};
+use crate::transport::tls::{Alpn, RemoteIdentity};
+use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, Role, tls_alert};
 
 /// Serves a newcomer to the end of its connection.
-pub(super) async fn serve<S: Service>(
+pub(super) async fn serve<S: Backend>(
     server: Arc<Server<S>>,
     incoming: Incoming,
     handshake: Place,
@@ -34,7 +34,7 @@ pub(super) async fn serve<S: Service>(
     let code = if let Some(alpn) = admitted(&connection) {
         serve_admitted(&server, &connection, alpn).await
     } else {
-        server.stranger(address, Stranger::Role);
+        server.stranger(address, RejectReason::Role);
         Some(CloseCode::RoleRefused)
     };
     match code {
@@ -50,7 +50,7 @@ pub(super) async fn serve<S: Service>(
 }
 
 /// The newcomer's connection, once it is known who it is; `None` if that is not to be found out.
-async fn shake_hands<S: Service>(
+async fn shake_hands<S: Backend>(
     server: &Server<S>,
     incoming: Incoming,
     mut handshake: Place,
@@ -61,10 +61,10 @@ async fn shake_hands<S: Service>(
     let shaken = tokio::select! {
         // Nothing is spent on who has to go before its turn has come.
         biased;
-        () = server.stopping().begun() => return None,
+        () = server.shutdown_signal().triggered() => return None,
         () = handshake.gives_way() => {
             tracing::debug!(%address, "handshake given up: too many from there");
-            server.service().turned_away();
+            server.service().record_overload();
             return None;
         }
         shaken = shaken => shaken,
@@ -87,14 +87,14 @@ async fn shake_hands<S: Service>(
 
 /// Which side has refused the other in a handshake that failed so; none if the other one has just thought
 /// better of it, or is gone.
-fn refused(error: &ConnectionError) -> Option<Stranger> {
-    if alert(error) == Some(EXPIRED) {
-        return Some(Stranger::Expired);
+fn refused(error: &ConnectionError) -> Option<RejectReason> {
+    if tls_alert(error) == Some(ALERT_CERT_EXPIRED) {
+        return Some(RejectReason::Expired);
     }
     match error {
         ConnectionError::ConnectionClosed(close) => {
             let gives_up = close.error_code == TransportErrorCode::APPLICATION_ERROR;
-            (!gives_up).then_some(Stranger::NodeNotTrusted)
+            (!gives_up).then_some(RejectReason::NodeNotTrusted)
         }
         ConnectionError::ApplicationClosed(_)
         | ConnectionError::Reset
@@ -102,24 +102,24 @@ fn refused(error: &ConnectionError) -> Option<Stranger> {
         | ConnectionError::LocallyClosed => None,
         ConnectionError::VersionMismatch
         | ConnectionError::TransportError(_)
-        | ConnectionError::CidsExhausted => Some(Stranger::Handshake),
+        | ConnectionError::CidsExhausted => Some(RejectReason::Handshake),
     }
 }
 
 /// The protocol, if the other end's certificate has a role that may speak it.
 fn admitted(connection: &Connection) -> Option<Alpn> {
     let alpn = Alpn::of(connection)?;
-    let remote = Remote::of(connection);
-    if alpn.admits(remote) {
+    let remote = RemoteIdentity::of(connection);
+    if alpn.allows(remote) {
         return Some(alpn);
     }
-    tracing::debug!(address = %connection.remote_address(), role = ?remote, needed = %alpn.needed(), "role refused");
+    tracing::debug!(address = %connection.remote_address(), role = ?remote, needed = %alpn.required_role(), "role refused");
     None
 }
 
 /// Serves who may speak `alpn`, if there is room; the code to close the connection with, unless it is
 /// gone already.
-async fn serve_admitted<S: Service>(
+async fn serve_admitted<S: Backend>(
     server: &Arc<Server<S>>,
     connection: &Connection,
     alpn: Alpn,
@@ -134,14 +134,14 @@ async fn serve_admitted<S: Service>(
     match alpn {
         Alpn::Peer => peer_door::serve(server, connection).await,
         Alpn::Client | Alpn::Admin => {
-            serve_client(server, connection, alpn, &server.stopping()).await
+            serve_client(server, connection, alpn, &server.shutdown_signal()).await
         }
     }
 }
 
 /// Serves a client, if there is a place for it, until the node stops or another host needs the place, and
 /// then answers what was read; the code to close the connection with, unless it is gone already.
-async fn serve_in_place<S: Service>(
+async fn serve_in_place<S: Backend>(
     server: &Arc<Server<S>>,
     connection: &Connection,
 ) -> Option<CloseCode> {
@@ -150,11 +150,11 @@ async fn serve_in_place<S: Service>(
     let Some(mut presence) = Presence::admit(server, admitted) else {
         return Some(CloseCode::Full);
     };
-    let (stop, stopping) = Stopping::of_part();
+    let (stop, stopping) = ShutdownSignal::channel();
     let mut served = pin!(serve_client(server, connection, Alpn::Client, &stopping));
     let full = tokio::select! {
         ended = served.as_mut() => return ended,
-        () = server.stopping().begun() => None,
+        () = server.shutdown_signal().triggered() => None,
         () = presence.gives_way() => Some(CloseCode::Full),
     };
     stop.send_replace(Some(Duration::ZERO));
@@ -163,24 +163,25 @@ async fn serve_in_place<S: Service>(
 }
 
 /// Serves a client or an admin; the code to close the connection with, unless it is gone already.
-async fn serve_client<S: Service>(
+async fn serve_client<S: Backend>(
     server: &Arc<Server<S>>,
     connection: &Connection,
     alpn: Alpn,
-    stopping: &Stopping,
+    stopping: &ShutdownSignal,
 ) -> Option<CloseCode> {
     let (greeted, version) = tokio::select! {
         greeted = hello::exchange(server, connection) => match greeted {
             Ok(greeted) => greeted,
             Err(code) => return Some(code),
         },
-        () = stopping.begun() => return Some(CloseCode::ShuttingDown),
+        () = stopping.triggered() => return Some(CloseCode::ShuttingDown),
     };
     match alpn {
         Alpn::Client | Alpn::Peer => {
             // A node asks as clients do when it cannot ask the owner itself.
-            let is_node = Remote::of(connection) == Remote::Known(Role::Node);
-            let via = if is_node { Via::Relay } else { Via::Caller };
+            let is_node =
+                RemoteIdentity::of(connection) == RemoteIdentity::Authenticated(Role::Node);
+            let via = if is_node { Hop::Relayed } else { Hop::Client };
             let kind = Kind::Requests(via);
             accept_streams(server, connection, kind, stopping, Some(greeted)).await
         }
@@ -193,32 +194,39 @@ async fn serve_client<S: Service>(
 
 /// Serves the streams of a node that passes requests on, and whose hello was answered on `first`;
 /// the code to close the connection with, unless it is gone already.
-pub(crate) async fn serve_requests<S: Service>(
+pub(crate) async fn serve_forwarded<S: Backend>(
     server: &Arc<Server<S>>,
     connection: &Connection,
-    first: Greeted,
+    first: HelloStream,
 ) -> Option<CloseCode> {
-    let kind = Kind::Requests(Via::Proxy);
-    accept_streams(server, connection, kind, &server.stopping(), Some(first)).await
+    let kind = Kind::Requests(Hop::Forwarded);
+    accept_streams(
+        server,
+        connection,
+        kind,
+        &server.shutdown_signal(),
+        Some(first),
+    )
+    .await
 }
 
 /// What the streams of a connection carry.
 #[derive(Debug, Clone, Copy)]
 enum Kind {
-    Requests(Via),
+    Requests(Hop),
     /// In this version of the protocol.
     Admin(u16),
 }
 
 /// Serves all streams; the code to close the connection with, unless it is gone already.
-async fn accept_streams<S: Service>(
+async fn accept_streams<S: Backend>(
     server: &Arc<Server<S>>,
     connection: &Connection,
     kind: Kind,
-    stopping: &Stopping,
-    first: Option<Greeted>,
+    stopping: &ShutdownSignal,
+    first: Option<HelloStream>,
 ) -> Option<CloseCode> {
-    let mut stop = pin!(stopping.begun());
+    let mut stop = pin!(stopping.triggered());
     let mut streams = JoinSet::new();
     let start = |(send, receive, buffer), streams: &mut JoinSet<End>| match kind {
         Kind::Requests(via) => {
@@ -299,13 +307,13 @@ mod tests {
         };
         let found_here = ConnectionError::TransportError(bad_certificate.into());
         for (error, expected) in [
-            (found_here, Some(Stranger::Handshake)),
-            (closed(bad_certificate), Some(Stranger::NodeNotTrusted)),
+            (found_here, Some(RejectReason::Handshake)),
+            (closed(bad_certificate), Some(RejectReason::NodeNotTrusted)),
             (
                 ConnectionError::TransportError(expired.into()),
-                Some(Stranger::Expired),
+                Some(RejectReason::Expired),
             ),
-            (closed(expired), Some(Stranger::Expired)),
+            (closed(expired), Some(RejectReason::Expired)),
             (closed(TransportErrorCode::APPLICATION_ERROR), None),
             (ConnectionError::TimedOut, None),
         ] {

@@ -15,12 +15,13 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
 use super::admission::Counted;
-use super::encode::{self, Outcome};
+use super::encode::{self, GrantFilter};
 use super::round::Terms;
 use super::service::{
-    Answer, Decided, Host, Kept, Resolved, Service, Task, Wait, fail, kept_apart,
+    Backend, BoxedTask, CheckResult, CommitBarrier, CommitOutcome, DeferredResults, Host,
+    PendingDecision, fail_checks, spawn_durability_wait,
 };
-use super::timings::Timings;
+use super::timings::RequestLatencies;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::types::MonoTime;
@@ -31,14 +32,14 @@ const HANGING_MAX: usize = 2;
 
 /// The open requests of one stream.
 pub(super) struct Deferred {
-    timings: Arc<Timings>,
+    timings: Arc<RequestLatencies>,
     requests: BTreeMap<Key, Open>,
     last_key: Key,
     /// Checks and commands in all open requests.
     in_flight: usize,
-    work: FuturesUnordered<Task<Done>>,
+    work: FuturesUnordered<BoxedTask<Done>>,
     /// What is not worth waiting for when the stream ends.
-    hanging: FuturesUnordered<Task<Done>>,
+    hanging: FuturesUnordered<BoxedTask<Done>>,
 }
 
 /// Names an open request of the stream; requests' own ids are the client's, and may be used twice.
@@ -49,11 +50,11 @@ struct Open {
     id: u64,
     arrived: MonoTime,
     /// Empty for a command.
-    answers: Vec<Answer>,
+    answers: Vec<PendingDecision>,
     /// How many things it waits for.
     missing: usize,
     /// What of that which was granted here is kept.
-    kept: Result<Kept, WireError>,
+    kept: Result<CommitOutcome, WireError>,
     in_flight: usize,
     hangs: bool,
     /// What it waits for, counted node-wide; what hangs is not, or it would keep others out.
@@ -65,9 +66,9 @@ struct Open {
 /// Something that open requests waited for.
 pub(super) enum Done {
     /// Some of their checks were decided; where the answers belong.
-    Resolved(Resolved, Arc<[Home]>),
+    Resolved(DeferredResults, Arc<[Home]>),
     /// What a request granted here is kept, or is not.
-    Kept(Key, Result<Kept, WireError>),
+    Kept(Key, Result<CommitOutcome, WireError>),
     /// A command has its answer.
     Command(Key, ResponseBody),
 }
@@ -81,7 +82,7 @@ pub(super) struct Home {
 
 impl Deferred {
     /// Nothing is open yet; what will be is timed by `timings`.
-    pub(super) fn new(timings: Arc<Timings>) -> Self {
+    pub(super) fn new(timings: Arc<RequestLatencies>) -> Self {
         Self {
             timings,
             requests: BTreeMap::new(),
@@ -114,26 +115,26 @@ impl Deferred {
 
     /// Opens a request of which the checks at `places` have no answer yet, and appends where these
     /// belong to `homes`. Its caller waits for as long as `left`.
-    pub(super) fn checks<S: Service>(
+    pub(super) fn checks<S: Backend>(
         &mut self,
-        (id, mut answers, left): (u64, Vec<Answer>, Duration),
+        (id, mut answers, left): (u64, Vec<PendingDecision>, Duration),
         places: &[usize],
         terms: &Terms<'_, S>,
         homes: &mut Vec<Home>,
     ) {
         // If nobody ever answers them, at least nothing is granted.
-        fail(&mut answers, places, &WireError::Unavailable);
-        let wait = answers.iter().filter_map(|answer| answer.wait);
-        let wait = wait.reduce(Wait::join);
+        fail_checks(&mut answers, places, &WireError::Unavailable);
+        let wait = answers.iter().filter_map(|answer| answer.barrier);
+        let wait = wait.reduce(CommitBarrier::join);
         let missing = places.len().saturating_add(usize::from(wait.is_some()));
         let request = self.add(id, answers, missing, false, terms);
         homes.extend(places.iter().map(|&place| Home { request, place }));
         if let Some(wait) = wait {
             let service = Arc::clone(terms.service);
-            let kept = kept_apart(async move {
+            let kept = spawn_durability_wait(async move {
                 // It is counted, and nobody waits to hear whether it is kept.
-                let kept = timeout(left, service.kept(wait)).await;
-                kept.unwrap_or(Err(WireError::AnswerLost))
+                let kept = timeout(left, service.wait_durable(wait)).await;
+                kept.unwrap_or(Err(WireError::ResponseLost))
             });
             let kept = async move { Done::Kept(request, kept.await) };
             self.work.push(Box::pin(kept));
@@ -141,7 +142,7 @@ impl Deferred {
     }
 
     /// Takes on a task that decides checks, by their places in `homes`.
-    pub(super) fn decide(&mut self, task: Task<Resolved>, homes: &Arc<[Home]>) {
+    pub(super) fn decide(&mut self, task: BoxedTask<DeferredResults>, homes: &Arc<[Home]>) {
         let homes = Arc::clone(homes);
         let work = async move { Done::Resolved(task.await, homes) };
         self.work.push(Box::pin(work));
@@ -151,7 +152,7 @@ impl Deferred {
     pub(super) fn command<S>(
         &mut self,
         id: u64,
-        task: Task<ResponseBody>,
+        task: BoxedTask<ResponseBody>,
         hangs: bool,
         terms: &Terms<'_, S>,
     ) {
@@ -163,7 +164,7 @@ impl Deferred {
     fn add<S>(
         &mut self,
         id: u64,
-        answers: Vec<Answer>,
+        answers: Vec<PendingDecision>,
         missing: usize,
         hangs: bool,
         terms: &Terms<'_, S>,
@@ -177,7 +178,7 @@ impl Deferred {
             arrived: terms.arrived,
             answers,
             missing,
-            kept: Ok(Kept::All),
+            kept: Ok(CommitOutcome::Durable),
             in_flight,
             hangs,
             counted: (!hangs).then(|| terms.admission.deferring(missing)),
@@ -204,10 +205,10 @@ impl Deferred {
     pub(super) fn take(&mut self, done: Done, host: &dyn Host, out: &mut Vec<u8>) {
         match done {
             Done::Resolved(resolved, homes) => {
-                for task in resolved.more {
+                for task in resolved.remaining {
                     self.decide(task, &homes);
                 }
-                for (n, decided) in resolved.decided {
+                for (n, decided) in resolved.results {
                     if let Some(home) = homes.get(n) {
                         self.resolve(*home, decided, host, out);
                     }
@@ -240,7 +241,7 @@ impl Deferred {
         }
     }
 
-    fn resolve(&mut self, home: Home, decided: Decided, host: &dyn Host, out: &mut Vec<u8>) {
+    fn resolve(&mut self, home: Home, decided: CheckResult, host: &dyn Host, out: &mut Vec<u8>) {
         let open = self.requests.get_mut(&home.request);
         if let Some(answer) = open.and_then(|open| open.answers.get_mut(home.place)) {
             answer.decision = decided;
@@ -292,7 +293,7 @@ impl Deferred {
 
 impl Open {
     fn encode(&self, host: &dyn Host, out: &mut Vec<u8>) {
-        let outcome = Outcome::of(&self.kept, host);
+        let outcome = GrantFilter::new(&self.kept, host);
         encode::decisions(self.id, &self.answers, outcome, out);
     }
 }

@@ -14,31 +14,31 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::admission::{Admission, Counted, OVERLOADED};
-use super::encode::Outcome;
-use super::pieces::now_or_never;
+use super::encode::GrantFilter;
+use super::pieces::poll_once;
 use super::quic::Server;
-use super::round::command_answer;
+use super::round::release_command_response;
 use super::service::{
-    Answer, CommandAnswer, Decided, DeferredCheck, Kept, Mode, Resolved, Service, Task, Via, Wait,
-    fail,
+    Backend, BoxedTask, CheckMode, CheckResult, CommandResponse, CommitBarrier, CommitOutcome,
+    DeferredCheck, DeferredResults, Hop, PendingDecision, fail_checks,
 };
-use super::timings::{Timed, Timings};
+use super::timings::{RequestLatencies, Timed};
 use crate::limiter::descriptors::DescriptorRules;
 use crate::limiter::policy::Limits;
 use crate::protocol::admin::{AdminRequest, AdminResponse};
-use crate::protocol::client::{Ask, RequestBody, ResponseBody};
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::types::MonoTime;
 
 /// Where an edge asks. Cheap to clone.
 #[derive(Debug)]
-pub(crate) struct Desk<S> {
+pub(crate) struct Dispatcher<S> {
     server: Arc<Server<S>>,
     /// Where the time that checks take is added up, once an edge has said so.
     timed: Option<Timed>,
 }
 
-impl<S> Clone for Desk<S> {
+impl<S> Clone for Dispatcher<S> {
     fn clone(&self) -> Self {
         Self {
             server: Arc::clone(&self.server),
@@ -47,7 +47,7 @@ impl<S> Clone for Desk<S> {
     }
 }
 
-impl<S: Service> Desk<S> {
+impl<S: Backend> Dispatcher<S> {
     /// The desk of a node's server.
     pub(crate) const fn new(server: Arc<Server<S>>) -> Self {
         Self {
@@ -77,36 +77,41 @@ impl<S: Service> Desk<S> {
     /// uncommitted: who waits for a commit may be the one who is to do it.
     pub(crate) async fn decide(
         &self,
-        asks: &[Ask<'_>],
-        mode: Mode,
+        asks: &[CheckRequest<'_>],
+        mode: CheckMode,
         left: Duration,
-    ) -> Vec<Decided> {
+    ) -> Vec<CheckResult> {
         if asks.is_empty() {
             return Vec::new();
         }
         let admission = self.admission();
-        if asks.len() > admission.bounds.in_flight_max || !admission.may_wait() {
-            self.server.service().turned_away();
+        if asks.len() > admission.bounds.max_in_flight || !admission.has_capacity() {
+            self.server.service().record_overload();
             return asks.iter().map(|_| Err(OVERLOADED)).collect();
         }
         let began = self.now();
         let decided = self.decide_all(asks, mode, left).await;
         if let Some(timed) = self.timed {
             let took = self.now().since(began);
-            timed(self.timings()).add_many(1, took);
+            timed(self.latencies()).record_many(1, took);
         }
         decided
     }
 
-    async fn decide_all(&self, asks: &[Ask<'_>], mode: Mode, left: Duration) -> Vec<Decided> {
+    async fn decide_all(
+        &self,
+        asks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        left: Duration,
+    ) -> Vec<CheckResult> {
         let (service, admission) = (self.server.service(), self.server.admission());
         let mut answers = Vec::with_capacity(asks.len());
         let deferred_places = admission.decide(service, asks, mode, &mut answers);
         let tasks = self.defer(asks, mode, left, &deferred_places, &mut answers);
         let wait = answers
             .iter()
-            .filter_map(|answer| answer.wait)
-            .reduce(Wait::join);
+            .filter_map(|answer| answer.barrier)
+            .reduce(CommitBarrier::join);
         if wait.is_none() && deferred_places.is_empty() {
             return answers.into_iter().map(|answer| answer.decision).collect();
         }
@@ -121,26 +126,26 @@ impl<S: Service> Desk<S> {
                 answer.decision = decided;
             }
         }
-        let outcome = Outcome::of(&kept, &**service);
-        let released = answers.into_iter().map(|answer| answer.released(outcome));
+        let outcome = GrantFilter::new(&kept, &**service);
+        let released = answers.into_iter().map(|answer| answer.release(outcome));
         released.collect()
     }
 
     /// Carries out any request but checks and peeks; the caller waits for as long as `left`.
     pub(crate) async fn command(&self, body: &RequestBody<'_>, left: Duration) -> ResponseBody {
         let (service, admission) = (self.server.service(), self.server.admission());
-        if !admission.may_wait() {
-            service.turned_away();
+        if !admission.has_capacity() {
+            service.record_overload();
             return ResponseBody::Failed(OVERLOADED);
         }
-        match service.command(body, left, Via::Caller) {
-            CommandAnswer::Now(body, wait) => {
+        match service.command(body, left, Hop::Client) {
+            CommandResponse::Ready(body, wait) => {
                 let kept = self.kept(wait, 1, left).await;
-                command_answer(&body, wait, Outcome::of(&kept, &**service))
+                release_command_response(&body, wait, GrantFilter::new(&kept, &**service))
             }
-            CommandAnswer::Later(task) | CommandAnswer::Open(task) => {
-                if !admission.may_defer() {
-                    service.turned_away();
+            CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => {
+                if !admission.can_defer() {
+                    service.record_overload();
                     return ResponseBody::Failed(OVERLOADED);
                 }
                 let _counted = admission.deferring(1);
@@ -154,12 +159,12 @@ impl<S: Service> Desk<S> {
     /// goes on in a task of its own.
     pub(super) async fn undo(&self, refund: &RequestBody<'_>, left: Duration) -> ResponseBody {
         let (service, admission) = (self.server.service(), self.server.admission());
-        let task = match service.command(refund, left, Via::Caller) {
-            CommandAnswer::Now(body, _) => return body,
-            CommandAnswer::Later(task) | CommandAnswer::Open(task) => task,
+        let task = match service.command(refund, left, Hop::Client) {
+            CommandResponse::Ready(body, _) => return body,
+            CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => task,
         };
-        if !admission.may_defer() {
-            service.turned_away();
+        if !admission.can_defer() {
+            service.record_overload();
             return ResponseBody::Failed(OVERLOADED);
         }
         let counted = admission.deferring(1);
@@ -167,7 +172,7 @@ impl<S: Service> Desk<S> {
             let _counted = counted;
             task.await
         });
-        let lost = |_| ResponseBody::Failed(WireError::AnswerLost);
+        let lost = |_| ResponseBody::Failed(WireError::ResponseLost);
         undone.await.unwrap_or_else(lost)
     }
 
@@ -182,7 +187,7 @@ impl<S: Service> Desk<S> {
     }
 
     /// How long requests took.
-    pub(super) fn timings(&self) -> &Timings {
+    pub(super) fn latencies(&self) -> &RequestLatencies {
         self.server.timings()
     }
 
@@ -193,74 +198,78 @@ impl<S: Service> Desk<S> {
 
     /// Which policies Envoy's descriptors are held to.
     pub(crate) fn descriptors(&self) -> Arc<DescriptorRules> {
-        self.server.service().descriptors()
+        self.server.service().descriptor_rules()
     }
 
     /// Has what is decided elsewhere or later decided; until then nothing is granted.
     fn defer(
         &self,
-        asks: &[Ask<'_>],
-        mode: Mode,
+        asks: &[CheckRequest<'_>],
+        mode: CheckMode,
         left: Duration,
         deferred_places: &[usize],
-        answers: &mut [Answer],
-    ) -> Vec<Task<Resolved>> {
+        answers: &mut [PendingDecision],
+    ) -> Vec<BoxedTask<DeferredResults>> {
         if deferred_places.is_empty() {
             return Vec::new();
         }
-        fail(answers, deferred_places, &WireError::Unavailable);
+        fail_checks(answers, deferred_places, &WireError::Unavailable);
         let deferred_checks: Vec<DeferredCheck<'_>> = deferred_places
             .iter()
             .filter_map(|&place| asks.get(place))
-            .map(|ask| DeferredCheck { ask, mode, left })
+            .map(|ask| DeferredCheck {
+                request: ask,
+                mode,
+                timeout: left,
+            })
             .collect();
-        self.server.service().defer(&deferred_checks, Via::Caller)
+        self.server.service().defer(&deferred_checks, Hop::Client)
     }
 
     /// Waits until what was granted to some of so many `checks` is kept, and counts them all meanwhile.
     async fn kept(
         &self,
-        wait: Option<Wait>,
+        wait: Option<CommitBarrier>,
         checks: usize,
         left: Duration,
-    ) -> Result<Kept, WireError> {
+    ) -> Result<CommitOutcome, WireError> {
         let Some(wait) = wait else {
-            return Ok(Kept::All);
+            return Ok(CommitOutcome::Durable);
         };
-        let _counted = self.admission().waiting(checks);
-        let mut kept = pin!(self.server.service().kept(wait));
+        let _counted = self.admission().track_in_flight(checks);
+        let mut kept = pin!(self.server.service().wait_durable(wait));
         // Most are kept once the others on this thread have decided: too soon to make a timer.
-        if let Some(kept) = now_or_never(kept.as_mut()).await {
+        if let Some(kept) = poll_once(kept.as_mut()).await {
             return kept;
         }
         yield_now().await;
-        if let Some(kept) = now_or_never(kept.as_mut()).await {
+        if let Some(kept) = poll_once(kept.as_mut()).await {
             return kept;
         }
         // It is counted, and nobody waits to hear whether it is kept.
         let kept = timeout(left, kept).await;
-        kept.unwrap_or(Err(WireError::AnswerLost))
+        kept.unwrap_or(Err(WireError::ResponseLost))
     }
 }
 
 /// Runs tasks until each of `count` checks has an answer; `counted` gives back the place of each as its
 /// answer comes.
 async fn resolve(
-    tasks: Vec<Task<Resolved>>,
+    tasks: Vec<BoxedTask<DeferredResults>>,
     count: usize,
     mut counted: Option<Counted>,
-) -> Vec<Decided> {
+) -> Vec<CheckResult> {
     if tasks.is_empty() {
         return vec![Err(WireError::Unavailable); count];
     }
     let mut answers = vec![Err(WireError::Unavailable); count];
     let mut work: FuturesUnordered<_> = tasks.into_iter().collect();
     while let Some(resolved) = work.next().await {
-        work.extend(resolved.more);
+        work.extend(resolved.remaining);
         if let Some(counted) = &mut counted {
-            counted.give_back(resolved.decided.len());
+            counted.give_back(resolved.results.len());
         }
-        for (n, decided) in resolved.decided {
+        for (n, decided) in resolved.results {
             if let Some(answer) = answers.get_mut(n) {
                 *answer = decided;
             }

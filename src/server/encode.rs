@@ -2,7 +2,7 @@
 
 use serde::ser::{Serialize, SerializeTuple, Serializer};
 
-use super::service::{Answer, Decided, Host, Kept, Wait};
+use super::service::{CheckResult, CommitBarrier, CommitOutcome, Host, PendingDecision};
 use crate::protocol::client::{Response, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{FrameError, encode};
@@ -11,17 +11,17 @@ use crate::protocol::frame::{FrameError, encode};
 /// [`Response`] itself.
 const DECISIONS: u32 = 0;
 
-impl Answer {
+impl PendingDecision {
     /// Whether it may not be sent if what it waits for is lost: it grants something.
-    fn is_withheld(&self) -> bool {
+    fn is_pending_grant(&self) -> bool {
         let grants = matches!(&self.decision, Ok(decision) if decision.allowed);
-        grants && self.wait.is_some()
+        grants && self.barrier.is_some()
     }
 
     /// The decision as it may be told once it was waited for.
-    pub(crate) fn released(self, outcome: Outcome<'_>) -> Decided {
-        let instead = self.instead(outcome);
-        outcome.count(instead.into_iter());
+    pub(crate) fn release(self, outcome: GrantFilter<'_>) -> CheckResult {
+        let instead = self.withheld_error(outcome);
+        outcome.record_errors(instead.into_iter());
         match instead {
             Some(error) => Err(error.clone()),
             None => self.decision,
@@ -31,59 +31,67 @@ impl Answer {
 
 /// What became of the changes behind answers.
 #[derive(Clone, Copy)]
-pub(crate) enum Outcome<'a> {
+pub(crate) enum GrantFilter<'a> {
     /// They are kept as their policies ask.
-    Kept,
+    Durable,
     /// All are but those that this says are lost: what they granted is not granted.
-    Partly(&'a dyn Host),
+    PartlyInDoubt(&'a dyn Host),
     /// They may be lost: what they granted is not granted.
-    Lost(&'a dyn Host, &'a WireError),
+    Failed(&'a dyn Host, &'a WireError),
 }
 
 /// What is answered instead of a grant that too few replicas have.
-const TOO_FEW: WireError = WireError::AnswerLost;
+const IN_DOUBT: WireError = WireError::ResponseLost;
 
-impl<'a> Outcome<'a> {
+impl<'a> GrantFilter<'a> {
     /// What became of them as [`Host::kept`] of this `host` says.
-    pub(crate) const fn of(kept: &'a Result<Kept, WireError>, host: &'a dyn Host) -> Self {
+    pub(crate) const fn new(
+        kept: &'a Result<CommitOutcome, WireError>,
+        host: &'a dyn Host,
+    ) -> Self {
         match kept {
-            Ok(Kept::All) => Self::Kept,
-            Ok(Kept::Some) => Self::Partly(host),
-            Err(error) => Self::Lost(host, error),
+            Ok(CommitOutcome::Durable) => Self::Durable,
+            Ok(CommitOutcome::PartlyInDoubt) => Self::PartlyInDoubt(host),
+            Err(error) => Self::Failed(host, error),
         }
     }
 
     /// Counts the `errors` that are told instead of grants. To be called once for each answer that leaves.
-    pub(super) fn count(self, errors: impl Iterator<Item = &'a WireError>) {
-        if let Self::Partly(host) | Self::Lost(host, _) = self {
+    pub(super) fn record_errors(self, errors: impl Iterator<Item = &'a WireError>) {
+        if let Self::PartlyInDoubt(host) | Self::Failed(host, _) = self {
             let errors = errors.count();
             if errors > 0 {
-                host.failed_later(errors);
+                host.record_late_errors(errors);
             }
         }
     }
 
     /// The error to answer instead of what is withheld until `wait` holds.
-    pub(super) fn instead(self, wait: Wait) -> Option<&'a WireError> {
+    pub(super) fn error_for(self, wait: CommitBarrier) -> Option<&'a WireError> {
         match self {
-            Self::Kept => None,
-            Self::Partly(host) => host.is_lost(wait).then_some(&TOO_FEW),
-            Self::Lost(_, error) => Some(error),
+            Self::Durable => None,
+            Self::PartlyInDoubt(host) => host.is_in_doubt(wait).then_some(&IN_DOUBT),
+            Self::Failed(_, error) => Some(error),
         }
     }
 }
 
-impl Answer {
+impl PendingDecision {
     /// The error to answer instead; none if the answer may leave as it is.
-    pub(super) fn instead<'a>(&self, outcome: Outcome<'a>) -> Option<&'a WireError> {
-        let wait = self.wait.filter(|_| self.is_withheld())?;
-        outcome.instead(wait)
+    pub(super) fn withheld_error<'a>(&self, outcome: GrantFilter<'a>) -> Option<&'a WireError> {
+        let wait = self.barrier.filter(|_| self.is_pending_grant())?;
+        outcome.error_for(wait)
     }
 }
 
 /// Appends the answer to a request of checks or peeks.
-pub(super) fn decisions(id: u64, answers: &[Answer], outcome: Outcome<'_>, out: &mut Vec<u8>) {
-    outcome.count(answers.iter().filter_map(|it| it.instead(outcome)));
+pub(super) fn decisions(
+    id: u64,
+    answers: &[PendingDecision],
+    outcome: GrantFilter<'_>,
+    out: &mut Vec<u8>,
+) {
+    outcome.record_errors(answers.iter().filter_map(|it| it.withheld_error(outcome)));
     let mut frame = Decisions {
         id,
         answers,
@@ -116,8 +124,8 @@ fn append(frame: &impl Serialize, out: &mut Vec<u8>) {
 /// Written as `Response { id, body: ResponseBody::Decisions(..) }` is.
 struct Decisions<'a> {
     id: u64,
-    answers: &'a [Answer],
-    outcome: Outcome<'a>,
+    answers: &'a [PendingDecision],
+    outcome: GrantFilter<'a>,
     brief: bool,
 }
 
@@ -143,13 +151,13 @@ impl Serialize for Items<'_> {
 }
 
 struct Item<'a> {
-    answer: &'a Answer,
+    answer: &'a PendingDecision,
     frame: &'a Decisions<'a>,
 }
 
 impl Serialize for Item<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if let Some(error) = self.answer.instead(self.frame.outcome) {
+        if let Some(error) = self.answer.withheld_error(self.frame.outcome) {
             return Err::<(), _>(error).serialize(to);
         }
         match &self.answer.decision {
@@ -167,7 +175,7 @@ fn without_text(error: &WireError) -> WireError {
         | WireError::Malformed { reason: text }
         | WireError::CommandRefused { reason: text }
         | WireError::RoleRefused { needed: text } => text.clear(),
-        WireError::BadRequestLimit { name, reason } => {
+        WireError::InvalidInlineLimit { name, reason } => {
             name.clear();
             reason.clear();
         }
@@ -179,13 +187,13 @@ fn without_text(error: &WireError) -> WireError {
         | WireError::Unavailable
         | WireError::StorageFailed
         | WireError::VersionMismatch { .. }
-        | WireError::RequestLimitsOff
+        | WireError::InlineLimitsDisabled
         | WireError::TooManyPolicies { .. }
         | WireError::TooManyReservations { .. }
         | WireError::UnknownReservation
         | WireError::BatchTooLarge { .. }
         | WireError::NotOwner { .. }
-        | WireError::AnswerLost => {}
+        | WireError::ResponseLost => {}
     }
     error
 }

@@ -5,33 +5,33 @@ use tokio::time::timeout;
 
 use super::bounds::{AGENT_BYTES_MAX, ROUND_BYTES_MAX};
 use super::quic::Server;
-use super::service::Service;
+use super::service::Backend;
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{FrameBuffer, decode, encode};
-use crate::protocol::hello::{Hello, HelloAnswer, VERSIONS, common_version};
+use crate::protocol::hello::{Hello, HelloResponse, VERSIONS, negotiate_version};
 use crate::transport::CloseCode;
 
 /// The stream that the hello came on, and what came behind it.
-pub(crate) type Greeted = (SendStream, RecvStream, FrameBuffer);
+pub(crate) type HelloStream = (SendStream, RecvStream, FrameBuffer);
 
 /// Waits for the hello and answers it; returns its stream, and the version that both speak from here on.
 ///
 /// # Errors
 /// The code to close the connection with; the client has been told why, if it asked at all.
-pub(super) async fn exchange<S: Service>(
+pub(super) async fn exchange<S: Backend>(
     server: &Server<S>,
     connection: &Connection,
-) -> Result<(Greeted, u16), CloseCode> {
+) -> Result<(HelloStream, u16), CloseCode> {
     let limit = server.admission().bounds.hello_timeout;
     timeout(limit, greet(server, connection))
         .await
         .unwrap_or(Err(CloseCode::NoHello))
 }
 
-async fn greet<S: Service>(
+async fn greet<S: Backend>(
     server: &Server<S>,
     connection: &Connection,
-) -> Result<(Greeted, u16), CloseCode> {
+) -> Result<(HelloStream, u16), CloseCode> {
     let (mut send, mut receive) = connection
         .accept_bi()
         .await
@@ -80,23 +80,23 @@ async fn read_hello(
     }
 }
 
-fn answer<S: Service>(
+fn answer<S: Backend>(
     server: &Server<S>,
     hello: Option<&Hello>,
-) -> (HelloAnswer, Option<CloseCode>) {
+) -> (HelloResponse, Option<CloseCode>) {
     let Some(hello) = hello else {
         let reason = "the first frame must be a hello".to_owned();
         let error = WireError::Malformed { reason };
         return (Err(error), Some(CloseCode::NoHello));
     };
-    let Some(version) = common_version(hello.oldest, hello.newest) else {
+    let Some(version) = negotiate_version(hello.oldest, hello.newest) else {
         let (oldest, newest) = VERSIONS;
         let error = WireError::VersionMismatch { oldest, newest };
         return (Err(error), Some(CloseCode::VersionMismatch));
     };
     let mut welcome = server.service().welcome(version);
-    welcome.in_flight_max =
-        u32::try_from(server.admission().bounds.in_flight_max).unwrap_or(u32::MAX);
+    welcome.max_in_flight =
+        u32::try_from(server.admission().bounds.max_in_flight).unwrap_or(u32::MAX);
     (Ok(welcome), None)
 }
 

@@ -4,7 +4,7 @@
 //!
 //! 1. [`stream`] takes everything that has arrived, without waiting for more.
 //! 2. [`round`] reads the whole frames in it, turns away what is too late or too much
-//!    ([`admission`]), and has the [`Service`] decide all their checks as one batch.
+//!    ([`admission`]), and has the [`Backend`] decide all their checks as one batch.
 //! 3. Answers that need no sync wait together for the commit and leave in one write.
 //! 4. Answers that wait for a sync are parked ([`parked`]) while the stream goes on reading.
 //! 5. Requests of which another node decides something, or this one a little later, are deferred
@@ -17,7 +17,7 @@
 //! everything that is bounded, [`quic`] accepts connections and shuts down, and [`timings`] adds up how
 //! long requests took.
 //!
-//! Protocols beside QUIC come in by [`tcp`] and ask at the [`Desk`], which takes the same path: [`http`],
+//! Protocols beside QUIC come in by [`tcp`] and ask at the [`Dispatcher`], which takes the same path: [`http`],
 //! with [`grpc`] on the same listener, and [`resp`]. By [`shares`] no host can take all the room that there
 //! is for bodies of requests and for unread answers.
 
@@ -47,23 +47,26 @@ mod tcp;
 mod tests;
 mod timings;
 #[cfg(test)]
-pub(crate) use tests::toy::Toy;
+pub(crate) use tests::toy::FakeBackend;
 
-pub(crate) use bounds::Bounds;
+pub(crate) use bounds::ServerLimits;
 #[cfg(test)]
-pub(crate) use connection::serve_requests;
-pub(crate) use desk::Desk;
-pub(crate) use encode::Outcome;
+pub(crate) use connection::serve_forwarded;
+pub(crate) use desk::Dispatcher;
+pub(crate) use encode::GrantFilter;
 pub use http::address_key;
 pub(crate) use http::{
-    CommitFigures, Figures, Http, HttpSettings, Lack, NodeFigures, PolicyFigures, WithoutCounts,
+    CommitLatencies, DegradedCounts, DegradedReason, Figures, HttpFrontend, HttpSettings,
+    NodeFigures, PolicyMetrics,
 };
-pub(crate) use peer_door::{PeerDoor, Stranger, Visit, Visited, Visitor};
-pub(crate) use quic::{Server, Stopping};
-pub(crate) use resp::Resp;
-pub(crate) use round::command_answer;
+pub(crate) use peer_door::{
+    ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason,
+};
+pub(crate) use quic::{Server, ShutdownSignal};
+pub(crate) use resp::RespFrontend;
+pub(crate) use round::release_command_response;
 pub(crate) use service::{
-    Answer, CommandAnswer, Decided, DeferredCheck, Host, Kept, Mode, Resolved, Service, Task, Via,
-    Wait, kept_apart,
+    Backend, BoxedTask, CheckMode, CheckResult, CommandResponse, CommitBarrier, CommitOutcome,
+    DeferredCheck, DeferredResults, Hop, Host, PendingDecision, spawn_durability_wait,
 };
-pub(crate) use tcp::{Protocol, serve as serve_tcp};
+pub(crate) use tcp::{TcpFrontend, serve as serve_tcp};

@@ -14,11 +14,11 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Sleep, sleep};
 
 use super::admission::Counted;
-use super::encode::{self, Outcome};
+use super::encode::{self, GrantFilter};
 use super::quic::Server;
-use super::round::{Terms, command_answer};
-use super::service::{Answer, Kept, Service, Wait};
-use super::timings::Timings;
+use super::round::{Terms, release_command_response};
+use super::service::{Backend, CommitBarrier, CommitOutcome, PendingDecision};
+use super::timings::RequestLatencies;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::types::MonoTime;
@@ -27,14 +27,14 @@ use crate::types::MonoTime;
 /// each group, and who has given up does not mind to be told a little late.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// The groups of one stream; bounded by [`super::Bounds::in_flight_max`] before they are decided.
+/// The groups of one stream; bounded by [`super::ServerLimits::in_flight_max`] before they are decided.
 pub(super) struct Parked {
-    timings: Arc<Timings>,
+    timings: Arc<RequestLatencies>,
     groups: VecDeque<Held>,
     /// What the first group waits for, once that was looked at. It lives on while the stream reads: who
     /// waits may have to commit, after a few looks, and a stream that always has something to read would
     /// begin anew each time.
-    first_kept: Option<BoxFuture<'static, Result<Kept, WireError>>>,
+    first_kept: Option<BoxFuture<'static, Result<CommitOutcome, WireError>>>,
     /// Checks and commands in all groups.
     in_flight: usize,
     /// Until deadlines are looked at again.
@@ -44,15 +44,15 @@ pub(super) struct Parked {
 /// What one round parks.
 #[derive(Debug, Default)]
 pub(super) struct Group {
-    wait: Option<Wait>,
-    answers: Vec<Answer>,
+    wait: Option<CommitBarrier>,
+    answers: Vec<PendingDecision>,
     requests: Vec<Request>,
 }
 
 #[derive(Debug)]
 struct Held {
     group: Group,
-    wait: Wait,
+    wait: CommitBarrier,
     arrived: MonoTime,
     /// When nobody waits for any of the answers any more.
     deadline: MonoTime,
@@ -65,7 +65,7 @@ struct Held {
 struct Request {
     id: u64,
     body: Body,
-    wait: Wait,
+    wait: CommitBarrier,
 }
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ enum Body {
 
 impl Group {
     /// Adds the answer to checks or peeks.
-    pub(super) fn decisions(&mut self, id: u64, answers: &[Answer], wait: Wait) {
+    pub(super) fn decisions(&mut self, id: u64, answers: &[PendingDecision], wait: CommitBarrier) {
         let start = self.answers.len();
         self.answers.extend_from_slice(answers);
         let body = Body::Decisions(start..self.answers.len());
@@ -84,11 +84,11 @@ impl Group {
     }
 
     /// Adds the answer to a command.
-    pub(super) fn command(&mut self, id: u64, body: ResponseBody, wait: Wait) {
+    pub(super) fn command(&mut self, id: u64, body: ResponseBody, wait: CommitBarrier) {
         self.add(id, Body::Command(body), wait);
     }
 
-    fn add(&mut self, id: u64, body: Body, wait: Wait) {
+    fn add(&mut self, id: u64, body: Body, wait: CommitBarrier) {
         self.wait = Some(self.wait.map_or(wait, |earlier| earlier.join(wait)));
         self.requests.push(Request { id, body, wait });
     }
@@ -96,7 +96,7 @@ impl Group {
 
 impl Parked {
     /// Nothing is parked yet; what will be is timed by `timings`.
-    pub(super) fn new(timings: Arc<Timings>) -> Self {
+    pub(super) fn new(timings: Arc<RequestLatencies>) -> Self {
         Self {
             timings,
             groups: VecDeque::new(),
@@ -118,7 +118,7 @@ impl Parked {
             arrived: terms.arrived,
             deadline: terms.arrived.plus(held).plus(left),
             in_flight,
-            _counted: terms.admission.waiting(in_flight),
+            _counted: terms.admission.track_in_flight(in_flight),
         });
     }
 
@@ -129,12 +129,15 @@ impl Parked {
 
     /// Resolves when the first group may be released, since what it waits for is decided, or nobody waits for
     /// its answers any more; never, if there is none. Cancel safe.
-    pub(super) async fn kept<S: Service>(&mut self, server: &Server<S>) -> Result<Kept, WireError> {
+    pub(super) async fn kept<S: Backend>(
+        &mut self,
+        server: &Server<S>,
+    ) -> Result<CommitOutcome, WireError> {
         while let Some(first) = self.groups.front() {
             let wait = first.wait;
             let first_kept = self.first_kept.get_or_insert_with(|| {
                 let service = Arc::clone(server.service());
-                Box::pin(async move { service.kept(wait).await })
+                Box::pin(async move { service.wait_durable(wait).await })
             });
             tokio::select! {
                 biased;
@@ -150,7 +153,7 @@ impl Parked {
                 self.groups.push_front(held);
                 self.first_kept = None;
                 // It is counted, and nobody waits to hear whether it is kept.
-                return Err(WireError::AnswerLost);
+                return Err(WireError::ResponseLost);
             }
             self.look.set(sleep(LOOK_EVERY));
         }
@@ -163,7 +166,7 @@ impl Parked {
     }
 
     /// Appends the first group's answers and forgets it.
-    pub(super) fn release(&mut self, outcome: Outcome<'_>, out: &mut Vec<u8>) {
+    pub(super) fn release(&mut self, outcome: GrantFilter<'_>, out: &mut Vec<u8>) {
         let Some(held) = self.groups.pop_front() else {
             return;
         };
@@ -177,7 +180,7 @@ impl Parked {
                     encode::decisions(request.id, answers, outcome, out);
                 }
                 Body::Command(body) => {
-                    let body = command_answer(body, Some(request.wait), outcome);
+                    let body = release_command_response(body, Some(request.wait), outcome);
                     encode::response(request.id, body, out);
                 }
             }
@@ -189,30 +192,32 @@ impl Parked {
 mod tests {
     use super::*;
     use crate::limiter::policy::Durability;
-    use crate::server::Bounds;
-    use crate::server::pieces::now_or_never;
-    use crate::server::service::Via;
-    use crate::server::tests::toy::Toy;
-    use crate::transport::tls::Remote;
+    use crate::server::ServerLimits;
+    use crate::server::pieces::poll_once;
+    use crate::server::service::Hop;
+    use crate::server::tests::toy::FakeBackend;
+    use crate::transport::tls::RemoteIdentity;
     use crate::types::Slot;
 
     #[tokio::test]
     async fn a_wait_goes_on_though_the_stream_reads_between_any_two_looks() {
-        let server = Server::new(Arc::new(Toy::default()), Bounds::default(), || {
-            MonoTime::from_ns(0)
-        });
+        let server = Server::new(
+            Arc::new(FakeBackend::default()),
+            ServerLimits::default(),
+            || MonoTime::from_ns(0),
+        );
         let terms = Terms {
             service: server.service(),
-            via: Via::Caller,
-            remote: Remote::Anonymous,
+            via: Hop::Client,
+            remote: RemoteIdentity::Anonymous,
             admission: server.admission(),
             arrived: MonoTime::from_ns(0),
             held_ms: 0,
             in_flight: 0,
         };
         let mut group = Group::default();
-        let wait = Wait {
-            ticket: 1,
+        let wait = CommitBarrier {
+            commit: 1,
             durability: Durability::Fsync,
             slot: Slot::new(0).unwrap(),
         };
@@ -223,10 +228,10 @@ mod tests {
         let kept = loop {
             looks += 1;
             assert!(looks < 10, "it begins anew at each look");
-            if let Some(kept) = now_or_never(parked.kept(&server)).await {
+            if let Some(kept) = poll_once(parked.kept(&server)).await {
                 break kept;
             }
         };
-        assert_eq!(kept, Ok(Kept::All));
+        assert_eq!(kept, Ok(CommitOutcome::Durable));
     }
 }

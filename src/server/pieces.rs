@@ -34,11 +34,11 @@ pub(super) async fn write_all(
     admission: &Admission,
 ) -> Result<(), End> {
     let mut write = pin!(send.write_all(answers));
-    let written = if let Some(written) = now_or_never(write.as_mut()).await {
+    let written = if let Some(written) = poll_once(write.as_mut()).await {
         written
     } else {
         let _unread = admission
-            .unread(answers.len())
+            .reserve_unread_quic(answers.len())
             .ok_or(End::Close(CloseCode::SlowReader))?;
         timeout(admission.bounds.slow_reader_timeout, write)
             .await
@@ -49,7 +49,7 @@ pub(super) async fn write_all(
 
 /// Writes all of `answers` over TCP to who reads there, in one go if the client takes them. One that does not
 /// take them in time, or of which there are too many, has an error.
-pub(super) async fn write_out(
+pub(super) async fn write_responses(
     (stream, reader): (&mut (impl AsyncWrite + Unpin), IpAddr),
     answers: &[u8],
     admission: &Admission,
@@ -58,7 +58,7 @@ pub(super) async fn write_out(
         stream.write_all(answers).await?;
         stream.flush().await
     });
-    if let Some(written) = now_or_never(write.as_mut()).await {
+    if let Some(written) = poll_once(write.as_mut()).await {
         return written;
     }
     let too_many = || io::Error::from(io::ErrorKind::QuotaExceeded);
@@ -84,7 +84,7 @@ pub(super) async fn read(
 }
 
 /// The future's output if it is ready.
-pub(super) async fn now_or_never<F: Future>(future: F) -> Option<F::Output> {
+pub(super) async fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     poll_fn(|cx| {
         Poll::Ready(match future.as_mut().poll(cx) {

@@ -12,12 +12,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::admission::{Admission, Knock};
-use super::bounds::Bounds;
+use super::bounds::ServerLimits;
 use super::connection;
-use super::peer_door::{PeerDoor, Stranger};
+use super::peer_door::{PeerAcceptor, RejectReason};
 use super::places::Place;
-use super::service::Service;
-use super::timings::Timings;
+use super::service::Backend;
+use super::timings::RequestLatencies;
 use crate::transport::CloseCode;
 use crate::types::MonoTime;
 
@@ -34,31 +34,31 @@ pub(crate) struct Server<S> {
     /// Held while the service is told how many connections are open.
     telling: Mutex<()>,
     clock: fn() -> MonoTime,
-    timings: Arc<Timings>,
+    timings: Arc<RequestLatencies>,
     /// Where other nodes are shown in; none in a node without a cluster.
-    peer_door: OnceLock<Arc<dyn PeerDoor>>,
+    peer_door: OnceLock<Arc<dyn PeerAcceptor>>,
     /// How long to drain, once the node stops.
     stop: watch::Sender<Option<Duration>>,
 }
 
 /// Tells when the node stops, or what may end before it.
 #[derive(Debug, Clone)]
-pub(crate) struct Stopping(watch::Receiver<Option<Duration>>);
+pub(crate) struct ShutdownSignal(watch::Receiver<Option<Duration>>);
 
-impl Stopping {
+impl ShutdownSignal {
     /// For what may have to end while the node goes on: `Some` ends it, after that long a drain at most.
-    pub(crate) fn of_part() -> (watch::Sender<Option<Duration>>, Self) {
+    pub(crate) fn channel() -> (watch::Sender<Option<Duration>>, Self) {
         let (stop, stopping) = watch::channel(None);
         (stop, Self(stopping))
     }
 
     /// Whether the node stops.
-    pub(crate) fn has_begun(&self) -> bool {
+    pub(crate) fn is_triggered(&self) -> bool {
         self.0.borrow().is_some()
     }
 
     /// Resolves when the node stops.
-    pub(crate) fn begun(&self) -> impl Future<Output = ()> + Send + 'static {
+    pub(crate) fn triggered(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut stop = self.0.clone();
         async move {
             // An error says that the server is gone, which is a stop as well.
@@ -101,22 +101,22 @@ impl Stopping {
     }
 }
 
-impl<S: Service> Server<S> {
+impl<S: Backend> Server<S> {
     /// A server in front of `service`; `clock` is read to know how long requests were held up.
-    pub(crate) fn new(service: Arc<S>, bounds: Bounds, clock: fn() -> MonoTime) -> Arc<Self> {
+    pub(crate) fn new(service: Arc<S>, bounds: ServerLimits, clock: fn() -> MonoTime) -> Arc<Self> {
         Arc::new(Self {
             service,
             admission: Admission::new(bounds),
             telling: Mutex::default(),
             clock,
-            timings: Timings::new(clock),
+            timings: RequestLatencies::new(clock),
             peer_door: OnceLock::new(),
             stop: watch::Sender::new(None),
         })
     }
 
     /// Lets other nodes in from now on. Only the first call counts.
-    pub(crate) fn open_to_peers(&self, door: Arc<dyn PeerDoor>) {
+    pub(crate) fn set_peer_acceptor(&self, door: Arc<dyn PeerAcceptor>) {
         self.peer_door.get_or_init(|| door);
     }
 
@@ -127,9 +127,9 @@ impl<S: Service> Server<S> {
     /// Returns the endpoint, to be kept until all others on its port have ended too: once a socket is closed,
     /// the system hands packets of the others' connections to sockets that do not know them, and each is
     /// answered by a reset.
-    pub(crate) async fn run(self: Arc<Self>, endpoint: Endpoint) -> Endpoint {
+    pub(crate) async fn serve_quic(self: Arc<Self>, endpoint: Endpoint) -> Endpoint {
         let mut connections = JoinSet::new();
-        let mut stop = std::pin::pin!(self.stopping().begun());
+        let mut stop = std::pin::pin!(self.shutdown_signal().triggered());
         loop {
             tokio::select! {
                 biased;
@@ -144,7 +144,7 @@ impl<S: Service> Server<S> {
             }
         }
         endpoint.set_server_config(None);
-        self.stopping().drain(&mut connections, "quic").await;
+        self.shutdown_signal().drain(&mut connections, "quic").await;
         let cut_off = CloseCode::Interrupted;
         endpoint.close(cut_off.number(), cut_off.as_str().as_bytes());
         connections.shutdown().await;
@@ -166,14 +166,14 @@ impl<S: Service> Server<S> {
         });
     }
 
-    pub(super) fn peer_door(&self) -> Option<&dyn PeerDoor> {
+    pub(super) fn peer_door(&self) -> Option<&dyn PeerAcceptor> {
         self.peer_door.get().map(|door| &**door)
     }
 
     /// Tells that somebody was not let in.
-    pub(super) fn stranger(&self, address: SocketAddr, why: Stranger) {
+    pub(super) fn stranger(&self, address: SocketAddr, why: RejectReason) {
         if let Some(door) = self.peer_door() {
-            door.stranger(address, why);
+            door.on_rejected(address, why);
         }
     }
 
@@ -186,7 +186,7 @@ impl<S: Service> Server<S> {
     }
 
     /// How long requests took.
-    pub(super) const fn timings(&self) -> &Arc<Timings> {
+    pub(super) const fn timings(&self) -> &Arc<RequestLatencies> {
         &self.timings
     }
 
@@ -194,8 +194,8 @@ impl<S: Service> Server<S> {
         (self.clock)()
     }
 
-    pub(crate) fn stopping(&self) -> Stopping {
-        Stopping(self.stop.subscribe())
+    pub(crate) fn shutdown_signal(&self) -> ShutdownSignal {
+        ShutdownSignal(self.stop.subscribe())
     }
 
     /// Decides about a newcomer before anything is spent on it.
@@ -214,7 +214,7 @@ impl<S: Service> Server<S> {
             Knock::Refuse => {
                 let address = incoming.remote_address();
                 tracing::debug!(%address, "connection refused: too many handshakes");
-                self.service.turned_away();
+                self.service.record_overload();
                 incoming.refuse();
             }
         }
@@ -223,16 +223,16 @@ impl<S: Service> Server<S> {
 
 /// A connection that is counted until it is dropped, by what it was `admitted` with.
 #[derive(Debug)]
-pub(super) struct Presence<S: Service, A> {
+pub(super) struct Presence<S: Backend, A> {
     server: Arc<Server<S>>,
     admitted: Option<A>,
 }
 
-impl<S: Service, A> Presence<S, A> {
+impl<S: Backend, A> Presence<S, A> {
     /// A connection that was `admitted`; `None`, and it is counted as turned away, if it was not.
     pub(super) fn admit(server: &Arc<Server<S>>, admitted: Option<A>) -> Option<Self> {
         if admitted.is_none() {
-            server.service.turned_away();
+            server.service.record_overload();
             return None;
         }
         let presence = Self {
@@ -247,22 +247,22 @@ impl<S: Service, A> Presence<S, A> {
         // Counted and told under one lock, or an older count could be told last, and stay.
         let _telling = self.server.telling.lock();
         let open = self.server.admission.connections();
-        self.server.service.connections_changed(open);
+        self.server.service.set_open_connections(open);
     }
 }
 
-impl<S: Service> Presence<S, Place> {
+impl<S: Backend> Presence<S, Place> {
     /// Resolves when the connection has to make room for one of another host, and counts it as turned
     /// away. Cancel safe.
     pub(super) async fn gives_way(&mut self) {
         if let Some(place) = &mut self.admitted {
             place.gives_way().await;
         }
-        self.server.service.turned_away();
+        self.server.service.record_overload();
     }
 }
 
-impl<S: Service, A> Drop for Presence<S, A> {
+impl<S: Backend, A> Drop for Presence<S, A> {
     fn drop(&mut self) {
         self.admitted = None;
         self.tell();

@@ -6,16 +6,18 @@ use std::time::Duration;
 
 use super::admission::{Admission, OVERLOADED};
 use super::deferred::{Deferred, Home};
-use super::encode::{self, Outcome};
+use super::encode::{self, GrantFilter};
 use super::parked::{Group, Parked};
-use super::service::{Answer, CommandAnswer, DeferredCheck, Mode, Service, Via, Wait};
+use super::service::{
+    Backend, CheckMode, CommandResponse, CommitBarrier, DeferredCheck, Hop, PendingDecision,
+};
 use crate::limiter::policy::Durability;
 use crate::protocol::batch::{BatchedBody, BatchedRequest, read_request};
-use crate::protocol::client::{Ask, RequestBody, ResponseBody};
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::FrameBuffer;
 use crate::transport::Role;
-use crate::transport::tls::Remote;
+use crate::transport::tls::RemoteIdentity;
 use crate::types::MonoTime;
 
 /// Items that the lists of an idle stream keep room for.
@@ -25,10 +27,10 @@ const IDLE_ITEMS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct Round {
     /// Always empty between rounds: what was in it borrowed from the read.
-    checks: Vec<Ask<'static>>,
-    peeks: Vec<Ask<'static>>,
-    check_answers: Vec<Answer>,
-    peek_answers: Vec<Answer>,
+    checks: Vec<CheckRequest<'static>>,
+    peeks: Vec<CheckRequest<'static>>,
+    check_answers: Vec<PendingDecision>,
+    peek_answers: Vec<PendingDecision>,
     requests: Vec<DecidedRequest>,
 }
 
@@ -44,7 +46,7 @@ struct DecidedRequest {
 enum DecidedBody {
     Checks(Range<usize>),
     Peeks(Range<usize>),
-    Command(ResponseBody, Option<Wait>),
+    Command(ResponseBody, Option<CommitBarrier>),
 }
 
 /// Whether the stream can go on.
@@ -60,9 +62,9 @@ pub(super) enum Next {
 #[derive(Debug)]
 pub(super) struct Terms<'a, S> {
     pub(super) service: &'a Arc<S>,
-    pub(super) via: Via,
+    pub(super) via: Hop,
     /// Who asks, by its certificate.
-    pub(super) remote: Remote,
+    pub(super) remote: RemoteIdentity,
     pub(super) admission: &'a Admission,
     /// When the first of the bytes may have arrived.
     pub(super) arrived: MonoTime,
@@ -83,7 +85,7 @@ struct DeferredPlaces {
 impl Round {
     /// Reads all whole frames in `buffer` and decides them. What was turned away is answered in
     /// `out` at once; what is decided elsewhere or later goes to `deferred`.
-    pub(super) fn decide<S: Service>(
+    pub(super) fn decide<S: Backend>(
         &mut self,
         buffer: &mut FrameBuffer,
         terms: &Terms<'_, S>,
@@ -104,16 +106,17 @@ impl Round {
                 break;
             }
         }
-        let seen = frames.seen();
+        let seen = frames.bytes_read();
         let (service, admission) = (terms.service, terms.admission);
         let mut deferred_places = DeferredPlaces::default();
         if !checks.is_empty() {
             let answers = &mut self.check_answers;
-            deferred_places.checks = admission.decide(service, &checks, Mode::Count, answers);
+            deferred_places.checks =
+                admission.decide(service, &checks, CheckMode::Consume, answers);
         }
         if !peeks.is_empty() {
             let answers = &mut self.peek_answers;
-            deferred_places.peeks = admission.decide(service, &peeks, Mode::Look, answers);
+            deferred_places.peeks = admission.decide(service, &peeks, CheckMode::Peek, answers);
         }
         if !(deferred_places.checks.is_empty() && deferred_places.peeks.is_empty()) {
             self.defer(&checks, &peeks, &deferred_places, terms, deferred);
@@ -125,10 +128,10 @@ impl Round {
     }
 
     /// Moves the requests that hold a deferred check to `deferred`, and has those checks decided.
-    fn defer<S: Service>(
+    fn defer<S: Backend>(
         &mut self,
-        checks: &[Ask<'_>],
-        peeks: &[Ask<'_>],
+        checks: &[CheckRequest<'_>],
+        peeks: &[CheckRequest<'_>],
         deferred_places: &DeferredPlaces,
         terms: &Terms<'_, S>,
         deferred: &mut Deferred,
@@ -138,8 +141,12 @@ impl Round {
         let mut requests = std::mem::take(&mut self.requests);
         requests.retain(|request| {
             let (asks, places, mode, range) = match &request.body {
-                DecidedBody::Checks(range) => (checks, &deferred_places.checks, Mode::Count, range),
-                DecidedBody::Peeks(range) => (peeks, &deferred_places.peeks, Mode::Look, range),
+                DecidedBody::Checks(range) => {
+                    (checks, &deferred_places.checks, CheckMode::Consume, range)
+                }
+                DecidedBody::Peeks(range) => {
+                    (peeks, &deferred_places.peeks, CheckMode::Peek, range)
+                }
                 DecidedBody::Command(..) => return true,
             };
             let within = deferred_within(places, range);
@@ -148,9 +155,9 @@ impl Round {
             }
             let asks = within.iter().filter_map(|&place| asks.get(place));
             deferred_checks.extend(asks.map(|ask| DeferredCheck {
-                ask,
+                request: ask,
                 mode,
-                left: request.left,
+                timeout: request.left,
             }));
             let places: Vec<usize> = within
                 .iter()
@@ -169,10 +176,10 @@ impl Round {
     }
 
     /// Reads one frame; fails if not even a request's id is in it.
-    fn read<'a, S: Service>(
+    fn read<'a, S: Backend>(
         &mut self,
         frame: &'a [u8],
-        (checks, peeks): (&mut Vec<Ask<'a>>, &mut Vec<Ask<'a>>),
+        (checks, peeks): (&mut Vec<CheckRequest<'a>>, &mut Vec<CheckRequest<'a>>),
         terms: &Terms<'_, S>,
         deferred: &mut Deferred,
         out: &mut Vec<u8>,
@@ -203,17 +210,17 @@ impl Round {
             BatchedBody::Command(command) => {
                 let admission = terms.admission;
                 match terms.service.command(&command, left, terms.via) {
-                    CommandAnswer::Now(body, wait) => DecidedBody::Command(body, wait),
-                    CommandAnswer::Later(task) if admission.may_defer() => {
+                    CommandResponse::Ready(body, wait) => DecidedBody::Command(body, wait),
+                    CommandResponse::Deferred(task) if admission.can_defer() => {
                         deferred.command(request.id, task, false, terms);
                         return Ok(());
                     }
-                    CommandAnswer::Open(task) if deferred.may_hang() => {
+                    CommandResponse::LongPoll(task) if deferred.may_hang() => {
                         deferred.command(request.id, task, true, terms);
                         return Ok(());
                     }
-                    CommandAnswer::Later(_) | CommandAnswer::Open(_) => {
-                        terms.service.turned_away();
+                    CommandResponse::Deferred(_) | CommandResponse::LongPoll(_) => {
+                        terms.service.record_overload();
                         encode::failed(request.id, OVERLOADED, out);
                         return Ok(());
                     }
@@ -229,24 +236,24 @@ impl Round {
     }
 
     /// What the answers that need no sync wait for, together.
-    pub(super) fn wait(&self) -> Option<Wait> {
+    pub(super) fn wait(&self) -> Option<CommitBarrier> {
         self.requests
             .iter()
             .filter_map(|request| self.wait_of(request))
             .filter(|wait| wait.durability != Durability::Fsync)
-            .reduce(Wait::join)
+            .reduce(CommitBarrier::join)
     }
 
     /// Whether any of the answers is withheld.
-    pub(super) fn withholds(&self, outcome: Outcome<'_>) -> bool {
+    pub(super) fn withholds(&self, outcome: GrantFilter<'_>) -> bool {
         let mut requests = self.requests.iter();
         requests.any(|request| match &request.body {
             DecidedBody::Command(_, wait) => {
-                wait.is_some_and(|wait| outcome.instead(wait).is_some())
+                wait.is_some_and(|wait| outcome.error_for(wait).is_some())
             }
             DecidedBody::Checks(_) | DecidedBody::Peeks(_) => {
                 let mut answers = self.answers_of(&request.body).iter();
-                answers.any(|answer| answer.instead(outcome).is_some())
+                answers.any(|answer| answer.withheld_error(outcome).is_some())
             }
         })
     }
@@ -278,7 +285,7 @@ impl Round {
     }
 
     /// Appends the answers that were not parked.
-    pub(super) fn encode(&self, outcome: Outcome<'_>, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, outcome: GrantFilter<'_>, out: &mut Vec<u8>) {
         for request in &self.requests {
             match &request.body {
                 DecidedBody::Checks(_) | DecidedBody::Peeks(_) => {
@@ -286,7 +293,11 @@ impl Round {
                     encode::decisions(request.id, answers, outcome, out);
                 }
                 DecidedBody::Command(body, wait) => {
-                    encode::response(request.id, command_answer(body, *wait, outcome), out);
+                    encode::response(
+                        request.id,
+                        release_command_response(body, *wait, outcome),
+                        out,
+                    );
                 }
             }
         }
@@ -301,7 +312,7 @@ impl Round {
         clear(&mut self.requests);
     }
 
-    fn answers_of(&self, body: &DecidedBody) -> &[Answer] {
+    fn answers_of(&self, body: &DecidedBody) -> &[PendingDecision] {
         let (answers, range) = match body {
             DecidedBody::Checks(range) => (&self.check_answers, range),
             DecidedBody::Peeks(range) => (&self.peek_answers, range),
@@ -310,28 +321,28 @@ impl Round {
         answers.get(range.clone()).unwrap_or_default()
     }
 
-    fn wait_of(&self, request: &DecidedRequest) -> Option<Wait> {
+    fn wait_of(&self, request: &DecidedRequest) -> Option<CommitBarrier> {
         match &request.body {
             DecidedBody::Command(_, wait) => *wait,
             DecidedBody::Checks(_) | DecidedBody::Peeks(_) => self
                 .answers_of(&request.body)
                 .iter()
-                .filter_map(|answer| answer.wait)
-                .reduce(Wait::join),
+                .filter_map(|answer| answer.barrier)
+                .reduce(CommitBarrier::join),
         }
     }
 }
 
 /// A command's answer, as it may be sent.
-pub(crate) fn command_answer(
+pub(crate) fn release_command_response(
     body: &ResponseBody,
-    wait: Option<Wait>,
-    outcome: Outcome<'_>,
+    wait: Option<CommitBarrier>,
+    outcome: GrantFilter<'_>,
 ) -> ResponseBody {
-    let instead = wait.and_then(|wait| outcome.instead(wait));
+    let instead = wait.and_then(|wait| outcome.error_for(wait));
     // Of commands, only a reservation is a check.
     let is_check = matches!(body, ResponseBody::Reserved { .. });
-    outcome.count(instead.filter(|_| is_check).into_iter());
+    outcome.record_errors(instead.filter(|_| is_check).into_iter());
     match instead {
         Some(error) => ResponseBody::Failed(error.clone()),
         None => body.clone(),
@@ -347,7 +358,7 @@ fn deferred_within<'a>(places: &'a [usize], range: &Range<usize>) -> &'a [usize]
 
 /// The time that is left of a request's deadline, if who asks may do so and it may be made to wait; `ahead`
 /// were let in just before.
-fn admit<S: Service>(
+fn admit<S: Backend>(
     terms: &Terms<'_, S>,
     ahead: usize,
     request: &BatchedRequest<'_>,
@@ -357,7 +368,7 @@ fn admit<S: Service>(
         BatchedBody::Command(RequestBody::Reset { .. })
     );
     // It lets more than the limit pass: over HTTP it takes the token, and here at least a certificate.
-    if reset && terms.remote == Remote::Anonymous {
+    if reset && terms.remote == RemoteIdentity::Anonymous {
         let needed = Role::Client.to_string();
         return Err(WireError::RoleRefused { needed });
     }
@@ -366,15 +377,15 @@ fn admit<S: Service>(
         return Err(WireError::DeadlineExceeded);
     }
     let waiting = terms.in_flight.saturating_add(ahead);
-    if waiting >= terms.admission.bounds.in_flight_max || !terms.admission.may_wait() {
-        terms.service.turned_away();
+    if waiting >= terms.admission.bounds.max_in_flight || !terms.admission.has_capacity() {
+        terms.service.record_overload();
         return Err(OVERLOADED);
     }
     Ok(Duration::from_millis(left_ms))
 }
 
 /// The same list for other lifetimes: it is emptied, and `collect` keeps its memory.
-fn reuse<'b>(mut asks: Vec<Ask<'_>>) -> Vec<Ask<'b>> {
+fn reuse<'b>(mut asks: Vec<CheckRequest<'_>>) -> Vec<CheckRequest<'b>> {
     asks.clear();
     asks.into_iter().map_while(|_| None).collect()
 }
@@ -392,9 +403,9 @@ mod tests {
 
     #[test]
     fn a_list_is_reused_with_its_memory() {
-        let list: Vec<Ask<'_>> = Vec::with_capacity(50);
+        let list: Vec<CheckRequest<'_>> = Vec::with_capacity(50);
         let place = list.as_ptr() as usize;
-        let again: Vec<Ask<'static>> = reuse(list);
+        let again: Vec<CheckRequest<'static>> = reuse(list);
         assert_eq!((again.capacity(), again.as_ptr() as usize), (50, place));
     }
 }

@@ -16,17 +16,17 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::admission::Admission;
 use super::bounds::{PIECES, ROUND_BYTES_MAX};
 use super::deferred::{Deferred, Done};
-use super::encode::Outcome;
+use super::encode::GrantFilter;
 use super::parked::Parked;
-use super::pieces::{End, now_or_never, read, write_all};
-use super::quic::{Server, Stopping};
+use super::pieces::{End, poll_once, read, write_all};
+use super::quic::{Server, ShutdownSignal};
 use super::round::{Next, Round, Terms};
-use super::service::{Kept, Service, Via};
+use super::service::{Backend, CommitOutcome, Hop};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::FrameBuffer;
 use crate::transport::CloseCode;
-use crate::transport::endpoint::{probe, silent};
-use crate::transport::tls::Remote;
+use crate::transport::endpoint::{send_probe, wait_for_silence};
+use crate::transport::tls::RemoteIdentity;
 use crate::types::MonoTime;
 
 /// Bytes of answers that an idle stream keeps room for.
@@ -38,8 +38,8 @@ const GONE_LOOKS: (Duration, u32) = (Duration::from_millis(250), 8);
 /// A stream of requests and what is in progress on it.
 pub(super) struct Stream<S> {
     server: Arc<Server<S>>,
-    via: Via,
-    remote: Remote,
+    via: Hop,
+    remote: RemoteIdentity,
     connection: Connection,
     send: SendStream,
     receive: RecvStream,
@@ -64,7 +64,7 @@ enum Event {
     /// The connection or stream is gone.
     Lost,
     /// The first parked group waits no more.
-    Kept(Result<Kept, WireError>),
+    Kept(Result<CommitOutcome, WireError>),
     /// Something that deferred requests waited for is done.
     Done(Done),
     /// The rest of a frame did not come in time.
@@ -73,11 +73,11 @@ enum Event {
     Stop,
 }
 
-impl<S: Service> Stream<S> {
+impl<S: Backend> Stream<S> {
     /// A stream on which `buffer` was read already.
     pub(super) fn new(
         server: Arc<Server<S>>,
-        via: Via,
+        via: Hop,
         (connection, send, receive): (Connection, SendStream, RecvStream),
         buffer: FrameBuffer,
     ) -> Self {
@@ -87,7 +87,7 @@ impl<S: Service> Stream<S> {
             deferred: Deferred::new(Arc::clone(server.timings())),
             server,
             via,
-            remote: Remote::of(&connection),
+            remote: RemoteIdentity::of(&connection),
             connection,
             send,
             receive,
@@ -100,7 +100,7 @@ impl<S: Service> Stream<S> {
     }
 
     /// Serves the stream to its end.
-    pub(super) async fn serve(mut self, stopping: Stopping) -> End {
+    pub(super) async fn serve(mut self, stopping: ShutdownSignal) -> End {
         let end = match self.requests(stopping).await {
             Ok(()) => self.finish().await,
             Err(end) => end,
@@ -114,13 +114,13 @@ impl<S: Service> Stream<S> {
     }
 
     /// Reads and answers until the client sends no more or the node stops.
-    async fn requests(&mut self, stopping: Stopping) -> Result<(), End> {
+    async fn requests(&mut self, stopping: ShutdownSignal) -> Result<(), End> {
         let mut slow_frame = pin!(sleep(self.admission().bounds.slow_frame_timeout));
-        let mut stop = pin!(stopping.begun());
+        let mut stop = pin!(stopping.triggered());
         // The hello's stream may have brought requests along.
         self.round(self.looked, slow_frame.as_mut()).await?;
         // A client that never stops sending would keep `stop` from being looked at.
-        while !stopping.has_begun() {
+        while !stopping.is_triggered() {
             let slow = self.half_frame.then_some(slow_frame.as_mut());
             match self.event(slow, stop.as_mut()).await {
                 Event::Read { pieces, waited } => {
@@ -149,7 +149,7 @@ impl<S: Service> Stream<S> {
                 Event::Stop => break,
             }
         }
-        let last = now_or_never(read(&mut self.receive, &mut self.pieces)).await;
+        let last = poll_once(read(&mut self.receive, &mut self.pieces)).await;
         if let Some((Ok(Some(pieces)), _)) = last {
             let arrived = self.take(pieces, false).await;
             self.round(arrived, slow_frame.as_mut()).await?;
@@ -201,7 +201,7 @@ impl<S: Service> Stream<S> {
             if filled < PIECES || self.buffer.len() >= ROUND_BYTES_MAX {
                 break;
             }
-            match now_or_never(read(&mut self.receive, &mut self.pieces)).await {
+            match poll_once(read(&mut self.receive, &mut self.pieces)).await {
                 Some((Ok(Some(more)), _)) => filled = more,
                 // An end or a loss is seen again by the next read.
                 Some((Ok(None) | Err(_), _)) | None => break,
@@ -253,12 +253,12 @@ impl<S: Service> Stream<S> {
     /// Encodes the round's answers, which may leave once what they wait for is kept.
     async fn answer_round(&mut self, arrived: MonoTime) {
         let start = self.out.len();
-        self.round.encode(Outcome::Kept, &mut self.out);
+        self.round.encode(GrantFilter::Durable, &mut self.out);
         if let Some(wait) = self.round.wait() {
             let service = self.server.service();
-            let kept = service.kept(wait).await;
-            let outcome = Outcome::of(&kept, &**service);
-            if kept != Ok(Kept::All) && self.round.withholds(outcome) {
+            let kept = service.wait_durable(wait).await;
+            let outcome = GrantFilter::new(&kept, &**service);
+            if kept != Ok(CommitOutcome::Durable) && self.round.withholds(outcome) {
                 self.out.truncate(start);
                 self.round.encode(outcome, &mut self.out);
             }
@@ -269,10 +269,10 @@ impl<S: Service> Stream<S> {
     }
 
     /// Encodes the first parked group's answers.
-    fn release(&mut self, kept: &Result<Kept, WireError>) {
+    fn release(&mut self, kept: &Result<CommitOutcome, WireError>) {
         let service = self.server.service();
         self.parked
-            .release(Outcome::of(kept, &**service), &mut self.out);
+            .release(GrantFilter::new(kept, &**service), &mut self.out);
     }
 
     /// Takes something that deferred requests waited for.
@@ -283,7 +283,7 @@ impl<S: Service> Stream<S> {
 
     /// Encodes the answers of all groups that need not wait any more.
     async fn release_kept(&mut self) {
-        while let Some(kept) = now_or_never(self.parked.kept(&self.server)).await {
+        while let Some(kept) = poll_once(self.parked.kept(&self.server)).await {
             self.release(&kept);
         }
     }
@@ -291,7 +291,7 @@ impl<S: Service> Stream<S> {
     /// Starts what was deferred, and encodes the answers of what is done.
     async fn release_done(&mut self) {
         while !self.deferred.is_empty() {
-            match now_or_never(self.deferred.next()).await {
+            match poll_once(self.deferred.next()).await {
                 Some(done) => self.take_done(done),
                 None => break,
             }
@@ -340,7 +340,7 @@ impl<S: Service> Stream<S> {
     async fn write_out(&mut self, answers: &[u8]) -> Result<(), End> {
         let (service, admission) = (self.server.service(), self.server.admission());
         let mut write = pin!(write_all(&mut self.send, answers, admission));
-        if let Some(written) = now_or_never(write.as_mut()).await {
+        if let Some(written) = poll_once(write.as_mut()).await {
             return written;
         }
         let mut _unread = None;
@@ -349,12 +349,12 @@ impl<S: Service> Stream<S> {
             tokio::select! {
                 biased;
                 written = write.as_mut() => return written,
-                kept = kept => self.parked.release(Outcome::of(&kept, &**service), &mut self.out),
+                kept = kept => self.parked.release(GrantFilter::new(&kept, &**service), &mut self.out),
                 done = self.deferred.next(), if !self.deferred.is_empty() => {
                     self.deferred.take(done, &**service, &mut self.out);
                 }
             }
-            let unread = admission.unread(self.out.len());
+            let unread = admission.reserve_unread_quic(self.out.len());
             _unread = Some(unread.ok_or(End::Close(CloseCode::SlowReader))?);
         }
     }
@@ -376,7 +376,7 @@ impl<S: Service> Stream<S> {
                 Err(_elapsed) => End::Close(CloseCode::SlowReader),
             },
             // Who lives acknowledges what is sent, whether it reads or not.
-            () = silent(&self.connection, GONE_LOOKS, probe) => End::Lost,
+            () = wait_for_silence(&self.connection, GONE_LOOKS, send_probe) => End::Lost,
         }
     }
 

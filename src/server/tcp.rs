@@ -10,11 +10,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::desk::Desk;
-use super::quic::{Presence, Server, Stopping, report};
-use super::service::Service;
-use crate::transport::LogPace;
-use crate::transport::endpoint::set_up_tcp;
+use super::desk::Dispatcher;
+use super::quic::{Presence, Server, ShutdownSignal, report};
+use super::service::Backend;
+use crate::transport::ConnectionLog;
+use crate::transport::endpoint::configure_tcp;
 use crate::types::MonoTime;
 
 /// How long to wait after a connection could not be accepted, as when no file descriptor is left:
@@ -22,7 +22,7 @@ use crate::types::MonoTime;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A protocol over TCP.
-pub(crate) trait Protocol<S: Service>: Send + Sync + 'static {
+pub(crate) trait TcpFrontend<S: Backend>: Send + Sync + 'static {
     /// Its name, for logs.
     const NAME: &'static str;
 
@@ -31,22 +31,22 @@ pub(crate) trait Protocol<S: Service>: Send + Sync + 'static {
     fn serve(
         self: Arc<Self>,
         stream: TcpStream,
-        desk: Desk<S>,
-        stopping: Stopping,
+        desk: Dispatcher<S>,
+        stopping: ShutdownSignal,
     ) -> impl Future<Output = ()> + Send;
 }
 
 /// Accepts connections on `listener` until `stopping` begins, then drains and ends them. Runs on the
 /// runtime that drives the listener. Dropping the future ends them all at once.
-pub(crate) async fn serve<S: Service, P: Protocol<S>>(
+pub(crate) async fn serve<S: Backend, P: TcpFrontend<S>>(
     server: Arc<Server<S>>,
     listener: TcpListener,
     protocol: Arc<P>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
 ) {
     let mut connections = JoinSet::new();
-    let mut log_pace = LogPace::default();
-    let mut stop = std::pin::pin!(stopping.begun());
+    let mut log_pace = ConnectionLog::default();
+    let mut stop = std::pin::pin!(stopping.triggered());
     loop {
         tokio::select! {
             biased;
@@ -59,11 +59,11 @@ pub(crate) async fn serve<S: Service, P: Protocol<S>>(
                         log_refused(&mut log_pace, peer, P::NAME, server.now());
                         continue;
                     };
-                    if let Err(error) = set_up_tcp(&stream) {
+                    if let Err(error) = configure_tcp(&stream) {
                         tracing::debug!(address = %peer, %error, "connection lost");
                         continue;
                     }
-                    let desk = Desk::new(Arc::clone(&server));
+                    let desk = Dispatcher::new(Arc::clone(&server));
                     let work = Arc::clone(&protocol).serve(stream, desk, stopping.clone());
                     connections.spawn(async move {
                         tokio::select! {
@@ -87,7 +87,7 @@ pub(crate) async fn serve<S: Service, P: Protocol<S>>(
 }
 
 /// Who is refused is told nothing, so the log tells of some.
-fn log_refused(log_pace: &mut LogPace, peer: SocketAddr, protocol: &str, now: MonoTime) {
+fn log_refused(log_pace: &mut ConnectionLog, peer: SocketAddr, protocol: &str, now: MonoTime) {
     if let Some(held_back) = log_pace.line(Duration::from_nanos(now.as_ns())) {
         tracing::warn!(
             address = %peer,

@@ -11,32 +11,32 @@
 
 use std::sync::Arc;
 
-use crate::telemetry::StripedDurations;
+use crate::telemetry::StripedHistogram;
 use crate::types::MonoTime;
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Timings {
+pub(super) struct RequestLatencies {
     clock: fn() -> MonoTime,
-    pub(super) quic: StripedDurations,
-    pub(super) http: StripedDurations,
-    pub(super) envoy: StripedDurations,
-    pub(super) gubernator: StripedDurations,
-    pub(super) resp: StripedDurations,
+    pub(super) quic: StripedHistogram,
+    pub(super) http: StripedHistogram,
+    pub(super) envoy: StripedHistogram,
+    pub(super) gubernator: StripedHistogram,
+    pub(super) resp: StripedHistogram,
 }
 
 /// Chooses those of one protocol.
-pub(super) type Timed = fn(&Timings) -> &StripedDurations;
+pub(super) type Timed = fn(&RequestLatencies) -> &StripedHistogram;
 
-impl Timings {
+impl RequestLatencies {
     pub(super) fn new(clock: fn() -> MonoTime) -> Arc<Self> {
         Arc::new(Self {
             clock,
-            quic: StripedDurations::default(),
-            http: StripedDurations::default(),
-            envoy: StripedDurations::default(),
-            gubernator: StripedDurations::default(),
-            resp: StripedDurations::default(),
+            quic: StripedHistogram::default(),
+            http: StripedHistogram::default(),
+            envoy: StripedHistogram::default(),
+            gubernator: StripedHistogram::default(),
+            resp: StripedHistogram::default(),
         })
     }
 
@@ -45,7 +45,7 @@ impl Timings {
         if requests > 0 {
             let number = u64::try_from(requests).unwrap_or(u64::MAX);
             let took = (self.clock)().since(arrived);
-            self.quic.add_many(number, took);
+            self.quic.record_many(number, took);
         }
     }
 }

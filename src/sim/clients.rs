@@ -11,7 +11,7 @@ use super::queue::{Happening, NodeEvent};
 use super::state::{KEYS_PER_SLOT, Key};
 use super::wire::{Answer, Ask, Asker, What};
 use super::world::{MS, World};
-use crate::types::{Configuration, Grant, Slot};
+use crate::types::{Grant, Slot, SlotConfig};
 
 /// How long a client waits for an answer.
 const TIMEOUT_NS: u64 = 800 * MS;
@@ -21,7 +21,7 @@ const KEPT_MAX: usize = 8;
 /// One client.
 #[derive(Debug, Default)]
 pub(super) struct Client {
-    records: BTreeMap<Slot, Configuration>,
+    records: BTreeMap<Slot, SlotConfig>,
     version: usize,
     denied: BTreeMap<Key, Denial>,
     kept: Vec<Counted>,
@@ -224,7 +224,7 @@ impl World {
         }
     }
 
-    pub(super) fn learn(&mut self, client: usize, slot: Slot, record: Configuration) {
+    pub(super) fn learn(&mut self, client: usize, slot: Slot, record: SlotConfig) {
         let known = self.clients[client].records.entry(slot).or_insert(record);
         if known.version < record.version {
             *known = record;

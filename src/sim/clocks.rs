@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::random::Random;
-use crate::limiter::StartClocks;
+use crate::limiter::StartupClocks;
 use crate::types::MonoTime;
 
 /// The largest error of two readings of a wall clock together.
@@ -81,8 +81,8 @@ impl Clocks {
     }
 
     /// All of them at once.
-    pub(super) fn read(&self, now_ns: u64) -> StartClocks {
-        StartClocks {
+    pub(super) fn read(&self, now_ns: u64) -> StartupClocks {
+        StartupClocks {
             mono: self.mono(now_ns),
             wall_ms: self.wall_ms(now_ns),
             boot_id: format!("{:016x}", self.boot),

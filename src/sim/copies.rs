@@ -12,7 +12,7 @@ use super::queue::{AfterSync, NodeEvent};
 use super::state::SlotState;
 use super::wire::{CaughtUp, Wire};
 use super::world::{MS, World};
-use crate::ownership::event::{Copied, Event, Origin, TaskId};
+use crate::ownership::event::{CaughtUpSlot, ConsensusEvent, DataSource, TaskId};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet};
 
 /// How long a state waits for commits that are on their way.
@@ -39,7 +39,7 @@ impl World {
         };
         process.staged.retain(|slot, _| !set.contains(*slot));
         let asked = slots.iter().map(|&(slot, epoch)| {
-            let whole = process.ownership.register(slot).is_complete();
+            let whole = process.ownership.acceptor_state(slot).is_complete();
             let held = process.held.get(&slot).filter(|_| whole);
             (slot, epoch, held.map(|it| it.state.at))
         });
@@ -93,7 +93,7 @@ impl World {
             self.send(node, peer, Wire::CaughtUp { task, slots });
             return;
         };
-        process.tracker.feed(node_id(peer), link, &fed);
+        process.tracker.add_learner(node_id(peer), link, &fed);
         process.shared.extend(fed.iter());
         let mut copies = Vec::new();
         for &(slot, _, own) in asked.iter().filter(|it| fed.contains(it.0)) {
@@ -154,7 +154,7 @@ impl World {
             // the first key was read at the start
             state.keys[1..].clone_from_slice(&held.state.keys[1..]);
             if held.dirty || held.state.at != copy.at {
-                state.fuzzy_below = Some(held.state.at.n + 1);
+                state.fuzzy_below = Some(held.state.at.index + 1);
             } else {
                 state.fuzzy_below = held.state.fuzzy_below;
             }
@@ -198,13 +198,13 @@ impl World {
                 };
                 process.staged.insert(it.slot, staged);
             }
-            copied.push(Copied {
+            copied.push(CaughtUpSlot {
                 slot: it.slot,
-                origin: match it.state {
-                    Some(_) => Origin::Fetched,
-                    None => Origin::Own,
+                source: match it.state {
+                    Some(_) => DataSource::Fetched,
+                    None => DataSource::Local,
                 },
-                at: it.at,
+                position: it.at,
                 clock: it.clock,
             });
         }
@@ -218,7 +218,7 @@ impl World {
             }
         }
         let slots = copied;
-        self.step(node, Event::CaughtUp { task, slots });
+        self.step(node, ConsensusEvent::CaughtUp { task, slots });
     }
 
     /// States are to be those of another epoch, at once or as soon as the commits that they lack are
@@ -253,7 +253,7 @@ impl World {
             self.look_at(node, &mut becoming);
             if becoming.waiting.is_empty() {
                 let (task, slots) = (becoming.task, becoming.became);
-                let event = Event::Became { task, slots };
+                let event = ConsensusEvent::EpochAdopted { task, slots };
                 if self.accident(node, ("crash before sync", "become")) {
                     return;
                 }
@@ -278,8 +278,12 @@ impl World {
         };
         let mut ready = Vec::new();
         becoming.waiting.retain(|it| {
-            let SlotPosition { slot, at, clock } = *it;
-            if process.ownership.register(slot).promised > epoch {
+            let SlotPosition {
+                slot,
+                position: at,
+                clock,
+            } = *it;
+            if process.ownership.acceptor_state(slot).promised > epoch {
                 return false;
             }
             let Some(held) = process.held.get_mut(&slot) else {
@@ -295,7 +299,7 @@ impl World {
                 }
                 return false;
             }
-            own.epoch == at.epoch && own.n <= at.n && held.followed && !late
+            own.epoch == at.epoch && own.index <= at.index && held.followed && !late
         });
         if ready.is_empty() {
             return;
@@ -336,9 +340,9 @@ impl World {
 impl SlotState {
     /// Is of another epoch from here on.
     pub(super) fn become_of(&mut self, epoch: Epoch, n: u64) {
-        if self.at != (Position { epoch, n }) && self.fuzzy_below.is_some() {
+        if self.at != (Position { epoch, index: n }) && self.fuzzy_below.is_some() {
             self.fuzzy_below = Some(u64::MAX);
         }
-        self.at = Position { epoch, n };
+        self.at = Position { epoch, index: n };
     }
 }

@@ -6,17 +6,17 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::judge::GrantId;
 use super::state::SlotState;
-use crate::limiter::StartClocks;
-use crate::ownership::register::Register;
+use crate::limiter::StartupClocks;
+use crate::ownership::register::AcceptorState;
 use crate::types::{Epoch, Slot, SlotTime};
 
 /// Something that is written at once, all or nothing.
 #[derive(Debug, Clone)]
 pub(super) enum Write {
     /// Registers of [`crate::ownership::event::Effect::Persist`].
-    Registers(Vec<(Slot, Register)>),
+    Registers(Vec<(Slot, AcceptorState)>),
     /// Registers and the states that go with them.
-    Install(Vec<(Slot, Register, SlotState)>),
+    Install(Vec<(Slot, AcceptorState, SlotState)>),
     /// What a commit changed, and the new grants in it that a loss of power may cost.
     Commit(Vec<(Slot, SlotState)>, Vec<GrantId>),
     /// The clocks.
@@ -34,7 +34,7 @@ pub(super) enum Write {
 /// All clocks of a node at one moment.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Stamp {
-    pub(super) clocks: Option<StartClocks>,
+    pub(super) clocks: Option<StartupClocks>,
     /// Of each slot that was served its epoch and what its clock showed.
     pub(super) slots: BTreeMap<Slot, (Epoch, SlotTime)>,
 }
@@ -42,7 +42,7 @@ pub(super) struct Stamp {
 /// What is found when the disk is read.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Image {
-    pub(super) registers: BTreeMap<Slot, Register>,
+    pub(super) registers: BTreeMap<Slot, AcceptorState>,
     pub(super) states: BTreeMap<Slot, SlotState>,
     pub(super) stamp: Stamp,
     pub(super) boots: u64,
@@ -79,8 +79,8 @@ impl Image {
     }
 
     /// A node's disk holds bytes, so these must tell all.
-    fn keep(&mut self, slot: Slot, register: &Register) {
-        let read = Register::decode(&register.encode());
+    fn keep(&mut self, slot: Slot, register: &AcceptorState) {
+        let read = AcceptorState::decode(&register.encode());
         assert_eq!(read, Ok(*register), "slot {slot} at the next start");
         self.registers.insert(slot, *register);
     }
@@ -98,7 +98,7 @@ pub(super) struct Disk {
 impl Disk {
     /// A disk that holds these registers and states, synced.
     pub(super) fn new(
-        registers: BTreeMap<Slot, Register>,
+        registers: BTreeMap<Slot, AcceptorState>,
         states: BTreeMap<Slot, SlotState>,
     ) -> Self {
         let image = Image {

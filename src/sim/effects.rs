@@ -10,14 +10,14 @@ use super::mutations::Mutation;
 use super::queue::{AfterSync, Happening, NodeEvent};
 use super::words::brief;
 use super::world::{MS, World};
-use crate::ownership::event::{Effect, Event, TaskId};
-use crate::ownership::message::Message;
-use crate::ownership::register::Register;
+use crate::ownership::event::{ConsensusEffect, ConsensusEvent, TaskId};
+use crate::ownership::message::ConsensusMessage;
+use crate::ownership::register::AcceptorState;
 use crate::types::{MonoTime, Slot, SlotPosition, SlotRecord, SlotSet};
 
 impl World {
     /// Something happens to a node's state machine.
-    pub(super) fn step(&mut self, node: usize, event: Event) {
+    pub(super) fn step(&mut self, node: usize, event: ConsensusEvent) {
         let machine = &mut self.machines[node];
         let mono = machine.clocks.mono(self.now);
         let Some(process) = machine.process.as_mut() else {
@@ -55,13 +55,13 @@ impl World {
 
     /// A candidate is killed when it alone has accepted its configuration, or when it alone knows that it
     /// is chosen: then others may have to find out what was (T4).
-    fn falls(&mut self, node: usize, effect: &Effect) -> bool {
+    fn falls(&mut self, node: usize, effect: &ConsensusEffect) -> bool {
         let moment = match effect {
-            Effect::Send {
-                message: Message::Accept { .. },
+            ConsensusEffect::Send {
+                message: ConsensusMessage::Accept { .. },
                 ..
             } => "a candidate that alone has accepted",
-            Effect::Serve { .. } => "a candidate that alone knows of its choice",
+            ConsensusEffect::Serve { .. } => "a candidate that alone knows of its choice",
             _ => return false,
         };
         if self.calm
@@ -100,36 +100,43 @@ impl World {
         true
     }
 
-    fn carry_out_one(&mut self, node: usize, effect: Effect) {
+    fn carry_out_one(&mut self, node: usize, effect: ConsensusEffect) {
         self.say(|| format!("node {node}: {}", brief(&effect)));
         match effect {
-            Effect::Send { to, message } => self.send_message(node, node_of(to), message),
-            Effect::Persist { task, registers } => self.persist(node, task, registers),
-            Effect::Freeze { task, slots } => self.freeze(node, task, &slots),
-            Effect::PreCopy { task, from, slots } => {
+            ConsensusEffect::Send { to, message } => self.send_message(node, node_of(to), message),
+            ConsensusEffect::Persist {
+                task,
+                states: registers,
+            } => self.persist(node, task, registers),
+            ConsensusEffect::Freeze { task, slots } => self.freeze(node, task, &slots),
+            ConsensusEffect::PreCopy { task, from, slots } => {
                 self.ask_for_copy(node, node_of(from), task, &slots);
             }
-            Effect::Fetch {
+            ConsensusEffect::Fetch {
                 task, from, slots, ..
             } => self.ask_for_rest(node, node_of(from), task, &slots),
-            Effect::Install { task, epoch, slots } => self.install(node, task, epoch, &slots),
-            Effect::Serve { slots } => {
+            ConsensusEffect::Install { task, epoch, slots } => {
+                self.install(node, task, epoch, &slots)
+            }
+            ConsensusEffect::Serve { slots } => {
                 for (slot, chosen) in slots {
                     self.serve(node, slot, chosen);
                 }
             }
-            Effect::CatchUp { task, from, slots } => {
+            ConsensusEffect::CatchUp { task, from, slots } => {
                 self.catch_up(node, node_of(from), task, &slots);
             }
-            Effect::Become { task, epoch, slots } => self.begin_become(node, task, epoch, slots),
-            Effect::Follow { slots } => self.follow(node, &slots),
-            Effect::Drop { slots } => self.drop_states(node, &slots),
-            Effect::Announce { records } => self.announce(node, &records),
-            Effect::WakeAt(at) => self.wake_at(node, at),
+            ConsensusEffect::AdoptEpoch { task, epoch, slots } => {
+                self.begin_become(node, task, epoch, slots)
+            }
+            ConsensusEffect::Follow { slots } => self.follow(node, &slots),
+            ConsensusEffect::Drop { slots } => self.drop_states(node, &slots),
+            ConsensusEffect::Announce { records } => self.announce(node, &records),
+            ConsensusEffect::WakeAt(at) => self.wake_at(node, at),
         }
     }
 
-    fn persist(&mut self, node: usize, task: TaskId, registers: Vec<(Slot, Register)>) {
+    fn persist(&mut self, node: usize, task: TaskId, registers: Vec<(Slot, AcceptorState)>) {
         for (ballot, found) in registers.iter().filter_map(|(_, it)| it.accepted) {
             if ballot != found.epoch {
                 self.coverage
@@ -141,7 +148,7 @@ impl World {
         }
         let write = Write::Registers(registers.clone());
         self.machines[node].disk.write(write);
-        let after = AfterSync::Report(Event::Persisted { task }, registers);
+        let after = AfterSync::Report(ConsensusEvent::Persisted { task }, registers);
         if self.mutated(Mutation::PromiseNotSynced) {
             self.plan_node(node, 1, NodeEvent::Synced { upto: 0, after });
         } else if !self.accident(node, ("crash before sync", "registers")) {
@@ -230,7 +237,7 @@ impl World {
             .filter_map(|slot| process.held.get_key_value(slot));
         let reported = held.map(|(&slot, it)| SlotPosition {
             slot,
-            at: it.state.at,
+            position: it.state.at,
             clock: it.state.clock,
         });
         let after = AfterSync::Frozen {
@@ -263,7 +270,7 @@ impl World {
         }
         self.tell_deaf(node, all);
         if !self.accident(node, ("crash before report", "freeze")) {
-            self.step(node, Event::Frozen { task, slots });
+            self.step(node, ConsensusEvent::Frozen { task, slots });
         }
     }
 
@@ -304,35 +311,35 @@ impl World {
             && process.wake == Some(at)
         {
             process.wake = None;
-            self.step(node, Event::Tick);
+            self.step(node, ConsensusEvent::Tick);
         }
     }
 }
 
 /// The step of a hand-off that an effect belongs to.
-const fn name(effect: &Effect) -> &'static str {
+const fn name(effect: &ConsensusEffect) -> &'static str {
     match effect {
-        Effect::Send { .. } => "send",
-        Effect::Persist { .. } => "persist",
-        Effect::Freeze { .. } => "freeze",
-        Effect::PreCopy { .. } => "pre-copy",
-        Effect::Fetch { .. } => "fetch",
-        Effect::Install { .. } => "install",
-        Effect::Serve { .. } => "serve",
-        Effect::CatchUp { .. } => "catch-up",
-        Effect::Become { .. } => "become",
-        Effect::Follow { .. } => "follow",
-        Effect::Drop { .. } => "drop",
-        Effect::Announce { .. } => "announce",
-        Effect::WakeAt(_) => "wake",
+        ConsensusEffect::Send { .. } => "send",
+        ConsensusEffect::Persist { .. } => "persist",
+        ConsensusEffect::Freeze { .. } => "freeze",
+        ConsensusEffect::PreCopy { .. } => "pre-copy",
+        ConsensusEffect::Fetch { .. } => "fetch",
+        ConsensusEffect::Install { .. } => "install",
+        ConsensusEffect::Serve { .. } => "serve",
+        ConsensusEffect::CatchUp { .. } => "catch-up",
+        ConsensusEffect::AdoptEpoch { .. } => "become",
+        ConsensusEffect::Follow { .. } => "follow",
+        ConsensusEffect::Drop { .. } => "drop",
+        ConsensusEffect::Announce { .. } => "announce",
+        ConsensusEffect::WakeAt(_) => "wake",
     }
 }
 
-const fn reported(event: &Event) -> &'static str {
+const fn reported(event: &ConsensusEvent) -> &'static str {
     match event {
-        Event::Persisted { .. } => "registers",
-        Event::Frozen { .. } => "freeze",
-        Event::Installed { .. } => "install",
+        ConsensusEvent::Persisted { .. } => "registers",
+        ConsensusEvent::Frozen { .. } => "freeze",
+        ConsensusEvent::Installed { .. } => "install",
         _ => "other",
     }
 }

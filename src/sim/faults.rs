@@ -6,7 +6,7 @@ use super::machine::{node_id, node_of};
 use super::mutations::Mutation;
 use super::queue::{Happening, NodeEvent};
 use super::world::{MS, World};
-use crate::ownership::event::Event;
+use crate::ownership::event::ConsensusEvent;
 use crate::types::{NodeId, Replicas, SLOT_COUNT, Slot, mix};
 
 /// Everything that can go wrong or be done.
@@ -227,13 +227,13 @@ impl World {
             .newest
             .iter()
             .filter(|(_, it)| it.replicas.contains(id));
-        let shared = shared.filter(|(_, it)| it.replicas.majority() > 1);
+        let shared = shared.filter(|(_, it)| it.replicas.quorum() > 1);
         shared.into_iter().all(|(&slot, it)| {
             let mut others = it.replicas.as_slice().iter().filter(|it| **it != id);
             others.all(|other| {
                 let process = self.machines[node_of(*other)].process.as_ref();
                 process.is_some_and(|it| {
-                    let register = it.ownership.register(slot);
+                    let register = it.ownership.acceptor_state(slot);
                     register.is_complete() && it.held.contains_key(&slot)
                 })
             })
@@ -273,7 +273,7 @@ impl World {
         let shared = self
             .newest
             .values()
-            .any(|it| it.replicas.majority() > 1 && it.replicas.contains(node_id(node)));
+            .any(|it| it.replicas.quorum() > 1 && it.replicas.contains(node_id(node)));
         if shared {
             self.coverage.note(("fault", "loss of a replica for good"));
         }
@@ -349,8 +349,8 @@ impl World {
             targets[slot.index()] = self::targets(slot, &weights, process.replicas);
         }
         let nodes = self.given_up.clone();
-        self.step(node, Event::Removed { nodes });
-        self.step(node, Event::Retargeted { targets, reachable });
+        self.step(node, ConsensusEvent::NodesRemoved { nodes });
+        self.step(node, ConsensusEvent::TargetsChanged { targets, reachable });
     }
 }
 
@@ -371,5 +371,5 @@ pub(super) fn targets(slot: Slot, weights: &[u64], replicas: usize) -> Replicas 
         .take(count)
         .map(|it| node_id(it.1))
         .collect();
-    Replicas::of(&nodes)
+    Replicas::from_nodes(&nodes)
 }

@@ -5,8 +5,8 @@ use super::machine::{node_id, node_of};
 use super::mutations::Mutation;
 use super::replica_link::{found, one};
 use super::world::World;
-use crate::ownership::event::Event;
-use crate::replication::{Found, Group as Kept};
+use crate::ownership::event::ConsensusEvent;
+use crate::replication::{ApplyOutcome, BufferedGroup as Kept};
 use crate::types::{Epoch, Slot, SlotSet};
 
 impl World {
@@ -61,9 +61,9 @@ impl World {
             let found = found(process.held.get(&slot), &group, false);
             if let Some(visit) = process.visits.get_mut(&peer) {
                 let told = (group.at, group.clock, &kept.bytes[..]);
-                visit.follower.applied(slot, told, found);
+                visit.follower.on_apply_outcome(slot, told, found);
             }
-            if found == Found::Done {
+            if found == ApplyOutcome::Applied {
                 written.extend(self.put_in(node, &group));
             }
         }
@@ -77,7 +77,7 @@ impl World {
         };
         let at = process.held.get(&slot).map(|it| it.state.at);
         if let (Some(at), Some(visit)) = (at, process.visits.get_mut(&peer))
-            && visit.follower.follows(slot, at.epoch)
+            && visit.follower.is_following(slot, at.epoch)
         {
             visit.followed.push((slot, at));
         }
@@ -87,18 +87,18 @@ impl World {
     pub(super) fn fall_behind(&mut self, node: usize, peer: usize, slots: SlotSet) {
         self.restart_following(node, peer, &slots);
         let owner = node_id(peer);
-        self.tell_soon(node, Event::Behind { owner, slots });
+        self.tell_soon(node, ConsensusEvent::FellBehind { owner, slots });
     }
 
     /// What links had to tell arrives, without the slots that were behind and follow by now.
-    pub(super) fn link_told(&mut self, node: usize, mut event: Event) {
-        if let Event::Behind { owner, slots } = &mut event
+    pub(super) fn link_told(&mut self, node: usize, mut event: ConsensusEvent) {
+        if let ConsensusEvent::FellBehind { owner, slots } = &mut event
             && let Some(process) = self.process(node)
             && let Some(visit) = process.visits.get(&node_of(*owner))
         {
             let is_behind = |slot: &Slot| {
                 let held = process.held.get(slot);
-                held.is_none_or(|it| !visit.follower.follows(*slot, it.state.at.epoch))
+                held.is_none_or(|it| !visit.follower.is_following(*slot, it.state.at.epoch))
             };
             *slots = slots.iter().filter(is_behind).collect();
             if slots.is_empty() {
@@ -113,7 +113,7 @@ impl World {
         let visit = self.process(node).and_then(|it| it.visits.get_mut(&peer));
         if let Some(visit) = visit {
             visit.forget(slots);
-            visit.follower.restart(slots);
+            visit.follower.begin_catch_up(slots);
         }
     }
 
@@ -135,7 +135,7 @@ impl World {
             return;
         };
         for slot in slots.iter() {
-            let register = process.ownership.register(slot);
+            let register = process.ownership.acceptor_state(slot);
             let owner = register.chosen.filter(|it| it.owner != node_id(node));
             let Some(chosen) = owner.filter(|it| register.promised > it.epoch) else {
                 continue;

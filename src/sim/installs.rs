@@ -8,20 +8,26 @@ use super::queue::{AfterSync, NodeEvent};
 use super::state::SlotState;
 use super::world::{MS, World};
 use crate::limiter::SlotClock;
-use crate::ownership::event::{Event, Installed, Origin, TaskId};
-use crate::types::{Configuration, Epoch, Position, Replicas, Slot, SlotSet};
+use crate::ownership::event::{ConsensusEvent, DataSource, SlotInstall, TaskId};
+use crate::types::{Epoch, Position, Replicas, Slot, SlotConfig, SlotSet};
 
 impl World {
-    pub(super) fn install(&mut self, node: usize, task: TaskId, epoch: Epoch, slots: &[Installed]) {
+    pub(super) fn install(
+        &mut self,
+        node: usize,
+        task: TaskId,
+        epoch: Epoch,
+        slots: &[SlotInstall],
+    ) {
         if self.accident(node, ("crash before write", "install")) {
             return;
         }
         let installs: Vec<_> = slots
             .iter()
-            .filter_map(|it| Some((it.slot, it.register, self.new_state(node, epoch, it)?)))
+            .filter_map(|it| Some((it.slot, it.acceptor_state, self.new_state(node, epoch, it)?)))
             .collect();
         let lost = |slot: Slot| {
-            let mut lost = slots.iter().filter(|it| it.origin == Origin::Lost);
+            let mut lost = slots.iter().filter(|it| it.source == DataSource::Lost);
             lost.any(|it| it.slot == slot)
         };
         for (slot, _, state) in &installs {
@@ -38,7 +44,7 @@ impl World {
             }
         }
         let registers: Vec<_> = installs.iter().map(|it| (it.0, it.1)).collect();
-        let after = AfterSync::Report(Event::Installed { task }, registers.clone());
+        let after = AfterSync::Report(ConsensusEvent::Installed { task }, registers.clone());
         if self.mutated(Mutation::ConfigurationBeforeInstall) {
             self.machines[node].disk.write(Write::Registers(registers));
             self.sync(node, after);
@@ -66,8 +72,8 @@ impl World {
         let Some(old) = held.map(|it| it.state.at) else {
             return;
         };
-        if new.epoch == old.epoch && new.n < old.n {
-            let (epoch, from, to) = (new.epoch, old.n, new.n);
+        if new.epoch == old.epoch && new.index < old.index {
+            let (epoch, from, to) = (new.epoch, old.index, new.index);
             let what = format!("slot {slot} at node {node} falls from {from} to {to} of {epoch}");
             self.judge
                 .report(self.now, "a state never falls back within a reign", what);
@@ -76,10 +82,12 @@ impl World {
 
     /// Mutation: serves what is not chosen yet.
     fn serve_early(&mut self, node: usize, slot: Slot, epoch: Epoch) {
-        let register = self.process(node).map(|it| it.ownership.register(slot));
+        let register = self
+            .process(node)
+            .map(|it| it.ownership.acceptor_state(slot));
         let base = register.and_then(|it| it.chosen);
         if let Some(base) = base.filter(|_| epoch.node == node_id(node)) {
-            let chosen = Configuration {
+            let chosen = SlotConfig {
                 version: base.version + 1,
                 epoch,
                 owner: node_id(node),
@@ -95,7 +103,7 @@ impl World {
         let machines = base.as_slice().iter();
         let machines = machines.map(|it| &self.machines[node_of(*it)]);
         let complete = machines.clone().filter(|it| it.has_whole(slot)).count();
-        if complete >= base.majority() {
+        if complete >= base.quorum() {
             return;
         }
         self.coverage
@@ -124,7 +132,7 @@ impl World {
         let nodes = replicas.as_slice().iter();
         let found = nodes.filter(|it| self.machines[node_of(**it)].has_synced(slot));
         let found = found.count();
-        if found >= replicas.majority() {
+        if found >= replicas.quorum() {
             let what =
                 format!("slot {slot} of {replicas:?} is taken for lost, and {found} have it");
             self.judge
@@ -134,32 +142,32 @@ impl World {
     }
 
     /// The state that is to be installed, at its new position.
-    fn new_state(&mut self, node: usize, epoch: Epoch, it: &Installed) -> Option<SlotState> {
+    fn new_state(&mut self, node: usize, epoch: Epoch, it: &SlotInstall) -> Option<SlotState> {
         let slot = it.slot;
         let mono = self.machines[node].clocks.mono(self.now);
         let window_ms = self.options.policies.longest_window_ms();
-        let chosen = self.process(node)?.ownership.register(slot).chosen;
+        let chosen = self.process(node)?.ownership.acceptor_state(slot).chosen;
         let base = chosen.map(|it| it.replicas).unwrap_or_default();
-        if it.origin == Origin::Lost {
+        if it.source == DataSource::Lost {
             self.note_loss(slot, &base);
         }
         let process = self.process(node)?;
-        let state = match it.origin {
-            Origin::Own => process.held.get(&slot).map(|held| held.state.clone()),
-            Origin::Fetched => {
+        let state = match it.source {
+            DataSource::Local => process.held.get(&slot).map(|held| held.state.clone()),
+            DataSource::Fetched => {
                 let staged = process.staged.remove(&slot).filter(|staged| staged.whole);
                 staged.map(|staged| staged.state)
             }
-            Origin::Lost => Some(SlotState {
+            DataSource::Lost => Some(SlotState {
                 quarantined_until: it.clock.plus_ms(window_ms + window_ms / 60 + 1),
                 ..SlotState::default()
             }),
         };
         let own_clock = process.own_clock.read(mono);
-        self.coverage.note(match it.origin {
-            Origin::Own => ("rule", "install of an own state"),
-            Origin::Fetched => ("rule", "install from a transfer"),
-            Origin::Lost => ("rule", "install of a lost state"),
+        self.coverage.note(match it.source {
+            DataSource::Local => ("rule", "install of an own state"),
+            DataSource::Fetched => ("rule", "install from a transfer"),
+            DataSource::Lost => ("rule", "install of a lost state"),
         });
         let Some(mut state) = state else {
             let what = format!("node {node} is to install slot {slot} and has no state of it");
@@ -167,21 +175,21 @@ impl World {
                 .report(self.now, "a state is there before it is installed", what);
             return None;
         };
-        if epoch.node == node_id(node) && it.origin != Origin::Lost {
+        if epoch.node == node_id(node) && it.source != DataSource::Lost {
             self.note_source(slot, (state.at, epoch), &base);
         }
         state.become_of(epoch, it.n);
         state.clock = it.clock;
-        if it.origin == Origin::Fetched && self.mutated(Mutation::NoClockInHandOff) {
+        if it.source == DataSource::Fetched && self.mutated(Mutation::NoClockInHandOff) {
             state.clock = own_clock;
         }
         Some(state)
     }
 
     /// T8: serves from now on.
-    pub(super) fn serve(&mut self, node: usize, slot: Slot, chosen: Configuration) {
+    pub(super) fn serve(&mut self, node: usize, slot: Slot, chosen: SlotConfig) {
         let epoch = chosen.epoch;
-        let alone = chosen.replicas.majority() == 1;
+        let alone = chosen.replicas.quorum() == 1;
         let mono = self.machines[node].clocks.mono(self.now);
         let wall_ms = self.machines[node].clocks.wall_ms(self.now);
         let life = self.machines[node].life;
@@ -200,7 +208,7 @@ impl World {
         }
         let became = process.became.remove(&slot).filter(|it| it.0 == epoch);
         let in_sync = became.map_or_else(Vec::new, |it| it.1);
-        process.tracker.serve(slot, &chosen, &in_sync);
+        process.tracker.start_serving(slot, &chosen, &in_sync);
         if alone {
             process.shared.remove(slot);
         } else {

@@ -4,8 +4,8 @@ use super::invariants::{self, Invariant};
 use super::ledger::Ledger;
 use super::state::{Key, SlotState};
 use crate::limiter::policy::Limits;
-use crate::ownership::register::Register;
-use crate::types::{Configuration, Epoch, Position, Slot, SlotTime};
+use crate::ownership::register::AcceptorState;
+use crate::types::{Epoch, Position, Slot, SlotConfig, SlotTime};
 
 /// Names one grant of a run.
 pub(super) type GrantId = usize;
@@ -49,13 +49,10 @@ pub(super) enum Fact<'a> {
     Registered {
         node: usize,
         slot: Slot,
-        register: &'a Register,
+        register: &'a AcceptorState,
     },
     /// A configuration that somebody takes for chosen.
-    Chosen {
-        slot: Slot,
-        chosen: &'a Configuration,
-    },
+    Chosen { slot: Slot, chosen: &'a SlotConfig },
     /// A client was told of a version of the policy set.
     Told { client: usize, version: usize },
     /// A client has denied by itself, from a denial under this version.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::judge::{Fact, GrantId};
 use super::state::{KEYS_PER_SLOT, Key, SlotState};
 use crate::limiter::policy::Limits;
-use crate::limiter::window::{bucket_of, oldest_counting};
+use crate::limiter::window::{bucket_start, oldest_live_start};
 use crate::types::{Epoch, Position, Slot, SlotTime};
 
 /// One grant.
@@ -104,7 +104,7 @@ impl Ledger {
         let buckets = |at: SlotTime| {
             let limits = lost.limits.as_slice().iter();
             limits
-                .map(|&limit| bucket_of(limit, at))
+                .map(|&limit| bucket_start(limit, at))
                 .collect::<Vec<_>>()
         };
         let of_lost = buckets(lost.at_slot);
@@ -169,17 +169,17 @@ impl Ledger {
                 continue;
             };
             for (place, &limit) in newest.limits.as_slice().iter().enumerate() {
-                let oldest = oldest_counting(limit, state.clock);
-                let in_window = |it: &&Granted| bucket_of(limit, it.at_slot) >= oldest;
+                let oldest = oldest_live_start(limit, state.clock);
+                let in_window = |it: &&Granted| bucket_start(limit, it.at_slot) >= oldest;
                 let mut due: BTreeMap<SlotTime, u64> = BTreeMap::new();
                 let all = self.newest_first(key).take_while(in_window);
                 for granted in all.clone().filter(counted) {
-                    *due.entry(bucket_of(limit, granted.at_slot)).or_default() += granted.cost;
+                    *due.entry(bucket_start(limit, granted.at_slot)).or_default() += granted.cost;
                 }
                 let astray =
                     |it: &&Granted| it.given_back && state.at.epoch == upto && it.epoch > upto;
                 for granted in all.filter(astray) {
-                    if let Some(permits) = due.get_mut(&bucket_of(limit, granted.at_slot)) {
+                    if let Some(permits) = due.get_mut(&bucket_start(limit, granted.at_slot)) {
                         *permits = permits.saturating_sub(granted.cost);
                     }
                 }
@@ -190,7 +190,7 @@ impl Ledger {
                         return Some(format!(
                             "key {n} of slot {slot}: {permits} granted at {start} are \
                              acknowledged, {there} are in the state at {}/{} of clock {}",
-                            state.at.epoch, state.at.n, state.clock
+                            state.at.epoch, state.at.index, state.clock
                         ));
                     }
                 }

@@ -81,7 +81,7 @@ impl World {
             let process = self.machines[target].process.as_ref()?;
             let held = process.held.get(&slot);
             if held.is_none_or(|it| it.serving.is_none()) {
-                let standing = process.ownership.standing(slot);
+                let standing = process.ownership.role(slot);
                 return Some(format!(
                     "slot {slot} is not served by its target, node {target}, to which it is \
                      {standing:?}"
@@ -112,7 +112,7 @@ impl World {
 
     /// Whether a slot's owner grants nothing: one that denies for ever answers too.
     fn is_not_granted(&self, slot: Slot, owner: &Process) -> Option<String> {
-        if !owner.tracker.has_majority(slot) {
+        if !owner.tracker.has_quorum(slot) {
             return Some(format!("slot {slot} has no majority at its owner"));
         }
         let epoch = owner.held.get(&slot)?.state.at.epoch;
@@ -129,12 +129,12 @@ impl World {
         if !same {
             return Some(format!("slot {slot} is on {held:?}, not on {should:?}"));
         }
-        let in_sync = owner.ownership.replicas(slot).in_sync;
+        let in_sync = owner.ownership.replica_status(slot).in_sync;
         let late = held
             .iter()
             .find(|it| **it != chosen.owner && !in_sync.contains(it))?;
         let late_process = self.machines[node_of(*late)].process.as_ref();
-        let standing = late_process.map(|it| it.ownership.replicas(slot));
+        let standing = late_process.map(|it| it.ownership.replica_status(slot));
         Some(format!(
             "node {late} does not follow slot {slot}: {standing:?}"
         ))

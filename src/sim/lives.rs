@@ -11,8 +11,8 @@ use super::queue::{AfterSync, Happening, NodeEvent};
 use super::wire::{Asker, Wire};
 use super::world::{MS, World};
 use crate::membership::swim::SwimEvent;
-use crate::ownership::event::Event;
-use crate::types::Configuration;
+use crate::ownership::event::ConsensusEvent;
+use crate::types::SlotConfig;
 
 /// How a process ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +141,7 @@ impl World {
         match event {
             NodeEvent::Tick => {
                 self.tell_heard(node);
-                self.step(node, Event::Tick);
+                self.step(node, ConsensusEvent::Tick);
                 self.plan_node(node, 100 * MS, NodeEvent::Tick);
             }
             NodeEvent::Wake(at) => self.wake(node, at),
@@ -177,7 +177,7 @@ impl World {
                 weight,
             } => self.weighed(node, weighed, weight),
             NodeEvent::Applied { version } => self.applied(node, version),
-            NodeEvent::Vouched { gone } => self.step(node, Event::Vouched { gone }),
+            NodeEvent::Vouched { gone } => self.step(node, ConsensusEvent::ForceRecover { gone }),
             other => self.replicates(node, other),
         }
     }
@@ -213,7 +213,7 @@ impl World {
         let heard = heard.filter(|it| !it.is_empty());
         if let Some(heard) = heard {
             let peers = heard.into_iter().map(node_id).collect();
-            self.step(node, Event::Heard { peers });
+            self.step(node, ConsensusEvent::HeardFrom { peers });
         }
     }
 
@@ -221,7 +221,7 @@ impl World {
     fn is_fragile(&self) -> bool {
         let gone = (0..self.machines.len()).filter(|&it| self.machines[it].removed);
         gone.map(node_id).any(|gone| {
-            let several = |it: &Configuration| it.replicas.majority() > 1;
+            let several = |it: &SlotConfig| it.replicas.quorum() > 1;
             let mut newest = self.newest.values();
             newest.any(|it| several(it) && it.replicas.contains(gone))
         })
@@ -241,7 +241,7 @@ impl World {
             process.heard.insert(peer);
         }
         self.dial_soon(node, peer, connection);
-        self.step(node, Event::Connected { peer: peer_id });
+        self.step(node, ConsensusEvent::Connected { peer: peer_id });
         self.retarget_soon(node);
     }
 
@@ -260,7 +260,7 @@ impl World {
         self.unlink(node, peer);
         self.step(
             node,
-            Event::Lost {
+            ConsensusEvent::Disconnected {
                 peer: node_id(peer),
             },
         );
@@ -268,7 +268,7 @@ impl World {
         self.retarget_soon(node);
         self.reconnect(node, peer);
         let node_lost = node_id(peer);
-        self.sight(node, SwimEvent::Doubt { node: node_lost });
+        self.sight(node, SwimEvent::Suspect { node: node_lost });
     }
 
     fn delivered(&mut self, node: usize, peer: usize, connection: u64, wire: Wire) {

@@ -12,12 +12,12 @@ use super::state::{KEYS_PER_SLOT, SlotState};
 use super::wire::{Answer, Asker};
 use crate::limiter::SlotClock;
 use crate::membership::swim::Swim;
-use crate::ownership::Ownership;
-use crate::ownership::event::{Effect, TaskId};
-use crate::ownership::register::Register;
-use crate::replication::{Marks, Parts, Tracker};
+use crate::ownership::Consensus;
+use crate::ownership::event::{ConsensusEffect, TaskId};
+use crate::ownership::register::AcceptorState;
+use crate::replication::{CommitFanout, QuorumTracker, Watermarks};
 use crate::types::{
-    Configuration, Epoch, Goal, MonoTime, NodeId, Slot, SlotPosition, SlotSet, SlotTime,
+    DurabilityLevel, Epoch, MonoTime, NodeId, Slot, SlotConfig, SlotPosition, SlotSet, SlotTime,
 };
 
 /// The id of the `n`th node.
@@ -69,7 +69,7 @@ impl Machine {
     }
 
     /// Who owns each slot, as far as the node knows; nothing if it does not answer.
-    pub(super) fn known(&self) -> Option<&BTreeMap<Slot, Configuration>> {
+    pub(super) fn known(&self) -> Option<&BTreeMap<Slot, SlotConfig>> {
         let running = self.process.as_ref().filter(|_| self.paused.is_none());
         running.map(|it| &it.records)
     }
@@ -84,39 +84,39 @@ impl Machine {
     /// until just before it goes (R8), or may lack something (R5).
     pub(super) fn has_whole(&self, slot: Slot) -> bool {
         let register = self.disk.read().registers.get(&slot);
-        !self.removed && register.is_some_and(Register::is_complete)
+        !self.removed && register.is_some_and(AcceptorState::is_complete)
     }
 
     /// The same, but for what was not synced when the power failed.
     pub(super) fn has_synced(&self, slot: Slot) -> bool {
         let register = self.disk.read().registers.get(&slot);
-        !self.removed && register.is_some_and(Register::has_state)
+        !self.removed && register.is_some_and(AcceptorState::has_data)
     }
 }
 
 /// One life of a node.
 #[derive(Debug)]
 pub(super) struct Process {
-    pub(super) ownership: Ownership,
+    pub(super) ownership: Consensus,
     /// Effects that are to be carried out, in order.
-    pub(super) effects: VecDeque<Effect>,
+    pub(super) effects: VecDeque<ConsensusEffect>,
     pub(super) held: BTreeMap<Slot, Held>,
     /// Who owns each slot, as announced.
-    pub(super) records: BTreeMap<Slot, Configuration>,
+    pub(super) records: BTreeMap<Slot, SlotConfig>,
     /// Answers to what the next commit holds.
     pub(super) uncommitted: Vec<Waiting>,
     /// Answers whose commits are not kept, here and elsewhere.
     pub(super) waiting: Vec<Waiting>,
     /// Commits so far, and up to which they are kept here.
     pub(super) commits: u64,
-    pub(super) kept: Marks,
+    pub(super) kept: Watermarks,
     /// Slots whose commits others get, or did in this reign: all that changes in them is committed.
     pub(super) shared: SlotSet,
     /// Grants that no commit holds.
     pub(super) in_memory: BTreeMap<Slot, Vec<GrantId>>,
     /// Who has what.
-    pub(super) tracker: Tracker,
-    pub(super) parts: Parts,
+    pub(super) tracker: QuorumTracker,
+    pub(super) parts: CommitFanout,
     /// The link to each peer.
     pub(super) links: BTreeMap<usize, u64>,
     /// The link from each peer.
@@ -229,7 +229,7 @@ pub(super) enum Kind {
 pub(super) struct Waiting {
     pub(super) ticket: u64,
     /// How that is to be kept.
-    pub(super) goal: Goal,
+    pub(super) goal: DurabilityLevel,
     pub(super) slot: Slot,
     pub(super) asker: Asker,
     pub(super) request: u64,

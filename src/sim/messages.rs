@@ -6,14 +6,18 @@ use super::mutations::Mutation;
 use super::wire::Wire;
 use super::words::brief_message;
 use super::world::{MS, World};
-use crate::ownership::event::Event;
-use crate::ownership::message::{Message, Proposal, SealedSlot};
+use crate::ownership::event::ConsensusEvent;
+use crate::ownership::message::{ConsensusMessage, Proposal, SlotPromise};
 use crate::types::{Position, SlotSet};
 
 impl World {
-    pub(super) fn send_message(&mut self, node: usize, to: usize, mut message: Message) {
+    pub(super) fn send_message(&mut self, node: usize, to: usize, mut message: ConsensusMessage) {
         match &mut message {
-            Message::Sealed { slots, refused, .. } => {
+            ConsensusMessage::Promise {
+                slots,
+                rejected: refused,
+                ..
+            } => {
                 if !refused.is_empty() {
                     self.coverage.note(("rule", "seal refused"));
                 }
@@ -23,10 +27,14 @@ impl World {
                     .filter(|_| ignored)
                     .for_each(|it| it.accepted = None);
             }
-            Message::Accepted { refused, .. } if !refused.is_empty() => {
+            ConsensusMessage::Accepted {
+                rejected: refused, ..
+            } if !refused.is_empty() => {
                 self.coverage.note(("rule", "accept refused"));
             }
-            Message::Accept { ballot, slots } if self.mutated(Mutation::ServeOnOwnAcceptance) => {
+            ConsensusMessage::Accept { ballot, slots }
+                if self.mutated(Mutation::ServeOnOwnAcceptance) =>
+            {
                 let own = slots.iter().filter(|it| it.proposed.owner == node_id(node));
                 let own = own.filter(|it| it.proposed.epoch == *ballot);
                 let own: Vec<_> = own.map(|it| (it.slot, it.proposed)).collect();
@@ -34,7 +42,9 @@ impl World {
                     self.serve(node, slot, proposed);
                 }
             }
-            Message::Accept { ballot, slots } if self.mutated(Mutation::MajorityOfNewSet) => {
+            ConsensusMessage::Accept { ballot, slots }
+                if self.mutated(Mutation::MajorityOfNewSet) =>
+            {
                 let left_out = |it: &Proposal| !it.proposed.replicas.contains(node_id(to));
                 let assumed: SlotSet = slots
                     .iter()
@@ -43,13 +53,13 @@ impl World {
                     .collect();
                 slots.retain(|it| !left_out(it));
                 if !assumed.is_empty() {
-                    let message = Message::Accepted {
+                    let message = ConsensusMessage::Accepted {
                         ballot: *ballot,
                         slots: assumed,
-                        refused: Vec::new(),
+                        rejected: Vec::new(),
                     };
                     let from = node_id(to);
-                    self.tell_soon(node, Event::Received { from, message });
+                    self.tell_soon(node, ConsensusEvent::Received { from, message });
                 }
             }
             _ => {}
@@ -87,35 +97,37 @@ impl World {
     }
 
     /// A message about slots arrives.
-    pub(super) fn received(&mut self, node: usize, peer: usize, mut message: Message) {
+    pub(super) fn received(&mut self, node: usize, peer: usize, mut message: ConsensusMessage) {
         self.say(|| format!("node {node} hears from {peer}: {}", brief_message(&message)));
         match &mut message {
-            Message::Sealed { slots, .. } => slots.iter_mut().for_each(|it| self.misread(node, it)),
-            Message::Became { ballot, slots, .. } => {
+            ConsensusMessage::Promise { slots, .. } => {
+                slots.iter_mut().for_each(|it| self.misread(node, it))
+            }
+            ConsensusMessage::EpochAdopted { ballot, slots, .. } => {
                 let (ballot, slots) = (*ballot, slots.clone());
                 self.note_became(node, peer, ballot, &slots);
             }
             _ => {}
         }
         let from = node_id(peer);
-        self.step(node, Event::Received { from, message });
+        self.step(node, ConsensusEvent::Received { from, message });
     }
 
     /// Mutations: an answer to a seal is taken for another one.
-    fn misread(&mut self, node: usize, it: &mut SealedSlot) {
+    fn misread(&mut self, node: usize, it: &mut SlotPromise) {
         match self.mutation {
             Some(Mutation::OneCompleteOfTwo) if !it.complete => {
-                (it.complete, it.at) = (true, Position::default());
+                (it.complete, it.position) = (true, Position::default());
             }
-            Some(Mutation::CutShortTrusted) => it.complete = it.has_state(),
+            Some(Mutation::CutShortTrusted) => it.complete = it.has_data(),
             Some(Mutation::HighestNumberWins) => {
                 let own = self
                     .process(node)
                     .and_then(|process| process.held.get(&it.slot));
                 if let Some(own) = own.map(|own| own.state.at)
-                    && (it.at.epoch < own.epoch) == (it.at.n > own.n)
+                    && (it.position.epoch < own.epoch) == (it.position.index > own.index)
                 {
-                    it.at.epoch = own.epoch;
+                    it.position.epoch = own.epoch;
                 }
             }
             Some(Mutation::AcceptedFollowed) => {
@@ -130,17 +142,17 @@ impl World {
 }
 
 /// The step of a hand-off that a message belongs to.
-const fn hand_off_step(message: &Message) -> Option<&'static str> {
+const fn hand_off_step(message: &ConsensusMessage) -> Option<&'static str> {
     match message {
-        Message::Seal { .. } => Some("seal"),
-        Message::Sealed { .. } => Some("sealed"),
-        Message::Accept { .. } => Some("accept"),
-        Message::Accepted { .. } => Some("accepted"),
-        Message::Become { .. } => Some("become"),
-        Message::Became { .. } => Some("became"),
-        Message::Digest { .. }
-        | Message::Chosen { .. }
-        | Message::AskHeard { .. }
-        | Message::Heard { .. } => None,
+        ConsensusMessage::Prepare { .. } => Some("seal"),
+        ConsensusMessage::Promise { .. } => Some("sealed"),
+        ConsensusMessage::Accept { .. } => Some("accept"),
+        ConsensusMessage::Accepted { .. } => Some("accepted"),
+        ConsensusMessage::AdoptEpoch { .. } => Some("become"),
+        ConsensusMessage::EpochAdopted { .. } => Some("became"),
+        ConsensusMessage::Digest { .. }
+        | ConsensusMessage::Chosen { .. }
+        | ConsensusMessage::PreVote { .. }
+        | ConsensusMessage::PreVoteReply { .. } => None,
     }
 }

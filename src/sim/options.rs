@@ -7,7 +7,7 @@ use super::mutations::Mutation;
 use super::random::Random;
 use super::state::{KEYS_PER_SLOT, Policies};
 use crate::limiter::policy::{Durability, Limit, Limits};
-use crate::ownership::Settings;
+use crate::ownership::ConsensusConfig;
 use crate::types::Slot;
 
 /// Slots that carry keys: neighbours, ends, and borders of the words of a bitmap.
@@ -146,7 +146,7 @@ impl Options {
                 0
             },
             owner_first: if random.permille(600) {
-                Settings::default().owner_first
+                ConsensusConfig::default().owner_first_timeout
             } else {
                 Duration::ZERO
             },
@@ -294,7 +294,9 @@ fn policies(random: &mut Random) -> Policies {
             ],
         ];
         limits.map(|pairs| {
-            let limits = pairs.into_iter().filter_map(|(n, ms)| Limit::new(n, ms));
+            let limits = pairs
+                .into_iter()
+                .filter_map(|(n, ms)| Limit::from_millis(n, ms));
             Limits::new(limits.collect()).unwrap_or_else(|| Limits::from(SMALLEST))
         })
     };
@@ -302,7 +304,7 @@ fn policies(random: &mut Random) -> Policies {
 }
 
 /// In place of a set without a limit, which none is.
-const SMALLEST: Limit = match Limit::new(1, 1000) {
+const SMALLEST: Limit = match Limit::from_millis(1, 1000) {
     Some(limit) => limit,
     None => unreachable!(),
 };

@@ -13,9 +13,9 @@ use super::wire::{Answer, GroupId, OwnerSaid, ReplicaSaid, Wire};
 use super::world::{MS, World};
 use crate::limiter::KeyState;
 use crate::limiter::policy::Durability;
-use crate::ownership::event::Event;
-use crate::replication::Report;
-use crate::types::{Goal, NodeId, Position, Slot, SlotSet, SlotTime};
+use crate::ownership::event::ConsensusEvent;
+use crate::replication::ReplicaReport;
+use crate::types::{DurabilityLevel, NodeId, Position, Slot, SlotSet, SlotTime};
 
 /// How often the tracker is told that time has passed.
 const TICK_NS: u64 = 50 * MS;
@@ -52,7 +52,7 @@ impl World {
             return;
         }
         process.links.insert(peer, link);
-        process.tracker.connected(node_id(peer), link);
+        process.tracker.on_connected(node_id(peer), link);
         self.say_to_replica(node, peer, link, OwnerSaid::Begin);
         self.report(node);
         self.tell_clocks(node, peer, link);
@@ -64,7 +64,7 @@ impl World {
             return;
         };
         if let Some(link) = process.links.remove(&peer) {
-            process.tracker.lost(node_id(peer), link);
+            process.tracker.on_disconnected(node_id(peer), link);
             self.report(node);
         }
     }
@@ -94,7 +94,7 @@ impl World {
         if process.links.get(&peer) != Some(&link) {
             return;
         }
-        let given = process.tracker.given(node_id(peer), link);
+        let given = process.tracker.subscribed_slots(node_id(peer), link);
         let mut clocks = Vec::with_capacity(given.len());
         for (slot, epoch) in given {
             if let Some(reading) = self.reading(node, slot) {
@@ -125,19 +125,19 @@ impl World {
         let (tracker, id) = (&mut process.tracker, node_id(peer));
         let honest = match said {
             ReplicaSaid::Applied { through, refused } => {
-                tracker.applied(id, link, *through, refused)
+                tracker.on_applied(id, link, *through, refused)
             }
-            ReplicaSaid::Synced { through } => tracker.synced(id, link, *through),
+            ReplicaSaid::Synced { through } => tracker.on_synced(id, link, *through),
             ReplicaSaid::InSync(slots) => {
-                tracker.in_sync(id, link, slots);
+                tracker.on_in_sync(id, link, slots);
                 true
             }
             ReplicaSaid::OutOfSync(slots) => {
-                tracker.out_of_sync(id, link, slots);
+                tracker.on_out_of_sync(id, link, slots);
                 true
             }
             ReplicaSaid::Deaf(slots) => {
-                tracker.deaf(id, link, slots);
+                tracker.on_stale_epoch(id, link, slots);
                 true
             }
         };
@@ -157,28 +157,36 @@ impl World {
         };
         for report in process.tracker.reports() {
             let event = match report {
-                Report::Behind { peer, link, slots } => {
+                ReplicaReport::Behind {
+                    peer,
+                    stream_id: link,
+                    slots,
+                } => {
                     let peer = node_of(peer);
                     self.say_to_replica(node, peer, link, OwnerSaid::Behind(slots));
                     continue;
                 }
-                Report::InSync { peer, slots } => Event::InSync { peer, slots },
-                Report::OutOfSync { peer, slots } => Event::OutOfSync { peer, slots },
-                Report::Deaf { peer, slots } => Event::Deaf { peer, slots },
+                ReplicaReport::InSync { peer, slots } => ConsensusEvent::InSync { peer, slots },
+                ReplicaReport::OutOfSync { peer, slots } => {
+                    ConsensusEvent::OutOfSync { peer, slots }
+                }
+                ReplicaReport::StaleEpoch { peer, slots } => {
+                    ConsensusEvent::StaleEpoch { peer, slots }
+                }
             };
             self.tell_soon(node, event);
         }
     }
 
     /// The ownership hears of links from another thread, in order.
-    pub(super) fn tell_soon(&mut self, node: usize, event: Event) {
+    pub(super) fn tell_soon(&mut self, node: usize, event: ConsensusEvent) {
         self.plan_node(node, 100_000, NodeEvent::Told(event));
     }
 
     /// Whether nothing may be granted in a slot: too few replicas take its commits in.
     pub(super) fn lacks_majority(&mut self, node: usize, slot: Slot) -> bool {
         self.process(node)
-            .is_some_and(|it| !it.tracker.has_majority(slot))
+            .is_some_and(|it| !it.tracker.has_quorum(slot))
     }
 
     /// Group commit: everything that has changed goes to replicas and is written at once, behind what
@@ -197,7 +205,7 @@ impl World {
         let mut committed = Vec::new();
         for (&slot, held) in process.held.iter_mut().filter(|it| it.1.dirty) {
             held.dirty = false;
-            held.state.reach(held.state.at.n + 1);
+            held.state.reach(held.state.at.index + 1);
             let fresh = std::mem::take(&mut held.fresh);
             if held.has_others {
                 committed.extend(fresh.into_iter().map(|grant| (grant, held.state.at)));
@@ -216,7 +224,7 @@ impl World {
             slots.push((slot, held.state.clone()));
         }
         if slots.is_empty() {
-            process.tracker.taken(number);
+            process.tracker.on_empty_commit(number);
         } else {
             for (grant, at) in committed {
                 self.see(&Fact::Committed { grant, at });
@@ -278,13 +286,13 @@ impl World {
             return;
         };
         let mut parts = std::mem::take(&mut process.parts);
-        process.tracker.committed(number, &at, &mut parts);
+        process.tracker.on_commit(number, &at, &mut parts);
         for part in parts.iter() {
             let groups: Vec<GroupId> = part.groups.iter().map(|place| first + place).collect();
             let said = OwnerSaid::Commit { number, groups };
-            self.say_to_replica(node, node_of(part.peer), part.link, said);
+            self.say_to_replica(node, node_of(part.peer), part.stream_id, said);
         }
-        for (peer, _) in parts.full().to_vec() {
+        for (peer, _) in parts.overflowed().to_vec() {
             self.unlink(node, node_of(peer));
         }
         if let Some(process) = self.process(node) {
@@ -297,9 +305,12 @@ impl World {
         let Some(process) = self.process(node) else {
             return;
         };
-        let waits = process.waiting.iter().any(|it| it.goal == Goal::Synced);
+        let waits = process
+            .waiting
+            .iter()
+            .any(|it| it.goal == DurabilityLevel::Synced);
         let mut ask: Vec<(NodeId, u64, u64)> = Vec::new();
-        process.tracker.ask_sync(waits, &mut ask);
+        process.tracker.collect_sync_requests(waits, &mut ask);
         for (peer, link, through) in ask {
             self.say_to_replica(node, node_of(peer), link, OwnerSaid::Sync { through });
         }
@@ -313,7 +324,7 @@ impl World {
         };
         let (kept, replicated) = (process.kept, process.tracker.replicated());
         let ready = |it: &mut Waiting| {
-            it.ticket <= kept.of(it.goal) && (early || it.ticket <= replicated.of(it.goal))
+            it.ticket <= kept.get(it.goal) && (early || it.ticket <= replicated.get(it.goal))
         };
         let ready: Vec<Waiting> = process.waiting.extract_if(.., ready).collect();
         if ready.is_empty() {
@@ -325,7 +336,7 @@ impl World {
         for it in ready {
             let lost = self
                 .process(node)
-                .is_some_and(|process| process.tracker.is_lost(it.slot, it.ticket, it.goal));
+                .is_some_and(|process| process.tracker.is_in_doubt(it.slot, it.ticket, it.goal));
             let answer = if lost && !early {
                 self.coverage.note(("rule", "grant without a majority"));
                 Answer::Unavailable
@@ -339,7 +350,7 @@ impl World {
     /// The tracker gives slots up: what of them is outstanding is lost.
     pub(super) fn stop_replicating(&mut self, node: usize, slots: &SlotSet) {
         if let Some(process) = self.process(node) {
-            process.tracker.stop(slots);
+            process.tracker.stop_serving(slots);
         }
         self.report(node);
         self.release(node);

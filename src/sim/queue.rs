@@ -5,8 +5,8 @@ use std::collections::BinaryHeap;
 
 use super::state::SlotState;
 use super::wire::{Answer, Ask, Asker, CaughtUp, Wire};
-use crate::ownership::event::{Event, TaskId};
-use crate::ownership::register::Register;
+use crate::ownership::event::{ConsensusEvent, TaskId};
+use crate::ownership::register::AcceptorState;
 use crate::types::{MonoTime, NodeId, Position, Slot, SlotPosition, SlotSet};
 
 /// Something that is going to happen.
@@ -114,7 +114,7 @@ pub(super) enum NodeEvent {
     /// What was taken in of others' commits gets its turn at the journal.
     Journal,
     /// The ownership hears something from another thread.
-    Told(Event),
+    Told(ConsensusEvent),
     /// It is looked for states that wait for commits.
     Become,
     /// The last of a copy for a replica is read.
@@ -131,7 +131,7 @@ pub(super) enum NodeEvent {
 #[expect(clippy::large_enum_variant, reason = "few of them wait at a time")]
 pub(super) enum AfterSync {
     /// An event for the state machine, and registers that are durable by now.
-    Report(Event, Vec<(Slot, Register)>),
+    Report(ConsensusEvent, Vec<(Slot, AcceptorState)>),
     /// Answers to all up to a commit.
     Kept { number: u64 },
     /// A freeze; links learn of it first.

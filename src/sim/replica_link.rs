@@ -12,8 +12,8 @@ use super::queue::{AfterSync, NodeEvent};
 use super::state::SlotState;
 use super::wire::{GroupId, OwnerSaid, ReplicaSaid, Wire};
 use super::world::{MS, World};
-use crate::ownership::event::Event;
-use crate::replication::{Follower, Found, Taken};
+use crate::ownership::event::ConsensusEvent;
+use crate::replication::{ApplyOutcome, Follower, GroupAction};
 use crate::types::{Epoch, Position, Slot, SlotSet};
 
 /// The replica's end of one link.
@@ -159,14 +159,14 @@ impl World {
             }
             let taken = visit
                 .follower
-                .take(group.slot, group.at, group.clock, &bytes);
-            if taken != Taken::Apply {
+                .on_group(group.slot, group.at, group.clock, &bytes);
+            if taken != GroupAction::Apply {
                 continue;
             }
             let found = found(process.held.get(&group.slot), &group, gaps);
             let told = (group.at, group.clock, &bytes[..]);
-            visit.follower.applied(group.slot, told, found);
-            if found == Found::Done && self.put_in(node, &group).is_some() {
+            visit.follower.on_apply_outcome(group.slot, told, found);
+            if found == ApplyOutcome::Applied && self.put_in(node, &group).is_some() {
                 taken_in.insert(group.slot);
             }
         }
@@ -241,14 +241,14 @@ impl World {
     pub(super) fn put_in(&mut self, node: usize, group: &Group) -> Option<(Slot, SlotState)> {
         let held = self.process(node)?.held.get_mut(&group.slot)?;
         let own = held.state.at;
-        if own.epoch == group.at.epoch && own.n >= group.at.n {
+        if own.epoch == group.at.epoch && own.index >= group.at.index {
             return None;
         }
         for (n, key) in &group.keys {
             held.state.keys[*n] = key.clone();
         }
         held.state.at = group.at;
-        held.state.reach(group.at.n);
+        held.state.reach(group.at.index);
         held.state.clock = held.state.clock.max(group.clock);
         let (slot, state) = (group.slot, held.state.clone());
         let (state_seen, all) = (&state, false);
@@ -266,7 +266,7 @@ impl World {
             && std::mem::take(&mut visit.unsaid)
         {
             let (link, through) = (visit.link, visit.through);
-            let refused = visit.follower.take_refused();
+            let refused = visit.follower.take_rejected();
             let said = ReplicaSaid::Applied { through, refused };
             self.send(node, peer, Wire::FromReplica { link, said });
         }
@@ -290,7 +290,7 @@ impl World {
             let said = ReplicaSaid::OutOfSync(behind);
             self.send(node, peer, Wire::FromReplica { link, said });
             let owner = node_id(peer);
-            self.tell_soon(node, Event::Behind { owner, slots });
+            self.tell_soon(node, ConsensusEvent::FellBehind { owner, slots });
         }
         if !deaf.is_empty() {
             self.coverage
@@ -322,7 +322,7 @@ impl World {
             return;
         };
         let still = |it: &(Slot, Position)| {
-            visit.syncing.contains(it) && visit.follower.follows(it.0, it.1.epoch)
+            visit.syncing.contains(it) && visit.follower.is_following(it.0, it.1.epoch)
         };
         let slots: Vec<_> = slots.into_iter().filter(still).collect();
         visit.syncing.retain(|it| !slots.contains(it));
@@ -348,16 +348,16 @@ pub(super) fn one(slot: Slot) -> SlotSet {
 }
 
 /// R1, as the table sees it.
-pub(super) fn found(held: Option<&Held>, group: &Group, gaps: bool) -> Found {
+pub(super) fn found(held: Option<&Held>, group: &Group, gaps: bool) -> ApplyOutcome {
     let Some(held) = held.filter(|it| it.followed && it.state.at.epoch == group.at.epoch) else {
-        return Found::Closed;
+        return ApplyOutcome::Closed;
     };
-    let n = held.state.at.n;
+    let n = held.state.at.index;
     // What is known already is not put in again: see [`World::put_in`].
-    if group.at.n <= n + 1 || gaps {
-        Found::Done
+    if group.at.index <= n + 1 || gaps {
+        ApplyOutcome::Applied
     } else {
-        Found::Gap
+        ApplyOutcome::BacklogGap
     }
 }
 

@@ -9,7 +9,7 @@ use super::state::Key;
 use super::wire::{Answer, Ask, Asker, What, Wire};
 use super::world::{MS, World};
 use crate::limiter::policy::Durability;
-use crate::limiter::real_ms;
+use crate::limiter::slot_to_real_ms;
 use crate::types::{Grant, SlotTime};
 
 /// How often a request looks again whether its slot is served.
@@ -110,7 +110,7 @@ impl World {
         let Ok(verdict) = verdict else { return };
         if !verdict.granted || denied_until > now {
             let away_ms = denied_until.ms_since(now);
-            let retry_ms = real_ms(verdict.retry_after_ms.max(away_ms));
+            let retry_ms = slot_to_real_ms(verdict.retry_after_ms.max(away_ms));
             let denied = Answer::Denied { retry_ms, version };
             self.reply(node, from.0, from.1, denied);
             return;
@@ -128,7 +128,9 @@ impl World {
         let in_memory = durability == Durability::None && !process.shared.contains(key.slot);
         held.dirty |= !in_memory;
         if in_memory {
-            held.state.fuzzy_below.get_or_insert(held.state.at.n + 1);
+            held.state
+                .fuzzy_below
+                .get_or_insert(held.state.at.index + 1);
             process.in_memory.entry(key.slot).or_default().push(id);
         } else if durability != Durability::Fsync {
             held.fresh.push(id);
@@ -169,7 +171,7 @@ impl World {
     }
 
     fn answer_after_commit(&mut self, node: usize, from: (Asker, u64), key: Key, answer: Answer) {
-        let goal = self.options.durability[key.n].goal();
+        let goal = self.options.durability[key.n].level();
         if self.mutated(Mutation::AnswerBeforeWrite) {
             self.reply(node, from.0, from.1, answer);
         } else if let Some(process) = self.process(node) {

@@ -4,14 +4,14 @@ use super::machine::{node_id, node_of};
 use super::queue::NodeEvent;
 use super::wire::Wire;
 use super::world::World;
-use crate::membership::identity::{Address, Identity};
+use crate::membership::identity::{Address, MemberId};
 use crate::membership::swim::{Liveness, Swim, SwimConfig, SwimEffect, SwimEvent};
 use crate::types::{BootCounter, MonoTime};
 
 /// The SWIM of a node that starts for the `boots`th time.
 pub(super) fn swim_of(node: usize, boots: u64, seed: u64) -> Option<Swim> {
     let address = Address::new(&format!("10.0.0.{}:7000", node + 1))?;
-    let identity = Identity::new(node_id(node), address, BootCounter(boots));
+    let identity = MemberId::new(node_id(node), address, BootCounter(boots));
     Some(Swim::new(identity, SwimConfig::default(), seed))
 }
 

@@ -12,12 +12,12 @@ use super::queue::NodeEvent;
 use super::sight::swim_of;
 use super::state::SlotState;
 use super::world::{MS, World};
-use crate::limiter::{ClockStamp, SlotClock, StartClocks, resume};
+use crate::limiter::{ClockStamp, SlotClock, StartupClocks, resume_slot_clock};
 use crate::membership::swim::SwimEvent;
-use crate::ownership::event::Event;
-use crate::ownership::register::Register;
-use crate::ownership::{Ownership, Settings};
-use crate::replication::{Marks, Parts, Tracker};
+use crate::ownership::event::ConsensusEvent;
+use crate::ownership::register::AcceptorState;
+use crate::ownership::{Consensus, ConsensusConfig};
+use crate::replication::{CommitFanout, QuorumTracker, Watermarks};
 use crate::types::{Epoch, Replicas, Slot, SlotSet, SlotTime};
 
 impl World {
@@ -69,7 +69,7 @@ impl World {
                 .note(("rule", "start with slots of its own (O5)"));
         }
         self.sight(node, SwimEvent::Tick);
-        self.step(node, Event::Start);
+        self.step(node, ConsensusEvent::Start);
         if self.mutated(Mutation::EpochResumed) {
             self.resume_epochs(node, &registers);
         }
@@ -84,16 +84,16 @@ impl World {
         let image = self.machines[node].disk.read();
         let trusting = [Mutation::FollowedTrusted, Mutation::GivenUpForgotten];
         let trusted = trusting.into_iter().any(|it| self.mutated(it));
-        let shared = |(slot, register): &(&Slot, &Register)| {
+        let shared = |(slot, register): &(&Slot, &AcceptorState)| {
             let held = image.states.get(slot).map(|it| it.at.epoch);
             let held = held.map(|it| if trusted { Epoch::default() } else { it });
-            held.is_some_and(|held| register.is_shared(node_id(node), held))
+            held.is_some_and(|held| register.is_replicated(node_id(node), held))
         };
         let held = image.registers.iter().filter(shared);
-        let doubted: Vec<(Slot, Register)> = held
+        let doubted: Vec<(Slot, AcceptorState)> = held
             .map(|(&slot, it)| {
                 let mut register = *it;
-                register.doubt(self.options.quarantine);
+                register.mark_data_loss(self.options.quarantine);
                 (slot, register)
             })
             .collect();
@@ -110,7 +110,7 @@ impl World {
     fn new_process(
         &mut self,
         node: usize,
-        registers: &BTreeMap<Slot, Register>,
+        registers: &BTreeMap<Slot, AcceptorState>,
         states: BTreeMap<Slot, SlotState>,
     ) -> Process {
         let seed = self.random.bits();
@@ -123,9 +123,9 @@ impl World {
         };
         let nodes = self.machines.len();
         let own_ms = self.random.below(5000);
-        let settings = Settings {
-            owner_first: self.options.owner_first,
-            ..Settings::default()
+        let settings = ConsensusConfig {
+            owner_first_timeout: self.options.owner_first,
+            ..ConsensusConfig::default()
         };
         let records = registers.iter();
         Process {
@@ -141,11 +141,11 @@ impl World {
             uncommitted: Vec::new(),
             waiting: Vec::new(),
             commits: 0,
-            kept: Marks::default(),
+            kept: Watermarks::default(),
             shared: SlotSet::EMPTY,
             in_memory: BTreeMap::new(),
-            tracker: Tracker::new(node_id(node)),
-            parts: Parts::default(),
+            tracker: QuorumTracker::new(node_id(node)),
+            parts: CommitFanout::default(),
             links: BTreeMap::new(),
             visits: BTreeMap::new(),
             unjournaled: SlotSet::EMPTY,
@@ -170,7 +170,7 @@ impl World {
     }
 
     /// The registers as they are found; a mutation finds other ones.
-    fn registers_at_start(&mut self, node: usize, image: &Image) -> BTreeMap<Slot, Register> {
+    fn registers_at_start(&mut self, node: usize, image: &Image) -> BTreeMap<Slot, AcceptorState> {
         for (slot, register) in &image.registers {
             self.judge.see(
                 self.now,
@@ -196,7 +196,7 @@ impl World {
         &mut self,
         node: usize,
         image: &Image,
-        clocks: &StartClocks,
+        clocks: &StartupClocks,
         lost_power: bool,
     ) -> BTreeMap<Slot, SlotState> {
         let quarantined =
@@ -211,7 +211,7 @@ impl World {
         for (&slot, state) in &mut states {
             let chosen = image.registers.get(&slot).and_then(|it| it.chosen);
             let all = chosen.is_some_and(|it| {
-                it.replicas == Replicas::one(node_id(node)) && it.epoch == state.at.epoch
+                it.replicas == Replicas::single(node_id(node)) && it.epoch == state.at.epoch
             });
             self.judge.see(self.now, &Fact::Held { slot, state, all });
             state.clock = self.resumed(image, slot, state, clocks);
@@ -243,7 +243,7 @@ impl World {
         self.options.slots.iter().all(|slot| {
             let found = image.registers.get(slot).zip(image.states.get(slot));
             found.is_some_and(|(register, state)| {
-                register.is_complete() && !register.is_shared(node_id(node), state.at.epoch)
+                register.is_complete() && !register.is_replicated(node_id(node), state.at.epoch)
             })
         })
     }
@@ -254,7 +254,7 @@ impl World {
         image: &Image,
         slot: Slot,
         state: &SlotState,
-        clocks: &StartClocks,
+        clocks: &StartupClocks,
     ) -> SlotTime {
         let stamped = image.stamp.slots.get(&slot);
         let any_epoch = self.mutated(Mutation::ClockOfLowerEpoch);
@@ -273,12 +273,12 @@ impl World {
         {
             clocks.wall_ms = stamp.wall_ms + stamp.wall_ms.abs_diff(clocks.wall_ms);
         }
-        let clock = resume(stamp.as_ref(), state.clock, &clocks, Some(MAX_ERROR));
+        let clock = resume_slot_clock(stamp.as_ref(), state.clock, &clocks, Some(MAX_ERROR));
         clock.read(clocks.mono)
     }
 
     /// Mutation: serves what the registers say it owned in the life before.
-    fn resume_epochs(&mut self, node: usize, registers: &BTreeMap<Slot, Register>) {
+    fn resume_epochs(&mut self, node: usize, registers: &BTreeMap<Slot, AcceptorState>) {
         for (&slot, register) in registers {
             if let Some(chosen) = register.chosen.filter(|it| it.owner == node_id(node)) {
                 self.serve(node, slot, chosen);
@@ -289,9 +289,9 @@ impl World {
 
 fn new_ownership(
     node: usize,
-    registers: &BTreeMap<Slot, Register>,
-    (settings, seed): (Settings, u64),
-) -> Ownership {
+    registers: &BTreeMap<Slot, AcceptorState>,
+    (settings, seed): (ConsensusConfig, u64),
+) -> Consensus {
     let registers = Slot::all().map(|slot| registers.get(&slot).copied());
-    Ownership::new(node_id(node), registers.collect(), settings, seed)
+    Consensus::new(node_id(node), registers.collect(), settings, seed)
 }

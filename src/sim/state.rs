@@ -39,7 +39,7 @@ pub(super) struct Digest {
 impl SlotState {
     /// Has all that belongs to a position of its epoch.
     pub(super) fn reach(&mut self, n: u64) {
-        self.at.n = n;
+        self.at.index = n;
         self.fuzzy_below = self.fuzzy_below.filter(|&it| it > n);
     }
 
@@ -61,7 +61,7 @@ impl SlotState {
 
 fn key_digest(n: u64, key: &KeyState) -> u64 {
     let mut hash = mix(n + 1);
-    for limit in 0..crate::limiter::policy::LIMITS_MAX {
+    for limit in 0..crate::limiter::policy::MAX_LIMITS {
         for bucket in key.buckets(limit) {
             hash = mix(hash ^ bucket.start.as_ms());
             hash = mix(hash ^ bucket.permits);

@@ -6,7 +6,7 @@ use super::mutations::Mutation;
 use super::state::{KEYS_PER_SLOT, SlotState};
 use super::wire::{Rest, Wire};
 use super::world::World;
-use crate::ownership::event::{Event, TaskId};
+use crate::ownership::event::{ConsensusEvent, TaskId};
 use crate::types::{Position, Slot, SlotSet};
 
 impl World {
@@ -69,7 +69,7 @@ impl World {
     }
 
     /// Tells the state machine something that it may not hear within a step.
-    fn report_soon(&mut self, node: usize, event: Event) {
+    fn report_soon(&mut self, node: usize, event: ConsensusEvent) {
         use super::queue::{AfterSync, NodeEvent};
         let after = AfterSync::Report(event, Vec::new());
         self.plan_node(node, 1, NodeEvent::Synced { upto: 0, after });
@@ -119,7 +119,7 @@ impl World {
             };
             process.staged.insert(slot, staged);
         }
-        self.step(node, Event::Fetched { task, slots });
+        self.step(node, ConsensusEvent::Fetched { task, slots });
     }
 
     /// A holder is asked for the rest of slots that it has sealed.
@@ -194,7 +194,7 @@ impl World {
                 process.staged.insert(rest.slot, staged);
             }
         }
-        self.step(node, Event::Fetched { task, slots });
+        self.step(node, ConsensusEvent::Fetched { task, slots });
     }
 
     /// A connection is lost, and with it all transfers on it.
@@ -218,13 +218,13 @@ impl World {
     }
 }
 
-const fn nothing_came(task: TaskId, kind: Kind) -> Event {
+const fn nothing_came(task: TaskId, kind: Kind) -> ConsensusEvent {
     match kind {
-        Kind::PreCopy | Kind::Rest => Event::Fetched {
+        Kind::PreCopy | Kind::Rest => ConsensusEvent::Fetched {
             task,
             slots: SlotSet::EMPTY,
         },
-        Kind::CatchUp => Event::CaughtUp {
+        Kind::CatchUp => ConsensusEvent::CaughtUp {
             task,
             slots: Vec::new(),
         },

@@ -5,8 +5,8 @@ use super::judge::GrantId;
 use super::state::{Digest, KEYS_PER_SLOT, Key, SlotState};
 use crate::limiter::KeyState;
 use crate::ownership::event::TaskId;
-use crate::ownership::message::Message;
-use crate::types::{Configuration, Epoch, Grant, Position, Slot, SlotSet, SlotTime};
+use crate::ownership::message::ConsensusMessage;
+use crate::types::{Epoch, Grant, Position, Slot, SlotConfig, SlotSet, SlotTime};
 
 /// Names a part of a commit among those of the whole run.
 pub(super) type GroupId = usize;
@@ -19,7 +19,7 @@ pub(super) type GroupId = usize;
 )]
 pub(super) enum Wire {
     /// About slots.
-    Ownership(Message),
+    Ownership(ConsensusMessage),
     /// About who is there.
     Datagram(Vec<u8>),
     /// A check or refund that is passed on to the owner; the number is of the sender's life.
@@ -170,7 +170,7 @@ pub(super) enum Answer {
     /// It may not, for so long and under this version of the policies.
     Denied { retry_ms: u64, version: usize },
     /// Another node decides.
-    NotOwner { slot: Slot, record: Configuration },
+    NotOwner { slot: Slot, record: SlotConfig },
     /// Nobody who decides can be asked now.
     Unavailable,
     /// The slot is on its way to somebody else.

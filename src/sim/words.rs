@@ -2,8 +2,8 @@
 
 use super::machine::node_of;
 use super::world::MS;
-use crate::ownership::event::Effect;
-use crate::ownership::message::Message;
+use crate::ownership::event::ConsensusEffect;
+use crate::ownership::message::ConsensusMessage;
 use crate::types::Slot;
 
 fn numbers(slots: impl Iterator<Item = Slot>) -> String {
@@ -11,12 +11,15 @@ fn numbers(slots: impl Iterator<Item = Slot>) -> String {
     all.join(",")
 }
 
-pub(super) fn brief(effect: &Effect) -> String {
+pub(super) fn brief(effect: &ConsensusEffect) -> String {
     match effect {
-        Effect::Send { to, message } => {
+        ConsensusEffect::Send { to, message } => {
             format!("send to {}: {}", node_of(*to), brief_message(message))
         }
-        Effect::Persist { task, registers } => {
+        ConsensusEffect::Persist {
+            task,
+            states: registers,
+        } => {
             let all = registers.iter().map(|(slot, it)| {
                 let version = it.chosen.map_or(0, |chosen| chosen.version);
                 let accepted = it.accepted.map(|(_, accepted)| node_of(accepted.owner));
@@ -28,32 +31,34 @@ pub(super) fn brief(effect: &Effect) -> String {
             let all: Vec<String> = all.collect();
             format!("persist {}: {}", task.0, all.join(" "))
         }
-        Effect::Freeze { task, slots } => format!("freeze {}: {slots:?}", task.0),
-        Effect::PreCopy { task, from, slots } => {
+        ConsensusEffect::Freeze { task, slots } => format!("freeze {}: {slots:?}", task.0),
+        ConsensusEffect::PreCopy { task, from, slots } => {
             format!("pre-copy {} from {}: {slots:?}", task.0, node_of(*from))
         }
-        Effect::Fetch {
+        ConsensusEffect::Fetch {
             task, from, slots, ..
         } => {
             let slots = numbers(slots.iter().map(|it| it.0));
             format!("fetch {} from {}: {slots}", task.0, node_of(*from))
         }
-        Effect::Install { task, epoch, slots } => {
+        ConsensusEffect::Install { task, epoch, slots } => {
             let slots = numbers(slots.iter().map(|it| it.slot));
             format!("install {} at {epoch}: {slots}", task.0)
         }
-        Effect::Serve { slots } => format!("serve {}", numbers(slots.iter().map(|it| it.0))),
-        Effect::CatchUp { task, from, slots } => {
+        ConsensusEffect::Serve { slots } => {
+            format!("serve {}", numbers(slots.iter().map(|it| it.0)))
+        }
+        ConsensusEffect::CatchUp { task, from, slots } => {
             let slots = numbers(slots.iter().map(|it| it.0));
             format!("catch up {} from {}: {slots}", task.0, node_of(*from))
         }
-        Effect::Become { task, epoch, slots } => {
+        ConsensusEffect::AdoptEpoch { task, epoch, slots } => {
             let slots = numbers(slots.iter().map(|it| it.slot));
             format!("become {} {epoch}: {slots}", task.0)
         }
-        Effect::Follow { slots } => format!("follow {slots:?}"),
-        Effect::Drop { slots } => format!("drop {slots:?}"),
-        Effect::Announce { records } => {
+        ConsensusEffect::Follow { slots } => format!("follow {slots:?}"),
+        ConsensusEffect::Drop { slots } => format!("drop {slots:?}"),
+        ConsensusEffect::Announce { records } => {
             let all = records.iter().map(|it| {
                 let chosen = it.chosen;
                 format!(
@@ -65,44 +70,47 @@ pub(super) fn brief(effect: &Effect) -> String {
             });
             all.collect::<Vec<_>>().join("; ")
         }
-        Effect::WakeAt(at) => format!("wake at {} ms", at.as_ns() / MS),
+        ConsensusEffect::WakeAt(at) => format!("wake at {} ms", at.as_ns() / MS),
     }
 }
 
-pub(super) fn brief_message(message: &Message) -> String {
+pub(super) fn brief_message(message: &ConsensusMessage) -> String {
     match message {
-        Message::Seal { ballot, slots } => format!("Seal {ballot} {slots:?}"),
-        Message::Sealed {
+        ConsensusMessage::Prepare { ballot, slots } => format!("Seal {ballot} {slots:?}"),
+        ConsensusMessage::Promise {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         } => {
             let slots = numbers(slots.iter().map(|it| it.slot));
             format!("Sealed {ballot} [{slots}], {} refused", refused.len())
         }
-        Message::Accept { ballot, slots } => {
+        ConsensusMessage::Accept { ballot, slots } => {
             let slots = numbers(slots.iter().map(|it| it.slot));
             format!("Accept {ballot} [{slots}]")
         }
-        Message::Accepted {
+        ConsensusMessage::Accepted {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         } => format!("Accepted {ballot} {slots:?}, {} refused", refused.len()),
-        Message::Digest { .. } => "Digest".to_owned(),
-        Message::Chosen { records } => {
+        ConsensusMessage::Digest { .. } => "Digest".to_owned(),
+        ConsensusMessage::Chosen { records } => {
             format!("Chosen [{}]", numbers(records.iter().map(|it| it.slot)))
         }
-        Message::Become { ballot, slots } => {
+        ConsensusMessage::AdoptEpoch { ballot, slots } => {
             let slots = numbers(slots.iter().map(|it| it.slot));
             format!("Become {ballot} [{slots}]")
         }
-        Message::Became {
+        ConsensusMessage::EpochAdopted {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         } => format!("Became {ballot} {slots:?}, {} refused", refused.len()),
-        Message::AskHeard { owner } => format!("AskHeard {}", node_of(*owner)),
-        Message::Heard { owner, lately } => format!("Heard {} lately: {lately}", node_of(*owner)),
+        ConsensusMessage::PreVote { owner } => format!("AskHeard {}", node_of(*owner)),
+        ConsensusMessage::PreVoteReply {
+            owner,
+            owner_alive: lately,
+        } => format!("Heard {} lately: {lately}", node_of(*owner)),
     }
 }

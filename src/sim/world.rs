@@ -25,8 +25,8 @@ use super::queue::{Happening, NodeEvent, Queue};
 use super::random::Random;
 use super::state::SlotState;
 use super::wire::CaughtUp;
-use crate::ownership::register::Register;
-use crate::types::{Configuration, NodeId, Position, Slot};
+use crate::ownership::register::AcceptorState;
+use crate::types::{NodeId, Position, Slot, SlotConfig};
 
 pub(super) const MS: u64 = 1_000_000;
 
@@ -53,7 +53,7 @@ pub(super) struct World {
     /// Whom an operator has given up for good.
     pub(super) given_up: BTreeSet<NodeId>,
     /// The newest configuration of each slot that anybody knows to be chosen.
-    pub(super) newest: BTreeMap<Slot, Configuration>,
+    pub(super) newest: BTreeMap<Slot, SlotConfig>,
     /// Copies of earlier lives, for the mutation that delivers them to a later one.
     pub(super) copied: BTreeMap<(usize, usize), Vec<(u64, CaughtUp)>>,
     /// The newest version of the policy set that was applied anywhere.
@@ -212,14 +212,17 @@ impl World {
 }
 
 /// What is on a disk before the first start: node 0 has created the cluster and owns every slot.
-fn founding(node: usize, slots: &[Slot]) -> (BTreeMap<Slot, Register>, BTreeMap<Slot, SlotState>) {
+fn founding(
+    node: usize,
+    slots: &[Slot],
+) -> (BTreeMap<Slot, AcceptorState>, BTreeMap<Slot, SlotState>) {
     if node > 0 {
         return Default::default();
     }
-    let register = Register::of_creator(node_id(0));
+    let register = AcceptorState::bootstrap(node_id(0));
     let epoch = register.promised;
     let state = SlotState {
-        at: Position { epoch, n: 0 },
+        at: Position { epoch, index: 0 },
         ..SlotState::default()
     };
     let registers = slots.iter().map(|&slot| (slot, register));

@@ -17,7 +17,7 @@ use super::store::StateRow;
 pub(crate) const CHUNK_ROWS: usize = 256;
 
 /// Name of the meta value that says how far all slots were at the last checkpoint.
-pub(crate) const POSITIONS: &str = "positions";
+pub(crate) const POSITIONS_KEY: &str = "positions";
 
 /// The table: which states have changed since the last checkpoint.
 pub(crate) trait CheckpointSource {
@@ -26,19 +26,19 @@ pub(crate) trait CheckpointSource {
 
     /// Appends at most [`CHUNK_ROWS`] states that changed since the last checkpoint to `rows`,
     /// going on from `cursor`, and counts them as handed out; false at the end.
-    fn unsaved(&self, cursor: &mut Self::Cursor, rows: &mut Vec<StateRow>) -> bool;
+    fn next_unsaved(&self, cursor: &mut Self::Cursor, rows: &mut Vec<StateRow>) -> bool;
 
     /// How far all slots are, when the commits up to `committed` are appended: no farther than what
     /// is written. Opaque bytes.
     fn positions(&self, committed: u64) -> Vec<u8>;
 
     /// Tells that these rows are written: from here on their states may be evicted.
-    fn saved(&self, rows: &[StateRow]);
+    fn mark_saved(&self, rows: &[StateRow]);
 }
 
 /// What a checkpoint did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Checkpoint {
+pub(crate) struct CheckpointStats {
     /// State rows written.
     pub(crate) rows: u64,
     /// The journal was dropped up to this commit.
@@ -55,18 +55,18 @@ impl RowWriter<'_> {
         &self,
         source: &impl CheckpointSource,
         committed_before: u64,
-    ) -> Result<Checkpoint, StorageFailed> {
-        self.fence.check()?;
+    ) -> Result<CheckpointStats, StorageFailed> {
+        self.fail_stop.check()?;
         // Taken before the rows, so that they hold at least as much.
         let positions = source.positions(committed_before);
         let rows = self.save_all(source)?;
         self.write(|store| {
             if committed_before > store.journal_floor()? {
-                store.put_meta(POSITIONS, &positions)?;
+                store.put_meta(POSITIONS_KEY, &positions)?;
             }
             store.drop_journal(committed_before)
         })?;
-        Ok(Checkpoint {
+        Ok(CheckpointStats {
             rows,
             through: committed_before,
         })
@@ -80,7 +80,7 @@ impl RowWriter<'_> {
         let (mut cursor, mut more, mut saved) = (Default::default(), true, 0u64);
         while more {
             let rows = self.save(source, |rows| {
-                more = source.unsaved(&mut cursor, rows);
+                more = source.next_unsaved(&mut cursor, rows);
             })?;
             saved = saved.saturating_add(rows);
         }
@@ -103,7 +103,7 @@ impl RowWriter<'_> {
             return Ok(0);
         }
         self.write(|store| store.put_states(&rows))?;
-        source.saved(&rows);
+        source.mark_saved(&rows);
         Ok(rows.len() as u64)
     }
 }

@@ -6,7 +6,7 @@
 //! goes along. Tasks that come while a commit runs wait, and one of them commits next
 //! (see [`super::tickets`]). Syncs have a thread of their own ([`super::syncer`]).
 //!
-//! Records of other nodes' commits ([`Followed`]) queue up and are appended at the beginning of the
+//! Records of other nodes' commits ([`ReplicatedRecord`]) queue up and are appended at the beginning of the
 //! next turn, whoever has it, before its own commit: so neither waits for more than one turn, and
 //! one sync serves both.
 //!
@@ -21,20 +21,20 @@ use std::time::Duration;
 use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
 use parking_lot::Mutex;
 
-use super::disk_watch::{DiskWatch, Work};
-use super::fence::{Fence, HalfWay, StorageFailed};
-use super::followed::{self, Followed, Queue};
+use super::disk_watch::{DiskMonitor, DiskOp};
+use super::fence::{FailStop, StorageFailed, TripOnUnwind};
+use super::followed::{self, ReplicatedQueue, ReplicatedRecord};
 use super::record;
-use super::store::{Operation, Store, StoreError};
+use super::store::{Store, StoreError, StoreOp};
 use super::syncer::Syncer;
-use super::tickets::{Places, Step, Tickets, Turn};
-use super::timings::{Clock, Timed, Timings};
+use super::tickets::{GroupCommit, Leader, Places, Step};
+use super::timings::{ClockFn, CommitTimings, Timed};
 use crate::limiter::policy::Durability;
 use crate::limiter::table::TakenCommit;
-use crate::types::Goal;
+use crate::types::DurabilityLevel;
 
 /// A commit record's buffer above this size is given back after use.
-const RECORD_BYTES_KEPT: usize = 1 << 20;
+const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
 /// The table: what has changed since the last commit.
 pub(crate) trait CommitSource: Send + Sync + 'static {
@@ -44,7 +44,7 @@ pub(crate) trait CommitSource: Send + Sync + 'static {
 
     /// A number for a record that is not the source's own. Tickets may carry it too, so whoever takes
     /// one calls [`CommitSource::take_commit`] before anything of either is published.
-    fn take_number(&self) -> u64;
+    fn reserve_seq(&self) -> u64;
 }
 
 /// Commits what the source holds, syncs it, and tells who waits.
@@ -52,7 +52,7 @@ pub(crate) struct Committer<C, S: ?Sized> {
     source: C,
     /// Taken out for use by the owner of the turn, never locked for long.
     record: Mutex<Vec<u8>>,
-    followed: Queue,
+    followed: ReplicatedQueue,
     appended: AtomicU64,
     appended_bytes: AtomicU64,
     shared: Arc<Shared<S>>,
@@ -63,12 +63,12 @@ pub(crate) struct Committer<C, S: ?Sized> {
 /// What the commits and the sync thread share.
 pub(super) struct Shared<S: ?Sized> {
     pub(super) store: Arc<S>,
-    pub(super) fence: Arc<Fence>,
-    pub(super) tickets: Arc<Tickets<Mutex<Places>>>,
+    pub(super) fence: Arc<FailStop>,
+    pub(super) tickets: Arc<GroupCommit<Mutex<Places>>>,
     /// Number of the last commit record that was written, empty commits left out.
     pub(super) written: AtomicU64,
-    pub(super) timings: Timings,
-    pub(super) disk: DiskWatch,
+    pub(super) timings: CommitTimings,
+    pub(super) disk: DiskMonitor,
 }
 
 impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
@@ -81,10 +81,10 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
     pub(crate) fn start(
         source: C,
         store: Arc<S>,
-        fence: Arc<Fence>,
+        fence: Arc<FailStop>,
         recovered: u64,
         sync_interval: Duration,
-        clock: Clock,
+        clock: ClockFn,
     ) -> Result<Self, StoreError> {
         store.put_watermark(recovered, false)?;
         let (ask, asked): (Sender<()>, Receiver<()>) = bounded(1);
@@ -92,21 +92,21 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
             // A full channel holds a request already; a closed one's thread has closed the fence.
             Ok(()) | Err(TrySendError::Full(()) | TrySendError::Disconnected(())) => {}
         };
-        let tickets = Arc::new(Tickets::new(recovered, Box::new(ask_sync)));
+        let tickets = Arc::new(GroupCommit::new(recovered, Box::new(ask_sync)));
         let shared = Arc::new(Shared {
             store,
             fence,
             tickets: Arc::clone(&tickets),
             written: AtomicU64::new(recovered),
-            timings: Timings::new(clock),
-            disk: DiskWatch::default(),
+            timings: CommitTimings::new(clock),
+            disk: DiskMonitor::default(),
         });
         let store = Arc::downgrade(&shared.store);
-        shared.fence.on_close(move |cause| {
+        shared.fence.on_trip(move |cause| {
             // Before anybody is told, who may then start the node again.
             if cause.may_lose_writes()
                 && let Some(store) = store.upgrade()
-                && let Err(error) = store.distrust()
+                && let Err(error) = store.mark_unsynced_lost()
             {
                 tracing::error!(
                     %error,
@@ -120,7 +120,7 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
         Ok(Self {
             source,
             record: Mutex::default(),
-            followed: Queue::default(),
+            followed: ReplicatedQueue::default(),
             appended: AtomicU64::new(0),
             appended_bytes: AtomicU64::new(0),
             shared,
@@ -133,7 +133,7 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
     ///
     /// # Errors
     /// [`StorageFailed`]; the change may or may not have been kept.
-    pub(crate) async fn kept(
+    pub(crate) async fn wait_durable(
         &self,
         ticket: u64,
         durability: Durability,
@@ -144,7 +144,7 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
         self.shared.fence.check()?;
         let tickets = &self.shared.tickets;
         let turn = |turn| self.commit(turn);
-        tickets.kept(ticket, durability.goal(), turn).await
+        tickets.kept(ticket, durability.level(), turn).await
     }
 
     /// Appends all that has changed or waits until now; the number of the last commit then.
@@ -195,30 +195,30 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
     }
 
     /// How long commits took since the start.
-    pub(crate) fn timings(&self) -> &Timings {
+    pub(crate) fn timings(&self) -> &CommitTimings {
         &self.shared.timings
     }
 
     /// A client waits for a sync, and enough other nodes to take over have synced all commits up to
     /// `synced_elsewhere`. Called by one thread, again and again.
-    pub(crate) fn note_waiting_for_sync(&self, synced_elsewhere: u64) {
+    pub(crate) fn record_sync_wait(&self, synced_elsewhere: u64) {
         let shared = &*self.shared;
         let now = shared.timings.now();
         shared
             .disk
-            .note_waiting(self.committed(), now, synced_elsewhere);
+            .record_sync_wait(self.committed(), now, synced_elsewhere);
     }
 
     /// Whether the disk hangs, so that what clients wait for is not kept, and does not fail either, although
     /// other nodes could keep it.
-    pub(crate) fn disk_stops_grants(&self) -> bool {
+    pub(crate) fn disk_blocks_grants(&self) -> bool {
         let shared = &*self.shared;
-        !shared.fence.is_closed() && shared.disk.stops_grants(shared.timings.now())
+        !shared.fence.is_tripped() && shared.disk.blocks_grants(shared.timings.now())
     }
 
     /// Whether the disk hangs or takes seconds for a sync, or did within the last 10 s.
-    pub(crate) fn disk_is_unwell(&self) -> bool {
-        self.shared.disk.is_unwell(self.shared.timings.now())
+    pub(crate) fn disk_is_slow(&self) -> bool {
+        self.shared.disk.is_unhealthy(self.shared.timings.now())
     }
 
     /// Number of the last commit that was appended.
@@ -236,16 +236,21 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
         &self.source
     }
 
-    async fn turn(&self) -> Result<Turn<'_, Mutex<Places>>, StorageFailed> {
+    async fn turn(&self) -> Result<Leader<'_, Mutex<Places>>, StorageFailed> {
         self.shared.fence.check()?;
-        match self.shared.tickets.wait(u64::MAX, Goal::Appended).await? {
-            Step::Turn(turn) => Ok(turn),
+        match self
+            .shared
+            .tickets
+            .wait(u64::MAX, DurabilityLevel::Appended)
+            .await?
+        {
+            Step::Leader(turn) => Ok(turn),
             // No commit reaches this ticket.
             Step::Kept => Err(StorageFailed),
         }
     }
 
-    fn commit(&self, turn: Turn<'_, Mutex<Places>>) -> Result<(), StorageFailed> {
+    fn commit(&self, turn: Leader<'_, Mutex<Places>>) -> Result<(), StorageFailed> {
         let number = self.append()?;
         turn.end(number);
         Ok(())
@@ -257,9 +262,9 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
     ///
     /// # Errors
     /// [`StorageFailed`]; it may or may not have been appended.
-    pub(crate) fn append_followed(
+    pub(crate) fn append_replicated(
         &self,
-        followed: Box<dyn Followed>,
+        followed: Box<dyn ReplicatedRecord>,
     ) -> impl Future<Output = Result<u64, StorageFailed>> {
         let queued = self.followed.push(followed);
         async move {
@@ -272,7 +277,7 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
                 let tickets = &self.shared.tickets;
                 let next = tickets.committed().saturating_add(1);
                 let turn = |turn| self.commit(turn);
-                tickets.kept(next, Goal::Appended, turn).await?;
+                tickets.kept(next, DurabilityLevel::Appended, turn).await?;
             }
         }
     }
@@ -282,11 +287,11 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
     fn append(&self) -> Result<u64, StorageFailed> {
         self.shared.fence.check()?;
         let mut record = std::mem::take(&mut *self.record.lock());
-        let half_way = HalfWay::new(&self.shared.fence, Operation::Append);
+        let half_way = TripOnUnwind::new(&self.shared.fence, StoreOp::Append);
         let appended = self.append_all(&mut record);
-        half_way.done();
-        let number = appended.map_err(|error| self.shared.fence.close(error))?;
-        record.shrink_to(RECORD_BYTES_KEPT);
+        half_way.disarm();
+        let number = appended.map_err(|error| self.shared.fence.trip(error))?;
+        record.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         *self.record.lock() = record;
         Ok(number)
     }
@@ -299,8 +304,8 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
         while let Some(((first, _), more)) = waiting.split_first() {
             let run = followed::run(waiting);
             record::begin(record);
-            let number = self.source.take_number();
-            first.pack(
+            let number = self.source.reserve_seq();
+            first.encode(
                 number,
                 more.get(..run.saturating_sub(1)).unwrap_or_default(),
                 record,
@@ -308,7 +313,7 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
             self.append_one(number, record)?;
             let (appended, later) = waiting.split_at(run.min(waiting.len()));
             for (followed, queued) in appended {
-                followed.appended();
+                followed.on_appended();
                 queued.set(number);
             }
             waiting = later;
@@ -316,12 +321,12 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
         record::begin(record);
         let taken = self.source.take_commit(record);
         if !taken.empty {
-            self.append_one(taken.number, record)?;
+            self.append_one(taken.seq, record)?;
         }
         if self.commits() != before {
             timings.done(Timed::Commit, begun);
         }
-        Ok(taken.number)
+        Ok(taken.seq)
     }
 
     fn append_one(&self, number: u64, record: &mut [u8]) -> Result<(), StoreError> {
@@ -329,10 +334,10 @@ impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
         let previous = shared.written.load(Ordering::Relaxed);
         record::seal(record, number, previous);
         let begun = shared.timings.now();
-        shared.disk.begin(Work::Write, begun);
+        shared.disk.begin(DiskOp::Write, begun);
         shared.store.append_commit(number, record)?;
         let done = shared.timings.done(Timed::Write, begun);
-        shared.disk.end(Work::Write, done);
+        shared.disk.end(DiskOp::Write, done);
         shared.written.store(number, Ordering::Release);
         self.appended.fetch_add(1, Ordering::Relaxed);
         let bytes = u64::try_from(record.len()).unwrap_or(u64::MAX);

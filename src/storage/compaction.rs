@@ -19,7 +19,7 @@ pub(super) fn drop_expired(
 ) -> impl Fn(u32, &[u8], &[u8]) -> CompactionDecision + Send + Sync + 'static {
     move |_level, id, row| {
         let id = id.try_into().map(StateId::from_bytes);
-        let reached = id.ok().and_then(|id| clocks.reached(id.slot()));
+        let reached = id.ok().and_then(|id| clocks.lower_bound(id.slot()));
         if reached.is_some_and(|now| has_expired(row, now)) {
             CompactionDecision::Remove
         } else {

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
 use rocksdb::{DB, ErrorKind, WriteBufferManager};
 
-use super::layout::Layout;
+use super::layout::DataDir;
 use super::log_frames;
 use super::log_records::take_out_damaged;
 use super::open::{OpenError, of_io, of_rocks};
 use super::settings::{self, JOURNAL, LogRecovery, META, STATE, WRITE_BUFFER_BYTES};
-use super::watermark::Watermark;
+use super::watermark::WatermarkFile;
 use crate::limiter::SlotClocks;
 
 /// More than all buffers take.
@@ -29,10 +29,10 @@ const LOGS_MAX: usize = 16;
 /// # Errors
 /// [`OpenError`] of the files and of RocksDB.
 pub(super) fn open_database(
-    layout: &Layout,
+    layout: &DataDir,
     clocks: &Arc<SlotClocks>,
     create: bool,
-    watermark: &mut Watermark,
+    watermark: &mut WatermarkFile,
 ) -> Result<(DB, bool), OpenError> {
     let of_io = |error| of_io(&layout.root, error);
     let of_rocks = |error| of_rocks(&layout.root, error);
@@ -63,7 +63,7 @@ pub(super) fn open_database(
         Err(error) if error.kind() == ErrorKind::Corruption => error,
         Err(error) => return Err(of_rocks(error)),
     };
-    watermark.forget().map_err(of_io)?;
+    watermark.clear().map_err(of_io)?;
     take_out_damaged(&layout.db).map_err(of_io)?;
     match open(LogRecovery::AroundDamage).map_err(of_rocks) {
         Ok(db) => {
@@ -76,7 +76,7 @@ pub(super) fn open_database(
 }
 
 /// Puts right the damage to logs that RocksDB does not tell.
-fn mend_logs(layout: &Layout) -> io::Result<()> {
+fn mend_logs(layout: &DataDir) -> io::Result<()> {
     for (path, patches) in log_frames::damaged_files(&layout.db)? {
         tracing::error!(file = %path.display(), frames = patches.len(), "a log file is damaged");
         log_frames::patch(&path, &patches)?;
@@ -87,13 +87,13 @@ fn mend_logs(layout: &Layout) -> io::Result<()> {
 /// Syncs the logs of the last process: what follows goes to another, and a power loss must not take
 /// what was written before and leave that. A failure is told once: the same sync may succeed at the next
 /// start, which must take what was not synced for lost all the same.
-fn sync_logs(logs: &[PathBuf], watermark: &mut Watermark) -> io::Result<()> {
+fn sync_logs(logs: &[PathBuf], watermark: &mut WatermarkFile) -> io::Result<()> {
     for log in logs {
         // One after the other: there may be more than a process may have open.
         let Err(failed) = File::open(log)?.sync_all() else {
             continue;
         };
-        if let Err(error) = watermark.distrust() {
+        if let Err(error) = watermark.mark_unsynced_lost() {
             tracing::error!(
                 %error,
                 "grants of the last second may be missing, and the next start will not know: restart \
@@ -105,7 +105,7 @@ fn sync_logs(logs: &[PathBuf], watermark: &mut Watermark) -> io::Result<()> {
     Ok(())
 }
 
-fn logs(layout: &Layout) -> io::Result<Vec<PathBuf>> {
+fn logs(layout: &DataDir) -> io::Result<Vec<PathBuf>> {
     let mut logs = Vec::new();
     for entry in std::fs::read_dir(&layout.db)? {
         let path = entry?.path();

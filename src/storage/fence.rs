@@ -10,30 +10,30 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
-use super::store::{Operation, StoreError};
+use super::store::{StoreError, StoreOp};
 
 /// The storage failed: what was to be kept may not be, and the node has stopped granting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node's storage failed and it has stopped granting; see its log")]
 pub(crate) struct StorageFailed;
 
-type Watcher = Box<dyn FnOnce(&StoreError) + Send>;
+type TripCallback = Box<dyn FnOnce(&StoreError) + Send>;
 
 /// Open until the first failure, then closed for good.
 #[derive(Default)]
-pub(crate) struct Fence {
+pub(crate) struct FailStop {
     cause: OnceLock<StoreError>,
-    watchers: Mutex<Vec<Watcher>>,
+    callbacks: Mutex<Vec<TripCallback>>,
 }
 
-impl Fence {
+impl FailStop {
     /// An open fence.
     pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// Whether something has failed.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub(crate) fn is_tripped(&self) -> bool {
         self.cause.get().is_some()
     }
 
@@ -47,7 +47,7 @@ impl Fence {
     /// # Errors
     /// [`StorageFailed`], if it is.
     pub(crate) fn check(&self) -> Result<(), StorageFailed> {
-        if self.is_closed() {
+        if self.is_tripped() {
             return Err(StorageFailed);
         }
         Ok(())
@@ -55,9 +55,9 @@ impl Fence {
 
     /// Closes the fence because of `error`, unless it is closed already; tells the watchers and
     /// logs the first cause. Returns what the caller answers.
-    pub(crate) fn close(&self, error: StoreError) -> StorageFailed {
+    pub(crate) fn trip(&self, error: StoreError) -> StorageFailed {
         let watchers = {
-            let mut watchers = self.watchers.lock();
+            let mut watchers = self.callbacks.lock();
             if self.cause.set(error).is_err() {
                 return StorageFailed;
             }
@@ -76,18 +76,18 @@ impl Fence {
         StorageFailed
     }
 
-    /// What is answered when a write fails with `error`: [`Fence::close`], unless the store was closed
+    /// What is answered when a write fails with `error`: [`FailStop::close`], unless the store was closed
     /// before. Then nothing has failed, and what counts in memory only goes on.
     pub(crate) fn write_failed(&self, error: StoreError) -> StorageFailed {
         if matches!(error, StoreError::Closed) {
             return StorageFailed;
         }
-        self.close(error)
+        self.trip(error)
     }
 
     /// Calls `watcher` once with the cause when the fence closes, or at once if it is closed.
-    pub(crate) fn on_close(&self, watcher: impl FnOnce(&StoreError) + Send + 'static) {
-        let mut watchers = self.watchers.lock();
+    pub(crate) fn on_trip(&self, watcher: impl FnOnce(&StoreError) + Send + 'static) {
+        let mut watchers = self.callbacks.lock();
         if let Some(cause) = self.cause() {
             drop(watchers);
             watcher(cause);
@@ -99,31 +99,31 @@ impl Fence {
 
 /// Watches over an operation: closes the fence if it unwinds in the middle.
 #[derive(Debug)]
-pub(super) struct HalfWay<'a> {
-    fence: &'a Fence,
-    operation: Operation,
+pub(super) struct TripOnUnwind<'a> {
+    fence: &'a FailStop,
+    operation: StoreOp,
 }
 
-impl<'a> HalfWay<'a> {
-    /// From here on the operation must come to [`HalfWay::done`].
-    pub(super) fn new(fence: &'a Fence, operation: Operation) -> Self {
+impl<'a> TripOnUnwind<'a> {
+    /// From here on the operation must come to [`TripOnUnwind::done`].
+    pub(super) fn new(fence: &'a FailStop, operation: StoreOp) -> Self {
         Self { fence, operation }
     }
 
     /// The operation has ended, well or not.
-    pub(super) fn done(self) {
+    pub(super) fn disarm(self) {
         let _ended = std::mem::ManuallyDrop::new(self);
     }
 }
 
-impl Drop for HalfWay<'_> {
+impl Drop for TripOnUnwind<'_> {
     fn drop(&mut self) {
         let operation = self.operation;
-        self.fence.close(StoreError::Abandoned { operation });
+        self.fence.trip(StoreError::Abandoned { operation });
     }
 }
 
-impl fmt::Debug for Fence {
+impl fmt::Debug for FailStop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Fence")
             .field("cause", &self.cause)
@@ -138,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    fn failed(operation: Operation) -> StoreError {
+    fn failed(operation: StoreOp) -> StoreError {
         StoreError::Failed {
             operation,
             source: "injected".into(),
@@ -147,19 +147,19 @@ mod tests {
 
     #[test]
     fn the_first_cause_stays_and_every_watcher_is_told_once() {
-        let fence = Fence::new();
+        let fence = FailStop::new();
         let told = Arc::new(AtomicUsize::new(0));
         let watch = || {
             let told = Arc::clone(&told);
-            fence.on_close(move |_| {
+            fence.on_trip(move |_| {
                 told.fetch_add(1, Ordering::Relaxed);
             });
         };
         watch();
         watch();
         assert_eq!(fence.check(), Ok(()));
-        assert_eq!(fence.close(failed(Operation::Append)), StorageFailed);
-        assert_eq!(fence.close(failed(Operation::Sync)), StorageFailed);
+        assert_eq!(fence.trip(failed(StoreOp::Append)), StorageFailed);
+        assert_eq!(fence.trip(failed(StoreOp::Sync)), StorageFailed);
         assert_eq!(told.load(Ordering::Relaxed), 2);
         watch();
         assert_eq!(told.load(Ordering::Relaxed), 3);
@@ -167,7 +167,7 @@ mod tests {
         assert!(matches!(
             fence.cause(),
             Some(StoreError::Failed {
-                operation: Operation::Append,
+                operation: StoreOp::Append,
                 ..
             })
         ));

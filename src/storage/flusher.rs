@@ -22,10 +22,10 @@ const DELAY: Duration = Duration::from_millis(500);
 
 /// The thread, from the first request on; dropped, it ends.
 #[derive(Default)]
-pub(super) struct Flusher {
+pub(super) struct MetaFlusher {
     running: Mutex<Option<Running>>,
     /// Whether a flush was asked for since the last one began.
-    asked: Arc<AtomicBool>,
+    requested: Arc<AtomicBool>,
 }
 
 struct Running {
@@ -34,25 +34,25 @@ struct Running {
     thread: JoinHandle<()>,
 }
 
-impl Flusher {
+impl MetaFlusher {
     /// Has `flush` called soon. The first one that is given is the one that is used.
-    pub(super) fn soon(&self, flush: impl Fn() + Clone + Send + 'static) {
-        self.asked.store(true, Ordering::Release);
+    pub(super) fn schedule(&self, flush: impl Fn() + Clone + Send + 'static) {
+        self.requested.store(true, Ordering::Release);
         let mut running = self.running.lock();
         if running.is_none() {
-            *running = start(Arc::clone(&self.asked), flush.clone());
+            *running = start(Arc::clone(&self.requested), flush.clone());
         }
         match &*running {
             // If a request waits already, this one is carried out with it.
             Some(running) => drop(running.wake.try_send(())),
-            None => flush_if(&self.asked, flush),
+            None => flush_if(&self.requested, flush),
         }
     }
 
     /// Waits until the thread has ended; whether the caller has to flush what is left.
     pub(super) fn stop(&self) -> bool {
         self.end();
-        self.asked.load(Ordering::Acquire)
+        self.requested.load(Ordering::Acquire)
     }
 
     fn end(&self) {
@@ -64,13 +64,13 @@ impl Flusher {
     }
 }
 
-impl Drop for Flusher {
+impl Drop for MetaFlusher {
     fn drop(&mut self) {
         self.end();
     }
 }
 
-impl fmt::Debug for Flusher {
+impl fmt::Debug for MetaFlusher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Flusher").finish_non_exhaustive()
     }
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn every_request_is_carried_out_by_a_later_flush_and_many_by_one() {
-        let flusher = Flusher::default();
+        let flusher = MetaFlusher::default();
         let (written, flushed) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
         let (done, flushes) = bounded(1000);
         let flush = {
@@ -123,7 +123,7 @@ mod tests {
         };
         for n in 1..=100 {
             written.store(n, Ordering::SeqCst);
-            flusher.soon(flush.clone());
+            flusher.schedule(flush.clone());
         }
         drop(flush);
         let mut count = 0;

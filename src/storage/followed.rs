@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use crate::types::NodeId;
 
 /// Bytes of groups above which no more are put into one record.
-const RUN_BYTES_MAX: usize = 1 << 20;
+const MAX_MERGED_BYTES: usize = 1 << 20;
 
 /// A record that is not the commit source's own.
-pub(crate) trait Followed: Send {
+pub(crate) trait ReplicatedRecord: Send {
     /// Whose commits these are. Records of one owner that wait one behind the other are appended as one.
     fn owner(&self) -> NodeId;
 
@@ -28,49 +28,49 @@ pub(crate) trait Followed: Send {
     fn groups(&self) -> &[u8];
 
     /// *Appends* the record with this number, of the groups of this one and of those behind it.
-    fn pack(&self, number: u64, behind: &[Waiting], record: &mut Vec<u8>);
+    fn encode(&self, number: u64, behind: &[QueuedRecord], record: &mut Vec<u8>);
 
     /// It is appended. Called before anybody is told so.
-    fn appended(&self);
+    fn on_appended(&self);
 }
 
 /// Records in the order in which they are to be appended.
 #[derive(Default)]
-pub(super) struct Queue(Mutex<Vec<Waiting>>);
+pub(super) struct ReplicatedQueue(Mutex<Vec<QueuedRecord>>);
 
 /// A record that waits to be appended.
-pub(crate) type Waiting = (Box<dyn Followed>, Queued);
+pub(crate) type QueuedRecord = (Box<dyn ReplicatedRecord>, AssignedSeq);
 
 /// The number that a record in the queue gets.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Queued(Arc<AtomicU64>);
+pub(crate) struct AssignedSeq(Arc<AtomicU64>);
 
-impl Queue {
-    pub(super) fn push(&self, followed: Box<dyn Followed>) -> Queued {
-        let queued = Queued::default();
+impl ReplicatedQueue {
+    pub(super) fn push(&self, followed: Box<dyn ReplicatedRecord>) -> AssignedSeq {
+        let queued = AssignedSeq::default();
         self.0.lock().push((followed, queued.clone()));
         queued
     }
 
     /// Takes all that waits.
-    pub(super) fn take(&self) -> Vec<Waiting> {
+    pub(super) fn take(&self) -> Vec<QueuedRecord> {
         std::mem::take(&mut *self.0.lock())
     }
 }
 
 /// How many of these are appended as one record: the first, and what its owner has behind it.
-pub(super) fn run(waiting: &[Waiting]) -> usize {
+pub(super) fn run(waiting: &[QueuedRecord]) -> usize {
     let owner = waiting.first().map(|(first, _)| first.owner());
     let mut bytes: usize = 0;
     let run = waiting.iter().take_while(|(it, _)| {
         let is_first = bytes == 0;
         bytes = bytes.saturating_add(it.groups().len());
-        Some(it.owner()) == owner && (is_first || bytes <= RUN_BYTES_MAX)
+        Some(it.owner()) == owner && (is_first || bytes <= MAX_MERGED_BYTES)
     });
     run.count().max(1)
 }
 
-impl Queued {
+impl AssignedSeq {
     /// The record's number, once it is appended.
     pub(super) fn number(&self) -> Option<u64> {
         let number = self.0.load(Ordering::Acquire);
@@ -82,7 +82,7 @@ impl Queued {
     }
 }
 
-impl fmt::Debug for Queue {
+impl fmt::Debug for ReplicatedQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Queue").field(&self.0.lock().len()).finish()
     }

@@ -13,42 +13,42 @@ use std::sync::Arc;
 
 use rocksdb::{DB, InfoLogger, LogLevel};
 
-use super::layout::Layout;
+use super::layout::DataDir;
 use super::log_frames;
 use super::log_records::take_out_damaged;
-use super::meta::{self, Identity};
+use super::meta::{self, NodeIdentity};
 use super::open::OpenError;
-use super::recovery::{Recovery, RecoverySink, recover};
+use super::recovery::{RecoveryReport, RecoverySink, recover};
 use super::rocks::{Parts, RocksStore};
 use super::rocks_error::is_no_damage;
 use super::settings::{self, LogRecovery};
-use super::store::{Cause, Found, Scan, Store};
-use super::watermark::{Mark, Watermark};
+use super::store::{BoxError, OpenState, ScanOutcome, Store};
+use super::watermark::{Watermark, WatermarkFile};
 use crate::types::NodeId;
 
 /// Most attempts to open a database whose files come and go meanwhile: a checkpoint deletes a few at once.
-const OPENINGS_MAX: usize = 5;
+const MAX_OPEN_ATTEMPTS: usize = 5;
 
 /// What a data directory holds.
 #[derive(Debug)]
-pub(crate) struct Report {
+pub(crate) struct DirectoryReport {
     /// Files in the directory and the database.
     pub(crate) files: u64,
     /// Their bytes.
     pub(crate) bytes: u64,
     /// The watermark; `None` if it is missing or damaged.
-    pub(crate) mark: Option<Mark>,
+    pub(crate) watermark: Option<Watermark>,
     /// What is in the database, or why it does not open at all.
-    pub(crate) database: Result<Inside, Cause>,
+    pub(crate) database: Result<DatabaseReport, BoxError>,
 }
 
 /// What a database holds.
 #[derive(Debug)]
-pub(crate) struct Inside {
+pub(crate) struct DatabaseReport {
     /// Version of its format, if it can be read.
     pub(crate) format: Option<u32>,
     /// Whose it is, if that can be read.
-    pub(crate) identity: Option<Identity>,
+    pub(crate) identity: Option<NodeIdentity>,
     /// How often a node was started on it, if that can be read.
     pub(crate) boots: Option<u64>,
     /// Names of the meta values that are there but damaged.
@@ -56,20 +56,23 @@ pub(crate) struct Inside {
     /// There may be more meta values that cannot even be listed.
     pub(crate) meta_is_broken: bool,
     /// Why RocksDB opened it only with less demanded of it.
-    pub(crate) damage: Option<Cause>,
+    pub(crate) damage: Option<BoxError>,
     /// What a start would recover, or why it would refuse.
-    pub(crate) recovery: Result<Recovery, Cause>,
+    pub(crate) recovery: Result<RecoveryReport, BoxError>,
 }
 
-impl Report {
+impl DirectoryReport {
     /// Whether everything that was acknowledged can be read.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_intact(&self) -> bool {
         self.database.as_ref().is_ok_and(|inside| {
             inside.damage.is_none()
                 && inside.bad_meta.is_empty()
                 && !inside.meta_is_broken
                 && inside.identity.is_some()
-                && inside.recovery.as_ref().is_ok_and(Recovery::is_whole)
+                && inside
+                    .recovery
+                    .as_ref()
+                    .is_ok_and(RecoveryReport::is_intact)
         })
     }
 }
@@ -78,9 +81,12 @@ impl Report {
 ///
 /// # Errors
 /// [`OpenError::Missing`] or [`OpenError::Io`] if there is no directory that can be listed, or a file in it may
-/// not be read; all else is told in the [`Report`].
-pub(crate) fn verify(dir: &Path, sink: &mut impl RecoverySink) -> Result<Report, OpenError> {
-    let layout = Layout::of(dir);
+/// not be read; all else is told in the [`DirectoryReport`].
+pub(crate) fn verify(
+    dir: &Path,
+    sink: &mut impl RecoverySink,
+) -> Result<DirectoryReport, OpenError> {
+    let layout = DataDir::new(dir);
     let unreadable = |source| OpenError::Io {
         path: dir.to_owned(),
         source,
@@ -91,21 +97,21 @@ pub(crate) fn verify(dir: &Path, sink: &mut impl RecoverySink) -> Result<Report,
         },
         _ => unreadable(error.into()),
     })?;
-    let mark = match Watermark::read(&layout.watermark) {
+    let mark = match WatermarkFile::read(&layout.watermark) {
         Err(error) if is_no_damage(&error) => return Err(unreadable(error.into())),
         read => read.ok().flatten(),
     };
     let opened = open_for_reading(&layout);
     match opened.map(|(db, damage)| look_inside(db, damage, mark, sink)) {
         Err(cause)
-        | Ok(Inside {
+        | Ok(DatabaseReport {
             recovery: Err(cause),
             ..
         }) if is_no_damage(&*cause) => Err(unreadable(cause)),
-        database => Ok(Report {
+        database => Ok(DirectoryReport {
             files,
             bytes,
-            mark,
+            watermark: mark,
             database,
         }),
     }
@@ -113,9 +119,9 @@ pub(crate) fn verify(dir: &Path, sink: &mut impl RecoverySink) -> Result<Report,
 
 /// Opens the database as strictly as it allows; also why not more strictly. A file that a node deletes
 /// meanwhile looks like damage, so it is opened anew then.
-fn open_for_reading(layout: &Layout) -> Result<(DB, Option<rocksdb::Error>), Cause> {
+fn open_for_reading(layout: &DataDir) -> Result<(DB, Option<rocksdb::Error>), BoxError> {
     let mut before = names(&layout.db)?;
-    for _ in 1..OPENINGS_MAX {
+    for _ in 1..MAX_OPEN_ATTEMPTS {
         let opened = open_as_it_is(layout);
         let after = names(&layout.db)?;
         if matches!(opened, Ok((_, None))) || after == before {
@@ -132,7 +138,7 @@ fn names(dir: &Path) -> io::Result<BTreeSet<OsString>> {
     names.collect()
 }
 
-fn open_as_it_is(layout: &Layout) -> Result<(DB, Option<rocksdb::Error>), Cause> {
+fn open_as_it_is(layout: &DataDir) -> Result<(DB, Option<rocksdb::Error>), BoxError> {
     let damaged = log_frames::damaged_files(&layout.db)?;
     if let Some((path, _)) = damaged.iter().find(|(path, _)| !log_frames::is_log(path)) {
         return Err(format!("{} is damaged", path.display()).into());
@@ -171,13 +177,13 @@ fn open_as_it_is(layout: &Layout) -> Result<(DB, Option<rocksdb::Error>), Cause>
 
 /// Opens the database with all its tables at once, since a node that uses the directory may remove them
 /// meanwhile; or, if one of them cannot be opened, each when its turn comes, so that the others can be read.
-fn open_with(layout: &Layout, logs: &Path, recovery: LogRecovery) -> Result<DB, rocksdb::Error> {
+fn open_with(layout: &DataDir, logs: &Path, recovery: LogRecovery) -> Result<DB, rocksdb::Error> {
     let open = |all_tables| open_tables((layout, logs), recovery, all_tables);
     open(true).or_else(|_| open(false))
 }
 
 fn open_tables(
-    (layout, logs): (&Layout, &Path),
+    (layout, logs): (&DataDir, &Path),
     recovery: LogRecovery,
     all: bool,
 ) -> Result<DB, rocksdb::Error> {
@@ -199,12 +205,12 @@ fn open_tables(
 fn look_inside(
     db: DB,
     damage: Option<rocksdb::Error>,
-    mark: Option<Mark>,
+    mark: Option<Watermark>,
     sink: &mut impl RecoverySink,
-) -> Inside {
-    let found = Found {
+) -> DatabaseReport {
+    let found = OpenState {
         created: false,
-        mark,
+        watermark: mark,
         boot: mark.map(|mark| mark.boot).unwrap_or_default(),
         salvaged: damage.is_some(),
     };
@@ -213,12 +219,12 @@ fn look_inside(
         watermark: None,
         lock: None,
         found,
-        identity: Identity {
+        identity: NodeIdentity {
             node: NodeId(0),
             cluster: 0,
             key_secret: [0; 16],
             slot_count: 0,
-            founder: false,
+            bootstrapped: false,
         },
         slot_clocks: Arc::default(),
     });
@@ -229,16 +235,16 @@ fn look_inside(
             bad_meta.push(name.to_owned());
         }
     });
-    Inside {
+    DatabaseReport {
         format: value(meta::FORMAT).and_then(|v| Some(u32::from_le_bytes(v.try_into().ok()?))),
-        identity: value(meta::IDENTITY).and_then(|v| Identity::decode(&v)),
+        identity: value(meta::IDENTITY).and_then(|v| NodeIdentity::decode(&v)),
         boots: value(meta::BOOTS).and_then(|v| Some(u64::from_le_bytes(v.try_into().ok()?))),
         bad_meta,
-        meta_is_broken: !matches!(scan, Ok(Scan::Whole)),
-        damage: damage.map(Cause::from),
+        meta_is_broken: !matches!(scan, Ok(ScanOutcome::Complete)),
+        damage: damage.map(BoxError::from),
         recovery: scan
             .and_then(|_| recover(&store, sink))
-            .map_err(Cause::from),
+            .map_err(BoxError::from),
     }
 }
 

@@ -16,7 +16,7 @@ const NEGLIGIBLE: [&str; 4] = ["lock", "watermark", "certs", "lost+found"];
 
 /// The paths in a data directory.
 #[derive(Debug, Clone)]
-pub(super) struct Layout {
+pub(super) struct DataDir {
     pub(super) root: PathBuf,
     pub(super) lock: PathBuf,
     pub(super) watermark: PathBuf,
@@ -25,7 +25,7 @@ pub(super) struct Layout {
 
 /// What is at the path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Content {
+pub(super) enum DirContent {
     /// Nothing at all.
     Missing,
     /// A file, or something else that is no directory.
@@ -38,13 +38,13 @@ pub(super) enum Content {
     Incomplete(&'static str),
     /// A database that has no file of rows: its creation was interrupted before it was written whose it
     /// is, which goes into one at once.
-    Unborn,
+    Uninitialized,
     /// A database, as far as names can tell.
     Database,
 }
 
-impl Layout {
-    pub(super) fn of(root: &Path) -> Self {
+impl DataDir {
+    pub(super) fn new(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
             lock: root.join("lock"),
@@ -57,40 +57,42 @@ impl Layout {
     ///
     /// # Errors
     /// The system's.
-    pub(super) fn content(&self) -> io::Result<Content> {
+    pub(super) fn content(&self) -> io::Result<DirContent> {
         match std::fs::metadata(&self.root) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Content::Missing),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(DirContent::Missing);
+            }
             Err(error) => return Err(error),
-            Ok(found) if !found.is_dir() => return Ok(Content::NotADirectory),
+            Ok(found) if !found.is_dir() => return Ok(DirContent::NotADirectory),
             Ok(_) => {}
         }
         let mut names = names_in(&self.root)?;
         if !names.iter().any(|name| name == "db") {
             names.retain(|name| !NEGLIGIBLE.contains(&name.as_str()));
-            return Ok(names.pop().map_or(Content::Empty, Content::Foreign));
+            return Ok(names.pop().map_or(DirContent::Empty, DirContent::Foreign));
         }
         let names = names_in(&self.db)?;
         Ok(if names.iter().any(|name| name == "CURRENT") {
             if names.iter().any(|name| has_extension(name, "sst")) {
-                Content::Database
+                DirContent::Database
             } else {
-                Content::Unborn
+                DirContent::Uninitialized
             }
         } else if names.iter().any(|name| is_database_file(name)) {
-            Content::Incomplete("db/CURRENT")
+            DirContent::Incomplete("db/CURRENT")
         } else {
             // The creation was interrupted before RocksDB had written anything that counts.
-            Content::Empty
+            DirContent::Empty
         })
     }
 }
 
 /// Whether no node has begun to keep anything at `path`, as far as names can tell.
 pub(crate) fn is_new(path: &Path) -> bool {
-    let content = Layout::of(path).content();
+    let content = DataDir::new(path).content();
     matches!(
         content,
-        Ok(Content::Missing | Content::Empty | Content::Unborn)
+        Ok(DirContent::Missing | DirContent::Empty | DirContent::Uninitialized)
     )
 }
 
@@ -118,26 +120,26 @@ mod tests {
 
     #[test]
     fn a_directory_is_judged_by_the_names_in_it() {
-        let cases: [(&[&str], Content); 11] = [
-            (&[], Content::Empty),
-            (&["lost+found/x", "lock", "watermark"], Content::Empty),
-            (&["certs/ca.key"], Content::Empty),
-            (&["notes.txt"], Content::Foreign("notes.txt".into())),
+        let cases: [(&[&str], DirContent); 11] = [
+            (&[], DirContent::Empty),
+            (&["lost+found/x", "lock", "watermark"], DirContent::Empty),
+            (&["certs/ca.key"], DirContent::Empty),
+            (&["notes.txt"], DirContent::Foreign("notes.txt".into())),
             (
                 &["PG_VERSION", "lock"],
-                Content::Foreign("PG_VERSION".into()),
+                DirContent::Foreign("PG_VERSION".into()),
             ),
-            (&["db/LOG"], Content::Empty),
-            (&["db/MANIFEST-000001"], Content::Empty),
+            (&["db/LOG"], DirContent::Empty),
+            (&["db/MANIFEST-000001"], DirContent::Empty),
             (
                 &["db/000012.sst", "db/MANIFEST-000005"],
-                Content::Incomplete("db/CURRENT"),
+                DirContent::Incomplete("db/CURRENT"),
             ),
-            (&["db/000012.log"], Content::Incomplete("db/CURRENT")),
-            (&["db/CURRENT", "db/000004.log"], Content::Unborn),
+            (&["db/000012.log"], DirContent::Incomplete("db/CURRENT")),
+            (&["db/CURRENT", "db/000004.log"], DirContent::Uninitialized),
             (
                 &["db/CURRENT", "db/000009.sst", "anything"],
-                Content::Database,
+                DirContent::Database,
             ),
         ];
         for (files, expected) in cases {
@@ -147,14 +149,20 @@ mod tests {
                 std::fs::create_dir_all(path.parent().unwrap()).unwrap();
                 std::fs::write(path, b"").unwrap();
             }
-            let content = Layout::of(dir.path()).content().unwrap();
+            let content = DataDir::new(dir.path()).content().unwrap();
             assert_eq!(content, expected, "{files:?}");
         }
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         std::fs::write(&file, b"").unwrap();
-        assert_eq!(Layout::of(&file).content().unwrap(), Content::NotADirectory);
+        assert_eq!(
+            DataDir::new(&file).content().unwrap(),
+            DirContent::NotADirectory
+        );
         let missing = dir.path().join("missing");
-        assert_eq!(Layout::of(&missing).content().unwrap(), Content::Missing);
+        assert_eq!(
+            DataDir::new(&missing).content().unwrap(),
+            DirContent::Missing
+        );
     }
 }

@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::layout::Layout;
-use super::rocks::{OpenDb, RocksStore};
+use super::layout::DataDir;
+use super::rocks::{Database, RocksStore};
 use super::store::StoreError;
 
 /// A program that this process starts holds all of its locks for a moment, until it runs: also that of a
@@ -17,19 +17,19 @@ const TRIES: u32 = 30;
 
 /// Keeps other processes out of a directory until it is dropped.
 #[derive(Debug)]
-pub(super) struct Lock {
+pub(super) struct DirLock {
     file: File,
-    layout: Layout,
+    layout: DataDir,
 }
 
-impl Lock {
+impl DirLock {
     /// Takes the directory for this process; `None` if another one uses it.
     ///
     /// # Errors
     /// The system's.
-    pub(super) fn take(layout: &Layout) -> io::Result<Option<Self>> {
+    pub(super) fn acquire(layout: &DataDir) -> io::Result<Option<Self>> {
         // The program may change its working directory later.
-        let layout = Layout::of(&std::path::absolute(&layout.root)?);
+        let layout = DataDir::new(&std::path::absolute(&layout.root)?);
         let mut options = File::options();
         let file = options.write(true).create(true).truncate(false);
         let file = file.open(&layout.lock)?;
@@ -68,11 +68,11 @@ impl Lock {
     }
 }
 
-impl OpenDb {
-    /// As [`Lock::check`]. If it fails, RocksDB works on no file by itself any more: at its path may be those of
+impl Database {
+    /// As [`DirLock::check`]. If it fails, RocksDB works on no file by itself any more: at its path may be those of
     /// another node, and it deletes what it does not know now and again, not only when it closes.
-    pub(super) fn check_place(&self) -> Result<(), StoreError> {
-        let checked = self.lock.as_ref().map_or(Ok(()), Lock::check);
+    pub(super) fn check_dir(&self) -> Result<(), StoreError> {
+        let checked = self.lock.as_ref().map_or(Ok(()), DirLock::check);
         if checked.is_err() {
             self.db.cancel_all_background_work(false);
         }
@@ -83,7 +83,7 @@ impl OpenDb {
 impl RocksStore {
     /// Closes the database, if it is open. RocksDB deletes all files at its path then that it does not know, so it is
     /// left open where they are those of another node.
-    pub(super) fn let_go(&self) {
+    pub(super) fn release(&self) {
         let Some(open) = self.open.write().take() else {
             return;
         };
@@ -96,6 +96,6 @@ impl RocksStore {
 
 impl Drop for RocksStore {
     fn drop(&mut self) {
-        self.let_go();
+        self.release();
     }
 }

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use rocksdb::{DB, Options, WriteBatch, WriteOptions};
 
 use super::meta;
-use super::rocks::{OpenDb, RocksStore, state_id, synced};
+use super::rocks::{Database, RocksStore, state_id, synced};
 use super::rocks_error::{of_io, of_rocks};
 use super::scan::scan;
 use super::settings::{self, JOURNAL, META, STATE};
-use super::store::{Operation, RowsFor, Scan, StateRow, Store as _, StoreError};
+use super::store::{ReplacementRows, ScanOutcome, StateRow, Store as _, StoreError, StoreOp};
 use crate::types::StateId;
 
 /// The family that rows are copied to.
@@ -29,7 +29,7 @@ const WRITE_BYTES: usize = 1 << 20;
 impl RocksStore {
     /// What an interrupted mending has left to do. False if rows are lost: then there is no watermark either, so
     /// that a start takes any counts for lost until it has dealt with that.
-    pub(super) fn finish_mending(&self) -> Result<bool, StoreError> {
+    pub(super) fn finish_repair(&self) -> Result<bool, StoreError> {
         let copied = self.meta(MENDING)?.is_some_and(|value| value == [1]);
         self.with_mut(|open| {
             let whole = !copied || open.states_from_copy()?;
@@ -39,20 +39,20 @@ impl RocksStore {
     }
 
     /// See [`super::store::Store::mend_states`].
-    pub(super) fn rewrite_states(&self, rows: &mut RowsFor<'_>) -> Result<(), StoreError> {
+    pub(super) fn rewrite_states(&self, rows: &mut ReplacementRows<'_>) -> Result<(), StoreError> {
         self.copy_states(rows)?;
-        self.with_mut(|open| open.put_mending(true))?;
-        if self.finish_mending()? {
+        self.with_mut(|open| open.set_repair_flag(true))?;
+        if self.finish_repair()? {
             return Ok(());
         }
         Err(StoreError::Failed {
-            operation: Operation::Mend,
+            operation: StoreOp::Repair,
             source: "the disk cannot read what was just written; the next start denies all keys for a window".into(),
         })
     }
 
     /// Copies all states that can be read, and puts `rows`; the copy does not count yet.
-    pub(super) fn copy_states(&self, rows: &mut RowsFor<'_>) -> Result<(), StoreError> {
+    pub(super) fn copy_states(&self, rows: &mut ReplacementRows<'_>) -> Result<(), StoreError> {
         self.with_mut(|open| {
             open.drop_copy()?;
             open.make(COPY, Options::default())?;
@@ -70,23 +70,23 @@ impl RocksStore {
     }
 }
 
-impl OpenDb {
+impl Database {
     /// Makes the states anew from their copy; see [`RocksStore::finish_mending`].
     fn states_from_copy(&mut self) -> Result<bool, StoreError> {
         self.db.drop_cf(STATE).map_err(failed)?;
         self.make(STATE, settings::states(Arc::clone(&self.slot_clocks)))?;
         let mut whole = true;
         self.copy(COPY, STATE, |scan| {
-            whole = scan == Scan::Whole;
+            whole = scan == ScanOutcome::Complete;
             Vec::new()
         })?;
         if !whole {
             tracing::error!("the copy of the stored states is damaged as well; check the disk");
             let watermark = self.watermark.as_ref().ok_or(StoreError::Closed)?;
-            let forgotten = watermark.lock().forget();
-            forgotten.map_err(|error| of_io(Operation::PutWatermark, error))?;
+            let forgotten = watermark.lock().clear();
+            forgotten.map_err(|error| of_io(StoreOp::PutWatermark, error))?;
         }
-        self.put_mending(false)?;
+        self.set_repair_flag(false)?;
         Ok(whole)
     }
 
@@ -103,12 +103,12 @@ impl OpenDb {
         self.db.drop_cf(COPY).map_err(failed)
     }
 
-    pub(super) fn put_mending(&self, copied: bool) -> Result<(), StoreError> {
+    pub(super) fn set_repair_flag(&self, copied: bool) -> Result<(), StoreError> {
         let value = meta::wrap(MENDING, &[u8::from(copied)]);
         let put = self
             .db
             .put_cf_opt(self.family(META)?, MENDING, value, &synced());
-        put.map_err(|error| of_rocks(Operation::PutMeta, error))
+        put.map_err(|error| of_rocks(StoreOp::PutMeta, error))
     }
 
     /// Copies all that can be read of a family, then puts `rows`; when this returns, it is in files.
@@ -116,7 +116,7 @@ impl OpenDb {
         &self,
         from: &'static str,
         to: &'static str,
-        rows: impl FnOnce(Scan<StateId>) -> Vec<StateRow>,
+        rows: impl FnOnce(ScanOutcome<StateId>) -> Vec<StateRow>,
     ) -> Result<(), StoreError> {
         let (from, to) = (self.family(from)?, self.family(to)?);
         let mut writer = Writer::new(&self.db);
@@ -164,5 +164,5 @@ impl<'a> Writer<'a> {
 }
 
 fn failed(error: rocksdb::Error) -> StoreError {
-    of_rocks(Operation::Mend, error)
+    of_rocks(StoreOp::Repair, error)
 }

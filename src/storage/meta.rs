@@ -26,9 +26,9 @@ pub(super) const BOOTS: &str = "boots";
 pub(super) const JOURNAL_FLOOR: &str = "journal_floor";
 
 /// What names of registers begin with.
-pub(super) const REGISTER: &str = "register/";
+pub(super) const ACCEPTOR_PREFIX: &str = "register/";
 /// What names of the marks of slots begin with.
-pub(super) const SLOT: &str = "slot/";
+pub(super) const MANIFEST_PREFIX: &str = "slot/";
 
 /// The name of a slot's value.
 pub(super) fn slot_name(prefix: &str, slot: Slot) -> String {
@@ -42,7 +42,7 @@ pub(super) fn slot_of(prefix: &str, name: &str) -> Option<Slot> {
 
 /// What is born with a data directory and never changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct NodeIdentity {
     /// The node.
     pub(crate) node: NodeId,
     /// The cluster it belongs to.
@@ -52,19 +52,19 @@ pub(crate) struct Identity {
     /// Number of slots of the cluster.
     pub(crate) slot_count: u16,
     /// Whether the node created the cluster, and so owns all slots of which nothing else is known.
-    pub(crate) founder: bool,
+    pub(crate) bootstrapped: bool,
 }
 
 const IDENTITY_BYTES: usize = 51;
 
-impl Identity {
+impl NodeIdentity {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(IDENTITY_BYTES);
         bytes.extend_from_slice(&self.node.0.to_le_bytes());
         bytes.extend_from_slice(&self.cluster.to_le_bytes());
         bytes.extend_from_slice(&self.key_secret);
         bytes.extend_from_slice(&self.slot_count.to_le_bytes());
-        bytes.push(u8::from(self.founder));
+        bytes.push(u8::from(self.bootstrapped));
         bytes
     }
 
@@ -75,7 +75,7 @@ impl Identity {
             cluster: u128::from_le_bytes(bytes[16..32].try_into().ok()?),
             key_secret: bytes[32..48].try_into().ok()?,
             slot_count: u16::from_le_bytes(bytes[48..50].try_into().ok()?),
-            founder: match bytes[50] {
+            bootstrapped: match bytes[50] {
                 0 => false,
                 1 => true,
                 _ => return None,
@@ -84,7 +84,7 @@ impl Identity {
     }
 }
 
-impl fmt::Debug for Identity {
+impl fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The secret stays one.
         f.debug_struct("Identity")
@@ -136,16 +136,16 @@ mod tests {
 
     #[test]
     fn an_identity_reads_back_and_hides_its_secret() {
-        let identity = Identity {
+        let identity = NodeIdentity {
             node: NodeId(1 << 100),
             cluster: 77,
             key_secret: *b"sixteen  bytes!!",
             slot_count: 4096,
-            founder: true,
+            bootstrapped: true,
         };
         let bytes = identity.encode();
-        assert_eq!(Identity::decode(&bytes), Some(identity));
-        assert_eq!(Identity::decode(&bytes[..50]), None);
+        assert_eq!(NodeIdentity::decode(&bytes), Some(identity));
+        assert_eq!(NodeIdentity::decode(&bytes[..50]), None);
         assert!(!format!("{identity:?}").contains("key_secret"));
     }
 }

@@ -54,7 +54,7 @@ mod rocks_slots;
 mod scan;
 mod settings;
 
-pub(crate) use meta::Identity;
+pub(crate) use meta::NodeIdentity;
 
 #[cfg(test)]
 mod tests;

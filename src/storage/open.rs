@@ -9,12 +9,12 @@ use std::sync::Arc;
 use rocksdb::ErrorKind;
 
 use super::database::open_database;
-use super::layout::{Content, Layout};
-use super::lock::Lock;
-use super::meta::{self, FORMAT_VERSION, Identity};
+use super::layout::{DataDir, DirContent};
+use super::lock::DirLock;
+use super::meta::{self, FORMAT_VERSION, NodeIdentity};
 use super::rocks::{Parts, RocksStore};
-use super::store::{BEGIN_ANEW, Cause, Found, Store, StoreError};
-use super::watermark::{BootId, Mark, Watermark};
+use super::store::{BoxError, OpenState, REINITIALIZE_HINT, Store, StoreError};
+use super::watermark::{BootId, Watermark, WatermarkFile};
 use crate::limiter::SlotClocks;
 use crate::types::BootCounter;
 
@@ -23,13 +23,13 @@ const BEGIN: &str = "pass --create if this is the only node, --join ADDR if ther
 
 /// Which data directory to open, and how.
 #[derive(Debug, Clone)]
-pub(crate) struct OpenOptions {
+pub(crate) struct StoreOptions {
     /// The directory.
     pub(crate) path: PathBuf,
     /// Make the directory if it is missing or empty; without effect if it is in use already.
     pub(crate) create: bool,
     /// Who the node is to be, if the directory is created.
-    pub(crate) newborn: Identity,
+    pub(crate) new_identity: NodeIdentity,
     /// The machine's boot id of now.
     pub(crate) boot: BootId,
     /// By which expired rows are dropped.
@@ -78,7 +78,7 @@ pub(crate) enum OpenError {
         path: PathBuf,
         /// The system's words.
         #[source]
-        source: Cause,
+        source: BoxError,
     },
     /// No space is left.
     #[error("the disk of data directory {path} is full; make space and start again")]
@@ -87,7 +87,7 @@ pub(crate) enum OpenError {
         path: PathBuf,
         /// The system's words.
         #[source]
-        source: Cause,
+        source: BoxError,
     },
     /// A newer version of the software wrote it.
     #[error(
@@ -102,7 +102,7 @@ pub(crate) enum OpenError {
     },
     /// An older version of the software wrote it.
     #[error(
-        "data directory {path} has format {found}, this version knows {FORMAT_VERSION}; {BEGIN_ANEW}"
+        "data directory {path} has format {found}, this version knows {FORMAT_VERSION}; {REINITIALIZE_HINT}"
     )]
     OlderFormat {
         /// The directory.
@@ -111,7 +111,7 @@ pub(crate) enum OpenError {
         found: u32,
     },
     /// A file that the database cannot be without is gone.
-    #[error("data directory {path} lacks `{name}`; {BEGIN_ANEW}")]
+    #[error("data directory {path} lacks `{name}`; {REINITIALIZE_HINT}")]
     FileMissing {
         /// The directory.
         path: PathBuf,
@@ -121,17 +121,17 @@ pub(crate) enum OpenError {
     /// Files are damaged or gone so that RocksDB cannot open them.
     #[error(
         "the database in {path} is damaged, and `ratelimitctl wal verify {path}` lists what can be \
-         read; {BEGIN_ANEW}"
+         read; {REINITIALIZE_HINT}"
     )]
     Damaged {
         /// The directory.
         path: PathBuf,
         /// RocksDB's words.
         #[source]
-        source: Cause,
+        source: BoxError,
     },
     /// A value that says who the node is cannot be read.
-    #[error("meta value `{name}` in {path} is missing or damaged; {BEGIN_ANEW}")]
+    #[error("meta value `{name}` in {path} is missing or damaged; {REINITIALIZE_HINT}")]
     MetaUnreadable {
         /// The directory.
         path: PathBuf,
@@ -145,7 +145,7 @@ pub(crate) enum OpenError {
         path: PathBuf,
         /// The system's words.
         #[source]
-        source: Cause,
+        source: BoxError,
     },
 }
 
@@ -154,8 +154,8 @@ impl RocksStore {
     ///
     /// # Errors
     /// [`OpenError`], one variant for each thing that can be done about it.
-    pub(crate) fn open(options: &OpenOptions) -> Result<Self, OpenError> {
-        let layout = Layout::of(&options.path);
+    pub(crate) fn open(options: &StoreOptions) -> Result<Self, OpenError> {
+        let layout = DataDir::new(&options.path);
         let path = &layout.root;
         let io_error = |error| of_io(path, error);
         let creates = must_create(&layout, options.create)?;
@@ -169,26 +169,26 @@ impl RocksStore {
                 .create(&layout.db)
                 .map_err(io_error)?;
         }
-        let lock = Lock::take(&layout).map_err(io_error)?;
+        let lock = DirLock::acquire(&layout).map_err(io_error)?;
         let in_use = || OpenError::InUse {
             path: layout.root.clone(),
         };
         let lock = lock.ok_or_else(in_use)?;
-        let (mut watermark, mark) = Watermark::open(&layout.watermark).map_err(io_error)?;
+        let (mut watermark, mark) = WatermarkFile::open(&layout.watermark).map_err(io_error)?;
         if creates {
-            if mark.is_some_and(|mark| mark != Mark::unborn(mark.boot)) {
+            if mark.is_some_and(|mark| mark != Watermark::uninitialized(mark.boot)) {
                 let (path, name) = (path.clone(), "db".to_owned());
                 return Err(OpenError::FileMissing { path, name });
             }
             watermark
-                .put(Mark::unborn(options.boot))
+                .put(Watermark::uninitialized(options.boot))
                 .map_err(io_error)?;
             sync_dir(path).map_err(io_error)?;
         }
         let (db, salvaged) = open_database(&layout, &options.slot_clocks, creates, &mut watermark)?;
-        let found = Found {
+        let found = OpenState {
             created: creates,
-            mark,
+            watermark: mark,
             boot: options.boot,
             salvaged,
         };
@@ -197,7 +197,7 @@ impl RocksStore {
             watermark: Some(watermark),
             lock: Some(lock),
             found,
-            identity: options.newborn,
+            identity: options.new_identity,
             slot_clocks: Arc::clone(&options.slot_clocks),
         });
         store.be_born_or_wake(path, creates, options)
@@ -208,17 +208,17 @@ impl RocksStore {
         mut self,
         path: &Path,
         creates: bool,
-        options: &OpenOptions,
+        options: &StoreOptions,
     ) -> Result<Self, OpenError> {
         let unreadable = |name: &str| unreadable(path, name);
         let of_store = |error| of_store(path, error);
         let format = self.meta(meta::FORMAT).map_err(of_store)?;
         // Anything but what an interrupted creation leaves is damage.
-        let found = self.found();
-        let is_unborn = |mark: Mark| mark == Mark::unborn(mark.boot);
+        let found = self.open_state();
+        let is_unborn = |mark: Watermark| mark == Watermark::uninitialized(mark.boot);
         let unborn = format.is_none()
             && !found.salvaged
-            && (creates || found.mark.is_some_and(is_unborn))
+            && (creates || found.watermark.is_some_and(is_unborn))
             && self.is_blank().map_err(of_store)?;
         if unborn && !creates && !options.create {
             let path = path.to_owned();
@@ -226,7 +226,7 @@ impl RocksStore {
         }
         if unborn {
             self.found_mut().created = true;
-            self.put_birth(&options.newborn).map_err(of_store)?;
+            self.put_birth(&options.new_identity).map_err(of_store)?;
             self.put_watermark(0, false).map_err(of_store)?;
         } else {
             let format =
@@ -234,11 +234,11 @@ impl RocksStore {
             let found = format.ok_or_else(|| unreadable(meta::FORMAT))?;
             refuse_other_format(path, found)?;
         }
-        if !self.finish_mending().map_err(of_store)? {
-            self.found_mut().mark = None;
+        if !self.finish_repair().map_err(of_store)? {
+            self.found_mut().watermark = None;
         }
         let identity = self.meta(meta::IDENTITY).map_err(of_store)?;
-        let identity = identity.as_deref().and_then(Identity::decode);
+        let identity = identity.as_deref().and_then(NodeIdentity::decode);
         let boots = self.meta(meta::BOOTS).map_err(of_store)?;
         let boots = boots.and_then(|bytes| Some(u64::from_le_bytes(bytes.try_into().ok()?)));
         let boots = boots
@@ -255,22 +255,22 @@ impl RocksStore {
 }
 
 /// Whether the database must be made; fails if it must be but may not.
-fn must_create(layout: &Layout, create: bool) -> Result<bool, OpenError> {
+fn must_create(layout: &DataDir, create: bool) -> Result<bool, OpenError> {
     let path = layout.root.clone();
     match layout.content().map_err(|error| of_io(&path, error))? {
-        Content::Database | Content::Unborn => Ok(false),
-        Content::Missing | Content::Empty if create => Ok(true),
-        Content::Missing => Err(OpenError::Missing { path }),
-        Content::Empty => match Watermark::read(&layout.watermark) {
-            Ok(Some(mark)) if mark != Mark::unborn(mark.boot) => {
+        DirContent::Database | DirContent::Uninitialized => Ok(false),
+        DirContent::Missing | DirContent::Empty if create => Ok(true),
+        DirContent::Missing => Err(OpenError::Missing { path }),
+        DirContent::Empty => match WatermarkFile::read(&layout.watermark) {
+            Ok(Some(mark)) if mark != Watermark::uninitialized(mark.boot) => {
                 let name = "db".to_owned();
                 Err(OpenError::FileMissing { path, name })
             }
             Ok(_) | Err(_) => Err(OpenError::Empty { path }),
         },
-        Content::NotADirectory => Err(OpenError::NotADirectory { path }),
-        Content::Foreign(name) => Err(OpenError::NotADatabase { path, name }),
-        Content::Incomplete(name) => Err(OpenError::FileMissing {
+        DirContent::NotADirectory => Err(OpenError::NotADirectory { path }),
+        DirContent::Foreign(name) => Err(OpenError::NotADatabase { path, name }),
+        DirContent::Incomplete(name) => Err(OpenError::FileMissing {
             path,
             name: name.to_owned(),
         }),

@@ -3,19 +3,19 @@
 //! A commit record holds absolute counts, so replaying one that a row already includes is harmless.
 //! What recovery cannot vouch for it says, and the node puts it in quarantine:
 //!
-//! - a row that does not read: that state ([`Recovery::bad_rows`]), or a range of states
-//!   ([`Recovery::unreadable`]);
+//! - a row that does not read: that state ([`RecoveryReport::bad_rows`]), or a range of states
+//!   ([`RecoveryReport::unreadable`]);
 //! - a commit record that does not read or is missing, or a last commit below the watermark: any
-//!   state at all ([`Recovery::lost_commits`]).
+//!   state at all ([`RecoveryReport::lost_commits`]).
 
 use std::ops::RangeInclusive;
 
 use super::record;
-use super::store::{ALL_IDS, Found, Scan, Store, StoreError};
+use super::store::{ALL_IDS, OpenState, ScanOutcome, Store, StoreError};
 use crate::types::StateId;
 
 /// Most bad rows that are told one by one; more are told as all states.
-pub(crate) const BAD_ROWS_MAX: usize = 4096;
+pub(crate) const MAX_BAD_ROWS: usize = 4096;
 
 /// Why a row or record cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,8 +38,8 @@ pub(crate) trait RecoverySink: Sized {
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read at all.
-    fn load_rows<S: Store + ?Sized>(&mut self, store: &S) -> Result<Vec<RowsRead>, StoreError> {
-        Ok(vec![RowsRead::of(store, ALL_IDS, self)?])
+    fn load_rows<S: Store + ?Sized>(&mut self, store: &S) -> Result<Vec<RowScan>, StoreError> {
+        Ok(vec![RowScan::read(store, ALL_IDS, self)?])
     }
 
     /// Takes one commit record, as [`super::committer::CommitSource::take_commit`] packed it.
@@ -58,27 +58,27 @@ pub(crate) trait RecoverySink: Sized {
 
     /// States whose rows were needed again, for commits, but could not be read any more; they are then
     /// quarantined. Asked at the end.
-    fn unread(&mut self) -> Vec<StateId> {
+    fn unreadable_states(&mut self) -> Vec<StateId> {
         Vec::new()
     }
 }
 
 /// What was read of the rows of some ids.
 #[derive(Debug)]
-pub(crate) struct RowsRead {
+pub(crate) struct RowScan {
     loaded: u64,
-    /// Rows that cannot be used, and why; of more than [`BAD_ROWS_MAX`] just one more.
+    /// Rows that cannot be used, and why; of more than [`MAX_BAD_ROWS`] just one more.
     bad: Vec<(StateId, BadRecord)>,
-    /// See [`Recovery::unreadable`].
+    /// See [`RecoveryReport::unreadable`].
     unreadable: Option<(Option<StateId>, Option<StateId>)>,
 }
 
-impl RowsRead {
+impl RowScan {
     /// Reads the rows with these ids into `sink`.
     ///
     /// # Errors
     /// [`StoreError`] if the store cannot be read at all.
-    pub(crate) fn of<S: Store + ?Sized>(
+    pub(crate) fn read<S: Store + ?Sized>(
         store: &S,
         ids: RangeInclusive<StateId>,
         sink: &mut impl RecoverySink,
@@ -88,12 +88,12 @@ impl RowsRead {
         let (mut loaded, mut bad) = (0, Vec::new());
         let scan = store.scan_states(ids, &mut |id, row| match sink.load_row(id, row) {
             Ok(()) => loaded += 1,
-            Err(why) if bad.len() <= BAD_ROWS_MAX => bad.push((id, why)),
+            Err(why) if bad.len() <= MAX_BAD_ROWS => bad.push((id, why)),
             Err(_) => {}
         })?;
         let unreadable = match scan {
-            Scan::Whole => None,
-            Scan::Broken { after, before } => {
+            ScanOutcome::Complete => None,
+            ScanOutcome::Damaged { after, before } => {
                 Some((after.or(before_first), before.or(behind_last)))
             }
         };
@@ -107,19 +107,19 @@ impl RowsRead {
 
 /// What recovery read, and what it cannot vouch for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Recovery {
+pub(crate) struct RecoveryReport {
     /// Number of the next commit: above all that were ever acknowledged, as far as is known.
     pub(crate) next_commit: u64,
     /// Rows that were loaded.
     pub(crate) rows: u64,
     /// Commit records that were replayed.
     pub(crate) records: u64,
-    /// States whose row cannot be used, at most [`BAD_ROWS_MAX`] of them.
+    /// States whose row cannot be used, at most [`MAX_BAD_ROWS`] of them.
     pub(crate) bad_rows: Vec<StateId>,
     /// Rows of states strictly between these two may be missing; `None` is either end.
     pub(crate) unreadable: Option<(Option<StateId>, Option<StateId>)>,
     /// Acknowledged changes of any state may be missing, and why; the first reason found.
-    pub(crate) lost_commits: Option<Lost>,
+    pub(crate) lost_commits: Option<CommitLoss>,
     /// Part of the journal cannot be read at all.
     pub(crate) journal_is_broken: bool,
     /// The last process did not close the store; unsynced commits are kept if the machine went on
@@ -132,7 +132,7 @@ pub(crate) struct Recovery {
 
 /// Why any state's changes may be missing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Lost {
+pub(crate) enum CommitLoss {
     /// A commit record cannot be used.
     #[error("commit record {number} is damaged: {reason}")]
     BadCommit {
@@ -169,19 +169,19 @@ pub(crate) enum Lost {
     /// RocksDB's log was damaged and cut off there.
     #[error("the write-ahead log was damaged and is lost from there on")]
     LogDamaged,
-    /// There were more than [`BAD_ROWS_MAX`] bad rows.
-    #[error("more than {BAD_ROWS_MAX} state rows are damaged")]
+    /// There were more than [`MAX_BAD_ROWS`] bad rows.
+    #[error("more than {MAX_BAD_ROWS} state rows are damaged")]
     ManyBadRows,
 }
 
-impl Recovery {
+impl RecoveryReport {
     /// Whether a power loss may have taken commits that were not synced yet.
     pub(crate) fn may_have_lost_power(&self) -> bool {
         self.unclean && self.rebooted
     }
 
     /// Whether everything that was acknowledged is known to be here.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_intact(&self) -> bool {
         self.bad_rows.is_empty()
             && self.unreadable.is_none()
             && self.lost_commits.is_none()
@@ -192,13 +192,13 @@ impl Recovery {
 /// Reads all that `store` holds into `sink`, and judges it.
 ///
 /// # Errors
-/// [`StoreError`] if the store cannot be read at all; damage is told in [`Recovery`] instead.
+/// [`StoreError`] if the store cannot be read at all; damage is told in [`RecoveryReport`] instead.
 pub(crate) fn recover<S: Store + ?Sized>(
     store: &S,
     sink: &mut impl RecoverySink,
-) -> Result<Recovery, StoreError> {
-    let found = store.found();
-    let mut recovery = Recovery {
+) -> Result<RecoveryReport, StoreError> {
+    let found = store.open_state();
+    let mut recovery = RecoveryReport {
         next_commit: 1,
         rows: 0,
         records: 0,
@@ -206,31 +206,31 @@ pub(crate) fn recover<S: Store + ?Sized>(
         unreadable: None,
         lost_commits: None,
         journal_is_broken: false,
-        unclean: !found.created && found.mark.is_none_or(|mark| !mark.clean),
-        rebooted: found.mark.is_some_and(|mark| mark.boot != found.boot),
+        unclean: !found.created && found.watermark.is_none_or(|mark| !mark.clean),
+        rebooted: found.watermark.is_some_and(|mark| mark.boot != found.boot),
     };
     recovery.judge_found(found);
     recovery.load_rows(store, sink)?;
     let last = recovery.replay_journal(store, sink)?;
-    let synced = found.mark.map_or(0, |mark| mark.synced);
+    let synced = found.watermark.map_or(0, |mark| mark.synced);
     if last < synced {
-        recovery.lose(Lost::BelowWatermark { last, synced });
+        recovery.lose(CommitLoss::BelowWatermark { last, synced });
     }
     recovery.next_commit = last.max(synced).saturating_add(1);
     Ok(recovery)
 }
 
-impl Recovery {
-    fn lose(&mut self, lost: Lost) {
+impl RecoveryReport {
+    fn lose(&mut self, lost: CommitLoss) {
         self.lost_commits.get_or_insert(lost);
     }
 
-    fn judge_found(&mut self, found: Found) {
+    fn judge_found(&mut self, found: OpenState) {
         if found.salvaged {
-            self.lose(Lost::LogDamaged);
+            self.lose(CommitLoss::LogDamaged);
         }
-        if !found.created && found.mark.is_none() {
-            self.lose(Lost::NoWatermark);
+        if !found.created && found.watermark.is_none() {
+            self.lose(CommitLoss::NoWatermark);
         }
     }
 
@@ -254,11 +254,11 @@ impl Recovery {
     }
 
     fn note_bad_row(&mut self, id: StateId, reason: &str) {
-        if self.bad_rows.len() < BAD_ROWS_MAX {
+        if self.bad_rows.len() < MAX_BAD_ROWS {
             tracing::warn!(state = %id, reason, "a state row cannot be used");
             self.bad_rows.push(id);
         } else {
-            self.lose(Lost::ManyBadRows);
+            self.lose(CommitLoss::ManyBadRows);
         }
     }
 
@@ -289,13 +289,13 @@ impl Recovery {
                 Ok(previous) => {
                     self.records += 1;
                     if chain.map_or(previous > floor, |before| previous != before) {
-                        self.lose(Lost::Gap {
+                        self.lose(CommitLoss::Gap {
                             missing: previous,
                             number,
                         });
                     }
                 }
-                Err(bad) => self.lose(Lost::BadCommit {
+                Err(bad) => self.lose(CommitLoss::BadCommit {
                     number,
                     reason: bad.reason,
                 }),
@@ -303,16 +303,16 @@ impl Recovery {
             chain = Some(number);
         })?;
         if let Err((number, BadRecord { reason })) = sink.finish() {
-            self.lose(Lost::BadCommit { number, reason });
+            self.lose(CommitLoss::BadCommit { number, reason });
         }
-        for id in sink.unread() {
+        for id in sink.unreadable_states() {
             if !self.is_bad_row(id) {
                 self.note_bad_row(id, "it cannot be read any more");
             }
         }
-        if let Scan::Broken { after, .. } = scan {
+        if let ScanOutcome::Damaged { after, .. } = scan {
             self.journal_is_broken = true;
-            self.lose(Lost::Unreadable {
+            self.lose(CommitLoss::Unreadable {
                 after: after.unwrap_or(floor),
             });
         }

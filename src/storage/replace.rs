@@ -8,34 +8,34 @@
 use parking_lot::{Mutex, MutexGuard};
 
 use super::checkpoint::CHUNK_ROWS;
-use super::fence::{Fence, StorageFailed};
+use super::fence::{FailStop, StorageFailed};
 use super::store::{SlotInstall, StateRow, Store, StoreError};
 use crate::types::{Slot, SlotSet};
 
 /// Whose turn it is to write rows.
 #[derive(Debug, Default)]
-pub(crate) struct RowTurn(Mutex<()>);
+pub(crate) struct RowLock(Mutex<()>);
 
 /// Writes rows to a store, in turn with others.
 pub(crate) struct RowWriter<'a> {
     pub(crate) store: &'a dyn Store,
-    pub(crate) turn: &'a RowTurn,
-    pub(crate) fence: &'a Fence,
+    pub(crate) lock: &'a RowLock,
+    pub(crate) fail_stop: &'a FailStop,
 }
 
 impl RowWriter<'_> {
     /// Waits for the turn.
     pub(super) fn take_turn(&self) -> MutexGuard<'_, ()> {
-        self.turn.0.lock()
+        self.lock.0.lock()
     }
 
-    /// Has `what` written, unless the fence is closed; see [`Fence::write_failed`] if that fails.
+    /// Has `what` written, unless the fence is closed; see [`FailStop::write_failed`] if that fails.
     pub(super) fn write(
         &self,
         what: impl FnOnce(&dyn Store) -> Result<(), StoreError>,
     ) -> Result<(), StorageFailed> {
-        self.fence.check()?;
-        what(self.store).map_err(|error| self.fence.write_failed(error))
+        self.fail_stop.check()?;
+        what(self.store).map_err(|error| self.fail_stop.write_failed(error))
     }
 
     /// Writes rows that the store lacks of slots, and the slots as [`Store::install`] says, then lets
@@ -64,13 +64,13 @@ impl RowWriter<'_> {
     ///
     /// # Errors
     /// [`StorageFailed`]; the fence or the store is then closed and the table as before.
-    pub(crate) fn mark(
+    pub(crate) fn put_manifests(
         &self,
         marks: &[(Slot, Vec<u8>)],
         take_in: impl FnOnce(),
     ) -> Result<(), StorageFailed> {
         let _turn = self.take_turn();
-        self.write(|store| store.put_slot_marks(marks))?;
+        self.write(|store| store.put_slot_manifests(marks))?;
         take_in();
         Ok(())
     }

@@ -11,57 +11,59 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{ColumnFamily, DB, Options, WriteBatch, WriteOptions};
 
-use super::flusher::Flusher;
-use super::lock::Lock;
-use super::meta::{self, Identity};
+use super::flusher::MetaFlusher;
+use super::lock::DirLock;
+use super::meta::{self, NodeIdentity};
 use super::rocks_error::{of_io, of_meta, of_rocks};
 use super::rocks_slots::Slots;
 use super::scan::scan;
 use super::settings::{JOURNAL, META, STATE};
-use super::store::{Found, Operation, RowsFor, Scan, SlotInstall, StateRow, Store, StoreError};
-use super::watermark::{Mark, Watermark};
+use super::store::{
+    OpenState, ReplacementRows, ScanOutcome, SlotInstall, StateRow, Store, StoreError, StoreOp,
+};
+use super::watermark::{Watermark, WatermarkFile};
 use crate::limiter::SlotClocks;
 use crate::types::{BootCounter, Slot, SlotSet, StateId};
 
 /// The store of a node: one directory, one process.
 pub(crate) struct RocksStore {
     /// Flushes `meta`; ended before the database is closed (fields drop in order).
-    flusher: Flusher,
+    flusher: MetaFlusher,
     /// Gone once closed. The lock is held for reading by every call, so closing waits for them.
-    pub(super) open: Arc<RwLock<Option<OpenDb>>>,
-    found: Found,
-    identity: Identity,
-    boots: BootCounter,
+    pub(super) open: Arc<RwLock<Option<Database>>>,
+    found: OpenState,
+    identity: NodeIdentity,
+    boot_counter: BootCounter,
 }
 
-pub(super) struct OpenDb {
+pub(super) struct Database {
     pub(super) db: DB,
     /// Absent if the database is open for reading only. Locked by the sync thread only, but for
     /// opening and closing.
-    pub(super) watermark: Option<Mutex<Watermark>>,
+    pub(super) watermark: Option<Mutex<WatermarkFile>>,
     /// Of families that were made since it was opened: RocksDB calls into them until it is closed
     /// (fields drop in order).
     pub(super) made_with: Vec<Options>,
     /// By which expired rows are dropped.
     pub(super) slot_clocks: Arc<SlotClocks>,
     /// Keeps other processes out; freed after the database is closed (fields drop in order).
-    pub(super) lock: Option<Lock>,
+    pub(super) lock: Option<DirLock>,
 }
 
 /// What a store is made of.
 pub(super) struct Parts {
     pub(super) db: DB,
     /// Absent, as the lock is, if the database is open for reading only.
-    pub(super) watermark: Option<Watermark>,
-    pub(super) lock: Option<Lock>,
-    pub(super) found: Found,
-    pub(super) identity: Identity,
+    pub(super) watermark: Option<WatermarkFile>,
+    pub(super) lock: Option<DirLock>,
+    pub(super) found: OpenState,
+    pub(super) identity: NodeIdentity,
     pub(super) slot_clocks: Arc<SlotClocks>,
 }
 
 impl RocksStore {
     pub(super) fn new(parts: Parts) -> Self {
-        let open = OpenDb {
+        let open = Database {
             db: parts.db,
             watermark: parts.watermark.map(Mutex::new),
             made_with: Vec::new(),
@@ -69,36 +71,36 @@ impl RocksStore {
             lock: parts.lock,
         };
         Self {
-            flusher: Flusher::default(),
+            flusher: MetaFlusher::default(),
             open: Arc::new(RwLock::new(Some(open))),
             found: parts.found,
             identity: parts.identity,
-            boots: BootCounter::default(),
+            boot_counter: BootCounter::default(),
         }
     }
 
     /// Who the node of this directory is.
-    pub(crate) fn identity(&self) -> Identity {
+    pub(crate) fn identity(&self) -> NodeIdentity {
         self.identity
     }
 
     /// How often a node was started on this directory, this time included.
-    pub(crate) fn boots(&self) -> BootCounter {
-        self.boots
+    pub(crate) fn boot_counter(&self) -> BootCounter {
+        self.boot_counter
     }
 
-    pub(super) fn found_mut(&mut self) -> &mut Found {
+    pub(super) fn found_mut(&mut self) -> &mut OpenState {
         &mut self.found
     }
 
-    pub(super) fn wake(&mut self, identity: Identity, boots: BootCounter) {
+    pub(super) fn wake(&mut self, identity: NodeIdentity, boots: BootCounter) {
         self.identity = identity;
-        self.boots = boots;
+        self.boot_counter = boots;
     }
 
     pub(super) fn with<T>(
         &self,
-        call: impl FnOnce(&OpenDb) -> Result<T, StoreError>,
+        call: impl FnOnce(&Database) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         call(self.open.read().as_ref().ok_or(StoreError::Closed)?)
     }
@@ -106,7 +108,7 @@ impl RocksStore {
     /// As `with`, while nobody else uses the database.
     pub(super) fn with_mut<T>(
         &self,
-        call: impl FnOnce(&mut OpenDb) -> Result<T, StoreError>,
+        call: impl FnOnce(&mut Database) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         call(self.open.write().as_mut().ok_or(StoreError::Closed)?)
     }
@@ -118,8 +120,8 @@ impl RocksStore {
     ) -> Result<(), StoreError> {
         self.with(|open| write(open.slots()?))?;
         let open = Arc::clone(&self.open);
-        self.flusher.soon(move || {
-            let flush = |open: &OpenDb| open.check_place().and_then(|()| open.slots()?.flush());
+        self.flusher.schedule(move || {
+            let flush = |open: &Database| open.check_dir().and_then(|()| open.slots()?.flush());
             let flushed = open.read().as_ref().map(flush);
             if let Some(Err(error)) = flushed {
                 // The fence is closed by the next write, or when the clock is put.
@@ -154,7 +156,7 @@ impl RocksStore {
     }
 }
 
-impl OpenDb {
+impl Database {
     pub(super) fn family(&self, name: &'static str) -> Result<&ColumnFamily, StoreError> {
         // All three are opened with the database, so this is never `None`.
         self.db.cf_handle(name).ok_or(StoreError::Closed)
@@ -170,7 +172,7 @@ impl OpenDb {
 }
 
 impl Store for RocksStore {
-    fn found(&self) -> Found {
+    fn open_state(&self) -> OpenState {
         self.found
     }
 
@@ -187,11 +189,11 @@ impl Store for RocksStore {
 
     fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StoreError> {
         self.with(|open| {
-            open.check_place()?;
+            open.check_dir()?;
             let stored = meta::wrap(name, value);
             let mut batch = WriteBatch::default();
             batch.put_cf(open.family(META)?, name, stored);
-            write_synced(&open.db, batch, Operation::PutMeta)
+            write_synced(&open.db, batch, StoreOp::PutMeta)
         })
     }
 
@@ -200,7 +202,7 @@ impl Store for RocksStore {
             let put = open
                 .db
                 .put_cf(open.family(JOURNAL)?, number.to_be_bytes(), record);
-            put.map_err(|error| of_rocks(Operation::Append, error))
+            put.map_err(|error| of_rocks(StoreOp::Append, error))
         })
     }
 
@@ -216,18 +218,18 @@ impl Store for RocksStore {
                 batch.put_cf(family, id.to_bytes(), row);
             }
             let written = open.db.write(batch);
-            written.map_err(|error| of_rocks(Operation::PutStates, error))
+            written.map_err(|error| of_rocks(StoreOp::PutStates, error))
         })
     }
 
     fn state(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError> {
         self.with(|open| {
             let row = open.db.get_cf(open.family(STATE)?, id.to_bytes());
-            row.map_err(|error| of_rocks(Operation::Read, error))
+            row.map_err(|error| of_rocks(StoreOp::Read, error))
         })
     }
 
-    fn surely_lacks(&self, id: StateId) -> bool {
+    fn is_known_absent(&self, id: StateId) -> bool {
         let looked = self.with(|open| {
             let may_exist = open.db.key_may_exist_cf(open.family(STATE)?, id.to_bytes());
             Ok(!may_exist)
@@ -236,24 +238,27 @@ impl Store for RocksStore {
         looked.unwrap_or(false)
     }
 
-    fn put_registers(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
-        self.write_slots_flushed(|slots| slots.put_values(meta::REGISTER, registers))
+    fn put_acceptor_states(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
+        self.write_slots_flushed(|slots| slots.put_values(meta::ACCEPTOR_PREFIX, registers))
     }
 
-    fn write_registers(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
-        self.write_slots_flushed(|slots| slots.write_values(meta::REGISTER, registers))
+    fn put_acceptor_states_unsynced(
+        &self,
+        registers: &[(Slot, Vec<u8>)],
+    ) -> Result<(), StoreError> {
+        self.write_slots_flushed(|slots| slots.write_values(meta::ACCEPTOR_PREFIX, registers))
     }
 
-    fn registers(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
-        self.with(|open| open.slots()?.values(meta::REGISTER))
+    fn acceptor_states(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
+        self.with(|open| open.slots()?.values(meta::ACCEPTOR_PREFIX))
     }
 
-    fn slot_marks(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
-        self.with(|open| open.slots()?.values(meta::SLOT))
+    fn slot_manifests(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
+        self.with(|open| open.slots()?.values(meta::MANIFEST_PREFIX))
     }
 
-    fn put_slot_marks(&self, marks: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
-        self.write_slots_flushed(|slots| slots.put_values(meta::SLOT, marks))
+    fn put_slot_manifests(&self, marks: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
+        self.write_slots_flushed(|slots| slots.put_values(meta::MANIFEST_PREFIX, marks))
     }
 
     fn install(&self, slots: &[SlotInstall]) -> Result<(), StoreError> {
@@ -277,14 +282,17 @@ impl Store for RocksStore {
         &self,
         ids: RangeInclusive<StateId>,
         visit: &mut dyn FnMut(StateId, &[u8]),
-    ) -> Result<Scan<StateId>, StoreError> {
+    ) -> Result<ScanOutcome<StateId>, StoreError> {
         let [first, last] = [ids.start(), ids.end()].map(|id| id.to_bytes().to_vec());
         // A key longer by one byte is the next one behind the last.
         let keys = first..[last, vec![0]].concat();
         self.with(|open| scan(&open.db, open.family(STATE)?, keys, state_id, visit))
     }
 
-    fn scan_journal(&self, visit: &mut dyn FnMut(u64, &[u8])) -> Result<Scan<u64>, StoreError> {
+    fn scan_journal(
+        &self,
+        visit: &mut dyn FnMut(u64, &[u8]),
+    ) -> Result<ScanOutcome<u64>, StoreError> {
         self.with(|open| scan(&open.db, open.family(JOURNAL)?, .., commit_number, visit))
     }
 
@@ -308,11 +316,11 @@ impl Store for RocksStore {
         }
     }
 
-    fn mend_states(&self, rows: &mut RowsFor<'_>) -> Result<(), StoreError> {
+    fn repair_states(&self, rows: &mut ReplacementRows<'_>) -> Result<(), StoreError> {
         self.rewrite_states(rows)
     }
 
-    fn mend_journal(&self) -> Result<(), StoreError> {
+    fn repair_journal(&self) -> Result<(), StoreError> {
         self.rewrite_journal()
     }
 
@@ -320,34 +328,34 @@ impl Store for RocksStore {
         let boot = self.found.boot;
         self.with(|open| {
             let watermark = open.watermark.as_ref().ok_or(StoreError::Closed)?;
-            let put = watermark.lock().put(Mark {
+            let put = watermark.lock().put(Watermark {
                 synced,
                 clean,
                 boot,
             });
-            put.map_err(|error| of_io(Operation::PutWatermark, error))
+            put.map_err(|error| of_io(StoreOp::PutWatermark, error))
         })
     }
 
-    fn distrust(&self) -> Result<(), StoreError> {
+    fn mark_unsynced_lost(&self) -> Result<(), StoreError> {
         self.with(|open| {
             let watermark = open.watermark.as_ref().ok_or(StoreError::Closed)?;
-            let distrusted = watermark.lock().distrust();
-            distrusted.map_err(|error| of_io(Operation::PutWatermark, error))
+            let distrusted = watermark.lock().mark_unsynced_lost();
+            distrusted.map_err(|error| of_io(StoreOp::PutWatermark, error))
         })
     }
 
     fn close(&self) -> Result<(), StoreError> {
         let unflushed = self.flusher.stop();
-        if let Err(displaced @ StoreError::Displaced { .. }) = self.with(OpenDb::check_place) {
+        if let Err(displaced @ StoreError::Displaced { .. }) = self.with(Database::check_dir) {
             // Whoever drops the store sees to it that the database is not closed.
             return Err(displaced);
         }
         let flush = || self.with(|open| open.slots()?.flush());
         let flushed = |()| if unflushed { flush() } else { Ok(()) };
         let synced = self.sync().and_then(flushed);
-        let synced = synced.and_then(|()| self.with(OpenDb::finish_files));
-        self.let_go();
+        let synced = synced.and_then(|()| self.with(Database::finish_files));
+        self.release();
         match synced {
             Err(StoreError::Closed) => Ok(()),
             synced => synced,
@@ -367,7 +375,7 @@ fn commit_number(key: &[u8]) -> Option<u64> {
 pub(super) fn write_synced(
     db: &DB,
     batch: WriteBatch,
-    operation: Operation,
+    operation: StoreOp,
 ) -> Result<(), StoreError> {
     db.write(batch)
         .map_err(|error| of_rocks(operation, error))?;
@@ -376,7 +384,7 @@ pub(super) fn write_synced(
 
 pub(super) fn sync(db: &DB) -> Result<(), StoreError> {
     db.flush_wal(true)
-        .map_err(|error| of_rocks(Operation::Sync, error))
+        .map_err(|error| of_rocks(StoreOp::Sync, error))
 }
 
 pub(super) fn synced() -> WriteOptions {

@@ -2,11 +2,11 @@
 
 use rocksdb::WriteBatch;
 
-use super::meta::{self, FORMAT_VERSION, Identity};
+use super::meta::{self, FORMAT_VERSION, NodeIdentity};
 use super::rocks::{RocksStore, synced};
 use super::rocks_error::{is_no_damage, of_rocks};
 use super::settings::{JOURNAL, META, STATE};
-use super::store::{Operation, Scan, StoreError};
+use super::store::{ScanOutcome, StoreError, StoreOp};
 
 impl RocksStore {
     /// Whether the database holds nothing at all: its creation was interrupted.
@@ -16,7 +16,7 @@ impl RocksStore {
                 let mut rows = open.db.raw_iterator_cf(open.family(name)?);
                 rows.seek_to_first();
                 rows.status()
-                    .map_err(|error| of_rocks(Operation::Read, error))?;
+                    .map_err(|error| of_rocks(StoreOp::Read, error))?;
                 if rows.valid() {
                     return Ok(false);
                 }
@@ -29,7 +29,7 @@ impl RocksStore {
     pub(super) fn scan_meta(
         &self,
         visit: &mut dyn FnMut(&str, bool),
-    ) -> Result<Scan<()>, StoreError> {
+    ) -> Result<ScanOutcome<()>, StoreError> {
         self.with(|open| {
             let mut rows = open.db.raw_iterator_cf(open.family(META)?);
             rows.seek_to_first();
@@ -39,11 +39,11 @@ impl RocksStore {
                 rows.next();
             }
             Ok(match rows.status() {
-                Ok(()) => Scan::Whole,
+                Ok(()) => ScanOutcome::Complete,
                 Err(error) if is_no_damage(&error) => {
-                    return Err(of_rocks(Operation::Read, error));
+                    return Err(of_rocks(StoreOp::Read, error));
                 }
-                Err(_) => Scan::Broken {
+                Err(_) => ScanOutcome::Damaged {
                     after: None,
                     before: None,
                 },
@@ -52,7 +52,7 @@ impl RocksStore {
     }
 
     /// Writes who the node is, all or nothing.
-    pub(super) fn put_birth(&self, newborn: &Identity) -> Result<(), StoreError> {
+    pub(super) fn put_birth(&self, newborn: &NodeIdentity) -> Result<(), StoreError> {
         self.with(|open| {
             let family = open.family(META)?;
             let mut batch = WriteBatch::default();
@@ -64,7 +64,7 @@ impl RocksStore {
             for (name, value) in values {
                 batch.put_cf(family, name, meta::wrap(name, &value));
             }
-            let failed = |error| of_rocks(Operation::PutMeta, error);
+            let failed = |error| of_rocks(StoreOp::PutMeta, error);
             open.db.write_opt(batch, &synced()).map_err(failed)?;
             // Into a file at once, so that no damage to a log takes the identity with it.
             open.db.flush_cf(family).map_err(failed)

@@ -4,10 +4,10 @@ use std::error::Error;
 
 use rocksdb::ErrorKind;
 
-use super::store::{Operation, StoreError};
+use super::store::{StoreError, StoreOp};
 
 /// What RocksDB said, by what can be done about it.
-pub(super) fn of_rocks(operation: Operation, error: rocksdb::Error) -> StoreError {
+pub(super) fn of_rocks(operation: StoreOp, error: rocksdb::Error) -> StoreError {
     let text = error.to_string();
     if text.contains("No space left on device") || text.contains("Disk quota exceeded") {
         return StoreError::Full {
@@ -15,7 +15,7 @@ pub(super) fn of_rocks(operation: Operation, error: rocksdb::Error) -> StoreErro
             source: error.into(),
         };
     }
-    if operation == Operation::Read && error.kind() == ErrorKind::Corruption {
+    if operation == StoreOp::Read && error.kind() == ErrorKind::Corruption {
         return StoreError::Unreadable {
             source: error.into(),
         };
@@ -33,11 +33,11 @@ pub(super) fn of_meta(name: &str, error: rocksdb::Error) -> StoreError {
         let name = name.to_owned();
         return StoreError::MetaUnreadable { name };
     }
-    of_rocks(Operation::Read, error)
+    of_rocks(StoreOp::Read, error)
 }
 
 /// What the system said, by what can be done about it.
-pub(super) fn of_io(operation: Operation, error: std::io::Error) -> StoreError {
+pub(super) fn of_io(operation: StoreOp, error: std::io::Error) -> StoreError {
     if error.kind() == std::io::ErrorKind::StorageFull {
         return StoreError::Full {
             operation,

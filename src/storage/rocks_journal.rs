@@ -6,17 +6,17 @@ use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, MEM_TABLE_FLUSH_PENDING, NUM_
 use rocksdb::{ColumnFamily, ErrorKind, FlushOptions, WriteBatch};
 
 use super::meta;
-use super::rocks::{OpenDb, write_synced};
+use super::rocks::{Database, write_synced};
 use super::rocks_error::of_rocks;
 use super::settings::{JOURNAL, META, WRITE_BUFFER_BYTES};
-use super::store::{Operation, StoreError};
+use super::store::{StoreError, StoreOp};
 
-impl OpenDb {
+impl Database {
     /// Drops the commit records behind `floor` up to `through`, which becomes the floor. No deletion
     /// covers what an earlier one does: RocksDB keeps for each piece of a range all that cover it, which
     /// after thousands of checkpoints without much to write would be gigabytes.
     pub(super) fn drop_journal(&self, floor: u64, through: u64) -> Result<(), StoreError> {
-        let failed = |error| of_rocks(Operation::DropJournal, error);
+        let failed = |error| of_rocks(StoreOp::DropJournal, error);
         let journal = self.family(JOURNAL)?;
         let mut batch = WriteBatch::default();
         let (first, end) = (floor.saturating_add(1), through.saturating_add(1));
@@ -25,7 +25,7 @@ impl OpenDb {
         batch.put_cf(self.family(META)?, meta::JOURNAL_FLOOR, floor);
         // Synced, and with it the rows that replace the records: deleting the files cannot be
         // undone by a power loss.
-        write_synced(&self.db, batch, Operation::DropJournal)?;
+        write_synced(&self.db, batch, StoreOp::DropJournal)?;
         let (first, last) = (0_u64.to_be_bytes(), through.to_be_bytes());
         let deleted = self.db.delete_file_in_range_cf(journal, first, last);
         deleted.map_err(failed)?;
@@ -38,7 +38,7 @@ impl OpenDb {
     /// Nobody waits for it. If buffers are being written already, RocksDB forgets that the last one was asked
     /// for too, and who waits for that waits for eleven more to be full (its issue 12094).
     fn free_dropped(&self, journal: &ColumnFamily) -> Result<(), StoreError> {
-        let failed = |error| of_rocks(Operation::DropJournal, error);
+        let failed = |error| of_rocks(StoreOp::DropJournal, error);
         let held = self
             .db
             .property_int_value_cf(journal, CUR_SIZE_ALL_MEM_TABLES);

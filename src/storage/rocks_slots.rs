@@ -11,7 +11,7 @@ use rocksdb::{ColumnFamily, DB, ReadOptions, WriteBatch};
 use super::meta;
 use super::rocks::{sync, write_synced};
 use super::rocks_error::{of_meta, of_rocks};
-use super::store::{Operation, SlotInstall, StateRow, StoreError, writes_of};
+use super::store::{SlotInstall, StateRow, StoreError, StoreOp, install_batches};
 use crate::types::{Slot, SlotSet, StateId};
 
 /// The database's families that slots are written to.
@@ -44,13 +44,13 @@ impl Slots<'_> {
             self.put(&mut batch, prefix, *slot, value);
         }
         let written = self.db.write(batch);
-        written.map_err(|error| of_rocks(Operation::PutMeta, error))
+        written.map_err(|error| of_rocks(StoreOp::PutMeta, error))
     }
 
     /// Flushes `meta` to a file of its own.
     pub(super) fn flush(self) -> Result<(), StoreError> {
         let flushed = self.db.flush_cf(self.meta);
-        flushed.map_err(|error| of_rocks(Operation::PutMeta, error))
+        flushed.map_err(|error| of_rocks(StoreOp::PutMeta, error))
     }
 
     pub(super) fn install(self, slots: &[SlotInstall]) -> Result<(), StoreError> {
@@ -60,11 +60,21 @@ impl Slots<'_> {
 
     /// Writes slots, each whole, without syncing them.
     pub(super) fn write(self, slots: &[SlotInstall]) -> Result<(), StoreError> {
-        for slots in writes_of(slots) {
+        for slots in install_batches(slots) {
             let mut batch = WriteBatch::default();
             for install in slots {
-                self.put(&mut batch, meta::REGISTER, install.slot, &install.register);
-                self.put(&mut batch, meta::SLOT, install.slot, &install.mark);
+                self.put(
+                    &mut batch,
+                    meta::ACCEPTOR_PREFIX,
+                    install.slot,
+                    &install.acceptor_state,
+                );
+                self.put(
+                    &mut batch,
+                    meta::MANIFEST_PREFIX,
+                    install.slot,
+                    &install.manifest,
+                );
                 let Some(rows) = &install.rows else { continue };
                 self.delete_rows(&mut batch, install.slot);
                 for (id, row) in rows {
@@ -72,7 +82,7 @@ impl Slots<'_> {
                 }
             }
             let written = self.db.write(batch);
-            written.map_err(|error| of_rocks(Operation::ReplaceSlots, error))?;
+            written.map_err(|error| of_rocks(StoreOp::ReplaceSlots, error))?;
         }
         Ok(())
     }
@@ -81,9 +91,9 @@ impl Slots<'_> {
         let mut batch = WriteBatch::default();
         for slot in slots.iter() {
             self.delete_rows(&mut batch, slot);
-            self.put(&mut batch, meta::SLOT, slot, mark);
+            self.put(&mut batch, meta::MANIFEST_PREFIX, slot, mark);
         }
-        write_synced(self.db, batch, Operation::ReplaceSlots)
+        write_synced(self.db, batch, StoreOp::ReplaceSlots)
     }
 
     /// The values of slots whose names begin with `prefix`.
@@ -120,7 +130,7 @@ impl Slots<'_> {
         options.set_iterate_upper_bound(end_of(slot));
         let mut stored = self.db.raw_iterator_cf_opt(self.state, options);
         let after = after.map(StateId::to_bytes);
-        stored.seek(after.unwrap_or_else(|| StateId::first_of(slot).to_bytes()));
+        stored.seek(after.unwrap_or_else(|| StateId::first_in_slot(slot).to_bytes()));
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while let Some((key, row)) = stored.item() {
             let odd = || StoreError::Unreadable {
@@ -137,7 +147,7 @@ impl Slots<'_> {
             stored.next();
         }
         let read = stored.status();
-        read.map_err(|error| of_rocks(Operation::Read, error))?;
+        read.map_err(|error| of_rocks(StoreOp::Read, error))?;
         Ok(rows)
     }
 
@@ -147,14 +157,14 @@ impl Slots<'_> {
     }
 
     fn delete_rows(self, batch: &mut WriteBatch, slot: Slot) {
-        let first = StateId::first_of(slot).to_bytes();
+        let first = StateId::first_in_slot(slot).to_bytes();
         batch.delete_range_cf(self.state, first.to_vec(), end_of(slot));
     }
 }
 
 /// A key behind all ids of `slot` and before all others.
 fn end_of(slot: Slot) -> Vec<u8> {
-    let next = Slot::new(slot.number() + 1).map(StateId::first_of);
+    let next = Slot::new(slot.number() + 1).map(StateId::first_in_slot);
     // Longer than any id, so behind the last one too.
     next.map_or_else(|| vec![0xff; 17], |next| next.to_bytes().to_vec())
 }

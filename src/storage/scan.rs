@@ -9,7 +9,7 @@ use rocksdb::{ColumnFamily, DB, IterateBounds};
 
 use super::rocks_error::{is_no_damage, of_io, of_rocks};
 use super::settings;
-use super::store::{Operation, Scan, StoreError};
+use super::store::{ScanOutcome, StoreError, StoreOp};
 
 /// About how many bytes of rows are handed over at a time.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -40,7 +40,7 @@ pub(super) fn scan<K: Copy + Ord + Send>(
     keys: impl IterateBounds + Clone + Send,
     key_of: fn(&[u8]) -> Option<K>,
     visit: &mut dyn FnMut(K, &[u8]),
-) -> Result<Scan<K>, StoreError> {
+) -> Result<ScanOutcome<K>, StoreError> {
     thread::scope(|scope| {
         let (hand_over, chunks) = sync_channel(CHUNKS_AHEAD);
         let read_ahead = move || {
@@ -58,7 +58,7 @@ pub(super) fn scan<K: Copy + Ord + Send>(
         };
         let reader = thread::Builder::new().name("read-ahead".to_owned());
         let reader = reader.spawn_scoped(scope, read_ahead);
-        let reader = reader.map_err(|error| of_io(Operation::Read, error))?;
+        let reader = reader.map_err(|error| of_io(StoreOp::Read, error))?;
         for Chunk { bytes, rows } in chunks {
             let mut from = 0;
             for (key, end) in rows {
@@ -77,7 +77,7 @@ fn read<K: Copy + Ord>(
     keys: &(impl IterateBounds + Clone),
     key_of: fn(&[u8]) -> Option<K>,
     visit: &mut dyn FnMut(K, &[u8]),
-) -> Result<Scan<K>, StoreError> {
+) -> Result<ScanOutcome<K>, StoreError> {
     let iterator = || {
         let mut options = settings::whole_scan();
         options.set_iterate_range(keys.clone());
@@ -96,11 +96,11 @@ fn read<K: Copy + Ord>(
         rows.next();
     }
     let Err(damage) = rows.status() else {
-        return Ok(Scan::Whole);
+        return Ok(ScanOutcome::Complete);
     };
     if is_no_damage(&damage) {
         // What counts as damaged is mended, and the rows would be gone for good.
-        return Err(of_rocks(Operation::Read, damage));
+        return Err(of_rocks(StoreOp::Read, damage));
     }
     tracing::error!(%damage, "stored rows cannot be read; they are read once more from their end");
     // Backwards to the damage, then once more forwards to keep the order. If it comes back to what was read, a
@@ -116,10 +116,10 @@ fn read<K: Copy + Ord>(
         rows.prev();
     }
     let is_damaged = rows.status().is_err();
-    let broken = |before| Scan::Broken { after, before };
+    let broken = |before| ScanOutcome::Damaged { after, before };
     let Some(behind) = behind else {
         let damaged = is_damaged.then(|| broken(None));
-        return Ok(damaged.unwrap_or(Scan::Whole));
+        return Ok(damaged.unwrap_or(ScanOutcome::Complete));
     };
     let before = Some(key_of(&behind).ok_or_else(odd)?);
     let mut rows = iterator();
@@ -129,7 +129,7 @@ fn read<K: Copy + Ord>(
         rows.next();
     }
     Ok(match rows.status() {
-        Ok(()) if !is_damaged => Scan::Whole,
+        Ok(()) if !is_damaged => ScanOutcome::Complete,
         Ok(()) => broken(before),
         Err(_) => broken(None),
     })
@@ -192,7 +192,7 @@ mod tests {
                 seen.push(n);
             };
             let found = read(&db, family, &.., number, &mut visit).unwrap();
-            assert_eq!(found == Scan::Whole, !lasts, "{found:?}");
+            assert_eq!(found == ScanOutcome::Complete, !lasts, "{found:?}");
             assert_eq!(seen.iter().copied().eq(0..ROWS), !lasts);
         }
     }

@@ -22,14 +22,14 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use super::watermark::{BootId, Mark};
+use super::watermark::{BootId, Watermark};
 use crate::types::{Slot, SlotSet, StateId};
 
 /// One state's id and its row.
 pub(crate) type StateRow = (StateId, Vec<u8>);
 
 /// Says which rows to put beside those that could be read, once it is known which could not.
-pub(crate) type RowsFor<'a> = dyn FnMut(Scan<StateId>) -> Vec<StateRow> + 'a;
+pub(crate) type ReplacementRows<'a> = dyn FnMut(ScanOutcome<StateId>) -> Vec<StateRow> + 'a;
 
 /// The ids of all states.
 pub(crate) const ALL_IDS: RangeInclusive<StateId> = StateId(0)..=StateId(u128::MAX);
@@ -38,7 +38,7 @@ pub(crate) const ALL_IDS: RangeInclusive<StateId> = StateId(0)..=StateId(u128::M
 /// limiter.
 pub(crate) trait Store: Send + Sync + 'static {
     /// What was there when the store was opened.
-    fn found(&self) -> Found;
+    fn open_state(&self) -> OpenState;
 
     /// The meta value of this name, if it was ever put.
     ///
@@ -69,33 +69,34 @@ pub(crate) trait Store: Send + Sync + 'static {
     fn state(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError>;
 
     /// Whether there is certainly no row of a state, as far as can be told without reading from disk.
-    fn surely_lacks(&self, id: StateId) -> bool;
+    fn is_known_absent(&self, id: StateId) -> bool;
 
     /// Puts the registers of slots; when this returns they survive power loss.
-    fn put_registers(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError>;
+    fn put_acceptor_states(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError>;
 
     /// As [`Store::put_registers`], but they survive power loss only once [`Store::sync`] was called and
     /// returned.
     ///
     /// # Errors
     /// [`StoreError`].
-    fn write_registers(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError>;
+    fn put_acceptor_states_unsynced(&self, registers: &[(Slot, Vec<u8>)])
+    -> Result<(), StoreError>;
 
     /// All registers that were put, in order.
     ///
     /// # Errors
     /// [`StoreError::MetaUnreadable`], which names the register, if one is damaged.
-    fn registers(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError>;
+    fn acceptor_states(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError>;
 
     /// All marks of slots, in order; see [`SlotInstall::mark`].
     ///
     /// # Errors
     /// As [`Store::registers`].
-    fn slot_marks(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError>;
+    fn slot_manifests(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError>;
 
     /// Puts the marks of slots; when this returns they survive power loss, and all that was written
     /// before.
-    fn put_slot_marks(&self, marks: &[(Slot, Vec<u8>)]) -> Result<(), StoreError>;
+    fn put_slot_manifests(&self, marks: &[(Slot, Vec<u8>)]) -> Result<(), StoreError>;
 
     /// Puts register and mark of slots, and replaces all their rows; when this returns all survives
     /// power loss, and so does all that was written before. Each slot is written whole or not at all.
@@ -124,10 +125,13 @@ pub(crate) trait Store: Send + Sync + 'static {
         &self,
         ids: RangeInclusive<StateId>,
         visit: &mut dyn FnMut(StateId, &[u8]),
-    ) -> Result<Scan<StateId>, StoreError>;
+    ) -> Result<ScanOutcome<StateId>, StoreError>;
 
     /// Visits all commit records in order of their numbers.
-    fn scan_journal(&self, visit: &mut dyn FnMut(u64, &[u8])) -> Result<Scan<u64>, StoreError>;
+    fn scan_journal(
+        &self,
+        visit: &mut dyn FnMut(u64, &[u8]),
+    ) -> Result<ScanOutcome<u64>, StoreError>;
 
     /// Drops all commit records up to and including `through`.
     fn drop_journal(&self, through: u64) -> Result<(), StoreError>;
@@ -138,18 +142,18 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Writes all states that can be read anew, and `rows` with them, so that damage to the others is gone.
     /// Some that could be read a moment ago may be lost by now. When this returns it survives power loss.
     /// Nothing else may write meanwhile.
-    fn mend_states(&self, rows: &mut RowsFor<'_>) -> Result<(), StoreError>;
+    fn repair_states(&self, rows: &mut ReplacementRows<'_>) -> Result<(), StoreError>;
 
     /// Has the journal begin anew, so that damage to it is gone. No record may be needed any more:
     /// [`Store::drop_journal`] was called with the last number. Nothing else may write meanwhile.
-    fn mend_journal(&self) -> Result<(), StoreError>;
+    fn repair_journal(&self) -> Result<(), StoreError>;
 
     /// Puts the watermark (see [`super::watermark`]) with the boot id of now.
     fn put_watermark(&self, synced: u64, clean: bool) -> Result<(), StoreError>;
 
     /// Has the next start take all that is not synced for lost, as after a power loss; see
     /// [`StoreError::may_lose_writes`].
-    fn distrust(&self) -> Result<(), StoreError>;
+    fn mark_unsynced_lost(&self) -> Result<(), StoreError>;
 
     /// Syncs and closes; every later call fails with [`StoreError::Closed`].
     fn close(&self) -> Result<(), StoreError>;
@@ -161,9 +165,9 @@ pub(crate) struct SlotInstall {
     /// Which slot.
     pub(crate) slot: Slot,
     /// Who owns it, for the ownership's eyes.
-    pub(crate) register: Vec<u8>,
+    pub(crate) acceptor_state: Vec<u8>,
     /// Whose state the rows are, for the limiter's.
-    pub(crate) mark: Vec<u8>,
+    pub(crate) manifest: Vec<u8>,
     /// All its rows from now on; `None` leaves those that are there.
     pub(crate) rows: Option<Vec<StateRow>>,
 }
@@ -171,19 +175,19 @@ pub(crate) struct SlotInstall {
 impl SlotInstall {
     fn bytes(&self) -> usize {
         let rows = self.rows.iter().flatten().map(|(_, row)| row.len() + 16);
-        self.register.len() + self.mark.len() + rows.sum::<usize>()
+        self.acceptor_state.len() + self.manifest.len() + rows.sum::<usize>()
     }
 }
 
 /// Bytes that are written at once, unless one slot has more.
-const INSTALL_BYTES_MAX: usize = 4 << 20;
+const MAX_INSTALL_BATCH_BYTES: usize = 4 << 20;
 
 /// Cuts `slots` into writes of whole slots, each of about 4 MiB at most.
-pub(super) fn writes_of(slots: &[SlotInstall]) -> impl Iterator<Item = &[SlotInstall]> {
+pub(super) fn install_batches(slots: &[SlotInstall]) -> impl Iterator<Item = &[SlotInstall]> {
     let mut bytes = 0_usize;
     slots.chunk_by(move |before, next| {
         bytes += before.bytes();
-        let fits = bytes + next.bytes() <= INSTALL_BYTES_MAX;
+        let fits = bytes + next.bytes() <= MAX_INSTALL_BATCH_BYTES;
         if !fits {
             bytes = 0;
         }
@@ -193,11 +197,11 @@ pub(super) fn writes_of(slots: &[SlotInstall]) -> impl Iterator<Item = &[SlotIns
 
 /// What a store found when it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct OpenState {
     /// There was nothing, and the store was created.
     pub(crate) created: bool,
     /// The watermark as the last process left it; `None` if it is missing or unreadable.
-    pub(crate) mark: Option<Mark>,
+    pub(crate) watermark: Option<Watermark>,
     /// The boot id of now.
     pub(crate) boot: BootId,
     /// The write-ahead log was damaged; it was kept up to the damage, the rest is lost.
@@ -206,12 +210,12 @@ pub(crate) struct Found {
 
 /// How far a scan came.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scan<K> {
+pub(crate) enum ScanOutcome<K> {
     /// Everything was read.
-    Whole,
+    Complete,
     /// Between these keys, both exclusive, an unknown number of rows could not be read; `None`
     /// means from the first or up to the last key that was asked for. All else was visited.
-    Broken {
+    Damaged {
         /// Last key read before the damage.
         after: Option<K>,
         /// First key read behind it.
@@ -221,7 +225,7 @@ pub(crate) enum Scan<K> {
 
 /// What the store was doing when it failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum StoreOp {
     /// Reading a value or row.
     Read,
     /// Putting a meta value.
@@ -239,10 +243,10 @@ pub(crate) enum Operation {
     /// Putting the watermark.
     PutWatermark,
     /// Writing damaged files anew.
-    Mend,
+    Repair,
 }
 
-impl fmt::Display for Operation {
+impl fmt::Display for StoreOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Read => "reading",
@@ -253,19 +257,19 @@ impl fmt::Display for Operation {
             Self::ReplaceSlots => "replacing the states of slots",
             Self::DropJournal => "dropping the journal behind a checkpoint",
             Self::PutWatermark => "writing the watermark",
-            Self::Mend => "writing damaged files anew",
+            Self::Repair => "writing damaged files anew",
         })
     }
 }
 
 /// What to do where a node's state is lost. A second cluster, or an old copy, would grant again what the other
 /// nodes have counted.
-pub(crate) const BEGIN_ANEW: &str = "begin anew in a directory that is empty but for `certs`: with \
+pub(crate) const REINITIALIZE_HINT: &str = "begin anew in a directory that is empty but for `certs`: with \
                                      --create if this was the only node; if there are others, with \
                                      --join ADDR, never with --create or a restored copy";
 
 /// A cause from below the store.
-pub(crate) type Cause = Box<dyn Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Why a store could not do what it was asked. After a failed write or sync (all variants but
 /// `Displaced`, `MetaUnreadable`, `Unreadable` and `Closed`) the write may or may not be there.
@@ -275,37 +279,37 @@ pub(crate) enum StoreError {
     #[error("{operation} failed: the disk is full; make space, then restart the node")]
     Full {
         /// What was being done.
-        operation: Operation,
+        operation: StoreOp,
         /// The system's words.
         #[source]
-        source: Cause,
+        source: BoxError,
     },
     /// The disk or the file system failed.
     #[error("{operation} failed; check the disk, then restart the node")]
     Failed {
         /// What was being done.
-        operation: Operation,
+        operation: StoreOp,
         /// The system's words.
         #[source]
-        source: Cause,
+        source: BoxError,
     },
     /// The task that was writing was torn down in the middle, or lacked what to write; a bug in this program.
     #[error("{operation} was abandoned half-way; restart the node and report this")]
     Abandoned {
         /// What was being done.
-        operation: Operation,
+        operation: StoreOp,
     },
     /// The directory was deleted, moved or replaced while it was used. Nothing was written.
     #[error(
         "data directory {path} was deleted, moved or replaced while the node ran; if it still exists, put it \
-         back in its place and restart the node; else {BEGIN_ANEW}"
+         back in its place and restart the node; else {REINITIALIZE_HINT}"
     )]
     Displaced {
         /// Where it was.
         path: PathBuf,
     },
     /// A meta value does not match its checksum. Nothing was written.
-    #[error("meta value `{name}` is damaged; {BEGIN_ANEW}")]
+    #[error("meta value `{name}` is damaged; {REINITIALIZE_HINT}")]
     MetaUnreadable {
         /// Its name.
         name: String,
@@ -315,7 +319,7 @@ pub(crate) enum StoreError {
     Unreadable {
         /// RocksDB's words.
         #[source]
-        source: Cause,
+        source: BoxError,
     },
     /// The store was closed before.
     #[error("the store is closed")]
@@ -327,8 +331,8 @@ impl StoreError {
     /// then takes them for written. RocksDB syncs by itself too, and tells of it at the next write.
     pub(super) const fn may_lose_writes(&self) -> bool {
         match self {
-            Self::Full { operation, .. } => matches!(operation, Operation::Sync),
-            Self::Failed { operation, .. } => !matches!(operation, Operation::Read),
+            Self::Full { operation, .. } => matches!(operation, StoreOp::Sync),
+            Self::Failed { operation, .. } => !matches!(operation, StoreOp::Read),
             Self::Abandoned { .. }
             | Self::Displaced { .. }
             | Self::MetaUnreadable { .. }

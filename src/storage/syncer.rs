@@ -12,9 +12,9 @@ use crossbeam::channel::{Receiver, Sender, bounded, tick};
 use crossbeam::select;
 
 use super::committer::Shared;
-use super::disk_watch::Work;
-use super::fence::{HalfWay, StorageFailed};
-use super::store::{Operation, Store, StoreError};
+use super::disk_watch::DiskOp;
+use super::fence::{StorageFailed, TripOnUnwind};
+use super::store::{Store, StoreError, StoreOp};
 use super::timings::Timed;
 use crate::telemetry::join_threads;
 
@@ -44,7 +44,7 @@ impl Syncer {
             .name("storage-sync".to_owned())
             .spawn(move || run(&shared, &asked, &stopped, (marked, ticks)))
             .map_err(|error| StoreError::Failed {
-                operation: Operation::Sync,
+                operation: StoreOp::Sync,
                 source: Box::new(error),
             })?;
         Ok(Self {
@@ -73,7 +73,7 @@ fn run<S: Store + ?Sized>(
             recv(asked) -> _ => ticks.try_recv().is_ok(),
             recv(ticks) -> _ => true,
         };
-        shared.disk.begin(Work::Sync, shared.timings.now());
+        shared.disk.begin(DiskOp::Sync, shared.timings.now());
         let done = shared.sync_written().and_then(|written| {
             if ticked && written > marked {
                 marked = written;
@@ -81,7 +81,7 @@ fn run<S: Store + ?Sized>(
             }
             Ok(())
         });
-        shared.disk.end(Work::Sync, shared.timings.now());
+        shared.disk.end(DiskOp::Sync, shared.timings.now());
         if done.is_err() {
             // The fence is closed and has told everyone; nothing is tried again.
             return;
@@ -110,12 +110,12 @@ impl<S: Store + ?Sized> Shared<S> {
         let written = self.written.load(Ordering::Acquire);
         let committed = self.tickets.committed();
         if committed.max(written) > self.tickets.synced() {
-            let half_way = HalfWay::new(&self.fence, Operation::Sync);
+            let half_way = TripOnUnwind::new(&self.fence, StoreOp::Sync);
             let begun = self.timings.now();
             let synced = self.store.sync();
-            half_way.done();
+            half_way.disarm();
             self.timings.done(Timed::Sync, begun);
-            synced.map_err(|error| self.fence.close(error))?;
+            synced.map_err(|error| self.fence.trip(error))?;
             self.tickets.publish_synced(committed);
         }
         Ok(written)
@@ -124,6 +124,6 @@ impl<S: Store + ?Sized> Shared<S> {
     fn put_watermark_at(&self, written: u64, clean: bool) -> Result<(), StorageFailed> {
         self.store
             .put_watermark(written, clean)
-            .map_err(|error| self.fence.close(error))
+            .map_err(|error| self.fence.trip(error))
     }
 }

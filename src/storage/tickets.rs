@@ -1,7 +1,7 @@
 //! Who waits for which commit, and whose turn it is to commit: the core of group commit.
 //!
 //! A task that has decided holds a *ticket*, the number of the commit that its change will be in,
-//! and [`Tickets::wait`]s. If nobody commits, the turn is its own; else it waits. At the end of each turn
+//! and [`GroupCommit::wait`]s. If nobody commits, the turn is its own; else it waits. At the end of each turn
 //! all are woken whose commit is done or has no turn yet, and the first of these to look takes the next.
 //! It is given to nobody in particular: a future need not be polled when it could go on, and one that
 //! rests would hold all others up. Whoever drops a turn ends it.
@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use super::fence::StorageFailed;
-use crate::types::{Goal, Guarded};
+use crate::types::{DurabilityLevel, GenericMutex};
 
 /// How often who waits for a sync lets all other ready tasks go first. What has just arrived passes three
 /// on its way to a decision, those of the endpoint, the connection and the stream, and a stream looks at
@@ -27,7 +27,7 @@ use crate::types::{Goal, Guarded};
 const YIELDS_BEFORE_SYNC: usize = 5;
 
 /// Waits and turns.
-pub(super) struct Tickets<G> {
+pub(super) struct GroupCommit<G> {
     /// Commits up to this number are appended. Written under the lock only.
     committed: AtomicU64,
     /// Commits up to this number are synced. Written under the lock only.
@@ -56,27 +56,27 @@ type Queue = BTreeMap<Place, Waker>;
 type Place = (u64, u64);
 
 /// How a wait ended.
-pub(super) enum Step<'a, G: Guarded<Places>> {
+pub(super) enum Step<'a, G: GenericMutex<Places>> {
     /// The goal is reached.
     Kept,
     /// The caller commits.
-    Turn(Turn<'a, G>),
+    Leader(Leader<'a, G>),
 }
 
-/// The right and duty to commit. Dropped without [`Turn::end`], it ends without a commit.
-pub(super) struct Turn<'a, G: Guarded<Places>> {
-    tickets: &'a Tickets<G>,
+/// The right and duty to commit. Dropped without [`Leader::end`], it ends without a commit.
+pub(super) struct Leader<'a, G: GenericMutex<Places>> {
+    tickets: &'a GroupCommit<G>,
 }
 
-/// The future of [`Tickets::wait`]. Cancel safe.
-pub(super) struct Wait<'a, G: Guarded<Places>> {
-    tickets: &'a Tickets<G>,
+/// The future of [`GroupCommit::wait`]. Cancel safe.
+pub(super) struct Wait<'a, G: GenericMutex<Places>> {
+    tickets: &'a GroupCommit<G>,
     ticket: u64,
-    goal: Goal,
+    goal: DurabilityLevel,
     place: Option<Place>,
 }
 
-impl<G: Guarded<Places>> Tickets<G> {
+impl<G: GenericMutex<Places>> GroupCommit<G> {
     /// Nobody waits, and commits up to `kept` are appended and synced.
     pub(super) fn new(kept: u64, ask_sync: Box<dyn Fn() + Send + Sync>) -> Self {
         Self {
@@ -98,10 +98,10 @@ impl<G: Guarded<Places>> Tickets<G> {
     }
 
     /// Whether `goal` is reached for `ticket`.
-    pub(super) fn is_reached(&self, ticket: u64, goal: Goal) -> bool {
+    pub(super) fn is_reached(&self, ticket: u64, goal: DurabilityLevel) -> bool {
         match goal {
-            Goal::Appended => self.committed() >= ticket,
-            Goal::Synced => self.synced() >= ticket,
+            DurabilityLevel::Appended => self.committed() >= ticket,
+            DurabilityLevel::Synced => self.synced() >= ticket,
         }
     }
 
@@ -113,12 +113,12 @@ impl<G: Guarded<Places>> Tickets<G> {
     pub(super) async fn kept<'a>(
         &'a self,
         ticket: u64,
-        goal: Goal,
-        commit: impl Fn(Turn<'a, G>) -> Result<(), StorageFailed>,
+        goal: DurabilityLevel,
+        commit: impl Fn(Leader<'a, G>) -> Result<(), StorageFailed>,
     ) -> Result<(), StorageFailed> {
         let yields = match goal {
-            Goal::Appended => 1,
-            Goal::Synced => YIELDS_BEFORE_SYNC,
+            DurabilityLevel::Appended => 1,
+            DurabilityLevel::Synced => YIELDS_BEFORE_SYNC,
         };
         for _ in 0..yields {
             if self.committed() < ticket {
@@ -128,7 +128,7 @@ impl<G: Guarded<Places>> Tickets<G> {
         loop {
             match self.wait(ticket, goal).await? {
                 Step::Kept => return Ok(()),
-                Step::Turn(turn) => commit(turn)?,
+                Step::Leader(turn) => commit(turn)?,
             }
         }
     }
@@ -139,12 +139,12 @@ impl<G: Guarded<Places>> Tickets<G> {
     /// It does not insist on a turn of its own: threads that are busy are there first, again and again.
     pub(super) async fn all_committed<'a>(
         &'a self,
-        commit: impl Fn(Turn<'a, G>) -> Result<(), StorageFailed>,
+        commit: impl Fn(Leader<'a, G>) -> Result<(), StorageFailed>,
     ) -> Result<(), StorageFailed> {
         // The first turn that ends may have begun before this call; the one behind it has not.
         for _ in 0..2 {
             let next = self.committed().saturating_add(1);
-            if let Step::Turn(turn) = self.wait(next, Goal::Appended).await? {
+            if let Step::Leader(turn) = self.wait(next, DurabilityLevel::Appended).await? {
                 return commit(turn);
             }
         }
@@ -153,7 +153,7 @@ impl<G: Guarded<Places>> Tickets<G> {
 
     /// Waits until `goal` is reached for `ticket`, or until it is the caller's turn to commit.
     /// Fails once the tickets are closed.
-    pub(super) fn wait(&self, ticket: u64, goal: Goal) -> Wait<'_, G> {
+    pub(super) fn wait(&self, ticket: u64, goal: DurabilityLevel) -> Wait<'_, G> {
         Wait {
             tickets: self,
             ticket,
@@ -211,10 +211,10 @@ fn up_to(queue: &mut Queue, number: u64) -> Queue {
 }
 
 impl Places {
-    const fn of(&mut self, goal: Goal) -> &mut Queue {
+    const fn of(&mut self, goal: DurabilityLevel) -> &mut Queue {
         match goal {
-            Goal::Appended => &mut self.for_commit,
-            Goal::Synced => &mut self.for_sync,
+            DurabilityLevel::Appended => &mut self.for_commit,
+            DurabilityLevel::Synced => &mut self.for_sync,
         }
     }
 
@@ -224,7 +224,7 @@ impl Places {
     }
 }
 
-impl<'a, G: Guarded<Places>> Wait<'a, G> {
+impl<'a, G: GenericMutex<Places>> Wait<'a, G> {
     /// One look under the lock: how the wait ends, or nothing if it goes on.
     fn look(&mut self, waker: &Waker) -> Option<Result<Step<'a, G>, StorageFailed>> {
         let tickets = self.tickets;
@@ -243,7 +243,7 @@ impl<'a, G: Guarded<Places>> Wait<'a, G> {
                 Err(StorageFailed)
             } else {
                 places.turn_is_out = true;
-                Ok(Step::Turn(Turn { tickets }))
+                Ok(Step::Leader(Leader { tickets }))
             };
             (Some(end), earlier)
         });
@@ -261,7 +261,7 @@ impl<'a, G: Guarded<Places>> Wait<'a, G> {
     }
 }
 
-impl<'a, G: Guarded<Places>> Future for Wait<'a, G> {
+impl<'a, G: GenericMutex<Places>> Future for Wait<'a, G> {
     type Output = Result<Step<'a, G>, StorageFailed>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -274,14 +274,14 @@ impl<'a, G: Guarded<Places>> Future for Wait<'a, G> {
             return Poll::Ready(end);
         }
         // Its place is taken, so a sync asked for from here on releases it.
-        if self.goal == Goal::Synced && self.tickets.committed() >= self.ticket {
+        if self.goal == DurabilityLevel::Synced && self.tickets.committed() >= self.ticket {
             (self.tickets.ask_sync)();
         }
         Poll::Pending
     }
 }
 
-impl<G: Guarded<Places>> Drop for Wait<'_, G> {
+impl<G: GenericMutex<Places>> Drop for Wait<'_, G> {
     fn drop(&mut self) {
         if let Some(place) = self.place.take() {
             let places = &self.tickets.places;
@@ -290,7 +290,7 @@ impl<G: Guarded<Places>> Drop for Wait<'_, G> {
     }
 }
 
-impl<G: Guarded<Places>> Turn<'_, G> {
+impl<G: GenericMutex<Places>> Leader<'_, G> {
     /// Publishes that commits up to `number` are appended, and ends the turn.
     pub(super) fn end(self, number: u64) {
         self.tickets.end_turn(Some(number));
@@ -299,13 +299,13 @@ impl<G: Guarded<Places>> Turn<'_, G> {
     }
 }
 
-impl<G: Guarded<Places>> Drop for Turn<'_, G> {
+impl<G: GenericMutex<Places>> Drop for Leader<'_, G> {
     fn drop(&mut self) {
         self.tickets.end_turn(None);
     }
 }
 
-impl<G> fmt::Debug for Tickets<G> {
+impl<G> fmt::Debug for GroupCommit<G> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tickets")
             .field("committed", &self.committed)

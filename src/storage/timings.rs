@@ -3,18 +3,18 @@
 
 use std::fmt;
 
-use crate::telemetry::{DurationCounts, Durations};
+use crate::telemetry::{Histogram, HistogramSnapshot};
 use crate::types::MonoTime;
 
 /// Reads the machine's monotonic clock.
-pub(crate) type Clock = fn() -> MonoTime;
+pub(crate) type ClockFn = fn() -> MonoTime;
 
 /// See the module.
-pub(crate) struct Timings {
-    clock: Clock,
-    commits: Durations,
-    writes: Durations,
-    syncs: Durations,
+pub(crate) struct CommitTimings {
+    clock: ClockFn,
+    commits: Histogram,
+    writes: Histogram,
+    syncs: Histogram,
 }
 
 /// What took a while.
@@ -28,17 +28,17 @@ pub(super) enum Timed {
     Sync,
 }
 
-impl Timings {
-    pub(super) fn new(clock: Clock) -> Self {
+impl CommitTimings {
+    pub(super) fn new(clock: ClockFn) -> Self {
         Self {
             clock,
-            commits: Durations::default(),
-            writes: Durations::default(),
-            syncs: Durations::default(),
+            commits: Histogram::default(),
+            writes: Histogram::default(),
+            syncs: Histogram::default(),
         }
     }
 
-    /// What the clock shows, for [`Timings::done`].
+    /// What the clock shows, for [`CommitTimings::done`].
     pub(super) fn now(&self) -> MonoTime {
         (self.clock)()
     }
@@ -51,27 +51,27 @@ impl Timings {
             Timed::Sync => &self.syncs,
         };
         let now = self.now();
-        of.add(now.since(begun));
+        of.record(now.since(begun));
         now
     }
 
     /// How long commits took, from gathering what had changed until it was written.
-    pub(crate) fn commits(&self) -> DurationCounts {
-        self.commits.counted()
+    pub(crate) fn commits(&self) -> HistogramSnapshot {
+        self.commits.snapshot()
     }
 
     /// How long the writes of records took.
-    pub(crate) fn writes(&self) -> DurationCounts {
-        self.writes.counted()
+    pub(crate) fn writes(&self) -> HistogramSnapshot {
+        self.writes.snapshot()
     }
 
     /// How long syncs took.
-    pub(crate) fn syncs(&self) -> DurationCounts {
-        self.syncs.counted()
+    pub(crate) fn syncs(&self) -> HistogramSnapshot {
+        self.syncs.snapshot()
     }
 }
 
-impl fmt::Debug for Timings {
+impl fmt::Debug for CommitTimings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Timings").finish_non_exhaustive()
     }

@@ -57,7 +57,7 @@ impl fmt::Debug for BootId {
 
 /// What the watermark says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct Watermark {
     /// Number of the last commit record that survives power loss; 0 if there is none.
     pub(crate) synced: u64,
     /// Nothing was written after this mark.
@@ -66,9 +66,9 @@ pub(crate) struct Mark {
     pub(crate) boot: BootId,
 }
 
-impl Mark {
+impl Watermark {
     /// The same of an unclean end in another boot than any that may read it.
-    pub(super) const fn of_no_boot(self) -> Self {
+    pub(super) const fn as_power_loss(self) -> Self {
         Self {
             clean: false,
             boot: BootId::NONE,
@@ -77,7 +77,7 @@ impl Mark {
     }
 
     /// The mark of a directory whose database is not created yet.
-    pub(super) const fn unborn(boot: BootId) -> Self {
+    pub(super) const fn uninitialized(boot: BootId) -> Self {
         Self {
             synced: 0,
             clean: true,
@@ -88,20 +88,20 @@ impl Mark {
 
 /// The open file.
 #[derive(Debug)]
-pub(crate) struct Watermark {
+pub(crate) struct WatermarkFile {
     file: File,
     sequence: u64,
-    /// See [`Watermark::distrust`].
-    distrusts: bool,
+    /// See [`WatermarkFile::distrust`].
+    unsynced_lost: bool,
 }
 
-impl Watermark {
+impl WatermarkFile {
     /// Opens the file, making it if it is not there, and reads what it says: `None` if it is new
     /// or no slot of it is valid.
     ///
     /// # Errors
     /// The system's, for opening and reading.
-    pub(crate) fn open(path: &Path) -> io::Result<(Self, Option<Mark>)> {
+    pub(crate) fn open(path: &Path) -> io::Result<(Self, Option<Watermark>)> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -113,7 +113,7 @@ impl Watermark {
         let watermark = Self {
             file,
             sequence,
-            distrusts: false,
+            unsynced_lost: false,
         };
         Ok((watermark, newest.map(|(_, mark)| mark)))
     }
@@ -122,7 +122,7 @@ impl Watermark {
     ///
     /// # Errors
     /// The system's, for opening and reading; so also if the file is missing.
-    pub(crate) fn read(path: &Path) -> io::Result<Option<Mark>> {
+    pub(crate) fn read(path: &Path) -> io::Result<Option<Watermark>> {
         Ok(newest_slot(&File::open(path)?)?.map(|(_, mark)| mark))
     }
 
@@ -130,9 +130,9 @@ impl Watermark {
     ///
     /// # Errors
     /// The system's; the earlier mark is then still there.
-    pub(crate) fn put(&mut self, mark: Mark) -> io::Result<()> {
-        let mark = if self.distrusts {
-            mark.of_no_boot()
+    pub(crate) fn put(&mut self, mark: Watermark) -> io::Result<()> {
+        let mark = if self.unsynced_lost {
+            mark.as_power_loss()
         } else {
             mark
         };
@@ -148,8 +148,8 @@ impl Watermark {
     ///
     /// # Errors
     /// The system's.
-    pub(super) fn distrust(&mut self) -> io::Result<()> {
-        self.distrusts = true;
+    pub(super) fn mark_unsynced_lost(&mut self) -> io::Result<()> {
+        self.unsynced_lost = true;
         let newest = newest_slot(&self.file)?;
         newest.map_or(Ok(()), |(_, mark)| self.put(mark))
     }
@@ -159,14 +159,14 @@ impl Watermark {
     ///
     /// # Errors
     /// The system's.
-    pub(super) fn forget(&self) -> io::Result<()> {
+    pub(super) fn clear(&self) -> io::Result<()> {
         self.file.set_len(0)?;
         self.file.sync_all()
     }
 }
 
-fn newest_slot(file: &File) -> io::Result<Option<(u64, Mark)>> {
-    let mut newest: Option<(u64, Mark)> = None;
+fn newest_slot(file: &File) -> io::Result<Option<(u64, Watermark)>> {
+    let mut newest: Option<(u64, Watermark)> = None;
     for offset in SLOT_OFFSETS {
         let mut slot = [0; SLOT_BYTES];
         match file.read_exact_at(&mut slot, offset) {
@@ -183,7 +183,7 @@ fn newest_slot(file: &File) -> io::Result<Option<(u64, Mark)>> {
     Ok(newest)
 }
 
-fn encode(sequence: u64, mark: Mark) -> [u8; SLOT_BYTES] {
+fn encode(sequence: u64, mark: Watermark) -> [u8; SLOT_BYTES] {
     let mut slot = [0; SLOT_BYTES];
     slot[..8].copy_from_slice(MAGIC);
     slot[8] = VERSION;
@@ -196,12 +196,12 @@ fn encode(sequence: u64, mark: Mark) -> [u8; SLOT_BYTES] {
     slot
 }
 
-fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Mark)> {
+fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Watermark)> {
     let crc = u32::from_le_bytes(slot[42..].try_into().ok()?);
     if crc != crc32fast::hash(&slot[..42]) || &slot[..8] != MAGIC || slot[8] != VERSION {
         return None;
     }
-    let mark = Mark {
+    let mark = Watermark {
         synced: u64::from_le_bytes(slot[18..26].try_into().ok()?),
         clean: slot[9] == 1,
         boot: BootId(u128::from_le_bytes(slot[26..42].try_into().ok()?)),
@@ -213,8 +213,8 @@ fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Mark)> {
 mod tests {
     use super::*;
 
-    fn mark(synced: u64) -> Mark {
-        Mark {
+    fn mark(synced: u64) -> Watermark {
+        Watermark {
             synced,
             clean: synced.is_multiple_of(2),
             boot: BootId(7 << 100),
@@ -225,12 +225,12 @@ mod tests {
     fn the_last_mark_put_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watermark");
-        let (mut file, found) = Watermark::open(&path).unwrap();
+        let (mut file, found) = WatermarkFile::open(&path).unwrap();
         assert_eq!(found, None);
         for synced in 1..6 {
             file.put(mark(synced)).unwrap();
-            assert_eq!(Watermark::read(&path).unwrap(), Some(mark(synced)));
-            let (reopened, found) = Watermark::open(&path).unwrap();
+            assert_eq!(WatermarkFile::read(&path).unwrap(), Some(mark(synced)));
+            let (reopened, found) = WatermarkFile::open(&path).unwrap();
             assert_eq!(found, Some(mark(synced)));
             file = reopened;
         }
@@ -240,7 +240,7 @@ mod tests {
     fn a_damaged_slot_leaves_the_mark_before_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watermark");
-        let (mut file, _) = Watermark::open(&path).unwrap();
+        let (mut file, _) = WatermarkFile::open(&path).unwrap();
         file.put(mark(1)).unwrap();
         file.put(mark(2)).unwrap();
         for at in 0..SLOT_BYTES {
@@ -248,10 +248,14 @@ mod tests {
             bytes[at] ^= 0x10;
             let copy = dir.path().join("copy");
             std::fs::write(&copy, &bytes).unwrap();
-            assert_eq!(Watermark::read(&copy).unwrap(), Some(mark(1)), "byte {at}");
+            assert_eq!(
+                WatermarkFile::read(&copy).unwrap(),
+                Some(mark(1)),
+                "byte {at}"
+            );
             bytes[4096 + at] ^= 0x10;
             std::fs::write(&copy, &bytes).unwrap();
-            assert_eq!(Watermark::read(&copy).unwrap(), None, "byte {at}");
+            assert_eq!(WatermarkFile::read(&copy).unwrap(), None, "byte {at}");
         }
     }
 

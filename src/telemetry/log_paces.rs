@@ -6,13 +6,13 @@ use std::time::Duration;
 use crate::types::{MonoTime, NodeId};
 
 /// Nodes that are remembered at once; with more, the oldest line is forgotten.
-const NODES_MAX: usize = 64;
+const MAX_NODES: usize = 64;
 
 /// When each node was last told of, and how many events were held back since.
 #[derive(Debug, Default)]
-pub(crate) struct LogPaces(BTreeMap<NodeId, (Option<MonoTime>, u64)>);
+pub(crate) struct NodeLogThrottle(BTreeMap<NodeId, (Option<MonoTime>, u64)>);
 
-impl LogPaces {
+impl NodeLogThrottle {
     /// Counts `events` of `node`. Whether they are worth a line now, if there is at most one `every` so
     /// often; and then how many there were since the last one.
     pub(crate) fn count(
@@ -22,7 +22,7 @@ impl LogPaces {
         now: MonoTime,
         every: Duration,
     ) -> Option<u64> {
-        if self.0.len() >= NODES_MAX && !self.0.contains_key(&node) {
+        if self.0.len() >= MAX_NODES && !self.0.contains_key(&node) {
             let oldest = self.0.iter().min_by_key(|(_, (told, _))| *told);
             if let Some(oldest) = oldest.map(|(&node, _)| node) {
                 self.0.remove(&oldest);
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn each_node_is_told_of_once_in_a_while_with_what_was_held_back() {
-        let mut paces = LogPaces::default();
+        let mut paces = NodeLogThrottle::default();
         let mut count = |node, events, ms: u64| {
             let now = MonoTime::from_ns(ms * 1_000_000);
             paces.count(NodeId(node), events, now, EVERY)
@@ -61,11 +61,11 @@ mod tests {
 
     #[test]
     fn only_so_many_nodes_are_remembered() {
-        let mut paces = LogPaces::default();
+        let mut paces = NodeLogThrottle::default();
         for node in 0..1000 {
             let now = MonoTime::from_ns(u64::try_from(node).unwrap());
             assert_eq!(paces.count(NodeId(node), 1, now, EVERY), Some(1));
         }
-        assert_eq!(paces.0.len(), NODES_MAX);
+        assert_eq!(paces.0.len(), MAX_NODES);
     }
 }

@@ -86,7 +86,7 @@ pub enum LogError {
     },
     /// The process logs already.
     #[error("logging is set up already; do it once, at the start of the process")]
-    Twice,
+    AlreadyInitialized,
     /// There is no thread to write the lines.
     #[error("cannot start the thread that writes the log")]
     Thread(#[source] io::Error),
@@ -104,10 +104,10 @@ pub fn init(format: LogFormat, level: &str) -> Result<(), LogError> {
 
 /// Sends traces while it is there, if any are sent; dropped, it sends those that wait.
 #[derive(Debug, Default)]
-pub struct Traces {
+pub struct TraceGuard {
     #[cfg(feature = "otlp")]
     #[expect(dead_code, reason = "kept to be dropped at the end")]
-    sending: Option<super::traces::Sending>,
+    sending: Option<super::traces::TraceExporter>,
 }
 
 /// The same, and sends traces of sampled requests to the OpenTelemetry collector at `otlp`, else at
@@ -120,7 +120,7 @@ pub fn init_with_traces(
     format: LogFormat,
     level: &str,
     otlp: Option<&str>,
-) -> Result<Traces, LogError> {
+) -> Result<TraceGuard, LogError> {
     let environment = match env::var("RUST_LOG") {
         Ok(directives) => Some(directives),
         Err(VarError::NotPresent) => None,
@@ -144,8 +144,8 @@ fn begin(
     (filter, colour): (EnvFilter, bool),
     writer: Writer,
     otlp: Option<&str>,
-) -> Result<Traces, LogError> {
-    let started = otlp.map(super::traces::Sending::start).transpose();
+) -> Result<TraceGuard, LogError> {
+    let started = otlp.map(super::traces::TraceExporter::start).transpose();
     let (sending, problem) = match started {
         Ok(started) => (started, None),
         Err(problem) => (None, Some(problem)),
@@ -157,12 +157,12 @@ fn begin(
         }
         None => (None, subscriber(format, filter, colour, writer)),
     };
-    lines.try_init().map_err(|_| LogError::Twice)?;
+    lines.try_init().map_err(|_| LogError::AlreadyInitialized)?;
     if let Some(error) = problem {
         let cause = std::error::Error::source(&error).map(tracing::field::display);
         tracing::error!(%error, cause, "no traces are sent");
     }
-    Ok(Traces { sending })
+    Ok(TraceGuard { sending })
 }
 
 #[cfg(not(feature = "otlp"))]
@@ -171,13 +171,13 @@ fn begin(
     (filter, colour): (EnvFilter, bool),
     writer: Writer,
     otlp: Option<&str>,
-) -> Result<Traces, LogError> {
+) -> Result<TraceGuard, LogError> {
     let lines = subscriber(format, filter, colour, writer);
-    lines.try_init().map_err(|_| LogError::Twice)?;
+    lines.try_init().map_err(|_| LogError::AlreadyInitialized)?;
     if otlp.is_some() {
         tracing::warn!("no traces are sent: this program was built without the feature `otlp`");
     }
-    Ok(Traces::default())
+    Ok(TraceGuard::default())
 }
 
 /// Checks that `level` is a level or a list of directives that [`init`] takes.

@@ -10,9 +10,9 @@ mod threads;
 mod traces;
 mod writer;
 
-pub(crate) use durations::{BOUNDS_US, DurationCounts, Durations, StripedDurations};
-pub(crate) use log_paces::LogPaces;
-pub use logging::{LogError, LogFormat, Traces, check_level, init, init_with_traces};
+pub(crate) use durations::{BUCKET_BOUNDS_US, Histogram, HistogramSnapshot, StripedHistogram};
+pub(crate) use log_paces::NodeLogThrottle;
+pub use logging::{LogError, LogFormat, TraceGuard, check_level, init, init_with_traces};
 pub use redact::{Redacted, redacted};
 pub(crate) use threads::join_threads;
 #[cfg(feature = "otlp")]

@@ -28,7 +28,7 @@ static ON: AtomicBool = AtomicBool::new(false);
 
 /// Why no traces are sent.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoTraces {
+pub(super) enum TraceError {
     /// Not an address of a collector.
     #[error("`{url}` is no collector's address; write it like \"http://127.0.0.1:4317\"")]
     Url { url: String },
@@ -46,27 +46,27 @@ pub(super) enum NoTraces {
 
 /// Sends spans until it is dropped, which sends those that wait.
 #[derive(Debug)]
-pub(super) struct Sending {
+pub(super) struct TraceExporter {
     provider: SdkTracerProvider,
     runtime: Option<Runtime>,
 }
 
-impl Sending {
+impl TraceExporter {
     /// Begins to send spans of the returned tracer to the collector at `url`.
-    pub(super) fn start(url: &str) -> Result<(Self, SdkTracer), NoTraces> {
+    pub(super) fn start(url: &str) -> Result<(Self, SdkTracer), TraceError> {
         if !url.starts_with("http://") {
             let url = url.to_owned();
-            return Err(NoTraces::Url { url });
+            return Err(TraceError::Url { url });
         }
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("traces")
             .enable_all()
             .build()
-            .map_err(NoTraces::Thread)?;
+            .map_err(TraceError::Thread)?;
         let entered = runtime.enter();
         let exporter = SpanExporter::builder().with_tonic().with_endpoint(url);
-        let exporter = exporter.build().map_err(|source| NoTraces::Exporter {
+        let exporter = exporter.build().map_err(|source| TraceError::Exporter {
             url: url.to_owned(),
             source,
         })?;
@@ -83,7 +83,7 @@ impl Sending {
     }
 }
 
-impl Drop for Sending {
+impl Drop for TraceExporter {
     fn drop(&mut self) {
         ON.store(false, Ordering::Release);
         if let Err(error) = self.provider.shutdown() {
@@ -193,7 +193,10 @@ mod tests {
     #[test]
     fn a_sampled_request_is_told_to_the_collector_and_others_have_no_span() {
         for bad in ["", "ftp://x", "127.0.0.1:4317"] {
-            assert!(matches!(Sending::start(bad), Err(NoTraces::Url { .. })));
+            assert!(matches!(
+                TraceExporter::start(bad),
+                Err(TraceError::Url { .. })
+            ));
         }
         let mut headers = HeaderMap::new();
         let span = |headers: &HeaderMap| request_span(&Method::GET, "/v1/keys/api/me", headers);
@@ -201,7 +204,7 @@ mod tests {
         assert!(span(&headers).is_none(), "nobody takes it");
         let collector = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", collector.local_addr().unwrap());
-        let (sending, tracer) = Sending::start(&url).unwrap();
+        let (sending, tracer) = TraceExporter::start(&url).unwrap();
         let layer = layer().with_tracer(tracer);
         let lines = tracing_subscriber::registry().with(layer);
         tracing::subscriber::with_default(lines, || {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::client::{Builder, Client};
+use crate::client::{Client, ClientBuilder};
 use crate::limiter::policy::{Policy, PolicySet};
 use crate::node::{Node, NodeOptions, StartError};
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::Credentials;
 use crate::transport::{CertError, Role};
 
@@ -26,7 +26,7 @@ use crate::transport::{CertError, Role};
 #[derive(Debug)]
 pub struct Server {
     node: Node,
-    authority: Authority,
+    authority: CertificateAuthority,
     client: Credentials,
 }
 
@@ -71,7 +71,7 @@ impl Server {
         policies: &PolicySet,
         change: impl FnOnce(&mut NodeOptions),
     ) -> Result<Self, ServerError> {
-        let authority = Authority::create("test")?;
+        let authority = CertificateAuthority::create("test")?;
         let issue = |role: Role| {
             Credentials::issued(&authority, &authority.issue(role, role.as_str(), &[])?)
         };
@@ -88,7 +88,7 @@ impl Server {
     }
 
     /// A builder of clients that are allowed in and know the address.
-    pub fn client(&self) -> Builder {
+    pub fn client(&self) -> ClientBuilder {
         Client::builder()
             .seeds([self.node.address().to_string()])
             .tls(self.client.clone())

@@ -4,38 +4,38 @@
 use std::time::Duration;
 
 /// Upper bound of the first wait: a node that was just restarted is found again quickly.
-const FIRST_WAIT_MAX: Duration = Duration::from_millis(50);
+const INITIAL_DELAY: Duration = Duration::from_millis(50);
 
 /// The waits between failed attempts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Backoff {
     bound: Duration,
-    wait_max: Duration,
+    max_delay: Duration,
 }
 
 impl Backoff {
     /// Waits that grow up to this bound.
     pub(crate) const fn up_to(wait_max: Duration) -> Self {
         Self {
-            bound: FIRST_WAIT_MAX,
-            wait_max,
+            bound: INITIAL_DELAY,
+            max_delay: wait_max,
         }
     }
 
     /// The next wait: a random part of the bound, but at least a tenth, so that a wait is never nothing.
-    pub(crate) fn next_wait(&mut self) -> Duration {
+    pub(crate) fn next_delay(&mut self) -> Duration {
         self.wait(rand::random())
     }
 
     fn wait(&mut self, share: f64) -> Duration {
         let bound = self.bound;
-        self.bound = bound.saturating_mul(2).min(self.wait_max);
+        self.bound = bound.saturating_mul(2).min(self.max_delay);
         bound.mul_f64(share.clamp(0.1, 1.0))
     }
 
     /// A connection has worked: the next wait is a first one again.
     pub(crate) const fn reset(&mut self) {
-        self.bound = FIRST_WAIT_MAX;
+        self.bound = INITIAL_DELAY;
     }
 }
 
@@ -49,7 +49,7 @@ mod tests {
         let waits = [(); 8].map(|()| backoff.wait(1.0).as_millis());
         assert_eq!(waits, [50, 100, 200, 400, 800, 1600, 2000, 2000]);
         backoff.reset();
-        assert_eq!(backoff.wait(1.0), FIRST_WAIT_MAX);
+        assert_eq!(backoff.wait(1.0), INITIAL_DELAY);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use rcgen::{
 };
 use rustls::pki_types::UnixTime;
 
-pub use super::files::Existing;
+pub use super::files::IfExists;
 use super::files::{self, CA_CERT, CA_KEY, NewFile};
 use super::{CertError, Role};
 
@@ -33,7 +33,7 @@ pub const CERT_VALIDITY: Duration = Duration::from_secs(825 * 86_400);
 
 /// Longest name in a certificate, in bytes: that of X.509 (RFC 5280, `ub-common-name`), and what the
 /// nodes of a cluster note of each other.
-pub const NAME_BYTES_MAX: usize = 64;
+pub const MAX_NAME_BYTES: usize = 64;
 
 /// Certificates are valid from an hour before they are made, for machines whose clocks are late.
 const LATE_CLOCKS: Duration = Duration::from_secs(3600);
@@ -52,22 +52,22 @@ const KEY_V1: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04
 const KEY_V2: [u8; 16] = *b"\x30\x51\x02\x01\x01\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// A cluster's certificate authority: its certificate and key.
-pub struct Authority {
+pub struct CertificateAuthority {
     cert_pem: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl std::fmt::Debug for Authority {
+impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Authority").finish_non_exhaustive()
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Makes a new authority in memory; `name` stands in its certificate for people to read.
     ///
     /// # Errors
-    /// [`CertError::Make`], [`CertError::ClockNotSet`].
+    /// [`CertError::Generate`], [`CertError::ClockNotSet`].
     pub fn create(name: &str) -> Result<Self, CertError> {
         let key = new_key()?;
         let mut params = CertificateParams::default();
@@ -105,7 +105,7 @@ impl Authority {
     /// # Errors
     /// [`CertError::Exists`] if one is there already and `existing` does not allow it;
     /// [`CertError::Write`].
-    pub fn save(&self, dir: &Path, existing: Existing) -> Result<Vec<PathBuf>, CertError> {
+    pub fn save(&self, dir: &Path, existing: IfExists) -> Result<Vec<PathBuf>, CertError> {
         let cert = NewFile {
             name: CA_CERT,
             text: &self.cert_pem,
@@ -125,7 +125,7 @@ impl Authority {
     /// # Errors
     /// [`CertError::Exists`] if another authority's is there and `existing` does not allow it;
     /// [`CertError::Write`].
-    pub fn save_cert(&self, dir: &Path, existing: Existing) -> Result<Vec<PathBuf>, CertError> {
+    pub fn save_cert(&self, dir: &Path, existing: IfExists) -> Result<Vec<PathBuf>, CertError> {
         let there = std::fs::read_to_string(dir.join(CA_CERT));
         if there.is_ok_and(|there| there.contains(&self.cert_pem)) {
             return Ok(Vec::new());
@@ -143,36 +143,36 @@ impl Authority {
         &self.cert_pem
     }
 
-    /// Issues a certificate of `role` to `name` (at most [`NAME_BYTES_MAX`]), for `hosts` (DNS names or
+    /// Issues a certificate of `role` to `name` (at most [`MAX_NAME_BYTES`]), for `hosts` (DNS names or
     /// IP addresses) and loopback.
     ///
     /// # Errors
-    /// [`CertError::Name`], [`CertError::HostName`], [`CertError::Make`], [`CertError::ClockNotSet`].
-    pub fn issue(&self, role: Role, name: &str, hosts: &[String]) -> Result<Issued, CertError> {
-        if !is_name(name) {
+    /// [`CertError::InvalidName`], [`CertError::InvalidHostName`], [`CertError::Generate`], [`CertError::ClockNotSet`].
+    pub fn issue(&self, role: Role, name: &str, hosts: &[String]) -> Result<IssuedCert, CertError> {
+        if !is_valid_name(name) {
             let name = name.to_owned();
-            return Err(CertError::Name { name });
+            return Err(CertError::InvalidName { name });
         }
         self.issue_at(now()?, role, name, hosts)
     }
 
-    /// Issues a certificate as [`Authority::issue`] would have at another time, whatever the name.
+    /// Issues a certificate as [`CertificateAuthority::issue`] would have at another time, whatever the name.
     pub(crate) fn issue_at(
         &self,
         since_1970: Duration,
         role: Role,
         name: &str,
         hosts: &[String],
-    ) -> Result<Issued, CertError> {
+    ) -> Result<IssuedCert, CertError> {
         let key = new_key()?;
         let mut names: Vec<String> = LOOPBACK_NAMES.map(str::to_owned).to_vec();
         names.extend(hosts.iter().cloned());
         names.dedup();
         let mut params = CertificateParams::new(names).map_err(|error| match error {
-            rcgen::Error::InvalidAsn1String(_) => CertError::HostName {
+            rcgen::Error::InvalidAsn1String(_) => CertError::InvalidHostName {
                 name: hosts.join(", "),
             },
-            other => CertError::Make(other),
+            other => CertError::Generate(other),
         })?;
         params.distinguished_name = subject(name, role.as_str());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -185,7 +185,7 @@ impl Authority {
         };
         params.use_authority_key_identifier_extension = true;
         valid_for(&mut params, since_1970, CERT_VALIDITY);
-        Ok(Issued {
+        Ok(IssuedCert {
             role,
             cert_pem: params.signed_by(&key, &self.issuer)?.pem(),
             key_pem: key.serialize_pem(),
@@ -194,13 +194,13 @@ impl Authority {
 }
 
 /// A certificate with its key, in memory.
-pub struct Issued {
+pub struct IssuedCert {
     role: Role,
     cert_pem: String,
     key_pem: String,
 }
 
-impl std::fmt::Debug for Issued {
+impl std::fmt::Debug for IssuedCert {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Issued")
             .field("role", &self.role)
@@ -208,7 +208,7 @@ impl std::fmt::Debug for Issued {
     }
 }
 
-impl Issued {
+impl IssuedCert {
     /// The role that the certificate names.
     pub const fn role(&self) -> Role {
         self.role
@@ -229,7 +229,7 @@ impl Issued {
     /// # Errors
     /// [`CertError::Exists`] if one is there already and `existing` does not allow it;
     /// [`CertError::Write`].
-    pub fn save(&self, dir: &Path, existing: Existing) -> Result<Vec<PathBuf>, CertError> {
+    pub fn save(&self, dir: &Path, existing: IfExists) -> Result<Vec<PathBuf>, CertError> {
         let cert = NewFile {
             name: files::cert_file(self.role),
             text: &self.cert_pem,
@@ -245,8 +245,8 @@ impl Issued {
 }
 
 /// Whether a certificate may have this name.
-pub(super) fn is_name(name: &str) -> bool {
-    name.len() <= NAME_BYTES_MAX && !name.chars().any(char::is_control)
+pub(super) fn is_valid_name(name: &str) -> bool {
+    name.len() <= MAX_NAME_BYTES && !name.chars().any(char::is_control)
 }
 
 /// A new key in version 1 of PKCS #8: `rcgen` makes version 2, which OpenSSL 3.0 cannot read. If it makes
@@ -317,11 +317,11 @@ mod tests {
     fn keys_are_written_so_that_every_openssl_reads_them() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let made = Authority::create("test").unwrap();
-        made.save(dir, Existing::Refuse).unwrap();
-        let authority = Authority::load(dir).unwrap();
+        let made = CertificateAuthority::create("test").unwrap();
+        made.save(dir, IfExists::Refuse).unwrap();
+        let authority = CertificateAuthority::load(dir).unwrap();
         let issued = authority.issue(Role::Client, "c", &[]).unwrap();
-        issued.save(dir, Existing::Refuse).unwrap();
+        issued.save(dir, IfExists::Refuse).unwrap();
         Credentials::load(dir, Role::Client).unwrap();
         for name in [CA_KEY, "client.key"] {
             let text = fs::read_to_string(dir.join(name)).unwrap();
@@ -337,15 +337,16 @@ mod tests {
     fn of_many_authorities_saved_at_once_one_is_left_with_its_own_key() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let all = [(); 8].map(|()| Authority::create("test").unwrap());
+        let all = [(); 8].map(|()| CertificateAuthority::create("test").unwrap());
         thread::scope(|scope| {
             for authority in &all {
-                scope.spawn(move || authority.save(dir, Existing::Refuse));
+                scope.spawn(move || authority.save(dir, IfExists::Refuse));
             }
         });
         let text = |name| fs::read_to_string(dir.join(name)).unwrap();
         let left = (text(CA_CERT), text(CA_KEY));
-        let own = |it: &Authority| (it.cert_pem.clone(), it.issuer.key().serialize_pem());
+        let own =
+            |it: &CertificateAuthority| (it.cert_pem.clone(), it.issuer.key().serialize_pem());
         assert!(all.iter().any(|authority| own(authority) == left));
     }
 }

@@ -12,7 +12,7 @@
 //! | 7 | `BadFrame` | bytes that are no frame of the protocol | a bug; opens a new stream |
 //! | 8 | `Interrupted` | the node stopped before it could answer all that it read | connects again; what is unanswered may have counted |
 //! | 9 | `NotAdmitted` | a node is not let in as what it claims to be; it was told why | tells its operator, and tries again later |
-//! | 10 | `Renewed` | between nodes: another connection has taken the place of this one | connects again |
+//! | 10 | `Replaced` | between nodes: another connection has taken the place of this one | connects again |
 //! | 11 | `Full` | the node has as many connections as it takes | connects again, elsewhere or later |
 //!
 //! A node that has as many handshakes in progress as it takes refuses with QUIC's own
@@ -46,7 +46,7 @@ pub(crate) enum CloseCode {
     /// A node is not let in as what it claims to be.
     NotAdmitted,
     /// Another connection between the two nodes has taken the place of this one.
-    Renewed,
+    Replaced,
     /// The node has as many connections as it takes. Connect again, elsewhere or later.
     Full,
 }
@@ -63,7 +63,7 @@ impl CloseCode {
         Self::BadFrame,
         Self::Interrupted,
         Self::NotAdmitted,
-        Self::Renewed,
+        Self::Replaced,
         Self::Full,
     ];
 
@@ -80,7 +80,7 @@ impl CloseCode {
             Self::BadFrame => 7,
             Self::Interrupted => 8,
             Self::NotAdmitted => 9,
-            Self::Renewed => 10,
+            Self::Replaced => 10,
             Self::Full => 11,
         })
     }
@@ -103,7 +103,7 @@ impl CloseCode {
             Self::BadFrame => "not a frame of this protocol",
             Self::Interrupted => "the node stopped before it could answer",
             Self::NotAdmitted => "the node is not let in as what it claims to be",
-            Self::Renewed => "another connection has taken the place of this one",
+            Self::Replaced => "another connection has taken the place of this one",
             Self::Full => "the node has as many connections as it takes",
         }
     }

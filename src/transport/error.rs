@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use quinn::ConnectionError;
 
 use super::Role;
-use super::certs::NAME_BYTES_MAX;
+use super::certs::MAX_NAME_BYTES;
 
 /// Why certificates cannot be made, stored or used.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum CertError {
     },
     /// A file is not there, but in the directory `certs` beside its place, as in a node's data directory.
     #[error("{path} does not exist; name the directory {dir} instead, which has one", path = path.display(), dir = dir.display())]
-    InCerts {
+    InSubdirectory {
         /// The file.
         path: PathBuf,
         /// The directory that has one.
@@ -81,7 +81,7 @@ pub enum CertError {
     #[error(
         "{file} was not signed by ca.pem beside it; issue it again with this ca.pem and ca.key"
     )]
-    OtherAuthority {
+    UnknownIssuer {
         /// The file.
         file: String,
     },
@@ -95,7 +95,7 @@ pub enum CertError {
     #[error(
         "{file} does not have the role `{needed}`; make one with `ratelimitctl certs {needed}`"
     )]
-    OtherRole {
+    WrongRole {
         /// The file.
         file: String,
         /// The role that is needed.
@@ -103,7 +103,7 @@ pub enum CertError {
     },
     /// A certificate that was read again has another name than the one before it.
     #[error("{file} has the name `{found}`; make one with the name `{name}`, as before")]
-    OtherName {
+    NameChanged {
         /// The file.
         file: String,
         /// The name as it was.
@@ -115,28 +115,28 @@ pub enum CertError {
     #[error(
         "{file} is another one than at the start; put the old one back, or restart to trust it"
     )]
-    NewAuthority {
+    AuthorityChanged {
         /// The file.
         file: String,
     },
     /// A certificate cannot have such a name.
     #[error(
-        "`{name}` cannot be the name in a certificate; use at most {NAME_BYTES_MAX} bytes, without \
+        "`{name}` cannot be the name in a certificate; use at most {MAX_NAME_BYTES} bytes, without \
          control characters"
     )]
-    Name {
+    InvalidName {
         /// The name as given.
         name: String,
     },
     /// A host name cannot stand in a certificate.
     #[error("`{name}` cannot be a host name in a certificate; use a DNS name or an IP address")]
-    HostName {
+    InvalidHostName {
         /// The name as given.
         name: String,
     },
     /// A certificate could not be made.
     #[error("cannot make a certificate")]
-    Make(#[from] rcgen::Error),
+    Generate(#[from] rcgen::Error),
     /// The TLS library refused a configuration.
     #[error("cannot set up TLS")]
     Tls(#[from] rustls::Error),
@@ -168,13 +168,14 @@ pub enum TransportError {
 }
 
 /// The TLS alert `certificate_expired`, which also says that a certificate is not valid yet.
-pub(crate) const EXPIRED: u64 = 45;
+pub(crate) const ALERT_CERT_EXPIRED: u64 = 45;
 
 /// What to do about that: it may as well be the clock of who refuses the certificate, or of who made it.
-pub(crate) const IF_EXPIRED: &str = "check the clocks of both machines, or renew the certificate";
+pub(crate) const CERT_EXPIRED_HINT: &str =
+    "check the clocks of both machines, or renew the certificate";
 
 /// The TLS alert with which this side or the other has ended a handshake.
-pub(crate) fn alert(error: &ConnectionError) -> Option<u64> {
+pub(crate) fn tls_alert(error: &ConnectionError) -> Option<u64> {
     /// QUIC's range for them.
     const ALERTS: std::ops::Range<u64> = 0x100..0x200;
     let code = match error {
@@ -192,7 +193,7 @@ pub(crate) fn alert(error: &ConnectionError) -> Option<u64> {
 }
 
 /// What an error says, and what each of its causes does.
-pub(crate) fn with_causes(error: &dyn Error) -> String {
+pub(crate) fn error_chain(error: &dyn Error) -> String {
     let mut told = error.to_string();
     let mut cause = error.source();
     while let Some(next) = cause {

@@ -40,7 +40,7 @@ pub(super) const fn command(role: Role) -> &'static str {
 
 /// What to do about files that are there already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Existing {
+pub enum IfExists {
     /// Fail, and write nothing. The default.
     #[default]
     Refuse,
@@ -60,10 +60,10 @@ pub(super) struct NewFile<'a> {
 pub(super) fn write_all(
     dir: &Path,
     files: &[NewFile<'_>],
-    existing: Existing,
+    existing: IfExists,
 ) -> Result<Vec<PathBuf>, CertError> {
     let paths: Vec<_> = files.iter().map(|file| dir.join(file.name)).collect();
-    if existing == Existing::Refuse
+    if existing == IfExists::Refuse
         && let Some(path) = paths.iter().find(|path| path.exists())
     {
         return Err(CertError::Exists { path: path.clone() });
@@ -93,7 +93,7 @@ fn make_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Written beside its place and moved there, so that a crash leaves the old file or the new one.
-fn write(file: &NewFile<'_>, path: &Path, existing: Existing) -> io::Result<()> {
+fn write(file: &NewFile<'_>, path: &Path, existing: IfExists) -> io::Result<()> {
     // Named at random: the process's id is 1 in every container.
     let beside = path.with_extension(format!("{:016x}.new", rand::random::<u64>()));
     let written = write_new(file, &beside).and_then(|()| put_in_place(&beside, path, existing));
@@ -114,8 +114,8 @@ fn write_new(file: &NewFile<'_>, path: &Path) -> io::Result<()> {
     output.sync_all()
 }
 
-fn put_in_place(beside: &Path, path: &Path, existing: Existing) -> io::Result<()> {
-    if existing == Existing::Refuse {
+fn put_in_place(beside: &Path, path: &Path, existing: IfExists) -> io::Result<()> {
+    if existing == IfExists::Refuse {
         // Unlike a move, a link does not replace what another process has put there since it was looked for.
         match fs::hard_link(beside, path) {
             Ok(()) => return fs::remove_file(beside),
@@ -142,7 +142,7 @@ fn missing(path: PathBuf, command: &'static str) -> CertError {
     // Who names a data directory and is told to make an authority has two, which do not know each other.
     let dir = path.with_file_name("certs");
     if path.ends_with(CA_CERT) && dir.join(CA_CERT).exists() {
-        CertError::InCerts { path, dir }
+        CertError::InSubdirectory { path, dir }
     } else {
         CertError::Missing { path, command }
     }
@@ -168,9 +168,9 @@ mod tests {
         };
         let taken = Err(io::ErrorKind::AlreadyExists);
         for (text, existing, expected) in [
-            ("first", Existing::Refuse, (Ok(()), "first")),
-            ("second", Existing::Refuse, (taken, "first")),
-            ("third", Existing::Replace, (Ok(()), "third")),
+            ("first", IfExists::Refuse, (Ok(()), "first")),
+            ("second", IfExists::Refuse, (taken, "first")),
+            ("third", IfExists::Replace, (Ok(()), "third")),
         ] {
             let expected = (expected.0, expected.1.to_owned(), 1);
             assert_eq!(write(text, existing), expected);

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::error::with_causes;
+use super::error::error_chain;
 
 /// Least time between two lines above debug level of one kind: a stranger who tries again and again must
 /// not fill a disk.
@@ -19,7 +19,7 @@ const OTHER_MIN: u32 = 4;
 
 /// Whether the next event is worth a line. Times are those since any moment that stays the same.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct LogPace {
+pub(crate) struct ConnectionLog {
     last_line: Option<Duration>,
     /// Least time until the next line once one has said that the connection is not there; else zero.
     wait: Duration,
@@ -30,7 +30,7 @@ pub(crate) struct LogPace {
     other: u32,
 }
 
-impl LogPace {
+impl ConnectionLog {
     /// A connection was made.
     pub(crate) fn restored(&mut self, now: Duration, address: SocketAddr) {
         if std::mem::take(&mut self.wait).is_zero() {
@@ -53,7 +53,7 @@ impl LogPace {
     /// The other side ended the connection, as a node does that stops. It may soon be back: until a line is due
     /// again, no failed attempt is worth a warning.
     #[cfg(feature = "server")]
-    pub(crate) fn ended(&mut self, now: Duration, address: SocketAddr) {
+    pub(crate) fn closed_by_peer(&mut self, now: Duration, address: SocketAddr) {
         self.last_line = Some(now);
         tracing::debug!(%address, "connection ended");
     }
@@ -61,14 +61,14 @@ impl LogPace {
     /// An attempt to connect failed.
     pub(crate) fn failed(&mut self, now: Duration, error: &dyn Error) {
         let cause = error.source().map(tracing::field::display);
-        if let Some(held_back) = self.loss_line(now, &with_causes(error)) {
+        if let Some(held_back) = self.loss_line(now, &error_chain(error)) {
             tracing::warn!(%error, cause, held_back, "cannot connect");
         } else {
             tracing::debug!(%error, cause, "cannot connect");
         }
     }
 
-    /// As [`LogPace::line`], for a connection that is not there: each line doubles the wait for the next, until
+    /// As [`ConnectionLog::line`], for a connection that is not there: each line doubles the wait for the next, until
     /// there is another `cause`.
     fn loss_line(&mut self, now: Duration, cause: &str) -> Option<u64> {
         // Who refuses a certificate since it is not valid yet says what time it is.
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn bad_news_is_told_at_once_then_every_ten_seconds_with_what_was_held_back() {
-        let mut log_pace = LogPace::default();
+        let mut log_pace = ConnectionLog::default();
         let told: Vec<Option<u64>> = [0, 1, 9, 10, 11, 25]
             .map(|s| log_pace.line(Duration::from_secs(s)))
             .to_vec();
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_loss_is_told_ever_more_rarely_until_the_connection_is_restored() {
-        let mut log_pace = LogPace::default();
+        let mut log_pace = ConnectionLog::default();
         let mut told_from = |start: u64| -> Vec<u64> {
             let seconds = start..start + 3000;
             let told = |s: &u64| log_pace.loss_line(Duration::from_secs(*s), "").is_some();
@@ -135,8 +135,8 @@ mod tests {
 
     #[test]
     fn a_node_that_stops_is_missed_only_if_it_stays_away() {
-        let mut log_pace = LogPace::default();
-        log_pace.ended(Duration::ZERO, "127.0.0.1:1".parse().unwrap());
+        let mut log_pace = ConnectionLog::default();
+        log_pace.closed_by_peer(Duration::ZERO, "127.0.0.1:1".parse().unwrap());
         let told = [0, 1, 9, 10].map(|s| log_pace.loss_line(Duration::from_secs(s), ""));
         assert_eq!(told, [None, None, None, Some(3)]);
     }
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn another_cause_is_told_soon_unless_two_take_turns() {
         let told = |cause: fn(u64) -> &'static str| -> Vec<u64> {
-            let mut log_pace = LogPace::default();
+            let mut log_pace = ConnectionLog::default();
             let told = |s: &u64| {
                 let line = log_pace.loss_line(Duration::from_secs(*s), cause(*s));
                 line.is_some()
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_cause_that_tells_the_time_is_the_same_one_later() {
-        let mut log_pace = LogPace::default();
+        let mut log_pace = ConnectionLog::default();
         let told = |s: &u64| {
             let cause = format!("not valid yet: verification time {s}");
             log_pace
@@ -179,10 +179,10 @@ mod tests {
 
     #[test]
     fn a_connection_is_called_restored_only_if_its_loss_was_told() {
-        let mut log_pace = LogPace::default();
+        let mut log_pace = ConnectionLog::default();
         let address = "127.0.0.1:1".parse().unwrap();
         log_pace.restored(Duration::ZERO, address);
-        assert_eq!(log_pace, LogPace::default());
+        assert_eq!(log_pace, ConnectionLog::default());
         log_pace.lost(Duration::ZERO, address, "test");
         assert!(!log_pace.wait.is_zero());
         log_pace.restored(Duration::ZERO, address);

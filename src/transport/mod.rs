@@ -16,7 +16,7 @@ pub mod tls;
 
 pub(crate) use backoff::Backoff;
 pub(crate) use close::CloseCode;
+pub(crate) use error::{ALERT_CERT_EXPIRED, CERT_EXPIRED_HINT, error_chain, tls_alert};
 pub use error::{CertError, TransportError};
-pub(crate) use error::{EXPIRED, IF_EXPIRED, alert, with_causes};
-pub(crate) use log_pace::LogPace;
+pub(crate) use log_pace::ConnectionLog;
 pub use role::Role;

@@ -2,7 +2,7 @@
 
 /// The host and the port that `text` spells as `host:port`, with a DNS name or an IP address. A v6
 /// address stands in brackets, which are left out.
-pub(crate) fn host_and_port(text: &str) -> Option<(&str, u16)> {
+pub(crate) fn parse_host_port(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse().ok().filter(|&port| port > 0)?;
     let host = match host.strip_prefix('[') {
@@ -33,7 +33,7 @@ mod tests {
             ("", None),
         ];
         for (text, expected) in cases {
-            assert_eq!(host_and_port(text), expected, "{text:?}");
+            assert_eq!(parse_host_port(text), expected, "{text:?}");
         }
     }
 }

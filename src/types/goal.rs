@@ -2,7 +2,7 @@
 
 /// How a commit is to be kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Goal {
+pub(crate) enum DurabilityLevel {
     /// It is appended to the journals that it must be in.
     Appended,
     /// It is synced there.

@@ -17,7 +17,7 @@ impl KeyHash {
 
     /// The slot that all states of the key live in.
     pub(crate) const fn slot(self) -> Slot {
-        Slot::of_hash(self.0)
+        Slot::from_hash(self.0)
     }
 }
 
@@ -28,12 +28,12 @@ pub(crate) struct StateId(pub(crate) u128);
 impl StateId {
     /// The slot that the state lives in: the top 12 bits.
     pub(crate) const fn slot(self) -> Slot {
-        Slot::of_hash(self.0)
+        Slot::from_hash(self.0)
     }
 
     /// The lowest id of a slot, which stands for the slot as a whole where no state can be meant: no
     /// key's hash ever comes out at it.
-    pub(crate) const fn first_of(slot: Slot) -> Self {
+    pub(crate) const fn first_in_slot(slot: Slot) -> Self {
         Self((slot.number() as u128) << 116)
     }
 

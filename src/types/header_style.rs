@@ -28,7 +28,7 @@ impl HeaderStyle {
 
     /// Whether there are `X-RateLimit-Limit` and its like.
     #[cfg(feature = "server")]
-    pub(crate) const fn has_x(self) -> bool {
+    pub(crate) const fn has_x_ratelimit(self) -> bool {
         matches!(self, Self::XRateLimit | Self::Both)
     }
 

@@ -23,29 +23,29 @@ pub struct BearerToken(String);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a token has {} to {} letters, digits or any of `-._~+/=`",
-    BearerToken::BYTES_MIN,
-    BearerToken::BYTES_MAX
+    BearerToken::MIN_BYTES,
+    BearerToken::MAX_BYTES
 )]
-pub struct NotAToken;
+pub struct InvalidToken;
 
 impl BearerToken {
     /// Fewest bytes of a token: shorter ones can be guessed.
-    pub const BYTES_MIN: usize = 16;
+    pub const MIN_BYTES: usize = 16;
     /// Most bytes of a token.
-    pub const BYTES_MAX: usize = 512;
+    pub const MAX_BYTES: usize = 512;
 
     /// Reads a token; space around it is left out, as an editor leaves some at the end of a file.
     ///
     /// # Errors
-    /// [`NotAToken`].
-    pub fn parse(text: &str) -> Result<Self, NotAToken> {
+    /// [`InvalidToken`].
+    pub fn parse(text: &str) -> Result<Self, InvalidToken> {
         let text = text.trim();
-        let long_enough = (Self::BYTES_MIN..=Self::BYTES_MAX).contains(&text.len());
+        let long_enough = (Self::MIN_BYTES..=Self::MAX_BYTES).contains(&text.len());
         let fit = |b: u8| b.is_ascii_alphanumeric() || b"-._~+/=".contains(&b);
         if long_enough && text.bytes().all(fit) {
             Ok(Self(text.to_owned()))
         } else {
-            Err(NotAToken)
+            Err(InvalidToken)
         }
     }
 
@@ -71,9 +71,9 @@ mod tests {
         let token = BearerToken::parse(&format!(" {secret}\n")).unwrap();
         assert_eq!(token.as_bytes(), secret.as_bytes());
         assert!(!format!("{token:?}").contains(secret));
-        let long = "a".repeat(BearerToken::BYTES_MAX + 1);
+        let long = "a".repeat(BearerToken::MAX_BYTES + 1);
         for bad in ["", "short", "has a space in it", "ünüsual-letters-1", &long] {
-            assert_eq!(BearerToken::parse(bad), Err(NotAToken), "{bad}");
+            assert_eq!(BearerToken::parse(bad), Err(InvalidToken), "{bad}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Which strings can be keys.
 
 /// Longest key, in bytes of UTF-8.
-pub const KEY_BYTES_MAX: usize = 256;
+pub const MAX_KEY_BYTES: usize = 256;
 
 /// Why a string cannot be a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -11,22 +11,22 @@ pub enum KeyError {
     /// would be a surprise, so it is refused.
     #[error("the key is empty; send the user, address or API key that is limited")]
     Empty,
-    /// Longer than [`KEY_BYTES_MAX`].
-    #[error("the key has {bytes} bytes, at most {KEY_BYTES_MAX} are allowed; send a hash of it")]
+    /// Longer than [`MAX_KEY_BYTES`].
+    #[error("the key has {bytes} bytes, at most {MAX_KEY_BYTES} are allowed; send a hash of it")]
     TooLong {
         /// Its length in bytes.
         bytes: usize,
     },
 }
 
-/// Checks that `key` has 1 to [`KEY_BYTES_MAX`] bytes.
+/// Checks that `key` has 1 to [`MAX_KEY_BYTES`] bytes.
 ///
 /// # Errors
 /// [`KeyError`], naming what is wrong. Nothing was counted.
-pub(crate) const fn check_key(key: &str) -> Result<(), KeyError> {
+pub(crate) const fn validate_key(key: &str) -> Result<(), KeyError> {
     match key.len() {
         0 => Err(KeyError::Empty),
-        1..=KEY_BYTES_MAX => Ok(()),
+        1..=MAX_KEY_BYTES => Ok(()),
         bytes => Err(KeyError::TooLong { bytes }),
     }
 }
@@ -44,7 +44,7 @@ mod tests {
             (257, Err(KeyError::TooLong { bytes: 257 })),
         ];
         for (bytes, expected) in cases {
-            assert_eq!(check_key(&"k".repeat(bytes)), expected, "{bytes} bytes");
+            assert_eq!(validate_key(&"k".repeat(bytes)), expected, "{bytes} bytes");
         }
     }
 }

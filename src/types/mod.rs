@@ -28,32 +28,32 @@ mod random;
 mod slot;
 mod time;
 
-pub(crate) use address::host_and_port;
+pub(crate) use address::parse_host_port;
 pub use decision::{Decision, Grant, ReservationId, Source};
 #[cfg(feature = "server")]
-pub(crate) use goal::Goal;
+pub(crate) use goal::DurabilityLevel;
 #[cfg(feature = "server")]
-pub(crate) use guarded::Guarded;
+pub(crate) use guarded::GenericMutex;
 #[cfg(all(feature = "server", test))]
-pub(crate) use guarded::Shuttled;
+pub(crate) use guarded::ShuttleMutex;
 pub(crate) use hash::KeyHash;
 #[cfg(feature = "server")]
 pub(crate) use hash::StateId;
 pub use header_style::HeaderStyle;
 #[cfg(feature = "server")]
-pub use http::{BearerToken, KeyFrom, NotAToken};
-pub(crate) use key::check_key;
-pub use key::{KEY_BYTES_MAX, KeyError};
+pub use http::{BearerToken, InvalidToken, KeyFrom};
+pub(crate) use key::validate_key;
+pub use key::{KeyError, MAX_KEY_BYTES};
 #[cfg(feature = "server")]
-pub(crate) use node::{BootCounter, WEIGHT_MAX};
-pub(crate) use node::{NODES_REMEMBERED_MAX, NodeId};
+pub(crate) use node::{BootCounter, MAX_WEIGHT};
+pub(crate) use node::{MAX_KNOWN_NODES, NodeId};
 #[cfg(feature = "server")]
 pub(crate) use random::SplitMix64;
 #[cfg(all(feature = "server", any(test, feature = "internals")))]
 pub(crate) use random::mix;
 #[cfg(feature = "server")]
 pub(crate) use slot::{
-    Configuration, Epoch, Position, REPLICAS_MAX, Replicas, SlotPosition, SlotRecord, SlotSet,
+    Epoch, MAX_REPLICAS, Position, Replicas, SlotConfig, SlotPosition, SlotRecord, SlotSet,
 };
-pub(crate) use slot::{HOLDERS_TOLD, SLOT_COUNT, Slot};
+pub(crate) use slot::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT, Slot};
 pub use time::{MonoTime, SlotTime};

@@ -4,12 +4,12 @@ use std::fmt;
 
 /// Most nodes that a cluster remembers, those that have gone among them: who was removed must be known for
 /// ever. Each machine that is replaced is one more.
-pub(crate) const NODES_REMEMBERED_MAX: usize = 4096;
+pub(crate) const MAX_KNOWN_NODES: usize = 4096;
 
 /// Greatest weight of a node. The ring has 1024 points for each unit; with 16 that of a hundred such nodes
 /// has 1.6 million, and more would be slow to make.
 #[cfg(feature = "server")]
-pub(crate) const WEIGHT_MAX: u32 = 16;
+pub(crate) const MAX_WEIGHT: u32 = 16;
 
 /// 128 random bits, born with the data directory; printed like a UUID. Aligned like its neighbours, so
 /// that an epoch takes 24 bytes and not 32: they lie in tables for each slot.

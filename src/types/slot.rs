@@ -9,10 +9,10 @@ use super::{NodeId, SlotTime};
 pub(crate) const SLOT_COUNT: u16 = 4096;
 
 /// Most replicas that a slot may have.
-pub(crate) const REPLICAS_MAX: usize = 5;
+pub(crate) const MAX_REPLICAS: usize = 5;
 
 /// Of how many holders of a slot clients are told: its owner, and the two that would take over first.
-pub(crate) const HOLDERS_TOLD: usize = 3;
+pub(crate) const MAX_ADVERTISED_REPLICAS: usize = 3;
 
 /// One of [`SLOT_COUNT`] fixed parts of the key space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,7 +29,7 @@ impl Slot {
     }
 
     /// The slot of a 128-bit hash: its top 12 bits.
-    pub(super) const fn of_hash(hash: u128) -> Self {
+    pub(super) const fn from_hash(hash: u128) -> Self {
         Self((hash >> 116) as u16)
     }
 
@@ -79,21 +79,21 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// The nodes that hold a slot, at most [`REPLICAS_MAX`], each once, in the order of their rank.
+/// The nodes that hold a slot, at most [`MAX_REPLICAS`], each once, in the order of their rank.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) struct Replicas {
-    nodes: [NodeId; REPLICAS_MAX],
+    nodes: [NodeId; MAX_REPLICAS],
     len: u8,
 }
 
 impl Replicas {
     /// Just `node`.
-    pub(crate) fn one(node: NodeId) -> Self {
-        Self::of(&[node])
+    pub(crate) fn single(node: NodeId) -> Self {
+        Self::from_nodes(&[node])
     }
 
-    /// The first [`REPLICAS_MAX`] of `nodes`, each once.
-    pub(crate) fn of(nodes: &[NodeId]) -> Self {
+    /// The first [`MAX_REPLICAS`] of `nodes`, each once.
+    pub(crate) fn from_nodes(nodes: &[NodeId]) -> Self {
         let mut replicas = Self::default();
         for &node in nodes {
             if replicas.contains(node) {
@@ -119,7 +119,7 @@ impl Replicas {
     }
 
     /// How many make a majority.
-    pub(crate) fn majority(&self) -> usize {
+    pub(crate) fn quorum(&self) -> usize {
         self.as_slice().len() / 2 + 1
     }
 }
@@ -132,7 +132,7 @@ impl fmt::Debug for Replicas {
 
 /// What was chosen about a slot: who owns it since which epoch, and who holds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Configuration {
+pub(crate) struct SlotConfig {
     /// Counts the configurations of the slot; one is chosen for each version.
     pub(crate) version: u64,
     /// The owner's reign.
@@ -149,7 +149,7 @@ pub(crate) struct SlotRecord {
     /// Which slot.
     pub(crate) slot: Slot,
     /// What was chosen.
-    pub(crate) chosen: Configuration,
+    pub(crate) chosen: SlotConfig,
 }
 
 /// How far the state of a slot is: so many commits within a reign.
@@ -158,7 +158,7 @@ pub(crate) struct Position {
     /// The reign.
     pub(crate) epoch: Epoch,
     /// The slot's commits in it.
-    pub(crate) n: u64,
+    pub(crate) index: u64,
 }
 
 /// How far the state of a slot is, and what its clock shows.
@@ -167,7 +167,7 @@ pub(crate) struct SlotPosition {
     /// Which slot.
     pub(crate) slot: Slot,
     /// How far its state is.
-    pub(crate) at: Position,
+    pub(crate) position: Position,
     /// The highest slot time that it has seen.
     pub(crate) clock: SlotTime,
 }
@@ -299,10 +299,10 @@ mod tests {
     #[test]
     fn replicas_are_each_there_once_and_have_a_majority() {
         let nodes: Vec<NodeId> = [3, 1, 3, 2].map(NodeId).to_vec();
-        let replicas = Replicas::of(&nodes);
+        let replicas = Replicas::from_nodes(&nodes);
         assert_eq!(replicas.as_slice(), [3, 1, 2].map(NodeId));
-        assert_eq!(replicas.majority(), 2);
-        assert_eq!(Replicas::one(NodeId(7)).majority(), 1);
+        assert_eq!(replicas.quorum(), 2);
+        assert_eq!(Replicas::single(NodeId(7)).quorum(), 1);
     }
 
     #[test]

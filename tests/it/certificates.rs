@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::certs::{Authority, Existing};
+use distributed_rate_limiter::transport::certs::{CertificateAuthority, IfExists};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, PKCS_ED25519};
 use time::{Duration, OffsetDateTime};
 
@@ -49,8 +49,8 @@ fn end(http: SocketAddr) -> f64 {
 #[test]
 fn a_certificate_that_ends_soon_is_told_and_renewed_without_a_restart() {
     let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
-    let authority = Authority::create("test").unwrap();
-    authority.save(&home.certs(), Existing::Refuse).unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
+    authority.save(&home.certs(), IfExists::Refuse).unwrap();
     put_ending(&home.certs(), 7);
     let mut command = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--http", "127.0.0.1:0"]);
@@ -65,7 +65,7 @@ fn a_certificate_that_ends_soon_is_told_and_renewed_without_a_restart() {
     }
     let before = end(http);
     let renewed = authority.issue(Role::Node, "n", &[]).unwrap();
-    renewed.save(&home.certs(), Existing::Replace).unwrap();
+    renewed.save(&home.certs(), IfExists::Replace).unwrap();
     let said = node.log().len();
     node.signal("HUP");
     let line = node.log().line_after(said, "certificate was read again");
@@ -80,8 +80,8 @@ fn a_certificate_that_ends_soon_is_told_and_renewed_without_a_restart() {
 #[test]
 fn a_node_whose_certificate_has_ended_starts_and_answers_over_http() {
     let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
-    let authority = Authority::create("test").unwrap();
-    authority.save(&home.certs(), Existing::Refuse).unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
+    authority.save(&home.certs(), IfExists::Refuse).unwrap();
     put_ending(&home.certs(), -75);
     let mut command = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--http", "127.0.0.1:0"]);
@@ -98,7 +98,7 @@ fn a_node_whose_certificate_has_ended_starts_and_answers_over_http() {
     let line = node.log().line("the node's certificate stays the old one");
     assert!(line.unwrap().contains("has expired"));
     let renewed = authority.issue(Role::Node, "n", &[]).unwrap();
-    renewed.save(&home.certs(), Existing::Replace).unwrap();
+    renewed.save(&home.certs(), IfExists::Replace).unwrap();
     node.signal("HUP");
     let line = node.log().line("the node's certificate was read again");
     line.expect("the node says so");
@@ -108,8 +108,8 @@ fn a_node_whose_certificate_has_ended_starts_and_answers_over_http() {
 #[test]
 fn a_node_toml_whose_certificate_has_ended_is_valid_with_a_warning() {
     let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
-    let authority = Authority::create("test").unwrap();
-    authority.save(&home.certs(), Existing::Refuse).unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
+    authority.save(&home.certs(), IfExists::Refuse).unwrap();
     put_ending(&home.certs(), -75);
     let file = home.certs().join("node.toml");
     std::fs::write(&file, "certs = \".\"\npolicies = \"../limits.toml\"\n").unwrap();

@@ -46,7 +46,7 @@ async fn of_64_tasks_exactly_the_limit_is_granted_over_one_connection_and_over_m
     let connect = async |connections| {
         let client = home
             .client(&node)
-            .deadline(PATIENCE)
+            .timeout(PATIENCE)
             .connections(connections);
         client.connect().await.unwrap()
     };

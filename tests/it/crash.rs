@@ -49,7 +49,7 @@ fn survives_kills(durability: &str) {
     let runtime = Runtime::new().unwrap();
     let mut node = home.start();
     let address = node.address();
-    let client = home.client(&node).deadline(Duration::from_secs(2));
+    let client = home.client(&node).timeout(Duration::from_secs(2));
     let client = runtime.block_on(client.connect()).unwrap();
     let mix = Mix {
         policies: &["short", "middle", "wide", "forgetful"],

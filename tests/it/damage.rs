@@ -34,14 +34,14 @@ async fn client(home: &Home, node: &Node) -> Client {
     let client = home
         .client(node)
         .connections(1)
-        .deadline(Duration::from_secs(10));
+        .timeout(Duration::from_secs(10));
     client.connect().await.unwrap()
 }
 
 async fn ask_all(client: &Client, policy: &str) -> Vec<Decision> {
     let keys: Vec<_> = (0..KEYS).map(key).collect();
     let checks = keys.iter().map(|key| Check::new(policy, key.as_str()));
-    let answers = client.check_many(checks).await;
+    let answers = client.check_batch(checks).await;
     answers.into_iter().map(|answer| answer.unwrap()).collect()
 }
 
@@ -195,7 +195,7 @@ async fn a_flipped_byte_in_the_rows_costs_their_block_and_the_rest_is_remembered
     assert!(node.log().line("\"ERROR\"").is_some(), "nothing is said");
     let keys: Vec<_> = (0..KEYS).map(|n| format!("fresh-{n}")).collect();
     let fresh = keys.iter().map(|key| Check::new("soon", key.as_str()));
-    let fresh = client.check_many(fresh).await;
+    let fresh = client.check_batch(fresh).await;
     let served = fresh.iter().filter(|it| it.as_ref().unwrap().allowed);
     assert!(served.count() > KEYS / 2, "the other slots serve");
     let status = home.admin(&node).await.status().await.unwrap();

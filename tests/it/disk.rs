@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use distributed_rate_limiter::WireError;
-use distributed_rate_limiter::client::{Check, CheckError, Client};
+use distributed_rate_limiter::client::{Check, Client, Error};
 
 use crate::support::asking::get;
 use crate::support::{
@@ -26,7 +26,7 @@ on_failure = \"allow\"
 const BATCH: usize = 1000;
 
 async fn client(home: &Home, node: &Node) -> Client {
-    let client = home.client(node).connections(1).deadline(PATIENCE);
+    let client = home.client(node).connections(1).timeout(PATIENCE);
     connected(async || client.clone().connect().await).await
 }
 
@@ -41,7 +41,7 @@ async fn ask_until_full(client: &Client) -> Vec<String> {
         let checks = keys
             .iter()
             .map(|key| Check::new("api", key.as_str()).cost(3));
-        let answers = client.check_many(checks).await;
+        let answers = client.check_batch(checks).await;
         let mut full = false;
         for (key, answer) in keys.iter().zip(answers) {
             match answer {
@@ -49,7 +49,7 @@ async fn ask_until_full(client: &Client) -> Vec<String> {
                     assert!(decision.allowed && !decision.is_degraded(), "{decision:?}");
                     granted.push(key.clone());
                 }
-                Err(CheckError::Refused(WireError::StorageFailed)) => full = true,
+                Err(Error::Refused(WireError::StorageFailed)) => full = true,
                 Err(error) => unreachable!("{key}: {error}"),
             }
         }
@@ -74,7 +74,7 @@ async fn a_full_disk_stops_the_granting_and_costs_no_count() {
     );
     for key in ["key-0-0", "new"] {
         let refused = connected.check("api", key).await;
-        let fenced = CheckError::Refused(WireError::StorageFailed);
+        let fenced = Error::Refused(WireError::StorageFailed);
         assert_eq!(
             format!("{refused:?}"),
             format!("{:?}", Err::<(), _>(fenced)),
@@ -117,7 +117,7 @@ async fn a_full_disk_stops_the_granting_and_costs_no_count() {
     let connected = client(&home, &node).await;
     for keys in granted.chunks(BATCH) {
         let checks = keys.iter().map(|key| Check::new("api", key.as_str()));
-        for (key, answer) in keys.iter().zip(connected.check_many(checks).await) {
+        for (key, answer) in keys.iter().zip(connected.check_batch(checks).await) {
             let decision = answer.unwrap();
             assert!(!decision.allowed, "{key} got a fourth permit: {decision:?}");
         }
@@ -184,7 +184,7 @@ async fn a_node_whose_directory_is_deleted_soon_grants_nothing_more_and_says_why
     let line = node.log().line("storage failed").unwrap();
     assert!(line.contains("deleted, moved or replaced"), "{line}");
     let refused = connected.check("api", "key").await;
-    let fenced = matches!(refused, Err(CheckError::Refused(WireError::StorageFailed)));
+    let fenced = matches!(refused, Err(Error::Refused(WireError::StorageFailed)));
     assert!(fenced, "{refused:?}");
     drop(connected);
     node.signal("TERM");

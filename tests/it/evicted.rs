@@ -21,7 +21,7 @@ async fn pass(client: &Client, keys: &[String]) -> usize {
     let mut passed = 0;
     for keys in keys.chunks(100) {
         let answers = client
-            .check_many(keys.iter().map(|key| Check::new("api", key)))
+            .check_batch(keys.iter().map(|key| Check::new("api", key)))
             .await;
         passed += answers
             .into_iter()
@@ -36,7 +36,7 @@ async fn keys_beyond_the_memory_are_each_granted_once() {
     let home = Home::new(POLICIES);
     home.set(SETTINGS);
     let node = home.start();
-    let client = home.client(&node).deadline(PATIENCE).connect();
+    let client = home.client(&node).timeout(PATIENCE).connect();
     let client = client.await.unwrap();
     let keys: Vec<String> = (0..KEYS).map(|n| format!("user-{n}")).collect();
     assert_eq!(pass(&client, &keys).await, KEYS);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::certs::Authority;
+use distributed_rate_limiter::transport::certs::CertificateAuthority;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -17,8 +17,8 @@ use crate::support::{Home, Node, field};
 const POLICY: &str = "[policy.api]\nlimit = \"5/hour\"\n";
 
 /// Has `dir` hold a new certificate of a new authority of this name.
-fn put_certificate(dir: &Path, authority: &str) -> Authority {
-    let authority = Authority::create(authority).unwrap();
+fn put_certificate(dir: &Path, authority: &str) -> CertificateAuthority {
+    let authority = CertificateAuthority::create(authority).unwrap();
     let own = authority.issue(Role::Node, "web", &["localhost".into()]);
     let own = own.unwrap();
     std::fs::write(dir.join("own.pem"), own.cert_pem()).unwrap();
@@ -39,15 +39,19 @@ fn start(home: &Home, dir: &Path, more: &[&str]) -> (Node, SocketAddr) {
 }
 
 /// What is answered to a request over TLS by whoever `authority` vouches for.
-fn ask(address: SocketAddr, authority: &Authority, path: &str) -> Result<String, String> {
+fn ask(
+    address: SocketAddr,
+    authority: &CertificateAuthority,
+    path: &str,
+) -> Result<String, String> {
     ask_as(None, address, authority, path)
 }
 
 /// The same for who shows a certificate that `own` has issued.
 fn ask_as(
-    own: Option<&Authority>,
+    own: Option<&CertificateAuthority>,
     address: SocketAddr,
-    authority: &Authority,
+    authority: &CertificateAuthority,
     path: &str,
 ) -> Result<String, String> {
     let mut roots = RootCertStore::empty();
@@ -122,7 +126,7 @@ fn only_who_has_a_certificate_of_a_named_authority_is_let_in() {
     let home = Home::new(POLICY);
     let dir = TempDir::new().unwrap();
     let web = put_certificate(dir.path(), "web");
-    let clients = Authority::create("clients").unwrap();
+    let clients = CertificateAuthority::create("clients").unwrap();
     let file = dir.path().join("clients.pem");
     std::fs::write(&file, clients.cert_pem()).unwrap();
     let file = file.display().to_string();

@@ -146,7 +146,7 @@ async fn few_files_bound_no_connections_over_quic() {
     prlimit.arg("--nofile=450:450");
     let serve = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     let mut node = Node::start(run_by(prlimit, &serve));
-    let builder = home.client(&node).connections(1).deadline(PATIENCE);
+    let builder = home.client(&node).connections(1).timeout(PATIENCE);
     let mut clients = Vec::new();
     for _ in 0..4 {
         let client = connected(async || builder.clone().connect().await).await;

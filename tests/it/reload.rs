@@ -9,11 +9,7 @@ use distributed_rate_limiter::client::Client;
 use crate::support::{Home, Node, PATIENCE, field, now_ns};
 
 async fn client(home: &Home, node: &Node) -> Client {
-    home.client(node)
-        .deadline(PATIENCE)
-        .connect()
-        .await
-        .unwrap()
+    home.client(node).timeout(PATIENCE).connect().await.unwrap()
 }
 
 /// Limit, what is left of it, and whether the check passed.

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{CheckError, Client};
+use distributed_rate_limiter::client::{Client, Error};
 use distributed_rate_limiter::{Decision, WireError};
 
 use crate::support::{Home, Node, Power, free_address, now_ns, run_by};
@@ -29,7 +29,7 @@ const WINDOW_NS: u64 = 8_000_000_000;
 async fn client(home: &Home, node: &Node) -> Client {
     home.client(node)
         .connections(1)
-        .deadline(Duration::from_secs(10))
+        .timeout(Duration::from_secs(10))
         .connect()
         .await
         .unwrap()
@@ -39,7 +39,7 @@ async fn client(home: &Home, node: &Node) -> Client {
 async fn kill_and_restart(home: &Home, node: &mut Node, client: &Client) {
     node.kill();
     *node = home.start_at(node.address());
-    let impatient = client.with_deadline(Duration::from_secs(1));
+    let impatient = client.with_timeout(Duration::from_secs(1));
     while impatient.peek("soon", "user-7").await.is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -245,10 +245,7 @@ async fn a_reservation_that_could_not_be_settled_is_settled_when_the_node_is_bac
     reservation.settle(1).await.unwrap();
     let again = reservation.settle(1).await;
     assert!(
-        matches!(
-            again,
-            Err(CheckError::Refused(WireError::UnknownReservation))
-        ),
+        matches!(again, Err(Error::Refused(WireError::UnknownReservation))),
         "{again:?}"
     );
     let left = connected.peek("process", "user-7").await.unwrap();
@@ -284,7 +281,7 @@ async fn a_client_learns_at_once_that_the_node_was_killed_and_started_again() {
     // QUIC by itself gives a silent node up after 30 s.
     let client = home.client(&node).connections(1);
     let client = client
-        .deadline(Duration::from_secs(15))
+        .timeout(Duration::from_secs(15))
         .connect()
         .await
         .unwrap();

@@ -35,7 +35,7 @@ async fn what_was_allowed_before_a_stop_under_load_counts_after_it() {
     let mut node = home.start();
     let client = home
         .client(&node)
-        .deadline(Duration::from_secs(2))
+        .timeout(Duration::from_secs(2))
         .connect()
         .await
         .unwrap();
@@ -97,7 +97,7 @@ fn a_client_that_hangs_does_not_hold_a_stop_up() {
         .enable_all()
         .build()
         .unwrap();
-    let connect = home.client(&node).deadline(PATIENCE).connect();
+    let connect = home.client(&node).timeout(PATIENCE).connect();
     let client = frozen.block_on(connect).unwrap();
     frozen
         .block_on(async { client.check("process", "user-7").await })
@@ -196,7 +196,7 @@ fn a_second_signal_stops_at_once() {
         .enable_all()
         .build()
         .unwrap();
-    let connect = home.client(&node).deadline(PATIENCE).connect();
+    let connect = home.client(&node).timeout(PATIENCE).connect();
     let _client = frozen.block_on(connect).unwrap();
     node.signal("TERM");
     assert!(

@@ -4,23 +4,23 @@
 use std::ops::Range;
 
 use super::world::{
-    Attempt, EPOCHS, Epoch, Mutation, NEVER, Reign, SlotState, World, Worth, grants,
+    Completeness, EPOCHS, Epoch, Mutation, NEVER, Round, SlotState, Tenure, World, grants,
 };
 
 impl World {
     /// What was not synced is gone.
     pub(super) fn lose_power(&self, places: Range<usize>) -> Option<Self> {
         let mut next = *self;
-        next.left.power_losses = self.left.power_losses.checked_sub(1)?;
+        next.budget.power_losses = self.budget.power_losses.checked_sub(1)?;
         next.end_processes(places.clone());
         for replica in &mut next.replicas[places] {
             let had = replica.state;
             replica.state.at.n = replica.synced;
             replica.state.grants &= !grants(had.at.epoch, replica.synced..had.at.n);
-            replica.worth = replica.worth.max(Worth::CutShort);
+            replica.completeness = replica.completeness.max(Completeness::Truncated);
             next.lost |= had.grants & !replica.state.grants;
-            let attempt = &mut next.epochs[usize::from(replica.promised)].attempt;
-            if let Attempt::Sealing(sealing) = attempt
+            let attempt = &mut next.epochs[usize::from(replica.promised)].round;
+            if let Round::Preparing(sealing) = attempt
                 && self.mutated(Mutation::FetchUnchecked)
             {
                 for answers in [&mut sealing.complete, &mut sealing.with_state] {
@@ -36,13 +36,13 @@ impl World {
     /// All but the register is gone.
     pub(super) fn damage(&self, place: usize) -> Option<Self> {
         let mut next = *self;
-        next.left.damages = self.left.damages.checked_sub(1)?;
+        next.budget.damages = self.budget.damages.checked_sub(1)?;
         next.end_processes(place..place + 1);
         let replica = &mut next.replicas[place];
         next.lost |= replica.state.grants;
         replica.state = SlotState::default();
         replica.synced = 0;
-        replica.worth = Worth::Damaged;
+        replica.completeness = Completeness::Damaged;
         Some(next)
     }
 
@@ -53,8 +53,12 @@ impl World {
         }
         let mut installable = [NEVER; EPOCHS];
         for (epoch, earliest) in (0..).zip(&mut installable) {
-            let Epoch { reign, commits, .. } = *self.epoch(epoch);
-            if reign == Reign::NotBegun || self.has_owner(epoch) {
+            let Epoch {
+                tenure: reign,
+                commits,
+                ..
+            } = *self.epoch(epoch);
+            if reign == Tenure::NotStarted || self.has_owner(epoch) {
                 *earliest = commits;
             }
         }

@@ -53,10 +53,10 @@ fn each_mutation_is_noticed() {
     use Invariant::{OneChoice, SyncedGrantsStay, WrittenGrantsStay};
     for (mutation, bounds, invariant) in [
         (Mutation::InstallTorn, [1, 1, 3, 0], WrittenGrantsStay),
-        (Mutation::CutShortFollows, [1, 2, 1, 0], WrittenGrantsStay),
+        (Mutation::TruncatedFollows, [1, 2, 1, 0], WrittenGrantsStay),
         (Mutation::AcceptedIgnored, [2, 0, 0, 0], OneChoice),
         (Mutation::HighestNumberWins, [2, 1, 0, 0], WrittenGrantsStay),
-        (Mutation::CutShortTrusted, [1, 1, 1, 0], WrittenGrantsStay),
+        (Mutation::TruncatedTrusted, [1, 1, 1, 0], WrittenGrantsStay),
         (Mutation::DamagedTrusted, [1, 1, 0, 2], SyncedGrantsStay),
         (Mutation::FetchUnchecked, [1, 1, 1, 0], SyncedGrantsStay),
     ] {

@@ -3,8 +3,8 @@
 //! Each event is a function that returns the world after it, or none where it cannot happen.
 
 use super::world::{
-    Answers, Attempt, Epoch, GRANTS, Grants, MAJORITY, Mutation, NEVER, Position, Proposal,
-    REPLICAS, Reign, Replica, Sealing, SlotState, World, Worth, grants,
+    Completeness, Epoch, GRANTS, Grants, Mutation, NEVER, Position, Preparing, Promises, Proposal,
+    QUORUM, REPLICAS, Replica, Round, SlotState, Tenure, World, grants,
 };
 
 /// What happened, at which replica, and for which epoch, if that matters.
@@ -23,7 +23,7 @@ impl World {
             add("is damaged", place, 0, self.damage(place));
             add("syncs a commit", place, 0, self.sync(place));
             add("hears what is chosen", place, 0, self.hear(place));
-            for epoch in 0..=self.left.takeovers {
+            for epoch in 0..=self.budget.failovers {
                 let mut add = |what, next| add(what, place, epoch, next);
                 add("promises", self.promise(place, epoch));
                 add("decides", self.decide(place, epoch));
@@ -66,25 +66,25 @@ impl World {
     /// R3, and the answer arrives. The first to promise a ballot is its candidate (T1).
     fn promise(&self, place: usize, epoch: u8) -> Option<Self> {
         let replica = &self.replicas[place];
-        if replica.promised > epoch || replica.promised == epoch && replica.has_answered {
+        if replica.promised > epoch || replica.promised == epoch && replica.has_replied {
             return None;
         }
-        let (mut sealing, is_first) = match self.epoch(epoch).attempt {
-            Attempt::NotBegun => (Sealing::default(), true),
-            Attempt::Sealing(sealing) => (sealing, false),
-            Attempt::Proposing { .. } | Attempt::Over => return None,
+        let (mut sealing, is_first) = match self.epoch(epoch).round {
+            Round::NotStarted => (Preparing::default(), true),
+            Round::Preparing(sealing) => (sealing, false),
+            Round::Proposing { .. } | Round::Finished => return None,
         };
         self.count(&mut sealing, replica);
         let mut next = *self;
-        next.epoch_mut(epoch).attempt = Attempt::Sealing(sealing);
+        next.epoch_mut(epoch).round = Round::Preparing(sealing);
         let replica = &mut next.replicas[place];
         replica.promise(epoch);
         replica.is_owner |= is_first;
-        replica.has_answered = true;
+        replica.has_replied = true;
         Some(next)
     }
 
-    fn count(&self, sealing: &mut Sealing, replica: &Replica) {
+    fn count(&self, sealing: &mut Preparing, replica: &Replica) {
         if replica.version > sealing.version {
             // T3
             sealing.version = replica.version;
@@ -94,15 +94,15 @@ impl World {
             sealing.found = sealing.found.max(replica.accepted);
         }
         sealing.answers += 1;
-        if replica.worth == Worth::Complete {
+        if replica.completeness == Completeness::Complete {
             self.add(&mut sealing.complete, replica.state);
         }
-        if replica.worth != Worth::Damaged || self.mutated(Mutation::DamagedTrusted) {
+        if replica.completeness != Completeness::Damaged || self.mutated(Mutation::DamagedTrusted) {
             self.add(&mut sealing.with_state, replica.state);
         }
     }
 
-    fn add(&self, answers: &mut Answers, state: SlotState) {
+    fn add(&self, answers: &mut Promises, state: SlotState) {
         let is_better = if self.mutated(Mutation::HighestNumberWins) {
             state.at.n > answers.best.at.n
         } else {
@@ -116,10 +116,10 @@ impl World {
 
     /// T4 to T6, as far as the answers allow.
     fn decide(&self, place: usize, epoch: u8) -> Option<Self> {
-        let Attempt::Sealing(sealing) = self.epoch(epoch).attempt else {
+        let Round::Preparing(sealing) = self.epoch(epoch).round else {
             return None;
         };
-        if !self.replicas[place].owns(epoch) || sealing.answers < MAJORITY {
+        if !self.replicas[place].owns(epoch) || sealing.answers < QUORUM {
             return None;
         }
         let mut next = *self;
@@ -131,7 +131,7 @@ impl World {
             next.epoch_mut(epoch).installed = grants;
             configuration = epoch;
         }
-        next.epoch_mut(epoch).attempt = Attempt::Proposing {
+        next.epoch_mut(epoch).round = Round::Proposing {
             version: sealing.version,
             proposal: Proposal {
                 ballot: epoch,
@@ -143,15 +143,15 @@ impl World {
     }
 
     /// T5, as `Candidate::next` has it.
-    fn choose_state(&self, sealing: &Sealing, epoch: u8) -> Option<Grants> {
-        if sealing.complete.count >= MAJORITY {
+    fn choose_state(&self, sealing: &Preparing, epoch: u8) -> Option<Grants> {
+        if sealing.complete.count >= QUORUM {
             return Some(sealing.complete.best.grants);
         }
         let have_all_answered = usize::from(sealing.answers) == REPLICAS;
-        if !have_all_answered && !self.mutated(Mutation::CutShortTrusted) {
+        if !have_all_answered && !self.mutated(Mutation::TruncatedTrusted) {
             return None;
         }
-        if sealing.with_state.count >= MAJORITY {
+        if sealing.with_state.count >= QUORUM {
             return Some(sealing.with_state.best.grants);
         }
         // To deny all keys for a window is to count whatever may have been granted.
@@ -160,11 +160,11 @@ impl World {
 
     /// R4, and the answer arrives: what a majority has accepted is chosen (T4, T7).
     fn accept(&self, place: usize, epoch: u8) -> Option<Self> {
-        let Attempt::Proposing {
+        let Round::Proposing {
             version,
             proposal,
             votes,
-        } = self.epoch(epoch).attempt
+        } = self.epoch(epoch).round
         else {
             return None;
         };
@@ -177,12 +177,12 @@ impl World {
         replica.version = version;
         replica.accepted = proposal;
         let votes = votes + 1;
-        next.epoch_mut(epoch).attempt = Attempt::Proposing {
+        next.epoch_mut(epoch).round = Round::Proposing {
             version,
             proposal,
             votes,
         };
-        if votes == MAJORITY {
+        if votes == QUORUM {
             next.choose(version + 1, proposal);
         }
         Some(next)
@@ -190,9 +190,9 @@ impl World {
 
     /// Whether a replica would accept what an epoch's candidate proposes, and has not yet.
     fn may_accept(&self, place: usize, epoch: u8) -> bool {
-        let Attempt::Proposing {
+        let Round::Proposing {
             version, proposal, ..
-        } = self.epoch(epoch).attempt
+        } = self.epoch(epoch).round
         else {
             return false;
         };
@@ -211,41 +211,45 @@ impl World {
         *chosen = configuration;
         if configuration != ballot && self.has_owner(ballot) {
             // T4: that is the new base, and the candidate asks again.
-            let sealing = Sealing {
+            let sealing = Preparing {
                 version,
-                ..Sealing::default()
+                ..Preparing::default()
             };
-            self.epoch_mut(ballot).attempt = Attempt::Sealing(sealing);
+            self.epoch_mut(ballot).round = Round::Preparing(sealing);
         }
     }
 
     /// T8.
     fn serve(&self, place: usize, epoch: u8) -> Option<Self> {
         let may = self.replicas[place].may_serve(epoch) && self.chosen.contains(&epoch);
-        if !may || self.epoch(epoch).reign != Reign::NotBegun {
+        if !may || self.epoch(epoch).tenure != Tenure::NotStarted {
             return None;
         }
         let mut higher = self.epochs[usize::from(epoch)..].iter();
-        let is_late = higher.any(|it| it.reign != Reign::NotBegun);
+        let is_late = higher.any(|it| it.tenure != Tenure::NotStarted);
         let mut next = *self;
-        next.epoch_mut(epoch).reign = if is_late {
-            Reign::BegunLate
+        next.epoch_mut(epoch).tenure = if is_late {
+            Tenure::StartedLate
         } else {
-            Reign::Begun
+            Tenure::Started
         };
         Some(next)
     }
 
     /// O1, O2: the commit is on its way to all disks, the owner's own among them.
     fn grant(&self, place: usize, epoch: u8) -> Option<Self> {
-        let Epoch { reign, commits, .. } = *self.epoch(epoch);
-        let may = self.replicas[place].may_serve(epoch) && reign != Reign::NotBegun;
+        let Epoch {
+            tenure: reign,
+            commits,
+            ..
+        } = *self.epoch(epoch);
+        let may = self.replicas[place].may_serve(epoch) && reign != Tenure::NotStarted;
         // Nobody comes after the last epoch who could miss a grant of it.
-        if !may || commits == GRANTS || epoch == self.left.takeovers {
+        if !may || commits == GRANTS || epoch == self.budget.failovers {
             return None;
         }
         let mut next = *self;
-        next.left.grants = self.left.grants.checked_sub(1)?;
+        next.budget.grants = self.budget.grants.checked_sub(1)?;
         next.epoch_mut(epoch).commits += 1;
         Some(next)
     }
@@ -258,10 +262,10 @@ impl World {
         if replica.promised > epoch || at.epoch != epoch || at.n >= commits {
             return None;
         }
-        let written = match replica.worth {
-            Worth::Complete => at.n + 1,
-            Worth::CutShort if self.mutated(Mutation::CutShortFollows) => commits,
-            Worth::CutShort | Worth::Damaged => return None,
+        let written = match replica.completeness {
+            Completeness::Complete => at.n + 1,
+            Completeness::Truncated if self.mutated(Mutation::TruncatedFollows) => commits,
+            Completeness::Truncated | Completeness::Damaged => return None,
         };
         let mut next = *self;
         let replica = &mut next.replicas[place];
@@ -275,9 +279,9 @@ impl World {
         let sender = self.epoch(epoch);
         let replica = &self.replicas[place];
         let n = replica.installable[usize::from(epoch)];
-        let is_sent = sender.reign != Reign::NotBegun && n != NEVER && !replica.owns(epoch);
+        let is_sent = sender.tenure != Tenure::NotStarted && n != NEVER && !replica.owns(epoch);
         let at = Position { epoch, n };
-        let is_repair = at == replica.state.at && replica.worth != Worth::Complete;
+        let is_repair = at == replica.state.at && replica.completeness != Completeness::Complete;
         let is_news = at > replica.state.at || is_repair;
         if !is_sent || !is_news || replica.promised > epoch {
             return None;
@@ -294,17 +298,17 @@ impl World {
             // Another disk has these.
             self.lost &= !replica.state.grants;
         }
-        for epoch in 0..=self.left.takeovers {
+        for epoch in 0..=self.budget.failovers {
             let may_go_on =
                 self.has_owner(epoch) || (0..REPLICAS).any(|place| self.may_accept(place, epoch));
-            let attempt = &mut self.epoch_mut(epoch).attempt;
-            if !may_go_on && *attempt != Attempt::NotBegun {
-                *attempt = Attempt::Over;
+            let attempt = &mut self.epoch_mut(epoch).round;
+            if !may_go_on && *attempt != Round::NotStarted {
+                *attempt = Round::Finished;
             }
-            if !matches!(attempt, Attempt::Sealing(_)) {
+            if !matches!(attempt, Round::Preparing(_)) {
                 let replicas = self.replicas.iter_mut();
                 for replica in replicas.filter(|it| it.promised == epoch) {
-                    replica.has_answered = false;
+                    replica.has_replied = false;
                 }
             }
         }

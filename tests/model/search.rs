@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::iter;
 
 use super::rules::Event;
-use super::world::{EPOCHS, Grants, Reign, Replica, World, Worth, grants};
+use super::world::{Completeness, EPOCHS, Grants, Replica, Tenure, World, grants};
 
 /// What the rules are there for; the numbers are those of `src/sim/invariants`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Invariant {
             Self::OneContent => world.replicas.iter().any(|it| {
                 let at = it.state.at;
                 let contents = world.epoch(at.epoch).installed | grants(at.epoch, 0..at.n);
-                it.worth != Worth::Damaged && it.state.grants != contents
+                it.completeness != Completeness::Damaged && it.state.grants != contents
             }),
         }
     }
@@ -44,13 +44,13 @@ impl Invariant {
 
 /// Whether a reign began without a grant of an earlier one that a majority `had`.
 fn is_any_missing(world: &World, had: fn(&Replica) -> [u8; EPOCHS], excused: Grants) -> bool {
-    (0..=world.left.takeovers).any(|epoch| {
+    (0..=world.budget.failovers).any(|epoch| {
         let place = usize::from(epoch);
         let mut commits = world.replicas.map(|it| had(&it)[place]);
         commits.sort_unstable();
         let of_majority = grants(epoch, 0..commits[1]) & !excused;
         let mut later = world.epochs[place + 1..].iter();
-        later.any(|it| it.reign == Reign::Begun && of_majority & !it.installed != 0)
+        later.any(|it| it.tenure == Tenure::Started && of_majority & !it.installed != 0)
     })
 }
 

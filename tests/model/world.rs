@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
 pub(super) const REPLICAS: usize = 3;
-pub(super) const MAJORITY: u8 = 2;
+pub(super) const QUORUM: u8 = 2;
 /// The one that is served at the start, and three takeovers.
 pub(super) const EPOCHS: usize = 4;
 /// How many grants an epoch has room for.
@@ -37,11 +37,11 @@ pub(super) struct SlotState {
 
 /// What a replica's state is worth.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(super) enum Worth {
+pub(super) enum Completeness {
     #[default]
     Complete,
     /// By a loss of power: it is what the replica had at an earlier position of the same epoch.
-    CutShort,
+    Truncated,
     /// It may lack anything.
     Damaged,
 }
@@ -62,7 +62,7 @@ pub(super) struct Replica {
     pub(super) version: u8,
     /// For the version after that.
     pub(super) accepted: Proposal,
-    pub(super) worth: Worth,
+    pub(super) completeness: Completeness,
     pub(super) state: SlotState,
     /// So many of the state's commits outlast a loss of power.
     pub(super) synced: u8,
@@ -75,7 +75,7 @@ pub(super) struct Replica {
     /// Whether this life of its process is the candidate or the owner of the epoch it has promised.
     pub(super) is_owner: bool,
     /// Whether it has answered the candidate of the epoch it has promised.
-    pub(super) has_answered: bool,
+    pub(super) has_replied: bool,
 }
 
 impl Replica {
@@ -83,7 +83,7 @@ impl Replica {
         if self.promised < ballot {
             self.promised = ballot;
             self.is_owner = false;
-            self.has_answered = false;
+            self.has_replied = false;
         }
     }
 
@@ -93,7 +93,9 @@ impl Replica {
 
     /// Whether it may serve an epoch, as far as its own disk says.
     pub(super) fn may_serve(&self, epoch: u8) -> bool {
-        self.owns(epoch) && self.state.at.epoch == epoch && self.worth == Worth::Complete
+        self.owns(epoch)
+            && self.state.at.epoch == epoch
+            && self.completeness == Completeness::Complete
     }
 
     /// Has so many of its epoch's commits on the disk, and so many of these synced.
@@ -109,7 +111,7 @@ impl Replica {
     pub(super) fn install(&mut self, state: SlotState) {
         self.promise(state.at.epoch);
         self.state = state;
-        self.worth = Worth::Complete;
+        self.completeness = Completeness::Complete;
         self.installable = [0; EPOCHS];
         self.write(state.at.n, state.at.n);
     }
@@ -117,7 +119,7 @@ impl Replica {
 
 /// Answers to a candidate whose states count alike.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub(super) struct Answers {
+pub(super) struct Promises {
     pub(super) count: u8,
     /// Of the highest position.
     pub(super) best: SlotState,
@@ -125,24 +127,24 @@ pub(super) struct Answers {
 
 /// What a candidate knows from the answers to its seal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub(super) struct Sealing {
+pub(super) struct Preparing {
     /// Of the base.
     pub(super) version: u8,
     /// What was accepted on top of it with the highest ballot.
     pub(super) found: Proposal,
     pub(super) answers: u8,
-    pub(super) complete: Answers,
+    pub(super) complete: Promises,
     /// The complete ones and those that were cut short.
-    pub(super) with_state: Answers,
+    pub(super) with_state: Promises,
 }
 
 /// How far a candidate is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub(super) enum Attempt {
+pub(super) enum Round {
     #[default]
-    NotBegun,
+    NotStarted,
     /// T1 to T5.
-    Sealing(Sealing),
+    Preparing(Preparing),
     /// T4 with the configuration that was found, T7 with its own.
     Proposing {
         /// Of the base.
@@ -151,22 +153,22 @@ pub(super) enum Attempt {
         votes: u8,
     },
     /// Nothing more can come of it.
-    Over,
+    Finished,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub(super) enum Reign {
+pub(super) enum Tenure {
     #[default]
-    NotBegun,
+    NotStarted,
     /// It began when a higher epoch had been served: no majority will take its grants.
-    BegunLate,
-    Begun,
+    StartedLate,
+    Started,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Epoch {
-    pub(super) attempt: Attempt,
-    pub(super) reign: Reign,
+    pub(super) round: Round,
+    pub(super) tenure: Tenure,
     /// The state that its owner began with (T6).
     pub(super) installed: Grants,
     /// How many grants its owner has committed since, in memory.
@@ -179,13 +181,13 @@ pub(super) enum Mutation {
     /// R2: the position of an installed state may reach the disk without it.
     InstallTorn,
     /// R5: a replica whose state was cut short takes in the owner's newest commit.
-    CutShortFollows,
+    TruncatedFollows,
     /// T4: what a replica has accepted is not looked at.
     AcceptedIgnored,
     /// T5: of two states that with more commits wins, whatever their epochs.
     HighestNumberWins,
     /// T5: a state that was cut short counts before all have answered.
-    CutShortTrusted,
+    TruncatedTrusted,
     /// T5: a damaged state counts like one that was cut short.
     DamagedTrusted,
     /// T5: a state is taken for what the answer told of, though the power has failed since.
@@ -194,9 +196,9 @@ pub(super) enum Mutation {
 
 /// How often each of these may still happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub(super) struct Left {
+pub(super) struct Budget {
     /// Not counted down: each has its epoch.
-    pub(super) takeovers: u8,
+    pub(super) failovers: u8,
     pub(super) grants: u8,
     pub(super) power_losses: u8,
     pub(super) damages: u8,
@@ -212,7 +214,7 @@ pub(super) struct World {
     pub(super) chose_twice: bool,
     /// Grants that were on a disk and are on none now.
     pub(super) lost: Grants,
-    pub(super) left: Left,
+    pub(super) budget: Budget,
     pub(super) mutation: Option<Mutation>,
 }
 
@@ -226,8 +228,8 @@ impl World {
             "there are too many takeovers"
         );
         let mut world = Self {
-            left: Left {
-                takeovers,
+            budget: Budget {
+                failovers: takeovers,
                 grants,
                 power_losses,
                 damages,
@@ -236,8 +238,8 @@ impl World {
             ..Self::default()
         };
         world.replicas[0].is_owner = true;
-        world.epochs[0].attempt = Attempt::Over;
-        world.epochs[0].reign = Reign::Begun;
+        world.epochs[0].round = Round::Finished;
+        world.epochs[0].tenure = Tenure::Started;
         world
     }
 

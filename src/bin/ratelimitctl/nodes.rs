@@ -50,11 +50,11 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     /// Describes a client with one connection to each node.
-    pub(crate) fn builder(&self, deadline: Duration) -> Result<client::Builder, Failure> {
+    pub(crate) fn builder(&self, deadline: Duration) -> Result<client::ClientBuilder, Failure> {
         let builder = Client::builder()
             .seeds(&self.endpoint)
             .tls(self.client_credentials()?)
-            .deadline(deadline)
+            .timeout(deadline)
             .connections(1);
         Ok(builder)
     }
@@ -70,7 +70,7 @@ impl Nodes {
         let builder = Client::builder()
             .seeds(&self.endpoint)
             .tls(credentials.map_err(Failure::usage)?)
-            .deadline(ANSWER_WAIT);
+            .timeout(ANSWER_WAIT);
         Ok(builder.connect_admin().await?)
     }
 
@@ -80,7 +80,7 @@ impl Nodes {
         let builder = Client::builder()
             .seeds([address])
             .tls(credentials.map_err(Failure::usage)?)
-            .deadline(wait);
+            .timeout(wait);
         Ok(builder.connect_admin().await?)
     }
 

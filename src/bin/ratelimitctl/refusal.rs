@@ -1,21 +1,21 @@
 //! What the client library reports, as a word for statistics and as the end of a command.
 
 use distributed_rate_limiter::WireError;
-use distributed_rate_limiter::client::{CheckError, ConnectError};
+use distributed_rate_limiter::client::{ConnectError, Error};
 
 use crate::outcome::{Exit, Failure};
 
 /// One word for why a call got no decision.
-pub(crate) const fn word(error: &CheckError) -> &'static str {
+pub(crate) const fn word(error: &Error) -> &'static str {
     match error {
-        CheckError::Key(_) => "key",
-        CheckError::Overloaded => "client_overloaded",
-        CheckError::Timeout { .. } => "timeout",
-        CheckError::ConnectionLost => "connection_lost",
-        CheckError::Unreachable(_) => "unreachable",
-        CheckError::Refused(refused) => wire_word(refused),
-        CheckError::UnexpectedAnswer => "unexpected_answer",
-        CheckError::Closed => "closed",
+        Error::InvalidKey(_) => "key",
+        Error::Overloaded => "client_overloaded",
+        Error::Timeout { .. } => "timeout",
+        Error::ConnectionLost => "connection_lost",
+        Error::Unreachable(_) => "unreachable",
+        Error::Refused(refused) => wire_word(refused),
+        Error::UnexpectedResponse => "unexpected_answer",
+        Error::Closed => "closed",
         _ => "other",
     }
 }
@@ -41,28 +41,28 @@ const fn wire_word(error: &WireError) -> &'static str {
         WireError::StorageFailed => "storage_failed",
         WireError::VersionMismatch { .. } => "version_mismatch",
         WireError::Malformed { .. } => "malformed",
-        WireError::RequestLimitsOff => "request_limits_off",
-        WireError::BadRequestLimit { .. } => "bad_request_limit",
+        WireError::InlineLimitsDisabled => "request_limits_off",
+        WireError::InvalidInlineLimit { .. } => "bad_request_limit",
         WireError::TooManyPolicies { .. } => "too_many_policies",
         WireError::TooManyReservations { .. } => "too_many_reservations",
         WireError::UnknownReservation => "unknown_reservation",
         WireError::BatchTooLarge { .. } => "batch_too_large",
         WireError::RoleRefused { .. } => "role_refused",
         WireError::NotOwner { .. } => "not_owner",
-        WireError::AnswerLost => "answer_lost",
+        WireError::ResponseLost => "answer_lost",
         WireError::CommandRefused { .. } => "command_refused",
         _ => "refused",
     }
 }
 
-impl From<CheckError> for Failure {
-    fn from(error: CheckError) -> Self {
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
         let exit = match &error {
-            CheckError::Key(_) => Exit::Usage,
-            CheckError::Refused(_) => Exit::Refused,
-            CheckError::Timeout { .. }
-            | CheckError::ConnectionLost
-            | CheckError::Unreachable(_) => Exit::Unreachable,
+            Error::InvalidKey(_) => Exit::Usage,
+            Error::Refused(_) => Exit::Refused,
+            Error::Timeout { .. } | Error::ConnectionLost | Error::Unreachable(_) => {
+                Exit::Unreachable
+            }
             _ => Exit::Internal,
         };
         Self::new(exit, error)
@@ -74,7 +74,7 @@ impl From<ConnectError> for Failure {
         let exit = match &error {
             ConnectError::NoSeeds
             | ConnectError::NoTls
-            | ConnectError::BadSeed { .. }
+            | ConnectError::InvalidSeed { .. }
             | ConnectError::Tls { .. } => Exit::Usage,
             ConnectError::CertificateRefused { .. }
             | ConnectError::CertificateExpired { .. }

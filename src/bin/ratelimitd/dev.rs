@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use distributed_rate_limiter::config::{PolicyFile, Watch};
+use distributed_rate_limiter::config::{PolicyFile, PolicyFileWatcher};
 use distributed_rate_limiter::limiter::policy::PolicySet;
 use distributed_rate_limiter::node::{Node, NodeOptions};
 use distributed_rate_limiter::telemetry;
@@ -15,20 +15,20 @@ use distributed_rate_limiter::transport::Role;
 use distributed_rate_limiter::transport::tls::Credentials;
 
 use crate::arguments::Dev;
-use crate::signals::{self, Hearing};
+use crate::signals::{self, SignalListener};
 use crate::{certificates, files, serve};
 
 /// The sample policies of the repository.
 const SAMPLE: &str = include_str!("../../../config/limits.toml");
 
 /// Nodes without which no slot has more than one replica.
-const NODES_MIN: usize = 3;
+const MIN_NODES_FOR_REPLICATION: usize = 3;
 
 /// How far the port for HTTP is from the one for QUIC.
 const HTTP_PORT_OFFSET: u16 = 80;
 
 /// How long the nodes may take to stop: nothing of theirs is kept.
-const STOP_WAIT: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sample policies, but requests may bring limits along too, so that all can be tried.
 fn sample() -> String {
@@ -46,7 +46,7 @@ pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
         .prefix("ratelimit-dev-")
         .tempdir()?;
     let certs = home.path().join("certs");
-    certificates::make(&certs, &[arguments.listen.ip().to_string()])?;
+    certificates::generate(&certs, &[arguments.listen.ip().to_string()])?;
     let file = if let Some(file) = &arguments.policies {
         file.clone()
     } else {
@@ -54,36 +54,42 @@ pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
         std::fs::write(&file, sample()).context("cannot write the sample policies")?;
         file
     };
-    let mut watch = Watch::start(PolicyFile::new(&file));
+    let mut watch = PolicyFileWatcher::start(PolicyFile::new(&file));
     let mut policies = watch.load()?;
-    let mut hearing = Hearing::start(signals::on_closed_terminal())?;
+    let mut hearing = SignalListener::start(signals::on_closed_terminal())?;
     let mut nodes: Vec<Node> = Vec::new();
     for n in 0..arguments.nodes {
-        let first = nodes.first().map(|node| reached_at(node.address()));
+        let first = nodes.first().map(|node| connect_address(node.address()));
         let options = options(arguments, home.path(), n, first)?;
         let (node, is_to_stop) = serve::start_or_stop(options, Ok(policies.clone()), &mut hearing)
             .with_context(|| format!("cannot start node {} of {}", n + 1, arguments.nodes))?;
         nodes.extend(node);
         if is_to_stop {
-            return serve::stop(nodes, STOP_WAIT, hearing);
+            return serve::stop(nodes, STOP_TIMEOUT, hearing);
         }
         // The first node has told them.
         policies.warnings.clear();
     }
-    say_hello(&Hello {
+    print_banner(&Banner {
         addresses: nodes
             .iter()
-            .map(|node| reached_at(node.address()))
+            .map(|node| connect_address(node.address()))
             .collect(),
         certs,
         policies: file,
         policy: first_policy(&policies.value),
         replicas: arguments.replicas,
-        http: nodes.first().and_then(Node::http_address).map(reached_at),
-        resp: nodes.first().and_then(Node::resp_address).map(reached_at),
+        http: nodes
+            .first()
+            .and_then(Node::http_address)
+            .map(connect_address),
+        resp: nodes
+            .first()
+            .and_then(Node::resp_address)
+            .map(connect_address),
     });
-    serve::until_stopped(&nodes, &mut watch, &mut hearing);
-    serve::stop(nodes, STOP_WAIT, hearing)
+    serve::run_until_stopped(&nodes, &mut watch, &mut hearing);
+    serve::stop(nodes, STOP_TIMEOUT, hearing)
 }
 
 /// How the node numbered `n`, from 0, runs: the first makes the cluster, all others join it.
@@ -97,7 +103,7 @@ fn options(
     let own = home.join(format!("node-{}", n + 1));
     let credentials = match first {
         None => Credentials::load(&certs, Role::Node)?,
-        Some(_) => certificates::make_node(
+        Some(_) => certificates::generate_for_node(
             &certs,
             &own.join("certs"),
             &format!("node-{}", n + 1),
@@ -106,7 +112,7 @@ fn options(
     };
     let mut options = NodeOptions::new(credentials);
     options.listen = listen(arguments.listen, n)?;
-    options.cluster.advertise = Some(reached_at(options.listen).to_string());
+    options.cluster.advertise = Some(connect_address(options.listen).to_string());
     options.workers = match (arguments.workers, arguments.nodes) {
         (Some(workers), _) => workers,
         (None, 1) => 0,
@@ -116,8 +122,8 @@ fn options(
     options.create = first.is_none();
     options.cluster.replicas = arguments.replicas;
     options.cluster.join = first.iter().map(ToString::to_string).collect();
-    options.drain_timeout = STOP_WAIT;
-    let room = files::room_for_connections(arguments.nodes);
+    options.drain_timeout = STOP_TIMEOUT;
+    let room = files::max_tcp_connections(arguments.nodes);
     options.max_tcp_connections = options.max_tcp_connections.min(room);
     options.http.listen = first.is_none().then(|| http(arguments));
     options.resp.listen = arguments.resp.map(|first| listen(first, n)).transpose()?;
@@ -156,7 +162,7 @@ fn listen(first: SocketAddr, n: u16) -> anyhow::Result<SocketAddr> {
 }
 
 /// Where this machine reaches what listens on `address`: an unspecified one leads nowhere.
-fn reached_at(address: SocketAddr) -> SocketAddr {
+fn connect_address(address: SocketAddr) -> SocketAddr {
     if !address.ip().is_unspecified() {
         return address;
     }
@@ -173,7 +179,7 @@ fn first_policy(set: &PolicySet) -> String {
 }
 
 /// What a person has to know to try it.
-struct Hello {
+struct Banner {
     addresses: Vec<SocketAddr>,
     certs: PathBuf,
     policies: PathBuf,
@@ -183,7 +189,7 @@ struct Hello {
     resp: Option<SocketAddr>,
 }
 
-fn say_hello(hello: &Hello) {
+fn print_banner(hello: &Banner) {
     let beside = std::env::current_exe()
         .ok()
         .and_then(|exe| Some(exe.parent()?.to_owned()));
@@ -198,7 +204,7 @@ fn say_hello(hello: &Hello) {
     writeln!(io::stdout(), "{}", hello.text(&ctl)).ok();
 }
 
-impl Hello {
+impl Banner {
     fn text(&self, ctl: &str) -> String {
         let addresses: Vec<_> = self.addresses.iter().map(ToString::to_string).collect();
         let several = addresses.len() > 1;
@@ -231,7 +237,7 @@ impl Hello {
             lines.push(format!("{ctl} top"));
             // Where a node can be spared.
             if let Some(last) = addresses.last()
-                && (self.replicas == 1 || addresses.len() > NODES_MIN)
+                && (self.replicas == 1 || addresses.len() > MIN_NODES_FOR_REPLICATION)
             {
                 lines.push(format!("{ctl} node drain --node {last}"));
                 lines.push(format!("{ctl} node resume --node {last}"));
@@ -240,7 +246,7 @@ impl Hello {
                 lines.push(format!("{ctl} cluster status"));
                 lines.push(format!("{ctl} slot --key user-42"));
                 lines.push(format!("{ctl} cluster set replicas 1"));
-            } else if addresses.len() >= NODES_MIN {
+            } else if addresses.len() >= MIN_NODES_FOR_REPLICATION {
                 lines.push(format!("{ctl} cluster set replicas 3"));
             }
             format!("in force; after a change: {ctl} policy apply")
@@ -286,7 +292,7 @@ mod tests {
             ("[::]:7400", "[::1]:7400"),
             ("10.0.0.1:7400", "10.0.0.1:7400"),
         ] {
-            let reached = reached_at(listens.parse().unwrap());
+            let reached = connect_address(listens.parse().unwrap());
             assert_eq!(reached.to_string(), expected);
         }
     }
@@ -312,7 +318,7 @@ mod tests {
 
     #[test]
     fn the_lines_name_every_node_and_what_a_cluster_can_do() {
-        let hello = |count: u16, replicas: u8| Hello {
+        let hello = |count: u16, replicas: u8| Banner {
             addresses: (0..count)
                 .map(|n| listen(SocketAddr::from(([127, 0, 0, 1], 7400)), n).unwrap())
                 .collect(),

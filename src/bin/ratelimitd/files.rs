@@ -9,7 +9,7 @@ const RESERVED: u64 = 448;
 
 /// Has the system allow the process as many open files as it ever may, and returns for how many
 /// connections over TCP that leaves room in each of its `nodes`.
-pub(crate) fn room_for_connections(nodes: u16) -> usize {
+pub(crate) fn max_tcp_connections(nodes: u16) -> usize {
     let found = getrlimit(Resource::Nofile);
     let most = Rlimit {
         current: found.maximum,

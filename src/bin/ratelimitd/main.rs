@@ -23,10 +23,10 @@ use toml::de::{DeTable, DeValue};
 use arguments::{Arguments, Command};
 
 /// How much of a settings file is read to see which form the log has.
-const SETTINGS_BYTES_MAX: u64 = 1 << 20;
+const MAX_CONFIG_BYTES: u64 = 1 << 20;
 
 fn main() -> ExitCode {
-    memory::give_back_freed();
+    memory::configure_allocator();
     let arguments = Arguments::parse();
     let ended = match &arguments.command {
         Command::Serve(arguments) => serve::run(arguments),
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     let code = match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain(&error, &arguments.command);
+            report_error(&error, &arguments.command);
             ExitCode::FAILURE
         }
     };
@@ -53,7 +53,7 @@ fn main() -> ExitCode {
 fn log_format(command: &Command) -> LogFormat {
     let format = match command {
         Command::Serve(serve) => {
-            let of_file = || format_in(serve.config.as_deref()?);
+            let of_file = || log_format_in_file(serve.config.as_deref()?);
             serve.log_format.or_else(of_file)
         }
         Command::Dev(dev) => dev.log_format,
@@ -64,13 +64,13 @@ fn log_format(command: &Command) -> LogFormat {
 
 /// What a settings file says of it, whatever is wrong with the rest. Nothing if it is a pipe: that was read
 /// already, and to open it again may wait for ever.
-fn format_in(settings: &Path) -> Option<LogFormat> {
+fn log_format_in_file(settings: &Path) -> Option<LogFormat> {
     if !settings.is_file() {
         return None;
     }
     let mut bytes = Vec::new();
     let file = File::open(settings).ok()?;
-    file.take(SETTINGS_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+    file.take(MAX_CONFIG_BYTES).read_to_end(&mut bytes).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let (top, _mistakes) = DeTable::parse_recoverable(&text);
     let DeValue::Table(log) = top.get_ref().get("log")?.get_ref() else {
@@ -84,7 +84,7 @@ fn format_in(settings: &Path) -> Option<LogFormat> {
     clippy::print_stderr,
     reason = "the last words of the process, also without a log"
 )]
-fn complain(error: &anyhow::Error, command: &Command) {
+fn report_error(error: &anyhow::Error, command: &Command) {
     let log = || tracing::error!("{error:#}");
     if tracing::event_enabled!(tracing::Level::ERROR) {
         log();

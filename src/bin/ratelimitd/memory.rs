@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use distributed_rate_limiter::config::NodeConfig;
 
 /// What a node needs beside its keys and commits: 45 MB when it does nothing, and room for connections.
-const OTHER_BYTES: u64 = 64 << 20;
+const BASE_BYTES: u64 = 64 << 20;
 
 /// Commits since the last checkpoint that are in memory; what is above is in a file, unless the disk is slow.
-const COMMITS_BYTES_MAX: u64 = 96 << 20;
+const MAX_WAL_BUFFER_BYTES: u64 = 96 << 20;
 
 /// Keys get as much in any case: with less, a node would do nothing but read them back.
-const KEYS_BYTES_MIN: u64 = 16 << 20;
+const MIN_TABLE_BYTES: u64 = 16 << 20;
 
 /// Has memory that is freed in pieces of a megabyte, as commits are after a checkpoint, go back to the system at
 /// once. By default glibc keeps what was freed once for later: 90 MB of 220 after a million new keys.
-pub(crate) fn give_back_freed() {
+pub(crate) fn configure_allocator() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         const PIECE_BYTES: i32 = 512 << 10;
@@ -31,10 +31,10 @@ pub(crate) fn give_back_freed() {
 }
 
 /// Bytes for keys: `max_memory`, or else `usual`, or less if the process may not use so much.
-pub(crate) fn for_keys(config: &NodeConfig, usual: u64) -> u64 {
+pub(crate) fn table_budget(config: &NodeConfig, usual: u64) -> u64 {
     let limit = limit(Path::new("/"));
     let room = room(limit, config.storage.checkpoint_bytes);
-    let by_default = usual.min(room).max(KEYS_BYTES_MIN);
+    let by_default = usual.min(room).max(MIN_TABLE_BYTES);
     let bytes = config.table.max_memory_bytes.unwrap_or(by_default);
     if bytes > room {
         tracing::warn!(
@@ -49,8 +49,8 @@ pub(crate) fn for_keys(config: &NodeConfig, usual: u64) -> u64 {
 
 /// What is left for keys of `limit`.
 fn room(limit: u64, checkpoint_bytes: u64) -> u64 {
-    let commits = checkpoint_bytes.min(COMMITS_BYTES_MAX);
-    let left = limit.saturating_sub(OTHER_BYTES).saturating_sub(commits);
+    let commits = checkpoint_bytes.min(MAX_WAL_BUFFER_BYTES);
+    let left = limit.saturating_sub(BASE_BYTES).saturating_sub(commits);
     // The table may be an eighth above its bound for a while.
     left / 9 * 8
 }
@@ -103,7 +103,7 @@ mod tests {
             kib.parse::<u64>().unwrap()
         };
         let piece = || vec![1_u8; 1 << 20];
-        give_back_freed();
+        configure_allocator();
         // Freed once, pieces of this size would be kept from now on.
         drop(std::hint::black_box(piece()));
         let pieces: Vec<_> = (0..64).map(|_| (piece(), vec![1_u8; 100_000])).collect();
@@ -168,8 +168,8 @@ mod tests {
         assert_eq!(room(256 << 20, 64 << 20), (128 << 20) / 9 * 8);
         assert_eq!(room(100 << 20, 64 << 20), 0);
         let mut config = NodeConfig::default();
-        assert_eq!(for_keys(&config, 20 << 20), 20 << 20);
+        assert_eq!(table_budget(&config, 20 << 20), 20 << 20);
         config.table.max_memory_bytes = Some(1 << 50);
-        assert_eq!(for_keys(&config, 20 << 20), 1 << 50);
+        assert_eq!(table_budget(&config, 20 << 20), 1 << 50);
     }
 }

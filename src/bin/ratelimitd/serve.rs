@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use distributed_rate_limiter::config::{
-    Checked, ConfigError, Diagnostic, NodeConfig, NodeOverrides, PolicyFile, Watch,
+    ConfigError, Diagnostic, NodeConfig, NodeOverrides, PolicyFile, PolicyFileWatcher, Validated,
 };
 use distributed_rate_limiter::limiter::policy::PolicySet;
-use distributed_rate_limiter::node::{Node, NodeOptions, StartError, holds_counts};
+use distributed_rate_limiter::node::{Node, NodeOptions, StartError, is_initialized};
 use distributed_rate_limiter::telemetry;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -15,18 +15,18 @@ use tokio::time::timeout;
 use crate::certificates;
 use crate::files;
 use crate::memory;
-use crate::signals::{Asked, Hearing};
+use crate::signals::{SignalAction, SignalListener};
 
 /// A node that has counts in hand closes its storage if it serves within so long of a signal to stop: else the
 /// next start could take a reboot for a loss of power.
-const ABOUT_TO_SERVE: Duration = Duration::from_secs(3);
+const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
 /// How often it is said that certificates end soon.
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// Runs the node until it is stopped.
 pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
-    let Checked {
+    let Validated {
         value: config,
         warnings,
         ..
@@ -35,13 +35,13 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
     // Sends what waits at the end.
     let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
     warn(&warnings);
-    let mut watch = Watch::start(PolicyFile::new(&config.policies));
+    let mut watch = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
     let policies = match watch.load() {
         // Nothing is made, no certificates either, where there is nothing to start with.
-        Err(error) if !holds_counts(&config.data_dir) => return Err(error.into()),
+        Err(error) if !is_initialized(&config.data_dir) => return Err(error.into()),
         loaded => loaded,
     };
-    let mut hearing = Hearing::start(Asked::Reload)?;
+    let mut hearing = SignalListener::start(SignalAction::Reload)?;
     let (node, is_to_stop) = start_or_stop(options(&config)?, policies, &mut hearing)?;
     let Some(node) = node else { return Ok(()) };
     if is_to_stop {
@@ -59,14 +59,14 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
     if let Some(address) = node.resp_address() {
         tracing::info!(%address, "serving the Redis protocol");
     }
-    if config.advertised().is_none() {
+    if config.advertised_address().is_none() {
         tracing::info!(
             listen = %config.listen,
             "other nodes cannot join this one: nothing is known that leads them here; set --advertise HOST:PORT"
         );
     }
     let nodes = vec![node];
-    until_stopped(&nodes, &mut watch, &mut hearing);
+    run_until_stopped(&nodes, &mut watch, &mut hearing);
     stop(nodes, config.server.drain_timeout, hearing)
 }
 
@@ -75,14 +75,14 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
 /// ends with the process: nothing was granted.
 pub(crate) fn start_or_stop(
     options: NodeOptions,
-    policies: Result<Checked<PolicySet>, ConfigError>,
-    hearing: &mut Hearing,
+    policies: Result<Validated<PolicySet>, ConfigError>,
+    hearing: &mut SignalListener,
 ) -> anyhow::Result<(Option<Node>, bool)> {
     let (started, mut starts) = oneshot::channel();
     std::thread::Builder::new()
         .name("start".to_owned())
         .spawn(move || drop(started.send(start(&options, policies))))?;
-    let Hearing { runtime, signals } = hearing;
+    let SignalListener { runtime, signals } = hearing;
     runtime.block_on(async {
         tokio::select! {
             biased;
@@ -92,7 +92,7 @@ pub(crate) fn start_or_stop(
             }
             signal = signals.stop() => {
                 tracing::info!(signal, "stopped before it served");
-                let started = timeout(ABOUT_TO_SERVE, starts).await;
+                let started = timeout(STARTUP_GRACE, starts).await;
                 Ok((started.ok().and_then(|it| it.ok()?.ok()), true))
             }
         }
@@ -102,7 +102,7 @@ pub(crate) fn start_or_stop(
 /// Starts the node; if its policy file cannot be used, with the policies that it has stored.
 fn start(
     options: &NodeOptions,
-    policies: Result<Checked<PolicySet>, ConfigError>,
+    policies: Result<Validated<PolicySet>, ConfigError>,
 ) -> anyhow::Result<Node> {
     let error = match policies {
         Ok(policies) => {
@@ -118,7 +118,7 @@ fn start(
 }
 
 fn options(config: &NodeConfig) -> anyhow::Result<NodeOptions> {
-    let credentials = certificates::load_or_make(config)?;
+    let credentials = certificates::load_or_generate(config)?;
     let mut options = NodeOptions::new(credentials);
     options.listen = config.listen;
     options.insecure = config.insecure;
@@ -128,7 +128,7 @@ fn options(config: &NodeConfig) -> anyhow::Result<NodeOptions> {
     options.cluster = config.cluster.clone();
     options.drain_timeout = config.server.drain_timeout;
     options.max_keys = config.table.max_keys;
-    options.max_memory_bytes = memory::for_keys(config, options.max_memory_bytes);
+    options.max_memory_bytes = memory::table_budget(config, options.max_memory_bytes);
     options.storage = config.storage.clone();
     options.max_clock_error = config.clock.max_error;
     options.after_power_loss = config.after_power_loss;
@@ -143,7 +143,7 @@ fn options(config: &NodeConfig) -> anyhow::Result<NodeOptions> {
 /// Most connections over TCP: `max_connections`, if so many files may be open.
 fn tcp_connections(config: &NodeConfig) -> usize {
     let wanted = config.server.max_connections;
-    let room = files::room_for_connections(1);
+    let room = files::max_tcp_connections(1);
     let has_tcp = config.http.listen.is_some() || config.resp.listen.is_some();
     if room < wanted && has_tcp {
         tracing::warn!(
@@ -163,52 +163,53 @@ fn warn(warnings: &[Diagnostic]) {
 
 /// Serves until a signal says to stop, or until the storage failed and other nodes take over; takes
 /// changed policies in meanwhile, and warns of certificates that end.
-pub(crate) fn until_stopped(nodes: &[Node], watch: &mut Watch, hearing: &mut Hearing) {
-    let Hearing { runtime, signals } = hearing;
+pub(crate) fn run_until_stopped(
+    nodes: &[Node],
+    watch: &mut PolicyFileWatcher,
+    hearing: &mut SignalListener,
+) {
+    let SignalListener { runtime, signals } = hearing;
     runtime.block_on(async {
         // Its first tick is now.
         let mut days = tokio::time::interval(DAY);
         loop {
             let loaded = tokio::select! {
                 asked = signals.next() => match asked {
-                    Asked::Reload => {
-                        read_files_again(nodes);
+                    SignalAction::Reload => {
+                        reload_secrets(nodes);
                         watch.load()
                     }
-                    Asked::Stop(signal) => {
+                    SignalAction::Stop(signal) => {
                         tracing::info!(signal, "stopping: answering what was asked, then syncing");
                         return;
                     }
                 },
                 loaded = watch.changed() => loaded,
-                () = any_stood_down(nodes) => return,
+                () = any_stepped_down(nodes) => return,
                 _now = days.tick() => {
-                    nodes.iter().for_each(Node::warn_of_certificates);
+                    nodes.iter().for_each(Node::log_certificate_warnings);
                     continue;
                 }
             };
-            put_in_force(nodes, loaded);
+            apply_policies(nodes, loaded);
         }
     });
 }
 
 /// Resolves when one of the nodes has given up; it has said why.
-async fn any_stood_down(nodes: &[Node]) {
-    let all = nodes.iter().map(|node| Box::pin(node.stood_down()));
+async fn any_stepped_down(nodes: &[Node]) {
+    let all = nodes.iter().map(|node| Box::pin(node.stepped_down()));
     futures_util::future::select_all(all).await;
 }
 
 /// Reads certificates, token and password again, and warns of what is there now; mistakes change nothing.
-fn read_files_again(nodes: &[Node]) {
+fn reload_secrets(nodes: &[Node]) {
     let read = nodes.iter().flat_map(|node| {
         [
-            ("the node's certificate", node.read_certificate_again()),
-            (
-                "the certificate of HTTPS",
-                node.read_http_certificate_again(),
-            ),
-            ("the bearer token", node.read_token_again()),
-            ("the password of [resp]", node.read_password_again()),
+            ("the node's certificate", node.reload_certificate()),
+            ("the certificate of HTTPS", node.reload_http_certificate()),
+            ("the bearer token", node.reload_token()),
+            ("the password of [resp]", node.reload_password()),
         ]
     });
     for (what, read) in read {
@@ -222,18 +223,18 @@ fn read_files_again(nodes: &[Node]) {
             }
         }
     }
-    nodes.iter().for_each(Node::warn_of_certificates);
+    nodes.iter().for_each(Node::log_certificate_warnings);
 }
 
 /// Has the nodes take newly read policies in; mistakes change nothing.
-fn put_in_force(nodes: &[Node], loaded: Result<Checked<PolicySet>, ConfigError>) {
+fn apply_policies(nodes: &[Node], loaded: Result<Validated<PolicySet>, ConfigError>) {
     let policies = match loaded {
         Ok(policies) => policies,
         Err(error) => {
             // The nodes log it.
             let why = error.to_string();
             for node in nodes {
-                node.policies_broken(&why);
+                node.report_policy_file_error(&why);
             }
             return;
         }
@@ -255,8 +256,12 @@ fn put_in_force(nodes: &[Node], loaded: Result<Checked<PolicySet>, ConfigError>)
 }
 
 /// Stops the nodes, the last one first; a second signal ends the process at once.
-pub(crate) fn stop(nodes: Vec<Node>, drain: Duration, hearing: Hearing) -> anyhow::Result<()> {
-    let Hearing {
+pub(crate) fn stop(
+    nodes: Vec<Node>,
+    drain: Duration,
+    hearing: SignalListener,
+) -> anyhow::Result<()> {
+    let SignalListener {
         runtime,
         mut signals,
     } = hearing;

@@ -6,7 +6,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// What a signal asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum SignalAction {
     /// Read the policies again.
     Reload,
     /// Stop; the name of the signal.
@@ -15,7 +15,7 @@ pub(crate) enum Asked {
 
 /// What SIGHUP asks of nodes to try out: to stop, since their terminal was closed. Started by `nohup`, they
 /// stay. To be called before the signals are taken over.
-pub(crate) fn on_closed_terminal() -> Asked {
+pub(crate) fn on_closed_terminal() -> SignalAction {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status
         .lines()
@@ -23,8 +23,8 @@ pub(crate) fn on_closed_terminal() -> Asked {
         .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     // SIGHUP is the lowest bit.
     match ignored {
-        Some(mask) if mask & 1 == 1 => Asked::Reload,
-        Some(_) | None => Asked::Stop("SIGHUP"),
+        Some(mask) if mask & 1 == 1 => SignalAction::Reload,
+        Some(_) | None => SignalAction::Stop("SIGHUP"),
     }
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn on_closed_terminal() -> Asked {
 pub(crate) struct Signals {
     hangup: Signal,
     /// What SIGHUP asks for.
-    on_hangup: Asked,
+    on_hangup: SignalAction,
     interrupt: Signal,
     terminate: Signal,
 }
@@ -41,14 +41,14 @@ pub(crate) struct Signals {
 /// Hears signals from its creation on, and keeps each until it is asked for: none that comes while
 /// the node starts, or between two waits, is lost.
 #[derive(Debug)]
-pub(crate) struct Hearing {
+pub(crate) struct SignalListener {
     pub(crate) runtime: Runtime,
     pub(crate) signals: Signals,
 }
 
-impl Hearing {
+impl SignalListener {
     /// Takes the signals over; SIGHUP asks for `on_hangup`.
-    pub(crate) fn start(on_hangup: Asked) -> anyhow::Result<Self> {
+    pub(crate) fn start(on_hangup: SignalAction) -> anyhow::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let signals = runtime.block_on(async { Signals::listen(on_hangup) })?;
         Ok(Self { runtime, signals })
@@ -57,7 +57,7 @@ impl Hearing {
 
 impl Signals {
     /// Takes the signals over; must be called inside a runtime.
-    fn listen(on_hangup: Asked) -> anyhow::Result<Self> {
+    fn listen(on_hangup: SignalAction) -> anyhow::Result<Self> {
         let listen = |kind| signal(kind).context("cannot listen to signals");
         Ok(Self {
             hangup: listen(SignalKind::hangup())?,
@@ -68,11 +68,11 @@ impl Signals {
     }
 
     /// The next one. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Asked {
+    pub(crate) async fn next(&mut self) -> SignalAction {
         tokio::select! {
             _ = self.hangup.recv() => self.on_hangup,
-            _ = self.interrupt.recv() => Asked::Stop("SIGINT"),
-            _ = self.terminate.recv() => Asked::Stop("SIGTERM"),
+            _ = self.interrupt.recv() => SignalAction::Stop("SIGINT"),
+            _ = self.terminate.recv() => SignalAction::Stop("SIGTERM"),
         }
     }
 

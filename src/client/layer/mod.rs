@@ -20,8 +20,8 @@ use tower_layer::Layer;
 use tower_service::Service;
 
 use super::client::Client;
-use super::error::CheckError;
-use crate::transport::LogPace;
+use super::error::Error;
+use crate::transport::ConnectionLog;
 use crate::types::Decision;
 
 const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
@@ -110,16 +110,16 @@ struct Limit<K> {
     policy: String,
     key: K,
     /// Holds warnings back: while nothing can be decided, every request is refused.
-    log_pace: Mutex<LogPace>,
+    log_pace: Mutex<ConnectionLog>,
 }
 
 impl<K> Limit<K> {
     /// Logs why a request is refused, if not by its key's counts.
-    fn log(&self, decided: &Result<Decision, CheckError>) {
+    fn log(&self, decided: &Result<Decision, Error>) {
         let cause: &dyn fmt::Display = match decided {
             Ok(decision) if decision.allowed || !decision.is_degraded() => return,
             Ok(_) => &"on_failure of the policy, or on_unavailable of the client, says so",
-            Err(error @ CheckError::Key(_)) => {
+            Err(error @ Error::InvalidKey(_)) => {
                 tracing::debug!(%error, "request refused: its key cannot be one");
                 return;
             }
@@ -275,9 +275,9 @@ fn denied<R: Default>(decision: &Decision, policy: &str) -> Response<R> {
 }
 
 /// The answer where there is no decision.
-fn refused<R: Default>(error: &CheckError) -> Response<R> {
+fn refused<R: Default>(error: &Error) -> Response<R> {
     let mut response = Response::new(R::default());
-    if let CheckError::Key(_) = error {
+    if let Error::InvalidKey(_) = error {
         *response.status_mut() = StatusCode::BAD_REQUEST;
         return response;
     }

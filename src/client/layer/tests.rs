@@ -202,7 +202,7 @@ async fn of_many_refused_requests_one_is_a_warning() {
 #[tokio::test]
 async fn a_denial_without_the_counts_is_a_warning_too() {
     let server = server();
-    let client = server.client().deadline(Duration::from_millis(200));
+    let client = server.client().timeout(Duration::from_millis(200));
     let client = client.on_unavailable(OnUnavailable::Deny);
     let client = client.connect().await.unwrap();
     drop(server);
@@ -217,7 +217,7 @@ async fn a_denial_without_the_counts_is_a_warning_too() {
 #[tokio::test]
 async fn the_client_says_what_is_done_when_nobody_can_be_asked() {
     let server = server();
-    let client = server.client().deadline(Duration::from_millis(200));
+    let client = server.client().timeout(Duration::from_millis(200));
     let client = client.connect().await.unwrap();
     drop(server);
     let inner = Counting::default();

@@ -1,35 +1,37 @@
 //! What the command line's door says and understands.
 
 use super::toy::{Toy, credentials};
-use crate::client::{CheckError, NodeCommand, Owner, PolicyFile, PolicyLine, Ring, Status};
+use crate::client::{
+    ActivePolicies, Error, KeyOwner, NodeCommand, NodeStatus, PolicySummary, RingStatus,
+};
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::error::WireError;
-use crate::protocol::frame::{self, ADMIN_ANSWER_BYTES_MAX};
+use crate::protocol::frame::{self, MAX_ADMIN_RESPONSE_BYTES};
 use crate::transport::Role;
 
 /// What the node answers about the cluster and its policies.
 fn cluster_answer(request: &AdminRequest<'_>) -> AdminResponse {
     match request {
-        AdminRequest::Ring => AdminResponse::Ring(Box::new(Ring {
+        AdminRequest::RingStatus => AdminResponse::RingStatus(Box::new(RingStatus {
             node: 3,
-            ..Ring::default()
+            ..RingStatus::default()
         })),
-        AdminRequest::Owner(key) => AdminResponse::Owner(Owner {
+        AdminRequest::KeyOwner(key) => AdminResponse::KeyOwner(KeyOwner {
             slot: if *key == "user" { 11 } else { 0 },
-            ..Owner::default()
+            ..KeyOwner::default()
         }),
         AdminRequest::Node(command) => {
             assert_eq!(*command, NodeCommand::Remove { node: 4 });
             AdminResponse::Done
         }
-        AdminRequest::PolicyFile => AdminResponse::PolicyFile(PolicyFile {
+        AdminRequest::ActivePolicies => AdminResponse::ActivePolicies(ActivePolicies {
             version: 1,
-            ..PolicyFile::default()
+            ..ActivePolicies::default()
         }),
-        AdminRequest::PolicyApply(text) => AdminResponse::Applied(PolicyFile {
+        AdminRequest::PolicyApply(text) => AdminResponse::Applied(ActivePolicies {
             version: 2,
             text: (*text).to_owned(),
-            ..PolicyFile::default()
+            ..ActivePolicies::default()
         }),
         other => panic!("{other:?}"),
     }
@@ -41,15 +43,15 @@ async fn an_admin_asks_each_request_on_a_stream_of_its_own() {
     let admin = toy.client().tls(credentials(&toy.authority, Role::Admin));
     let (admin, peer) = tokio::join!(admin.connect_admin(), toy.greet());
     let admin = admin.unwrap();
-    let lines: Vec<PolicyLine> = (0..5000)
-        .map(|n| PolicyLine {
+    let lines: Vec<PolicySummary> = (0..5000)
+        .map(|n| PolicySummary {
             name: format!("policy-{n}"),
             limits: vec!["100/min".to_owned()],
             on_failure: "deny".to_owned(),
             durability: "process".to_owned(),
             shadow: false,
             overrides: 0,
-            carried: false,
+            inline: false,
         })
         .collect();
     let expected = lines.clone();
@@ -58,22 +60,27 @@ async fn an_admin_asks_each_request_on_a_stream_of_its_own() {
         assert_eq!(policies, expected);
         let status = admin.status().await.unwrap();
         assert_eq!(status.checks, 7);
-        let error = admin.hot().await.unwrap_err();
-        let expected = CheckError::Refused(WireError::StorageFailed);
+        let error = admin.hot_keys().await.unwrap_err();
+        let expected = Error::Refused(WireError::StorageFailed);
         assert_eq!(error.to_string(), expected.to_string());
         let error = admin.inspect("api", "user").await.unwrap_err();
-        assert!(matches!(error, CheckError::UnexpectedAnswer), "{error:?}");
+        assert!(matches!(error, Error::UnexpectedResponse), "{error:?}");
         assert_eq!(admin.ring().await.unwrap().node, 3);
         assert_eq!(admin.owner("user").await.unwrap().slot, 11);
         let error = admin.owner("").await.unwrap_err();
-        assert!(matches!(error, CheckError::Key(_)), "{error:?}");
-        admin.node(NodeCommand::Remove { node: 4 }).await.unwrap();
+        assert!(matches!(error, Error::InvalidKey(_)), "{error:?}");
+        admin
+            .node_command(NodeCommand::Remove { node: 4 })
+            .await
+            .unwrap();
         assert_eq!(admin.policy_file().await.unwrap().version, 1);
         let long = "# limits\n".repeat(20_000);
-        let applied = admin.policy_apply(&long).await.unwrap();
+        let applied = admin.apply_policies(&long).await.unwrap();
         assert_eq!((applied.version, applied.text), (2, long));
         // This node is of an older version, and is asked as it understands.
-        let replaced = admin.policy_replace(&PolicyFile::default(), "a").await;
+        let replaced = admin
+            .replace_policies(&ActivePolicies::default(), "a")
+            .await;
         assert_eq!(replaced.unwrap().text, "a");
     };
     let script = async {
@@ -82,16 +89,16 @@ async fn an_admin_asks_each_request_on_a_stream_of_its_own() {
             let asked = recv.read_to_end(1 << 20).await.unwrap();
             let answer = match frame::decode(&asked[4..]).unwrap() {
                 AdminRequest::Policies => AdminResponse::Policies(lines.clone()),
-                AdminRequest::Status => AdminResponse::Status(Box::new(Status {
+                AdminRequest::NodeStatus => AdminResponse::NodeStatus(Box::new(NodeStatus {
                     checks: 7,
-                    ..Status::default()
+                    ..NodeStatus::default()
                 })),
                 AdminRequest::Hot => AdminResponse::Failed(WireError::StorageFailed),
                 AdminRequest::Inspect(_) => AdminResponse::Done,
                 other => cluster_answer(&other),
             };
             let mut bytes = Vec::new();
-            frame::encode_within(ADMIN_ANSWER_BYTES_MAX, &answer, &mut bytes).unwrap();
+            frame::encode_within(MAX_ADMIN_RESPONSE_BYTES, &answer, &mut bytes).unwrap();
             send.write_all(&bytes).await.unwrap();
             send.finish().unwrap();
         }
@@ -106,5 +113,5 @@ async fn an_admin_whose_node_is_gone_is_told_so() {
     let admin = admin.unwrap();
     peer.close();
     let error = admin.status().await.unwrap_err();
-    assert!(matches!(error, CheckError::ConnectionLost), "{error:?}");
+    assert!(matches!(error, Error::ConnectionLost), "{error:?}");
 }

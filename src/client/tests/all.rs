@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, join_all};
 
 use super::toy::{Frame, Peer, Toy, denied, granted, key_in, routes};
-use crate::client::{ALL_MAX, AllDecision, CheckError, Client, Limit, OnUnavailable};
+use crate::client::{AtomicDecision, Client, Error, Limit, MAX_ATOMIC_CHECKS, OnUnavailable};
 use crate::limiter::policy::Policy;
 use crate::protocol::client::{RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
@@ -14,7 +14,7 @@ use crate::testing::Server;
 /// What came: what is asked of which key, and how much, or of which reservation.
 pub(super) fn told(frame: &Frame) -> (&'static str, String, u64) {
     match frame.request().body {
-        RequestBody::Reserve { ask, .. } => ("reserve", ask.target.key.to_owned(), ask.cost),
+        RequestBody::Reserve { check: ask, .. } => ("reserve", ask.target.key.to_owned(), ask.cost),
         RequestBody::Cancel {
             target,
             reservation,
@@ -95,9 +95,9 @@ async fn what_all_owners_grant_stays_counted_after_one_round_trip() {
     let call = async {
         // The first twice: asked once, for the sum.
         let parts = [("api", a.as_str(), 2), ("api", &b, 3), ("api", &a, 5)];
-        let decision = client.check_all(parts).await.unwrap();
+        let decision = client.check_atomic(parts).await.unwrap();
         assert!(decision.allowed && !decision.degraded);
-        assert_eq!((decision.denied.len(), decision.left_counted), (0, 0));
+        assert_eq!((decision.denied.len(), decision.unrefunded), (0, 0));
     };
     let script = async {
         // Both are asked before either is answered.
@@ -124,7 +124,7 @@ async fn if_one_denies_what_others_granted_is_cancelled() {
     } = Two::start().await;
     let call = async {
         let parts = [("api", a.as_str(), 2), ("api", &b, 3), ("login", &b, 4)];
-        client.check_all(parts).await.unwrap()
+        client.check_atomic(parts).await.unwrap()
     };
     let script = async {
         let until_soon = WireDecision {
@@ -139,12 +139,12 @@ async fn if_one_denies_what_others_granted_is_cancelled() {
     let (decision, ()) = tokio::join!(call, script);
     assert_eq!(
         decision,
-        AllDecision {
+        AtomicDecision {
             allowed: false,
             denied: vec![1, 2],
             retry_after: Duration::from_secs(60),
             degraded: false,
-            left_counted: 0,
+            unrefunded: 0,
         }
     );
 }
@@ -159,7 +159,7 @@ async fn after_a_lost_answer_the_rest_is_undone_once_and_the_doubt_is_told() {
     } = Two::start().await;
     let call = async {
         let parts = [("api", a.as_str(), 2), ("api", &b, 3)];
-        client.check_all(parts).await.unwrap_err()
+        client.check_atomic(parts).await.unwrap_err()
     };
     let script = async {
         assert_eq!(told(&second.frame().await), ("reserve", b.clone(), 3));
@@ -169,11 +169,11 @@ async fn after_a_lost_answer_the_rest_is_undone_once_and_the_doubt_is_told() {
     };
     let (error, ()) = tokio::join!(call, script);
     assert!(error.maybe_counted() && error.is_unavailable());
-    let CheckError::LeftCounted { permits, source } = error else {
+    let Error::RollbackIncomplete { permits, source } = error else {
         panic!("{error:?}")
     };
     assert_eq!(permits, 3, "of the one whose answer was lost");
-    assert!(matches!(*source, CheckError::ConnectionLost), "{source:?}");
+    assert!(matches!(*source, Error::ConnectionLost), "{source:?}");
 }
 
 #[tokio::test]
@@ -186,7 +186,7 @@ async fn a_cancellation_whose_answer_is_lost_is_not_sent_again() {
     } = Two::start().await;
     let call = async {
         let parts = [("api", a.as_str(), 2), ("api", &b, 3)];
-        client.check_all(parts).await.unwrap()
+        client.check_atomic(parts).await.unwrap()
     };
     let script = async {
         expect(&mut second, ("reserve", &b, 3), reserved(denied(), 0)).await;
@@ -195,7 +195,7 @@ async fn a_cancellation_whose_answer_is_lost_is_not_sent_again() {
         first.close();
     };
     let (decision, ()) = tokio::join!(call, script);
-    assert_eq!((decision.allowed, decision.left_counted), (false, 2));
+    assert_eq!((decision.allowed, decision.unrefunded), (false, 2));
     // The first thing on the new connection is what is asked now.
     let mut first = toy.greet().await;
     let next = async {
@@ -238,8 +238,8 @@ async fn a_part_that_fails_undoes_the_others_unless_on_unavailable_answers_for_i
     ] {
         let client = client
             .with_on_unavailable(on_unavailable)
-            .with_deadline(Duration::from_millis(500));
-        let call = async { client.check_all(parts).await };
+            .with_timeout(Duration::from_millis(500));
+        let call = async { client.check_atomic(parts).await };
         let script = async {
             let frame = second.frame().await;
             let failed = ResponseBody::Failed(WireError::Unavailable);
@@ -249,7 +249,7 @@ async fn a_part_that_fails_undoes_the_others_unless_on_unavailable_answers_for_i
         };
         let (answer, ()) = tokio::join!(call, script);
         match (on_unavailable, answer) {
-            (OnUnavailable::Error, Err(CheckError::Refused(WireError::Unavailable))) => {}
+            (OnUnavailable::Error, Err(Error::Refused(WireError::Unavailable))) => {}
             (OnUnavailable::Deny, Ok(all)) => assert_eq!(all.denied, [1]),
             (OnUnavailable::Allow, Ok(all)) => assert!(all.allowed && all.degraded),
             (_, other) => panic!("{on_unavailable:?}: {other:?}"),
@@ -267,7 +267,11 @@ async fn dropped_midway_what_is_known_to_be_counted_is_undone() {
     } = Two::start().await;
     let call = tokio::spawn({
         let (client, a, b) = (client.clone(), a.clone(), b.clone());
-        async move { client.check_all([("api", a.as_str()), ("api", &b)]).await }
+        async move {
+            client
+                .check_atomic([("api", a.as_str()), ("api", &b)])
+                .await
+        }
     });
     let asked = second.frame().await;
     expect(&mut first, ("reserve", &a, 1), reserved(granted(1), 21)).await;
@@ -292,7 +296,7 @@ async fn dropped_while_it_undoes_what_was_counted_is_undone_all_the_same() {
         keys: [a, b],
         ..
     } = Two::start().await;
-    let mut call = Box::pin(client.check_all([("api", a.as_str()), ("api", &b)]));
+    let mut call = Box::pin(client.check_atomic([("api", a.as_str()), ("api", &b)]));
     assert!((&mut call).now_or_never().is_none());
     expect(&mut first, ("reserve", &a, 1), reserved(granted(1), 21)).await;
     expect(&mut second, ("reserve", &b, 1), reserved(denied(), 0)).await;
@@ -319,26 +323,26 @@ async fn dropped_while_it_undoes_what_was_counted_is_undone_all_the_same() {
 async fn too_many_parts_and_bad_ones_are_refused_before_anything_is_asked() {
     let toy = Toy::start();
     let (client, _peer) = toy.connected(toy.client()).await;
-    let keys: Vec<String> = (0..=ALL_MAX).map(|n| n.to_string()).collect();
+    let keys: Vec<String> = (0..=MAX_ATOMIC_CHECKS).map(|n| n.to_string()).collect();
     let parts = keys.iter().map(|key| ("api", key.as_str()));
-    let error = client.check_all(parts).await.unwrap_err();
+    let error = client.check_atomic(parts).await.unwrap_err();
     let refused = WireError::BatchTooLarge { items: 17, max: 16 };
-    assert!(matches!(error, CheckError::Refused(error) if error == refused));
-    let error = client.check_all([("api", "a"), ("api", "")]).await;
-    assert!(matches!(error, Err(CheckError::Key(_))));
+    assert!(matches!(error, Error::Refused(error) if error == refused));
+    let error = client.check_atomic([("api", "a"), ("api", "")]).await;
+    assert!(matches!(error, Err(Error::InvalidKey(_))));
     let none: [(&str, &str); 0] = [];
-    assert!(client.check_all(none).await.unwrap().allowed);
+    assert!(client.check_atomic(none).await.unwrap().allowed);
 }
 
 #[tokio::test]
 async fn hundreds_of_requests_at_the_same_time_may_share_keys() {
     let limit: Limit = "100000/min".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
-    let client = server.client().deadline(Duration::from_secs(60));
+    let client = server.client().timeout(Duration::from_secs(60));
     let client = client.connect().await.unwrap();
     let calls = (0..500).map(|n| {
         let keys = if n % 2 == 0 { ["a", "b"] } else { ["b", "a"] };
-        client.check_all(keys.map(|key| ("api", key, 1)))
+        client.check_atomic(keys.map(|key| ("api", key, 1)))
     });
     for decision in join_all(calls).await {
         assert!(decision.unwrap().allowed);
@@ -353,7 +357,7 @@ async fn hundreds_of_requests_at_the_same_time_may_share_keys() {
 async fn a_key_whose_reservations_others_hold_is_overloaded() {
     let limit: Limit = "1000/min".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
-    let client = server.client().deadline(Duration::from_secs(60));
+    let client = server.client().timeout(Duration::from_secs(60));
     let client = client.connect().await.unwrap();
     let mut open = Vec::new();
     for _ in 0..64 {
@@ -362,7 +366,9 @@ async fn a_key_whose_reservations_others_hold_is_overloaded() {
     }
     let ask = async |on_unavailable| {
         let client = client.with_on_unavailable(on_unavailable);
-        client.check_all([("api", "busy"), ("api", "free")]).await
+        client
+            .check_atomic([("api", "busy"), ("api", "free")])
+            .await
     };
     let (error, denied, allowed) = tokio::join!(
         ask(OnUnavailable::Error),

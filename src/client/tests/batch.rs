@@ -15,7 +15,7 @@ use crate::client::pending::{Expecting, Sent};
 use crate::client::stream::Gather;
 use crate::client::waiters::{WaiterId, Waiters};
 use crate::protocol::client::{
-    Ask, PolicyRef, Request, RequestBody, Response, ResponseBody, Target,
+    CheckRequest, PolicyKey, PolicyRef, Request, RequestBody, Response, ResponseBody,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{self, FrameBuffer};
@@ -29,15 +29,20 @@ const TRIP: Trip = Trip {
     deadline: DEADLINE,
 };
 
-fn ask(key: &str, cost: u64) -> Ask<'_> {
-    Ask::named("api", key, cost)
+fn ask(key: &str, cost: u64) -> CheckRequest<'_> {
+    CheckRequest::named("api", key, cost)
 }
 
-fn push(queue: &mut Queue, waiters: &mut Waiters, ask: &Ask<'_>) -> WaiterId {
+fn push(queue: &mut Queue, waiters: &mut Waiters, ask: &CheckRequest<'_>) -> WaiterId {
     push_trip(queue, waiters, ask, TRIP)
 }
 
-fn push_trip(queue: &mut Queue, waiters: &mut Waiters, ask: &Ask<'_>, trip: Trip) -> WaiterId {
+fn push_trip(
+    queue: &mut Queue,
+    waiters: &mut Waiters,
+    ask: &CheckRequest<'_>,
+    trip: Trip,
+) -> WaiterId {
     let waiter = waiters.enter(trip.deadline, None).unwrap();
     let mut room = [0; ASK_BYTES_MAX];
     queue.push_check(encode_ask(ask, &mut room).unwrap(), waiter, trip);
@@ -59,9 +64,9 @@ fn pop_all(queue: &mut Queue, still_waits: impl Fn(WaiterId) -> bool) -> (FrameB
 #[test]
 fn the_longest_check_fits_its_room() {
     let (name, key) = ("n".repeat(64), "k".repeat(256));
-    let longest = Ask {
-        target: Target {
-            policy: PolicyRef::Carried {
+    let longest = CheckRequest {
+        target: PolicyKey {
+            policy: PolicyRef::Inline {
                 name: &name,
                 limits: vec![(u64::MAX, u64::MAX); 4],
             },

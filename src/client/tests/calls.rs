@@ -6,13 +6,13 @@ use tokio::task::JoinSet;
 
 use super::toy::{Toy, granted, welcome};
 use crate::client::seats::SEEDS;
-use crate::client::{Check, CheckError, Client, Limits, OnUnavailable};
-use crate::protocol::client::{BATCH_MAX, PolicyRef, RequestBody, ResponseBody};
+use crate::client::{Check, Client, Error, Limits, OnUnavailable};
+use crate::protocol::client::{MAX_BATCH_SIZE, PolicyRef, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::types::{Grant, KeyError, SlotTime, Source};
 
 /// Has the client ask for `key` while the test goes on.
-fn ask(client: &Client, key: &'static str) -> tokio::task::JoinHandle<Result<u64, CheckError>> {
+fn ask(client: &Client, key: &'static str) -> tokio::task::JoinHandle<Result<u64, Error>> {
     let client = client.clone();
     tokio::spawn(async move { Ok(client.check("api", key).await?.remaining) })
 }
@@ -36,7 +36,7 @@ async fn a_check_carries_what_was_asked_and_gets_what_was_answered() {
         let frame = peer.frame().await;
         let name = "login";
         let limits = vec![(20, 60_000)];
-        let carried = PolicyRef::Carried { name, limits };
+        let carried = PolicyRef::Inline { name, limits };
         assert_eq!(frame.asks()[0].target.policy, carried);
         peer.decide(&frame, |_| Ok(granted(19))).await;
     };
@@ -106,7 +106,7 @@ async fn an_answer_that_does_not_fit_is_an_error_for_all_who_asked() {
         peer.answer(frame.request().id, body).await;
         for caller in callers {
             let error = caller.await.unwrap().unwrap_err();
-            assert!(matches!(error, CheckError::UnexpectedAnswer), "{error:?}");
+            assert!(matches!(error, Error::UnexpectedResponse), "{error:?}");
             assert!(error.maybe_counted());
         }
     }
@@ -128,7 +128,7 @@ async fn errors_of_the_node_reach_their_callers() {
     let error = a.await.unwrap().unwrap_err();
     assert!(matches!(
         error,
-        CheckError::Refused(WireError::CostAboveLimit { .. })
+        Error::Refused(WireError::CostAboveLimit { .. })
     ));
     assert_eq!(b.await.unwrap().unwrap(), 1);
 
@@ -139,7 +139,7 @@ async fn errors_of_the_node_reach_their_callers() {
     peer.answer(frame.request().id, ResponseBody::Failed(busy.clone()))
         .await;
     let error = caller.await.unwrap().unwrap_err();
-    assert!(matches!(error, CheckError::Refused(refused) if refused == busy));
+    assert!(matches!(error, Error::Refused(refused) if refused == busy));
 }
 
 #[tokio::test]
@@ -147,16 +147,16 @@ async fn a_silent_node_means_a_timeout_that_says_it_may_have_counted() {
     let toy = Toy::start();
     let (client, mut peer) = toy.connected(toy.client()).await;
     let after = Duration::from_millis(300);
-    let call = client.check("api", "user").deadline(after);
+    let call = client.check("api", "user").timeout(after);
     let error = call.await.unwrap_err();
     assert!(
-        matches!(error, CheckError::Timeout { after: told, maybe_counted: true } if told == after),
+        matches!(error, Error::Timeout { after: told, maybe_counted: true } if told == after),
         "{error:?}"
     );
     assert_eq!(peer.frame().await.keys(), ["user"]);
 
     for (on_unavailable, allowed) in [(OnUnavailable::Allow, true), (OnUnavailable::Deny, false)] {
-        let client = client.with_deadline(after);
+        let client = client.with_timeout(after);
         let client = client.with_on_unavailable(on_unavailable);
         let decision = client.check("api", "user").await.unwrap();
         assert!(decision.is_degraded());
@@ -167,7 +167,7 @@ async fn a_silent_node_means_a_timeout_that_says_it_may_have_counted() {
 #[tokio::test]
 async fn a_dropped_call_frees_its_place_and_its_late_answer_reaches_nobody() {
     let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client().waiting_max(1)).await;
+    let (client, mut peer) = toy.connected(toy.client().max_pending(1)).await;
     let dropped = ask(&client, "dropped");
     let late = peer.frame().await;
     dropped.abort();
@@ -182,16 +182,16 @@ async fn a_dropped_call_frees_its_place_and_its_late_answer_reaches_nobody() {
 #[tokio::test]
 async fn who_comes_when_the_house_is_full_is_turned_away_at_once() {
     let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client().waiting_max(2)).await;
+    let (client, mut peer) = toy.connected(toy.client().max_pending(2)).await;
     let callers = [ask(&client, "a"), ask(&client, "b")];
     let frame = peer.frame().await;
     let error = client.check("api", "c").await.unwrap_err();
-    assert!(matches!(error, CheckError::Overloaded), "{error:?}");
+    assert!(matches!(error, Error::Overloaded), "{error:?}");
     assert!(error.is_unavailable() && !error.maybe_counted());
-    let many = client.check_many([("api", "c"), ("api", "d")]).await;
+    let many = client.check_batch([("api", "c"), ("api", "d")]).await;
     assert!(
         many.iter()
-            .all(|answer| matches!(answer, Err(CheckError::Overloaded)))
+            .all(|answer| matches!(answer, Err(Error::Overloaded)))
     );
     peer.decide(&frame, |_| Ok(granted(1))).await;
     for caller in callers {
@@ -206,14 +206,14 @@ async fn who_finds_no_connection_is_not_told_that_the_client_has_ended() {
     // As a call may find it that looks while connections come and go.
     client.core().place(SEEDS).vacate();
     let error = client.check("api", "user").await.unwrap_err();
-    assert!(matches!(error, CheckError::Overloaded), "{error:?}");
+    assert!(matches!(error, Error::Overloaded), "{error:?}");
 }
 
 #[tokio::test]
 async fn no_more_checks_are_in_flight_than_the_node_takes() {
     let toy = Toy::start();
     let narrow = crate::protocol::hello::Welcome {
-        in_flight_max: 1,
+        max_in_flight: 1,
         ..welcome()
     };
     let (client, mut peer) = tokio::join!(toy.client().connect(), toy.greet_with(Ok(narrow)));
@@ -246,23 +246,23 @@ async fn a_long_list_travels_in_several_frames_and_is_answered_in_order() {
             _ => Check::new("api", if n % 2 == 0 { "user" } else { &long_key }).cost(n),
         })
         .collect();
-    let answers = client.check_many(checks).await;
+    let answers = client.check_batch(checks).await;
     assert_eq!(answers.len(), 20_000);
     for (n, answer) in (0..20_000).zip(&answers) {
         match (n % 100, answer) {
-            (7, Err(CheckError::Key(KeyError::Empty)))
-            | (8, Err(CheckError::Refused(WireError::UnknownPolicy { .. }))) => {}
+            (7, Err(Error::InvalidKey(KeyError::Empty)))
+            | (8, Err(Error::Refused(WireError::UnknownPolicy { .. }))) => {}
             (_, Ok(decision)) => assert_eq!(decision.remaining, n),
             (_, Err(error)) => panic!("check {n}: {error:?}"),
         }
     }
-    assert!(client.check_many(Vec::<Check<'_>>::new()).await.is_empty());
-    let only_bad = client.check_many([("api", "")]).await;
-    assert!(matches!(only_bad[..], [Err(CheckError::Key(_))]));
+    assert!(client.check_batch(Vec::<Check<'_>>::new()).await.is_empty());
+    let only_bad = client.check_batch([("api", "")]).await;
+    assert!(matches!(only_bad[..], [Err(Error::InvalidKey(_))]));
     drop(client);
     let (frames, checks) = node.await.unwrap();
     assert_eq!(checks, 19_600);
-    assert!(frames >= 19_600_usize.div_ceil(BATCH_MAX), "{frames}");
+    assert!(frames >= 19_600_usize.div_ceil(MAX_BATCH_SIZE), "{frames}");
     assert!(frames <= 100, "{frames}");
 }
 
@@ -316,7 +316,7 @@ async fn a_reservation_is_settled_or_cancelled_under_its_id() {
         let error = cancelled.reservation.unwrap().cancel().await.unwrap_err();
         assert!(matches!(
             error,
-            CheckError::Refused(WireError::UnknownReservation)
+            Error::Refused(WireError::UnknownReservation)
         ));
         let denied = client.reserve("api", "user", 10).await.unwrap();
         assert!(!denied.decision.allowed && denied.reservation.is_none());
@@ -330,7 +330,7 @@ async fn a_reservation_is_settled_or_cancelled_under_its_id() {
     };
     let script = async {
         let frame = peer.frame().await;
-        let RequestBody::Reserve { ask, ttl_ms } = frame.request().body else {
+        let RequestBody::Reserve { check: ask, ttl_ms } = frame.request().body else {
             panic!("no reserve")
         };
         assert_eq!((ask.cost, ttl_ms), (10, 9000));

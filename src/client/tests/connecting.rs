@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use super::routing::Two;
 use super::toy::{Peer, Toy, credentials, granted, routes, welcome};
-use crate::client::peer::{Backlog, PeerClient, PeerSetup};
-use crate::client::peer_request::EncodedAsks;
-use crate::client::{Builder, Client, ConnectError, Greeting, OnUnavailable, Seed};
+use crate::client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
+use crate::client::peer_request::EncodedChecks;
+use crate::client::{Client, ClientBuilder, ConnectError, Handshake, OnUnavailable, Seed};
 use crate::protocol::error::WireError;
-use crate::protocol::hello::{ALPN_CLIENT, HelloAnswer, VERSIONS, Welcome};
-use crate::transport::certs::Authority;
+use crate::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
+use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::client_config;
 use crate::transport::tls::{ClientAuth, Credentials};
 use crate::transport::{CloseCode, Role};
 use crate::types::Source;
 
 /// Connects while the node accepts whoever comes.
-async fn connect(toy: &Toy, builder: Builder) -> ConnectError {
+async fn connect(toy: &Toy, builder: ClientBuilder) -> ConnectError {
     let accept = async {
         let connection = toy.endpoint.accept().await.unwrap().await;
         if let Ok(connection) = connection {
@@ -32,7 +32,7 @@ async fn connect(toy: &Toy, builder: Builder) -> ConnectError {
     }
 }
 
-async fn answered(toy: &Toy, answer: HelloAnswer) -> Result<(Client, Peer), ConnectError> {
+async fn answered(toy: &Toy, answer: HelloResponse) -> Result<(Client, Peer), ConnectError> {
     let (client, peer) = tokio::join!(toy.client().connect(), toy.greet_with(answer));
     Ok((client?, peer))
 }
@@ -95,7 +95,7 @@ async fn a_node_that_turns_clients_away_says_why() {
 #[tokio::test]
 async fn certificates_of_another_cluster_are_named_as_the_reason() {
     let toy = Toy::start();
-    let stranger = Authority::create("another").unwrap();
+    let stranger = CertificateAuthority::create("another").unwrap();
     let error = connect(&toy, toy.client().tls(credentials(&stranger, Role::Client))).await;
     assert!(
         matches!(error, ConnectError::NodeNotTrusted { .. }),
@@ -119,7 +119,7 @@ async fn a_client_without_a_certificate_connects_where_that_is_allowed() {
 
 #[tokio::test]
 async fn what_is_missing_or_wrong_in_the_builder_is_told_before_anything_is_sent() {
-    let tls = credentials(&Authority::create("test").unwrap(), Role::Client);
+    let tls = credentials(&CertificateAuthority::create("test").unwrap(), Role::Client);
     let none: [&str; 0] = [];
     let error = Client::builder().seeds(none).tls(tls.clone());
     assert!(matches!(
@@ -134,7 +134,7 @@ async fn what_is_missing_or_wrong_in_the_builder_is_told_before_anything_is_sent
     let error = Client::builder().seeds(["127.0.0.1:1", "host"]).tls(tls);
     assert!(matches!(
         error.connect().await.unwrap_err(),
-        ConnectError::BadSeed { seed } if seed == "host"
+        ConnectError::InvalidSeed { seed } if seed == "host"
     ));
 }
 
@@ -172,7 +172,10 @@ async fn rubbish_instead_of_a_welcome_is_told() {
     };
     let (error, ()) = tokio::join!(toy.client().connect(), rubbish);
     let error = error.unwrap_err();
-    assert!(matches!(error, ConnectError::Garbled { .. }), "{error:?}");
+    assert!(
+        matches!(error, ConnectError::InvalidResponse { .. }),
+        "{error:?}"
+    );
 }
 
 #[tokio::test]
@@ -211,7 +214,7 @@ async fn clients_with_the_same_seeds_do_not_all_begin_with_the_same_one() {
 
 #[test]
 fn clients_do_not_all_begin_with_the_same_node_behind_a_name() {
-    let tls = credentials(&Authority::create("test").unwrap(), Role::Client);
+    let tls = credentials(&CertificateAuthority::create("test").unwrap(), Role::Client);
     let builder = Client::builder().seeds(["nodes:1"]).tls(tls);
     let found = ["[::2]:1", "[::1]:1", "127.0.0.2:1", "127.0.0.1:1"];
     let found = found.map(|address| (address.parse().unwrap(), "nodes".into()));
@@ -309,19 +312,19 @@ async fn several_connections_share_the_calls() {
 async fn a_peer_that_is_said_to_live_all_the_time_may_be_slow_to_connect() {
     let toy = Toy::start();
     let tls = credentials(&toy.authority, Role::Node);
-    let setup = PeerSetup {
+    let setup = PeerClientConfig {
         config: client_config(&tls, ALPN_CLIENT).unwrap(),
-        greeting: Greeting::of_client(),
-        from: None,
+        handshake: Handshake::client(),
+        bind_ip: None,
     };
-    let peer = PeerClient::new(&toy.address(), setup, Arc::new(Backlog::new(1)));
+    let peer = PeerClient::new(&toy.address(), setup, Arc::new(PeerBacklog::new(1)));
     let _stale = toy.endpoint.accept().await.unwrap();
-    peer.hurry();
+    peer.reconnect_now();
     let slow = toy.endpoint.accept().await.unwrap();
-    peer.hurry();
+    peer.reconnect_now();
     // Longer than after which the first attempt was given up.
     let soon = Duration::from_millis(500);
-    let late = peer.request(EncodedAsks::default().request(true), soon);
+    let late = peer.request(EncodedChecks::default().to_request(true), soon);
     late.unwrap().await.unwrap_err();
     assert!(slow.await.is_ok(), "this one was given up too");
 }

@@ -78,17 +78,17 @@ async fn a_denial_answers_what_costs_as_much_and_nothing_else() {
     it.known(5).await;
     it.known(6).await;
     let list = [("api", "user", 5), ("api", "user", 9)];
-    for answer in it.client.check_many(list).await {
+    for answer in it.client.check_batch(list).await {
         assert_eq!(answer.unwrap().source, Source::Cached);
     }
     let reserved = it.client.reserve("api", "user", 5).await.unwrap();
     assert_eq!(reserved.decision.source, Source::Cached);
     assert!(reserved.reservation.is_none());
-    let all = it.client.check_all([("api", "a"), ("api", "b")]);
+    let all = it.client.check_atomic([("api", "a"), ("api", "b")]);
     drop(all);
     let all = it
         .client
-        .check_all([("api", "other", 1), ("api", "user", 7)]);
+        .check_atomic([("api", "other", 1), ("api", "user", 7)]);
     let all = all.await.unwrap();
     assert_eq!((all.allowed, all.denied), (false, vec![1]));
 
@@ -114,8 +114,8 @@ async fn a_loop_around_calls_that_end_at_once_lets_others_run() {
             match call {
                 0 => drop(it.known(5).await),
                 1 => drop(client.check("api", "other").await.unwrap_err()),
-                2 => drop(client.check_many([("api", "user", 5)]).await),
-                3 => drop(client.check_all([("api", "user", 5)]).await.unwrap()),
+                2 => drop(client.check_batch([("api", "user", 5)]).await),
+                3 => drop(client.check_atomic([("api", "user", 5)]).await.unwrap()),
                 4 => drop(client.reserve("api", "user", 5).await.unwrap()),
                 _ => drop(client.reset("api", "user").await.unwrap_err()),
             }
@@ -197,7 +197,7 @@ async fn what_is_denied_while_permits_are_on_their_way_back_is_asked_again_after
             let call = async { client.reserve("api", "user", 4).await.unwrap() };
             drop(tokio::join!(call, script));
         } else {
-            let mut all = Box::pin(client.check_all([("api", "user", 4), ("api", "other", 1)]));
+            let mut all = Box::pin(client.check_atomic([("api", "user", 4), ("api", "other", 1)]));
             assert!((&mut all).now_or_never().is_none());
             expect(&mut it.peer, ("reserve", "user", 4), answer).await;
             assert_eq!(told(&it.peer.frame().await).1, "other");

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use super::toy::{Frame, granted};
 use super::trio::{KEY, Trio, grant};
-use crate::client::{CheckError, Client, Hedging};
+use crate::client::{Client, Error, Hedging};
 use crate::protocol::client::{RequestBody, ResponseBody, WireDecision, WireSource};
 use crate::protocol::error::WireError;
 
@@ -129,12 +129,12 @@ async fn nothing_more_came_to_the_replica(mut trio: Trio) {
 #[tokio::test]
 async fn a_check_is_never_asked_twice_nor_a_peek_if_that_is_turned_off() {
     let mut trio = Trio::start(|builder| builder.hedging(Hedging::Off)).await;
-    let short = trio.client.with_deadline(SHORT);
+    let short = trio.client.with_timeout(SHORT);
     let calls = async {
         let check = short.check("api", KEY).await.unwrap_err();
         let cost_nothing = short.check("api", KEY).cost(0).await.unwrap_err();
         let list = short
-            .check_many([("api", KEY)])
+            .check_batch([("api", KEY)])
             .await
             .remove(0)
             .unwrap_err();
@@ -152,7 +152,7 @@ async fn a_check_is_never_asked_twice_nor_a_peek_if_that_is_turned_off() {
     };
     let (errors, ()) = tokio::join!(calls, script);
     for error in errors {
-        assert!(matches!(error, CheckError::Timeout { .. }), "{error:?}");
+        assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
         assert!(error.maybe_counted());
     }
     nothing_more_came_to_the_replica(trio).await;
@@ -161,12 +161,12 @@ async fn a_check_is_never_asked_twice_nor_a_peek_if_that_is_turned_off() {
 #[tokio::test]
 async fn a_peek_that_nobody_answers_ends_by_its_deadline() {
     let mut trio = Trio::start(|builder| builder).await;
-    let short = trio.client.with_deadline(SHORT);
+    let short = trio.client.with_timeout(SHORT);
     let script = async {
         assert!(is_peek(&trio.owner.frame().await));
         assert!(is_peek(&trio.next.frame().await));
     };
     let (answer, ()) = tokio::join!(short.peek("api", KEY), script);
-    assert!(matches!(answer, Err(CheckError::Timeout { .. })));
+    assert!(matches!(answer, Err(Error::Timeout { .. })));
     assert!(trio.client.core().now() >= SHORT, "and not before");
 }

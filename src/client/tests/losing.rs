@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::toy::{Toy, granted};
 use crate::client::quiet::LOOKS;
-use crate::client::{CheckError, Client, OnUnavailable, ResendLost};
+use crate::client::{Client, Error, OnUnavailable, RetryPolicy};
 use crate::protocol::client::ResponseBody;
 use crate::types::{Grant, SlotTime};
 
@@ -22,7 +22,7 @@ async fn a_check_that_was_on_its_way_is_sent_once_more_on_a_new_connection() {
     let toy = Toy::start();
     let (client, mut peer) = toy.connected(toy.client()).await;
     let call = async { client.check("api", "user").await.unwrap() };
-    let list = async { client.check_many([("api", "list")]).await };
+    let list = async { client.check_batch([("api", "list")]).await };
     let script = async {
         assert_eq!(peer.frame().await.keys().len(), 1);
         assert_eq!(peer.frame().await.keys().len(), 1);
@@ -47,7 +47,7 @@ async fn a_node_that_answers_late_and_acknowledges_meanwhile_is_not_taken_for_de
     let script = async {
         let frame = peer.frame().await;
         // This one is not answered either, and its caller is gone.
-        let late = client.check("api", "late").deadline(SOON);
+        let late = client.check("api", "late").timeout(SOON);
         late.await.unwrap_err();
         // The client asks for a sign of life more often than it would bear to hear none.
         while peer.connection.stats().frame_rx.max_data < u64::from(2 * LOOKS) {
@@ -105,7 +105,7 @@ async fn after_a_restart_the_first_check_is_not_sent_to_the_other_dead_connectio
 async fn a_check_that_was_lost_and_then_timed_out_may_have_been_counted() {
     let toy = Toy::start();
     let (client, mut peer) = toy.connected(toy.client()).await;
-    let call = async { client.check("api", "user").deadline(SOON).await };
+    let call = async { client.check("api", "user").timeout(SOON).await };
     let script = async {
         peer.frame().await;
         peer.close();
@@ -119,7 +119,7 @@ async fn a_check_that_was_lost_and_then_timed_out_may_have_been_counted() {
     assert!(
         matches!(
             error,
-            CheckError::Timeout {
+            Error::Timeout {
                 maybe_counted: true,
                 ..
             }
@@ -141,7 +141,7 @@ async fn what_is_lost_twice_ends_as_lost() {
         peer.close();
     };
     let (error, ()) = tokio::join!(call, script);
-    assert!(matches!(error, CheckError::ConnectionLost), "{error:?}");
+    assert!(matches!(error, Error::ConnectionLost), "{error:?}");
     assert!(error.maybe_counted() && error.is_unavailable());
 }
 
@@ -149,7 +149,7 @@ async fn what_is_lost_twice_ends_as_lost() {
 async fn what_must_not_be_doubled_is_never_sent_again() {
     let toy = Toy::start();
     let (client, mut peer) = toy.connected(toy.client()).await;
-    let careful = client.with_resend_lost(ResendLost::Never);
+    let careful = client.with_retry_policy(RetryPolicy::AtMostOnce);
     for n in 0..4 {
         let call = async {
             match n {
@@ -165,7 +165,7 @@ async fn what_must_not_be_doubled_is_never_sent_again() {
         };
         let (outcome, ()) = tokio::join!(call, script);
         let error = outcome.unwrap_err();
-        assert!(matches!(error, CheckError::ConnectionLost), "{error:?}");
+        assert!(matches!(error, Error::ConnectionLost), "{error:?}");
 
         // The first thing on the new connection is what is asked now.
         let marker = async { client.check("api", "marker").await.unwrap() };
@@ -250,18 +250,18 @@ async fn when_no_node_can_be_reached_calls_end_at_once_until_one_is() {
     let lost = async {
         loop {
             match client.check("api", "user").await.unwrap_err() {
-                CheckError::ConnectionLost => {}
+                Error::ConnectionLost => {}
                 other => return other,
             }
         }
     };
     let (error, ()) = tokio::join!(lost, toy.refuse());
-    assert!(matches!(error, CheckError::Unreachable(_)), "{error:?}");
+    assert!(matches!(error, Error::Unreachable(_)), "{error:?}");
     assert!(error.is_unavailable() && !error.maybe_counted());
     assert!(!client.is_connected());
 
     let error = client.refund("api", "user", GRANT).await.unwrap_err();
-    assert!(matches!(error, CheckError::Unreachable(_)), "{error:?}");
+    assert!(matches!(error, Error::Unreachable(_)), "{error:?}");
     let allowing = client.with_on_unavailable(OnUnavailable::Allow);
     let decision = allowing.check("api", "user").await.unwrap();
     assert!(decision.allowed && decision.is_degraded());
@@ -275,7 +275,7 @@ async fn when_no_node_can_be_reached_calls_end_at_once_until_one_is() {
         loop {
             match client.check("api", "user").await {
                 Ok(decision) => return decision,
-                Err(CheckError::Unreachable(_)) => {}
+                Err(Error::Unreachable(_)) => {}
                 Err(other) => panic!("{other:?}"),
             }
         }
@@ -338,26 +338,26 @@ fn calls_on_a_client_whose_runtime_has_ended_say_so() {
     drop(clients);
     let is_told = || client.core().told_closed.load(Ordering::Relaxed);
     let refund = nodes.block_on(client.refund("api", "user", GRANT));
-    assert!(matches!(refund, Err(CheckError::Closed)), "{refund:?}");
+    assert!(matches!(refund, Err(Error::Closed)), "{refund:?}");
     assert!(!is_told(), "it may be the end of the program");
     let allowing = client.with_on_unavailable(OnUnavailable::Allow);
     let decision = nodes.block_on(async { allowing.check("api", "user").await });
     assert!(decision.unwrap().is_degraded() && is_told());
     let error = nodes.block_on(async { client.check("api", "user").await });
-    assert!(matches!(error, Err(CheckError::Closed)), "{error:?}");
+    assert!(matches!(error, Err(Error::Closed)), "{error:?}");
 }
 
 #[tokio::test]
 async fn what_a_node_has_read_before_it_stopped_is_answered_on_the_old_connection() {
     let toy = Toy::start();
-    let builder = toy.client().resend_lost(ResendLost::Never);
+    let builder = toy.client().retry_policy(RetryPolicy::AtMostOnce);
     let (client, mut peer) = toy.connected(builder).await;
     let first = async { client.check("api", "first").await };
     let later = async {
         let frame = peer.frame().await;
         peer.stop_reading();
         // The client finds that out when it writes.
-        let late = client.check("api", "late").deadline(SOON);
+        let late = client.check("api", "late").timeout(SOON);
         late.await.unwrap_err();
         peer.decide(&frame, |_| Ok(granted(3))).await;
     };

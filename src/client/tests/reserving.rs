@@ -26,7 +26,7 @@ async fn reserve(client: &Client, peer: &mut Peer, id: u64) -> Reservation {
 async fn a_key_may_have_any_number_of_dropped_reservations_and_all_stay_counted() {
     let limit: Limit = "1000/min".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
-    let client = server.client().deadline(Duration::from_secs(60));
+    let client = server.client().timeout(Duration::from_secs(60));
     let client = client.connect().await.unwrap();
     for _ in 0..200 {
         client.reserve("api", "user", 2).await.unwrap();

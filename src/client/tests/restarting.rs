@@ -3,7 +3,7 @@
 
 use super::routing::Two;
 use super::toy::{Peer, granted};
-use crate::client::{CheckError, ResendLost};
+use crate::client::{Error, RetryPolicy};
 
 /// The nodes' new connections, once the client has found both old ones dead.
 async fn restart(two: &mut Two, other: &mut Peer) -> [Peer; 2] {
@@ -47,24 +47,18 @@ async fn what_is_lost_on_a_connection_that_lived_is_not_sent_again_for_ever() {
         }
     };
     let (error, ()) = tokio::join!(call, script);
-    assert!(
-        matches!(error, Err(CheckError::ConnectionLost)),
-        "{error:?}"
-    );
+    assert!(matches!(error, Err(Error::ConnectionLost)), "{error:?}");
 }
 
 #[tokio::test]
 async fn who_wants_nothing_sent_twice_is_told_of_the_first_dead_connection() {
     let (two, mut other) = Two::connected().await;
-    let client = two.client.with_resend_lost(ResendLost::Never);
+    let client = two.client.with_retry_policy(RetryPolicy::AtMostOnce);
     let call = async { client.check("api", &two.keys[1]).await };
     let script = async {
         other.frame().await;
         other.close();
     };
     let (error, ()) = tokio::join!(call, script);
-    assert!(
-        matches!(error, Err(CheckError::ConnectionLost)),
-        "{error:?}"
-    );
+    assert!(matches!(error, Err(Error::ConnectionLost)), "{error:?}");
 }

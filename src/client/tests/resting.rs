@@ -8,8 +8,8 @@ use std::time::Duration;
 use super::routing::{Two, not_owner};
 use super::toy::{Peer, Toy, granted};
 use crate::client::rest::Rest;
-use crate::client::{Check, CheckError, Client};
-use crate::protocol::client::{BATCH_MAX, RequestBody, ResponseBody};
+use crate::client::{Check, Client, Error};
+use crate::protocol::client::{MAX_BATCH_SIZE, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 
 const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 1 };
@@ -34,7 +34,7 @@ async fn turn_away(mut peer: Peer, frames: usize, whole: bool) -> usize {
 }
 
 /// What a call and a list get whose first frames are turned away, and how many checks came in all.
-async fn ask(frames: usize, whole: bool) -> (Vec<Result<u64, CheckError>>, [usize; 2]) {
+async fn ask(frames: usize, whole: bool) -> (Vec<Result<u64, Error>>, [usize; 2]) {
     let mut answers = Vec::new();
     let mut seen = [0, 0];
     for (n, seen) in seen.iter_mut().enumerate() {
@@ -46,7 +46,7 @@ async fn ask(frames: usize, whole: bool) -> (Vec<Result<u64, CheckError>>, [usiz
             answers.push(answer.map(|decision| decision.remaining));
         } else {
             let list = ["b", "c"].map(|key| Check::new("api", key).cost(7));
-            let list = client.check_many(list).await.into_iter();
+            let list = client.check_batch(list).await.into_iter();
             answers.extend(list.map(|answer| answer.map(|decision| decision.remaining)));
         }
         drop(client);
@@ -70,7 +70,7 @@ async fn a_check_of_a_list_is_not_doubted_for_what_became_of_another() {
     let toy = Toy::start();
     let (client, mut peer) = toy.connected(toy.client()).await;
     let script = async {
-        for first in [Err(WireError::AnswerLost), Ok(granted(1)), Ok(granted(1))] {
+        for first in [Err(WireError::ResponseLost), Ok(granted(1)), Ok(granted(1))] {
             let frame = peer.frame().await;
             let last = frame.asks().len() == 1;
             peer.decide(&frame, |ask| match ask.target.key {
@@ -81,7 +81,7 @@ async fn a_check_of_a_list_is_not_doubted_for_what_became_of_another() {
             .await;
         }
     };
-    let list = client.check_many([("api", "first"), ("api", "second")]);
+    let list = client.check_batch([("api", "first"), ("api", "second")]);
     let (answers, ()) = tokio::join!(list, script);
     let left = answers.into_iter().map(|it| it.unwrap().remaining);
     assert_eq!(left.collect::<Vec<_>>(), [1, 2]);
@@ -102,10 +102,10 @@ async fn a_check_of_a_list_whose_connection_was_lost_is_sent_again_once_in_all_i
         toy.greet().await.frame().await
     };
     let answers = tokio::select! {
-        answers = client.check_many([("api", "a")]) => answers,
+        answers = client.check_batch([("api", "a")]) => answers,
         frame = script => panic!("sent again: {:?}", frame.keys()),
     };
-    let lost = matches!(answers[..], [Err(CheckError::ConnectionLost)]);
+    let lost = matches!(answers[..], [Err(Error::ConnectionLost)]);
     assert!(lost, "{answers:?}");
 }
 
@@ -116,7 +116,7 @@ async fn who_is_always_turned_away_is_told_after_some_attempts() {
         for answer in answers {
             let error = answer.unwrap_err();
             assert!(
-                matches!(error, CheckError::Refused(WireError::Overloaded { .. })),
+                matches!(error, Error::Refused(WireError::Overloaded { .. })),
                 "{error:?}"
             );
             assert!(!error.maybe_counted());
@@ -129,7 +129,7 @@ async fn who_is_always_turned_away_is_told_after_some_attempts() {
 async fn of_a_list_only_those_are_asked_again_who_were_turned_away() {
     let toy = Toy::start();
     let (client, mut peer) = toy.connected(toy.client()).await;
-    let list = async { client.check_many([("api", "a"), ("api", "b")]).await };
+    let list = async { client.check_batch([("api", "a"), ("api", "b")]).await };
     let script = async {
         let frame = peer.frame().await;
         let answer = |key: &str| match key {
@@ -166,11 +166,11 @@ async fn nobody_comes_back_at_once_however_many_rest() {
 async fn nobody_rests_beyond_the_deadline() {
     let toy = Toy::start();
     let (client, mut peer) = toy.connected(toy.client()).await;
-    let client = client.with_deadline(Duration::from_secs(60));
+    let client = client.with_timeout(Duration::from_secs(60));
     let late = WireError::Overloaded { retry_ms: 60_000 };
     let calls = async {
         let one = client.check("api", "a").await;
-        let list = client.check_many([("api", "b")]).await;
+        let list = client.check_batch([("api", "b")]).await;
         (one, list)
     };
     let script = async {
@@ -180,14 +180,14 @@ async fn nobody_rests_beyond_the_deadline() {
         }
     };
     let ((one, list), ()) = tokio::join!(calls, script);
-    assert!(matches!(one, Err(CheckError::Refused(error)) if error == late));
-    assert!(matches!(&list[0], Err(CheckError::Refused(error)) if *error == late));
+    assert!(matches!(one, Err(Error::Refused(error)) if error == late));
+    assert!(matches!(&list[0], Err(Error::Refused(error)) if *error == late));
 }
 
 #[tokio::test]
 async fn what_has_moved_is_not_asked_again_after_the_deadline_of_its_list() {
     let (two, mut other) = Two::connected().await;
-    let client = two.client.with_deadline(Duration::from_secs(2));
+    let client = two.client.with_timeout(Duration::from_secs(2));
     let moved = two.keys[1].as_str();
     let script = async {
         let frame = other.frame().await;
@@ -196,11 +196,11 @@ async fn what_has_moved_is_not_asked_again_after_the_deadline_of_its_list() {
         // The last is not answered, and the others wait for it until the deadline.
         assert_eq!(other.frame().await.keys(), [moved]);
     };
-    let list = client.check_many(vec![("api", moved); BATCH_MAX + 1]);
+    let list = client.check_batch(vec![("api", moved); MAX_BATCH_SIZE + 1]);
     let (answers, ()) = tokio::join!(list, script);
-    for (n, sent) in [(0, false), (BATCH_MAX, true)] {
+    for (n, sent) in [(0, false), (MAX_BATCH_SIZE, true)] {
         let error = answers[n].clone().unwrap_err();
-        assert!(matches!(error, CheckError::Timeout { .. }), "{error:?}");
+        assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
         assert_eq!(error.maybe_counted(), sent);
     }
 }
@@ -218,7 +218,7 @@ async fn a_silent_owner_holds_up_no_checks_of_another_that_come_again() {
         }
     };
     tokio::select! {
-        answers = two.client.check_many(list) => panic!("{answers:?}"),
+        answers = two.client.check_batch(list) => panic!("{answers:?}"),
         () = script => {}
     }
 }

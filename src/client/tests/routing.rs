@@ -1,8 +1,8 @@
 //! Who is asked: owners directly, others while there is no connection to an owner.
 
 use super::toy::{Peer, Toy, Watch, granted, key_in, routes, slot_of};
-use crate::client::{Check, CheckError, Client, OnUnavailable, ResendLost};
-use crate::protocol::client::{Ask, RequestBody, ResponseBody, WireDecision};
+use crate::client::{Check, Client, Error, OnUnavailable, RetryPolicy};
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 use crate::protocol::hello::Welcome;
 use crate::types::{Grant, KeyError, SlotTime};
@@ -86,7 +86,7 @@ async fn owners_are_asked_directly_and_a_list_is_split_and_put_together_in_order
     let (two, other) = Two::connected().await;
     let Two { client, peer, .. } = two;
     let by = |node: u64| {
-        move |ask: &Ask<'_>| -> Result<WireDecision, WireError> {
+        move |ask: &CheckRequest<'_>| -> Result<WireDecision, WireError> {
             Ok(granted(node * 1_000_000 + ask.cost))
         }
     };
@@ -99,13 +99,13 @@ async fn owners_are_asked_directly_and_a_list_is_split_and_put_together_in_order
         9 => Check::new("api", ""),
         _ => Check::new("api", key).cost(n),
     });
-    let answers = client.check_many(checks).await;
+    let answers = client.check_batch(checks).await;
     assert_eq!(answers.len(), keys.len());
     for ((n, key), answer) in (0..).zip(&keys).zip(answers) {
         let owner = 1 + u64::from(slot_of(key).number() / 2048);
         match answer {
             Ok(decision) => assert_eq!(decision.remaining, owner * 1_000_000 + n),
-            Err(CheckError::Key(KeyError::Empty)) => assert_eq!(n % 500, 9),
+            Err(Error::InvalidKey(KeyError::Empty)) => assert_eq!(n % 500, 9),
             Err(error) => panic!("{error:?}"),
         }
         if n < 50 && n != 9 {
@@ -189,10 +189,7 @@ async fn who_is_not_the_owner_is_believed_and_the_call_sent_once_more() {
     let calls = async {
         let error = client.check("api", key).await.unwrap_err();
         assert!(
-            matches!(
-                error,
-                CheckError::Refused(WireError::NotOwner { epoch: 9, .. })
-            ),
+            matches!(error, Error::Refused(WireError::NotOwner { epoch: 9, .. })),
             "{error:?}"
         );
         assert!(error.is_unavailable() && !error.maybe_counted());
@@ -239,7 +236,7 @@ async fn lists_and_commands_follow_who_is_not_the_owner_too() {
     };
     let calls = async {
         let list = [("api", moved.as_str()), ("api", mine), ("api", &next)];
-        let answers = client.check_many(list).await;
+        let answers = client.check_batch(list).await;
         let remaining = answers.into_iter().map(|answer| answer.unwrap().remaining);
         assert_eq!(remaining.collect::<Vec<_>>(), [11, 1, 2]);
         let at = SlotTime::from_ms(1);
@@ -278,7 +275,7 @@ async fn when_all_are_down_on_unavailable_answers() {
     let (two, other) = Two::connected().await;
     let client = two
         .client
-        .with_resend_lost(ResendLost::Never)
+        .with_retry_policy(RetryPolicy::AtMostOnce)
         .with_on_unavailable(OnUnavailable::Allow);
     other.close();
     two.peer.close();
@@ -295,7 +292,7 @@ async fn when_all_are_down_on_unavailable_answers() {
             let decision = client.check("api", key).await.unwrap();
             assert!(decision.allowed && decision.is_degraded());
         }
-        let answers = client.check_many(two.keys.iter().map(|key| ("api", key.as_str())));
+        let answers = client.check_batch(two.keys.iter().map(|key| ("api", key.as_str())));
         for answer in answers.await {
             assert!(answer.unwrap().is_degraded());
         }

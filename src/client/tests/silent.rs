@@ -12,7 +12,7 @@ use super::routing::Two;
 use super::toy::{Toy, granted, slot_of};
 use super::trio::{KEY, Trio, grant, held_by, toys};
 use crate::client::seats::SEEDS;
-use crate::client::{CheckError, Client, ResendLost};
+use crate::client::{Client, Error, RetryPolicy};
 use crate::protocol::client::RequestBody;
 use crate::transport::tls::ClientAuth;
 use crate::types::{Grant, SlotTime};
@@ -30,7 +30,7 @@ async fn while_an_owner_is_down_its_next_replica_is_asked_before_anybody_else() 
     let calls = async {
         let lost = client.check("api", KEY).await;
         assert_eq!(lost.unwrap().remaining, 1);
-        let list = client.check_many([("api", "a"), ("api", "b")]).await;
+        let list = client.check_batch([("api", "a"), ("api", "b")]).await;
         assert!(list.iter().all(Result::is_ok));
         let at = SlotTime::from_ms(1);
         let refund = client.refund("api", KEY, Grant { at, cost: 3 });
@@ -53,7 +53,7 @@ async fn while_an_owner_is_down_its_next_replica_is_asked_before_anybody_else() 
 
 #[tokio::test]
 async fn when_the_owner_is_full_the_next_call_is_turned_away_and_nobody_else_is_asked() {
-    let mut trio = Trio::start(|builder| builder.waiting_max(1)).await;
+    let mut trio = Trio::start(|builder| builder.max_pending(1)).await;
     let client = &trio.client;
     let first = async { client.check("api", KEY).await };
     let script = async {
@@ -61,7 +61,7 @@ async fn when_the_owner_is_full_the_next_call_is_turned_away_and_nobody_else_is_
         tokio::select! {
             next = async { client.check("api", KEY).await } => {
                 let error = next.unwrap_err();
-                assert!(matches!(error, CheckError::Overloaded), "{error:?}");
+                assert!(matches!(error, Error::Overloaded), "{error:?}");
             }
             frame = trio.next.frame() => panic!("the replica was asked {:?}", frame.keys()),
             frame = trio.seed.frame() => panic!("the seed was asked {:?}", frame.keys()),
@@ -182,10 +182,10 @@ async fn passed_over(client: &Client) {
 
 #[tokio::test]
 async fn a_silent_owner_is_passed_over_and_what_was_sent_to_it_is_sent_once_more_at_most() {
-    for resend in [ResendLost::Once, ResendLost::Never] {
+    for resend in [RetryPolicy::AtLeastOnce, RetryPolicy::AtMostOnce] {
         let [first, second, third] = toys();
         let (mut silent, first) = Stoppable::start(&first).await;
-        let builder = third.client().resend_lost(resend);
+        let builder = third.client().retry_policy(resend);
         let (client, seed) = tokio::join!(builder.connect(), third.greet());
         let client = client.unwrap();
         let mut seed = seed;
@@ -223,13 +223,13 @@ async fn a_silent_owner_is_passed_over_and_what_was_sent_to_it_is_sent_once_more
         assert_eq!(frame.keys(), ["later"], "and not the one that was sent");
         assert_eq!(decision.unwrap().remaining, 1);
         match resend {
-            ResendLost::Once => {
+            RetryPolicy::AtLeastOnce => {
                 assert_eq!(grant(&mut next).await.keys(), [KEY]);
                 assert_eq!(sent.await.unwrap().unwrap().remaining, 1);
             }
-            ResendLost::Never => {
+            RetryPolicy::AtMostOnce => {
                 let error = sent.await.unwrap().unwrap_err();
-                assert!(matches!(error, CheckError::ConnectionLost), "{error:?}");
+                assert!(matches!(error, Error::ConnectionLost), "{error:?}");
             }
         }
         let heard = std::iter::from_fn(|| silent.heard.try_recv().ok()).count();
@@ -246,7 +246,7 @@ async fn a_node_that_is_dead_is_given_up_though_nobody_waits_for_long() {
     silent.stop().await;
     // On a busy machine the first may be over before they are sent.
     loop {
-        let call = client.check("api", KEY).deadline(Duration::from_millis(10));
+        let call = client.check("api", KEY).timeout(Duration::from_millis(10));
         if call.await.unwrap_err().maybe_counted() {
             break;
         }

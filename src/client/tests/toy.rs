@@ -5,18 +5,18 @@ use std::sync::Arc;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use serde::Serialize;
 
-use crate::client::{Builder, Client};
+use crate::client::{Client, ClientBuilder};
 use crate::protocol::client::{
-    Ask, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
+    CheckRequest, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{self, FrameBuffer};
-use crate::protocol::hello::{HelloAnswer, VERSIONS, Welcome};
-use crate::protocol::routes::{NOBODY, ReplicaRoutes, RouteNode};
+use crate::protocol::hello::{HelloResponse, VERSIONS, Welcome};
+use crate::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
 use crate::routing::KeyHasher;
 use crate::transport::Role;
-use crate::transport::certs::Authority;
-use crate::transport::endpoint::{ServerSetup, bind};
+use crate::transport::certs::CertificateAuthority;
+use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::{ClientAuth, Credentials};
 use crate::types::{SLOT_COUNT, Slot};
 
@@ -24,7 +24,7 @@ pub(super) struct Toy {
     /// Its id; all are in cluster 1.
     pub(super) node: u128,
     pub(super) endpoint: Endpoint,
-    pub(super) authority: Arc<Authority>,
+    pub(super) authority: Arc<CertificateAuthority>,
 }
 
 /// A client's connection and its first stream.
@@ -45,7 +45,11 @@ impl Toy {
     }
 
     pub(super) fn with_client_auth(client_auth: ClientAuth) -> Self {
-        Self::of(1, Arc::new(Authority::create("test").unwrap()), client_auth)
+        Self::of(
+            1,
+            Arc::new(CertificateAuthority::create("test").unwrap()),
+            client_auth,
+        )
     }
 
     /// Another node of the same cluster.
@@ -54,9 +58,13 @@ impl Toy {
         Self::of(node, Arc::clone(&self.authority), ClientAuth::Required)
     }
 
-    pub(super) fn of(id: u128, authority: Arc<Authority>, client_auth: ClientAuth) -> Self {
+    pub(super) fn of(
+        id: u128,
+        authority: Arc<CertificateAuthority>,
+        client_auth: ClientAuth,
+    ) -> Self {
         let node = credentials(&authority, Role::Node);
-        let setup = ServerSetup::new(&node, client_auth).unwrap();
+        let setup = ServerEndpointConfig::new(&node, client_auth).unwrap();
         let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
         Self {
             node: id,
@@ -66,12 +74,12 @@ impl Toy {
     }
 
     /// A client of one connection that may connect here.
-    pub(super) fn client(&self) -> Builder {
+    pub(super) fn client(&self) -> ClientBuilder {
         Client::builder()
             .seeds([self.endpoint.local_addr().unwrap()])
             .tls(credentials(&self.authority, Role::Client))
             .connections(1)
-            .deadline(std::time::Duration::from_secs(60))
+            .timeout(std::time::Duration::from_secs(60))
     }
 
     /// The next connection; attempts that the client has given up are passed over.
@@ -97,7 +105,7 @@ impl Toy {
         self.endpoint.local_addr().unwrap().to_string()
     }
 
-    pub(super) async fn greet_with(&self, answer: HelloAnswer) -> Peer {
+    pub(super) async fn greet_with(&self, answer: HelloResponse) -> Peer {
         let connection = self.accept().await;
         let stream = connection.accept_bi().await.unwrap();
         let mut peer = Peer::of(connection, stream);
@@ -107,7 +115,7 @@ impl Toy {
     }
 
     /// A client that is connected, and this end of its connection.
-    pub(super) async fn connected(&self, builder: Builder) -> (Client, Peer) {
+    pub(super) async fn connected(&self, builder: ClientBuilder) -> (Client, Peer) {
         let (client, peer) = tokio::join!(builder.connect(), self.greet());
         (client.unwrap(), peer)
     }
@@ -165,7 +173,7 @@ impl Peer {
     pub(super) async fn decide(
         &mut self,
         frame: &Frame,
-        decide: impl FnMut(&Ask<'_>) -> Result<WireDecision, WireError>,
+        decide: impl FnMut(&CheckRequest<'_>) -> Result<WireDecision, WireError>,
     ) {
         let answers = frame.asks().iter().map(decide).collect();
         self.answer(frame.request().id, ResponseBody::Decisions(answers))
@@ -186,7 +194,7 @@ impl Peer {
     /// Answers every check with what `decide` says until the client is gone.
     pub(super) async fn decide_all(
         mut self,
-        mut decide: impl FnMut(&Ask<'_>) -> Result<WireDecision, WireError>,
+        mut decide: impl FnMut(&CheckRequest<'_>) -> Result<WireDecision, WireError>,
     ) {
         while let Some(frame) = self.next().await {
             self.decide(&frame, &mut decide).await;
@@ -246,7 +254,7 @@ pub(super) fn routes(tag: u64, owners: &[&Toy]) -> ReplicaRoutes {
         tag,
         policies: 1,
         nodes: nodes.collect(),
-        sets: places.clone().map(|n| [n, NOBODY, NOBODY]).collect(),
+        sets: places.clone().map(|n| [n, NO_INDEX, NO_INDEX]).collect(),
         runs: places.map(|n| (share, n)).collect(),
     }
 }
@@ -269,7 +277,7 @@ impl Frame {
     }
 
     /// The checks or peeks in it.
-    pub(super) fn asks(&self) -> Vec<Ask<'_>> {
+    pub(super) fn asks(&self) -> Vec<CheckRequest<'_>> {
         match self.request().body {
             RequestBody::Check(asks) | RequestBody::Peek(asks) => asks,
             other => panic!("{other:?}"),
@@ -281,7 +289,7 @@ impl Frame {
     }
 }
 
-pub(super) fn credentials(authority: &Authority, role: Role) -> Credentials {
+pub(super) fn credentials(authority: &CertificateAuthority, role: Role) -> Credentials {
     let issued = authority.issue(role, "someone", &[]).unwrap();
     Credentials::issued(authority, &issued).unwrap()
 }
@@ -293,7 +301,7 @@ pub(super) fn welcome() -> Welcome {
         cluster: 1,
         slot_count: 4096,
         key_secret: [0; 16],
-        in_flight_max: 8192,
+        max_in_flight: 8192,
     }
 }
 

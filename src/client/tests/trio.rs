@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::toy::{Frame, Peer, Toy, Watch, granted, routes};
-use crate::client::{Builder, Client};
+use crate::client::{Client, ClientBuilder};
 use crate::protocol::routes::ReplicaRoutes;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::ClientAuth;
 
 /// A key whose owner is asked all the time.
@@ -23,7 +23,7 @@ pub(super) struct Trio {
 }
 
 pub(super) fn toys() -> [Toy; 3] {
-    let authority = Arc::new(Authority::create("test").unwrap());
+    let authority = Arc::new(CertificateAuthority::create("test").unwrap());
     [1, 2, 3].map(|node| Toy::of(node, Arc::clone(&authority), ClientAuth::Required))
 }
 
@@ -38,7 +38,7 @@ pub(super) fn held_by(tag: u64, toys: [&Toy; 3]) -> ReplicaRoutes {
 
 impl Trio {
     /// The client is connected to all of them.
-    pub(super) async fn start(change: impl FnOnce(Builder) -> Builder) -> Self {
+    pub(super) async fn start(change: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Self {
         let toys = toys();
         let [first, second, third] = &toys;
         let builder = change(third.client());

@@ -6,16 +6,16 @@ use super::cell::Cell;
 use super::lists::{BOXED_MIN, BucketLists, FEW, INLINE, Lens};
 use super::run::{Gap, Head};
 use super::steps::Steps;
-use crate::limiter::policy::LIMITS_MAX;
+use crate::limiter::policy::MAX_LIMITS;
 use crate::limiter::window::Bucket;
 use crate::types::SlotTime;
 
 impl BucketLists {
     /// The given buckets, each limit's in order of start. Of more than 255 of one limit the oldest
     /// are added to the oldest that is kept, which leaves later: safe.
-    pub(in crate::limiter) fn from_lists(lists: [&[Bucket]; LIMITS_MAX]) -> Self {
+    pub(in crate::limiter) fn from_lists(lists: [&[Bucket]; MAX_LIMITS]) -> Self {
         let mut all = Vec::with_capacity(lists.iter().map(|list| list.len()).sum());
-        let mut lens = [0; LIMITS_MAX];
+        let mut lens = [0; MAX_LIMITS];
         for (len, list) in lens.iter_mut().zip(lists) {
             *len = u8::try_from(list.len()).unwrap_or(u8::MAX);
             let (merged, kept) = list.split_at(list.len().saturating_sub(usize::from(*len)));
@@ -270,7 +270,7 @@ impl BucketLists {
     /// Changes the buckets in their plain form, to as many as `lens` says.
     #[inline(never)]
     fn edit(&mut self, lens: Lens, change: impl FnOnce(&mut Vec<Bucket>)) {
-        let mut all: Vec<Bucket> = (0..LIMITS_MAX).flat_map(|n| self.list(n)).collect();
+        let mut all: Vec<Bucket> = (0..MAX_LIMITS).flat_map(|n| self.list(n)).collect();
         change(&mut all);
         *self = Self::pack(lens, all);
     }

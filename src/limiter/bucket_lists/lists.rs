@@ -6,7 +6,7 @@ use super::cell::Cell;
 use super::list::List;
 use super::run::{Gap, Head};
 use super::steps::{Step, Steps};
-use crate::limiter::policy::LIMITS_MAX;
+use crate::limiter::policy::MAX_LIMITS;
 use crate::limiter::window::Bucket;
 use crate::types::SlotTime;
 
@@ -41,7 +41,7 @@ pub(in crate::limiter) enum BucketLists {
 }
 
 /// Number of buckets of each limit.
-pub(super) type Lens = [u8; LIMITS_MAX];
+pub(super) type Lens = [u8; MAX_LIMITS];
 
 pub(super) const INLINE: usize = 3;
 
@@ -59,7 +59,7 @@ impl BucketLists {
     /// No buckets.
     pub(in crate::limiter) const fn new() -> Self {
         Self::Inline {
-            lens: [0; LIMITS_MAX],
+            lens: [0; MAX_LIMITS],
             base_ms: 0,
             cells: [Cell::EMPTY; INLINE],
         }
@@ -117,7 +117,7 @@ impl BucketLists {
 
     /// Whether there is no bucket at all.
     pub(in crate::limiter) fn is_empty(&self) -> bool {
-        self.lens() == [0; LIMITS_MAX]
+        self.lens() == [0; MAX_LIMITS]
     }
 
     /// The buckets of the `n`th limit, in order of start.

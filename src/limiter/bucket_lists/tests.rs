@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::BucketLists;
-use crate::limiter::policy::LIMITS_MAX;
+use crate::limiter::policy::MAX_LIMITS;
 use crate::limiter::window::Bucket;
 use crate::types::SlotTime;
 
@@ -35,10 +35,10 @@ proptest! {
     #[test]
     fn they_hold_what_maps_hold(
         // Of one list they may become a run, of several not.
-        steps in (1..=LIMITS_MAX).prop_flat_map(|lists| prop::collection::vec(step(lists), 1..200)),
+        steps in (1..=MAX_LIMITS).prop_flat_map(|lists| prop::collection::vec(step(lists), 1..200)),
     ) {
         let mut lists = BucketLists::new();
-        let mut model: [BTreeMap<u64, u64>; LIMITS_MAX] = Default::default();
+        let mut model: [BTreeMap<u64, u64>; MAX_LIMITS] = Default::default();
         for step in steps {
             match step {
                 Step::Add(n, start, permits) => {

@@ -1,7 +1,7 @@
 //! Buckets as they are read, limit by limit. A commit changes one or two of a state, which need no
 //! memory of their own.
 
-use crate::limiter::policy::LIMITS_MAX;
+use crate::limiter::policy::MAX_LIMITS;
 use crate::limiter::window::Bucket;
 use crate::types::SlotTime;
 
@@ -10,28 +10,28 @@ const FEW: usize = 2;
 
 /// See the module.
 #[derive(Debug, Clone)]
-pub(crate) struct Listed {
-    lens: [u8; LIMITS_MAX],
+pub(crate) struct DecodedBuckets {
+    lens: [u8; MAX_LIMITS],
     few: [Bucket; FEW],
     /// All of them, once they are more than [`FEW`].
     many: Vec<Bucket>,
 }
 
-impl Default for Listed {
+impl Default for DecodedBuckets {
     fn default() -> Self {
         let none = Bucket {
             start: SlotTime::ZERO,
             permits: 0,
         };
         Self {
-            lens: [0; LIMITS_MAX],
+            lens: [0; MAX_LIMITS],
             few: [none; FEW],
             many: Vec::new(),
         }
     }
 }
 
-impl Listed {
+impl DecodedBuckets {
     /// Adds a bucket to the list of the `n`th limit; those of later limits are empty still, and it has
     /// less than 255.
     pub(in crate::limiter) fn push(&mut self, n: usize, bucket: Bucket) {
@@ -58,7 +58,7 @@ impl Listed {
     }
 
     /// The buckets of all limits.
-    pub(crate) fn lists(&self) -> [&[Bucket]; LIMITS_MAX] {
+    pub(crate) fn lists(&self) -> [&[Bucket]; MAX_LIMITS] {
         std::array::from_fn(|n| self.list(n))
     }
 

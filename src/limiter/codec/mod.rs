@@ -18,12 +18,12 @@
 
 mod listed;
 
-pub(crate) use listed::Listed;
+pub(crate) use listed::DecodedBuckets;
 
 use super::key_state::KeyState;
-use super::policy::{LIMITS_MAX, WINDOW_MS_MAX};
-use super::reservation::{Open, RESERVATIONS_MAX, Reservations};
-use super::shape::{Shape, Span};
+use super::policy::{MAX_LIMITS, MAX_WINDOW_MS};
+use super::reservation::{MAX_RESERVATIONS, ReservationEntry, Reservations};
+use super::shape::{WindowLayout, WindowSpec};
 use super::window::Bucket;
 use crate::types::{Grant, ReservationId, SlotTime, StateId};
 
@@ -34,7 +34,7 @@ const ROW_VERSION: u8 = 1;
 const QUARANTINE_VERSION: u8 = 2;
 
 /// Most buckets of one limit that a state holds.
-const BUCKETS_MAX: u64 = 255;
+const MAX_BUCKETS: u64 = 255;
 
 /// Bytes that are not what they should be. Nothing of them may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -47,16 +47,16 @@ pub(crate) enum CodecError {
     Version(u8),
     /// The bytes end too early, hold too much, or a value is out of bounds.
     #[error("its content is not well formed")]
-    Content,
+    Malformed,
 }
 
 /// A state and what belongs to it, as read.
 #[derive(Debug, Default)]
-pub(crate) struct Decoded {
+pub(crate) struct DecodedState {
     /// Windows and widths of the buckets.
-    pub(crate) shape: Shape,
+    pub(crate) layout: WindowLayout,
     /// Buckets limit by limit.
-    pub(crate) buckets: Listed,
+    pub(crate) buckets: DecodedBuckets,
     /// Open reservations.
     pub(crate) reservations: Reservations,
     /// The counts were lost at this time; the rest is then empty.
@@ -73,7 +73,7 @@ pub(crate) fn expires_at(row: &[u8]) -> Option<SlotTime> {
 }
 
 /// Whether the state in a stored row still counts at `now`, by its slot's clock.
-pub(crate) fn counts_at(row: &[u8], now: SlotTime) -> bool {
+pub(crate) fn is_live_at(row: &[u8], now: SlotTime) -> bool {
     expires_at(row).is_some_and(|expiry| expiry > now)
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn counts_at(row: &[u8], now: SlotTime) -> bool {
 pub(crate) fn encode_row(
     id: StateId,
     state: &KeyState,
-    shape: &Shape,
+    shape: &WindowLayout,
     reservations: &Reservations,
 ) -> Vec<u8> {
     let expires_at = state.expires_at(shape).max(reservations.expires_at());
@@ -100,7 +100,7 @@ pub(crate) fn encode_row(
 
 /// The row that says that the counts of `id` were lost at `since`.
 pub(crate) fn quarantine_row(id: StateId, since: SlotTime) -> Vec<u8> {
-    let expires_at = since.plus_ms(WINDOW_MS_MAX).plus_ms(1);
+    let expires_at = since.plus_ms(MAX_WINDOW_MS).plus_ms(1);
     let mut row = Vec::with_capacity(21);
     row.extend_from_slice(&[0; 4]);
     row.push(QUARANTINE_VERSION);
@@ -115,17 +115,17 @@ pub(crate) fn quarantine_row(id: StateId, since: SlotTime) -> Vec<u8> {
 
 /// The row of a state that counts nothing: it takes the place of one that says that counts were lost.
 pub(crate) fn empty_row(id: StateId) -> Vec<u8> {
-    let span = Span {
+    let span = WindowSpec {
         window_ms: 1,
         bucket_ms: 1,
     };
-    let shape = Shape::from_spans(std::iter::once(span));
+    let shape = WindowLayout::from_specs(std::iter::once(span));
     encode_row(id, &KeyState::new(), &shape, &Reservations::default())
 }
 
 /// Reads a row back.
-pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<Decoded, CodecError> {
-    let (crc, rest) = row.split_first_chunk::<4>().ok_or(CodecError::Content)?;
+pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
+    let (crc, rest) = row.split_first_chunk::<4>().ok_or(CodecError::Malformed)?;
     if u32::from_le_bytes(*crc) != row_checksum(id, rest) {
         return Err(CodecError::Checksum);
     }
@@ -136,9 +136,9 @@ pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<Decoded, CodecError>
             bytes.take::<8>()?;
             let since = SlotTime::from_ms(u64::from_le_bytes(bytes.take()?));
             bytes.end()?;
-            return Ok(Decoded {
+            return Ok(DecodedState {
                 quarantined_since: Some(since),
-                ..Decoded::default()
+                ..DecodedState::default()
             });
         }
         version => return Err(CodecError::Version(version)),
@@ -147,8 +147,8 @@ pub(crate) fn decode_row(id: StateId, row: &[u8]) -> Result<Decoded, CodecError>
     let (shape, buckets) = bytes.body()?;
     let reservations = bytes.reservations()?;
     bytes.end()?;
-    Ok(Decoded {
-        shape,
+    Ok(DecodedState {
+        layout: shape,
         buckets,
         reservations,
         quarantined_since: None,
@@ -164,8 +164,8 @@ fn row_checksum(id: StateId, rest: &[u8]) -> u32 {
 
 /// Appends the body of a state: of each limit the buckets that start, or could have been granted
 /// in, at `since` or later.
-pub(super) fn put_body(out: &mut Vec<u8>, state: &KeyState, shape: &Shape, since: SlotTime) {
-    let spans = shape.spans();
+pub(super) fn put_body(out: &mut Vec<u8>, state: &KeyState, shape: &WindowLayout, since: SlotTime) {
+    let spans = shape.specs();
     out.push(u8::try_from(spans.len()).unwrap_or(0));
     for (n, span) in spans.iter().enumerate() {
         put_varint(out, span.window_ms);
@@ -223,13 +223,16 @@ pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl Reader<'_> {
     pub(super) fn byte(&mut self) -> Result<u8, CodecError> {
-        let (first, rest) = self.0.split_first().ok_or(CodecError::Content)?;
+        let (first, rest) = self.0.split_first().ok_or(CodecError::Malformed)?;
         self.0 = rest;
         Ok(*first)
     }
 
     pub(super) fn take<const N: usize>(&mut self) -> Result<[u8; N], CodecError> {
-        let (first, rest) = self.0.split_first_chunk::<N>().ok_or(CodecError::Content)?;
+        let (first, rest) = self
+            .0
+            .split_first_chunk::<N>()
+            .ok_or(CodecError::Malformed)?;
         self.0 = rest;
         Ok(*first)
     }
@@ -250,14 +253,14 @@ impl Reader<'_> {
             let low = u64::from(byte & 0x7f);
             let shifted = low << shift;
             if shifted >> shift != low {
-                return Err(CodecError::Content);
+                return Err(CodecError::Malformed);
             }
             value |= shifted;
             if byte & 0x80 == 0 {
                 return Ok(value);
             }
         }
-        Err(CodecError::Content)
+        Err(CodecError::Malformed)
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -268,54 +271,59 @@ impl Reader<'_> {
         if self.is_empty() {
             Ok(())
         } else {
-            Err(CodecError::Content)
+            Err(CodecError::Malformed)
         }
     }
 
-    pub(super) fn body(&mut self) -> Result<(Shape, Listed), CodecError> {
+    pub(super) fn body(&mut self) -> Result<(WindowLayout, DecodedBuckets), CodecError> {
         let limits = usize::from(self.byte()?);
-        if !(1..=LIMITS_MAX).contains(&limits) {
-            return Err(CodecError::Content);
+        if !(1..=MAX_LIMITS).contains(&limits) {
+            return Err(CodecError::Malformed);
         }
-        let mut spans = [Span::default(); LIMITS_MAX];
-        let mut listed = Listed::default();
+        let mut spans = [WindowSpec::default(); MAX_LIMITS];
+        let mut listed = DecodedBuckets::default();
         for (n, place) in spans.iter_mut().enumerate().take(limits) {
             let span = self.span()?;
             *place = span;
             self.buckets(span, n, &mut listed)?;
         }
-        Ok((Shape::from_spans(spans.into_iter()), listed))
+        Ok((WindowLayout::from_specs(spans.into_iter()), listed))
     }
 
-    pub(super) fn span(&mut self) -> Result<Span, CodecError> {
-        let span = Span {
+    pub(super) fn span(&mut self) -> Result<WindowSpec, CodecError> {
+        let span = WindowSpec {
             window_ms: self.varint()?,
             bucket_ms: self.varint()?,
         };
         // The same bounds as for a limit that is written down.
-        let fits = (1..=WINDOW_MS_MAX).contains(&span.window_ms)
+        let fits = (1..=MAX_WINDOW_MS).contains(&span.window_ms)
             && (1..=span.window_ms).contains(&span.bucket_ms);
-        fits.then_some(span).ok_or(CodecError::Content)
+        fits.then_some(span).ok_or(CodecError::Malformed)
     }
 
-    pub(super) fn bucket(&mut self, span: Span) -> Result<Bucket, CodecError> {
+    pub(super) fn bucket(&mut self, span: WindowSpec) -> Result<Bucket, CodecError> {
         let start_ms = self.varint()?.checked_mul(span.bucket_ms);
         Ok(Bucket {
-            start: SlotTime::from_ms(start_ms.ok_or(CodecError::Content)?),
+            start: SlotTime::from_ms(start_ms.ok_or(CodecError::Malformed)?),
             permits: self.varint()?,
         })
     }
 
-    fn buckets(&mut self, span: Span, n: usize, listed: &mut Listed) -> Result<(), CodecError> {
+    fn buckets(
+        &mut self,
+        span: WindowSpec,
+        n: usize,
+        listed: &mut DecodedBuckets,
+    ) -> Result<(), CodecError> {
         let count = self.varint()?;
-        if count > BUCKETS_MAX {
-            return Err(CodecError::Content);
+        if count > MAX_BUCKETS {
+            return Err(CodecError::Malformed);
         }
         let mut last = None;
         for _ in 0..count {
             let bucket = self.bucket(span)?;
             if last.is_some_and(|last| last >= bucket.start) {
-                return Err(CodecError::Content);
+                return Err(CodecError::Malformed);
             }
             last = Some(bucket.start);
             listed.push(n, bucket);
@@ -325,14 +333,14 @@ impl Reader<'_> {
 
     pub(super) fn reservations(&mut self) -> Result<Reservations, CodecError> {
         let count = self.varint()?;
-        if count > RESERVATIONS_MAX as u64 {
-            return Err(CodecError::Content);
+        if count > MAX_RESERVATIONS as u64 {
+            return Err(CodecError::Malformed);
         }
         (0..count).map(|_| self.reservation()).collect()
     }
 
-    fn reservation(&mut self) -> Result<Open, CodecError> {
-        Ok(Open {
+    fn reservation(&mut self) -> Result<ReservationEntry, CodecError> {
+        Ok(ReservationEntry {
             id: ReservationId(u64::from_le_bytes(self.take()?)),
             grant: Grant {
                 at: SlotTime::from_ms(self.varint()?),

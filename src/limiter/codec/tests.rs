@@ -3,7 +3,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::limiter::commit_record::{self, Group, RecordWriter, cut, groups, write_groups};
+use crate::limiter::commit_record::{
+    self, CommitWriter, SlotGroup, parse, split_groups, write_groups,
+};
 use crate::limiter::policy::{Limit, Limits};
 use crate::types::{Epoch, NodeId, Position, Slot};
 
@@ -13,16 +15,16 @@ const AT: Position = Position {
         counter: 4,
         node: OWNER,
     },
-    n: 300,
+    index: 300,
 };
 const ID: StateId = StateId(0xabc0_0102_0304_0506_0708_090a_0b0c_0d0e);
 
-fn sample() -> (KeyState, Shape, Reservations) {
+fn sample() -> (KeyState, WindowLayout, Reservations) {
     let limits = Limits::new(vec!["5/s".parse().unwrap(), "100/min".parse().unwrap()]).unwrap();
     let mut state = KeyState::new();
     state.check(&limits, 2, SlotTime::from_ms(1999)).unwrap();
     state.check(&limits, 3, SlotTime::from_ms(2000)).unwrap();
-    let open = Open {
+    let open = ReservationEntry {
         id: ReservationId(7),
         grant: Grant {
             at: SlotTime::from_ms(2000),
@@ -30,7 +32,11 @@ fn sample() -> (KeyState, Shape, Reservations) {
         },
         expires_at: SlotTime::from_ms(70_000),
     };
-    (state, Shape::of(&limits), [open].into_iter().collect())
+    (
+        state,
+        WindowLayout::from_limits(&limits),
+        [open].into_iter().collect(),
+    )
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -58,20 +64,20 @@ fn quarantine_rows_keep_their_format() {
     assert_eq!(hex(&row), "55ddc08502d18fd75c07000000d007000000000000");
     let decoded = decode_row(ID, &row).unwrap();
     assert_eq!(decoded.quarantined_since, Some(SlotTime::from_ms(2000)));
-    let expiry = SlotTime::from_ms(2001).plus_ms(WINDOW_MS_MAX);
+    let expiry = SlotTime::from_ms(2001).plus_ms(MAX_WINDOW_MS);
     assert_eq!(expires_at(&row), Some(expiry));
-    assert!(decode_row(StateId::first_of(ID.slot()), &row).is_err());
+    assert!(decode_row(StateId::first_in_slot(ID.slot()), &row).is_err());
 }
 
 #[test]
 fn commit_records_keep_their_format() {
     let (state, shape, reservations) = sample();
     let mut out = Vec::new();
-    let mut writer = RecordWriter::new(&mut out, 9, SlotTime::from_ms(2000), OWNER);
+    let mut writer = CommitWriter::new(&mut out, 9, SlotTime::from_ms(2000), OWNER);
     assert!(writer.is_empty());
     writer.begin_slot(ID.slot(), AT, SlotTime::from_ms(300));
-    writer.changed(ID, &state, &shape, SlotTime::from_ms(2000));
-    writer.whole(ID, &state, &shape, &reservations);
+    writer.write_delta(ID, &state, &shape, SlotTime::from_ms(2000));
+    writer.write_full(ID, &state, &shape, &reservations);
     writer.finish();
     assert_eq!(
         hex(&out),
@@ -81,11 +87,14 @@ fn commit_records_keep_their_format() {
          0700000000000000d00f03f0a204"
     );
     let mut entries = Vec::new();
-    let head = commit_record::read(&out, |entry| entries.push(entry)).unwrap();
-    assert_eq!((head.number, head.stamp), (9, SlotTime::from_ms(2000)));
+    let head = commit_record::for_each_entry(&out, |entry| entries.push(entry)).unwrap();
+    assert_eq!((head.seq, head.stamp), (9, SlotTime::from_ms(2000)));
     assert_eq!(head.owner, OWNER);
     assert_eq!(
-        entries.iter().map(|e| (e.id, e.whole)).collect::<Vec<_>>(),
+        entries
+            .iter()
+            .map(|e| (e.id, e.is_full))
+            .collect::<Vec<_>>(),
         [(ID, false), (ID, true)]
     );
     assert_eq!(entries[1].state.reservations, reservations);
@@ -95,28 +104,30 @@ fn commit_records_keep_their_format() {
 fn groups_are_cut_out_and_put_into_another_record_as_they_are() {
     let (state, shape, reservations) = sample();
     let mut record = Vec::new();
-    let mut writer = RecordWriter::new(&mut record, 9, SlotTime::from_ms(2000), OWNER);
+    let mut writer = CommitWriter::new(&mut record, 9, SlotTime::from_ms(2000), OWNER);
     for number in [ID.slot().number(), ID.slot().number() + 1] {
         let slot = Slot::new(number).unwrap();
-        let id = StateId(StateId::first_of(slot).0 | 5);
+        let id = StateId(StateId::first_in_slot(slot).0 | 5);
         let clock = SlotTime::from_ms(u64::from(number));
         writer.begin_slot(slot, AT, clock);
-        writer.changed(id, &state, &shape, SlotTime::from_ms(2000));
-        writer.whole(id, &state, &shape, &reservations);
+        writer.write_delta(id, &state, &shape, SlotTime::from_ms(2000));
+        writer.write_full(id, &state, &shape, &reservations);
     }
     writer.finish();
-    let (_, read) = groups(&record).unwrap();
+    let (_, read) = parse(&record).unwrap();
     let read: Vec<_> = read.map(Result::unwrap).collect();
-    let raw: Vec<&[u8]> = read.iter().map(Group::raw).collect();
+    let raw: Vec<&[u8]> = read.iter().map(SlotGroup::raw).collect();
     let clocks: Vec<_> = read.iter().map(|group| group.clock.as_ms()).collect();
     assert_eq!(clocks, [0xabc, 0xabd]);
 
     let frame = raw.concat();
-    let again: Vec<_> = cut(OWNER, &frame).map(Result::unwrap).collect();
-    assert_eq!(again.iter().map(Group::raw).collect::<Vec<_>>(), raw);
-    let other: Vec<_> = cut(NodeId(7), &frame).map(Result::unwrap).collect();
+    let again: Vec<_> = split_groups(OWNER, &frame).map(Result::unwrap).collect();
+    assert_eq!(again.iter().map(SlotGroup::raw).collect::<Vec<_>>(), raw);
+    let other: Vec<_> = split_groups(NodeId(7), &frame)
+        .map(Result::unwrap)
+        .collect();
     assert_eq!(
-        other[0].at.epoch.node,
+        other[0].position.epoch.node,
         NodeId(7),
         "reigns are those of who sent them"
     );
@@ -129,8 +140,8 @@ fn groups_are_cut_out_and_put_into_another_record_as_they_are() {
     );
     assert_eq!(copied, record);
     for length in 0..frame.len() {
-        let whole = cut(OWNER, &frame[..length]).flatten().count();
-        let is_cut = cut(OWNER, &frame[..length]).any(|group| group.is_err());
+        let whole = split_groups(OWNER, &frame[..length]).flatten().count();
+        let is_cut = split_groups(OWNER, &frame[..length]).any(|group| group.is_err());
         assert_eq!(whole, usize::from(length >= raw[0].len()), "{length} bytes");
         assert_eq!(
             is_cut,
@@ -145,9 +156,9 @@ fn a_flipped_bit_anywhere_is_noticed() {
     let (state, shape, reservations) = sample();
     let row = encode_row(ID, &state, &shape, &reservations);
     let mut record = Vec::new();
-    let mut writer = RecordWriter::new(&mut record, 9, SlotTime::ZERO, OWNER);
+    let mut writer = CommitWriter::new(&mut record, 9, SlotTime::ZERO, OWNER);
     writer.begin_slot(ID.slot(), AT, SlotTime::from_ms(300));
-    writer.whole(ID, &state, &shape, &reservations);
+    writer.write_full(ID, &state, &shape, &reservations);
     writer.finish();
     for bit in 0..row.len() * 8 {
         let mut bad = row.clone();
@@ -161,7 +172,9 @@ fn a_flipped_bit_anywhere_is_noticed() {
     for bit in 0..record.len() * 8 {
         let mut bad = record.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
-        let read = commit_record::read(&bad, |_| panic!("an entry of a damaged record was used"));
+        let read = commit_record::for_each_entry(&bad, |_| {
+            panic!("an entry of a damaged record was used")
+        });
         assert_eq!(read.unwrap_err(), CodecError::Checksum, "bit {bit}");
     }
     assert_eq!(
@@ -188,16 +201,16 @@ proptest! {
         permits in 1..200u64,
         window_ms in 1..100_000u64,
     ) {
-        let limits = Limits::from(Limit::new(permits, window_ms).unwrap());
+        let limits = Limits::from(Limit::from_millis(permits, window_ms).unwrap());
         let (mut state, mut now) = (KeyState::new(), SlotTime::ZERO);
         for (wait, cost) in checks {
             now = now.plus_ms(wait);
             state.check(&limits, cost, now).ok();
         }
-        let shape = Shape::of(&limits);
+        let shape = WindowLayout::from_limits(&limits);
         let row = encode_row(ID, &state, &shape, &Reservations::default());
         let decoded = decode_row(ID, &row).unwrap();
-        prop_assert_eq!(decoded.shape, shape);
+        prop_assert_eq!(decoded.layout, shape);
         let buckets: Vec<_> = state.buckets(0).collect();
         prop_assert_eq!(decoded.buckets.list(0), &buckets[..]);
         prop_assert_eq!(expires_at(&row).unwrap(), state.expires_at(&shape));
@@ -217,13 +230,13 @@ proptest! {
             bytes[4] = 3;
             let crc = crc32fast::hash(&bytes[4..]);
             bytes[..4].copy_from_slice(&crc.to_le_bytes());
-            commit_record::read(&bytes, |_| {}).ok();
-            for group in cut(OWNER, &bytes[4..]).flatten() {
+            commit_record::for_each_entry(&bytes, |_| {}).ok();
+            for group in split_groups(OWNER, &bytes[4..]).flatten() {
                 group.entries().for_each(drop);
             }
         } else {
             prop_assert!(decode_row(ID, &bytes).is_err());
-            prop_assert!(commit_record::read(&bytes, |_| ()).is_err());
+            prop_assert!(commit_record::for_each_entry(&bytes, |_| ()).is_err());
         }
     }
 }

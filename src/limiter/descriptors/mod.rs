@@ -13,8 +13,8 @@ mod template;
 #[cfg(test)]
 mod tests;
 
-pub use rule::{DescriptorRule, EntryMatch, Then, ValueMatch};
-pub use rules::{DescriptorRules, DomainRules, ENTRIES_MAX};
-pub use template::{KeyTemplate, TemplateError, joined};
+pub use rule::{DescriptorRule, EntryMatch, RuleAction, ValueMatch};
+pub use rules::{DescriptorRules, DomainRules, MAX_ENTRIES};
+pub use template::{KeyTemplate, TemplateError, join_values};
 
 pub use crate::types::HeaderStyle;

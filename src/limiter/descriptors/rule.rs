@@ -24,7 +24,7 @@ pub struct EntryMatch {
 
 /// What holds for a descriptor.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Then {
+pub enum RuleAction {
     /// A policy, under a key that is made of the descriptor's values.
     Limit {
         /// Its name.
@@ -44,5 +44,5 @@ pub struct DescriptorRule {
     /// One for each entry of the descriptor; at least one.
     pub entries: Vec<EntryMatch>,
     /// What then holds.
-    pub then: Then,
+    pub action: RuleAction,
 }

@@ -9,13 +9,13 @@
 
 use std::collections::BTreeMap;
 
-use super::rule::{DescriptorRule, EntryMatch, Then, ValueMatch};
-use super::template::joined;
+use super::rule::{DescriptorRule, EntryMatch, RuleAction, ValueMatch};
+use super::template::join_values;
 use crate::limiter::longest_prefix::longest_prefix;
 use crate::types::HeaderStyle;
 
 /// Most entries of a rule, so also most that a descriptor can have and be held to one.
-pub const ENTRIES_MAX: usize = 32;
+pub const MAX_ENTRIES: usize = 32;
 
 /// The rules of all domains: what `[[envoy]]` of `limits.toml` says.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -29,11 +29,11 @@ pub struct DomainRules {
     headers: HeaderStyle,
     rules: Vec<DescriptorRule>,
     /// Follows from the rules.
-    tree: Node,
+    tree: RuleNode,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Node {
+struct RuleNode {
     /// Which rule ends here.
     rule: Option<usize>,
     /// By the next entry's key.
@@ -42,9 +42,9 @@ struct Node {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct Children {
-    exact: BTreeMap<String, Node>,
-    prefixes: BTreeMap<String, Node>,
-    any: Option<Box<Node>>,
+    exact: BTreeMap<String, RuleNode>,
+    prefixes: BTreeMap<String, RuleNode>,
+    any: Option<Box<RuleNode>>,
 }
 
 impl DescriptorRules {
@@ -69,7 +69,7 @@ impl DescriptorRules {
 impl DomainRules {
     /// Rules; of two that match the same entries the later one holds.
     pub fn new(headers: HeaderStyle, rules: Vec<DescriptorRule>) -> Self {
-        let mut tree = Node::default();
+        let mut tree = RuleNode::default();
         for (n, rule) in rules.iter().enumerate() {
             let mut node = &mut tree;
             for entry in &rule.entries {
@@ -107,15 +107,17 @@ impl DomainRules {
 impl DescriptorRule {
     /// The key under which its policy counts a descriptor that it matches; `None` if it has none.
     pub fn key(&self, entries: &[(&str, &str)]) -> Option<String> {
-        match &self.then {
-            Then::Limit { key: Some(key), .. } => Some(key.key(entries)),
-            Then::Limit { key: None, .. } => Some(joined(entries.iter().map(|(_, value)| *value))),
-            Then::Unlimited | Then::Blocked => None,
+        match &self.action {
+            RuleAction::Limit { key: Some(key), .. } => Some(key.render(entries)),
+            RuleAction::Limit { key: None, .. } => {
+                Some(join_values(entries.iter().map(|(_, value)| *value)))
+            }
+            RuleAction::Unlimited | RuleAction::Blocked => None,
         }
     }
 }
 
-impl Node {
+impl RuleNode {
     /// The node behind an entry, made if it is not there.
     fn child(&mut self, entry: &EntryMatch) -> &mut Self {
         let children = self.next.entry(entry.key.clone()).or_default();
@@ -128,7 +130,7 @@ impl Node {
 }
 
 impl Children {
-    fn matching(&self, value: &str) -> Option<&Node> {
+    fn matching(&self, value: &str) -> Option<&RuleNode> {
         self.exact
             .get(value)
             .or_else(|| longest_prefix(&self.prefixes, value))

@@ -18,11 +18,11 @@ const EMPTY: &str = "\"\"";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyTemplate {
     text: String,
-    pieces: Vec<Piece>,
+    segments: Vec<Segment>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Piece {
+enum Segment {
     Text(String),
     /// The value of the `nth` entry, from 0, with this key.
     Value {
@@ -40,7 +40,7 @@ pub enum TemplateError {
     Empty,
     /// A brace stands alone.
     #[error("a brace stands alone; write {{entry}} for a value, and a brace itself twice")]
-    Brace,
+    UnmatchedBrace,
 }
 
 impl KeyTemplate {
@@ -65,24 +65,29 @@ impl KeyTemplate {
                 plain.push('}');
                 rest = after;
             } else {
-                let inner = after.strip_prefix('{').ok_or(TemplateError::Brace)?;
-                let (name, after) = inner.split_once('}').ok_or(TemplateError::Brace)?;
+                let inner = after
+                    .strip_prefix('{')
+                    .ok_or(TemplateError::UnmatchedBrace)?;
+                let (name, after) = inner.split_once('}').ok_or(TemplateError::UnmatchedBrace)?;
                 if name.is_empty() || name.contains('{') {
-                    return Err(TemplateError::Brace);
+                    return Err(TemplateError::UnmatchedBrace);
                 }
                 if !plain.is_empty() {
-                    pieces.push(Piece::Text(std::mem::take(&mut plain)));
+                    pieces.push(Segment::Text(std::mem::take(&mut plain)));
                 }
-                pieces.push(Piece::named(name));
+                pieces.push(Segment::named(name));
                 rest = after;
             }
         }
         plain.push_str(rest);
         if !plain.is_empty() {
-            pieces.push(Piece::Text(plain));
+            pieces.push(Segment::Text(plain));
         }
         let text = text.to_owned();
-        Ok(Self { text, pieces })
+        Ok(Self {
+            text,
+            segments: pieces,
+        })
     }
 
     /// The text that reads as this template.
@@ -92,10 +97,13 @@ impl KeyTemplate {
 
     /// The first value that it asks for and a descriptor of entries with these keys does not have;
     /// as it is written in braces.
-    pub fn lacking<'k>(&self, keys: &(impl Iterator<Item = &'k str> + Clone)) -> Option<String> {
-        self.pieces.iter().find_map(|piece| match piece {
-            Piece::Text(_) => None,
-            Piece::Value { key, nth } => {
+    pub fn first_missing_entry<'k>(
+        &self,
+        keys: &(impl Iterator<Item = &'k str> + Clone),
+    ) -> Option<String> {
+        self.segments.iter().find_map(|piece| match piece {
+            Segment::Text(_) => None,
+            Segment::Value { key, nth } => {
                 let found = keys.clone().filter(|it| it == key).nth(*nth).is_some();
                 (!found).then(|| piece.to_string())
             }
@@ -103,23 +111,23 @@ impl KeyTemplate {
     }
 
     /// The key of a descriptor. Never empty; it may be longer than a key may be.
-    pub fn key(&self, entries: &[(&str, &str)]) -> String {
+    pub fn render(&self, entries: &[(&str, &str)]) -> String {
         let mut out = String::new();
-        for piece in &self.pieces {
+        for piece in &self.segments {
             out.push_str(match piece {
-                Piece::Text(text) => text,
-                Piece::Value { key, nth } => entries
+                Segment::Text(text) => text,
+                Segment::Value { key, nth } => entries
                     .iter()
                     .filter(|(name, _)| name == key)
                     .nth(*nth)
                     .map_or("", |(_, value)| value),
             });
         }
-        filled(out)
+        non_empty(out)
     }
 }
 
-impl Piece {
+impl Segment {
     fn named(name: &str) -> Self {
         let numbered = name.rsplit_once('#').and_then(|(key, number)| {
             let nth = number.parse::<usize>().ok()?.checked_sub(1)?;
@@ -135,7 +143,7 @@ impl Piece {
     }
 }
 
-impl fmt::Display for Piece {
+impl fmt::Display for Segment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Text(text) => f.write_str(text),
@@ -147,7 +155,7 @@ impl fmt::Display for Piece {
 
 /// The key of a descriptor without a template: its values with `|` between them, where a `|` or `\`
 /// of a value has a `\` before it, so that different values make different keys.
-pub fn joined<'v>(values: impl Iterator<Item = &'v str>) -> String {
+pub fn join_values<'v>(values: impl Iterator<Item = &'v str>) -> String {
     let mut out = String::new();
     for (n, value) in values.enumerate() {
         if n > 0 {
@@ -160,10 +168,10 @@ pub fn joined<'v>(values: impl Iterator<Item = &'v str>) -> String {
             out.push(c);
         }
     }
-    filled(out)
+    non_empty(out)
 }
 
-fn filled(key: String) -> String {
+fn non_empty(key: String) -> String {
     if key.is_empty() {
         EMPTY.to_owned()
     } else {

@@ -21,7 +21,7 @@ fn entries(text: &str) -> Vec<EntryMatch> {
 fn rules(texts: &[&str]) -> DomainRules {
     let rule = |(n, text): (usize, &&str)| DescriptorRule {
         entries: entries(text),
-        then: Then::Limit {
+        action: RuleAction::Limit {
             policy: n.to_string(),
             key: None,
         },
@@ -79,7 +79,7 @@ fn keys_are_made_of_values() {
     ];
     for (template, text, expected) in cases {
         let template = KeyTemplate::parse(template).unwrap();
-        assert_eq!(template.key(&descriptor(text)), expected, "{template:?}");
+        assert_eq!(template.render(&descriptor(text)), expected, "{template:?}");
     }
     for bad in ["", "{", "}", "{}", "{a", "a}", "{a{b}}", "{a}}"] {
         assert!(KeyTemplate::parse(bad).is_err(), "{bad}");
@@ -90,7 +90,7 @@ fn keys_are_made_of_values() {
 fn a_template_tells_what_it_lacks() {
     let lacking = |text: &str| {
         let template = KeyTemplate::parse(text).unwrap();
-        template.lacking(&["a", "b", "a"].into_iter())
+        template.first_missing_entry(&["a", "b", "a"].into_iter())
     };
     assert_eq!(lacking("{a}{a#2}{b}x"), None);
     assert_eq!(lacking("{a}{b#2}{c}"), Some("b#2".to_owned()));
@@ -103,7 +103,7 @@ proptest! {
         one in vec(r"[a|\\]{0,3}", 1..4),
         other in vec(r"[a|\\]{0,3}", 1..4),
     ) {
-        let key = |values: &[String]| joined(values.iter().map(String::as_str));
+        let key = |values: &[String]| join_values(values.iter().map(String::as_str));
         prop_assert_eq!(key(&one) == key(&other), one == other);
     }
 
@@ -135,9 +135,9 @@ proptest! {
         }
         let ends = level.into_iter().filter(|(_, rest)| rest.is_empty());
         let expected = ends.map(|(n, _)| n).next_back();
-        let found = domain.find(&descriptor).map(|rule| match &rule.then {
-            Then::Limit { policy, .. } => policy.parse().unwrap(),
-            Then::Unlimited | Then::Blocked => usize::MAX,
+        let found = domain.find(&descriptor).map(|rule| match &rule.action {
+            RuleAction::Limit { policy, .. } => policy.parse().unwrap(),
+            RuleAction::Unlimited | RuleAction::Blocked => usize::MAX,
         });
         prop_assert_eq!(found, expected, "{:?}", texts);
     }

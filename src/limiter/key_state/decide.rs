@@ -52,12 +52,12 @@ impl KeyState {
         };
         match one_limit.and_then(|(steps, only)| grant(steps, only, cost, now)) {
             Some(verdict) => Ok(verdict),
-            None => self.check_any(limits, cost, now),
+            None => self.check_slow_path(limits, cost, now),
         }
     }
 
     /// As [`KeyState::check`], whatever the state and the limits are.
-    fn check_any(
+    fn check_slow_path(
         &mut self,
         limits: &Limits,
         cost: u64,
@@ -69,7 +69,7 @@ impl KeyState {
             verdict.remaining = verdict.remaining.saturating_sub(cost);
             let decided = |limit: &&Limit| limit.permits() == verdict.limit;
             for limit in limits.as_slice().iter().filter(decided) {
-                let leaves_at = window::leaves_at(*limit, window::bucket_of(*limit, now));
+                let leaves_at = window::bucket_expiry(*limit, window::bucket_start(*limit, now));
                 verdict.reset_after_ms = verdict.reset_after_ms.max(leaves_at.ms_since(now));
             }
         }
@@ -79,7 +79,7 @@ impl KeyState {
     /// As [`KeyState::check`], for what most requests are: granted, under a single limit, by a state whose
     /// few buckets are all in its record. `None` if the request is not so; nothing was counted then.
     #[inline]
-    pub(crate) fn grant_near(
+    pub(crate) fn grant_fast_path(
         &mut self,
         limits: &Limits,
         cost: u64,
@@ -101,7 +101,7 @@ impl KeyState {
         cost: u64,
         now: SlotTime,
     ) -> Result<Verdict, CostAboveLimit> {
-        let limit = limits.least_permits();
+        let limit = limits.min_permits();
         let above = CostAboveLimit { cost, limit };
         if cost > limit {
             return Err(above);
@@ -115,9 +115,11 @@ impl KeyState {
     }
 
     fn peek_one(&self, n: usize, limit: Limit, cost: u64, now: SlotTime) -> Verdict {
-        let (used, newest) = self.lists.sum_since(n, window::oldest_counting(limit, now));
+        let (used, newest) = self
+            .lists
+            .sum_since(n, window::oldest_live_start(limit, now));
         let remaining = limit.permits().saturating_sub(used);
-        let reset_at = newest.map_or(now, |newest| window::leaves_at(limit, newest));
+        let reset_at = newest.map_or(now, |newest| window::bucket_expiry(limit, newest));
         // More than the limit may be counted, after it was lowered or a reservation took more than asked.
         let beyond = used.saturating_sub(limit.permits());
         let excess = cost.saturating_sub(remaining).saturating_add(beyond);
@@ -147,7 +149,7 @@ fn grant(steps: &mut Steps, limit: Limit, cost: u64, now: SlotTime) -> Option<Ve
     if cost == 0 {
         return None;
     }
-    let oldest = window::oldest_counting(limit, now);
+    let oldest = window::oldest_live_start(limit, now);
     let all_count = steps.oldest() >= oldest;
     let used = if all_count {
         steps.total().into()
@@ -175,7 +177,7 @@ fn grant(steps: &mut Steps, limit: Limit, cost: u64, now: SlotTime) -> Option<Ve
         granted: true,
         limit: limit.permits(),
         remaining,
-        reset_after_ms: window::leaves_at(limit, bucket.start).ms_since(now),
+        reset_after_ms: window::bucket_expiry(limit, bucket.start).ms_since(now),
         retry_after_ms: 0,
     })
 }
@@ -198,20 +200,20 @@ mod tests {
             permits in 65..3000u64,
             steps in prop::collection::vec((prop_oneof![0..40u64, 0..4000u64], 0..40u64), 1..200),
         ) {
-            let limit = Limit::new(permits, 10_000).unwrap();
+            let limit = Limit::from_millis(permits, 10_000).unwrap();
             let limits = Limits::from(limit);
             let (mut now, mut state, mut short) = (SlotTime::ZERO, KeyState::new(), 0);
             for (wait, cost) in steps {
                 now = now.plus_ms(wait);
                 let mut other = state.clone();
-                let long = other.check_any(&limits, cost, now);
-                if let Some(verdict) = state.grant_near(&limits, cost, now) {
+                let long = other.check_slow_path(&limits, cost, now);
+                if let Some(verdict) = state.grant_fast_path(&limits, cost, now) {
                     prop_assert_eq!(Ok(verdict), long);
                     short += 1;
                 } else {
                     prop_assert_eq!(state.check(&limits, cost, now), long);
                 }
-                let oldest = window::oldest_counting(limit, now);
+                let oldest = window::oldest_live_start(limit, now);
                 let counting = state.buckets(0).filter(|bucket| bucket.start >= oldest);
                 prop_assert!(counting.eq(other.buckets(0).filter(|bucket| bucket.start >= oldest)));
             }

@@ -8,8 +8,8 @@
 mod decide;
 
 use super::bucket_lists::BucketLists;
-use super::policy::{LIMITS_MAX, Limits};
-use super::shape::{Shape, ShapeId, Span};
+use super::policy::{Limits, MAX_LIMITS};
+use super::shape::{LayoutId, WindowLayout, WindowSpec};
 use super::window::{self, Bucket};
 use crate::types::{Grant, SlotTime};
 
@@ -17,11 +17,11 @@ pub use decide::{CostAboveLimit, Verdict};
 
 /// What happened to a state since a commit or a checkpoint last took it; kept for the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Marks {
+pub(crate) struct StateFlags {
     bits: u8,
 }
 
-impl Marks {
+impl StateFlags {
     /// On its stripe's dirty list: changed since the last commit.
     pub(crate) const DIRTY: u8 = 1;
     /// Changed since the last commit otherwise than by grants, or came from a row: the next commit takes it
@@ -58,9 +58,9 @@ impl Marks {
 pub struct KeyState {
     lists: BucketLists,
     /// Of the limits that the buckets were counted under; kept for the table.
-    pub(crate) shape: ShapeId,
+    pub(crate) layout: LayoutId,
     /// Kept for the table.
-    pub(crate) marks: Marks,
+    pub(crate) flags: StateFlags,
 }
 
 impl Default for KeyState {
@@ -74,8 +74,8 @@ impl KeyState {
     pub const fn new() -> Self {
         Self {
             lists: BucketLists::new(),
-            shape: ShapeId::FIRST,
-            marks: Marks { bits: 0 },
+            layout: LayoutId::FIRST,
+            flags: StateFlags { bits: 0 },
         }
     }
 
@@ -83,8 +83,8 @@ impl KeyState {
     pub(crate) fn count(&mut self, limits: &Limits, cost: u64, now: SlotTime) {
         for (n, &limit) in limits.as_slice().iter().enumerate() {
             self.lists
-                .drop_before(n, window::oldest_counting(limit, now));
-            self.lists.add(n, window::bucket_of(limit, now), cost);
+                .drop_before(n, window::oldest_live_start(limit, now));
+            self.lists.add(n, window::bucket_start(limit, now), cost);
         }
     }
 
@@ -94,7 +94,7 @@ impl KeyState {
         let limit = *limits.as_slice().first()?;
         let opens_at = now.minus_ms(limit.bucket_ms().saturating_sub(1));
         self.lists
-            .far(window::oldest_counting(limit, now), opens_at)
+            .far(window::oldest_live_start(limit, now), opens_at)
     }
 
     /// Gives back at most `grant.cost` permits from the buckets of the grant, where they still
@@ -103,12 +103,12 @@ impl KeyState {
     /// what stays counted leaves no earlier than what was really granted.
     pub fn refund(&mut self, limits: &Limits, grant: Grant, now: SlotTime) -> u64 {
         if grant.at == SlotTime::MAX {
-            return self.give_back(limits, grant.cost, now);
+            return self.refund_oldest(limits, grant.cost, now);
         }
         let mut given_back = 0;
         for (n, &limit) in limits.as_slice().iter().enumerate() {
-            let start = window::bucket_of(limit, grant.at);
-            if start >= window::oldest_counting(limit, now) {
+            let start = window::bucket_start(limit, grant.at);
+            if start >= window::oldest_live_start(limit, now) {
                 given_back = given_back.max(self.lists.subtract(n, start, grant.cost));
             }
         }
@@ -117,10 +117,10 @@ impl KeyState {
 
     /// All limits count the same grants. So of `permits` that still count under one of them, those that
     /// another counts no more may be older than its window, and just the rest is given back there.
-    fn give_back(&mut self, limits: &Limits, permits: u64, now: SlotTime) -> u64 {
-        let mut counted = [0_u64; LIMITS_MAX];
+    fn refund_oldest(&mut self, limits: &Limits, permits: u64, now: SlotTime) -> u64 {
+        let mut counted = [0_u64; MAX_LIMITS];
         for ((n, &limit), counted) in limits.as_slice().iter().enumerate().zip(&mut counted) {
-            let counting = self.buckets_since(n, window::oldest_counting(limit, now));
+            let counting = self.buckets_since(n, window::oldest_live_start(limit, now));
             *counted = counting.fold(0, |sum, bucket| sum.saturating_add(bucket.permits));
         }
         let all = counted.into_iter().max().unwrap_or(0);
@@ -128,7 +128,7 @@ impl KeyState {
         for ((n, &limit), counted) in limits.as_slice().iter().enumerate().zip(counted) {
             let surely = permits.saturating_sub(all.saturating_sub(counted));
             let mut left = surely;
-            let counting = self.buckets_since(n, window::oldest_counting(limit, now));
+            let counting = self.buckets_since(n, window::oldest_live_start(limit, now));
             let starts: Vec<SlotTime> = counting.map(|bucket| bucket.start).collect();
             for start in starts {
                 if left == 0 {
@@ -166,11 +166,11 @@ impl KeyState {
     }
 
     /// When nothing in the state counts any more under `shape`, its own.
-    pub(crate) fn expires_at(&self, shape: &Shape) -> SlotTime {
+    pub(crate) fn expires_at(&self, shape: &WindowLayout) -> SlotTime {
         let newest_of = |n| self.buckets(n).next_back();
-        let spans = shape.spans().iter().enumerate();
-        let expiries =
-            spans.filter_map(|(n, span)| newest_of(n).map(|newest| span.leaves_at(newest.start)));
+        let spans = shape.specs().iter().enumerate();
+        let expiries = spans
+            .filter_map(|(n, span)| newest_of(n).map(|newest| span.bucket_expiry(newest.start)));
         expiries.max().unwrap_or_default()
     }
 
@@ -181,10 +181,10 @@ impl KeyState {
     /// All limits of a policy count the same grants, so each new one takes its history from the old
     /// one that knows it best: the same window and width, else of those that reach as far back the
     /// finest, else the one that reaches furthest.
-    pub(crate) fn reshape(&mut self, from: &Shape, to: &Shape, now: SlotTime) {
-        let mut changed: [Vec<Bucket>; LIMITS_MAX] = Default::default();
-        for (list, span) in changed.iter_mut().zip(to.spans()) {
-            let Some((n, old)) = best_history(from.spans(), *span) else {
+    pub(crate) fn change_layout(&mut self, from: &WindowLayout, to: &WindowLayout, now: SlotTime) {
+        let mut changed: [Vec<Bucket>; MAX_LIMITS] = Default::default();
+        for (list, span) in changed.iter_mut().zip(to.specs()) {
+            let Some((n, old)) = best_history(from.specs(), *span) else {
                 continue;
             };
             for bucket in self.buckets(n) {
@@ -205,7 +205,7 @@ impl KeyState {
     }
 
     /// Replaces the buckets of every limit by `buckets`, each in order of start.
-    pub(crate) fn set_all(&mut self, buckets: [&[Bucket]; LIMITS_MAX]) {
+    pub(crate) fn set_all(&mut self, buckets: [&[Bucket]; MAX_LIMITS]) {
         self.lists = BucketLists::from_lists(buckets);
     }
 
@@ -222,8 +222,13 @@ impl KeyState {
     /// Raises the count of one bucket of a single limit and drops what no longer counts at `now`, as
     /// [`KeyState::raise`] and [`KeyState::forget_before`], if the state then takes as much room as
     /// before; false, and nothing that counts has changed, if not.
-    pub(crate) fn raise_in_place(&mut self, bucket: Bucket, span: Span, now: SlotTime) -> bool {
-        let oldest = span.oldest_counting(now);
+    pub(crate) fn raise_in_place(
+        &mut self,
+        bucket: Bucket,
+        span: WindowSpec,
+        now: SlotTime,
+    ) -> bool {
+        let oldest = span.oldest_live_start(now);
         let Some(steps) = self.lists.steps_mut().filter(|_| bucket.start >= oldest) else {
             return false;
         };
@@ -237,9 +242,9 @@ impl KeyState {
     }
 
     /// Drops what no longer counts at `now` under `shape`, the state's own.
-    pub(crate) fn forget_before(&mut self, shape: &Shape, now: SlotTime) {
-        for (n, span) in shape.spans().iter().enumerate() {
-            self.lists.drop_before(n, span.oldest_counting(now));
+    pub(crate) fn drop_expired(&mut self, shape: &WindowLayout, now: SlotTime) {
+        for (n, span) in shape.specs().iter().enumerate() {
+            self.lists.drop_before(n, span.oldest_live_start(now));
         }
     }
 
@@ -255,16 +260,17 @@ impl KeyState {
 }
 
 /// Of the old spans, the one whose buckets tell most about what `span` has to count.
-fn best_history(old: &[Span], span: Span) -> Option<(usize, Span)> {
-    let reach = |old: &Span| old.window_ms.min(span.window_ms);
-    let rank =
-        |(_, old): &(usize, Span)| (*old == span, reach(old), std::cmp::Reverse(old.bucket_ms));
+fn best_history(old: &[WindowSpec], span: WindowSpec) -> Option<(usize, WindowSpec)> {
+    let reach = |old: &WindowSpec| old.window_ms.min(span.window_ms);
+    let rank = |(_, old): &(usize, WindowSpec)| {
+        (*old == span, reach(old), std::cmp::Reverse(old.bucket_ms))
+    };
     old.iter().copied().enumerate().max_by_key(rank)
 }
 
 /// The start of the new bucket of an old bucket's count: that of the last millisecond until `now` in which
 /// it may have been granted.
-fn rebucket(bucket: Bucket, (old, new): (Span, Span), now: SlotTime) -> SlotTime {
+fn rebucket(bucket: Bucket, (old, new): (WindowSpec, WindowSpec), now: SlotTime) -> SlotTime {
     let end = bucket.start.plus_ms(old.bucket_ms.saturating_sub(1));
     let last = end.min(now.max(bucket.start)).as_ms();
     let into = last.checked_rem(new.bucket_ms).unwrap_or(0);

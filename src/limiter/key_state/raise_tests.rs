@@ -10,13 +10,13 @@ proptest! {
         told in prop::collection::vec((0..3u64, 0..4u64, 0..9u64), 1..200),
         long_pause_after in 0..200usize,
     ) {
-        let span = Span { window_ms: 60_000, bucket_ms: 1000 };
-        let shape = Shape::from_spans([span].into_iter());
+        let span = WindowSpec { window_ms: 60_000, bucket_ms: 1000 };
+        let shape = WindowLayout::from_specs([span].into_iter());
         let (mut quick, mut plain, mut now) = (KeyState::new(), KeyState::new(), 100_000);
         let raise = |state: &mut KeyState, bucket, now| {
-            state.forget_before(&shape, now);
+            state.drop_expired(&shape, now);
             state.raise(0, bucket);
-            state.forget_before(&shape, now);
+            state.drop_expired(&shape, now);
         };
         let mut in_place = 0;
         for (n, (gap, behind, permits)) in told.iter().enumerate() {

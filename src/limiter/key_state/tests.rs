@@ -24,10 +24,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 fn limits(any: impl Strategy<Value = (u64, u64)>) -> impl Strategy<Value = Limits> {
-    prop::collection::vec(any, 1..=LIMITS_MAX).prop_map(|pairs| {
+    prop::collection::vec(any, 1..=MAX_LIMITS).prop_map(|pairs| {
         let limits = pairs
             .into_iter()
-            .filter_map(|(permits, ms)| Limit::new(permits, ms));
+            .filter_map(|(permits, ms)| Limit::from_millis(permits, ms));
         Limits::new(limits.collect()).unwrap()
     })
 }
@@ -159,7 +159,7 @@ proptest! {
         let reset_at = now.plus_ms(verdict.reset_after_ms);
         let is_empty = |(n, limit): (usize, &Limit)| {
             limit.permits() == verdict.limit
-                && window::counting(*limit, state.buckets(n), reset_at).next().is_none()
+                && window::live_buckets(*limit, state.buckets(n), reset_at).next().is_none()
         };
         prop_assert!(limits.as_slice().iter().enumerate().any(is_empty));
     }
@@ -188,7 +188,7 @@ proptest! {
         play(&mut state, &before, &mut log, &mut now, &steps);
         now = now.plus_ms(wait);
         let changed = now;
-        state.reshape(&Shape::of(&before), &Shape::of(&after), now);
+        state.change_layout(&WindowLayout::from_limits(&before), &WindowLayout::from_limits(&after), now);
         play(&mut state, &after, &mut log, &mut now, &more);
         // From the change on, a window that the old limits could see whole is never above the new
         // limit, but for what was granted under a higher one before.
@@ -237,7 +237,7 @@ fn a_steady_rate_above_the_limit_is_granted_98_percent_of_what_a_log_grants() {
     let large = [(1000, 3_600_000), (5000, 60_000), (10_000, 1000)];
     for (permits, window_ms) in small.chain(known_bad_with_60).chain(large) {
         for per_mille in [1001, 1010, 1050, 1100, 1500] {
-            let limit = Limit::new(permits, window_ms).unwrap();
+            let limit = Limit::from_millis(permits, window_ms).unwrap();
             let (granted, of) = granted_at_a_steady_rate(limit, per_mille);
             assert!(
                 granted * 100 >= of * 98,
@@ -269,7 +269,7 @@ fn a_denial_by_one_limit_costs_the_others_nothing() {
 
 #[test]
 fn a_cost_above_the_limit_is_an_error_and_costs_nothing() {
-    let limits = Limits::from(Limit::new(10, 1000).unwrap());
+    let limits = Limits::from(Limit::from_millis(10, 1000).unwrap());
     let mut state = KeyState::new();
     for (cost, expected) in [
         (0, Some(true)),
@@ -289,7 +289,8 @@ fn a_cost_above_the_limit_is_an_error_and_costs_nothing() {
 
 #[test]
 fn the_largest_limits_do_not_overflow() {
-    let limits = Limits::from(Limit::new(u64::MAX, super::super::policy::WINDOW_MS_MAX).unwrap());
+    let limits =
+        Limits::from(Limit::from_millis(u64::MAX, super::super::policy::MAX_WINDOW_MS).unwrap());
     let mut state = KeyState::new();
     assert!(
         state
@@ -312,8 +313,8 @@ fn the_largest_limits_do_not_overflow() {
 #[test]
 fn a_grant_of_unknown_time_is_given_back_from_the_oldest_bucket_on() {
     let limits = Limits::new(vec![
-        Limit::new(10, 1000).unwrap(),
-        Limit::new(100, 6000).unwrap(),
+        Limit::from_millis(10, 1000).unwrap(),
+        Limit::from_millis(100, 6000).unwrap(),
     ])
     .unwrap();
     let mut state = KeyState::new();
@@ -327,7 +328,7 @@ fn a_grant_of_unknown_time_is_given_back_from_the_oldest_bucket_on() {
     let now = SlotTime::from_ms(2100);
     assert_eq!(state.refund(&limits, grant(5), now), 5);
     let permits = |n, state: &KeyState| -> Vec<u64> {
-        let first = window::oldest_counting(limits.as_slice()[n], now);
+        let first = window::oldest_live_start(limits.as_slice()[n], now);
         state
             .buckets_since(n, first)
             .map(|bucket| bucket.permits)
@@ -377,7 +378,7 @@ proptest! {
 
 #[test]
 fn a_refund_counts_only_while_its_bucket_does() {
-    let limits = Limits::from(Limit::new(10, 1000).unwrap());
+    let limits = Limits::from(Limit::from_millis(10, 1000).unwrap());
     let mut state = KeyState::new();
     state.check(&limits, 4, SlotTime::ZERO).unwrap();
     let grant = Grant {

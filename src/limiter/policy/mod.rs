@@ -11,10 +11,10 @@ use std::str::FromStr;
 use crate::limiter::descriptors::DescriptorRules;
 use crate::limiter::longest_prefix::longest_prefix;
 #[cfg(feature = "server")]
-use crate::types::Goal;
+use crate::types::DurabilityLevel;
 
 /// Most limits that one policy may hold.
-pub const LIMITS_MAX: usize = 4;
+pub const MAX_LIMITS: usize = 4;
 
 /// Parts that the window of a limit above 64 permits is cut into. The oldest counts in full, which
 /// costs at most 1 in 120; with the odd permit, 98 of 100 are still granted of any limit. A key's
@@ -22,13 +22,13 @@ pub const LIMITS_MAX: usize = 4;
 pub const BUCKETS_PER_WINDOW: u64 = 120;
 
 /// Default of `max_policies`: enough for any hand-written file, and about a megabyte at most.
-pub const MAX_POLICIES_DEFAULT: usize = 1024;
+pub const DEFAULT_MAX_POLICIES: usize = 1024;
 
 /// Longest name of a policy, in bytes.
-pub const POLICY_NAME_BYTES_MAX: usize = 64;
+pub const MAX_POLICY_NAME_BYTES: usize = 64;
 
 /// Longest window: 366 days.
-pub const WINDOW_MS_MAX: u64 = 366 * 24 * 3_600_000;
+pub const MAX_WINDOW_MS: u64 = 366 * 24 * 3_600_000;
 
 /// `permits` in any interval of `window_ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -45,7 +45,7 @@ pub struct Limit {
 pub enum LimitError {
     /// Not of the form `PERMITS/WINDOW`.
     #[error("`{text}` is not a limit; write permits/window, such as \"100/min\" or \"5/30s\"")]
-    Form {
+    Syntax {
         /// The text as given.
         text: String,
     },
@@ -61,7 +61,7 @@ pub enum LimitError {
         /// The unit as given.
         text: String,
     },
-    /// The window is zero or longer than [`WINDOW_MS_MAX`].
+    /// The window is zero or longer than [`MAX_WINDOW_MS`].
     #[error("the window `{text}` is out of bounds; it must be from 1 ms to 366 days")]
     Window {
         /// The part after the slash.
@@ -91,8 +91,8 @@ pub(crate) const UNITS: &[(&str, u64)] = &[
 
 impl Limit {
     /// A limit of `permits` in any `window_ms` milliseconds, or `None` if either is zero or the
-    /// window is longer than [`WINDOW_MS_MAX`].
-    pub const fn new(permits: u64, window_ms: u64) -> Option<Self> {
+    /// window is longer than [`MAX_WINDOW_MS`].
+    pub const fn from_millis(permits: u64, window_ms: u64) -> Option<Self> {
         let bucket_ms = if permits <= 64 {
             1
         } else {
@@ -104,7 +104,7 @@ impl Limit {
             NonZeroU64::new(bucket_ms),
         ) {
             (Some(permits), Some(window_ms), Some(bucket_ms))
-                if window_ms.get() <= WINDOW_MS_MAX =>
+                if window_ms.get() <= MAX_WINDOW_MS =>
             {
                 Some(Self {
                     permits,
@@ -137,7 +137,7 @@ impl FromStr for Limit {
     type Err = LimitError;
 
     fn from_str(text: &str) -> Result<Self, LimitError> {
-        let form = || LimitError::Form {
+        let form = || LimitError::Syntax {
             text: text.to_owned(),
         };
         let (permits, window) = text.split_once('/').ok_or_else(form)?;
@@ -168,7 +168,7 @@ impl FromStr for Limit {
                 text: unit.to_owned(),
             })?;
         let window_ms = count.checked_mul(*unit_ms).ok_or_else(bounds)?;
-        Self::new(permits, window_ms).ok_or_else(bounds)
+        Self::from_millis(permits, window_ms).ok_or_else(bounds)
     }
 }
 
@@ -189,23 +189,23 @@ impl fmt::Display for Limit {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Limits {
     /// The first again behind the last.
-    all: [Limit; LIMITS_MAX],
+    all: [Limit; MAX_LIMITS],
     len: usize,
     /// Follows from the others.
-    least_permits: u64,
+    min_permits: u64,
 }
 
 impl Limits {
-    /// A set of the given limits, or `None` if there are none or more than [`LIMITS_MAX`].
+    /// A set of the given limits, or `None` if there are none or more than [`MAX_LIMITS`].
     pub fn new(limits: Vec<Limit>) -> Option<Self> {
-        if limits.len() > LIMITS_MAX {
+        if limits.len() > MAX_LIMITS {
             return None;
         }
         let mut set = Self::from(*limits.first()?);
         set.len = limits.len();
         for (place, limit) in set.all.iter_mut().zip(limits) {
             *place = limit;
-            set.least_permits = set.least_permits.min(limit.permits());
+            set.min_permits = set.min_permits.min(limit.permits());
         }
         Some(set)
     }
@@ -216,8 +216,8 @@ impl Limits {
     }
 
     /// The permits of the smallest limit: a higher cost can never pass.
-    pub fn least_permits(&self) -> u64 {
-        self.least_permits
+    pub fn min_permits(&self) -> u64 {
+        self.min_permits
     }
 
     /// The longest of the windows, in milliseconds.
@@ -230,9 +230,9 @@ impl Limits {
 impl From<Limit> for Limits {
     fn from(limit: Limit) -> Self {
         Self {
-            all: [limit; LIMITS_MAX],
+            all: [limit; MAX_LIMITS],
             len: 1,
-            least_permits: limit.permits(),
+            min_permits: limit.permits(),
         }
     }
 }
@@ -284,10 +284,10 @@ impl Durability {
 
     /// How a commit must be kept that an answer waits for; where one does, `none` is as `process`.
     #[cfg(feature = "server")]
-    pub(crate) const fn goal(self) -> Goal {
+    pub(crate) const fn level(self) -> DurabilityLevel {
         match self {
-            Self::None | Self::Process => Goal::Appended,
-            Self::Fsync => Goal::Synced,
+            Self::None | Self::Process => DurabilityLevel::Appended,
+            Self::Fsync => DurabilityLevel::Synced,
         }
     }
 }
@@ -302,10 +302,10 @@ impl OnFailure {
     }
 }
 
-/// Whether `name` can name a policy: 1 to [`POLICY_NAME_BYTES_MAX`] ASCII letters, digits, and
+/// Whether `name` can name a policy: 1 to [`MAX_POLICY_NAME_BYTES`] ASCII letters, digits, and
 /// `-`, `_`, `.`, `:`.
 pub fn is_policy_name(name: &str) -> bool {
-    (1..=POLICY_NAME_BYTES_MAX).contains(&name.len())
+    (1..=MAX_POLICY_NAME_BYTES).contains(&name.len())
         && name
             .bytes()
             .all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b))
@@ -343,7 +343,7 @@ impl Policy {
 
     /// Whether requests pass when the counts cannot be used.
     #[cfg(feature = "server")]
-    pub(crate) fn passes_uncounted(&self) -> bool {
+    pub(crate) fn fails_open(&self) -> bool {
         self.shadow || self.on_failure == OnFailure::Allow
     }
 
@@ -382,7 +382,7 @@ impl Default for PolicySet {
     fn default() -> Self {
         Self {
             policies: BTreeMap::new(),
-            max_policies: MAX_POLICIES_DEFAULT,
+            max_policies: DEFAULT_MAX_POLICIES,
             allow_request_limits: false,
             descriptors: DescriptorRules::default(),
         }

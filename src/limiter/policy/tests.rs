@@ -35,8 +35,8 @@ fn limits_read_as_people_write_them() {
 fn what_is_no_limit_says_why() {
     type Expected = fn(&LimitError) -> bool;
     let cases: &[(&str, Expected)] = &[
-        ("100", |e| matches!(e, LimitError::Form { .. })),
-        ("", |e| matches!(e, LimitError::Form { .. })),
+        ("100", |e| matches!(e, LimitError::Syntax { .. })),
+        ("", |e| matches!(e, LimitError::Syntax { .. })),
         ("0/min", |e| matches!(e, LimitError::Permits { .. })),
         ("-1/min", |e| matches!(e, LimitError::Permits { .. })),
         ("18446744073709551616/min", |e| {

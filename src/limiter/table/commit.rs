@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering;
 
 use super::stripe::Dirty;
 use super::striped::{STRIPES, Table};
-use crate::limiter::commit_record::RecordWriter;
-use crate::limiter::key_state::Marks;
+use crate::limiter::commit_record::CommitWriter;
+use crate::limiter::key_state::StateFlags;
 use crate::limiter::reservation::Reservations;
-use crate::limiter::shape::Shape;
+use crate::limiter::shape::WindowLayout;
 use crate::types::SlotTime;
 
 /// What only the committing task touches.
@@ -21,7 +21,7 @@ pub(super) struct CommitSide {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TakenCommit {
     /// Its number.
-    pub(crate) number: u64,
+    pub(crate) seq: u64,
     /// Nothing had changed: there is no record to write.
     pub(crate) empty: bool,
 }
@@ -43,7 +43,7 @@ impl Table {
     pub(crate) fn take_commit(&self, stamp: SlotTime, record: &mut Vec<u8>) -> TakenCommit {
         let mut side = self.commit_side.lock();
         let number = self.open_commit.fetch_add(1, Ordering::SeqCst);
-        let mut writer = RecordWriter::new(record, number, stamp, self.node);
+        let mut writer = CommitWriter::new(record, number, stamp, self.node);
         for (word_no, word) in self.dirty_stripes.iter().enumerate() {
             let mut marked = word.swap(0, Ordering::SeqCst);
             while marked != 0 {
@@ -55,12 +55,12 @@ impl Table {
         }
         let empty = writer.is_empty();
         writer.finish();
-        TakenCommit { number, empty }
+        TakenCommit { seq: number, empty }
     }
 
     /// The number of a record that is no commit of the table's own. Whoever takes it takes the open
     /// commit next, before either is told to be there: a change may hold it as its ticket.
-    pub(crate) fn take_number(&self) -> u64 {
+    pub(crate) fn allocate_commit_seq(&self) -> u64 {
         self.open_commit.fetch_add(1, Ordering::SeqCst)
     }
 
@@ -69,7 +69,7 @@ impl Table {
         &self,
         side: &mut CommitSide,
         (n, number): (usize, u64),
-        writer: &mut RecordWriter<'_>,
+        writer: &mut CommitWriter<'_>,
     ) {
         debug_assert!(n < STRIPES);
         let mut stripe = self.lock_nth(n);
@@ -81,7 +81,7 @@ impl Table {
             self.prefetch_slot(dirty.id.slot());
             self.prefetch(dirty.id);
         }
-        let mut shape_of = (None, Shape::default());
+        let mut shape_of = (None, WindowLayout::default());
         for dirty in side.dirty.drain(..) {
             let Some(state) = stripe.records.get_mut(dirty.id) else {
                 continue;
@@ -91,17 +91,17 @@ impl Table {
                 let clock = stripe.slots.time(slot, stripe.latest);
                 writer.begin_slot(slot, stripe.slots.next_commit(slot, number), clock);
             }
-            if shape_of.0 != Some(state.shape) {
-                shape_of = (Some(state.shape), self.shapes.get(state.shape));
+            if shape_of.0 != Some(state.layout) {
+                shape_of = (Some(state.layout), self.layouts.get(state.layout));
             }
-            if state.marks.has(Marks::WHOLE) {
+            if state.flags.has(StateFlags::WHOLE) {
                 let none = Reservations::default();
                 let reservations = stripe.reservations.get(&dirty.id).unwrap_or(&none);
-                writer.whole(dirty.id, state, &shape_of.1, reservations);
+                writer.write_full(dirty.id, state, &shape_of.1, reservations);
             } else {
-                writer.changed(dirty.id, state, &shape_of.1, dirty.since);
+                writer.write_delta(dirty.id, state, &shape_of.1, dirty.since);
             }
-            state.marks.clear(Marks::DIRTY | Marks::WHOLE);
+            state.flags.clear(StateFlags::DIRTY | StateFlags::WHOLE);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::stripe_slots::StripeSlots;
+use super::stripe_slots::SlotStates;
 use crate::types::{Slot, StateId};
 
 /// Most states that are remembered as removed while their slot is copied; beyond it, all that the store
@@ -24,7 +24,7 @@ pub(super) struct Removed {
     pub(super) overflowed: bool,
 }
 
-impl StripeSlots {
+impl SlotStates {
     /// Begins the copy `number` of the slot; any other one of it is void.
     pub(super) fn begin_copy(&mut self, slot: Slot, number: u64) {
         self.cold_mut(slot).copy = Some(Copying {

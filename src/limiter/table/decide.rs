@@ -1,23 +1,23 @@
 //! Decisions on the states of the table: checks and peeks, one at a time (batches: `node/batch.rs`).
 
 use super::prefetch::prefetch;
-use super::records::Place;
+use super::records::RecordIndex;
 use super::stripe::{Dirty, Stripe, mark_unsaved};
 use super::striped::{Size, Table, stripe_of};
-use crate::limiter::key_state::{CostAboveLimit, KeyState, Marks, Verdict};
+use crate::limiter::key_state::{CostAboveLimit, KeyState, StateFlags, Verdict};
 use crate::limiter::policy::Limits;
-use crate::limiter::shape::ShapeId;
+use crate::limiter::shape::LayoutId;
 use crate::types::{SlotTime, StateId};
 
 /// One question to the table.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct KeyQuery<'a> {
     /// Whose state.
     pub(crate) id: StateId,
     /// The limits that hold for the key.
     pub(crate) limits: &'a Limits,
     /// The shape of these limits.
-    pub(crate) shape: ShapeId,
+    pub(crate) layout: LayoutId,
     /// Permits asked for.
     pub(crate) cost: u64,
     /// Whether what is granted goes into the journal; see also [`Table::shared`].
@@ -28,7 +28,7 @@ pub(crate) struct Asked<'a> {
 
 /// What the table answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum CheckOutcome {
     /// The limits decided.
     Decided {
         /// How.
@@ -36,7 +36,7 @@ pub(crate) enum Outcome {
         /// Slot time of the decision.
         at: SlotTime,
         /// The commit that holds the grant; `None` if nothing was counted or nothing is journaled.
-        ticket: Option<u64>,
+        commit_seq: Option<u64>,
     },
     /// It can never pass.
     CostAboveLimit(CostAboveLimit),
@@ -46,7 +46,7 @@ pub(crate) enum Outcome {
         retry_after_ms: u64,
     },
     /// The state is not in memory and may be in the store: read its row and ask again.
-    Cold {
+    NotLoaded {
         /// Evictions of the stripe so far; see [`Table::reload_state`].
         evictions: u64,
     },
@@ -69,28 +69,37 @@ enum Reach {
 
 impl Table {
     /// Decides one check.
-    pub(crate) fn check(&self, now: SlotTime, asked: &Asked<'_>) -> Outcome {
+    pub(crate) fn check(&self, now: SlotTime, asked: &KeyQuery<'_>) -> CheckOutcome {
         self.check_within(Reach::All, now, asked)
-            .unwrap_or(Outcome::NotServed)
+            .unwrap_or(CheckOutcome::NotServed)
     }
 
     /// Decides one check if no more than its record is needed, and this is at its home; if not, starts to
     /// load the rest and leaves it to [`Table::check`]. A batch is decided in three goes:
     /// [`Table::prefetch_home`] for all, this for all, and what is left.
     #[inline]
-    pub(crate) fn check_near(&self, now: SlotTime, asked: &Asked<'_>) -> Option<Outcome> {
+    pub(crate) fn check_fast_path(
+        &self,
+        now: SlotTime,
+        asked: &KeyQuery<'_>,
+    ) -> Option<CheckOutcome> {
         self.check_within(Reach::Home, now, asked)
     }
 
     /// `None` if the slot is not served, or more is needed than may be reached.
     #[inline]
-    fn check_within(&self, reach: Reach, now: SlotTime, asked: &Asked<'_>) -> Option<Outcome> {
+    fn check_within(
+        &self,
+        reach: Reach,
+        now: SlotTime,
+        asked: &KeyQuery<'_>,
+    ) -> Option<CheckOutcome> {
         let mut stripe = self.lock(asked.id);
         let stripe = &mut *stripe;
         let now = stripe.decide_at(asked.id, now)?;
         let found = match reach {
-            Reach::Home => stripe.home_plain(asked.id, asked.shape),
-            Reach::All => stripe.find_plain(asked.id, asked.shape),
+            Reach::Home => stripe.home_plain(asked.id, asked.layout),
+            Reach::All => stripe.find_plain(asked.id, asked.layout),
         };
         let place = match found {
             Some(place) => place,
@@ -104,17 +113,17 @@ impl Table {
             },
         };
         let state = stripe.records.at(place)?;
-        let verdict = match state.grant_near(asked.limits, asked.cost, now) {
+        let verdict = match state.grant_fast_path(asked.limits, asked.cost, now) {
             Some(verdict) => verdict,
             None => match self.check_far(reach, state, asked, now)? {
                 Ok(verdict) => verdict,
                 Err(error) => {
                     stripe.tally.deny();
-                    return Some(Outcome::CostAboveLimit(error));
+                    return Some(CheckOutcome::CostAboveLimit(error));
                 }
             },
         };
-        state.marks.set(Marks::RECENT);
+        state.flags.set(StateFlags::RECENT);
         let mut ticket = None;
         if verdict.granted {
             stripe.tally.grants = stripe.tally.grants.wrapping_add(1);
@@ -124,10 +133,10 @@ impl Table {
         } else {
             stripe.tally.deny();
         }
-        Some(Outcome::Decided {
+        Some(CheckOutcome::Decided {
             verdict,
             at: now,
-            ticket,
+            commit_seq: ticket,
         })
     }
 
@@ -138,7 +147,7 @@ impl Table {
         &self,
         reach: Reach,
         state: &mut KeyState,
-        asked: &Asked<'_>,
+        asked: &KeyQuery<'_>,
         now: SlotTime,
     ) -> Option<Result<Verdict, CostAboveLimit>> {
         if let Reach::Home = reach
@@ -154,35 +163,35 @@ impl Table {
     }
 
     /// What a check would be answered, counting nothing and keeping nothing.
-    pub(crate) fn peek(&self, now: SlotTime, asked: &Asked<'_>) -> Outcome {
+    pub(crate) fn peek(&self, now: SlotTime, asked: &KeyQuery<'_>) -> CheckOutcome {
         let mut stripe = self.lock(asked.id);
         let stripe = &mut *stripe;
         let Some(now) = stripe.decide_at(asked.id, now) else {
-            return Outcome::NotServed;
+            return CheckOutcome::NotServed;
         };
         if let Some(outcome) = quarantine_outcome(stripe, asked, now) {
             return outcome;
         }
         let place = match self.look(stripe, asked, now) {
             Ok(place) => place,
-            Err(evictions) => return Outcome::Cold { evictions },
+            Err(evictions) => return CheckOutcome::NotLoaded { evictions },
         };
         let nothing = &mut KeyState::new();
         let state = place.and_then(|place| self.reshaped(stripe, place, asked));
         let state = state.unwrap_or(nothing);
         match state.peek(asked.limits, asked.cost, now) {
-            Ok(verdict) => Outcome::Decided {
+            Ok(verdict) => CheckOutcome::Decided {
                 verdict,
                 at: now,
-                ticket: None,
+                commit_seq: None,
             },
-            Err(error) => Outcome::CostAboveLimit(error),
+            Err(error) => CheckOutcome::CostAboveLimit(error),
         }
     }
 
     /// Time left of the quarantine of the key's whole slot, when the node's clock shows `now`; 0 if it is in
     /// none.
-    pub(crate) fn slot_quarantine_left_ms(&self, now: SlotTime, asked: &Asked<'_>) -> u64 {
+    pub(crate) fn slot_quarantine_left_ms(&self, now: SlotTime, asked: &KeyQuery<'_>) -> u64 {
         let stripe = self.lock(asked.id);
         let now = stripe.slots.time_of(asked.id, now);
         of_slot_left_ms(&stripe, asked, now)
@@ -194,14 +203,14 @@ impl Table {
     pub(super) fn open(
         &self,
         stripe: &mut Stripe,
-        asked: &Asked<'_>,
+        asked: &KeyQuery<'_>,
         now: SlotTime,
-    ) -> Result<Place, Outcome> {
+    ) -> Result<RecordIndex, CheckOutcome> {
         if let Some(outcome) = quarantine_outcome(stripe, asked, now) {
             return Err(outcome);
         }
         match self.look(stripe, asked, now) {
-            Err(evictions) => Err(Outcome::Cold { evictions }),
+            Err(evictions) => Err(CheckOutcome::NotLoaded { evictions }),
             Ok(Some(place)) => {
                 self.reshaped(stripe, place, asked);
                 Ok(place)
@@ -215,17 +224,17 @@ impl Table {
     fn open_new(
         &self,
         stripe: &mut Stripe,
-        asked: &Asked<'_>,
+        asked: &KeyQuery<'_>,
         now: SlotTime,
-    ) -> Result<Place, Outcome> {
+    ) -> Result<RecordIndex, CheckOutcome> {
         let mut state = KeyState::new();
         if let Err(error) = state.peek(asked.limits, asked.cost, now) {
             stripe.tally.deny();
-            return Err(Outcome::CostAboveLimit(error));
+            return Err(CheckOutcome::CostAboveLimit(error));
         }
-        state.shape = asked.shape;
+        state.layout = asked.layout;
         if self.lacks_room(stripe) && !self.evict_one(stripe, asked.id) {
-            return Err(Outcome::Full);
+            return Err(CheckOutcome::Full);
         }
         let before = Size::of(stripe);
         let place = stripe.records.insert(asked.id, state);
@@ -239,9 +248,9 @@ impl Table {
     pub(super) fn look(
         &self,
         stripe: &Stripe,
-        asked: &Asked<'_>,
+        asked: &KeyQuery<'_>,
         now: SlotTime,
-    ) -> Result<Option<Place>, u64> {
+    ) -> Result<Option<RecordIndex>, u64> {
         let place = stripe.records.find(asked.id);
         if place.is_some() {
             return Ok(place);
@@ -258,26 +267,35 @@ impl Table {
     pub(super) fn reshaped<'s>(
         &self,
         stripe: &'s mut Stripe,
-        place: Place,
-        asked: &Asked<'_>,
+        place: RecordIndex,
+        asked: &KeyQuery<'_>,
     ) -> Option<&'s mut KeyState> {
         let now = stripe.time_of(asked.id);
         let state = stripe.records.at(place)?;
-        if state.shape != asked.shape {
+        if state.layout != asked.layout {
             let heap = state.heap_bytes();
-            let (from, to) = (self.shapes.get(state.shape), self.shapes.get(asked.shape));
-            state.reshape(&from, &to, now);
-            state.shape = asked.shape;
+            let (from, to) = (
+                self.layouts.get(state.layout),
+                self.layouts.get(asked.layout),
+            );
+            state.change_layout(&from, &to, now);
+            state.layout = asked.layout;
             self.account_heap(heap, state.heap_bytes());
-            if state.marks.has(Marks::RESERVED)
+            if state.flags.has(StateFlags::RESERVED)
                 && let Some(reservations) = stripe.reservations.get_mut(&asked.id)
             {
-                reservations.prolong_reset(&to);
+                reservations.extend_reset_marker(&to);
             }
             // The journal must hold it whole before it holds buckets of the new width; and also if nothing is
             // granted, as from now on the counts may matter for longer. Nobody waits for that. The store's row
             // is of the old window, and must not outlast it.
-            self.changed(stripe, place, asked, now, Marks::WHOLE | Marks::SHRUNK);
+            self.changed(
+                stripe,
+                place,
+                asked,
+                now,
+                StateFlags::WHOLE | StateFlags::SHRUNK,
+            );
         }
         stripe.records.at(place)
     }
@@ -287,19 +305,19 @@ impl Table {
     pub(super) fn changed(
         &self,
         stripe: &mut Stripe,
-        place: Place,
-        asked: &Asked<'_>,
+        place: RecordIndex,
+        asked: &KeyQuery<'_>,
         now: SlotTime,
         marks: u8,
     ) -> Option<u64> {
         let state = stripe.records.at(place)?;
-        mark_unsaved(&mut state.marks, marks, &mut stripe.unsaved);
-        state.marks.clear(Marks::COPIED);
-        if !asked.journaled && !self.shared.contains(asked.id.slot()) {
+        mark_unsaved(&mut state.flags, marks, &mut stripe.unsaved);
+        state.flags.clear(StateFlags::COPIED);
+        if !asked.journaled && !self.replicated_slots.contains(asked.id.slot()) {
             return None;
         }
-        if !state.marks.has(Marks::DIRTY) {
-            state.marks.set(Marks::DIRTY);
+        if !state.flags.has(StateFlags::DIRTY) {
+            state.flags.set(StateFlags::DIRTY);
             stripe.dirty.push(Dirty {
                 id: asked.id,
                 since: now,
@@ -311,9 +329,9 @@ impl Table {
 
 pub(super) fn quarantine_outcome(
     stripe: &mut Stripe,
-    asked: &Asked<'_>,
+    asked: &KeyQuery<'_>,
     now: SlotTime,
-) -> Option<Outcome> {
+) -> Option<CheckOutcome> {
     if stripe.quarantine.is_empty() {
         return None;
     }
@@ -324,12 +342,14 @@ pub(super) fn quarantine_outcome(
         stripe.quarantine.remove(&asked.id);
     }
     let retry_after_ms = own_ms.unwrap_or(0).max(of_slot_ms);
-    (retry_after_ms > 0).then_some(Outcome::Quarantined { retry_after_ms })
+    (retry_after_ms > 0).then_some(CheckOutcome::Quarantined { retry_after_ms })
 }
 
 /// Time left of the quarantine of the key's whole slot.
-fn of_slot_left_ms(stripe: &Stripe, asked: &Asked<'_>, now: SlotTime) -> u64 {
-    let whole_slot = stripe.quarantine.get(&StateId::first_of(asked.id.slot()));
+fn of_slot_left_ms(stripe: &Stripe, asked: &KeyQuery<'_>, now: SlotTime) -> u64 {
+    let whole_slot = stripe
+        .quarantine
+        .get(&StateId::first_in_slot(asked.id.slot()));
     whole_slot.map_or(0, |&since| {
         quarantine_left_ms(since, asked.limits.longest_window_ms(), now)
     })

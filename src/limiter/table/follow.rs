@@ -12,33 +12,33 @@
 
 use std::collections::BTreeMap;
 
-use super::load::{LoadError, ReadRow, lost};
+use super::load::{ReadRow, TableLoadError, lost};
 use super::slots::NotInstalled;
-use super::stored_rows::StoredRows;
+use super::stored_rows::RowStore;
 use super::stripe::Stripe;
 use super::striped::Table;
-use crate::limiter::commit_record::{Entry, Group};
-use crate::limiter::installed::Installed;
-use crate::limiter::one_bucket::OneBucket;
-use crate::limiter::shape::{ShapeId, ShapePins};
+use crate::limiter::commit_record::{CommitEntry, SlotGroup};
+use crate::limiter::installed::InstalledSlot;
+use crate::limiter::one_bucket::SingleBucketUpdate;
+use crate::limiter::shape::{LayoutId, LayoutPins};
 use crate::types::{Epoch, Position, Slot, SlotPosition, SlotTime, StateId};
 
-/// What became of a group. Unless it is [`Applied::Done`], nothing has changed.
+/// What became of a group. Unless it is [`GroupOutcome::Applied`], nothing has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Applied {
+pub(crate) enum GroupOutcome {
     /// It is part of the state now.
-    Done,
+    Applied,
     /// It was already.
-    Known,
+    Duplicate,
     /// Some before it are missing.
     Gap {
         /// How far the state is.
-        at: Position,
+        position: Position,
     },
     /// The slot is not held, or does not follow this reign.
-    Closed {
+    NotFollowing {
         /// How far the state is.
-        at: Position,
+        position: Position,
     },
     /// There is no room for its states before some are saved and evicted. Normal when the table is
     /// full; the group may be told again later.
@@ -52,9 +52,9 @@ const AHEAD: usize = 64;
 /// What a group says.
 enum Said {
     /// Nothing but this, of a state of this shape.
-    OneBucket(OneBucket, ShapeId),
+    OneBucket(SingleBucketUpdate, LayoutId),
     /// So many entries.
-    Entries(Result<usize, LoadError>),
+    Entries(Result<usize, TableLoadError>),
 }
 
 impl Said {
@@ -68,7 +68,7 @@ impl Said {
 }
 
 /// An entry with the name of its shape.
-type Named = (Entry, ShapeId);
+type Named = (CommitEntry, LayoutId);
 
 /// Rows that the store was found to have of states that are not in memory.
 type Fetched = BTreeMap<StateId, Option<ReadRow>>;
@@ -87,9 +87,13 @@ impl Table {
             .then(|| stripe.slots.follow(slot, epoch))
             .flatten()
         else {
-            return Err(NotInstalled { slot, epoch, at });
+            return Err(NotInstalled {
+                slot,
+                epoch,
+                position: at,
+            });
         };
-        self.clocks.stand(slot, reached);
+        self.clocks.set_replica_time(slot, reached);
         Ok(())
     }
 
@@ -117,18 +121,18 @@ impl Table {
     /// `stored` behind the table; tells of each what became of it. Each slot's groups come from one
     /// caller at a time.
     ///
-    /// Told with [`LoadError`], a group has changed nothing, and its slot cannot follow any more before
+    /// Told with [`TableLoadError`], a group has changed nothing, and its slot cannot follow any more before
     /// its state is copied anew.
-    pub(crate) fn apply_all<'g, 'b: 'g, S: StoredRows>(
+    pub(crate) fn apply_groups<'g, 'b: 'g, S: RowStore>(
         &self,
-        groups: &'g [Group<'b>],
+        groups: &'g [SlotGroup<'b>],
         stored: &S,
-        mut tell: impl FnMut(&'g Group<'b>, Result<Applied, LoadError>),
+        mut tell: impl FnMut(&'g SlotGroup<'b>, Result<GroupOutcome, TableLoadError>),
     ) {
         let ahead = groups.len().min(AHEAD);
-        let (mut named, mut pins) = (Vec::with_capacity(ahead), ShapePins::default());
+        let (mut named, mut pins) = (Vec::with_capacity(ahead), LayoutPins::default());
         for some in groups.chunks(AHEAD) {
-            let mut read: Vec<(&Group<'b>, Said)> = Vec::with_capacity(ahead);
+            let mut read: Vec<(&SlotGroup<'b>, Said)> = Vec::with_capacity(ahead);
             for group in some {
                 read.push((group, self.read_group(group, &mut pins, &mut named)));
             }
@@ -160,13 +164,13 @@ impl Table {
 
     /// [`Table::apply_all`] of one group.
     #[cfg(test)]
-    pub(super) fn apply<S: StoredRows>(
+    pub(super) fn apply<S: RowStore>(
         &self,
-        group: &Group<'_>,
+        group: &SlotGroup<'_>,
         stored: &S,
-    ) -> Result<Applied, LoadError> {
+    ) -> Result<GroupOutcome, TableLoadError> {
         let mut told = None;
-        self.apply_all(std::slice::from_ref(group), stored, |_, applied| {
+        self.apply_groups(std::slice::from_ref(group), stored, |_, applied| {
             told = Some(applied);
         });
         told.unwrap()
@@ -174,12 +178,12 @@ impl Table {
 
     /// Takes in a group that sets one bucket: what is looked at for others is looked at only if the state
     /// is not there yet.
-    fn apply_one<S: StoredRows>(
+    fn apply_one<S: RowStore>(
         &self,
-        group: &Group<'_>,
-        (one, shape): (OneBucket, ShapeId),
+        group: &SlotGroup<'_>,
+        (one, shape): (SingleBucketUpdate, LayoutId),
         stored: &S,
-    ) -> Result<Applied, LoadError> {
+    ) -> Result<GroupOutcome, TableLoadError> {
         let mut stripe = self.lock(one.id);
         let Some(place) = stripe.records.find(one.id) else {
             drop(stripe);
@@ -190,24 +194,24 @@ impl Table {
         }
         self.note_applied(&mut stripe, group);
         self.take_one(&mut stripe, place, one, shape);
-        Ok(Applied::Done)
+        Ok(GroupOutcome::Applied)
     }
 
-    fn apply_named<S: StoredRows>(
+    fn apply_named<S: RowStore>(
         &self,
-        group: &Group<'_>,
-        entries: Result<&mut [Named], LoadError>,
+        group: &SlotGroup<'_>,
+        entries: Result<&mut [Named], TableLoadError>,
         stored: &S,
-    ) -> Result<Applied, LoadError> {
+    ) -> Result<GroupOutcome, TableLoadError> {
         let mut stripe = self.lock_slot(group.slot);
         if let Some(refused) = refusal(&stripe, group) {
             return Ok(refused);
         }
         let entries = entries?;
         if let Some(id) = lost(&stripe, group, entries) {
-            return Err(LoadError::Lost(id));
+            return Err(TableLoadError::Quarantined(id));
         }
-        let (mut fetched, mut pins) = (Fetched::new(), ShapePins::default());
+        let (mut fetched, mut pins) = (Fetched::new(), LayoutPins::default());
         if lacking(&stripe, entries) > 0 {
             let mut may_save = true;
             loop {
@@ -225,7 +229,7 @@ impl Table {
                     stored.make_room_for(id);
                 }
                 for id in missing {
-                    let row = stored.row(id).map_err(|_| LoadError::Unreadable(id))?;
+                    let row = stored.row(id).map_err(|_| TableLoadError::Unreadable(id))?;
                     let row = row
                         .map(|row| self.read_row(id, &row, now, &mut pins))
                         .transpose()?;
@@ -237,17 +241,17 @@ impl Table {
                 }
             }
             if self.is_overfull(lacking(&stripe, entries)) {
-                return Ok(Applied::Full);
+                return Ok(GroupOutcome::Full);
             }
         }
         self.take_group(&mut stripe, group, entries, fetched);
-        Ok(Applied::Done)
+        Ok(GroupOutcome::Applied)
     }
 
     fn take_group(
         &self,
         stripe: &mut Stripe,
-        group: &Group<'_>,
+        group: &SlotGroup<'_>,
         entries: &mut [Named],
         fetched: Fetched,
     ) {
@@ -268,10 +272,15 @@ impl Table {
     }
 
     /// Reads what a group says.
-    fn read_group(&self, group: &Group<'_>, pins: &mut ShapePins, named: &mut Vec<Named>) -> Said {
-        if let Some(one) = OneBucket::of(group)
+    fn read_group(
+        &self,
+        group: &SlotGroup<'_>,
+        pins: &mut LayoutPins,
+        named: &mut Vec<Named>,
+    ) -> Said {
+        if let Some(one) = SingleBucketUpdate::of(group)
             && let Some((shape, id)) = pins.last()
-            && shape.spans() == [one.span]
+            && shape.specs() == [one.spec]
         {
             return Said::OneBucket(one, id);
         }
@@ -282,14 +291,14 @@ impl Table {
     /// how many they are. The names hold as long as `pins`.
     fn name(
         &self,
-        group: &Group<'_>,
-        pins: &mut ShapePins,
+        group: &SlotGroup<'_>,
+        pins: &mut LayoutPins,
         named: &mut Vec<Named>,
-    ) -> Result<usize, LoadError> {
+    ) -> Result<usize, TableLoadError> {
         let before = named.len();
         for entry in group.entries() {
-            let named_one = entry.map_err(LoadError::from).and_then(|entry| {
-                let shape = self.shapes.pinned(entry.state.shape, pins)?;
+            let named_one = entry.map_err(TableLoadError::from).and_then(|entry| {
+                let shape = self.layouts.intern_pinned(entry.state.layout, pins)?;
                 Ok((entry, shape))
             });
             match named_one {
@@ -318,7 +327,7 @@ impl Table {
         if self.evicted_until(slot) <= stripe.slots.time(slot, stripe.latest) {
             return Vec::new();
         }
-        let ids = entries.iter().filter(|(entry, _)| !entry.whole);
+        let ids = entries.iter().filter(|(entry, _)| !entry.is_full);
         let ids = ids.map(|(entry, _)| entry.id);
         ids.filter(|id| stripe.records.get(*id).is_none() && !fetched.contains_key(id))
             .collect()
@@ -334,16 +343,16 @@ impl Table {
     }
 
     /// A followed slot's clock has reached `clock` at its owner, in this reign of the owner's.
-    pub(crate) fn note_clock(&self, slot: Slot, epoch: Epoch, clock: SlotTime) {
+    pub(crate) fn advance_replica_clock(&self, slot: Slot, epoch: Epoch, clock: SlotTime) {
         let mut stripe = self.lock_slot(slot);
         if stripe.slots.is_followed(slot) && stripe.slots.position(slot).epoch == epoch {
             let reached = stripe.slots.raise(slot, clock);
-            self.clocks.stand(slot, reached);
+            self.clocks.set_replica_time(slot, reached);
         }
     }
 
     /// The groups of a followed slot up to `at` are appended to the journal.
-    pub(crate) fn journaled(&self, slot: Slot, at: Position) {
+    pub(crate) fn mark_journaled(&self, slot: Slot, at: Position) {
         let mut stripe = self.lock_slot(slot);
         stripe.slots.journaled(slot, at);
     }
@@ -352,13 +361,17 @@ impl Table {
     /// not served, it takes in nothing any more, and this is the mark that makes it the state of
     /// `epoch` with no commits. `committed` is the last commit that is appended. See [`Table::mark`]
     /// for the times.
-    pub(crate) fn mark_if_at(
+    pub(crate) fn try_adopt_epoch(
         &self,
-        SlotPosition { slot, at, clock }: SlotPosition,
+        SlotPosition {
+            slot,
+            position: at,
+            clock,
+        }: SlotPosition,
         epoch: Epoch,
         now: SlotTime,
         committed: u64,
-    ) -> Option<Installed> {
+    ) -> Option<InstalledSlot> {
         let mut stripe = self.lock_slot(slot);
         let is_at = stripe.slots.position(slot) == at
             && stripe.slots.written(slot, committed) == Some(at)
@@ -367,7 +380,7 @@ impl Table {
         let replay_after = stripe.slots.replay_after(slot).filter(|_| is_at)?;
         self.unfollow_in(&mut stripe, slot);
         drop(stripe);
-        Some(self.mark(Position { epoch, n: 0 }, replay_after, clock, now))
+        Some(self.manifest(Position { epoch, index: 0 }, replay_after, clock, now))
     }
 }
 
@@ -378,13 +391,14 @@ fn lacking(stripe: &Stripe, entries: &[Named]) -> u64 {
 }
 
 /// Why a group cannot be the next one.
-fn refusal(stripe: &Stripe, group: &Group<'_>) -> Option<Applied> {
+fn refusal(stripe: &Stripe, group: &SlotGroup<'_>) -> Option<GroupOutcome> {
     let at = stripe.slots.position(group.slot);
-    if !stripe.slots.is_followed(group.slot) || at.epoch != group.at.epoch {
-        return Some(Applied::Closed { at });
+    if !stripe.slots.is_followed(group.slot) || at.epoch != group.position.epoch {
+        return Some(GroupOutcome::NotFollowing { position: at });
     }
-    if group.at.n <= at.n {
-        return Some(Applied::Known);
+    if group.position.index <= at.index {
+        return Some(GroupOutcome::Duplicate);
     }
-    (at.n.checked_add(1) != Some(group.at.n)).then_some(Applied::Gap { at })
+    (at.index.checked_add(1) != Some(group.position.index))
+        .then_some(GroupOutcome::Gap { position: at })
 }

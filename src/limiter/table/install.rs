@@ -4,30 +4,30 @@
 //! has the rows, synced, before the table takes them in, so none of the states has anything to be
 //! committed or saved.
 
-use super::load::{LoadError, ReadRow};
+use super::load::{ReadRow, TableLoadError};
 use super::striped::Table;
 use super::upkeep::ROWS_MAX;
-use crate::limiter::codec::Decoded;
-use crate::limiter::installed::Installed;
+use crate::limiter::codec::DecodedState;
+use crate::limiter::installed::InstalledSlot;
 use crate::limiter::key_state::KeyState;
-use crate::limiter::shape::ShapePins;
+use crate::limiter::shape::LayoutPins;
 use crate::limiter::transfer::Row;
 use crate::types::{Slot, SlotTime, StateId};
 
 /// A slot's states, ready to be taken in.
 #[derive(Debug)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedSlot {
     slot: Slot,
-    states: Vec<(StateId, KeyState, Decoded, SlotTime)>,
+    states: Vec<(StateId, KeyState, DecodedState, SlotTime)>,
     quarantine: Vec<(StateId, SlotTime)>,
     /// Of the shapes that the states name.
-    pins: ShapePins,
+    pins: LayoutPins,
 }
 
-impl Prepared {
+impl PreparedSlot {
     /// The longest window that any of the states was counted in.
     pub(crate) fn longest_window_ms(&self) -> u64 {
-        let shapes = self.states.iter().map(|(_, _, decoded, _)| decoded.shape);
+        let shapes = self.states.iter().map(|(_, _, decoded, _)| decoded.layout);
         shapes
             .map(|shape| shape.longest_window_ms())
             .max()
@@ -39,13 +39,17 @@ impl Table {
     /// Reads the rows of a slot, none of which has expired; those of other slots are left out.
     ///
     /// # Errors
-    /// [`LoadError`] if one is damaged, or has a shape beyond those that can be named.
-    pub(crate) fn prepare(&self, slot: Slot, rows: &[Row]) -> Result<Prepared, LoadError> {
-        let mut prepared = Prepared {
+    /// [`TableLoadError`] if one is damaged, or has a shape beyond those that can be named.
+    pub(crate) fn prepare_install(
+        &self,
+        slot: Slot,
+        rows: &[Row],
+    ) -> Result<PreparedSlot, TableLoadError> {
+        let mut prepared = PreparedSlot {
             slot,
             states: Vec::with_capacity(rows.len()),
             quarantine: Vec::new(),
-            pins: ShapePins::default(),
+            pins: LayoutPins::default(),
         };
         for (id, row) in rows.iter().filter(|(id, _)| id.slot() == slot) {
             match self.read_row(*id, row, SlotTime::ZERO, &mut prepared.pins)? {
@@ -61,10 +65,10 @@ impl Table {
 
     /// Replaces all that there is of a slot; the store has done so already, and no checkpoint runs
     /// meanwhile.
-    pub(crate) fn install(&self, prepared: Prepared, installed: &Installed) {
+    pub(crate) fn install(&self, prepared: PreparedSlot, installed: &InstalledSlot) {
         let slot = prepared.slot;
         self.drop_slot(slot);
-        self.note_epoch(installed.at.epoch);
+        self.note_epoch(installed.position.epoch);
         let mut stripe = self.lock_slot(slot);
         stripe.slots.install(slot, installed);
         stripe.quarantine.extend(prepared.quarantine);
@@ -74,7 +78,7 @@ impl Table {
             let mut stripe = self.lock_slot(slot);
             for (id, state, decoded, expires_at) in states.by_ref().take(ROWS_MAX) {
                 // Without a store behind it, the table must hold them all.
-                if self.capacity.evicts && self.lacks_room(&stripe) {
+                if self.capacity.can_evict && self.lacks_room(&stripe) {
                     self.note_evicted(slot, expires_at);
                 } else {
                     self.put(&mut stripe, id, state, Some(decoded));

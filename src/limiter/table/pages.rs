@@ -119,14 +119,14 @@ mod tests {
     use super::*;
     use crate::limiter::key_state::KeyState;
     use crate::limiter::policy::{Limit, Limits};
-    use crate::limiter::table::Capacity;
+    use crate::limiter::table::TableCapacity;
     use crate::types::{NodeId, SlotTime, SplitMix64, StateId};
 
     fn table() -> Table {
-        let capacity = Capacity {
-            keys_max: u64::MAX,
-            bytes_max: u64::MAX,
-            evicts: true,
+        let capacity = TableCapacity {
+            max_keys: u64::MAX,
+            max_bytes: u64::MAX,
+            can_evict: true,
         };
         Table::new(capacity, 1, NodeId(1), Arc::default())
     }
@@ -155,7 +155,7 @@ mod tests {
     fn a_stripe_is_free_while_the_pages_of_its_buckets_are_told_and_all_are_asked_for() {
         let table = table();
         // More buckets than a record has room for.
-        let limits = [1000, 2000, 3000, 4000].map(|ms| Limit::new(10, ms).unwrap());
+        let limits = [1000, 2000, 3000, 4000].map(|ms| Limit::from_millis(10, ms).unwrap());
         let limits = Limits::new(limits.to_vec()).unwrap();
         let mut expected = BTreeSet::new();
         for key in 0..5000 {

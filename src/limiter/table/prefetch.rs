@@ -18,6 +18,6 @@ pub(super) fn prefetch(address: usize) {
 
 /// Starts to load the beginning of a text.
 #[inline]
-pub(crate) fn prefetch_text(text: &str) {
+pub(crate) fn prefetch_str(text: &str) {
     prefetch(text.as_ptr().addr());
 }

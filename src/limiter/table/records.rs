@@ -7,12 +7,12 @@ use crate::types::StateId;
 /// A state and its name, in one cache line.
 #[derive(Debug, Clone)]
 #[repr(align(64))]
-pub(super) struct Record {
+pub(super) struct StateRecord {
     pub(super) id: StateId,
     pub(super) state: KeyState,
 }
 
-pub(super) const RECORD_BYTES: usize = size_of::<Option<Record>>();
+pub(super) const RECORD_BYTES: usize = size_of::<Option<StateRecord>>();
 
 const _: () = assert!(RECORD_BYTES == 64, "a record is one cache line");
 
@@ -21,16 +21,16 @@ const SHRUNK_MIN: usize = 32;
 
 /// Where a record is, until records are added or removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place(usize);
+pub(super) struct RecordIndex(usize);
 
 /// The records of one stripe. At most 3 of 4 places are taken; it grows by a third.
 #[derive(Debug, Default)]
-pub(super) struct Records {
-    places: Vec<Option<Record>>,
+pub(super) struct RecordMap {
+    places: Vec<Option<StateRecord>>,
     len: usize,
 }
 
-impl Records {
+impl RecordMap {
     pub(super) const fn len(&self) -> usize {
         self.len
     }
@@ -62,7 +62,7 @@ impl Records {
 
     /// The state at a place that was found.
     #[inline]
-    pub(super) fn state(&self, Place(at): Place) -> Option<&KeyState> {
+    pub(super) fn state(&self, RecordIndex(at): RecordIndex) -> Option<&KeyState> {
         self.places.get(at)?.as_ref().map(|record| &record.state)
     }
 
@@ -73,49 +73,53 @@ impl Records {
 
     /// The state at a place that was found; `None` if it has been removed since.
     #[inline]
-    pub(super) fn at(&mut self, Place(at): Place) -> Option<&mut KeyState> {
+    pub(super) fn at(&mut self, RecordIndex(at): RecordIndex) -> Option<&mut KeyState> {
         self.places
             .get_mut(at)?
             .as_mut()
             .map(|record| &mut record.state)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Record> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &StateRecord> {
         self.places.iter().flatten()
     }
 
     /// The records at the `n`th thousand of places; `None` behind the last.
-    pub(super) fn piece(&self, n: usize) -> Option<impl Iterator<Item = &Record>> {
+    pub(super) fn piece(&self, n: usize) -> Option<impl Iterator<Item = &StateRecord>> {
         const PLACES: usize = 1000;
         let piece = self.places.get(n.saturating_mul(PLACES)..)?;
         let piece = piece.get(..PLACES).unwrap_or(piece);
         (!piece.is_empty()).then(|| piece.iter().flatten())
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Record> {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut StateRecord> {
         self.places.iter_mut().flatten()
     }
 
     /// The records from the home of `id` on, as many as `most`, wrapping around.
-    pub(super) fn near(&mut self, id: StateId, most: usize) -> impl Iterator<Item = &mut Record> {
+    pub(super) fn near(
+        &mut self,
+        id: StateId,
+        most: usize,
+    ) -> impl Iterator<Item = &mut StateRecord> {
         let home = self.home(id);
         let (before, after) = self.places.split_at_mut(home);
         after.iter_mut().chain(before).take(most).flatten()
     }
 
     /// Adds a state under a name that is not there yet.
-    pub(super) fn insert(&mut self, id: StateId, state: KeyState) -> Place {
+    pub(super) fn insert(&mut self, id: StateId, state: KeyState) -> RecordIndex {
         if self.is_full() {
             self.resize(self.grown_len());
         }
         self.len = self.len.saturating_add(1);
-        self.put(Record { id, state })
+        self.put(StateRecord { id, state })
     }
 
     /// Puts a record at its home if one of another home is there, which then goes to the next free place.
     /// So 70 of 100 or more are where they are looked for first. If the first to come stayed, it would be 50
     /// in a table that has just grown.
-    fn put(&mut self, mut record: Record) -> Place {
+    fn put(&mut self, mut record: StateRecord) -> RecordIndex {
         let home = self.home(record.id);
         let there = self.places.get(home).and_then(Option::as_ref);
         let makes_room = there.is_some_and(|there| self.home(there.id) != home);
@@ -126,11 +130,11 @@ impl Records {
         if let Some(place) = self.places.get_mut(free) {
             *place = Some(record);
         }
-        Place(if makes_room { home } else { free })
+        RecordIndex(if makes_room { home } else { free })
     }
 
     pub(super) fn remove(&mut self, id: StateId) -> Option<KeyState> {
-        let Place(mut hole) = self.find(id)?;
+        let RecordIndex(mut hole) = self.find(id)?;
         let removed = self.places.get_mut(hole)?.take();
         self.len = self.len.saturating_sub(1);
         let mut at = self.next(hole);
@@ -163,14 +167,14 @@ impl Records {
 
     /// Where the state of `id` is.
     #[inline]
-    pub(super) fn find(&self, id: StateId) -> Option<Place> {
+    pub(super) fn find(&self, id: StateId) -> Option<RecordIndex> {
         if self.places.is_empty() {
             return None;
         }
         let mut at = self.home(id);
         loop {
             if self.id_at(at)? == id {
-                return Some(Place(at));
+                return Some(RecordIndex(at));
             }
             at = self.next(at);
         }
@@ -178,10 +182,10 @@ impl Records {
 
     /// The state of `id`, if it is where it is looked for first.
     #[inline]
-    pub(super) fn at_home(&self, id: StateId) -> Option<(Place, &KeyState)> {
+    pub(super) fn at_home(&self, id: StateId) -> Option<(RecordIndex, &KeyState)> {
         let home = self.home(id);
         let record = self.places.get(home)?.as_ref()?;
-        (record.id == id).then_some((Place(home), &record.state))
+        (record.id == id).then_some((RecordIndex(home), &record.state))
     }
 
     fn first_free(&self, id: StateId) -> usize {
@@ -256,8 +260,8 @@ mod tests {
     proptest! {
         #[test]
         fn it_holds_what_a_map_holds(steps in prop::collection::vec((any::<bool>(), 0..40u64), 1..400)) {
-            let limits = Limits::from(Limit::new(1000, 1000).unwrap());
-            let (mut records, mut model) = (Records::default(), BTreeMap::new());
+            let limits = Limits::from(Limit::from_millis(1000, 1000).unwrap());
+            let (mut records, mut model) = (RecordMap::default(), BTreeMap::new());
             for (n, (insert, name)) in steps.into_iter().enumerate() {
                 // Few homes, so that probes are long and wrap around.
                 let id = StateId(u128::from(name) | u128::from(name % 5) << 61);
@@ -289,13 +293,13 @@ mod tests {
 
     #[test]
     fn seven_of_ten_are_where_they_are_looked_for_first() {
-        let mut records = Records::default();
+        let mut records = RecordMap::default();
         for n in 1..=5000 {
             let id = StateId(SplitMix64::new(n).next().into());
             records.insert(id, KeyState::new());
             // When it is as full as it gets, which is worst.
             if n > 500 && records.growth_bytes() > 0 {
-                let at_home = |record: &&Record| records.at_home(record.id).is_some();
+                let at_home = |record: &&StateRecord| records.at_home(record.id).is_some();
                 let share = records.iter().filter(at_home).count() * 100 / records.len();
                 assert!(share >= 68, "{share} of 100 when there are {n}");
             }

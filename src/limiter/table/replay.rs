@@ -1,10 +1,10 @@
 //! Commits that are read back from the journal, at the start.
 
-use super::load::{LoadError, ReadRow, ends_quarantine};
+use super::load::{ReadRow, TableLoadError, ends_quarantine};
 use super::striped::Table;
-use crate::limiter::commit_record::{Group, Groups};
-use crate::limiter::one_bucket::OneBucket;
-use crate::limiter::shape::{Shape, ShapePins};
+use crate::limiter::commit_record::{SlotGroup, SlotGroups};
+use crate::limiter::one_bucket::SingleBucketUpdate;
+use crate::limiter::shape::{LayoutPins, WindowLayout};
 use crate::types::{Position, Slot, SlotTime, StateId};
 
 impl Table {
@@ -13,14 +13,14 @@ impl Table {
     /// come in order; different slots may be replayed at once.
     ///
     /// # Errors
-    /// [`LoadError`] of the first entry that could not be taken in; all others were, but for what stands
+    /// [`TableLoadError`] of the first entry that could not be taken in; all others were, but for what stands
     /// behind damage in its group, and groups behind one that cannot be read.
     pub(crate) fn replay(
         &self,
-        groups: Groups<'_>,
+        groups: SlotGroups<'_>,
         slots: impl Fn(Slot) -> bool,
         mut fetch: impl FnMut(StateId) -> Option<Vec<u8>>,
-    ) -> Result<(), LoadError> {
+    ) -> Result<(), TableLoadError> {
         let mut replayed = Ok(());
         for group in groups {
             let group = group?;
@@ -34,30 +34,32 @@ impl Table {
 
     fn replay_group(
         &self,
-        group: &Group<'_>,
+        group: &SlotGroup<'_>,
         mut fetch: impl FnMut(StateId) -> Option<Vec<u8>>,
-    ) -> Result<(), LoadError> {
-        self.note_epoch(group.at.epoch);
+    ) -> Result<(), TableLoadError> {
+        self.note_epoch(group.position.epoch);
         let mut stripe = self.lock_slot(group.slot);
         let stripe = &mut *stripe;
-        let is_part = |after: Position| group.at > after;
+        let is_part = |after: Position| group.position > after;
         if !stripe.slots.replay_after(group.slot).is_some_and(is_part) {
             return Ok(());
         }
-        stripe.slots.replayed(group.slot, group.at, group.clock);
-        if let Some(one) = OneBucket::of(group)
+        stripe
+            .slots
+            .replayed(group.slot, group.position, group.clock);
+        if let Some(one) = SingleBucketUpdate::of(group)
             && let Some(place) = stripe.records.find(one.id)
         {
-            let shape = Shape::from_spans(std::iter::once(one.span));
-            self.take_one(stripe, place, one, self.shapes.intern(shape)?);
+            let shape = WindowLayout::from_specs(std::iter::once(one.spec));
+            self.take_one(stripe, place, one, self.layouts.intern(shape)?);
             return Ok(());
         }
         let evicted = self.evicted_until(group.slot) > SlotTime::ZERO;
-        let mut pins = ShapePins::default();
+        let mut pins = LayoutPins::default();
         let mut replayed = Ok(());
         for entry in group.entries() {
             let mut entry = entry?;
-            let shape = match self.shapes.intern(entry.state.shape) {
+            let shape = match self.layouts.intern(entry.state.layout) {
                 Ok(shape) => shape,
                 Err(error) => {
                     replayed = Err(error.into());
@@ -73,7 +75,7 @@ impl Table {
             }
             // A row that cannot be used was found when the rows were read: its key will be denied.
             if evicted
-                && !entry.whole
+                && !entry.is_full
                 && stripe.records.get(entry.id).is_none()
                 && let Some(row) = fetch(entry.id)
                 && let Ok(ReadRow::State(state, decoded, _)) =

@@ -9,27 +9,27 @@ use std::sync::atomic::Ordering;
 use super::decide::quarantine_left_ms;
 use super::stripe::Stripe;
 use super::striped::{STRIPES, Table};
-use crate::limiter::installed::Installed;
-use crate::limiter::policy::WINDOW_MS_MAX;
+use crate::limiter::installed::InstalledSlot;
+use crate::limiter::policy::MAX_WINDOW_MS;
 use crate::types::{Epoch, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId};
 
 /// The slot is not held, not at this epoch, or was frozen since it was installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("slot {slot} is at {at:?}, not installed at epoch {epoch} and unserved since")]
+#[error("slot {slot} is at {position:?}, not installed at epoch {epoch} and unserved since")]
 pub(crate) struct NotInstalled {
     /// The slot.
     pub(crate) slot: Slot,
     /// What was to be served.
     pub(crate) epoch: Epoch,
     /// What is here.
-    pub(crate) at: Position,
+    pub(crate) position: Position,
 }
 
 impl Table {
     /// Takes a slot's state for the node's own as the store says, before rows and commits are read.
     /// It must be installed anew before it is served.
-    pub(crate) fn hold(&self, slot: Slot, installed: &Installed) {
-        self.note_epoch(installed.at.epoch);
+    pub(crate) fn load_manifest(&self, slot: Slot, installed: &InstalledSlot) {
+        self.note_epoch(installed.position.epoch);
         let mut stripe = self.lock_slot(slot);
         stripe.slots.hold(slot, installed);
     }
@@ -37,13 +37,13 @@ impl Table {
     /// What marks the state that is here, as it is, as that of `at`. Of its own reign the mark claims
     /// no more than is written, when the commits up to `committed` are appended. See [`Table::mark`]
     /// for the times.
-    pub(crate) fn mark_of_own(
+    pub(crate) fn manifest_for_local_state(
         &self,
         (slot, mut at): (Slot, Position),
         committed: u64,
         clock: SlotTime,
         now: SlotTime,
-    ) -> Installed {
+    ) -> InstalledSlot {
         let stripe = self.lock_slot(slot);
         let written = stripe.slots.written(slot, committed);
         if let Some(written) = written.filter(|written| written.epoch == at.epoch) {
@@ -51,29 +51,29 @@ impl Table {
         }
         let replay_after = stripe.slots.replay_after(slot).unwrap_or(at);
         drop(stripe);
-        self.mark(at, replay_after, clock, now)
+        self.manifest(at, replay_after, clock, now)
     }
 
     /// What marks a state that is at `at`: in the node's own reigns the clock runs, in those of others
-    /// it shows what they tell. See [`Installed::new`] for the times.
-    pub(crate) fn mark(
+    /// it shows what they tell. See [`InstalledSlot::new`] for the times.
+    pub(crate) fn manifest(
         &self,
         at: Position,
         replay_after: Position,
         clock: SlotTime,
         now: SlotTime,
-    ) -> Installed {
+    ) -> InstalledSlot {
         if at.epoch.node == self.node {
-            Installed::new(at, replay_after, clock, now)
+            InstalledSlot::owned(at, replay_after, clock, now)
         } else {
-            Installed::followed(at, replay_after, clock)
+            InstalledSlot::replica(at, replay_after, clock)
         }
     }
 
     /// Makes the state that is here, as it is, that of another epoch: all its commits are part of
     /// it. The store has the mark already.
-    pub(crate) fn install_own(&self, slot: Slot, installed: &Installed) {
-        self.note_epoch(installed.at.epoch);
+    pub(crate) fn install_local_state(&self, slot: Slot, installed: &InstalledSlot) {
+        self.note_epoch(installed.position.epoch);
         let mut stripe = self.lock_slot(slot);
         self.clocks.close(slot);
         stripe.slots.install_own(slot, installed);
@@ -87,7 +87,11 @@ impl Table {
         let mut stripe = self.lock_slot(slot);
         let at = stripe.slots.position(slot);
         let Some(offset_ms) = stripe.slots.serve(slot, epoch) else {
-            return Err(NotInstalled { slot, epoch, at });
+            return Err(NotInstalled {
+                slot,
+                epoch,
+                position: at,
+            });
         };
         self.clocks.open(slot, offset_ms);
         Ok(())
@@ -110,13 +114,13 @@ impl Table {
     }
 
     /// Whether the slot's state is here.
-    pub(crate) fn holds(&self, slot: Slot) -> bool {
+    pub(crate) fn has_slot(&self, slot: Slot) -> bool {
         self.lock_slot(slot).slots.holds(slot)
     }
 
     /// The slots that are held.
-    pub(crate) fn held(&self) -> SlotSet {
-        Slot::all().filter(|slot| self.holds(*slot)).collect()
+    pub(crate) fn local_slots(&self) -> SlotSet {
+        Slot::all().filter(|slot| self.has_slot(*slot)).collect()
     }
 
     /// What the slot's clock shows when the node's shows `now`: the highest time that its state has
@@ -136,12 +140,12 @@ impl Table {
 
     /// Of each slot that is held how far its state is for certain in the journal or in rows, when the
     /// node's commits up to `committed` are appended, and what its clock shows.
-    pub(crate) fn positions(&self, committed: u64) -> Vec<SlotPosition> {
+    pub(crate) fn durable_positions(&self, committed: u64) -> Vec<SlotPosition> {
         let of_slot = |slot| {
             let stripe = self.lock_slot(slot);
             Some(SlotPosition {
                 slot,
-                at: stripe.slots.written(slot, committed)?,
+                position: stripe.slots.written(slot, committed)?,
                 clock: stripe.slots.time(slot, stripe.latest),
             })
         };
@@ -151,7 +155,7 @@ impl Table {
     /// Denies all keys of a slot for one window from `since` on, by the slot's clock; longer if they are
     /// denied since later already.
     pub(crate) fn quarantine_slot(&self, slot: Slot, since: SlotTime) {
-        let whole_slot = StateId::first_of(slot);
+        let whole_slot = StateId::first_in_slot(slot);
         let mut stripe = self.lock(whole_slot);
         let denied_since = stripe.quarantine.entry(whole_slot).or_insert(since);
         *denied_since = since.max(*denied_since);
@@ -160,7 +164,7 @@ impl Table {
     /// Forgets the quarantines that have ended for every window there can be, when the node's clock
     /// shows `now`. One that another node handed over, or left behind, is of windows that only that
     /// one knew.
-    pub(crate) fn forget_ended_quarantines(&self, now: SlotTime) {
+    pub(crate) fn purge_expired_quarantines(&self, now: SlotTime) {
         for n in 0..STRIPES {
             let mut stripe = self.lock_nth(n);
             if stripe.quarantine.is_empty() {
@@ -171,7 +175,7 @@ impl Table {
                 quarantine, slots, ..
             } = &mut *stripe;
             quarantine.retain(|id, since| {
-                since.plus_ms(WINDOW_MS_MAX).plus_ms(1) > slots.time_of(*id, now)
+                since.plus_ms(MAX_WINDOW_MS).plus_ms(1) > slots.time_of(*id, now)
             });
         }
     }
@@ -180,7 +184,7 @@ impl Table {
     /// `now`; returns the slots.
     pub(crate) fn end_slot_quarantines(&self, now: SlotTime, window_ms: u64) -> SlotSet {
         let ends = |slot: &Slot| {
-            let whole_slot = StateId::first_of(*slot);
+            let whole_slot = StateId::first_in_slot(*slot);
             let mut stripe = self.lock(whole_slot);
             let now = stripe.advance(now);
             let now = stripe.slots.time(*slot, now);
@@ -211,7 +215,7 @@ impl Table {
     /// and the longest time left of any, in milliseconds.
     pub(crate) fn quarantined_slots(&self, now: SlotTime, window_ms: u64) -> (u64, u64) {
         let left_ms = |slot| {
-            let whole_slot = StateId::first_of(slot);
+            let whole_slot = StateId::first_in_slot(slot);
             let stripe = self.lock(whole_slot);
             let since = *stripe.quarantine.get(&whole_slot)?;
             let now = stripe.slots.time_of(whole_slot, now);
@@ -225,7 +229,7 @@ impl Table {
     }
 
     /// The highest counter of an epoch that was held, installed or found in the journal.
-    pub(crate) fn highest_counter(&self) -> u64 {
+    pub(crate) fn max_epoch_counter(&self) -> u64 {
         self.highest_counter.load(Ordering::Relaxed)
     }
 
@@ -236,7 +240,7 @@ impl Table {
 
     /// Makes the state that is held that of `epoch`, and serves it. Its clock goes on: only a node
     /// whose slots nobody else may own may do so.
-    pub(crate) fn serve_own(&self, slot: Slot, epoch: Epoch) {
+    pub(crate) fn serve_standalone(&self, slot: Slot, epoch: Epoch) {
         self.note_epoch(epoch);
         let mut stripe = self.lock_slot(slot);
         if let Some(offset_ms) = stripe.slots.serve_own(slot, epoch) {
@@ -245,13 +249,13 @@ impl Table {
     }
 
     /// Holds a slot that has no mark: all that the store has of it is the node's own.
-    pub(crate) fn hold_unmarked(&self, slot: Slot) {
-        let installed = Installed {
-            at: Position::default(),
+    pub(crate) fn load_without_manifest(&self, slot: Slot) {
+        let installed = InstalledSlot {
+            position: Position::default(),
             replay_after: Position::default(),
             clock: SlotTime::ZERO,
             offset_ms: 0,
         };
-        self.hold(slot, &installed);
+        self.load_manifest(slot, &installed);
     }
 }

@@ -5,7 +5,7 @@ use crate::limiter::transfer::Row;
 use crate::types::{Slot, StateId};
 
 /// The rows of the store behind the table.
-pub(crate) trait StoredRows {
+pub(crate) trait RowStore {
     /// Why rows cannot be read.
     type Error;
 
@@ -15,8 +15,8 @@ pub(crate) trait StoredRows {
     /// If it may be there but cannot be read.
     fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, Self::Error>;
 
-    /// Whether [`StoredRows::row`] has failed since the row is damaged. Else it may be read later.
-    fn is_damage(error: &Self::Error) -> bool;
+    /// Whether [`RowStore::row`] has failed since the row is damaged. Else it may be read later.
+    fn is_corruption(error: &Self::Error) -> bool;
 
     /// Rows of a slot in order of their ids, behind `after`; few enough for one chunk, none at the
     /// end.

@@ -2,32 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use super::records::{Place, Records};
-use super::stripe_slots::StripeSlots;
-use crate::limiter::key_state::{KeyState, Marks};
+use super::records::{RecordIndex, RecordMap};
+use super::stripe_slots::SlotStates;
+use crate::limiter::key_state::{KeyState, StateFlags};
 use crate::limiter::reservation::Reservations;
-use crate::limiter::shape::{ShapeId, Shapes};
+use crate::limiter::shape::{LayoutId, LayoutRegistry};
 use crate::types::{SlotTime, StateId};
 
 /// A stripe, under its lock.
 #[derive(Debug, Default)]
 pub(super) struct Stripe {
-    pub(super) records: Records,
+    pub(super) records: RecordMap,
     /// States that changed since the last commit, each once.
     pub(super) dirty: Vec<Dirty>,
-    /// Of the states marked [`Marks::RESERVED`].
+    /// Of the states marked [`StateFlags::RESERVED`].
     pub(super) reservations: BTreeMap<StateId, Reservations>,
     /// Keys whose counts were damaged, and since when they are denied; a slot's first id stands for
     /// all its keys.
     pub(super) quarantine: BTreeMap<StateId, SlotTime>,
     /// What is known of its slots.
-    pub(super) slots: StripeSlots,
+    pub(super) slots: SlotStates,
     /// The latest time of the node that the stripe was used at; it never goes back.
     pub(super) latest: SlotTime,
     /// How often a state was evicted; a row read from the store before the last eviction may be
     /// older than the one that was evicted.
     pub(super) evictions: u64,
-    /// How many states are marked [`Marks::UNSAVED`].
+    /// How many states are marked [`StateFlags::UNSAVED`].
     pub(super) unsaved: u64,
     /// Checks decided here, by outcome.
     pub(super) tally: Tally,
@@ -59,11 +59,11 @@ pub(super) struct Dirty {
 /// Marks a state as changed since it was last handed to a checkpoint, and with `more`; `unsaved` counts
 /// such states, each once.
 #[inline]
-pub(super) const fn mark_unsaved(marks: &mut Marks, more: u8, unsaved: &mut u64) {
-    if !marks.has(Marks::UNSAVED) {
+pub(super) const fn mark_unsaved(marks: &mut StateFlags, more: u8, unsaved: &mut u64) {
+    if !marks.has(StateFlags::UNSAVED) {
         *unsaved = unsaved.saturating_add(1);
     }
-    marks.set(more | Marks::UNSAVED);
+    marks.set(more | StateFlags::UNSAVED);
 }
 
 impl Stripe {
@@ -83,17 +83,17 @@ impl Stripe {
     /// Where the state is, if it is there in that shape and nothing is in quarantine: so it is for
     /// most checks.
     #[inline]
-    pub(super) fn find_plain(&self, id: StateId, shape: ShapeId) -> Option<Place> {
+    pub(super) fn find_plain(&self, id: StateId, shape: LayoutId) -> Option<RecordIndex> {
         let place = self.records.find(id)?;
         let state = self.records.state(place)?;
-        (state.shape == shape && self.quarantine.is_empty()).then_some(place)
+        (state.layout == shape && self.quarantine.is_empty()).then_some(place)
     }
 
     /// As [`Stripe::find_plain`], but looks only where the state is looked for first.
     #[inline]
-    pub(super) fn home_plain(&self, id: StateId, shape: ShapeId) -> Option<Place> {
+    pub(super) fn home_plain(&self, id: StateId, shape: LayoutId) -> Option<RecordIndex> {
         let (place, state) = self.records.at_home(id)?;
-        (state.shape == shape && self.quarantine.is_empty()).then_some(place)
+        (state.layout == shape && self.quarantine.is_empty()).then_some(place)
     }
 
     /// The time of a state's slot when the stripe was used last.
@@ -113,10 +113,10 @@ impl Stripe {
         let Some(state) = self.records.remove(id) else {
             return reserved;
         };
-        if state.marks.has(Marks::UNSAVED) {
+        if state.flags.has(StateFlags::UNSAVED) {
             self.unsaved = self.unsaved.saturating_sub(1);
         }
-        if !state.marks.has(Marks::COPIED) {
+        if !state.flags.has(StateFlags::COPIED) {
             self.slots.note_removed(id);
         }
         state.heap_bytes().saturating_add(reserved)
@@ -129,22 +129,22 @@ impl Stripe {
         };
         let heap = state.heap_bytes();
         state.reset();
-        state.marks.clear(Marks::RESERVED);
+        state.flags.clear(StateFlags::RESERVED);
         heap.saturating_add(self.remove_reservations(id))
     }
 
     /// When nothing of the state counts any more.
-    pub(super) fn expires_at(&self, id: StateId, shapes: &Shapes) -> Option<SlotTime> {
+    pub(super) fn expires_at(&self, id: StateId, shapes: &LayoutRegistry) -> Option<SlotTime> {
         let state = self.records.get(id)?;
         Some(self.expiry_of((id, state), shapes))
     }
 
-    fn expiry_of(&self, (id, state): (StateId, &KeyState), shapes: &Shapes) -> SlotTime {
+    fn expiry_of(&self, (id, state): (StateId, &KeyState), shapes: &LayoutRegistry) -> SlotTime {
         let reserved = self
             .reservations
             .get(&id)
             .map_or(SlotTime::ZERO, Reservations::expires_at);
-        state.expires_at(&shapes.get(state.shape)).max(reserved)
+        state.expires_at(&shapes.get(state.layout)).max(reserved)
     }
 
     /// Whether the state may be forgotten now, by its slot's clock, without the store: it counts nothing
@@ -153,23 +153,24 @@ impl Stripe {
     pub(super) fn may_drop(
         &self,
         (id, state): (StateId, &KeyState),
-        shapes: &Shapes,
+        shapes: &LayoutRegistry,
         stored: bool,
     ) -> bool {
         let needed = if stored {
-            Marks::DIRTY | Marks::SHRUNK
+            StateFlags::DIRTY | StateFlags::SHRUNK
         } else {
-            Marks::DIRTY
+            StateFlags::DIRTY
         };
-        !state.marks.has(needed) && self.expiry_of((id, state), shapes) <= self.time_of(id)
+        !state.flags.has(needed) && self.expiry_of((id, state), shapes) <= self.time_of(id)
     }
 
     /// Whether the state may be evicted: the store has all of it. That it is yet to be committed whole may be
     /// forgotten: so is all that comes from a row.
     pub(super) fn may_evict(&self, id: StateId) -> bool {
-        const NEEDED: u8 = Marks::DIRTY | Marks::UNSAVED | Marks::SAVING | Marks::SHRUNK;
+        const NEEDED: u8 =
+            StateFlags::DIRTY | StateFlags::UNSAVED | StateFlags::SAVING | StateFlags::SHRUNK;
         self.records
             .get(id)
-            .is_some_and(|state| !state.marks.has(NEEDED))
+            .is_some_and(|state| !state.flags.has(NEEDED))
     }
 }

@@ -1,7 +1,7 @@
 //! What a stripe keeps of each of its slots: whether it is served, its clock, how far its state is,
 //! and whether a copy of it runs.
 
-use crate::limiter::installed::{Installed, STANDS};
+use crate::limiter::installed::{CLOCK_STOPPED, InstalledSlot};
 use crate::types::{Epoch, Position, Slot, SlotTime, StateId};
 
 use super::copying::Copying;
@@ -14,7 +14,7 @@ pub(super) const SLOTS: usize = SLOT_COUNT as usize / STRIPES;
 
 /// The slots of a stripe.
 #[derive(Debug)]
-pub(super) struct StripeSlots {
+pub(super) struct SlotStates {
     /// All that a check reads: four slots to a cache line.
     clocks: [Clock; SLOTS],
     held: Box<[SlotLine; SLOTS]>,
@@ -90,10 +90,10 @@ enum Written {
     Followed { n: u64 },
 }
 
-impl Default for StripeSlots {
+impl Default for SlotStates {
     fn default() -> Self {
         Self {
-            clocks: [Clock::closed(STANDS, SlotTime::ZERO); SLOTS],
+            clocks: [Clock::closed(CLOCK_STOPPED, SlotTime::ZERO); SLOTS],
             held: Box::default(),
             cold: Box::default(),
         }
@@ -124,7 +124,7 @@ impl Clock {
     }
 }
 
-impl StripeSlots {
+impl SlotStates {
     /// Where lies what commits read.
     pub(super) fn hint(&self) -> StripeSlotsHint {
         StripeSlotsHint(self.held.as_ptr().addr())
@@ -173,7 +173,7 @@ impl StripeSlots {
         let Some(held) = self.held_mut(slot) else {
             return Position::default();
         };
-        held.at.n = held.at.n.saturating_add(1);
+        held.at.index = held.at.index.saturating_add(1);
         held.written = Written::Own { number };
         held.at
     }
@@ -188,7 +188,7 @@ impl StripeSlots {
             return;
         }
         held.at = at;
-        held.written = Written::Followed { n: at.n };
+        held.written = Written::Followed { n: at.index };
         self.raise(slot, clock);
     }
 
@@ -197,22 +197,24 @@ impl StripeSlots {
     pub(super) fn written(&self, slot: Slot, committed: u64) -> Option<Position> {
         let held = self.held(slot)?;
         let n = match held.written {
-            Written::Own { number } if number <= committed => held.at.n,
+            Written::Own { number } if number <= committed => held.at.index,
             // Commits are appended one after the other: the one before it was.
-            Written::Own { .. } => held.at.n.saturating_sub(1),
+            Written::Own { .. } => held.at.index.saturating_sub(1),
             Written::Followed { n } => n,
         };
         let epoch = held.at.epoch;
-        Some(Position { epoch, n })
+        Some(Position { epoch, index: n })
     }
 
     /// The slot's state is what was installed; its gate is closed and any copy is void.
-    pub(super) fn install(&mut self, slot: Slot, installed: &Installed) {
+    pub(super) fn install(&mut self, slot: Slot, installed: &InstalledSlot) {
         *self.clock_mut(slot) = Clock::closed(installed.offset_ms, installed.clock);
         *self.held_mut(slot) = Some(Held {
-            at: installed.at,
+            at: installed.position,
             stage: Stage::Installed,
-            written: Written::Followed { n: installed.at.n },
+            written: Written::Followed {
+                n: installed.position.index,
+            },
         });
         *self.cold_mut(slot) = Cold {
             replay_after: installed.replay_after,
@@ -222,7 +224,7 @@ impl StripeSlots {
 
     /// The slot's state, as it is here, is what was installed. Of the same reign it may have more, of
     /// which the store is told later.
-    pub(super) fn install_own(&mut self, slot: Slot, installed: &Installed) {
+    pub(super) fn install_own(&mut self, slot: Slot, installed: &InstalledSlot) {
         let before = self.position(slot);
         self.install(slot, installed);
         if let Some(held) = self.held_mut(slot)
@@ -234,7 +236,7 @@ impl StripeSlots {
 
     /// The slot's state was installed in an earlier life: it is not served before it is installed
     /// anew, but its clock runs if it did.
-    pub(super) fn hold(&mut self, slot: Slot, installed: &Installed) {
+    pub(super) fn hold(&mut self, slot: Slot, installed: &InstalledSlot) {
         self.install(slot, installed);
         if let Some(held) = self.held_mut(slot) {
             held.stage = Stage::Frozen;
@@ -243,7 +245,7 @@ impl StripeSlots {
 
     /// The slot's state is not here any more.
     pub(super) fn forget(&mut self, slot: Slot) {
-        *self.clock_mut(slot) = Clock::closed(STANDS, SlotTime::ZERO);
+        *self.clock_mut(slot) = Clock::closed(CLOCK_STOPPED, SlotTime::ZERO);
         *self.held_mut(slot) = None;
         *self.cold_mut(slot) = Cold::default();
     }
@@ -263,7 +265,7 @@ impl StripeSlots {
     /// Opens the gate of a slot that is held, at another epoch; returns its clock's offset.
     pub(super) fn serve_own(&mut self, slot: Slot, epoch: Epoch) -> Option<i64> {
         let held = self.held_mut(slot).as_mut()?;
-        held.at = Position { epoch, n: 0 };
+        held.at = Position { epoch, index: 0 };
         held.stage = Stage::Installed;
         held.written = Written::Followed { n: 0 };
         self.serve(slot, epoch)
@@ -272,7 +274,7 @@ impl StripeSlots {
     /// Closes the gate and stops the clock at what it shows at `node_now`.
     pub(super) fn freeze(&mut self, slot: Slot, node_now: SlotTime) {
         let floor = self.time(slot, node_now);
-        *self.clock_mut(slot) = Clock::closed(STANDS, floor);
+        *self.clock_mut(slot) = Clock::closed(CLOCK_STOPPED, floor);
         if let Some(held) = self.held_mut(slot) {
             held.stage = Stage::Frozen;
         }
@@ -289,7 +291,7 @@ impl StripeSlots {
         held.stage = Stage::Followed;
         // Whatever it ran by: from here on it shows what the owner tells.
         let floor = clock.floor();
-        *self.clock_mut(slot) = Clock::closed(STANDS, floor);
+        *self.clock_mut(slot) = Clock::closed(CLOCK_STOPPED, floor);
         Some(floor)
     }
 
@@ -313,7 +315,7 @@ impl StripeSlots {
             && held.at.epoch == at.epoch
             && let Written::Followed { n } = &mut held.written
         {
-            *n = at.n.min(held.at.n).max(*n);
+            *n = at.index.min(held.at.index).max(*n);
         }
     }
 

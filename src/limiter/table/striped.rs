@@ -12,8 +12,8 @@ use super::records::{RECORD_BYTES, home};
 use super::stripe::Stripe;
 use super::stripe_slots::StripeSlotsHint;
 use super::sync::{Mutex, MutexGuard, Word};
-use crate::limiter::shape::Shapes;
-use crate::limiter::{KeyState, SlotBits, SlotClocks};
+use crate::limiter::shape::LayoutRegistry;
+use crate::limiter::{AtomicSlotSet, KeyState, SlotClocks};
 use crate::types::{NodeId, SLOT_COUNT, Slot, SlotTime, StateId};
 
 /// Number of stripes: so many that two threads seldom meet, so few that all locks stay cached, and
@@ -22,13 +22,13 @@ pub(super) const STRIPES: usize = 256;
 
 /// How much a table may hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Capacity {
+pub(crate) struct TableCapacity {
     /// Most key states.
-    pub(crate) keys_max: u64,
+    pub(crate) max_keys: u64,
     /// Most bytes of key states.
-    pub(crate) bytes_max: u64,
+    pub(crate) max_bytes: u64,
     /// Whether states that are on disk may be evicted to make room.
-    pub(crate) evicts: bool,
+    pub(crate) can_evict: bool,
 }
 
 /// All key states of a node. See [`super`].
@@ -48,7 +48,7 @@ pub(crate) struct Table {
     evicted_until: Vec<AtomicU64>,
     /// Whether any of them may still count.
     pub(super) some_evicted: AtomicBool,
-    pub(super) capacity: Capacity,
+    pub(super) capacity: TableCapacity,
     pub(super) keys: AtomicU64,
     pub(super) bytes: AtomicU64,
     pub(super) evictions: AtomicU64,
@@ -61,12 +61,12 @@ pub(crate) struct Table {
     /// Slots that other nodes get commits of: there all that changes is journaled, whatever was asked,
     /// since it is commits that they get. Looked at under a stripe's lock. So what was decided before
     /// a slot was put in is in the state that is copied to them after.
-    pub(crate) shared: Arc<SlotBits>,
+    pub(crate) replicated_slots: Arc<AtomicSlotSet>,
     /// The highest counter of an epoch that was seen.
     pub(super) highest_counter: AtomicU64,
     /// Copies of slots that were begun.
     pub(super) copies: AtomicU64,
-    pub(crate) shapes: Shapes,
+    pub(crate) layouts: LayoutRegistry,
 }
 
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ struct Hint {
 
 /// What the table has done and holds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Counters {
+pub(crate) struct TableCounters {
     /// States in memory.
     pub(crate) keys: u64,
     /// Bytes they take.
@@ -95,7 +95,7 @@ impl Table {
     /// An empty table of `node` that holds and serves nothing yet, and publishes in `clocks` what it
     /// serves. Its first commit is numbered `first_commit`.
     pub(crate) fn new(
-        capacity: Capacity,
+        capacity: TableCapacity,
         first_commit: u64,
         node: NodeId,
         clocks: Arc<SlotClocks>,
@@ -123,15 +123,15 @@ impl Table {
             room_from: AtomicUsize::new(0),
             node,
             clocks,
-            shared: Arc::default(),
+            replicated_slots: Arc::default(),
             highest_counter: AtomicU64::new(0),
             copies: AtomicU64::new(0),
-            shapes: Shapes::default(),
+            layouts: LayoutRegistry::default(),
         }
     }
 
     /// Numbers the next commit, before anything has changed.
-    pub(crate) fn start_commits_at(&mut self, number: u64) {
+    pub(crate) fn set_next_commit_seq(&mut self, number: u64) {
         *self.open_commit = Word::new(number);
     }
 
@@ -258,17 +258,17 @@ impl Table {
     }
 
     /// How much the table may hold.
-    pub(crate) const fn capacity(&self) -> Capacity {
+    pub(crate) const fn capacity(&self) -> TableCapacity {
         self.capacity
     }
 
     /// What the table has done and holds.
-    pub(crate) fn counters(&self) -> Counters {
-        let mut counters = Counters {
+    pub(crate) fn counters(&self) -> TableCounters {
+        let mut counters = TableCounters {
             keys: self.keys.load(Ordering::Relaxed),
             bytes: self.bytes.load(Ordering::Relaxed),
             evictions: self.evictions.load(Ordering::Relaxed),
-            ..Counters::default()
+            ..TableCounters::default()
         };
         for stripe in &self.stripes {
             let stripe = stripe.lock();
@@ -302,7 +302,7 @@ pub(super) const fn stripe_of(id: StateId) -> usize {
 
 /// The stripe of a slot's states.
 pub(super) const fn stripe_of_slot(slot: Slot) -> usize {
-    stripe_of(StateId::first_of(slot))
+    stripe_of(StateId::first_in_slot(slot))
 }
 
 fn adjust(total: &AtomicU64, before: usize, now: usize) {

@@ -7,7 +7,7 @@ use super::stripe::Stripe;
 use super::stripe_slots::SLOTS;
 use super::striped::{STRIPES, Size, Table};
 use crate::limiter::codec::encode_row;
-use crate::limiter::key_state::Marks;
+use crate::limiter::key_state::StateFlags;
 use crate::limiter::reservation::Reservations;
 use crate::types::{Slot, SlotTime, StateId};
 
@@ -23,7 +23,7 @@ const SAVED_NEAR: usize = 8 * EVICTION_LOOKS;
 
 /// How far a checkpoint has come.
 #[derive(Debug, Default)]
-pub(crate) struct UnsavedCursor {
+pub(crate) struct CheckpointCursor {
     stripe: usize,
     /// Of the stripe before; those that are left, the first in order at the end.
     ids: Vec<StateId>,
@@ -37,9 +37,9 @@ impl Table {
     /// Appends rows of states that changed since they were last handed out, a bounded number;
     /// false when all stripes have been gone through. The rows' states are not evicted until
     /// [`Table::saved`] says that they are written.
-    pub(crate) fn unsaved(
+    pub(crate) fn collect_unsaved(
         &self,
-        cursor: &mut UnsavedCursor,
+        cursor: &mut CheckpointCursor,
         rows: &mut Vec<(StateId, Vec<u8>)>,
     ) -> bool {
         while cursor.ids.is_empty() {
@@ -51,7 +51,7 @@ impl Table {
             let unsaved = stripe
                 .records
                 .iter()
-                .filter(|r| r.state.marks.has(Marks::UNSAVED));
+                .filter(|r| r.state.flags.has(StateFlags::UNSAVED));
             cursor.ids.extend(unsaved.map(|record| record.id));
             drop(stripe);
             // Taken from the end, in order: the store puts a row in beside the last one, without looking
@@ -66,10 +66,10 @@ impl Table {
 
     /// Appends rows as [`Table::unsaved`] does, of changed states that lie near the place of `id`: when
     /// they are written, a state may be evicted there.
-    pub(crate) fn unsaved_near(&self, id: StateId, rows: &mut Vec<(StateId, Vec<u8>)>) {
+    pub(crate) fn collect_unsaved_near(&self, id: StateId, rows: &mut Vec<(StateId, Vec<u8>)>) {
         let mut stripe = self.lock(id);
         let near = stripe.records.near(id, SAVED_NEAR);
-        let unsaved = near.filter(|record| record.state.marks.has(Marks::UNSAVED));
+        let unsaved = near.filter(|record| record.state.flags.has(StateFlags::UNSAVED));
         let ids: Vec<StateId> = unsaved.map(|record| record.id).collect();
         self.encode_changed(&mut stripe, ids.into_iter(), rows);
     }
@@ -88,13 +88,13 @@ impl Table {
             let reservations = stripe.reservations.get(&id).unwrap_or(&none);
             rows.push((
                 id,
-                encode_row(id, state, &self.shapes.get(state.shape), reservations),
+                encode_row(id, state, &self.layouts.get(state.layout), reservations),
             ));
-            if state.marks.has(Marks::UNSAVED) {
+            if state.flags.has(StateFlags::UNSAVED) {
                 stripe.unsaved = stripe.unsaved.saturating_sub(1);
             }
-            state.marks.clear(Marks::UNSAVED);
-            state.marks.set(Marks::SAVING);
+            state.flags.clear(StateFlags::UNSAVED);
+            state.flags.set(StateFlags::SAVING);
         }
     }
 
@@ -106,11 +106,11 @@ impl Table {
 
     /// The same, by looking at all states.
     #[cfg(test)]
-    pub(crate) fn unsaved_seen(&self) -> u64 {
+    pub(crate) fn count_unsaved_by_scan(&self) -> u64 {
         let marked = |stripe: &Stripe| {
             let records = stripe.records.iter();
             records
-                .filter(|record| record.state.marks.has(Marks::UNSAVED))
+                .filter(|record| record.state.flags.has(StateFlags::UNSAVED))
                 .count() as u64
         };
         (0..STRIPES).map(|n| marked(&self.lock_nth(n))).sum()
@@ -118,7 +118,7 @@ impl Table {
 
     /// The bytes of all states and what belongs to them, by looking at each.
     #[cfg(test)]
-    pub(crate) fn bytes_seen(&self) -> u64 {
+    pub(crate) fn count_bytes_by_scan(&self) -> u64 {
         let bytes = |stripe: &Stripe| {
             let heap = stripe.records.iter().map(|it| it.state.heap_bytes());
             let reserved = stripe.reservations.values().map(Reservations::bytes);
@@ -129,13 +129,13 @@ impl Table {
     }
 
     /// Notes that the rows of these states are in the store.
-    pub(crate) fn saved(&self, rows: &[(StateId, Vec<u8>)]) {
+    pub(crate) fn mark_saved(&self, rows: &[(StateId, Vec<u8>)]) {
         for (id, _) in rows {
             let mut stripe = self.lock(*id);
             if let Some(state) = stripe.records.get_mut(*id) {
-                state.marks.clear(Marks::SAVING);
-                if !state.marks.has(Marks::UNSAVED) {
-                    state.marks.clear(Marks::SHRUNK);
+                state.flags.clear(StateFlags::SAVING);
+                if !state.flags.has(StateFlags::UNSAVED) {
+                    state.flags.clear(StateFlags::SHRUNK);
                 }
             }
         }
@@ -168,11 +168,11 @@ impl Table {
 
     /// Frees the numbers of shapes that neither a state nor a policy has any more, if they run short. Then
     /// each stripe is locked until all its states are looked at, so that this is not for every sweep.
-    pub(crate) fn release_shapes(&self) {
-        self.shapes.release((0..STRIPES).map(|n| {
+    pub(crate) fn release_unused_layouts(&self) {
+        self.layouts.release((0..STRIPES).map(|n| {
             let stripe = self.lock_nth(n);
             let states = stripe.records.iter();
-            states.map(|record| record.state.shape).collect()
+            states.map(|record| record.state.layout).collect()
         }));
     }
 
@@ -181,7 +181,7 @@ impl Table {
         let mut stripe = self.lock_slot(slot);
         let before = Size::of(&stripe);
         stripe.records.shrink();
-        self.account(StateId::first_of(slot), &stripe, &before);
+        self.account(StateId::first_in_slot(slot), &stripe, &before);
     }
 
     /// Sweeps a piece of a stripe; `None` if it has no such piece.
@@ -190,7 +190,7 @@ impl Table {
         stripe.advance(now);
         let dead = stripe.records.piece(piece)?.filter(|record| {
             let state = (record.id, &record.state);
-            stripe.may_drop(state, &self.shapes, self.capacity.evicts)
+            stripe.may_drop(state, &self.layouts, self.capacity.can_evict)
         });
         let dead: Vec<StateId> = dead.map(|record| record.id).collect();
         self.remove(&mut stripe, &dead);
@@ -200,29 +200,29 @@ impl Table {
     /// See [`Stripe::may_drop`].
     fn may_drop(&self, stripe: &Stripe, id: StateId) -> bool {
         let state = stripe.records.get(id);
-        state.is_some_and(|it| stripe.may_drop((id, it), &self.shapes, self.capacity.evicts))
+        state.is_some_and(|it| stripe.may_drop((id, it), &self.layouts, self.capacity.can_evict))
     }
 
     /// Whether the states have grown beyond the bytes that they may take.
-    pub(crate) fn is_too_large(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > self.capacity.bytes_max
+    pub(crate) fn is_over_memory_limit(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) > self.capacity.max_bytes
     }
 
     /// Whether a commit that is taken in may have to wait for the store: for states that were evicted, or for
     /// room, which there may be only once others are saved.
     pub(crate) fn may_need_store(&self) -> bool {
         let is_nearly_full = || {
-            self.keys.load(Ordering::Relaxed) >= most_of(self.capacity.keys_max)
-                || self.bytes.load(Ordering::Relaxed) > most_of(self.capacity.bytes_max)
+            self.keys.load(Ordering::Relaxed) >= most_of(self.capacity.max_keys)
+                || self.bytes.load(Ordering::Relaxed) > most_of(self.capacity.max_bytes)
         };
-        self.capacity.evicts && (self.some_evicted.load(Ordering::Relaxed) || is_nearly_full())
+        self.capacity.can_evict && (self.some_evicted.load(Ordering::Relaxed) || is_nearly_full())
     }
 
     /// Whether another state needs more memory than the table may take.
     pub(super) fn lacks_room(&self, stripe: &Stripe) -> bool {
         let growth = u64::try_from(stripe.records.growth_bytes()).unwrap_or(u64::MAX);
-        self.keys.load(Ordering::Relaxed) >= self.capacity.keys_max
-            || self.bytes.load(Ordering::Relaxed).saturating_add(growth) > self.capacity.bytes_max
+        self.keys.load(Ordering::Relaxed) >= self.capacity.max_keys
+            || self.bytes.load(Ordering::Relaxed).saturating_add(growth) > self.capacity.max_bytes
     }
 
     /// Whether so many more states would fill the table by more than an eighth above its capacity, or by
@@ -232,8 +232,8 @@ impl Table {
         let bytes = self.bytes.load(Ordering::Relaxed);
         let above = |most: u64| most.saturating_add((most / 8).max(EXCESS_MIN));
         more > 0
-            && (keys.saturating_add(more) > above(self.capacity.keys_max)
-                || bytes > above(self.capacity.bytes_max))
+            && (keys.saturating_add(more) > above(self.capacity.max_keys)
+                || bytes > above(self.capacity.max_bytes))
     }
 
     /// Makes room in all stripes, until a sixteenth of the table is free or nothing is left that
@@ -244,9 +244,9 @@ impl Table {
         for spare_recent in [true, false] {
             for n in (first..STRIPES).chain(0..first) {
                 let keys = self.keys.load(Ordering::Relaxed);
-                let excess = keys.saturating_sub(most_of(self.capacity.keys_max));
+                let excess = keys.saturating_sub(most_of(self.capacity.max_keys));
                 let bytes = self.bytes.load(Ordering::Relaxed);
-                if excess == 0 && bytes <= most_of(self.capacity.bytes_max) {
+                if excess == 0 && bytes <= most_of(self.capacity.max_bytes) {
                     self.room_from.store(n, Ordering::Relaxed);
                     return;
                 }
@@ -276,13 +276,13 @@ impl Table {
     fn make_room_in(&self, n: usize, most: usize, spare_recent: bool, now: SlotTime) {
         let mut stripe = self.lock_nth(n);
         stripe.advance(now);
-        let spared = |marks: Marks| spare_recent && marks.has(Marks::RECENT);
+        let spared = |marks: StateFlags| spare_recent && marks.has(StateFlags::RECENT);
         let may_go =
-            |id| self.may_drop(&stripe, id) || self.capacity.evicts && stripe.may_evict(id);
+            |id| self.may_drop(&stripe, id) || self.capacity.can_evict && stripe.may_evict(id);
         let unspared = stripe
             .records
             .iter()
-            .filter(|record| !spared(record.state.marks));
+            .filter(|record| !spared(record.state.flags));
         let victims = unspared.map(|record| record.id).filter(|id| may_go(*id));
         let victims: Vec<StateId> = victims.take(most).collect();
         for victim in &victims {
@@ -291,7 +291,7 @@ impl Table {
         // Only so are the bytes of the records themselves given back.
         if let Some(first) = victims.first() {
             let before = Size::of(&stripe);
-            if self.bytes.load(Ordering::Relaxed) > most_of(self.capacity.bytes_max) {
+            if self.bytes.load(Ordering::Relaxed) > most_of(self.capacity.max_bytes) {
                 // Also where many stay: else nearly all that may go would be evicted, in all stripes, for few
                 // bytes.
                 stripe.records.shrink_to_fit();
@@ -301,7 +301,7 @@ impl Table {
             self.account(*first, &stripe, &before);
         }
         for record in stripe.records.iter_mut() {
-            record.state.marks.clear(Marks::RECENT);
+            record.state.flags.clear(StateFlags::RECENT);
         }
     }
 
@@ -316,7 +316,7 @@ impl Table {
     }
 
     /// Whether [`Table::evict_one`] would find one now.
-    pub(crate) fn has_victim(&self, id: StateId) -> bool {
+    pub(crate) fn can_evict_near(&self, id: StateId) -> bool {
         self.victim(&mut self.lock(id), id).is_some()
     }
 
@@ -325,13 +325,14 @@ impl Table {
             .records
             .near(id, EVICTION_LOOKS)
             .map(|record| {
-                let recent = record.state.marks.has(Marks::RECENT);
-                record.state.marks.clear(Marks::RECENT);
+                let recent = record.state.flags.has(StateFlags::RECENT);
+                record.state.flags.clear(StateFlags::RECENT);
                 (record.id, recent)
             })
             .collect();
         let expired = near.iter().find(|(id, _)| self.may_drop(stripe, *id));
-        let may_evict = |(id, _): &&(StateId, bool)| self.capacity.evicts && stripe.may_evict(*id);
+        let may_evict =
+            |(id, _): &&(StateId, bool)| self.capacity.can_evict && stripe.may_evict(*id);
         let unused = || near.iter().filter(|(_, recent)| !recent).find(may_evict);
         let victim = expired
             .or_else(unused)
@@ -341,7 +342,7 @@ impl Table {
 
     /// Removes a state that may go; if it still counts, notes that the store has it.
     fn evict(&self, stripe: &mut Stripe, victim: StateId) {
-        if let Some(expires_at) = stripe.expires_at(victim, &self.shapes)
+        if let Some(expires_at) = stripe.expires_at(victim, &self.layouts)
             && expires_at > stripe.time_of(victim)
         {
             self.note_evicted(victim.slot(), expires_at);

@@ -4,9 +4,9 @@ use foca::{Header, Member, Message};
 use proptest::prelude::*;
 
 use super::network::{Network, SECOND, identity};
-use crate::membership::identity::{Address, Identity};
+use crate::membership::identity::{Address, MemberId};
 use crate::membership::swim::{
-    Liveness, MEMBERS_MAX, Swim, SwimConfig, SwimEffect, SwimEvent, SwimRefusals,
+    DroppedPackets, Liveness, MAX_MEMBERS, Swim, SwimConfig, SwimEffect, SwimEvent,
 };
 use crate::types::{BootCounter, MonoTime, NodeId};
 
@@ -39,7 +39,7 @@ fn a_lost_connection_shortens_the_wait_and_accuses_nobody_wrongly() {
     let mut network = Network::new(3, 0, 5);
     assert!(network.run(15, Network::agrees));
     // The node lives: it hears of the suspicion, and says so.
-    network.step(NodeId(1), SwimEvent::Doubt { node: NodeId(3) });
+    network.step(NodeId(1), SwimEvent::Suspect { node: NodeId(3) });
     assert_eq!(network.node(1).liveness(NodeId(3)), Some(Liveness::Suspect));
     assert!(network.run(3, |it| {
         it.node(1).liveness(NodeId(3)) == Some(Liveness::Up)
@@ -48,7 +48,7 @@ fn a_lost_connection_shortens_the_wait_and_accuses_nobody_wrongly() {
     assert_eq!(network.downs, []);
     // It does not.
     network.kill(3);
-    network.step(NodeId(1), SwimEvent::Doubt { node: NodeId(3) });
+    network.step(NodeId(1), SwimEvent::Suspect { node: NodeId(3) });
     let told = |it: &Network| it.node(2).liveness(NodeId(3)) == Some(Liveness::Down);
     assert!(network.run(4, told));
 }
@@ -61,7 +61,7 @@ fn a_node_that_connects_again_in_time_is_not_declared_down() {
         assert!(network.run(15, Network::agrees));
         network.cut.extend(pairs);
         for (node, lost) in pairs {
-            network.step(node, SwimEvent::Doubt { node: lost });
+            network.step(node, SwimEvent::Suspect { node: lost });
         }
         // Longer than news are passed on, so that neither hears what the other thinks.
         assert!(!network.run(2, |it| !it.downs.is_empty()));
@@ -186,7 +186,7 @@ fn a_node_says_when_it_is_alone() {
         member: identity(2, 1)
     }));
     assert!(answer.contains(&SwimEffect::Joined));
-    let gone = one.step(now, SwimEvent::Doubt { node: from });
+    let gone = one.step(now, SwimEvent::Suspect { node: from });
     assert!(gone.contains(&SwimEffect::MemberSuspect {
         member: identity(2, 1)
     }));
@@ -214,7 +214,7 @@ fn acquainted() -> (Swim, Vec<u8>) {
     let bytes = sent(&feed);
     let from = NodeId(1);
     two.step(now, SwimEvent::Datagram { from, bytes });
-    let gossip = two.step(now, SwimEvent::Doubt { node: NodeId(1) });
+    let gossip = two.step(now, SwimEvent::Suspect { node: NodeId(1) });
     assert!(gossip.contains(&SwimEffect::MemberSuspect {
         member: identity(1, 1)
     }));
@@ -242,7 +242,7 @@ fn sent(effects: &[SwimEffect]) -> Vec<u8> {
     send.unwrap()
 }
 
-fn members(swim: &Swim) -> Vec<(Identity, Liveness)> {
+fn members(swim: &Swim) -> Vec<(MemberId, Liveness)> {
     swim.members().map(|(id, it)| (id.clone(), it)).collect()
 }
 
@@ -259,16 +259,16 @@ fn a_forged_sender_is_refused_and_counted() {
             .any(|it| matches!(it, SwimEffect::MemberUp { .. }))
     );
     assert_eq!(members(&swim), before);
-    let refused = SwimRefusals {
+    let refused = DroppedPackets {
         forged: 1,
-        ..SwimRefusals::default()
+        ..DroppedPackets::default()
     };
-    assert_eq!(swim.refusals(), refused);
+    assert_eq!(swim.dropped(), refused);
 }
 
-fn stranger(node: u128) -> Identity {
+fn stranger(node: u128) -> MemberId {
     let address = Address::new("10.0.0.9:1").unwrap();
-    Identity::new(NodeId(node), address, BootCounter(1))
+    MemberId::new(NodeId(node), address, BootCounter(1))
 }
 
 /// Has node 1 hear from node 2 that these are down.
@@ -316,14 +316,14 @@ fn a_new_node_is_heard_however_many_have_just_gone() {
 fn who_speaks_of_too_many_nodes_is_refused() {
     let (mut swim, _) = acquainted();
     // Node 2 is remembered too.
-    let gone: Vec<u128> = (1000..).take(MEMBERS_MAX - 1).collect();
+    let gone: Vec<u128> = (1000..).take(MAX_MEMBERS - 1).collect();
     hear_of_dead(&mut swim, &gone);
-    assert_eq!(swim.members().count(), MEMBERS_MAX);
-    assert_eq!(swim.refusals(), SwimRefusals::default());
+    assert_eq!(swim.members().count(), MAX_MEMBERS);
+    assert_eq!(swim.dropped(), DroppedPackets::default());
     hear_from_new(&mut swim, 3);
     hear_of_dead(&mut swim, &[4]);
-    assert_eq!(swim.members().count(), MEMBERS_MAX);
-    assert_eq!(swim.refusals().crowded, 2);
+    assert_eq!(swim.members().count(), MAX_MEMBERS);
+    assert_eq!(swim.dropped().over_capacity, 2);
 }
 
 #[test]
@@ -349,8 +349,8 @@ proptest! {
         let now = MonoTime::from_ns(2 * SECOND);
         swim.step(now, SwimEvent::Datagram { from: NodeId(2), bytes });
         prop_assert_eq!(members(&swim), before);
-        let refused = swim.refusals();
-        prop_assert_eq!(refused.unreadable + refused.forged + refused.senseless, 1);
+        let refused = swim.dropped();
+        prop_assert_eq!(refused.malformed + refused.forged + refused.invalid, 1);
     }
 
     #[test]
@@ -368,6 +368,6 @@ proptest! {
         for n in 0..100 {
             swim.step(now.plus(std::time::Duration::from_millis(n * 100)), SwimEvent::Tick);
         }
-        prop_assert!(swim.members().count() <= MEMBERS_MAX);
+        prop_assert!(swim.members().count() <= MAX_MEMBERS);
     }
 }

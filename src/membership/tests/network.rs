@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::membership::identity::{Address, Identity};
+use crate::membership::identity::{Address, MemberId};
 use crate::membership::swim::{Liveness, Swim, SwimConfig, SwimEffect, SwimEvent};
 use crate::types::{BootCounter, MonoTime, NodeId};
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 
-pub(super) fn identity(node: u128, boot: u64) -> Identity {
+pub(super) fn identity(node: u128, boot: u64) -> MemberId {
     let address = Address::new(&format!("10.0.0.{node}:7400")).unwrap();
-    Identity::new(NodeId(node), address, BootCounter(boot))
+    MemberId::new(NodeId(node), address, BootCounter(boot))
 }
 
 /// What the network carries, or a node's wish to be woken.
@@ -171,7 +171,7 @@ impl Network {
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, bytes: Vec<u8>) {
-        assert!(bytes.len() <= crate::membership::swim::PACKET_BYTES_MAX);
+        assert!(bytes.len() <= crate::membership::swim::MAX_PACKET_BYTES);
         let delay = SECOND / 1000 + self.random_below(SECOND / 50);
         if self.random_below(1000) >= self.loss {
             self.push(self.now_ns + delay, Coming::Datagram { from, to, bytes });

@@ -3,17 +3,19 @@
 use proptest::prelude::*;
 
 use crate::membership::identity::Address;
-use crate::membership::roster::{Claim, NODES_MAX, Roster, RosterEntry, RosterError, Standing};
-use crate::types::{BootCounter, NODES_REMEMBERED_MAX, NodeId, WEIGHT_MAX};
+use crate::membership::roster::{
+    IdentityClaim, MAX_NODES, MemberStatus, Roster, RosterEntry, RosterError,
+};
+use crate::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 
-fn entry(node: u128, boot: u64, revision: u64, standing: Standing) -> RosterEntry {
+fn entry(node: u128, boot: u64, revision: u64, standing: MemberStatus) -> RosterEntry {
     RosterEntry {
         node: NodeId(node),
         boot: BootCounter(boot),
         revision,
-        standing,
+        status: standing,
         weight: 1,
-        policies: 7,
+        policy_hash: 7,
         addresses: vec![Address::new("a.example:7400").unwrap()],
         certificate: "a".to_owned(),
         zone: String::new(),
@@ -30,7 +32,7 @@ fn of(entries: impl IntoIterator<Item = RosterEntry>) -> Roster {
 
 #[test]
 fn the_later_word_wins_and_tombstones_win_over_it() {
-    use Standing::{Active, Draining, Left, Removed};
+    use MemberStatus::{Active, Draining, Left, Removed};
     // Of each pair the second one wins.
     let cases = [
         ((1, 1, Active), (1, 2, Active)),
@@ -54,19 +56,19 @@ fn the_later_word_wins_and_tombstones_win_over_it() {
 
 fn any_entry() -> impl Strategy<Value = RosterEntry> {
     let standing = prop_oneof![
-        Just(Standing::Active),
-        Just(Standing::Draining),
-        Just(Standing::Left),
-        Just(Standing::Removed)
+        Just(MemberStatus::Active),
+        Just(MemberStatus::Draining),
+        Just(MemberStatus::Left),
+        Just(MemberStatus::Removed)
     ];
     let place = prop::collection::vec(0..3_u8, 1..4);
-    let numbers = (1..4_u128, 0..3_u64, 0..3_u64, 1..=WEIGHT_MAX, any::<u64>());
+    let numbers = (1..4_u128, 0..3_u64, 0..3_u64, 1..=MAX_WEIGHT, any::<u64>());
     (numbers, standing, place, "[a-c]{0,2}", "[a-c\u{e4}]{0,2}").prop_map(
         |((node, boot, revision, weight, policies), standing, place, certificate, zone)| {
             let address = |n| Address::new(&format!("h{n}:1")).unwrap();
             RosterEntry {
                 weight,
-                policies,
+                policy_hash: policies,
                 addresses: place.into_iter().map(address).collect(),
                 certificate,
                 zone,
@@ -112,7 +114,7 @@ proptest! {
 
 #[test]
 fn a_roster_keeps_its_bytes() {
-    let mut first = entry(1, 2, 3, Standing::Draining);
+    let mut first = entry(1, 2, 3, MemberStatus::Draining);
     first.weight = 4;
     first.zone = "z".to_owned();
     let bytes = of([first]).to_bytes();
@@ -129,7 +131,7 @@ fn a_roster_keeps_its_bytes() {
 
 #[test]
 fn the_ring_is_made_of_those_that_take_slots_or_will_be_back() {
-    use Standing::{Active, Draining, Left, Removed, Stopping};
+    use MemberStatus::{Active, Draining, Left, Removed, Stopping};
     let members = |roster: &Roster| -> Vec<(NodeId, u32)> {
         roster
             .ring_members()
@@ -146,60 +148,72 @@ fn the_ring_is_made_of_those_that_take_slots_or_will_be_back() {
         entry(4, 1, 1, Removed),
     ]);
     assert_eq!(members(&roster), [(NodeId(1), 3), (NodeId(5), 1)]);
-    assert!(roster.restate(NodeId(1), Draining));
-    assert!(!roster.restate(NodeId(1), Draining));
+    assert!(roster.set_status(NodeId(1), Draining));
+    assert!(!roster.set_status(NodeId(1), Draining));
     assert_eq!(members(&roster), [(NodeId(5), 1)]);
     assert!(roster.remove(NodeId(5)));
-    assert!(!roster.restate(NodeId(5), Active));
+    assert!(!roster.set_status(NodeId(5), Active));
     assert!(!roster.remove(NodeId(6)));
     assert_eq!(members(&roster), []);
 }
 
 #[test]
 fn what_a_node_publishes_goes_over_what_it_said_before() {
-    let mut roster = of([entry(1, 2, 4, Standing::Draining)]);
-    let own = entry(1, 2, 0, Standing::Draining);
+    let mut roster = of([entry(1, 2, 4, MemberStatus::Draining)]);
+    let own = entry(1, 2, 0, MemberStatus::Draining);
     assert_eq!(roster.publish(own.clone()), Ok(false));
     let mut heavier = own;
     heavier.weight = 2;
     assert_eq!(roster.publish(heavier), Ok(true));
     assert_eq!(roster.get(NodeId(1)).map(|it| it.revision), Some(5));
-    assert_eq!(roster.publish(entry(1, 3, 0, Standing::Active)), Ok(true));
-    assert_eq!(roster.publish(entry(1, 2, 0, Standing::Active)), Ok(false));
+    assert_eq!(
+        roster.publish(entry(1, 3, 0, MemberStatus::Active)),
+        Ok(true)
+    );
+    assert_eq!(
+        roster.publish(entry(1, 2, 0, MemberStatus::Active)),
+        Ok(false)
+    );
     assert!(roster.remove(NodeId(1)));
-    let again = roster.publish(entry(1, 9, 0, Standing::Active));
+    let again = roster.publish(entry(1, 9, 0, MemberStatus::Active));
     assert_eq!(again, Err(RosterError::Removed { node: NodeId(1) }));
 }
 
 #[test]
 fn bounds_are_kept() {
     let mut roster = Roster::default();
-    let most = u128::try_from(NODES_MAX).unwrap();
+    let most = u128::try_from(MAX_NODES).unwrap();
     // Those that have gone take no places.
     for node in 1000..=1000 + most {
-        let gone = entry(node, 1, 1, Standing::Removed);
+        let gone = entry(node, 1, 1, MemberStatus::Removed);
         assert_eq!(roster.merge(gone), Ok(true));
     }
     for node in 1..=most {
-        assert_eq!(roster.merge(entry(node, 1, 1, Standing::Active)), Ok(true));
+        assert_eq!(
+            roster.merge(entry(node, 1, 1, MemberStatus::Active)),
+            Ok(true)
+        );
     }
-    let one_more = entry(most + 1, 1, 1, Standing::Active);
+    let one_more = entry(most + 1, 1, 1, MemberStatus::Active);
     assert_eq!(roster.merge(one_more), Err(RosterError::Full));
-    assert_eq!(roster.merge(entry(1, 1, 1, Standing::Active)), Ok(false));
-    assert_eq!(roster.merge(entry(1, 1, 2, Standing::Active)), Ok(true));
+    assert_eq!(
+        roster.merge(entry(1, 1, 1, MemberStatus::Active)),
+        Ok(false)
+    );
+    assert_eq!(roster.merge(entry(1, 1, 2, MemberStatus::Active)), Ok(true));
     assert_eq!(Roster::from_bytes(&roster.to_bytes()), Some(roster));
 
-    let sound = entry(1, 1, 1, Standing::Active);
+    let sound = entry(1, 1, 1, MemberStatus::Active);
     let mut unsound = [(); 5].map(|()| sound.clone());
     unsound[0].addresses.clear();
     unsound[1].weight = 0;
-    unsound[2].weight = WEIGHT_MAX + 1;
+    unsound[2].weight = MAX_WEIGHT + 1;
     unsound[3].certificate = "c".repeat(65);
     unsound[4].zone = "a\nb".to_owned();
     for entry in unsound {
         let node = entry.node;
         let refused = Roster::default().merge(entry);
-        assert_eq!(refused, Err(RosterError::Unsound { node }));
+        assert_eq!(refused, Err(RosterError::InvalidEntry { node }));
     }
 }
 
@@ -207,14 +221,18 @@ fn bounds_are_kept() {
 fn it_is_said_early_and_not_at_every_node_that_no_new_ones_can_join_one_day() {
     let mut roster = Roster::default();
     let mut told = Vec::new();
-    for known in 0..NODES_REMEMBERED_MAX {
-        let gone = entry(known as u128, 1, 1, Standing::Removed);
+    for known in 0..MAX_KNOWN_NODES {
+        let gone = entry(known as u128, 1, 1, MemberStatus::Removed);
         assert_eq!(roster.merge(gone), Ok(true));
-        told.extend(roster.room_to_tell(known));
-        assert_eq!(roster.room_to_tell(known + 1), None, "nobody has joined");
+        told.extend(roster.capacity_warning(known));
+        assert_eq!(
+            roster.capacity_warning(known + 1),
+            None,
+            "nobody has joined"
+        );
     }
     assert_eq!(told, [1023, 895, 767, 639, 511, 383, 255, 127]);
-    let one_more = entry(u128::MAX, 1, 1, Standing::Active);
+    let one_more = entry(u128::MAX, 1, 1, MemberStatus::Active);
     assert_eq!(roster.merge(one_more), Err(RosterError::Full));
 }
 
@@ -222,9 +240,9 @@ fn it_is_said_early_and_not_at_every_node_that_no_new_ones_can_join_one_day() {
 fn a_node_that_is_not_what_it_claims_is_told_why() {
     const COPIED: &str = "was started at a.example:7400 already, on a copy of the same data directory: go on \
                           with that one; stop the one at b.example:7400";
-    let mut gone = entry(2, 1, 1, Standing::Removed);
+    let mut gone = entry(2, 1, 1, MemberStatus::Removed);
     gone.certificate = String::new();
-    let roster = of([entry(1, 5, 1, Standing::Active), gone]);
+    let roster = of([entry(1, 5, 1, MemberStatus::Active), gone]);
     let known = Address::new("a.example:7400").unwrap();
     let other = Address::new("b.example:7400").unwrap();
     let cases = [
@@ -238,7 +256,7 @@ fn a_node_that_is_not_what_it_claims_is_told_why() {
         (2, 9, &known, "a", Some("that is empty but for `certs`")),
     ];
     for (node, boot, address, certificate, told) in cases {
-        let claim = Claim {
+        let claim = IdentityClaim {
             node: NodeId(node),
             boot: BootCounter(boot),
             address,

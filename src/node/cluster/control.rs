@@ -15,8 +15,8 @@ use crossbeam::channel::Sender;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::handle::{Cluster, Command};
-use super::pull::{CaughtUp, PullError, Rest, Staged, Whole};
+use super::handle::{ClusterHandle, ControllerCommand};
+use super::pull::{CatchUpSnapshot, FinalDelta, Snapshots, StagedSlots, TransferError};
 use super::replicas::Becoming;
 use super::seals::Seals;
 use super::talk::end_abandoned;
@@ -26,16 +26,16 @@ use crate::config::ClusterConfig;
 use crate::limiter::table::SlotExport;
 use crate::membership::cluster_settings::ClusterSettings;
 use crate::membership::identity::Address;
-use crate::membership::roster::{Roster, Standing};
+use crate::membership::roster::{MemberStatus, Roster};
 use crate::membership::swim::{Swim, SwimEvent};
 use crate::node::clock;
 use crate::node::engine::Engine;
-use crate::node::links::Links;
-use crate::node::peers::{BulkLine, PeerEvent, PeerNet};
-use crate::node::policy_sets::sought::Sought;
-use crate::ownership::Ownership;
-use crate::ownership::event::{Event, TaskId};
-use crate::telemetry::LogPaces;
+use crate::node::links::ReplicationStreams;
+use crate::node::peers::{PeerEvent, PeerNetwork, SnapshotConnection};
+use crate::node::policy_sets::sought::FetchBackoff;
+use crate::ownership::Consensus;
+use crate::ownership::event::{ConsensusEvent, TaskId};
+use crate::telemetry::NodeLogThrottle;
 use crate::types::{Epoch, MonoTime, NodeId, Replicas, Slot, SlotSet};
 
 /// How often time is told to the rooms although nothing happened.
@@ -50,23 +50,23 @@ pub(super) const DONE_MAX: usize = 64;
 /// A transfer that has ended.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "few, each moved once")]
-pub(super) enum Done {
+pub(super) enum TransferOutcome {
     /// A pre-copy to this node.
     Copied {
         task: TaskId,
-        staged: Result<(Staged, BulkLine), PullError>,
+        staged: Result<(StagedSlots, SnapshotConnection), TransferError>,
     },
     /// The rest of sealed slots came to this node; those that are whole.
     Fetched {
         task: TaskId,
         from: NodeId,
-        whole: Result<(Rest, BulkLine), PullError>,
+        whole: Result<(FinalDelta, SnapshotConnection), TransferError>,
     },
     /// Slots that go on being served elsewhere came to this node; perhaps not all, and why.
     CaughtUp {
         task: TaskId,
-        slots: Vec<CaughtUp>,
-        failed: Option<(NodeId, PullError)>,
+        slots: Vec<CatchUpSnapshot>,
+        failed: Option<(NodeId, TransferError)>,
     },
     /// This node told a peer a copy, and can tell it the rest.
     Told {
@@ -76,22 +76,22 @@ pub(super) enum Done {
 }
 
 /// See the module.
-pub(super) struct Control {
+pub(super) struct Controller {
     pub(super) engine: Arc<Engine>,
-    pub(super) cluster: Arc<Cluster>,
-    pub(super) settings: Settings,
-    pub(super) ownership: Ownership,
+    pub(super) cluster: Arc<ClusterHandle>,
+    pub(super) settings: LocalSettings,
+    pub(super) ownership: Consensus,
     pub(super) swim: Swim,
     pub(super) roster: Roster,
     /// What the operator wants of the whole cluster.
     pub(super) wanted: ClusterSettings,
-    pub(super) net: PeerNet,
-    pub(super) links: Arc<Links>,
-    pub(super) commands: mpsc::Receiver<Command>,
+    pub(super) net: PeerNetwork,
+    pub(super) links: Arc<ReplicationStreams>,
+    pub(super) commands: mpsc::Receiver<ControllerCommand>,
     /// Resolves when the node stops. Not a command, since the queue of those may be full.
     pub(super) stop: oneshot::Receiver<Infallible>,
-    pub(super) done: mpsc::Sender<Done>,
-    pub(super) ended: mpsc::Receiver<Done>,
+    pub(super) done: mpsc::Sender<TransferOutcome>,
+    pub(super) ended: mpsc::Receiver<TransferOutcome>,
     /// Registers that are written, and not synced yet.
     pub(super) unsynced: Unsynced,
     /// Transfers under way.
@@ -103,17 +103,17 @@ pub(super) struct Control {
     /// When peers are told digests of what all should know.
     pub(super) tell_at: MonoTime,
     /// Slots that are coming to this node, as far as they were copied.
-    pub(super) staged: Staged,
+    pub(super) staged: StagedSlots,
     /// Slots whose copies are in the store, where they count for nothing yet.
     pub(super) stored: SlotSet,
     /// Slots that are here whole and not yet installed.
-    pub(super) whole: Whole,
+    pub(super) whole: Snapshots,
     /// Copies under way.
     pub(super) copying: BTreeMap<TaskId, (NodeId, SlotSet)>,
     /// Slots whose copies are here, by their holder.
     pub(super) copied_from: BTreeMap<NodeId, SlotSet>,
     /// Connections on which slots came, for the next ones; only while slots move.
-    pub(super) lines: BTreeMap<NodeId, BulkLine>,
+    pub(super) lines: BTreeMap<NodeId, SnapshotConnection>,
     /// How long slots that leave this node are sealed.
     pub(super) seals: Seals,
     /// Bytes of transfers to this node.
@@ -123,7 +123,7 @@ pub(super) struct Control {
     /// Copies of served slots that may be told to replicas at once.
     pub(super) copies: Arc<Semaphore>,
     /// How often it is told that slots were not caught up with.
-    pub(super) not_caught_up: LogPaces,
+    pub(super) not_caught_up: NodeLogThrottle,
     /// States that wait for commits to be those of another epoch.
     pub(super) becoming: Vec<Becoming>,
     /// Whose states became a reign of this node that is not chosen yet.
@@ -141,11 +141,11 @@ pub(super) struct Control {
     /// Of each slot, who should hold it.
     pub(super) targets: Arc<Vec<Replicas>>,
     /// What this node wants to be to the cluster.
-    pub(super) standing: Standing,
+    pub(super) standing: MemberStatus,
     /// Whether it leaves once it owns nothing.
     pub(super) leaving: bool,
     /// The policies that were asked for last.
-    pub(super) sought: Sought,
+    pub(super) sought: FetchBackoff,
     /// Who waits until this node owns nothing.
     pub(super) waits_drained: Vec<Sender<bool>>,
     /// Why the cluster has shut this node out, if it has: it serves nothing any more.
@@ -156,7 +156,7 @@ pub(super) struct Control {
 
 /// What the operator has said of the node's part in the cluster.
 #[derive(Debug, Clone)]
-pub(super) struct Settings {
+pub(super) struct LocalSettings {
     /// Its address, as others reach it.
     pub(super) advertise: Address,
     /// Name in its certificate.
@@ -167,11 +167,11 @@ pub(super) struct Settings {
 
 /// What the loop waits for.
 #[expect(clippy::large_enum_variant, reason = "one at a time, moved once")]
-enum Happened {
+enum Input {
     Peer(PeerEvent),
-    Command(Command),
-    Ended(Done),
-    Link(Event),
+    Command(ControllerCommand),
+    Ended(TransferOutcome),
+    Link(ConsensusEvent),
     Time,
     /// Registers are to be synced.
     Written,
@@ -180,11 +180,11 @@ enum Happened {
     Stop,
 }
 
-impl Control {
+impl Controller {
     /// Runs until the node stops; the others are then told that it goes.
     pub(super) async fn run(mut self, started: Sender<()>) {
         self.publish_self().await;
-        self.ownership(Event::Start).await;
+        self.ownership(ConsensusEvent::Start).await;
         self.show();
         // Nobody waits any more if the start was given up.
         started.send(()).ok();
@@ -192,19 +192,19 @@ impl Control {
         self.met_at = clock::mono_now();
         loop {
             match self.wait().await {
-                Happened::Peer(event) => self.peer(event).await,
-                Happened::Command(command) => self.command(command).await,
-                Happened::Ended(done) => self.transferred(done).await,
-                Happened::Link(event) => self.ownership(event).await,
-                Happened::Time => {
+                Input::Peer(event) => self.peer(event).await,
+                Input::Command(command) => self.command(command).await,
+                Input::Ended(done) => self.transferred(done).await,
+                Input::Link(event) => self.ownership(event).await,
+                Input::Time => {
                     self.time().await;
                     if self.stands_down() {
                         return;
                     }
                 }
-                Happened::Written => self.sync_registers().await,
-                Happened::Hang => self.falls_silent(),
-                Happened::Stop => {
+                Input::Written => self.sync_registers().await,
+                Input::Hang => self.falls_silent(),
+                Input::Stop => {
                     self.swim(SwimEvent::Leave);
                     self.net.shut_down();
                     return;
@@ -217,7 +217,7 @@ impl Control {
         }
     }
 
-    async fn wait(&mut self) -> Happened {
+    async fn wait(&mut self) -> Input {
         let now = clock::mono_now();
         let wake_in = self.wake_at.min(self.tick_at).since(now);
         let speaks = !self.is_to_be_silent();
@@ -226,15 +226,15 @@ impl Control {
         // All arms are cancel safe.
         tokio::select! {
             biased;
-            _dropped = &mut self.stop => Happened::Stop,
-            () = tokio::time::sleep(TICK), if !speaks => Happened::Hang,
-            () = std::future::ready(()), if speaks && is_overdue => Happened::Written,
-            Some(command) = self.commands.recv(), if speaks => Happened::Command(command),
-            Some(done) = self.ended.recv(), if speaks => Happened::Ended(done),
-            () = tokio::time::sleep(wake_in), if speaks => Happened::Time,
-            event = self.links.next_event(), if speaks => Happened::Link(event),
-            event = self.net.next(), if speaks => Happened::Peer(event),
-            () = let_others_speak(), if speaks && is_written => Happened::Written,
+            _dropped = &mut self.stop => Input::Stop,
+            () = tokio::time::sleep(TICK), if !speaks => Input::Hang,
+            () = std::future::ready(()), if speaks && is_overdue => Input::Written,
+            Some(command) = self.commands.recv(), if speaks => Input::Command(command),
+            Some(done) = self.ended.recv(), if speaks => Input::Ended(done),
+            () = tokio::time::sleep(wake_in), if speaks => Input::Time,
+            event = self.links.next_event(), if speaks => Input::Link(event),
+            event = self.net.next(), if speaks => Input::Peer(event),
+            () = let_others_speak(), if speaks && is_written => Input::Written,
         }
     }
 
@@ -243,15 +243,15 @@ impl Control {
         self.wake_at = now.plus(TICK);
         self.swim(SwimEvent::Tick);
         self.tell_heard().await;
-        self.ownership(Event::Tick).await;
+        self.ownership(ConsensusEvent::Tick).await;
         self.go_on_becoming().await;
         if now >= self.tick_at {
             self.tick_at = now.plus(TICK);
             self.changed = true;
             // One that has just started alone serves nothing, and may name itself for what others took over.
             let alone = self.note_ownerless(now) && self.connected.is_empty();
-            let cut_off = self.engine.replication.is_cut_off() || alone;
-            self.cluster.forwarder.set_cut_off(cut_off);
+            let cut_off = self.engine.replication.is_partitioned() || alone;
+            self.cluster.forwarder.set_partitioned(cut_off);
             if self.ownership.progress().is_empty() {
                 self.lines.clear();
             }

@@ -11,34 +11,36 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::{JoinSet, LocalSet};
 
-use super::birth::Part;
-use super::control::{COPIES_MAX, Control, DONE_MAX, Settings};
-use super::handle::{COMMANDS_MAX, Cluster, Command};
+use super::birth::ClusterOptions;
+use super::control::{COPIES_MAX, Controller, DONE_MAX, LocalSettings};
+use super::handle::{ClusterHandle, ControllerCommand, MAX_QUEUED_COMMANDS};
 use super::seals::Seals;
-use super::stored::{PolicyText, cluster_settings, may_take_part, policies, registers, roster};
+use super::stored::{
+    LoadedPolicyFile, cluster_settings, may_take_part, policies, registers, roster,
+};
 use super::targets::Targeted;
 use super::unsynced::Unsynced;
-use super::view::View;
+use super::view::ClusterView;
 use crate::membership::cluster_settings::ClusterSettings;
-use crate::membership::identity::{Address, Identity};
-use crate::membership::roster::{Roster, Standing};
+use crate::membership::identity::{Address, MemberId};
+use crate::membership::roster::{MemberStatus, Roster};
 use crate::membership::swim::{Swim, SwimConfig};
 use crate::node::clock;
-use crate::node::engine::{About, Engine};
+use crate::node::engine::{Engine, NodeInfo};
 use crate::node::error::StartError;
 use crate::node::forward::{Forwarder, peer_setup, relay_setup};
-use crate::node::links::{LinkRuntime, Links};
-use crate::node::peers::{ClusterIdentity, Door, Own, PeerNet};
-use crate::node::policy_sets::sought::Sought;
+use crate::node::links::{ReplicationStreams, StreamRuntime};
+use crate::node::peers::{ClusterIdentity, LocalPeer, PeerListener, PeerNetwork};
+use crate::node::policy_sets::sought::FetchBackoff;
 use crate::node::workers::runtime;
-use crate::ownership::{Ownership, Settings as OwnershipSettings};
-use crate::telemetry::{LogPaces, join_threads};
+use crate::ownership::{Consensus, ConsensusConfig as OwnershipSettings};
+use crate::telemetry::{NodeLogThrottle, join_threads};
 use crate::transport::CertError;
 use crate::transport::tls::Credentials;
 use crate::types::{BootCounter, NodeId, Replicas, SLOT_COUNT, Slot, SlotRecord, SlotSet};
 
 /// How long a node may take until it serves what it owns: some synced writes of a slow disk.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Turns that tasks get to end in: a connection needs two or three.
 const GOODBYE_TURNS: usize = 16;
@@ -46,15 +48,15 @@ const GOODBYE_TURNS: usize = 16;
 /// The running thread, and the node's part in its cluster with it; it ends when this is dropped or
 /// stopped.
 #[derive(Debug)]
-pub(crate) struct ControlThread {
-    pub(crate) cluster: Arc<Cluster>,
-    pub(crate) door: Arc<Door>,
+pub(crate) struct ControllerThread {
+    pub(crate) cluster: Arc<ClusterHandle>,
+    pub(crate) listener: Arc<PeerListener>,
     /// Dropped, it ends the control loop.
     stop: Option<oneshot::Sender<Infallible>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl ControlThread {
+impl ControllerThread {
     /// Starts the node's part in its cluster; it serves the slots that it owns when this returns. The
     /// links to other nodes are driven by `workers`.
     ///
@@ -62,17 +64,17 @@ impl ControlThread {
     /// [`StartError`]; nothing serves then.
     pub(crate) fn start(
         engine: &Arc<Engine>,
-        part: &Part<'_>,
-        file: PolicyText<'_>,
+        part: &ClusterOptions<'_>,
+        file: LoadedPolicyFile<'_>,
         workers: Vec<Handle>,
     ) -> Result<Self, StartError> {
         let seeds = part.seeds()?;
         let (stop, stopped) = oneshot::channel();
         let mut control = control(engine, part, (file, workers), stopped)?;
-        let alone = held_alone(&control.ownership, engine.about.node);
+        let alone = held_alone(&control.ownership, engine.info.node);
         let cluster = Arc::clone(&control.cluster);
-        let door = control.net.door();
-        door.open_to_links(control.links.door());
+        let door = control.net.listener();
+        door.set_replication_handler(control.links.acceptor());
         let (started, starting) = bounded(1);
         let runtime = runtime().map_err(StartError::Thread)?;
         let run = move || {
@@ -86,7 +88,7 @@ impl ControlThread {
         let thread = thread.spawn(run).map_err(StartError::Thread)?;
         let control = Self {
             cluster,
-            door,
+            listener: door,
             stop: Some(stop),
             thread: Some(thread),
         };
@@ -104,12 +106,12 @@ impl ControlThread {
         starting.recv().map_err(|_ended| StartError::NotReady)?;
         let map = self.cluster.forwarder.map();
         let since = clock::mono_now();
-        let mine = || alone.iter().filter(|slot| map.is_mine(*slot));
+        let mine = || alone.iter().filter(|slot| map.is_local(*slot));
         while !mine().all(|slot| engine.table.is_served(slot)) {
-            if let Some(reason) = self.cluster.view().shut_out.clone() {
-                return Err(StartError::ShutOut { reason });
+            if let Some(reason) = self.cluster.view().eviction_reason.clone() {
+                return Err(StartError::Evicted { reason });
             }
-            if clock::mono_now().since(since) > START_PATIENCE || engine.fence.is_closed() {
+            if clock::mono_now().since(since) > START_TIMEOUT || engine.fail_stop.is_tripped() {
                 return Err(StartError::NotReady);
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -121,7 +123,11 @@ impl ControlThread {
     /// nothing is.
     pub(crate) fn drain(&self, patience: Duration) -> bool {
         let (drained, waits) = bounded(1);
-        if self.cluster.command(Command::Drain(drained)).is_err() {
+        if self
+            .cluster
+            .send_command(ControllerCommand::Drain(drained))
+            .is_err()
+        {
             return false;
         }
         let owns_none = waits.recv_timeout(patience);
@@ -135,9 +141,11 @@ impl ControlThread {
 
     /// Tells the others that this node goes, to be called before its connections end: else they and it would
     /// take each other for dead.
-    pub(crate) fn say_goodbye(&self) {
+    pub(crate) fn announce_leave(&self) {
         // A loop that has no time for it says so when it ends.
-        self.cluster.command(Command::Goodbye).ok();
+        self.cluster
+            .send_command(ControllerCommand::AnnounceLeave)
+            .ok();
     }
 
     /// Ends the control loop, and the connections to other nodes with it. Blocks until it has ended.
@@ -147,31 +155,31 @@ impl ControlThread {
     }
 }
 
-impl Drop for ControlThread {
+impl Drop for ControllerThread {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
 /// This node in this life, as the others are told of it.
-fn own(about: &About, part: &Part<'_>, address: Address) -> Own {
-    Own {
+fn own(about: &NodeInfo, part: &ClusterOptions<'_>, address: Address) -> LocalPeer {
+    LocalPeer {
         cluster: ClusterIdentity {
             cluster: about.cluster,
             slot_count: SLOT_COUNT,
             key_secret: about.key_secret,
         },
-        identity: Identity::new(about.node, address, BootCounter(about.boots)),
-        from: part.from,
-        in_flight_max: about.in_flight_max,
+        identity: MemberId::new(about.node, address, BootCounter(about.boot_counter)),
+        source_ip: part.source_ip,
+        max_in_flight: about.max_in_flight,
     }
 }
 
 /// The slots that are on this node and on no other.
-fn held_alone(ownership: &Ownership, node: NodeId) -> SlotSet {
+fn held_alone(ownership: &Consensus, node: NodeId) -> SlotSet {
     let is_alone = |slot: &Slot| {
-        let chosen = ownership.record(*slot);
-        chosen.is_some_and(|it| it.replicas == Replicas::one(node))
+        let chosen = ownership.chosen(*slot);
+        chosen.is_some_and(|it| it.replicas == Replicas::single(node))
     };
     Slot::all().filter(is_alone).collect()
 }
@@ -179,31 +187,36 @@ fn held_alone(ownership: &Ownership, node: NodeId) -> SlotSet {
 /// A control loop about to run, until `stop` resolves.
 pub(super) fn control(
     engine: &Arc<Engine>,
-    part: &Part<'_>,
-    (file, workers): (PolicyText<'_>, Vec<Handle>),
+    part: &ClusterOptions<'_>,
+    (file, workers): (LoadedPolicyFile<'_>, Vec<Handle>),
     stop: oneshot::Receiver<Infallible>,
-) -> Result<Control, StartError> {
+) -> Result<Controller, StartError> {
     let address = part.address()?;
-    let about = &engine.about;
+    let about = &engine.info;
     let own = own(about, part, address.clone());
     let registers = registers(engine)?;
     let roster = roster(engine)?;
     may_take_part(engine, &roster)?;
-    let wanted = cluster_settings(engine, part.cluster.replicas)?;
+    let wanted = cluster_settings(engine, part.config.replicas)?;
     let peer = peer_setup(part.credentials, &own).map_err(StartError::Credentials)?;
     let relay = relay_setup(part.credentials, &own).map_err(StartError::Credentials)?;
     let forwarder = Forwarder::new(about.node, (peer, relay), part.waits());
     let forwarder = Arc::new(forwarder);
     let (policies, effects) = policies(engine, &roster, file)?;
-    let (command, commands) = mpsc::channel(COMMANDS_MAX);
-    let cluster = Arc::new(Cluster::new(forwarder, policies, View::default(), command));
+    let (command, commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
+    let cluster = Arc::new(ClusterHandle::new(
+        forwarder,
+        policies,
+        ClusterView::default(),
+        command,
+    ));
     cluster.begin_policies(engine, effects);
-    let net = PeerNet::new(own.clone(), roster.clone(), part.credentials)
+    let net = PeerNetwork::new(own.clone(), roster.clone(), part.credentials)
         .map_err(StartError::Credentials)?;
     let runtimes = link_runtimes(&net, part.credentials, workers);
     let runtimes = runtimes.map_err(StartError::Credentials)?;
-    let links = Links::start(engine, runtimes).map_err(StartError::Thread)?;
-    let ownership = Ownership::new(
+    let links = ReplicationStreams::start(engine, runtimes).map_err(StartError::Thread)?;
+    let ownership = Consensus::new(
         about.node,
         registers,
         OwnershipSettings::default(),
@@ -211,7 +224,7 @@ pub(super) fn control(
     );
     let swim = Swim::new(own.identity, SwimConfig::default(), rand::random());
     let known = Slot::all().filter_map(|slot| {
-        let chosen = ownership.record(slot)?;
+        let chosen = ownership.chosen(slot)?;
         Some(SlotRecord { slot, chosen })
     });
     cluster.forwarder.apply(&known.collect::<Vec<_>>());
@@ -220,18 +233,21 @@ pub(super) fn control(
     Ok(put_together(parts, rooms, (net, links), (commands, stop)))
 }
 
-type Parts = (Arc<Engine>, Arc<Cluster>, Settings);
-type Rooms = (Ownership, Swim, (Roster, ClusterSettings));
+type Parts = (Arc<Engine>, Arc<ClusterHandle>, LocalSettings);
+type Rooms = (Consensus, Swim, (Roster, ClusterSettings));
 
 fn put_together(
     (engine, cluster, settings): Parts,
     (ownership, swim, (roster, wanted)): Rooms,
-    (net, links): (PeerNet, Arc<Links>),
-    (commands, stop): (mpsc::Receiver<Command>, oneshot::Receiver<Infallible>),
-) -> Control {
+    (net, links): (PeerNetwork, Arc<ReplicationStreams>),
+    (commands, stop): (
+        mpsc::Receiver<ControllerCommand>,
+        oneshot::Receiver<Infallible>,
+    ),
+) -> Controller {
     let (done, ended) = mpsc::channel(DONE_MAX);
     let now = clock::mono_now();
-    Control {
+    Controller {
         engine,
         cluster,
         settings,
@@ -260,7 +276,7 @@ fn put_together(
         bytes: BTreeMap::new(),
         exports: BTreeMap::new(),
         copies: Arc::new(Semaphore::new(COPIES_MAX)),
-        not_caught_up: LogPaces::default(),
+        not_caught_up: NodeLogThrottle::default(),
         becoming: Vec::new(),
         became: BTreeMap::new(),
         connected: BTreeSet::new(),
@@ -269,9 +285,9 @@ fn put_together(
         targeted: Targeted::default(),
         down_since: BTreeMap::new(),
         targets: Arc::default(),
-        standing: Standing::Active,
+        standing: MemberStatus::Active,
         leaving: false,
-        sought: Sought::default(),
+        sought: FetchBackoff::default(),
         waits_drained: Vec::new(),
         shut_out: None,
         changed: true,
@@ -280,19 +296,19 @@ fn put_together(
 
 /// Where the links are driven: on the workers.
 fn link_runtimes(
-    net: &PeerNet,
+    net: &PeerNetwork,
     credentials: &Credentials,
     workers: Vec<Handle>,
-) -> Result<Vec<LinkRuntime>, CertError> {
+) -> Result<Vec<StreamRuntime>, CertError> {
     let runtimes = workers.into_iter().map(|handle| {
         let dialer = net.link_dialer(credentials)?;
-        Ok(LinkRuntime { handle, dialer })
+        Ok(StreamRuntime { handle, dialer })
     });
     runtimes.collect()
 }
 
 /// Runs a control loop to its end.
-fn run_on(runtime: Runtime, control: Control, started: Sender<()>) {
+fn run_on(runtime: Runtime, control: Controller, started: Sender<()>) {
     let tasks = LocalSet::new();
     tasks.block_on(&runtime, control.run(started));
     // The connections' own tasks tell the other nodes.

@@ -8,28 +8,28 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use super::control::{Control, Done};
-use super::pull::Pull;
+use super::control::{Controller, TransferOutcome};
+use super::pull::SnapshotReceiver;
 use crate::node::clock;
-use crate::node::peer_wire::ownership_frames;
-use crate::node::slots::{Installation, NewState};
-use crate::ownership::event::{Effect, Event, Installed, Origin, TaskId};
-use crate::ownership::message::Message;
-use crate::ownership::register::Register;
-use crate::protocol::bulk::BulkRequest;
-use crate::transport::with_causes;
+use crate::node::peer_wire::consensus_frames;
+use crate::node::slots::{Installation, SlotSource};
+use crate::ownership::event::{ConsensusEffect, ConsensusEvent, DataSource, SlotInstall, TaskId};
+use crate::ownership::message::ConsensusMessage;
+use crate::ownership::register::AcceptorState;
+use crate::protocol::bulk::SnapshotRequest;
+use crate::transport::error_chain;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
 
-impl Control {
+impl Controller {
     /// Lets the ownership take notice of an event, and does what it wants done, until it wants
     /// nothing more.
-    pub(super) async fn ownership(&mut self, event: Event) {
+    pub(super) async fn ownership(&mut self, event: ConsensusEvent) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
             let effects = self.ownership.step(clock::mono_now(), event);
             for effect in effects {
                 let done = self.carry_out(effect).await;
-                if let Some(Event::Installed { .. }) = done {
+                if let Some(ConsensusEvent::Installed { .. }) = done {
                     // That has synced all that was written before.
                     events.extend(self.unsynced.take());
                 }
@@ -39,96 +39,108 @@ impl Control {
     }
 
     /// Does one thing; what has happened by it, if that is known at once.
-    async fn carry_out(&mut self, effect: Effect) -> Option<Event> {
+    async fn carry_out(&mut self, effect: ConsensusEffect) -> Option<ConsensusEvent> {
         match effect {
-            Effect::Persist { task, registers } => self.persist(task, &registers),
-            Effect::Freeze { task, slots } => return self.freeze(task, slots).await,
-            Effect::Install { task, epoch, slots } => return self.install(task, epoch, slots),
-            Effect::Become { task, epoch, slots } => return self.begin_become(task, epoch, slots),
-            Effect::Send { to, message } => self.send_message(to, &message),
-            Effect::PreCopy { task, from, slots } => self.pre_copy(task, from, &slots),
-            Effect::Fetch {
+            ConsensusEffect::Persist {
+                task,
+                states: registers,
+            } => self.persist(task, &registers),
+            ConsensusEffect::Freeze { task, slots } => return self.freeze(task, slots).await,
+            ConsensusEffect::Install { task, epoch, slots } => {
+                return self.install(task, epoch, slots);
+            }
+            ConsensusEffect::AdoptEpoch { task, epoch, slots } => {
+                return self.begin_become(task, epoch, slots);
+            }
+            ConsensusEffect::Send { to, message } => self.send_message(to, &message),
+            ConsensusEffect::PreCopy { task, from, slots } => self.pre_copy(task, from, &slots),
+            ConsensusEffect::Fetch {
                 task,
                 from,
                 ballot,
                 slots,
             } => self.fetch(task, from, ballot, &slots),
-            Effect::Serve { slots } => self.serve(&slots),
-            Effect::CatchUp { task, from, slots } => self.catch_up(task, from, &slots),
-            Effect::Follow { slots } => self.links.follow(&slots),
-            Effect::Drop { slots } => {
+            ConsensusEffect::Serve { slots } => self.serve(&slots),
+            ConsensusEffect::CatchUp { task, from, slots } => self.catch_up(task, from, &slots),
+            ConsensusEffect::Follow { slots } => self.links.follow(&slots),
+            ConsensusEffect::Drop { slots } => {
                 self.staged.retain(|slot, _| !slots.contains(*slot));
                 self.links.close(&slots);
                 self.stored.remove_all(&slots);
                 // A failure has closed the fence and was logged there.
                 self.engine.drop_slots(&slots).ok();
             }
-            Effect::Announce { records } => {
+            ConsensusEffect::Announce { records } => {
                 let moved = records.iter().map(|record| record.slot);
                 self.seals.end(moved, clock::mono_now());
                 self.cluster.forwarder.apply(&records);
                 self.changed = true;
             }
-            Effect::WakeAt(at) => self.wake_at = self.wake_at.min(at),
+            ConsensusEffect::WakeAt(at) => self.wake_at = self.wake_at.min(at),
         }
         None
     }
 
-    fn persist(&mut self, task: TaskId, registers: &[(Slot, Register)]) {
+    fn persist(&mut self, task: TaskId, registers: &[(Slot, AcceptorState)]) {
         let encoded: Vec<_> = registers
             .iter()
             .map(|(slot, register)| (*slot, register.encode()))
             .collect();
-        let put = self.engine.fence.check().and_then(|()| {
-            let put = self.engine.store.write_registers(&encoded);
-            put.map_err(|error| self.engine.fence.close(error))
+        let put = self.engine.fail_stop.check().and_then(|()| {
+            let put = self.engine.store.put_acceptor_states_unsynced(&encoded);
+            put.map_err(|error| self.engine.fail_stop.trip(error))
         });
         if put.is_ok() {
             self.unsynced.add(task, clock::mono_now());
         }
     }
 
-    fn install(&mut self, task: TaskId, epoch: Epoch, slots: Vec<Installed>) -> Option<Event> {
+    fn install(
+        &mut self,
+        task: TaskId,
+        epoch: Epoch,
+        slots: Vec<SlotInstall>,
+    ) -> Option<ConsensusEvent> {
         let mut installations = Vec::with_capacity(slots.len());
         for it in slots {
             let is_stored = self.stored.contains(it.slot);
             self.stored.remove(it.slot);
-            let state = match it.origin {
-                Origin::Own => NewState::Own,
-                Origin::Lost => NewState::Lost,
-                Origin::Fetched => {
+            let state = match it.source {
+                DataSource::Local => SlotSource::Local,
+                DataSource::Lost => SlotSource::Lost,
+                DataSource::Fetched => {
                     let Some(whole) = self.whole.remove(&it.slot) else {
                         self.engine.cannot_install(it.slot, &"it is not here");
                         return None;
                     };
                     match whole.since_stored.filter(|_| is_stored) {
-                        Some(since) => NewState::Stored(whole.rows, since),
-                        None => NewState::Rows(whole.rows),
+                        Some(since) => SlotSource::Prestored(whole.rows, since),
+                        None => SlotSource::Rows(whole.rows),
                     }
                 }
             };
             installations.push(Installation {
                 slot: it.slot,
                 n: it.n,
-                register: it.register.encode(),
+                acceptor_state: it.acceptor_state.encode(),
                 clock: it.clock,
                 state,
             });
         }
         // A failure has closed the fence and was logged there.
         let installed = self.engine.install(epoch, installations);
-        installed.ok().map(|()| Event::Installed { task })
+        installed.ok().map(|()| ConsensusEvent::Installed { task })
     }
 
     /// Stores what was copied of slots before they are sealed, so that little is left to be written then.
     /// Only of slots of which nothing is here.
     fn store_copied(&mut self, copied: &SlotSet) {
-        if !self.engine.about.keeps {
+        if !self.engine.info.persistent {
             return;
         }
         let is_free = |slot: &Slot| {
             let is_nothing = self.engine.table.position(*slot) == Position::default();
-            is_nothing && !self.ownership.register(*slot).is_complete()
+            is_nothing && !self.ownership.acceptor_state(*slot).is_complete()
         };
         let free: SlotSet = copied.iter().filter(is_free).collect();
         let staged = self.staged.iter_mut();
@@ -146,21 +158,31 @@ impl Control {
             self.staged.remove(&slot);
             self.whole.remove(&slot);
         }
-        let request = BulkRequest::PreCopy {
+        let request = SnapshotRequest::PreCopy {
             slots: slots.into(),
         };
-        let (bytes, fetcher, done) = (self.bytes_of(task), self.net.fetcher(), self.done.clone());
+        let (bytes, fetcher, done) = (
+            self.bytes_of(task),
+            self.net.snapshot_client(),
+            self.done.clone(),
+        );
         let (slot_bytes_max, line) = (self.slot_bytes_max(), self.lines.remove(&from));
         self.tasks.spawn_local(async move {
             let staged = match fetcher.fetch_on(line, from, &request).await {
-                Ok(reader) => Pull::new(reader, bytes, slot_bytes_max).copy().await,
+                Ok(reader) => {
+                    SnapshotReceiver::new(reader, bytes, slot_bytes_max)
+                        .receive_pre_copy()
+                        .await
+                }
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = &staged {
-                let error = with_causes(error);
+                let error = error_chain(error);
                 tracing::warn!(peer = %from, error, "a copy of slots failed; it is tried again");
             }
-            done.send(Done::Copied { task, staged }).await.ok();
+            done.send(TransferOutcome::Copied { task, staged })
+                .await
+                .ok();
         });
         // An earlier copy from there, or of one of these slots from an earlier owner, was given up. Should it
         // still come, it must not replace this one.
@@ -186,7 +208,7 @@ impl Control {
                 staged.insert(slot, staging);
             }
         }
-        let request = BulkRequest::Rest {
+        let request = SnapshotRequest::FinalDelta {
             ballot: ballot.into(),
             slots: slots
                 .iter()
@@ -194,28 +216,34 @@ impl Control {
                 .collect(),
             copied,
         };
-        let (bytes, fetcher, done) = (self.bytes_of(task), self.net.fetcher(), self.done.clone());
+        let (bytes, fetcher, done) = (
+            self.bytes_of(task),
+            self.net.snapshot_client(),
+            self.done.clone(),
+        );
         let (slot_bytes_max, line) = (self.slot_bytes_max(), self.lines.remove(&from));
         self.tasks.spawn_local(async move {
             let whole = match fetcher.fetch_on(line, from, &request).await {
                 Ok(reader) => {
-                    let pull = Pull::new(reader, bytes, slot_bytes_max);
-                    pull.rest(staged, &expected).await
+                    let pull = SnapshotReceiver::new(reader, bytes, slot_bytes_max);
+                    pull.receive_final_delta(staged, &expected).await
                 }
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = &whole {
-                let error = with_causes(error);
+                let error = error_chain(error);
                 tracing::warn!(peer = %from, error, "sealed slots could not be fetched");
             }
-            done.send(Done::Fetched { task, from, whole }).await.ok();
+            done.send(TransferOutcome::Fetched { task, from, whole })
+                .await
+                .ok();
         });
     }
 
     /// Takes in that a transfer has ended.
-    pub(super) async fn transferred(&mut self, done: Done) {
+    pub(super) async fn transferred(&mut self, done: TransferOutcome) {
         match done {
-            Done::Copied { task, staged } => {
+            TransferOutcome::Copied { task, staged } => {
                 self.bytes.remove(&task);
                 let Some((from, copied)) = self.copying.remove(&task) else {
                     return;
@@ -235,25 +263,27 @@ impl Control {
                         SlotSet::EMPTY
                     }
                 };
-                self.ownership(Event::Fetched { task, slots }).await;
+                self.ownership(ConsensusEvent::Fetched { task, slots })
+                    .await;
             }
-            Done::Fetched { task, from, whole } => {
+            TransferOutcome::Fetched { task, from, whole } => {
                 self.bytes.remove(&task);
                 let mut slots = SlotSet::EMPTY;
                 match whole {
                     Ok((whole, line)) => {
                         slots = whole.slots.keys().copied().collect();
-                        if whole.refused > 0 {
-                            self.net.senseless(from, "slots that do not add up");
+                        if whole.rejected > 0 {
+                            self.net.report_violation(from, "slots that do not add up");
                         }
                         self.whole.extend(whole.slots);
                         self.lines.insert(from, line);
                     }
                     Err(error) => self.judge_transfer(from, &error),
                 }
-                self.ownership(Event::Fetched { task, slots }).await;
+                self.ownership(ConsensusEvent::Fetched { task, slots })
+                    .await;
             }
-            Done::CaughtUp {
+            TransferOutcome::CaughtUp {
                 task,
                 slots,
                 failed,
@@ -263,7 +293,7 @@ impl Control {
                 }
                 self.caught_up(task, slots).await;
             }
-            Done::Told { peer, export } => {
+            TransferOutcome::Told { peer, export } => {
                 if let Some(export) = export {
                     // One that was given up may have been told meanwhile.
                     self.end_export(peer);
@@ -277,14 +307,14 @@ impl Control {
         }
     }
 
-    fn send_message(&mut self, to: NodeId, message: &Message) {
-        for frame in ownership_frames(message) {
+    fn send_message(&mut self, to: NodeId, message: &ConsensusMessage) {
+        for frame in consensus_frames(message) {
             self.net.send(to, &frame);
         }
     }
 
     pub(super) fn slot_bytes_max(&self) -> usize {
-        usize::try_from(self.engine.table.capacity().bytes_max).unwrap_or(usize::MAX)
+        usize::try_from(self.engine.table.capacity().max_bytes).unwrap_or(usize::MAX)
     }
 
     pub(super) fn bytes_of(&mut self, task: TaskId) -> Arc<AtomicU64> {

@@ -9,30 +9,32 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::commands::Refused;
-use super::view::View;
+use super::commands::CommandError;
+use super::view::ClusterView;
 use crate::node::clock;
 use crate::node::engine::Engine;
 use crate::node::forward::Forwarder;
-use crate::node::policy_sets::change::Change;
-use crate::node::policy_sets::rule::{ApplyError, FileState, PolicyEffect, PolicySets};
-use crate::node::policy_sets::versioned::{META_NAME, SPREAD_BYTES_MAX, VersionedSet};
-use crate::protocol::admin::{NodeCommand, PolicyFile};
+use crate::node::policy_sets::change::PolicyChange;
+use crate::node::policy_sets::rule::{
+    PolicyApplyError, PolicyEffect, PolicyFileState, PolicySelector,
+};
+use crate::node::policy_sets::versioned::{MAX_POLICY_TEXT_BYTES, META_NAME, VersionedPolicies};
+use crate::protocol::admin::{ActivePolicies, NodeCommand};
 use crate::protocol::error::WireError;
 use crate::protocol::replicas::{RingReplicas, SlotView};
 use crate::types::Slot;
 
 /// Commands that may wait for the control loop; it takes them within milliseconds.
-pub(super) const COMMANDS_MAX: usize = 64;
+pub(super) const MAX_QUEUED_COMMANDS: usize = 64;
 
 /// How long the control loop may take to tell something: it may be in the middle of a synced write.
-const ANSWER_WAIT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the control loop is asked to do.
 #[derive(Debug)]
-pub(crate) enum Command {
+pub(crate) enum ControllerCommand {
     /// An operator's change of a node's part in the cluster; answered when it is carried out.
-    Node(NodeCommand, oneshot::Sender<Result<(), Refused>>),
+    Node(NodeCommand, oneshot::Sender<Result<(), CommandError>>),
     /// The policy set in force is another one: tell all other nodes.
     PoliciesChanged,
     /// Tell how the replicas of a slot stand, and what is here of it.
@@ -43,31 +45,31 @@ pub(crate) enum Command {
     /// cannot hand any over.
     Drain(Sender<bool>),
     /// The node closes its connections next: tell the others that it goes, and make nothing of their silence.
-    Goodbye,
+    AnnounceLeave,
 }
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterHandle {
     /// The way of checks to other nodes.
     pub(crate) forwarder: Arc<Forwarder>,
     /// Which policy set is in force. Locked while a change of it is written to disk: only for who changes
     /// it.
-    policies: Mutex<PolicySets>,
+    policies: Mutex<PolicySelector>,
     /// The same after the last change that was carried out, for who reads: a worker must not wait for the
     /// disk.
-    known_policies: RwLock<PolicySets>,
-    view: RwLock<Arc<View>>,
-    commands: mpsc::Sender<Command>,
-    stood_down: watch::Sender<bool>,
+    known_policies: RwLock<PolicySelector>,
+    view: RwLock<Arc<ClusterView>>,
+    commands: mpsc::Sender<ControllerCommand>,
+    stepped_down: watch::Sender<bool>,
 }
 
-impl Cluster {
+impl ClusterHandle {
     pub(super) fn new(
         forwarder: Arc<Forwarder>,
-        policies: PolicySets,
-        view: View,
-        commands: mpsc::Sender<Command>,
+        policies: PolicySelector,
+        view: ClusterView,
+        commands: mpsc::Sender<ControllerCommand>,
     ) -> Self {
         Self {
             forwarder,
@@ -75,18 +77,18 @@ impl Cluster {
             policies: Mutex::new(policies),
             view: RwLock::new(Arc::new(view)),
             commands,
-            stood_down: watch::Sender::new(false),
+            stepped_down: watch::Sender::new(false),
         }
     }
 
     /// The control loop ends, and other nodes take over what this one has.
-    pub(super) fn note_stood_down(&self) {
-        self.stood_down.send_replace(true);
+    pub(super) fn notify_stepped_down(&self) {
+        self.stepped_down.send_replace(true);
     }
 
     /// Resolves when it has ended so. Cancel safe.
-    pub(crate) fn stood_down(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut stood_down = self.stood_down.subscribe();
+    pub(crate) fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut stood_down = self.stepped_down.subscribe();
         async move {
             if stood_down.wait_for(|it| *it).await.is_err() {
                 // It has ended otherwise.
@@ -96,11 +98,11 @@ impl Cluster {
     }
 
     /// What the control loop last saw of the cluster.
-    pub(crate) fn view(&self) -> Arc<View> {
+    pub(crate) fn view(&self) -> Arc<ClusterView> {
         Arc::clone(&self.view.read())
     }
 
-    pub(super) fn show(&self, view: View) {
+    pub(super) fn publish_view(&self, view: ClusterView) {
         *self.view.write() = Arc::new(view);
     }
 
@@ -108,7 +110,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`WireError::Unavailable`] if it has ended, or has too much to do.
-    pub(crate) fn command(&self, command: Command) -> Result<(), WireError> {
+    pub(crate) fn send_command(&self, command: ControllerCommand) -> Result<(), WireError> {
         let sent = self.commands.try_send(command);
         sent.map_err(|_full_or_ended| WireError::Unavailable)
     }
@@ -117,35 +119,35 @@ impl Cluster {
     ///
     /// # Errors
     /// [`WireError::Unavailable`] if the control loop has ended, or has too much to do.
-    pub(crate) async fn slot(&self, slot: Slot) -> Result<SlotView, WireError> {
+    pub(crate) async fn slot_view(&self, slot: Slot) -> Result<SlotView, WireError> {
         let (told, view) = oneshot::channel();
-        self.command(Command::Slot(slot, told))?;
+        self.send_command(ControllerCommand::Slot(slot, told))?;
         answered(view).await
     }
 
     /// How the replicas of all slots stand.
     ///
     /// # Errors
-    /// As [`Cluster::slot`].
-    pub(super) async fn replicas(&self) -> Result<RingReplicas, WireError> {
+    /// As [`ClusterHandle::slot`].
+    pub(super) async fn ring_replicas(&self) -> Result<RingReplicas, WireError> {
         let (told, replicas) = oneshot::channel();
-        self.command(Command::Replicas(told))?;
+        self.send_command(ControllerCommand::Replicas(told))?;
         answered(replicas).await
     }
 
     /// The set in force.
-    pub(crate) fn policies_in_force(&self) -> VersionedSet {
-        self.known_policies.read().in_force().clone()
+    pub(crate) fn active_policies(&self) -> VersionedPolicies {
+        self.known_policies.read().active().clone()
     }
 
     /// What the node's own file is to the set in force.
-    pub(crate) fn file_state(&self) -> FileState {
+    pub(crate) fn policy_file_state(&self) -> PolicyFileState {
         self.known_policies.read().file_state()
     }
 
     /// Whether a set that another node has told of is worth fetching.
     pub(super) fn lacks_policies(&self, version: u64, hash: u64) -> bool {
-        self.known_policies.read().lacks(version, hash)
+        self.known_policies.read().should_fetch(version, hash)
     }
 
     /// Has the policy room take notice of something, and does what it wants. Blocks for a synced
@@ -153,7 +155,7 @@ impl Cluster {
     pub(crate) fn policies(
         &self,
         engine: &Engine,
-        notice: impl FnOnce(&mut PolicySets) -> Vec<PolicyEffect>,
+        notice: impl FnOnce(&mut PolicySelector) -> Vec<PolicyEffect>,
     ) {
         // Under the lock, so that sets are stored and enforced in the order in which they won.
         let mut policies = self.policies.lock();
@@ -161,17 +163,17 @@ impl Cluster {
         self.carry_out(engine, &policies, effects);
     }
 
-    /// As [`Cluster::policies`], for an admin's text; only in the place of the set of the version and hash
+    /// As [`ClusterHandle::policies`], for an admin's text; only in the place of the set of the version and hash
     /// that were `seen`, if any. Blocks as that does.
     ///
     /// # Errors
-    /// [`ApplyError`]; nothing has changed.
+    /// [`PolicyApplyError`]; nothing has changed.
     pub(crate) fn apply_policies(
         &self,
         engine: &Engine,
         seen: Option<(u64, u64)>,
         text: &str,
-    ) -> Result<PolicyFile, ApplyError> {
+    ) -> Result<ActivePolicies, PolicyApplyError> {
         let mut policies = self.policies.lock();
         let now_s = clock::wall_now_ms() / 1000;
         let effects = match seen {
@@ -179,29 +181,29 @@ impl Cluster {
             None => policies.apply(text, now_s)?,
         };
         self.carry_out(engine, &policies, effects);
-        Ok(policies.in_force().to_admin())
+        Ok(policies.active().to_admin())
     }
 
     /// Does what the policy room wants at the start.
     pub(super) fn begin_policies(&self, engine: &Engine, effects: Vec<PolicyEffect>) {
         let policies = self.policies.lock();
         self.carry_out(engine, &policies, effects);
-        self.forwarder.set_policies(policies.in_force().hash);
+        self.forwarder.set_policies(policies.active().hash);
     }
 
     /// Does what `policies` want, and only then lets others see them: what is told to other nodes is
     /// stored. If it cannot be, nobody hears of it.
-    fn carry_out(&self, engine: &Engine, policies: &PolicySets, effects: Vec<PolicyEffect>) {
+    fn carry_out(&self, engine: &Engine, policies: &PolicySelector, effects: Vec<PolicyEffect>) {
         let spreads = effects
             .iter()
-            .any(|it| matches!(it, PolicyEffect::Spread(_)));
+            .any(|it| matches!(it, PolicyEffect::Broadcast(_)));
         if !self.enforce(engine, effects) {
             return;
         }
         *self.known_policies.write() = policies.clone();
         if spreads {
             // If the loop cannot take it now, the next of its rounds tells the others.
-            self.command(Command::PoliciesChanged).ok();
+            self.send_command(ControllerCommand::PoliciesChanged).ok();
         }
     }
 
@@ -214,36 +216,36 @@ impl Cluster {
                         return false;
                     }
                 }
-                PolicyEffect::Enforce(change) => match engine.put_in_force(&change.set.set) {
+                PolicyEffect::Activate(change) => match engine.activate_policies(&change.set.set) {
                     Ok(()) => tell(&change),
                     Err(error) => {
                         tracing::error!(%error, "policies cannot be enforced; the old ones are");
                     }
                 },
-                PolicyEffect::Spread(set) => {
+                PolicyEffect::Broadcast(set) => {
                     let bytes = set.text.len();
-                    if bytes > SPREAD_BYTES_MAX {
+                    if bytes > MAX_POLICY_TEXT_BYTES {
                         tracing::warn!(
                             bytes,
-                            most = SPREAD_BYTES_MAX,
+                            most = MAX_POLICY_TEXT_BYTES,
                             "the policies are too long to be told to other nodes; shorten them before one joins"
                         );
                     }
                     self.forwarder.set_policies(set.hash);
                 }
-                PolicyEffect::TellFile(FileState::Differs) => tracing::warn!(
+                PolicyEffect::LogFileState(PolicyFileState::Differs) => tracing::warn!(
                     "the policy file differs from the set that is in force in the cluster; \
                      `ratelimitctl policy diff` shows it, `policy apply` puts it in force"
                 ),
-                PolicyEffect::TellFile(FileState::Broken(why)) => tracing::error!(
+                PolicyEffect::LogFileState(PolicyFileState::Invalid(why)) => tracing::error!(
                     %why,
                     "the policy file cannot be used; the stored set stays in force until the file \
                      can be"
                 ),
-                PolicyEffect::TellFile(FileState::Same) => {
+                PolicyEffect::LogFileState(PolicyFileState::Same) => {
                     tracing::info!("the policy file says what is in force in the cluster");
                 }
-                PolicyEffect::TellReplaced { old, new } => tracing::warn!(
+                PolicyEffect::LogReplaced { old, new } => tracing::warn!(
                     replaced = old,
                     policy_version = new,
                     "the policy file says something else than the set that was in force, and has \
@@ -258,11 +260,13 @@ impl Cluster {
     ///
     /// # Errors
     /// [`WireError::CommandRefused`]; [`WireError::Unavailable`] if the control loop has ended, or has
-    /// too much to do; [`WireError::AnswerLost`] if it ends meanwhile.
+    /// too much to do; [`WireError::ResponseLost`] if it ends meanwhile.
     pub(crate) async fn node_command(&self, command: NodeCommand) -> Result<(), WireError> {
         let (done, carried_out) = oneshot::channel();
-        self.command(Command::Node(command, done))?;
-        let carried_out = carried_out.await.map_err(|_ended| WireError::AnswerLost)?;
+        self.send_command(ControllerCommand::Node(command, done))?;
+        let carried_out = carried_out
+            .await
+            .map_err(|_ended| WireError::ResponseLost)?;
         carried_out.map_err(|refused| WireError::CommandRefused {
             reason: refused.to_string(),
         })
@@ -270,20 +274,20 @@ impl Cluster {
 }
 
 /// Logs which set is in force now.
-fn tell(change: &Change) {
+fn tell(change: &PolicyChange) {
     tracing::info!(
         policy_version = change.set.version,
         hash = format!("{:016x}", change.set.hash),
-        from = %change.from,
+        from = %change.origin,
         policies = change.set.set.policies.len(),
         replaced = change.replaced.as_ref().map(|it| it.version),
-        gone = change.gone(),
+        gone = change.removed_policies(),
         "policies in force"
     );
 }
 
 /// What the control loop tells, if it does soon.
 async fn answered<T>(told: oneshot::Receiver<T>) -> Result<T, WireError> {
-    let told = timeout(ANSWER_WAIT, told).await;
+    let told = timeout(QUERY_TIMEOUT, told).await;
     told.ok().and_then(Result::ok).ok_or(WireError::Unavailable)
 }

@@ -4,15 +4,15 @@
 
 use std::fmt::Display;
 
-use super::control::Control;
-use super::pull::PullError;
-use super::stored::SHUT_OUT;
+use super::control::Controller;
+use super::pull::TransferError;
+use super::stored::EVICTED_KEY;
 use crate::membership::swim::SwimEvent;
 use crate::node::peer_wire::ownership_message;
-use crate::ownership::event::Event;
-use crate::ownership::{Refusal, Refusals};
+use crate::ownership::event::ConsensusEvent;
+use crate::ownership::{IgnoreReason, IgnoredCounts};
 use crate::protocol::ownership::WireMessage;
-use crate::protocol::peer::PeerRefusal;
+use crate::protocol::peer::PeerRejection;
 use crate::types::{NodeId, Slot, SlotSet};
 
 /// Messages about slots that were left aside, so far.
@@ -24,20 +24,21 @@ struct Refused {
     unawaited: u64,
 }
 
-impl Control {
+impl Controller {
     /// Takes in a message about slots.
     pub(super) async fn hear(&mut self, from: NodeId, message: &WireMessage) {
         let message = match ownership_message(message) {
             Ok(message) => message,
-            Err(error) => return self.net.senseless(from, &error.to_string()),
+            Err(error) => return self.net.report_violation(from, &error.to_string()),
         };
         self.note_became(from, &message);
         let before = self.messages_refused();
-        self.ownership(Event::Received { from, message }).await;
+        self.ownership(ConsensusEvent::Received { from, message })
+            .await;
         let after = self.messages_refused();
         if after.senseless > before.senseless {
             self.net
-                .senseless(from, "a message about slots that cannot be");
+                .report_violation(from, "a message about slots that cannot be");
         } else if after.unawaited > before.unawaited {
             // That is normal: after a restart answers come to what was asked before it.
             tracing::debug!(peer = %from, "left aside: a message about slots that is late or one too many");
@@ -49,50 +50,50 @@ impl Control {
         let before = self.gossip_refused();
         self.swim(SwimEvent::Datagram { from, bytes });
         if self.gossip_refused() > before {
-            self.net.senseless(from, "gossip that cannot be");
+            self.net.report_violation(from, "gossip that cannot be");
         }
     }
 
     /// Takes notice of a transfer that failed, if what was told cannot be.
-    pub(super) fn judge_transfer(&self, from: NodeId, error: &PullError) {
-        if let PullError::Senseless(_) | PullError::Staging(_) = error {
-            self.net.senseless(from, &error.to_string());
+    pub(super) fn judge_transfer(&self, from: NodeId, error: &TransferError) {
+        if let TransferError::ProtocolViolation(_) | TransferError::Staging(_) = error {
+            self.net.report_violation(from, &error.to_string());
         }
     }
 
     /// A peer does not let this node in. If it says that this node is none of the cluster any more,
     /// or not the one that it was, others may by now grant what this one would: it must not.
-    pub(super) async fn turned_away(&mut self, peer: &dyn Display, refusal: &PeerRefusal) {
+    pub(super) async fn turned_away(&mut self, peer: &dyn Display, refusal: &PeerRejection) {
         match refusal {
-            PeerRefusal::Removed { .. } => {
+            PeerRejection::Removed { .. } => {
                 // Remembered, so that the next start does not even begin to serve.
-                if self.roster.remove(self.engine.about.node) {
+                if self.roster.remove(self.engine.info.node) {
                     self.roster_changed().await;
                 }
                 self.shut_out(&refusal.to_string()).await;
             }
-            PeerRefusal::OldCopy { .. } => {
+            PeerRejection::StaleDataDir { .. } => {
                 let reason = refusal.to_string();
                 // Remembered too: after some more starts its boot counter would look right, and its peers
                 // would believe it. But who was let in before is not the copy: another one runs.
                 if !self.was_let_in {
                     // A failure closes the fence, which logs it.
-                    self.engine.put_meta(SHUT_OUT, reason.as_bytes()).ok();
+                    self.engine.put_meta(EVICTED_KEY, reason.as_bytes()).ok();
                 }
                 self.shut_out(&reason).await;
             }
-            PeerRefusal::OtherCluster { .. } => tracing::error!(
+            PeerRejection::ClusterMismatch { .. } => tracing::error!(
                 from = %peer,
                 %refusal,
                 "a node is of another cluster; this one goes on in its own, and both together let more \
                  through than a limit"
             ),
-            PeerRefusal::VersionMismatch { .. }
-            | PeerRefusal::Malformed { .. }
-            | PeerRefusal::OtherSlotCount { .. }
-            | PeerRefusal::NotAdmitted { .. }
-            | PeerRefusal::SameNode { .. }
-            | PeerRefusal::Namesake => {
+            PeerRejection::VersionMismatch { .. }
+            | PeerRejection::Malformed { .. }
+            | PeerRejection::SlotCountMismatch { .. }
+            | PeerRejection::NotAdmitted { .. }
+            | PeerRejection::SameNode { .. }
+            | PeerRejection::DuplicateNodeId => {
                 tracing::error!(from = %peer, %refusal, "a node does not let this one in");
             }
         }
@@ -105,12 +106,12 @@ impl Control {
             return;
         }
         self.shut_out = Some(reason.to_owned());
-        self.cluster.forwarder.shut_out();
-        self.net.note_shut_out();
+        self.cluster.forwarder.mark_evicted();
+        self.net.mark_evicted();
         // A failure has closed the fence, and nothing is granted either.
         let all: SlotSet = Slot::all().collect();
         self.engine.freeze(&all).await.ok();
-        self.engine.replication.stop(&all);
+        self.engine.replication.stop_serving(&all);
         self.links.close(&all);
         self.swim(SwimEvent::Leave);
         self.net.shut_down();
@@ -122,10 +123,11 @@ impl Control {
     }
 
     fn messages_refused(&self) -> Refused {
-        let refusals = self.ownership.refusals();
-        let (senseless, unawaited): (Vec<Refusal>, Vec<Refusal>) =
-            Refusals::ALL.into_iter().partition(|it| it.is_misconduct());
-        let count = |kinds: Vec<Refusal>| kinds.into_iter().map(|it| refusals.count(it)).sum();
+        let refusals = self.ownership.ignored();
+        let (senseless, unawaited): (Vec<IgnoreReason>, Vec<IgnoreReason>) = IgnoredCounts::ALL
+            .into_iter()
+            .partition(|it| it.is_protocol_violation());
+        let count = |kinds: Vec<IgnoreReason>| kinds.into_iter().map(|it| refusals.count(it)).sum();
         Refused {
             senseless: count(senseless),
             unawaited: count(unawaited),
@@ -133,8 +135,8 @@ impl Control {
     }
 
     fn gossip_refused(&self) -> u64 {
-        let it = self.swim.refusals();
-        let kinds = [it.forged, it.unreadable, it.crowded, it.senseless];
+        let it = self.swim.dropped();
+        let kinds = [it.forged, it.malformed, it.over_capacity, it.invalid];
         kinds.into_iter().fold(0, u64::saturating_add)
     }
 }

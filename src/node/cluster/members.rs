@@ -5,25 +5,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::control::Control;
+use super::control::Controller;
 use super::stored;
-use super::view::View;
-use crate::membership::roster::{RosterEntry, RosterError, Standing};
+use super::view::ClusterView;
+use crate::membership::roster::{MemberStatus, RosterEntry, RosterError};
 use crate::membership::swim::{Liveness, SwimEffect, SwimEvent};
 use crate::node::clock;
 use crate::node::peer_wire::roster_frames;
-use crate::ownership::Stage;
+use crate::ownership::MoveStage;
 use crate::protocol::admin::{HandOff, RingNode};
 use crate::protocol::peer::PeerFrame;
 use crate::types::{BootCounter, NodeId, Slot};
 
 /// Name of the roster in `meta`.
-pub(super) const ROSTER: &str = "roster";
+pub(super) const ROSTER_KEY: &str = "roster";
 
 /// How often peers are told digests of what this node knows, in case they missed it.
 pub(super) const TELL: Duration = Duration::from_secs(1);
 
-impl Control {
+impl Controller {
     /// Lets the members take notice, and does what they want.
     pub(super) fn swim(&mut self, event: SwimEvent) {
         for effect in self.swim.step(clock::mono_now(), event) {
@@ -79,21 +79,21 @@ impl Control {
     }
 
     /// Changes what this node is to the cluster.
-    pub(super) async fn set_standing(&mut self, standing: Standing) {
+    pub(super) async fn set_standing(&mut self, standing: MemberStatus) {
         self.standing = standing;
         self.publish_self().await;
     }
 
     /// Says anew what this node is, and tells the others if that changed.
     pub(super) async fn publish_self(&mut self) {
-        let about = &self.engine.about;
+        let about = &self.engine.info;
         let entry = RosterEntry {
             node: about.node,
-            boot: BootCounter(about.boots),
+            boot: BootCounter(about.boot_counter),
             revision: 0,
-            standing: self.standing,
+            status: self.standing,
             weight: self.settings.config.weight,
-            policies: self.cluster.policies_in_force().hash,
+            policy_hash: self.cluster.active_policies().hash,
             addresses: vec![self.settings.advertise.clone()],
             certificate: self.settings.certificate.clone(),
             zone: self.settings.config.zone.clone(),
@@ -101,7 +101,7 @@ impl Control {
         match self.roster.publish(entry) {
             Ok(true) => {
                 self.roster_changed().await;
-                self.tell_news(self.engine.about.node);
+                self.tell_news(self.engine.info.node);
             }
             Ok(false) => {}
             Err(error @ RosterError::Removed { .. }) => self.shut_out(&error.to_string()).await,
@@ -112,11 +112,11 @@ impl Control {
     /// The roster is another one: store it, dial by it, and work out the targets.
     pub(super) async fn roster_changed(&mut self) {
         self.changed = true;
-        let put = self.engine.put_meta(ROSTER, &self.roster.to_bytes());
+        let put = self.engine.put_meta(ROSTER_KEY, &self.roster.to_bytes());
         if put.is_err() {
             return;
         }
-        let part = self.roster.entries().filter(|entry| entry.is_part());
+        let part = self.roster.entries().filter(|entry| entry.is_member());
         let addresses = part.filter_map(|it| Some((it.node, it.addresses.first()?.clone())));
         let addresses: Vec<_> = addresses.collect();
         let texts = addresses.iter();
@@ -126,7 +126,7 @@ impl Control {
         self.cluster.forwarder.set_nodes(&texts);
         self.net.set_targets(addresses);
         self.net.set_roster(self.roster.clone());
-        let peers = stored::peers(&self.roster, &self.engine.about);
+        let peers = stored::peers(&self.roster, &self.engine.info);
         self.cluster
             .policies(&self.engine, |sets| sets.peers(peers));
         self.retarget().await;
@@ -134,10 +134,10 @@ impl Control {
 
     /// How many other nodes the cluster has.
     pub(super) fn others(&self) -> usize {
-        let me = self.engine.about.node;
+        let me = self.engine.info.node;
         let others = self.roster.entries();
         others
-            .filter(|entry| entry.node != me && entry.is_part())
+            .filter(|entry| entry.node != me && entry.is_member())
             .count()
     }
 
@@ -160,7 +160,7 @@ impl Control {
     /// Passes on to a few peers what another node has told of these. Whoever changes something tells all that
     /// it reaches: did each of them tell all too, that would take a frame for each pair of nodes.
     pub(super) fn pass_on(&mut self, news: &[NodeId]) {
-        let peers = next_to_tell(self.engine.about.node, &self.connected);
+        let peers = gossip_targets(self.engine.info.node, &self.connected);
         let entries = self.roster.entries();
         for frame in roster_frames(entries.filter(|it| news.contains(&it.node))) {
             for peer in &peers {
@@ -171,7 +171,7 @@ impl Control {
 
     /// Tells one peer, or all, which policies are in force here.
     pub(super) fn tell_policies(&mut self, to: Option<NodeId>) {
-        let set = self.cluster.policies_in_force();
+        let set = self.cluster.active_policies();
         let frame = PeerFrame::Policies {
             version: set.version,
             hash: set.hash,
@@ -201,22 +201,26 @@ impl Control {
     /// node has, since the others then close them.
     pub(super) fn misses(&self, peer: NodeId) -> bool {
         let mut entries = self.roster.entries();
-        let has_left = entries.any(|entry| entry.node == peer && !entry.is_part());
-        self.standing != Standing::Left && !has_left
+        let has_left = entries.any(|entry| entry.node == peer && !entry.is_member());
+        self.standing != MemberStatus::Left && !has_left
     }
 
     /// Tells those who wait that this node owns nothing, or that what it owns cannot go to others.
     pub(super) fn note_drained(&mut self) {
-        let gives_away = matches!(self.standing, Standing::Draining | Standing::Stopping);
+        let gives_away = matches!(
+            self.standing,
+            MemberStatus::Draining | MemberStatus::Stopping
+        );
         if !gives_away || self.waits_drained.is_empty() {
             return;
         }
         // Where all are stopped at once, nobody takes anything.
-        let takes =
-            |it: &RosterEntry| it.standing == Standing::Active && self.connected.contains(&it.node);
+        let takes = |it: &RosterEntry| {
+            it.status == MemberStatus::Active && self.connected.contains(&it.node)
+        };
         // Who can write nothing can give nothing away.
-        let is_stuck = self.engine.fence.is_closed() || !self.roster.entries().any(takes);
-        let owns_none = self.ownership.owned() == 0 && !self.is_taking_slots();
+        let is_stuck = self.engine.fail_stop.is_tripped() || !self.roster.entries().any(takes);
+        let owns_none = self.ownership.owned_count() == 0 && !self.is_taking_slots();
         if owns_none || is_stuck {
             for waiting in self.waits_drained.drain(..) {
                 // Who waited may have given up.
@@ -227,31 +231,31 @@ impl Control {
 
     /// After a drain that was to end in leaving: leave, once no slot counts on this node any more.
     pub(super) async fn leave_if_drained(&mut self) {
-        let me = self.engine.about.node;
-        let is_leaving = self.leaving && self.standing == Standing::Draining;
+        let me = self.engine.info.node;
+        let is_leaving = self.leaving && self.standing == MemberStatus::Draining;
         if is_leaving && !self.holds_any(me) && !self.is_taking_slots() {
             tracing::info!("left the cluster: this node holds nothing and may be stopped");
-            self.set_standing(Standing::Left).await;
+            self.set_standing(MemberStatus::Left).await;
         }
     }
 
     /// Whether slots are on their way to this node: what has begun before it was to go comes to its end.
     fn is_taking_slots(&self) -> bool {
         let mut progress = self.ownership.progress().into_iter();
-        progress.any(|it| it.from != it.to && it.step != Stage::CatchUp)
+        progress.any(|it| it.from != it.to && it.stage != MoveStage::CatchUp)
     }
 
     /// Whether a node has said that it goes, and owns nothing any more.
     fn has_handed_over(&self, node: NodeId) -> bool {
         let mut entries = self.roster.entries();
-        let goes = entries.any(|it| it.node == node && it.standing != Standing::Active);
-        let mut chosen = Slot::all().filter_map(|slot| self.ownership.record(slot));
+        let goes = entries.any(|it| it.node == node && it.status != MemberStatus::Active);
+        let mut chosen = Slot::all().filter_map(|slot| self.ownership.chosen(slot));
         goes && chosen.all(|it| it.owner != node)
     }
 
     /// Whether a node is the owner or another replica of any slot.
     pub(super) fn holds_any(&self, node: NodeId) -> bool {
-        let mut chosen = Slot::all().filter_map(|slot| self.ownership.record(slot));
+        let mut chosen = Slot::all().filter_map(|slot| self.ownership.chosen(slot));
         chosen.any(|it| it.replicas.contains(node))
     }
 
@@ -268,7 +272,7 @@ impl Control {
 
     /// Whether a node is out of reach, and gossip does not know better.
     pub(super) fn is_down(&self, node: NodeId) -> bool {
-        let is_here = node == self.engine.about.node || self.connected.contains(&node);
+        let is_here = node == self.engine.info.node || self.connected.contains(&node);
         !is_here && matches!(self.swim.liveness(node), None | Some(Liveness::Down))
     }
 
@@ -290,7 +294,7 @@ impl Control {
             state: self.state_of(entry).to_owned(),
             boot_counter: entry.boot.0,
             weight: entry.weight,
-            policies: entry.policies,
+            policies: entry.policy_hash,
             round_trip_us: trip(entry.node),
         });
         let bytes = self.bytes.values().map(|it| it.load(Ordering::Relaxed));
@@ -300,30 +304,30 @@ impl Control {
             from: it.from.0,
             to: it.to.0,
             slots: u32::try_from(it.slots).unwrap_or(u32::MAX),
-            step: step(it.step).to_owned(),
+            step: step(it.stage).to_owned(),
             bytes,
         });
-        self.cluster.show(View {
+        self.cluster.publish_view(ClusterView {
             nodes: nodes.collect(),
             hand_offs: hand_offs.collect(),
-            refused: self.net.refused(),
-            seals: self.seals.told(),
-            shut_out: self.shut_out.clone(),
+            rejected_messages: self.net.rejected_count(),
+            freezes: self.seals.told(),
+            eviction_reason: self.shut_out.clone(),
             targets: Arc::clone(&self.targets),
         });
     }
 
     fn state_of(&self, entry: &RosterEntry) -> &'static str {
         let node = entry.node;
-        match entry.standing {
-            Standing::Left => "left",
-            Standing::Removed => "removed",
+        match entry.status {
+            MemberStatus::Left => "left",
+            MemberStatus::Removed => "removed",
             // One that went without having given all away may never be back.
-            Standing::Draining | Standing::Stopping if self.is_down(node) => "down",
-            Standing::Draining => "draining",
-            Standing::Stopping => "stopping",
-            Standing::Active if node == self.engine.about.node => "alive",
-            Standing::Active => match self.swim.liveness(node) {
+            MemberStatus::Draining | MemberStatus::Stopping if self.is_down(node) => "down",
+            MemberStatus::Draining => "draining",
+            MemberStatus::Stopping => "stopping",
+            MemberStatus::Active if node == self.engine.info.node => "alive",
+            MemberStatus::Active => match self.swim.liveness(node) {
                 Some(Liveness::Up) => "alive",
                 Some(Liveness::Suspect) => "suspect",
                 Some(Liveness::Down) | None => "down",
@@ -335,22 +339,22 @@ impl Control {
 /// Whom a node passes news on to: of those that it is connected to, by their ids and round as in a ring, the
 /// next one, the second, the fourth, the eighth and so on. So what any node knows is soon with all, also
 /// where many links are cut; whom it misses, the digests find.
-pub(super) fn next_to_tell(me: NodeId, connected: &BTreeSet<NodeId>) -> Vec<NodeId> {
+pub(super) fn gossip_targets(me: NodeId, connected: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let ring = connected.range(me..).chain(connected.range(..me));
     let placed = ring.copied().zip(1_usize..);
     let told = placed.filter(|(_, place)| place.is_power_of_two());
     told.map(|(peer, _)| peer).collect()
 }
 
-const fn step(stage: Stage) -> &'static str {
+const fn step(stage: MoveStage) -> &'static str {
     match stage {
-        Stage::CatchUp => "catch-up",
-        Stage::PreCopy => "pre-copy",
-        Stage::Seal => "seal",
-        Stage::Fetch => "fetch",
-        Stage::Install => "install",
-        Stage::Become => "become",
-        Stage::Accept => "accept",
-        Stage::Finish => "finish",
+        MoveStage::CatchUp => "catch-up",
+        MoveStage::PreCopy => "pre-copy",
+        MoveStage::Prepare => "seal",
+        MoveStage::Fetch => "fetch",
+        MoveStage::Install => "install",
+        MoveStage::AdoptEpoch => "become",
+        MoveStage::Accept => "accept",
+        MoveStage::Finish => "finish",
     }
 }

@@ -37,8 +37,8 @@ mod tests;
 mod unsynced;
 mod view;
 
-pub(crate) use birth::{Part, birth};
-pub(crate) use control_thread::ControlThread;
-pub(crate) use handle::Cluster;
-pub(crate) use stored::{PolicyText, set_of};
-pub(crate) use view::{owner, ring};
+pub(crate) use birth::{ClusterOptions, bootstrap};
+pub(crate) use control_thread::ControllerThread;
+pub(crate) use handle::ClusterHandle;
+pub(crate) use stored::{LoadedPolicyFile, to_versioned_set};
+pub(crate) use view::{key_owner, ring_status};

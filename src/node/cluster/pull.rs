@@ -6,63 +6,63 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::limiter::transfer::{Row, SlotDigest, Staging, StagingError};
-use crate::node::peers::{BulkError, BulkLine, BulkReader};
-use crate::node::policy_sets::versioned::{BadPolicySet, VersionedSet};
-use crate::protocol::bulk::{BulkChunk, BulkRefusal, WireRow};
+use crate::limiter::transfer::{Row, SlotDigest, StagedSnapshot, StagingError};
+use crate::node::peers::{ChunkReader, SnapshotConnection, SnapshotStreamError};
+use crate::node::policy_sets::versioned::{PolicyDecodeError, VersionedPolicies};
+use crate::protocol::bulk::{SnapshotChunk, SnapshotRejection, WireRow};
 use crate::types::{Epoch, Position, Slot, SlotSet, SlotTime, StateId};
 
 /// Slots as far as they have come.
-pub(super) type Staged = BTreeMap<Slot, Staging>;
+pub(super) type StagedSlots = BTreeMap<Slot, StagedSnapshot>;
 
 /// Slots that are whole.
-pub(super) type Whole = BTreeMap<Slot, WholeSlot>;
+pub(super) type Snapshots = BTreeMap<Slot, SlotSnapshot>;
 
 /// All that there is of a slot.
 #[derive(Debug, Default)]
-pub(super) struct WholeSlot {
+pub(super) struct SlotSnapshot {
     pub(super) rows: Vec<Row>,
-    /// See [`Staging::since_stored`].
+    /// See [`StagedSnapshot::since_stored`].
     pub(super) since_stored: Option<BTreeSet<StateId>>,
 }
 
 /// What came of sealed slots.
 #[derive(Debug, Default)]
-pub(super) struct Rest {
+pub(super) struct FinalDelta {
     /// Those that are whole.
-    pub(super) slots: Whole,
+    pub(super) slots: Snapshots,
     /// How many were told that are not: not asked for, not where they were sealed, or of another
     /// digest.
-    pub(super) refused: usize,
+    pub(super) rejected: usize,
 }
 
 /// Why a transfer ended early. Nothing of what came is used; the hand-off starts anew by itself.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PullError {
+pub(super) enum TransferError {
     /// The holder told why it tells nothing.
     #[error("the holder refused")]
-    Refused(#[from] BulkRefusal),
+    Refused(#[from] SnapshotRejection),
     /// The connection or stream failed.
     #[error("the holder was not heard")]
-    Bulk(#[from] BulkError),
+    Connection(#[from] SnapshotStreamError),
     /// The stream ended too early.
     #[error("the stream was cut off")]
-    CutOff,
+    Truncated,
     /// What came cannot be.
     #[error("the holder sent what cannot be: {0}")]
-    Senseless(&'static str),
+    ProtocolViolation(&'static str),
     /// Rows do not make up a slot's state.
     #[error("the rows are not a slot's state")]
     Staging(#[from] StagingError),
     /// What came is no policy set.
     #[error("what came is no policy set")]
-    Policies(#[from] BadPolicySet),
+    Policies(#[from] PolicyDecodeError),
 }
 
 /// A transfer on its way.
 #[derive(Debug)]
-pub(super) struct Pull {
-    reader: BulkReader,
+pub(super) struct SnapshotReceiver {
+    reader: ChunkReader,
     /// Counts the bytes that came, for who watches.
     bytes: Arc<AtomicU64>,
     /// Most bytes of one slot.
@@ -71,11 +71,11 @@ pub(super) struct Pull {
 
 /// What a replica asks for of a slot: the reign that it is served in, and how far its own state is,
 /// if it counts for anything.
-pub(super) type Asked = BTreeMap<Slot, (Epoch, Option<Position>)>;
+pub(super) type CatchUpRequest = BTreeMap<Slot, (Epoch, Option<Position>)>;
 
 /// A slot that a replica has caught up with.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct CaughtUp {
+pub(super) struct CatchUpSnapshot {
     /// Which.
     pub(super) slot: Slot,
     /// How far its state is.
@@ -101,10 +101,10 @@ enum Told {
     End,
 }
 
-impl Pull {
+impl SnapshotReceiver {
     /// The transfer behind a request that was sent; `bytes` counts what comes.
     pub(super) const fn new(
-        reader: BulkReader,
+        reader: ChunkReader,
         bytes: Arc<AtomicU64>,
         slot_bytes_max: usize,
     ) -> Self {
@@ -118,18 +118,20 @@ impl Pull {
     /// Takes a pre-copy in; the connection may be asked for more.
     ///
     /// # Errors
-    /// [`PullError`].
-    pub(super) async fn copy(mut self) -> Result<(Staged, BulkLine), PullError> {
-        let mut staged = Staged::new();
+    /// [`TransferError`].
+    pub(super) async fn receive_pre_copy(
+        mut self,
+    ) -> Result<(StagedSlots, SnapshotConnection), TransferError> {
+        let mut staged = StagedSlots::new();
         loop {
             match self.next(&mut staged).await? {
                 Told::Rows => {}
                 Told::SlotEnd(_) => {
-                    return Err(PullError::Senseless(
+                    return Err(TransferError::ProtocolViolation(
                         "the end of a slot that is still served",
                     ));
                 }
-                Told::End => return Ok((staged, self.reader.into_line())),
+                Told::End => return Ok((staged, self.reader.into_connection())),
             }
         }
     }
@@ -138,35 +140,36 @@ impl Pull {
     /// they were expected to be. The connection may be asked for more.
     ///
     /// # Errors
-    /// [`PullError`].
-    pub(super) async fn rest(
+    /// [`TransferError`].
+    pub(super) async fn receive_final_delta(
         mut self,
-        mut staged: Staged,
+        mut staged: StagedSlots,
         expected: &BTreeMap<Slot, Position>,
-    ) -> Result<(Rest, BulkLine), PullError> {
-        let mut rest = Rest::default();
+    ) -> Result<(FinalDelta, SnapshotConnection), TransferError> {
+        let mut rest = FinalDelta::default();
         loop {
             let end = match self.next(&mut staged).await? {
                 Told::Rows => continue,
                 Told::SlotEnd(end) => end,
-                Told::End => return Ok((rest, self.reader.into_line())),
+                Told::End => return Ok((rest, self.reader.into_connection())),
             };
             if expected.get(&end.slot) != Some(&end.at) {
                 tracing::debug!(slot = %end.slot, "the holder's state is not where it was sealed");
-                rest.refused = rest.refused.saturating_add(1);
+                rest.rejected = rest.rejected.saturating_add(1);
                 continue;
             }
             let staging = staged.remove(&end.slot);
-            let staging = staging.unwrap_or_else(|| Staging::new(end.slot, self.slot_bytes_max));
-            let since_stored = staging.since_stored();
+            let staging =
+                staging.unwrap_or_else(|| StagedSnapshot::new(end.slot, self.slot_bytes_max));
+            let since_stored = staging.changed_since_stored();
             match staging.finish(end.clock, end.digest) {
                 Ok(rows) => {
-                    let whole = WholeSlot { rows, since_stored };
+                    let whole = SlotSnapshot { rows, since_stored };
                     rest.slots.insert(end.slot, whole);
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a slot's state did not arrive whole");
-                    rest.refused = rest.refused.saturating_add(1);
+                    rest.rejected = rest.rejected.saturating_add(1);
                 }
             }
         }
@@ -176,23 +179,23 @@ impl Pull {
     /// the transfer fails later. Its rows are all commits up to its position and maybe more.
     ///
     /// # Errors
-    /// [`PullError`].
-    pub(super) async fn catch_up(
+    /// [`TransferError`].
+    pub(super) async fn receive_catch_up(
         mut self,
-        asked: &Asked,
-        caught_up: &mut Vec<CaughtUp>,
-    ) -> Result<(), PullError> {
-        let mut staged = Staged::new();
+        asked: &CatchUpRequest,
+        caught_up: &mut Vec<CatchUpSnapshot>,
+    ) -> Result<(), TransferError> {
+        let mut staged = StagedSlots::new();
         let mut open: SlotSet = asked.keys().copied().collect();
         loop {
-            let told = self.reader.next().await?.ok_or(PullError::CutOff)?;
+            let told = self.reader.next().await?.ok_or(TransferError::Truncated)?;
             let ended = match told {
-                BulkChunk::Rows { slot, rows } => {
+                SnapshotChunk::Rows { slot, rows } => {
                     let slot = still(&open, slot)?;
                     stage(&mut staged, (slot, self.slot_bytes_max), rows)?;
                     None
                 }
-                BulkChunk::CopyEnd {
+                SnapshotChunk::CatchUpEnd {
                     slot,
                     at,
                     clock_ms,
@@ -201,13 +204,13 @@ impl Pull {
                     let (slot, at) = (still(&open, slot)?, Position::from(at));
                     let clock = SlotTime::from_ms(clock_ms);
                     if asked.get(&slot).is_none_or(|it| it.0 != at.epoch) {
-                        return Err(PullError::Senseless("a slot of another reign"));
+                        return Err(TransferError::ProtocolViolation("a slot of another reign"));
                     }
                     let staging = staged.remove(&slot);
                     let staging =
-                        staging.unwrap_or_else(|| Staging::new(slot, self.slot_bytes_max));
-                    let rows = Some(staging.finish_served(clock, count)?);
-                    caught_up.push(CaughtUp {
+                        staging.unwrap_or_else(|| StagedSnapshot::new(slot, self.slot_bytes_max));
+                    let rows = Some(staging.finish_fuzzy(clock, count)?);
+                    caught_up.push(CatchUpSnapshot {
                         slot,
                         at,
                         clock,
@@ -215,13 +218,15 @@ impl Pull {
                     });
                     Some(slot)
                 }
-                BulkChunk::Same { slot, at, clock_ms } => {
+                SnapshotChunk::UpToDate { slot, at, clock_ms } => {
                     let (slot, at) = (still(&open, slot)?, Position::from(at));
                     let clock = SlotTime::from_ms(clock_ms);
                     if asked.get(&slot) != Some(&(at.epoch, Some(at))) {
-                        return Err(PullError::Senseless("a state that is not the replica's"));
+                        return Err(TransferError::ProtocolViolation(
+                            "a state that is not the replica's",
+                        ));
                     }
-                    caught_up.push(CaughtUp {
+                    caught_up.push(CatchUpSnapshot {
                         slot,
                         at,
                         clock,
@@ -229,14 +234,16 @@ impl Pull {
                     });
                     Some(slot)
                 }
-                BulkChunk::NotServed { slot } => {
+                SnapshotChunk::NotServed { slot } => {
                     let slot = still(&open, slot)?;
                     staged.remove(&slot);
                     Some(slot)
                 }
-                BulkChunk::End => return Ok(()),
-                BulkChunk::Refused(refusal) => return Err(refusal.into()),
-                BulkChunk::SlotEnd { .. } | BulkChunk::Policies(_) => return Err(OTHER_ANSWER),
+                SnapshotChunk::End => return Ok(()),
+                SnapshotChunk::Rejected(refusal) => return Err(refusal.into()),
+                SnapshotChunk::SlotEnd { .. } | SnapshotChunk::Policies(_) => {
+                    return Err(OTHER_ANSWER);
+                }
             };
             if let Some(slot) = ended {
                 open.remove(slot);
@@ -246,15 +253,16 @@ impl Pull {
     }
 
     /// Takes the next chunk; rows go to `staged`.
-    async fn next(&mut self, staged: &mut Staged) -> Result<Told, PullError> {
-        let chunk = self.reader.next().await?.ok_or(PullError::CutOff)?;
-        let known = |number| Slot::new(number).ok_or(PullError::Senseless("no such slot"));
+    async fn next(&mut self, staged: &mut StagedSlots) -> Result<Told, TransferError> {
+        let chunk = self.reader.next().await?.ok_or(TransferError::Truncated)?;
+        let known =
+            |number| Slot::new(number).ok_or(TransferError::ProtocolViolation("no such slot"));
         let told = match chunk {
-            BulkChunk::Rows { slot, rows } => {
+            SnapshotChunk::Rows { slot, rows } => {
                 stage(staged, (known(slot)?, self.slot_bytes_max), rows)?;
                 Told::Rows
             }
-            BulkChunk::SlotEnd {
+            SnapshotChunk::SlotEnd {
                 slot,
                 count,
                 digest,
@@ -266,12 +274,12 @@ impl Pull {
                 clock: SlotTime::from_ms(clock_ms),
                 digest: SlotDigest { count, xor: digest },
             }),
-            BulkChunk::End => Told::End,
-            BulkChunk::Refused(refusal) => return Err(refusal.into()),
-            BulkChunk::Policies(_)
-            | BulkChunk::CopyEnd { .. }
-            | BulkChunk::Same { .. }
-            | BulkChunk::NotServed { .. } => return Err(OTHER_ANSWER),
+            SnapshotChunk::End => Told::End,
+            SnapshotChunk::Rejected(refusal) => return Err(refusal.into()),
+            SnapshotChunk::Policies(_)
+            | SnapshotChunk::CatchUpEnd { .. }
+            | SnapshotChunk::UpToDate { .. }
+            | SnapshotChunk::NotServed { .. } => return Err(OTHER_ANSWER),
         };
         self.count();
         Ok(told)
@@ -285,39 +293,44 @@ impl Pull {
 }
 
 /// Chunks that answer another request.
-const OTHER_ANSWER: PullError = PullError::Senseless("the answer to another request");
+const OTHER_ANSWER: TransferError =
+    TransferError::ProtocolViolation("the answer to another request");
 
 /// Takes rows of a slot in, which may have so many bytes in all.
 fn stage(
-    staged: &mut Staged,
+    staged: &mut StagedSlots,
     (slot, bytes_max): (Slot, usize),
     rows: Vec<WireRow<'_>>,
 ) -> Result<(), StagingError> {
     let staging = staged.entry(slot);
-    let staging = staging.or_insert_with(|| Staging::new(slot, bytes_max));
+    let staging = staging.or_insert_with(|| StagedSnapshot::new(slot, bytes_max));
     let mut rows = rows.into_iter();
-    rows.try_for_each(|row| staging.take(StateId(row.id), row.bytes.to_vec()))
+    rows.try_for_each(|row| staging.insert(StateId(row.id), row.bytes.to_vec()))
 }
 
 /// A slot that was asked for and of which more may come.
-fn still(open: &SlotSet, number: u16) -> Result<Slot, PullError> {
+fn still(open: &SlotSet, number: u16) -> Result<Slot, TransferError> {
     let slot = Slot::new(number).filter(|slot| open.contains(*slot));
-    slot.ok_or(PullError::Senseless("a slot that was not asked for"))
+    slot.ok_or(TransferError::ProtocolViolation(
+        "a slot that was not asked for",
+    ))
 }
 
 /// Takes a policy set in.
 ///
 /// # Errors
-/// [`PullError`].
-pub(super) async fn policies(mut reader: BulkReader) -> Result<VersionedSet, PullError> {
-    match reader.next().await?.ok_or(PullError::CutOff)? {
-        BulkChunk::Policies(bytes) => Ok(VersionedSet::decode(bytes)?),
-        BulkChunk::Refused(refusal) => Err(refusal.into()),
-        BulkChunk::Rows { .. }
-        | BulkChunk::SlotEnd { .. }
-        | BulkChunk::End
-        | BulkChunk::CopyEnd { .. }
-        | BulkChunk::Same { .. }
-        | BulkChunk::NotServed { .. } => Err(OTHER_ANSWER),
+/// [`TransferError`].
+pub(super) async fn receive_policies(
+    mut reader: ChunkReader,
+) -> Result<VersionedPolicies, TransferError> {
+    match reader.next().await?.ok_or(TransferError::Truncated)? {
+        SnapshotChunk::Policies(bytes) => Ok(VersionedPolicies::decode(bytes)?),
+        SnapshotChunk::Rejected(refusal) => Err(refusal.into()),
+        SnapshotChunk::Rows { .. }
+        | SnapshotChunk::SlotEnd { .. }
+        | SnapshotChunk::End
+        | SnapshotChunk::CatchUpEnd { .. }
+        | SnapshotChunk::UpToDate { .. }
+        | SnapshotChunk::NotServed { .. } => Err(OTHER_ANSWER),
     }
 }

@@ -6,20 +6,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::pull::Asked;
-use crate::limiter::table::{ExportError, ServedCopy, SlotExport};
+use super::pull::CatchUpRequest;
+use crate::limiter::table::{ExportError, FuzzySnapshot, SlotExport};
 use crate::limiter::transfer::Row;
 use crate::node::clock;
 use crate::node::engine::Engine;
-use crate::node::peers::{BulkError, BulkSender};
+use crate::node::peers::{ChunkWriter, SnapshotStreamError};
 use crate::protocol::bulk::{
-    BULK_FRAME_BYTES_MAX, BulkChunk, BulkRefusal, ROW_OVERHEAD_BYTES, ROWS_MAX, WireRow,
+    MAX_CHUNK_ROWS, MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SnapshotChunk, SnapshotRejection,
+    WireRow,
 };
 use crate::storage::store::StoreError;
 use crate::types::{MonoTime, Position, Slot, SlotSet};
 
 /// Rows are sent in frames of about so many bytes, so that one is never above the cap.
-const FRAME_ROWS_BYTES: usize = BULK_FRAME_BYTES_MAX / 2;
+const FRAME_ROWS_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;
 
 /// Served slots that are copied together.
 const PART_SLOTS: usize = 64;
@@ -29,15 +30,15 @@ const WAIT_MIN: Duration = Duration::from_millis(2);
 
 /// The holder's end of a transfer.
 #[derive(Debug)]
-pub(super) struct Push {
+pub(super) struct SnapshotSender {
     engine: Arc<Engine>,
-    chunks: BulkSender,
-    pace: Pace,
+    chunks: ChunkWriter,
+    pace: Pacer,
 }
 
 /// Keeps what is sent below a rate.
 #[derive(Debug, Clone, Copy)]
-struct Pace {
+struct Pacer {
     bytes_per_second: u64,
     /// When all that was sent so far may have been sent.
     due: MonoTime,
@@ -46,7 +47,7 @@ struct Pace {
 /// Served slots that a replica wants to catch up with, each with its position as it was once the
 /// replica was fed: all commits up to there are in the rows.
 #[derive(Debug, Default)]
-pub(super) struct Served {
+pub(super) struct CatchUpPlan {
     /// To be copied.
     pub(super) copied: Vec<(Slot, Position)>,
     /// The replica has all of them.
@@ -55,12 +56,12 @@ pub(super) struct Served {
     pub(super) refused: Vec<Slot>,
 }
 
-impl Served {
+impl CatchUpPlan {
     /// What to tell a replica that asks for this, after `feed` has its commits sent to it. `None` if
     /// it cannot be fed.
     pub(super) fn as_asked(
         engine: &Engine,
-        asked: &Asked,
+        asked: &CatchUpRequest,
         feed: impl FnOnce(&SlotSet) -> bool,
     ) -> Option<Self> {
         let table = &engine.table;
@@ -90,21 +91,21 @@ impl Served {
 /// Why rows are not told any more.
 enum Stop {
     /// There is a reason to be told.
-    Refuse(BulkRefusal),
+    Refuse(SnapshotRejection),
     /// The other end is gone.
-    Gone(BulkError),
+    Gone(SnapshotStreamError),
 }
 
-impl From<BulkError> for Stop {
-    fn from(error: BulkError) -> Self {
+impl From<SnapshotStreamError> for Stop {
+    fn from(error: SnapshotStreamError) -> Self {
         Self::Gone(error)
     }
 }
 
-impl Push {
+impl SnapshotSender {
     /// Answers by `chunks`, with a copy of at most so many bytes a second.
-    pub(super) fn new(engine: Arc<Engine>, chunks: BulkSender, bytes_per_second: u64) -> Self {
-        let pace = Pace {
+    pub(super) fn new(engine: Arc<Engine>, chunks: ChunkWriter, bytes_per_second: u64) -> Self {
+        let pace = Pacer {
             bytes_per_second: bytes_per_second.max(1),
             due: clock::mono_now(),
         };
@@ -117,7 +118,7 @@ impl Push {
 
     /// Tells all that there is of slots that go on being served; `None` if the copy cannot be gone
     /// on with.
-    pub(super) async fn copy(mut self, mut export: SlotExport) -> Option<SlotExport> {
+    pub(super) async fn send_pre_copy(mut self, mut export: SlotExport) -> Option<SlotExport> {
         let told = self.tell_copy(&mut export).await;
         let engine = Arc::clone(&self.engine);
         if self.end(told).await {
@@ -128,7 +129,7 @@ impl Push {
     }
 
     /// Tells what is left of slots that are sealed now, and how each ends.
-    pub(super) async fn rest(mut self, mut export: SlotExport) {
+    pub(super) async fn send_final_delta(mut self, mut export: SlotExport) {
         let told = self.tell_rest(&mut export).await;
         self.engine.table.end_export(&export);
         self.end(told).await;
@@ -136,19 +137,19 @@ impl Push {
 
     /// Tells slots that go on being served, for a replica that is fed their commits from now on. Each
     /// has its position as it was noted before; a slot that has changed hands since is not served.
-    pub(super) async fn catch_up(mut self, served: Served) {
+    pub(super) async fn send_catch_up(mut self, served: CatchUpPlan) {
         let told = self.tell_served(served).await;
         self.end(told).await;
     }
 
     /// Tells nothing, and why.
-    pub(super) async fn refuse(self, refusal: BulkRefusal) {
+    pub(super) async fn reject(self, refusal: SnapshotRejection) {
         self.end(Err(Stop::Refuse(refusal))).await;
     }
 
     /// Tells the bytes of a policy set.
-    pub(super) async fn policies(self, bytes: &[u8]) {
-        let told = self.chunks.finish(&BulkChunk::Policies(bytes)).await;
+    pub(super) async fn send_policies(self, bytes: &[u8]) {
+        let told = self.chunks.finish(&SnapshotChunk::Policies(bytes)).await;
         if let Err(error) = told {
             tracing::debug!(%error, "policies were not told");
         }
@@ -157,12 +158,15 @@ impl Push {
     /// Ends the transfer; whether it was told whole.
     async fn end(self, told: Result<(), Stop>) -> bool {
         let ended = match told {
-            Ok(()) => self.chunks.finish(&BulkChunk::End).await,
+            Ok(()) => self.chunks.finish(&SnapshotChunk::End).await,
             Err(Stop::Gone(error)) => Err(error),
             Err(Stop::Refuse(refusal)) => {
                 tracing::debug!(%refusal, "a transfer is refused");
                 // Fails only if the other end is gone.
-                self.chunks.finish(&BulkChunk::Refused(refusal)).await.ok();
+                self.chunks
+                    .finish(&SnapshotChunk::Rejected(refusal))
+                    .await
+                    .ok();
                 return false;
             }
         };
@@ -178,7 +182,9 @@ impl Push {
             rows.clear();
             let more = {
                 let stored = self.engine.stored_rows();
-                self.engine.table.export_copy(export, &stored, &mut rows)
+                self.engine
+                    .table
+                    .export_snapshot(export, &stored, &mut rows)
             };
             if !more.map_err(|error| Stop::Refuse(refusal(&error)))? {
                 return Ok(());
@@ -196,7 +202,7 @@ impl Push {
             rows.clear();
             let more = {
                 let stored = self.engine.stored_rows();
-                self.engine.table.export_rest(export, &stored, &mut rows)
+                self.engine.table.export_delta(export, &stored, &mut rows)
             };
             if !more.map_err(|error| Stop::Refuse(refusal(&error)))? {
                 break;
@@ -204,7 +210,7 @@ impl Push {
             self.rows(&mut rows).await?;
         }
         for (slot, digest, clock) in export.digests().unwrap_or_default() {
-            let end = BulkChunk::SlotEnd {
+            let end = SnapshotChunk::SlotEnd {
                 slot: slot.number(),
                 count: digest.count,
                 digest: digest.xor,
@@ -216,10 +222,10 @@ impl Push {
         Ok(())
     }
 
-    async fn tell_served(&mut self, served: Served) -> Result<(), Stop> {
+    async fn tell_served(&mut self, served: CatchUpPlan) -> Result<(), Stop> {
         for slot in served.refused {
             let slot = slot.number();
-            self.chunks.send(&BulkChunk::NotServed { slot }).await?;
+            self.chunks.send(&SnapshotChunk::NotServed { slot }).await?;
         }
         for (slot, at) in served.same {
             self.end_served(slot, at, None).await?;
@@ -232,14 +238,14 @@ impl Push {
     }
 
     async fn tell_part(&mut self, part: &[(Slot, Position)]) -> Result<(), Stop> {
-        let mut copy = ServedCopy::new(part.iter().map(|(slot, _)| *slot).collect());
+        let mut copy = FuzzySnapshot::new(part.iter().map(|(slot, _)| *slot).collect());
         let mut rows = Vec::new();
         loop {
             rows.clear();
             let more = {
                 let stored = self.engine.stored_rows();
                 let table = &self.engine.table;
-                table.copy_served(&mut copy, &stored, &mut rows)
+                table.export_fuzzy(&mut copy, &stored, &mut rows)
             };
             if !more.map_err(|error| Stop::Refuse(unreadable(&error)))? {
                 break;
@@ -250,7 +256,8 @@ impl Push {
             self.pace.wait(sent).await;
         }
         for &(slot, at) in part {
-            self.end_served(slot, at, Some(copy.count(slot))).await?;
+            self.end_served(slot, at, Some(copy.row_count(slot)))
+                .await?;
         }
         Ok(())
     }
@@ -261,16 +268,16 @@ impl Push {
         slot: Slot,
         at: Position,
         count: Option<u64>,
-    ) -> Result<(), BulkError> {
+    ) -> Result<(), SnapshotStreamError> {
         let table = &self.engine.table;
         // Read before it is asked who serves: of a slot that has changed hands since, it is not told.
         let clock_ms = table.slot_now(slot, self.engine.now()).as_ms();
         let still = table.is_served(slot) && table.position(slot).epoch == at.epoch;
         let (slot, at) = (slot.number(), at.into());
         let chunk = match count {
-            _ if !still => BulkChunk::NotServed { slot },
-            None => BulkChunk::Same { slot, at, clock_ms },
-            Some(count) => BulkChunk::CopyEnd {
+            _ if !still => SnapshotChunk::NotServed { slot },
+            None => SnapshotChunk::UpToDate { slot, at, clock_ms },
+            Some(count) => SnapshotChunk::CatchUpEnd {
                 slot,
                 at,
                 clock_ms,
@@ -281,7 +288,7 @@ impl Push {
     }
 
     /// Sends rows, those of a slot together.
-    async fn rows(&mut self, rows: &mut [Row]) -> Result<(), BulkError> {
+    async fn rows(&mut self, rows: &mut [Row]) -> Result<(), SnapshotStreamError> {
         // Stable: of two rows of a state the later one counts.
         rows.sort_by_key(|(id, _)| id.slot());
         for of_slot in rows.chunk_by(|(one, _), (other, _)| one.slot() == other.slot()) {
@@ -291,7 +298,8 @@ impl Push {
                     .saturating_add(row.len())
                     .saturating_add(ROW_OVERHEAD_BYTES);
                 count = count.saturating_add(1);
-                let fits = bytes.saturating_add(next.len()) < FRAME_ROWS_BYTES && count < ROWS_MAX;
+                let fits =
+                    bytes.saturating_add(next.len()) < FRAME_ROWS_BYTES && count < MAX_CHUNK_ROWS;
                 if !fits {
                     (bytes, count) = (0, 0);
                 }
@@ -304,14 +312,16 @@ impl Push {
                     bytes: row,
                 });
                 let rows = rows.collect();
-                self.chunks.send(&BulkChunk::Rows { slot, rows }).await?;
+                self.chunks
+                    .send(&SnapshotChunk::Rows { slot, rows })
+                    .await?;
             }
         }
         Ok(())
     }
 }
 
-impl Pace {
+impl Pacer {
     /// Waits until so many bytes more may have been sent.
     async fn wait(&mut self, bytes: u64) {
         let now = clock::mono_now();
@@ -344,17 +354,17 @@ fn share_quarantine(engine: &Engine, slots: &SlotSet) -> bool {
     true
 }
 
-fn refusal(error: &ExportError<StoreError>) -> BulkRefusal {
-    let not_held = |slot: Slot| BulkRefusal::NotHeld {
+fn refusal(error: &ExportError<StoreError>) -> SnapshotRejection {
+    let not_held = |slot: Slot| SnapshotRejection::NotHeld {
         slot: slot.number(),
     };
     match error {
-        ExportError::StillServed(slot) | ExportError::Void(slot) => not_held(*slot),
+        ExportError::StillServed(slot) | ExportError::Superseded(slot) => not_held(*slot),
         ExportError::Store(error) => unreadable(error),
     }
 }
 
-fn unreadable(error: &StoreError) -> BulkRefusal {
+fn unreadable(error: &StoreError) -> SnapshotRejection {
     tracing::error!(%error, "rows of a slot that is told to another node cannot be read");
-    BulkRefusal::StorageFailed
+    SnapshotRejection::StorageFailed
 }

@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use super::control::{Control, Done};
-use super::pull::{Asked, CaughtUp, Pull, PullError, WholeSlot};
+use super::control::{Controller, TransferOutcome};
+use super::pull::{CatchUpRequest, CatchUpSnapshot, SlotSnapshot, SnapshotReceiver, TransferError};
 use crate::node::clock;
 use crate::node::engine::Engine;
-use crate::ownership::event::{Copied, Event, Origin, TaskId};
-use crate::ownership::message::Message;
-use crate::protocol::bulk::BulkRequest;
+use crate::ownership::event::{CaughtUpSlot, ConsensusEvent, DataSource, TaskId};
+use crate::ownership::message::ConsensusMessage;
+use crate::protocol::bulk::SnapshotRequest;
 use crate::storage::fence::StorageFailed;
-use crate::transport::with_causes;
-use crate::types::{Configuration, Epoch, MonoTime, NodeId, Position, Slot, SlotPosition, SlotSet};
+use crate::transport::error_chain;
+use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotPosition, SlotSet};
 
 /// How long a state that lacks commits which are still on their way may wait for them until it is
 /// said that it is another.
@@ -40,12 +40,12 @@ pub(super) struct Becoming {
     until: MonoTime,
 }
 
-impl Control {
+impl Controller {
     /// Logs why slots were not copied from their owner, or not all.
-    pub(super) fn tell_not_caught_up(&mut self, owner: NodeId, error: &PullError) {
+    pub(super) fn tell_not_caught_up(&mut self, owner: NodeId, error: &TransferError) {
         let (now, every) = (clock::mono_now(), NOT_CAUGHT_UP_LINE_EVERY);
         if let Some(tries) = self.not_caught_up.count(owner, 1, now, every) {
-            let (error, held_back) = (with_causes(error), tries.saturating_sub(1));
+            let (error, held_back) = (error_chain(error), tries.saturating_sub(1));
             tracing::warn!(peer = %owner, error, held_back, "slots were not caught up with; it is tried again");
         }
     }
@@ -54,12 +54,12 @@ impl Control {
     pub(super) async fn tell_heard(&mut self) {
         let peers = self.links.heard().take();
         if !peers.is_empty() {
-            self.ownership(Event::Heard { peers }).await;
+            self.ownership(ConsensusEvent::HeardFrom { peers }).await;
         }
     }
 
     /// Serves slots, and replicates to those whose states became this node's reign already.
-    pub(super) fn serve(&mut self, slots: &[(Slot, Configuration)]) {
+    pub(super) fn serve(&mut self, slots: &[(Slot, SlotConfig)]) {
         let again = slots.iter().map(|(slot, _)| *slot);
         self.seals.end(again, clock::mono_now());
         // Nobody lets this node grant any more, whatever its own registers say.
@@ -70,21 +70,23 @@ impl Control {
             let became = self.became.remove(slot);
             let became = became.filter(|it| it.0 == chosen.epoch);
             let in_sync = became.map_or_else(Vec::new, |it| it.1);
-            self.engine.replication.serve(*slot, chosen, &in_sync);
+            self.engine
+                .replication
+                .start_serving(*slot, chosen, &in_sync);
         }
         let slots: Vec<(Slot, Epoch)> = slots.iter().map(|it| (it.0, it.1.epoch)).collect();
         if let Err(error) = self.engine.serve(&slots) {
             tracing::error!(%error, "a slot is not served; please report this");
         }
-        self.cluster.forwarder.changed();
+        self.cluster.forwarder.notify_changed();
     }
 
     /// Remembers whose states became this node's reign before it is chosen.
-    pub(super) fn note_became(&mut self, from: NodeId, message: &Message) {
-        let Message::Became { ballot, slots, .. } = message else {
+    pub(super) fn note_became(&mut self, from: NodeId, message: &ConsensusMessage) {
+        let ConsensusMessage::EpochAdopted { ballot, slots, .. } = message else {
             return;
         };
-        if ballot.node != self.engine.about.node {
+        if ballot.node != self.engine.info.node {
             return;
         }
         for slot in slots.iter() {
@@ -106,7 +108,7 @@ impl Control {
     }
 
     /// Stops granting in slots, and taking in what others commit of them.
-    pub(super) async fn freeze(&mut self, task: TaskId, slots: SlotSet) -> Option<Event> {
+    pub(super) async fn freeze(&mut self, task: TaskId, slots: SlotSet) -> Option<ConsensusEvent> {
         let served = slots.iter().filter(|it| self.engine.table.is_served(*it));
         let served: Vec<Slot> = served.collect();
         self.seals.begin(served.into_iter(), clock::mono_now());
@@ -116,22 +118,25 @@ impl Control {
         let frozen = self.engine.freeze(&slots).await;
         // Who waits for what was committed last gets an answer if the replicas take it in soon. If they
         // do not, those grants are lost to who asked for them, and count all the same.
-        let settled = self.engine.replication.settled(&slots);
+        let settled = self.engine.replication.wait_slots_replicated(&slots);
         tokio::time::timeout(REPLICAS_WAIT, settled).await.ok();
-        self.engine.replication.stop(&slots);
+        self.engine.replication.stop_serving(&slots);
         self.tell_deaf(&slots);
-        self.cluster.forwarder.changed();
-        frozen.ok().map(|slots| Event::Frozen { task, slots })
+        self.cluster.forwarder.notify_changed();
+        frozen
+            .ok()
+            .map(|slots| ConsensusEvent::Frozen { task, slots })
     }
 
     /// Has the owners of slots know that a higher ballot was promised here.
     fn tell_deaf(&self, slots: &SlotSet) {
-        let me = self.engine.about.node;
+        let me = self.engine.info.node;
         for slot in slots.iter() {
-            let register = self.ownership.register(slot);
+            let register = self.ownership.acceptor_state(slot);
             let owner = register.chosen.filter(|it| it.owner != me);
             if let Some(chosen) = owner.filter(|it| register.promised > it.epoch) {
-                self.links.deaf(chosen.owner, &[(slot, register.promised)]);
+                self.links
+                    .send_stale_epoch(chosen.owner, &[(slot, register.promised)]);
             }
         }
     }
@@ -140,33 +145,37 @@ impl Control {
     pub(super) fn catch_up(&mut self, task: TaskId, from: NodeId, slots: &[(Slot, Epoch)]) {
         let set: SlotSet = slots.iter().map(|it| it.0).collect();
         // What the owner commits from now on is kept; the copy lacks nothing of what was before.
-        self.links.restart(from, &set);
+        self.links.begin_catch_up(from, &set);
         for slot in set.iter() {
             self.whole.remove(&slot);
         }
         let asked = slots.iter();
-        let asked: Asked = asked
+        let asked: CatchUpRequest = asked
             .map(|&(slot, epoch)| (slot, (epoch, self.own_position(slot))))
             .collect();
-        let request = BulkRequest::CatchUp {
+        let request = SnapshotRequest::CatchUp {
             slots: asked
                 .iter()
                 .map(|(slot, (epoch, at))| (slot.number(), (*epoch).into(), at.map(Into::into)))
                 .collect(),
         };
-        let (bytes, fetcher, done) = (self.bytes_of(task), self.net.fetcher(), self.done.clone());
+        let (bytes, fetcher, done) = (
+            self.bytes_of(task),
+            self.net.snapshot_client(),
+            self.done.clone(),
+        );
         let slot_bytes_max = self.slot_bytes_max();
         self.tasks.spawn_local(async move {
             let mut slots = Vec::new();
             let ended = match fetcher.fetch(from, &request).await {
                 Ok(reader) => {
-                    let pull = Pull::new(reader, bytes, slot_bytes_max);
-                    pull.catch_up(&asked, &mut slots).await
+                    let pull = SnapshotReceiver::new(reader, bytes, slot_bytes_max);
+                    pull.receive_catch_up(&asked, &mut slots).await
                 }
                 Err(error) => Err(error.into()),
             };
             let failed = ended.err().map(|error| (from, error));
-            let caught_up = Done::CaughtUp {
+            let caught_up = TransferOutcome::CaughtUp {
                 task,
                 slots,
                 failed,
@@ -177,36 +186,38 @@ impl Control {
 
     /// How far the state here is, if it counts for anything (R5).
     fn own_position(&self, slot: Slot) -> Option<Position> {
-        let whole = self.ownership.register(slot).is_complete() && self.engine.table.holds(slot);
+        let whole =
+            self.ownership.acceptor_state(slot).is_complete() && self.engine.table.has_slot(slot);
         whole.then(|| self.engine.table.position(slot))
     }
 
     /// Slots were copied from their owner.
-    pub(super) async fn caught_up(&mut self, task: TaskId, slots: Vec<CaughtUp>) {
+    pub(super) async fn caught_up(&mut self, task: TaskId, slots: Vec<CatchUpSnapshot>) {
         self.bytes.remove(&task);
         let mut copied = Vec::with_capacity(slots.len());
         for it in slots {
             let origin = match it.rows {
                 Some(rows) => {
-                    let whole = WholeSlot {
+                    let whole = SlotSnapshot {
                         rows,
                         since_stored: None,
                     };
                     self.whole.insert(it.slot, whole);
-                    Origin::Fetched
+                    DataSource::Fetched
                 }
-                None => Origin::Own,
+                None => DataSource::Local,
             };
-            copied.push(Copied {
+            copied.push(CaughtUpSlot {
                 slot: it.slot,
-                origin,
-                at: it.at,
+                source: origin,
+                position: it.at,
                 clock: it.clock,
             });
         }
         let here: SlotSet = copied.iter().map(|it| it.slot).collect();
         let slots = copied;
-        self.ownership(Event::CaughtUp { task, slots }).await;
+        self.ownership(ConsensusEvent::CaughtUp { task, slots })
+            .await;
         // Installed by now, or not wanted any more.
         for slot in here.iter() {
             self.whole.remove(&slot);
@@ -219,7 +230,7 @@ impl Control {
         task: TaskId,
         epoch: Epoch,
         waiting: Vec<SlotPosition>,
-    ) -> Option<Event> {
+    ) -> Option<ConsensusEvent> {
         let until = clock::mono_now().plus(COMMITS_WAIT);
         let mut becoming = Becoming {
             task,
@@ -249,7 +260,7 @@ impl Control {
 
     /// Whether nothing is waited for any more.
     fn go_on(&mut self, becoming: &mut Becoming, now: MonoTime) -> bool {
-        let promised = |slot| self.ownership.register(slot).promised;
+        let promised = |slot| self.ownership.acceptor_state(slot).promised;
         // A failure has closed the fence and was logged there; nothing is reported then.
         if becoming.go_on(&self.engine, promised, now).is_err() {
             return false;
@@ -272,19 +283,24 @@ impl Becoming {
         let (table, epoch, until) = (&engine.table, self.epoch, self.until);
         // R2: the ballot may have been overtaken meanwhile.
         self.waiting.retain(|it| promised(it.slot) <= epoch);
-        let became = engine.become_epoch(epoch, &self.waiting)?;
+        let became = engine.adopt_epoch(epoch, &self.waiting)?;
         self.became.extend(became.iter());
-        self.waiting.retain(|&SlotPosition { slot, at, .. }| {
-            let own = table.position(slot);
-            // Where it has all of them, the last may be on its way to the journal still.
-            let may_come = own.epoch == at.epoch && own.n <= at.n && table.is_followed(slot);
-            may_come && now < until
-        });
+        self.waiting.retain(
+            |&SlotPosition {
+                 slot, position: at, ..
+             }| {
+                let own = table.position(slot);
+                // Where it has all of them, the last may be on its way to the journal still.
+                let may_come =
+                    own.epoch == at.epoch && own.index <= at.index && table.is_followed(slot);
+                may_come && now < until
+            },
+        );
         Ok(())
     }
 
-    fn end(&self) -> Event {
-        Event::Became {
+    fn end(&self) -> ConsensusEvent {
+        ConsensusEvent::EpochAdopted {
             task: self.task,
             slots: self.became.clone(),
         }
@@ -294,18 +310,18 @@ impl Becoming {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::follow::tests::{Pair, take_in};
+    use crate::node::follow::tests::{ReplicaPair, apply_frames};
     use crate::types::SlotTime;
 
     #[tokio::test]
     async fn a_state_becomes_the_epochs_once_its_last_commit_is_in_the_journal() {
-        let pair = Pair::new();
+        let pair = ReplicaPair::new();
         let frame = pair.grant(0..1);
-        let (_, appended) = take_in(&pair.replica, pair.epoch.node, &[&frame]);
+        let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
         let slot = pair.owner.slot_of("key-0");
         let waits = SlotPosition {
             slot,
-            at: pair.replica.table.position(slot),
+            position: pair.replica.table.position(slot),
             clock: SlotTime::ZERO,
         };
         let epoch = Epoch {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::control::Control;
+use super::control::Controller;
 use crate::types::{MonoTime, Slot, SlotSet};
 
 /// How long a slot is unserved until checks wait for it no more: longer than an owner takes to have back
@@ -63,12 +63,12 @@ impl Seals {
     }
 }
 
-impl Control {
+impl Controller {
     /// Has the keys of slots that have long been without an owner answered by `on_failure`; whether there
     /// are any.
     pub(super) fn note_ownerless(&mut self, now: MonoTime) -> bool {
         let (map, table) = (self.cluster.forwarder.map(), &self.engine.table);
-        let is_unserved = |slot: &Slot| map.is_mine(*slot) && !table.is_served(*slot);
+        let is_unserved = |slot: &Slot| map.is_local(*slot) && !table.is_served(*slot);
         let unserved: SlotSet = Slot::all().filter(is_unserved).collect();
         let ownerless = self.seals.ownerless(&unserved, now);
         let some = !ownerless.is_empty();

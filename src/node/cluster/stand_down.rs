@@ -19,15 +19,15 @@
 //! then seals the slot for a new reign. The pause after a failed attempt is no help against that: it holds for
 //! that slot alone, and there are hundreds to try.
 
-use super::control::Control;
+use super::control::Controller;
 use crate::membership::swim::SwimEvent;
-use crate::types::{Configuration, Slot};
+use crate::types::{Slot, SlotConfig};
 
-impl Control {
+impl Controller {
     /// Goes if the storage has failed and others hold slots of this node; whether it did, and the loop
     /// is to end.
     pub(super) fn stands_down(&mut self) -> bool {
-        if !self.engine.fence.is_closed() || !self.is_replica() {
+        if !self.engine.fail_stop.is_tripped() || !self.is_replica() {
             return false;
         }
         tracing::error!(
@@ -36,29 +36,29 @@ impl Control {
         );
         self.swim(SwimEvent::Leave);
         self.net.shut_down();
-        self.cluster.note_stood_down();
+        self.cluster.notify_stepped_down();
         true
     }
 
     /// Whether the disk hangs while others could take over.
     pub(super) fn is_to_be_silent(&self) -> bool {
-        self.engine.committer.disk_stops_grants() && self.is_replica()
+        self.engine.committer.disk_blocks_grants() && self.is_replica()
     }
 
-    /// Has clients ask others who serves their keys; until the next [`Control::time`].
+    /// Has clients ask others who serves their keys; until the next [`Controller::time`].
     pub(super) fn falls_silent(&self) {
-        self.cluster.forwarder.set_cut_off(true);
+        self.cluster.forwarder.set_partitioned(true);
     }
 
     /// Whether slots that this node should own stay with others: its disk hangs or is slow, or just was.
     pub(super) fn takes_no_slots(&self) -> bool {
-        self.engine.committer.disk_is_unwell() && self.is_replica()
+        self.engine.committer.disk_is_slow() && self.is_replica()
     }
 
     /// Whether any slot is on this node and on others.
     fn is_replica(&self) -> bool {
-        let me = self.engine.about.node;
-        let shared = |it: &Configuration| it.replicas.majority() > 1 && it.replicas.contains(me);
-        Slot::all().any(|slot| self.ownership.record(slot).as_ref().is_some_and(shared))
+        let me = self.engine.info.node;
+        let shared = |it: &SlotConfig| it.replicas.quorum() > 1 && it.replicas.contains(me);
+        Slot::all().any(|slot| self.ownership.chosen(slot).as_ref().is_some_and(shared))
     }
 }

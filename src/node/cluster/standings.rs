@@ -2,23 +2,25 @@
 //!
 //! In sync is who the tracker counts: a grant waits for its acknowledgements.
 
-use super::control::Control;
-use crate::protocol::replicas::{ReplicaSet, RingReplicas, SlotConfiguration, SlotEpoch, SlotView};
-use crate::protocol::routes::NOBODY;
-use crate::types::{Configuration, Epoch, NodeId, Slot, SlotSet, SlotTime};
+use super::control::Controller;
+use crate::protocol::replicas::{
+    ReplicaGroup, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
+};
+use crate::protocol::routes::NO_INDEX;
+use crate::types::{Epoch, NodeId, Slot, SlotConfig, SlotSet, SlotTime};
 
-impl Control {
+impl Controller {
     /// What is known and held here of a slot.
     pub(super) fn slot_view(&self, slot: Slot) -> SlotView {
-        let (seen, table) = (self.ownership.replicas(slot), &self.engine.table);
-        let (register, at) = (seen.register, table.position(slot));
-        let holds = table.holds(slot);
+        let (seen, table) = (self.ownership.replica_status(slot), &self.engine.table);
+        let (register, at) = (seen.acceptor_state, table.position(slot));
+        let holds = table.has_slot(slot);
         let clock = holds.then(|| table.slot_now(slot, self.engine.now()));
         let serves = table.is_served(slot);
-        let in_sync = follow(&self.engine.replication.followers(), slot);
+        let in_sync = follow(&self.engine.replication.in_sync_slots(), slot);
         let targets = self.targets.get(slot.index());
         SlotView {
-            node: self.engine.about.node.0,
+            node: self.engine.info.node.0,
             slot: slot.number(),
             promised: epoch(register.promised),
             chosen: register.chosen.as_ref().map(configuration),
@@ -30,11 +32,11 @@ impl Control {
             holds,
             serves,
             at: epoch(at.epoch),
-            n: at.n,
+            n: at.index,
             clock_ms: clock.map_or(0, SlotTime::as_ms),
             followed: seen.followed.map(epoch),
             in_sync: ids(&in_sync),
-            without_majority: serves && !self.engine.replication.has_majority(slot),
+            without_majority: serves && !self.engine.replication.has_quorum(slot),
             targets: targets.map_or_else(Vec::new, |it| ids(it.as_slice())),
         }
     }
@@ -47,10 +49,13 @@ impl Control {
             members: u32::try_from(self.targeted.members()).unwrap_or(u32::MAX),
             ..RingReplicas::default()
         };
-        let (me, followers) = (self.engine.about.node, self.engine.replication.followers());
+        let (me, followers) = (
+            self.engine.info.node,
+            self.engine.replication.in_sync_slots(),
+        );
         for slot in Slot::all() {
-            let seen = self.ownership.replicas(slot);
-            let chosen = seen.register.chosen;
+            let seen = self.ownership.replica_status(slot);
+            let chosen = seen.acceptor_state.chosen;
             let set = match &chosen {
                 Some(chosen) if self.engine.table.is_served(slot) => place(
                     &mut told.sets,
@@ -65,7 +70,7 @@ impl Control {
                         let follows = held.is_some_and(|it| seen.followed == Some(it.epoch));
                         told.behind = told.behind.saturating_add(u32::from(!follows));
                     }
-                    NOBODY
+                    NO_INDEX
                 }
             };
             match told.runs.last_mut() {
@@ -78,8 +83,8 @@ impl Control {
 }
 
 /// Who holds a slot that `me` serves, and who of them is in sync.
-fn replica_set(me: NodeId, chosen: &Configuration, in_sync: &[NodeId]) -> ReplicaSet {
-    let mut set = ReplicaSet {
+fn replica_set(me: NodeId, chosen: &SlotConfig, in_sync: &[NodeId]) -> ReplicaGroup {
+    let mut set = ReplicaGroup {
         replicas: ids(chosen.replicas.as_slice()),
         in_sync: 0,
     };
@@ -99,13 +104,13 @@ fn follow(followers: &[(NodeId, SlotSet)], slot: Slot) -> Vec<NodeId> {
 }
 
 /// The place of a set among `sets`, where each is once.
-fn place(sets: &mut Vec<ReplicaSet>, set: ReplicaSet) -> u16 {
+fn place(sets: &mut Vec<ReplicaGroup>, set: ReplicaGroup) -> u16 {
     let known = sets.iter().rposition(|it| *it == set);
     let place = known.unwrap_or_else(|| {
         sets.push(set);
         sets.len().saturating_sub(1)
     });
-    u16::try_from(place).unwrap_or(NOBODY)
+    u16::try_from(place).unwrap_or(NO_INDEX)
 }
 
 fn ids(nodes: &[NodeId]) -> Vec<u128> {
@@ -119,7 +124,7 @@ const fn epoch(epoch: Epoch) -> SlotEpoch {
     }
 }
 
-fn configuration(chosen: &Configuration) -> SlotConfiguration {
+fn configuration(chosen: &SlotConfig) -> SlotConfiguration {
     SlotConfiguration {
         version: chosen.version,
         epoch: epoch(chosen.epoch),
@@ -136,14 +141,14 @@ mod tests {
     #[test]
     fn the_owner_and_who_follows_are_in_sync_and_like_sets_are_told_once() {
         let [a, b, c] = [NodeId(1), NodeId(2), NodeId(3)];
-        let of = |nodes: &[NodeId]| Configuration {
+        let of = |nodes: &[NodeId]| SlotConfig {
             version: 4,
             epoch: Epoch {
                 counter: 9,
                 node: b,
             },
             owner: b,
-            replicas: Replicas::of(nodes),
+            replicas: Replicas::from_nodes(nodes),
         };
         let mut sets = Vec::new();
         let mut placed = Vec::new();

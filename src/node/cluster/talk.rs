@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::control::{Control, Done};
-use super::pull::{self, Asked};
-use super::push::{Push, Served};
+use super::control::{Controller, TransferOutcome};
+use super::pull::{self, CatchUpRequest};
+use super::push::{CatchUpPlan, SnapshotSender};
 use crate::limiter::table::{SlotExport, Table};
 use crate::membership::swim::SwimEvent;
 use crate::node::clock;
 use crate::node::peer_wire::roster_entry;
-use crate::node::peers::{BulkSender, PeerEvent};
-use crate::ownership::event::Event;
-use crate::protocol::bulk::{BulkRefusal, BulkRequest};
+use crate::node::peers::{ChunkWriter, PeerEvent};
+use crate::ownership::event::ConsensusEvent;
+use crate::protocol::bulk::{SnapshotRejection, SnapshotRequest};
 use crate::protocol::ownership::{WireEpoch, WirePosition};
 use crate::protocol::peer::{PeerFrame, WireNode};
-use crate::transport::with_causes;
+use crate::transport::error_chain;
 use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotSet};
 
 /// What a replica asks for of a slot.
@@ -29,15 +29,15 @@ const EXPORTS_MAX: usize = 32;
 /// within seconds.
 const EXPORT_KEPT_FOR: Duration = Duration::from_secs(300);
 
-impl Control {
+impl Controller {
     /// Takes notice of what came from a peer.
     pub(super) async fn peer(&mut self, event: PeerEvent) {
         match event {
             PeerEvent::Connected { peer } => {
                 let node = peer.node;
-                self.links.heard().note(node);
+                self.links.heard().record(node);
                 self.links.connect(&peer);
-                self.cluster.forwarder.reached(node);
+                self.cluster.forwarder.mark_reachable(node);
                 self.connected.insert(node);
                 self.was_let_in = true;
                 self.met_at = clock::mono_now();
@@ -46,30 +46,38 @@ impl Control {
                 self.tell_roster(node);
                 self.tell_policies(Some(node));
                 self.tell_settings(Some(node));
-                self.ownership(Event::Connected { peer: node }).await;
+                self.ownership(ConsensusEvent::Connected { peer: node })
+                    .await;
                 self.retarget().await;
             }
-            PeerEvent::Lost { peer } => self.lost(peer).await,
+            PeerEvent::Disconnected { peer } => self.lost(peer).await,
             PeerEvent::Frame { from, frame } => {
-                self.links.heard().note(from);
+                self.links.heard().record(from);
                 self.frame(from, frame).await;
             }
             PeerEvent::Datagram { from, bytes } => {
-                self.links.heard().note(from);
+                self.links.heard().record(from);
                 self.overhear(from, bytes);
             }
-            PeerEvent::Bulk {
+            PeerEvent::SnapshotRequested {
                 from,
                 request,
                 chunks,
             } => self.bulk(from, request, chunks),
-            PeerEvent::Refused {
+            PeerEvent::Rejected {
                 peer,
-                refusal,
+                reason: refusal,
                 by_peer: true,
             } => self.turned_away(&peer, &refusal).await,
-            PeerEvent::RefusedBySeed { seed, refusal } => self.turned_away(&seed, &refusal).await,
-            PeerEvent::Refused { peer, refusal, .. } => {
+            PeerEvent::RejectedBySeed {
+                seed,
+                reason: refusal,
+            } => self.turned_away(&seed, &refusal).await,
+            PeerEvent::Rejected {
+                peer,
+                reason: refusal,
+                ..
+            } => {
                 tracing::warn!(%peer, %refusal, "a node is not let in");
             }
         }
@@ -77,22 +85,22 @@ impl Control {
 
     /// The session with a peer has ended.
     pub(super) async fn lost(&mut self, peer: NodeId) {
-        self.links.lost(peer);
+        self.links.disconnect(peer);
         self.forget_became(peer);
         self.connected.remove(&peer);
         self.lines.remove(&peer);
         self.end_export(peer);
         self.changed = true;
         if self.misses(peer) {
-            self.swim(SwimEvent::Doubt { node: peer });
+            self.swim(SwimEvent::Suspect { node: peer });
         }
-        self.ownership(Event::Lost { peer }).await;
+        self.ownership(ConsensusEvent::Disconnected { peer }).await;
         self.retarget().await;
     }
 
     async fn frame(&mut self, from: NodeId, frame: PeerFrame) {
         match frame {
-            PeerFrame::Ownership(message) => self.hear(from, &message).await,
+            PeerFrame::Consensus(message) => self.hear(from, &message).await,
             PeerFrame::Roster(nodes) => self.learn_nodes(from, &nodes).await,
             PeerFrame::RosterDigest(digest) => {
                 if digest != self.roster.digest() {
@@ -104,7 +112,7 @@ impl Control {
             }
             PeerFrame::Policies { version, hash } => {
                 let lacks = self.cluster.lacks_policies(version, hash);
-                if lacks && self.sought.may_ask((version, hash), clock::mono_now()) {
+                if lacks && self.sought.try_fetch((version, hash), clock::mono_now()) {
                     self.fetch_policies(from);
                 }
             }
@@ -118,7 +126,7 @@ impl Control {
             let entry = match roster_entry(node) {
                 Ok(entry) => entry,
                 Err(error) => {
-                    self.net.senseless(from, &error.to_string());
+                    self.net.report_violation(from, &error.to_string());
                     continue;
                 }
             };
@@ -126,10 +134,10 @@ impl Control {
             match self.roster.merge(entry) {
                 Ok(true) => news.push(node),
                 Ok(false) => {}
-                Err(error) => self.net.senseless(from, &error.to_string()),
+                Err(error) => self.net.report_violation(from, &error.to_string()),
             }
         }
-        if let Some(possible) = self.roster.room_to_tell(known) {
+        if let Some(possible) = self.roster.capacity_warning(known) {
             tracing::warn!(
                 possible,
                 "soon no new nodes can join, since the cluster remembers all that it ever had; have machines \
@@ -144,25 +152,27 @@ impl Control {
         }
     }
 
-    fn bulk(&mut self, from: NodeId, request: BulkRequest, chunks: BulkSender) {
+    fn bulk(&mut self, from: NodeId, request: SnapshotRequest, chunks: ChunkWriter) {
         let rate = self.settings.config.hand_off_bytes_per_second;
-        let push = Push::new(Arc::clone(&self.engine), chunks, rate);
+        let push = SnapshotSender::new(Arc::clone(&self.engine), chunks, rate);
         match request {
-            BulkRequest::PreCopy { slots } => {
+            SnapshotRequest::PreCopy { slots } => {
                 if self.exports.len() >= EXPORTS_MAX && !self.exports.contains_key(&from) {
-                    self.tasks.spawn_local(push.refuse(BulkRefusal::Busy));
+                    self.tasks.spawn_local(push.reject(SnapshotRejection::Busy));
                     return;
                 }
                 self.end_export(from);
                 let export = self.engine.table.begin_export(SlotSet::from(&slots));
                 let done = self.done.clone();
                 self.tasks.spawn_local(async move {
-                    let export = push.copy(export).await;
+                    let export = push.send_pre_copy(export).await;
                     // Fails only when the node stops.
-                    done.send(Done::Told { peer: from, export }).await.ok();
+                    done.send(TransferOutcome::Told { peer: from, export })
+                        .await
+                        .ok();
                 });
             }
-            BulkRequest::Rest {
+            SnapshotRequest::FinalDelta {
                 ballot,
                 slots,
                 copied,
@@ -170,17 +180,24 @@ impl Control {
                 let slots = slots.iter().filter_map(|(slot, _)| Slot::new(*slot));
                 self.tell_rest(from, ballot.into(), slots.collect(), copied, push);
             }
-            BulkRequest::CatchUp { slots } => self.tell_served(from, slots, push),
-            BulkRequest::Policies => {
-                let bytes = self.cluster.policies_in_force().encode();
+            SnapshotRequest::CatchUp { slots } => self.tell_served(from, slots, push),
+            SnapshotRequest::Policies => {
+                let bytes = self.cluster.active_policies().encode();
                 self.tasks
-                    .spawn_local(async move { push.policies(&bytes).await });
+                    .spawn_local(async move { push.send_policies(&bytes).await });
             }
         }
     }
 
     /// Tells the rest of sealed slots to the node that sealed them.
-    fn tell_rest(&mut self, from: NodeId, ballot: Epoch, slots: SlotSet, copied: bool, push: Push) {
+    fn tell_rest(
+        &mut self,
+        from: NodeId,
+        ballot: Epoch,
+        slots: SlotSet,
+        copied: bool,
+        push: SnapshotSender,
+    ) {
         let mut export = self.exports.remove(&from).map(|it| it.0);
         if export
             .as_ref()
@@ -191,51 +208,51 @@ impl Control {
         }
         // R3: the state below a promised ballot cannot change, so it is told to who holds the ballot.
         let not_sealed = slots.iter().find(|slot| {
-            let promised = self.ownership.register(*slot).promised;
+            let promised = self.ownership.acceptor_state(*slot).promised;
             promised != ballot || ballot.node != from || self.engine.table.is_served(*slot)
         });
         // R5: damage may have been found since the seal was answered.
         let damaged = slots
             .iter()
-            .find(|slot| !self.ownership.register(*slot).has_state());
+            .find(|slot| !self.ownership.acceptor_state(*slot).has_data());
         let first = slots.iter().next().filter(|_| copied && export.is_none());
         if let Some(slot) = not_sealed.or(damaged).or(first) {
             if not_sealed.is_some() {
                 self.net
-                    .senseless(from, "a request for slots that it has not sealed");
+                    .report_violation(from, "a request for slots that it has not sealed");
             }
             let slot = slot.number();
             self.tasks
-                .spawn_local(push.refuse(BulkRefusal::NotHeld { slot }));
+                .spawn_local(push.reject(SnapshotRejection::NotHeld { slot }));
             return;
         }
         let export = export.unwrap_or_else(|| self.engine.table.begin_export(slots));
-        self.tasks.spawn_local(push.rest(export));
+        self.tasks.spawn_local(push.send_final_delta(export));
     }
 
     /// Tells a replica slots that go on being served here, and feeds it their commits.
-    fn tell_served(&mut self, from: NodeId, asked: Vec<WireAsked>, push: Push) {
+    fn tell_served(&mut self, from: NodeId, asked: Vec<WireAsked>, push: SnapshotSender) {
         let known = asked.into_iter().map(|(slot, epoch, at)| {
             let own = at.map(Position::from);
             Some((Slot::new(slot)?, (Epoch::from(epoch), own)))
         });
-        let Some(asked) = known.collect::<Option<Asked>>() else {
+        let Some(asked) = known.collect::<Option<CatchUpRequest>>() else {
             let reason = "there is no such slot".to_owned();
-            let refusal = BulkRefusal::Malformed { reason };
-            self.tasks.spawn_local(push.refuse(refusal));
+            let refusal = SnapshotRejection::Malformed { reason };
+            self.tasks.spawn_local(push.reject(refusal));
             return;
         };
         let place = Arc::clone(&self.copies).try_acquire_owned().ok();
         let told = place.and_then(|place| {
-            let feed = |slots: &SlotSet| self.links.feed(from, slots);
-            Some((place, Served::as_asked(&self.engine, &asked, feed)?))
+            let feed = |slots: &SlotSet| self.links.add_learner(from, slots);
+            Some((place, CatchUpPlan::as_asked(&self.engine, &asked, feed)?))
         });
         let Some((place, served)) = told else {
-            self.tasks.spawn_local(push.refuse(BulkRefusal::Busy));
+            self.tasks.spawn_local(push.reject(SnapshotRejection::Busy));
             return;
         };
         self.tasks.spawn_local(async move {
-            push.catch_up(served).await;
+            push.send_catch_up(served).await;
             drop(place);
         });
     }
@@ -247,17 +264,17 @@ impl Control {
     }
 
     fn fetch_policies(&mut self, from: NodeId) {
-        let fetcher = self.net.fetcher();
+        let fetcher = self.net.snapshot_client();
         let (cluster, engine) = (Arc::clone(&self.cluster), Arc::clone(&self.engine));
         self.tasks.spawn_local(async move {
-            let set = match fetcher.fetch(from, &BulkRequest::Policies).await {
-                Ok(reader) => pull::policies(reader).await,
+            let set = match fetcher.fetch(from, &SnapshotRequest::Policies).await {
+                Ok(reader) => pull::receive_policies(reader).await,
                 Err(error) => Err(error.into()),
             };
             match set {
-                Ok(set) => cluster.policies(&engine, |sets| sets.received(set, from)),
+                Ok(set) => cluster.policies(&engine, |sets| sets.on_received(set, from)),
                 Err(error) => {
-                    let error = with_causes(&error);
+                    let error = error_chain(&error);
                     tracing::warn!(
                         peer = %from,
                         error,
@@ -290,14 +307,14 @@ pub(super) fn end_abandoned(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::table::Capacity;
+    use crate::limiter::table::TableCapacity;
 
     #[test]
     fn a_copy_ends_when_nobody_has_asked_for_its_rest_for_long() {
-        let capacity = Capacity {
-            keys_max: 1,
-            bytes_max: 1,
-            evicts: false,
+        let capacity = TableCapacity {
+            max_keys: 1,
+            max_bytes: 1,
+            can_evict: false,
         };
         let table = Table::new(capacity, 1, NodeId(1), Arc::default());
         let told_at = |n: u32| MonoTime::default().plus(EXPORT_KEPT_FOR * n);

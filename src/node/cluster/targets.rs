@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::control::Control;
-use crate::membership::cluster_settings::{ClusterSettings, NotReplicas};
-use crate::membership::roster::Standing;
+use super::control::Controller;
+use crate::membership::cluster_settings::{ClusterSettings, InvalidReplicaCount};
+use crate::membership::roster::MemberStatus;
 use crate::node::clock;
-use crate::ownership::event::Event;
+use crate::ownership::event::ConsensusEvent;
 use crate::protocol::peer::PeerFrame;
-use crate::routing::placement::{self, Member};
+use crate::routing::placement::{self, PlacementNode};
 use crate::types::{NodeId, Replicas, Slot};
 
 /// Name of the cluster's settings in `meta`.
-pub(super) const CLUSTER_SETTINGS: &str = "cluster_settings";
+pub(super) const CLUSTER_SETTINGS_KEY: &str = "cluster_settings";
 
 /// What targets follow from.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Targeted {
-    members: Vec<Member>,
+    members: Vec<PlacementNode>,
     replicas: usize,
     /// Slots that are left to their owners, which are down.
     waiting: Vec<(Slot, NodeId)>,
@@ -37,33 +37,33 @@ impl Targeted {
 
     /// How many replicas each slot should have.
     pub(super) fn replicas(&self) -> usize {
-        placement::replicas_among(self.members.len(), self.replicas)
+        placement::effective_replicas(self.members.len(), self.replicas)
     }
 
     /// How many each could have if `node` took none.
     pub(super) fn replicas_without(&self, node: NodeId) -> usize {
         let others = self.members.iter().filter(|it| it.node != node);
-        placement::replicas_among(others.count(), self.replicas)
+        placement::effective_replicas(others.count(), self.replicas)
     }
 }
 
-impl Control {
+impl Controller {
     /// Works out who should hold each slot, and tells the ownership if that, who can be reached, or who
     /// was removed has changed. A node that joins takes no slots before it has the cluster's policies:
     /// it would grant by its own file.
     pub(super) async fn retarget(&mut self) {
-        let me = self.engine.about.node;
-        if self.cluster.policies_in_force().version == 0 && !self.holds_any(me) {
+        let me = self.engine.info.node;
+        if self.cluster.active_policies().version == 0 && !self.holds_any(me) {
             return;
         }
         let replicas = usize::from(self.wanted.replicas());
         let mut reachable: Vec<NodeId> = self.connected.iter().copied().collect();
-        reachable.push(self.engine.about.node);
+        reachable.push(self.engine.info.node);
         if self.takes_no_slots() {
             reachable.clear();
         }
         let members = self.members(replicas);
-        let waiting = match placement::replicas_among(members.len(), replicas) {
+        let waiting = match placement::effective_replicas(members.len(), replicas) {
             1 => self.waiting(),
             _ => Vec::new(),
         };
@@ -89,7 +89,7 @@ impl Control {
         {
             for (slot, owner) in &targeted.waiting {
                 if let Some(target) = targets.get_mut(slot.index()) {
-                    *target = Replicas::of(&[*owner]);
+                    *target = Replicas::from_nodes(&[*owner]);
                 }
             }
             self.targets = Arc::new(targets);
@@ -98,9 +98,9 @@ impl Control {
         let nodes = targeted.removed.clone();
         self.targeted = targeted;
         self.changed = true;
-        self.ownership(Event::Removed { nodes }).await;
+        self.ownership(ConsensusEvent::NodesRemoved { nodes }).await;
         let targets = self.targets.to_vec();
-        let event = Event::Retargeted { targets, reachable };
+        let event = ConsensusEvent::TargetsChanged { targets, reachable };
         self.ownership(event).await;
     }
 
@@ -112,14 +112,14 @@ impl Control {
             return Vec::new();
         }
         let owners =
-            Slot::all().filter_map(|slot| Some((slot, self.ownership.record(slot)?.owner)));
+            Slot::all().filter_map(|slot| Some((slot, self.ownership.chosen(slot)?.owner)));
         owners.filter(|(_, owner)| down.contains(owner)).collect()
     }
 
     /// The nodes that slots should be on. What is to move goes to none that is down. With one replica
     /// such a node keeps what it has, since nobody else has that; with more, its replicas are made
     /// elsewhere once it is given up, if there are nodes enough without it.
-    fn members(&self, replicas: usize) -> Vec<Member> {
+    fn members(&self, replicas: usize) -> Vec<PlacementNode> {
         let (now, patience) = (clock::mono_now(), self.settings.config.repair_after);
         let given_up = |node: NodeId| {
             let down = self.down_since.get(&node);
@@ -128,18 +128,18 @@ impl Control {
                 && down_for.is_some_and(|it| is_given_up(it, patience, || self.holds_any(node)))
         };
         let entries = self.roster.ring_members();
-        let members = entries.map(|it| Member {
+        let members = entries.map(|it| PlacementNode {
             node: it.node,
             weight: it.weight,
             zone: it.zone.clone(),
-            away: it.standing == Standing::Stopping || self.is_down(it.node),
+            unavailable: it.status == MemberStatus::Stopping || self.is_down(it.node),
         });
         without(members, given_up)
     }
 
     fn tell_of_replicas(&self, targeted: &Targeted) {
         // Nobody waits for more nodes when the whole cluster stops.
-        if targeted.members.iter().all(|it| it.away) {
+        if targeted.members.iter().all(|it| it.unavailable) {
             return;
         }
         let (wanted, possible) = (targeted.replicas, targeted.replicas());
@@ -149,7 +149,7 @@ impl Control {
                 nodes = targeted.members.len(),
                 "each slot is on one node only until {} nodes take slots: the loss of a node stops \
                  its keys",
-                placement::NODES_MIN,
+                placement::MIN_NODES_FOR_REPLICATION,
             );
         } else if possible != self.targeted.replicas() {
             tracing::info!(replicas = possible, "replicas of each slot");
@@ -169,8 +169,8 @@ impl Control {
     /// Has each slot on so many nodes, on the operator's word.
     ///
     /// # Errors
-    /// [`NotReplicas`]; nothing has changed.
-    pub(super) async fn set_replicas(&mut self, replicas: u8) -> Result<(), NotReplicas> {
+    /// [`InvalidReplicaCount`]; nothing has changed.
+    pub(super) async fn set_replicas(&mut self, replicas: u8) -> Result<(), InvalidReplicaCount> {
         let settings = self.wanted.with_replicas(replicas)?;
         tracing::info!(replicas, "the operator wants another number of replicas");
         self.adopt(settings).await;
@@ -181,7 +181,9 @@ impl Control {
         if !self.wanted.merge(settings) {
             return;
         }
-        let put = self.engine.put_meta(CLUSTER_SETTINGS, &settings.to_bytes());
+        let put = self
+            .engine
+            .put_meta(CLUSTER_SETTINGS_KEY, &settings.to_bytes());
         if put.is_err() {
             return;
         }
@@ -208,14 +210,15 @@ fn is_given_up(down_for: Duration, patience: Duration, holds_any: impl FnOnce() 
 
 /// The members but those that are given up, by node id.
 fn without(
-    members: impl Iterator<Item = Member>,
+    members: impl Iterator<Item = PlacementNode>,
     is_given_up: impl Fn(NodeId) -> bool,
-) -> Vec<Member> {
-    let (gone, there): (Vec<Member>, Vec<Member>) = members.partition(|it| is_given_up(it.node));
+) -> Vec<PlacementNode> {
+    let (gone, there): (Vec<PlacementNode>, Vec<PlacementNode>) =
+        members.partition(|it| is_given_up(it.node));
     // Without these the others would give up the copies that they have.
-    let too_few = there.len() < placement::NODES_MIN;
+    let too_few = there.len() < placement::MIN_NODES_FOR_REPLICATION;
     let kept = if too_few { gone } else { Vec::new() };
-    let mut members: Vec<Member> = there.into_iter().chain(kept).collect();
+    let mut members: Vec<PlacementNode> = there.into_iter().chain(kept).collect();
     members.sort_by_key(|it| it.node);
     members
 }
@@ -229,13 +232,13 @@ mod tests {
     #[test]
     fn a_node_that_restarts_wants_what_those_want_who_gave_up_another_long_ago() {
         let members = ["a", "a", "b", "c"].into_iter().zip(1..);
-        let members = members.map(|(zone, id)| Member {
+        let members = members.map(|(zone, id)| PlacementNode {
             node: NodeId(id * 0x9e37_79b9),
             weight: 1,
             zone: zone.to_owned(),
-            away: id == 1,
+            unavailable: id == 1,
         });
-        let members: Vec<Member> = members.collect();
+        let members: Vec<PlacementNode> = members.collect();
         let dead = members[0].node;
         // Who should hold each slot for one that has missed the node for so long, as the slots are now.
         let wanted = |down_for, now: &[Replicas]| {

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use super::control::Control;
-use crate::ownership::event::{Event, TaskId};
+use super::control::Controller;
+use crate::ownership::event::{ConsensusEvent, TaskId};
 use crate::types::MonoTime;
 
 /// How long a write waits at most while there is always something else to do: about as long as a sync takes.
@@ -41,20 +41,20 @@ impl Unsynced {
     }
 
     /// All are synced: what is to be reported.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = Event> + use<> {
+    pub(super) fn take(&mut self) -> impl Iterator<Item = ConsensusEvent> + use<> {
         let tasks = std::mem::take(&mut self.tasks).into_iter();
-        tasks.map(|task| Event::Persisted { task })
+        tasks.map(|task| ConsensusEvent::Persisted { task })
     }
 }
 
-impl Control {
+impl Controller {
     /// Syncs what is written of registers, and reports it.
     pub(super) async fn sync_registers(&mut self) {
         let persisted = self.unsynced.take();
-        let (fence, store) = (&self.engine.fence, &self.engine.store);
+        let (fence, store) = (&self.engine.fail_stop, &self.engine.store);
         let synced = fence
             .check()
-            .and_then(|()| store.sync().map_err(|error| fence.close(error)));
+            .and_then(|()| store.sync().map_err(|error| fence.trip(error)));
         // A failure is logged there; nothing is reported then.
         if synced.is_ok() {
             for event in persisted {
@@ -83,7 +83,7 @@ mod tests {
         unsynced.add(TaskId(1), at(100));
         unsynced.add(TaskId(2), at(104));
         assert!(!unsynced.is_overdue(at(104)) && unsynced.is_overdue(at(105)));
-        let persisted = [1, 2].map(|n| Event::Persisted { task: TaskId(n) });
+        let persisted = [1, 2].map(|n| ConsensusEvent::Persisted { task: TaskId(n) });
         assert!(unsynced.take().eq(persisted));
         assert!(unsynced.is_empty());
     }

@@ -4,36 +4,36 @@
 use std::time::Duration;
 
 use crate::client::deadline_slack;
-use crate::client::peer_request::{EncodedAsks, PeerRequest};
+use crate::client::peer_request::{EncodedChecks, EncodedRequest};
 use crate::node::clock;
-use crate::protocol::client::Ask;
+use crate::protocol::client::CheckRequest;
 use crate::protocol::error::WireError;
-use crate::server::{Decided, Mode};
+use crate::server::{CheckMode, CheckResult};
 use crate::types::{MonoTime, NodeId, Slot};
 
 /// Checks that are read for by one thread, one after the other: so many that to hand them to it costs
 /// less than to read, so few that a slow disk is asked for several at a time.
-const READ_TOGETHER: usize = 16;
+const CHECKS_PER_READ: usize = 16;
 
 /// A check on its way.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Item<'a> {
+pub(super) struct PendingCheck<'a> {
     /// Its place in the list that the server holds.
-    pub(super) place: usize,
+    pub(super) index: usize,
     pub(super) slot: Slot,
-    pub(super) ask: &'a Ask<'a>,
-    pub(super) mode: Mode,
+    pub(super) ask: &'a CheckRequest<'a>,
+    pub(super) mode: CheckMode,
     /// When nobody waits for the answer any more.
     pub(super) deadline: MonoTime,
 }
 
 /// Checks that go the same way.
 #[derive(Debug, Clone)]
-pub(super) struct Batch {
-    pub(super) mode: Mode,
+pub(super) struct CheckBatch {
+    pub(super) mode: CheckMode,
     /// The first check's.
     pub(super) slot: Slot,
-    asks: EncodedAsks,
+    asks: EncodedChecks,
     /// Of each check its place in the server's list, and its slot.
     places: Vec<(usize, Slot)>,
     /// The first check's, which the others' are held against.
@@ -44,12 +44,12 @@ pub(super) struct Batch {
     since: MonoTime,
 }
 
-impl Batch {
-    fn new(first: &Item<'_>, now: MonoTime) -> Self {
+impl CheckBatch {
+    fn new(first: &PendingCheck<'_>, now: MonoTime) -> Self {
         Self {
             mode: first.mode,
             slot: first.slot,
-            asks: EncodedAsks::default(),
+            asks: EncodedChecks::default(),
             places: Vec::new(),
             first_deadline: first.deadline,
             deadline: first.deadline,
@@ -58,14 +58,14 @@ impl Batch {
     }
 
     /// Adds a check; false if it belongs into another batch.
-    fn push(&mut self, item: &Item<'_>) -> bool {
+    fn push(&mut self, item: &PendingCheck<'_>) -> bool {
         let apart = item.deadline.since(self.first_deadline);
         let apart = apart.max(self.first_deadline.since(item.deadline));
         let slack = deadline_slack(self.first_deadline.since(self.since));
         if item.mode != self.mode || apart > slack || !self.asks.push(item.ask) {
             return false;
         }
-        self.places.push((item.place, item.slot));
+        self.places.push((item.index, item.slot));
         self.deadline = self.deadline.min(item.deadline);
         true
     }
@@ -76,18 +76,18 @@ impl Batch {
     }
 
     /// Time left until nobody waits for the answers any more.
-    pub(super) fn left(&self) -> Duration {
+    pub(super) fn remaining(&self) -> Duration {
         self.deadline.since(clock::mono_now())
     }
 
     /// The request that has all of it decided.
-    pub(super) fn request(&self) -> PeerRequest {
-        self.asks.request(self.mode == Mode::Look)
+    pub(super) fn request(&self) -> EncodedRequest {
+        self.asks.to_request(self.mode == CheckMode::Peek)
     }
 
     /// The checks, in order.
-    pub(super) fn asks(&self) -> Vec<Ask<'_>> {
-        self.asks.asks()
+    pub(super) fn asks(&self) -> Vec<CheckRequest<'_>> {
+        self.asks.decode()
     }
 
     /// Of each check its place in the server's list, and its slot.
@@ -96,10 +96,10 @@ impl Batch {
     }
 
     /// The `n`th check as it came.
-    pub(super) fn item<'a>(&self, n: usize, ask: &'a Ask<'a>) -> Option<Item<'a>> {
+    pub(super) fn item<'a>(&self, n: usize, ask: &'a CheckRequest<'a>) -> Option<PendingCheck<'a>> {
         let &(place, slot) = self.places.get(n)?;
-        Some(Item {
-            place,
+        Some(PendingCheck {
+            index: place,
             slot,
             ask,
             mode: self.mode,
@@ -108,7 +108,7 @@ impl Batch {
     }
 
     /// The same answer to all of them.
-    pub(super) fn all(&self, error: &WireError) -> Vec<(usize, Decided)> {
+    pub(super) fn fail_all(&self, error: &WireError) -> Vec<(usize, CheckResult)> {
         let places = self.places.iter();
         places.map(|&(n, _)| (n, Err(error.clone()))).collect()
     }
@@ -116,51 +116,51 @@ impl Batch {
 
 /// Checks sorted by where they go.
 #[derive(Debug, Default)]
-pub(super) struct Sorted {
+pub(super) struct RoutedChecks {
     /// To owners.
-    pub(super) owners: Vec<(NodeId, Batch)>,
+    pub(super) owners: Vec<(NodeId, CheckBatch)>,
     /// Served here, but to be read for from the store: numbered groups, one thread for each.
-    pub(super) reads: Vec<(usize, Batch)>,
+    pub(super) reads: Vec<(usize, CheckBatch)>,
     /// How many checks are in `reads`.
     reading: usize,
     /// Nowhere yet: each slot by itself.
-    pub(super) waits: Vec<(Slot, Batch)>,
+    pub(super) waits: Vec<(Slot, CheckBatch)>,
     /// Answered already.
-    pub(super) decided: Vec<(usize, Decided)>,
+    pub(super) decided: Vec<(usize, CheckResult)>,
 }
 
-impl Sorted {
-    pub(super) fn send(&mut self, owner: NodeId, item: &Item<'_>, now: MonoTime) {
+impl RoutedChecks {
+    pub(super) fn send(&mut self, owner: NodeId, item: &PendingCheck<'_>, now: MonoTime) {
         if !add(&mut self.owners, owner, item, now) {
             self.too_long(item);
         }
     }
 
-    pub(super) fn read(&mut self, item: &Item<'_>, now: MonoTime) {
-        if !add(&mut self.reads, self.reading / READ_TOGETHER, item, now) {
+    pub(super) fn read(&mut self, item: &PendingCheck<'_>, now: MonoTime) {
+        if !add(&mut self.reads, self.reading / CHECKS_PER_READ, item, now) {
             self.too_long(item);
         }
         self.reading = self.reading.saturating_add(1);
     }
 
-    pub(super) fn hold(&mut self, item: &Item<'_>, now: MonoTime) {
+    pub(super) fn hold(&mut self, item: &PendingCheck<'_>, now: MonoTime) {
         if !add(&mut self.waits, item.slot, item, now) {
             self.too_long(item);
         }
     }
 
     /// No check that a policy was found for is so long.
-    fn too_long(&mut self, item: &Item<'_>) {
+    fn too_long(&mut self, item: &PendingCheck<'_>) {
         let reason = "the check is too long to be passed on".to_owned();
         self.decided
-            .push((item.place, Err(WireError::Malformed { reason })));
+            .push((item.index, Err(WireError::Malformed { reason })));
     }
 }
 
 fn add<K: Copy + PartialEq>(
-    batches: &mut Vec<(K, Batch)>,
+    batches: &mut Vec<(K, CheckBatch)>,
     way: K,
-    item: &Item<'_>,
+    item: &PendingCheck<'_>,
     now: MonoTime,
 ) -> bool {
     // The last one is the one with room.
@@ -173,7 +173,7 @@ fn add<K: Copy + PartialEq>(
     {
         return true;
     }
-    let mut batch = Batch::new(item, now);
+    let mut batch = CheckBatch::new(item, now);
     let added = batch.push(item);
     if added {
         batches.push((way, batch));

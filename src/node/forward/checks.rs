@@ -4,24 +4,27 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use super::batch::{Batch, Item, Sorted};
-use super::clustered::Clustered;
-use super::forwarder::{in_time, queue_full};
-use super::local::Local;
-use super::peers::Unanswered;
-use crate::client::ResendLost;
+use super::batch::{CheckBatch, PendingCheck, RoutedChecks};
+use super::clustered::Router;
+use super::forwarder::{queue_full, with_margin};
+use super::local::LocalLimiter;
+use super::peers::ForwardError;
+use crate::client::RetryPolicy;
 use crate::node::clock;
-use crate::node::decide::OnCold;
+use crate::node::decide::OnEvicted;
 use crate::protocol::client::{ResponseBody, WireDecision, WireSource};
 use crate::protocol::error::WireError;
-use crate::routing::slot_map::Route;
-use crate::server::{Decided, DeferredCheck, Kept, Mode, Outcome, Resolved, Task, Via, Wait};
+use crate::routing::slot_map::SlotRoute;
+use crate::server::{
+    BoxedTask, CheckMode, CheckResult, CommitBarrier, CommitOutcome, DeferredCheck,
+    DeferredResults, GrantFilter, Hop,
+};
 use crate::types::{NodeId, Slot};
 
 /// How a check came here, and how often it may still be sent.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Leg {
-    pub(super) via: Via,
+pub(super) struct RetryState {
+    pub(super) via: Hop,
     /// Whether it may be sent again when its owner turns out to be another node, or was lost.
     may_retry: bool,
     /// Whether it may then wait for news, once, if the node that was named knows nothing of it.
@@ -30,8 +33,8 @@ pub(super) struct Leg {
     lost: bool,
 }
 
-impl Leg {
-    pub(super) const fn first(via: Via) -> Self {
+impl RetryState {
+    pub(super) const fn first(via: Hop) -> Self {
         Self {
             via,
             may_retry: true,
@@ -58,13 +61,13 @@ impl Leg {
     }
 
     /// The leg behind one that was lost.
-    fn after_loss(self, resend: ResendLost) -> Option<Self> {
+    fn after_loss(self, resend: RetryPolicy) -> Option<Self> {
         match resend {
-            ResendLost::Once => {
+            RetryPolicy::AtLeastOnce => {
                 let leg = self.retried();
                 leg.map(|leg| Self { lost: true, ..leg })
             }
-            ResendLost::Never => None,
+            RetryPolicy::AtMostOnce => None,
         }
     }
 
@@ -77,33 +80,36 @@ impl Leg {
             | WireError::NotOwner { .. }
                 if self.lost =>
             {
-                WireError::AnswerLost
+                WireError::ResponseLost
             }
             error => error,
         }
     }
 }
 
-impl<L: Local> Clustered<L> {
+impl<L: LocalLimiter> Router<L> {
     /// Starts on the checks that the local limiter does not serve.
     pub(super) fn defer_checks(
         self: &Arc<Self>,
         asks: &[DeferredCheck<'_>],
-        via: Via,
-    ) -> Vec<Task<Resolved>> {
+        via: Hop,
+    ) -> Vec<BoxedTask<DeferredResults>> {
         let now = clock::mono_now();
-        let items = asks.iter().enumerate().map(|(place, asked)| Item {
-            place,
-            slot: self.local.slot(asked.ask.target.key),
-            ask: asked.ask,
+        let items = asks.iter().enumerate().map(|(place, asked)| PendingCheck {
+            index: place,
+            slot: self.local.slot(asked.request.target.key),
+            ask: asked.request,
             mode: asked.mode,
-            deadline: now.plus(asked.left),
+            deadline: now.plus(asked.timeout),
         });
-        let Resolved { decided, mut more } = self.sort(items, Leg::first(via));
+        let DeferredResults {
+            results: decided,
+            remaining: mut more,
+        } = self.sort(items, RetryState::first(via));
         if !decided.is_empty() {
-            let resolved = Resolved {
-                decided,
-                more: Vec::new(),
+            let resolved = DeferredResults {
+                results: decided,
+                remaining: Vec::new(),
             };
             more.push(Box::pin(std::future::ready(resolved)));
         }
@@ -111,31 +117,37 @@ impl<L: Local> Clustered<L> {
     }
 
     /// Sends each check on its way.
-    fn sort<'a>(self: &Arc<Self>, items: impl Iterator<Item = Item<'a>>, leg: Leg) -> Resolved {
+    fn sort<'a>(
+        self: &Arc<Self>,
+        items: impl Iterator<Item = PendingCheck<'a>>,
+        leg: RetryState,
+    ) -> DeferredResults {
         let now = clock::mono_now();
-        let mut sorted = Sorted::default();
+        let mut sorted = RoutedChecks::default();
         for item in items {
-            if self.forwarder.is_shut_out() {
-                let answer = self.local.without_owner(item.ask);
-                sorted.decided.push((item.place, answer));
+            if self.forwarder.is_evicted() {
+                let answer = self.local.owner_unreachable(item.ask);
+                sorted.decided.push((item.index, answer));
                 continue;
             }
             match (self.forwarder.route(item.slot), leg.via) {
-                (Route::Proxy(owner), Via::Caller | Via::Relay) => sorted.send(owner, &item, now),
-                (Route::Proxy(_), Via::Proxy) => {
+                (SlotRoute::Proxy(owner), Hop::Client | Hop::Relayed) => {
+                    sorted.send(owner, &item, now)
+                }
+                (SlotRoute::Proxy(_), Hop::Forwarded) => {
                     let error = self.forwarder.not_owner(item.slot);
-                    sorted.decided.push((item.place, Err(error)));
+                    sorted.decided.push((item.index, Err(error)));
                 }
                 // It was left over all the same: what is to be known of it is in the store.
                 _ if self.local.serves(item.slot) => sorted.read(&item, now),
                 _ if self.forwarder.is_ownerless(item.slot) => {
-                    let answer = self.local.without_owner(item.ask);
-                    sorted.decided.push((item.place, answer));
+                    let answer = self.local.owner_unreachable(item.ask);
+                    sorted.decided.push((item.index, answer));
                 }
-                (Route::Local | Route::Unknown, _) => sorted.hold(&item, now),
+                (SlotRoute::Local | SlotRoute::Unknown, _) => sorted.hold(&item, now),
             }
         }
-        let mut more: Vec<Task<Resolved>> = Vec::new();
+        let mut more: Vec<BoxedTask<DeferredResults>> = Vec::new();
         for (owner, batch) in sorted.owners {
             let this = Arc::clone(self);
             more.push(Box::pin(this.ask_owner(owner, batch, leg)));
@@ -148,21 +160,26 @@ impl<L: Local> Clustered<L> {
             let this = Arc::clone(self);
             more.push(Box::pin(this.wait_for(slot, batch, leg)));
         }
-        Resolved {
-            decided: sorted.decided,
-            more,
+        DeferredResults {
+            results: sorted.decided,
+            remaining: more,
         }
     }
 
     /// Sends a whole batch on its way again.
-    fn sort_again(self: &Arc<Self>, batch: &Batch, leg: Leg) -> Resolved {
+    fn sort_again(self: &Arc<Self>, batch: &CheckBatch, leg: RetryState) -> DeferredResults {
         let asks = batch.asks();
         let items = asks.iter().enumerate();
         self.sort(items.filter_map(|(n, ask)| batch.item(n, ask)), leg)
     }
 
     /// Has `owner` decide a batch.
-    async fn ask_owner(self: Arc<Self>, owner: NodeId, batch: Batch, leg: Leg) -> Resolved {
+    async fn ask_owner(
+        self: Arc<Self>,
+        owner: NodeId,
+        batch: CheckBatch,
+        leg: RetryState,
+    ) -> DeferredResults {
         let (forwarder, request) = (&self.forwarder, (batch.request(), batch.len()));
         let asked = forwarder.ask_or_relay(owner, batch.slot, &request, batch.deadline, leg.via);
         let answer = tokio::select! {
@@ -179,29 +196,31 @@ impl<L: Local> Clustered<L> {
                 if let Some(leg) = leg.paused() {
                     return self.after_news(batch, leg).await;
                 }
-                Unanswered::NotSent(WireError::Unavailable.into())
+                ForwardError::NotSent(WireError::Unavailable.into())
             }
-            Ok(ResponseBody::Failed(error)) => return decided(batch.all(&leg.told(error))),
-            Ok(_) => Unanswered::Doubtful(crate::client::CheckError::UnexpectedAnswer),
-            Err(Unanswered::Lost) => match leg.after_loss(self.forwarder.waits.resend_lost) {
+            Ok(ResponseBody::Failed(error)) => return decided(batch.fail_all(&leg.told(error))),
+            Ok(_) => ForwardError::InDoubt(crate::client::Error::UnexpectedResponse),
+            Err(ForwardError::Lost) => match leg.after_loss(self.forwarder.options.resend_lost) {
                 Some(leg) => return self.sort_again(&batch, leg),
-                None => Unanswered::Lost,
+                None => ForwardError::Lost,
             },
-            Err(Unanswered::Overloaded) => return decided(batch.all(&leg.told(queue_full()))),
-            Err(why @ (Unanswered::NoAddress | Unanswered::NotSent(_))) => {
+            Err(ForwardError::Overloaded) => {
+                return decided(batch.fail_all(&leg.told(queue_full())));
+            }
+            Err(why @ (ForwardError::NoAddress | ForwardError::NotSent(_))) => {
                 // Others may own the slots by now: a node gives them away before it stops.
                 match leg.retried().filter(|_| self.has_moved(owner, &batch)) {
                     Some(leg) => return self.sort_again(&batch, leg),
                     None => why,
                 }
             }
-            Err(why @ Unanswered::Doubtful(_)) => why,
+            Err(why @ ForwardError::InDoubt(_)) => why,
         };
         self.forwarder.unanswered(owner, batch.len(), &why);
         let asks = batch.asks();
         let each = batch.places().iter().zip(&asks);
         decided(
-            each.map(|(&(place, _), ask)| (place, self.local.without_owner(ask)))
+            each.map(|(&(place, _), ask)| (place, self.local.owner_unreachable(ask)))
                 .collect(),
         )
     }
@@ -209,8 +228,13 @@ impl<L: Local> Clustered<L> {
     /// Waits until a slot of a batch that counts nothing is not `owner`'s any more: one that does not
     /// answer since it was lost is not waited for when the slot was taken over, as often as not by this
     /// node. For ever if the batch counts, or may not be sent again.
-    async fn look_elsewhere(&self, owner: NodeId, batch: &Batch, leg: Leg) -> Leg {
-        if batch.mode == Mode::Look
+    async fn look_elsewhere(
+        &self,
+        owner: NodeId,
+        batch: &CheckBatch,
+        leg: RetryState,
+    ) -> RetryState {
+        if batch.mode == CheckMode::Peek
             && let Some(leg) = leg.retried()
         {
             let mut changes = self.forwarder.subscribe();
@@ -227,19 +251,24 @@ impl<L: Local> Clustered<L> {
     }
 
     /// Whether a slot of the batch is not `owner`'s any more, as far as is known.
-    fn has_moved(&self, owner: NodeId, batch: &Batch) -> bool {
+    fn has_moved(&self, owner: NodeId, batch: &CheckBatch) -> bool {
         let mut slots = batch.places().iter().map(|&(_, slot)| slot);
-        slots.any(|slot| self.forwarder.route(slot) != Route::Proxy(owner))
+        slots.any(|slot| self.forwarder.route(slot) != SlotRoute::Proxy(owner))
     }
 
     /// Takes the answers of an owner; what it does not own goes on its way again.
-    fn sort_answers(self: &Arc<Self>, batch: &Batch, each: Vec<Decided>, leg: Leg) -> Resolved {
-        let mut resolved = Resolved::default();
+    fn sort_answers(
+        self: &Arc<Self>,
+        batch: &CheckBatch,
+        each: Vec<CheckResult>,
+        leg: RetryState,
+    ) -> DeferredResults {
+        let mut resolved = DeferredResults::default();
         let (mut known_better, mut no_news) = (Vec::new(), Vec::new());
         for (n, (answer, &(place, slot))) in each.into_iter().zip(batch.places()).enumerate() {
             let Err(WireError::NotOwner { epoch, owner, .. }) = answer else {
                 let answer = answer.map(proxied).map_err(|error| leg.told(error));
-                resolved.decided.push((place, answer));
+                resolved.results.push((place, answer));
                 continue;
             };
             let is_news = self.forwarder.learn(slot, epoch, owner);
@@ -251,12 +280,12 @@ impl<L: Local> Clustered<L> {
                 Some(_) => no_news.push((n, slot)),
                 None => {
                     let error = leg.told(self.forwarder.sealed_out(1));
-                    resolved.decided.push((place, Err(error)));
+                    resolved.results.push((place, Err(error)));
                 }
             }
         }
         let asks = batch.asks();
-        let part = |wanted: &[(usize, Slot)]| -> Vec<Item<'_>> {
+        let part = |wanted: &[(usize, Slot)]| -> Vec<PendingCheck<'_>> {
             let items = wanted.iter();
             items
                 .filter_map(|&(n, _)| batch.item(n, asks.get(n)?))
@@ -264,48 +293,61 @@ impl<L: Local> Clustered<L> {
         };
         if let Some(leg) = leg.retried().filter(|_| !known_better.is_empty()) {
             let sent = self.sort(part(&known_better).into_iter(), leg);
-            resolved.decided.extend(sent.decided);
-            resolved.more.extend(sent.more);
+            resolved.results.extend(sent.results);
+            resolved.remaining.extend(sent.remaining);
         }
         if let Some(leg) = leg.paused() {
             let now = clock::mono_now();
-            let mut waiting = Sorted::default();
+            let mut waiting = RoutedChecks::default();
             for item in part(&no_news) {
                 waiting.hold(&item, now);
             }
             for (_, batch) in waiting.waits {
                 let this = Arc::clone(self);
                 let later = async move { this.after_news(batch, leg).await };
-                resolved.more.push(Box::pin(later));
+                resolved.remaining.push(Box::pin(later));
             }
-            resolved.decided.extend(waiting.decided);
+            resolved.results.extend(waiting.decided);
         }
         resolved
     }
 
     /// Sends a batch on its way again when there is news, or after a while without.
-    async fn after_news(self: Arc<Self>, batch: Batch, leg: Leg) -> Resolved {
+    async fn after_news(self: Arc<Self>, batch: CheckBatch, leg: RetryState) -> DeferredResults {
         let mut changes = self.forwarder.subscribe();
-        let wait = self.forwarder.waits.news.min(batch.left());
+        let wait = self
+            .forwarder
+            .options
+            .route_update_wait
+            .min(batch.remaining());
         // Whether there was news or not, the check is sent.
         drop(tokio::time::timeout(wait, changes.changed()).await);
         self.sort_again(&batch, leg)
     }
 
     /// Waits until a slot is served here or elsewhere, and goes on there.
-    async fn wait_for(self: Arc<Self>, slot: Slot, batch: Batch, leg: Leg) -> Resolved {
+    async fn wait_for(
+        self: Arc<Self>,
+        slot: Slot,
+        batch: CheckBatch,
+        leg: RetryState,
+    ) -> DeferredResults {
         let mut changes = self.forwarder.subscribe();
-        let wait = self.forwarder.waits.seal.min(in_time(batch.left()));
+        let wait = self
+            .forwarder
+            .options
+            .owner_wait
+            .min(with_margin(batch.remaining()));
         let mut over = pin!(tokio::time::sleep(wait));
         loop {
             changes.borrow_and_update();
-            if let Route::Proxy(_) = self.forwarder.route(slot) {
+            if let SlotRoute::Proxy(_) = self.forwarder.route(slot) {
                 return self.sort_again(&batch, leg);
             }
             match self.decide_here(&batch, leg).await {
                 Ok(Some(resolved)) => return resolved,
                 Ok(None) => {}
-                Err(error) => return decided(batch.all(&leg.told(error))),
+                Err(error) => return decided(batch.fail_all(&leg.told(error))),
             }
             tokio::select! {
                 // Both arms are cancel safe.
@@ -316,30 +358,30 @@ impl<L: Local> Clustered<L> {
             }
         }
         let error = leg.told(self.forwarder.sealed_out(batch.len()));
-        decided(batch.all(&error))
+        decided(batch.fail_all(&error))
     }
 
     /// Decides a batch that was left over although its slots are served here: reads from the store for
     /// what is not in memory by now.
-    async fn read_for(self: Arc<Self>, batch: Batch, leg: Leg) -> Resolved {
+    async fn read_for(self: Arc<Self>, batch: CheckBatch, leg: RetryState) -> DeferredResults {
         match self.decide_here(&batch, leg).await {
             Ok(Some(resolved)) => resolved,
             Ok(None) => self.sort_again(&batch, leg),
-            Err(error) => decided(batch.all(&leg.told(error))),
+            Err(error) => decided(batch.fail_all(&leg.told(error))),
         }
     }
 
     /// Decides a batch by the local limiter; `None` if that serves none of it.
     async fn decide_here(
         self: &Arc<Self>,
-        batch: &Batch,
-        leg: Leg,
-    ) -> Result<Option<Resolved>, WireError> {
+        batch: &CheckBatch,
+        leg: RetryState,
+    ) -> Result<Option<DeferredResults>, WireError> {
         let mut answers = Vec::new();
         let mut left_over = {
             let asks = batch.asks();
             self.local
-                .decide(&asks, batch.mode, OnCold::LeaveOver, &mut answers)
+                .decide(&asks, batch.mode, OnEvicted::Defer, &mut answers)
         };
         // What is not served here must not wait for a turn to read, only to learn that.
         let is_served = |&(_, slot): &(usize, Slot)| self.local.serves(slot);
@@ -352,13 +394,13 @@ impl<L: Local> Clustered<L> {
         let waits = answers.iter().enumerate();
         let wait = waits
             .filter(|(n, _)| left_over.binary_search(n).is_err())
-            .filter_map(|(_, answer)| answer.wait)
-            .reduce(Wait::join);
+            .filter_map(|(_, answer)| answer.barrier)
+            .reduce(CommitBarrier::join);
         let kept = match wait {
-            Some(wait) => self.kept_in_time(wait, batch.left()).await,
-            None => Ok(Kept::All),
+            Some(wait) => self.kept_in_time(wait, batch.remaining()).await,
+            None => Ok(CommitOutcome::Durable),
         };
-        let outcome = Outcome::of(&kept, &**self);
+        let outcome = GrantFilter::new(&kept, &**self);
         let asks = batch.asks();
         let again = left_over
             .iter()
@@ -367,9 +409,9 @@ impl<L: Local> Clustered<L> {
         let each = answers.into_iter().zip(batch.places()).enumerate();
         let here = each.filter(|(n, _)| left_over.binary_search(n).is_err());
         resolved
-            .decided
+            .results
             .extend(here.map(|(_, (answer, &(place, _)))| {
-                let answer = answer.released(outcome);
+                let answer = answer.release(outcome);
                 (place, answer.map_err(|error| leg.told(error)))
             }));
         Ok(Some(resolved))
@@ -384,9 +426,9 @@ pub(super) fn proxied(mut decision: WireDecision) -> WireDecision {
     decision
 }
 
-const fn decided(decided: Vec<(usize, Decided)>) -> Resolved {
-    Resolved {
-        decided,
-        more: Vec::new(),
+const fn decided(decided: Vec<(usize, CheckResult)>) -> DeferredResults {
+    DeferredResults {
+        results: decided,
+        remaining: Vec::new(),
     }
 }

@@ -5,42 +5,42 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::checks::{Leg, proxied};
-use super::clustered::Clustered;
-use super::forwarder::{in_time, queue_full};
-use super::local::Local;
-use super::peers::Unanswered;
-use crate::client::peer_request::PeerRequest;
+use super::checks::{RetryState, proxied};
+use super::clustered::Router;
+use super::forwarder::{queue_full, with_margin};
+use super::local::LocalLimiter;
+use super::peers::ForwardError;
+use crate::client::peer_request::EncodedRequest;
 use crate::node::clock;
-use crate::node::decide::OnCold;
-use crate::protocol::client::{Ask, RequestBody, ResponseBody};
+use crate::node::decide::OnEvicted;
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame;
-use crate::routing::slot_map::Route;
-use crate::server::{CommandAnswer, Outcome, Via, command_answer};
+use crate::routing::slot_map::SlotRoute;
+use crate::server::{CommandResponse, GrantFilter, Hop, release_command_response};
 use crate::types::{MonoTime, NodeId, Slot};
 
 /// A command on its way.
 struct Command {
-    request: PeerRequest,
+    request: EncodedRequest,
     slot: Slot,
     deadline: MonoTime,
 }
 
-impl<L: Local> Clustered<L> {
+impl<L: LocalLimiter> Router<L> {
     /// Has a command carried out where its key is owned.
     pub(super) fn command_elsewhere(
         self: &Arc<Self>,
         body: &RequestBody<'_>,
         left: Duration,
-        via: Via,
-    ) -> CommandAnswer {
+        via: Hop,
+    ) -> CommandResponse {
         let Some(key) = key_of(body) else {
             let reason = "this is not a command".to_owned();
-            return CommandAnswer::Now(failed(WireError::Malformed { reason }), None);
+            return CommandResponse::Ready(failed(WireError::Malformed { reason }), None);
         };
-        let Ok(request) = PeerRequest::command(body) else {
-            return CommandAnswer::Now(failed(WireError::Unavailable), None);
+        let Ok(request) = EncodedRequest::command(body) else {
+            return CommandResponse::Ready(failed(WireError::Unavailable), None);
         };
         let command = Command {
             request,
@@ -48,32 +48,35 @@ impl<L: Local> Clustered<L> {
             deadline: clock::mono_now().plus(left),
         };
         let this = Arc::clone(self);
-        CommandAnswer::Later(Box::pin(async move { this.carry_on(command, via).await }))
+        CommandResponse::Deferred(Box::pin(async move { this.carry_on(command, via).await }))
     }
 
-    async fn carry_on(self: Arc<Self>, command: Command, via: Via) -> ResponseBody {
-        if self.forwarder.is_shut_out() {
+    async fn carry_on(self: Arc<Self>, command: Command, via: Hop) -> ResponseBody {
+        if self.forwarder.is_evicted() {
             return self.without_owner(&command);
         }
         let mut changes = self.forwarder.subscribe();
         let mut over = pin!(tokio::time::sleep(
-            self.forwarder.waits.seal.min(in_time(command.left()))
+            self.forwarder
+                .options
+                .owner_wait
+                .min(with_margin(command.left()))
         ));
-        let mut leg = Leg::first(via);
+        let mut leg = RetryState::first(via);
         loop {
             changes.borrow_and_update();
             match (self.forwarder.route(command.slot), via) {
-                (Route::Proxy(_), Via::Proxy) => {
+                (SlotRoute::Proxy(_), Hop::Forwarded) => {
                     return failed(self.forwarder.not_owner(command.slot));
                 }
-                (Route::Proxy(owner), Via::Caller | Via::Relay) => {
+                (SlotRoute::Proxy(owner), Hop::Client | Hop::Relayed) => {
                     match self.pass_on(owner, &command, leg).await {
                         Ok(body) => return body,
                         Err(next) => leg = next,
                     }
                     continue;
                 }
-                (Route::Local | Route::Unknown, _) => {}
+                (SlotRoute::Local | SlotRoute::Unknown, _) => {}
             }
             if let Some(body) = self.carry_out_here(&command).await {
                 return body;
@@ -96,8 +99,8 @@ impl<L: Local> Clustered<L> {
         &self,
         owner: NodeId,
         command: &Command,
-        leg: Leg,
-    ) -> Result<ResponseBody, Leg> {
+        leg: RetryState,
+    ) -> Result<ResponseBody, RetryState> {
         let request = (command.request.clone(), 1);
         let (forwarder, deadline) = (&self.forwarder, command.deadline);
         let asked = forwarder.ask_or_relay(owner, command.slot, &request, deadline, leg.via);
@@ -119,15 +122,15 @@ impl<L: Local> Clustered<L> {
                 });
             }
             Ok(body) => return Ok(body),
-            Err(Unanswered::Overloaded) => return Ok(failed(queue_full())),
-            Err(why @ (Unanswered::NoAddress | Unanswered::NotSent(_))) => {
-                let moved = self.forwarder.route(command.slot) != Route::Proxy(owner);
+            Err(ForwardError::Overloaded) => return Ok(failed(queue_full())),
+            Err(why @ (ForwardError::NoAddress | ForwardError::NotSent(_))) => {
+                let moved = self.forwarder.route(command.slot) != SlotRoute::Proxy(owner);
                 match leg.retried().filter(|_| moved) {
                     Some(leg) => return Err(leg),
                     None => why,
                 }
             }
-            Err(why @ (Unanswered::Lost | Unanswered::Doubtful(_))) => why,
+            Err(why @ (ForwardError::Lost | ForwardError::InDoubt(_))) => why,
         };
         self.forwarder.unanswered(owner, 1, &why);
         Ok(self.without_answer(command, &why))
@@ -135,16 +138,16 @@ impl<L: Local> Clustered<L> {
 
     async fn once_more(
         &self,
-        leg: Leg,
+        leg: RetryState,
         is_news: bool,
         command: &Command,
-    ) -> Result<ResponseBody, Leg> {
+    ) -> Result<ResponseBody, RetryState> {
         let next = if is_news { leg.retried() } else { leg.paused() };
         let Some(leg) = next else {
             return Ok(failed(self.forwarder.sealed_out(1)));
         };
         if !is_news {
-            let wait = self.forwarder.waits.news.min(command.left());
+            let wait = self.forwarder.options.route_update_wait.min(command.left());
             let mut changes = self.forwarder.subscribe();
             // Whether there was news or not, it is sent.
             drop(tokio::time::timeout(wait, changes.changed()).await);
@@ -154,25 +157,25 @@ impl<L: Local> Clustered<L> {
 
     /// What is answered when there is no owner that could be asked.
     fn without_owner(&self, command: &Command) -> ResponseBody {
-        let why = Unanswered::NotSent(WireError::Unavailable.into());
+        let why = ForwardError::NotSent(WireError::Unavailable.into());
         self.without_answer(command, &why)
     }
 
     /// What is answered when the owner did not: a reservation goes by `on_failure`, and what the
     /// owner may have reserved stays counted; of all else the caller is told what is known.
-    fn without_answer(&self, command: &Command, why: &Unanswered) -> ResponseBody {
-        if let Some(RequestBody::Reserve { ask, .. }) = command.body() {
+    fn without_answer(&self, command: &Command, why: &ForwardError) -> ResponseBody {
+        if let Some(RequestBody::Reserve { check: ask, .. }) = command.body() {
             return self.reserve_without_owner(&ask);
         }
         failed(match why {
-            Unanswered::Lost | Unanswered::Doubtful(_) => WireError::AnswerLost,
-            Unanswered::Overloaded => queue_full(),
-            Unanswered::NoAddress | Unanswered::NotSent(_) => WireError::Unavailable,
+            ForwardError::Lost | ForwardError::InDoubt(_) => WireError::ResponseLost,
+            ForwardError::Overloaded => queue_full(),
+            ForwardError::NoAddress | ForwardError::NotSent(_) => WireError::Unavailable,
         })
     }
 
-    fn reserve_without_owner(&self, ask: &Ask<'_>) -> ResponseBody {
-        match self.local.without_owner(ask) {
+    fn reserve_without_owner(&self, ask: &CheckRequest<'_>) -> ResponseBody {
+        match self.local.owner_unreachable(ask) {
             Ok(decision) => ResponseBody::Reserved {
                 decision,
                 reservation: None,
@@ -183,7 +186,7 @@ impl<L: Local> Clustered<L> {
 
     /// Carries a command out by the local limiter; `None` if that does not serve its slot.
     async fn carry_out_here(self: &Arc<Self>, command: &Command) -> Option<ResponseBody> {
-        let at_once = self.local.carry_out(&command.body()?, OnCold::LeaveOver);
+        let at_once = self.local.execute(&command.body()?, OnEvicted::Defer);
         let done = if at_once.is_some() || !self.local.serves(command.slot) {
             Ok(at_once)
         } else {
@@ -198,8 +201,8 @@ impl<L: Local> Clustered<L> {
             return Some(body);
         };
         let kept = self.kept_in_time(wait, command.left()).await;
-        let outcome = Outcome::of(&kept, &**self);
-        Some(command_answer(&body, Some(wait), outcome))
+        let outcome = GrantFilter::new(&kept, &**self);
+        Some(release_command_response(&body, Some(wait), outcome))
     }
 }
 
@@ -220,7 +223,7 @@ const fn key_of<'a>(body: &RequestBody<'a>) -> Option<&'a str> {
         | RequestBody::Settle { target, .. }
         | RequestBody::Cancel { target, .. }
         | RequestBody::Reset { target } => Some(target.key),
-        RequestBody::Reserve { ask, .. } => Some(ask.target.key),
+        RequestBody::Reserve { check: ask, .. } => Some(ask.target.key),
         RequestBody::Check(_)
         | RequestBody::Peek(_)
         | RequestBody::Retired

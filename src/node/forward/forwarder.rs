@@ -8,70 +8,70 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::peers::{Peers, Unanswered};
-use crate::client::ResendLost;
-use crate::client::peer::PeerSetup;
-use crate::client::peer_request::PeerRequest;
+use super::peers::{ForwardError, PeerPool};
+use crate::client::RetryPolicy;
+use crate::client::peer::PeerClientConfig;
+use crate::client::peer_request::EncodedRequest;
 use crate::node::clock;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
-use crate::routing::slot_map::{Route, SlotMap};
-use crate::server::Bounds;
-use crate::telemetry::LogPaces;
+use crate::routing::slot_map::{SlotMap, SlotRoute};
+use crate::server::ServerLimits;
+use crate::telemetry::NodeLogThrottle;
 use crate::types::{Epoch, NodeId, Slot, SlotRecord, SlotSet};
 
 /// Longest wait for an owner's answer, whatever the caller's deadline: an owner that takes longer is
 /// as good as gone.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
+const MAX_RESPONSE_WAIT: Duration = Duration::from_secs(10);
 
 /// When to come back after a slot had no owner for as long as was waited.
-const SEALED_RETRY_MS: u32 = 100;
+const NO_OWNER_RETRY_MS: u32 = 100;
 
 /// When to come back after an owner's queue was full.
-const QUEUE_RETRY_MS: u32 = 20;
+const QUEUE_FULL_RETRY_MS: u32 = 20;
 
 /// Least time between two lines that say of one owner that it cannot be reached.
-const UNANSWERED_LINE_EVERY: Duration = Duration::from_secs(1);
+const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long checks may be kept waiting, and how many, and whether they are sent again.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Waits {
+pub(crate) struct ProxyOptions {
     /// For a slot that is sealed, or has no known owner, to get one. 250 ms: a hand-off's seal takes
     /// some milliseconds, and a caller's own deadline is seldom below it.
-    pub(crate) seal: Duration,
+    pub(crate) owner_wait: Duration,
     /// For news, when a node that was named as the owner does not know of it yet.
-    pub(crate) news: Duration,
+    pub(crate) route_update_wait: Duration,
     /// For more changes, before a change of the routes is told to clients: a hand-off is many. Longer where
     /// there are many clients.
-    pub(crate) routes: Duration,
+    pub(crate) routes_debounce: Duration,
     /// Most checks that wait for one owner, over all workers: one that is silent leaves room for others.
-    pub(crate) owner_checks_max: usize,
+    pub(crate) max_checks_per_owner: usize,
     /// Whether a check is sent again whose connection was lost on its way. It may then be counted
     /// twice, which costs its key permits; commands are never sent again.
-    pub(crate) resend_lost: ResendLost,
+    pub(crate) resend_lost: RetryPolicy,
 }
 
-impl Default for Waits {
+impl Default for ProxyOptions {
     fn default() -> Self {
         Self {
-            seal: Duration::from_millis(250),
-            news: Duration::from_millis(25),
-            routes: Duration::from_millis(20),
-            owner_checks_max: Bounds::default().owner_max(),
-            resend_lost: ResendLost::Once,
+            owner_wait: Duration::from_millis(250),
+            route_update_wait: Duration::from_millis(25),
+            routes_debounce: Duration::from_millis(20),
+            max_checks_per_owner: ServerLimits::default().max_deferred_per_owner(),
+            resend_lost: RetryPolicy::AtLeastOnce,
         }
     }
 }
 
 /// What the forwarding has counted since the process began.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct ForwardCounts {
+pub(crate) struct ProxyCounts {
     /// Checks and commands passed on to their owners.
     pub(crate) proxied: u64,
     /// Checks that another node passed on to this one in vain, and those that this one did.
     pub(crate) not_owner: u64,
     /// Checks that waited for a slot in vain.
-    pub(crate) sealed_out: u64,
+    pub(crate) owner_wait_timeouts: u64,
 }
 
 /// See the module. One for all workers of a node.
@@ -82,40 +82,44 @@ pub(crate) struct Forwarder {
     map: SlotMap,
     /// Counts changes of the map and the gates; who waits is woken by it.
     pub(super) changes: watch::Sender<u64>,
-    peers: Peers,
+    peers: PeerPool,
     /// To nodes that ask an owner for this one.
-    relays: Peers,
-    unanswered_log: Mutex<LogPaces>,
+    relays: PeerPool,
+    unanswered_log: Mutex<NodeLogThrottle>,
     proxied: AtomicU64,
     not_owner: AtomicU64,
     sealed_out: AtomicU64,
     /// The cluster has shut this node out: it neither grants nor can ask who does.
-    pub(super) shut_out: AtomicBool,
+    pub(super) mark_evicted: AtomicBool,
     /// This node reaches none of the others: what it knows of owners may be old.
-    pub(super) cut_off: AtomicBool,
+    pub(super) partitioned: AtomicBool,
     /// Slots of this node that it has long not been able to serve: checks do not wait for them.
     ownerless: Mutex<SlotSet>,
-    pub(super) waits: Waits,
+    pub(super) options: ProxyOptions,
 }
 
 impl Forwarder {
     /// The forwarding of node `me`, which knows of no other node and no owner yet. It connects to owners
     /// by the first setup, and by the second to nodes that are to ask an owner for it.
-    pub(crate) fn new(me: NodeId, (peer, relay): (PeerSetup, PeerSetup), waits: Waits) -> Self {
+    pub(crate) fn new(
+        me: NodeId,
+        (peer, relay): (PeerClientConfig, PeerClientConfig),
+        waits: ProxyOptions,
+    ) -> Self {
         Self {
             me,
             map: SlotMap::new(me),
             changes: watch::Sender::new(0),
-            peers: Peers::new(peer, waits.owner_checks_max),
-            relays: Peers::new(relay, waits.owner_checks_max),
+            peers: PeerPool::new(peer, waits.max_checks_per_owner),
+            relays: PeerPool::new(relay, waits.max_checks_per_owner),
             unanswered_log: Mutex::default(),
             proxied: AtomicU64::new(0),
             not_owner: AtomicU64::new(0),
             sealed_out: AtomicU64::new(0),
-            shut_out: AtomicBool::new(false),
-            cut_off: AtomicBool::new(false),
+            mark_evicted: AtomicBool::new(false),
+            partitioned: AtomicBool::new(false),
             ownerless: Mutex::new(SlotSet::EMPTY),
-            waits,
+            options: waits,
         }
     }
 
@@ -129,20 +133,20 @@ impl Forwarder {
         if self.map().apply(records) {
             let owners: BTreeSet<NodeId> = records.iter().map(|it| it.chosen.owner).collect();
             for owner in owners {
-                self.peers.hurry(owner);
+                self.peers.reconnect_now(owner);
             }
-            self.changed();
+            self.notify_changed();
         }
     }
 
     /// Says that a node can be reached, as far as this one knows.
-    pub(crate) fn reached(&self, node: NodeId) {
-        self.peers.hurry(node);
-        self.relays.hurry(node);
+    pub(crate) fn mark_reachable(&self, node: NodeId) {
+        self.peers.reconnect_now(node);
+        self.relays.reconnect_now(node);
     }
 
     /// Closes the connections that this thread has asked over, of which it needs none any more.
-    pub(super) fn leave(&self) {
+    pub(super) fn close_thread_connections(&self) {
         self.peers.leave();
         self.relays.leave();
     }
@@ -154,34 +158,34 @@ impl Forwarder {
             let map = self.map();
             self.peers.retain(|node| map.address(node).is_some());
             self.relays.retain(|node| map.address(node).is_some());
-            self.changed();
+            self.notify_changed();
         }
     }
 
     /// Sets the hash of the policy set in force, which clients learn with the routes.
     pub(crate) fn set_policies(&self, hash: u64) {
-        if self.map().set_policies(hash) {
-            self.changed();
+        if self.map().set_policy_hash(hash) {
+            self.notify_changed();
         }
     }
 
     /// To be called after slots have begun to be served here, or ceased to: checks that wait for
     /// them look again.
-    pub(crate) fn changed(&self) {
+    pub(crate) fn notify_changed(&self) {
         self.changes.send_modify(|n| *n = n.wrapping_add(1));
     }
 
     /// From now on every key is answered as one whose owner cannot be reached.
-    pub(crate) fn shut_out(&self) {
-        self.shut_out.store(true, Ordering::Release);
-        self.changed();
+    pub(crate) fn mark_evicted(&self) {
+        self.mark_evicted.store(true, Ordering::Release);
+        self.notify_changed();
     }
 
     /// Says whether this node reaches none of the others. While it does not, clients are told no routes:
     /// others may have taken over what it still takes for its own, and tell them so.
-    pub(crate) fn set_cut_off(&self, cut_off: bool) {
-        if self.cut_off.swap(cut_off, Ordering::AcqRel) != cut_off {
-            self.changed();
+    pub(crate) fn set_partitioned(&self, cut_off: bool) {
+        if self.partitioned.swap(cut_off, Ordering::AcqRel) != cut_off {
+            self.notify_changed();
         }
     }
 
@@ -197,20 +201,20 @@ impl Forwarder {
     }
 
     /// Whether [`Forwarder::shut_out`] was called.
-    pub(super) fn is_shut_out(&self) -> bool {
-        self.shut_out.load(Ordering::Acquire)
+    pub(super) fn is_evicted(&self) -> bool {
+        self.mark_evicted.load(Ordering::Acquire)
     }
 
     /// What was counted.
-    pub(crate) fn counts(&self) -> ForwardCounts {
-        ForwardCounts {
+    pub(crate) fn counts(&self) -> ProxyCounts {
+        ProxyCounts {
             proxied: self.proxied.load(Ordering::Relaxed),
             not_owner: self.not_owner.load(Ordering::Relaxed),
-            sealed_out: self.sealed_out.load(Ordering::Relaxed),
+            owner_wait_timeouts: self.sealed_out.load(Ordering::Relaxed),
         }
     }
 
-    pub(super) fn route(&self, slot: Slot) -> Route {
+    pub(super) fn route(&self, slot: Slot) -> SlotRoute {
         self.map.route(slot)
     }
 
@@ -221,7 +225,7 @@ impl Forwarder {
     /// The answer to who asks this node for a slot of another one's.
     pub(super) fn not_owner(&self, slot: Slot) -> WireError {
         self.not_owner.fetch_add(1, Ordering::Relaxed);
-        match self.map().known(slot) {
+        match self.map().owner_info(slot) {
             Some(owner) => WireError::NotOwner {
                 slot: slot.number(),
                 epoch: owner.epoch.counter,
@@ -238,9 +242,9 @@ impl Forwarder {
             counter: epoch,
             node: NodeId(owner),
         };
-        let is_news = self.map().hint(slot, epoch);
+        let is_news = self.map().apply_hint(slot, epoch);
         if is_news {
-            self.changed();
+            self.notify_changed();
         }
         is_news
     }
@@ -250,9 +254,9 @@ impl Forwarder {
     pub(super) async fn ask(
         &self,
         node: NodeId,
-        request: (PeerRequest, usize),
+        request: (EncodedRequest, usize),
         left: Duration,
-    ) -> Result<ResponseBody, Unanswered> {
+    ) -> Result<ResponseBody, ForwardError> {
         self.ask_over(&self.peers, node, request, left).await
     }
 
@@ -260,23 +264,26 @@ impl Forwarder {
     pub(super) async fn ask_relay(
         &self,
         node: NodeId,
-        request: (PeerRequest, usize),
+        request: (EncodedRequest, usize),
         left: Duration,
-    ) -> Result<ResponseBody, Unanswered> {
+    ) -> Result<ResponseBody, ForwardError> {
         self.ask_over(&self.relays, node, request, left).await
     }
 
     async fn ask_over(
         &self,
-        peers: &Peers,
+        peers: &PeerPool,
         node: NodeId,
-        (request, checks): (PeerRequest, usize),
+        (request, checks): (EncodedRequest, usize),
         left: Duration,
-    ) -> Result<ResponseBody, Unanswered> {
-        let address = self.map().address(node).ok_or(Unanswered::NoAddress)?;
-        let after = in_time(left.min(ANSWER_WAIT_MAX));
+    ) -> Result<ResponseBody, ForwardError> {
+        let address = self.map().address(node).ok_or(ForwardError::NoAddress)?;
+        let after = with_margin(left.min(MAX_RESPONSE_WAIT));
         let answer = peers.ask((node, address), request, after).await;
-        if !matches!(answer, Err(Unanswered::Overloaded | Unanswered::NotSent(_))) {
+        if !matches!(
+            answer,
+            Err(ForwardError::Overloaded | ForwardError::NotSent(_))
+        ) {
             let checks = u64::try_from(checks).unwrap_or(u64::MAX);
             self.proxied.fetch_add(checks, Ordering::Relaxed);
         }
@@ -284,9 +291,9 @@ impl Forwarder {
     }
 
     /// Tells that a node could not answer so many checks.
-    pub(super) fn unanswered(&self, node: NodeId, checks: usize, why: &Unanswered) {
+    pub(super) fn unanswered(&self, node: NodeId, checks: usize, why: &ForwardError) {
         let checks = u64::try_from(checks).unwrap_or(u64::MAX);
-        let (now, every) = (clock::mono_now(), UNANSWERED_LINE_EVERY);
+        let (now, every) = (clock::mono_now(), UNREACHABLE_LOG_INTERVAL);
         let line = self.unanswered_log.lock().count(node, checks, now, every);
         if let Some(checks) = line {
             let cause = std::error::Error::source(why).map(tracing::field::display);
@@ -307,19 +314,19 @@ impl Forwarder {
 
 /// A little less than `left`, so that what comes then can still be passed on before a caller's
 /// deadline: a tenth less, but at most 50 ms.
-pub(super) fn in_time(left: Duration) -> Duration {
+pub(super) fn with_margin(left: Duration) -> Duration {
     let margin = (left / 10).clamp(Duration::from_millis(1), Duration::from_millis(50));
     left.saturating_sub(margin).max(Duration::from_millis(1))
 }
 
 const fn sealed() -> WireError {
     WireError::Overloaded {
-        retry_ms: SEALED_RETRY_MS,
+        retry_ms: NO_OWNER_RETRY_MS,
     }
 }
 
 pub(super) const fn queue_full() -> WireError {
     WireError::Overloaded {
-        retry_ms: QUEUE_RETRY_MS,
+        retry_ms: QUEUE_FULL_RETRY_MS,
     }
 }

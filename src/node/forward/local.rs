@@ -1,13 +1,13 @@
 //! The limiter of this node, as the forwarding sees it.
 
-use crate::node::decide::OnCold;
-use crate::protocol::client::{Ask, RequestBody, ResponseBody};
-use crate::server::{Answer, Decided, Host, Mode, Wait};
+use crate::node::decide::OnEvicted;
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use crate::server::{CheckMode, CheckResult, CommitBarrier, Host, PendingDecision};
 use crate::types::Slot;
 
 /// Decides what this node serves, and says what it does not serve. Everything but what is told
-/// [`OnCold::Read`] returns at once.
-pub(crate) trait Local: Host {
+/// [`OnEvicted::Read`] returns at once.
+pub(crate) trait LocalLimiter: Host {
     /// The slot of a key.
     fn slot(&self, key: &str) -> Slot;
 
@@ -19,21 +19,21 @@ pub(crate) trait Local: Host {
     /// was counted for them, and their answers stand for nothing.
     fn decide(
         &self,
-        asks: &[Ask<'_>],
-        mode: Mode,
-        on_cold: OnCold,
-        answers: &mut Vec<Answer>,
+        asks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        on_cold: OnEvicted,
+        answers: &mut Vec<PendingDecision>,
     ) -> Vec<usize>;
 
     /// Carries out any request but checks, peeks and routes (which it answers with `Malformed`);
     /// `None`, and nothing is done, if the key's slot is not served here, or it is left over as
     /// `on_cold` says.
-    fn carry_out(
+    fn execute(
         &self,
         body: &RequestBody<'_>,
-        on_cold: OnCold,
-    ) -> Option<(ResponseBody, Option<Wait>)>;
+        on_cold: OnEvicted,
+    ) -> Option<(ResponseBody, Option<CommitBarrier>)>;
 
     /// What is answered when the owner cannot be reached: the policy's `on_failure`.
-    fn without_owner(&self, ask: &Ask<'_>) -> Decided;
+    fn owner_unreachable(&self, ask: &CheckRequest<'_>) -> CheckResult;
 }

@@ -30,7 +30,7 @@ mod relay;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use clustered::Clustered;
-pub(crate) use forwarder::{Forwarder, Waits};
-pub(crate) use local::Local;
+pub(crate) use clustered::Router;
+pub(crate) use forwarder::{Forwarder, ProxyOptions};
+pub(crate) use local::LocalLimiter;
 pub(crate) use peers::{peer_setup, relay_setup};

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::client::peer::{Backlog, PeerClient, PeerSetup};
-use crate::client::peer_request::PeerRequest;
-use crate::client::{CheckError, Greeting};
-use crate::node::peers::{Own, requests_answer};
+use crate::client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
+use crate::client::peer_request::EncodedRequest;
+use crate::client::{Error, Handshake};
+use crate::node::peers::{LocalPeer, decode_requests_welcome};
 use crate::protocol::client::ResponseBody;
 use crate::protocol::hello::{ALPN_CLIENT, ALPN_PEER};
 use crate::transport::CertError;
@@ -23,14 +23,17 @@ use crate::types::NodeId;
 ///
 /// # Errors
 /// [`CertError`], if the credentials cannot be used.
-pub(crate) fn peer_setup(credentials: &Credentials, own: &Own) -> Result<PeerSetup, CertError> {
-    Ok(PeerSetup {
+pub(crate) fn peer_setup(
+    credentials: &Credentials,
+    own: &LocalPeer,
+) -> Result<PeerClientConfig, CertError> {
+    Ok(PeerClientConfig {
         config: client_config(credentials, ALPN_PEER)?,
-        greeting: Greeting {
+        handshake: Handshake {
             hello: own.requests_hello().into(),
-            answer: requests_answer,
+            decode_reply: decode_requests_welcome,
         },
-        from: own.from,
+        bind_ip: own.source_ip,
     })
 }
 
@@ -39,35 +42,38 @@ pub(crate) fn peer_setup(credentials: &Credentials, own: &Own) -> Result<PeerSet
 ///
 /// # Errors
 /// [`CertError`], if the credentials cannot be used.
-pub(crate) fn relay_setup(credentials: &Credentials, own: &Own) -> Result<PeerSetup, CertError> {
-    Ok(PeerSetup {
+pub(crate) fn relay_setup(
+    credentials: &Credentials,
+    own: &LocalPeer,
+) -> Result<PeerClientConfig, CertError> {
+    Ok(PeerClientConfig {
         config: client_config(credentials, ALPN_CLIENT)?,
-        greeting: Greeting::of_client(),
-        from: own.from,
+        handshake: Handshake::client(),
+        bind_ip: own.source_ip,
     })
 }
 
 /// The connections of all workers.
 #[derive(Debug)]
-pub(super) struct Peers {
-    setup: PeerSetup,
+pub(super) struct PeerPool {
+    setup: PeerClientConfig,
     /// Most checks that wait for one node.
     checks_max: usize,
     /// By the thread whose runtime runs it, and the node at the other end.
-    clients: Mutex<HashMap<(ThreadId, NodeId), Peer>>,
+    clients: Mutex<HashMap<(ThreadId, NodeId), PooledClient>>,
 }
 
 #[derive(Debug)]
-struct Peer {
+struct PooledClient {
     address: Arc<str>,
     client: Arc<PeerClient>,
     /// The same for all workers.
-    backlog: Arc<Backlog>,
+    backlog: Arc<PeerBacklog>,
 }
 
 /// Why a request has no answer.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unanswered {
+pub(super) enum ForwardError {
     /// Too much waits for this owner; nothing was sent.
     #[error("too much waits for the owner")]
     Overloaded,
@@ -76,31 +82,31 @@ pub(super) enum Unanswered {
     NoAddress,
     /// Nothing was sent.
     #[error("the owner was not asked")]
-    NotSent(#[source] CheckError),
+    NotSent(#[source] Error),
     /// The connection was lost with the request on its way: it may have been carried out.
     #[error("the connection was lost before the owner answered")]
     Lost,
     /// It may have been carried out.
     #[error("the owner did not answer")]
-    Doubtful(#[source] CheckError),
+    InDoubt(#[source] Error),
 }
 
-impl From<CheckError> for Unanswered {
-    fn from(error: CheckError) -> Self {
+impl From<Error> for ForwardError {
+    fn from(error: Error) -> Self {
         match error {
-            CheckError::Overloaded => Self::Overloaded,
-            CheckError::ConnectionLost => Self::Lost,
+            Error::Overloaded => Self::Overloaded,
+            Error::ConnectionLost => Self::Lost,
             // What was sent before its tasks ended is lost; this was not.
-            error @ CheckError::Closed => Self::NotSent(error),
-            error if error.maybe_counted() => Self::Doubtful(error),
+            error @ Error::Closed => Self::NotSent(error),
+            error if error.maybe_counted() => Self::InDoubt(error),
             error => Self::NotSent(error),
         }
     }
 }
 
-impl Peers {
+impl PeerPool {
     /// No connections yet; at most `checks_max` checks wait for one node, over all workers.
-    pub(super) fn new(setup: PeerSetup, checks_max: usize) -> Self {
+    pub(super) fn new(setup: PeerClientConfig, checks_max: usize) -> Self {
         Self {
             setup,
             checks_max,
@@ -112,9 +118,9 @@ impl Peers {
     pub(super) async fn ask(
         &self,
         (node, address): (NodeId, Arc<str>),
-        request: PeerRequest,
+        request: EncodedRequest,
         after: Duration,
-    ) -> Result<ResponseBody, Unanswered> {
+    ) -> Result<ResponseBody, ForwardError> {
         // Held to the end: a node that leaves still answers what it was asked.
         let client = self.client(node, address);
         Ok(client.request(request, after)?.await?)
@@ -132,14 +138,14 @@ impl Peers {
         }
         let backlog = clients.iter().find(|((_, it), _)| *it == node);
         let backlog = backlog.map_or_else(
-            || Arc::new(Backlog::new(self.checks_max)),
+            || Arc::new(PeerBacklog::new(self.checks_max)),
             |(_, peer)| Arc::clone(&peer.backlog),
         );
         // Those of threads that have ended go too.
         clients.retain(|_, peer| !peer.client.is_closed());
         let client = PeerClient::new(&address, self.setup.clone(), Arc::clone(&backlog));
         let client = Arc::new(client);
-        let peer = Peer {
+        let peer = PooledClient {
             address,
             client: Arc::clone(&client),
             backlog,
@@ -149,10 +155,10 @@ impl Peers {
     }
 
     /// Says that a node lives: who waits for it need not wait for the next attempt to connect.
-    pub(super) fn hurry(&self, node: NodeId) {
+    pub(super) fn reconnect_now(&self, node: NodeId) {
         let clients = self.clients.lock();
         let of_node = clients.iter().filter(|((_, it), _)| *it == node);
-        of_node.for_each(|(_, peer)| peer.client.hurry());
+        of_node.for_each(|(_, peer)| peer.client.reconnect_now());
     }
 
     /// Closes this thread's connections, of which nobody asks anything any more.

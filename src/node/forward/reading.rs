@@ -8,48 +8,48 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::batch::Batch;
-use super::clustered::Clustered;
-use super::forwarder::in_time;
-use super::local::Local;
-use crate::client::peer_request::PeerRequest;
-use crate::node::decide::OnCold;
+use super::batch::CheckBatch;
+use super::clustered::Router;
+use super::forwarder::with_margin;
+use super::local::LocalLimiter;
+use crate::client::peer_request::EncodedRequest;
+use crate::node::decide::OnEvicted;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::protocol::frame;
-use crate::server::{Answer, Wait};
+use crate::server::{CommitBarrier, PendingDecision};
 
 /// When a caller whose turn to read did not come in time should come back.
 const RETRY_MS: u32 = 50;
 
-impl<L: Local> Clustered<L> {
+impl<L: LocalLimiter> Router<L> {
     /// Decides a batch, reading what must be read. Returns the answers, and the places of those that
     /// are not served here.
     pub(super) async fn decide_reading(
         &self,
-        batch: &Batch,
-    ) -> Result<(Vec<Answer>, Vec<usize>), WireError> {
-        let (local, left) = (Arc::clone(&self.local), batch.left());
+        batch: &CheckBatch,
+    ) -> Result<(Vec<PendingDecision>, Vec<usize>), WireError> {
+        let (local, left) = (Arc::clone(&self.local), batch.remaining());
         let (asked, batch) = (batch.len(), batch.clone());
         let decide = move || {
             let mut answers = Vec::with_capacity(batch.len());
-            let left_over = local.decide(&batch.asks(), batch.mode, OnCold::Read, &mut answers);
+            let left_over = local.decide(&batch.asks(), batch.mode, OnEvicted::Load, &mut answers);
             (answers, left_over)
         };
         let read = self.read(decide, left).await;
-        read.inspect_err(|_late| self.local.failed_later(asked))
+        read.inspect_err(|_late| self.local.record_late_errors(asked))
     }
 
     /// Carries a command out, reading what must be read; `None` if its slot is not served here.
     pub(super) async fn carry_out_reading(
         &self,
-        request: &PeerRequest,
+        request: &EncodedRequest,
         left: Duration,
-    ) -> Result<Option<(ResponseBody, Option<Wait>)>, WireError> {
+    ) -> Result<Option<(ResponseBody, Option<CommitBarrier>)>, WireError> {
         let (local, request) = (Arc::clone(&self.local), request.clone());
         let carry_out = move || {
             let body = frame::decode(request.body()).ok()?;
-            local.carry_out(&body, OnCold::Read)
+            local.execute(&body, OnEvicted::Load)
         };
         self.read(carry_out, left).await
     }
@@ -58,7 +58,7 @@ impl<L: Local> Clustered<L> {
     ///
     /// # Errors
     /// [`WireError::Overloaded`] if its turn did not come in time: nothing was done.
-    /// [`WireError::AnswerLost`] if it was not done in time, and may be still.
+    /// [`WireError::ResponseLost`] if it was not done in time, and may be still.
     async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -80,12 +80,12 @@ impl<L: Local> Clustered<L> {
             };
             tokio::task::spawn_blocking(work).await
         });
-        match timeout(in_time(left), reading.join_next()).await {
+        match timeout(with_margin(left), reading.join_next()).await {
             Ok(Some(Ok(Ok(done)))) => Ok(done),
             Err(_late) if !begun.load(Ordering::Acquire) => {
                 Err(WireError::Overloaded { retry_ms: RETRY_MS })
             }
-            Ok(_) | Err(_) => Err(WireError::AnswerLost),
+            Ok(_) | Err(_) => Err(WireError::ResponseLost),
         }
     }
 }

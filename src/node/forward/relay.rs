@@ -4,13 +4,13 @@
 use std::sync::atomic::Ordering;
 
 use super::forwarder::Forwarder;
-use super::peers::Unanswered;
-use crate::client::CheckError;
-use crate::client::peer_request::PeerRequest;
+use super::peers::ForwardError;
+use crate::client::Error;
+use crate::client::peer_request::EncodedRequest;
 use crate::node::clock;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
-use crate::server::Via;
+use crate::server::Hop;
 use crate::types::{MonoTime, NodeId, Slot};
 
 impl Forwarder {
@@ -20,22 +20,22 @@ impl Forwarder {
         &self,
         owner: NodeId,
         slot: Slot,
-        request: &(PeerRequest, usize),
+        request: &(EncodedRequest, usize),
         deadline: MonoTime,
-        via: Via,
-    ) -> Result<ResponseBody, Unanswered> {
+        via: Hop,
+    ) -> Result<ResponseBody, ForwardError> {
         let left = deadline.since(clock::mono_now());
         let why = match self.ask(owner, request.clone(), left).await {
-            Err(why @ (Unanswered::NoAddress | Unanswered::NotSent(_))) => why,
+            Err(why @ (ForwardError::NoAddress | ForwardError::NotSent(_))) => why,
             answer => return answer,
         };
         // What came from another node goes to the owner or nowhere, or two nodes could ask each other
         // for ever. Who reaches nobody need not wait to find that out again.
-        if via != Via::Caller || self.cut_off.load(Ordering::Acquire) {
+        if via != Hop::Client || self.partitioned.load(Ordering::Acquire) {
             return Err(why);
         }
         // If the slot has moved meanwhile, the caller asks its new owner itself.
-        let known = self.map().known(slot).filter(|it| it.node == owner);
+        let known = self.map().owner_info(slot).filter(|it| it.node == owner);
         let replicas = known.map(|it| it.replicas).unwrap_or_default();
         for &node in replicas.as_slice() {
             if node == owner || node == self.me {
@@ -49,10 +49,12 @@ impl Forwarder {
             match self.ask_relay(node, request.clone(), still_left).await {
                 // Refused as a whole: nothing was counted.
                 Ok(ResponseBody::Failed(WireError::Overloaded { .. } | WireError::Unavailable))
-                | Err(Unanswered::Overloaded | Unanswered::NoAddress | Unanswered::NotSent(_)) => {}
+                | Err(
+                    ForwardError::Overloaded | ForwardError::NoAddress | ForwardError::NotSent(_),
+                ) => {}
                 // It may have been passed on: not even a check is sent again.
-                Err(Unanswered::Lost) => {
-                    return Err(Unanswered::Doubtful(CheckError::ConnectionLost));
+                Err(ForwardError::Lost) => {
+                    return Err(ForwardError::InDoubt(Error::ConnectionLost));
                 }
                 answer => return answer,
             }

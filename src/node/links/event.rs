@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::ownership::event::Event;
-use crate::replication::Report;
+use crate::ownership::event::ConsensusEvent;
+use crate::replication::ReplicaReport;
 use crate::types::{Epoch, NodeId, Slot, SlotSet};
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Events {
+pub(super) struct StreamEvents {
     waiting: Mutex<Waiting>,
     ready: Notify,
 }
@@ -33,7 +33,7 @@ struct OfPeer {
     deaf: BTreeMap<Slot, Epoch>,
 }
 
-impl Events {
+impl StreamEvents {
     /// Slots do not follow this owner here.
     pub(super) fn behind(&self, owner: NodeId, slots: &SlotSet) {
         let mut waiting = self.waiting.lock();
@@ -44,34 +44,34 @@ impl Events {
     }
 
     /// What the replication has to tell; that a peer is behind is for the peer, and ignored here.
-    pub(super) fn report(&self, report: Report) {
+    pub(super) fn report(&self, report: ReplicaReport) {
         let mut waiting = self.waiting.lock();
         match report {
-            Report::InSync { peer, slots } => {
+            ReplicaReport::InSync { peer, slots } => {
                 let of_peer = waiting.peers.entry(peer).or_default();
                 of_peer.in_sync.extend(slots.iter());
                 of_peer.out_of_sync.remove_all(&slots);
             }
-            Report::OutOfSync { peer, slots } => {
+            ReplicaReport::OutOfSync { peer, slots } => {
                 let of_peer = waiting.peers.entry(peer).or_default();
                 of_peer.out_of_sync.extend(slots.iter());
                 of_peer.in_sync.remove_all(&slots);
             }
-            Report::Deaf { peer, slots } => {
+            ReplicaReport::StaleEpoch { peer, slots } => {
                 let deaf = &mut waiting.peers.entry(peer).or_default().deaf;
                 for (slot, promised) in slots {
                     let known = deaf.entry(slot).or_default();
                     *known = promised.max(*known);
                 }
             }
-            Report::Behind { .. } => return,
+            ReplicaReport::Behind { .. } => return,
         }
         drop(waiting);
         self.ready.notify_one();
     }
 
     /// The next thing to know. For one listener; cancel safe.
-    pub(super) async fn next(&self) -> Event {
+    pub(super) async fn next(&self) -> ConsensusEvent {
         loop {
             if let Some(event) = self.waiting.lock().next() {
                 return event;
@@ -82,21 +82,21 @@ impl Events {
 }
 
 impl Waiting {
-    fn next(&mut self) -> Option<Event> {
+    fn next(&mut self) -> Option<ConsensusEvent> {
         while let Some(mut first) = self.peers.first_entry() {
             let (peer, told) = (*first.key(), first.get_mut());
             if let Some(slots) = take(&mut told.behind) {
-                return Some(Event::Behind { owner: peer, slots });
+                return Some(ConsensusEvent::FellBehind { owner: peer, slots });
             }
             if let Some(slots) = take(&mut told.out_of_sync) {
-                return Some(Event::OutOfSync { peer, slots });
+                return Some(ConsensusEvent::OutOfSync { peer, slots });
             }
             if let Some(slots) = take(&mut told.in_sync) {
-                return Some(Event::InSync { peer, slots });
+                return Some(ConsensusEvent::InSync { peer, slots });
             }
             if !told.deaf.is_empty() {
                 let slots = std::mem::take(&mut told.deaf).into_iter().collect();
-                return Some(Event::Deaf { peer, slots });
+                return Some(ConsensusEvent::StaleEpoch { peer, slots });
             }
             first.remove();
         }
@@ -120,12 +120,12 @@ mod tests {
 
     #[tokio::test]
     async fn of_each_slot_the_newest_word_is_told_once() {
-        let events = Events::default();
+        let events = StreamEvents::default();
         let peer = NodeId(7);
         let slots = set(&[1, 2, 3]);
-        events.report(Report::InSync { peer, slots });
+        events.report(ReplicaReport::InSync { peer, slots });
         let slots = set(&[2]);
-        events.report(Report::OutOfSync { peer, slots });
+        events.report(ReplicaReport::OutOfSync { peer, slots });
         events.behind(peer, &set(&[9]));
         events.behind(peer, &set(&[10]));
         for counter in [5, 4] {
@@ -134,20 +134,29 @@ mod tests {
                 node: peer,
             };
             let slots = vec![(Slot::new(1).unwrap(), epoch)];
-            events.report(Report::Deaf { peer, slots });
+            events.report(ReplicaReport::StaleEpoch { peer, slots });
         }
         let (owner, slots) = (peer, set(&[9, 10]));
-        assert_eq!(events.next().await, Event::Behind { owner, slots });
+        assert_eq!(
+            events.next().await,
+            ConsensusEvent::FellBehind { owner, slots }
+        );
         let slots = set(&[2]);
-        assert_eq!(events.next().await, Event::OutOfSync { peer, slots });
+        assert_eq!(
+            events.next().await,
+            ConsensusEvent::OutOfSync { peer, slots }
+        );
         let slots = set(&[1, 3]);
-        assert_eq!(events.next().await, Event::InSync { peer, slots });
+        assert_eq!(events.next().await, ConsensusEvent::InSync { peer, slots });
         let epoch = Epoch {
             counter: 5,
             node: peer,
         };
         let slots = vec![(Slot::new(1).unwrap(), epoch)];
-        assert_eq!(events.next().await, Event::Deaf { peer, slots });
+        assert_eq!(
+            events.next().await,
+            ConsensusEvent::StaleEpoch { peer, slots }
+        );
         assert_eq!(events.waiting.lock().next(), None);
         assert!(events.waiting.lock().peers.is_empty());
     }

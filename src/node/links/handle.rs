@@ -6,27 +6,27 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::event::Events;
-use super::heard::Heard;
+use super::event::StreamEvents;
+use super::heard::RecentPeers;
 use super::outbox::Outboxes;
-use super::owner::{LinkRuntime, Owner, Wanted};
+use super::owner::{Owner, StreamRuntime, Wanted};
 use super::replica::Replica;
-use crate::membership::identity::Identity;
+use crate::membership::identity::MemberId;
 use crate::node::engine::Engine;
-use crate::node::peers::LinkDoor;
-use crate::node::replication::Outgoing;
+use crate::node::peers::LinkHandler;
+use crate::node::replication::FrameSink;
 use crate::node::workers::runtime;
-use crate::ownership::event::Event;
+use crate::ownership::event::ConsensusEvent;
 use crate::telemetry::join_threads;
 use crate::types::{Epoch, NodeId, Slot, SlotSet};
 
 /// See the room. Dropped, all links that this node dials end.
 #[derive(Debug)]
-pub(crate) struct Links {
+pub(crate) struct ReplicationStreams {
     pub(super) outboxes: Arc<Outboxes>,
     pub(super) replica: Arc<Replica>,
-    events: Arc<Events>,
-    heard: Arc<Heard>,
+    events: Arc<StreamEvents>,
+    heard: Arc<RecentPeers>,
     engine: Arc<Engine>,
     wanted: watch::Sender<Wanted>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -38,7 +38,7 @@ pub(crate) struct Links {
 #[derive(Debug)]
 struct Post(Arc<Outboxes>);
 
-impl Outgoing for Post {
+impl FrameSink for Post {
     fn send(&self, peer: NodeId, link: u64, frame: Vec<u8>) -> bool {
         self.0.push(peer, link, frame)
     }
@@ -48,7 +48,7 @@ impl Outgoing for Post {
     }
 }
 
-impl Links {
+impl ReplicationStreams {
     /// Starts the thread that sees to the links that this node dials, and has them driven by `runtimes`;
     /// there are none yet.
     ///
@@ -56,10 +56,10 @@ impl Links {
     /// If the thread cannot be started, or there is no runtime.
     pub(crate) fn start(
         engine: &Arc<Engine>,
-        runtimes: Vec<LinkRuntime>,
+        runtimes: Vec<StreamRuntime>,
     ) -> std::io::Result<Arc<Self>> {
         let first = runtimes.first().ok_or(std::io::ErrorKind::InvalidInput)?;
-        let misconduct = first.dialer.misconduct();
+        let misconduct = first.dialer.violation_reporter();
         let (outboxes, events, heard) = (Arc::default(), Arc::default(), Arc::default());
         let owner = Arc::new(Owner {
             engine: Arc::clone(engine),
@@ -99,12 +99,12 @@ impl Links {
     }
 
     /// Where the links go that other nodes dial, for [`crate::node::peers::Door::open_to_links`].
-    pub(crate) fn door(&self) -> Arc<dyn LinkDoor> {
+    pub(crate) fn acceptor(&self) -> Arc<dyn LinkHandler> {
         Arc::clone(&self.replica) as _
     }
 
     /// A session with a peer has begun: it gets a link, new if it had one (R6).
-    pub(crate) fn connect(&self, peer: &Identity) {
+    pub(crate) fn connect(&self, peer: &MemberId) {
         self.wanted.send_modify(|wanted| {
             wanted.sessions = wanted.sessions.saturating_add(1);
             let session = (wanted.sessions, peer.clone());
@@ -113,23 +113,23 @@ impl Links {
     }
 
     /// The session with a peer has ended, and so does the link to it.
-    pub(crate) fn lost(&self, peer: NodeId) {
+    pub(crate) fn disconnect(&self, peer: NodeId) {
         self.wanted
             .send_modify(|wanted| drop(wanted.peers.remove(&peer)));
     }
 
     /// From here on the peer gets every commit of these slots, to catch up with or to learn. False if
     /// there is no link to it: then nothing goes there.
-    pub(crate) fn feed(&self, peer: NodeId, slots: &SlotSet) -> bool {
+    pub(crate) fn add_learner(&self, peer: NodeId, slots: &SlotSet) -> bool {
         let Some(link) = self.outboxes.link(peer) else {
             return false;
         };
-        self.engine.replication.feed(peer, link, slots);
+        self.engine.replication.add_learner(peer, link, slots);
         true
     }
 
     /// R1: takes in what the owners of these slots, the nodes of the epochs, commit from where their
-    /// state is here. What cannot be gone on with is told as [`Event::Behind`]; the owner is told
+    /// state is here. What cannot be gone on with is told as [`ConsensusEvent::FellBehind`]; the owner is told
     /// of what follows once that is synced.
     pub(crate) fn follow(&self, slots: &[(Slot, Epoch)]) {
         self.replica.follow(slots);
@@ -137,7 +137,7 @@ impl Links {
 
     /// Slots are about to be copied from their owner: what it commits of them from here on is kept.
     /// To be called before the copy is asked for.
-    pub(crate) fn restart(&self, owner: NodeId, slots: &SlotSet) {
+    pub(crate) fn begin_catch_up(&self, owner: NodeId, slots: &SlotSet) {
         self.replica.restart(owner, slots);
     }
 
@@ -147,16 +147,16 @@ impl Links {
     }
 
     /// Has an owner told what was promised here above its reigns.
-    pub(crate) fn deaf(&self, owner: NodeId, slots: &[(Slot, Epoch)]) {
+    pub(crate) fn send_stale_epoch(&self, owner: NodeId, slots: &[(Slot, Epoch)]) {
         self.replica.deaf(owner, slots);
     }
 
-    /// The next thing for the ownership to know. For one listener, who calls [`Links::follow`] too; cancel
+    /// The next thing for the ownership to know. For one listener, who calls [`ReplicationStreams::follow`] too; cancel
     /// safe.
-    pub(crate) async fn next_event(&self) -> Event {
+    pub(crate) async fn next_event(&self) -> ConsensusEvent {
         loop {
             let mut event = self.events.next().await;
-            if let Event::Behind { owner, slots } = &mut event {
+            if let ConsensusEvent::FellBehind { owner, slots } = &mut event {
                 // A reign's first commits may come before its slots follow. That these were behind then does
                 // not hold any more.
                 self.replica.leave_out_followed(*owner, slots);
@@ -169,13 +169,13 @@ impl Links {
     }
 
     /// Who was heard of.
-    pub(crate) fn heard(&self) -> &Heard {
+    pub(crate) fn heard(&self) -> &RecentPeers {
         &self.heard
     }
 
     /// Whether the tasks of all links that this node has dialled have ended.
     #[cfg(test)]
-    pub(super) fn are_over(&self) -> bool {
+    pub(super) fn senders_finished(&self) -> bool {
         self.owner.strong_count() == 0
     }
 
@@ -187,7 +187,7 @@ impl Links {
     }
 }
 
-impl Drop for Links {
+impl Drop for ReplicationStreams {
     fn drop(&mut self) {
         self.stop();
     }

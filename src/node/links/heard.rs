@@ -9,13 +9,13 @@ use crate::types::NodeId;
 
 /// Peers that were heard of since they were taken last. Never more than there are peers.
 #[derive(Debug, Default)]
-pub(crate) struct Heard {
+pub(crate) struct RecentPeers {
     peers: Mutex<BTreeSet<NodeId>>,
 }
 
-impl Heard {
+impl RecentPeers {
     /// Something came from `peer`, over a connection that is its own.
-    pub(crate) fn note(&self, peer: NodeId) {
+    pub(crate) fn record(&self, peer: NodeId) {
         self.peers.lock().insert(peer);
     }
 

@@ -7,23 +7,23 @@ use std::time::Duration;
 use quinn::{RecvStream, SendStream};
 use tokio::time::timeout;
 
-use super::outbox::{OUTBOX_BYTES_MAX, Outbox};
-use super::owner::{LinkRuntime, Owner};
+use super::outbox::{MAX_OUTBOX_BYTES, Outbox};
+use super::owner::{Owner, StreamRuntime};
 use crate::limiter::policy::Durability;
-use crate::membership::identity::Identity;
+use crate::membership::identity::MemberId;
 use crate::node::clock;
-use crate::node::peers::{DialledLink, GOOD_AFTER, REDIAL_WAIT_MAX};
+use crate::node::peers::{MAX_REDIAL_BACKOFF, OutboundLink, STABLE_CONNECTION_AGE};
 use crate::protocol::frame::{FrameBuffer, decode};
 use crate::protocol::ownership::slot;
-use crate::protocol::replicate::{LINK_FRAME_BYTES_MAX, OwnerFrame, ReplicaFrame};
-use crate::transport::endpoint::silent;
+use crate::protocol::replicate::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
+use crate::transport::endpoint::wait_for_silence;
 use crate::transport::{Backoff, CloseCode};
 use crate::types::{Epoch, Position, Slot, SlotSet};
 
 /// How often a replica is told what the slots' clocks show, which is also the sign of life.
-pub(super) const CLOCKS_EVERY: Duration = Duration::from_millis(250);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A replica from which no packet came for so many times [`CLOCKS_EVERY`], two seconds, is cut off or
+/// A replica from which no packet came for so many times [`HEARTBEAT_INTERVAL`], two seconds, is cut off or
 /// stands still, since each clock is acknowledged at once: what waits for it waits no longer. QUIC
 /// would wait for five seconds; others take over from an owner that they do not hear within two.
 const SILENT_LOOKS_MAX: u32 = 8;
@@ -43,8 +43,8 @@ enum Fault {
 
 /// Keeps the link to one replica in one life of it, until dropped.
 #[derive(Debug)]
-pub(super) struct Keeper {
-    pub(super) peer: Identity,
+pub(super) struct ReplicationSender {
+    pub(super) peer: MemberId,
     pub(super) owner: Arc<Owner>,
     /// The place of its runtime among the owner's.
     pub(super) runtime: usize,
@@ -52,7 +52,7 @@ pub(super) struct Keeper {
 
 /// A link that is known to the replication, until dropped.
 struct Known<'a> {
-    keeper: &'a Keeper,
+    keeper: &'a ReplicationSender,
     link: u64,
 }
 
@@ -60,16 +60,16 @@ impl Drop for Known<'_> {
     fn drop(&mut self) {
         let (owner, peer) = (&self.keeper.owner, self.keeper.peer.node);
         owner.outboxes.close(peer, self.link);
-        owner.engine.replication.lost(peer, self.link);
+        owner.engine.replication.on_disconnected(peer, self.link);
         owner.report();
     }
 }
 
-impl Keeper {
+impl ReplicationSender {
     /// Dials and serves, for ever.
     pub(super) async fn keep(self) {
-        let mut backoff = Backoff::up_to(REDIAL_WAIT_MAX);
-        let Some(LinkRuntime { dialer, .. }) = self.owner.runtimes.get(self.runtime) else {
+        let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
+        let Some(StreamRuntime { dialer, .. }) = self.owner.runtimes.get(self.runtime) else {
             return;
         };
         loop {
@@ -81,30 +81,30 @@ impl Keeper {
                     tracing::debug!(%peer, error, "a replica is not linked");
                 }
             }
-            if clock::mono_now().since(since) >= GOOD_AFTER {
+            if clock::mono_now().since(since) >= STABLE_CONNECTION_AGE {
                 backoff.reset();
             }
-            tokio::time::sleep(backoff.next_wait()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
-    async fn serve(&self, mut link: DialledLink) {
-        let (peer, number) = (self.peer.node, link.number);
-        let outbox = Arc::new(Outbox::new(number, OUTBOX_BYTES_MAX));
+    async fn serve(&self, mut link: OutboundLink) {
+        let (peer, number) = (self.peer.node, link.id);
+        let outbox = Arc::new(Outbox::new(number, MAX_OUTBOX_BYTES));
         self.owner.outboxes.open(peer, &outbox);
         let known = Known {
             keeper: self,
             link: number,
         };
-        self.owner.engine.replication.connected(peer, number);
+        self.owner.engine.replication.on_connected(peer, number);
         self.owner.report();
         tracing::debug!(%peer, link = number, "a replica is linked");
-        let buffer = std::mem::take(&mut link.buffer).widened(LINK_FRAME_BYTES_MAX);
+        let buffer = std::mem::take(&mut link.buffer).with_limit(MAX_REPLICATION_FRAME_BYTES);
         let fault = tokio::select! {
             fault = self.write(&mut link.send, &outbox) => fault,
             () = outbox.overflowed() => Some(Fault::Slow),
             fault = self.hear(&mut link.stream, number, buffer) => fault,
-            () = silent(&link.connection, (CLOCKS_EVERY, SILENT_LOOKS_MAX), |_| {}) => Some(Fault::Silent),
+            () = wait_for_silence(&link.connection, (HEARTBEAT_INTERVAL, SILENT_LOOKS_MAX), |_| {}) => Some(Fault::Silent),
             never = self.tell_clocks(number) => match never {},
         };
         drop(known);
@@ -119,7 +119,7 @@ impl Keeper {
             }
             Some(Fault::Silent) => {
                 tracing::info!(%peer, link = number, "another node acknowledges nothing; it is linked anew");
-                CloseCode::Renewed
+                CloseCode::Replaced
             }
             Some(Fault::Malformed(reason)) => {
                 self.owner.misconduct.malformed(&self.peer, reason);
@@ -154,13 +154,16 @@ impl Keeper {
         let (replication, peer) = (&self.owner.engine.replication, self.peer.node);
         let known = |number: u16| slot(number).map_err(|_none| "there is no such slot");
         match frame {
-            ReplicaFrame::Applied { through, refused } => {
-                if !replication.applied(peer, link, through, &SlotSet::from(&refused)) {
+            ReplicaFrame::Applied {
+                through,
+                rejected: refused,
+            } => {
+                if !replication.on_applied(peer, link, through, &SlotSet::from(&refused)) {
                     return Err("an acknowledgement of what was not sent");
                 }
             }
             ReplicaFrame::Synced { through } => {
-                if !replication.synced(peer, link, through) {
+                if !replication.on_synced(peer, link, through) {
                     return Err("a sync of what was not acknowledged");
                 }
             }
@@ -168,16 +171,16 @@ impl Keeper {
                 let slots = slots.into_iter();
                 let slots = slots.map(|(slot, at)| Ok((known(slot)?, Position::from(at))));
                 let slots: Vec<(Slot, Position)> = slots.collect::<Result<_, &'static str>>()?;
-                replication.in_sync(peer, link, &slots);
+                replication.on_in_sync(peer, link, &slots);
             }
             ReplicaFrame::OutOfSync { slots } => {
-                replication.out_of_sync(peer, link, &SlotSet::from(&slots));
+                replication.on_out_of_sync(peer, link, &SlotSet::from(&slots));
             }
-            ReplicaFrame::Deaf { slots } => {
+            ReplicaFrame::StaleEpoch { slots } => {
                 let slots = slots.into_iter();
                 let slots = slots.map(|(slot, epoch)| Ok((known(slot)?, Epoch::from(epoch))));
                 let slots: Vec<(Slot, Epoch)> = slots.collect::<Result<_, &'static str>>()?;
-                replication.deaf(peer, link, &slots);
+                replication.on_stale_epoch(peer, link, &slots);
             }
         }
         Ok(())
@@ -188,20 +191,20 @@ impl Keeper {
         loop {
             // It is the sign of life: told also if there are none, and not while nothing can be granted.
             let engine = &self.owner.engine;
-            if !engine.committer.disk_stops_grants() && !engine.fence.is_closed() {
+            if !engine.committer.disk_blocks_grants() && !engine.fail_stop.is_tripped() {
                 // Time passes at the replica, and what has expired goes. So what has changed without a grant,
                 // such as the window that a denied key is counted by, must be there: nobody else waits for it.
                 let slots = self.owner.clocks(self.peer.node, link);
                 let next = engine.committer.committed().saturating_add(1);
-                let kept = engine.committer.kept(next, Durability::Process);
-                let slots = match timeout(CLOCKS_EVERY, kept).await {
+                let kept = engine.committer.wait_durable(next, Durability::Process);
+                let slots = match timeout(HEARTBEAT_INTERVAL, kept).await {
                     Ok(Ok(())) => slots,
                     Ok(Err(_)) | Err(_) => Vec::new(),
                 };
                 self.owner
                     .push(self.peer.node, link, &OwnerFrame::Clocks { slots });
             }
-            tokio::time::sleep(CLOCKS_EVERY).await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 
@@ -212,8 +215,8 @@ impl Keeper {
             let Some(piece) = outbox.next().await else {
                 return Some(Fault::Slow);
             };
-            while self.owner.engine.committer.disk_stops_grants() {
-                tokio::time::sleep(CLOCKS_EVERY).await;
+            while self.owner.engine.committer.disk_blocks_grants() {
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             }
             let bytes = piece.len();
             stream.write_chunk(piece.into()).await.ok()?;

@@ -27,8 +27,8 @@ mod syncs;
 mod visit;
 mod visitor;
 
-pub(crate) use handle::Links;
-pub(crate) use owner::LinkRuntime;
+pub(crate) use handle::ReplicationStreams;
+pub(crate) use owner::StreamRuntime;
 
 #[cfg(test)]
 pub(in crate::node) mod tests;

@@ -14,7 +14,7 @@ use crate::types::NodeId;
 
 /// Bytes that wait for one peer at most, those that are being written included: seconds of commits
 /// at full load. A replica that is further behind is better off with a copy.
-pub(super) const OUTBOX_BYTES_MAX: usize = 32 << 20;
+pub(super) const MAX_OUTBOX_BYTES: usize = 32 << 20;
 
 /// Frames are put together up to about so many bytes, which are then written at once.
 const PIECE_BYTES: usize = 64 << 10;
@@ -169,7 +169,7 @@ mod tests {
 
     #[tokio::test]
     async fn frames_come_out_in_order_and_many_small_ones_at_once() {
-        let outbox = Outbox::new(1, OUTBOX_BYTES_MAX);
+        let outbox = Outbox::new(1, MAX_OUTBOX_BYTES);
         let (mut pushed, mut taken) = (Vec::new(), Vec::new());
         let mut pieces = 0;
         for n in 0..200u8 {

@@ -1,4 +1,4 @@
-//! The owner's side of all links: one thread, which gives each replica a [`Keeper`] on one of the
+//! The owner's side of all links: one thread, which gives each replica a [`ReplicationSender`] on one of the
 //! workers' runtimes.
 
 use std::collections::BTreeMap;
@@ -10,16 +10,16 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::event::Events;
-use super::keeper::Keeper;
+use super::event::StreamEvents;
+use super::keeper::ReplicationSender;
 use super::outbox::Outboxes;
-use crate::membership::identity::Identity;
+use crate::membership::identity::MemberId;
 use crate::node::clock;
 use crate::node::engine::Engine;
-use crate::node::peers::{LinkDialer, Misconduct};
+use crate::node::peers::{LinkDialer, ViolationReporter};
 use crate::protocol::frame::encode_within;
-use crate::protocol::replicate::{LINK_FRAME_BYTES_MAX, OwnerFrame};
-use crate::replication::Report;
+use crate::protocol::replicate::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
+use crate::replication::ReplicaReport;
 use crate::types::NodeId;
 
 /// How often the replication is told that time has passed.
@@ -27,7 +27,7 @@ const TICK: Duration = Duration::from_millis(50);
 
 /// Where links are driven.
 #[derive(Debug)]
-pub(crate) struct LinkRuntime {
+pub(crate) struct StreamRuntime {
     /// Drives the links' tasks.
     pub(crate) handle: Handle,
     /// Dials, on that runtime only.
@@ -39,10 +39,10 @@ pub(crate) struct LinkRuntime {
 pub(super) struct Owner {
     pub(super) engine: Arc<Engine>,
     /// At least one.
-    pub(super) runtimes: Vec<LinkRuntime>,
-    pub(super) misconduct: Misconduct,
+    pub(super) runtimes: Vec<StreamRuntime>,
+    pub(super) misconduct: ViolationReporter,
     pub(super) outboxes: Arc<Outboxes>,
-    pub(super) events: Arc<Events>,
+    pub(super) events: Arc<StreamEvents>,
     /// Held by whoever takes reports from the replication, until they are told.
     pub(super) telling: Mutex<()>,
 }
@@ -51,7 +51,7 @@ pub(super) struct Owner {
 #[derive(Debug, Default)]
 pub(super) struct Wanted {
     /// Each peer, and which session with it: each has a link of its own.
-    pub(super) peers: BTreeMap<NodeId, (u64, Identity)>,
+    pub(super) peers: BTreeMap<NodeId, (u64, MemberId)>,
     /// Sessions so far.
     pub(super) sessions: u64,
     /// The thread is to end.
@@ -86,9 +86,9 @@ impl Owner {
                     tick_at = now.plus(TICK);
                     let replication = &self.engine.replication;
                     replication.tick(now);
-                    if replication.is_sync_awaited() {
+                    if replication.has_sync_waiters() {
                         let synced_elsewhere = replication.synced_elsewhere();
-                        self.engine.committer.note_waiting_for_sync(synced_elsewhere);
+                        self.engine.committer.record_sync_wait(synced_elsewhere);
                     }
                     self.report();
                 }
@@ -124,10 +124,10 @@ impl Owner {
             // In turn, so that many links are spread over all runtimes.
             let turn = usize::try_from(session).unwrap_or(0);
             let runtime = turn.checked_rem(self.runtimes.len()).unwrap_or(0);
-            let Some(LinkRuntime { handle, .. }) = self.runtimes.get(runtime) else {
+            let Some(StreamRuntime { handle, .. }) = self.runtimes.get(runtime) else {
                 continue;
             };
-            let keeper = Keeper {
+            let keeper = ReplicationSender {
                 peer: peer.clone(),
                 owner: Arc::clone(self),
                 runtime,
@@ -142,13 +142,19 @@ impl Owner {
     /// first must not arrive last.
     pub(super) fn report(&self) {
         let _turn = self.telling.lock();
-        for report in self.engine.replication.reports() {
+        for report in self.engine.replication.take_reports() {
             match report {
-                Report::Behind { peer, link, slots } => {
+                ReplicaReport::Behind {
+                    peer,
+                    stream_id: link,
+                    slots,
+                } => {
                     let slots = (&slots).into();
                     self.push(peer, link, &OwnerFrame::Behind { slots });
                 }
-                Report::InSync { .. } | Report::OutOfSync { .. } | Report::Deaf { .. } => {
+                ReplicaReport::InSync { .. }
+                | ReplicaReport::OutOfSync { .. }
+                | ReplicaReport::StaleEpoch { .. } => {
                     self.events.report(report);
                 }
             }
@@ -158,7 +164,7 @@ impl Owner {
     /// What the clocks show of the slots whose commits go to a peer.
     pub(super) fn clocks(&self, peer: NodeId, link: u64) -> Vec<(u16, u64, u64)> {
         let (engine, now) = (&self.engine, self.engine.now());
-        let given = engine.replication.given(peer, link).into_iter();
+        let given = engine.replication.subscribed_slots(peer, link).into_iter();
         let clocks = given.map(|(slot, epoch)| {
             let clock = engine.table.slot_now(slot, now);
             (slot.number(), epoch.counter, clock.as_ms())
@@ -169,7 +175,7 @@ impl Owner {
     /// Queues a frame for just this link.
     pub(super) fn push(&self, peer: NodeId, link: u64, frame: &OwnerFrame<'_>) {
         let mut bytes = Vec::new();
-        match encode_within(LINK_FRAME_BYTES_MAX, frame, &mut bytes) {
+        match encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut bytes) {
             // If it is not taken, the link has ended or ends.
             Ok(()) => drop(self.outboxes.push(peer, link, bytes)),
             Err(error) => {

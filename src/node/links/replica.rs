@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::event::Events;
-use super::heard::Heard;
-use super::visit::Visit;
-use super::visitor::Visitor;
+use super::event::StreamEvents;
+use super::heard::RecentPeers;
+use super::visit::InboundStream;
+use super::visitor::ReplicationReceiver;
 use crate::node::engine::Engine;
-use crate::node::peers::{LinkDoor, Misconduct, Passage, VisitingLink};
+use crate::node::peers::{InboundLink, LinkFuture, LinkHandler, ViolationReporter};
 use crate::transport::CloseCode;
 use crate::types::{Epoch, NodeId, Slot, SlotSet};
 
@@ -23,18 +23,18 @@ use crate::types::{Epoch, NodeId, Slot, SlotSet};
 #[derive(Debug)]
 pub(super) struct Replica {
     pub(super) engine: Arc<Engine>,
-    pub(super) misconduct: Misconduct,
-    pub(super) events: Arc<Events>,
-    pub(super) heard: Arc<Heard>,
+    pub(super) misconduct: ViolationReporter,
+    pub(super) events: Arc<StreamEvents>,
+    pub(super) heard: Arc<RecentPeers>,
     /// The newest link from each owner. Locked before a visit's state and before the table, never after.
-    visits: Mutex<BTreeMap<NodeId, Arc<Visit>>>,
+    visits: Mutex<BTreeMap<NodeId, Arc<InboundStream>>>,
 }
 
 /// A link that is here, until dropped.
 #[derive(Debug)]
 pub(super) struct Present<'a> {
     replica: &'a Replica,
-    pub(super) visit: Arc<Visit>,
+    pub(super) visit: Arc<InboundStream>,
 }
 
 impl Drop for Present<'_> {
@@ -54,9 +54,9 @@ impl Drop for Present<'_> {
 impl Replica {
     pub(super) fn new(
         engine: Arc<Engine>,
-        misconduct: Misconduct,
-        events: Arc<Events>,
-        heard: Arc<Heard>,
+        misconduct: ViolationReporter,
+        events: Arc<StreamEvents>,
+        heard: Arc<RecentPeers>,
     ) -> Self {
         Self {
             engine,
@@ -68,7 +68,7 @@ impl Replica {
     }
 
     /// A link begins, in the place of an earlier one of the same owner; `None` if a later one has begun.
-    fn begin(&self, link: &VisitingLink) -> Option<Present<'_>> {
+    fn begin(&self, link: &InboundLink) -> Option<Present<'_>> {
         let owner = link.peer.node;
         let connection = link.connection.clone();
         // Locked before it is asked what is here: a slot that is installed later is then followed on this
@@ -76,14 +76,14 @@ impl Replica {
         // the old link in between. This one would not know it to be behind, so that nobody would copy it
         // anew, nor ever tell the owner that it is in sync.
         let mut visits = self.visits.lock();
-        if visits.get(&owner).is_some_and(|it| it.link > link.number) {
+        if visits.get(&owner).is_some_and(|it| it.link > link.id) {
             return None;
         }
         let here = self.held_of(owner);
-        let visit = Arc::new(Visit::new(link.number, owner, connection, here));
+        let visit = Arc::new(InboundStream::new(link.id, owner, connection, here));
         if let Some(old) = visits.insert(owner, Arc::clone(&visit)) {
             old.end();
-            let code = CloseCode::Renewed;
+            let code = CloseCode::Replaced;
             old.connection
                 .close(code.number(), code.as_str().as_bytes());
         }
@@ -97,7 +97,7 @@ impl Replica {
     /// The slots that are here in a reign of this owner.
     fn held_of(&self, owner: NodeId) -> SlotSet {
         let table = &self.engine.table;
-        let held = table.held();
+        let held = table.local_slots();
         let of_owner = held
             .iter()
             .filter(|slot| table.position(*slot).epoch.node == owner);
@@ -105,7 +105,7 @@ impl Replica {
     }
 
     /// The newest link from an owner.
-    pub(super) fn visit(&self, owner: NodeId) -> Option<Arc<Visit>> {
+    pub(super) fn visit(&self, owner: NodeId) -> Option<Arc<InboundStream>> {
         self.visits.lock().get(&owner).cloned()
     }
 
@@ -173,21 +173,23 @@ impl Replica {
     }
 }
 
-impl LinkDoor for Replica {
-    fn carry(&self, link: VisitingLink) -> Passage<'_> {
+impl LinkHandler for Replica {
+    fn serve(&self, link: InboundLink) -> LinkFuture<'_> {
         Box::pin(async move {
             if let Some(old) = self.visit(link.peer.node) {
-                if old.link > link.number {
-                    return Some(CloseCode::Renewed);
+                if old.link > link.id {
+                    return Some(CloseCode::Replaced);
                 }
                 // Its thread may be reading rows: `begin` would wait for that on this worker.
                 drop(tokio::task::spawn_blocking(move || old.end()).await);
             }
             // The owner may have given this link up meanwhile, and have dialled another one.
             let Some(present) = self.begin(&link) else {
-                return Some(CloseCode::Renewed);
+                return Some(CloseCode::Replaced);
             };
-            Visitor::new(self, &present.visit, link).serve().await
+            ReplicationReceiver::new(self, &present.visit, link)
+                .serve()
+                .await
         })
     }
 }

@@ -68,7 +68,7 @@ impl Syncs {
         let task = tokio::spawn(async move {
             let committer = &engine.committer;
             let synced = match committer.commit_all().await {
-                Ok(number) => committer.kept(number, Durability::Fsync).await,
+                Ok(number) => committer.wait_durable(number, Durability::Fsync).await,
                 Err(failed) => Err(failed),
             };
             synced.is_ok()

@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use quinn::Connection;
 use tokio::sync::Notify;
 
-use crate::limiter::commit_record::{Group, all, cut};
+use crate::limiter::commit_record::{SlotGroup, collect_groups, split_groups};
 use crate::node::engine::Engine;
-use crate::node::follow::Refused;
-use crate::replication::{Follower, Found, Taken};
+use crate::node::follow::ApplyRejection;
+use crate::replication::{ApplyOutcome, Follower, GroupAction};
 use crate::storage::fence::StorageFailed;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
 
@@ -22,7 +22,7 @@ impl<F: Future<Output = Result<u64, StorageFailed>> + Send> Appending for F {}
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Visit {
+pub(super) struct InboundStream {
     /// The link's number.
     pub(super) link: u64,
     /// Whose commits it brings.
@@ -65,7 +65,7 @@ pub(super) enum NotTaken {
     Replaced,
 }
 
-impl Visit {
+impl InboundStream {
     /// A link that begins: all of the owner's slots that are here are behind.
     pub(super) fn new(link: u64, owner: NodeId, connection: Connection, here: SlotSet) -> Self {
         let state = State {
@@ -94,15 +94,18 @@ impl Visit {
         engine: &'e Engine,
         bytes: &[u8],
     ) -> Result<Option<impl Appending + use<'e>>, NotTaken> {
-        let mut groups = all(cut(self.owner, bytes)).map_err(|_garbled| NotTaken::Malformed)?;
+        let mut groups = collect_groups(split_groups(self.owner, bytes))
+            .map_err(|_garbled| NotTaken::Malformed)?;
         let mut state = self.state.lock();
         let follower = state.follower.as_mut().ok_or(NotTaken::Replaced)?;
         // Nearly always. Asked in a loop of its own, which has the slots on their way from memory at a time.
         let all_follow = groups
             .iter()
-            .all(|it| follower.follows(it.slot, it.at.epoch));
+            .all(|it| follower.is_following(it.slot, it.position.epoch));
         if !all_follow {
-            groups.retain(|it| follower.take(it.slot, it.at, it.clock, it.raw()) == Taken::Apply);
+            groups.retain(|it| {
+                follower.on_group(it.slot, it.position, it.clock, it.raw()) == GroupAction::Apply
+            });
         }
         Ok(apply(engine, follower, &groups))
     }
@@ -122,13 +125,13 @@ impl Visit {
                 continue;
             };
             for group in &kept {
-                let groups = all(cut(self.owner, &group.bytes));
+                let groups = collect_groups(split_groups(self.owner, &group.bytes));
                 let groups = groups.unwrap_or_default();
                 // In the queue of the journal: who acknowledges it waits until it is appended.
                 drop(apply(engine, follower, &groups));
             }
             let at = engine.table.position(slot);
-            if follower.follows(slot, at.epoch) {
+            if follower.is_following(slot, at.epoch) {
                 state.to_say.followed.push((slot, at));
             }
         }
@@ -143,7 +146,7 @@ impl Visit {
         let Some(follower) = state.follower.as_mut() else {
             return false;
         };
-        follower.restart(slots);
+        follower.begin_catch_up(slots);
         true
     }
 
@@ -184,14 +187,14 @@ impl Visit {
     pub(super) fn refused(&self) -> Result<(SlotSet, bool), Replaced> {
         let mut state = self.state.lock();
         let follower = state.follower.as_mut().ok_or(Replaced)?;
-        Ok((follower.take_refused(), follower.take_handed_back()))
+        Ok((follower.take_rejected(), follower.take_replayed()))
     }
 
     /// Of these slots those that still follow in the reign that they are at.
     pub(super) fn still_follow(&self, slots: &mut Vec<(Slot, Position)>) {
         let state = self.state.lock();
         let follower = state.follower.as_ref();
-        slots.retain(|(slot, at)| follower.is_some_and(|it| it.follows(*slot, at.epoch)));
+        slots.retain(|(slot, at)| follower.is_some_and(|it| it.is_following(*slot, at.epoch)));
     }
 }
 
@@ -206,23 +209,23 @@ impl ToSay {
 fn apply<'e>(
     engine: &'e Engine,
     follower: &mut Follower,
-    groups: &[Group<'_>],
+    groups: &[SlotGroup<'_>],
 ) -> Option<impl Appending + use<'e>> {
-    let owner = groups.first()?.at.epoch.node;
-    let (refused, appending) = engine.take_in(owner, groups);
+    let owner = groups.first()?.position.epoch.node;
+    let (refused, appending) = engine.apply_replicated(owner, groups);
     for (place, why) in refused {
         if let Some(group) = groups.get(place) {
-            let told = (group.at, group.clock, group.raw());
-            follower.applied(group.slot, told, found(why));
+            let told = (group.position, group.clock, group.raw());
+            follower.on_apply_outcome(group.slot, told, found(why));
         }
     }
     Some(appending)
 }
 
-const fn found(why: Refused) -> Found {
+const fn found(why: ApplyRejection) -> ApplyOutcome {
     match why {
         // Where there is no room now, there may be when it is told again.
-        Refused::Gap | Refused::Full => Found::Gap,
-        Refused::Closed | Refused::Unusable => Found::Closed,
+        ApplyRejection::Gap | ApplyRejection::Full => ApplyOutcome::BacklogGap,
+        ApplyRejection::Closed | ApplyRejection::Unusable => ApplyOutcome::Closed,
     }
 }

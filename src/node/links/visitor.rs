@@ -6,15 +6,15 @@ use std::time::Duration;
 use quinn::{RecvStream, SendStream};
 use tokio::time::timeout;
 
-use super::event::Events;
+use super::event::StreamEvents;
 use super::replica::Replica;
 use super::syncs::{Synced, Syncs};
-use super::visit::{Appending, NotTaken, Replaced, Visit};
-use crate::membership::identity::Identity;
+use super::visit::{Appending, InboundStream, NotTaken, Replaced};
+use crate::membership::identity::MemberId;
 use crate::node::engine::Engine;
-use crate::node::peers::VisitingLink;
+use crate::node::peers::InboundLink;
 use crate::protocol::frame::{FrameBuffer, decode, encode_within};
-use crate::protocol::replicate::{LINK_FRAME_BYTES_MAX, OwnerFrame, ReplicaFrame};
+use crate::protocol::replicate::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
 use crate::transport::CloseCode;
 use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime};
 
@@ -28,10 +28,10 @@ const TURN_BYTES: usize = 256 << 10;
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// See the module.
-pub(super) struct Visitor<'a> {
+pub(super) struct ReplicationReceiver<'a> {
     replica: &'a Replica,
-    visit: &'a Arc<Visit>,
-    peer: Identity,
+    visit: &'a Arc<InboundStream>,
+    peer: MemberId,
     send: SendStream,
     stream: RecvStream,
     arrived: Arrived,
@@ -61,7 +61,7 @@ pub(super) enum End {
 
 impl From<Replaced> for End {
     fn from(_: Replaced) -> Self {
-        Self::Close(CloseCode::Renewed)
+        Self::Close(CloseCode::Replaced)
     }
 }
 
@@ -74,8 +74,12 @@ impl From<NotTaken> for End {
     }
 }
 
-impl<'a> Visitor<'a> {
-    pub(super) fn new(replica: &'a Replica, visit: &'a Arc<Visit>, link: VisitingLink) -> Self {
+impl<'a> ReplicationReceiver<'a> {
+    pub(super) fn new(
+        replica: &'a Replica,
+        visit: &'a Arc<InboundStream>,
+        link: InboundLink,
+    ) -> Self {
         Self {
             replica,
             visit,
@@ -83,7 +87,7 @@ impl<'a> Visitor<'a> {
             send: link.send,
             stream: link.stream,
             arrived: Arrived {
-                buffer: link.buffer.widened(LINK_FRAME_BYTES_MAX),
+                buffer: link.buffer.with_limit(MAX_REPLICATION_FRAME_BYTES),
                 ..Arrived::default()
             },
             out: Vec::new(),
@@ -116,7 +120,7 @@ impl<'a> Visitor<'a> {
                 piece = self.stream.read_chunk(READ_BYTES_MAX, true) => {
                     let piece = piece.ok().flatten().ok_or(End::Lost)?;
                     self.arrived.buffer.push(&piece.bytes);
-                    self.replica.heard.note(self.peer.node);
+                    self.replica.heard.record(self.peer.node);
                 }
                 synced = self.syncs.ended() => self.synced(synced)?,
                 () = self.visit.wake.notified() => {}
@@ -146,7 +150,10 @@ impl<'a> Visitor<'a> {
                 appended.map_err(|_fenced| End::Close(CloseCode::Interrupted))?;
             }
             let refused = (&refused).into();
-            self.say(&ReplicaFrame::Applied { through, refused });
+            self.say(&ReplicaFrame::Applied {
+                through,
+                rejected: refused,
+            });
         }
         let to_say = self.visit.to_say()?;
         if let Some(behind) = &to_say.behind {
@@ -159,7 +166,7 @@ impl<'a> Visitor<'a> {
             let slots = to_say.deaf.iter();
             let slots = slots.map(|(slot, epoch)| (slot.number(), (*epoch).into()));
             let slots = slots.collect();
-            self.say(&ReplicaFrame::Deaf { slots });
+            self.say(&ReplicaFrame::StaleEpoch { slots });
         }
         self.syncs.followed(to_say.followed);
         self.syncs.begin(&replica.engine);
@@ -181,7 +188,7 @@ impl<'a> Visitor<'a> {
     }
 
     /// The same on a thread that may wait for the store: here all else that the worker serves would wait
-    /// too. If this is dropped meanwhile, the thread takes nothing more in once [`Visit::end`] has returned.
+    /// too. If this is dropped meanwhile, the thread takes nothing more in once [`InboundStream::end`] has returned.
     async fn take_in_aside(&mut self) -> Result<bool, End> {
         let Replica { engine, events, .. } = self.replica;
         let (of_thread, events) = (Arc::clone(engine), Arc::clone(events));
@@ -222,7 +229,7 @@ impl<'a> Visitor<'a> {
     }
 
     fn say(&mut self, frame: &ReplicaFrame) {
-        if let Err(error) = encode_within(LINK_FRAME_BYTES_MAX, frame, &mut self.out) {
+        if let Err(error) = encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut self.out) {
             tracing::error!(%error, "an answer to an owner is too long; please report this");
         }
     }
@@ -252,9 +259,9 @@ impl Arrived {
     /// are there.
     fn take_in<'e>(
         &mut self,
-        visit: &Visit,
+        visit: &InboundStream,
         engine: &'e Engine,
-        events: &Events,
+        events: &StreamEvents,
     ) -> Result<(Vec<impl Appending + use<'e>>, bool), End> {
         let (mut appending, mut more) = (Vec::new(), false);
         let mut frames = self.buffer.frames();
@@ -283,12 +290,12 @@ impl Arrived {
                     }
                 }
             }
-            if frames.seen() >= TURN_BYTES {
+            if frames.bytes_read() >= TURN_BYTES {
                 more = true;
                 break;
             }
         }
-        let seen = frames.seen();
+        let seen = frames.bytes_read();
         self.buffer.consume(seen);
         Ok((appending, more))
     }
@@ -303,7 +310,7 @@ fn note_clocks(owner: NodeId, engine: &Engine, slots: &[(u16, u64, u64)]) -> Res
             node: owner,
         };
         let clock = SlotTime::from_ms(clock_ms);
-        engine.table.note_clock(slot, epoch, clock);
+        engine.table.advance_replica_clock(slot, epoch, clock);
     }
     Ok(())
 }

@@ -3,19 +3,19 @@
 //! From the wire comes only what can be: anything else is an error, and nothing of its frame counts.
 
 use crate::membership::identity::Address;
-use crate::membership::roster::{RosterEntry, Standing};
-use crate::ownership::message::{Message, Proposal, Refused, SealedSlot};
+use crate::membership::roster::{MemberStatus, RosterEntry};
+use crate::ownership::message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
 use crate::protocol::ownership::{
     BadWire, WireBecoming, WireConfiguration, WireMessage, WireProposal, WireRecord, WireRefused,
     WireSealed, slot,
 };
-use crate::protocol::peer::{PeerFrame, ROSTER_ENTRIES_MAX, WireNode, WireStanding};
-use crate::types::{BootCounter, Configuration, NodeId, SlotPosition, SlotRecord, SlotTime};
+use crate::protocol::peer::{MAX_ROSTER_ENTRIES, PeerFrame, WireMemberState, WireNode};
+use crate::types::{BootCounter, NodeId, SlotConfig, SlotPosition, SlotRecord, SlotTime};
 
 /// The frames that tell a message: one, or several if it is long.
-pub(crate) fn ownership_frames(message: &Message) -> Vec<PeerFrame> {
+pub(crate) fn consensus_frames(message: &ConsensusMessage) -> Vec<PeerFrame> {
     let parts = to_wire(message).split().into_iter();
-    parts.map(PeerFrame::Ownership).collect()
+    parts.map(PeerFrame::Consensus).collect()
 }
 
 /// The frames that tell nodes of the roster; none if there are none.
@@ -23,59 +23,62 @@ pub(crate) fn roster_frames<'a>(
     entries: impl IntoIterator<Item = &'a RosterEntry>,
 ) -> Vec<PeerFrame> {
     let nodes: Vec<WireNode> = entries.into_iter().map(node_to_wire).collect();
-    let parts = nodes.chunks(ROSTER_ENTRIES_MAX);
+    let parts = nodes.chunks(MAX_ROSTER_ENTRIES);
     parts.map(|part| PeerFrame::Roster(part.to_vec())).collect()
 }
 
-fn to_wire(message: &Message) -> WireMessage {
+fn to_wire(message: &ConsensusMessage) -> WireMessage {
     match message {
-        Message::Seal { ballot, slots } => WireMessage::Seal {
+        ConsensusMessage::Prepare { ballot, slots } => WireMessage::Seal {
             ballot: (*ballot).into(),
             slots: slots.into(),
         },
-        Message::Sealed {
+        ConsensusMessage::Promise {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         } => WireMessage::Sealed {
             ballot: (*ballot).into(),
             slots: slots.iter().map(sealed_to_wire).collect(),
             refused: refused.iter().map(refused_to_wire).collect(),
         },
-        Message::Accept { ballot, slots } => WireMessage::Accept {
+        ConsensusMessage::Accept { ballot, slots } => WireMessage::Accept {
             ballot: (*ballot).into(),
             slots: slots.iter().map(proposal_to_wire).collect(),
         },
-        Message::Accepted {
+        ConsensusMessage::Accepted {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         } => WireMessage::Accepted {
             ballot: (*ballot).into(),
             slots: slots.into(),
             refused: refused.iter().map(refused_to_wire).collect(),
         },
-        Message::Digest { groups } => WireMessage::Digest {
+        ConsensusMessage::Digest { groups } => WireMessage::Digest {
             groups: groups.clone(),
         },
-        Message::Chosen { records } => WireMessage::Chosen {
+        ConsensusMessage::Chosen { records } => WireMessage::Chosen {
             records: records.iter().map(record_to_wire).collect(),
         },
-        Message::Become { ballot, slots } => WireMessage::Become {
+        ConsensusMessage::AdoptEpoch { ballot, slots } => WireMessage::Become {
             ballot: (*ballot).into(),
             slots: slots.iter().map(becoming_to_wire).collect(),
         },
-        Message::Became {
+        ConsensusMessage::EpochAdopted {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         } => WireMessage::Became {
             ballot: (*ballot).into(),
             slots: slots.into(),
             refused: refused.into(),
         },
-        Message::AskHeard { owner } => WireMessage::AskHeard { owner: owner.0 },
-        Message::Heard { owner, lately } => WireMessage::Heard {
+        ConsensusMessage::PreVote { owner } => WireMessage::AskHeard { owner: owner.0 },
+        ConsensusMessage::PreVoteReply {
+            owner,
+            owner_alive: lately,
+        } => WireMessage::Heard {
             owner: owner.0,
             lately: *lately,
         },
@@ -86,9 +89,9 @@ fn to_wire(message: &Message) -> WireMessage {
 ///
 /// # Errors
 /// [`BadWire`]; the whole frame is to be refused.
-pub(crate) fn ownership_message(wire: &WireMessage) -> Result<Message, BadWire> {
+pub(crate) fn ownership_message(wire: &WireMessage) -> Result<ConsensusMessage, BadWire> {
     Ok(match wire {
-        WireMessage::Seal { ballot, slots } => Message::Seal {
+        WireMessage::Seal { ballot, slots } => ConsensusMessage::Prepare {
             ballot: (*ballot).into(),
             slots: slots.into(),
         },
@@ -96,12 +99,12 @@ pub(crate) fn ownership_message(wire: &WireMessage) -> Result<Message, BadWire> 
             ballot,
             slots,
             refused,
-        } => Message::Sealed {
+        } => ConsensusMessage::Promise {
             ballot: (*ballot).into(),
             slots: all(slots, sealed)?,
-            refused: all(refused, refused_slot)?,
+            rejected: all(refused, refused_slot)?,
         },
-        WireMessage::Accept { ballot, slots } => Message::Accept {
+        WireMessage::Accept { ballot, slots } => ConsensusMessage::Accept {
             ballot: (*ballot).into(),
             slots: all(slots, proposal)?,
         },
@@ -109,18 +112,18 @@ pub(crate) fn ownership_message(wire: &WireMessage) -> Result<Message, BadWire> 
             ballot,
             slots,
             refused,
-        } => Message::Accepted {
+        } => ConsensusMessage::Accepted {
             ballot: (*ballot).into(),
             slots: slots.into(),
-            refused: all(refused, refused_slot)?,
+            rejected: all(refused, refused_slot)?,
         },
-        WireMessage::Digest { groups } => Message::Digest {
+        WireMessage::Digest { groups } => ConsensusMessage::Digest {
             groups: groups.clone(),
         },
-        WireMessage::Chosen { records } => Message::Chosen {
+        WireMessage::Chosen { records } => ConsensusMessage::Chosen {
             records: all(records, record)?,
         },
-        WireMessage::Become { ballot, slots } => Message::Become {
+        WireMessage::Become { ballot, slots } => ConsensusMessage::AdoptEpoch {
             ballot: (*ballot).into(),
             slots: all(slots, becoming)?,
         },
@@ -128,17 +131,17 @@ pub(crate) fn ownership_message(wire: &WireMessage) -> Result<Message, BadWire> 
             ballot,
             slots,
             refused,
-        } => Message::Became {
+        } => ConsensusMessage::EpochAdopted {
             ballot: (*ballot).into(),
             slots: slots.into(),
-            refused: refused.into(),
+            rejected: refused.into(),
         },
-        WireMessage::AskHeard { owner } => Message::AskHeard {
+        WireMessage::AskHeard { owner } => ConsensusMessage::PreVote {
             owner: NodeId(*owner),
         },
-        WireMessage::Heard { owner, lately } => Message::Heard {
+        WireMessage::Heard { owner, lately } => ConsensusMessage::PreVoteReply {
             owner: NodeId(*owner),
-            lately: *lately,
+            owner_alive: *lately,
         },
     })
 }
@@ -147,34 +150,34 @@ fn all<W, T>(list: &[W], one: impl Fn(&W) -> Result<T, BadWire>) -> Result<Vec<T
     list.iter().map(one).collect()
 }
 
-fn sealed_to_wire(sealed: &SealedSlot) -> WireSealed {
+fn sealed_to_wire(sealed: &SlotPromise) -> WireSealed {
     let accepted = sealed.accepted.as_ref();
     WireSealed {
         slot: sealed.slot.number(),
         chosen: sealed.chosen.as_ref().map(Into::into),
         accepted: accepted.map(|(ballot, it)| ((*ballot).into(), it.into())),
-        at: sealed.at.into(),
+        at: sealed.position.into(),
         clock_ms: sealed.clock.as_ms(),
         complete: sealed.complete,
     }
 }
 
-fn sealed(wire: &WireSealed) -> Result<SealedSlot, BadWire> {
+fn sealed(wire: &WireSealed) -> Result<SlotPromise, BadWire> {
     let accepted = match &wire.accepted {
         Some((ballot, it)) => Some(((*ballot).into(), it.try_into()?)),
         None => None,
     };
-    Ok(SealedSlot {
+    Ok(SlotPromise {
         slot: slot(wire.slot)?,
         chosen: configuration(wire.chosen.as_ref())?,
         accepted,
-        at: wire.at.into(),
+        position: wire.at.into(),
         clock: SlotTime::from_ms(wire.clock_ms),
         complete: wire.complete,
     })
 }
 
-fn refused_to_wire(refused: &Refused) -> WireRefused {
+fn refused_to_wire(refused: &SlotRejection) -> WireRefused {
     WireRefused {
         slot: refused.slot.number(),
         promised: refused.promised.into(),
@@ -182,8 +185,8 @@ fn refused_to_wire(refused: &Refused) -> WireRefused {
     }
 }
 
-fn refused_slot(wire: &WireRefused) -> Result<Refused, BadWire> {
-    Ok(Refused {
+fn refused_slot(wire: &WireRefused) -> Result<SlotRejection, BadWire> {
+    Ok(SlotRejection {
         slot: slot(wire.slot)?,
         promised: wire.promised.into(),
         chosen: configuration(wire.chosen.as_ref())?,
@@ -223,7 +226,7 @@ fn record(wire: &WireRecord) -> Result<SlotRecord, BadWire> {
 fn becoming_to_wire(becoming: &SlotPosition) -> WireBecoming {
     WireBecoming {
         slot: becoming.slot.number(),
-        at: becoming.at.into(),
+        at: becoming.position.into(),
         clock_ms: becoming.clock.as_ms(),
     }
 }
@@ -231,13 +234,13 @@ fn becoming_to_wire(becoming: &SlotPosition) -> WireBecoming {
 fn becoming(wire: &WireBecoming) -> Result<SlotPosition, BadWire> {
     Ok(SlotPosition {
         slot: slot(wire.slot)?,
-        at: wire.at.into(),
+        position: wire.at.into(),
         clock: SlotTime::from_ms(wire.clock_ms),
     })
 }
 
-fn configuration(wire: Option<&WireConfiguration>) -> Result<Option<Configuration>, BadWire> {
-    wire.map(Configuration::try_from).transpose()
+fn configuration(wire: Option<&WireConfiguration>) -> Result<Option<SlotConfig>, BadWire> {
+    wire.map(SlotConfig::try_from).transpose()
 }
 
 fn node_to_wire(entry: &RosterEntry) -> WireNode {
@@ -246,15 +249,15 @@ fn node_to_wire(entry: &RosterEntry) -> WireNode {
         node: entry.node.0,
         boot: entry.boot.0,
         revision: entry.revision,
-        standing: match entry.standing {
-            Standing::Active => WireStanding::Active,
-            Standing::Draining => WireStanding::Draining,
-            Standing::Left => WireStanding::Left,
-            Standing::Removed => WireStanding::Removed,
-            Standing::Stopping => WireStanding::Stopping,
+        state: match entry.status {
+            MemberStatus::Active => WireMemberState::Active,
+            MemberStatus::Draining => WireMemberState::Draining,
+            MemberStatus::Left => WireMemberState::Left,
+            MemberStatus::Removed => WireMemberState::Removed,
+            MemberStatus::Stopping => WireMemberState::Stopping,
         },
         weight: entry.weight,
-        policies: entry.policies,
+        policies: entry.policy_hash,
         addresses: addresses.map(|it| it.as_str().to_owned()).collect(),
         certificate: entry.certificate.clone(),
         zone: entry.zone.clone(),
@@ -271,20 +274,20 @@ pub(crate) fn roster_entry(wire: &WireNode) -> Result<RosterEntry, BadWire> {
         node: NodeId(wire.node),
         boot: BootCounter(wire.boot),
         revision: wire.revision,
-        standing: match wire.standing {
-            WireStanding::Active => Standing::Active,
-            WireStanding::Draining => Standing::Draining,
-            WireStanding::Left => Standing::Left,
-            WireStanding::Removed => Standing::Removed,
-            WireStanding::Stopping => Standing::Stopping,
+        status: match wire.state {
+            WireMemberState::Active => MemberStatus::Active,
+            WireMemberState::Draining => MemberStatus::Draining,
+            WireMemberState::Left => MemberStatus::Left,
+            WireMemberState::Removed => MemberStatus::Removed,
+            WireMemberState::Stopping => MemberStatus::Stopping,
         },
         weight: wire.weight,
-        policies: wire.policies,
+        policy_hash: wire.policies,
         addresses: addresses.collect::<Option<_>>().ok_or(BadWire::Node)?,
         certificate: wire.certificate.clone(),
         zone: wire.zone.clone(),
     };
-    if entry.is_sound() {
+    if entry.is_valid() {
         Ok(entry)
     } else {
         Err(BadWire::Node)

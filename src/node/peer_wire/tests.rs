@@ -3,16 +3,16 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::{ownership_frames, ownership_message, roster_entry, roster_frames};
+use super::{consensus_frames, ownership_message, roster_entry, roster_frames};
 use crate::membership::identity::Address;
-use crate::membership::roster::{NODES_MAX, Roster, RosterEntry, Standing};
-use crate::ownership::message::{Message, Proposal, Refused, SealedSlot};
-use crate::protocol::frame::{FRAME_BYTES_MAX, decode, encode};
+use crate::membership::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
+use crate::ownership::message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
+use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
 use crate::protocol::ownership::{BadWire, WireMessage};
 use crate::protocol::peer::PeerFrame;
 use crate::types::{
-    BootCounter, Configuration, Epoch, NodeId, Position, REPLICAS_MAX, Replicas, Slot,
-    SlotPosition, SlotRecord, SlotSet, SlotTime, WEIGHT_MAX,
+    BootCounter, Epoch, MAX_REPLICAS, MAX_WEIGHT, NodeId, Position, Replicas, Slot, SlotConfig,
+    SlotPosition, SlotRecord, SlotSet, SlotTime,
 };
 
 /// What arrives when `frames` are sent.
@@ -20,16 +20,16 @@ fn sent(frames: &[PeerFrame]) -> Vec<PeerFrame> {
     let over_the_wire = |frame| {
         let mut bytes = Vec::new();
         encode(frame, &mut bytes).unwrap();
-        assert!(bytes.len() <= 4 + FRAME_BYTES_MAX);
+        assert!(bytes.len() <= 4 + MAX_FRAME_BYTES);
         decode(&bytes[4..]).unwrap()
     };
     frames.iter().map(over_the_wire).collect()
 }
 
-fn messages(message: &Message) -> Vec<Message> {
-    let frames = sent(&ownership_frames(message)).into_iter();
+fn messages(message: &ConsensusMessage) -> Vec<ConsensusMessage> {
+    let frames = sent(&consensus_frames(message)).into_iter();
     let messages = frames.map(|frame| match frame {
-        PeerFrame::Ownership(wire) => ownership_message(&wire).unwrap(),
+        PeerFrame::Consensus(wire) => ownership_message(&wire).unwrap(),
         other => panic!("{other:?}"),
     });
     messages.collect()
@@ -42,32 +42,32 @@ fn longest_epoch() -> Epoch {
     }
 }
 
-fn longest() -> Configuration {
+fn longest() -> SlotConfig {
     let nodes: Vec<NodeId> = (0..5).map(|n| NodeId(u128::MAX - n)).collect();
-    assert_eq!(nodes.len(), REPLICAS_MAX);
-    Configuration {
+    assert_eq!(nodes.len(), MAX_REPLICAS);
+    SlotConfig {
         version: u64::MAX,
         epoch: longest_epoch(),
         owner: nodes[4],
-        replicas: Replicas::of(&nodes),
+        replicas: Replicas::from_nodes(&nodes),
     }
 }
 
 /// All slots, each at its longest.
-fn longest_messages() -> [Message; 7] {
+fn longest_messages() -> [ConsensusMessage; 7] {
     let ballot = longest_epoch();
-    let sealed = |slot| SealedSlot {
+    let sealed = |slot| SlotPromise {
         slot,
         chosen: Some(longest()),
         accepted: Some((longest_epoch(), longest())),
-        at: Position {
+        position: Position {
             epoch: longest_epoch(),
-            n: u64::MAX,
+            index: u64::MAX,
         },
         clock: SlotTime::from_ms(u64::MAX),
         complete: true,
     };
-    let refused = |slot| Refused {
+    let refused = |slot| SlotRejection {
         slot,
         promised: longest_epoch(),
         chosen: Some(longest()),
@@ -82,34 +82,34 @@ fn longest_messages() -> [Message; 7] {
         chosen: longest(),
     };
     [
-        Message::Seal {
+        ConsensusMessage::Prepare {
             ballot,
             slots: Slot::all().collect(),
         },
-        Message::Sealed {
+        ConsensusMessage::Promise {
             ballot,
             slots: Slot::all().map(sealed).collect(),
-            refused: Slot::all().map(refused).collect(),
+            rejected: Slot::all().map(refused).collect(),
         },
-        Message::Accept {
+        ConsensusMessage::Accept {
             ballot,
             slots: Slot::all().map(proposal).collect(),
         },
-        Message::Accepted {
+        ConsensusMessage::Accepted {
             ballot,
             slots: Slot::all().collect(),
-            refused: Slot::all().map(refused).collect(),
+            rejected: Slot::all().map(refused).collect(),
         },
-        Message::Digest {
+        ConsensusMessage::Digest {
             groups: vec![u64::MAX; 64],
         },
-        Message::Chosen {
+        ConsensusMessage::Chosen {
             records: Slot::all().map(record).collect(),
         },
-        Message::Became {
+        ConsensusMessage::EpochAdopted {
             ballot,
             slots: Slot::all().collect(),
-            refused: Slot::all().collect(),
+            rejected: Slot::all().collect(),
         },
     ]
 }
@@ -118,26 +118,29 @@ fn longest_messages() -> [Message; 7] {
 fn what_replicas_say_comes_over_whole() {
     let becoming = |slot| SlotPosition {
         slot,
-        at: Position {
+        position: Position {
             epoch: longest_epoch(),
-            n: u64::MAX,
+            index: u64::MAX,
         },
         clock: SlotTime::from_ms(u64::MAX),
     };
     let becoming: Vec<SlotPosition> = Slot::all().map(becoming).collect();
     let ballot = longest_epoch();
     let slots = becoming.clone();
-    let parts = messages(&Message::Become { ballot, slots });
+    let parts = messages(&ConsensusMessage::AdoptEpoch { ballot, slots });
     let parts = parts.into_iter().map(|part| match part {
-        Message::Become { ballot: it, slots } if it == ballot => slots,
+        ConsensusMessage::AdoptEpoch { ballot: it, slots } if it == ballot => slots,
         other => panic!("{other:?}"),
     });
     assert_eq!(parts.flatten().collect::<Vec<_>>(), becoming);
     let owner = NodeId(u128::MAX);
     let lately = true;
     for message in [
-        Message::AskHeard { owner },
-        Message::Heard { owner, lately },
+        ConsensusMessage::PreVote { owner },
+        ConsensusMessage::PreVoteReply {
+            owner,
+            owner_alive: lately,
+        },
     ] {
         assert_eq!(messages(&message), [message]);
     }
@@ -147,59 +150,61 @@ fn what_replicas_say_comes_over_whole() {
 fn a_message_about_all_slots_comes_over_whole_in_parts_that_fit() {
     for message in longest_messages() {
         let parts = messages(&message);
-        let mut whole: Option<Message> = None;
+        let mut whole: Option<ConsensusMessage> = None;
         for part in parts {
             whole = Some(match (whole, part) {
                 (None, part) => part,
                 (
-                    Some(Message::Sealed {
+                    Some(ConsensusMessage::Promise {
                         ballot,
                         slots,
-                        refused,
+                        rejected: refused,
                     }),
-                    Message::Sealed {
+                    ConsensusMessage::Promise {
                         slots: s,
-                        refused: r,
+                        rejected: r,
                         ..
                     },
                 ) => {
                     let (slots, refused) = ([slots, s].concat(), [refused, r].concat());
-                    Message::Sealed {
+                    ConsensusMessage::Promise {
                         ballot,
                         slots,
-                        refused,
-                    }
-                }
-                (Some(Message::Accept { ballot, slots }), Message::Accept { slots: s, .. }) => {
-                    Message::Accept {
-                        ballot,
-                        slots: [slots, s].concat(),
+                        rejected: refused,
                     }
                 }
                 (
-                    Some(Message::Accepted {
+                    Some(ConsensusMessage::Accept { ballot, slots }),
+                    ConsensusMessage::Accept { slots: s, .. },
+                ) => ConsensusMessage::Accept {
+                    ballot,
+                    slots: [slots, s].concat(),
+                },
+                (
+                    Some(ConsensusMessage::Accepted {
                         ballot,
                         slots,
-                        refused,
+                        rejected: refused,
                     }),
-                    Message::Accepted {
+                    ConsensusMessage::Accepted {
                         slots: s,
-                        refused: r,
+                        rejected: r,
                         ..
                     },
                 ) => {
                     assert!(s.is_empty());
-                    Message::Accepted {
+                    ConsensusMessage::Accepted {
                         ballot,
                         slots,
-                        refused: [refused, r].concat(),
+                        rejected: [refused, r].concat(),
                     }
                 }
-                (Some(Message::Chosen { records }), Message::Chosen { records: r }) => {
-                    Message::Chosen {
-                        records: [records, r].concat(),
-                    }
-                }
+                (
+                    Some(ConsensusMessage::Chosen { records }),
+                    ConsensusMessage::Chosen { records: r },
+                ) => ConsensusMessage::Chosen {
+                    records: [records, r].concat(),
+                },
                 (whole, part) => panic!("{whole:?} and {part:?}"),
             });
         }
@@ -210,15 +215,15 @@ fn a_message_about_all_slots_comes_over_whole_in_parts_that_fit() {
 #[test]
 fn what_cannot_be_is_refused() {
     let chosen = longest();
-    let record = |chosen| Message::Chosen {
+    let record = |chosen| ConsensusMessage::Chosen {
         records: vec![SlotRecord {
             slot: Slot::new(4095).unwrap(),
             chosen,
         }],
     };
     let spoilt = |spoil: fn(&mut crate::protocol::ownership::WireRecord)| {
-        let frames = ownership_frames(&record(chosen));
-        let [PeerFrame::Ownership(WireMessage::Chosen { records })] = &frames[..] else {
+        let frames = consensus_frames(&record(chosen));
+        let [PeerFrame::Consensus(WireMessage::Chosen { records })] = &frames[..] else {
             panic!("{frames:?}");
         };
         let mut records = records.clone();
@@ -241,21 +246,21 @@ fn what_cannot_be_is_refused() {
 #[test]
 fn a_whole_roster_comes_over_in_parts_that_fit() {
     let mut roster = Roster::default();
-    for n in 0..u128::try_from(NODES_MAX).unwrap() {
+    for n in 0..u128::try_from(MAX_NODES).unwrap() {
         let address = |port| Address::new(&format!("{}:1{port:04}", "h".repeat(253))).unwrap();
         let standings = [
-            Standing::Active,
-            Standing::Draining,
-            Standing::Left,
-            Standing::Removed,
+            MemberStatus::Active,
+            MemberStatus::Draining,
+            MemberStatus::Left,
+            MemberStatus::Removed,
         ];
         let entry = RosterEntry {
             node: NodeId(u128::MAX - n),
             boot: BootCounter(u64::MAX),
             revision: u64::MAX,
-            standing: standings[usize::try_from(n % 4).unwrap()],
-            weight: WEIGHT_MAX,
-            policies: u64::MAX,
+            status: standings[usize::try_from(n % 4).unwrap()],
+            weight: MAX_WEIGHT,
+            policy_hash: u64::MAX,
             addresses: (0..4).map(address).collect(),
             certificate: "c".repeat(64),
             zone: "z".repeat(64),
@@ -282,15 +287,15 @@ fn any_epoch() -> impl Strategy<Value = Epoch> {
     })
 }
 
-fn any_configuration() -> impl Strategy<Value = Configuration> {
+fn any_configuration() -> impl Strategy<Value = SlotConfig> {
     let nodes = vec(any::<u128>(), 1..6);
     (any::<u64>(), any_epoch(), nodes).prop_map(|(version, epoch, nodes)| {
         let nodes: Vec<NodeId> = nodes.into_iter().map(NodeId).collect();
-        Configuration {
+        SlotConfig {
             version,
             epoch,
             owner: nodes[0],
-            replicas: Replicas::of(&nodes),
+            replicas: Replicas::from_nodes(&nodes),
         }
     })
 }
@@ -310,27 +315,27 @@ proptest! {
         complete: bool,
     ) {
         let set: SlotSet = slots.iter().copied().collect();
-        let refused: Vec<Refused> = slots
+        let refused: Vec<SlotRejection> = slots
             .iter()
-            .map(|&slot| Refused { slot, promised: ballot, chosen })
+            .map(|&slot| SlotRejection { slot, promised: ballot, chosen })
             .collect();
-        let sealed = |&slot: &Slot| SealedSlot {
+        let sealed = |&slot: &Slot| SlotPromise {
             slot,
             chosen,
             accepted,
-            at: Position { epoch: ballot, n },
+            position: Position { epoch: ballot, index: n },
             clock: SlotTime::from_ms(n),
             complete,
         };
-        let sealed = Message::Sealed {
+        let sealed = ConsensusMessage::Promise {
             ballot,
             slots: slots.iter().map(sealed).collect(),
-            refused: refused.clone(),
+            rejected: refused.clone(),
         };
         for message in [
-            Message::Seal { ballot, slots: set.clone() },
+            ConsensusMessage::Prepare { ballot, slots: set.clone() },
             sealed,
-            Message::Accepted { ballot, slots: set, refused },
+            ConsensusMessage::Accepted { ballot, slots: set, rejected: refused },
         ] {
             prop_assert_eq!(messages(&message), std::slice::from_ref(&message));
         }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::node::clock;
-use crate::transport::LogPace;
+use crate::transport::ConnectionLog;
 
 /// Why somebody was not let in, or was cut off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum RejectionKind {
     /// No certificate of the cluster's authority, on one side or the other; a client's counts too.
     Handshake,
     /// A certificate whose role may not do this.
@@ -26,22 +26,22 @@ pub(super) enum Refused {
     Malformed,
     /// What it sent can be read and cannot be: it was not asked for, is not its to say, contradicts
     /// what is known, or does not add up.
-    Senseless,
+    ProtocolViolation,
 }
 
 /// How often each was the reason since the process began.
 #[derive(Debug, Default)]
-pub(super) struct Counters([Kind; 7]);
+pub(super) struct RejectionCounters([RejectionCounter; 7]);
 
 #[derive(Debug, Default)]
-struct Kind {
+struct RejectionCounter {
     count: AtomicU64,
-    log_pace: Mutex<LogPace>,
+    log_pace: Mutex<ConnectionLog>,
 }
 
-impl Counters {
+impl RejectionCounters {
     /// Counts a refusal and logs it, unless one of its kind was logged a moment ago.
-    pub(super) fn refused(&self, why: Refused, peer: &dyn std::fmt::Display, reason: &str) {
+    pub(super) fn record(&self, why: RejectionKind, peer: &dyn std::fmt::Display, reason: &str) {
         let Some(kind) = self.0.get(why as usize) else {
             return;
         };
@@ -54,13 +54,13 @@ impl Counters {
     }
 
     /// Everybody who was not let in, or was cut off.
-    pub(super) fn all(&self) -> u64 {
+    pub(super) fn total(&self) -> u64 {
         let counts = self.0.iter().map(|kind| kind.count.load(Ordering::Relaxed));
         counts.fold(0, u64::saturating_add)
     }
 
     #[cfg(test)]
-    pub(super) fn of(&self, why: Refused) -> u64 {
+    pub(super) fn count(&self, why: RejectionKind) -> u64 {
         self.0[why as usize].count.load(Ordering::Relaxed)
     }
 }

@@ -8,192 +8,204 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::admission::{Admission, Known};
-use super::bulk::BulkSender;
-use super::counts::Refused;
+use super::admission::{PeerAdmission, VerifiedPeer};
+use super::bulk::ChunkWriter;
+use super::counts::RejectionKind;
 use super::event::PeerEvent;
-use super::link::{LinkDoor, VisitingLink};
-use super::session::Arrival;
-use crate::protocol::bulk::{BULK_FRAME_BYTES_MAX, BulkRequest};
-use crate::protocol::frame::{FRAME_BYTES_MAX, FrameBuffer, decode, encode};
+use super::link::{InboundLink, LinkHandler};
+use super::session::ConnectionEvent;
+use crate::protocol::bulk::{MAX_SNAPSHOT_FRAME_BYTES, SnapshotRequest};
+use crate::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES, decode, encode};
 use crate::protocol::hello::FOUND_SINCE;
-use crate::protocol::peer::{PeerAnswer, PeerFound, PeerFrame, PeerHello, PeerRefusal, Purpose};
-use crate::server::{PeerDoor, Stranger, Visit, Visited, Visitor};
-use crate::transport::endpoint::widen_for_peer;
+use crate::protocol::peer::{
+    ConnectionKind, PeerConfirm, PeerFrame, PeerHello, PeerHelloResponse, PeerRejection,
+};
+use crate::server::{ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};
+use crate::transport::endpoint::use_peer_send_window;
 use crate::transport::tls::certificate_name;
-use crate::transport::{CloseCode, IF_EXPIRED};
+use crate::transport::{CERT_EXPIRED_HINT, CloseCode};
 use crate::types::NodeId;
 
 /// How long a connection may stay without a hello, and a bulk stream without its request.
-const HELLO_WAIT_MAX: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the other node may take to read why it is refused.
-const REFUSAL_WAIT_MAX: Duration = Duration::from_secs(2);
+const REJECTION_LINGER: Duration = Duration::from_secs(2);
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Door {
-    admission: Arc<Admission>,
-    arrivals: mpsc::Sender<Arrival>,
-    /// Where links go; none until [`Door::open_to_links`].
-    links: OnceLock<Arc<dyn LinkDoor>>,
+pub(crate) struct PeerListener {
+    admission: Arc<PeerAdmission>,
+    events: mpsc::Sender<ConnectionEvent>,
+    /// Where links go; none until [`PeerListener::open_to_links`].
+    links: OnceLock<Arc<dyn LinkHandler>>,
 }
 
 /// A stream on which frames arrive.
 #[derive(Debug)]
-pub(super) struct Incoming {
+pub(super) struct FrameStream {
     pub(super) stream: RecvStream,
     pub(super) buffer: FrameBuffer,
 }
 
 /// Why no frame came.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NoFrame {
+enum ReadFrameError {
     /// The stream or connection ended.
-    Gone,
+    Closed,
     /// The bytes are no frame of the protocol.
-    Bad,
+    Malformed,
 }
 
-impl Incoming {
+impl FrameStream {
     /// The next frame. Cancel safe.
-    async fn next<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, NoFrame> {
+    async fn next<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, ReadFrameError> {
         loop {
-            if let Some(body) = self.buffer.take().map_err(|_too_large| NoFrame::Bad)? {
-                return decode(body).map_err(|_garbled| NoFrame::Bad);
+            if let Some(body) = self
+                .buffer
+                .take()
+                .map_err(|_too_large| ReadFrameError::Malformed)?
+            {
+                return decode(body).map_err(|_garbled| ReadFrameError::Malformed);
             }
-            let piece = self.stream.read_chunk(FRAME_BYTES_MAX, true).await;
-            let piece = piece.ok().flatten().ok_or(NoFrame::Gone)?;
+            let piece = self.stream.read_chunk(MAX_FRAME_BYTES, true).await;
+            let piece = piece.ok().flatten().ok_or(ReadFrameError::Closed)?;
             self.buffer.push(&piece.bytes);
         }
     }
 }
 
-impl PeerDoor for Door {
-    fn visit<'a>(&'a self, connection: &'a Connection) -> Visit<'a> {
-        Box::pin(self.show_in(connection))
+impl PeerAcceptor for PeerListener {
+    fn accept<'a>(&'a self, connection: &'a Connection) -> PeerSession<'a> {
+        Box::pin(self.serve(connection))
     }
 
-    fn stranger(&self, address: SocketAddr, why: Stranger) {
+    fn on_rejected(&self, address: SocketAddr, why: RejectReason) {
         let (why, reason) = match why {
-            Stranger::Handshake => (
-                Refused::Handshake,
+            RejectReason::Handshake => (
+                RejectionKind::Handshake,
                 "the handshake failed; is its certificate of the cluster's authority?",
             ),
-            Stranger::Expired => {
-                let reason = format!("a certificate has expired or is not valid yet; {IF_EXPIRED}");
+            RejectReason::Expired => {
+                let reason =
+                    format!("a certificate has expired or is not valid yet; {CERT_EXPIRED_HINT}");
                 let counters = &self.admission.counters;
-                return counters.refused(Refused::Handshake, &address, &reason);
+                return counters.record(RejectionKind::Handshake, &address, &reason);
             }
-            Stranger::NodeNotTrusted => (
-                Refused::Handshake,
+            RejectReason::NodeNotTrusted => (
+                RejectionKind::Handshake,
                 "it does not accept this node's certificate; is that of its authority, and for the host that \
                  it dials?",
             ),
-            Stranger::Role => (
-                Refused::Role,
+            RejectReason::Role => (
+                RejectionKind::Role,
                 "the certificate's role may not speak this protocol",
             ),
         };
-        self.admission.counters.refused(why, &address, reason);
+        self.admission.counters.record(why, &address, reason);
     }
 }
 
-impl Door {
-    pub(super) const fn new(admission: Arc<Admission>, arrivals: mpsc::Sender<Arrival>) -> Self {
+impl PeerListener {
+    pub(super) const fn new(
+        admission: Arc<PeerAdmission>,
+        arrivals: mpsc::Sender<ConnectionEvent>,
+    ) -> Self {
         Self {
             admission,
-            arrivals,
+            events: arrivals,
             links: OnceLock::new(),
         }
     }
 
     /// Takes links from now on. Only the first call counts.
-    pub(crate) fn open_to_links(&self, links: Arc<dyn LinkDoor>) {
+    pub(crate) fn set_replication_handler(&self, links: Arc<dyn LinkHandler>) {
         self.links.get_or_init(|| links);
     }
 
-    async fn show_in(&self, connection: &Connection) -> Visited {
-        let greeted = timeout(HELLO_WAIT_MAX, self.greet(connection)).await;
+    async fn serve(&self, connection: &Connection) -> PeerSessionOutcome {
+        let greeted = timeout(HELLO_TIMEOUT, self.handshake(connection)).await;
         let (known, purpose, send, incoming) = match greeted {
             Ok(Ok(greeted)) => greeted,
-            Ok(Err(code)) => return Visited::Over(Some(code)),
-            Err(_late) => return Visited::Over(Some(CloseCode::NoHello)),
+            Ok(Err(code)) => return PeerSessionOutcome::Closed(Some(code)),
+            Err(_late) => return PeerSessionOutcome::Closed(Some(CloseCode::NoHello)),
         };
         let code = match purpose {
-            Purpose::Requests => {
-                return Visited::Requests(Visitor {
-                    from: known.identity.node,
-                    greeted: (send, incoming.stream, incoming.buffer),
+            ConnectionKind::Requests => {
+                return PeerSessionOutcome::Requests(ForwardingPeer {
+                    node: known.identity.node,
+                    stream: (send, incoming.stream, incoming.buffer),
                 });
             }
-            Purpose::Join => {
+            ConnectionKind::Join => {
                 // The node closes when it has read the welcome.
-                drop(timeout(HELLO_WAIT_MAX, connection.closed()).await);
+                drop(timeout(HELLO_TIMEOUT, connection.closed()).await);
                 Some(CloseCode::Done)
             }
-            Purpose::Control => self.listen(connection, known, incoming).await,
-            Purpose::Bulk => self.transfer(connection, &known).await,
-            Purpose::Replicate => match self.links.get() {
+            ConnectionKind::Control => self.serve_control(connection, known, incoming).await,
+            ConnectionKind::Snapshot => self.serve_snapshots(connection, &known).await,
+            ConnectionKind::Replicate => match self.links.get() {
                 Some(links) => {
-                    let number = self.admission.number();
+                    let number = self.admission.next_id();
                     let peer = known.identity;
-                    let link = VisitingLink::new(connection, (number, peer), send, incoming);
-                    links.carry(link).await
+                    let link = InboundLink::new(connection, (number, peer), send, incoming);
+                    links.serve(link).await
                 }
                 None => Some(CloseCode::Done),
             },
         };
-        Visited::Over(code)
+        PeerSessionOutcome::Closed(code)
     }
 
     /// Hears the hello and answers it.
-    async fn greet(
+    async fn handshake(
         &self,
         connection: &Connection,
-    ) -> Result<(Known, Purpose, SendStream, Incoming), CloseCode> {
+    ) -> Result<(VerifiedPeer, ConnectionKind, SendStream, FrameStream), CloseCode> {
         let accepted = connection.accept_bi().await;
         let (mut send, stream) = accepted.map_err(|_gone| CloseCode::Done)?;
-        let mut incoming = Incoming {
+        let mut incoming = FrameStream {
             stream,
             buffer: FrameBuffer::default(),
         };
         let mut ours = false;
         let admitted = match incoming.next::<PeerHello>().await {
             Ok(hello) => {
-                ours = self.admission.is_own_introduction(&hello);
+                ours = self.admission.is_self_dial(&hello);
                 let (name, from) = (certificate_name(connection), connection.remote_address());
                 let admitted = self.admission.admit(&hello, name, from);
-                admitted.map(|(known, version)| (known, hello.purpose, version))
+                admitted.map(|(known, version)| (known, hello.kind, version))
             }
-            Err(NoFrame::Bad) => Err(PeerRefusal::Malformed {
+            Err(ReadFrameError::Malformed) => Err(PeerRejection::Malformed {
                 reason: "the first frame must be a hello".to_owned(),
             }),
-            Err(NoFrame::Gone) => return Err(CloseCode::NoHello),
+            Err(ReadFrameError::Closed) => return Err(CloseCode::NoHello),
         };
         match admitted {
             // This node is shut out, or stops: nobody may join by it, or take it for a member that lives.
             // Requests are still answered, by `on_failure`.
-            Ok((_, purpose, _)) if purpose != Purpose::Requests && self.arrivals.is_closed() => {
+            Ok((_, purpose, _))
+                if purpose != ConnectionKind::Requests && self.events.is_closed() =>
+            {
                 Err(CloseCode::ShuttingDown)
             }
             Ok((known, purpose, version)) => {
-                let welcome = self.admission.own.welcome(version, purpose);
-                answer(&mut send, &Ok(welcome)).await?;
-                if purpose.takes_a_place() && version >= FOUND_SINCE {
-                    self.is_looked_for(connection, &mut incoming).await?;
+                let welcome = self.admission.local.welcome(version, purpose);
+                send_hello_response(&mut send, &Ok(welcome)).await?;
+                if purpose.replaces_previous() && version >= FOUND_SINCE {
+                    self.await_confirmation(connection, &mut incoming).await?;
                 }
                 Ok((known, purpose, send, incoming))
             }
             Err(refusal) => {
                 if !ours {
                     let peer = connection.remote_address();
-                    self.admission.refused(&peer, &refusal);
+                    self.admission.record_rejection(&peer, &refusal);
                 }
-                answer(&mut send, &Err(refusal)).await?;
+                send_hello_response(&mut send, &Err(refusal)).await?;
                 // Closing at once would overtake the answer.
                 if send.finish().is_ok() {
-                    drop(timeout(REFUSAL_WAIT_MAX, send.stopped()).await);
+                    drop(timeout(REJECTION_LINGER, send.stopped()).await);
                 }
                 Err(CloseCode::NotAdmitted)
             }
@@ -201,15 +213,15 @@ impl Door {
     }
 
     /// Waits until the node that has dialled says that it has found whom it looked for.
-    async fn is_looked_for(
+    async fn await_confirmation(
         &self,
         connection: &Connection,
-        incoming: &mut Incoming,
+        incoming: &mut FrameStream,
     ) -> Result<(), CloseCode> {
-        match incoming.next::<PeerFound>().await {
-            Ok(found) if found.node == self.admission.own.identity.node.0 => Ok(()),
-            Err(NoFrame::Gone) => Err(CloseCode::Done),
-            Ok(_) | Err(NoFrame::Bad) => {
+        match incoming.next::<PeerConfirm>().await {
+            Ok(found) if found.node == self.admission.local.identity.node.0 => Ok(()),
+            Err(ReadFrameError::Closed) => Err(CloseCode::Done),
+            Ok(_) | Err(ReadFrameError::Malformed) => {
                 Err(self.malformed(connection, "it does not say whom it has found"))
             }
         }
@@ -219,81 +231,89 @@ impl Door {
     fn malformed(&self, connection: &Connection, reason: &str) -> CloseCode {
         let peer = connection.remote_address();
         let counters = &self.admission.counters;
-        counters.refused(Refused::Malformed, &peer, reason);
+        counters.record(RejectionKind::Malformed, &peer, reason);
         CloseCode::BadFrame
     }
 
     /// Passes on all that a node says on its control connection.
-    async fn listen(
+    async fn serve_control(
         &self,
         connection: &Connection,
-        known: Known,
-        mut incoming: Incoming,
+        known: VerifiedPeer,
+        mut incoming: FrameStream,
     ) -> Option<CloseCode> {
-        let number = self.admission.number();
+        let number = self.admission.next_id();
         let from = known.identity.node;
-        let _open = self.admission.enter(&known);
-        let begun = Arrival::Incoming {
+        let _open = self.admission.track_connection(&known);
+        let begun = ConnectionEvent::Incoming {
             number,
             known,
             connection: connection.clone(),
         };
-        self.pass(begun).await?;
+        self.forward(begun).await?;
         let code = loop {
             // Both arms are cancel safe.
             tokio::select! {
                 frame = incoming.next::<PeerFrame>() => match frame {
-                    Ok(frame) => self.pass(Arrival::Frame { number, from, frame }).await?,
-                    Err(NoFrame::Gone) => break None,
-                    Err(NoFrame::Bad) => {
+                    Ok(frame) => self.forward(ConnectionEvent::Frame { number, from, frame }).await?,
+                    Err(ReadFrameError::Closed) => break None,
+                    Err(ReadFrameError::Malformed) => {
                         break Some(self.malformed(connection, "a frame that cannot be read"));
                     }
                 },
                 datagram = connection.read_datagram() => match datagram {
-                    Ok(bytes) => self.pass_datagram(from, bytes.to_vec()),
+                    Ok(bytes) => self.forward_datagram(from, bytes.to_vec()),
                     Err(_gone) => break None,
                 },
             }
         };
-        self.pass(Arrival::IncomingGone { number, from }).await?;
+        self.forward(ConnectionEvent::InboundClosed { number, from })
+            .await?;
         code
     }
 
     /// Passes something on; waits while the queue is full. `None` if the node stops.
-    async fn pass(&self, arrival: Arrival) -> Option<()> {
-        self.arrivals.send(arrival).await.ok()
+    async fn forward(&self, arrival: ConnectionEvent) -> Option<()> {
+        self.events.send(arrival).await.ok()
     }
 
     /// Gossip is dropped rather than waited for.
-    fn pass_datagram(&self, from: NodeId, bytes: Vec<u8>) {
+    fn forward_datagram(&self, from: NodeId, bytes: Vec<u8>) {
         let event = PeerEvent::Datagram { from, bytes };
-        self.arrivals.try_send(Arrival::Event(event)).ok();
+        self.events.try_send(ConnectionEvent::Event(event)).ok();
     }
 
     /// Takes requests for bulk, each on a stream of its own, until the other side has all it wants.
-    async fn transfer(&self, connection: &Connection, known: &Known) -> Option<CloseCode> {
-        widen_for_peer(connection);
+    async fn serve_snapshots(
+        &self,
+        connection: &Connection,
+        known: &VerifiedPeer,
+    ) -> Option<CloseCode> {
+        use_peer_send_window(connection);
         while let Ok((send, stream)) = connection.accept_bi().await {
-            let mut incoming = Incoming {
+            let mut incoming = FrameStream {
                 stream,
-                buffer: FrameBuffer::with_max(BULK_FRAME_BYTES_MAX),
+                buffer: FrameBuffer::with_max(MAX_SNAPSHOT_FRAME_BYTES),
             };
-            let request = timeout(HELLO_WAIT_MAX, incoming.next::<BulkRequest>()).await;
+            let request = timeout(HELLO_TIMEOUT, incoming.next::<SnapshotRequest>()).await;
             let Ok(Ok(request)) = request else {
                 return Some(self.malformed(connection, "a bulk request that cannot be read"));
             };
-            let event = PeerEvent::Bulk {
+            let event = PeerEvent::SnapshotRequested {
                 from: known.identity.node,
                 request,
-                chunks: BulkSender::new(send),
+                chunks: ChunkWriter::new(send),
             };
-            self.pass(Arrival::Event(event)).await?;
+            self.forward(ConnectionEvent::Event(event)).await?;
         }
         None
     }
 }
 
-async fn answer(send: &mut SendStream, answer: &PeerAnswer) -> Result<(), CloseCode> {
+async fn send_hello_response(
+    send: &mut SendStream,
+    answer: &PeerHelloResponse,
+) -> Result<(), CloseCode> {
     let mut frame = Vec::new();
     encode(answer, &mut frame).map_err(|_too_long| CloseCode::Interrupted)?;
     let written = send.write_all(&frame).await;

@@ -1,9 +1,9 @@
 //! What the control thread gets to know from other nodes.
 
-use super::bulk::BulkSender;
-use crate::membership::identity::{Address, Identity};
-use crate::protocol::bulk::BulkRequest;
-use crate::protocol::peer::{PeerFrame, PeerRefusal};
+use super::bulk::ChunkWriter;
+use crate::membership::identity::{Address, MemberId};
+use crate::protocol::bulk::SnapshotRequest;
+use crate::protocol::peer::{PeerFrame, PeerRejection};
 use crate::types::NodeId;
 
 /// What the control thread gets to know.
@@ -12,10 +12,10 @@ pub(crate) enum PeerEvent {
     /// A session with a peer has begun: both can talk, and nothing is on its way.
     Connected {
         /// Who, as it has said itself.
-        peer: Identity,
+        peer: MemberId,
     },
     /// The session with a peer has ended; what was on its way is lost, in both directions.
-    Lost {
+    Disconnected {
         /// Who.
         peer: NodeId,
     },
@@ -34,30 +34,30 @@ pub(crate) enum PeerEvent {
         bytes: Vec<u8>,
     },
     /// A peer asks for bulk. Hand both to a task: dropped, the transfer is cut off.
-    Bulk {
+    SnapshotRequested {
         /// Who.
         from: NodeId,
         /// What it asks for.
-        request: BulkRequest,
+        request: SnapshotRequest,
         /// Where the chunks go.
-        chunks: BulkSender,
+        chunks: ChunkWriter,
     },
     /// A peer does not let this node in, or is not let in by it; said when the reason changes. The
     /// node goes on trying.
-    Refused {
+    Rejected {
         /// Who.
         peer: NodeId,
         /// Why, and what to do about it.
-        refusal: PeerRefusal,
+        reason: PeerRejection,
         /// Whether this node was refused by the peer.
         by_peer: bool,
     },
     /// A seed does not let this node in, and so does not say which node it is; said once for each
     /// reason.
-    RefusedBySeed {
+    RejectedBySeed {
         /// Where it was asked.
         seed: Address,
         /// Why, and what to do about it.
-        refusal: PeerRefusal,
+        reason: PeerRejection,
     },
 }

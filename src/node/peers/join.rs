@@ -3,18 +3,20 @@
 
 use std::time::Duration;
 
-use super::dial::{Caller, DialError, REDIAL_WAIT_MAX, close, more_telling, resolve};
+use super::dial::{
+    Handshaker, MAX_REDIAL_BACKOFF, PeerDialError, close, more_informative, resolve,
+};
 use super::own::{self, ClusterIdentity};
-use crate::membership::identity::{Address, Identity};
+use crate::membership::identity::{Address, MemberId};
 use crate::node::clock;
-use crate::protocol::peer::{PeerRefusal, Purpose};
+use crate::protocol::peer::{ConnectionKind, PeerRejection};
 use crate::transport::tls::Credentials;
 use crate::transport::{Backoff, CertError, CloseCode};
 use crate::types::{BootCounter, NodeId, SLOT_COUNT};
 
 /// The node that wants to join, as it will be.
 #[derive(Debug, Clone)]
-pub(crate) struct Joiner {
+pub(crate) struct JoiningNode {
     /// Its id, made for its data directory.
     pub(crate) node: NodeId,
     /// Where the others will reach it.
@@ -29,7 +31,7 @@ pub(crate) struct Joined {
     /// The cluster.
     pub(crate) cluster: ClusterIdentity,
     /// The node that told: the first one to talk to.
-    pub(crate) seed: Identity,
+    pub(crate) seed: MemberId,
 }
 
 /// Why a node has not joined. Nothing was changed anywhere.
@@ -43,21 +45,21 @@ pub(crate) enum JoinError {
     NoSeeds,
     /// A node of the cluster does not want this one; it will not change its mind.
     #[error("the node at `{address}` does not let this node join")]
-    Refused {
+    Rejected {
         /// Where it is.
         address: Address,
         /// Why, and what to do.
         #[source]
-        refusal: PeerRefusal,
+        refusal: PeerRejection,
     },
     /// No seed has answered in time.
-    #[error("no node to join has answered for {} s; are they started and reachable?", patience.as_secs())]
-    NotReached {
+    #[error("no node to join has answered for {} s; are they started and reachable?", timeout.as_secs())]
+    Unreachable {
         /// How long they were asked.
-        patience: Duration,
+        timeout: Duration,
         /// What the last one did.
         #[source]
-        last: DialError,
+        last: PeerDialError,
     },
     /// The cluster has another number of slots than this version of the software knows.
     #[error("the cluster has {slot_count} slots, this version knows {SLOT_COUNT} only; upgrade it")]
@@ -75,33 +77,36 @@ pub(crate) enum JoinError {
 pub(crate) async fn join(
     seeds: &[Address],
     credentials: &Credentials,
-    joiner: &Joiner,
+    joiner: &JoiningNode,
     patience: Duration,
 ) -> Result<Joined, JoinError> {
-    let caller = Caller::new(credentials)?;
-    let identity = Identity::new(joiner.node, joiner.address.clone(), joiner.boot);
-    let mut backoff = Backoff::up_to(REDIAL_WAIT_MAX);
+    let caller = Handshaker::new(credentials)?;
+    let identity = MemberId::new(joiner.node, joiner.address.clone(), joiner.boot);
+    let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
     let since = clock::mono_now();
     loop {
-        let last = match ask_all(&caller, seeds, &identity).await {
-            Ok(joined) => return checked(joined),
+        let last = match try_seeds(&caller, seeds, &identity).await {
+            Ok(joined) => return check_slot_count(joined),
             Err(None) => return Err(JoinError::NoSeeds),
-            Err(Some(DialError::Refused { address, refusal }))
-                if refusal != PeerRefusal::Namesake =>
+            Err(Some(PeerDialError::RejectedByPeer { address, refusal }))
+                if refusal != PeerRejection::DuplicateNodeId =>
             {
-                return Err(JoinError::Refused { address, refusal });
+                return Err(JoinError::Rejected { address, refusal });
             }
             Err(Some(error)) => error,
         };
         if clock::mono_now().since(since) >= patience {
-            return Err(JoinError::NotReached { patience, last });
+            return Err(JoinError::Unreachable {
+                timeout: patience,
+                last,
+            });
         }
         tracing::debug!(%last, "no node to join has answered yet");
-        tokio::time::sleep(backoff.next_wait()).await;
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
-fn checked(joined: Joined) -> Result<Joined, JoinError> {
+fn check_slot_count(joined: Joined) -> Result<Joined, JoinError> {
     let slot_count = joined.cluster.slot_count;
     if slot_count == SLOT_COUNT {
         Ok(joined)
@@ -111,15 +116,15 @@ fn checked(joined: Joined) -> Result<Joined, JoinError> {
 }
 
 /// What the first node to answer says, or the most telling error; `None` without seeds.
-async fn ask_all(
-    caller: &Caller,
+async fn try_seeds(
+    caller: &Handshaker,
     seeds: &[Address],
-    identity: &Identity,
-) -> Result<Joined, Option<DialError>> {
-    let mut told: Option<DialError> = None;
+    identity: &MemberId,
+) -> Result<Joined, Option<PeerDialError>> {
+    let mut told: Option<PeerDialError> = None;
     let mut tell = |error| {
         told = Some(match told.take() {
-            Some(told) => more_telling(told, error),
+            Some(told) => more_informative(told, error),
             None => error,
         });
     };
@@ -127,7 +132,7 @@ async fn ask_all(
         match resolve(seed).await {
             Ok(found) => {
                 for to in found {
-                    match ask(caller, seed, to, identity).await {
+                    match try_seed(caller, seed, to, identity).await {
                         Ok(joined) => return Ok(joined),
                         Err(error) => tell(error),
                     }
@@ -139,19 +144,19 @@ async fn ask_all(
     Err(told)
 }
 
-async fn ask(
-    caller: &Caller,
+async fn try_seed(
+    caller: &Handshaker,
     seed: &Address,
     to: std::net::SocketAddr,
-    identity: &Identity,
-) -> Result<Joined, DialError> {
-    let hello = own::hello(identity, Purpose::Join, 0, 0);
-    let greeted = caller.call(seed, to, &hello).await?;
+    identity: &MemberId,
+) -> Result<Joined, PeerDialError> {
+    let hello = own::hello(identity, ConnectionKind::Join, 0, 0);
+    let greeted = caller.connect(seed, to, &hello).await?;
     close(&greeted.connection, CloseCode::Done);
     let welcome = greeted.welcome;
     let address = Address::new(&welcome.address).unwrap_or_else(|| seed.clone());
     let Some(key_secret) = welcome.key_secret.filter(|_| welcome.cluster != 0) else {
-        return Err(DialError::Garbled {
+        return Err(PeerDialError::Protocol {
             address: seed.clone(),
         });
     };
@@ -161,6 +166,6 @@ async fn ask(
             slot_count: welcome.slot_count,
             key_secret,
         },
-        seed: Identity::new(NodeId(welcome.node), address, BootCounter(welcome.boot)),
+        seed: MemberId::new(NodeId(welcome.node), address, BootCounter(welcome.boot)),
     })
 }

@@ -8,33 +8,33 @@ use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream};
 
-use super::admission::Admission;
-use super::counts::Refused;
-use super::dial::{DialError, Dialer, close};
-use super::door::Incoming;
-use crate::membership::identity::Identity;
+use super::admission::PeerAdmission;
+use super::counts::RejectionKind;
+use super::dial::{PeerDialError, PeerDialer, close};
+use super::door::FrameStream;
+use crate::membership::identity::MemberId;
 use crate::protocol::frame::FrameBuffer;
-use crate::protocol::peer::Purpose;
+use crate::protocol::peer::ConnectionKind;
 use crate::transport::CloseCode;
-use crate::transport::endpoint::widen_for_peer;
+use crate::transport::endpoint::use_peer_send_window;
 
 /// A link under way; resolves to the code to close the connection with, unless it is gone already.
 /// Dropped when the node stops.
-pub(crate) type Passage<'a> = Pin<Box<dyn Future<Output = Option<CloseCode>> + Send + 'a>>;
+pub(crate) type LinkFuture<'a> = Pin<Box<dyn Future<Output = Option<CloseCode>> + Send + 'a>>;
 
 /// Takes the links that other nodes dial.
-pub(crate) trait LinkDoor: fmt::Debug + Send + Sync + 'static {
+pub(crate) trait LinkHandler: fmt::Debug + Send + Sync + 'static {
     /// Takes a link to its end. Runs on the worker that has accepted the connection.
-    fn carry(&self, link: VisitingLink) -> Passage<'_>;
+    fn serve(&self, link: InboundLink) -> LinkFuture<'_>;
 }
 
 /// A link that another node has dialled, and that brings its commits.
 #[derive(Debug)]
-pub(crate) struct VisitingLink {
+pub(crate) struct InboundLink {
     /// Tells it from all other connections of this process; later ones have higher numbers.
-    pub(crate) number: u64,
+    pub(crate) id: u64,
     /// The owner, in the life that has dialled.
-    pub(crate) peer: Identity,
+    pub(crate) peer: MemberId,
     pub(crate) connection: Connection,
     /// Takes what is acknowledged.
     pub(crate) send: SendStream,
@@ -44,16 +44,16 @@ pub(crate) struct VisitingLink {
     pub(crate) buffer: FrameBuffer,
 }
 
-impl VisitingLink {
+impl InboundLink {
     pub(super) fn new(
         connection: &Connection,
-        (number, peer): (u64, Identity),
+        (number, peer): (u64, MemberId),
         send: SendStream,
-        incoming: Incoming,
+        incoming: FrameStream,
     ) -> Self {
-        widen_for_peer(connection);
+        use_peer_send_window(connection);
         Self {
-            number,
+            id: number,
             peer,
             connection: connection.clone(),
             send,
@@ -65,9 +65,9 @@ impl VisitingLink {
 
 /// A link that this node has dialled.
 #[derive(Debug)]
-pub(crate) struct DialledLink {
+pub(crate) struct OutboundLink {
     /// Tells it from all other connections of this process.
-    pub(crate) number: u64,
+    pub(crate) id: u64,
     pub(crate) connection: Connection,
     /// Takes commits.
     pub(crate) send: SendStream,
@@ -77,49 +77,52 @@ pub(crate) struct DialledLink {
     pub(crate) buffer: FrameBuffer,
 }
 
-impl DialledLink {
+impl OutboundLink {
     /// Ends it.
     pub(crate) fn close(&self, code: CloseCode) {
         close(&self.connection, code);
     }
 }
 
-impl Drop for DialledLink {
+impl Drop for OutboundLink {
     /// Who has it no more has another one, or needs none: after a close of its own, this is none.
     fn drop(&mut self) {
-        self.close(CloseCode::Renewed);
+        self.close(CloseCode::Replaced);
     }
 }
 
 /// Dials links to nodes of the cluster. Its sockets belong to the runtime that it is used on first.
 #[derive(Debug)]
 pub(crate) struct LinkDialer {
-    dialer: Dialer,
+    dialer: PeerDialer,
 }
 
 impl LinkDialer {
-    pub(super) const fn new(dialer: Dialer) -> Self {
+    pub(super) const fn new(dialer: PeerDialer) -> Self {
         Self { dialer }
     }
 
     /// Dials a node where it says that it is, in just this life of it.
     ///
     /// # Errors
-    /// [`DialError`]; no commit was sent.
-    pub(crate) async fn dial(&self, peer: &Identity) -> Result<DialledLink, DialError> {
+    /// [`PeerDialError`]; no commit was sent.
+    pub(crate) async fn dial(&self, peer: &MemberId) -> Result<OutboundLink, PeerDialError> {
         let (node, address) = (peer.node, &peer.address);
-        let reached = self.dialer.dial(node, address, Purpose::Replicate).await?;
-        let (mut greeted, found) = (reached.greeted, reached.known.identity);
+        let reached = self
+            .dialer
+            .dial(node, address, ConnectionKind::Replicate)
+            .await?;
+        let (mut greeted, found) = (reached.handshake, reached.peer.identity);
         if found.boot != peer.boot {
-            close(&greeted.connection, CloseCode::Renewed);
-            return Err(DialError::OtherNode {
+            close(&greeted.connection, CloseCode::Replaced);
+            return Err(PeerDialError::WrongNode {
                 address: address.clone(),
                 found: found.node,
             });
         }
-        greeted.take_place().await;
-        Ok(DialledLink {
-            number: self.dialer.admission.number(),
+        greeted.confirm().await;
+        Ok(OutboundLink {
+            id: self.dialer.admission.next_id(),
             connection: greeted.connection,
             send: greeted.send,
             stream: greeted.receive,
@@ -128,24 +131,24 @@ impl LinkDialer {
     }
 
     /// Counts what goes wrong on links.
-    pub(crate) fn misconduct(&self) -> Misconduct {
-        Misconduct(Arc::clone(&self.dialer.admission))
+    pub(crate) fn violation_reporter(&self) -> ViolationReporter {
+        ViolationReporter(Arc::clone(&self.dialer.admission))
     }
 }
 
 /// Counts and logs, at a bounded rate, what peers do on links that no honest node does.
 #[derive(Clone)]
-pub(crate) struct Misconduct(Arc<Admission>);
+pub(crate) struct ViolationReporter(Arc<PeerAdmission>);
 
-impl Misconduct {
+impl ViolationReporter {
     /// Bytes came that are no frame, or one that cannot be.
-    pub(crate) fn malformed(&self, peer: &Identity, reason: &str) {
+    pub(crate) fn malformed(&self, peer: &MemberId, reason: &str) {
         let counters = &self.0.counters;
-        counters.refused(Refused::Malformed, &peer.address, reason);
+        counters.record(RejectionKind::Malformed, &peer.address, reason);
     }
 }
 
-impl fmt::Debug for Misconduct {
+impl fmt::Debug for ViolationReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Misconduct").finish_non_exhaustive()
     }

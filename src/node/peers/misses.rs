@@ -2,59 +2,65 @@
 
 use quinn::ConnectionError;
 
-use super::dial::DialError;
-use crate::transport::{EXPIRED, IF_EXPIRED, alert};
+use super::dial::PeerDialError;
+use crate::transport::{ALERT_CERT_EXPIRED, CERT_EXPIRED_HINT, tls_alert};
 
 /// After how many attempts in vain it is told that a peer cannot be reached, and after how many more it is
 /// told again: a few seconds, and some minutes.
-pub(super) const MISSES_MIN: u32 = 4;
-const MISSES_TOLD: u32 = 100;
+pub(super) const FAILURES_BEFORE_WARNING: u32 = 4;
+const FAILURES_BETWEEN_WARNINGS: u32 = 100;
 
 /// Attempts in vain since a peer was reached last.
 #[derive(Debug, Default)]
-pub(super) struct Misses {
+pub(super) struct DialFailures {
     pub(super) count: u32,
     /// What there was to do, as told last.
-    told: &'static str,
+    logged_advice: &'static str,
     /// For how many attempts on end there has been something else to do.
-    other: u32,
+    changed_streak: u32,
 }
 
-impl Misses {
+impl DialFailures {
     /// Counts one more. Gives what to do about it if that is to be told now: now and then, and once it has
     /// been something else than told last for some attempts on end.
-    pub(super) fn add(&mut self, error: &DialError) -> Option<&'static str> {
+    pub(super) fn record(&mut self, error: &PeerDialError) -> Option<&'static str> {
         let Some(advice) = advice(error) else {
             *self = Self::default();
             return None;
         };
         self.count = self.count.saturating_add(1);
-        self.other = if advice == self.told {
+        self.changed_streak = if advice == self.logged_advice {
             0
         } else {
-            self.other.saturating_add(1)
+            self.changed_streak.saturating_add(1)
         };
-        if self.other != MISSES_MIN && self.count % MISSES_TOLD != MISSES_MIN {
+        if self.changed_streak != FAILURES_BEFORE_WARNING
+            && self.count % FAILURES_BETWEEN_WARNINGS != FAILURES_BEFORE_WARNING
+        {
             return None;
         }
-        (self.told, self.other) = (advice, 0);
+        (self.logged_advice, self.changed_streak) = (advice, 0);
         Some(advice)
     }
 }
 
 /// What to do so that a peer that runs is reached. None for one that refuses this node, or is refused by it:
 /// it is where it says, and why it is refused is told as such.
-fn advice(error: &DialError) -> Option<&'static str> {
+fn advice(error: &PeerDialError) -> Option<&'static str> {
     Some(match error {
-        DialError::Refused { .. } | DialError::NotAccepted { .. } => return None,
-        DialError::Resolve { .. } => {
+        PeerDialError::RejectedByPeer { .. } | PeerDialError::PeerRejected { .. } => return None,
+        PeerDialError::Resolve { .. } => {
             "see that the name in its --advertise is known to the name service here"
         }
-        DialError::Silent { .. } => {
+        PeerDialError::Timeout { .. } => {
             "if it runs, let UDP pass from here to there, or set its --advertise to where it is"
         }
-        DialError::Broken { source, .. } if alert(source) == Some(EXPIRED) => IF_EXPIRED,
-        DialError::Broken { source, .. } => match **source {
+        PeerDialError::ConnectionFailed { source, .. }
+            if tls_alert(source) == Some(ALERT_CERT_EXPIRED) =>
+        {
+            CERT_EXPIRED_HINT
+        }
+        PeerDialError::ConnectionFailed { source, .. } => match **source {
             ConnectionError::TransportError(_) => {
                 "give it a certificate of the cluster's authority for the host in its --advertise"
             }
@@ -67,8 +73,10 @@ fn advice(error: &DialError) -> Option<&'static str> {
             | ConnectionError::LocallyClosed
             | ConnectionError::CidsExhausted => "see its log, and the network between the two",
         },
-        DialError::Transport(_) => "the cause is on this machine",
-        DialError::Connect { .. } | DialError::Garbled { .. } | DialError::OtherNode { .. } => {
+        PeerDialError::Transport(_) => "the cause is on this machine",
+        PeerDialError::Connect { .. }
+        | PeerDialError::Protocol { .. }
+        | PeerDialError::WrongNode { .. } => {
             "if it runs, set its --advertise to an address that leads to it from here"
         }
     })
@@ -82,29 +90,29 @@ mod tests {
 
     use super::*;
     use crate::membership::identity::Address;
-    use crate::protocol::peer::PeerRefusal;
+    use crate::protocol::peer::PeerRejection;
 
     fn address() -> Address {
         Address::new("node-b:7400").unwrap()
     }
 
-    fn unresolved() -> DialError {
-        DialError::Resolve {
+    fn unresolved() -> PeerDialError {
+        PeerDialError::Resolve {
             address: address(),
             source: std::io::ErrorKind::NotFound.into(),
         }
     }
 
-    fn silent() -> DialError {
-        DialError::Silent {
+    fn silent() -> PeerDialError {
+        PeerDialError::Timeout {
             address: address(),
             at: Ipv4Addr::LOCALHOST.into(),
         }
     }
 
     /// At which of so many attempts in vain it is told what to do.
-    fn told(misses: &mut Misses, error: &DialError, attempts: u32) -> Vec<u32> {
-        let told = (1..=attempts).filter(|_| misses.add(error).is_some());
+    fn told(misses: &mut DialFailures, error: &PeerDialError, attempts: u32) -> Vec<u32> {
+        let told = (1..=attempts).filter(|_| misses.record(error).is_some());
         told.collect()
     }
 
@@ -120,31 +128,31 @@ mod tests {
             ConnectionError::TransportError(error_code.into()),
             ConnectionError::ConnectionClosed(told),
         ] {
-            let error = DialError::Broken {
+            let error = PeerDialError::ConnectionFailed {
                 address: address(),
                 at: Ipv4Addr::LOCALHOST.into(),
                 source: Box::new(source),
             };
-            assert_eq!(advice(&error), Some(IF_EXPIRED));
+            assert_eq!(advice(&error), Some(CERT_EXPIRED_HINT));
         }
     }
 
     #[test]
     fn what_to_do_is_told_again_once_it_is_something_else() {
-        let mut misses = Misses::default();
+        let mut misses = DialFailures::default();
         assert_eq!(told(&mut misses, &unresolved(), 20), [4]);
         assert_eq!(told(&mut misses, &silent(), 20), [4]);
         // A name that is known now and then.
         for _ in 0..20 {
-            assert!(misses.add(&unresolved()).is_none());
-            assert!(misses.add(&silent()).is_none());
+            assert!(misses.record(&unresolved()).is_none());
+            assert!(misses.record(&silent()).is_none());
         }
         assert_eq!(told(&mut misses, &silent(), 120), [24]);
-        let refused = DialError::Refused {
+        let refused = PeerDialError::RejectedByPeer {
             address: address(),
-            refusal: PeerRefusal::Namesake,
+            refusal: PeerRejection::DuplicateNodeId,
         };
-        assert!(misses.add(&refused).is_none());
+        assert!(misses.record(&refused).is_none());
         assert_eq!(misses.count, 0);
     }
 }

@@ -6,12 +6,12 @@
 //! begins with empty queues on both sides, so that no message outlives the connection that it
 //! belongs to (R6). Gossip goes in datagrams, session or not.
 //!
-//! - [`PeerNet`] lives on the control thread's runtime, dials, and hands out [`PeerEvent`]s.
-//! - [`Door`] is shared with the workers, whose endpoints take in what the others dial: it says who
+//! - [`PeerNetwork`] lives on the control thread's runtime, dials, and hands out [`PeerEvent`]s.
+//! - [`PeerListener`] is shared with the workers, whose endpoints take in what the others dial: it says who
 //!   is let in, and passes on what they send, by one bounded queue. When that is full, nothing more
 //!   is read.
 //! - A fetcher ([`bulk`]) opens bulk streams from wherever they are needed.
-//! - A [`LinkDialer`] dials the connections that carry commits to replicas, and a [`LinkDoor`] takes
+//! - A [`LinkDialer`] dials the connections that carry commits to replicas, and a [`LinkHandler`] takes
 //!   those that others dial; what is said on them is no business of this room.
 //! - [`join()`] makes a node without a cluster one of a cluster.
 //!
@@ -38,11 +38,13 @@ mod session;
 #[cfg(test)]
 pub(super) mod tests;
 
-pub(crate) use bulk::{BulkError, BulkLine, BulkReader, BulkSender};
-pub(crate) use dial::{GOOD_AFTER, REDIAL_WAIT_MAX};
-pub(crate) use door::Door;
+pub(crate) use bulk::{ChunkReader, ChunkWriter, SnapshotConnection, SnapshotStreamError};
+pub(crate) use dial::{MAX_REDIAL_BACKOFF, STABLE_CONNECTION_AGE};
+pub(crate) use door::PeerListener;
 pub(crate) use event::PeerEvent;
-pub(crate) use join::{Joiner, join};
-pub(crate) use link::{DialledLink, LinkDialer, LinkDoor, Misconduct, Passage, VisitingLink};
-pub(crate) use net::PeerNet;
-pub(crate) use own::{ClusterIdentity, Own, requests_answer};
+pub(crate) use join::{JoiningNode, join};
+pub(crate) use link::{
+    InboundLink, LinkDialer, LinkFuture, LinkHandler, OutboundLink, ViolationReporter,
+};
+pub(crate) use net::PeerNetwork;
+pub(crate) use own::{ClusterIdentity, LocalPeer, decode_requests_welcome};

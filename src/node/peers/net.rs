@@ -10,19 +10,19 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::admission::Admission;
-use super::arrivals::Peer;
-use super::bulk::Fetcher;
-use super::counts::Refused;
-use super::dial::{Caller, Dialer, close};
-use super::door::Door;
+use super::admission::PeerAdmission;
+use super::arrivals::PeerState;
+use super::bulk::SnapshotClient;
+use super::counts::RejectionKind;
+use super::dial::{Handshaker, PeerDialer, close};
+use super::door::PeerListener;
 use super::event::PeerEvent;
 use super::link::LinkDialer;
-use super::own::Own;
-use super::seeds::{Reach, seek};
-use super::session::{Arrival, Session};
+use super::own::LocalPeer;
+use super::seeds::{Connectivity, discover_peers};
+use super::session::{ConnectionEvent, ControlSession};
 use crate::membership::identity::Address;
-use crate::membership::roster::{NODES_MAX, Roster};
+use crate::membership::roster::{MAX_NODES, Roster};
 use crate::protocol::frame::encode;
 use crate::protocol::peer::PeerFrame;
 use crate::transport::tls::Credentials;
@@ -31,41 +31,41 @@ use crate::types::NodeId;
 
 /// Things that wait for the control thread, of all peers together: with frames of 64 KiB at most
 /// 16 MiB. When it is full, nothing more is read from any peer.
-const ARRIVALS_MAX: usize = 256;
+const EVENT_QUEUE_CAPACITY: usize = 256;
 
 /// See the room. Everything is done on the runtime that it is used on.
 #[derive(Debug)]
-pub(crate) struct PeerNet {
-    pub(super) admission: Arc<Admission>,
-    pub(super) dialer: Arc<Dialer>,
+pub(crate) struct PeerNetwork {
+    pub(super) admission: Arc<PeerAdmission>,
+    pub(super) dialer: Arc<PeerDialer>,
     pub(super) addresses: Arc<RwLock<BTreeMap<NodeId, Address>>>,
-    pub(super) peers: BTreeMap<NodeId, Peer>,
+    pub(super) peers: BTreeMap<NodeId, PeerState>,
     pub(super) ready: VecDeque<PeerEvent>,
-    arrivals: mpsc::Receiver<Arrival>,
-    pub(super) arrive: mpsc::Sender<Arrival>,
-    pub(super) reach: watch::Sender<Reach>,
+    events_rx: mpsc::Receiver<ConnectionEvent>,
+    pub(super) events_tx: mpsc::Sender<ConnectionEvent>,
+    pub(super) connectivity: watch::Sender<Connectivity>,
     pub(super) tasks: JoinSet<()>,
-    seeking: Option<AbortHandle>,
+    discovery_task: Option<AbortHandle>,
 }
 
-impl PeerNet {
+impl PeerNetwork {
     /// A node that talks to nobody yet.
     ///
     /// # Errors
     /// [`CertError`], if the credentials cannot be used.
     pub(crate) fn new(
-        own: Own,
+        own: LocalPeer,
         roster: Roster,
         credentials: &Credentials,
     ) -> Result<Self, CertError> {
-        let admission = Admission::new(own, roster);
-        let (arrive, arrivals) = mpsc::channel(ARRIVALS_MAX);
-        let caller = Caller::new(credentials)?
-            .from(admission.own.from)
-            .restraining(&admission.restraint);
-        let dialer = Dialer {
+        let admission = PeerAdmission::new(own, roster);
+        let (arrive, arrivals) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        let caller = Handshaker::new(credentials)?
+            .from(admission.local.source_ip)
+            .with_inhibitor(&admission.eviction_inhibitor);
+        let dialer = PeerDialer {
             admission: Arc::clone(&admission),
-            caller,
+            handshaker: caller,
         };
         Ok(Self {
             admission,
@@ -73,18 +73,18 @@ impl PeerNet {
             addresses: Arc::default(),
             peers: BTreeMap::new(),
             ready: VecDeque::new(),
-            arrivals,
-            arrive,
-            reach: watch::Sender::new(Reach::Nobody),
+            events_rx: arrivals,
+            events_tx: arrive,
+            connectivity: watch::Sender::new(Connectivity::Isolated),
             tasks: JoinSet::new(),
-            seeking: None,
+            discovery_task: None,
         })
     }
 
     /// The door through which the workers let other nodes in, for `Server::open_to_peers`.
-    pub(crate) fn door(&self) -> Arc<Door> {
+    pub(crate) fn listener(&self) -> Arc<PeerListener> {
         let admission = Arc::clone(&self.admission);
-        Arc::new(Door::new(admission, self.arrive.clone()))
+        Arc::new(PeerListener::new(admission, self.events_tx.clone()))
     }
 
     /// Dials links, on whatever runtime it is used on, and on that one alone.
@@ -92,28 +92,31 @@ impl PeerNet {
     /// # Errors
     /// [`CertError`], if the credentials cannot be used.
     pub(crate) fn link_dialer(&self, credentials: &Credentials) -> Result<LinkDialer, CertError> {
-        let caller = Caller::new(credentials)?.from(self.admission.own.from);
+        let caller = Handshaker::new(credentials)?.from(self.admission.local.source_ip);
         let admission = Arc::clone(&self.admission);
-        Ok(LinkDialer::new(Dialer { admission, caller }))
+        Ok(LinkDialer::new(PeerDialer {
+            admission,
+            handshaker: caller,
+        }))
     }
 
     /// Opens bulk streams; for the tasks of this runtime.
-    pub(crate) fn fetcher(&self) -> Fetcher {
-        Fetcher {
+    pub(crate) fn snapshot_client(&self) -> SnapshotClient {
+        SnapshotClient {
             dialer: Arc::clone(&self.dialer),
             addresses: Arc::clone(&self.addresses),
         }
     }
 
     /// How many were not let in, or were cut off, since the process began.
-    pub(crate) fn refused(&self) -> u64 {
-        self.admission.counters.all()
+    pub(crate) fn rejected_count(&self) -> u64 {
+        self.admission.counters.total()
     }
 
     /// Counts that a peer sent what cannot be, and logs it unless another such line was a moment ago.
-    pub(crate) fn senseless(&self, peer: NodeId, reason: &str) {
+    pub(crate) fn report_violation(&self, peer: NodeId, reason: &str) {
         let counters = &self.admission.counters;
-        counters.refused(Refused::Senseless, &peer, reason);
+        counters.record(RejectionKind::ProtocolViolation, &peer, reason);
     }
 
     /// By whom nodes are judged from now on; connections that there are stay.
@@ -122,44 +125,44 @@ impl PeerNet {
     }
 
     /// This node grants nothing any more: another one that runs on a copy of its data directory may.
-    pub(crate) fn note_shut_out(&self) {
-        self.admission.restraint.note_shut_out();
+    pub(crate) fn mark_evicted(&self) {
+        self.admission.eviction_inhibitor.mark_evicted();
     }
 
-    /// Which nodes to keep a connection to, at most [`NODES_MAX`]. One that was where this node is now has
+    /// Which nodes to keep a connection to, at most [`MAX_NODES`]. One that was where this node is now has
     /// gone, and is not looked for. A node that connects by itself is
     /// dialled back without being named here, as long as its connection lasts.
     ///
     /// Must be called inside the runtime.
     pub(crate) fn set_targets(&mut self, targets: Vec<(NodeId, Address)>) {
-        if self.arrive.is_closed() {
+        if self.events_tx.is_closed() {
             return;
         }
-        let own = &self.admission.own.identity;
+        let own = &self.admission.local.identity;
         let others =
             |(node, address): &(NodeId, Address)| *node != own.node && *address != own.address;
         let targets = targets.into_iter().filter(others);
-        let targets: BTreeMap<_, _> = targets.take(NODES_MAX).collect();
+        let targets: BTreeMap<_, _> = targets.take(MAX_NODES).collect();
         let mut touched: BTreeSet<NodeId> = self.peers.keys().copied().collect();
         touched.extend(targets.keys());
         for node in touched {
             let wanted = targets.get(&node).cloned();
             let peer = self.peers.entry(node).or_default();
-            if wanted.is_none() && peer.wanted.is_some() {
+            if wanted.is_none() && peer.roster_address.is_some() {
                 // It is of the cluster no more; if it thinks otherwise, it comes again.
-                peer.found = None;
+                peer.discovered_address = None;
                 let mut turns = Vec::new();
                 peer.session.close(&mut turns);
-                peer.wanted = None;
-                self.tell(node, turns);
-            } else if peer.wanted != wanted {
+                peer.roster_address = None;
+                self.emit(node, turns);
+            } else if peer.roster_address != wanted {
                 // The roster has learned it since a seed was asked.
-                peer.found = None;
-                peer.wanted = wanted;
+                peer.discovered_address = None;
+                peer.roster_address = wanted;
             }
-            self.keep(node);
+            self.update_connector(node);
         }
-        self.note_reach();
+        self.update_connectivity();
     }
 
     /// Where to look for other nodes while there is no session with any, and less often while some are
@@ -167,23 +170,26 @@ impl PeerNet {
     ///
     /// Must be called inside the runtime.
     pub(crate) fn set_seeds(&mut self, seeds: Vec<Address>) {
-        if let Some(seeking) = self.seeking.take() {
+        if let Some(seeking) = self.discovery_task.take() {
             seeking.abort();
         }
         if !seeds.is_empty() {
-            let seek = seek(
+            let seek = discover_peers(
                 Arc::clone(&self.dialer),
                 seeds,
-                self.reach.subscribe(),
-                self.arrive.clone(),
+                self.connectivity.subscribe(),
+                self.events_tx.clone(),
             );
-            self.seeking = Some(self.tasks.spawn(seek));
+            self.discovery_task = Some(self.tasks.spawn(seek));
         }
     }
 
     /// The nodes that there is a session with.
     pub(crate) fn connected(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let on = self.peers.iter().filter(|(_, peer)| peer.session.is_on());
+        let on = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.session.is_established());
         on.map(|(node, _)| *node)
     }
 
@@ -200,8 +206,8 @@ impl PeerNet {
     /// is full ends the session: the peer does not read.
     pub(crate) fn send(&mut self, to: NodeId, frame: &PeerFrame) -> bool {
         let session = self.peers.get(&to).map(|peer| &peer.session);
-        let session = session.filter(|session| session.is_on());
-        let Some(outgoing) = session.and_then(Session::outgoing) else {
+        let session = session.filter(|session| session.is_established());
+        let Some(outgoing) = session.and_then(ControlSession::outgoing) else {
             return false;
         };
         let mut bytes = Vec::new();
@@ -243,8 +249,8 @@ impl PeerNet {
             if let Some(event) = self.ready.pop_front() {
                 return event;
             }
-            match self.arrivals.recv().await {
-                Some(arrival) => self.take(arrival),
+            match self.events_rx.recv().await {
+                Some(arrival) => self.on_connection_event(arrival),
                 // It holds a sender itself: it was shut down.
                 None => std::future::pending().await,
             }
@@ -255,15 +261,15 @@ impl PeerNet {
     pub(crate) fn shut_down(&mut self) {
         self.tasks.abort_all();
         // The door sees it, and sends nodes away.
-        self.arrivals.close();
-        while self.arrivals.try_recv().is_ok() {}
+        self.events_rx.close();
+        while self.events_rx.try_recv().is_ok() {}
         for (node, mut peer) in std::mem::take(&mut self.peers) {
             if let Some(outgoing) = peer.session.outgoing() {
                 close(&outgoing.connection, CloseCode::ShuttingDown);
             }
             let mut turns = Vec::new();
             peer.session.close(&mut turns);
-            self.tell(node, turns);
+            self.emit(node, turns);
         }
         self.addresses.write().clear();
     }

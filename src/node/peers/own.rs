@@ -3,11 +3,13 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::membership::identity::Identity;
+use crate::membership::identity::MemberId;
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{decode, encode};
-use crate::protocol::hello::{HelloAnswer, VERSIONS, Welcome};
-use crate::protocol::peer::{PeerAnswer, PeerHello, PeerRefusal, PeerWelcome, Purpose};
+use crate::protocol::hello::{HelloResponse, VERSIONS, Welcome};
+use crate::protocol::peer::{
+    ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
+};
 
 /// What is born with a cluster, the same for all its nodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,20 +34,20 @@ impl fmt::Debug for ClusterIdentity {
 
 /// This node in this life.
 #[derive(Debug, Clone)]
-pub(crate) struct Own {
+pub(crate) struct LocalPeer {
     /// Its cluster.
     pub(crate) cluster: ClusterIdentity,
     /// Its id, advertised address and boot counter.
-    pub(crate) identity: Identity,
+    pub(crate) identity: MemberId,
     /// The address that it connects to others from; any if it has no address of its own.
-    pub(crate) from: Option<IpAddr>,
+    pub(crate) source_ip: Option<IpAddr>,
     /// Most checks that it takes in flight on one stream.
-    pub(crate) in_flight_max: u32,
+    pub(crate) max_in_flight: u32,
 }
 
-impl Own {
+impl LocalPeer {
     /// What it says first on a connection.
-    pub(crate) fn hello(&self, purpose: Purpose) -> PeerHello {
+    pub(crate) fn hello(&self, purpose: ConnectionKind) -> PeerHello {
         hello(
             &self.identity,
             purpose,
@@ -57,14 +59,14 @@ impl Own {
     /// The bytes of its hello on connections for requests; see [`requests_answer`].
     pub(crate) fn requests_hello(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        if let Err(error) = encode(&self.hello(Purpose::Requests), &mut bytes) {
+        if let Err(error) = encode(&self.hello(ConnectionKind::Requests), &mut bytes) {
             tracing::error!(%error, "a hello cannot be written; please report this");
         }
         bytes
     }
 
     /// What it answers a node that it lets in.
-    pub(super) fn welcome(&self, version: u16, purpose: Purpose) -> PeerWelcome {
+    pub(super) fn welcome(&self, version: u16, purpose: ConnectionKind) -> PeerWelcome {
         PeerWelcome {
             version,
             cluster: self.cluster.cluster,
@@ -72,16 +74,16 @@ impl Own {
             node: self.identity.node.0,
             boot: self.identity.boot.0,
             address: self.identity.address.as_str().to_owned(),
-            key_secret: (purpose == Purpose::Join).then_some(self.cluster.key_secret),
-            in_flight_max: self.in_flight_max,
+            key_secret: (purpose == ConnectionKind::Join).then_some(self.cluster.key_secret),
+            max_in_flight: self.max_in_flight,
         }
     }
 }
 
 /// The hello of a node that may have no cluster yet (`cluster` and `slot_count` are 0 then).
 pub(super) fn hello(
-    identity: &Identity,
-    purpose: Purpose,
+    identity: &MemberId,
+    purpose: ConnectionKind,
     cluster: u128,
     slot_count: u16,
 ) -> PeerHello {
@@ -94,14 +96,14 @@ pub(super) fn hello(
         boot: identity.boot.0,
         address: identity.address.as_str().to_owned(),
         agent: concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION")).to_owned(),
-        purpose,
+        kind: purpose,
     }
 }
 
-/// Reads the answer to [`Own::requests_hello`] in the words of an answer to a client; `None` if it is
+/// Reads the answer to [`LocalPeer::requests_hello`] in the words of an answer to a client; `None` if it is
 /// none. The cluster's secret is not in it.
-pub(crate) fn requests_answer(body: &[u8]) -> Option<HelloAnswer> {
-    let answer: PeerAnswer = decode(body).ok()?;
+pub(crate) fn decode_requests_welcome(body: &[u8]) -> Option<HelloResponse> {
+    let answer: PeerHelloResponse = decode(body).ok()?;
     Some(match answer {
         Ok(welcome) => Ok(Welcome {
             version: welcome.version,
@@ -109,20 +111,20 @@ pub(crate) fn requests_answer(body: &[u8]) -> Option<HelloAnswer> {
             cluster: welcome.cluster,
             slot_count: welcome.slot_count,
             key_secret: welcome.key_secret.unwrap_or_default(),
-            in_flight_max: welcome.in_flight_max,
+            max_in_flight: welcome.max_in_flight,
         }),
-        Err(PeerRefusal::VersionMismatch { oldest, newest }) => {
+        Err(PeerRejection::VersionMismatch { oldest, newest }) => {
             Err(WireError::VersionMismatch { oldest, newest })
         }
-        Err(PeerRefusal::Namesake) => Err(WireError::Unavailable),
+        Err(PeerRejection::DuplicateNodeId) => Err(WireError::Unavailable),
         Err(
-            refusal @ (PeerRefusal::Malformed { .. }
-            | PeerRefusal::OtherCluster { .. }
-            | PeerRefusal::OtherSlotCount { .. }
-            | PeerRefusal::NotAdmitted { .. }
-            | PeerRefusal::SameNode { .. }
-            | PeerRefusal::Removed { .. }
-            | PeerRefusal::OldCopy { .. }),
+            refusal @ (PeerRejection::Malformed { .. }
+            | PeerRejection::ClusterMismatch { .. }
+            | PeerRejection::SlotCountMismatch { .. }
+            | PeerRejection::NotAdmitted { .. }
+            | PeerRejection::SameNode { .. }
+            | PeerRejection::Removed { .. }
+            | PeerRejection::StaleDataDir { .. }),
         ) => Err(WireError::Malformed {
             reason: refusal.to_string(),
         }),

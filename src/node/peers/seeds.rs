@@ -8,43 +8,43 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::dial::{DialError, Dialer, REDIAL_WAIT_MAX, resolve};
+use super::dial::{MAX_REDIAL_BACKOFF, PeerDialError, PeerDialer, resolve};
 use super::event::PeerEvent;
-use super::session::Arrival;
+use super::session::ConnectionEvent;
 use crate::membership::identity::Address;
 use crate::transport::Backoff;
 
 /// Reasons to refuse this node that are remembered, so that each is told once: nodes of one cluster
 /// have the same one.
-const REASONS_MAX: usize = 16;
+const MAX_REMEMBERED_REJECTIONS: usize = 16;
 
 /// How often seeds are asked while only some nodes are missing: most often they are down, and come back
 /// to where they were.
-const MISSING_WAIT: Duration = Duration::from_secs(30);
+const PARTIAL_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Which other nodes of the cluster there is a session with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum Connectivity {
     /// None.
-    Nobody,
+    Isolated,
     /// Some; others are missing, and may have moved.
-    Part,
+    Partial,
     /// All that are known.
-    All,
+    Full,
 }
 
 /// Asks every address of every seed which node it is, again and again until all nodes are reached. Tells
 /// also why one refuses this node: no other may be left who could say that this one was removed.
-pub(super) async fn seek(
-    dialer: Arc<Dialer>,
+pub(super) async fn discover_peers(
+    dialer: Arc<PeerDialer>,
     seeds: Vec<Address>,
-    mut reach: watch::Receiver<Reach>,
-    arrivals: mpsc::Sender<Arrival>,
+    mut reach: watch::Receiver<Connectivity>,
+    arrivals: mpsc::Sender<ConnectionEvent>,
 ) {
-    let mut backoff = Backoff::up_to(REDIAL_WAIT_MAX);
+    let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
     let mut told = VecDeque::new();
     loop {
-        let wanting = reach.wait_for(|it| *it != Reach::All);
+        let wanting = reach.wait_for(|it| *it != Connectivity::Full);
         let Ok(reached) = wanting.await.map(|it| *it) else {
             return;
         };
@@ -57,16 +57,21 @@ pub(super) async fn seek(
                 }
             };
             for to in found {
-                let arrival = match dialer.introduce(seed, to).await {
-                    Ok(Some(identity)) => Arrival::Found { identity },
+                let arrival = match dialer.identify(seed, to).await {
+                    Ok(Some(identity)) => ConnectionEvent::Discovered { identity },
                     Ok(None) => continue,
-                    Err(DialError::Refused { refusal, .. }) if !told.contains(&refusal) => {
+                    Err(PeerDialError::RejectedByPeer { refusal, .. })
+                        if !told.contains(&refusal) =>
+                    {
                         told.push_back(refusal.clone());
-                        if told.len() > REASONS_MAX {
+                        if told.len() > MAX_REMEMBERED_REJECTIONS {
                             told.pop_front();
                         }
                         let seed = seed.clone();
-                        Arrival::Event(PeerEvent::RefusedBySeed { seed, refusal })
+                        ConnectionEvent::Event(PeerEvent::RejectedBySeed {
+                            seed,
+                            reason: refusal,
+                        })
                     }
                     Err(error) => {
                         tracing::debug!(%seed, %to, %error, "seed not reached");
@@ -78,11 +83,11 @@ pub(super) async fn seek(
                 }
             }
         }
-        if reached == Reach::Nobody {
-            tokio::time::sleep(backoff.next_wait()).await;
+        if reached == Connectivity::Isolated {
+            tokio::time::sleep(backoff.next_delay()).await;
         } else {
-            let lost = reach.wait_for(|it| *it == Reach::Nobody);
-            drop(timeout(MISSING_WAIT, lost).await);
+            let lost = reach.wait_for(|it| *it == Connectivity::Isolated);
+            drop(timeout(PARTIAL_PROBE_INTERVAL, lost).await);
         }
     }
 }

@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-use super::versioned::VersionedSet;
+use super::versioned::VersionedPolicies;
 use crate::types::NodeId;
 
 /// Most names that are told of policies that are gone; the rest is counted.
-const NAMES_MAX: usize = 5;
+const MAX_LOGGED_NAMES: usize = 5;
 
 /// Where a set is from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum PolicyOrigin {
     /// It was in force when the node stopped.
     Stored,
     /// The node's own file.
@@ -23,23 +23,23 @@ pub(crate) enum Origin {
 
 /// See the module.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Change {
+pub(crate) struct PolicyChange {
     /// The set that comes into force.
-    pub(crate) set: VersionedSet,
+    pub(crate) set: VersionedPolicies,
     /// Where it is from.
-    pub(crate) from: Origin,
+    pub(crate) origin: PolicyOrigin,
     /// The set that was in force; none at the start, and where only a joining node's own file was.
-    pub(crate) replaced: Option<VersionedSet>,
+    pub(crate) replaced: Option<VersionedPolicies>,
 }
 
-impl Change {
+impl PolicyChange {
     /// The names of the policies that are no longer there, if any.
-    pub(crate) fn gone(&self) -> Option<String> {
+    pub(crate) fn removed_policies(&self) -> Option<String> {
         let before = self.replaced.as_ref()?.set.policies.keys();
         let stay = &self.set.set.policies;
         let gone = before.filter(|name| !stay.contains_key(*name));
         let gone: Vec<&str> = gone.map(String::as_str).collect();
-        let (told, more) = gone.split_at(gone.len().min(NAMES_MAX));
+        let (told, more) = gone.split_at(gone.len().min(MAX_LOGGED_NAMES));
         let told = told.join(", ");
         match (told.is_empty(), more.len()) {
             (true, _) => None,
@@ -49,7 +49,7 @@ impl Change {
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for PolicyOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stored => f.write_str("stored"),
@@ -70,7 +70,7 @@ mod tests {
             let lines = names
                 .iter()
                 .map(|name| format!("policy.{name}.limit = \"1/s\"\n"));
-            VersionedSet::parse(1, "f", &lines.collect::<String>()).unwrap()
+            VersionedPolicies::parse(1, "f", &lines.collect::<String>()).unwrap()
         };
         let all = ["a", "b", "c", "d", "e", "f", "g"];
         for (before, after, gone) in [
@@ -79,12 +79,16 @@ mod tests {
             (Some(&all[..3]), &all[1..2], Some("a, c")),
             (Some(&all[..]), &all[..1], Some("b, c, d, e, f and 1 more")),
         ] {
-            let change = Change {
+            let change = PolicyChange {
                 set: set(after),
-                from: Origin::File,
+                origin: PolicyOrigin::File,
                 replaced: before.map(set),
             };
-            assert_eq!(change.gone().as_deref(), gone, "{before:?} {after:?}");
+            assert_eq!(
+                change.removed_policies().as_deref(),
+                gone,
+                "{before:?} {after:?}"
+            );
         }
     }
 }

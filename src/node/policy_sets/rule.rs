@@ -9,7 +9,7 @@
 //!   about to be written, or was not synced before a power loss. Nor can it be applied then.
 //! - A node that **joins** has no stored set. Its file holds as version 0 until the cluster has told
 //!   its own, which any other version beats.
-//! - Of two sets the one of higher [`VersionedSet::rank`] wins. It is an order on sets alone, so all
+//! - Of two sets the one of higher [`VersionedPolicies::rank`] wins. It is an order on sets alone, so all
 //!   nodes come to the same one, in whatever order they hear of them.
 //! - The **version** of a new set is the time in seconds since 1970, or one more than that of the set in
 //!   force if that is later: a hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014). So
@@ -21,37 +21,37 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::change::{Change, Origin};
-use super::versioned::{SPREAD_BYTES_MAX, VersionedSet};
+use super::change::{PolicyChange, PolicyOrigin};
+use super::versioned::{MAX_POLICY_TEXT_BYTES, VersionedPolicies};
 use crate::config::ConfigError;
 use crate::types::NodeId;
 
 /// Why a text without any policy is not used.
-const EMPTY: &str = "the file has no policy, and all checks would fail; if the policies in force are to go, \
+const NO_POLICIES_MESSAGE: &str = "the file has no policy, and all checks would fail; if the policies in force are to go, \
                      leave one that no check names";
 
 /// Whether the cluster has other nodes; those that are down count, those that have left do not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Peers {
+pub(crate) enum ClusterSize {
     /// None.
-    Alone,
+    SingleNode,
     /// One or more.
-    Several,
+    MultiNode,
 }
 
 /// What is to be done, in the order given.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PolicyEffect {
     /// Write it to `meta` and sync, before what follows.
-    Store(VersionedSet),
+    Store(VersionedPolicies),
     /// Let it decide.
-    Enforce(Change),
+    Activate(PolicyChange),
     /// Tell all other nodes this version and hash; who lacks it asks for it.
-    Spread(VersionedSet),
+    Broadcast(VersionedPolicies),
     /// What the file is to the set in force, where that is news: for the log.
-    TellFile(FileState),
+    LogFileState(PolicyFileState),
     /// The file has replaced another set, which may have been applied: for the log.
-    TellReplaced {
+    LogReplaced {
         /// The version that was in force.
         old: u64,
         /// The version that the file is.
@@ -61,23 +61,23 @@ pub(crate) enum PolicyEffect {
 
 /// What the node's file is to the set in force.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum FileState {
+pub(crate) enum PolicyFileState {
     /// It says the same.
     Same,
     /// It says something else, and does not hold.
     Differs,
     /// It cannot be used, for this reason.
-    Broken(Arc<str>),
+    Invalid(Arc<str>),
 }
 
 /// Why a text is not applied. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ApplyError {
+pub(crate) enum PolicyApplyError {
     /// It has mistakes.
     #[error(transparent)]
     Invalid(#[from] ConfigError),
     /// It is too long to be sent to other nodes.
-    #[error("the policies have {bytes} bytes; a cluster takes {SPREAD_BYTES_MAX} at most")]
+    #[error("the policies have {bytes} bytes; a cluster takes {MAX_POLICY_TEXT_BYTES} at most")]
     TooLong {
         /// How long it is.
         bytes: usize,
@@ -86,14 +86,14 @@ pub(crate) enum ApplyError {
     #[error("this node has just joined and does not know the cluster's policies; ask again soon")]
     NotJoined,
     /// It has no policy, and there are some in force.
-    #[error("nothing was applied: {EMPTY}")]
+    #[error("nothing was applied: {NO_POLICIES_MESSAGE}")]
     Empty,
     /// The set in force is not the one that the admin has seen.
     #[error(
         "another policy set, version {version}, was put in force meanwhile; look again at what yours \
          would change"
     )]
-    Overtaken {
+    Conflict {
         /// The version in force.
         version: u64,
     },
@@ -101,88 +101,90 @@ pub(crate) enum ApplyError {
 
 /// The set in force, and what the file says.
 #[derive(Debug, Clone)]
-pub(crate) struct PolicySets {
-    peers: Peers,
-    in_force: VersionedSet,
+pub(crate) struct PolicySelector {
+    peers: ClusterSize,
+    active: VersionedPolicies,
     /// Or why it cannot be read.
-    file: Result<VersionedSet, Arc<str>>,
+    file: Result<VersionedPolicies, Arc<str>>,
     /// What the file said when it could be used last; none if it never could in this life.
-    last: Option<VersionedSet>,
-    told: FileState,
+    last_valid_file: Option<VersionedPolicies>,
+    logged_state: PolicyFileState,
 }
 
-impl PolicySets {
+impl PolicySelector {
     /// A node starts with what it has stored, if anything, and its file; the effects come first of
     /// all. The version of `file` is when it was read, in seconds since 1970.
     pub(crate) fn start(
-        peers: Peers,
-        stored: Option<VersionedSet>,
-        file: VersionedSet,
+        peers: ClusterSize,
+        stored: Option<VersionedPolicies>,
+        file: VersionedPolicies,
     ) -> (Self, Vec<PolicyEffect>) {
         let mut sets = Self {
             peers,
-            in_force: stored.unwrap_or_else(|| file.at(0)),
+            active: stored.unwrap_or_else(|| file.with_version(0)),
             file: Ok(file),
-            last: None,
-            told: FileState::Same,
+            last_valid_file: None,
+            logged_state: PolicyFileState::Same,
         };
         let mut effects = sets.follow_file();
         if effects.is_empty() {
-            effects.push(sets.begin());
+            effects.push(sets.activate_initial());
         }
-        effects.extend(sets.tell_file());
+        effects.extend(sets.log_file_state());
         (sets, effects)
     }
 
     /// The same with a file that cannot be used for the reason `why`.
     pub(crate) fn start_without_file(
-        peers: Peers,
-        stored: VersionedSet,
+        peers: ClusterSize,
+        stored: VersionedPolicies,
         why: Arc<str>,
     ) -> (Self, Vec<PolicyEffect>) {
         let mut sets = Self {
             peers,
-            in_force: stored,
+            active: stored,
             file: Err(why),
-            last: None,
-            told: FileState::Same,
+            last_valid_file: None,
+            logged_state: PolicyFileState::Same,
         };
-        let mut effects = vec![sets.begin()];
-        effects.extend(sets.tell_file());
+        let mut effects = vec![sets.activate_initial()];
+        effects.extend(sets.log_file_state());
         (sets, effects)
     }
 
     /// Lets the set decide with which the node starts.
-    fn begin(&self) -> PolicyEffect {
-        let from = match self.in_force.version {
-            0 => Origin::File,
-            _ => Origin::Stored,
+    fn activate_initial(&self) -> PolicyEffect {
+        let from = match self.active.version {
+            0 => PolicyOrigin::File,
+            _ => PolicyOrigin::Stored,
         };
-        PolicyEffect::Enforce(Change {
-            set: self.in_force.clone(),
-            from,
+        PolicyEffect::Activate(PolicyChange {
+            set: self.active.clone(),
+            origin: from,
             replaced: None,
         })
     }
 
     /// The set in force.
-    pub(crate) const fn in_force(&self) -> &VersionedSet {
-        &self.in_force
+    pub(crate) const fn active(&self) -> &VersionedPolicies {
+        &self.active
     }
 
     /// What the file is to it.
-    pub(crate) fn file_state(&self) -> FileState {
+    pub(crate) fn file_state(&self) -> PolicyFileState {
         match self.usable_file() {
-            Ok(file) if file.set == self.in_force.set => FileState::Same,
-            Ok(_) => FileState::Differs,
-            Err(why) => FileState::Broken(why),
+            Ok(file) if file.set == self.active.set => PolicyFileState::Same,
+            Ok(_) => PolicyFileState::Differs,
+            Err(why) => PolicyFileState::Invalid(why),
         }
     }
 
     /// What the file says, or why it cannot be used.
-    fn usable_file(&self) -> Result<&VersionedSet, Arc<str>> {
+    fn usable_file(&self) -> Result<&VersionedPolicies, Arc<str>> {
         match &self.file {
-            Ok(file) if file.set.is_empty() && !self.in_force.set.is_empty() => Err(EMPTY.into()),
+            Ok(file) if file.set.is_empty() && !self.active.set.is_empty() => {
+                Err(NO_POLICIES_MESSAGE.into())
+            }
             Ok(file) => Ok(file),
             Err(why) => Err(Arc::clone(why)),
         }
@@ -190,91 +192,99 @@ impl PolicySets {
 
     /// Other nodes came, or all have left. A node that never heard of a cluster's set then begins
     /// with its file.
-    pub(crate) fn peers(&mut self, peers: Peers) -> Vec<PolicyEffect> {
+    pub(crate) fn peers(&mut self, peers: ClusterSize) -> Vec<PolicyEffect> {
         self.peers = peers;
-        if peers == Peers::Alone && self.in_force.version == 0 {
+        if peers == ClusterSize::SingleNode && self.active.version == 0 {
             // Not the time: it may have heard only of those that left so far, and must not overrule the rest.
-            let first = self.last.as_ref().unwrap_or(&self.in_force).at(1);
-            return self.put(first, Origin::File);
+            let first = self
+                .last_valid_file
+                .as_ref()
+                .unwrap_or(&self.active)
+                .with_version(1);
+            return self.activate(first, PolicyOrigin::File);
         }
         Vec::new()
     }
 
-    /// The file was read, and says this now; its version is as in [`PolicySets::start`]. If that does not
+    /// The file was read, and says this now; its version is as in [`PolicySelector::start`]. If that does not
     /// hold it is told each time, or whoever has changed the file would take it for done.
-    pub(crate) fn file_read(&mut self, file: VersionedSet) -> Vec<PolicyEffect> {
+    pub(crate) fn on_file_loaded(&mut self, file: VersionedPolicies) -> Vec<PolicyEffect> {
         self.file = Ok(file);
         let mut effects = self.follow_file();
-        self.told = FileState::Same;
-        effects.extend(self.tell_file());
+        self.logged_state = PolicyFileState::Same;
+        effects.extend(self.log_file_state());
         effects
     }
 
     /// The file was read, and cannot be used for this reason; told each time too.
-    pub(crate) fn file_broken(&mut self, why: Arc<str>) -> Vec<PolicyEffect> {
+    pub(crate) fn on_file_invalid(&mut self, why: Arc<str>) -> Vec<PolicyEffect> {
         self.file = Err(why);
-        self.told = FileState::Same;
-        self.tell_file().into_iter().collect()
+        self.logged_state = PolicyFileState::Same;
+        self.log_file_state().into_iter().collect()
     }
 
     /// An admin wants the set of this text in force, at this time in seconds since 1970. What says the same
     /// as the set in force changes nothing, not even the version.
     ///
     /// # Errors
-    /// [`ApplyError`].
+    /// [`PolicyApplyError`].
     pub(crate) fn apply(
         &mut self,
         text: &str,
         now_s: u64,
-    ) -> Result<Vec<PolicyEffect>, ApplyError> {
-        if text.len() > SPREAD_BYTES_MAX {
-            return Err(ApplyError::TooLong { bytes: text.len() });
+    ) -> Result<Vec<PolicyEffect>, PolicyApplyError> {
+        if text.len() > MAX_POLICY_TEXT_BYTES {
+            return Err(PolicyApplyError::TooLong { bytes: text.len() });
         }
-        if self.in_force.version == 0 {
-            return Err(ApplyError::NotJoined);
+        if self.active.version == 0 {
+            return Err(PolicyApplyError::NotJoined);
         }
-        let next = VersionedSet::parse(self.next_version(now_s), "the applied file", text)?;
-        if next.set == self.in_force.set {
+        let next = VersionedPolicies::parse(self.next_version(now_s), "the applied file", text)?;
+        if next.set == self.active.set {
             return Ok(Vec::new());
         }
-        if next.set.is_empty() && !self.in_force.set.is_empty() {
-            return Err(ApplyError::Empty);
+        if next.set.is_empty() && !self.active.set.is_empty() {
+            return Err(PolicyApplyError::Empty);
         }
-        let mut effects = self.put(next, Origin::Operator);
-        effects.extend(self.tell_file());
+        let mut effects = self.activate(next, PolicyOrigin::Operator);
+        effects.extend(self.log_file_state());
         Ok(effects)
     }
 
     /// The same for an admin who has seen what the text changes in the set of this version and hash.
     ///
     /// # Errors
-    /// [`ApplyError`].
+    /// [`PolicyApplyError`].
     pub(crate) fn replace(
         &mut self,
         seen: (u64, u64),
         text: &str,
         now_s: u64,
-    ) -> Result<Vec<PolicyEffect>, ApplyError> {
-        let (version, hash) = (self.in_force.version, self.in_force.hash);
+    ) -> Result<Vec<PolicyEffect>, PolicyApplyError> {
+        let (version, hash) = (self.active.version, self.active.hash);
         if (version, hash) != seen {
-            return Err(ApplyError::Overtaken { version });
+            return Err(PolicyApplyError::Conflict { version });
         }
         self.apply(text, now_s)
     }
 
     /// The node `from` has this set.
-    pub(crate) fn received(&mut self, other: VersionedSet, from: NodeId) -> Vec<PolicyEffect> {
-        if other.rank(&self.in_force) != Ordering::Greater {
+    pub(crate) fn on_received(
+        &mut self,
+        other: VersionedPolicies,
+        from: NodeId,
+    ) -> Vec<PolicyEffect> {
+        if other.precedence(&self.active) != Ordering::Greater {
             return Vec::new();
         }
-        let mut effects = self.put(other, Origin::Node(from));
-        effects.extend(self.tell_file());
+        let mut effects = self.activate(other, PolicyOrigin::Node(from));
+        effects.extend(self.log_file_state());
         effects
     }
 
     /// Whether a set of this version and hash, which another node has told of, should be asked for.
-    pub(crate) fn lacks(&self, version: u64, hash: u64) -> bool {
-        (version, hash) > (self.in_force.version, self.in_force.hash)
+    pub(crate) fn should_fetch(&self, version: u64, hash: u64) -> bool {
+        (version, hash) > (self.active.version, self.active.hash)
     }
 
     /// Puts in force what the file says, if the node is alone and the file said something else before.
@@ -282,51 +292,51 @@ impl PolicySets {
         let Ok(file) = self.usable_file() else {
             return Vec::new();
         };
-        let old = self.in_force.version;
+        let old = self.active.version;
         let new = self.next_version(file.version);
-        let next = file.at(new);
-        let last = self.last.replace(next.clone());
+        let next = file.with_version(new);
+        let last = self.last_valid_file.replace(next.clone());
         let changed = last.as_ref().is_none_or(|last| last.set != next.set);
-        let holds = old > 0 && next.set == self.in_force.set;
-        if self.peers != Peers::Alone || !changed || holds {
+        let holds = old > 0 && next.set == self.active.set;
+        if self.peers != ClusterSize::SingleNode || !changed || holds {
             return Vec::new();
         }
-        let mut effects = self.put(next, Origin::File);
+        let mut effects = self.activate(next, PolicyOrigin::File);
         if last.is_none() && old > 0 {
-            effects.push(PolicyEffect::TellReplaced { old, new });
+            effects.push(PolicyEffect::LogReplaced { old, new });
         }
         effects
     }
 
     /// The version of a set that is made at this time; see the module.
     fn next_version(&self, now_s: u64) -> u64 {
-        self.in_force.version.saturating_add(1).max(now_s)
+        self.active.version.saturating_add(1).max(now_s)
     }
 
     /// Durable first: what was enforced or told of must not be forgotten by a restart.
-    fn put(&mut self, next: VersionedSet, from: Origin) -> Vec<PolicyEffect> {
+    fn activate(&mut self, next: VersionedPolicies, from: PolicyOrigin) -> Vec<PolicyEffect> {
         assert!(
-            next.rank(&self.in_force) == Ordering::Greater,
+            next.precedence(&self.active) == Ordering::Greater,
             "the set in force only rises"
         );
-        let before = std::mem::replace(&mut self.in_force, next.clone());
-        let change = Change {
+        let before = std::mem::replace(&mut self.active, next.clone());
+        let change = PolicyChange {
             set: next.clone(),
-            from,
+            origin: from,
             replaced: Some(before).filter(|it| it.version > 0),
         };
         vec![
             PolicyEffect::Store(next.clone()),
-            PolicyEffect::Enforce(change),
-            PolicyEffect::Spread(next),
+            PolicyEffect::Activate(change),
+            PolicyEffect::Broadcast(next),
         ]
     }
 
     /// The file's state, if it is another one than was told last.
-    fn tell_file(&mut self) -> Option<PolicyEffect> {
+    fn log_file_state(&mut self) -> Option<PolicyEffect> {
         let state = self.file_state();
-        let changed = state != self.told;
-        self.told = state.clone();
-        changed.then_some(PolicyEffect::TellFile(state))
+        let changed = state != self.logged_state;
+        self.logged_state = state.clone();
+        changed.then_some(PolicyEffect::LogFileState(state))
     }
 }

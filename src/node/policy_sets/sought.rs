@@ -7,41 +7,41 @@ use crate::transport::Backoff;
 use crate::types::MonoTime;
 
 /// The longest pause.
-const PAUSE_MAX: Duration = Duration::from_secs(64);
+const MAX_BACKOFF: Duration = Duration::from_secs(64);
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Sought {
+pub(crate) struct FetchBackoff {
     /// Its version and hash.
     set: (u64, u64),
-    pauses: Backoff,
+    backoff: Backoff,
     not_before: MonoTime,
 }
 
-impl Sought {
+impl FetchBackoff {
     /// A set of this version and hash, which was not asked for yet.
     const fn new(set: (u64, u64)) -> Self {
         Self {
             set,
-            pauses: Backoff::up_to(PAUSE_MAX),
+            backoff: Backoff::up_to(MAX_BACKOFF),
             not_before: MonoTime::from_ns(0),
         }
     }
 
     /// Whether to ask for the set of this version and hash now: at once, then ever less often.
-    pub(crate) fn may_ask(&mut self, set: (u64, u64), now: MonoTime) -> bool {
+    pub(crate) fn try_fetch(&mut self, set: (u64, u64), now: MonoTime) -> bool {
         if self.set != set {
             *self = Self::new(set);
         }
         if now < self.not_before {
             return false;
         }
-        self.not_before = now.plus(self.pauses.next_wait());
+        self.not_before = now.plus(self.backoff.next_delay());
         true
     }
 }
 
-impl Default for Sought {
+impl Default for FetchBackoff {
     fn default() -> Self {
         Self::new((0, 0))
     }
@@ -53,13 +53,13 @@ mod tests {
 
     #[test]
     fn what_cannot_be_had_is_asked_for_ever_less_often_and_another_set_at_once() {
-        let mut sought = Sought::default();
+        let mut sought = FetchBackoff::default();
         let at = |seconds: u64| MonoTime::from_ns(seconds * 1_000_000_000);
-        assert!(sought.may_ask((1, 7), at(10)));
-        let asked = (11..1011).filter(|second| sought.may_ask((1, 7), at(*second)));
+        assert!(sought.try_fetch((1, 7), at(10)));
+        let asked = (11..1011).filter(|second| sought.try_fetch((1, 7), at(*second)));
         // Ten shorter pauses, then at least a tenth of the longest.
         let asked = asked.count();
         assert!((10..=160).contains(&asked), "{asked}");
-        assert!(sought.may_ask((2, 7), at(1011)));
+        assert!(sought.try_fetch((2, 7), at(1011)));
     }
 }

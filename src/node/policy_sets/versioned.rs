@@ -30,17 +30,17 @@ pub(crate) const META_NAME: &str = "policy_set";
 
 /// Longest text that can be spread: with its head it fits one frame of a megabyte. A node that is
 /// alone may have a longer file.
-pub(crate) const SPREAD_BYTES_MAX: usize = 1024 * 1024 - 1024;
+pub(crate) const MAX_POLICY_TEXT_BYTES: usize = 1024 * 1024 - 1024;
 
 /// The only format there is.
 const FORMAT: u8 = 1;
 
 /// Bytes before the text.
-const HEAD_BYTES: usize = 25;
+const HEADER_BYTES: usize = 25;
 
 /// A policy set that was, or may be, in force in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct VersionedSet {
+pub(crate) struct VersionedPolicies {
     /// Rises with each set of the cluster, as [`super::rule`] says; 0 is a node's own file before the cluster
     /// has told its set.
     pub(crate) version: u64,
@@ -54,10 +54,10 @@ pub(crate) struct VersionedSet {
 
 /// Bytes are no policy set.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BadPolicySet {
+pub(crate) enum PolicyDecodeError {
     /// They are damaged, or were never one.
     #[error("the stored or received policy set is damaged: {what}")]
-    Damaged {
+    Corrupt {
         /// What does not fit.
         what: &'static str,
     },
@@ -72,7 +72,7 @@ pub(crate) enum BadPolicySet {
     Text(#[source] ConfigError),
 }
 
-impl VersionedSet {
+impl VersionedPolicies {
     /// The set that `text` says, as `version`; `file` is the name for messages.
     ///
     /// # Errors
@@ -88,7 +88,7 @@ impl VersionedSet {
     }
 
     /// The same set as another version.
-    pub(super) fn at(&self, version: u64) -> Self {
+    pub(super) fn with_version(&self, version: u64) -> Self {
         Self {
             version,
             ..self.clone()
@@ -97,7 +97,7 @@ impl VersionedSet {
 
     /// The bytes for `meta` and the wire.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HEAD_BYTES + self.text.len());
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + self.text.len());
         bytes.extend_from_slice(&[0; 4]);
         bytes.push(FORMAT);
         bytes.extend_from_slice(&self.version.to_le_bytes());
@@ -110,12 +110,12 @@ impl VersionedSet {
         bytes
     }
 
-    /// The reverse of [`VersionedSet::encode`].
+    /// The reverse of [`VersionedPolicies::encode`].
     ///
     /// # Errors
-    /// [`BadPolicySet`]; nothing of the bytes may be used then.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, BadPolicySet> {
-        let damaged = |what| BadPolicySet::Damaged { what };
+    /// [`PolicyDecodeError`]; nothing of the bytes may be used then.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, PolicyDecodeError> {
+        let damaged = |what| PolicyDecodeError::Corrupt { what };
         let (crc, rest) = bytes
             .split_first_chunk()
             .ok_or_else(|| damaged("too short"))?;
@@ -124,7 +124,7 @@ impl VersionedSet {
         }
         let (&format, rest) = rest.split_first().ok_or_else(|| damaged("too short"))?;
         if format != FORMAT {
-            return Err(BadPolicySet::Format { found: format });
+            return Err(PolicyDecodeError::Format { found: format });
         }
         let (version, rest) = word(rest).ok_or_else(|| damaged("too short"))?;
         let (hash, rest) = word(rest).ok_or_else(|| damaged("too short"))?;
@@ -137,7 +137,7 @@ impl VersionedSet {
         let text = std::str::from_utf8(text).map_err(|_| damaged("it is not UTF-8"))?;
         let read = PolicyFile::parse("policy set of the cluster", text);
         // Whoever cannot use it logs why.
-        let read = read.map_err(|error| BadPolicySet::Text(error.without_lines()));
+        let read = read.map_err(|error| PolicyDecodeError::Text(error.without_excerpts()));
         Ok(Self {
             version,
             hash,
@@ -147,8 +147,8 @@ impl VersionedSet {
     }
 
     /// The set as admins see it.
-    pub(crate) fn to_admin(&self) -> admin::PolicyFile {
-        admin::PolicyFile {
+    pub(crate) fn to_admin(&self) -> admin::ActivePolicies {
+        admin::ActivePolicies {
             version: self.version,
             hash: self.hash,
             text: self.text.as_ref().to_owned(),
@@ -157,7 +157,7 @@ impl VersionedSet {
 
     /// The order in which sets win: the higher version, and of two that were made at the same time
     /// the higher hash, then the higher text, so that all nodes choose the same.
-    pub(crate) fn rank(&self, other: &Self) -> Ordering {
+    pub(crate) fn precedence(&self, other: &Self) -> Ordering {
         let key = |it: &Self| (it.version, it.hash);
         key(self)
             .cmp(&key(other))

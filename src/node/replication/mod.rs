@@ -13,5 +13,5 @@ mod send;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use replication::Replication;
-pub(crate) use send::Outgoing;
+pub(crate) use replication::Replicator;
+pub(crate) use send::FrameSink;

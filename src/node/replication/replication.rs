@@ -11,16 +11,18 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::send::{Outgoing, Sender};
-use crate::limiter::SlotBits;
-use crate::replication::{Marks, PeerView, Queue, Refusals, Report, Tracker, Waiters};
-use crate::server::{Kept, Wait};
+use super::send::{FrameSink, LogShipper};
+use crate::limiter::AtomicSlotSet;
+use crate::replication::{
+    AckRejectionCounts, Queue, QuorumTracker, ReplicaLag, ReplicaReport, Waiters, Watermarks,
+};
+use crate::server::{CommitBarrier, CommitOutcome};
 use crate::types::{
-    Configuration, Epoch, Goal, MonoTime, NodeId, Position, SLOT_COUNT, Slot, SlotSet,
+    DurabilityLevel, Epoch, MonoTime, NodeId, Position, SLOT_COUNT, Slot, SlotConfig, SlotSet,
 };
 
 /// See the module.
-pub(crate) struct Replication {
+pub(crate) struct Replicator {
     side: Mutex<Side>,
     waiters: Waiters<Mutex<Queue>>,
     /// Number of the last commit that was taken.
@@ -29,9 +31,9 @@ pub(crate) struct Replication {
     active: AtomicBool,
     /// Slots that have more than one replica, as last served, or that a peer was fed since: the table
     /// has all that changes in them committed.
-    shared: Arc<SlotBits>,
+    shared: Arc<AtomicSlotSet>,
     /// Slots that have been without a majority for too long.
-    without: SlotBits,
+    without: AtomicSlotSet,
     some_without: AtomicBool,
     /// Of each slot the last ticket that may be lost; 0: none is.
     lost_through: Box<[AtomicU64]>,
@@ -40,41 +42,41 @@ pub(crate) struct Replication {
     waiting_for_sync: AtomicUsize,
     /// Told when something has changed under the lock.
     changed: Notify,
-    outgoing: OnceLock<Arc<dyn Outgoing>>,
+    outgoing: OnceLock<Arc<dyn FrameSink>>,
 }
 
 /// What is behind the lock.
 #[derive(Debug)]
 struct Side {
-    tracker: Tracker,
-    sender: Sender,
+    tracker: QuorumTracker,
+    sender: LogShipper,
 }
 
 /// Counts somebody who waits for a sync, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct SyncWanted<'a>(&'a AtomicUsize);
+pub(crate) struct SyncWaiterGuard<'a>(&'a AtomicUsize);
 
-impl Drop for SyncWanted<'_> {
+impl Drop for SyncWaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-impl Replication {
+impl Replicator {
     /// Nothing is served by `node`, and nobody is connected. `shared` is that of the [`Table`].
     ///
     /// [`Table`]: crate::limiter::table::Table
-    pub(crate) fn new(node: NodeId, shared: &Arc<SlotBits>) -> Self {
+    pub(crate) fn new(node: NodeId, shared: &Arc<AtomicSlotSet>) -> Self {
         Self {
             side: Mutex::new(Side {
-                tracker: Tracker::new(node),
-                sender: Sender::default(),
+                tracker: QuorumTracker::new(node),
+                sender: LogShipper::default(),
             }),
             waiters: Waiters::new(),
             number: AtomicU64::new(0),
             active: AtomicBool::new(false),
             shared: Arc::clone(shared),
-            without: SlotBits::default(),
+            without: AtomicSlotSet::default(),
             some_without: AtomicBool::new(false),
             lost_through: (0..SLOT_COUNT).map(|_| AtomicU64::new(0)).collect(),
             some_lost: AtomicBool::new(false),
@@ -85,23 +87,23 @@ impl Replication {
     }
 
     /// Commits go to these links from now on; only the first call counts.
-    pub(crate) fn attach(&self, outgoing: Arc<dyn Outgoing>) {
+    pub(crate) fn attach(&self, outgoing: Arc<dyn FrameSink>) {
         // There is one set of links in the life of a node.
         drop(self.outgoing.set(outgoing));
     }
 
     /// A commit was taken and is about to be written: `record` is the packed commit record. Called in
     /// the order of the numbers.
-    pub(crate) fn commit(&self, number: u64, record: &[u8], empty: bool) {
+    pub(crate) fn on_commit(&self, number: u64, record: &[u8], empty: bool) {
         // The order of these two, and of those in `activate`, lets one of both sides see the other.
         self.number.store(number, Ordering::SeqCst);
         if !self.active.load(Ordering::SeqCst) {
             return;
         }
-        let somebody_waits = self.is_sync_awaited();
+        let somebody_waits = self.has_sync_waiters();
         self.with(|side, outgoing| {
             if empty {
-                side.tracker.taken(number);
+                side.tracker.on_empty_commit(number);
             } else {
                 let commit = (number, record);
                 side.sender.commit(commit, &mut side.tracker, outgoing);
@@ -112,67 +114,73 @@ impl Replication {
         });
     }
 
-    /// As [`Tracker::serve`]. Call it before the table serves the slot.
-    pub(crate) fn serve(&self, slot: Slot, chosen: &Configuration, in_sync: &[NodeId]) {
+    /// As [`QuorumTracker::serve`]. Call it before the table serves the slot.
+    pub(crate) fn start_serving(&self, slot: Slot, chosen: &SlotConfig, in_sync: &[NodeId]) {
         let has_many = chosen.replicas.as_slice().len() > 1;
         self.with(|side, _| {
             if has_many {
                 self.activate(side);
             }
-            side.tracker.serve(slot, chosen, in_sync);
+            side.tracker.start_serving(slot, chosen, in_sync);
             self.shared.set(slot, has_many);
         });
     }
 
-    /// As [`Tracker::stop`]. Call it after the table has frozen the slots.
-    pub(crate) fn stop(&self, slots: &SlotSet) {
-        self.with(|side, _| side.tracker.stop(slots));
+    /// As [`QuorumTracker::stop`]. Call it after the table has frozen the slots.
+    pub(crate) fn stop_serving(&self, slots: &SlotSet) {
+        self.with(|side, _| side.tracker.stop_serving(slots));
     }
 
-    /// As [`Tracker::connected`].
-    pub(crate) fn connected(&self, peer: NodeId, link: u64) {
-        self.with(|side, _| side.tracker.connected(peer, link));
+    /// As [`QuorumTracker::connected`].
+    pub(crate) fn on_connected(&self, peer: NodeId, link: u64) {
+        self.with(|side, _| side.tracker.on_connected(peer, link));
     }
 
-    /// As [`Tracker::lost`].
-    pub(crate) fn lost(&self, peer: NodeId, link: u64) {
-        self.with(|side, _| side.tracker.lost(peer, link));
+    /// As [`QuorumTracker::lost`].
+    pub(crate) fn on_disconnected(&self, peer: NodeId, link: u64) {
+        self.with(|side, _| side.tracker.on_disconnected(peer, link));
     }
 
-    /// As [`Tracker::feed`]. A commit that is taken after this goes to the peer; the position is to be
+    /// As [`QuorumTracker::feed`]. A commit that is taken after this goes to the peer; the position is to be
     /// read after one was.
-    pub(crate) fn feed(&self, peer: NodeId, link: u64, slots: &SlotSet) {
+    pub(crate) fn add_learner(&self, peer: NodeId, link: u64, slots: &SlotSet) {
         self.with(|side, _| {
             self.activate(side);
             // From now on all that is granted is committed, whatever its policy says.
             slots.iter().for_each(|slot| self.shared.set(slot, true));
-            side.tracker.feed(peer, link, slots);
+            side.tracker.add_learner(peer, link, slots);
         });
     }
 
-    /// As [`Tracker::applied`].
-    pub(crate) fn applied(&self, peer: NodeId, link: u64, through: u64, refused: &SlotSet) -> bool {
-        self.with(|side, _| side.tracker.applied(peer, link, through, refused))
+    /// As [`QuorumTracker::applied`].
+    pub(crate) fn on_applied(
+        &self,
+        peer: NodeId,
+        link: u64,
+        through: u64,
+        refused: &SlotSet,
+    ) -> bool {
+        self.with(|side, _| side.tracker.on_applied(peer, link, through, refused))
     }
 
-    /// As [`Tracker::synced`].
-    pub(crate) fn synced(&self, peer: NodeId, link: u64, through: u64) -> bool {
-        self.with(|side, _| side.tracker.synced(peer, link, through))
+    /// As [`QuorumTracker::synced`].
+    pub(crate) fn on_synced(&self, peer: NodeId, link: u64, through: u64) -> bool {
+        self.with(|side, _| side.tracker.on_synced(peer, link, through))
     }
 
-    /// As [`Tracker::in_sync`].
-    pub(crate) fn in_sync(&self, peer: NodeId, link: u64, slots: &[(Slot, Position)]) {
-        self.with(|side, _| side.tracker.in_sync(peer, link, slots));
+    /// As [`QuorumTracker::in_sync`].
+    pub(crate) fn on_in_sync(&self, peer: NodeId, link: u64, slots: &[(Slot, Position)]) {
+        self.with(|side, _| side.tracker.on_in_sync(peer, link, slots));
     }
 
-    /// As [`Tracker::out_of_sync`].
-    pub(crate) fn out_of_sync(&self, peer: NodeId, link: u64, slots: &SlotSet) {
-        self.with(|side, _| side.tracker.out_of_sync(peer, link, slots));
+    /// As [`QuorumTracker::out_of_sync`].
+    pub(crate) fn on_out_of_sync(&self, peer: NodeId, link: u64, slots: &SlotSet) {
+        self.with(|side, _| side.tracker.on_out_of_sync(peer, link, slots));
     }
 
-    /// As [`Tracker::deaf`].
-    pub(crate) fn deaf(&self, peer: NodeId, link: u64, slots: &[(Slot, Epoch)]) {
-        self.with(|side, _| side.tracker.deaf(peer, link, slots));
+    /// As [`QuorumTracker::deaf`].
+    pub(crate) fn on_stale_epoch(&self, peer: NodeId, link: u64, slots: &[(Slot, Epoch)]) {
+        self.with(|side, _| side.tracker.on_stale_epoch(peer, link, slots));
     }
 
     /// Time has passed; told at least every 100 ms.
@@ -180,7 +188,7 @@ impl Replication {
         if !self.is_active() {
             return;
         }
-        let somebody_waits = self.is_sync_awaited();
+        let somebody_waits = self.has_sync_waiters();
         self.with(|side, outgoing| {
             side.tracker.tick(now);
             side.sender
@@ -188,37 +196,37 @@ impl Replication {
         });
     }
 
-    /// As [`Tracker::given`].
-    pub(crate) fn given(&self, peer: NodeId, link: u64) -> Vec<(Slot, Epoch)> {
-        self.side.lock().tracker.given(peer, link)
+    /// As [`QuorumTracker::given`].
+    pub(crate) fn subscribed_slots(&self, peer: NodeId, link: u64) -> Vec<(Slot, Epoch)> {
+        self.side.lock().tracker.subscribed_slots(peer, link)
     }
 
     /// What the ownership is to be told.
-    pub(crate) fn reports(&self) -> Vec<Report> {
+    pub(crate) fn take_reports(&self) -> Vec<ReplicaReport> {
         self.side.lock().tracker.reports()
     }
 
     /// The peers that commits go to, for the status.
-    pub(crate) fn peers(&self) -> Vec<PeerView> {
+    pub(crate) fn replica_lags(&self) -> Vec<ReplicaLag> {
         self.side.lock().tracker.peers().collect()
     }
 
-    /// As [`Tracker::followers`].
-    pub(crate) fn followers(&self) -> Vec<(NodeId, SlotSet)> {
-        self.side.lock().tracker.followers()
+    /// As [`QuorumTracker::followers`].
+    pub(crate) fn in_sync_slots(&self) -> Vec<(NodeId, SlotSet)> {
+        self.side.lock().tracker.in_sync_slots()
     }
 
     /// What was refused of what peers said.
-    pub(crate) fn refusals(&self) -> Refusals {
-        self.side.lock().tracker.refusals()
+    pub(crate) fn rejections(&self) -> AckRejectionCounts {
+        self.side.lock().tracker.rejections()
     }
 
     /// Up to which commit all slots that have a majority are on one.
-    pub(crate) fn replicated(&self) -> Marks {
+    pub(crate) fn replicated(&self) -> Watermarks {
         self.waiters.marks()
     }
 
-    /// As [`Tracker::synced_elsewhere`].
+    /// As [`QuorumTracker::synced_elsewhere`].
     pub(crate) fn synced_elsewhere(&self) -> u64 {
         self.side.lock().tracker.synced_elsewhere()
     }
@@ -229,70 +237,70 @@ impl Replication {
     }
 
     /// Whether some slots have been without a majority for too long.
-    pub(crate) fn some_without_majority(&self) -> bool {
+    pub(crate) fn any_slot_without_quorum(&self) -> bool {
         self.some_without.load(Ordering::Acquire)
     }
 
     /// How many slots have been without a majority for too long.
-    pub(crate) fn without_majority(&self) -> u64 {
+    pub(crate) fn slots_without_quorum(&self) -> u64 {
         self.without.len()
     }
 
-    /// As [`Tracker::is_cut_off`].
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.is_active() && self.side.lock().tracker.is_cut_off()
+    /// As [`QuorumTracker::is_cut_off`].
+    pub(crate) fn is_partitioned(&self) -> bool {
+        self.is_active() && self.side.lock().tracker.is_partitioned()
     }
 
     /// Whether the slot has a majority, or has been without one for a moment only. Without it nothing
     /// may be granted.
-    pub(crate) fn has_majority(&self, slot: Slot) -> bool {
+    pub(crate) fn has_quorum(&self, slot: Slot) -> bool {
         !self.without.contains(slot)
     }
 
     /// Counts the caller among those who wait for a sync.
-    pub(crate) fn wants_sync(&self) -> SyncWanted<'_> {
+    pub(crate) fn register_sync_waiter(&self) -> SyncWaiterGuard<'_> {
         self.waiting_for_sync.fetch_add(1, Ordering::AcqRel);
-        SyncWanted(&self.waiting_for_sync)
+        SyncWaiterGuard(&self.waiting_for_sync)
     }
 
     /// Whether anybody is counted so.
-    pub(crate) fn is_sync_awaited(&self) -> bool {
+    pub(crate) fn has_sync_waiters(&self) -> bool {
         self.waiting_for_sync.load(Ordering::Acquire) > 0
     }
 
-    /// Resolves when all commits up to the wait's are on a majority, or lost; [`Kept::Some`] if some
-    /// may be lost, and [`Replication::is_lost`] says which. Cancel safe.
-    pub(crate) async fn kept(&self, wait: Wait) -> Kept {
+    /// Resolves when all commits up to the wait's are on a majority, or lost; [`CommitOutcome::PartlyInDoubt`] if some
+    /// may be lost, and [`Replicator::is_lost`] says which. Cancel safe.
+    pub(crate) async fn wait_replicated(&self, wait: CommitBarrier) -> CommitOutcome {
         if !self.is_active() {
-            return Kept::All;
+            return CommitOutcome::Durable;
         }
-        let goal = wait.durability.goal();
-        if goal == Goal::Synced && self.replicated().synced < wait.ticket {
+        let goal = wait.durability.level();
+        if goal == DurabilityLevel::Synced && self.replicated().synced < wait.commit {
             self.with(|side, outgoing| {
                 side.sender.ask_sync(true, &mut side.tracker, outgoing);
             });
         }
-        self.waiters.reached(wait.ticket, goal).await;
+        self.waiters.reached(wait.commit, goal).await;
         if self.some_lost.load(Ordering::Acquire) {
-            Kept::Some
+            CommitOutcome::PartlyInDoubt
         } else {
-            Kept::All
+            CommitOutcome::Durable
         }
     }
 
     /// Resolves when all commits of these slots that were taken so far are on a majority, synced if
     /// somebody waits for that, or lost. What is outstanding of other slots does not hold it up. Cancel
     /// safe.
-    pub(crate) async fn settled(&self, slots: &SlotSet) {
+    pub(crate) async fn wait_slots_replicated(&self, slots: &SlotSet) {
         loop {
             // Made before the look: a change after it is not missed.
             let changed = self.changed.notified();
-            let goal = if self.is_sync_awaited() {
-                Goal::Synced
+            let goal = if self.has_sync_waiters() {
+                DurabilityLevel::Synced
             } else {
-                Goal::Appended
+                DurabilityLevel::Appended
             };
-            if !self.side.lock().tracker.is_outstanding(slots, goal) {
+            if !self.side.lock().tracker.has_outstanding(slots, goal) {
                 return;
             }
             changed.await;
@@ -300,26 +308,27 @@ impl Replication {
     }
 
     /// Whether what the wait is for is lost: then nobody may be told that it grants.
-    pub(crate) fn is_lost(&self, wait: Wait) -> bool {
-        let goal = wait.durability.goal();
+    pub(crate) fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
+        let goal = wait.durability.level();
         let through = self.lost_through.get(wait.slot.index());
-        if through.is_none_or(|through| through.load(Ordering::Acquire) < wait.ticket) {
+        if through.is_none_or(|through| through.load(Ordering::Acquire) < wait.commit) {
             return false;
         }
         let side = self.side.lock();
-        side.tracker.is_lost(wait.slot, wait.ticket, goal)
+        side.tracker.is_in_doubt(wait.slot, wait.commit, goal)
     }
 
     /// From here on the tracker is told of commits. No slot has another replica before, so that those
     /// that it was not told of hold nothing back.
     fn activate(&self, side: &mut Side) {
         if !self.active.swap(true, Ordering::SeqCst) {
-            side.tracker.taken(self.number.load(Ordering::SeqCst));
+            side.tracker
+                .on_empty_commit(self.number.load(Ordering::SeqCst));
         }
     }
 
     /// Changes something under the lock, then shows it, and wakes who waited for it.
-    fn with<R>(&self, change: impl FnOnce(&mut Side, Option<&dyn Outgoing>) -> R) -> R {
+    fn with<R>(&self, change: impl FnOnce(&mut Side, Option<&dyn FrameSink>) -> R) -> R {
         let mut side = self.side.lock();
         let outgoing = self.outgoing.get().map(|outgoing| &**outgoing);
         let changed = change(&mut side, outgoing);
@@ -332,26 +341,26 @@ impl Replication {
         changed
     }
 
-    fn show(&self, tracker: &mut Tracker) {
-        let Some(touched) = tracker.take_touched() else {
+    fn show(&self, tracker: &mut QuorumTracker) {
+        let Some(touched) = tracker.take_changed_slots() else {
             return;
         };
         for slot in touched.iter() {
-            let through = tracker.lost_through(slot);
+            let through = tracker.in_doubt_through(slot);
             if through > 0 {
                 self.some_lost.store(true, Ordering::Release);
             }
             if let Some(place) = self.lost_through.get(slot.index()) {
                 place.store(through, Ordering::Release);
             }
-            self.without.set(slot, !tracker.has_majority(slot));
+            self.without.set(slot, !tracker.has_quorum(slot));
         }
-        let some_without = !tracker.without_majority().is_empty();
+        let some_without = !tracker.slots_without_quorum().is_empty();
         self.some_without.store(some_without, Ordering::Release);
     }
 }
 
-impl fmt::Debug for Replication {
+impl fmt::Debug for Replicator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replication")
             .field("waiters", &self.waiters)

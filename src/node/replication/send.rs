@@ -2,14 +2,14 @@
 //! record. Never waits: a link that takes no more is given up, and its peer catches up.
 
 use crate::limiter::codec::CodecError;
-use crate::limiter::commit_record::{Group, all, groups_of_packed};
+use crate::limiter::commit_record::{SlotGroup, collect_groups, parse_unchecked};
 use crate::protocol::frame::encode_within;
-use crate::protocol::replicate::{GROUPS_BYTES_MAX, LINK_FRAME_BYTES_MAX, OwnerFrame};
-use crate::replication::{Parts, Tracker};
+use crate::protocol::replicate::{MAX_GROUPS_BYTES, MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
+use crate::replication::{CommitFanout, QuorumTracker};
 use crate::types::{NodeId, Position, Slot};
 
 /// The links, as the commits see them. Called under a lock: it only puts frames into queues.
-pub(crate) trait Outgoing: Send + Sync {
+pub(crate) trait FrameSink: Send + Sync {
     /// Queues a whole frame, its length included, behind those before it. False if the link is not
     /// `peer`'s current one or has no room; then nothing more of it may reach the peer.
     fn send(&self, peer: NodeId, link: u64, frame: Vec<u8>) -> bool;
@@ -20,9 +20,9 @@ pub(crate) trait Outgoing: Send + Sync {
 
 /// What is kept from commit to commit for its memory.
 #[derive(Debug, Default)]
-pub(super) struct Sender {
+pub(super) struct LogShipper {
     positions: Vec<(Slot, Position)>,
-    parts: Parts,
+    parts: CommitFanout,
     bytes: Vec<u8>,
     ask: Vec<(NodeId, u64, u64)>,
     failed: Vec<(NodeId, u64)>,
@@ -32,13 +32,13 @@ pub(super) struct Sender {
 /// Bytes above which the buffer of groups is given back after use.
 const BYTES_KEPT: usize = 1 << 16;
 
-impl Sender {
+impl LogShipper {
     /// Tells the tracker of a commit and puts its frames on their way.
     pub(super) fn commit(
         &mut self,
         (number, record): (u64, &[u8]),
-        tracker: &mut Tracker,
-        outgoing: Option<&dyn Outgoing>,
+        tracker: &mut QuorumTracker,
+        outgoing: Option<&dyn FrameSink>,
     ) {
         let (stamp_ms, groups) = cut(record).unwrap_or_else(|error| {
             let error: &dyn std::error::Error = &error;
@@ -50,9 +50,9 @@ impl Sender {
             (0, Vec::new())
         });
         self.positions.clear();
-        let each = groups.iter().map(|group| (group.slot, group.at));
+        let each = groups.iter().map(|group| (group.slot, group.position));
         self.positions.extend(each);
-        tracker.committed(number, &self.positions, &mut self.parts);
+        tracker.on_commit(number, &self.positions, &mut self.parts);
         self.send_parts((number, stamp_ms), &groups, outgoing);
         self.give_up_failed(tracker, outgoing);
     }
@@ -61,10 +61,10 @@ impl Sender {
     pub(super) fn ask_sync(
         &mut self,
         somebody_waits: bool,
-        tracker: &mut Tracker,
-        outgoing: Option<&dyn Outgoing>,
+        tracker: &mut QuorumTracker,
+        outgoing: Option<&dyn FrameSink>,
     ) {
-        tracker.ask_sync(somebody_waits, &mut self.ask);
+        tracker.collect_sync_requests(somebody_waits, &mut self.ask);
         for (peer, link, through) in self.ask.drain(..) {
             let mut frame = Vec::new();
             let message = OwnerFrame::Sync { through };
@@ -78,12 +78,12 @@ impl Sender {
     fn send_parts(
         &mut self,
         (number, stamp_ms): (u64, u64),
-        groups: &[Group<'_>],
-        outgoing: Option<&dyn Outgoing>,
+        groups: &[SlotGroup<'_>],
+        outgoing: Option<&dyn FrameSink>,
     ) {
         for part in self.parts.iter() {
-            let (peer, link) = (part.peer, part.link);
-            if self.parts.full().contains(&(peer, link)) {
+            let (peer, link) = (part.peer, part.stream_id);
+            if self.parts.overflowed().contains(&(peer, link)) {
                 self.failed.push((peer, link));
                 continue;
             }
@@ -103,11 +103,11 @@ impl Sender {
             let mut is_sent = true;
             for it in part.groups.iter().filter_map(|&place| groups.get(place)) {
                 let group = it.raw();
-                if group.len() > GROUPS_BYTES_MAX {
+                if group.len() > MAX_GROUPS_BYTES {
                     self.oversized.push((peer, link, it.slot));
                     continue;
                 }
-                if self.bytes.len().saturating_add(group.len()) > GROUPS_BYTES_MAX {
+                if self.bytes.len().saturating_add(group.len()) > MAX_GROUPS_BYTES {
                     is_sent = is_sent && flush(&mut self.bytes, false);
                 }
                 self.bytes.extend_from_slice(group);
@@ -119,14 +119,14 @@ impl Sender {
         self.bytes.shrink_to(BYTES_KEPT);
     }
 
-    fn give_up_failed(&mut self, tracker: &mut Tracker, outgoing: Option<&dyn Outgoing>) {
+    fn give_up_failed(&mut self, tracker: &mut QuorumTracker, outgoing: Option<&dyn FrameSink>) {
         for (peer, link, slot) in self.oversized.drain(..) {
             tracing::warn!(%peer, %slot, "a commit of a slot is too large to send; its replica catches up");
-            tracker.skipped(peer, link, slot);
+            tracker.on_group_skipped(peer, link, slot);
         }
         for (peer, link) in self.failed.drain(..) {
             tracing::warn!(%peer, link, "a replica is too slow; its link is made anew");
-            tracker.lost(peer, link);
+            tracker.on_disconnected(peer, link);
             if let Some(outgoing) = outgoing {
                 outgoing.close(peer, link);
             }
@@ -135,15 +135,15 @@ impl Sender {
 }
 
 /// A record's stamp and its groups.
-fn cut(record: &[u8]) -> Result<(u64, Vec<Group<'_>>), CodecError> {
-    let (head, groups) = groups_of_packed(record)?;
-    Ok((head.stamp.as_ms(), all(groups)?))
+fn cut(record: &[u8]) -> Result<(u64, Vec<SlotGroup<'_>>), CodecError> {
+    let (head, groups) = parse_unchecked(record)?;
+    Ok((head.stamp.as_ms(), collect_groups(groups)?))
 }
 
 fn encode(message: &OwnerFrame<'_>, frame: &mut Vec<u8>) -> bool {
-    encode_within(LINK_FRAME_BYTES_MAX, message, frame).is_ok()
+    encode_within(MAX_REPLICATION_FRAME_BYTES, message, frame).is_ok()
 }
 
-fn send(outgoing: Option<&dyn Outgoing>, peer: NodeId, link: u64, frame: Vec<u8>) -> bool {
+fn send(outgoing: Option<&dyn FrameSink>, peer: NodeId, link: u64, frame: Vec<u8>) -> bool {
     outgoing.is_some_and(|outgoing| outgoing.send(peer, link, frame))
 }

@@ -4,18 +4,18 @@
 
 use std::time::Duration;
 
-use super::super::message::Message;
+use super::super::message::ConsensusMessage;
 use super::replicated::{ALL, at_rest};
 use super::world::{Said, World, node, slot};
-use crate::types::Configuration;
+use crate::types::SlotConfig;
 
 /// What a node has accepted of slot 0, on its disk.
-fn accepted(world: &World, n: u128) -> Option<Configuration> {
+fn accepted(world: &World, n: u128) -> Option<SlotConfig> {
     Some(world.at(n).registers[0]?.accepted?.1)
 }
 
 fn version(world: &World, n: u128) -> u64 {
-    world.at(n).life.register(slot(0)).version()
+    world.at(n).life.acceptor_state(slot(0)).version()
 }
 
 pub(super) fn run_until(world: &mut World, done: impl Fn(&World) -> bool) {
@@ -64,10 +64,10 @@ fn who_followed_what_was_accepted_would_choose_another() {
     for _ in 0..10_000 {
         // Node 2 asks: node 3 would hear of what was chosen.
         world.messages.retain(|(from, _, said)| {
-            *from != node(3) || !matches!(said, Said::Word(Message::Seal { .. }))
+            *from != node(3) || !matches!(said, Said::Word(ConsensusMessage::Prepare { .. }))
         });
         for (_, _, said) in &mut world.messages {
-            if let Said::Word(Message::Sealed { slots, .. }) = said {
+            if let Said::Word(ConsensusMessage::Promise { slots, .. }) = said {
                 for it in slots.iter_mut().filter(|it| it.accepted.is_some()) {
                     it.chosen = it.accepted.take().map(|it| it.1);
                 }

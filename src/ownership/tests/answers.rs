@@ -1,64 +1,64 @@
 //! What follows from the answers to a seal (T2 to T5).
 
 use super::super::candidate::{Candidate, Next, Wanted};
-use super::super::event::Origin;
-use super::super::message::SealedSlot;
+use super::super::event::DataSource;
+use super::super::message::SlotPromise;
 use super::world::{epoch, node, slot};
-use crate::types::{Configuration, Epoch, NodeId, Position, Replicas, SlotTime};
+use crate::types::{Epoch, NodeId, Position, Replicas, SlotConfig, SlotTime};
 
 const ME: NodeId = NodeId(1);
 
-fn configuration(version: u64, epoch: Epoch) -> Configuration {
-    Configuration {
+fn configuration(version: u64, epoch: Epoch) -> SlotConfig {
+    SlotConfig {
         version,
         epoch,
         owner: epoch.node,
-        replicas: Replicas::of(&[node(1), node(2), node(3)]),
+        replicas: Replicas::from_nodes(&[node(1), node(2), node(3)]),
     }
 }
 
 /// An answer at an epoch (counter, 1) with n and a clock.
-fn answer(counter: u64, n: u64, clock: u64) -> SealedSlot {
-    SealedSlot {
+fn answer(counter: u64, n: u64, clock: u64) -> SlotPromise {
+    SlotPromise {
         slot: slot(0),
         chosen: None,
         accepted: None,
-        at: Position {
+        position: Position {
             epoch: epoch(counter, 1),
-            n,
+            index: n,
         },
         clock: SlotTime::from_ms(clock),
         complete: true,
     }
 }
 
-fn cut_short(answer: &SealedSlot) -> SealedSlot {
-    SealedSlot {
+fn cut_short(answer: &SlotPromise) -> SlotPromise {
+    SlotPromise {
         complete: false,
         ..*answer
     }
 }
 
-fn damaged(answer: &SealedSlot) -> SealedSlot {
-    SealedSlot {
-        at: Position::default(),
+fn damaged(answer: &SlotPromise) -> SlotPromise {
+    SlotPromise {
+        position: Position::default(),
         ..cut_short(answer)
     }
 }
 
-fn found(answer: &SealedSlot, ballot: u64, version: u64) -> SealedSlot {
+fn found(answer: &SlotPromise, ballot: u64, version: u64) -> SlotPromise {
     let accepted = configuration(version, epoch(ballot, 2));
-    SealedSlot {
+    SlotPromise {
         accepted: Some((epoch(ballot, 2), accepted)),
         ..*answer
     }
 }
 
-fn next(answers: &[(u128, SealedSlot)]) -> Next {
+fn next(answers: &[(u128, SlotPromise)]) -> Next {
     next_without(&[], answers)
 }
 
-fn next_without(removed: &[u128], answers: &[(u128, SealedSlot)]) -> Next {
+fn next_without(removed: &[u128], answers: &[(u128, SlotPromise)]) -> Next {
     let base = configuration(5, epoch(9, 1));
     let mut candidate = Candidate::new(base, Wanted::Same);
     for (from, answer) in answers {
@@ -69,23 +69,23 @@ fn next_without(removed: &[u128], answers: &[(u128, SealedSlot)]) -> Next {
 
 fn own(clock: u64) -> Next {
     Next::Install {
-        origin: Origin::Own,
-        at: answer(9, 4, 0).at,
+        origin: DataSource::Local,
+        at: answer(9, 4, 0).position,
         clock: SlotTime::from_ms(clock),
     }
 }
 
-fn fetch(from: u128, answer: &SealedSlot) -> Next {
+fn fetch(from: u128, answer: &SlotPromise) -> Next {
     Next::Fetch {
         from: node(from),
-        at: answer.at,
+        at: answer.position,
         clock: answer.clock,
     }
 }
 
 fn lost(clock: u64) -> Next {
     Next::Install {
-        origin: Origin::Lost,
+        origin: DataSource::Lost,
         at: Position::default(),
         clock: SlotTime::from_ms(clock),
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::super::event::{Copied, Effect, Event, Origin, TaskId};
-use super::super::message::Message;
-use super::super::register::Register;
-use super::super::{Ownership, Settings, Standing};
+use super::super::event::{CaughtUpSlot, ConsensusEffect, ConsensusEvent, DataSource, TaskId};
+use super::super::message::ConsensusMessage;
+use super::super::register::AcceptorState;
+use super::super::{Consensus, ConsensusConfig, SlotRole};
 use super::sayings::{SLOTS, any_epoch, any_slot, any_slots, message};
 use super::world::{node, slot};
 use crate::types::{
@@ -21,8 +21,8 @@ const ME: NodeId = NodeId(1);
 /// What the node has been told to do, and has not reported.
 #[derive(Debug, Clone)]
 enum Open {
-    Persist(TaskId, Vec<(Slot, Register)>),
-    Install(TaskId, Vec<(Slot, Register)>),
+    Persist(TaskId, Vec<(Slot, AcceptorState)>),
+    Install(TaskId, Vec<(Slot, AcceptorState)>),
     Freeze(TaskId, SlotSet),
     Fetch(TaskId, SlotSet),
     CatchUp(TaskId, Vec<(Slot, Epoch)>),
@@ -31,16 +31,16 @@ enum Open {
 
 /// The edge of the node, as far as promises go.
 struct Edge {
-    life: Ownership,
+    life: Consensus,
     now: MonoTime,
-    stored: BTreeMap<Slot, Register>,
+    stored: BTreeMap<Slot, AcceptorState>,
     serving: BTreeMap<Slot, Epoch>,
     open: Vec<Open>,
 }
 
 #[derive(Debug, Clone)]
 enum Happening {
-    Said(u128, Box<Message>),
+    Said(u128, Box<ConsensusMessage>),
     /// The oldest open write, or a fetch or freeze, is done.
     Done(usize, u64),
     Wait(u64),
@@ -78,10 +78,10 @@ fn happening() -> impl Strategy<Value = Happening> {
 
 impl Edge {
     fn new() -> Self {
-        let register = Register::of_creator(ME);
+        let register = AcceptorState::bootstrap(ME);
         let stored = (0..SLOTS).map(|n| (slot(n), register)).collect();
         let mut edge = Self {
-            life: Ownership::new(ME, Vec::new(), Settings::default(), 1),
+            life: Consensus::new(ME, Vec::new(), ConsensusConfig::default(), 1),
             now: MonoTime::from_ns(1),
             stored,
             serving: BTreeMap::new(),
@@ -94,17 +94,19 @@ impl Edge {
     fn crash(&mut self) {
         let stored = |it: Slot| self.stored.get(&it).copied();
         let registers = Slot::all().map(stored).collect();
-        self.life = Ownership::new(ME, registers, Settings::default(), 1);
+        self.life = Consensus::new(ME, registers, ConsensusConfig::default(), 1);
         self.serving.clear();
         self.open.clear();
-        self.step(Event::Start);
+        self.step(ConsensusEvent::Start);
     }
 
-    fn step(&mut self, event: Event) {
-        let before: Vec<Register> = (0..SLOTS).map(|n| self.life.register(slot(n))).collect();
+    fn step(&mut self, event: ConsensusEvent) {
+        let before: Vec<AcceptorState> = (0..SLOTS)
+            .map(|n| self.life.acceptor_state(slot(n)))
+            .collect();
         let effects = self.life.step(self.now, event);
         for (n, before) in (0..SLOTS).zip(before) {
-            let after = self.life.register(slot(n));
+            let after = self.life.acceptor_state(slot(n));
             assert!(
                 after.promised >= before.promised,
                 "I4: a promise is taken back"
@@ -114,23 +116,23 @@ impl Edge {
                 "I4: what was chosen is forgotten"
             );
         }
-        let order = |it: &Effect| match it {
-            Effect::Freeze { .. } => 0,
-            Effect::Persist { .. } | Effect::Install { .. } => 1,
-            Effect::Send { .. } => 3,
-            Effect::PreCopy { .. }
-            | Effect::Fetch { .. }
-            | Effect::CatchUp { .. }
-            | Effect::Become { .. }
-            | Effect::Follow { .. }
-            | Effect::Serve { .. }
-            | Effect::Drop { .. }
-            | Effect::Announce { .. }
-            | Effect::WakeAt(_) => 2,
+        let order = |it: &ConsensusEffect| match it {
+            ConsensusEffect::Freeze { .. } => 0,
+            ConsensusEffect::Persist { .. } | ConsensusEffect::Install { .. } => 1,
+            ConsensusEffect::Send { .. } => 3,
+            ConsensusEffect::PreCopy { .. }
+            | ConsensusEffect::Fetch { .. }
+            | ConsensusEffect::CatchUp { .. }
+            | ConsensusEffect::AdoptEpoch { .. }
+            | ConsensusEffect::Follow { .. }
+            | ConsensusEffect::Serve { .. }
+            | ConsensusEffect::Drop { .. }
+            | ConsensusEffect::Announce { .. }
+            | ConsensusEffect::WakeAt(_) => 2,
         };
         let orders: Vec<i32> = effects
             .iter()
-            .filter(|it| !matches!(it, Effect::WakeAt(_)))
+            .filter(|it| !matches!(it, ConsensusEffect::WakeAt(_)))
             .map(order)
             .collect();
         assert!(
@@ -142,107 +144,117 @@ impl Edge {
         }
         for n in 0..SLOTS {
             let serving = self.serving.get(&slot(n)).copied();
-            let standing = self.life.standing(slot(n));
+            let standing = self.life.role(slot(n));
             let stands = match standing {
-                Standing::Serving { epoch } => Some(epoch),
-                Standing::Sealed | Standing::Elsewhere { .. } | Standing::Unknown => None,
+                SlotRole::Serving { epoch } => Some(epoch),
+                SlotRole::Suspended | SlotRole::Remote { .. } | SlotRole::Unknown => None,
             };
             assert_eq!(serving, stands, "O1, O4: what it serves is what it says");
             if let Some(epoch) = serving {
-                let register = self.life.register(slot(n));
+                let register = self.life.acceptor_state(slot(n));
                 assert!(register.promised <= epoch, "O4");
                 assert_eq!(register.chosen.unwrap().epoch, epoch, "T8");
             }
         }
     }
 
-    fn carry_out(&mut self, effect: Effect) {
+    fn carry_out(&mut self, effect: ConsensusEffect) {
         match effect {
-            Effect::Send { to, message } => {
+            ConsensusEffect::Send { to, message } => {
                 assert_ne!(to, ME);
                 self.check_said(&message);
             }
-            Effect::Persist { task, registers } => self.open.push(Open::Persist(task, registers)),
-            Effect::Install { task, slots, epoch } => {
+            ConsensusEffect::Persist {
+                task,
+                states: registers,
+            } => self.open.push(Open::Persist(task, registers)),
+            ConsensusEffect::Install { task, slots, epoch } => {
                 let caught_up = epoch.node != ME;
                 for it in slots.iter().filter(|_| caught_up) {
-                    assert_eq!(it.register.promised, epoch, "R2");
-                    assert_eq!(it.register.chosen.unwrap().epoch, epoch, "R2");
+                    assert_eq!(it.acceptor_state.promised, epoch, "R2");
+                    assert_eq!(it.acceptor_state.chosen.unwrap().epoch, epoch, "R2");
                 }
-                let registers = slots.iter().map(|it| (it.slot, it.register)).collect();
+                let registers = slots
+                    .iter()
+                    .map(|it| (it.slot, it.acceptor_state))
+                    .collect();
                 self.open.push(Open::Install(task, registers));
             }
-            Effect::Freeze { task, slots } => {
+            ConsensusEffect::Freeze { task, slots } => {
                 self.serving.retain(|slot, _| !slots.contains(*slot));
                 self.open.push(Open::Freeze(task, slots));
             }
-            Effect::PreCopy { task, slots, .. } => self.open.push(Open::Fetch(task, slots)),
-            Effect::Fetch { task, slots, .. } => {
+            ConsensusEffect::PreCopy { task, slots, .. } => {
+                self.open.push(Open::Fetch(task, slots))
+            }
+            ConsensusEffect::Fetch { task, slots, .. } => {
                 let slots = slots.into_iter().map(|it| it.0).collect();
                 self.open.push(Open::Fetch(task, slots));
             }
-            Effect::Serve { slots } => {
+            ConsensusEffect::Serve { slots } => {
                 let slots = slots.into_iter().map(|(slot, chosen)| (slot, chosen.epoch));
                 self.serving.extend(slots);
             }
-            Effect::CatchUp { task, slots, .. } => self.open.push(Open::CatchUp(task, slots)),
-            Effect::Become { task, epoch, slots } => {
+            ConsensusEffect::CatchUp { task, slots, .. } => {
+                self.open.push(Open::CatchUp(task, slots))
+            }
+            ConsensusEffect::AdoptEpoch { task, epoch, slots } => {
                 let slots = slots.into_iter().map(|it| it.slot).collect();
                 self.open.push(Open::Become(task, epoch, slots));
             }
-            Effect::Follow { slots } => {
+            ConsensusEffect::Follow { slots } => {
                 for (slot, epoch) in slots {
                     assert!(!self.serving.contains_key(&slot));
-                    assert!(self.life.register(slot).promised <= epoch, "R1");
+                    assert!(self.life.acceptor_state(slot).promised <= epoch, "R1");
                     let stored = self.stored[&slot];
                     assert!(stored.is_complete() && stored.promised >= epoch, "R2");
                 }
             }
-            Effect::Drop { slots } => {
+            ConsensusEffect::Drop { slots } => {
                 for slot in slots.iter() {
                     let chosen = self.stored[&slot].chosen.unwrap();
                     assert!(!chosen.replicas.contains(ME), "R8: its tombstone is synced");
                     assert!(!self.serving.contains_key(&slot));
                 }
             }
-            Effect::Announce { .. } | Effect::WakeAt(_) => {}
+            ConsensusEffect::Announce { .. } | ConsensusEffect::WakeAt(_) => {}
         }
     }
 
     /// R3, R4: what a message rests on is synced, and granting has stopped.
-    fn check_said(&self, message: &Message) {
+    fn check_said(&self, message: &ConsensusMessage) {
         let stored = |slot: &Slot| self.stored.get(slot).copied().unwrap_or_default();
         match message {
-            Message::Seal { ballot, slots } => {
+            ConsensusMessage::Prepare { ballot, slots } => {
                 assert!(slots.iter().all(|it| stored(&it).promised >= *ballot), "T1");
             }
-            Message::Sealed { ballot, slots, .. } => {
+            ConsensusMessage::Promise { ballot, slots, .. } => {
                 for it in slots {
                     assert!(stored(&it.slot).promised >= *ballot, "R3");
                     assert!(!self.serving.contains_key(&it.slot), "R3, O4");
                 }
             }
-            Message::Accepted { ballot, slots, .. } => {
+            ConsensusMessage::Accepted { ballot, slots, .. } => {
                 assert!(slots.iter().all(|it| stored(&it).promised >= *ballot), "R4");
             }
-            Message::Accept { ballot, slots } => {
+            ConsensusMessage::Accept { ballot, slots } => {
                 for it in slots.iter().filter(|it| it.proposed.epoch == *ballot) {
                     assert!(stored(&it.slot).is_complete(), "T7: installed before");
                 }
             }
-            Message::Became { ballot, slots, .. } => {
+            ConsensusMessage::EpochAdopted { ballot, slots, .. } => {
                 assert!(slots.iter().all(|it| stored(&it).promised >= *ballot), "R2");
             }
-            Message::Become { slots, .. } => {
+            ConsensusMessage::AdoptEpoch { slots, .. } => {
                 assert!(
                     slots.iter().all(|it| stored(&it.slot).is_complete()),
                     "T6: installed before"
                 );
             }
-            Message::Digest { .. }
-            | Message::Chosen { .. }
-            | Message::AskHeard { .. }
-            | Message::Heard { .. } => {}
+            ConsensusMessage::Digest { .. }
+            | ConsensusMessage::Chosen { .. }
+            | ConsensusMessage::PreVote { .. }
+            | ConsensusMessage::PreVoteReply { .. } => {}
         }
     }
 
@@ -260,11 +272,11 @@ impl Edge {
         let event = match self.open.remove(place) {
             Open::Persist(task, registers) => {
                 self.stored.extend(registers);
-                Event::Persisted { task }
+                ConsensusEvent::Persisted { task }
             }
             Open::Install(task, registers) => {
                 self.stored.extend(registers);
-                Event::Installed { task }
+                ConsensusEvent::Installed { task }
             }
             Open::Become(task, epoch, slots) => {
                 assert!(
@@ -273,33 +285,46 @@ impl Edge {
                 );
                 let slots = slots.iter().filter(|it| how >> it.number() & 1 == 0);
                 let slots = slots.collect();
-                Event::Became { task, slots }
+                ConsensusEvent::EpochAdopted { task, slots }
             }
             Open::CatchUp(task, slots) => {
                 let here = slots.iter().filter(|it| how >> it.0.number() & 1 == 0);
-                let copied = here.map(|&(slot, epoch)| Copied {
+                let copied = here.map(|&(slot, epoch)| CaughtUpSlot {
                     slot,
-                    origin: Origin::Fetched,
-                    at: Position { epoch, n: how % 5 },
+                    source: DataSource::Fetched,
+                    position: Position {
+                        epoch,
+                        index: how % 5,
+                    },
                     clock: SlotTime::ZERO,
                 });
                 let slots = copied.collect();
-                Event::CaughtUp { task, slots }
+                ConsensusEvent::CaughtUp { task, slots }
             }
             Open::Freeze(task, slots) => {
                 let frozen = |slot: Slot| {
                     let chosen = self.stored.get(&slot).and_then(|it| it.chosen);
                     let epoch = chosen.map_or(Epoch::ZERO, |it| it.epoch);
-                    let (at, clock) = (Position { epoch, n: how % 7 }, SlotTime::from_ms(how % 99));
-                    SlotPosition { slot, at, clock }
+                    let (at, clock) = (
+                        Position {
+                            epoch,
+                            index: how % 7,
+                        },
+                        SlotTime::from_ms(how % 99),
+                    );
+                    SlotPosition {
+                        slot,
+                        position: at,
+                        clock,
+                    }
                 };
                 let slots = slots.iter().map(frozen).collect();
-                Event::Frozen { task, slots }
+                ConsensusEvent::Frozen { task, slots }
             }
             Open::Fetch(task, slots) => {
                 let here = slots.iter().filter(|it| how >> it.number() & 1 == 0);
                 let slots = here.collect();
-                Event::Fetched { task, slots }
+                ConsensusEvent::Fetched { task, slots }
             }
         };
         self.step(event);
@@ -307,71 +332,94 @@ impl Edge {
 
     fn happen(&mut self, happening: Happening) {
         match happening {
-            Happening::Said(from, message) => self.step(Event::Received {
+            Happening::Said(from, message) => self.step(ConsensusEvent::Received {
                 from: node(from),
                 message: *message,
             }),
             Happening::Done(which, how) => self.done(which, how),
             Happening::Wait(ticks) => {
                 self.now = self.now.plus(Duration::from_millis(100 * ticks));
-                self.step(Event::Tick);
+                self.step(ConsensusEvent::Tick);
             }
-            Happening::Connected(n) => self.step(Event::Connected { peer: node(n) }),
-            Happening::Lost(n) => self.step(Event::Lost { peer: node(n) }),
-            Happening::Targets(n) => self.step(Event::Retargeted {
-                targets: vec![Replicas::one(node(n)); usize::from(SLOT_COUNT)],
+            Happening::Connected(n) => self.step(ConsensusEvent::Connected { peer: node(n) }),
+            Happening::Lost(n) => self.step(ConsensusEvent::Disconnected { peer: node(n) }),
+            Happening::Targets(n) => self.step(ConsensusEvent::TargetsChanged {
+                targets: vec![Replicas::single(node(n)); usize::from(SLOT_COUNT)],
                 reachable: (1..=3).map(node).collect(),
             }),
             Happening::ManyTargets(nodes) => {
                 let nodes: Vec<NodeId> = nodes.into_iter().map(node).collect();
-                self.step(Event::Retargeted {
-                    targets: vec![Replicas::of(&nodes); usize::from(SLOT_COUNT)],
+                self.step(ConsensusEvent::TargetsChanged {
+                    targets: vec![Replicas::from_nodes(&nodes); usize::from(SLOT_COUNT)],
                     reachable: (1..=3).map(node).collect(),
                 });
             }
-            Happening::Behind(owner, slots) => self.step(Event::Behind { owner, slots }),
-            Happening::InSync(n, slots) => self.step(Event::InSync {
+            Happening::Behind(owner, slots) => {
+                self.step(ConsensusEvent::FellBehind { owner, slots })
+            }
+            Happening::InSync(n, slots) => self.step(ConsensusEvent::InSync {
                 peer: node(n),
                 slots,
             }),
             Happening::OutOfSync(n, slots) => {
-                self.step(Event::OutOfSync {
+                self.step(ConsensusEvent::OutOfSync {
                     peer: node(n),
                     slots,
                 });
             }
-            Happening::Deaf(n, slot, promised) => self.step(Event::Deaf {
+            Happening::Deaf(n, slot, promised) => self.step(ConsensusEvent::StaleEpoch {
                 peer: node(n),
                 slots: vec![(slot, promised)],
             }),
-            Happening::Heard(n) => self.step(Event::Heard {
+            Happening::Heard(n) => self.step(ConsensusEvent::HeardFrom {
                 peers: vec![node(n)],
             }),
-            Happening::Vouched(n) => self.step(Event::Vouched { gone: node(n) }),
+            Happening::Vouched(n) => self.step(ConsensusEvent::ForceRecover { gone: node(n) }),
             Happening::Crash => self.crash(),
         }
     }
 }
 
 /// Answers that fit what the node asks: ballots of its own are guessed from its registers.
-fn fitted(life: &Ownership, message: Message) -> Message {
-    let ballot = (0..SLOTS).map(|n| life.register(slot(n)).promised);
+fn fitted(life: &Consensus, message: ConsensusMessage) -> ConsensusMessage {
+    let ballot = (0..SLOTS).map(|n| life.acceptor_state(slot(n)).promised);
     let own = ballot.filter(|it| it.node == ME).max();
     match (own, message) {
-        (Some(ballot), Message::Sealed { slots, refused, .. }) => Message::Sealed {
+        (
+            Some(ballot),
+            ConsensusMessage::Promise {
+                slots,
+                rejected: refused,
+                ..
+            },
+        ) => ConsensusMessage::Promise {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         },
-        (Some(ballot), Message::Accepted { slots, refused, .. }) => Message::Accepted {
+        (
+            Some(ballot),
+            ConsensusMessage::Accepted {
+                slots,
+                rejected: refused,
+                ..
+            },
+        ) => ConsensusMessage::Accepted {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         },
-        (Some(ballot), Message::Became { slots, refused, .. }) => Message::Became {
+        (
+            Some(ballot),
+            ConsensusMessage::EpochAdopted {
+                slots,
+                rejected: refused,
+                ..
+            },
+        ) => ConsensusMessage::EpochAdopted {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         },
         (_, other) => other,
     }

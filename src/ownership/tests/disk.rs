@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::super::Ownership;
-use super::super::event::{Effect, Event, Installed, Origin, TaskId};
-use super::super::register::Register;
+use super::super::Consensus;
+use super::super::event::{ConsensusEffect, ConsensusEvent, DataSource, SlotInstall, TaskId};
+use super::super::register::AcceptorState;
 use super::replicas::{Commit, Reign};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime};
 
@@ -23,9 +23,9 @@ pub(super) type Copying = (TaskId, NodeId, Vec<(Slot, Epoch)>);
 /// What is done to the disk, in order.
 #[derive(Debug, Clone)]
 pub(super) enum Write {
-    Registers(TaskId, Vec<(Slot, Register)>),
+    Registers(TaskId, Vec<(Slot, AcceptorState)>),
     /// With what was fetched of each.
-    Install(TaskId, Epoch, Vec<(Installed, Option<State>)>),
+    Install(TaskId, Epoch, Vec<(SlotInstall, Option<State>)>),
     Become(TaskId, Epoch, Vec<SlotPosition>),
     Report(TaskId, Box<SlotSet>),
 }
@@ -33,8 +33,8 @@ pub(super) enum Write {
 /// A node and its disk.
 #[derive(Debug)]
 pub(super) struct Node {
-    pub(super) life: Ownership,
-    pub(super) registers: Vec<Option<Register>>,
+    pub(super) life: Consensus,
+    pub(super) registers: Vec<Option<AcceptorState>>,
     pub(super) states: BTreeMap<Slot, State>,
     /// What of them survives a power loss.
     pub(super) synced: BTreeMap<Slot, State>,
@@ -51,13 +51,13 @@ pub(super) struct Node {
     pub(super) fetches: VecDeque<(TaskId, NodeId, Wanted)>,
     pub(super) copies: VecDeque<Copying>,
     pub(super) up: bool,
-    pub(super) log: Vec<Effect>,
+    pub(super) log: Vec<ConsensusEffect>,
 }
 
 impl Node {
     pub(super) fn new(
-        life: Ownership,
-        registers: Vec<Option<Register>>,
+        life: Consensus,
+        registers: Vec<Option<AcceptorState>>,
         states: BTreeMap<Slot, State>,
     ) -> Self {
         Self {
@@ -92,40 +92,45 @@ impl Node {
         self.beside.clear();
     }
 
-    pub(super) fn write(&mut self, write: Write) -> Event {
+    pub(super) fn write(&mut self, write: Write) -> ConsensusEvent {
         let event = match write {
             Write::Registers(task, registers) => {
                 for (slot, register) in registers {
                     self.store(slot, &register);
                 }
-                Event::Persisted { task }
+                ConsensusEvent::Persisted { task }
             }
             Write::Install(task, epoch, slots) => {
                 for (it, fetched) in slots {
-                    let grants = match it.origin {
-                        Origin::Own => self.states[&it.slot].grants.clone(),
-                        Origin::Fetched => fetched.expect("what is installed was fetched").grants,
-                        Origin::Lost => BTreeSet::new(),
+                    let grants = match it.source {
+                        DataSource::Local => self.states[&it.slot].grants.clone(),
+                        DataSource::Fetched => {
+                            fetched.expect("what is installed was fetched").grants
+                        }
+                        DataSource::Lost => BTreeSet::new(),
                     };
-                    let at = Position { epoch, n: it.n };
+                    let at = Position { epoch, index: it.n };
                     let held = self.states.get(&it.slot).map(|it| it.at);
                     assert!(held.is_none_or(|held| held <= at), "R2: above its own");
                     self.states.insert(it.slot, State { at, grants });
-                    self.store(it.slot, &it.register);
+                    self.store(it.slot, &it.acceptor_state);
                 }
-                Event::Installed { task }
+                ConsensusEvent::Installed { task }
             }
             Write::Become(task, epoch, slots) => {
                 let mut became = SlotSet::EMPTY;
-                for SlotPosition { slot, at, .. } in slots {
+                for SlotPosition {
+                    slot, position: at, ..
+                } in slots
+                {
                     let promised = self.registers[slot.index()].unwrap().promised;
                     assert!(promised >= epoch, "R2: promised before");
                     if let Some(state) = self.states.get_mut(&slot).filter(|it| it.at == at) {
-                        state.at = Position { epoch, n: 0 };
+                        state.at = Position { epoch, index: 0 };
                         became.insert(slot);
                     }
                 }
-                Event::Became {
+                ConsensusEvent::EpochAdopted {
                     task,
                     slots: became,
                 }
@@ -134,11 +139,11 @@ impl Node {
                 let at = |slot: Slot| self.states.get(&slot).map(|it| it.at).unwrap_or_default();
                 let report = slots.iter().map(|slot| SlotPosition {
                     slot,
-                    at: at(slot),
+                    position: at(slot),
                     clock: SlotTime::ZERO,
                 });
                 let slots = report.collect();
-                Event::Frozen { task, slots }
+                ConsensusEvent::Frozen { task, slots }
             }
         };
         self.synced = self.states.clone();
@@ -146,7 +151,7 @@ impl Node {
     }
 
     /// I4: neither ever falls on the disk.
-    fn store(&mut self, slot: Slot, register: &Register) {
+    fn store(&mut self, slot: Slot, register: &AcceptorState) {
         let stored = &mut self.registers[slot.index()];
         let old = stored.unwrap_or_default();
         assert!(
@@ -157,7 +162,7 @@ impl Node {
             register.version() >= old.version(),
             "slot {slot}: what was chosen is forgotten"
         );
-        let read = Register::decode(&register.encode());
+        let read = AcceptorState::decode(&register.encode());
         assert_eq!(read, Ok(*register), "slot {slot} at the next start");
         *stored = Some(*register);
     }

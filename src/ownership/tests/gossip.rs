@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::super::event::{Effect, Event};
-use super::super::message::Message;
-use super::super::{Ownership, Refusal, Settings};
+use super::super::event::{ConsensusEffect, ConsensusEvent};
+use super::super::message::ConsensusMessage;
+use super::super::{Consensus, ConsensusConfig, IgnoreReason};
 use super::world::{SLOTS, World, epoch, node, slot};
-use crate::types::{Configuration, MonoTime, Replicas, SLOT_COUNT, SlotRecord};
+use crate::types::{MonoTime, Replicas, SLOT_COUNT, SlotConfig, SlotRecord};
 
 #[test]
 fn a_node_that_connects_learns_all_records() {
@@ -14,7 +14,7 @@ fn a_node_that_connects_learns_all_records() {
     world.run();
     for n in 2..=3 {
         for number in 0..SLOTS {
-            let record = world.at(n).life.record(slot(number));
+            let record = world.at(n).life.chosen(slot(number));
             assert_eq!(record.unwrap().owner, node(1));
             let stored = world.at(n).registers[usize::from(number)];
             assert_eq!(stored.unwrap().chosen, record, "it is synced too");
@@ -30,38 +30,38 @@ fn what_was_missed_is_learned_within_a_turn_of_all_peers() {
     // Node 3 is told nothing of what is chosen.
     for _ in 0..10 {
         world.now = world.now.plus(Duration::from_millis(100));
-        world.event(2, Event::Tick);
+        world.event(2, ConsensusEvent::Tick);
         while world.micro_step() {
             world.messages.retain(|it| it.1 != node(3));
         }
     }
     assert_eq!(world.at(2).serves(), [0, 1]);
-    assert_eq!(world.at(3).life.record(slot(0)).unwrap().owner, node(1));
+    assert_eq!(world.at(3).life.chosen(slot(0)).unwrap().owner, node(1));
     world.run_for(Duration::from_secs(3));
-    assert_eq!(world.at(3).life.record(slot(0)).unwrap().owner, node(2));
+    assert_eq!(world.at(3).life.chosen(slot(0)).unwrap().owner, node(2));
     world.check_settled();
 }
 
 #[test]
 fn who_knows_nothing_is_told_of_the_full_ring() {
-    let mut life = Ownership::new(
+    let mut life = Consensus::new(
         node(1),
-        Ownership::founding(node(1)),
-        Settings::default(),
+        Consensus::bootstrap_states(node(1)),
+        ConsensusConfig::default(),
         1,
     );
     let groups = vec![0; usize::from(SLOT_COUNT) / 64];
-    let message = Message::Digest { groups };
+    let message = ConsensusMessage::Digest { groups };
     let effects = life.step(
         MonoTime::from_ns(1),
-        Event::Received {
+        ConsensusEvent::Received {
             from: node(2),
             message,
         },
     );
     let [
-        Effect::Send {
-            message: Message::Chosen { records },
+        ConsensusEffect::Send {
+            message: ConsensusMessage::Chosen { records },
             ..
         },
     ] = effects.as_slice()
@@ -73,25 +73,25 @@ fn who_knows_nothing_is_told_of_the_full_ring() {
 
 #[test]
 fn many_records_are_told_again_when_they_may_have_arrived_or_are_lost() {
-    let mut life = Ownership::new(
+    let mut life = Consensus::new(
         node(1),
-        Ownership::founding(node(1)),
-        Settings::default(),
+        Consensus::bootstrap_states(node(1)),
+        ConsensusConfig::default(),
         1,
     );
-    let digest = || Event::Received {
+    let digest = || ConsensusEvent::Received {
         from: node(2),
-        message: Message::Digest {
+        message: ConsensusMessage::Digest {
             groups: vec![0; usize::from(SLOT_COUNT) / 64],
         },
     };
-    let mut tells = |seconds: u64, event: Event| {
+    let mut tells = |seconds: u64, event: ConsensusEvent| {
         let effects = life.step(MonoTime::from_ns(seconds * 1_000_000_000), event);
-        let is_told = |it: &Effect| {
+        let is_told = |it: &ConsensusEffect| {
             matches!(
                 it,
-                Effect::Send {
-                    message: Message::Chosen { .. },
+                ConsensusEffect::Send {
+                    message: ConsensusMessage::Chosen { .. },
                     ..
                 }
             )
@@ -101,22 +101,25 @@ fn many_records_are_told_again_when_they_may_have_arrived_or_are_lost() {
     assert!(tells(1, digest()));
     assert!(!tells(2, digest()), "they are on their way");
     assert!(tells(22, digest()));
-    tells(23, Event::Connected { peer: node(2) });
+    tells(23, ConsensusEvent::Connected { peer: node(2) });
     assert!(tells(23, digest()), "nothing has come to a new connection");
 }
 
 #[test]
 fn the_hashes_are_these() {
-    let mut life = Ownership::new(
+    let mut life = Consensus::new(
         node(1),
-        Ownership::founding(node(1)),
-        Settings::default(),
+        Consensus::bootstrap_states(node(1)),
+        ConsensusConfig::default(),
         1,
     );
-    let effects = life.step(MonoTime::from_ns(1), Event::Connected { peer: node(2) });
+    let effects = life.step(
+        MonoTime::from_ns(1),
+        ConsensusEvent::Connected { peer: node(2) },
+    );
     let [
-        Effect::Send {
-            message: Message::Digest { groups },
+        ConsensusEffect::Send {
+            message: ConsensusMessage::Digest { groups },
             ..
         },
     ] = effects.as_slice()
@@ -132,12 +135,12 @@ fn the_hashes_are_these() {
 
 #[test]
 fn a_node_that_joins_after_thousands_of_removals_learns_the_records() {
-    let mut life = Ownership::new(node(1), Vec::new(), Settings::default(), 1);
-    let chosen = Configuration {
+    let mut life = Consensus::new(node(1), Vec::new(), ConsensusConfig::default(), 1);
+    let chosen = SlotConfig {
         version: 1 << 40,
         epoch: epoch(1 << 40, 2),
         owner: node(2),
-        replicas: Replicas::one(node(2)),
+        replicas: Replicas::single(node(2)),
     };
     let records = vec![SlotRecord {
         slot: slot(0),
@@ -145,82 +148,82 @@ fn a_node_that_joins_after_thousands_of_removals_learns_the_records() {
     }];
     life.step(
         MonoTime::from_ns(1),
-        Event::Received {
+        ConsensusEvent::Received {
             from: node(2),
-            message: Message::Chosen { records },
+            message: ConsensusMessage::Chosen { records },
         },
     );
-    assert_eq!(life.record(slot(0)), Some(chosen));
+    assert_eq!(life.chosen(slot(0)), Some(chosen));
 }
 
 #[test]
 fn records_that_cannot_be_are_refused_and_counted() {
-    let mut life = Ownership::new(
+    let mut life = Consensus::new(
         node(1),
-        Ownership::founding(node(1)),
-        Settings::default(),
+        Consensus::bootstrap_states(node(1)),
+        ConsensusConfig::default(),
         1,
     );
-    let good = Configuration {
+    let good = SlotConfig {
         version: 2,
         epoch: epoch(2, 2),
         owner: node(2),
-        replicas: Replicas::one(node(2)),
+        replicas: Replicas::single(node(2)),
     };
-    let strange_owner = Configuration {
+    let strange_owner = SlotConfig {
         owner: node(3),
         ..good
     };
-    let no_replica = Configuration {
-        replicas: Replicas::one(node(3)),
+    let no_replica = SlotConfig {
+        replicas: Replicas::single(node(3)),
         ..good
     };
-    let old_epoch = Configuration {
+    let old_epoch = SlotConfig {
         epoch: epoch(0, 2),
         ..good
     };
-    let far = Configuration {
+    let far = SlotConfig {
         epoch: epoch(1 << 50, 2),
         ..good
     };
-    let same_version = Configuration { version: 1, ..good };
-    let low = Configuration {
+    let same_version = SlotConfig { version: 1, ..good };
+    let low = SlotConfig {
         epoch: epoch(1, 0),
         owner: node(0),
-        replicas: Replicas::one(node(0)),
+        replicas: Replicas::single(node(0)),
         ..good
     };
     for (bad, refusal) in [
-        (strange_owner, Refusal::Unsound),
-        (no_replica, Refusal::Unsound),
-        (old_epoch, Refusal::Unsound),
-        (far, Refusal::Counter),
-        (same_version, Refusal::Contradiction),
-        (low, Refusal::Contradiction),
+        (strange_owner, IgnoreReason::MalformedConfiguration),
+        (no_replica, IgnoreReason::MalformedConfiguration),
+        (old_epoch, IgnoreReason::MalformedConfiguration),
+        (far, IgnoreReason::ImplausibleCounter),
+        (same_version, IgnoreReason::Contradiction),
+        (low, IgnoreReason::Contradiction),
     ] {
-        let before = (life.refusals().count(refusal), life.register(slot(0)));
+        let before = (life.ignored().count(refusal), life.acceptor_state(slot(0)));
         let records = vec![SlotRecord {
             slot: slot(0),
             chosen: bad,
         }];
-        let message = Message::Chosen { records };
+        let message = ConsensusMessage::Chosen { records };
         life.step(
             MonoTime::from_ns(1),
-            Event::Received {
+            ConsensusEvent::Received {
                 from: node(2),
                 message,
             },
         );
-        let after = (life.refusals().count(refusal), life.register(slot(0)));
+        let after = (life.ignored().count(refusal), life.acceptor_state(slot(0)));
         assert_eq!(after, (before.0 + 1, before.1), "{bad:?}");
     }
-    let message = Message::Digest { groups: vec![1, 2] };
+    let message = ConsensusMessage::Digest { groups: vec![1, 2] };
     life.step(
         MonoTime::from_ns(1),
-        Event::Received {
+        ConsensusEvent::Received {
             from: node(2),
             message,
         },
     );
-    assert_eq!(life.refusals().count(Refusal::Size), 1);
+    assert_eq!(life.ignored().count(IgnoreReason::WrongSize), 1);
 }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::Standing;
+use super::super::SlotRole;
 use super::super::register::same_nodes;
 use super::disk::State;
 use super::world::{SLOTS, World, slot};
-use crate::types::{Configuration, Epoch, NodeId, Slot, SlotRecord};
+use crate::types::{Epoch, NodeId, Slot, SlotConfig, SlotRecord};
 
 /// What was seen of each slot.
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ pub(super) struct Judged {
     /// The reigns that were served, and the grants that were known at their beginning; none where
     /// they began empty, in quarantine.
     reigns: BTreeMap<Slot, BTreeMap<Epoch, Option<BTreeSet<u64>>>>,
-    chosen: BTreeMap<(Slot, u64), Configuration>,
+    chosen: BTreeMap<(Slot, u64), SlotConfig>,
     lost: BTreeSet<(Slot, Epoch)>,
 }
 
@@ -23,8 +23,8 @@ impl World {
     pub(super) fn check(&self, id: NodeId) {
         let it = &self.nodes[&id];
         for (slot, epoch) in &it.serving {
-            assert_eq!(it.life.standing(*slot), Standing::Serving { epoch: *epoch });
-            let register = it.life.register(*slot);
+            assert_eq!(it.life.role(*slot), SlotRole::Serving { epoch: *epoch });
+            let register = it.life.acceptor_state(*slot);
             assert!(register.promised <= *epoch, "O4: it promised more");
             assert_eq!(register.chosen.unwrap().epoch, *epoch, "T8: chosen");
             let others = self.nodes.iter().filter(|other| *other.0 != id);
@@ -32,7 +32,7 @@ impl World {
                 assert!(
                     self.lenient
                         || !that.serving.contains_key(slot)
-                        || register.chosen.unwrap().replicas.majority() > 1,
+                        || register.chosen.unwrap().replicas.quorum() > 1,
                     "slot {slot} is served by {id} and {other}"
                 );
             }
@@ -81,15 +81,15 @@ impl World {
     /// T5: a state is given up only where too few are left that have it.
     pub(super) fn judge_loss(&mut self, id: NodeId, slot: Slot, epoch: Epoch) {
         self.judged.lost.insert((slot, epoch));
-        let base = self.nodes[&id].life.record(slot).unwrap();
+        let base = self.nodes[&id].life.chosen(slot).unwrap();
         let nodes = base.replicas.as_slice();
         let whole = nodes.iter().filter(|it| {
             let node = &self.nodes[it];
             node.up && node.registers[slot.index()].is_some_and(|it| it.is_complete())
         });
-        let alone = base.replicas.majority() == 1;
+        let alone = base.replicas.quorum() == 1;
         assert!(
-            alone || whole.count() < base.replicas.majority(),
+            alone || whole.count() < base.replicas.quorum(),
             "T5: slot {slot} is given up"
         );
     }
@@ -119,7 +119,7 @@ impl World {
             assert!(granted.is_subset(known), "slot {n}");
             self.check_replicas(slot, target);
             for it in self.nodes.values().filter(|it| it.up) {
-                assert_eq!(it.life.record(slot).unwrap().owner, target);
+                assert_eq!(it.life.chosen(slot).unwrap().owner, target);
             }
         }
         for it in self.nodes.values().filter(|it| it.up) {
@@ -130,7 +130,7 @@ impl World {
     /// Who should hold a slot does, and has all of it.
     fn check_replicas(&self, slot: Slot, target: NodeId) {
         let targets = &self.targets[slot.index()];
-        let chosen = self.nodes[&target].life.record(slot).unwrap();
+        let chosen = self.nodes[&target].life.chosen(slot).unwrap();
         assert!(
             same_nodes(&chosen.replicas, targets),
             "slot {slot}: {:?} instead of {targets:?}",
@@ -142,7 +142,7 @@ impl World {
                 assert_eq!(it.states.get(&slot), Some(state), "slot {slot} at {id}");
             } else {
                 // What is not whole counts for nothing, and may lie there after a restart.
-                let whole = it.life.register(slot).is_complete();
+                let whole = it.life.acceptor_state(slot).is_complete();
                 let left = it.states.get(&slot).filter(|_| whole);
                 assert_eq!(left, None, "R8: slot {slot} at {id}");
             }

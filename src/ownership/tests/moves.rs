@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::super::event::{Effect, Event};
-use super::super::message::Message;
-use super::super::refusal::Refusal;
+use super::super::event::{ConsensusEffect, ConsensusEvent};
+use super::super::message::ConsensusMessage;
+use super::super::refusal::IgnoreReason;
 use super::replicated::at_rest;
 use super::world::{SLOTS, World, node, slots};
 use crate::types::SlotSet;
@@ -19,7 +19,7 @@ fn before_the_move(count: u128) -> World {
     assert_eq!(world.at(1).serves(), ALL);
     world.target(&[0, 1, 2, 3], 2);
     world.now = world.now.plus(Duration::from_millis(300));
-    world.event(2, Event::Tick);
+    world.event(2, ConsensusEvent::Tick);
     world
 }
 
@@ -100,7 +100,7 @@ fn an_owner_that_is_sealed_and_left_alone_takes_its_slots_back() {
         world.crash(2);
         world.run_for(Duration::from_secs(3));
         for n in 0..4 {
-            let record = world.at(1).life.record(super::world::slot(n)).unwrap();
+            let record = world.at(1).life.chosen(super::world::slot(n)).unwrap();
             let served = world.at(1).serves().contains(&n);
             assert!(
                 served || record.owner == node(2),
@@ -125,15 +125,15 @@ fn an_owner_is_not_sealed_by_a_node_whose_disk_is_too_slow() {
 }
 
 /// How many effects of a kind node 2 has wanted.
-fn count(world: &World, is_it: fn(&Effect) -> bool) -> usize {
+fn count(world: &World, is_it: fn(&ConsensusEffect) -> bool) -> usize {
     world.at(2).log.iter().filter(|it| is_it(it)).count()
 }
 
 #[test]
 fn who_installs_too_late_waits_longer_each_time_before_it_seals_again() {
     let mut world = before_the_move(2);
-    let installs = |world: &World| count(world, |it| matches!(it, Effect::Install { .. }));
-    let copies = |world: &World| count(world, |it| matches!(it, Effect::PreCopy { .. }));
+    let installs = |world: &World| count(world, |it| matches!(it, ConsensusEffect::Install { .. }));
+    let copies = |world: &World| count(world, |it| matches!(it, ConsensusEffect::PreCopy { .. }));
     let mut waits = Vec::new();
     for n in 1..=4 {
         while installs(&world) < n {
@@ -161,7 +161,7 @@ fn who_installs_too_late_waits_longer_each_time_before_it_seals_again() {
 fn replicas_take_in_what_the_owner_grants_until_it_has_stopped() {
     let mut world = at_rest(3);
     let seals = |world: &World, replica: u128| {
-        let is_seal = |it: &&Effect| matches!(it, Effect::Send { to, message: Message::Seal { .. } } if *to == node(replica));
+        let is_seal = |it: &&ConsensusEffect| matches!(it, ConsensusEffect::Send { to, message: ConsensusMessage::Prepare { .. } } if *to == node(replica));
         world.at(2).log.iter().filter(is_seal).count()
     };
     let (owner, other) = (seals(&world, 1), seals(&world, 3));
@@ -194,15 +194,15 @@ fn no_answer_is_refused_where_all_goes_well() {
         reigns.push(world.at(2).registers[0].unwrap().chosen.unwrap().epoch);
     }
     // The slots have left node 2 when the last of its replicas says that it has taken them.
-    let became = Message::Became {
+    let became = ConsensusMessage::EpochAdopted {
         ballot: reigns[0],
         slots: slots(&ALL),
-        refused: SlotSet::EMPTY,
+        rejected: SlotSet::EMPTY,
     };
     let (from, message) = (node(1), became);
-    world.event(2, Event::Received { from, message });
+    world.event(2, ConsensusEvent::Received { from, message });
     for n in 1..=3 {
-        let refusals = world.at(n).life.refusals();
-        assert_eq!(refusals.count(Refusal::Unasked), 0, "by node {n}");
+        let refusals = world.at(n).life.ignored();
+        assert_eq!(refusals.count(IgnoreReason::Unsolicited), 0, "by node {n}");
     }
 }

@@ -1,8 +1,8 @@
 //! What comes to the world from outside: connections that are lost and made anew, nodes that crash, lose
 //! power and come back, and who should hold what.
 
-use super::super::event::Event;
-use super::super::{Ownership, Settings};
+use super::super::event::ConsensusEvent;
+use super::super::{Consensus, ConsensusConfig};
 use super::world::{World, node};
 use crate::types::{NodeId, Replicas, Slot};
 
@@ -24,8 +24,8 @@ impl World {
         self.links.extend([(a, b), (b, a)]);
         self.unlink_replicas(a, b);
         self.unlink_replicas(b, a);
-        self.event(a.0, Event::Connected { peer: b });
-        self.event(b.0, Event::Connected { peer: a });
+        self.event(a.0, ConsensusEvent::Connected { peer: b });
+        self.event(b.0, ConsensusEvent::Connected { peer: a });
     }
 
     /// The connection between two is lost, with all that is on its way.
@@ -34,7 +34,7 @@ impl World {
             self.links.remove(&(id, peer));
             self.messages.retain(|it| (it.0, it.1) != (id, peer));
             self.unlink_replicas(id, peer);
-            self.event(id.0, Event::Lost { peer });
+            self.event(id.0, ConsensusEvent::Disconnected { peer });
             self.drop_copies(id, peer);
         }
     }
@@ -69,9 +69,9 @@ impl World {
         let it = self.node_mut(node(n));
         for (slot, register) in Slot::all().zip(&mut it.registers) {
             let chosen = register.and_then(|it| it.chosen);
-            let several = chosen.is_some_and(|it| it.replicas.majority() > 1);
+            let several = chosen.is_some_and(|it| it.replicas.quorum() > 1);
             if let Some(register) = register.as_mut().filter(|_| several) {
-                register.doubt(damaged);
+                register.mark_data_loss(damaged);
                 match it.synced.get(&slot) {
                     Some(state) => it.states.insert(slot, state.clone()),
                     None => it.states.remove(&slot),
@@ -83,8 +83,8 @@ impl World {
     pub(super) fn start(&mut self, n: u128) {
         let it = self.node_mut(node(n));
         it.up = true;
-        it.life = Ownership::new(node(n), it.registers.clone(), Settings::default(), 8);
-        self.event(n, Event::Start);
+        it.life = Consensus::new(node(n), it.registers.clone(), ConsensusConfig::default(), 8);
+        self.event(n, ConsensusEvent::Start);
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             if id != node(n) && self.nodes[&id].up {
                 self.connect(node(n), id);
@@ -103,7 +103,7 @@ impl World {
     pub(super) fn target_all(&mut self, numbers: &[u16], nodes: &[u128]) {
         let nodes: Vec<NodeId> = nodes.iter().copied().map(node).collect();
         for number in numbers {
-            self.targets[usize::from(*number)] = Replicas::of(&nodes);
+            self.targets[usize::from(*number)] = Replicas::from_nodes(&nodes);
         }
         self.retarget();
     }
@@ -111,7 +111,7 @@ impl World {
     /// Gives slots to a node, and tells all.
     pub(super) fn target(&mut self, numbers: &[u16], n: u128) {
         for number in numbers {
-            self.targets[usize::from(*number)] = Replicas::one(node(n));
+            self.targets[usize::from(*number)] = Replicas::single(node(n));
         }
         self.retarget();
     }
@@ -120,7 +120,7 @@ impl World {
         let up = self.nodes.iter().filter(|it| it.1.up);
         let reachable: Vec<NodeId> = up.map(|it| *it.0).collect();
         for id in reachable.clone() {
-            let event = Event::Retargeted {
+            let event = ConsensusEvent::TargetsChanged {
                 targets: self.targets.clone(),
                 reachable: reachable.clone(),
             };

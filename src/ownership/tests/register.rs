@@ -2,43 +2,47 @@
 
 use proptest::prelude::*;
 
-use super::super::register::{Extent, Register, RegisterError};
+use super::super::register::{AcceptorState, AcceptorStateError, Completeness};
 use super::world::{epoch, node};
-use crate::types::{Configuration, Epoch, Replicas};
+use crate::types::{Epoch, Replicas, SlotConfig};
 
-fn configuration(version: u64, epoch: Epoch, replicas: &[u128]) -> Configuration {
+fn configuration(version: u64, epoch: Epoch, replicas: &[u128]) -> SlotConfig {
     let replicas: Vec<_> = replicas.iter().map(|n| node(*n)).collect();
-    Configuration {
+    SlotConfig {
         version,
         epoch,
         owner: epoch.node,
-        replicas: Replicas::of(&replicas),
+        replicas: Replicas::from_nodes(&replicas),
     }
 }
 
 #[test]
 fn a_state_is_shared_if_others_are_named_or_it_follows_one() {
-    let alone = Register::of_creator(node(7));
+    let alone = AcceptorState::bootstrap(node(7));
     let chosen = Some(configuration(2, epoch(2, 7), &[7, 8, 9]));
     let accepted = chosen.map(|it| (it.epoch, it));
     for (register, held, expected) in [
         (alone, Epoch::default(), false),
         (alone, epoch(1, 7), false),
         (alone, epoch(1, 8), true),
-        (Register { chosen, ..alone }, epoch(1, 7), true),
-        (Register { accepted, ..alone }, epoch(1, 7), true),
+        (AcceptorState { chosen, ..alone }, epoch(1, 7), true),
+        (AcceptorState { accepted, ..alone }, epoch(1, 7), true),
     ] {
-        assert_eq!(register.is_shared(node(7), held), expected, "{register:?}");
+        assert_eq!(
+            register.is_replicated(node(7), held),
+            expected,
+            "{register:?}"
+        );
     }
 }
 
 #[test]
 fn the_bytes_are_these() {
-    let register = Register {
+    let register = AcceptorState {
         promised: epoch(3, 0x0102),
         chosen: Some(configuration(2, epoch(1, 7), &[7])),
         accepted: Some((epoch(3, 9), configuration(3, epoch(3, 9), &[9, 7]))),
-        extent: Extent::Complete,
+        completeness: Completeness::Complete,
     };
     let node = |n: u8| [vec![n], vec![0; 15]].concat();
     let number = |n: u8| [vec![n], vec![0; 7]].concat();
@@ -59,21 +63,24 @@ fn the_bytes_are_these() {
     ];
     let bytes = [vec![1, 7], promised.clone(), chosen, accepted.concat()].concat();
     assert_eq!(register.encode(), bytes);
-    assert_eq!(Register::decode(&bytes), Ok(register));
+    assert_eq!(AcceptorState::decode(&bytes), Ok(register));
 
-    let bare = Register {
+    let bare = AcceptorState {
         promised: epoch(3, 0x0102),
-        ..Register::default()
+        ..AcceptorState::default()
     };
     assert_eq!(bare.encode(), [vec![1, 0], promised].concat());
 }
 
 #[test]
 fn bytes_that_are_no_register_are_refused() {
-    let good = Register::of_creator(node(1)).encode();
+    let good = AcceptorState::bootstrap(node(1)).encode();
     let mut newer = good.clone();
     newer[0] = 2;
-    assert_eq!(Register::decode(&newer), Err(RegisterError::Format(2)));
+    assert_eq!(
+        AcceptorState::decode(&newer),
+        Err(AcceptorStateError::UnknownFormat(2))
+    );
     let mut unknown_flag = good.clone();
     unknown_flag[1] |= 8;
     let mut six = good.clone();
@@ -86,13 +93,16 @@ fn bytes_that_are_no_register_are_refused() {
         six,
     ];
     for bytes in bad {
-        assert_eq!(Register::decode(&bytes), Err(RegisterError::Content));
+        assert_eq!(
+            AcceptorState::decode(&bytes),
+            Err(AcceptorStateError::Malformed)
+        );
     }
 }
 
 #[test]
 fn a_promise_is_made_once_and_never_below_another() {
-    let mut register = Register::default();
+    let mut register = AcceptorState::default();
     assert!(register.promise(epoch(2, 1)));
     assert!(!register.promise(epoch(2, 1)), "R3: not twice");
     assert!(!register.promise(epoch(1, 9)), "R3: not below");
@@ -101,11 +111,11 @@ fn a_promise_is_made_once_and_never_below_another() {
 
 #[test]
 fn only_what_follows_is_accepted() {
-    let first = Register::of_creator(node(1));
+    let first = AcceptorState::bootstrap(node(1));
     let base = first.chosen.unwrap();
     let proposed = configuration(2, epoch(5, 2), &[2]);
-    let accepts = |promised: Epoch, base: Configuration, proposed: Configuration| {
-        let mut register = Register { promised, ..first };
+    let accepts = |promised: Epoch, base: SlotConfig, proposed: SlotConfig| {
+        let mut register = AcceptorState { promised, ..first };
         let accepted = register.accept(epoch(5, 2), base, proposed);
         assert_eq!(accepted, register.accepted.is_some());
         accepted
@@ -141,7 +151,7 @@ fn only_what_follows_is_accepted() {
 
 #[test]
 fn what_is_learned_makes_an_older_acceptance_void() {
-    let mut register = Register::of_creator(node(1));
+    let mut register = AcceptorState::bootstrap(node(1));
     let base = register.chosen.unwrap();
     let second = configuration(2, epoch(5, 2), &[2]);
     assert!(register.accept(epoch(5, 2), base, second));
@@ -159,7 +169,7 @@ proptest! {
     ) {
         let framed = [vec![1, flags], bytes.clone()].concat();
         for bytes in [bytes, framed] {
-            if let Ok(register) = Register::decode(&bytes) {
+            if let Ok(register) = AcceptorState::decode(&bytes) {
                 prop_assert_eq!(register.encode(), bytes);
             }
         }
@@ -170,16 +180,16 @@ proptest! {
         counters in prop::array::uniform4(any::<u64>()),
         nodes in prop::collection::btree_set(any::<u128>(), 1..=5),
         flags in any::<[bool; 2]>(),
-        extent in prop::sample::select(vec![Extent::Nothing, Extent::CutShort, Extent::Complete]),
+        extent in prop::sample::select(vec![Completeness::Invalid, Completeness::Truncated, Completeness::Complete]),
     ) {
         let nodes: Vec<u128> = nodes.into_iter().collect();
         let made = configuration(counters[0], epoch(counters[1], nodes[0]), &nodes);
-        let register = Register {
+        let register = AcceptorState {
             promised: epoch(counters[2], nodes[0]),
             chosen: flags[0].then_some(made),
             accepted: flags[1].then_some((epoch(counters[3], 4), made)),
-            extent,
+            completeness: extent,
         };
-        prop_assert_eq!(Register::decode(&register.encode()), Ok(register));
+        prop_assert_eq!(AcceptorState::decode(&register.encode()), Ok(register));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::event::{Copied, Event, Origin, TaskId};
+use super::super::event::{CaughtUpSlot, ConsensusEvent, DataSource, TaskId};
 use super::disk::{State, Write};
 use super::world::{Said, World};
 use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotTime};
@@ -37,8 +37,8 @@ impl World {
     pub(super) fn begin_reign(&mut self, id: NodeId, slot: Slot, epoch: Epoch) {
         let it = self.node_mut(id);
         let state = it.states[&slot].clone();
-        assert_eq!(state.at, Position { epoch, n: 0 }, "T6: installed");
-        let replicas = it.life.record(slot).unwrap().replicas;
+        assert_eq!(state.at, Position { epoch, index: 0 }, "T6: installed");
+        let replicas = it.life.chosen(slot).unwrap().replicas;
         let reign = Reign {
             epoch,
             replicas,
@@ -63,9 +63,9 @@ impl World {
             state.at.epoch, epoch,
             "O1: the state is at the epoch served"
         );
-        state.at.n += 1;
+        state.at.index += 1;
         state.grants.insert(grant);
-        let n = state.at.n;
+        let n = state.at.index;
         let reign = it.reigns.get_mut(&slot).unwrap();
         reign.grants.push(grant);
         let members = reign.replicas.as_slice().iter().chain(&reign.fed);
@@ -91,7 +91,7 @@ impl World {
         while let Some(grant) = reign.grants.get(reign.complete) {
             let n = reign.complete as u64 + 1;
             let has = |it: &&NodeId| **it == id || reign.acks.get(it).is_some_and(|at| *at >= n);
-            if reign.replicas.as_slice().iter().filter(has).count() < reign.replicas.majority() {
+            if reign.replicas.as_slice().iter().filter(has).count() < reign.replicas.quorum() {
                 break;
             }
             given.push(*grant);
@@ -118,11 +118,11 @@ impl World {
             return;
         }
         let known = reign.acks.entry(from).or_default();
-        *known = at.n.max(*known);
+        *known = at.index.max(*known);
         self.complete(id, slot);
         if in_sync {
             let slots = [slot].into_iter().collect();
-            self.event(id.0, Event::InSync { peer: from, slots });
+            self.event(id.0, ConsensusEvent::InSync { peer: from, slots });
         }
     }
 
@@ -131,20 +131,20 @@ impl World {
         let it = self.node_mut(id);
         let slot = commit.slot;
         let becoming = it.writes.iter().any(|write| match write {
-            Write::Become(_, _, slots) => slots
-                .iter()
-                .any(|it| it.slot == slot && it.at.epoch == commit.epoch && it.at.n < commit.n),
+            Write::Become(_, _, slots) => slots.iter().any(|it| {
+                it.slot == slot && it.position.epoch == commit.epoch && it.position.index < commit.n
+            }),
             Write::Registers(..) | Write::Install(..) | Write::Report(..) => false,
         });
         let state = it.states.get_mut(&slot);
         let follows = it.following.get(&slot) == Some(&commit.epoch);
         if let Some(state) = state.filter(|it| follows && it.at.epoch == commit.epoch && !becoming)
         {
-            if commit.n == state.at.n + 1 {
-                state.at.n = commit.n;
+            if commit.n == state.at.index + 1 {
+                state.at.index = commit.n;
                 state.grants.insert(commit.grant);
             }
-            if commit.n <= state.at.n {
+            if commit.n <= state.at.index {
                 let ack = Said::Ack(slot, state.at);
                 self.say(id, from, ack);
                 return;
@@ -156,7 +156,7 @@ impl World {
         it.buffered.push((from, commit));
         if it.behind.insert((from, slot)) {
             let (owner, slots) = (from, [slot].into_iter().collect());
-            self.event(id.0, Event::Behind { owner, slots });
+            self.event(id.0, ConsensusEvent::FellBehind { owner, slots });
         }
     }
 
@@ -164,7 +164,7 @@ impl World {
     pub(super) fn follow(&mut self, id: NodeId, slot: Slot, epoch: Epoch) {
         let it = self.node_mut(id);
         assert!(!it.serving.contains_key(&slot));
-        assert!(it.life.register(slot).promised <= epoch, "R1");
+        assert!(it.life.acceptor_state(slot).promised <= epoch, "R1");
         it.following.insert(slot, epoch);
         it.behind.remove(&(epoch.node, slot));
         let at = it.states[&slot].at;
@@ -185,7 +185,7 @@ impl World {
         id: NodeId,
         from: NodeId,
         wanted: &[(Slot, Epoch)],
-    ) -> Vec<Copied> {
+    ) -> Vec<CaughtUpSlot> {
         let mut copied = Vec::new();
         for &(slot, epoch) in wanted {
             if !self.is_linked(id, from) || self.nodes[&from].serving.get(&slot) != Some(&epoch) {
@@ -196,19 +196,19 @@ impl World {
             let state: State = owner.states[&slot].clone();
             let it = self.node_mut(id);
             let same = it.states.get(&slot).is_some_and(|it| it.at == state.at);
-            let complete = it.life.register(slot).is_complete();
+            let complete = it.life.acceptor_state(slot).is_complete();
             let origin = if same && complete {
-                Origin::Own
+                DataSource::Local
             } else {
-                Origin::Fetched
+                DataSource::Fetched
             };
             let at = state.at;
             it.beside.insert(slot, state);
             let clock = SlotTime::ZERO;
-            copied.push(Copied {
+            copied.push(CaughtUpSlot {
                 slot,
-                origin,
-                at,
+                source: origin,
+                position: at,
                 clock,
             });
         }
@@ -220,11 +220,14 @@ impl World {
         let Some(Write::Become(_, _, slots)) = self.nodes[&id].writes.front().cloned() else {
             return;
         };
-        for SlotPosition { slot, at, .. } in slots {
+        for SlotPosition {
+            slot, position: at, ..
+        } in slots
+        {
             let on_their_way = |it: &(NodeId, NodeId, Said)| {
                 it.1 == id
                     && matches!(&it.2, Said::Commit(commit)
-                        if commit.slot == slot && commit.epoch == at.epoch && commit.n <= at.n)
+                        if commit.slot == slot && commit.epoch == at.epoch && commit.n <= at.index)
             };
             while let Some(place) = self.messages.iter().position(on_their_way) {
                 let (from, _, said) = self.messages.remove(place).unwrap();
@@ -256,7 +259,7 @@ impl World {
         for mut it in lost {
             if of_peer(&mut it) {
                 let (task, slots) = (it.0, Vec::new());
-                self.event(id.0, Event::CaughtUp { task, slots });
+                self.event(id.0, ConsensusEvent::CaughtUp { task, slots });
             }
         }
     }

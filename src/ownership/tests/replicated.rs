@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use super::super::event::{Effect, Event};
-use super::super::message::Message;
+use super::super::event::{ConsensusEffect, ConsensusEvent};
+use super::super::message::ConsensusMessage;
 use super::world::{SLOTS, World, epoch, node, slot};
 
 /// How many nodes have accepted node 1's configuration of version 2, or know it chosen, on disk.
@@ -24,7 +24,7 @@ fn an_owner_serves_when_a_majority_has_accepted_and_not_before() {
     assert_eq!(world.at(1).serves(), [0u16; 0], "alone it is no majority");
     world.connect_all();
     world.now = world.now.plus(Duration::from_secs(1));
-    world.event(1, Event::Tick);
+    world.event(1, ConsensusEvent::Tick);
     while world.at(1).serves().is_empty() {
         let before = accepted(&world);
         assert!(world.micro_step());
@@ -54,7 +54,7 @@ fn two_of_three_are_enough_and_one_is_not() {
         .at(1)
         .log
         .iter()
-        .filter(|it| matches!(it, Effect::Persist { .. }));
+        .filter(|it| matches!(it, ConsensusEffect::Persist { .. }));
     assert!(
         writes.count() < 20,
         "it waits for a majority instead of trying in vain"
@@ -71,7 +71,7 @@ fn a_crash_at_any_step_of_the_start_leaves_a_way_on() {
             let mut world = World::replicated();
             world.connect_all();
             world.now = world.now.plus(Duration::from_secs(1));
-            world.event(1, Event::Tick);
+            world.event(1, ConsensusEvent::Tick);
             for _ in 0..cut_at {
                 world.micro_step_of(cut_at);
                 world.grant();
@@ -81,7 +81,7 @@ fn a_crash_at_any_step_of_the_start_leaves_a_way_on() {
             world.start(crashed);
             world.run_for(Duration::from_secs(12));
             world.check_settled();
-            assert!(world.at(1).life.record(slot(0)).unwrap().version >= 2);
+            assert!(world.at(1).life.chosen(slot(0)).unwrap().version >= 2);
         }
     }
 }
@@ -150,9 +150,9 @@ fn an_owner_that_stands_still_is_taken_over_and_gives_nothing_afterwards() {
 fn an_owner_that_a_majority_hears_is_left_alone() {
     let mut world = at_rest(3);
     world.cut_between(1, 2);
-    let epoch = world.at(1).life.record(slot(0)).unwrap().epoch;
+    let epoch = world.at(1).life.chosen(slot(0)).unwrap().epoch;
     world.run_for(Duration::from_secs(5));
-    assert_eq!(world.at(1).life.record(slot(0)).unwrap().epoch, epoch);
+    assert_eq!(world.at(1).life.chosen(slot(0)).unwrap().epoch, epoch);
     assert_eq!(world.at(1).serves(), ALL);
 }
 
@@ -164,10 +164,10 @@ fn who_comes_back_asks_whom_it_reaches_before_it_takes_over_from_whom_it_does_no
     world.start(3);
     world.cut(3);
     world.run_for(Duration::from_secs(3));
-    let epoch = world.at(1).life.record(slot(0)).unwrap().epoch;
+    let epoch = world.at(1).life.chosen(slot(0)).unwrap().epoch;
     world.connect(node(3), node(2));
     world.run_for(Duration::from_secs(5));
-    assert_eq!(world.at(1).life.record(slot(0)).unwrap().epoch, epoch);
+    assert_eq!(world.at(1).life.chosen(slot(0)).unwrap().epoch, epoch);
     assert_eq!(world.at(1).serves(), ALL, "node 2 hears it");
 }
 
@@ -330,7 +330,7 @@ fn slots_start_empty_when_the_one_that_may_know_is_removed_for_good() {
     assert_eq!(served(&world), 0);
     for n in [1, 2] {
         let nodes = [node(3)].into();
-        world.event(n, Event::Removed { nodes });
+        world.event(n, ConsensusEvent::NodesRemoved { nodes });
     }
     world.run_for(Duration::from_secs(15));
     assert_eq!(served(&world), ALL.len());
@@ -339,21 +339,21 @@ fn slots_start_empty_when_the_one_that_may_know_is_removed_for_good() {
 #[test]
 fn a_replica_that_promised_more_makes_its_owner_reign_anew() {
     let mut world = at_rest(3);
-    let seal = Message::Seal {
+    let seal = ConsensusMessage::Prepare {
         ballot: epoch(70, 2),
         slots: ALL.iter().map(|n| slot(*n)).collect(),
     };
     let from = node(2);
     world.event(
         3,
-        Event::Received {
+        ConsensusEvent::Received {
             from,
             message: seal,
         },
     );
     world.run_for(Duration::from_secs(6));
     world.check_settled();
-    assert!(world.at(1).life.record(slot(0)).unwrap().epoch > epoch(70, 2));
+    assert!(world.at(1).life.chosen(slot(0)).unwrap().epoch > epoch(70, 2));
 }
 
 #[test]
@@ -386,13 +386,13 @@ fn one_replica_alone_is_never_watched_or_taken_over() {
     world.crash(1);
     world.run_for(Duration::from_secs(20));
     for n in [2, 3] {
-        let asks = |it: &&Effect| {
+        let asks = |it: &&ConsensusEffect| {
             matches!(
                 it,
-                Effect::Send {
-                    message: Message::AskHeard { .. },
+                ConsensusEffect::Send {
+                    message: ConsensusMessage::PreVote { .. },
                     ..
-                } | Effect::CatchUp { .. }
+                } | ConsensusEffect::CatchUp { .. }
             )
         };
         assert_eq!(world.at(n).log.iter().filter(asks).count(), 0);

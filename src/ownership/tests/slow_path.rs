@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use super::super::event::{Effect, Event};
-use super::super::message::Message;
+use super::super::event::{ConsensusEffect, ConsensusEvent};
+use super::super::message::ConsensusMessage;
 use super::replicated::at_rest;
 use super::world::{Said, World, node};
 use crate::types::NodeId;
@@ -21,7 +21,7 @@ const TOLD_MAX: usize = 20;
 /// Three replicas without their owner, and what two say to each other.
 struct Path {
     world: World,
-    on_the_way: VecDeque<(NodeId, NodeId, Message)>,
+    on_the_way: VecDeque<(NodeId, NodeId, ConsensusMessage)>,
 }
 
 impl Path {
@@ -64,9 +64,12 @@ impl Path {
             let (from, to, message) = self.on_the_way.remove(place).unwrap();
             let is_long = matches!(
                 message,
-                Message::Sealed { .. } | Message::Accept { .. } | Message::Chosen { .. }
+                ConsensusMessage::Promise { .. }
+                    | ConsensusMessage::Accept { .. }
+                    | ConsensusMessage::Chosen { .. }
             );
-            self.world.event(to.0, Event::Received { from, message });
+            self.world
+                .event(to.0, ConsensusEvent::Received { from, message });
             self.write();
             if is_long {
                 return;
@@ -76,11 +79,11 @@ impl Path {
 
     /// How often a node has sealed slots.
     fn seals(&self, n: u128) -> usize {
-        let is_seal = |it: &&Effect| {
+        let is_seal = |it: &&ConsensusEffect| {
             matches!(
                 it,
-                Effect::Send {
-                    message: Message::Seal { .. },
+                ConsensusEffect::Send {
+                    message: ConsensusMessage::Prepare { .. },
                     ..
                 }
             )
@@ -90,31 +93,37 @@ impl Path {
 }
 
 /// A message in parts about a few slots each.
-fn cut(message: Message) -> Vec<Message> {
+fn cut(message: ConsensusMessage) -> Vec<ConsensusMessage> {
     match message {
-        Message::Sealed {
+        ConsensusMessage::Promise {
             ballot,
             slots,
-            refused,
+            rejected: refused,
         } if refused.is_empty() => {
-            let parts = slots.chunks(TOLD_MAX).map(|slots| Message::Sealed {
-                ballot,
-                slots: slots.to_vec(),
-                refused: Vec::new(),
-            });
+            let parts = slots
+                .chunks(TOLD_MAX)
+                .map(|slots| ConsensusMessage::Promise {
+                    ballot,
+                    slots: slots.to_vec(),
+                    rejected: Vec::new(),
+                });
             parts.collect()
         }
-        Message::Accept { ballot, slots } => {
-            let parts = slots.chunks(TOLD_MAX).map(|slots| Message::Accept {
-                ballot,
-                slots: slots.to_vec(),
-            });
+        ConsensusMessage::Accept { ballot, slots } => {
+            let parts = slots
+                .chunks(TOLD_MAX)
+                .map(|slots| ConsensusMessage::Accept {
+                    ballot,
+                    slots: slots.to_vec(),
+                });
             parts.collect()
         }
-        Message::Chosen { records } => {
-            let parts = records.chunks(TOLD_MAX).map(|records| Message::Chosen {
-                records: records.to_vec(),
-            });
+        ConsensusMessage::Chosen { records } => {
+            let parts = records
+                .chunks(TOLD_MAX)
+                .map(|records| ConsensusMessage::Chosen {
+                    records: records.to_vec(),
+                });
             parts.collect()
         }
         other => vec![other],
@@ -149,11 +158,11 @@ fn an_owner_that_waits_for_answers_is_not_told_of_its_own_ballot() {
             world.messages.retain(|it| it.1 != node(1));
         }
     }
-    let is_refusal = |it: &&Effect| {
+    let is_refusal = |it: &&ConsensusEffect| {
         matches!(
             it,
-            Effect::Send {
-                message: Message::Sealed { refused, .. },
+            ConsensusEffect::Send {
+                message: ConsensusMessage::Promise { rejected: refused, .. },
                 ..
             } if !refused.is_empty()
         )

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::event::Effect;
+use super::super::event::ConsensusEffect;
 use super::replicated::at_rest;
 use super::world::{World, node};
 use crate::types::Replicas;
@@ -14,7 +14,7 @@ fn before_the_change() -> World {
     let mut world = at_rest(5);
     let others = [[2, 4], [2, 5], [3, 4], [3, 5], [4, 5], [2, 4]];
     for (targets, [a, b]) in world.targets.iter_mut().zip(others) {
-        *targets = Replicas::of(&[node(1), node(a), node(b)]);
+        *targets = Replicas::from_nodes(&[node(1), node(a), node(b)]);
     }
     world.retarget();
     world.run();
@@ -29,7 +29,7 @@ fn slots_with_other_replicas_each_go_on_together() {
     world.run();
     world.check_settled();
     let effects = world.at(1).log[from..].iter();
-    let serves = effects.filter(|it| matches!(it, Effect::Serve { .. }));
+    let serves = effects.filter(|it| matches!(it, ConsensusEffect::Serve { .. }));
     assert_eq!(serves.count(), 1, "each part costs all nodes syncs");
 }
 

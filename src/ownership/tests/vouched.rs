@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use super::super::event::{Effect, Event, Origin};
-use super::super::message::Message;
-use super::super::{Ownership, Refusal, Settings, Standing};
+use super::super::event::{ConsensusEffect, ConsensusEvent, DataSource};
+use super::super::message::ConsensusMessage;
+use super::super::{Consensus, ConsensusConfig, IgnoreReason, SlotRole};
 use super::replicated::{ALL, at_rest};
 use super::world::{World, epoch, node, slot};
-use crate::types::{Configuration, MonoTime, Replicas, SlotRecord};
+use crate::types::{MonoTime, Replicas, SlotConfig, SlotRecord};
 
 fn orphaned() -> World {
     let mut world = World::new(3);
@@ -31,24 +31,28 @@ fn orphaned() -> World {
 #[test]
 fn slots_of_a_node_that_is_gone_start_empty_and_move_to_their_targets() {
     let mut world = orphaned();
-    world.event(2, Event::Vouched { gone: node(1) });
+    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
     assert_eq!(world.at(2).serves(), [0u16; 0], "not before it is written");
     world.run_for(Duration::from_secs(4));
     assert_eq!(world.at(2).serves(), [0, 1, 2, 3]);
     assert_eq!(world.at(3).serves(), [4, 5]);
     let installs = world.at(2).log.iter().filter_map(|it| match it {
-        Effect::Install { slots, .. } => Some(slots),
+        ConsensusEffect::Install { slots, .. } => Some(slots),
         _ => None,
     });
-    let origins: Vec<Origin> = installs.flatten().map(|it| it.origin).collect();
-    assert_eq!(origins, [Origin::Lost; 6], "empty, and denied for a window");
+    let origins: Vec<DataSource> = installs.flatten().map(|it| it.source).collect();
+    assert_eq!(
+        origins,
+        [DataSource::Lost; 6],
+        "empty, and denied for a window"
+    );
 }
 
 #[test]
 fn the_node_that_is_told_takes_all_whatever_its_targets_are() {
     let mut world = orphaned();
     world.target(&[0, 1, 2, 3, 4, 5], 3);
-    world.event(2, Event::Vouched { gone: node(1) });
+    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
     world.run();
     assert_eq!(world.at(2).serves(), [0, 1, 2, 3, 4, 5]);
     assert_eq!(world.at(3).serves(), [0u16; 0], "which nobody has told");
@@ -62,7 +66,7 @@ fn of_two_nodes_that_are_told_at_once_one_yields() {
     // Until they hear of each other both serve.
     world.lenient = true;
     for told in [2, 3] {
-        world.event(told, Event::Vouched { gone: node(1) });
+        world.event(told, ConsensusEvent::ForceRecover { gone: node(1) });
     }
     world.run_for(Duration::from_secs(4));
     assert_eq!(world.at(2).serves(), [0, 1, 2, 3]);
@@ -72,14 +76,14 @@ fn of_two_nodes_that_are_told_at_once_one_yields() {
 #[test]
 fn a_node_that_was_given_up_yields_when_it_hears_of_it() {
     let mut world = orphaned();
-    world.event(2, Event::Vouched { gone: node(1) });
+    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
     world.run_for(Duration::from_secs(1));
     world.start_unchecked(1);
     world.run();
     assert_eq!(world.at(1).serves(), [0u16; 0]);
     assert_eq!(
-        world.at(1).life.standing(slot(0)),
-        Standing::Elsewhere { owner: node(2) }
+        world.at(1).life.role(slot(0)),
+        SlotRole::Remote { owner: node(2) }
     );
 }
 
@@ -89,23 +93,23 @@ fn a_node_that_is_connected_is_not_gone() {
     world.run();
     world.target(&[0], 2);
     for gone in [1, 2] {
-        world.event(2, Event::Vouched { gone: node(gone) });
+        world.event(2, ConsensusEvent::ForceRecover { gone: node(gone) });
     }
     world.run();
     assert_eq!(world.at(2).serves(), [0u16; 0]);
-    assert_eq!(world.at(2).life.refusals().count(Refusal::Alive), 2);
+    assert_eq!(world.at(2).life.ignored().count(IgnoreReason::NodeAlive), 2);
 }
 
 #[test]
 fn a_crash_before_it_is_written_leaves_it_to_the_operator_again() {
     let mut world = orphaned();
-    world.event(2, Event::Vouched { gone: node(1) });
+    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
     world.crash(2);
     world.start(2);
     world.run_for(Duration::from_secs(2));
     assert_eq!(world.at(2).serves(), [0u16; 0]);
-    assert_eq!(world.at(3).life.record(slot(0)).unwrap().owner, node(1));
-    world.event(2, Event::Vouched { gone: node(1) });
+    assert_eq!(world.at(3).life.chosen(slot(0)).unwrap().owner, node(1));
+    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
     world.run_for(Duration::from_secs(4));
     assert_eq!(world.at(2).serves(), [0, 1, 2, 3]);
 }
@@ -122,7 +126,7 @@ fn slots_of_several_replicas_start_empty_only_when_all_are_gone() {
     world.target_all(&[0, 1, 2, 3, 4, 5], &[4]);
     for gone in 1..=3 {
         assert_eq!(world.at(4).serves(), [0u16; 0]);
-        world.event(4, Event::Vouched { gone: node(gone) });
+        world.event(4, ConsensusEvent::ForceRecover { gone: node(gone) });
         world.run_for(Duration::from_secs(1));
     }
     assert_eq!(world.at(4).serves(), [0, 1, 2, 3, 4, 5]);
@@ -135,7 +139,7 @@ fn a_node_left_alone_by_a_loss_of_power_can_start_again() {
     world.start(1);
     world.target_all(&ALL, &[1]);
     for gone in [2, 3] {
-        world.event(1, Event::Vouched { gone: node(gone) });
+        world.event(1, ConsensusEvent::ForceRecover { gone: node(gone) });
     }
     while !world.at(1).registers[0].unwrap().is_complete() {
         assert!(world.micro_step());
@@ -148,30 +152,30 @@ fn a_node_left_alone_by_a_loss_of_power_can_start_again() {
 
 #[test]
 fn slots_are_taken_however_many_nodes_went_before() {
-    let mut life = Ownership::new(node(1), Vec::new(), Settings::default(), 1);
+    let mut life = Consensus::new(node(1), Vec::new(), ConsensusConfig::default(), 1);
     let owners = (0..1100).map(|number| (slot(number), u128::from(number) + 2));
     let records = owners.clone().map(|(slot, n)| SlotRecord {
         slot,
-        chosen: Configuration {
+        chosen: SlotConfig {
             version: 1,
             epoch: epoch(1, n),
             owner: node(n),
-            replicas: Replicas::one(node(n)),
+            replicas: Replicas::single(node(n)),
         },
     });
     let (from, records) = (node(2), records.collect());
-    let message = Message::Chosen { records };
+    let message = ConsensusMessage::Chosen { records };
     let now = MonoTime::from_ns(1);
-    life.step(now, Event::Received { from, message });
+    life.step(now, ConsensusEvent::Received { from, message });
     for (slot, n) in owners {
-        let effects = life.step(now, Event::Vouched { gone: node(n) });
+        let effects = life.step(now, ConsensusEvent::ForceRecover { gone: node(n) });
         let task = effects.iter().find_map(|it| match it {
-            Effect::Install { task, .. } => Some(*task),
+            ConsensusEffect::Install { task, .. } => Some(*task),
             _ => None,
         });
         let task = task.unwrap();
-        life.step(now, Event::Installed { task });
-        assert_eq!(life.record(slot).unwrap().owner, node(1));
+        life.step(now, ConsensusEvent::Installed { task });
+        assert_eq!(life.chosen(slot).unwrap().owner, node(1));
         assert_eq!(life.gone.len(), 1, "the rest is forgotten");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::event::Event;
+use super::super::event::ConsensusEvent;
 use super::replicated::{ALL, at_rest};
 use super::world::{World, node};
 
@@ -24,7 +24,7 @@ fn waiting() -> World {
 fn an_attempt_goes_on_at_once_when_the_one_it_waits_for_is_removed() {
     let mut world = waiting();
     let nodes = [node(3)].into();
-    world.event(1, Event::Removed { nodes });
+    world.event(1, ConsensusEvent::NodesRemoved { nodes });
     world.run();
     assert_eq!(world.at(1).serves(), ALL);
 }

@@ -8,15 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::super::event::{Effect, Event, Origin};
-use super::super::message::Message;
-use super::super::register::{Extent, Register};
-use super::super::{Ownership, Settings};
+use super::super::event::{ConsensusEffect, ConsensusEvent, DataSource};
+use super::super::message::ConsensusMessage;
+use super::super::register::{AcceptorState, Completeness};
+use super::super::{Consensus, ConsensusConfig};
 use super::disk::{Node, State, Wanted, Write};
 use super::judge::Judged;
 use super::replicas::Commit;
 use crate::types::{
-    Configuration, Epoch, MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotSet,
+    Epoch, MonoTime, NodeId, Position, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet,
 };
 
 /// The slots that the tests use.
@@ -54,7 +54,7 @@ enum Next {
 #[derive(Debug, Clone)]
 #[expect(clippy::large_enum_variant, reason = "few at a time")]
 pub(super) enum Said {
-    Word(Message),
+    Word(ConsensusMessage),
     Commit(Commit),
     /// A replica has all up to here.
     Ack(Slot, Position),
@@ -73,7 +73,7 @@ pub(super) struct World {
     /// Nodes that stand still, and are not heard.
     pub(super) paused: BTreeSet<NodeId>,
     pub(super) links: BTreeSet<(NodeId, NodeId)>,
-    events: VecDeque<(NodeId, Event)>,
+    events: VecDeque<(NodeId, ConsensusEvent)>,
     carrying_out: bool,
     /// The operator's word was wrong: two may serve for a while.
     pub(super) lenient: bool,
@@ -83,7 +83,8 @@ pub(super) struct World {
 impl World {
     /// Nodes 1 to `count`; the first has created the cluster, all are connected.
     pub(super) fn new(count: u128) -> Self {
-        let registers = (0..SLOT_COUNT).map(|n| (n < SLOTS).then(|| Register::of_creator(node(1))));
+        let registers =
+            (0..SLOT_COUNT).map(|n| (n < SLOTS).then(|| AcceptorState::bootstrap(node(1))));
         let none = vec![None; usize::from(SLOT_COUNT)];
         let mut world = Self::of(vec![registers.collect()], count, &none);
         world.connect_all();
@@ -102,17 +103,17 @@ impl World {
 
     /// The same, with so many slots.
     pub(super) fn replicating(slot_count: u16, count: u128) -> Self {
-        let replicas = Replicas::of(&[node(1), node(2), node(3)]);
-        let register = Register {
+        let replicas = Replicas::from_nodes(&[node(1), node(2), node(3)]);
+        let register = AcceptorState {
             promised: epoch(1, 1),
-            chosen: Some(Configuration {
+            chosen: Some(SlotConfig {
                 version: 1,
                 epoch: epoch(1, 1),
                 owner: node(1),
                 replicas,
             }),
             accepted: None,
-            extent: Extent::Complete,
+            completeness: Completeness::Complete,
         };
         let registers = (0..SLOT_COUNT).map(|n| (n < slot_count).then_some(register));
         let registers: Vec<_> = registers.collect();
@@ -123,7 +124,11 @@ impl World {
         world
     }
 
-    fn of(first: Vec<Vec<Option<Register>>>, count: u128, rest: &[Option<Register>]) -> Self {
+    fn of(
+        first: Vec<Vec<Option<AcceptorState>>>,
+        count: u128,
+        rest: &[Option<AcceptorState>],
+    ) -> Self {
         let mut world = Self {
             nodes: BTreeMap::new(),
             messages: VecDeque::new(),
@@ -136,7 +141,7 @@ impl World {
             events: VecDeque::new(),
             carrying_out: false,
             lenient: false,
-            targets: vec![Replicas::one(node(1)); usize::from(SLOT_COUNT)],
+            targets: vec![Replicas::single(node(1)); usize::from(SLOT_COUNT)],
         };
         let mut first = first.into_iter();
         for n in 1..=count {
@@ -144,13 +149,13 @@ impl World {
             let known = registers.iter().zip(Slot::all());
             let known = known.filter(|it| it.0.is_some_and(|it| it.is_complete()));
             let states = known.map(|it| (it.1, State::default())).collect();
-            let life = Ownership::new(node(n), registers.clone(), Settings::default(), 7);
+            let life = Consensus::new(node(n), registers.clone(), ConsensusConfig::default(), 7);
             world
                 .nodes
                 .insert(node(n), Node::new(life, registers, states));
         }
         for n in 1..=count {
-            world.event(n, Event::Start);
+            world.event(n, ConsensusEvent::Start);
         }
         world
     }
@@ -174,7 +179,7 @@ impl World {
     }
 
     /// Something happens to a node; what that makes happen comes when all is carried out.
-    pub(super) fn event(&mut self, n: u128, event: Event) {
+    pub(super) fn event(&mut self, n: u128, event: ConsensusEvent) {
         self.events.push_back((node(n), event));
         if std::mem::replace(&mut self.carrying_out, true) {
             return;
@@ -195,40 +200,43 @@ impl World {
         self.carrying_out = false;
     }
 
-    fn carry_out(&mut self, id: NodeId, effect: Effect) {
-        if let Effect::Send { to, message } = effect {
+    fn carry_out(&mut self, id: NodeId, effect: ConsensusEffect) {
+        if let ConsensusEffect::Send { to, message } = effect {
             assert_ne!(to, id, "a node sends to itself");
             self.say(id, to, Said::Word(message));
             return;
         }
         let it = self.node_mut(id);
         match effect {
-            Effect::Persist { task, registers } => {
+            ConsensusEffect::Persist {
+                task,
+                states: registers,
+            } => {
                 it.writes.push_back(Write::Registers(task, registers));
             }
-            Effect::Freeze { task, slots } => {
+            ConsensusEffect::Freeze { task, slots } => {
                 it.serving.retain(|slot, _| !slots.contains(*slot));
                 it.reigns.retain(|slot, _| !slots.contains(*slot));
                 it.following.retain(|slot, _| !slots.contains(*slot));
                 it.writes.push_back(Write::Report(task, Box::new(slots)));
             }
-            Effect::PreCopy { task, from, slots } => {
+            ConsensusEffect::PreCopy { task, from, slots } => {
                 let slots = slots.iter().map(|it| (it, None)).collect();
                 it.fetches.push_back((task, from, slots));
             }
-            Effect::Fetch {
+            ConsensusEffect::Fetch {
                 task, from, slots, ..
             } => {
                 let slots = slots.into_iter().map(|it| (it.0, Some(it.1))).collect();
                 it.fetches.push_back((task, from, slots));
             }
-            Effect::Install { task, epoch, slots } => {
+            ConsensusEffect::Install { task, epoch, slots } => {
                 let mut installs = Vec::new();
                 let mut lost = Vec::new();
                 for it in slots {
-                    let fetched = (it.origin == Origin::Fetched)
+                    let fetched = (it.source == DataSource::Fetched)
                         .then(|| self.node_mut(id).beside.remove(&it.slot).unwrap());
-                    lost.extend((it.origin == Origin::Lost).then_some((it.slot, epoch)));
+                    lost.extend((it.source == DataSource::Lost).then_some((it.slot, epoch)));
                     installs.push((it, fetched));
                 }
                 let it = self.node_mut(id);
@@ -237,27 +245,29 @@ impl World {
                     self.judge_loss(id, slot, epoch);
                 }
             }
-            Effect::Serve { slots } => {
+            ConsensusEffect::Serve { slots } => {
                 for (slot, chosen) in slots {
                     self.begin_reign(id, slot, chosen.epoch);
                 }
             }
-            Effect::CatchUp { task, from, slots } => it.copies.push_back((task, from, slots)),
-            Effect::Become { task, epoch, slots } => {
+            ConsensusEffect::CatchUp { task, from, slots } => {
+                it.copies.push_back((task, from, slots))
+            }
+            ConsensusEffect::AdoptEpoch { task, epoch, slots } => {
                 it.writes.push_back(Write::Become(task, epoch, slots));
             }
-            Effect::Follow { slots } => {
+            ConsensusEffect::Follow { slots } => {
                 for (slot, epoch) in slots {
                     self.follow(id, slot, epoch);
                 }
             }
-            Effect::Drop { slots } => {
+            ConsensusEffect::Drop { slots } => {
                 it.serving.retain(|slot, _| !slots.contains(*slot));
                 it.states.retain(|slot, _| !slots.contains(*slot));
                 it.following.retain(|slot, _| !slots.contains(*slot));
             }
-            Effect::Announce { records } => self.judge_records(&records),
-            Effect::WakeAt(_) | Effect::Send { .. } => {}
+            ConsensusEffect::Announce { records } => self.judge_records(&records),
+            ConsensusEffect::WakeAt(_) | ConsensusEffect::Send { .. } => {}
         }
     }
 
@@ -299,17 +309,19 @@ impl World {
             Next::Fetch(id) => {
                 let (task, from, wanted) = self.node_mut(id).fetches.pop_front().unwrap();
                 let slots = self.fetch(id, from, wanted);
-                self.event(id.0, Event::Fetched { task, slots });
+                self.event(id.0, ConsensusEvent::Fetched { task, slots });
             }
             Next::Copy(id) => {
                 let (task, from, wanted) = self.node_mut(id).copies.pop_front().unwrap();
                 let slots = self.copy(id, from, &wanted);
-                self.event(id.0, Event::CaughtUp { task, slots });
+                self.event(id.0, ConsensusEvent::CaughtUp { task, slots });
             }
             Next::Message(place) => {
                 let (from, to, said) = self.messages.remove(place).unwrap();
                 match said {
-                    Said::Word(message) => self.event(to.0, Event::Received { from, message }),
+                    Said::Word(message) => {
+                        self.event(to.0, ConsensusEvent::Received { from, message })
+                    }
                     Said::Commit(commit) => self.on_commit(to, from, commit),
                     Said::Ack(..) | Said::InSync(..) => self.on_ack(to, from, &said),
                 }
@@ -366,8 +378,8 @@ impl World {
             let heard = self.nodes.keys().filter(|it| self.is_linked(**it, id));
             let heard = heard.filter(|it| !self.paused.contains(it));
             let peers = heard.copied().collect();
-            self.event(id.0, Event::Heard { peers });
-            self.event(id.0, Event::Tick);
+            self.event(id.0, ConsensusEvent::HeardFrom { peers });
+            self.event(id.0, ConsensusEvent::Tick);
         }
     }
 

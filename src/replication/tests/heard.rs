@@ -3,9 +3,9 @@
 use std::slice;
 
 use super::world::{ME, World, epoch, set, slot};
-use crate::replication::refusal::{Refusal, Refusals};
-use crate::replication::{Parts, Report};
-use crate::types::{Configuration, Epoch, NodeId, Position, Replicas, SlotSet};
+use crate::replication::refusal::{AckRejection, AckRejectionCounts};
+use crate::replication::{CommitFanout, ReplicaReport};
+use crate::types::{Epoch, NodeId, Position, Replicas, SlotConfig, SlotSet};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
@@ -25,48 +25,52 @@ fn world() -> (World, u64) {
 fn at(counter: u64, n: u64) -> Position {
     Position {
         epoch: epoch(counter),
-        n,
+        index: n,
     }
 }
 
 #[test]
 fn what_cannot_be_is_counted_and_moves_nothing() {
     type Forged = fn(&mut World, u64);
-    let forged: [(Refusal, Forged); 8] = [
-        (Refusal::ForeignLink, |world, link| {
-            world.tracker.applied(A, link + 9, 3, &SlotSet::EMPTY);
+    let forged: [(AckRejection, Forged); 8] = [
+        (AckRejection::StaleStream, |world, link| {
+            world.tracker.on_applied(A, link + 9, 3, &SlotSet::EMPTY);
         }),
-        (Refusal::NeverSent, |world, link| {
-            assert!(!world.tracker.applied(A, link, 4, &SlotSet::EMPTY));
+        (AckRejection::NeverSent, |world, link| {
+            assert!(!world.tracker.on_applied(A, link, 4, &SlotSet::EMPTY));
         }),
-        (Refusal::NotApplied, |world, link| {
-            assert!(!world.tracker.synced(A, link, 3));
+        (AckRejection::NotApplied, |world, link| {
+            assert!(!world.tracker.on_synced(A, link, 3));
         }),
-        (Refusal::Backwards, |world, link| {
-            assert!(world.tracker.applied(A, link, 2, &SlotSet::EMPTY));
-            assert!(!world.tracker.applied(A, link, 1, &SlotSet::EMPTY));
+        (AckRejection::Regressed, |world, link| {
+            assert!(world.tracker.on_applied(A, link, 2, &SlotSet::EMPTY));
+            assert!(!world.tracker.on_applied(A, link, 1, &SlotSet::EMPTY));
         }),
-        (Refusal::NotServed, |world, link| {
-            world.tracker.in_sync(A, link, &[(slot(2), at(1, 3))]);
+        (AckRejection::NotServed, |world, link| {
+            world.tracker.on_in_sync(A, link, &[(slot(2), at(1, 3))]);
         }),
-        (Refusal::OtherEpoch, |world, link| {
-            world.tracker.in_sync(A, link, &[(slot(0), at(2, 3))]);
+        (AckRejection::WrongEpoch, |world, link| {
+            world.tracker.on_in_sync(A, link, &[(slot(0), at(2, 3))]);
         }),
-        (Refusal::Position, |world, link| {
-            world.tracker.in_sync(A, link, &[(slot(0), at(1, 4))]);
+        (AckRejection::InvalidPosition, |world, link| {
+            world.tracker.on_in_sync(A, link, &[(slot(0), at(1, 4))]);
         }),
-        (Refusal::NotFed, |world, _| {
+        (AckRejection::NotSubscribed, |world, _| {
             world.connect(NodeId(3));
             let link = world.replicas[&NodeId(3)].link.unwrap();
             let said = [(slot(0), at(1, 3))];
-            world.tracker.in_sync(NodeId(3), link, &said);
+            world.tracker.on_in_sync(NodeId(3), link, &said);
         }),
     ];
     for (refusal, forge) in forged {
         let (mut world, link) = world();
         forge(&mut world, link);
-        assert_eq!(world.tracker.refusals().count(refusal), 1, "{refusal:?}");
-        let acknowledged = if refusal == Refusal::Backwards { 2 } else { 0 };
+        assert_eq!(world.tracker.rejections().count(refusal), 1, "{refusal:?}");
+        let acknowledged = if refusal == AckRejection::Regressed {
+            2
+        } else {
+            0
+        };
         assert_eq!(world.tracker.replicated().appended, acknowledged);
     }
 }
@@ -74,10 +78,12 @@ fn what_cannot_be_is_counted_and_moves_nothing() {
 #[test]
 fn a_promise_of_the_reign_that_has_begun_keeps_nobody_from_it() {
     let (mut world, link) = world();
-    world.tracker.deaf(A, link, &[(slot(0), epoch(1))]);
-    assert_eq!(world.tracker.refusals(), Refusals::default());
+    world
+        .tracker
+        .on_stale_epoch(A, link, &[(slot(0), epoch(1))]);
+    assert_eq!(world.tracker.rejections(), AckRejectionCounts::default());
     assert_eq!(world.tracker.reports(), []);
-    assert!(world.tracker.applied(A, link, 3, &SlotSet::EMPTY));
+    assert!(world.tracker.on_applied(A, link, 3, &SlotSet::EMPTY));
     assert_eq!(world.tracker.replicated().appended, 3);
 }
 
@@ -85,21 +91,26 @@ fn a_promise_of_the_reign_that_has_begun_keeps_nobody_from_it() {
 fn nothing_is_refused_of_what_replicas_say_when_a_slot_has_moved_away() {
     let (mut world, link) = world();
     let moved = set(&[slot(0)]);
-    world.tracker.stop(&moved);
-    world.tracker.deaf(A, link, &[(slot(0), epoch(2))]);
-    assert!(world.tracker.applied(A, link, 3, &moved));
-    world.tracker.out_of_sync(A, link, &moved);
-    assert_eq!(world.tracker.refusals().count(Refusal::NotServed), 0);
+    world.tracker.stop_serving(&moved);
+    world
+        .tracker
+        .on_stale_epoch(A, link, &[(slot(0), epoch(2))]);
+    assert!(world.tracker.on_applied(A, link, 3, &moved));
+    world.tracker.on_out_of_sync(A, link, &moved);
+    assert_eq!(world.tracker.rejections().count(AckRejection::NotServed), 0);
 }
 
 #[test]
 fn acknowledgements_of_an_old_link_count_for_nothing() {
     let (mut world, link) = world();
     world.connect(A);
-    assert!(world.tracker.applied(A, link, 3, &SlotSet::EMPTY));
-    world.tracker.in_sync(A, link, &[(slot(0), at(1, 3))]);
+    assert!(world.tracker.on_applied(A, link, 3, &SlotSet::EMPTY));
+    world.tracker.on_in_sync(A, link, &[(slot(0), at(1, 3))]);
     assert_eq!(world.tracker.replicated().appended, 0);
-    assert_eq!(world.tracker.refusals().count(Refusal::ForeignLink), 2);
+    assert_eq!(
+        world.tracker.rejections().count(AckRejection::StaleStream),
+        2
+    );
 }
 
 #[test]
@@ -108,15 +119,15 @@ fn who_says_to_be_in_sync_but_lacks_what_was_sent_before_its_link_is_told() {
     world.connect(A);
     let link = world.replicas[&A].link.unwrap();
     world.tracker.reports();
-    world.tracker.in_sync(A, link, &[(slot(0), at(1, 2))]);
-    let behind = Report::Behind {
+    world.tracker.on_in_sync(A, link, &[(slot(0), at(1, 2))]);
+    let behind = ReplicaReport::Behind {
         peer: A,
-        link,
+        stream_id: link,
         slots: set(&[slot(0)]),
     };
     assert_eq!(world.tracker.reports(), [behind]);
-    world.tracker.in_sync(A, link, &[(slot(0), at(1, 3))]);
-    let in_sync = Report::InSync {
+    world.tracker.on_in_sync(A, link, &[(slot(0), at(1, 3))]);
+    let in_sync = ReplicaReport::InSync {
         peer: A,
         slots: set(&[slot(0)]),
     };
@@ -131,10 +142,10 @@ fn who_says_to_be_in_sync_but_is_sent_nothing_is_told() {
     let link = world.replicas[&learner].link.unwrap();
     world.tracker.reports();
     let said = [(slot(0), at(1, 3))];
-    world.tracker.in_sync(learner, link, &said);
-    let behind = Report::Behind {
+    world.tracker.on_in_sync(learner, link, &said);
+    let behind = ReplicaReport::Behind {
         peer: learner,
-        link,
+        stream_id: link,
         slots: set(&[slot(0)]),
     };
     assert_eq!(world.tracker.reports(), [behind]);
@@ -147,10 +158,10 @@ fn a_replica_that_is_in_sync_from_the_first_is_told_as_such() {
     world.connect(B);
     let link = world.replicas[&A].link.unwrap();
     // what it says itself comes before the slot is served
-    world.tracker.in_sync(A, link, &[(slot(0), at(1, 0))]);
+    world.tracker.on_in_sync(A, link, &[(slot(0), at(1, 0))]);
     assert_eq!(world.tracker.reports(), []);
     world.serve(slot(0), &[A, B], &[A]);
-    let in_sync = Report::InSync {
+    let in_sync = ReplicaReport::InSync {
         peer: A,
         slots: set(&[slot(0)]),
     };
@@ -159,12 +170,12 @@ fn a_replica_that_is_in_sync_from_the_first_is_told_as_such() {
 
 #[test]
 fn a_refused_slot_and_a_lost_link_are_told_as_out_of_sync_and_a_promise_as_deaf() {
-    let out = Report::OutOfSync {
+    let out = ReplicaReport::OutOfSync {
         peer: A,
         slots: set(&[slot(0)]),
     };
     let (mut refusing, link) = world();
-    refusing.tracker.applied(A, link, 3, &set(&[slot(0)]));
+    refusing.tracker.on_applied(A, link, 3, &set(&[slot(0)]));
     assert_eq!(refusing.tracker.reports(), slice::from_ref(&out));
     assert_eq!(refusing.tracker.replicated().appended, 0);
     let (mut lost, _) = world();
@@ -175,8 +186,8 @@ fn a_refused_slot_and_a_lost_link_are_told_as_out_of_sync_and_a_promise_as_deaf(
         counter: 5,
         node: B,
     };
-    deaf.tracker.deaf(A, link, &[(slot(0), promised)]);
-    let told = Report::Deaf {
+    deaf.tracker.on_stale_epoch(A, link, &[(slot(0), promised)]);
+    let told = ReplicaReport::StaleEpoch {
         peer: A,
         slots: vec![(slot(0), promised)],
     };
@@ -186,64 +197,67 @@ fn a_refused_slot_and_a_lost_link_are_told_as_out_of_sync_and_a_promise_as_deaf(
 #[test]
 fn a_peer_that_owes_too_much_is_given_up() {
     let (mut world, link) = world();
-    let mut parts = Parts::default();
+    let mut parts = CommitFanout::default();
     let mut number = 3;
-    while parts.full().is_empty() {
+    while parts.overflowed().is_empty() {
         number += 1;
         world
             .tracker
-            .committed(number, &[(slot(0), at(1, number))], &mut parts);
+            .on_commit(number, &[(slot(0), at(1, number))], &mut parts);
     }
     assert_eq!(number, (1 << 16) + 1);
-    assert!(parts.full().contains(&(A, link)));
-    assert!(world.tracker.peers().all(|peer| !peer.linked));
+    assert!(parts.overflowed().contains(&(A, link)));
+    assert!(world.tracker.peers().all(|peer| !peer.connected));
 }
 
 #[test]
 fn peers_are_asked_to_sync_once_for_each_number() {
     let (mut world, link) = world();
     let mut ask = Vec::new();
-    world.tracker.ask_sync(false, &mut ask);
+    world.tracker.collect_sync_requests(false, &mut ask);
     assert!(ask.is_empty());
-    world.tracker.ask_sync(true, &mut ask);
+    world.tracker.collect_sync_requests(true, &mut ask);
     assert_eq!(ask.first(), Some(&(A, link, 3)));
     ask.clear();
-    world.tracker.ask_sync(true, &mut ask);
+    world.tracker.collect_sync_requests(true, &mut ask);
     assert!(ask.is_empty());
 }
 
 #[test]
 fn commits_of_which_nobody_waits_for_a_sync_are_not_told_as_unsynced() {
     let (mut world, link) = world();
-    assert!(world.tracker.applied(A, link, 3, &SlotSet::EMPTY));
+    assert!(world.tracker.on_applied(A, link, 3, &SlotSet::EMPTY));
     let unsynced = |world: &World| world.tracker.peers().next().map(|it| it.unsynced);
     assert_eq!(unsynced(&world), Some(0));
-    world.tracker.ask_sync(true, &mut Vec::new());
+    world.tracker.collect_sync_requests(true, &mut Vec::new());
     assert_eq!(unsynced(&world), Some(3));
-    assert!(world.tracker.synced(A, link, 2));
+    assert!(world.tracker.on_synced(A, link, 2));
     assert_eq!(unsynced(&world), Some(1));
 }
 
 #[test]
 fn a_replica_of_a_reign_that_is_not_chosen_yet_is_in_sync_as_soon_as_it_is() {
-    let in_sync = Report::InSync {
+    let in_sync = ReplicaReport::InSync {
         peer: A,
         slots: set(&[slot(0)]),
     };
     for (served, followers) in [(epoch(9), set(&[slot(0)])), (epoch(10), SlotSet::EMPTY)] {
         let (mut world, link) = world();
         // It became the reign's before this node was told that it is chosen.
-        world.tracker.in_sync(A, link, &[(slot(0), at(9, 0))]);
-        assert_eq!(world.tracker.refusals().count(Refusal::OtherEpoch), 0);
-        let chosen = Configuration {
+        world.tracker.on_in_sync(A, link, &[(slot(0), at(9, 0))]);
+        assert_eq!(
+            world.tracker.rejections().count(AckRejection::WrongEpoch),
+            0
+        );
+        let chosen = SlotConfig {
             version: 5,
             epoch: served,
             owner: ME,
-            replicas: Replicas::of(&[ME, A, B]),
+            replicas: Replicas::from_nodes(&[ME, A, B]),
         };
         world.tracker.reports();
-        world.tracker.serve(slot(0), &chosen, &[]);
-        assert_eq!(world.tracker.followers()[0], (A, followers));
+        world.tracker.start_serving(slot(0), &chosen, &[]);
+        assert_eq!(world.tracker.in_sync_slots()[0], (A, followers));
         let told = world.tracker.reports();
         assert_eq!(told.contains(&in_sync), served == epoch(9), "{told:?}");
     }
@@ -253,22 +267,26 @@ fn a_replica_of_a_reign_that_is_not_chosen_yet_is_in_sync_as_soon_as_it_is() {
 fn what_a_replica_said_of_a_coming_reign_ends_with_its_link_or_when_it_takes_it_back() {
     type Ends = fn(&mut World, u64);
     let ends: [Ends; 3] = [
-        |world, link| world.tracker.out_of_sync(A, link, &set(&[slot(0)])),
-        |world, link| world.tracker.deaf(A, link, &[(slot(0), epoch(10))]),
+        |world, link| world.tracker.on_out_of_sync(A, link, &set(&[slot(0)])),
+        |world, link| {
+            world
+                .tracker
+                .on_stale_epoch(A, link, &[(slot(0), epoch(10))])
+        },
         |world, _| world.connect(A),
     ];
     for end in ends {
         let (mut world, link) = world();
-        world.tracker.in_sync(A, link, &[(slot(0), at(9, 0))]);
+        world.tracker.on_in_sync(A, link, &[(slot(0), at(9, 0))]);
         end(&mut world, link);
-        let chosen = Configuration {
+        let chosen = SlotConfig {
             version: 5,
             epoch: epoch(9),
             owner: ME,
-            replicas: Replicas::of(&[ME, A, B]),
+            replicas: Replicas::from_nodes(&[ME, A, B]),
         };
-        world.tracker.serve(slot(0), &chosen, &[]);
-        assert_eq!(world.tracker.followers()[0], (A, SlotSet::EMPTY));
+        world.tracker.start_serving(slot(0), &chosen, &[]);
+        assert_eq!(world.tracker.in_sync_slots()[0], (A, SlotSet::EMPTY));
     }
 }
 
@@ -277,9 +295,12 @@ fn who_follows_what_is_told_until_it_does_not_any_more() {
     let (mut world, link) = world();
     let (some, none) = (set(&[slot(0)]), SlotSet::EMPTY);
     let follows = [(A, some), (B, none.clone())];
-    assert_eq!(world.tracker.followers(), follows);
-    world.tracker.lost(A, link);
-    assert_eq!(world.tracker.followers(), [(A, none.clone()), (B, none)]);
+    assert_eq!(world.tracker.in_sync_slots(), follows);
+    world.tracker.on_disconnected(A, link);
+    assert_eq!(
+        world.tracker.in_sync_slots(),
+        [(A, none.clone()), (B, none)]
+    );
 }
 
 #[test]
@@ -313,13 +334,16 @@ fn a_learner_gets_commits_and_its_acknowledgements_do_not_count() {
     while world.deliver(NodeId(3)) {}
     while world.hear(NodeId(3)) {}
     let told = world.tracker.reports();
-    let in_sync = Report::InSync {
+    let in_sync = ReplicaReport::InSync {
         peer: NodeId(3),
         slots: set(&[slot(0)]),
     };
     assert_eq!(told, [in_sync]);
     assert_eq!(world.tracker.replicated().appended, 0);
-    assert_eq!(world.tracker.given(NodeId(3), link), [(slot(0), epoch(1))]);
+    assert_eq!(
+        world.tracker.subscribed_slots(NodeId(3), link),
+        [(slot(0), epoch(1))]
+    );
 }
 
 #[test]
@@ -327,7 +351,9 @@ fn a_candidate_that_gets_no_commits_may_promise_what_it_likes() {
     let (mut world, _) = world();
     world.connect(NodeId(3));
     let link = world.replicas[&NodeId(3)].link.unwrap();
-    world.tracker.deaf(NodeId(3), link, &[(slot(0), epoch(2))]);
-    assert_eq!(world.tracker.refusals(), Refusals::default());
+    world
+        .tracker
+        .on_stale_epoch(NodeId(3), link, &[(slot(0), epoch(2))]);
+    assert_eq!(world.tracker.rejections(), AckRejectionCounts::default());
     assert_eq!(world.tracker.reports(), []);
 }

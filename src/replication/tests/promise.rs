@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::world::{ME, PEERS, World, slot};
-use crate::types::{Goal, NodeId};
+use crate::types::{DurabilityLevel, NodeId};
 
 #[derive(Debug, Clone)]
 enum Op {
@@ -84,10 +84,10 @@ fn run(world: &mut World, op: &Op) {
             let marks = world.tracker.replicated();
             world
                 .tracker
-                .applied(peer, link, through, &super::world::set(&[]));
-            world.tracker.synced(peer, link, through);
-            world.tracker.synced(NodeId(9), link, 1);
-            world.tracker.synced(ME, link, 1);
+                .on_applied(peer, link, through, &super::world::set(&[]));
+            world.tracker.on_synced(peer, link, through);
+            world.tracker.on_synced(NodeId(9), link, 1);
+            world.tracker.on_synced(ME, link, 1);
             assert_eq!(world.tracker.replicated(), marks);
         }
     }
@@ -107,9 +107,9 @@ fn explore(ops: &[Op]) {
     world.commit(&slots, 1);
     world.settle();
     for slot in slots {
-        assert!(world.tracker.has_majority(slot));
-        for goal in [Goal::Appended, Goal::Synced] {
-            assert!(!world.tracker.is_lost(slot, world.number, goal));
+        assert!(world.tracker.has_quorum(slot));
+        for goal in [DurabilityLevel::Appended, DurabilityLevel::Synced] {
+            assert!(!world.tracker.is_in_doubt(slot, world.number, goal));
         }
     }
     assert_eq!(world.tracker.replicated().synced, world.number);
@@ -192,16 +192,32 @@ fn a_slot_without_a_majority_holds_others_back_for_a_moment_only() {
     world.pass(0);
     world.pass(500);
     assert_eq!(world.tracker.replicated().appended, 0);
-    assert!(world.tracker.has_majority(slot(0)));
+    assert!(world.tracker.has_quorum(slot(0)));
     world.pass(1);
     assert_eq!(world.tracker.replicated().appended, 1);
-    assert!(!world.tracker.has_majority(slot(0)));
-    assert!(world.tracker.is_lost(slot(0), 1, Goal::Appended));
-    assert!(!world.tracker.is_lost(slot(1), 1, Goal::Appended));
+    assert!(!world.tracker.has_quorum(slot(0)));
+    assert!(
+        world
+            .tracker
+            .is_in_doubt(slot(0), 1, DurabilityLevel::Appended)
+    );
+    assert!(
+        !world
+            .tracker
+            .is_in_doubt(slot(1), 1, DurabilityLevel::Appended)
+    );
     world.settle();
-    assert!(world.tracker.has_majority(slot(0)));
-    assert!(world.tracker.is_lost(slot(0), 1, Goal::Appended));
-    assert!(!world.tracker.is_lost(slot(0), 2, Goal::Appended));
+    assert!(world.tracker.has_quorum(slot(0)));
+    assert!(
+        world
+            .tracker
+            .is_in_doubt(slot(0), 1, DurabilityLevel::Appended)
+    );
+    assert!(
+        !world
+            .tracker
+            .is_in_doubt(slot(0), 2, DurabilityLevel::Appended)
+    );
 }
 
 #[test]
@@ -217,7 +233,11 @@ fn what_is_outstanding_when_a_slot_is_sealed_is_lost() {
     world.hear(NodeId(1));
     world.commit(&[slot(0)], 1);
     world.stop(slot(0));
-    let is_lost = |ticket| world.tracker.is_lost(slot(0), ticket, Goal::Appended);
+    let is_lost = |ticket| {
+        world
+            .tracker
+            .is_in_doubt(slot(0), ticket, DurabilityLevel::Appended)
+    };
     assert_eq!([1, 2, 3, 4].map(is_lost), [false, true, true, true]);
     assert_eq!(world.tracker.replicated().appended, world.number);
 }

@@ -7,19 +7,19 @@ use std::task::Poll;
 
 use shuttle::{future, thread};
 
-use crate::replication::{Marks, Queue, Waiters};
-use crate::types::{Goal, Shuttled};
+use crate::replication::{Queue, Waiters, Watermarks};
+use crate::types::{DurabilityLevel, ShuttleMutex};
 
-type Shared = Arc<Waiters<Shuttled<Queue>>>;
+type Shared = Arc<Waiters<ShuttleMutex<Queue>>>;
 
-async fn waits(waiters: Shared, ticket: u64, goal: Goal) {
+async fn waits(waiters: Shared, ticket: u64, goal: DurabilityLevel) {
     waiters.reached(ticket, goal).await;
-    assert!(waiters.marks().of(goal) >= ticket, "released too early");
+    assert!(waiters.marks().get(goal) >= ticket, "released too early");
 }
 
 /// Looks at the wait once or twice, and goes away.
 async fn gives_up(waiters: Shared, ticket: u64, looks: usize) {
-    let mut reached = Box::pin(waiters.reached(ticket, Goal::Appended));
+    let mut reached = Box::pin(waiters.reached(ticket, DurabilityLevel::Appended));
     for _ in 0..looks {
         poll_fn(|cx| Poll::Ready(reached.as_mut().poll(cx).is_ready())).await;
         future::yield_now().await;
@@ -36,10 +36,10 @@ fn every_wait_ends_once_its_mark_is_reached_and_none_before() {
     explore(|| {
         let waiters: Shared = Arc::new(Waiters::new());
         let tasks = [
-            (1, Goal::Appended),
-            (2, Goal::Synced),
-            (2, Goal::Appended),
-            (3, Goal::Appended),
+            (1, DurabilityLevel::Appended),
+            (2, DurabilityLevel::Synced),
+            (2, DurabilityLevel::Appended),
+            (3, DurabilityLevel::Appended),
         ];
         let threads = tasks.map(|(ticket, goal)| {
             let waiters = Arc::clone(&waiters);
@@ -51,7 +51,7 @@ fn every_wait_ends_once_its_mark_is_reached_and_none_before() {
         });
         let publishers = [(2, 1), (1, 0), (3, 3)].map(|(appended, synced)| {
             let waiters = Arc::clone(&waiters);
-            thread::spawn(move || waiters.publish(Marks { appended, synced }, &mut Vec::new()))
+            thread::spawn(move || waiters.publish(Watermarks { appended, synced }, &mut Vec::new()))
         });
         for it in publishers {
             it.join().unwrap();
@@ -59,6 +59,9 @@ fn every_wait_ends_once_its_mark_is_reached_and_none_before() {
         for it in threads {
             it.join().unwrap();
         }
-        assert!(!waiters.is_waited_for(Goal::Appended) && !waiters.is_waited_for(Goal::Synced));
+        assert!(
+            !waiters.is_waited_for(DurabilityLevel::Appended)
+                && !waiters.is_waited_for(DurabilityLevel::Synced)
+        );
     });
 }

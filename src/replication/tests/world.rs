@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::replication::{Follower, Found, Parts, Taken, Tracker};
+use crate::replication::{ApplyOutcome, CommitFanout, Follower, GroupAction, QuorumTracker};
 use crate::types::{
-    Configuration, Epoch, Goal, MonoTime, NodeId, Position, Replicas, Slot, SlotSet, SlotTime,
+    DurabilityLevel, Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotSet,
+    SlotTime,
 };
 
 pub(super) const ME: NodeId = NodeId(0);
@@ -69,8 +70,8 @@ struct Reign {
 }
 
 pub(super) struct World {
-    pub(super) tracker: Tracker,
-    parts: Parts,
+    pub(super) tracker: QuorumTracker,
+    parts: CommitFanout,
     pub(super) number: u64,
     links: u64,
     now_ms: u64,
@@ -89,8 +90,8 @@ impl World {
     pub(super) fn new() -> Self {
         let peers = (1..=PEERS).map(|n| (NodeId(n), Replica::default()));
         Self {
-            tracker: Tracker::new(ME),
-            parts: Parts::default(),
+            tracker: QuorumTracker::new(ME),
+            parts: CommitFanout::default(),
             number: 0,
             links: 0,
             now_ms: 0,
@@ -112,15 +113,15 @@ impl World {
         let epoch = epoch(self.counter);
         let mut nodes = vec![ME];
         nodes.extend_from_slice(others);
-        let replicas = Replicas::of(&nodes);
+        let replicas = Replicas::from_nodes(&nodes);
         for peer in became {
             let replica = self.replicas.get_mut(peer).unwrap();
             replica.closed.remove(&slot);
-            replica.at.insert(slot, Position { epoch, n: 0 });
-            let kept = replica.follower.follow(slot, Position { epoch, n: 0 });
+            replica.at.insert(slot, Position { epoch, index: 0 });
+            let kept = replica.follower.follow(slot, Position { epoch, index: 0 });
             assert_eq!(kept, Ok(Vec::new()));
         }
-        let chosen = Configuration {
+        let chosen = SlotConfig {
             version: self.counter,
             epoch,
             owner: ME,
@@ -128,12 +129,12 @@ impl World {
         };
         self.reigns.insert(epoch, (slot, Reign { replicas, n: 0 }));
         self.serving.insert(slot, epoch);
-        self.tracker.serve(slot, &chosen, became);
+        self.tracker.start_serving(slot, &chosen, became);
     }
 
     pub(super) fn stop(&mut self, slot: Slot) {
         if self.serving.contains_key(&slot) {
-            self.tracker.stop(&set(&[slot]));
+            self.tracker.stop_serving(&set(&[slot]));
             // What was granted before the freeze is in the next commit, whose group the tracker must
             // not mistake for replicated.
             self.commit(&[slot], 1);
@@ -154,19 +155,23 @@ impl World {
                     *slot,
                     Position {
                         epoch: *epoch,
-                        n: reign.n,
+                        index: reign.n,
                     },
                 ));
             }
         }
         if groups.is_empty() {
-            return self.tracker.taken(self.number);
+            return self.tracker.on_empty_commit(self.number);
         }
         self.tracker
-            .committed(self.number, &groups, &mut self.parts);
+            .on_commit(self.number, &groups, &mut self.parts);
         for part in self.parts.iter() {
             let replica = self.replicas.get_mut(&part.peer).unwrap();
-            assert_eq!(replica.link, Some(part.link), "sent on a link that is gone");
+            assert_eq!(
+                replica.link,
+                Some(part.stream_id),
+                "sent on a link that is gone"
+            );
             let groups = part.groups.iter().map(|&n| groups[n]).collect();
             replica.frames.push_back((self.number, groups));
         }
@@ -183,7 +188,7 @@ impl World {
         replica.frames.clear();
         replica.words.clear();
         replica.applied = 0;
-        self.tracker.connected(peer, self.links);
+        self.tracker.on_connected(peer, self.links);
     }
 
     pub(super) fn lose(&mut self, peer: NodeId) {
@@ -191,7 +196,7 @@ impl World {
         replica.frames.clear();
         replica.words.clear();
         if let Some(link) = replica.link.take() {
-            self.tracker.lost(peer, link);
+            self.tracker.on_disconnected(peer, link);
         }
     }
 
@@ -202,16 +207,19 @@ impl World {
             return false;
         };
         for (slot, at) in groups {
-            match replica.follower.take(slot, at, SlotTime::ZERO, b"group") {
-                Taken::Apply => {
+            match replica
+                .follower
+                .on_group(slot, at, SlotTime::ZERO, b"group")
+            {
+                GroupAction::Apply => {
                     let found = replica.apply(slot, at);
                     let group = (at, SlotTime::ZERO, &b"group"[..]);
-                    replica.follower.applied(slot, group, found);
+                    replica.follower.on_apply_outcome(slot, group, found);
                 }
-                Taken::Kept | Taken::Refused => {}
+                GroupAction::Buffered | GroupAction::Rejected => {}
             }
         }
-        let refused = replica.follower.take_refused();
+        let refused = replica.follower.take_rejected();
         replica.applied = number;
         replica.words.push_back(Word::Applied(number, refused));
         self.note(peer, false);
@@ -234,10 +242,10 @@ impl World {
         };
         match word {
             Word::Applied(through, refused) => {
-                assert!(self.tracker.applied(peer, link, through, &refused));
+                assert!(self.tracker.on_applied(peer, link, through, &refused));
             }
-            Word::Synced(through) => assert!(self.tracker.synced(peer, link, through)),
-            Word::InSync(slot, at) => self.tracker.in_sync(peer, link, &[(slot, at)]),
+            Word::Synced(through) => assert!(self.tracker.on_synced(peer, link, through)),
+            Word::InSync(slot, at) => self.tracker.on_in_sync(peer, link, &[(slot, at)]),
         }
         true
     }
@@ -248,10 +256,16 @@ impl World {
         let (Some(link), Some(epoch)) = (replica.link, self.serving.get(&slot)) else {
             return;
         };
-        replica.follower.restart(&set(&[slot]));
-        self.tracker.feed(peer, link, &set(&[slot]));
+        replica.follower.begin_catch_up(&set(&[slot]));
+        self.tracker.add_learner(peer, link, &set(&[slot]));
         let n = self.reigns[epoch].1.n;
-        replica.catching_up = Some((slot, Position { epoch: *epoch, n }));
+        replica.catching_up = Some((
+            slot,
+            Position {
+                epoch: *epoch,
+                index: n,
+            },
+        ));
     }
 
     /// The copy is here and installed. The link may be another one by now.
@@ -267,7 +281,7 @@ impl World {
         replica.closed.remove(&slot);
         if let Ok(kept) = replica.follower.follow(slot, at) {
             for group in kept {
-                assert_eq!(replica.apply(slot, group.at), Found::Done);
+                assert_eq!(replica.apply(slot, group.at), ApplyOutcome::Applied);
             }
             let at = replica.at[&slot];
             self.note(peer, true);
@@ -295,7 +309,7 @@ impl World {
         for list in lists.into_iter().flatten() {
             for at in self.replicas[&peer].at.values() {
                 let n = list.entry((peer, at.epoch)).or_default();
-                *n = (*n).max(at.n);
+                *n = (*n).max(at.index);
             }
         }
     }
@@ -304,19 +318,19 @@ impl World {
     pub(super) fn check(&self) {
         let marks = self.tracker.replicated();
         for (goal, had) in [
-            (Goal::Appended, &self.had),
-            (Goal::Synced, &self.had_synced),
+            (DurabilityLevel::Appended, &self.had),
+            (DurabilityLevel::Synced, &self.had_synced),
         ] {
-            for (number, groups) in self.commits.range(..=marks.of(goal)) {
+            for (number, groups) in self.commits.range(..=marks.get(goal)) {
                 for (slot, at) in groups {
                     let replicas = self.reigns[&at.epoch].1.replicas;
                     let others = replicas.as_slice().iter().filter(|it| **it != ME);
                     let have = others
-                        .filter(|it| had.get(&(**it, at.epoch)).is_some_and(|n| *n >= at.n))
+                        .filter(|it| had.get(&(**it, at.epoch)).is_some_and(|n| *n >= at.index))
                         .count();
                     assert!(
-                        have + 1 >= replicas.majority()
-                            || self.tracker.is_lost(*slot, *number, goal),
+                        have + 1 >= replicas.quorum()
+                            || self.tracker.is_in_doubt(*slot, *number, goal),
                         "the commit of ticket {number} of slot {slot} at {at:?} was passed for {goal:?} and is \
                          on {have} others of {replicas:?}"
                     );
@@ -352,19 +366,19 @@ impl World {
 
 impl Replica {
     /// R1, as the table does it.
-    fn apply(&mut self, slot: Slot, at: Position) -> Found {
+    fn apply(&mut self, slot: Slot, at: Position) -> ApplyOutcome {
         if self.closed.contains(&slot) {
-            return Found::Closed;
+            return ApplyOutcome::Closed;
         }
         match self.at.get_mut(&slot) {
-            None => Found::Closed,
-            Some(own) if own.epoch != at.epoch => Found::Gap,
-            Some(own) if at.n <= own.n => Found::Done,
-            Some(own) if at.n == own.n + 1 => {
+            None => ApplyOutcome::Closed,
+            Some(own) if own.epoch != at.epoch => ApplyOutcome::BacklogGap,
+            Some(own) if at.index <= own.index => ApplyOutcome::Applied,
+            Some(own) if at.index == own.index + 1 => {
                 *own = at;
-                Found::Done
+                ApplyOutcome::Applied
             }
-            Some(_) => Found::Gap,
+            Some(_) => ApplyOutcome::BacklogGap,
         }
     }
 }

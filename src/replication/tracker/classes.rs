@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 
 use super::peers::{PeerNo, Peers};
-use crate::replication::marks::Marks;
-use crate::types::REPLICAS_MAX;
+use crate::replication::marks::Watermarks;
+use crate::types::MAX_REPLICAS;
 
 /// Most replicas besides the owner.
-const OTHERS_MAX: usize = REPLICAS_MAX - 1;
+const OTHERS_MAX: usize = MAX_REPLICAS - 1;
 
 /// A class's place in the list.
 pub(super) type ClassNo = u32;
@@ -50,12 +50,12 @@ impl Voters {
     }
 
     /// Up to which commit as many as are needed have all.
-    fn reached(&self, peers: &Peers) -> Marks {
+    fn reached(&self, peers: &Peers) -> Watermarks {
         let mut appended = [0; OTHERS_MAX];
         let mut synced = [0; OTHERS_MAX];
         let voters = self.peers.iter().take(self.len);
         for ((place, appended), synced) in voters.zip(&mut appended).zip(&mut synced) {
-            Marks {
+            Watermarks {
                 appended: *appended,
                 synced: *synced,
             } = peers.through(*place);
@@ -65,7 +65,7 @@ impl Voters {
             let last = self.needed.checked_sub(1);
             last.map_or(u64::MAX, |last| of.get(last).copied().unwrap_or(0))
         };
-        Marks {
+        Watermarks {
             appended: highest(appended),
             synced: highest(synced),
         }
@@ -151,17 +151,17 @@ impl Classes {
     }
 
     /// Up to which commit a majority has all of the class's slots.
-    pub(super) fn reached(&self, place: ClassNo, peers: &Peers) -> Marks {
+    pub(super) fn reached(&self, place: ClassNo, peers: &Peers) -> Watermarks {
         let class = self.get(place);
-        class.map_or(Marks::both(0), |class| class.voters.reached(peers))
+        class.map_or(Watermarks::both(0), |class| class.voters.reached(peers))
     }
 
     /// Up to which commit a majority has all of all classes' slots.
-    pub(super) fn all_reached(&self, peers: &Peers) -> Marks {
+    pub(super) fn all_reached(&self, peers: &Peers) -> Watermarks {
         let owing = self.list.iter().filter(|class| class.last > 0);
-        owing.fold(Marks::ALL, |bound, class| {
+        owing.fold(Watermarks::MAX, |bound, class| {
             let reached = class.voters.reached(peers);
-            bound.min(reached.holding_back(class.last))
+            bound.min(reached.bound_for(class.last))
         })
     }
 

@@ -2,17 +2,17 @@
 //! link that is not the peer's, a slot or reign that is not served here are refused and counted.
 
 use super::peers::PeerNo;
-use super::tracker::Tracker;
-use crate::replication::refusal::Refusal;
+use super::tracker::QuorumTracker;
+use crate::replication::refusal::AckRejection;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
 
-impl Tracker {
+impl QuorumTracker {
     /// O3: the peer has dealt with all commits up to `through` that were sent to it, and what it took
     /// in is appended there. It took in all of them but what is of the slots `refused`, and of slots
     /// for which it was not in sync.
     ///
     /// False if no peer that works as it should says so on its link: the link is to be closed.
-    pub(crate) fn applied(
+    pub(crate) fn on_applied(
         &mut self,
         peer: NodeId,
         link: u64,
@@ -20,7 +20,7 @@ impl Tracker {
         refused: &SlotSet,
     ) -> bool {
         let may = self.peers.linked(peer, link).and_then(|place| {
-            let peer = self.peers.get(place).ok_or(Refusal::ForeignLink)?;
+            let peer = self.peers.get(place).ok_or(AckRejection::StaleStream)?;
             peer.may_apply(through)?;
             Ok(place)
         });
@@ -39,10 +39,10 @@ impl Tracker {
         true
     }
 
-    /// What the peer took in up to `through` is synced there. False as for [`Tracker::applied`].
-    pub(crate) fn synced(&mut self, peer: NodeId, link: u64, through: u64) -> bool {
+    /// What the peer took in up to `through` is synced there. False as for [`QuorumTracker::applied`].
+    pub(crate) fn on_synced(&mut self, peer: NodeId, link: u64, through: u64) -> bool {
         let done = self.peers.linked(peer, link).and_then(|place| {
-            let peer = self.peers.get_mut(place).ok_or(Refusal::ForeignLink)?;
+            let peer = self.peers.get_mut(place).ok_or(AckRejection::StaleStream)?;
             peer.sync(through)
         });
         match done {
@@ -53,17 +53,17 @@ impl Tracker {
     }
 
     /// Counts it; whether a peer that works as it should may have said so.
-    fn refuse(&mut self, refusal: Refusal) -> bool {
-        self.refusals.add(refusal);
-        refusal == Refusal::ForeignLink
+    fn refuse(&mut self, refusal: AckRejection) -> bool {
+        self.rejections.add(refusal);
+        refusal == AckRejection::StaleStream
     }
 
     /// The peer has all of these slots up to these positions, synced, and takes in what comes next:
     /// from here on its acknowledgements count for them, if it is a replica.
-    pub(crate) fn in_sync(&mut self, peer: NodeId, link: u64, slots: &[(Slot, Position)]) {
+    pub(crate) fn on_in_sync(&mut self, peer: NodeId, link: u64, slots: &[(Slot, Position)]) {
         let place = match self.peers.linked(peer, link) {
             Ok(place) => place,
-            Err(refusal) => return self.refusals.add(refusal),
+            Err(refusal) => return self.rejections.add(refusal),
         };
         for &(slot, at) in slots {
             match self.come_into_sync(place, slot, at) {
@@ -71,15 +71,20 @@ impl Tracker {
                     self.rank(slot);
                     self.reports.in_sync(peer, slot);
                 }
-                Err(Refusal::NotServed | Refusal::OtherEpoch) if self.is_early(slot, at) => {
+                Err(AckRejection::NotServed | AckRejection::WrongEpoch)
+                    if self.is_early(slot, at) =>
+                {
                     if let Some(peer) = self.peers.get_mut(place) {
                         peer.early.insert(slot, at);
                     }
                 }
                 Err(refusal) => {
-                    self.refusals.add(refusal);
+                    self.rejections.add(refusal);
                     // One that learns is not fed on a link that was made anew after its copy began.
-                    if matches!(refusal, Refusal::Position | Refusal::NotFed) {
+                    if matches!(
+                        refusal,
+                        AckRejection::InvalidPosition | AckRejection::NotSubscribed
+                    ) {
                         self.reports.behind(peer, link, slot);
                     }
                 }
@@ -92,7 +97,7 @@ impl Tracker {
     /// before the reign is chosen.
     fn is_early(&self, slot: Slot, at: Position) -> bool {
         let served = self.slots.get(slot.index()).and_then(Option::as_ref);
-        let begins = at.epoch.node == self.me && at.n == 0;
+        let begins = at.epoch.node == self.me && at.index == 0;
         begins && served.is_none_or(|served| served.epoch < at.epoch)
     }
 
@@ -117,21 +122,21 @@ impl Tracker {
     }
 
     /// The peer does not follow these slots any more.
-    pub(crate) fn out_of_sync(&mut self, peer: NodeId, link: u64, slots: &SlotSet) {
+    pub(crate) fn on_out_of_sync(&mut self, peer: NodeId, link: u64, slots: &SlotSet) {
         match self.peers.linked(peer, link) {
             Ok(place) => {
                 slots.iter().for_each(|slot| self.fall_behind(place, slot));
                 self.advance();
             }
-            Err(refusal) => self.refusals.add(refusal),
+            Err(refusal) => self.rejections.add(refusal),
         }
     }
 
     /// The peer takes in nothing more of these slots' reigns: it has promised higher ones.
-    pub(crate) fn deaf(&mut self, peer: NodeId, link: u64, slots: &[(Slot, Epoch)]) {
+    pub(crate) fn on_stale_epoch(&mut self, peer: NodeId, link: u64, slots: &[(Slot, Epoch)]) {
         let place = match self.peers.linked(peer, link) {
             Ok(place) => place,
-            Err(refusal) => return self.refusals.add(refusal),
+            Err(refusal) => return self.rejections.add(refusal),
         };
         for &(slot, promised) in slots {
             if let Some(peer) = self.peers.get_mut(place)
@@ -159,7 +164,7 @@ impl Tracker {
             return;
         };
         let Some(copy) = served.copy_mut(place) else {
-            return self.refusals.add(Refusal::NotFed);
+            return self.rejections.add(AckRejection::NotSubscribed);
         };
         if std::mem::take(&mut copy.in_sync) {
             let peer = self.peers.node(place);
@@ -168,20 +173,25 @@ impl Tracker {
         }
     }
 
-    fn come_into_sync(&mut self, place: PeerNo, slot: Slot, at: Position) -> Result<(), Refusal> {
+    fn come_into_sync(
+        &mut self,
+        place: PeerNo,
+        slot: Slot,
+        at: Position,
+    ) -> Result<(), AckRejection> {
         let Some(Some(served)) = self.slots.get_mut(slot.index()) else {
-            return Err(Refusal::NotServed);
+            return Err(AckRejection::NotServed);
         };
         if at.epoch != served.epoch {
-            return Err(Refusal::OtherEpoch);
+            return Err(AckRejection::WrongEpoch);
         }
         let n = served.n;
         let copy = served.copy_mut(place).filter(|copy| copy.fed);
-        let copy = copy.ok_or(Refusal::NotFed)?;
-        let has_gap = copy.from.is_some_and(|from| at.n < from);
-        let has_more = n.is_some_and(|n| at.n > n);
+        let copy = copy.ok_or(AckRejection::NotSubscribed)?;
+        let has_gap = copy.from.is_some_and(|from| at.index < from);
+        let has_more = n.is_some_and(|n| at.index > n);
         if has_gap || has_more {
-            return Err(Refusal::Position);
+            return Err(AckRejection::InvalidPosition);
         }
         copy.in_sync = true;
         Ok(())

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::replication::marks::Marks;
-use crate::types::{Goal, Slot, SlotSet};
+use crate::replication::marks::Watermarks;
+use crate::types::{DurabilityLevel, Slot, SlotSet};
 
 /// Most spans of lost tickets that are told apart, of one slot. With more the oldest two become one,
 /// and what was kept between them is called lost, which is safe.
@@ -16,7 +16,7 @@ const SPANS_MAX: usize = 4;
 /// Tickets above `above`, up to `through`.
 #[derive(Debug, Clone, Copy)]
 struct Span {
-    above: Marks,
+    above: Watermarks,
     /// The last one; `u64::MAX` while it goes on.
     through: u64,
 }
@@ -32,7 +32,7 @@ pub(super) struct Losses {
 
 impl Losses {
     /// All tickets of the slot above `above` are lost from here on, until [`Losses::close`].
-    pub(super) fn open(&mut self, slot: Slot, above: Marks) {
+    pub(super) fn open(&mut self, slot: Slot, above: Watermarks) {
         self.touch(slot);
         let spans = self.spans.entry(slot).or_default();
         match spans.last_mut() {
@@ -70,7 +70,7 @@ impl Losses {
     /// The slot's tickets above `before`, up to `number`, are lost.
     pub(super) fn add(&mut self, slot: Slot, before: u64, number: u64) {
         self.touch(slot);
-        let above = Marks::both(before);
+        let above = Watermarks::both(before);
         let spans = self.spans.entry(slot).or_default();
         if spans.last().is_some_and(|last| last.through >= number) {
             return;
@@ -85,11 +85,11 @@ impl Losses {
     }
 
     /// Whether the slot's ticket is lost for who waits for `goal`.
-    pub(super) fn has(&self, slot: Slot, ticket: u64, goal: Goal) -> bool {
+    pub(super) fn has(&self, slot: Slot, ticket: u64, goal: DurabilityLevel) -> bool {
         let spans = self.spans.get(&slot).map_or(&[][..], Vec::as_slice);
         spans
             .iter()
-            .any(|span| span.above.of(goal) < ticket && ticket <= span.through)
+            .any(|span| span.above.get(goal) < ticket && ticket <= span.through)
     }
 
     /// Notes that something about the slot has changed.
@@ -129,18 +129,30 @@ mod tests {
     fn what_was_lost_stays_lost_and_what_came_after_is_not() {
         let slot = Slot::new(7).unwrap();
         let mut losses = Losses::default();
-        let marks = |appended, synced| Marks { appended, synced };
+        let marks = |appended, synced| Watermarks { appended, synced };
         losses.open(slot, marks(10, 8));
-        assert!(losses.has(slot, 9, Goal::Synced) && !losses.has(slot, 9, Goal::Appended));
-        assert!(losses.has(slot, 999, Goal::Appended));
+        assert!(
+            losses.has(slot, 9, DurabilityLevel::Synced)
+                && !losses.has(slot, 9, DurabilityLevel::Appended)
+        );
+        assert!(losses.has(slot, 999, DurabilityLevel::Appended));
         losses.close(slot, 12);
-        assert!(losses.has(slot, 12, Goal::Appended) && !losses.has(slot, 13, Goal::Synced));
+        assert!(
+            losses.has(slot, 12, DurabilityLevel::Appended)
+                && !losses.has(slot, 13, DurabilityLevel::Synced)
+        );
         for n in 1..9 {
-            losses.open(slot, Marks::both(100 * n));
+            losses.open(slot, Watermarks::both(100 * n));
             losses.close(slot, 100 * n + 1);
         }
-        assert!(losses.has(slot, 12, Goal::Appended) && losses.has(slot, 101, Goal::Appended));
-        assert!(losses.has(slot, 801, Goal::Appended) && !losses.has(slot, 799, Goal::Appended));
+        assert!(
+            losses.has(slot, 12, DurabilityLevel::Appended)
+                && losses.has(slot, 101, DurabilityLevel::Appended)
+        );
+        assert!(
+            losses.has(slot, 801, DurabilityLevel::Appended)
+                && !losses.has(slot, 799, DurabilityLevel::Appended)
+        );
         assert_eq!(losses.through(slot), 801);
     }
 
@@ -148,7 +160,7 @@ mod tests {
     fn where_nothing_was_outstanding_nothing_is_lost() {
         let slot = Slot::new(7).unwrap();
         let mut losses = Losses::default();
-        losses.open(slot, Marks::both(10));
+        losses.open(slot, Watermarks::both(10));
         losses.close(slot, 10);
         assert!(losses.spans.is_empty());
     }

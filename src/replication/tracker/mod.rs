@@ -24,5 +24,5 @@ mod standing;
 )]
 mod tracker;
 
-pub(crate) use parts::Parts;
-pub(crate) use tracker::{PeerView, Tracker};
+pub(crate) use parts::CommitFanout;
+pub(crate) use tracker::{QuorumTracker, ReplicaLag};

@@ -4,37 +4,37 @@ use crate::types::NodeId;
 
 /// What of a commit goes to whom; kept from commit to commit for its memory.
 #[derive(Debug, Default)]
-pub(crate) struct Parts {
-    list: Vec<Part>,
+pub(crate) struct CommitFanout {
+    list: Vec<PeerBatch>,
     used: usize,
-    pub(super) full: Vec<(NodeId, u64)>,
+    pub(super) overflowed: Vec<(NodeId, u64)>,
 }
 
 /// One peer's part.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct PeerBatch {
     /// Who.
     pub(crate) peer: NodeId,
     /// On which link.
-    pub(crate) link: u64,
+    pub(crate) stream_id: u64,
     /// Places of its groups in the commit, in order.
     pub(crate) groups: Vec<usize>,
 }
 
-impl Parts {
+impl CommitFanout {
     /// The parts of the commit that was told last.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Part> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &PeerBatch> {
         self.list.iter().take(self.used)
     }
 
     /// Links that must be closed: too much is owed on them. The tracker has given them up.
-    pub(crate) fn full(&self) -> &[(NodeId, u64)] {
-        &self.full
+    pub(crate) fn overflowed(&self) -> &[(NodeId, u64)] {
+        &self.overflowed
     }
 
     pub(super) fn clear(&mut self) {
         self.used = 0;
-        self.full.clear();
+        self.overflowed.clear();
     }
 
     pub(super) fn begin(&mut self, peer: NodeId, link: u64) -> usize {
@@ -42,12 +42,12 @@ impl Parts {
         match self.list.get_mut(place) {
             Some(part) => {
                 part.peer = peer;
-                part.link = link;
+                part.stream_id = link;
                 part.groups.clear();
             }
-            None => self.list.push(Part {
+            None => self.list.push(PeerBatch {
                 peer,
-                link,
+                stream_id: link,
                 groups: Vec::new(),
             }),
         }

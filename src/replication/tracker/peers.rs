@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::replication::marks::Marks;
-use crate::replication::refusal::Refusal;
+use crate::replication::marks::Watermarks;
+use crate::replication::refusal::AckRejection;
 use crate::types::{NodeId, Position, Slot};
 
 /// A peer's place in the list.
@@ -75,9 +75,9 @@ impl Peer {
     }
 
     /// Up to which commit the peer has all that was sent to it.
-    pub(super) fn through(&self) -> Marks {
+    pub(super) fn through(&self) -> Watermarks {
         let before = |sent: Option<&Sent>| sent.map_or(u64::MAX, |it| it.before);
-        Marks {
+        Watermarks {
             appended: before(self.unsynced.get(self.owed_from())),
             synced: before(self.unsynced.front()),
         }
@@ -94,14 +94,14 @@ impl Peer {
     }
 
     /// Whether an acknowledgement of `through` can be.
-    pub(super) fn may_apply(&self, through: u64) -> Result<(), Refusal> {
+    pub(super) fn may_apply(&self, through: u64) -> Result<(), AckRejection> {
         if through < self.applied {
-            return Err(Refusal::Backwards);
+            return Err(AckRejection::Regressed);
         }
         if through == self.applied || self.has_sent(through) {
             Ok(())
         } else {
-            Err(Refusal::NeverSent)
+            Err(AckRejection::NeverSent)
         }
     }
 
@@ -116,12 +116,12 @@ impl Peer {
     }
 
     /// Takes an acknowledgement of a sync.
-    pub(super) fn sync(&mut self, through: u64) -> Result<(), Refusal> {
+    pub(super) fn sync(&mut self, through: u64) -> Result<(), AckRejection> {
         if through < self.synced {
-            return Err(Refusal::Backwards);
+            return Err(AckRejection::Regressed);
         }
         if through > self.applied {
-            return Err(Refusal::NotApplied);
+            return Err(AckRejection::NotApplied);
         }
         let synced = self.unsynced.partition_point(|it| it.number <= through);
         self.unsynced.drain(..synced);
@@ -195,11 +195,11 @@ impl Peers {
     }
 
     /// The place of a node whose current link this is.
-    pub(super) fn linked(&self, node: NodeId, link: u64) -> Result<PeerNo, Refusal> {
-        let place = self.by_node.get(&node).ok_or(Refusal::ForeignLink)?;
+    pub(super) fn linked(&self, node: NodeId, link: u64) -> Result<PeerNo, AckRejection> {
+        let place = self.by_node.get(&node).ok_or(AckRejection::StaleStream)?;
         match self.get(*place) {
             Some(peer) if peer.link == Some(link) => Ok(*place),
-            Some(_) | None => Err(Refusal::ForeignLink),
+            Some(_) | None => Err(AckRejection::StaleStream),
         }
     }
 
@@ -217,8 +217,8 @@ impl Peers {
     }
 
     /// See [`Peer::through`].
-    pub(super) fn through(&self, place: PeerNo) -> Marks {
-        self.get(place).map_or(Marks::both(0), Peer::through)
+    pub(super) fn through(&self, place: PeerNo) -> Watermarks {
+        self.get(place).map_or(Watermarks::both(0), Peer::through)
     }
 
     /// The name of a peer.

@@ -4,8 +4,8 @@ use smallvec::SmallVec;
 
 use super::classes::{ClassNo, Voters};
 use super::peers::{PeerNo, Peers};
-use crate::replication::marks::Marks;
-use crate::types::{Configuration, Epoch, MonoTime, NodeId};
+use crate::replication::marks::Watermarks;
+use crate::types::{Epoch, MonoTime, NodeId, SlotConfig};
 
 /// Most nodes that get a slot's commits: its replicas, and as many learners again.
 pub(super) const COPIES_MAX: usize = 10;
@@ -34,7 +34,7 @@ pub(super) enum Standing {
     /// Too few are.
     Missing {
         /// Commits up to here are on a majority.
-        floor: Marks,
+        floor: Watermarks,
         /// Since when; not known before the next tick.
         since: Option<MonoTime>,
     },
@@ -73,11 +73,11 @@ impl Served {
     /// A slot as chosen, owned by `me`, all of whose commits are outstanding above `number`.
     pub(super) fn new(
         (me, number): (NodeId, u64),
-        chosen: &Configuration,
+        chosen: &SlotConfig,
         in_sync: &[NodeId],
         peers: &mut Peers,
     ) -> Self {
-        let needed = chosen.replicas.majority().saturating_sub(1);
+        let needed = chosen.replicas.quorum().saturating_sub(1);
         let others = chosen.replicas.as_slice().iter().filter(|it| **it != me);
         let copies = others.filter_map(|&node| {
             let peer = peers.place(node)?;
@@ -100,7 +100,7 @@ impl Served {
                 Standing::Alone
             } else {
                 Standing::Missing {
-                    floor: Marks::both(number),
+                    floor: Watermarks::both(number),
                     since: None,
                 }
             },

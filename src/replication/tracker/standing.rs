@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::served::{Served, Standing};
-use super::tracker::Tracker;
-use crate::replication::marks::Marks;
+use super::tracker::QuorumTracker;
+use crate::replication::marks::Watermarks;
 use crate::types::{MonoTime, NodeId, Slot, SlotSet};
 
 /// How long a slot may be without a majority before its outstanding grants are given up. A replica
 /// that is made the new reign's, or whose link is made anew, is back sooner.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
 
-impl Tracker {
+impl QuorumTracker {
     /// Of each peer the slots that it has all of, and whose next commits it takes in.
-    pub(crate) fn followers(&self) -> Vec<(NodeId, SlotSet)> {
+    pub(crate) fn in_sync_slots(&self) -> Vec<(NodeId, SlotSet)> {
         let peers = self.peers.iter();
         let mut followers: Vec<_> = peers.map(|peer| (peer.node, SlotSet::EMPTY)).collect();
         for (slot, served) in self.served() {
@@ -62,7 +62,7 @@ impl Tracker {
             (Standing::Majority(class), _) if self.classes.voters(class) == voters => was,
             (Standing::Majority(class), is_enough) => {
                 let floor = self.classes.reached(class, &self.peers);
-                let floor = floor.min(Marks::both(self.number));
+                let floor = floor.min(Watermarks::both(self.number));
                 self.classes.leave(class);
                 if is_enough {
                     let last = outstanding(served, floor);
@@ -124,7 +124,8 @@ impl Tracker {
             Standing::Majority(class) => {
                 let floor = self.classes.reached(class, &self.peers);
                 self.classes.leave(class);
-                self.losses.open(slot, floor.min(Marks::both(self.number)));
+                self.losses
+                    .open(slot, floor.min(Watermarks::both(self.number)));
             }
             Standing::Missing { floor, .. } => {
                 self.missing.remove(slot);
@@ -168,19 +169,19 @@ impl Tracker {
     pub(super) fn advance(&mut self) {
         let bound = self.classes.all_reached(&self.peers);
         let bound = bound.min(self.missing_floor());
-        let bound = bound.min(Marks::both(self.number));
+        let bound = bound.min(Watermarks::both(self.number));
         self.replicated = self.replicated.max(bound);
     }
 
     /// The lowest mark of slots that have no majority and something outstanding.
-    fn missing_floor(&mut self) -> Marks {
+    fn missing_floor(&mut self) -> Watermarks {
         if let Some(floor) = self.missing_floor {
             return floor;
         }
         let slots = self.missing.iter();
         let served = slots.filter_map(|slot| self.slots.get(slot.index())?.as_ref());
-        let floor = served.fold(Marks::ALL, |bound, served| match served.standing {
-            Standing::Missing { floor, .. } => bound.min(floor.holding_back(served.last)),
+        let floor = served.fold(Watermarks::MAX, |bound, served| match served.standing {
+            Standing::Missing { floor, .. } => bound.min(floor.bound_for(served.last)),
             Standing::Alone | Standing::Majority(_) | Standing::Without => bound,
         });
         self.missing_floor = Some(floor);
@@ -189,7 +190,7 @@ impl Tracker {
 }
 
 /// The slot's last commit if it may be outstanding above `floor`, else 0.
-const fn outstanding(served: &Served, floor: Marks) -> u64 {
+const fn outstanding(served: &Served, floor: Watermarks) -> u64 {
     if served.last > floor.synced {
         served.last
     } else {

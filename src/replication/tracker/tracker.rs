@@ -6,36 +6,36 @@
 
 use super::classes::Classes;
 use super::losses::Losses;
-use super::parts::Parts;
+use super::parts::CommitFanout;
 use super::peers::{Peers, UNSYNCED_ASK};
 use super::served::{COPIES_MAX, CopyAt, Served, Standing};
-use crate::replication::marks::Marks;
-use crate::replication::refusal::{Refusal, Refusals};
-use crate::replication::report::{Report, Reports};
+use crate::replication::marks::Watermarks;
+use crate::replication::refusal::{AckRejection, AckRejectionCounts};
+use crate::replication::report::{PendingReports, ReplicaReport};
 use crate::types::{
-    Configuration, Epoch, Goal, MonoTime, NodeId, Position, SLOT_COUNT, Slot, SlotSet,
+    DurabilityLevel, Epoch, MonoTime, NodeId, Position, SLOT_COUNT, Slot, SlotConfig, SlotSet,
 };
 
 /// A peer, for the status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PeerView {
+pub(crate) struct ReplicaLag {
     /// Who.
     pub(crate) node: NodeId,
     /// Whether its link is up.
-    pub(crate) linked: bool,
+    pub(crate) connected: bool,
     /// Commits that were sent and are not acknowledged.
-    pub(crate) owed: usize,
+    pub(crate) unacked: usize,
     /// Commits that it was asked to sync and has not.
     pub(crate) unsynced: usize,
 }
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Tracker {
+pub(crate) struct QuorumTracker {
     pub(super) me: NodeId,
     /// The highest commit that was told.
     pub(super) number: u64,
-    pub(super) replicated: Marks,
+    pub(super) replicated: Watermarks,
     pub(super) slots: Vec<Option<Served>>,
     /// Which of them are there.
     pub(super) served: SlotSet,
@@ -44,21 +44,21 @@ pub(crate) struct Tracker {
     /// Slots that have no majority, but not for long.
     pub(super) missing: SlotSet,
     /// What they hold the watermark back to; none if it has to be found out anew.
-    pub(super) missing_floor: Option<Marks>,
+    pub(super) missing_floor: Option<Watermarks>,
     /// Slots that have had no majority for too long.
     pub(super) without: SlotSet,
     pub(super) losses: Losses,
-    pub(super) reports: Reports,
-    pub(super) refusals: Refusals,
+    pub(super) reports: PendingReports,
+    pub(super) rejections: AckRejectionCounts,
 }
 
-impl Tracker {
+impl QuorumTracker {
     /// Nothing is served by `me`, and nobody is connected.
     pub(crate) fn new(me: NodeId) -> Self {
         Self {
             me,
             number: 0,
-            replicated: Marks::default(),
+            replicated: Watermarks::default(),
             slots: (0..SLOT_COUNT).map(|_| None).collect(),
             served: SlotSet::EMPTY,
             peers: Peers::default(),
@@ -67,15 +67,15 @@ impl Tracker {
             missing_floor: None,
             without: SlotSet::EMPTY,
             losses: Losses::default(),
-            reports: Reports::default(),
-            refusals: Refusals::default(),
+            reports: PendingReports::default(),
+            rejections: AckRejectionCounts::default(),
         }
     }
 
     /// The slot is served as chosen from now on, after its stop: none of its commits is told yet, and
     /// all tickets up to now are of earlier reigns. Replicas named `in_sync` have its state as it is
     /// and take in what comes: they said that they had become the reign's, and had followed before.
-    pub(crate) fn serve(&mut self, slot: Slot, chosen: &Configuration, in_sync: &[NodeId]) {
+    pub(crate) fn start_serving(&mut self, slot: Slot, chosen: &SlotConfig, in_sync: &[NodeId]) {
         self.give_up(slot);
         self.losses.close(slot, self.number);
         if chosen.owner != self.me {
@@ -97,20 +97,20 @@ impl Tracker {
 
     /// The slots are not served any more: sealed, dropped, or another's. What is outstanding of them
     /// is lost.
-    pub(crate) fn stop(&mut self, slots: &SlotSet) {
+    pub(crate) fn stop_serving(&mut self, slots: &SlotSet) {
         slots.iter().for_each(|slot| self.give_up(slot));
         self.advance();
     }
 
     /// A link to `peer` is up: from here on it gets the commits of all slots that it is a replica of.
     /// Nothing that it said on an earlier link counts any more (R6).
-    pub(crate) fn connected(&mut self, peer: NodeId, link: u64) {
+    pub(crate) fn on_connected(&mut self, peer: NodeId, link: u64) {
         self.reuse_place(peer);
         let Some(place) = self.peers.place(peer) else {
             return;
         };
         if let Some(old) = self.peers.get(place).and_then(|it| it.link) {
-            self.lost(peer, old);
+            self.on_disconnected(peer, old);
         }
         if let Some(peer) = self.peers.get_mut(place) {
             peer.relink(Some(link));
@@ -128,7 +128,7 @@ impl Tracker {
     }
 
     /// The link is lost, and with it all that was on its way.
-    pub(crate) fn lost(&mut self, peer: NodeId, link: u64) {
+    pub(crate) fn on_disconnected(&mut self, peer: NodeId, link: u64) {
         let Ok(place) = self.peers.linked(peer, link) else {
             return;
         };
@@ -156,14 +156,14 @@ impl Tracker {
     }
 
     /// The peer gets every commit of these slots from here on: it learns, or catches up.
-    pub(crate) fn feed(&mut self, peer: NodeId, link: u64, slots: &SlotSet) {
+    pub(crate) fn add_learner(&mut self, peer: NodeId, link: u64, slots: &SlotSet) {
         let place = match self.peers.linked(peer, link) {
             Ok(place) => place,
-            Err(refusal) => return self.refusals.add(refusal),
+            Err(refusal) => return self.rejections.add(refusal),
         };
         for slot in slots.iter() {
             let Some(Some(served)) = self.slots.get_mut(slot.index()) else {
-                self.refusals.add(Refusal::NotServed);
+                self.rejections.add(AckRejection::NotServed);
                 continue;
             };
             let (n, is_full) = (served.n, served.copies.len() >= COPIES_MAX);
@@ -173,7 +173,7 @@ impl Tracker {
                     copy.fed = true;
                     copy.from = n;
                 }
-                None if is_full => self.refusals.add(Refusal::Busy),
+                None if is_full => self.rejections.add(AckRejection::TooManyLearners),
                 None => served.copies.push(CopyAt {
                     peer: place,
                     counts: false,
@@ -186,7 +186,7 @@ impl Tracker {
     }
 
     /// The slots whose commits go to the peer on this link, and their reigns.
-    pub(crate) fn given(&self, peer: NodeId, link: u64) -> Vec<(Slot, Epoch)> {
+    pub(crate) fn subscribed_slots(&self, peer: NodeId, link: u64) -> Vec<(Slot, Epoch)> {
         let Ok(place) = self.peers.linked(peer, link) else {
             return Vec::new();
         };
@@ -200,11 +200,11 @@ impl Tracker {
 
     /// O2: a commit was taken and is about to be written; what of it goes to whom. Nothing is told of
     /// slots that are not served.
-    pub(crate) fn committed(
+    pub(crate) fn on_commit(
         &mut self,
         number: u64,
         groups: &[(Slot, Position)],
-        parts: &mut Parts,
+        parts: &mut CommitFanout,
     ) {
         parts.clear();
         // In a loop of its own, which has all slots on their way from memory at a time.
@@ -218,9 +218,9 @@ impl Tracker {
             if at.epoch != served.epoch {
                 continue;
             }
-            served.n = Some(at.n);
+            served.n = Some(at.index);
             for copy in served.copies.iter_mut().filter(|copy| copy.fed) {
-                copy.from.get_or_insert_with(|| at.n.saturating_sub(1));
+                copy.from.get_or_insert_with(|| at.index.saturating_sub(1));
                 let Some(peer) = self.peers.get_mut(copy.peer) else {
                     continue;
                 };
@@ -256,30 +256,30 @@ impl Tracker {
     }
 
     /// Notes on each link that the commit is sent there.
-    fn send(&mut self, number: u64, before: u64, parts: &mut Parts) {
+    fn send(&mut self, number: u64, before: u64, parts: &mut CommitFanout) {
         for peer in self.peers.iter_mut() {
             if peer.part.take().is_some()
                 && !peer.send(number, before)
                 && let Some(link) = peer.link
             {
-                parts.full.push((peer.node, link));
+                parts.overflowed.push((peer.node, link));
             }
         }
-        for n in 0..parts.full.len() {
-            if let Some((peer, link)) = parts.full.get(n).copied() {
-                self.lost(peer, link);
+        for n in 0..parts.overflowed.len() {
+            if let Some((peer, link)) = parts.overflowed.get(n).copied() {
+                self.on_disconnected(peer, link);
             }
         }
     }
 
     /// A commit was taken in which nothing had changed, or a number was seen to be taken.
-    pub(crate) fn taken(&mut self, number: u64) {
+    pub(crate) fn on_empty_commit(&mut self, number: u64) {
         self.number = self.number.max(number);
         self.advance();
     }
 
     /// A group of the commit that was told last does not go to the peer after all: it has to catch up.
-    pub(crate) fn skipped(&mut self, peer: NodeId, link: u64, slot: Slot) {
+    pub(crate) fn on_group_skipped(&mut self, peer: NodeId, link: u64, slot: Slot) {
         let Ok(place) = self.peers.linked(peer, link) else {
             return;
         };
@@ -295,38 +295,38 @@ impl Tracker {
     }
 
     /// Up to which commit all slots that have a majority are on one.
-    pub(crate) const fn replicated(&self) -> Marks {
+    pub(crate) const fn replicated(&self) -> Watermarks {
         self.replicated
     }
 
     /// Whether the slot has a majority, or has been without one for a moment only.
-    pub(crate) fn has_majority(&self, slot: Slot) -> bool {
+    pub(crate) fn has_quorum(&self, slot: Slot) -> bool {
         !self.without.contains(slot)
     }
 
     /// The slots that have been without a majority for too long.
-    pub(crate) const fn without_majority(&self) -> &SlotSet {
+    pub(crate) const fn slots_without_quorum(&self) -> &SlotSet {
         &self.without
     }
 
     /// Whether commits of one of these slots are not on a majority yet, as far as `goal` asks. Those that
     /// are lost will never be.
-    pub(crate) fn is_outstanding(&self, slots: &SlotSet, goal: Goal) -> bool {
+    pub(crate) fn has_outstanding(&self, slots: &SlotSet, goal: DurabilityLevel) -> bool {
         let served = |slot: Slot| self.slots.get(slot.index())?.as_ref();
         let mut served = slots.iter().filter_map(served);
         served.any(|it| match it.standing {
             Standing::Alone | Standing::Without => false,
             Standing::Majority(class) => {
-                it.last > self.classes.reached(class, &self.peers).of(goal)
+                it.last > self.classes.reached(class, &self.peers).get(goal)
             }
-            Standing::Missing { floor, .. } => it.last > floor.of(goal),
+            Standing::Missing { floor, .. } => it.last > floor.get(goal),
         })
     }
 
     /// Whether slots of several replicas are served, and none of them has a majority, as it was at the last
     /// tick: then this node reaches nobody, and others may have taken its slots over. It is known before
     /// anything outstanding is given up.
-    pub(crate) fn is_cut_off(&self) -> bool {
+    pub(crate) fn is_partitioned(&self) -> bool {
         if self.missing.is_empty() && self.without.is_empty() {
             return false;
         }
@@ -335,18 +335,18 @@ impl Tracker {
     }
 
     /// Whether the slot's ticket is lost for who waits for `goal`: nobody may be told that it grants.
-    pub(crate) fn is_lost(&self, slot: Slot, ticket: u64, goal: Goal) -> bool {
+    pub(crate) fn is_in_doubt(&self, slot: Slot, ticket: u64, goal: DurabilityLevel) -> bool {
         self.losses.has(slot, ticket, goal)
     }
 
     /// No ticket of the slot above this one is lost.
-    pub(crate) fn lost_through(&self, slot: Slot) -> u64 {
+    pub(crate) fn in_doubt_through(&self, slot: Slot) -> u64 {
         self.losses.through(slot)
     }
 
     /// The slots of which something about majorities or lost tickets has changed since this was asked
     /// last.
-    pub(crate) fn take_touched(&mut self) -> Option<SlotSet> {
+    pub(crate) fn take_changed_slots(&mut self) -> Option<SlotSet> {
         self.losses.take_touched()
     }
 
@@ -359,7 +359,11 @@ impl Tracker {
     /// The peers that are to be asked to sync, their links, and up to which number: those that have
     /// too much unsynced, or if somebody waits for a sync, all that have anything. Each number is
     /// asked for once.
-    pub(crate) fn ask_sync(&mut self, somebody_waits: bool, ask: &mut Vec<(NodeId, u64, u64)>) {
+    pub(crate) fn collect_sync_requests(
+        &mut self,
+        somebody_waits: bool,
+        ask: &mut Vec<(NodeId, u64, u64)>,
+    ) {
         for peer in self.peers.iter_mut() {
             let is_wanted = somebody_waits || peer.unsynced() >= UNSYNCED_ASK;
             let Some(link) = peer.link else { continue };
@@ -371,21 +375,21 @@ impl Tracker {
     }
 
     /// What the ownership is to be told.
-    pub(crate) fn reports(&mut self) -> Vec<Report> {
+    pub(crate) fn reports(&mut self) -> Vec<ReplicaReport> {
         self.reports.take()
     }
 
     /// What was refused of what peers said.
-    pub(crate) const fn refusals(&self) -> Refusals {
-        self.refusals
+    pub(crate) const fn rejections(&self) -> AckRejectionCounts {
+        self.rejections
     }
 
     /// The peers, for the status.
-    pub(crate) fn peers(&self) -> impl Iterator<Item = PeerView> {
-        self.peers.iter().map(|peer| PeerView {
+    pub(crate) fn peers(&self) -> impl Iterator<Item = ReplicaLag> {
+        self.peers.iter().map(|peer| ReplicaLag {
             node: peer.node,
-            linked: peer.link.is_some(),
-            owed: peer.owed(),
+            connected: peer.link.is_some(),
+            unacked: peer.owed(),
             unsynced: peer.owed_syncs(),
         })
     }

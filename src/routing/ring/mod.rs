@@ -2,7 +2,7 @@
 //! alone, so that all nodes with the same members name the same targets.
 //!
 //! Consistent hashing (Karger et al., 1997) with the `hashring` crate: each node stands on the ring
-//! at [`POINTS`] points (its virtual nodes) times its weight, and a slot goes to the nodes that follow
+//! at [`VIRTUAL_NODES`] points (its virtual nodes) times its weight, and a slot goes to the nodes that follow
 //! its own point. Points are seeded xxh3 hashes of these bytes:
 //!
 //! | bytes | what |
@@ -19,12 +19,12 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use hashring::HashRing;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::types::{NodeId, Slot, WEIGHT_MAX};
+use crate::types::{MAX_WEIGHT, NodeId, Slot};
 
 /// Points on the ring for each unit of a node's weight. With 256, in three nodes of random ids the
 /// largest share was above 1.12 times the mean in one of twenty clusters; with 1024 in one of two
 /// hundred. What is left comes from the slots, which are 4096 and no more.
-pub(crate) const POINTS: u32 = 1024;
+pub(crate) const VIRTUAL_NODES: u32 = 1024;
 
 /// Makes the ring's hashes others than those of any other use of xxh3. Never changes: all nodes of
 /// a cluster must agree.
@@ -32,8 +32,8 @@ const SEED: u64 = 0x6472_6c2d_7269_6e67;
 
 /// Who should hold each slot.
 #[derive(Debug, Clone)]
-pub(crate) struct Ring {
-    points: HashRing<Point, Xxh3>,
+pub(crate) struct PlacementRing {
+    points: HashRing<VirtualNode, Xxh3>,
     /// The same points in their order, to walk on from the first: the crate copies the whole ring to
     /// name the next ones.
     order: Vec<(u64, NodeId)>,
@@ -41,17 +41,17 @@ pub(crate) struct Ring {
     nodes: usize,
 }
 
-impl Ring {
+impl PlacementRing {
     /// The ring of these nodes; one of weight 0 gets nothing, and one that is named twice has the
     /// weight that is named last. Their order does not matter.
     pub(crate) fn new(members: &[(NodeId, u32)]) -> Self {
         let members: BTreeMap<NodeId, u32> = members.iter().copied().collect();
         let mut points = Vec::new();
         for (&node, &weight) in &members {
-            let numbers = 0..POINTS.saturating_mul(weight.min(WEIGHT_MAX));
-            points.extend(numbers.map(|number| Point { node, number }));
+            let numbers = 0..VIRTUAL_NODES.saturating_mul(weight.min(MAX_WEIGHT));
+            points.extend(numbers.map(|number| VirtualNode { node, number }));
         }
-        let place = |point: &Point| (point.place(), point.node);
+        let place = |point: &VirtualNode| (point.place(), point.node);
         let mut order: Vec<_> = points.iter().map(place).collect();
         // Both sorts are stable and begin with the points by node and number, so that the order of
         // points in one place does not depend on who was named first.
@@ -102,12 +102,12 @@ impl Ring {
 
 /// One of a node's points.
 #[derive(Debug, Clone, Copy)]
-struct Point {
+struct VirtualNode {
     node: NodeId,
     number: u32,
 }
 
-impl Point {
+impl VirtualNode {
     fn bytes(self) -> [u8; 20] {
         let mut bytes = [0; 20];
         let (node, number) = bytes.split_at_mut(16);
@@ -137,7 +137,7 @@ impl Hash for SlotPoint {
     }
 }
 
-impl Hash for Point {
+impl Hash for VirtualNode {
     /// One write of exactly its bytes, so that nothing depends on how the standard library hashes.
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write(&self.bytes());
@@ -149,18 +149,18 @@ impl Hash for Point {
 struct Xxh3;
 
 impl BuildHasher for Xxh3 {
-    type Hasher = OnePiece;
+    type Hasher = SingleWriteHasher;
 
-    fn build_hasher(&self) -> OnePiece {
-        OnePiece(SEED)
+    fn build_hasher(&self) -> SingleWriteHasher {
+        SingleWriteHasher(SEED)
     }
 }
 
 /// The hash of the last piece written.
 #[derive(Debug)]
-struct OnePiece(u64);
+struct SingleWriteHasher(u64);
 
-impl Hasher for OnePiece {
+impl Hasher for SingleWriteHasher {
     fn write(&mut self, bytes: &[u8]) {
         self.0 = xxh3_64_with_seed(bytes, SEED);
     }

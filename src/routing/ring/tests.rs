@@ -12,7 +12,7 @@ fn members(seed: u64, count: usize) -> Vec<(NodeId, u32)> {
 }
 
 fn owners(members: &[(NodeId, u32)]) -> Vec<NodeId> {
-    Ring::new(members).owners().unwrap()
+    PlacementRing::new(members).owners().unwrap()
 }
 
 /// The largest share over the mean, in thousandths.
@@ -34,11 +34,11 @@ const FIGURES: [(usize, [usize; 2], [usize; 2], usize); 4] = [
     (30, [1186, 1281], [1300, 1450], 1150),
 ];
 
-impl Ring {
+impl PlacementRing {
     /// The first `r` different nodes that follow the slot on the ring; fewer if there are fewer.
     fn targets(&self, slot: Slot, r: usize) -> Replicas {
         let walked = self.walk(slot, |found| found.len() >= r);
-        Replicas::of(walked.get(..r.min(walked.len())).unwrap_or_default())
+        Replicas::from_nodes(walked.get(..r.min(walked.len())).unwrap_or_default())
     }
 }
 
@@ -74,7 +74,7 @@ fn a_join_moves_slots_to_the_newcomer_only_and_few_more_than_its_share() {
 /// All nodes of a cluster must agree, whatever their version: these may never change.
 #[test]
 fn places_and_targets_keep_their_values() {
-    let point = Point {
+    let point = VirtualNode {
         node: NodeId(7),
         number: 3,
     };
@@ -82,7 +82,7 @@ fn places_and_targets_keep_their_values() {
     assert_eq!(point.place(), 0x2af7_7221_7e50_4f0e);
     assert_eq!(SlotPoint(slot(9)).place(), 0x32aa_b9f4_6c9e_bd21);
     let [one, two, three] = [1, 2, u128::MAX].map(NodeId);
-    let ring = Ring::new(&[(one, 1), (two, 2), (three, 1)]);
+    let ring = PlacementRing::new(&[(one, 1), (two, 2), (three, 1)]);
     for (number, expected) in [
         (0, [three, two, one]),
         (1, [three, one, two]),
@@ -101,9 +101,11 @@ fn a_share_follows_the_weight_and_weight_zero_gets_none() {
     let share = |node| owners.iter().filter(|&&owner| owner == node).count();
     assert_eq!((share(none), share(one) + share(three)), (0, 4096));
     assert!((2900..3250).contains(&share(three)), "{}", share(three));
-    assert_eq!(Ring::new(&[(none, 0)]).owners(), None);
+    assert_eq!(PlacementRing::new(&[(none, 0)]).owners(), None);
     assert_eq!(
-        Ring::new(&[]).targets(Slot::new(0).unwrap(), 3).as_slice(),
+        PlacementRing::new(&[])
+            .targets(Slot::new(0).unwrap(), 3)
+            .as_slice(),
         []
     );
 }
@@ -121,7 +123,7 @@ proptest! {
         let slot = Slot::new(slot).unwrap();
         let mut places: Vec<(u64, NodeId)> = members
             .iter()
-            .flat_map(|&(node, weight)| (0..POINTS * weight).map(move |number| Point { node, number }))
+            .flat_map(|&(node, weight)| (0..VIRTUAL_NODES * weight).map(move |number| VirtualNode { node, number }))
             .map(|point| (point.place(), point.node))
             .collect();
         places.sort_unstable();
@@ -133,9 +135,9 @@ proptest! {
                 expected.push(node);
             }
         }
-        let found = Ring::new(&members).targets(slot, r);
+        let found = PlacementRing::new(&members).targets(slot, r);
         prop_assert_eq!(found.as_slice(), &expected);
         members.reverse();
-        prop_assert_eq!(Ring::new(&members).targets(slot, r), found);
+        prop_assert_eq!(PlacementRing::new(&members).targets(slot, r), found);
     }
 }

@@ -11,55 +11,55 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Owner, State};
-use crate::types::{HOLDERS_TOLD, NodeId, Replicas};
+use super::{SlotMapState, SlotOwner};
+use crate::types::{MAX_ADVERTISED_REPLICAS, NodeId, Replicas};
 
 /// Most bytes of ids and addresses, so that they fit into a frame with the runs of all owners.
-const NODES_BYTES_MAX: usize = 40 * 1024;
+const MAX_NODE_BYTES: usize = 40 * 1024;
 
 /// Most bytes of nodes, sets and runs together, if all holders are to be named.
-const BYTES_MAX: usize = 60 * 1024;
+const MAX_ENCODED_BYTES: usize = 60 * 1024;
 
 /// The owner of a slot, then the others that hold it by the rank in which they would take it over:
 /// their places among the nodes.
-pub(crate) type HolderSet = [Option<u16>; HOLDERS_TOLD];
+pub(crate) type ReplicaIndices = [Option<u16>; MAX_ADVERTISED_REPLICAS];
 
 /// The whole map at one time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Directory {
+pub(crate) struct SlotMapSnapshot {
     /// A hash of all that follows; never 0. Nodes that know the same have the same.
     pub(crate) tag: u64,
     /// As set by [`super::SlotMap::set_policies`].
-    pub(crate) policies: u64,
+    pub(crate) policy_hash: u64,
     /// Nodes with a known address, by id.
     pub(crate) nodes: Vec<(NodeId, Arc<str>)>,
     /// The sets of nodes that hold slots, in the order in which slots need them first.
-    pub(crate) sets: Vec<HolderSet>,
+    pub(crate) replica_sets: Vec<ReplicaIndices>,
     /// Runs of slots: how many, and the place of their set in `sets`.
     pub(crate) runs: Vec<(u16, u16)>,
 }
 
-impl Directory {
-    pub(super) fn of(state: &State) -> Self {
+impl SlotMapSnapshot {
+    pub(super) fn of(state: &SlotMapState) -> Self {
         let mut bytes: usize = 0;
         let mut nodes: Vec<(NodeId, Arc<str>)> = Vec::new();
         for (&node, address) in &state.addresses {
             let more = bytes.saturating_add(address.len()).saturating_add(22);
-            if more > NODES_BYTES_MAX {
+            if more > MAX_NODE_BYTES {
                 break;
             }
             bytes = more;
             nodes.push((node, Arc::clone(address)));
         }
-        let mut held = Held::of(&state.owners, &nodes, HOLDERS_TOLD);
-        if bytes.saturating_add(held.bytes()) > BYTES_MAX {
+        let mut held = Held::of(&state.owners, &nodes, MAX_ADVERTISED_REPLICAS);
+        if bytes.saturating_add(held.bytes()) > MAX_ENCODED_BYTES {
             held = Held::of(&state.owners, &nodes, 1);
         }
         let mut directory = Self {
             tag: 0,
-            policies: state.policies,
+            policy_hash: state.policies,
             nodes,
-            sets: held.sets,
+            replica_sets: held.sets,
             runs: held.runs,
         };
         directory.tag = directory.hash().max(1);
@@ -68,14 +68,14 @@ impl Directory {
 
     fn hash(&self) -> u64 {
         let mut hasher = Xxh3::new();
-        hasher.update(&self.policies.to_le_bytes());
+        hasher.update(&self.policy_hash.to_le_bytes());
         for (node, address) in &self.nodes {
             hasher.update(&node.0.to_le_bytes());
             // A byte that no address holds ends it.
             hasher.update(address.as_bytes());
             hasher.update(&[0]);
         }
-        for place in self.sets.iter().flatten() {
+        for place in self.replica_sets.iter().flatten() {
             hasher.update(&place.unwrap_or(u16::MAX).to_le_bytes());
         }
         for &(slots, set) in &self.runs {
@@ -88,20 +88,20 @@ impl Directory {
 
 /// Who holds which slots.
 struct Held {
-    sets: Vec<HolderSet>,
+    sets: Vec<ReplicaIndices>,
     runs: Vec<(u16, u16)>,
 }
 
 impl Held {
     /// Names at most so many of `nodes` for each slot, none for one whose owner is not among them.
-    fn of(owners: &[Option<Owner>], nodes: &[(NodeId, Arc<str>)], told: usize) -> Self {
+    fn of(owners: &[Option<SlotOwner>], nodes: &[(NodeId, Arc<str>)], told: usize) -> Self {
         let mut held = Self {
             sets: Vec::new(),
             runs: Vec::new(),
         };
         // Many slots have the same holders, which are looked for among the nodes once.
         let mut seen: BTreeMap<Option<(NodeId, Replicas)>, u16> = BTreeMap::new();
-        let mut known: BTreeMap<HolderSet, u16> = BTreeMap::new();
+        let mut known: BTreeMap<ReplicaIndices, u16> = BTreeMap::new();
         for owner in owners {
             let holders = owner.as_ref().map(|it| (it.node, it.replicas));
             let place = *seen.entry(holders).or_insert_with(|| {
@@ -140,12 +140,12 @@ fn set_of(
     (owner, replicas): (NodeId, Replicas),
     nodes: &[(NodeId, Arc<str>)],
     told: usize,
-) -> HolderSet {
+) -> ReplicaIndices {
     let place = |node: NodeId| {
         let index = nodes.binary_search_by_key(&node, |&(node, _)| node).ok()?;
         u16::try_from(index).ok()
     };
-    let mut set = HolderSet::default();
+    let mut set = ReplicaIndices::default();
     let Some(first) = place(owner) else {
         return set;
     };

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 
-pub(crate) use self::directory::Directory;
+pub(crate) use self::directory::SlotMapSnapshot;
 use crate::types::{Epoch, NodeId, Replicas, SLOT_COUNT, Slot, SlotRecord};
 
 /// See the module.
@@ -27,22 +27,22 @@ pub(crate) struct SlotMap {
     me: NodeId,
     /// Of each slot whether this node is its owner in `state`.
     mine: Box<[AtomicBool]>,
-    state: RwLock<State>,
+    state: RwLock<SlotMapState>,
 }
 
 #[derive(Debug)]
-struct State {
-    owners: Vec<Option<Owner>>,
+struct SlotMapState {
+    owners: Vec<Option<SlotOwner>>,
     /// Where the nodes of the roster are found.
     addresses: BTreeMap<NodeId, Arc<str>>,
     policies: u64,
     /// Made when asked for, dropped when anything changes.
-    directory: Option<Arc<Directory>>,
+    directory: Option<Arc<SlotMapSnapshot>>,
 }
 
 /// Who owns a slot, as far as is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Owner {
+pub(crate) struct SlotOwner {
     /// Its reign.
     pub(crate) epoch: Epoch,
     /// Version of the newest record; of an earlier reign if the owner is known by a node's answer.
@@ -55,7 +55,7 @@ pub(crate) struct Owner {
 
 /// Where a check goes, from this node's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Route {
+pub(crate) enum SlotRoute {
     /// This node owns the slot.
     Local,
     /// Another node does.
@@ -71,7 +71,7 @@ impl SlotMap {
         Self {
             me,
             mine: (0..slots).map(|_| AtomicBool::new(false)).collect(),
-            state: RwLock::new(State {
+            state: RwLock::new(SlotMapState {
                 owners: vec![None; slots],
                 addresses: BTreeMap::new(),
                 policies: 0,
@@ -82,32 +82,32 @@ impl SlotMap {
 
     /// Whether this node owns the slot. Takes no lock.
     #[inline]
-    pub(crate) fn is_mine(&self, slot: Slot) -> bool {
+    pub(crate) fn is_local(&self, slot: Slot) -> bool {
         let mine = self.mine.get(slot.index());
         mine.is_some_and(|mine| mine.load(Ordering::Acquire))
     }
 
     /// Who owns the slot.
     pub(crate) fn owner(&self, slot: Slot) -> Option<NodeId> {
-        self.known(slot).map(|owner| owner.node)
+        self.owner_info(slot).map(|owner| owner.node)
     }
 
     /// Where a check of the slot goes. Takes no lock if the slot is the node's own.
     #[inline]
-    pub(crate) fn route(&self, slot: Slot) -> Route {
-        if self.is_mine(slot) {
-            return Route::Local;
+    pub(crate) fn route(&self, slot: Slot) -> SlotRoute {
+        if self.is_local(slot) {
+            return SlotRoute::Local;
         }
         match self.owner(slot) {
             // It became this node's own just now.
-            Some(node) if node == self.me => Route::Local,
-            Some(node) => Route::Proxy(node),
-            None => Route::Unknown,
+            Some(node) if node == self.me => SlotRoute::Local,
+            Some(node) => SlotRoute::Proxy(node),
+            None => SlotRoute::Unknown,
         }
     }
 
     /// All that is known of the slot's owner.
-    pub(crate) fn known(&self, slot: Slot) -> Option<Owner> {
+    pub(crate) fn owner_info(&self, slot: Slot) -> Option<SlotOwner> {
         self.state.read().owners.get(slot.index()).copied()?
     }
 
@@ -116,7 +116,7 @@ impl SlotMap {
         let mut state = self.state.write();
         let mut changed = false;
         for record in records {
-            let owner = Owner {
+            let owner = SlotOwner {
                 epoch: record.chosen.epoch,
                 version: record.chosen.version,
                 node: record.chosen.owner,
@@ -129,14 +129,14 @@ impl SlotMap {
 
     /// Takes in what another node answered: the slot belongs to the node of this epoch. Whether that
     /// is news.
-    pub(crate) fn hint(&self, slot: Slot, epoch: Epoch) -> bool {
+    pub(crate) fn apply_hint(&self, slot: Slot, epoch: Epoch) -> bool {
         let mut state = self.state.write();
         let known = state.owners.get(slot.index()).copied().flatten();
-        let owner = Owner {
+        let owner = SlotOwner {
             epoch,
             version: known.map_or(0, |known| known.version),
             node: epoch.node,
-            replicas: known.map_or_else(|| Replicas::one(epoch.node), |known| known.replicas),
+            replicas: known.map_or_else(|| Replicas::single(epoch.node), |known| known.replicas),
         };
         self.learn(&mut state, slot, owner)
     }
@@ -163,7 +163,7 @@ impl SlotMap {
     }
 
     /// Sets the hash of the policy set, which goes into the tag. Whether it is another one.
-    pub(crate) fn set_policies(&self, policies: u64) -> bool {
+    pub(crate) fn set_policy_hash(&self, policies: u64) -> bool {
         let mut state = self.state.write();
         let changed = state.policies != policies;
         if changed {
@@ -175,20 +175,20 @@ impl SlotMap {
 
     /// The hash of all that is known; never 0.
     pub(crate) fn tag(&self) -> u64 {
-        self.directory().tag
+        self.snapshot().tag
     }
 
     /// All that is known.
-    pub(crate) fn directory(&self) -> Arc<Directory> {
+    pub(crate) fn snapshot(&self) -> Arc<SlotMapSnapshot> {
         if let Some(directory) = &self.state.read().directory {
             return Arc::clone(directory);
         }
         let mut state = self.state.write();
-        let directory = Arc::new(Directory::of(&state));
+        let directory = Arc::new(SlotMapSnapshot::of(&state));
         Arc::clone(state.directory.insert(directory))
     }
 
-    fn learn(&self, state: &mut State, slot: Slot, owner: Owner) -> bool {
+    fn learn(&self, state: &mut SlotMapState, slot: Slot, owner: SlotOwner) -> bool {
         let known = state.owners.get(slot.index()).copied().flatten();
         let is_news =
             known.is_none_or(|known| (known.epoch, known.version) < (owner.epoch, owner.version));

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::{Configuration, HOLDERS_TOLD};
+use crate::types::{MAX_ADVERTISED_REPLICAS, SlotConfig};
 
 const ME_NODE: NodeId = NodeId(1);
 
@@ -9,11 +9,11 @@ fn record(slot: u16, version: u64, counter: u64, owner: u128) -> SlotRecord {
     let node = NodeId(owner);
     SlotRecord {
         slot: Slot::new(slot).unwrap(),
-        chosen: Configuration {
+        chosen: SlotConfig {
             version,
             epoch: Epoch { counter, node },
             owner: node,
-            replicas: Replicas::one(node),
+            replicas: Replicas::single(node),
         },
     }
 }
@@ -22,22 +22,22 @@ fn record(slot: u16, version: u64, counter: u64, owner: u128) -> SlotRecord {
 fn held(slot: u16, version: u64, owner: u128, replicas: &[u128]) -> SlotRecord {
     let mut record = record(slot, version, version, owner);
     let replicas: Vec<NodeId> = replicas.iter().copied().map(NodeId).collect();
-    record.chosen.replicas = Replicas::of(&replicas);
+    record.chosen.replicas = Replicas::from_nodes(&replicas);
     record
 }
 
 /// The runs of slots that one node owns.
 fn owner_runs(map: &SlotMap) -> Vec<(u16, Option<u16>)> {
-    let directory = map.directory();
+    let directory = map.snapshot();
     let runs = directory.runs.iter();
-    runs.map(|&(slots, set)| (slots, directory.sets[usize::from(set)][0]))
+    runs.map(|&(slots, set)| (slots, directory.replica_sets[usize::from(set)][0]))
         .collect()
 }
 
 fn owner(map: &SlotMap, slot: u16) -> Option<u128> {
     let slot = Slot::new(slot).unwrap();
     let owner = map.owner(slot).map(|node| node.0);
-    assert_eq!(map.is_mine(slot), owner == Some(ME_NODE.0));
+    assert_eq!(map.is_local(slot), owner == Some(ME_NODE.0));
     owner
 }
 
@@ -68,13 +68,13 @@ fn what_a_node_answers_is_taken_until_a_record_says_more() {
         node: NodeId(node),
     };
     map.apply(&[record(3, 2, 20, 5)]);
-    assert!(!map.hint(slot, epoch(19, 9)), "an older reign");
-    assert!(!map.hint(slot, epoch(20, 5)), "known already");
-    assert!(map.hint(slot, epoch(30, 6)));
+    assert!(!map.apply_hint(slot, epoch(19, 9)), "an older reign");
+    assert!(!map.apply_hint(slot, epoch(20, 5)), "known already");
+    assert!(map.apply_hint(slot, epoch(30, 6)));
     assert_eq!(owner(&map, 3), Some(6));
     assert!(!map.apply(&[record(3, 2, 20, 5)]), "an older reign");
     assert!(map.apply(&[record(3, 3, 30, 6)]), "its version is news");
-    assert_eq!(map.known(slot).unwrap().version, 3);
+    assert_eq!(map.owner_info(slot).unwrap().version, 3);
     assert!(map.apply(&[record(3, 4, 31, 1)]));
     assert_eq!(owner(&map, 3), Some(1));
 }
@@ -92,7 +92,7 @@ fn the_directory_names_owners_that_can_be_reached_in_runs() {
     assert!(map.set_nodes(&nodes));
     assert!(!map.set_nodes(&nodes));
     let expected = [(NodeId(1), "a:1".into()), (NodeId(2), "b:1".into())];
-    assert_eq!(map.directory().nodes, expected);
+    assert_eq!(map.snapshot().nodes, expected);
     assert_eq!(owner_runs(&map), [(1000, Some(0)), (3096, Some(1))]);
     map.set_nodes(&nodes[1..]);
     assert_eq!(map.address(NodeId(2)), None);
@@ -111,7 +111,7 @@ fn the_directory_names_each_set_of_holders_once_the_owner_first_and_the_others_b
         held(3, 1, 9, &[9, 1]),
         held(4, 1, 2, &[9, 2, 1]),
     ]);
-    let directory = map.directory();
+    let directory = map.snapshot();
     let sets: [[Option<u16>; 3]; 4] = [
         [Some(0), Some(1), Some(2)],
         [Some(1), Some(2), Some(0)],
@@ -119,7 +119,7 @@ fn the_directory_names_each_set_of_holders_once_the_owner_first_and_the_others_b
         [Some(1), Some(0), None],
     ];
     assert_eq!(
-        directory.sets, sets,
+        directory.replica_sets, sets,
         "nodes without an address are left out"
     );
     assert_eq!(
@@ -130,17 +130,17 @@ fn the_directory_names_each_set_of_holders_once_the_owner_first_and_the_others_b
     let tag = map.tag();
     assert!(map.apply(&[held(0, 2, 1, &[1, 3, 2])]));
     assert_ne!(map.tag(), tag);
-    assert_eq!(map.directory().sets[0], [Some(0), Some(2), Some(1)]);
+    assert_eq!(map.snapshot().replica_sets[0], [Some(0), Some(2), Some(1)]);
     // Who is known as the owner by an answer only takes over from the others that hold the slot.
     let slot = Slot::new(0).unwrap();
     let node = NodeId(3);
-    assert!(map.hint(slot, Epoch { counter: 9, node }));
-    assert_eq!(map.directory().sets[0], [Some(2), Some(0), Some(1)]);
+    assert!(map.apply_hint(slot, Epoch { counter: 9, node }));
+    assert_eq!(map.snapshot().replica_sets[0], [Some(2), Some(0), Some(1)]);
 }
 
 #[test]
 fn of_more_nodes_than_a_frame_holds_the_sets_of_only_the_owners_are_named() {
-    for (count, told) in [(100, HOLDERS_TOLD), (500, 1)] {
+    for (count, told) in [(100, MAX_ADVERTISED_REPLICAS), (500, 1)] {
         let map = SlotMap::new(ME_NODE);
         let nodes: Vec<_> = (0..count)
             .map(|n| {
@@ -159,8 +159,8 @@ fn of_more_nodes_than_a_frame_holds_the_sets_of_only_the_owners_are_named() {
             })
             .collect();
         map.apply(&records);
-        let directory = map.directory();
-        let sets = directory.sets.iter();
+        let directory = map.snapshot();
+        let sets = directory.replica_sets.iter();
         let named = sets.map(|set| set.iter().flatten().count()).max();
         assert_eq!(named, Some(told));
         assert_eq!(owner_runs(&map).len(), usize::from(SLOT_COUNT));
@@ -179,12 +179,12 @@ fn nodes_that_know_the_same_have_the_same_tag_and_every_change_another() {
         }
         map.apply(&records);
         map.set_nodes(&nodes);
-        map.set_policies(77);
+        map.set_policy_hash(77);
     }
     let [map, other] = maps;
-    assert_eq!(map.directory(), other.directory());
+    assert_eq!(map.snapshot(), other.snapshot());
     let mut tags = vec![map.tag()];
-    map.set_policies(78);
+    map.set_policy_hash(78);
     tags.push(map.tag());
     map.apply(&[record(1, 2, 3, 2)]);
     tags.push(map.tag());
@@ -201,7 +201,7 @@ fn a_directory_of_long_addresses_is_cut_to_what_a_frame_holds() {
     let map = SlotMap::new(ME_NODE);
     let nodes: Vec<(NodeId, String)> = (0..500).map(|n| (NodeId(n), "h".repeat(250))).collect();
     map.set_nodes(&nodes);
-    let directory = map.directory();
+    let directory = map.snapshot();
     assert!((100..200).contains(&directory.nodes.len()));
 }
 

@@ -23,22 +23,22 @@ use tokio::time::timeout;
 use super::ask::Part;
 use super::deadline;
 use crate::protocol::error::WireError;
-use crate::server::service::Service;
-use crate::server::{Decided, Desk, Mode};
+use crate::server::service::Backend;
+use crate::server::{CheckMode, CheckResult, Dispatcher};
 
 /// Least time that giving back is given: nobody may wait any more, but it should be done.
 const UNDO_TIME: Duration = Duration::from_secs(1);
 
 /// Decides `parts`; what was counted is given back unless all pass. The answers are in their order;
 /// an answer whose permits were given back says what is left since.
-pub(super) async fn count_all<S: Service>(
-    desk: &Desk<S>,
+pub(super) async fn count_all<S: Backend>(
+    desk: &Dispatcher<S>,
     parts: &[Part],
     left: Duration,
-) -> Vec<Decided> {
+) -> Vec<CheckResult> {
     let end = desk.now().plus(left);
     let asks: Vec<_> = parts.iter().map(Part::ask).collect();
-    let mut decided = desk.decide(&asks, Mode::Count, left).await;
+    let mut decided = desk.decide(&asks, CheckMode::Consume, left).await;
     if decided.iter().all(passes) {
         return decided;
     }
@@ -60,12 +60,12 @@ pub(super) async fn count_all<S: Service>(
 }
 
 /// Whether it may pass.
-pub(super) fn passes(answer: &Decided) -> bool {
+pub(super) fn passes(answer: &CheckResult) -> bool {
     answer.as_ref().is_ok_and(|decision| decision.allowed)
 }
 
 /// Whether it is over its limit: denied, or asked for more than can ever pass.
-pub(super) fn is_over(answer: &Decided) -> bool {
+pub(super) fn is_over(answer: &CheckResult) -> bool {
     match answer {
         Ok(decision) => !decision.allowed,
         Err(error) => matches!(error, WireError::CostAboveLimit { .. }),

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use ring::digest::{SHA256, digest};
 
-use crate::protocol::client::{Ask, PolicyRef, RequestBody, ResponseBody, Target, WireDecision};
+use crate::protocol::client::{
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
+};
 use crate::protocol::error::WireError;
-use crate::server::service::Service;
-use crate::server::{Decided, Desk, Mode};
-use crate::types::{KEY_BYTES_MAX, SlotTime};
+use crate::server::service::Backend;
+use crate::server::{CheckMode, CheckResult, Dispatcher};
+use crate::types::{MAX_KEY_BYTES, SlotTime};
 
 /// What a key that is too long begins with, before the SHA-256 of it in hexadecimal digits.
 const HASHED: &str = "sha256:";
@@ -32,7 +34,7 @@ pub(super) enum Policy {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Part {
     pub(super) policy: Policy,
-    /// At most [`KEY_BYTES_MAX`]; see [`state_key`].
+    /// At most [`MAX_KEY_BYTES`]; see [`state_key`].
     pub(super) key: String,
     /// Permits asked for, or to give back.
     pub(super) cost: u64,
@@ -40,23 +42,23 @@ pub(super) struct Part {
 
 impl Part {
     /// Whose state.
-    pub(super) fn target(&self) -> Target<'_> {
+    pub(super) fn target(&self) -> PolicyKey<'_> {
         let policy = match &self.policy {
             Policy::Named(name) => PolicyRef::Named(name),
-            Policy::Carried { name, limit } => PolicyRef::Carried {
+            Policy::Carried { name, limit } => PolicyRef::Inline {
                 name,
                 limits: vec![*limit],
             },
         };
-        Target {
+        PolicyKey {
             policy,
             key: &self.key,
         }
     }
 
     /// The check.
-    pub(super) fn ask(&self) -> Ask<'_> {
-        Ask {
+    pub(super) fn ask(&self) -> CheckRequest<'_> {
+        CheckRequest {
             target: self.target(),
             cost: self.cost,
         }
@@ -71,28 +73,32 @@ impl Part {
     }
 
     /// What is left, without counting.
-    pub(super) async fn look<S: Service>(&self, desk: &Desk<S>, left: Duration) -> Decided {
-        let ask = Ask {
+    pub(super) async fn look<S: Backend>(
+        &self,
+        desk: &Dispatcher<S>,
+        left: Duration,
+    ) -> CheckResult {
+        let ask = CheckRequest {
             cost: 0,
             ..self.ask()
         };
-        one(desk.decide(&[ask], Mode::Look, left).await)
+        one(desk.decide(&[ask], CheckMode::Peek, left).await)
     }
 
     /// Gives its cost back from what still counts, the oldest first; returns how much.
-    pub(super) async fn give_back<S: Service>(
+    pub(super) async fn give_back<S: Backend>(
         &self,
-        desk: &Desk<S>,
+        desk: &Dispatcher<S>,
         left: Duration,
     ) -> Result<u64, WireError> {
         let refund = self.refund(SlotTime::MAX.as_ms());
         refunded(desk.command(&refund, left).await)
     }
 
-    /// Gives back what `decision` counted for it, as [`Desk::undo`] does; returns how much.
-    pub(super) async fn undo<S: Service>(
+    /// Gives back what `decision` counted for it, as [`Dispatcher::undo`] does; returns how much.
+    pub(super) async fn undo<S: Backend>(
         &self,
-        desk: &Desk<S>,
+        desk: &Dispatcher<S>,
         decision: &WireDecision,
         left: Duration,
     ) -> Result<u64, WireError> {
@@ -111,15 +117,15 @@ impl Part {
     }
 
     /// Forgets all that is counted.
-    pub(super) async fn reset<S: Service>(
+    pub(super) async fn reset<S: Backend>(
         &self,
-        desk: &Desk<S>,
+        desk: &Dispatcher<S>,
         left: Duration,
     ) -> Result<(), WireError> {
         let target = self.target();
         match desk.command(&RequestBody::Reset { target }, left).await {
             ResponseBody::Done => Ok(()),
-            other => Err(other.failure().unwrap_or(WireError::Unavailable)),
+            other => Err(other.into_error().unwrap_or(WireError::Unavailable)),
         }
     }
 }
@@ -128,19 +134,19 @@ impl Part {
 fn refunded(answer: ResponseBody) -> Result<u64, WireError> {
     match answer {
         ResponseBody::Refunded { permits } => Ok(permits),
-        other => Err(other.failure().unwrap_or(WireError::Unavailable)),
+        other => Err(other.into_error().unwrap_or(WireError::Unavailable)),
     }
 }
 
 /// The only answer of a batch of one.
-pub(super) fn one(mut decided: Vec<Decided>) -> Decided {
+pub(super) fn one(mut decided: Vec<CheckResult>) -> CheckResult {
     decided.pop().unwrap_or(Err(WireError::Unavailable))
 }
 
 /// The key that stands for a text of any length: the text itself if it is no longer than a key may
 /// be, else [`HASHED`] and its SHA-256.
 pub(super) fn state_key(text: String) -> String {
-    if text.len() <= KEY_BYTES_MAX {
+    if text.len() <= MAX_KEY_BYTES {
         return text;
     }
     hashed(HASHED, &text)

@@ -25,5 +25,5 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use envoy::EnvoyCounts;
+pub(crate) use envoy::EnvoyCounters;
 pub(crate) use routes::{GrpcSetup, routes};

@@ -15,14 +15,14 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
 use super::arriving::Arrivals;
-use super::envoy::{EnvoyCounts, EnvoyEdge};
-use super::gubernator::{GubernatorEdge, json};
+use super::envoy::{EnvoyCounters, EnvoyService};
+use super::gubernator::{GubernatorService, json};
 use super::health::HealthEdge;
-use crate::server::Desk;
-use crate::server::service::Service;
+use crate::server::Dispatcher;
+use crate::server::service::Backend;
 
 /// Longest message or body that is read: a thousand checks with the longest keys and names fit.
-pub(super) const MESSAGE_BYTES_MAX: usize = 1 << 20;
+pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// Longest body of a health question, which holds a service's name.
 const HEALTH_BYTES_MAX: usize = 4096;
@@ -35,29 +35,29 @@ pub(crate) struct GrpcSetup {
     /// The wall clock in milliseconds since 1970: Gubernator tells times of day.
     pub(crate) wall_ms: fn() -> u64,
     /// Counts what Envoy asks that no policy decides.
-    pub(crate) envoy: Arc<EnvoyCounts>,
+    pub(crate) envoy: Arc<EnvoyCounters>,
     /// How long a message may take to come in.
     pub(crate) message_timeout: Duration,
 }
 
 /// What is asked over gRPC and at `/v1/GetRateLimits`, `/v1/HealthCheck`. The router has no fallback,
 /// so that it can be merged with one that has. Asked at the same desk, all clones are one.
-pub(crate) fn routes<S: Service>(desk: Desk<S>, setup: GrpcSetup) -> Router {
+pub(crate) fn routes<S: Backend>(desk: Dispatcher<S>, setup: GrpcSetup) -> Router {
     let GrpcSetup {
         ready,
         wall_ms,
         envoy,
         message_timeout,
     } = setup;
-    let envoy = EnvoyEdge::new(desk.clone().timed(|it| &it.envoy), envoy);
-    let envoy = RateLimitServiceServer::new(envoy).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let envoy = EnvoyService::new(desk.clone().timed(|it| &it.envoy), envoy);
+    let envoy = RateLimitServiceServer::new(envoy).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let health = HealthServer::new(HealthEdge::new(ready.clone()))
         .max_decoding_message_size(HEALTH_BYTES_MAX);
-    let gubernator = GubernatorEdge::new(desk.timed(|it| &it.gubernator), ready, wall_ms);
+    let gubernator = GubernatorService::new(desk.timed(|it| &it.gubernator), ready, wall_ms);
     let gateway = Router::new()
         .route("/v1/GetRateLimits", post(json::get_rate_limits::<S>))
         .route("/v1/HealthCheck", get(json::health_check::<S>))
-        .layer(DefaultBodyLimit::max(MESSAGE_BYTES_MAX))
+        .layer(DefaultBodyLimit::max(MAX_MESSAGE_BYTES))
         .with_state(gubernator.clone());
     let arrivals = Arrivals::new(message_timeout);
     let admitted = map_request(move |request: Request| {

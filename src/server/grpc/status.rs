@@ -28,10 +28,10 @@ const fn code(error: &WireError) -> Code {
         | WireError::KeyTooLong { .. }
         | WireError::CostAboveLimit { .. }
         | WireError::Malformed { .. }
-        | WireError::BadRequestLimit { .. }
+        | WireError::InvalidInlineLimit { .. }
         | WireError::BatchTooLarge { .. } => Code::InvalidArgument,
         WireError::UnknownPolicy { .. } | WireError::UnknownReservation => Code::NotFound,
-        WireError::RequestLimitsOff
+        WireError::InlineLimitsDisabled
         | WireError::VersionMismatch { .. }
         | WireError::CommandRefused { .. } => Code::FailedPrecondition,
         WireError::Overloaded { .. }
@@ -39,7 +39,7 @@ const fn code(error: &WireError) -> Code {
         | WireError::TooManyReservations { .. } => Code::ResourceExhausted,
         WireError::Unavailable | WireError::NotOwner { .. } => Code::Unavailable,
         WireError::DeadlineExceeded => Code::DeadlineExceeded,
-        WireError::AnswerLost => Code::Unknown,
+        WireError::ResponseLost => Code::Unknown,
         WireError::StorageFailed => Code::Internal,
         WireError::RoleRefused { .. } => Code::PermissionDenied,
     }

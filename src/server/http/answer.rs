@@ -11,11 +11,11 @@ use http::StatusCode;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use serde::Serialize;
 
-use super::problem::{Failure, Problem, json};
+use super::problem::{ApiError, Problem, json};
 use crate::limiter::policy::{Limit, Limits};
 use crate::protocol::client::{WireDecision, WireSource};
-use crate::protocol::http::{AnswerBody, AnswersBody, DecisionBody, ErrorBody};
-use crate::server::Decided;
+use crate::protocol::http::{BatchItemResult, BatchResults, DecisionBody, ErrorBody};
+use crate::server::CheckResult;
 use crate::types::HeaderStyle;
 
 const RATELIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
@@ -35,7 +35,7 @@ const VALUE_BYTES: usize = 64;
 
 /// How decisions are told.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Telling {
+pub(super) struct ResponseRenderer {
     pub(super) headers: HeaderStyle,
     /// The status of a denial.
     pub(super) deny_status: StatusCode,
@@ -43,16 +43,16 @@ pub(super) struct Telling {
 
 /// A decision and what it is about.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Told<'a> {
+pub(super) struct DecisionView<'a> {
     pub(super) policy: &'a str,
     pub(super) decision: &'a WireDecision,
     /// The limits that hold for the key, if they are known.
     pub(super) limits: Option<&'a Limits>,
 }
 
-impl Telling {
+impl ResponseRenderer {
     /// The response to one check.
-    pub(super) fn check(self, told: Told<'_>) -> Response<Vec<u8>> {
+    pub(super) fn check(self, told: DecisionView<'_>) -> Response<Vec<u8>> {
         if told.decision.allowed {
             return self.peek(told);
         }
@@ -62,7 +62,7 @@ impl Telling {
     }
 
     /// The response to a look at a key: whether the next check would pass is no denial.
-    pub(super) fn peek(self, told: Told<'_>) -> Response<Vec<u8>> {
+    pub(super) fn peek(self, told: DecisionView<'_>) -> Response<Vec<u8>> {
         let mut response = fine(&told.body());
         self.put_limits(response.headers_mut(), told);
         response
@@ -70,7 +70,7 @@ impl Telling {
 
     /// The response to several checks: 200 if all passed; else the first error's status, or that of
     /// a denial.
-    pub(super) fn checks(self, answers: &[(&str, Decided)]) -> Response {
+    pub(super) fn checks(self, answers: &[(&str, CheckResult)]) -> Response {
         let failed = answers
             .iter()
             .find_map(|(_, decided)| decided.as_ref().err());
@@ -79,7 +79,7 @@ impl Telling {
             .filter_map(|(policy, decided)| Some((*policy, decided.as_ref().ok()?)))
             .filter(|(_, decision)| !decision.allowed)
             .collect();
-        let body = AnswersBody {
+        let body = BatchResults {
             answers: answers.iter().map(answer_body).collect(),
         };
         let mut violated: Vec<_> = denied.iter().map(|(policy, _)| *policy).collect();
@@ -88,7 +88,7 @@ impl Telling {
         let waits = denied.iter().map(|(_, decision)| decision.retry_after_ms);
         let wait_ms = waits.max();
         let failure = if let Some(error) = failed {
-            let mut failure = Failure::from(error);
+            let mut failure = ApiError::from(error);
             failure.retry_ms = failure.retry_ms.max(wait_ms);
             failure.with(CACHE_CONTROL, NO_STORE)
         } else if let Some(wait_ms) = wait_ms {
@@ -106,7 +106,7 @@ impl Telling {
         response.map(Body::from)
     }
 
-    fn denial(self, told: Told<'_>) -> Response<Vec<u8>> {
+    fn denial(self, told: DecisionView<'_>) -> Response<Vec<u8>> {
         let wait_ms = told.decision.retry_after_ms;
         let detail = if told.decision.source == WireSource::Degraded {
             format!(
@@ -129,13 +129,13 @@ impl Telling {
     }
 
     /// What is wrong where checks are denied.
-    fn denied(self, detail: String, wait_ms: u64) -> Failure {
+    fn denied(self, detail: String, wait_ms: u64) -> ApiError {
         let mut failure = Problem::Denied.because(detail).told_as(self.deny_status);
         failure.retry_ms = Some(wait_ms);
         failure.with(CACHE_CONTROL, NO_STORE)
     }
 
-    fn put_limits(self, headers: &mut HeaderMap, told: Told<'_>) {
+    fn put_limits(self, headers: &mut HeaderMap, told: DecisionView<'_>) {
         // Without the counts nothing is known of what is left.
         let known = told.decision.source != WireSource::Degraded;
         if self.headers.has_ietf() {
@@ -148,7 +148,7 @@ impl Telling {
                 put(headers, RATELIMIT, |text| told.write_left(text));
             }
         }
-        if self.headers.has_x() {
+        if self.headers.has_x_ratelimit() {
             headers.insert(X_LIMIT, HeaderValue::from(told.decision.limit));
             if known {
                 let reset = seconds_up(told.decision.reset_after_ms);
@@ -159,7 +159,7 @@ impl Telling {
     }
 }
 
-impl<'a> Told<'a> {
+impl<'a> DecisionView<'a> {
     fn body(self) -> DecisionBody<'a> {
         DecisionBody::new(self.policy, self.decision)
     }
@@ -228,12 +228,12 @@ impl fmt::Display for Name<'_> {
     }
 }
 
-fn answer_body<'a>((policy, decided): &'a (&str, Decided)) -> AnswerBody<'a> {
+fn answer_body<'a>((policy, decided): &'a (&str, CheckResult)) -> BatchItemResult<'a> {
     match decided {
-        Ok(decision) => AnswerBody::Decided(DecisionBody::new(policy, decision)),
+        Ok(decision) => BatchItemResult::Decided(DecisionBody::new(policy, decision)),
         Err(error) => {
-            let about = Problem::from(error).about();
-            AnswerBody::Failed {
+            let about = Problem::from(error).info();
+            BatchItemResult::Failed {
                 policy,
                 error: ErrorBody {
                     code: about.code,

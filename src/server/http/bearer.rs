@@ -3,7 +3,7 @@
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 use crate::server::secret::Secret;
 use crate::types::BearerToken;
 
@@ -24,7 +24,7 @@ impl Bearer {
     }
 
     /// Refuses who does not show the token, and everybody if the node has none.
-    pub(super) fn admit(&self, headers: &HeaderMap) -> Result<(), Failure> {
+    pub(super) fn admit(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let Some(token) = &self.0 else {
             return Err(Problem::NoToken
                 .because("this node has no bearer token; set token_file in [http] of node.toml"));

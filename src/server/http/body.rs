@@ -8,9 +8,9 @@ use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use tokio::time::timeout;
 
-use super::bounds::HttpBounds;
+use super::bounds::HttpLimits;
 use super::edge::RemoteAddress;
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 use crate::protocol::object::Object;
 use crate::server::shares::{Share, Shares};
 
@@ -41,14 +41,14 @@ impl Bodies {
         &self,
         body: Body,
         remote: RemoteAddress,
-        bounds: &HttpBounds,
-    ) -> Result<Whole, Failure> {
+        bounds: &HttpLimits,
+    ) -> Result<Whole, ApiError> {
         if body.is_end_stream() {
             return Ok(Whole::default());
         }
         let least = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        if least > bounds.body_bytes_max {
-            return Err(too_large(bounds.body_bytes_max));
+        if least > bounds.max_body_bytes {
+            return Err(too_large(bounds.max_body_bytes));
         }
         let whole = timeout(bounds.body_timeout, self.collect(body, remote, bounds));
         let whole = whole.await;
@@ -59,8 +59,8 @@ impl Bodies {
         &self,
         body: Body,
         RemoteAddress(from): RemoteAddress,
-        bounds: &HttpBounds,
-    ) -> Result<Whole, Failure> {
+        bounds: &HttpLimits,
+    ) -> Result<Whole, ApiError> {
         let mut bytes: Vec<u8> = Vec::new();
         let mut share = self.0.begin(from);
         let mut pieces = body.into_data_stream();
@@ -68,10 +68,10 @@ impl Bodies {
             let piece = piece.map_err(|error| {
                 Problem::BadRequest.because(format!("the body could not be read: {error}"))
             })?;
-            if bytes.len().saturating_add(piece.len()) > bounds.body_bytes_max {
-                return Err(too_large(bounds.body_bytes_max));
+            if bytes.len().saturating_add(piece.len()) > bounds.max_body_bytes {
+                return Err(too_large(bounds.max_body_bytes));
             }
-            if !share.add(piece.len(), bounds.bodies_bytes_max) {
+            if !share.add(piece.len(), bounds.max_total_body_bytes) {
                 return Err(too_many());
             }
             bytes.extend_from_slice(&piece);
@@ -83,24 +83,24 @@ impl Bodies {
     }
 }
 
-fn too_large(max: usize) -> Failure {
+fn too_large(max: usize) -> ApiError {
     Problem::BodyTooLarge.because(format!(
         "a body has at most {max} bytes; send several requests"
     ))
 }
 
-fn too_many() -> Failure {
+fn too_many() -> ApiError {
     let mut failure = Problem::Overloaded.because("too many bodies come in at once");
     failure.retry_ms = Some(OVERLOADED_RETRY_MS);
     failure
 }
 
-fn too_slow(timeout: Duration) -> Failure {
+fn too_slow(timeout: Duration) -> ApiError {
     Problem::BodyTimeout.because(format!("the body did not come within {timeout:?}"))
 }
 
 /// Refuses a body that is not said to be JSON.
-pub(super) fn expect_json(headers: &HeaderMap) -> Result<(), Failure> {
+pub(super) fn expect_json(headers: &HeaderMap) -> Result<(), ApiError> {
     let kind = headers.get(CONTENT_TYPE).map(http::HeaderValue::as_bytes);
     let kind = kind.unwrap_or_default().split(|b| *b == b';').next();
     if kind.is_some_and(|kind| kind.trim_ascii().eq_ignore_ascii_case(b"application/json")) {
@@ -112,7 +112,7 @@ pub(super) fn expect_json(headers: &HeaderMap) -> Result<(), Failure> {
 }
 
 /// Reads a JSON object.
-pub(super) fn parse<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Failure> {
+pub(super) fn parse<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, ApiError> {
     let object = serde_json::from_slice::<Object<T>>(bytes);
     object.map(|object| object.0).map_err(|error| {
         let detail = format!("the body is not what is expected here: {error}; see /openapi.json");
@@ -128,10 +128,10 @@ mod tests {
 
     #[tokio::test]
     async fn bodies_are_bounded_one_by_one_and_together() {
-        let bounds = HttpBounds {
-            body_bytes_max: 10,
-            bodies_bytes_max: 30,
-            ..HttpBounds::default()
+        let bounds = HttpLimits {
+            max_body_bytes: 10,
+            max_total_body_bytes: 30,
+            ..HttpLimits::default()
         };
         let bodies = Bodies::default();
         let read = async |host: u8, bytes: usize| {

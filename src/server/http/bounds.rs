@@ -27,12 +27,12 @@ pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The bounds that tests lower, to meet them soon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct HttpBounds {
+pub(crate) struct HttpLimits {
     /// Longest body: 1024 checks with short keys, or 200 with the longest.
-    pub(super) body_bytes_max: usize,
+    pub(super) max_body_bytes: usize,
     /// Most bytes of bodies of all connections at once: a thousand of the longest. One host has half of
     /// them at most ([`crate::server::shares`]).
-    pub(super) bodies_bytes_max: usize,
+    pub(super) max_total_body_bytes: usize,
     /// How long a body may take from its beginning to its end.
     pub(super) body_timeout: Duration,
     /// How long the head of a request may take after the last response, and so also how long a
@@ -47,18 +47,18 @@ pub(crate) struct HttpBounds {
     /// ([`crate::server::shares`]); one more ends its connection, with the checks of all others on that. Envoy
     /// asks for all its clients on one, lets each of them cancel some 500 at once, and may let a request pass
     /// whose check was lost. So there is room for forty such clients.
-    pub(super) cancelled_max: usize,
+    pub(super) max_cancelled: usize,
 }
 
-impl Default for HttpBounds {
+impl Default for HttpLimits {
     fn default() -> Self {
         Self {
-            body_bytes_max: 64 * 1024,
-            bodies_bytes_max: 64 * 1024 * 1024,
+            max_body_bytes: 64 * 1024,
+            max_total_body_bytes: 64 * 1024 * 1024,
             body_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(120),
             handshake_timeout: Duration::from_secs(10),
-            cancelled_max: 40_000,
+            max_cancelled: 40_000,
         }
     }
 }

@@ -7,26 +7,26 @@ use axum::extract::{Request, State};
 use axum::response::Response;
 use http::Method;
 
-use super::answer::Told;
+use super::answer::DecisionView;
 use super::body::{self, Whole};
 use super::edge::{Edge, RemoteAddress};
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 use super::query::{Parameter, Parameters, Space, decode};
 use super::routes::At;
 use crate::limiter::policy::Limits;
-use crate::protocol::client::{Ask, BATCH_MAX};
+use crate::protocol::client::{CheckRequest, MAX_BATCH_SIZE};
 use crate::protocol::error::WireError;
-use crate::protocol::http::{CheckBody, ManyBody, OneBody};
-use crate::server::{Decided, Mode, Service};
+use crate::protocol::http::{BatchBody, BatchItem, SingleCheckBody};
+use crate::server::{Backend, CheckMode, CheckResult};
 
 /// Permits that a check asks for if it does not say.
 pub(super) const COST: u64 = 1;
 
 /// `GET`, `HEAD` and `POST /v1/check/{policy}`.
-pub(super) async fn one<S: Service>(
+pub(super) async fn one<S: Backend>(
     State(edge): At<S>,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let rules = &edge.rules;
     let known = [Parameter::Key, Parameter::Cost, Parameter::TimeoutMs];
@@ -44,7 +44,7 @@ pub(super) async fn one<S: Service>(
         _ => Whole::default(),
     };
     let sent = if whole.bytes().is_empty() {
-        OneBody::default()
+        SingleCheckBody::default()
     } else {
         body::expect_json(&parts.headers)?;
         body::parse(whole.bytes())?
@@ -57,10 +57,10 @@ pub(super) async fn one<S: Service>(
 }
 
 /// `POST /v1/check`.
-pub(super) async fn many<S: Service>(
+pub(super) async fn many<S: Backend>(
     State(edge): At<S>,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let rules = &edge.rules;
     let parameters = Parameters::read(parts.uri.query(), &[Parameter::TimeoutMs])?;
@@ -68,7 +68,7 @@ pub(super) async fn many<S: Service>(
     body::expect_json(&parts.headers)?;
     let remote = RemoteAddress::of(&parts)?;
     let whole = rules.bodies.read(body, remote, &rules.bounds).await?;
-    let ManyBody { checks } = body::parse(whole.bytes())?;
+    let BatchBody { checks } = body::parse(whole.bytes())?;
     in_bounds(&checks)?;
     let unnamed = checks.iter().any(|check| check.key.is_none());
     let own_key = if unnamed {
@@ -81,26 +81,26 @@ pub(super) async fn many<S: Service>(
         ask(&check.policy, key, check.cost)
     });
     let asks: Vec<_> = asks.collect();
-    let decided = edge.desk.decide(&asks, Mode::Count, left).await;
+    let decided = edge.desk.decide(&asks, CheckMode::Consume, left).await;
     let policies = checks.iter().map(|check| &*check.policy);
-    let answers: Vec<(&str, Decided)> = policies.zip(decided).collect();
+    let answers: Vec<(&str, CheckResult)> = policies.zip(decided).collect();
     Ok(rules.telling.checks(&answers))
 }
 
-fn in_bounds(checks: &[CheckBody<'_>]) -> Result<(), Failure> {
+fn in_bounds(checks: &[BatchItem<'_>]) -> Result<(), ApiError> {
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     match checks.len() {
         0 => Err(Problem::BadRequest.because("`checks` is empty; send at least one")),
-        1..=BATCH_MAX => Ok(()),
-        items => Err(Failure::from(&WireError::BatchTooLarge {
+        1..=MAX_BATCH_SIZE => Ok(()),
+        items => Err(ApiError::from(&WireError::BatchTooLarge {
             items: count(items),
-            max: count(BATCH_MAX),
+            max: count(MAX_BATCH_SIZE),
         })),
     }
 }
 
 /// What the query or the body says, but not both.
-fn once<T>(name: &str, query: Option<T>, body: Option<T>) -> Result<Option<T>, Failure> {
+fn once<T>(name: &str, query: Option<T>, body: Option<T>) -> Result<Option<T>, ApiError> {
     if query.is_some() && body.is_some() {
         let detail = format!("`{name}` is in the query and in the body; send it once");
         return Err(Problem::BadRequest.because(detail));
@@ -109,22 +109,22 @@ fn once<T>(name: &str, query: Option<T>, body: Option<T>) -> Result<Option<T>, F
 }
 
 /// The question of a check.
-pub(super) fn ask<'a>(policy: &'a str, key: &'a str, cost: Option<u64>) -> Ask<'a> {
-    Ask::named(policy, key, cost.unwrap_or(COST))
+pub(super) fn ask<'a>(policy: &'a str, key: &'a str, cost: Option<u64>) -> CheckRequest<'a> {
+    CheckRequest::named(policy, key, cost.unwrap_or(COST))
 }
 
-impl<S: Service> Edge<S> {
+impl<S: Backend> Edge<S> {
     /// The response to one check of a policy and a key.
     pub(super) async fn check(
         &self,
         (policy, key): (&str, &str),
         cost: Option<u64>,
         left: std::time::Duration,
-    ) -> Result<Response<Vec<u8>>, Failure> {
+    ) -> Result<Response<Vec<u8>>, ApiError> {
         let ask = ask(policy, key, cost);
-        let decision = self.decide_one(&ask, Mode::Count, left).await?;
+        let decision = self.decide_one(&ask, CheckMode::Consume, left).await?;
         let limits = self.limits(policy, key, !decision.allowed);
-        Ok(self.rules.telling.check(Told {
+        Ok(self.rules.telling.check(DecisionView {
             policy,
             decision: &decision,
             limits: limits.as_ref(),
@@ -134,15 +134,15 @@ impl<S: Service> Edge<S> {
     /// Has one check decided.
     pub(super) async fn decide_one(
         &self,
-        ask: &Ask<'_>,
-        mode: Mode,
+        ask: &CheckRequest<'_>,
+        mode: CheckMode,
         left: std::time::Duration,
-    ) -> Result<crate::protocol::client::WireDecision, Failure> {
+    ) -> Result<crate::protocol::client::WireDecision, ApiError> {
         let ask = std::slice::from_ref(ask);
         let decided = self.desk.decide(ask, mode, left).await;
         let decided = decided.into_iter().next();
         let decided = decided.unwrap_or(Err(WireError::Unavailable));
-        decided.map_err(|error| Failure::from(&error))
+        decided.map_err(|error| ApiError::from(&error))
     }
 
     /// The limits of a key, if the answer tells them: in its headers, or to who is `denied`.

@@ -3,7 +3,7 @@
 //!
 //! All that belongs to a connection ends with it: the streams of HTTP/2 are tasks of its own set. So does
 //! a connection of which an answer is not taken for as long as it might be idle, and at once if its host, or
-//! all together, leave too much unread ([`crate::server::Bounds`]) or cancel too much ([`HttpBounds`]). A node
+//! all together, leave too much unread ([`crate::server::Bounds`]) or cancel too much ([`HttpLimits`]). A node
 //! that stops waits for what it has yet to say itself, and not for a client that does not read.
 
 use std::collections::BTreeMap;
@@ -32,12 +32,12 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use super::bounds::{
-    HEAD_BYTES_MAX, HEADERS_MAX, HttpBounds, PING_INTERVAL, PING_TIMEOUT, STREAMS_MAX,
+    HEAD_BYTES_MAX, HEADERS_MAX, HttpLimits, PING_INTERVAL, PING_TIMEOUT, STREAMS_MAX,
     TURN_BYTES_MAX,
 };
 use super::edge::{Edge, RemoteAddress, Rules};
 use super::tasks::{Tasks, reap};
-use crate::server::Service;
+use crate::server::Backend;
 use crate::server::admission::Admission;
 use crate::server::shares::Share;
 
@@ -49,7 +49,7 @@ const END_WAIT: Duration = Duration::from_secs(1);
 const PIECE_BYTES: usize = 1024;
 
 /// Serves a connection to its end.
-pub(super) async fn serve<S: Service>(
+pub(super) async fn serve<S: Backend>(
     ((read, write), peer): (
         (
             impl AsyncRead + Unpin + Send + 'static,
@@ -79,7 +79,7 @@ pub(super) async fn serve<S: Service>(
     let service =
         service_fn(move |request| Arc::clone(&answering).answer(request, Busy::begin(&answering)));
     let mut connection = pin!(builder.serve_connection(stream, service));
-    let mut stop = pin!(edge.stopping.begun());
+    let mut stop = pin!(edge.stopping.triggered());
     let mut tick = pin!(sleep(rules.bounds.idle_timeout));
     let mut watch = Watch::default();
     let mut cancelled = rules.cancelled.begin(peer.ip());
@@ -131,7 +131,7 @@ pub(super) async fn serve<S: Service>(
     }
 }
 
-fn builder(tasks: Tasks, bounds: &HttpBounds) -> Builder<Tasks> {
+fn builder(tasks: Tasks, bounds: &HttpLimits) -> Builder<Tasks> {
     let mut builder = Builder::new(tasks);
     builder
         .http1()
@@ -146,7 +146,7 @@ fn builder(tasks: Tasks, bounds: &HttpBounds) -> Builder<Tasks> {
         .timer(TokioTimer::new())
         .max_header_list_size(HEAD_BYTES_MAX.into())
         .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(bounds.cancelled_max)
+        .max_pending_accept_reset_streams(bounds.max_cancelled)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
     builder
@@ -218,7 +218,7 @@ impl Visit {
     /// Has the node count the requests that were cancelled; false if they are too many, with all of their host.
     fn count_cancelled(&self, counted: &mut Share) -> bool {
         let cancelled = self.progress.cancelled.swap(0, Ordering::Relaxed);
-        cancelled == 0 || counted.add(cancelled, self.rules.bounds.cancelled_max)
+        cancelled == 0 || counted.add(cancelled, self.rules.bounds.max_cancelled)
     }
 
     /// Has the node count what is unread; false if that is too much, with all that others leave unread.

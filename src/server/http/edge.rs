@@ -15,20 +15,20 @@ use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::answer::Telling;
+use super::answer::ResponseRenderer;
 use super::bearer::Bearer;
 use super::body::Bodies;
-use super::bounds::{HttpBounds, TIMEOUT_MAX};
+use super::bounds::{HttpLimits, TIMEOUT_MAX};
 use super::metrics::{Counts, Figures};
-use super::origin::Origin;
+use super::origin::KeyExtractor;
 use super::page::Watchers;
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 use super::query::Parameters;
 use super::{connection, handshake, plain, readiness, routes};
-use crate::protocol::admin::{AdminRequest, AdminResponse, Ring, Status};
-use crate::server::grpc::{EnvoyCounts, GrpcSetup};
+use crate::protocol::admin::{AdminRequest, AdminResponse, NodeStatus, RingStatus};
+use crate::server::grpc::{EnvoyCounters, GrpcSetup};
 use crate::server::shares::Shares;
-use crate::server::{Desk, Protocol, Server, Service, Stopping};
+use crate::server::{Backend, Dispatcher, Server, ShutdownSignal, TcpFrontend};
 use crate::transport::tls::web::WebTls;
 use crate::types::{BearerToken, HeaderStyle, KeyFrom};
 
@@ -55,7 +55,7 @@ pub(crate) struct HttpSettings {
 
 /// Why the edge cannot run so.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum BadSettings {
+pub(crate) enum InvalidHttpSettings {
     /// Not a status that refuses.
     #[error("a denial cannot have the status {status}; use one from 400 to 599")]
     DenyStatus { status: u16 },
@@ -67,11 +67,11 @@ pub(crate) enum BadSettings {
 /// What all requests share.
 #[derive(Debug)]
 pub(super) struct Rules {
-    pub(super) bounds: HttpBounds,
-    pub(super) telling: Telling,
+    pub(super) bounds: HttpLimits,
+    pub(super) telling: ResponseRenderer,
     pub(super) bearer: Bearer,
     pub(super) counts: Counts,
-    pub(super) envoy: Arc<EnvoyCounts>,
+    pub(super) envoy: Arc<EnvoyCounters>,
     pub(super) bodies: Bodies,
     /// Requests that were cancelled before the node began with them.
     pub(super) cancelled: Shares,
@@ -82,7 +82,7 @@ pub(super) struct Rules {
     /// Held by whoever makes the text of the metrics.
     pub(super) metrics_turn: Arc<Mutex<()>>,
     looks: Looks,
-    pub(super) origin: Origin,
+    pub(super) origin: KeyExtractor,
     pub(super) timeout: Duration,
     pub(super) wall_ms: fn() -> u64,
 }
@@ -91,7 +91,7 @@ pub(super) struct Rules {
 const LOOK_WITHIN: Duration = Duration::from_secs(2);
 
 /// How the node is, and the cluster as it sees it, as far as there is one.
-pub(super) type Look = Arc<(Option<Box<Status>>, Ring)>;
+pub(super) type Look = Arc<(Option<Box<NodeStatus>>, RingStatus)>;
 
 /// Looks at the node, one after the other.
 #[derive(Debug, Default)]
@@ -105,9 +105,9 @@ struct Looks {
 /// What a request is answered with: the rules, and where to ask. Cheap to clone.
 #[derive(Debug)]
 pub(super) struct Edge<S> {
-    pub(super) desk: Desk<S>,
+    pub(super) desk: Dispatcher<S>,
     pub(super) rules: Arc<Rules>,
-    pub(super) stopping: Stopping,
+    pub(super) stopping: ShutdownSignal,
 }
 
 impl<S> Clone for Edge<S> {
@@ -126,7 +126,7 @@ pub(in crate::server) struct RemoteAddress(pub(in crate::server) IpAddr);
 
 impl RemoteAddress {
     /// Where this request comes from.
-    pub(super) fn of(parts: &Parts) -> Result<Self, Failure> {
+    pub(super) fn of(parts: &Parts) -> Result<Self, ApiError> {
         let remote = parts.extensions.get::<Self>().copied();
         remote.ok_or_else(|| {
             Problem::Internal.because("where the connection comes from is not known")
@@ -136,44 +136,45 @@ impl RemoteAddress {
 
 /// The protocol; one for all connections of a listener.
 #[derive(Debug)]
-pub(crate) struct Http {
+pub(crate) struct HttpFrontend {
     rules: Arc<Rules>,
     tls: Option<Arc<WebTls>>,
-    /// Made by [`Http::begin`] or for the first connection, since it asks at a server's desk.
+    /// Made by [`HttpFrontend::begin`] or for the first connection, since it asks at a server's desk.
     router: OnceLock<Router>,
 }
 
-impl Http {
+impl HttpFrontend {
     /// The edge with these settings; `figures` tells the metrics what only the node knows.
     pub(crate) fn new(
         settings: &HttpSettings,
         figures: Arc<dyn Figures>,
-    ) -> Result<Self, BadSettings> {
-        Self::bounded(settings, figures, HttpBounds::default())
+    ) -> Result<Self, InvalidHttpSettings> {
+        Self::with_limits(settings, figures, HttpLimits::default())
     }
 
-    pub(super) fn bounded(
+    pub(super) fn with_limits(
         settings: &HttpSettings,
         figures: Arc<dyn Figures>,
-        bounds: HttpBounds,
-    ) -> Result<Self, BadSettings> {
+        bounds: HttpLimits,
+    ) -> Result<Self, InvalidHttpSettings> {
         let status = settings.deny_status;
         let deny_status = StatusCode::from_u16(status)
             .ok()
             .filter(|it| it.is_client_error() || it.is_server_error())
-            .ok_or(BadSettings::DenyStatus { status })?;
+            .ok_or(InvalidHttpSettings::DenyStatus { status })?;
         let origin = match &settings.key_from {
-            KeyFrom::Request => Origin::Nowhere,
-            KeyFrom::ClientAddress => Origin::Address {
+            KeyFrom::Request => KeyExtractor::None,
+            KeyFrom::ClientAddress => KeyExtractor::Address {
                 trusted_proxies: settings.trusted_proxies,
             },
             KeyFrom::Header(name) => {
                 let parsed = HeaderName::from_bytes(name.as_bytes());
-                let name = parsed.map_err(|_| BadSettings::Header { name: name.clone() })?;
-                Origin::Header(name)
+                let name =
+                    parsed.map_err(|_| InvalidHttpSettings::Header { name: name.clone() })?;
+                KeyExtractor::Header(name)
             }
         };
-        let telling = Telling {
+        let telling = ResponseRenderer {
             headers: settings.headers,
             deny_status,
         };
@@ -202,12 +203,12 @@ impl Http {
 
     /// Begins to look whether the node should be asked, on the runtime inside which this is called: one that
     /// goes on while a worker stands still.
-    pub(crate) fn begin<S: Service>(&self, server: &Arc<Server<S>>) {
-        let desk = Desk::new(Arc::clone(server));
-        drop(self.router(&self.edge(desk, server.stopping())));
+    pub(crate) fn start_readiness_probe<S: Backend>(&self, server: &Arc<Server<S>>) {
+        let desk = Dispatcher::new(Arc::clone(server));
+        drop(self.router(&self.edge(desk, server.shutdown_signal())));
     }
 
-    fn edge<S: Service>(&self, desk: Desk<S>, stopping: Stopping) -> Edge<S> {
+    fn edge<S: Backend>(&self, desk: Dispatcher<S>, stopping: ShutdownSignal) -> Edge<S> {
         Edge {
             desk: desk.timed(|it| &it.http),
             rules: Arc::clone(&self.rules),
@@ -215,7 +216,7 @@ impl Http {
         }
     }
 
-    fn router<S: Service>(&self, edge: &Edge<S>) -> Router {
+    fn router<S: Backend>(&self, edge: &Edge<S>) -> Router {
         let router = self.router.get_or_init(|| {
             let setup = GrpcSetup {
                 ready: readiness::told(edge.clone()),
@@ -229,15 +230,20 @@ impl Http {
     }
 
     /// Has requests show this token from now on, if they had to show one before.
-    pub(crate) fn renew_token(&self, token: &BearerToken) {
+    pub(crate) fn set_token(&self, token: &BearerToken) {
         self.rules.bearer.renew(token);
     }
 }
 
-impl<S: Service> Protocol<S> for Http {
+impl<S: Backend> TcpFrontend<S> for HttpFrontend {
     const NAME: &'static str = "http";
 
-    async fn serve(self: Arc<Self>, stream: TcpStream, desk: Desk<S>, stopping: Stopping) {
+    async fn serve(
+        self: Arc<Self>,
+        stream: TcpStream,
+        desk: Dispatcher<S>,
+        stopping: ShutdownSignal,
+    ) {
         let Ok(peer) = stream.peer_addr() else {
             return;
         };
@@ -253,7 +259,7 @@ impl<S: Service> Protocol<S> for Http {
 }
 
 /// Serves a connection the short way as long as that will do, and then as any other.
-async fn serve<S: Service>(
+async fn serve<S: Backend>(
     (stream, peer): (
         impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         SocketAddr,
@@ -276,14 +282,15 @@ impl Rules {
         &self,
         named: Option<Cow<'a, str>>,
         parts: &Parts,
-    ) -> Result<Cow<'a, str>, Failure> {
+    ) -> Result<Cow<'a, str>, ApiError> {
         if let Some(key) = named {
             return Ok(key);
         }
         let RemoteAddress(remote) = RemoteAddress::of(parts)?;
         let found = self.origin.key(&parts.headers, remote).map(Cow::Owned);
         let status = self.telling.deny_status;
-        if matches!(self.origin, Origin::Header(_)) && status != StatusCode::TOO_MANY_REQUESTS {
+        if matches!(self.origin, KeyExtractor::Header(_)) && status != StatusCode::TOO_MANY_REQUESTS
+        {
             return found.map_err(|failure| failure.told_as(status));
         }
         found
@@ -291,12 +298,12 @@ impl Rules {
 
     /// How long the request waits for its answer. Only its query can say so: proxies pass the headers of
     /// their own clients on, who could have the node give up on a key's owner.
-    pub(super) fn left(&self, parameters: &Parameters<'_>) -> Result<Duration, Failure> {
+    pub(super) fn left(&self, parameters: &Parameters<'_>) -> Result<Duration, ApiError> {
         Ok(parameters.timeout()?.unwrap_or(self.timeout))
     }
 }
 
-impl<S: Service> Edge<S> {
+impl<S: Backend> Edge<S> {
     /// Looks at the node. All who asked before a look began share it, so that nobody waits for more than
     /// two: who asks again and again for metrics does not keep readiness from being told. `None` if the node
     /// takes too long, as it may while its disk hangs.
@@ -312,17 +319,17 @@ impl<S: Service> Edge<S> {
         let desk = self.desk.clone();
         // In a task of its own: if who began it goes away, it ends all the same, for the others.
         let look = tokio::spawn(async move {
-            let status = desk.admin(&AdminRequest::Status).await;
-            let ring = desk.admin(&AdminRequest::Ring).await;
-            let status = if let AdminResponse::Status(status) = status {
+            let status = desk.admin(&AdminRequest::NodeStatus).await;
+            let ring = desk.admin(&AdminRequest::RingStatus).await;
+            let status = if let AdminResponse::NodeStatus(status) = status {
                 Some(status)
             } else {
                 None
             };
-            let ring = if let AdminResponse::Ring(ring) = ring {
+            let ring = if let AdminResponse::RingStatus(ring) = ring {
                 *ring
             } else {
-                Ring::default()
+                RingStatus::default()
             };
             *last = (begun.saturating_add(1), Arc::new((status, ring)));
             Arc::clone(&last.1)

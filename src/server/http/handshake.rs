@@ -21,7 +21,7 @@ pub(super) async fn accept<S>(
     let agreed = TlsAcceptor::from(tls.current()).accept(stream);
     let ended = tokio::select! {
         biased;
-        () = edge.stopping.begun() => return None,
+        () = edge.stopping.triggered() => return None,
         ended = timeout(rules.bounds.handshake_timeout, agreed) => ended,
     };
     match ended {

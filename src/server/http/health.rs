@@ -5,11 +5,11 @@ use axum::response::{IntoResponse as _, Response};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 
 use super::edge::Edge;
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 use super::query::{Parameter, Parameters};
 use super::routes::At;
-use crate::protocol::admin::{Ring, RingNode, Status};
-use crate::server::Service;
+use crate::protocol::admin::{NodeStatus, RingNode, RingStatus};
+use crate::server::Backend;
 
 /// In this time a node that was away has heard of policies that were applied meanwhile.
 const NEWS_MS: u64 = 1000;
@@ -21,10 +21,10 @@ pub(super) async fn alive() -> Response {
 
 /// `GET /readyz`: 200 if the node should be asked, 503 with the reasons if not. With `in_sync=1`, also 503
 /// as long as it lacks something of the slots that it should hold.
-pub(super) async fn ready<S: Service>(
+pub(super) async fn ready<S: Backend>(
     State(edge): At<S>,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let in_sync = Parameters::read(request.uri().query(), &[Parameter::InSync])?.in_sync;
     let mut reasons = edge.unready().await;
     if in_sync {
@@ -37,11 +37,11 @@ pub(super) async fn ready<S: Service>(
     Err(Problem::NotReady.because(reasons.join("; ")))
 }
 
-impl<S: Service> Edge<S> {
+impl<S: Backend> Edge<S> {
     /// Why the node should not be asked now; nothing if it should.
     pub(super) async fn unready(&self) -> Vec<String> {
         let mut reasons = Vec::new();
-        if self.stopping.has_begun() {
+        if self.stopping.is_triggered() {
             reasons.push("the node stops".to_owned());
         }
         if !self.rules.figures.has_policies() {
@@ -58,19 +58,22 @@ impl<S: Service> Edge<S> {
     }
 }
 
-fn of_status(status: &Status) -> Vec<String> {
+fn of_status(status: &NodeStatus) -> Vec<String> {
     let mut reasons = Vec::new();
     if status.storage != "ok" {
         reasons.push(format!("the node grants nothing: {}", status.storage));
     }
-    if !status.shut_out.is_empty() {
-        reasons.push(format!("shut out of the cluster: {}", status.shut_out));
+    if !status.evicted_from_cluster.is_empty() {
+        reasons.push(format!(
+            "shut out of the cluster: {}",
+            status.evicted_from_cluster
+        ));
     }
     reasons
 }
 
 /// A node that gives its slots away should get no new work, though it answers.
-fn of_ring(ring: &Ring) -> Option<String> {
+fn of_ring(ring: &RingStatus) -> Option<String> {
     let own = ring.nodes.iter().find(|node| node.node == ring.node)?;
     match own.state.as_str() {
         state @ ("draining" | "stopping" | "left" | "removed") => {
@@ -82,7 +85,7 @@ fn of_ring(ring: &Ring) -> Option<String> {
 
 /// A node that starts again goes by the policies that it has stored, until another one has told it of newer
 /// ones.
-fn of_restart(status: &Status, ring: &Ring) -> Option<String> {
+fn of_restart(status: &NodeStatus, ring: &RingStatus) -> Option<String> {
     let is_new = status.boot_counter > 1 && status.uptime_ms < NEWS_MS;
     (is_new && others(ring).next().is_some())
         .then(|| "the node was away, and may lack policies for a second".to_owned())
@@ -90,7 +93,7 @@ fn of_restart(status: &Status, ring: &Ring) -> Option<String> {
 
 /// A node that has started and reaches no other one holds copies that it may not serve. One that is cut off
 /// while it serves stays ready: so may all others be, and then its answers by `on_failure` are better than none.
-fn cut_off(ring: &Ring) -> Option<String> {
+fn cut_off(ring: &RingStatus) -> Option<String> {
     let mut others = others(ring).peekable();
     let is_alone = others.peek().is_some() && others.all(|it| it.state == "down");
     (is_alone && ring.load.slots == 0)
@@ -98,14 +101,14 @@ fn cut_off(ring: &Ring) -> Option<String> {
 }
 
 /// The other nodes that have not left for good.
-fn others(ring: &Ring) -> impl Iterator<Item = &RingNode> {
+fn others(ring: &RingStatus) -> impl Iterator<Item = &RingNode> {
     let has_gone = |state: &str| matches!(state, "left" | "removed");
     let others = ring.nodes.iter().filter(|it| it.node != ring.node);
     others.filter(move |it| !has_gone(&it.state))
 }
 
 /// While a node lacks something, the loss of another one may leave slots without a majority.
-fn out_of_sync(ring: &Ring) -> Option<String> {
+fn out_of_sync(ring: &RingStatus) -> Option<String> {
     let replicas = &ring.replicas;
     if replicas.wanted == 0 {
         return Some("the node does not say whether it is in sync".to_owned());
@@ -128,13 +131,13 @@ mod tests {
 
     #[test]
     fn a_node_is_ready_unless_something_says_otherwise() {
-        let mut status = Status {
+        let mut status = NodeStatus {
             storage: "ok".into(),
-            ..Status::default()
+            ..NodeStatus::default()
         };
         assert!(of_status(&status).is_empty());
         status.storage = "disk full".into();
-        status.shut_out = "removed".into();
+        status.evicted_from_cluster = "removed".into();
         assert_eq!(of_status(&status).len(), 2);
         for (state, ready) in [("alive", true), ("draining", false), ("left", false)] {
             let node = RingNode {
@@ -142,10 +145,10 @@ mod tests {
                 state: state.into(),
                 ..RingNode::default()
             };
-            let ring = Ring {
+            let ring = RingStatus {
                 node: 7,
                 nodes: vec![RingNode::default(), node],
-                ..Ring::default()
+                ..RingStatus::default()
             };
             assert_eq!(of_ring(&ring).is_none(), ready, "{state}");
         }
@@ -165,15 +168,15 @@ mod tests {
             (1, 0, "alive", true),
             (2, 0, "left", true),
         ] {
-            let status = Status {
+            let status = NodeStatus {
                 boot_counter,
                 uptime_ms,
-                ..Status::default()
+                ..NodeStatus::default()
             };
-            let ring = Ring {
+            let ring = RingStatus {
                 node: 7,
                 nodes: vec![node(7, "alive"), node(8, other)],
-                ..Ring::default()
+                ..RingStatus::default()
             };
             let told = of_restart(&status, &ring);
             assert_eq!(told.is_none(), ready, "{boot_counter} {uptime_ms} {other}");
@@ -196,10 +199,10 @@ mod tests {
                 state: (*state).into(),
                 ..RingNode::default()
             });
-            let mut ring = Ring {
+            let mut ring = RingStatus {
                 node: 7,
                 nodes: nodes.collect(),
-                ..Ring::default()
+                ..RingStatus::default()
             };
             ring.load.slots = slots;
             assert_eq!(of_ring(&ring).is_none(), ready, "{slots} {others:?}");
@@ -209,7 +212,7 @@ mod tests {
     #[test]
     fn a_node_is_in_sync_if_it_says_so_and_lacks_nothing() {
         for (wanted, behind, in_sync) in [(0, 0, false), (3, 7, false), (3, 0, true)] {
-            let mut ring = Ring::default();
+            let mut ring = RingStatus::default();
             (ring.replicas.wanted, ring.replicas.behind) = (wanted, behind);
             assert_eq!(out_of_sync(&ring).is_none(), in_sync, "{wanted} {behind}");
         }

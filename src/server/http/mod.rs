@@ -32,6 +32,8 @@ mod tasks;
 mod tests;
 
 pub(super) use edge::RemoteAddress;
-pub(crate) use edge::{Http, HttpSettings};
-pub(crate) use metrics::{CommitFigures, Figures, Lack, NodeFigures, PolicyFigures, WithoutCounts};
+pub(crate) use edge::{HttpFrontend, HttpSettings};
+pub(crate) use metrics::{
+    CommitLatencies, DegradedCounts, DegradedReason, Figures, NodeFigures, PolicyMetrics,
+};
 pub use origin::address_key;

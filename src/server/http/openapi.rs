@@ -5,17 +5,17 @@ use axum::response::{IntoResponse as _, Response};
 use http::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
-use super::answer::Telling;
-use super::origin::Origin;
-use super::problem::{Failure, PROBLEM_JSON, Problem};
+use super::answer::ResponseRenderer;
+use super::origin::KeyExtractor;
+use super::problem::{ApiError, PROBLEM_JSON, Problem};
 use super::routes::At;
-use crate::server::Service;
+use crate::server::Backend;
 
 /// The part that does not depend on settings or tables.
 const TEMPLATE: &str = include_str!("openapi.json");
 
 /// `GET /openapi.json`.
-pub(super) async fn document<S: Service>(State(edge): At<S>) -> Result<Response, Failure> {
+pub(super) async fn document<S: Backend>(State(edge): At<S>) -> Result<Response, ApiError> {
     let document = edge.rules.document.get_or_init(|| {
         let document = build(edge.rules.telling, &edge.rules.origin)?;
         Some(document.to_string().into())
@@ -27,14 +27,14 @@ pub(super) async fn document<S: Service>(State(edge): At<S>) -> Result<Response,
 
 /// The template with the problems, the version, the status that denials have here, and whether keys
 /// must be named.
-pub(super) fn build(telling: Telling, origin: &Origin) -> Option<Value> {
+pub(super) fn build(telling: ResponseRenderer, origin: &KeyExtractor) -> Option<Value> {
     let text = TEMPLATE.replace(
         "\"429\":",
         &format!("\"{}\":", telling.deny_status.as_u16()),
     );
     let mut document: Value = serde_json::from_str(&text).ok()?;
     let problems = Problem::ALL.map(|problem| {
-        let about = problem.about();
+        let about = problem.info();
         let status = if problem == Problem::Denied {
             telling.deny_status
         } else {
@@ -43,11 +43,11 @@ pub(super) fn build(telling: Telling, origin: &Origin) -> Option<Value> {
         let told = json!({
             "title": about.title,
             "status": status.as_u16(),
-            "type": problem.kind(),
+            "type": problem.type_uri(),
         });
         (about.code.to_owned(), told)
     });
-    if *origin == Origin::Nowhere {
+    if *origin == KeyExtractor::None {
         require_keys(&mut document)?;
     }
     document["x-problems"] = Value::Object(problems.into_iter().collect());

@@ -5,18 +5,18 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use http::{HeaderMap, HeaderName};
 
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 use crate::protocol::error::WireError;
-use crate::types::KEY_BYTES_MAX;
+use crate::types::MAX_KEY_BYTES;
 
 /// The header in which proxies note whom they speak for.
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// Where a key comes from that no request names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum KeyExtractor {
     /// Nowhere.
-    Nowhere,
+    None,
     /// This header.
     Header(HeaderName),
     /// The client's address: the entry that the outermost of so many trusted proxies has added to
@@ -24,11 +24,11 @@ pub(super) enum Origin {
     Address { trusted_proxies: usize },
 }
 
-impl Origin {
+impl KeyExtractor {
     /// The key of a request with these headers from `remote`.
-    pub(super) fn key(&self, headers: &HeaderMap, remote: IpAddr) -> Result<String, Failure> {
+    pub(super) fn key(&self, headers: &HeaderMap, remote: IpAddr) -> Result<String, ApiError> {
         match self {
-            Self::Nowhere => Err(Problem::KeyEmpty.because(
+            Self::None => Err(Problem::KeyEmpty.because(
                 "name the key that is limited: ?key=…, or `key` in the body; or set key_from in [http] of node.toml",
             )),
             Self::Header(name) => header_key(headers, name),
@@ -40,7 +40,7 @@ impl Origin {
     }
 }
 
-fn header_key(headers: &HeaderMap, name: &HeaderName) -> Result<String, Failure> {
+fn header_key(headers: &HeaderMap, name: &HeaderName) -> Result<String, ApiError> {
     let mut values = headers.get_all(name).iter();
     let value = values.next().map(http::HeaderValue::as_bytes);
     if values.next().is_some() {
@@ -58,16 +58,16 @@ fn header_key(headers: &HeaderMap, name: &HeaderName) -> Result<String, Failure>
         ))
     })?;
     let key_bytes = text.len();
-    if key_bytes > KEY_BYTES_MAX {
+    if key_bytes > MAX_KEY_BYTES {
         let bytes = u32::try_from(key_bytes).unwrap_or(u32::MAX);
-        return Err(Failure::from(&WireError::KeyTooLong { bytes }));
+        return Err(ApiError::from(&WireError::KeyTooLong { bytes }));
     }
     Ok(text.to_owned())
 }
 
 /// The client's address. Each proxy appends whom it got the request from, so what stands further left
 /// than the trusted ones have written is what anybody may claim.
-fn client(headers: &HeaderMap, remote: IpAddr, trusted_proxies: usize) -> Result<IpAddr, Failure> {
+fn client(headers: &HeaderMap, remote: IpAddr, trusted_proxies: usize) -> Result<IpAddr, ApiError> {
     let Some(from_right) = trusted_proxies.checked_sub(1) else {
         return Ok(remote);
     };
@@ -117,7 +117,7 @@ mod tests {
     type Expected = Result<&'static str, Problem>;
 
     fn key(
-        origin: &Origin,
+        origin: &KeyExtractor,
         remote: &str,
         lines: &[(&'static str, &[u8])],
     ) -> Result<String, Problem> {
@@ -164,7 +164,7 @@ mod tests {
             ),
         ];
         for (trusted_proxies, remote, lines, expected) in cases {
-            let origin = Origin::Address {
+            let origin = KeyExtractor::Address {
                 trusted_proxies: *trusted_proxies,
             };
             let lines: Vec<_> = lines
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_header_is_a_key_if_it_is_there_once() {
-        let origin = Origin::Header(HeaderName::from_static("x-api-key"));
+        let origin = KeyExtractor::Header(HeaderName::from_static("x-api-key"));
         let name = "x-api-key";
         let cases: &[(&[&[u8]], Expected)] = &[
             (&[b"k-1"], Ok("k-1")),
@@ -198,7 +198,7 @@ mod tests {
             let found = key(&origin, "10.0.0.1", &lines);
             assert_eq!(found, expected.map(str::to_owned), "{values:?}");
         }
-        let nowhere = key(&Origin::Nowhere, "10.0.0.1", &[(name, b"k")]);
+        let nowhere = key(&KeyExtractor::None, "10.0.0.1", &[(name, b"k")]);
         assert_eq!(nowhere, Err(Problem::KeyEmpty));
     }
 }

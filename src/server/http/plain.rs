@@ -17,10 +17,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, split};
 use tokio::time::sleep;
 
 use super::edge::Edge;
-use super::problem::Failure;
+use super::problem::ApiError;
 use super::query::{Parameter, Parameters, Space, decode};
-use crate::server::Service;
-use crate::server::pieces::write_out;
+use crate::server::Backend;
+use crate::server::pieces::write_responses;
 
 /// Room for what is read at once; a longer head is not plain.
 const READ_BYTES: usize = 4096;
@@ -54,17 +54,17 @@ pub(super) async fn serve<S, T>(
     impl AsyncWrite + Unpin + Send + 'static + use<S, T>,
 )>
 where
-    S: Service,
+    S: Backend,
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut input = Vec::with_capacity(READ_BYTES);
     let mut out = Vec::new();
     let mut date = Date::default();
     let between_looks = edge.rules.bounds.idle_timeout / IDLE_LOOKS;
-    let (mut stop, mut look) = (pin!(edge.stopping.begun()), pin!(sleep(between_looks)));
+    let (mut stop, mut look) = (pin!(edge.stopping.triggered()), pin!(sleep(between_looks)));
     let mut idle_looks = 0;
     // A client that never stops sending would keep `stop` from being looked at.
-    while input.is_empty() && !edge.stopping.has_begun() {
+    while input.is_empty() && !edge.stopping.is_triggered() {
         // Every branch is cancel safe: what is read is in the buffer, `begun` and timers are.
         tokio::select! {
             biased;
@@ -86,9 +86,9 @@ where
             let taken = plain.bytes;
             input.drain(..taken);
             let date = date.at((edge.rules.wall_ms)());
-            write(&response, (date, edge.stopping.has_begun()), &mut out);
+            write(&response, (date, edge.stopping.is_triggered()), &mut out);
         }
-        write_out((&mut stream, peer.ip()), &out, edge.desk.admission())
+        write_responses((&mut stream, peer.ip()), &out, edge.desk.admission())
             .await
             .ok()?;
         out.clear();
@@ -97,10 +97,10 @@ where
     Some((Cursor::new(input).chain(read), write))
 }
 
-async fn answer<S: Service>(edge: &Edge<S>, plain: &Plain<'_>) -> Response<Vec<u8>> {
+async fn answer<S: Backend>(edge: &Edge<S>, plain: &Plain<'_>) -> Response<Vec<u8>> {
     let target = (&*plain.policy, &*plain.key);
     let response = edge.check(target, plain.cost, edge.rules.timeout).await;
-    let response = response.unwrap_or_else(Failure::told);
+    let response = response.unwrap_or_else(ApiError::into_http);
     edge.rules.counts.answered(&response);
     response
 }

@@ -10,7 +10,7 @@ use http::{HeaderName, StatusCode};
 
 use super::answer::seconds_up;
 use crate::protocol::error::WireError;
-use crate::protocol::http::{AnswersBody, DecisionBody, ProblemBody};
+use crate::protocol::http::{BatchResults, DecisionBody, ProblemBody};
 
 /// The media type of problems.
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
@@ -108,7 +108,7 @@ impl Problem {
 
     /// The table. A denial has the status that the node is told to give it instead of 429.
     #[rustfmt::skip]
-    pub(super) const fn about(self) -> About {
+    pub(super) const fn info(self) -> About {
         let (code, status, title) = match self {
             Self::Denied => ("denied", StatusCode::TOO_MANY_REQUESTS, "Too many requests"),
             Self::UnknownPolicy => ("unknown-policy", StatusCode::NOT_FOUND, "No such policy"),
@@ -137,19 +137,19 @@ impl Problem {
     }
 
     /// Where it is described.
-    pub(super) fn kind(self) -> String {
+    pub(super) fn type_uri(self) -> String {
         if self == Self::Denied {
             return QUOTA_EXCEEDED.to_owned();
         }
-        format!("/openapi.json#/x-problems/{}", self.about().code)
+        format!("/openapi.json#/x-problems/{}", self.info().code)
     }
 
     /// What to say of it.
-    pub(super) fn because(self, detail: impl Into<String>) -> Failure {
-        Failure {
+    pub(super) fn because(self, detail: impl Into<String>) -> ApiError {
+        ApiError {
             problem: self,
             detail: detail.into(),
-            status: self.about().status,
+            status: self.info().status,
             retry_ms: None,
             header: None,
         }
@@ -167,14 +167,14 @@ impl From<&WireError> for Problem {
             WireError::Overloaded { .. } => Self::Overloaded,
             WireError::DeadlineExceeded => Self::DeadlineExceeded,
             WireError::StorageFailed => Self::StorageFailed,
-            WireError::AnswerLost => Self::AnswerLost,
+            WireError::ResponseLost => Self::AnswerLost,
             WireError::CommandRefused { .. } => Self::CommandRefused,
             WireError::Unavailable
             | WireError::NotOwner { .. }
             | WireError::VersionMismatch { .. } => Self::Unavailable,
             WireError::Malformed { .. }
-            | WireError::RequestLimitsOff
-            | WireError::BadRequestLimit { .. }
+            | WireError::InlineLimitsDisabled
+            | WireError::InvalidInlineLimit { .. }
             | WireError::TooManyPolicies { .. }
             | WireError::TooManyReservations { .. }
             | WireError::UnknownReservation
@@ -185,7 +185,7 @@ impl From<&WireError> for Problem {
 
 /// A problem as it happened.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(super) struct ApiError {
     pub(super) problem: Problem,
     /// What happened, and what to do about it.
     pub(super) detail: String,
@@ -196,7 +196,7 @@ pub(super) struct Failure {
     header: Option<(HeaderName, HeaderValue)>,
 }
 
-impl Failure {
+impl ApiError {
     /// With another status than the problem's own.
     pub(super) fn told_as(mut self, status: StatusCode) -> Self {
         self.status = status;
@@ -210,7 +210,7 @@ impl Failure {
     }
 
     /// The response, its body as bytes.
-    pub(super) fn told(self) -> Response<Vec<u8>> {
+    pub(super) fn into_http(self) -> Response<Vec<u8>> {
         self.told_with(&[], None, None)
     }
 
@@ -219,11 +219,11 @@ impl Failure {
         self,
         violated_policies: &[&str],
         decision: Option<DecisionBody<'_>>,
-        answers: Option<AnswersBody<'_>>,
+        answers: Option<BatchResults<'_>>,
     ) -> Response<Vec<u8>> {
-        let about = self.problem.about();
+        let about = self.problem.info();
         let body = ProblemBody {
-            kind: &self.problem.kind(),
+            kind: &self.problem.type_uri(),
             title: about.title,
             status: self.status.as_u16(),
             detail: &self.detail,
@@ -250,13 +250,13 @@ impl Failure {
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        self.told().map(Body::from)
+        self.into_http().map(Body::from)
     }
 }
 
-impl From<&WireError> for Failure {
+impl From<&WireError> for ApiError {
     fn from(error: &WireError) -> Self {
         let mut failure = Problem::from(error).because(error.to_string());
         failure.retry_ms = if let WireError::Overloaded { retry_ms } = error {

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::bounds::TIMEOUT_MAX;
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 
 /// The parameters that requests may have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Parameter {
 
 impl<'a> Parameters<'a> {
     /// Reads a query string, in which only `known` may be.
-    pub(super) fn read(query: Option<&'a str>, known: &[Parameter]) -> Result<Self, Failure> {
+    pub(super) fn read(query: Option<&'a str>, known: &[Parameter]) -> Result<Self, ApiError> {
         let mut read = Self::default();
         let pairs = query.unwrap_or_default().split('&');
         for pair in pairs.filter(|pair| !pair.is_empty()) {
@@ -67,7 +67,7 @@ impl<'a> Parameters<'a> {
     }
 
     /// The time that the request asks for, if it does and may have it.
-    pub(super) fn timeout(&self) -> Result<Option<Duration>, Failure> {
+    pub(super) fn timeout(&self) -> Result<Option<Duration>, ApiError> {
         let asked = self.timeout_ms.map(Duration::from_millis);
         if asked.is_some_and(|asked| asked.is_zero() || asked > TIMEOUT_MAX) {
             let detail = format!("a timeout is 1 ms to {} ms", TIMEOUT_MAX.as_millis());
@@ -77,7 +77,7 @@ impl<'a> Parameters<'a> {
     }
 }
 
-fn unknown(name: &str, known: &[Parameter]) -> Failure {
+fn unknown(name: &str, known: &[Parameter]) -> ApiError {
     let name: String = name.chars().take(64).collect();
     let known: Vec<_> = known.iter().map(|it| it.name()).collect();
     let known = if known.is_empty() {
@@ -91,7 +91,7 @@ fn unknown(name: &str, known: &[Parameter]) -> Failure {
 }
 
 /// A whole number of a parameter or header.
-pub(super) fn number(name: &str, text: &str) -> Result<u64, Failure> {
+pub(super) fn number(name: &str, text: &str) -> Result<u64, ApiError> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let number = digits.then(|| text.parse().ok()).flatten();
     number.ok_or_else(|| {
@@ -111,7 +111,7 @@ pub(super) enum Space {
 }
 
 /// Undoes percent-encoding.
-pub(super) fn decode(text: &str, space: Space) -> Result<Cow<'_, str>, Failure> {
+pub(super) fn decode(text: &str, space: Space) -> Result<Cow<'_, str>, ApiError> {
     let is_plain = |byte| byte != b'%' && (byte != b'+' || space == Space::Percent20);
     if text.bytes().all(is_plain) {
         return Ok(Cow::Borrowed(text));

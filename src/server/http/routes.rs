@@ -8,16 +8,16 @@ use http::header::{ALLOW, CONTENT_TYPE, HeaderName, HeaderValue};
 use http::{Method, StatusCode};
 
 use super::edge::Edge;
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 use super::{checks, health, keys, metrics, openapi, page};
-use crate::server::Service;
+use crate::server::Backend;
 use crate::server::grpc::{self, GrpcSetup};
 
 /// A path, its methods as the header `Allow` lists them, and who answers them.
 type Known<S> = (&'static str, &'static str, MethodRouter<Edge<S>>);
 
 /// Everything that is answered here but what the routes of gRPC answer.
-pub(super) fn known<S: Service>() -> [Known<S>; 9] {
+pub(super) fn known<S: Backend>() -> [Known<S>; 9] {
     let check = get(checks::one::<S>).post(checks::one::<S>);
     let key = get(keys::peek::<S>).delete(keys::reset::<S>);
     [
@@ -34,7 +34,7 @@ pub(super) fn known<S: Service>() -> [Known<S>; 9] {
 }
 
 /// Everything that one listener answers.
-pub(super) fn router<S: Service>(edge: Edge<S>, setup: GrpcSetup) -> Router {
+pub(super) fn router<S: Backend>(edge: Edge<S>, setup: GrpcSetup) -> Router {
     let grpc = grpc::routes(edge.desk.clone(), setup);
     let own = known::<S>().into_iter();
     let own = own.fold(Router::new(), |own, (path, methods, answers)| {
@@ -48,7 +48,7 @@ pub(super) fn router<S: Service>(edge: Edge<S>, setup: GrpcSetup) -> Router {
 }
 
 /// Refuses all other methods; also `HEAD`, which the router lets in wherever `GET` is, if it is not listed.
-fn only<S: Service>(
+fn only<S: Backend>(
     methods: &'static str,
     answers: MethodRouter<Edge<S>>,
 ) -> MethodRouter<Edge<S>> {
@@ -67,7 +67,7 @@ fn only<S: Service>(
 }
 
 /// Answers who asks Gubernator's routes by another method; the router says by which they are known.
-async fn not_by_this_method() -> Failure {
+async fn not_by_this_method() -> ApiError {
     Problem::MethodNotAllowed.because("this method is not known here; /openapi.json lists what is")
 }
 

@@ -1,6 +1,6 @@
 //! The commands there are, and what is answered to those that need no limiter.
 
-use super::parse::Broken;
+use super::parse::ParseError;
 use super::refusal::Refusal;
 use super::reply::{Version, array, bulk, map, null, number, simple};
 use super::round::Words;
@@ -89,13 +89,13 @@ const OF_CLIENT: [&str; 5] = ["setinfo", "setname", "getname", "id", "tracking"]
 const UNKNOWN_BYTES_MAX: usize = 64;
 
 /// Which command the words are, with their number checked.
-pub(super) fn named(words: &Words<'_, '_>) -> Result<Result<Name, Refusal>, Broken> {
+pub(super) fn named(words: &Words<'_, '_>) -> Result<Result<Name, Refusal>, ParseError> {
     let text = words.get(0);
     let known = COMMANDS.iter().find(|it| is(text, it.text));
     let Some(command) = known else {
         // What a web page can have a browser send must not be read on: its body is the page's.
         if is(text, "post") || is(text, "host:") {
-            return Err(Broken::Http);
+            return Err(ParseError::Http);
         }
         return Ok(Err(Refusal::UnknownCommand(said_back(text))));
     };

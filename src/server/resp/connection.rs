@@ -13,14 +13,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::parse::{Broken, Parser};
+use super::parse::{ParseError, Parser};
 use super::reply::error;
 use super::round::{Next, Round};
 use super::session::Session;
-use crate::protocol::client::BATCH_MAX;
-use crate::server::pieces::{now_or_never, write_out};
+use crate::protocol::client::MAX_BATCH_SIZE;
+use crate::server::pieces::{poll_once, write_responses};
 use crate::server::secret::Secret;
-use crate::server::{Desk, Mode, Protocol, Service, Stopping};
+use crate::server::{Backend, CheckMode, Dispatcher, ShutdownSignal, TcpFrontend};
 
 /// How long a check may take: the protocol has no deadlines, and clients give up after a few seconds.
 const DECIDE_TIME: Duration = Duration::from_secs(2);
@@ -40,12 +40,12 @@ const LINGER: (Duration, usize) = (Duration::from_secs(1), 1 << 20);
 
 /// The Redis protocol.
 #[derive(Debug)]
-pub(crate) struct Resp {
+pub(crate) struct RespFrontend {
     password: Option<Secret>,
     next_id: AtomicU64,
 }
 
-impl Resp {
+impl RespFrontend {
     /// Serves who knows `password`, or everybody if there is none.
     pub(crate) fn new(password: Option<&str>) -> Self {
         Self {
@@ -55,17 +55,22 @@ impl Resp {
     }
 
     /// Has clients give this password from now on, if they had to give one before.
-    pub(crate) fn renew_password(&self, password: &str) {
+    pub(crate) fn set_password(&self, password: &str) {
         if let Some(before) = &self.password {
             before.renew(password.as_bytes());
         }
     }
 }
 
-impl<S: Service> Protocol<S> for Resp {
+impl<S: Backend> TcpFrontend<S> for RespFrontend {
     const NAME: &'static str = "resp";
 
-    async fn serve(self: Arc<Self>, stream: TcpStream, desk: Desk<S>, stopping: Stopping) {
+    async fn serve(
+        self: Arc<Self>,
+        stream: TcpStream,
+        desk: Dispatcher<S>,
+        stopping: ShutdownSignal,
+    ) {
         let Ok(peer) = stream.peer_addr() else {
             return;
         };
@@ -87,7 +92,7 @@ impl<S: Service> Protocol<S> for Resp {
 struct Connection<S> {
     stream: TcpStream,
     remote: IpAddr,
-    desk: Desk<S>,
+    desk: Dispatcher<S>,
     session: Session,
     parser: Parser,
     /// What was read and not taken.
@@ -111,14 +116,14 @@ enum Patience {
     Password,
 }
 
-impl<S: Service> Connection<S> {
-    async fn serve(mut self, stopping: Stopping) {
-        let mut stop = pin!(stopping.begun());
+impl<S: Backend> Connection<S> {
+    async fn serve(mut self, stopping: ShutdownSignal) {
+        let mut stop = pin!(stopping.triggered());
         let mut timer = pin!(sleep(Duration::ZERO));
         let mut patience = Patience::Endless;
         self.wait_for(self.wanted(), &mut patience, timer.as_mut());
         // A client that never stops sending would keep `stop` from being looked at.
-        while !stopping.has_begun() {
+        while !stopping.is_triggered() {
             // Every branch is cancel safe: what is read is in the buffer, timers and `begun` are.
             let read = tokio::select! {
                 biased;
@@ -136,7 +141,7 @@ impl<S: Service> Connection<S> {
             }
             self.wait_for(self.wanted(), &mut patience, timer.as_mut());
         }
-        let last = now_or_never(read(&mut self.stream, &mut self.input, &mut self.room)).await;
+        let last = poll_once(read(&mut self.stream, &mut self.input, &mut self.room)).await;
         if matches!(last, Some(Ok(_))) && self.rounds().await.is_err() {
             return;
         }
@@ -171,12 +176,20 @@ impl<S: Service> Connection<S> {
 
     /// Decides and answers all commands that were read.
     async fn rounds(&mut self) -> Result<(), Closed> {
-        let checks_max = self.desk.admission().bounds.in_flight_max.min(BATCH_MAX);
+        let checks_max = self
+            .desk
+            .admission()
+            .bounds
+            .max_in_flight
+            .min(MAX_BATCH_SIZE);
         loop {
             let (parser, session) = (&mut self.parser, &mut self.session);
             let (round, taken, next) = Round::read(&mut self.input, parser, session, checks_max);
             let asks = round.asks();
-            let decided = self.desk.decide(&asks, Mode::Count, DECIDE_TIME).await;
+            let decided = self
+                .desk
+                .decide(&asks, CheckMode::Consume, DECIDE_TIME)
+                .await;
             round.write(&decided, &mut self.out);
             drop(asks);
             self.input.drain(..taken);
@@ -207,7 +220,7 @@ impl<S: Service> Connection<S> {
             return Ok(());
         }
         let line = (&mut self.stream, self.remote);
-        let written = write_out(line, &self.out, self.desk.admission());
+        let written = write_responses(line, &self.out, self.desk.admission());
         written.await.map_err(|_gone| Closed)?;
         self.out.clear();
         if self.out.capacity() > IDLE_ANSWER_BYTES.max(self.room) {
@@ -217,7 +230,7 @@ impl<S: Service> Connection<S> {
     }
 
     /// Says no more, and takes no notice of what is still sent, until the client has read why.
-    async fn hang_up(&mut self, broken: Broken) -> Result<(), Closed> {
+    async fn hang_up(&mut self, broken: ParseError) -> Result<(), Closed> {
         tracing::debug!(%broken, "connection closed: what came is no command");
         let (time, bytes_max) = LINGER;
         let linger = async {

@@ -23,4 +23,4 @@ mod session;
 mod tests;
 mod throttle;
 
-pub(crate) use connection::Resp;
+pub(crate) use connection::RespFrontend;

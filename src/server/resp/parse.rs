@@ -13,44 +13,44 @@
 use std::ops::Range;
 
 /// Most words of a command, its name included.
-pub(super) const ARGUMENTS_MAX: usize = 64;
+pub(super) const MAX_ARGUMENTS: usize = 64;
 
 /// Longest word of a command.
-pub(super) const BULK_BYTES_MAX: usize = 64 * 1024;
+pub(super) const MAX_BULK_BYTES: usize = 64 * 1024;
 
 /// Longest inline command.
-pub(super) const INLINE_BYTES_MAX: usize = 64 * 1024;
+pub(super) const MAX_INLINE_BYTES: usize = 64 * 1024;
 
 /// Longest command in all.
-pub(super) const COMMAND_BYTES_MAX: usize = 128 * 1024;
+pub(super) const MAX_COMMAND_BYTES: usize = 128 * 1024;
 
 /// Longest line that says a number: a sign, 20 digits, and its end.
 const NUMBER_LINE_MAX: usize = 24;
 
 /// Why the bytes are no command. Where the next one would begin cannot be known then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Broken {
+pub(super) enum ParseError {
     /// The number of words.
-    #[error("invalid multibulk length; a command has at most {ARGUMENTS_MAX} words")]
-    Count,
+    #[error("invalid multibulk length; a command has at most {MAX_ARGUMENTS} words")]
+    BadArrayLength,
     /// Something else than a bulk string in the array.
     #[error("expected '$'; a command is an array of bulk strings")]
-    NoBulk,
+    ExpectedBulk,
     /// The length of a word.
-    #[error("invalid bulk length; a word has at most {BULK_BYTES_MAX} bytes")]
-    Bulk,
+    #[error("invalid bulk length; a word has at most {MAX_BULK_BYTES} bytes")]
+    BadBulkLength,
     /// No end of line where it must be.
     #[error("expected an end of line")]
-    NoEnd,
+    ExpectedCrlf,
     /// The words together.
-    #[error("too big request; a command has at most {COMMAND_BYTES_MAX} bytes")]
+    #[error("too big request; a command has at most {MAX_COMMAND_BYTES} bytes")]
     TooLong,
     /// An inline command without its end.
-    #[error("too big inline request; it has at most {INLINE_BYTES_MAX} bytes")]
+    #[error("too big inline request; it has at most {MAX_INLINE_BYTES} bytes")]
     InlineTooLong,
     /// A quote that is opened and not closed, or closed within a word.
     #[error("unbalanced quotes in request")]
-    Quotes,
+    UnbalancedQuotes,
     /// An HTTP request, which a browser may have been lured into sending.
     #[error("this is not HTTP")]
     Http,
@@ -60,7 +60,7 @@ pub(super) enum Broken {
 #[derive(Debug, Default)]
 pub(super) struct Parser {
     /// Places of the last command's words.
-    words: Vec<Range<usize>>,
+    arguments: Vec<Range<usize>>,
     /// Bytes of an unfinished inline command that are known to hold no end.
     scanned: usize,
 }
@@ -68,8 +68,8 @@ pub(super) struct Parser {
 impl Parser {
     /// Reads the command that `bytes` begin with, whose words are then at [`Parser::words`]; returns
     /// its length, or `None` if its end is not there. An inline command is unquoted where it stands.
-    pub(super) fn next(&mut self, bytes: &mut [u8]) -> Result<Option<usize>, Broken> {
-        self.words.clear();
+    pub(super) fn next(&mut self, bytes: &mut [u8]) -> Result<Option<usize>, ParseError> {
+        self.arguments.clear();
         match bytes.first() {
             None => Ok(None),
             Some(b'*') => self.array(bytes),
@@ -78,66 +78,69 @@ impl Parser {
     }
 
     /// Places of the words of the command that was read last.
-    pub(super) fn words(&self) -> &[Range<usize>] {
-        &self.words
+    pub(super) fn arguments(&self) -> &[Range<usize>] {
+        &self.arguments
     }
 
-    fn array(&mut self, bytes: &[u8]) -> Result<Option<usize>, Broken> {
-        let Some((count, mut at)) = number(bytes, 1, Broken::Count)? else {
+    fn array(&mut self, bytes: &[u8]) -> Result<Option<usize>, ParseError> {
+        let Some((count, mut at)) = number(bytes, 1, ParseError::BadArrayLength)? else {
             return Ok(None);
         };
         // Redis takes an array of -1 words for none at all.
         if count == -1 {
             return Ok(Some(at));
         }
-        let count = bounded(count, ARGUMENTS_MAX, Broken::Count)?;
+        let count = bounded(count, MAX_ARGUMENTS, ParseError::BadArrayLength)?;
         for _ in 0..count {
             match bytes.get(at) {
                 None => return Ok(None),
                 Some(b'$') => {}
-                Some(_) => return Err(Broken::NoBulk),
+                Some(_) => return Err(ParseError::ExpectedBulk),
             }
-            let Some((length, start)) = number(bytes, at.saturating_add(1), Broken::Bulk)? else {
+            let Some((length, start)) =
+                number(bytes, at.saturating_add(1), ParseError::BadBulkLength)?
+            else {
                 return Ok(None);
             };
-            let end = start.saturating_add(bounded(length, BULK_BYTES_MAX, Broken::Bulk)?);
+            let end =
+                start.saturating_add(bounded(length, MAX_BULK_BYTES, ParseError::BadBulkLength)?);
             at = end.saturating_add(2);
-            if at > COMMAND_BYTES_MAX {
-                return Err(Broken::TooLong);
+            if at > MAX_COMMAND_BYTES {
+                return Err(ParseError::TooLong);
             }
             match (bytes.get(end), bytes.get(end.saturating_add(1))) {
                 (Some(b'\r') | None, None) => return Ok(None),
                 (Some(b'\r'), Some(b'\n')) => {}
-                (Some(_), _) | (None, Some(_)) => return Err(Broken::NoEnd),
+                (Some(_), _) | (None, Some(_)) => return Err(ParseError::ExpectedCrlf),
             }
-            self.words.push(start..end);
+            self.arguments.push(start..end);
         }
         Ok(Some(at))
     }
 
-    fn inline(&mut self, bytes: &mut [u8]) -> Result<Option<usize>, Broken> {
+    fn inline(&mut self, bytes: &mut [u8]) -> Result<Option<usize>, ParseError> {
         let fresh = bytes.get(self.scanned..).unwrap_or_default();
         let end = fresh.iter().position(|byte| *byte == b'\n');
         let Some(end) = end.and_then(|end| end.checked_add(self.scanned)) else {
             self.scanned = bytes.len();
-            return if bytes.len() > INLINE_BYTES_MAX {
-                Err(Broken::InlineTooLong)
+            return if bytes.len() > MAX_INLINE_BYTES {
+                Err(ParseError::InlineTooLong)
             } else {
                 Ok(None)
             };
         };
         self.scanned = 0;
-        if end > INLINE_BYTES_MAX {
-            return Err(Broken::InlineTooLong);
+        if end > MAX_INLINE_BYTES {
+            return Err(ParseError::InlineTooLong);
         }
         let line = bytes.get_mut(..end).unwrap_or_default();
-        unquote(line, &mut self.words)?;
+        unquote(line, &mut self.arguments)?;
         Ok(Some(end.saturating_add(1)))
     }
 }
 
 /// The number on the line at `at`, and where the next line begins; `None` if its end is not there.
-fn number(bytes: &[u8], at: usize, broken: Broken) -> Result<Option<(i64, usize)>, Broken> {
+fn number(bytes: &[u8], at: usize, broken: ParseError) -> Result<Option<(i64, usize)>, ParseError> {
     let rest = bytes.get(at..).unwrap_or_default();
     let rest = rest.get(..NUMBER_LINE_MAX).unwrap_or(rest);
     let Some(end) = rest.iter().position(|byte| *byte == b'\n') else {
@@ -152,7 +155,7 @@ fn number(bytes: &[u8], at: usize, broken: Broken) -> Result<Option<(i64, usize)
     Ok(Some((value.ok_or(broken)?, next)))
 }
 
-fn bounded(number: i64, max: usize, broken: Broken) -> Result<usize, Broken> {
+fn bounded(number: i64, max: usize, broken: ParseError) -> Result<usize, ParseError> {
     let number = usize::try_from(number).map_err(|_| broken)?;
     if number > max {
         Err(broken)
@@ -162,7 +165,7 @@ fn bounded(number: i64, max: usize, broken: Broken) -> Result<usize, Broken> {
 }
 
 /// Cuts a line into words. Each is unquoted in its place, where it only gets shorter.
-fn unquote(line: &mut [u8], words: &mut Vec<Range<usize>>) -> Result<(), Broken> {
+fn unquote(line: &mut [u8], words: &mut Vec<Range<usize>>) -> Result<(), ParseError> {
     let mut at = 0_usize;
     loop {
         while line.get(at).copied().is_some_and(is_space) {
@@ -171,8 +174,8 @@ fn unquote(line: &mut [u8], words: &mut Vec<Range<usize>>) -> Result<(), Broken>
         if at >= line.len() {
             return Ok(());
         }
-        if words.len() >= ARGUMENTS_MAX {
-            return Err(Broken::Count);
+        if words.len() >= MAX_ARGUMENTS {
+            return Err(ParseError::BadArrayLength);
         }
         let start = at;
         let mut to = at;
@@ -181,7 +184,7 @@ fn unquote(line: &mut [u8], words: &mut Vec<Range<usize>>) -> Result<(), Broken>
                 at = quoted(line, (at.saturating_add(1), byte), &mut to)?;
                 // What follows a quote's end must be apart from it.
                 if line.get(at).is_some_and(|byte| !is_space(*byte)) {
-                    return Err(Broken::Quotes);
+                    return Err(ParseError::UnbalancedQuotes);
                 }
             } else {
                 put(line, &mut to, byte);
@@ -193,10 +196,14 @@ fn unquote(line: &mut [u8], words: &mut Vec<Range<usize>>) -> Result<(), Broken>
 }
 
 /// Copies the rest of a quoted word that began with `quote` down to `to`; returns where it ended.
-fn quoted(line: &mut [u8], (from, quote): (usize, u8), to: &mut usize) -> Result<usize, Broken> {
+fn quoted(
+    line: &mut [u8],
+    (from, quote): (usize, u8),
+    to: &mut usize,
+) -> Result<usize, ParseError> {
     let mut at = from;
     loop {
-        let byte = *line.get(at).ok_or(Broken::Quotes)?;
+        let byte = *line.get(at).ok_or(ParseError::UnbalancedQuotes)?;
         at = at.saturating_add(1);
         if byte == quote {
             return Ok(at);

@@ -21,7 +21,7 @@ pub(super) enum Refusal {
     NotANumber,
     /// A parameter of `CL.THROTTLE`.
     #[error("ERR {0}")]
-    BadParameter(#[from] super::throttle::BadParameter),
+    BadParameter(#[from] super::throttle::InvalidThrottle),
     /// An argument of this command makes no sense.
     #[error("ERR syntax error in '{0}'")]
     Syntax(&'static str),
@@ -88,11 +88,11 @@ const fn word(error: &WireError) -> &'static str {
         // A caller is not told of owners: what moved meanwhile can be asked again.
         WireError::Unavailable | WireError::NotOwner { .. } => "UNAVAILABLE",
         WireError::StorageFailed => "STORAGEFAILED",
-        WireError::RequestLimitsOff => "NOREQUESTLIMITS",
-        WireError::BadRequestLimit { .. } => "BADLIMIT",
+        WireError::InlineLimitsDisabled => "NOREQUESTLIMITS",
+        WireError::InvalidInlineLimit { .. } => "BADLIMIT",
         WireError::TooManyPolicies { .. } => "TOOMANYPOLICIES",
         WireError::RoleRefused { .. } => "NOPERM",
-        WireError::AnswerLost => "ANSWERLOST",
+        WireError::ResponseLost => "ANSWERLOST",
         WireError::VersionMismatch { .. }
         | WireError::Malformed { .. }
         | WireError::TooManyReservations { .. }

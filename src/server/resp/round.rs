@@ -6,13 +6,13 @@
 use std::ops::Range;
 
 use super::commands::{Name, answer, named};
-use super::parse::{Broken, Parser};
+use super::parse::{ParseError, Parser};
 use super::refusal::{Refusal, refuse};
 use super::reply::{five_numbers, never};
 use super::session::Session;
-use super::throttle::{Parameters, Throttle};
-use crate::protocol::client::{Ask, PolicyRef, Target};
-use crate::server::Decided;
+use super::throttle::{Throttle, ThrottleParams};
+use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
+use crate::server::CheckResult;
 
 /// Bytes of answers that need no limiter after which a round ends: few bytes can ask for many.
 const SAID_BYTES_MAX: usize = 64 * 1024;
@@ -94,7 +94,7 @@ pub(super) enum Next {
     /// The client wants no more.
     Quit,
     /// The rest cannot be read.
-    Broken(Broken),
+    Broken(ParseError),
 }
 
 /// The commands of a round.
@@ -132,7 +132,7 @@ impl<'a> Round<'a> {
             taken = taken.saturating_add(length);
             let words = Words {
                 bytes: command,
-                places: parser.words(),
+                places: parser.arguments(),
             };
             if words.len() == 0 {
                 continue;
@@ -148,7 +148,7 @@ impl<'a> Round<'a> {
     }
 
     /// Takes one command, and answers it if it can be; a refused one is told by its name alone.
-    fn take(&mut self, words: &Words<'a, '_>, session: &mut Session) -> Result<Name, Broken> {
+    fn take(&mut self, words: &Words<'a, '_>, session: &mut Session) -> Result<Name, ParseError> {
         let named = named(words)?;
         let name = named.as_ref().copied().unwrap_or(Name::Ping);
         let done = named.and_then(|name| {
@@ -185,7 +185,7 @@ impl<'a> Round<'a> {
         if words.len() > 6 {
             return Err(Refusal::Arity("cl.throttle"));
         }
-        let parameters = Parameters {
+        let parameters = ThrottleParams {
             max_burst: words.number(2)?,
             count: words.number(3)?,
             period_s: words.number(4)?,
@@ -211,7 +211,7 @@ impl<'a> Round<'a> {
     }
 
     /// What is to be decided, in order.
-    pub(super) fn asks(&self) -> Vec<Ask<'_>> {
+    pub(super) fn asks(&self) -> Vec<CheckRequest<'_>> {
         let mut asks = Vec::with_capacity(self.checks);
         for item in &self.items {
             let Item::Check(by, key, cost, _) = item else {
@@ -224,8 +224,8 @@ impl<'a> Round<'a> {
                     None => PolicyRef::Named(""),
                 },
             };
-            asks.push(Ask {
-                target: Target { policy, key },
+            asks.push(CheckRequest {
+                target: PolicyKey { policy, key },
                 cost: *cost,
             });
         }
@@ -233,7 +233,7 @@ impl<'a> Round<'a> {
     }
 
     /// Appends all answers, in order; `decided` are those to [`Round::asks`].
-    pub(super) fn write(&self, decided: &[Decided], out: &mut Vec<u8>) {
+    pub(super) fn write(&self, decided: &[CheckResult], out: &mut Vec<u8>) {
         // An answer to another check would be worse than to stop.
         assert_eq!(decided.len(), self.checks, "one answer a check");
         let mut decided = decided.iter();

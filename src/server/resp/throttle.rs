@@ -17,7 +17,7 @@ const PARAMETER_MAX: u64 = 1_000_000_000_000_000;
 
 /// What a caller says of the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Parameters {
+pub(super) struct ThrottleParams {
     /// How many may pass at once beyond the first.
     pub(super) max_burst: u64,
     /// How many may pass in a period in the long run.
@@ -29,7 +29,7 @@ pub(super) struct Parameters {
 /// A limit that callers bring along, with the name under which it is counted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Throttle {
-    pub(super) parameters: Parameters,
+    pub(super) parameters: ThrottleParams,
     permits: u64,
     window_ms: u64,
     name: String,
@@ -37,7 +37,7 @@ pub(super) struct Throttle {
 
 /// A parameter that cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum BadParameter {
+pub(super) enum InvalidThrottle {
     /// None can be that large.
     #[error("a number is too large; at most {PARAMETER_MAX}")]
     TooLarge,
@@ -48,17 +48,17 @@ pub(super) enum BadParameter {
 
 impl Throttle {
     /// The limit that the parameters stand for.
-    pub(super) fn new(parameters: Parameters) -> Result<Self, BadParameter> {
-        let Parameters {
+    pub(super) fn new(parameters: ThrottleParams) -> Result<Self, InvalidThrottle> {
+        let ThrottleParams {
             max_burst,
             count,
             period_s,
         } = parameters;
         if max_burst.max(count).max(period_s) > PARAMETER_MAX {
-            return Err(BadParameter::TooLarge);
+            return Err(InvalidThrottle::TooLarge);
         }
         if count == 0 || period_s == 0 {
-            return Err(BadParameter::Zero);
+            return Err(InvalidThrottle::Zero);
         }
         let permits = max_burst.saturating_add(1);
         let whole_ms = u128::from(permits)
@@ -81,7 +81,7 @@ impl Throttle {
 
     /// The policy that a check brings along.
     pub(super) fn policy(&self) -> PolicyRef<'_> {
-        PolicyRef::Carried {
+        PolicyRef::Inline {
             name: &self.name,
             limits: vec![(self.permits, self.window_ms)],
         }

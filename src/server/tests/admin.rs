@@ -1,65 +1,65 @@
 //! Admin connections: a hello, then one request a stream.
 
-use super::{Caller, Node};
-use crate::protocol::admin::{AdminRequest, AdminResponse, PolicyLine};
+use super::{TestClient, TestNode};
+use crate::protocol::admin::{AdminRequest, AdminResponse, PolicySummary};
 use crate::protocol::error::WireError;
-use crate::protocol::frame::{ADMIN_ANSWER_BYTES_MAX, FrameBuffer};
+use crate::protocol::frame::{FrameBuffer, MAX_ADMIN_RESPONSE_BYTES};
 use crate::protocol::hello::ALPN_ADMIN;
-use crate::server::Bounds;
+use crate::server::ServerLimits;
 use crate::transport::{CloseCode, Role};
 
-async fn ask_admin(first: &Caller, request: &AdminRequest<'static>) -> AdminResponse {
-    let mut caller = Caller::open(first.connection.clone()).await;
-    caller.buffer = FrameBuffer::with_max(ADMIN_ANSWER_BYTES_MAX);
-    caller.say(&[request]).await;
-    caller.hear().await.unwrap()
+async fn ask_admin(first: &TestClient, request: &AdminRequest<'static>) -> AdminResponse {
+    let mut caller = TestClient::open(first.connection.clone()).await;
+    caller.buffer = FrameBuffer::with_max(MAX_ADMIN_RESPONSE_BYTES);
+    caller.send_frames(&[request]).await;
+    caller.read_frame().await.unwrap()
 }
 
-async fn admin(node: &Node) -> Caller {
+async fn admin(node: &TestNode) -> TestClient {
     let config = node.config(Role::Admin, ALPN_ADMIN);
-    Caller::greet(node.try_connect(config).await.unwrap()).await
+    TestClient::handshake(node.try_connect(config).await.unwrap()).await
 }
 
-fn line(name: String) -> PolicyLine {
-    PolicyLine {
+fn line(name: String) -> PolicySummary {
+    PolicySummary {
         name,
         limits: vec!["100/min".to_owned()],
         on_failure: "deny".to_owned(),
         durability: "process".to_owned(),
         shadow: false,
         overrides: 0,
-        carried: false,
+        inline: false,
     }
 }
 
 #[tokio::test]
 async fn an_admin_of_an_earlier_version_is_not_told_of_a_slow_disk() {
-    let node = Node::start(Bounds::default());
-    let status = ask_admin(&admin(&node).await, &AdminRequest::Status).await;
-    assert_eq!(status, AdminResponse::Status(Box::default()));
+    let node = TestNode::start(ServerLimits::default());
+    let status = ask_admin(&admin(&node).await, &AdminRequest::NodeStatus).await;
+    assert_eq!(status, AdminResponse::NodeStatus(Box::default()));
 }
 
 #[tokio::test]
 async fn an_admin_is_answered_while_checks_are_turned_away() {
-    let node = Node::start(Bounds {
-        in_flight_total_max: 0,
-        ..Bounds::default()
+    let node = TestNode::start(ServerLimits {
+        max_total_in_flight: 0,
+        ..ServerLimits::default()
     });
-    let status = ask_admin(&admin(&node).await, &AdminRequest::Status).await;
-    assert!(matches!(status, AdminResponse::Status(_)));
+    let status = ask_admin(&admin(&node).await, &AdminRequest::NodeStatus).await;
+    assert!(matches!(status, AdminResponse::NodeStatus(_)));
 }
 
 #[tokio::test]
 async fn answers_may_be_long_but_not_endless() {
-    let node = Node::start(Bounds::default());
+    let node = TestNode::start(ServerLimits::default());
     let first = admin(&node).await;
     let many: Vec<_> = (0..1024).map(|n| line(format!("{n:060}"))).collect();
-    node.toy.policies.lock().clone_from(&many);
+    node.backend.policies.lock().clone_from(&many);
     let answer = ask_admin(&first, &AdminRequest::Policies).await;
     assert_eq!(answer, AdminResponse::Policies(many));
 
-    let name = "x".repeat(ADMIN_ANSWER_BYTES_MAX);
-    *node.toy.policies.lock() = vec![line(name)];
+    let name = "x".repeat(MAX_ADMIN_RESPONSE_BYTES);
+    *node.backend.policies.lock() = vec![line(name)];
     let answer = ask_admin(&first, &AdminRequest::Policies).await;
     let failed = matches!(answer, AdminResponse::Failed(WireError::Malformed { .. }));
     assert!(failed, "{answer:?}");
@@ -67,18 +67,18 @@ async fn answers_may_be_long_but_not_endless() {
 
 #[tokio::test]
 async fn what_is_no_admin_request_is_answered_or_reset() {
-    let node = Node::start(Bounds::default());
+    let node = TestNode::start(ServerLimits::default());
     let first = admin(&node).await;
-    let mut unknown = Caller::open(first.connection.clone()).await;
+    let mut unknown = TestClient::open(first.connection.clone()).await;
     unknown.send.write_all(&[1, 0, 0, 0, 99]).await.unwrap();
-    let answer: AdminResponse = unknown.hear().await.unwrap();
+    let answer: AdminResponse = unknown.read_frame().await.unwrap();
     let malformed = matches!(answer, AdminResponse::Failed(WireError::Malformed { .. }));
     assert!(malformed, "{answer:?}");
 
-    let mut endless = Caller::open(first.connection.clone()).await;
+    let mut endless = TestClient::open(first.connection.clone()).await;
     endless.send.write_all(&[255; 4]).await.unwrap();
-    let end = endless.hear::<AdminResponse>().await;
+    let end = endless.read_frame::<AdminResponse>().await;
     assert_eq!(end, Err(Some(CloseCode::BadFrame)));
-    let status = ask_admin(&first, &AdminRequest::Status).await;
-    assert!(matches!(status, AdminResponse::Status(_)));
+    let status = ask_admin(&first, &AdminRequest::NodeStatus).await;
+    assert!(matches!(status, AdminResponse::NodeStatus(_)));
 }

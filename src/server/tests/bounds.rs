@@ -7,12 +7,12 @@ use std::time::Duration;
 use quinn::{Connecting, Connection, TransportConfig, VarInt};
 use tokio::net::UdpSocket;
 
-use super::{Caller, Node, check, code_of, pass_ms};
-use crate::protocol::client::{BATCH_MAX, Request, ResponseBody};
+use super::{TestClient, TestNode, advance_ms, check, code_of};
+use crate::protocol::client::{MAX_BATCH_SIZE, Request, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::encode;
 use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
-use crate::server::{Bounds, PeerDoor, Stranger, Visit, Visited};
+use crate::server::{PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason, ServerLimits};
 use crate::transport::endpoint::{client_endpoint, client_endpoint_from};
 use crate::transport::{CloseCode, Role};
 
@@ -20,29 +20,31 @@ use crate::transport::{CloseCode, Role};
 async fn checks_above_the_bound_in_flight_are_told_when_to_come_again() {
     let overloaded = ResponseBody::Failed(WireError::Overloaded { retry_ms: 20 });
     for (in_flight_max, in_flight_total_max) in [(4, 1000), (1000, 4)] {
-        let node = Node::start(Bounds {
-            in_flight_max,
-            in_flight_total_max,
-            ..Bounds::default()
+        let node = TestNode::start(ServerLimits {
+            max_in_flight: in_flight_max,
+            max_total_in_flight: in_flight_total_max,
+            ..ServerLimits::default()
         });
-        node.toy.keep(|kept| kept.synced = 0);
-        let mut caller = node.caller().await;
+        node.backend.update_progress(|kept| kept.synced = 0);
+        let mut caller = node.client().await;
         // Three wait, then a fourth; whatever comes after it is turned away.
         for (id, checks) in [(1, 3), (2, 1)] {
-            caller.say(&[check(id, &["fsync"; 3][..checks])]).await;
-            node.toy.decided(checks).await;
+            caller
+                .send_frames(&[check(id, &["fsync"; 3][..checks])])
+                .await;
+            node.backend.wait_for_batch(checks).await;
         }
-        caller.say(&[check(3, &["deny"])]).await;
-        let third = caller.answer().await;
+        caller.send_frames(&[check(3, &["deny"])]).await;
+        let third = caller.response().await;
         assert_eq!((third.id, third.body), (3, overloaded.clone()));
-        assert_eq!(*node.toy.turned_away.lock(), 1);
+        assert_eq!(*node.backend.overloads.lock(), 1);
 
-        node.toy.keep(|kept| kept.synced = 1);
+        node.backend.update_progress(|kept| kept.synced = 1);
         for id in [1, 2] {
-            assert_eq!(caller.answer().await.id, id);
+            assert_eq!(caller.response().await.id, id);
         }
-        caller.say(&[check(4, &["fsync"; 4])]).await;
-        let fourth = caller.answer().await;
+        caller.send_frames(&[check(4, &["fsync"; 4])]).await;
+        let fourth = caller.response().await;
         assert!(
             matches!(fourth.body, ResponseBody::Decisions(_)),
             "{fourth:?}"
@@ -52,67 +54,67 @@ async fn checks_above_the_bound_in_flight_are_told_when_to_come_again() {
 
 #[tokio::test]
 async fn a_sync_that_hangs_keeps_nobody_out_once_its_callers_have_given_up() {
-    let node = Node::start(Bounds {
-        in_flight_total_max: 3,
-        ..Bounds::default()
+    let node = TestNode::start(ServerLimits {
+        max_total_in_flight: 3,
+        ..ServerLimits::default()
     });
-    node.toy.keep(|kept| kept.synced = 0);
-    let (mut caller, mut other) = (node.caller().await, node.caller().await);
+    node.backend.update_progress(|kept| kept.synced = 0);
+    let (mut caller, mut other) = (node.client().await, node.client().await);
     let short = |id| Request {
         deadline_ms: 50,
         ..check(id, &["fsync"])
     };
     // Behind one whose caller has patience.
     for requests in [&[check(1, &["fsync"])][..], &[short(2), short(3)]] {
-        caller.say(requests).await;
-        node.toy.decided(requests.len()).await;
+        caller.send_frames(requests).await;
+        node.backend.wait_for_batch(requests.len()).await;
     }
-    other.say(&[check(4, &["free"])]).await;
+    other.send_frames(&[check(4, &["free"])]).await;
     let overloaded = ResponseBody::Failed(WireError::Overloaded { retry_ms: 20 });
-    assert_eq!(other.answer().await.body, overloaded);
+    assert_eq!(other.response().await.body, overloaded);
 
-    pass_ms(50);
+    advance_ms(50);
     for id in [2, 3] {
-        let lost = ResponseBody::Decisions(vec![Err(WireError::AnswerLost)]);
-        let answer = caller.answer().await;
+        let lost = ResponseBody::Decisions(vec![Err(WireError::ResponseLost)]);
+        let answer = caller.response().await;
         assert_eq!((answer.id, answer.body), (id, lost));
     }
     let is_granted =
         |body: ResponseBody| matches!(body, ResponseBody::Decisions(each) if each[0].is_ok());
-    other.say(&[check(5, &["free"])]).await;
-    assert!(is_granted(other.answer().await.body));
-    node.toy.keep(|kept| kept.synced = 1);
-    assert!(is_granted(caller.answer().await.body));
+    other.send_frames(&[check(5, &["free"])]).await;
+    assert!(is_granted(other.response().await.body));
+    node.backend.update_progress(|kept| kept.synced = 1);
+    assert!(is_granted(caller.response().await.body));
 }
 
 /// A caller to whom the node can send 2000 bytes before some are read.
-async fn deaf(node: &Node) -> Caller {
+async fn deaf(node: &TestNode) -> TestClient {
     let mut config = node.config(Role::Client, ALPN_CLIENT);
     let mut transport = TransportConfig::default();
     transport.stream_receive_window(VarInt::from_u32(2000));
     config.transport_config(Arc::new(transport));
-    Caller::greet(node.try_connect(config).await.unwrap()).await
+    TestClient::handshake(node.try_connect(config).await.unwrap()).await
 }
 
 #[tokio::test]
 async fn what_waits_behind_unread_answers_keeps_nobody_out_once_it_is_kept() {
-    let node = Node::start(Bounds {
-        in_flight_total_max: 10,
+    let node = TestNode::start(ServerLimits {
+        max_total_in_flight: 10,
         slow_reader_timeout: Duration::from_secs(600),
-        ..Bounds::default()
+        ..ServerLimits::default()
     });
-    node.toy.keep(|kept| kept.synced = 0);
+    node.backend.update_progress(|kept| kept.synced = 0);
     let mut deaf = deaf(&node).await;
-    for (id, checks) in [(1, &["fsync"; 9][..]), (2, &["deny"; BATCH_MAX])] {
-        deaf.say(&[check(id, checks)]).await;
-        node.toy.decided(checks.len()).await;
+    for (id, checks) in [(1, &["fsync"; 9][..]), (2, &["deny"; MAX_BATCH_SIZE])] {
+        deaf.send_frames(&[check(id, checks)]).await;
+        node.backend.wait_for_batch(checks.len()).await;
     }
     let admission = node.server.admission();
-    let _anothers = admission.waiting(1);
-    assert!(!admission.may_wait());
-    node.toy.keep(|kept| kept.synced = 1);
+    let _anothers = admission.track_in_flight(1);
+    assert!(!admission.has_capacity());
+    node.backend.update_progress(|kept| kept.synced = 1);
     let let_in = async {
-        while !admission.may_wait() {
+        while !admission.has_capacity() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -124,75 +126,75 @@ async fn what_waits_behind_unread_answers_keeps_nobody_out_once_it_is_kept() {
 #[tokio::test]
 async fn a_client_that_does_not_read_its_answers_is_closed_alone() {
     for bounds in [
-        Bounds {
+        ServerLimits {
             slow_reader_timeout: Duration::from_millis(100),
-            ..Bounds::default()
+            ..ServerLimits::default()
         },
-        Bounds {
-            unread_total_max: 1000,
-            ..Bounds::default()
+        ServerLimits {
+            max_unread_bytes: 1000,
+            ..ServerLimits::default()
         },
     ] {
-        let node = Node::start(bounds);
-        let mut other = node.caller().await;
+        let node = TestNode::start(bounds);
+        let mut other = node.client().await;
         let mut deaf = deaf(&node).await;
         let mut frames = Vec::new();
-        encode(&check(1, &["deny"; BATCH_MAX]), &mut frames).unwrap();
+        encode(&check(1, &["deny"; MAX_BATCH_SIZE]), &mut frames).unwrap();
         let flood = async { while deaf.send.write_all(&frames).await.is_ok() {} };
         flood.await;
         assert_eq!(deaf.closed().await, CloseCode::SlowReader);
-        other.say(&[check(9, &["free"])]).await;
-        assert_eq!(other.answer().await.id, 9);
+        other.send_frames(&[check(9, &["free"])]).await;
+        assert_eq!(other.response().await.id, 9);
     }
 }
 
 #[tokio::test]
 async fn connections_above_the_bound_are_closed_until_one_ends() {
-    let node = Node::start(Bounds {
-        connections_max: 2,
-        ..Bounds::default()
+    let node = TestNode::start(ServerLimits {
+        max_connections: 2,
+        ..ServerLimits::default()
     });
-    let (first, mut second) = (node.caller().await, node.caller().await);
+    let (first, mut second) = (node.client().await, node.client().await);
     let config = node.config(Role::Client, ALPN_CLIENT);
     let third = node.try_connect(config).await.unwrap();
     assert_eq!(code_of(&third.closed().await), CloseCode::Full);
-    assert_eq!(*node.toy.turned_away.lock(), 1);
-    second.say(&[check(1, &["free"])]).await;
-    assert_eq!(second.answer().await.id, 1);
+    assert_eq!(*node.backend.overloads.lock(), 1);
+    second.send_frames(&[check(1, &["free"])]).await;
+    assert_eq!(second.response().await.id, 1);
 
-    let mut open = node.toy.connections.subscribe();
+    let mut open = node.backend.connections.subscribe();
     assert_eq!(*open.borrow_and_update(), 2);
     first.connection.close(VarInt::from_u32(0), b"");
     open.wait_for(|open| *open == 1).await.unwrap();
-    node.caller().await;
+    node.client().await;
 }
 
 #[tokio::test]
 async fn a_host_that_has_all_places_over_quic_gives_up_its_oldest() {
-    let node = Node::start(Bounds {
-        connections_max: 2,
-        ..Bounds::default()
+    let node = TestNode::start(ServerLimits {
+        max_connections: 2,
+        ..ServerLimits::default()
     });
-    node.toy.keep(|kept| kept.synced = 0);
+    node.backend.update_progress(|kept| kept.synced = 0);
     let from = "127.0.0.2".parse().unwrap();
     let endpoint = client_endpoint_from(Some(from), node.address).unwrap();
     let config = node.config(Role::Client, ALPN_CLIENT);
     let mut greedy = Vec::new();
     for _ in 0..2 {
         let connecting = endpoint.connect_with(config.clone(), node.address, "localhost");
-        greedy.push(Caller::greet(connecting.unwrap().await.unwrap()).await);
+        greedy.push(TestClient::handshake(connecting.unwrap().await.unwrap()).await);
     }
-    greedy[0].say(&[check(1, &["fsync"])]).await;
-    node.toy.decided(1).await;
-    let mut other = node.caller().await;
+    greedy[0].send_frames(&[check(1, &["fsync"])]).await;
+    node.backend.wait_for_batch(1).await;
+    let mut other = node.client().await;
 
     // What it had asked for is answered all the same.
-    node.toy.keep(|kept| kept.synced = 1);
-    assert_eq!(greedy[0].answer().await.id, 1);
+    node.backend.update_progress(|kept| kept.synced = 1);
+    assert_eq!(greedy[0].response().await.id, 1);
     assert_eq!(greedy[0].closed().await, CloseCode::Full);
     for caller in [&mut greedy[1], &mut other] {
-        caller.say(&[check(2, &["free"])]).await;
-        assert_eq!(caller.answer().await.id, 2);
+        caller.send_frames(&[check(2, &["free"])]).await;
+        assert_eq!(caller.response().await.id, 2);
     }
 }
 
@@ -200,33 +202,33 @@ async fn a_host_that_has_all_places_over_quic_gives_up_its_oldest() {
 #[derive(Debug)]
 struct Door;
 
-impl PeerDoor for Door {
-    fn visit<'a>(&'a self, _connection: &'a Connection) -> Visit<'a> {
-        Box::pin(async { Visited::Over(Some(CloseCode::Done)) })
+impl PeerAcceptor for Door {
+    fn accept<'a>(&'a self, _connection: &'a Connection) -> PeerSession<'a> {
+        Box::pin(async { PeerSessionOutcome::Closed(Some(CloseCode::Done)) })
     }
 
-    fn stranger(&self, _address: SocketAddr, _why: Stranger) {}
+    fn on_rejected(&self, _address: SocketAddr, _why: RejectReason) {}
 }
 
 #[tokio::test]
 async fn clients_never_keep_a_node_or_an_admin_out() {
-    let node = Node::start(Bounds {
-        connections_max: 1,
-        ..Bounds::default()
+    let node = TestNode::start(ServerLimits {
+        max_connections: 1,
+        ..ServerLimits::default()
     });
-    node.server.open_to_peers(Arc::new(Door));
-    let mut client = node.caller().await;
+    node.server.set_peer_acceptor(Arc::new(Door));
+    let mut client = node.client().await;
     let admin = node.config(Role::Admin, ALPN_ADMIN);
-    let _admin = Caller::greet(node.try_connect(admin).await.unwrap()).await;
+    let _admin = TestClient::handshake(node.try_connect(admin).await.unwrap()).await;
     let peer = node.config(Role::Node, ALPN_PEER);
     let peer = node.try_connect(peer).await.unwrap();
     assert_eq!(code_of(&peer.closed().await), CloseCode::Done);
-    client.say(&[check(1, &["free"])]).await;
-    assert_eq!(client.answer().await.id, 1);
+    client.send_frames(&[check(1, &["free"])]).await;
+    assert_eq!(client.response().await.id, 1);
 }
 
 /// Begins handshakes from another host, to which no answer comes.
-async fn fall_silent(node: &Node, handshakes: usize) -> Vec<Connecting> {
+async fn fall_silent(node: &TestNode, handshakes: usize) -> Vec<Connecting> {
     let relay = UdpSocket::bind("127.0.0.2:0").await.unwrap();
     let (way, address) = (relay.local_addr().unwrap(), node.address);
     tokio::spawn(async move {
@@ -246,28 +248,28 @@ async fn fall_silent(node: &Node, handshakes: usize) -> Vec<Connecting> {
 
 #[tokio::test]
 async fn a_host_that_falls_silent_in_its_handshakes_keeps_nobody_else_out() {
-    let node = Node::start(Bounds {
-        handshakes_max: 4,
+    let node = TestNode::start(ServerLimits {
+        max_handshakes: 4,
         handshake_timeout: Duration::from_secs(3600),
-        ..Bounds::default()
+        ..ServerLimits::default()
     });
     let _silent = fall_silent(&node, 4).await;
     while node.server.admission().handshakes.count() < 4 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    node.caller().await;
+    node.client().await;
 }
 
 /// Of 300 handshakes, or as many as `HANDSHAKES` says: `HANDSHAKES=10000 cargo test --lib storm`.
 #[tokio::test]
 async fn a_storm_of_handshakes_leaves_nothing_behind() {
     let wanted = std::env::var("HANDSHAKES").map_or(300, |wanted| wanted.parse().unwrap());
-    let node = Node::start(Bounds {
+    let node = TestNode::start(ServerLimits {
         handshakes_before_retry: 4,
-        handshakes_max: 8,
-        ..Bounds::default()
+        max_handshakes: 8,
+        ..ServerLimits::default()
     });
-    let mut other = node.caller().await;
+    let mut other = node.client().await;
     let config = node.config(Role::Client, ALPN_CLIENT);
     let endpoint = client_endpoint(node.address).unwrap();
     let mut refused = 0;
@@ -282,13 +284,13 @@ async fn a_storm_of_handshakes_leaves_nothing_behind() {
                 Err(_) => refused += 1,
             }
         }
-        other.say(&[check(1, &["free"])]).await;
-        assert_eq!(other.answer().await.id, 1);
+        other.send_frames(&[check(1, &["free"])]).await;
+        assert_eq!(other.response().await.id, 1);
     }
     assert!(refused < wanted / 30 * 30, "nobody got in");
     while node.server.admission().handshakes.count() > 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let mut open = node.toy.connections.subscribe();
+    let mut open = node.backend.connections.subscribe();
     open.wait_for(|open| *open == 1).await.unwrap();
 }

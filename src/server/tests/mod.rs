@@ -17,13 +17,13 @@ use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarIn
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use self::toy::Toy;
-use super::{Bounds, Protocol, Server, serve_tcp};
-use crate::protocol::client::{Ask, Request, RequestBody, Response};
+use self::toy::FakeBackend;
+use super::{Server, ServerLimits, TcpFrontend, serve_tcp};
+use crate::protocol::client::{CheckRequest, Request, RequestBody, Response};
 use crate::protocol::frame::{FrameBuffer, decode, encode};
-use crate::protocol::hello::{ALPN_CLIENT, Hello, HelloAnswer, VERSIONS};
-use crate::transport::certs::Authority;
-use crate::transport::endpoint::{ServerSetup, bind, client_config, client_endpoint};
+use crate::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse, VERSIONS};
+use crate::transport::certs::CertificateAuthority;
+use crate::transport::endpoint::{ServerEndpointConfig, bind, client_config, client_endpoint};
 use crate::transport::tls::{ClientAuth, Credentials};
 use crate::transport::{CloseCode, Role};
 use crate::types::MonoTime;
@@ -33,42 +33,42 @@ thread_local! {
     static NOW_MS: Cell<u64> = const { Cell::new(1_000_000) };
 }
 
-fn pass_ms(ms: u64) {
+fn advance_ms(ms: u64) {
     NOW_MS.set(NOW_MS.get() + ms);
 }
 
 /// Serves a protocol over TCP, until the server stops.
 pub(super) async fn serve_on_loopback(
-    server: &Arc<Server<Toy>>,
-    protocol: impl Protocol<Toy>,
+    server: &Arc<Server<FakeBackend>>,
+    protocol: impl TcpFrontend<FakeBackend>,
 ) -> (SocketAddr, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (protocol, stopping) = (Arc::new(protocol), server.stopping());
+    let (protocol, stopping) = (Arc::new(protocol), server.shutdown_signal());
     let serving = serve_tcp(Arc::clone(server), listener, protocol, stopping);
     (address, tokio::spawn(serving))
 }
 
-/// A node in front of a [`Toy`], and the authority that lets clients in.
-struct Node {
-    toy: Arc<Toy>,
-    server: Arc<Server<Toy>>,
-    authority: Authority,
+/// A node in front of a [`FakeBackend`], and the authority that lets clients in.
+struct TestNode {
+    backend: Arc<FakeBackend>,
+    server: Arc<Server<FakeBackend>>,
+    authority: CertificateAuthority,
     address: SocketAddr,
     running: Vec<JoinHandle<Endpoint>>,
 }
 
-impl Node {
-    fn start(bounds: Bounds) -> Self {
+impl TestNode {
+    fn start(bounds: ServerLimits) -> Self {
         Self::start_on(bounds, 1)
     }
 
-    fn start_on(bounds: Bounds, endpoints: usize) -> Self {
-        let authority = Authority::create("test").unwrap();
+    fn start_on(bounds: ServerLimits, endpoints: usize) -> Self {
+        let authority = CertificateAuthority::create("test").unwrap();
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
         let credentials = Credentials::issued(&authority, &issued).unwrap();
-        let setup = ServerSetup::new(&credentials, ClientAuth::Optional).unwrap();
-        let toy = Arc::new(Toy::default());
+        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
+        let toy = Arc::new(FakeBackend::default());
         let clock = || MonoTime::from_ns(NOW_MS.get() * 1_000_000);
         let server = Server::new(Arc::clone(&toy), bounds, clock);
         let sockets = bind("127.0.0.1:0".parse().unwrap(), endpoints).unwrap();
@@ -76,10 +76,10 @@ impl Node {
         let running = sockets
             .into_iter()
             .map(|socket| setup.endpoint(socket).unwrap())
-            .map(|endpoint| tokio::spawn(Arc::clone(&server).run(endpoint)))
+            .map(|endpoint| tokio::spawn(Arc::clone(&server).serve_quic(endpoint)))
             .collect();
         Self {
-            toy,
+            backend: toy,
             server,
             authority,
             address,
@@ -106,14 +106,14 @@ impl Node {
     }
 
     /// A connection that has said hello, and its first stream.
-    async fn caller(&self) -> Caller {
+    async fn client(&self) -> TestClient {
         let config = self.config(Role::Client, ALPN_CLIENT);
-        Caller::greet(self.try_connect(config).await.unwrap()).await
+        TestClient::handshake(self.try_connect(config).await.unwrap()).await
     }
 }
 
 /// One stream of a client.
-struct Caller {
+struct TestClient {
     connection: Connection,
     send: SendStream,
     receive: RecvStream,
@@ -128,7 +128,7 @@ fn hello() -> Hello {
     }
 }
 
-impl Caller {
+impl TestClient {
     async fn open(connection: Connection) -> Self {
         let (send, receive) = connection.open_bi().await.unwrap();
         Self {
@@ -139,16 +139,16 @@ impl Caller {
         }
     }
 
-    async fn greet(connection: Connection) -> Self {
+    async fn handshake(connection: Connection) -> Self {
         let mut caller = Self::open(connection).await;
-        caller.say(&[hello()]).await;
-        let answer: HelloAnswer = caller.hear().await.unwrap();
+        caller.send_frames(&[hello()]).await;
+        let answer: HelloResponse = caller.read_frame().await.unwrap();
         assert_eq!(answer.unwrap().version, VERSIONS.0);
         caller
     }
 
     /// Sends messages in one write.
-    async fn say(&mut self, messages: &[impl serde::Serialize]) {
+    async fn send_frames(&mut self, messages: &[impl serde::Serialize]) {
         let mut bytes = Vec::new();
         for message in messages {
             encode(message, &mut bytes).unwrap();
@@ -157,7 +157,7 @@ impl Caller {
     }
 
     /// The next message, or the code with which the stream or connection ended.
-    async fn hear<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, Option<CloseCode>> {
+    async fn read_frame<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, Option<CloseCode>> {
         loop {
             if let Some(frame) = self.buffer.take().unwrap() {
                 return Ok(decode(frame).unwrap());
@@ -172,8 +172,8 @@ impl Caller {
         }
     }
 
-    async fn answer(&mut self) -> Response {
-        self.hear().await.unwrap()
+    async fn response(&mut self) -> Response {
+        self.read_frame().await.unwrap()
     }
 
     /// Resolves when the node has received all that was said; nothing more can be.
@@ -198,8 +198,8 @@ fn code_of(error: &ConnectionError) -> CloseCode {
     }
 }
 
-fn ask(policy: &'static str, key: &'static str) -> Ask<'static> {
-    Ask::named(policy, key, 1)
+fn ask(policy: &'static str, key: &'static str) -> CheckRequest<'static> {
+    CheckRequest::named(policy, key, 1)
 }
 
 fn request(id: u64, body: RequestBody<'static>) -> Request<'static> {

@@ -10,21 +10,21 @@ use tokio::time::timeout;
 
 use crate::limiter::descriptors::DescriptorRules;
 use crate::limiter::policy::{Durability, Limits};
-use crate::protocol::admin::{AdminRequest, AdminResponse, PolicyLine, Status};
+use crate::protocol::admin::{AdminRequest, AdminResponse, NodeStatus, PolicySummary};
 use crate::protocol::client::{
-    Ask, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
+    CheckRequest, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::hello::Welcome;
 use crate::server::{
-    Answer, CommandAnswer, Decided, DeferredCheck, Host, Kept, Mode, Resolved, Service, Task, Via,
-    Wait,
+    Backend, BoxedTask, CheckMode, CheckResult, CommandResponse, CommitBarrier, CommitOutcome,
+    DeferredCheck, DeferredResults, Hop, Host, PendingDecision,
 };
 use crate::types::Slot;
 
 /// What is kept: numbers of commits, or that the storage failed.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Written {
+pub(crate) struct CommitProgress {
     pub(crate) committed: u64,
     pub(crate) synced: u64,
     pub(crate) failed: bool,
@@ -35,42 +35,42 @@ pub(crate) struct Written {
 /// the counts, others are unknown; those that requests bring along are refused with many words, `late` as late,
 /// `above` for any cost but 0.
 #[derive(Debug)]
-pub(crate) struct Toy {
-    pub(in crate::server) kept: watch::Sender<Written>,
+pub(crate) struct FakeBackend {
+    pub(in crate::server) progress: watch::Sender<CommitProgress>,
     /// Numbers of slots, as long as the answer's key, of which everything is lost.
-    pub(super) lost: Mutex<BTreeSet<u16>>,
+    pub(super) in_doubt_slots: Mutex<BTreeSet<u16>>,
     /// Number of checks in each batch.
     pub(crate) batches: Mutex<Vec<usize>>,
     pub(super) commands: Mutex<Vec<String>>,
-    pub(crate) turned_away: Mutex<usize>,
-    pub(super) failed_later: Mutex<usize>,
+    pub(crate) overloads: Mutex<usize>,
+    pub(super) late_errors: Mutex<usize>,
     pub(super) connections: watch::Sender<usize>,
-    pub(super) policies: Mutex<Vec<PolicyLine>>,
+    pub(super) policies: Mutex<Vec<PolicySummary>>,
     /// How often it still says how it is; who asks once more waits.
-    pub(in crate::server) looks: Semaphore,
+    pub(in crate::server) status_permits: Semaphore,
     /// Keys, and commands, that what was deferred may be answered for.
     pub(super) open_gates: watch::Sender<BTreeSet<String>>,
     /// What Envoy's descriptors are held to.
     pub(in crate::server) rules: Mutex<Arc<DescriptorRules>>,
 }
 
-impl Default for Toy {
+impl Default for FakeBackend {
     /// Everything is kept at once.
     fn default() -> Self {
         Self {
-            lost: Mutex::default(),
-            kept: watch::Sender::new(Written {
+            in_doubt_slots: Mutex::default(),
+            progress: watch::Sender::new(CommitProgress {
                 committed: u64::MAX,
                 synced: u64::MAX,
                 failed: false,
             }),
             batches: Mutex::default(),
             commands: Mutex::default(),
-            turned_away: Mutex::default(),
-            failed_later: Mutex::default(),
+            overloads: Mutex::default(),
+            late_errors: Mutex::default(),
             connections: watch::Sender::new(0),
             policies: Mutex::default(),
-            looks: Semaphore::new(Semaphore::MAX_PERMITS),
+            status_permits: Semaphore::new(Semaphore::MAX_PERMITS),
             open_gates: watch::Sender::default(),
             rules: Mutex::default(),
         }
@@ -90,13 +90,13 @@ pub(super) fn decision(allowed: bool, limit: u64) -> WireDecision {
     }
 }
 
-impl Toy {
-    pub(crate) fn keep(&self, change: impl FnOnce(&mut Written)) {
-        self.kept.send_modify(change);
+impl FakeBackend {
+    pub(crate) fn update_progress(&self, change: impl FnOnce(&mut CommitProgress)) {
+        self.progress.send_modify(change);
     }
 
     /// Resolves when the last batch had `checks` checks.
-    pub(crate) async fn decided(&self, checks: usize) {
+    pub(crate) async fn wait_for_batch(&self, checks: usize) {
         while self.batches.lock().last() != Some(&checks) {
             tokio::task::yield_now().await;
         }
@@ -113,18 +113,18 @@ impl Toy {
     }
 
     /// Opens the gate that tasks of this name wait for.
-    pub(crate) fn open(&self, gate: &str) {
+    pub(crate) fn open_gate(&self, gate: &str) {
         self.open_gates
             .send_modify(|open| open.extend([gate.to_owned()]));
     }
 
-    fn deferred_places(asks: &[Ask<'_>]) -> Vec<usize> {
+    fn deferred_places(asks: &[CheckRequest<'_>]) -> Vec<usize> {
         let policies = asks.iter().map(|ask| &ask.target.policy).enumerate();
         policies
             .filter(|(_, policy)| {
                 matches!(
                     policy,
-                    PolicyRef::Named("late") | PolicyRef::Carried { name: "late", .. }
+                    PolicyRef::Named("late") | PolicyRef::Inline { name: "late", .. }
                 )
             })
             .map(|(n, _)| n)
@@ -132,28 +132,28 @@ impl Toy {
     }
 
     /// The limit in a decision is the key's length, so that answers can be told apart.
-    fn answer(ask: &Ask<'_>) -> Answer {
+    fn answer(ask: &CheckRequest<'_>) -> PendingDecision {
         let policy = match &ask.target.policy {
             PolicyRef::Named(name) => *name,
-            PolicyRef::Carried { name, .. } => {
+            PolicyRef::Inline { name, .. } => {
                 let cost = ask.cost;
                 let error = if *name == "above" && cost > 0 {
                     WireError::CostAboveLimit { cost, limit: 0 }
                 } else {
-                    WireError::BadRequestLimit {
+                    WireError::InvalidInlineLimit {
                         name: (*name).to_owned(),
                         reason: "a reason that is longer than the limit was".to_owned(),
                     }
                 };
-                return Answer {
+                return PendingDecision {
                     decision: Err(error),
-                    wait: None,
+                    barrier: None,
                 };
             }
         };
         let limit = u64::try_from(ask.target.key.len()).unwrap();
-        let wait = |durability| Wait {
-            ticket: 1,
+        let wait = |durability| CommitBarrier {
+            commit: 1,
             durability,
             slot: Slot::new(u16::try_from(limit).unwrap()).unwrap(),
         };
@@ -172,32 +172,44 @@ impl Toy {
                 (Err(WireError::UnknownPolicy { name }), None)
             }
         };
-        Answer { decision, wait }
+        PendingDecision {
+            decision,
+            barrier: wait,
+        }
     }
 }
 
-impl Service for Toy {
-    fn decide(&self, asks: &[Ask<'_>], mode: Mode, answers: &mut Vec<Answer>) -> Vec<usize> {
+impl Backend for FakeBackend {
+    fn decide(
+        &self,
+        asks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        answers: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
         match mode {
-            Mode::Count => {
+            CheckMode::Consume => {
                 self.batches.lock().push(asks.len());
                 answers.extend(asks.iter().map(Self::answer));
             }
-            Mode::Look => answers.extend(asks.iter().map(|ask| Answer {
-                wait: None,
+            CheckMode::Peek => answers.extend(asks.iter().map(|ask| PendingDecision {
+                barrier: None,
                 ..Self::answer(ask)
             })),
         }
         Self::deferred_places(asks)
     }
 
-    fn defer(self: &Arc<Self>, asks: &[DeferredCheck<'_>], via: Via) -> Vec<Task<Resolved>> {
+    fn defer(
+        self: &Arc<Self>,
+        asks: &[DeferredCheck<'_>],
+        via: Hop,
+    ) -> Vec<BoxedTask<DeferredResults>> {
         let mut by_key = BTreeMap::new();
         for (n, asked) in asks.iter().enumerate() {
-            let key = asked.ask.target.key.to_owned();
+            let key = asked.request.target.key.to_owned();
             let decided = match (via, asked.mode) {
-                (Via::Caller | Via::Relay, _) => Self::answer(asked.ask).decision,
-                (Via::Proxy, _) => Err(WireError::NotOwner {
+                (Hop::Client | Hop::Relayed, _) => Self::answer(asked.request).decision,
+                (Hop::Forwarded, _) => Err(WireError::NotOwner {
                     slot: 1,
                     epoch: 2,
                     owner: 3,
@@ -208,9 +220,9 @@ impl Service for Toy {
                 .or_insert_with(Vec::new)
                 .push((n, decided));
         }
-        let left = asks.first().map_or(Duration::ZERO, |asked| asked.left);
+        let left = asks.first().map_or(Duration::ZERO, |asked| asked.timeout);
         let in_time = left.saturating_sub(left / 3);
-        let task = |(key, mut decided): (String, Vec<(usize, Decided)>)| -> Task<_> {
+        let task = |(key, mut decided): (String, Vec<(usize, CheckResult)>)| -> BoxedTask<_> {
             let mut gates = self.open_gates.subscribe();
             Box::pin(async move {
                 let open = gates.wait_for(|open| open.contains(&key));
@@ -220,9 +232,9 @@ impl Service for Toy {
                         *answer = Err(WireError::Unavailable);
                     }
                 }
-                Resolved {
-                    decided,
-                    more: Vec::new(),
+                DeferredResults {
+                    results: decided,
+                    remaining: Vec::new(),
                 }
             })
         };
@@ -233,18 +245,18 @@ impl Service for Toy {
         self: &Arc<Self>,
         body: &RequestBody<'_>,
         left: Duration,
-        via: Via,
-    ) -> CommandAnswer {
+        via: Hop,
+    ) -> CommandResponse {
         self.commands.lock().push(format!("{body:?}"));
-        let task = |gate: &'static str, answer| -> Task<ResponseBody> {
+        let task = |gate: &'static str, answer| -> BoxedTask<ResponseBody> {
             let mut gates = self.open_gates.subscribe();
             Box::pin(async move {
                 drop(gates.wait_for(|open| open.contains(gate)).await);
                 answer
             })
         };
-        let wait = |ticket| Wait {
-            ticket,
+        let wait = |ticket| CommitBarrier {
+            commit: ticket,
             durability: Durability::Fsync,
             slot: Slot::new(0).unwrap(),
         };
@@ -253,25 +265,25 @@ impl Service for Toy {
                 let done = ResponseBody::Refunded {
                     permits: u64::try_from(left.as_millis()).unwrap(),
                 };
-                CommandAnswer::Open(task("routes", done))
+                CommandResponse::LongPoll(task("routes", done))
             }
-            RequestBody::Cancel { .. } if via == Via::Caller => {
-                CommandAnswer::Later(task("cancel", ResponseBody::Done))
+            RequestBody::Cancel { .. } if via == Hop::Client => {
+                CommandResponse::Deferred(task("cancel", ResponseBody::Done))
             }
             RequestBody::Refund { target, cost, .. } => {
                 let done = ResponseBody::Refunded { permits: *cost };
                 if target.policy == PolicyRef::Named("late") {
-                    return CommandAnswer::Later(task("refund", done));
+                    return CommandResponse::Deferred(task("refund", done));
                 }
                 // In the commit behind that of the grant.
-                CommandAnswer::Now(done, Some(wait(2)))
+                CommandResponse::Ready(done, Some(wait(2)))
             }
-            _ => CommandAnswer::Now(ResponseBody::Done, Some(wait(1))),
+            _ => CommandResponse::Ready(ResponseBody::Done, Some(wait(1))),
         }
     }
 }
 
-impl Host for Toy {
+impl Host for FakeBackend {
     fn welcome(&self, version: u16) -> Welcome {
         Welcome {
             version,
@@ -279,7 +291,7 @@ impl Host for Toy {
             cluster: 2,
             slot_count: 4096,
             key_secret: [0; 16],
-            in_flight_max: 0,
+            max_in_flight: 0,
         }
     }
 
@@ -288,27 +300,27 @@ impl Host for Toy {
         Err(WireError::UnknownPolicy { name })
     }
 
-    fn descriptors(&self) -> Arc<DescriptorRules> {
+    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
         Arc::clone(&self.rules.lock())
     }
 
     async fn admin(self: &Arc<Self>, request: &AdminRequest<'_>) -> AdminResponse {
         match request {
-            AdminRequest::Status => {
-                self.looks.acquire().await.unwrap().forget();
-                let status = Status {
+            AdminRequest::NodeStatus => {
+                self.status_permits.acquire().await.unwrap().forget();
+                let status = NodeStatus {
                     disk_is_slow: true,
-                    ..Status::default()
+                    ..NodeStatus::default()
                 };
-                AdminResponse::Status(Box::new(status))
+                AdminResponse::NodeStatus(Box::new(status))
             }
             AdminRequest::Policies => AdminResponse::Policies(self.policies.lock().clone()),
             AdminRequest::Inspect(_)
             | AdminRequest::Retired
-            | AdminRequest::Ring
-            | AdminRequest::Owner(_)
+            | AdminRequest::RingStatus
+            | AdminRequest::KeyOwner(_)
             | AdminRequest::Node(_)
-            | AdminRequest::PolicyFile
+            | AdminRequest::ActivePolicies
             | AdminRequest::PolicyApply(_)
             | AdminRequest::PolicyReplace(..)
             | AdminRequest::Hot
@@ -316,38 +328,40 @@ impl Host for Toy {
         }
     }
 
-    async fn kept(&self, wait: Wait) -> Result<Kept, WireError> {
+    async fn wait_durable(&self, wait: CommitBarrier) -> Result<CommitOutcome, WireError> {
         // As a node does: others decide first, so that one commit is for all.
         tokio::task::yield_now().await;
-        let mut kept = self.kept.subscribe();
+        let mut kept = self.progress.subscribe();
         let reached = kept.wait_for(|kept| {
             let number = match wait.durability {
                 Durability::None => u64::MAX,
                 Durability::Process => kept.committed,
                 Durability::Fsync => kept.synced,
             };
-            kept.failed || number >= wait.ticket
+            kept.failed || number >= wait.commit
         });
         match reached.await {
-            Ok(kept) if !kept.failed && self.lost.lock().is_empty() => Ok(Kept::All),
-            Ok(kept) if !kept.failed => Ok(Kept::Some),
+            Ok(kept) if !kept.failed && self.in_doubt_slots.lock().is_empty() => {
+                Ok(CommitOutcome::Durable)
+            }
+            Ok(kept) if !kept.failed => Ok(CommitOutcome::PartlyInDoubt),
             Ok(_) | Err(_) => Err(WireError::StorageFailed),
         }
     }
 
-    fn is_lost(&self, wait: Wait) -> bool {
-        self.lost.lock().contains(&wait.slot.number())
+    fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
+        self.in_doubt_slots.lock().contains(&wait.slot.number())
     }
 
-    fn connections_changed(&self, open: usize) {
+    fn set_open_connections(&self, open: usize) {
         self.connections.send_replace(open);
     }
 
-    fn failed_later(&self, answers: usize) {
-        *self.failed_later.lock() += answers;
+    fn record_late_errors(&self, answers: usize) {
+        *self.late_errors.lock() += answers;
     }
 
-    fn turned_away(&self) {
-        *self.turned_away.lock() += 1;
+    fn record_overload(&self) {
+        *self.overloads.lock() += 1;
     }
 }

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use super::Invariant;
 use crate::sim::judge::Fact;
 use crate::sim::ledger::Ledger;
-use crate::types::{Configuration, Slot};
+use crate::types::{Slot, SlotConfig};
 
 /// What was chosen, by version.
 #[derive(Debug, Default)]
 pub(super) struct OneChoice {
-    chosen: BTreeMap<(Slot, u64), Configuration>,
+    chosen: BTreeMap<(Slot, u64), SlotConfig>,
 }
 
 impl Invariant for OneChoice {

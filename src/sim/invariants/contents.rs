@@ -33,7 +33,7 @@ impl Invariant for OneContent {
             let at = state.at;
             return Err(format!(
                 "slot {slot} at {}/{} is {digest:?} and was {known:?}",
-                at.epoch, at.n
+                at.epoch, at.index
             ));
         }
         Ok(())

@@ -3,8 +3,8 @@
 use super::super::judge::{Decided, Fact, Judge};
 use super::super::state::{Key, SlotState};
 use crate::limiter::policy::{Limit, Limits};
-use crate::ownership::register::{Extent, Register};
-use crate::types::{Configuration, Epoch, NodeId, Position, Replicas, Slot, SlotTime};
+use crate::ownership::register::{AcceptorState, Completeness};
+use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotConfig, SlotTime};
 
 const MS: u64 = 1_000_000;
 
@@ -31,12 +31,12 @@ fn epoch(counter: u64) -> Epoch {
     }
 }
 
-fn configuration(version: u64, counter: u64, owner: u128) -> Configuration {
-    Configuration {
+fn configuration(version: u64, counter: u64, owner: u128) -> SlotConfig {
+    SlotConfig {
         version,
         epoch: epoch(counter),
         owner: NodeId(owner),
-        replicas: Replicas::one(NodeId(owner)),
+        replicas: Replicas::single(NodeId(owner)),
     }
 }
 
@@ -44,7 +44,7 @@ impl History {
     fn new() -> Self {
         Self {
             judge: Judge::new(),
-            limits: Limits::from(Limit::new(5, 1000).unwrap()),
+            limits: Limits::from(Limit::from_millis(5, 1000).unwrap()),
             reign: epoch(1),
         }
     }
@@ -102,11 +102,11 @@ fn state(counter: u64, n: u64, grants: &[(u64, u64)]) -> SlotState {
     let mut state = SlotState {
         at: Position {
             epoch: epoch(counter),
-            n,
+            index: n,
         },
         ..SlotState::default()
     };
-    let limits = Limits::from(Limit::new(5, 1000).unwrap());
+    let limits = Limits::from(Limit::from_millis(5, 1000).unwrap());
     for &(at_ms, cost) in grants {
         state.clock = SlotTime::from_ms(at_ms);
         state.keys[1].check(&limits, cost, state.clock).unwrap();
@@ -198,7 +198,7 @@ fn a_state_that_lacks_a_grant_breaks_i2() {
 
 #[test]
 fn two_configurations_of_a_version_break_i4() {
-    let chosen = |history: &mut History, it: Configuration| {
+    let chosen = |history: &mut History, it: SlotConfig| {
         let fact = Fact::Chosen {
             slot: slot(),
             chosen: &it,
@@ -224,11 +224,11 @@ fn a_promise_or_version_that_falls_breaks_i4() {
     for (promised, chosen) in later {
         let mut history = History::new();
         for (promised, chosen) in [(epoch(5), Some(configuration(2, 2, 1))), (promised, chosen)] {
-            let register = Register {
+            let register = AcceptorState {
                 promised,
                 chosen,
                 accepted: None,
-                extent: Extent::Complete,
+                completeness: Completeness::Complete,
             };
             let fact = Fact::Registered {
                 node: 3,

@@ -40,7 +40,7 @@ impl Image {
                 self.states.retain(|id, _| !slots.contains(id.slot()));
                 let marks = slots
                     .iter()
-                    .map(|slot| (meta::slot_name(meta::SLOT, slot), mark.clone()));
+                    .map(|slot| (meta::slot_name(meta::MANIFEST_PREFIX, slot), mark.clone()));
                 self.meta.extend(marks);
             }
             Write::Drop(through) => {
@@ -53,8 +53,8 @@ impl Image {
     fn install(&mut self, install: SlotInstall) {
         let slot = install.slot;
         let values = [
-            (meta::REGISTER, install.register),
-            (meta::SLOT, install.mark),
+            (meta::ACCEPTOR_PREFIX, install.acceptor_state),
+            (meta::MANIFEST_PREFIX, install.manifest),
         ];
         let values = values.map(|(prefix, value)| (meta::slot_name(prefix, slot), value));
         self.meta.extend(values);
@@ -78,7 +78,7 @@ impl Image {
         after: Option<StateId>,
         bytes_max: usize,
     ) -> Vec<StateRow> {
-        let first = Bound::Included(StateId::first_of(slot));
+        let first = Bound::Included(StateId::first_in_slot(slot));
         let from = after.map_or(first, Bound::Excluded);
         let mut bytes = 0;
         self.states

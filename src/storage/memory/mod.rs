@@ -18,14 +18,15 @@ use image::{Image, Write};
 
 use super::meta;
 use super::store::{
-    Found, Operation, RowsFor, Scan, SlotInstall, StateRow, Store, StoreError, writes_of,
+    OpenState, ReplacementRows, ScanOutcome, SlotInstall, StateRow, Store, StoreError, StoreOp,
+    install_batches,
 };
-use super::watermark::{BootId, Mark};
+use super::watermark::{BootId, Watermark};
 use crate::types::{Slot, SlotSet, StateId};
 
 /// A store that lives as long as its process, or as a test wants it to.
 pub(crate) struct MemoryStore {
-    found: Found,
+    found: OpenState,
     keeps_journal: bool,
     disk: Mutex<Disk>,
 }
@@ -39,7 +40,7 @@ struct Disk {
     unsynced: Vec<Write>,
     /// Both together: what reads see.
     current: Image,
-    mark: Option<Mark>,
+    mark: Option<Watermark>,
     closed: bool,
     /// Reads, writes and syncs to come until the one that fails, itself included; 0 for never.
     reads_to_failure: u64,
@@ -115,11 +116,11 @@ impl MemoryStore {
 
     /// The watermark as it is now.
     #[cfg(test)]
-    pub(crate) fn mark(&self) -> Option<Mark> {
+    pub(crate) fn watermark(&self) -> Option<Watermark> {
         self.disk.lock().mark
     }
 
-    fn holding(image: Image, mark: Option<Mark>, boot: BootId, created: bool) -> Self {
+    fn holding(image: Image, mark: Option<Watermark>, boot: BootId, created: bool) -> Self {
         let disk = Disk {
             synced: image.clone(),
             current: image,
@@ -127,9 +128,9 @@ impl MemoryStore {
             ..Disk::default()
         };
         Self {
-            found: Found {
+            found: OpenState {
                 created,
-                mark,
+                watermark: mark,
                 boot,
                 salvaged: false,
             },
@@ -138,7 +139,7 @@ impl MemoryStore {
         }
     }
 
-    fn write(&self, operation: Operation, write: Write) -> Result<(), StoreError> {
+    fn write(&self, operation: StoreOp, write: Write) -> Result<(), StoreError> {
         let mut disk = self.disk.lock();
         disk.check_open()?;
         if counts_down_to_zero(&mut disk.writes_to_failure) {
@@ -157,23 +158,23 @@ impl MemoryStore {
         if counts_down_to_zero(&mut disk.reads_to_failure) {
             disk.reads_failing = disk.reads_failing.saturating_sub(1);
             disk.reads_to_failure = disk.reads_failing.min(1);
-            return Err(injected(Operation::Read));
+            return Err(injected(StoreOp::Read));
         }
         Ok(read(&disk.current))
     }
 
     fn put_values(&self, prefix: &str, values: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
         self.write_values(prefix, values)?;
-        self.sync_as(Operation::PutMeta)
+        self.sync_as(StoreOp::PutMeta)
     }
 
     fn write_values(&self, prefix: &str, values: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
         let named = values.iter();
         let named = named.map(|(slot, value)| (meta::slot_name(prefix, *slot), value.clone()));
-        self.write(Operation::PutMeta, Write::Metas(named.collect()))
+        self.write(StoreOp::PutMeta, Write::Metas(named.collect()))
     }
 
-    fn sync_as(&self, operation: Operation) -> Result<(), StoreError> {
+    fn sync_as(&self, operation: StoreOp) -> Result<(), StoreError> {
         let mut disk = self.disk.lock();
         disk.check_open()?;
         if counts_down_to_zero(&mut disk.syncs_to_failure) {
@@ -202,7 +203,7 @@ fn counts_down_to_zero(left: &mut u64) -> bool {
     fails
 }
 
-fn injected(operation: Operation) -> StoreError {
+fn injected(operation: StoreOp) -> StoreError {
     StoreError::Failed {
         operation,
         source: "injected by a test".into(),
@@ -210,7 +211,7 @@ fn injected(operation: Operation) -> StoreError {
 }
 
 impl Store for MemoryStore {
-    fn found(&self) -> Found {
+    fn open_state(&self) -> OpenState {
         self.found
     }
 
@@ -220,65 +221,68 @@ impl Store for MemoryStore {
 
     fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StoreError> {
         let write = Write::Meta(name.to_owned(), value.to_vec());
-        self.write(Operation::PutMeta, write)?;
-        self.sync_as(Operation::PutMeta)
+        self.write(StoreOp::PutMeta, write)?;
+        self.sync_as(StoreOp::PutMeta)
     }
 
     fn append_commit(&self, number: u64, record: &[u8]) -> Result<(), StoreError> {
         if !self.keeps_journal {
             return Ok(());
         }
-        self.write(Operation::Append, Write::Commit(number, record.to_vec()))
+        self.write(StoreOp::Append, Write::Commit(number, record.to_vec()))
     }
 
     fn sync(&self) -> Result<(), StoreError> {
-        self.sync_as(Operation::Sync)
+        self.sync_as(StoreOp::Sync)
     }
 
     fn put_states(&self, rows: &[StateRow]) -> Result<(), StoreError> {
-        self.write(Operation::PutStates, Write::States(rows.to_vec()))
+        self.write(StoreOp::PutStates, Write::States(rows.to_vec()))
     }
 
     fn state(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError> {
         self.read(|image| image.states.get(&id).cloned())
     }
 
-    fn surely_lacks(&self, id: StateId) -> bool {
+    fn is_known_absent(&self, id: StateId) -> bool {
         self.read(|image| !image.states.contains_key(&id))
             .unwrap_or(false)
     }
 
-    fn put_registers(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
-        self.put_values(meta::REGISTER, registers)
+    fn put_acceptor_states(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
+        self.put_values(meta::ACCEPTOR_PREFIX, registers)
     }
 
-    fn write_registers(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
-        self.write_values(meta::REGISTER, registers)
+    fn put_acceptor_states_unsynced(
+        &self,
+        registers: &[(Slot, Vec<u8>)],
+    ) -> Result<(), StoreError> {
+        self.write_values(meta::ACCEPTOR_PREFIX, registers)
     }
 
-    fn registers(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
-        self.read(|image| image.of_slots(meta::REGISTER))
+    fn acceptor_states(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
+        self.read(|image| image.of_slots(meta::ACCEPTOR_PREFIX))
     }
 
-    fn slot_marks(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
-        self.read(|image| image.of_slots(meta::SLOT))
+    fn slot_manifests(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
+        self.read(|image| image.of_slots(meta::MANIFEST_PREFIX))
     }
 
-    fn put_slot_marks(&self, marks: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
-        self.put_values(meta::SLOT, marks)
+    fn put_slot_manifests(&self, marks: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
+        self.put_values(meta::MANIFEST_PREFIX, marks)
     }
 
     fn install(&self, slots: &[SlotInstall]) -> Result<(), StoreError> {
-        for slots in writes_of(slots) {
-            self.write(Operation::ReplaceSlots, Write::Install(slots.to_vec()))?;
+        for slots in install_batches(slots) {
+            self.write(StoreOp::ReplaceSlots, Write::Install(slots.to_vec()))?;
         }
-        self.sync_as(Operation::ReplaceSlots)
+        self.sync_as(StoreOp::ReplaceSlots)
     }
 
     fn drop_slots(&self, slots: &SlotSet, mark: &[u8]) -> Result<(), StoreError> {
         let write = Write::DropSlots(Box::new(slots.clone()), mark.to_vec());
-        self.write(Operation::ReplaceSlots, write)?;
-        self.sync_as(Operation::ReplaceSlots)
+        self.write(StoreOp::ReplaceSlots, write)?;
+        self.sync_as(StoreOp::ReplaceSlots)
     }
 
     fn slot_rows(
@@ -294,7 +298,7 @@ impl Store for MemoryStore {
         &self,
         ids: RangeInclusive<StateId>,
         visit: &mut dyn FnMut(StateId, &[u8]),
-    ) -> Result<Scan<StateId>, StoreError> {
+    ) -> Result<ScanOutcome<StateId>, StoreError> {
         let states: Vec<(StateId, _)> = self.read(|image| {
             let states = image.states.range(ids);
             states.map(|(id, row)| (*id, row.clone())).collect()
@@ -302,46 +306,49 @@ impl Store for MemoryStore {
         for (id, row) in &states {
             visit(*id, row);
         }
-        Ok(Scan::Whole)
+        Ok(ScanOutcome::Complete)
     }
 
-    fn scan_journal(&self, visit: &mut dyn FnMut(u64, &[u8])) -> Result<Scan<u64>, StoreError> {
+    fn scan_journal(
+        &self,
+        visit: &mut dyn FnMut(u64, &[u8]),
+    ) -> Result<ScanOutcome<u64>, StoreError> {
         let journal = self.read(|image| image.journal.clone())?;
         for (number, record) in &journal {
             visit(*number, record);
         }
-        Ok(Scan::Whole)
+        Ok(ScanOutcome::Complete)
     }
 
     fn drop_journal(&self, through: u64) -> Result<(), StoreError> {
         if through <= self.journal_floor()? {
             return Ok(());
         }
-        self.write(Operation::DropJournal, Write::Drop(through))?;
-        self.sync_as(Operation::DropJournal)
+        self.write(StoreOp::DropJournal, Write::Drop(through))?;
+        self.sync_as(StoreOp::DropJournal)
     }
 
     fn journal_floor(&self) -> Result<u64, StoreError> {
         self.read(|image| image.floor)
     }
 
-    fn mend_states(&self, rows: &mut RowsFor<'_>) -> Result<(), StoreError> {
-        self.write(Operation::Mend, Write::States(rows(Scan::Whole)))?;
-        self.sync_as(Operation::Mend)
+    fn repair_states(&self, rows: &mut ReplacementRows<'_>) -> Result<(), StoreError> {
+        self.write(StoreOp::Repair, Write::States(rows(ScanOutcome::Complete)))?;
+        self.sync_as(StoreOp::Repair)
     }
 
-    fn mend_journal(&self) -> Result<(), StoreError> {
-        self.sync_as(Operation::Mend)
+    fn repair_journal(&self) -> Result<(), StoreError> {
+        self.sync_as(StoreOp::Repair)
     }
 
     fn put_watermark(&self, synced: u64, clean: bool) -> Result<(), StoreError> {
         let mut disk = self.disk.lock();
         disk.check_open()?;
         if counts_down_to_zero(&mut disk.writes_to_failure) {
-            return Err(injected(Operation::PutWatermark));
+            return Err(injected(StoreOp::PutWatermark));
         }
         let boot = self.found.boot;
-        disk.mark = Some(Mark {
+        disk.mark = Some(Watermark {
             synced,
             clean,
             boot,
@@ -349,10 +356,10 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn distrust(&self) -> Result<(), StoreError> {
+    fn mark_unsynced_lost(&self) -> Result<(), StoreError> {
         let mut disk = self.disk.lock();
         disk.check_open()?;
-        disk.mark = disk.mark.map(Mark::of_no_boot);
+        disk.mark = disk.mark.map(Watermark::as_power_loss);
         Ok(())
     }
 

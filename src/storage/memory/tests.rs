@@ -23,7 +23,7 @@ fn a_power_loss_leaves_the_synced_writes_and_any_prefix_of_the_others() {
             store.append_commit(number, b"record").unwrap();
         }
         let after = store.power_loss(seed);
-        assert_ne!(after.found().boot, store.found().boot);
+        assert_ne!(after.open_state().boot, store.open_state().boot);
         let numbers = journal(&after);
         assert!((4..=8).contains(&numbers.len()), "seed {seed}");
         assert!(
@@ -45,8 +45,8 @@ fn a_kill_leaves_all_writes() {
     store.append_commit(1, b"record").unwrap();
     let after = store.kill();
     assert_eq!(journal(&after), [1]);
-    assert_eq!(after.found().boot, store.found().boot);
-    assert!(!after.found().created);
+    assert_eq!(after.open_state().boot, store.open_state().boot);
+    assert!(!after.open_state().created);
 }
 
 #[test]

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::storage::memory::MemoryStore;
-use crate::storage::meta::Identity;
-use crate::storage::open::OpenOptions;
+use crate::storage::meta::NodeIdentity;
+use crate::storage::open::StoreOptions;
 use crate::storage::rocks::RocksStore;
-use crate::storage::store::{ALL_IDS, Scan, StateRow, Store, StoreError};
-use crate::storage::watermark::{BootId, Mark};
+use crate::storage::store::{ALL_IDS, ScanOutcome, StateRow, Store, StoreError};
+use crate::storage::watermark::{BootId, Watermark};
 use crate::types::{NodeId, StateId};
 
 /// How a store of one kind is made and opened again.
@@ -46,16 +46,16 @@ pub(super) struct RocksBed {
     dir: tempfile::TempDir,
 }
 
-pub(super) fn options(path: PathBuf, create: bool) -> OpenOptions {
-    OpenOptions {
+pub(super) fn options(path: PathBuf, create: bool) -> StoreOptions {
+    StoreOptions {
         path,
         create,
-        newborn: Identity {
+        new_identity: NodeIdentity {
             node: NodeId(5),
             cluster: 6,
             key_secret: [7; 16],
             slot_count: 4096,
-            founder: true,
+            bootstrapped: true,
         },
         boot: BootId(8),
         slot_clocks: Arc::default(),
@@ -95,21 +95,21 @@ fn states_of(store: &impl Store, ids: RangeInclusive<StateId>) -> Vec<StateRow> 
     let scan = store
         .scan_states(ids, &mut |id, row| rows.push((id, row.to_vec())))
         .unwrap();
-    assert_eq!(scan, Scan::Whole);
+    assert_eq!(scan, ScanOutcome::Complete);
     rows
 }
 
 pub(super) fn journal(store: &impl Store) -> Vec<(u64, Vec<u8>)> {
     let mut records = Vec::new();
     let scan = store.scan_journal(&mut |number, record| records.push((number, record.to_vec())));
-    assert_eq!(scan.unwrap(), Scan::Whole);
+    assert_eq!(scan.unwrap(), ScanOutcome::Complete);
     records
 }
 
 fn an_empty_store_holds_nothing<B: Bed>() {
     let mut bed = B::create();
     for created in [true, false] {
-        assert_eq!(bed.store().found().created, created);
+        assert_eq!(bed.store().open_state().created, created);
         assert_eq!(bed.store().meta("clock").unwrap(), None);
         assert_eq!(bed.store().state(StateId(1)).unwrap(), None);
         assert_eq!(bed.store().journal_floor().unwrap(), 0);
@@ -195,29 +195,29 @@ fn the_watermark_is_found_by_the_next_process<B: Bed>() {
     let mut bed = B::create();
     bed.store().put_watermark(3, false).unwrap();
     bed.store().put_watermark(4, true).unwrap();
-    let boot = bed.store().found().boot;
+    let boot = bed.store().open_state().boot;
     bed.reopen();
-    let expected = Mark {
+    let expected = Watermark {
         synced: 4,
         clean: true,
         boot,
     };
-    assert_eq!(bed.store().found().mark, Some(expected));
+    assert_eq!(bed.store().open_state().watermark, Some(expected));
 }
 
 fn the_next_process_takes_a_distrusted_store_for_one_that_lost_power<B: Bed>() {
     let mut bed = B::create();
     bed.store().put_watermark(3, true).unwrap();
-    bed.store().distrust().unwrap();
+    bed.store().mark_unsynced_lost().unwrap();
     bed.reopen();
-    let found = bed.store().found();
-    let mark = found.mark.unwrap();
+    let found = bed.store().open_state();
+    let mark = found.watermark.unwrap();
     assert!(mark.synced == 3 && !mark.clean && mark.boot != found.boot);
     // Whoever has made that good may be trusted again.
     bed.store().put_watermark(4, true).unwrap();
     bed.reopen();
-    let found = bed.store().found();
-    assert_eq!(found.mark.unwrap().boot, found.boot);
+    let found = bed.store().open_state();
+    assert_eq!(found.watermark.unwrap().boot, found.boot);
 }
 
 fn a_closed_store_refuses_everything_and_closes_again<B: Bed>() {

@@ -13,7 +13,7 @@ use super::directory::{
 };
 use crate::storage::inspect;
 use crate::storage::open::OpenError;
-use crate::storage::recovery::{Lost, Recovery, recover};
+use crate::storage::recovery::{CommitLoss, RecoveryReport, recover};
 use crate::storage::rocks::RocksStore;
 use crate::storage::store::Store;
 
@@ -23,7 +23,7 @@ enum Start {
     Refused(OpenError),
     /// Recovery itself refuses; only for damage to `meta`.
     Unrecovered,
-    Recovered(Recovery, Loaded),
+    Recovered(RecoveryReport, Loaded),
 }
 
 /// Starts on `dir`, and demands that nothing is missing or wrong that is not told.
@@ -35,11 +35,15 @@ fn start(dir: &Path, what: &str) -> Start {
         Err(error) => return Start::Refused(error),
     };
     assert!(
-        !store.found().created,
+        !store.open_state().created,
         "{what}: a damaged directory was taken for an empty one"
     );
     let identity = store.identity();
-    assert_eq!(identity, options(PathBuf::new(), false).newborn, "{what}");
+    assert_eq!(
+        identity,
+        options(PathBuf::new(), false).new_identity,
+        "{what}"
+    );
     let mut loaded = Loaded::default();
     let Ok(recovery) = recover(&store, &mut loaded) else {
         return Start::Unrecovered;
@@ -82,7 +86,7 @@ fn an_undamaged_directory_is_whole() {
             .collect();
         let mut seen = Loaded::default();
         let report = inspect::verify(dir.path(), &mut seen).unwrap();
-        assert!(report.is_whole(), "{report:?}");
+        assert!(report.is_intact(), "{report:?}");
         assert_eq!(seen, whole());
         let after: Vec<_> = files(dir.path())
             .iter()
@@ -92,7 +96,7 @@ fn an_undamaged_directory_is_whole() {
         let Start::Recovered(recovery, loaded) = start(dir.path(), "undamaged") else {
             panic!("it does not open");
         };
-        assert!(recovery.is_whole() && !recovery.unclean, "{recovery:?}");
+        assert!(recovery.is_intact() && !recovery.unclean, "{recovery:?}");
         assert_eq!(loaded, whole());
     }
 }
@@ -116,7 +120,7 @@ fn a_log_that_is_deleted_while_it_is_looked_at_is_no_damage() {
     });
     for report in reports {
         let report = report.unwrap();
-        assert!(report.is_whole(), "{report:?}");
+        assert!(report.is_intact(), "{report:?}");
     }
 }
 
@@ -179,7 +183,7 @@ fn a_damaged_head_that_rocksdb_mistakes_is_put_right() {
     let Start::Recovered(recovery, loaded) = start(dir.path(), "type byte") else {
         panic!("it does not open");
     };
-    assert!(recovery.is_whole());
+    assert!(recovery.is_intact());
     assert_eq!(loaded, whole());
 }
 
@@ -261,7 +265,7 @@ fn a_cut_of_the_last_log_is_shown_by_the_watermark() {
     assert!(
         matches!(
             lost,
-            Lost::BelowWatermark {
+            CommitLoss::BelowWatermark {
                 synced: COMMITS,
                 ..
             }
@@ -312,7 +316,7 @@ fn no_missing_file_goes_unnoticed() {
                     |s| matches!(s, Start::Refused(OpenError::Damaged { .. }))
                 }
                 // RocksDB makes these anew; nothing of ours is in them.
-                _ => |s| matches!(s, Start::Recovered(recovery, _) if recovery.is_whole()),
+                _ => |s| matches!(s, Start::Recovered(recovery, _) if recovery.is_intact()),
             };
             assert!(
                 expected(&started),

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use super::conformance::{journal, options};
 use super::directory::{Loaded, commit_of_bytes, edit, row_of, with_extension};
-use crate::storage::fence::Fence;
+use crate::storage::fence::FailStop;
 use crate::storage::open::OpenError;
 use crate::storage::recovery::recover;
 use crate::storage::rocks::RocksStore;
@@ -64,7 +64,7 @@ fn a_full_disk_fails_typed_and_loses_nothing_that_was_kept() {
     let ballast = disk.path().join("ballast");
     let store = open(&path, true).unwrap();
     fs::write(&ballast, vec![1; 16 << 20]).unwrap();
-    let fence = Fence::new();
+    let fence = FailStop::new();
     let mut kept = 0;
     // Far more than the disk holds; it must end before.
     for number in 1..100_000 {
@@ -73,12 +73,12 @@ fn a_full_disk_fails_typed_and_loses_nothing_that_was_kept() {
             .and_then(|()| store.sync());
         if let Err(error) = appended {
             assert!(matches!(error, StoreError::Full { .. }), "{error:?}");
-            fence.close(error);
+            fence.trip(error);
             break;
         }
         kept = number;
     }
-    assert!(fence.is_closed() && kept > 0);
+    assert!(fence.is_tripped() && kept > 0);
     drop(store);
     // Still full: it opens, or says so.
     match open(&path, false) {
@@ -87,7 +87,7 @@ fn a_full_disk_fails_typed_and_loses_nothing_that_was_kept() {
     }
     fs::remove_file(&ballast).unwrap();
     let store = open(&path, false).unwrap();
-    assert!(!store.found().salvaged);
+    assert!(!store.open_state().salvaged);
     let numbers: Vec<u64> = journal(&store)
         .into_iter()
         .map(|(number, _)| number)
@@ -155,7 +155,7 @@ fn a_start_needs_no_room_for_the_log_and_tells_if_that_is_cut_later() {
         let store = open(&path, false).unwrap();
         let mut loaded = Loaded::default();
         let recovery = recover(&store, &mut loaded).unwrap();
-        assert!(recovery.is_whole(), "{recovery:?}");
+        assert!(recovery.is_intact(), "{recovery:?}");
         assert_eq!(
             (loaded.rows.len(), loaded.commits.len()),
             (rows.len(), last)

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use super::group_commit::{Bytes, Replayed};
 use crate::limiter::policy::Durability;
 use crate::storage::committer::Committer;
-use crate::storage::fence::{Fence, StorageFailed};
-use crate::storage::followed::{Followed, Waiting};
+use crate::storage::fence::{FailStop, StorageFailed};
+use crate::storage::followed::{QueuedRecord, ReplicatedRecord};
 use crate::storage::memory::MemoryStore;
 use crate::storage::recovery::recover;
 use crate::storage::store::Store;
@@ -24,7 +24,7 @@ struct Record {
     told: Arc<Mutex<Vec<u8>>>,
 }
 
-impl Followed for Record {
+impl ReplicatedRecord for Record {
     fn owner(&self) -> NodeId {
         NodeId(u128::from(self.byte / 100))
     }
@@ -33,14 +33,14 @@ impl Followed for Record {
         std::slice::from_ref(&self.byte)
     }
 
-    fn pack(&self, _number: u64, behind: &[Waiting], record: &mut Vec<u8>) {
+    fn encode(&self, _number: u64, behind: &[QueuedRecord], record: &mut Vec<u8>) {
         record.push(self.byte);
         for (it, _) in behind {
             record.extend(it.groups());
         }
     }
 
-    fn appended(&self) {
+    fn on_appended(&self) {
         self.told.lock().push(self.byte);
     }
 }
@@ -58,7 +58,7 @@ impl World {
         let committer = Committer::start(
             Bytes::after(0),
             any,
-            Arc::new(Fence::new()),
+            Arc::new(FailStop::new()),
             0,
             NEVER,
             MonoTime::default,
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    fn record(&self, byte: u8) -> Box<dyn Followed> {
+    fn record(&self, byte: u8) -> Box<dyn ReplicatedRecord> {
         let told = Arc::clone(&self.told);
         Box::new(Record { byte, told })
     }
@@ -97,15 +97,15 @@ async fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
 fn records_are_there_in_order_once_it_is_said_and_synced_when_asked_for() {
     let world = World::new();
     let numbers = block_on(async {
-        let first = world.committer.append_followed(world.record(1)).await;
+        let first = world.committer.append_replicated(world.record(1)).await;
         let ticket = world.committer.source().change(2);
         // All wait for one turn; the first two are of one owner.
-        let mut queued = Box::pin(world.committer.append_followed(world.record(3)));
-        let mut same = Box::pin(world.committer.append_followed(world.record(4)));
-        let mut more = Box::pin(world.committer.append_followed(world.record(105)));
+        let mut queued = Box::pin(world.committer.append_replicated(world.record(3)));
+        let mut same = Box::pin(world.committer.append_replicated(world.record(4)));
+        let mut more = Box::pin(world.committer.append_replicated(world.record(105)));
         world
             .committer
-            .kept(ticket, Durability::Process)
+            .wait_durable(ticket, Durability::Process)
             .await
             .unwrap();
         let Poll::Ready(second) = poll_once(&mut queued).await else {
@@ -123,7 +123,7 @@ fn records_are_there_in_order_once_it_is_said_and_synced_when_asked_for() {
     assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
     assert_eq!(*world.told.lock(), [1, 3, 4, 105]);
     assert!(world.committer.synced() < numbers[0]);
-    block_on(world.committer.kept(numbers[2], Durability::Fsync)).unwrap();
+    block_on(world.committer.wait_durable(numbers[2], Durability::Fsync)).unwrap();
     assert!(world.committer.synced() >= numbers[2]);
     assert_eq!(
         World::replayed(&world.store.power_loss(3)),
@@ -134,12 +134,12 @@ fn records_are_there_in_order_once_it_is_said_and_synced_when_asked_for() {
 #[test]
 fn a_record_whose_caller_has_gone_is_appended_all_the_same() {
     let world = World::new();
-    let queued = world.committer.append_followed(world.record(1));
+    let queued = world.committer.append_replicated(world.record(1));
     drop(queued);
-    let number = block_on(world.committer.append_followed(world.record(2))).unwrap();
+    let number = block_on(world.committer.append_replicated(world.record(2))).unwrap();
     assert!(number <= world.committer.committed());
     assert_eq!(*world.told.lock(), [1, 2]);
-    drop(world.committer.append_followed(world.record(3)));
+    drop(world.committer.append_replicated(world.record(3)));
     block_on(world.committer.flush()).unwrap();
     assert_eq!(World::replayed(&world.store.power_loss(1)), [1, 2, 3]);
 }
@@ -152,8 +152,8 @@ fn a_sync_between_a_record_and_its_commit_tells_nobody_too_much() {
     for round in 0..20 {
         let ticket = world.committer.source().change(round);
         block_on(async {
-            let kept = world.committer.kept(ticket, Durability::Fsync);
-            let queued = world.committer.append_followed(world.record(100 + round));
+            let kept = world.committer.wait_durable(ticket, Durability::Fsync);
+            let queued = world.committer.append_replicated(world.record(100 + round));
             let (kept, queued) = tokio::join!(kept, queued);
             kept.unwrap();
             assert!(queued.unwrap() >= ticket);
@@ -171,11 +171,11 @@ fn many_who_append_and_commit_at_once_are_all_answered() {
         for thread in 0..4_u8 {
             let append = async move |n| {
                 let record = world.record(n);
-                world.committer.append_followed(record).await.unwrap();
+                world.committer.append_replicated(record).await.unwrap();
             };
             let commit = async move |n| {
                 let ticket = world.committer.source().change(n);
-                let kept = world.committer.kept(ticket, Durability::Process);
+                let kept = world.committer.wait_durable(ticket, Durability::Process);
                 kept.await.unwrap();
             };
             scope.spawn(move || {
@@ -196,11 +196,11 @@ fn many_who_append_and_commit_at_once_are_all_answered() {
 #[test]
 fn after_a_failed_append_no_record_is_said_to_be_there() {
     let world = World::new();
-    block_on(world.committer.append_followed(world.record(1))).unwrap();
+    block_on(world.committer.append_replicated(world.record(1))).unwrap();
     world.store.fail_write(1);
-    let failed = block_on(world.committer.append_followed(world.record(2)));
+    let failed = block_on(world.committer.append_replicated(world.record(2)));
     assert_eq!(failed, Err(StorageFailed));
-    let failed = block_on(world.committer.append_followed(world.record(3)));
+    let failed = block_on(world.committer.append_replicated(world.record(3)));
     assert_eq!(failed, Err(StorageFailed));
     assert_eq!(*world.told.lock(), [1]);
     assert_eq!(World::replayed(&world.store.kill()), [1]);

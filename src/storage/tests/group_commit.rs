@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use crate::limiter::policy::Durability;
 use crate::limiter::table::TakenCommit;
 use crate::storage::committer::{CommitSource, Committer};
-use crate::storage::fence::{Fence, StorageFailed};
+use crate::storage::fence::{FailStop, StorageFailed};
 use crate::storage::memory::MemoryStore;
-use crate::storage::recovery::{BadRecord, Recovery, RecoverySink, recover};
+use crate::storage::recovery::{BadRecord, RecoveryReport, RecoverySink, recover};
 use crate::storage::store::{Store, StoreError};
 use crate::types::{MonoTime, StateId};
 
@@ -43,10 +43,10 @@ impl CommitSource for Bytes {
         open.0 += 1;
         let empty = open.1.is_empty();
         record.append(&mut open.1);
-        TakenCommit { number, empty }
+        TakenCommit { seq: number, empty }
     }
 
-    fn take_number(&self) -> u64 {
+    fn reserve_seq(&self) -> u64 {
         let mut open = self.0.lock();
         open.0 += 1;
         open.0 - 1
@@ -75,8 +75,8 @@ impl RecoverySink for Replayed {
 // Behind a pointer to any store, as a node has it that may run with or without a directory.
 type Committing = Committer<Bytes, dyn Store>;
 
-fn start(store: MemoryStore) -> (Arc<MemoryStore>, Arc<Fence>, Committing) {
-    let (store, fence) = (Arc::new(store), Arc::new(Fence::new()));
+fn start(store: MemoryStore) -> (Arc<MemoryStore>, Arc<FailStop>, Committing) {
+    let (store, fence) = (Arc::new(store), Arc::new(FailStop::new()));
     let source = Bytes::after(0);
     let any: Arc<dyn Store> = store.clone();
     let committer =
@@ -84,7 +84,7 @@ fn start(store: MemoryStore) -> (Arc<MemoryStore>, Arc<Fence>, Committing) {
     (store, fence, committer)
 }
 
-fn replay(store: &MemoryStore) -> (Recovery, Replayed) {
+fn replay(store: &MemoryStore) -> (RecoveryReport, Replayed) {
     let mut replayed = Replayed::default();
     let recovery = recover(store, &mut replayed).unwrap();
     (recovery, replayed)
@@ -109,7 +109,7 @@ fn an_answer_survives_what_its_durability_says() {
         for seed in 0..20 {
             let (store, _, committer) = start(MemoryStore::new());
             let ticket = committer.source().change(7);
-            block_on(committer.kept(ticket, durability)).unwrap();
+            block_on(committer.wait_durable(ticket, durability)).unwrap();
             let (_, after) = replay(&store.power_loss(seed));
             lost_to_power |= after.bytes != [7];
             drop(committer);
@@ -117,7 +117,7 @@ fn an_answer_survives_what_its_durability_says() {
         assert_eq!(lost_to_power, !survives_power_loss, "{durability:?}");
         let (store, _, committer) = start(MemoryStore::new());
         let ticket = committer.source().change(7);
-        block_on(committer.kept(ticket, durability)).unwrap();
+        block_on(committer.wait_durable(ticket, durability)).unwrap();
         let (_, after) = replay(&store.kill());
         assert_eq!(after.bytes == [7], survives_kill, "{durability:?}");
     }
@@ -136,7 +136,7 @@ fn ready_tasks_of_a_runtime_share_one_commit() {
                 let committer = Arc::clone(&committer);
                 tokio::spawn(async move {
                     let ticket = committer.source().change(byte);
-                    committer.kept(ticket, Durability::Process).await
+                    committer.wait_durable(ticket, Durability::Process).await
                 })
             })
             .collect();
@@ -159,7 +159,7 @@ fn tasks_of_several_runtimes_are_all_answered() {
                 0 => Durability::Fsync,
                 _ => Durability::Process,
             };
-            committer.kept(ticket, durability).await.unwrap();
+            committer.wait_durable(ticket, durability).await.unwrap();
         }
     };
     let change_all = &change_all;
@@ -176,10 +176,10 @@ fn tasks_of_several_runtimes_are_all_answered() {
 #[test]
 fn a_commit_without_changes_is_published_but_not_written() {
     let (store, _, committer) = start(MemoryStore::new());
-    block_on(committer.kept(1, Durability::Fsync)).unwrap();
+    block_on(committer.wait_durable(1, Durability::Fsync)).unwrap();
     block_on(committer.flush()).unwrap();
     let ticket = committer.source().change(1);
-    block_on(committer.kept(ticket, Durability::Process)).unwrap();
+    block_on(committer.wait_durable(ticket, Durability::Process)).unwrap();
     block_on(committer.flush()).unwrap();
     assert_eq!(
         (
@@ -191,7 +191,7 @@ fn a_commit_without_changes_is_published_but_not_written() {
     );
     block_on(committer.close()).unwrap();
     let (recovery, after) = replay(&store.kill());
-    assert!(recovery.is_whole() && !recovery.unclean, "{recovery:?}");
+    assert!(recovery.is_intact() && !recovery.unclean, "{recovery:?}");
     assert_eq!((recovery.records, recovery.next_commit), (1, 4));
     assert_eq!(after.bytes, [1]);
 }
@@ -202,7 +202,7 @@ fn after_a_failed_write_or_sync_nothing_is_answered_or_tried_again() {
         let (store, fence, committer) = start(MemoryStore::new());
         let kept = |byte, durability| {
             let ticket = committer.source().change(byte);
-            block_on(committer.kept(ticket, durability))
+            block_on(committer.wait_durable(ticket, durability))
         };
         store.fail_write(fail_write);
         store.fail_sync(fail_sync);
@@ -228,14 +228,14 @@ fn a_fence_that_others_close_ends_the_waits() {
     let (_, fence, committer) = start(MemoryStore::new());
     block_on(async {
         let ticket = committer.source().change(1);
-        let mut first = Box::pin(committer.kept(ticket, Durability::Process));
-        let mut second = Box::pin(committer.kept(ticket, Durability::Process));
+        let mut first = Box::pin(committer.wait_durable(ticket, Durability::Process));
+        let mut second = Box::pin(committer.wait_durable(ticket, Durability::Process));
         // The first has the turn and yields; the second waits.
         for kept in [&mut first, &mut second] {
             let polled = std::future::poll_fn(|cx| std::task::Poll::Ready(kept.as_mut().poll(cx)));
             assert!(polled.await.is_pending());
         }
-        fence.close(StoreError::Closed);
+        fence.trip(StoreError::Closed);
         assert_eq!(second.await, Err(StorageFailed));
         assert_eq!(first.await, Err(StorageFailed));
     });
@@ -247,14 +247,14 @@ fn a_clean_close_leaves_a_mark_that_says_so() {
     committer.source().change(1);
     block_on(committer.close()).unwrap();
     assert_eq!(
-        block_on(committer.kept(9, Durability::Process)),
+        block_on(committer.wait_durable(9, Durability::Process)),
         Err(StorageFailed)
     );
     let after = store.power_loss(1);
     let (recovery, replayed) = replay(&after);
     assert_eq!(replayed.bytes, [1]);
-    assert!(!recovery.unclean && recovery.rebooted && recovery.is_whole());
-    assert_eq!(after.found().mark.unwrap().synced, 1);
+    assert!(!recovery.unclean && recovery.rebooted && recovery.is_intact());
+    assert_eq!(after.open_state().watermark.unwrap().synced, 1);
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn each_commit_write_and_sync_is_timed_once_and_empty_commits_are_not() {
 
 #[test]
 fn a_tick_syncs_and_marks_what_nobody_waits_for() {
-    let (store, fence) = (Arc::new(MemoryStore::new()), Arc::new(Fence::new()));
+    let (store, fence) = (Arc::new(MemoryStore::new()), Arc::new(FailStop::new()));
     let tick = Duration::from_millis(1);
     let committer = Committer::start(
         Bytes::after(0),
@@ -290,9 +290,9 @@ fn a_tick_syncs_and_marks_what_nobody_waits_for() {
     )
     .unwrap();
     let ticket = committer.source().change(7);
-    block_on(committer.kept(ticket, Durability::Process)).unwrap();
+    block_on(committer.wait_durable(ticket, Durability::Process)).unwrap();
     // Ends when the thread has done its work, and hangs if it does not.
-    while store.mark().is_none_or(|mark| mark.synced < 1) {
+    while store.watermark().is_none_or(|mark| mark.synced < 1) {
         std::thread::yield_now();
     }
     assert_eq!(committer.synced(), 1);
@@ -306,7 +306,7 @@ fn whoever_asks_for_no_time_between_syncs_keeps_no_core_busy() {
         LOOKS.fetch_add(1, Ordering::Relaxed);
         MonoTime::default()
     };
-    let (store, fence) = (Arc::new(MemoryStore::new()), Arc::new(Fence::new()));
+    let (store, fence) = (Arc::new(MemoryStore::new()), Arc::new(FailStop::new()));
     let committer = Committer::start(Bytes::after(0), store, fence, 0, Duration::ZERO, clock);
     std::thread::sleep(Duration::from_millis(50));
     drop(committer.unwrap());

@@ -6,8 +6,8 @@ use rocksdb::properties::ACTUAL_DELAYED_WRITE_RATE;
 
 use super::conformance::options;
 use super::directory::{Loaded, commit_of_bytes, copy, edit, with_extension};
-use crate::storage::recovery::{Recovery, recover};
-use crate::storage::rocks::{OpenDb, RocksStore};
+use crate::storage::recovery::{RecoveryReport, recover};
+use crate::storage::rocks::{Database, RocksStore};
 use crate::storage::settings::JOURNAL;
 use crate::storage::store::Store;
 
@@ -18,7 +18,7 @@ fn append(store: &RocksStore, number: u64, bytes: usize) {
     store.append_commit(number, &record).unwrap();
 }
 
-fn start(dir: &Path) -> (RocksStore, Recovery, Loaded) {
+fn start(dir: &Path) -> (RocksStore, RecoveryReport, Loaded) {
     let store = RocksStore::open(&options(dir.to_owned(), true)).unwrap();
     let mut loaded = Loaded::default();
     let recovery = recover(&store, &mut loaded).unwrap();
@@ -59,13 +59,13 @@ fn what_was_torn_off_stays_gone_and_what_came_later_is_there() {
         bytes.truncate(bytes.len() - 1000);
     });
     let (store, recovery, loaded) = start(dir.path());
-    assert!(recovery.is_whole() && loaded.commits.len() == 10);
+    assert!(recovery.is_intact() && loaded.commits.len() == 10);
     assert!(log_bytes(dir.path()) > 10 * MEGABYTE);
     append(&store, 11, 5);
     drop(store);
     for _ in 0..2 {
         let (_store, recovery, loaded) = start(dir.path());
-        assert!(recovery.is_whole(), "{recovery:?}");
+        assert!(recovery.is_intact(), "{recovery:?}");
         assert!(loaded.commits.len() == 11 && loaded.commits[&11].len() < 100);
     }
 }
@@ -114,7 +114,7 @@ fn a_clean_stop_leaves_no_log_of_what_was_dropped() {
     store.put_watermark(20, true).unwrap();
     store.close().unwrap();
     let (_store, recovery, _) = start(dir.path());
-    assert!(recovery.is_whole() && recovery.next_commit == 21);
+    assert!(recovery.is_intact() && recovery.next_commit == 21);
     assert!(log_bytes(dir.path()) < MEGABYTE);
 }
 
@@ -126,7 +126,7 @@ fn a_node_that_is_started_again_and_again_has_few_logs() {
     drop(store);
     for starts in 1..=30 {
         let (store, recovery, loaded) = start(dir.path());
-        assert!(recovery.is_whole() && loaded.commits.len() == 10);
+        assert!(recovery.is_intact() && loaded.commits.len() == 10);
         drop(store);
         let logs = with_extension(dir.path(), "log").len();
         assert!(logs < 20, "{logs} logs after {starts} starts");
@@ -162,7 +162,7 @@ fn thousands_of_checkpoints_with_little_to_write_need_no_memory_later() {
     // With so much, what was dropped goes to a file.
     append(&store, 4001, 9 * MEGABYTE);
     store.drop_journal(4001).unwrap();
-    store.with(OpenDb::finish_files).unwrap();
+    store.with(Database::finish_files).unwrap();
     let more = peak_kib() - before;
     println!("{more} KiB more");
     assert!(more < 100 << 10, "{more} KiB more");

@@ -9,12 +9,14 @@ use super::conformance::options;
 use super::directory::{
     COMMITS, In, Loaded, ROWS, edit, filled, find, id_of, row_of, whole, with_extension,
 };
-use crate::storage::recovery::{BadRecord, Lost, Recovery, RecoverySink, RowsRead, recover};
+use crate::storage::recovery::{
+    BadRecord, CommitLoss, RecoveryReport, RecoverySink, RowScan, recover,
+};
 use crate::storage::rocks::RocksStore;
-use crate::storage::store::{Scan, StateRow, Store, StoreError};
+use crate::storage::store::{ScanOutcome, StateRow, Store, StoreError};
 use crate::types::StateId;
 
-fn start(dir: &Path) -> (RocksStore, Recovery, Loaded) {
+fn start(dir: &Path) -> (RocksStore, RecoveryReport, Loaded) {
     let store = RocksStore::open(&options(dir.to_owned(), false)).unwrap();
     let mut loaded = Loaded::default();
     let recovery = recover(&store, &mut loaded).unwrap();
@@ -47,7 +49,7 @@ fn damaged() -> (TempDir, RocksStore, Loaded) {
 /// The row put in the place of what is lost.
 const IN_PLACE: u64 = ROWS + 7;
 
-fn in_place(_: Scan<StateId>) -> Vec<StateRow> {
+fn in_place(_: ScanOutcome<StateId>) -> Vec<StateRow> {
     vec![row_of(IN_PLACE)]
 }
 
@@ -74,10 +76,10 @@ impl RecoverySink for Halves {
         self.0.load_row(id, row)
     }
 
-    fn load_rows<S: Store + ?Sized>(&mut self, store: &S) -> Result<Vec<RowsRead>, StoreError> {
+    fn load_rows<S: Store + ?Sized>(&mut self, store: &S) -> Result<Vec<RowScan>, StoreError> {
         let Self(loaded, last) = self;
         let halves = [StateId(0)..=*last, StateId(last.0 + 1)..=StateId(u128::MAX)];
-        let read = halves.map(|ids| RowsRead::of(store, ids, loaded));
+        let read = halves.map(|ids| RowScan::read(store, ids, loaded));
         read.into_iter().collect()
     }
 
@@ -115,7 +117,7 @@ fn wherever_rows_are_shared_out_damage_costs_the_same_and_is_told_as_narrowly() 
 #[test]
 fn a_damaged_block_of_rows_is_gone_and_all_else_is_there() {
     let (dir, store, readable) = damaged();
-    store.mend_states(&mut in_place).unwrap();
+    store.repair_states(&mut in_place).unwrap();
     store.put_states(&[row_of(300)]).unwrap();
     store.close().unwrap();
     let mut expected = readable;
@@ -130,7 +132,7 @@ fn a_crash_before_the_copy_counts_leaves_the_damage_to_be_told_again() {
     drop(store);
     let (store, recovery, readable) = start(dir.path());
     assert!(recovery.unreadable.is_some(), "{recovery:?}");
-    store.mend_states(&mut in_place).unwrap();
+    store.repair_states(&mut in_place).unwrap();
     drop(store);
     is_mended(dir.path(), readable);
 }
@@ -139,7 +141,7 @@ fn a_crash_before_the_copy_counts_leaves_the_damage_to_be_told_again() {
 fn a_crash_after_the_copy_counts_is_made_good_by_the_next_start() {
     let (dir, store, readable) = damaged();
     store.copy_states(&mut in_place).unwrap();
-    store.with_mut(|open| open.put_mending(true)).unwrap();
+    store.with_mut(|open| open.set_repair_flag(true)).unwrap();
     drop(store);
     is_mended(dir.path(), readable);
 }
@@ -153,8 +155,8 @@ fn rows_that_can_be_read_no_more_when_they_are_copied_are_told() {
         copied = Some(scan);
         in_place(scan)
     };
-    store.mend_states(&mut rows).unwrap();
-    let Some(Scan::Broken { after, before }) = copied else {
+    store.repair_states(&mut rows).unwrap();
+    let Some(ScanOutcome::Damaged { after, before }) = copied else {
         panic!("the damage was not told: {copied:?}");
     };
     assert!(after < Some(id_of(100)) && Some(id_of(300)) < before);
@@ -164,12 +166,12 @@ fn rows_that_can_be_read_no_more_when_they_are_copied_are_told() {
 fn a_copy_that_is_damaged_too_leaves_any_counts_to_be_taken_for_lost() {
     let (dir, store, readable) = damaged();
     store.copy_states(&mut in_place).unwrap();
-    store.with_mut(|open| open.put_mending(true)).unwrap();
+    store.with_mut(|open| open.set_repair_flag(true)).unwrap();
     drop(store);
     flip(dir.path(), &row_of(IN_PLACE).1);
     for _ in 0..2 {
         let (_store, recovery, loaded) = start(dir.path());
-        assert_eq!(recovery.lost_commits, Some(Lost::NoWatermark));
+        assert_eq!(recovery.lost_commits, Some(CommitLoss::NoWatermark));
         assert!(recovery.unreadable.is_none() && !loaded.rows.is_empty());
         assert!(loaded.rows.len() < readable.rows.len());
     }
@@ -185,7 +187,7 @@ fn a_damaged_journal_begins_anew() {
     assert!(recovery.journal_is_broken);
     assert!(recovery.lost_commits.is_some());
     store.drop_journal(COMMITS).unwrap();
-    store.mend_journal().unwrap();
+    store.repair_journal().unwrap();
     drop(store);
     let (store, recovery, loaded) = start(dir.path());
     assert_eq!(recovery.lost_commits, None);

@@ -9,12 +9,12 @@ use std::time::Duration;
 use super::conformance::{journal, options, states};
 use super::directory::{In, files, filled};
 use crate::storage::database::open_database;
-use crate::storage::layout::{Content, Layout, is_new};
-use crate::storage::meta::{FORMAT_VERSION, Identity};
+use crate::storage::layout::{DataDir, DirContent, is_new};
+use crate::storage::meta::{FORMAT_VERSION, NodeIdentity};
 use crate::storage::open::OpenError;
-use crate::storage::rocks::{OpenDb, RocksStore};
-use crate::storage::store::{Cause, Store, StoreError};
-use crate::storage::watermark::Mark;
+use crate::storage::rocks::{Database, RocksStore};
+use crate::storage::store::{BoxError, Store, StoreError};
+use crate::storage::watermark::Watermark;
 use crate::types::{BootCounter, NodeId, SlotTime, StateId};
 
 fn open(path: &Path, create: bool) -> Result<RocksStore, OpenError> {
@@ -25,19 +25,22 @@ fn open(path: &Path, create: bool) -> Result<RocksStore, OpenError> {
 fn a_directory_keeps_who_it_is_and_counts_its_starts() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("new/data");
-    let born = options(PathBuf::new(), true).newborn;
+    let born = options(PathBuf::new(), true).new_identity;
     for boot in 1..=3 {
         let mut options = options(path.clone(), true);
         // Only the first start is asked who it is.
         if boot > 1 {
-            options.newborn = Identity {
+            options.new_identity = NodeIdentity {
                 node: NodeId(99),
                 ..born
             };
         }
         let store = RocksStore::open(&options).unwrap();
-        assert_eq!(store.found().created, boot == 1);
-        assert_eq!((store.identity(), store.boots()), (born, BootCounter(boot)));
+        assert_eq!(store.open_state().created, boot == 1);
+        assert_eq!(
+            (store.identity(), store.boot_counter()),
+            (born, BootCounter(boot))
+        );
         store.close().unwrap();
     }
 }
@@ -115,7 +118,7 @@ fn another_format_and_an_unreadable_identity_are_refused() {
 fn who_has_lost_a_node_is_not_told_to_make_a_second_cluster_or_to_restore_an_old_copy() {
     let path = || PathBuf::from("data");
     let name = || "db".to_owned();
-    let source = || Cause::from("why");
+    let source = || BoxError::from("why");
     let errors = [
         OpenError::Missing { path: path() },
         OpenError::Empty { path: path() },
@@ -174,7 +177,7 @@ fn what_was_appended_survives_the_process_without_a_sync() {
     let after = open(copy.path(), false).unwrap();
     assert_eq!(journal(&after), [(1, b"record".to_vec())]);
     assert_eq!(states(&after), [(StateId(1), b"row".to_vec())]);
-    assert!(!after.found().salvaged);
+    assert!(!after.open_state().salvaged);
 }
 
 /// Bytes of the files whose names end so.
@@ -195,7 +198,7 @@ fn commit_records_that_a_checkpoint_drops_are_written_to_the_log_alone() {
         if number % 40 == 0 {
             store.drop_journal(number).unwrap();
             // What comes before the dropped ones are gone may go to a file with them.
-            store.with(OpenDb::finish_files).unwrap();
+            store.with(Database::finish_files).unwrap();
         }
         let bytes = bytes_of(dir.path(), "sst");
         assert!(bytes < 1 << 20, "{bytes} bytes after {number} records");
@@ -250,23 +253,23 @@ fn an_interrupted_creation_is_taken_up_again() {
     fs::create_dir(dir.path().join("db")).unwrap();
     let boot = options(PathBuf::new(), true).boot;
     let (mut mark, _) =
-        crate::storage::watermark::Watermark::open(&dir.path().join("watermark")).unwrap();
-    mark.put(Mark::unborn(boot)).unwrap();
+        crate::storage::watermark::WatermarkFile::open(&dir.path().join("watermark")).unwrap();
+    mark.put(Watermark::uninitialized(boot)).unwrap();
     assert!(matches!(
         open(dir.path(), false),
         Err(OpenError::Empty { .. })
     ));
     // The same, and RocksDB has made the database, but nothing is in it yet.
-    let layout = Layout::of(dir.path());
+    let layout = DataDir::new(dir.path());
     drop(open_database(&layout, &Arc::default(), true, &mut mark).unwrap());
-    assert_eq!(layout.content().unwrap(), Content::Unborn);
+    assert_eq!(layout.content().unwrap(), DirContent::Uninitialized);
     assert!(matches!(
         open(dir.path(), false),
         Err(OpenError::Empty { .. })
     ));
     assert!(is_new(dir.path()), "it can join a cluster");
     let born = open(dir.path(), true).unwrap();
-    assert!(born.found().created);
+    assert!(born.open_state().created);
     assert!(!is_new(dir.path()));
     born.close().unwrap();
     assert!(!is_new(dir.path()), "though it has counted nothing");

@@ -4,12 +4,14 @@
 use parking_lot::Mutex;
 use proptest::prelude::*;
 
-use crate::storage::checkpoint::{Checkpoint, CheckpointSource};
-use crate::storage::fence::{Fence, StorageFailed};
+use crate::storage::checkpoint::{CheckpointSource, CheckpointStats};
+use crate::storage::fence::{FailStop, StorageFailed};
 use crate::storage::memory::MemoryStore;
 use crate::storage::record;
-use crate::storage::recovery::{BAD_ROWS_MAX, BadRecord, Lost, Recovery, RecoverySink, recover};
-use crate::storage::replace::{RowTurn, RowWriter};
+use crate::storage::recovery::{
+    BadRecord, CommitLoss, MAX_BAD_ROWS, RecoveryReport, RecoverySink, recover,
+};
+use crate::storage::replace::{RowLock, RowWriter};
 use crate::storage::store::{StateRow, Store};
 use crate::types::StateId;
 
@@ -45,7 +47,7 @@ struct Unsaved(Mutex<Vec<StateRow>>);
 impl CheckpointSource for Unsaved {
     type Cursor = ();
 
-    fn unsaved(&self, (): &mut (), rows: &mut Vec<StateRow>) -> bool {
+    fn next_unsaved(&self, (): &mut (), rows: &mut Vec<StateRow>) -> bool {
         let mut left = self.0.lock();
         let taken = left.len().min(2);
         rows.extend(left.drain(..taken));
@@ -56,17 +58,22 @@ impl CheckpointSource for Unsaved {
         committed.to_le_bytes().to_vec()
     }
 
-    fn saved(&self, _rows: &[StateRow]) {}
+    fn mark_saved(&self, _rows: &[StateRow]) {}
 }
 
 fn checkpoint(
     store: &MemoryStore,
     source: &Unsaved,
-    fence: &Fence,
+    fence: &FailStop,
     through: u64,
-) -> Result<Checkpoint, StorageFailed> {
-    let turn = &RowTurn::default();
-    RowWriter { store, turn, fence }.checkpoint(source, through)
+) -> Result<CheckpointStats, StorageFailed> {
+    let turn = &RowLock::default();
+    RowWriter {
+        store,
+        lock: turn,
+        fail_stop: fence,
+    }
+    .checkpoint(source, through)
 }
 
 fn rows_of(counters: &Counters) -> Unsaved {
@@ -85,7 +92,7 @@ fn append(store: &MemoryStore, number: u64, previous: u64, content: &[u8]) {
     store.append_commit(number, &stored).unwrap();
 }
 
-fn read(store: &MemoryStore) -> (Recovery, Counters) {
+fn read(store: &MemoryStore) -> (RecoveryReport, Counters) {
     let mut counters = Counters::default();
     let recovery = recover(store, &mut counters).unwrap();
     (recovery, counters)
@@ -140,7 +147,7 @@ impl Node {
             }
             Step::Checkpoint => {
                 let source = rows_of(&self.counters);
-                checkpoint(&self.store, &source, &Fence::new(), self.open - 1).unwrap();
+                checkpoint(&self.store, &source, &FailStop::new(), self.open - 1).unwrap();
                 self.since_sync = vec![self.counters.clone()];
             }
             Step::Kill => {
@@ -163,7 +170,7 @@ impl Node {
         }
     }
 
-    fn recover(&mut self) -> Recovery {
+    fn recover(&mut self) -> RecoveryReport {
         let (recovery, counters) = read(&self.store);
         assert_eq!(recovery.lost_commits, None);
         assert_eq!(recovery.bad_rows, []);
@@ -201,10 +208,10 @@ fn a_checkpoint_writes_all_rows_and_drops_only_what_was_committed_before() {
         append(&store, number, number - 1, &[0, 9]);
     }
     let source = rows_of(&Counters([1; STATES]));
-    let done = checkpoint(&store, &source, &Fence::new(), 3).unwrap();
+    let done = checkpoint(&store, &source, &FailStop::new(), 3).unwrap();
     assert_eq!(
         done,
-        Checkpoint {
+        CheckpointStats {
             rows: STATES as u64,
             through: 3
         }
@@ -223,17 +230,17 @@ fn a_failed_checkpoint_closes_the_fence_and_drops_nothing() {
         let store = MemoryStore::new();
         append(&store, 1, 0, &[0, 9]);
         store.fail_write(fail_write);
-        let fence = Fence::new();
+        let fence = FailStop::new();
         let source = rows_of(&Counters([1; STATES]));
         assert_eq!(checkpoint(&store, &source, &fence, 1), Err(StorageFailed));
-        assert!(fence.is_closed());
+        assert!(fence.is_tripped());
         assert_eq!(checkpoint(&store, &source, &fence, 1), Err(StorageFailed));
         assert_eq!(read(&store.kill()).0.records, 1, "write {fail_write}");
     }
 }
 
 /// Fills a store, kills it, and compares what recovery says is lost.
-fn check_lost(fill: impl FnOnce(&MemoryStore), expected: Option<&Lost>) {
+fn check_lost(fill: impl FnOnce(&MemoryStore), expected: Option<&CommitLoss>) {
     let store = MemoryStore::new();
     store.put_watermark(0, false).unwrap();
     fill(&store);
@@ -262,7 +269,7 @@ fn commit_numbers_may_have_holes_that_no_record_names() {
 
 #[test]
 fn a_record_that_is_named_but_not_there_is_told() {
-    let gap = |missing, number| Lost::Gap { missing, number };
+    let gap = |missing, number| CommitLoss::Gap { missing, number };
     check_lost(
         |store| {
             append(store, 1, 0, &[0, 1]);
@@ -277,7 +284,7 @@ fn a_record_that_is_named_but_not_there_is_told() {
 fn a_damaged_record_is_told() {
     let bad = |reason: &str| {
         let reason = reason.to_owned();
-        Lost::BadCommit { number: 1, reason }
+        CommitLoss::BadCommit { number: 1, reason }
     };
     check_lost(
         |store| append(store, 1, 0, &[0, 1, 2]),
@@ -298,9 +305,12 @@ fn a_journal_that_ends_below_the_watermark_is_told() {
         }
     };
     check_lost(fill(2), None);
-    check_lost(fill(3), Some(&Lost::BelowWatermark { last: 2, synced: 3 }));
+    check_lost(
+        fill(3),
+        Some(&CommitLoss::BelowWatermark { last: 2, synced: 3 }),
+    );
     let (recovery, _) = read(&MemoryStore::new().kill());
-    assert_eq!(recovery.lost_commits, Some(Lost::NoWatermark));
+    assert_eq!(recovery.lost_commits, Some(CommitLoss::NoWatermark));
 }
 
 #[test]
@@ -313,7 +323,7 @@ fn the_next_commit_is_above_all_that_were_synced() {
 
 #[test]
 fn bad_rows_are_told_one_by_one_up_to_a_bound_and_then_as_all() {
-    for (bad, all) in [(1, false), (BAD_ROWS_MAX, false), (BAD_ROWS_MAX + 1, true)] {
+    for (bad, all) in [(1, false), (MAX_BAD_ROWS, false), (MAX_BAD_ROWS + 1, true)] {
         let store = MemoryStore::new();
         store.put_watermark(0, true).unwrap();
         store.put_states(&[(StateId(1 << 60), vec![1])]).unwrap();
@@ -322,8 +332,8 @@ fn bad_rows_are_told_one_by_one_up_to_a_bound_and_then_as_all() {
             .collect();
         store.put_states(&rows).unwrap();
         let (recovery, _) = read(&store.kill());
-        assert_eq!(recovery.bad_rows.len(), bad.min(BAD_ROWS_MAX));
-        assert_eq!(recovery.lost_commits == Some(Lost::ManyBadRows), all);
+        assert_eq!(recovery.bad_rows.len(), bad.min(MAX_BAD_ROWS));
+        assert_eq!(recovery.lost_commits == Some(CommitLoss::ManyBadRows), all);
         assert_eq!(recovery.rows, 1);
     }
 }

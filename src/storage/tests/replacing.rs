@@ -6,9 +6,9 @@ use parking_lot::Mutex;
 
 use super::slots::{install_of, row, slot};
 use crate::storage::checkpoint::CheckpointSource;
-use crate::storage::fence::Fence;
+use crate::storage::fence::FailStop;
 use crate::storage::memory::MemoryStore;
-use crate::storage::replace::{RowTurn, RowWriter};
+use crate::storage::replace::{RowLock, RowWriter};
 use crate::storage::store::{StateRow, Store};
 use crate::types::SlotSet;
 
@@ -25,7 +25,7 @@ struct Generation {
 impl CheckpointSource for Replaced {
     type Cursor = u16;
 
-    fn unsaved(&self, cursor: &mut u16, rows: &mut Vec<StateRow>) -> bool {
+    fn next_unsaved(&self, cursor: &mut u16, rows: &mut Vec<StateRow>) -> bool {
         let slots = *self.0.lock();
         let Some(generation) = slots.get(usize::from(*cursor)) else {
             return false;
@@ -45,7 +45,7 @@ impl CheckpointSource for Replaced {
         committed.to_le_bytes().to_vec()
     }
 
-    fn saved(&self, _rows: &[StateRow]) {}
+    fn mark_saved(&self, _rows: &[StateRow]) {}
 }
 
 /// Ends the checkpoints, also when the test fails.
@@ -62,8 +62,8 @@ fn no_checkpoint_brings_a_replaced_or_dropped_row_back() {
     let store = MemoryStore::volatile();
     let writer = RowWriter {
         store: &store,
-        turn: &RowTurn::default(),
-        fence: &Fence::new(),
+        lock: &RowLock::default(),
+        fail_stop: &FailStop::new(),
     };
     let (table, done) = (Replaced::default(), AtomicBool::new(false));
     let checkpoints = AtomicU16::new(0);

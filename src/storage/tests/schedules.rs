@@ -1,7 +1,7 @@
 //! Group commit under `shuttle`: many schedules of threads that decide, commit, sync and give up.
 //!
 //! The journal and the sync thread are models. The real [`Table`] decides, marks its stripes, gives
-//! out tickets and packs commits, and who waits and whose turn it is are the real [`Tickets`]. A
+//! out tickets and packs commits, and who waits and whose turn it is are the real [`GroupCommit`]. A
 //! schedule in which somebody waits for ever ends as a deadlock.
 //!
 //! Each of these changes of the table's order was tried and is found: the ticket read before the
@@ -20,11 +20,11 @@ use shuttle::{future, thread};
 use crate::limiter::SlotClocks;
 use crate::limiter::commit_record;
 use crate::limiter::policy::{Limit, Limits};
-use crate::limiter::shape::{Shape, ShapeId};
-use crate::limiter::table::{Asked, Capacity, Outcome, Table};
+use crate::limiter::shape::{LayoutId, WindowLayout};
+use crate::limiter::table::{CheckOutcome, KeyQuery, Table, TableCapacity};
 use crate::storage::fence::StorageFailed;
-use crate::storage::tickets::{Places, Tickets, Turn};
-use crate::types::{Epoch, Goal, NodeId, Shuttled, Slot, SlotTime, StateId};
+use crate::storage::tickets::{GroupCommit, Leader, Places};
+use crate::types::{DurabilityLevel, Epoch, NodeId, ShuttleMutex, Slot, SlotTime, StateId};
 
 /// All that is decided is decided at this time, so that a state has one bucket.
 const NOW: SlotTime = SlotTime::from_ms(1000);
@@ -42,13 +42,13 @@ type Count = (StateId, u64);
 struct World {
     table: Table,
     limits: Limits,
-    shape: ShapeId,
+    shape: LayoutId,
     /// What the commits wrote, in order.
     journal: Mutex<Vec<Count>>,
     /// The next commit, as far as is known outside of the table.
     commits: AtomicU64,
     synced: Mutex<usize>,
-    tickets: Tickets<Shuttled<Places>>,
+    tickets: GroupCommit<ShuttleMutex<Places>>,
     calls: Arc<Calls>,
     fail_commit: Option<u64>,
 }
@@ -87,9 +87,12 @@ impl World {
     fn new(fail_commit: Option<u64>) -> Arc<Self> {
         let calls = Arc::new(Calls::default());
         let ask = Arc::clone(&calls);
-        let limits = Limits::new(vec![Limit::new(PERMITS, 60_000).unwrap()]).unwrap();
+        let limits = Limits::new(vec![Limit::from_millis(PERMITS, 60_000).unwrap()]).unwrap();
         let table = table();
-        let shape = table.shapes.intern(Shape::of(&limits)).unwrap();
+        let shape = table
+            .layouts
+            .intern(WindowLayout::from_limits(&limits))
+            .unwrap();
         Arc::new(Self {
             table,
             limits,
@@ -97,7 +100,7 @@ impl World {
             journal: Mutex::default(),
             commits: AtomicU64::new(1),
             synced: Mutex::default(),
-            tickets: Tickets::new(0, Box::new(move || ask.ask())),
+            tickets: GroupCommit::new(0, Box::new(move || ask.ask())),
             calls,
             fail_commit,
         })
@@ -106,21 +109,21 @@ impl World {
     /// Has the table count `change`; the state's count with it, and the ticket.
     fn decide(&self, change: u64) -> (Count, u64) {
         let id = state_of(change);
-        let asked = Asked {
+        let asked = KeyQuery {
             id,
             limits: &self.limits,
-            shape: self.shape,
+            layout: self.shape,
             cost: 1,
             journaled: true,
             absent_at: None,
         };
-        let outcome = match self.table.check_near(NOW, &asked) {
+        let outcome = match self.table.check_fast_path(NOW, &asked) {
             Some(outcome) => outcome,
             None => self.table.check(NOW, &asked),
         };
-        let Outcome::Decided {
+        let CheckOutcome::Decided {
             verdict,
-            ticket: Some(ticket),
+            commit_seq: Some(ticket),
             ..
         } = outcome
         else {
@@ -129,22 +132,22 @@ impl World {
         ((id, PERMITS - verdict.remaining), ticket)
     }
 
-    fn commit(&self, turn: Turn<'_, Shuttled<Places>>) -> Result<(), StorageFailed> {
+    fn commit(&self, turn: Leader<'_, ShuttleMutex<Places>>) -> Result<(), StorageFailed> {
         let mut record = Vec::new();
         let taken = self.table.take_commit(NOW, &mut record);
-        self.commits.store(taken.number + 1, Ordering::SeqCst);
-        if self.fail_commit.is_some_and(|first| taken.number >= first) {
+        self.commits.store(taken.seq + 1, Ordering::SeqCst);
+        if self.fail_commit.is_some_and(|first| taken.seq >= first) {
             self.tickets.close();
             return Err(StorageFailed);
         }
         let mut journal = self.journal.lock().unwrap();
-        let read = commit_record::read(&record, |entry| {
+        let read = commit_record::for_each_entry(&record, |entry| {
             let permits = entry.state.buckets.all().iter();
             journal.push((entry.id, permits.map(|bucket| bucket.permits).sum()));
         });
         drop(journal);
-        assert_eq!(read.unwrap().number, taken.number);
-        turn.end(taken.number);
+        assert_eq!(read.unwrap().seq, taken.seq);
+        turn.end(taken.seq);
         Ok(())
     }
 
@@ -157,19 +160,19 @@ impl World {
         }
     }
 
-    async fn kept(&self, ticket: u64, goal: Goal) -> Result<(), StorageFailed> {
+    async fn kept(&self, ticket: u64, goal: DurabilityLevel) -> Result<(), StorageFailed> {
         self.tickets
             .kept(ticket, goal, |turn| self.commit(turn))
             .await
     }
 
     /// Decides `change`, waits for it, and demands that it is kept once the wait is over.
-    async fn check(&self, change: u64, goal: Goal) -> Result<(), StorageFailed> {
+    async fn check(&self, change: u64, goal: DurabilityLevel) -> Result<(), StorageFailed> {
         let ((id, count), ticket) = self.decide(change);
         self.kept(ticket, goal).await?;
         let length = match goal {
-            Goal::Appended => usize::MAX,
-            Goal::Synced => *self.synced.lock().unwrap(),
+            DurabilityLevel::Appended => usize::MAX,
+            DurabilityLevel::Synced => *self.synced.lock().unwrap(),
         };
         let journal = self.journal.lock().unwrap();
         let mut kept = journal.iter().take(length);
@@ -186,11 +189,11 @@ impl World {
         let (_, ticket) = self.decide(change);
         let all = self.tickets.all_committed(|turn| self.commit(turn));
         all.await.unwrap();
-        assert!(self.tickets.is_reached(ticket, Goal::Appended));
+        assert!(self.tickets.is_reached(ticket, DurabilityLevel::Appended));
     }
 
     /// Decides `change`, looks at the wait `looks` times, and goes away.
-    async fn give_up(&self, change: u64, goal: Goal, looks: usize) {
+    async fn give_up(&self, change: u64, goal: DurabilityLevel, looks: usize) {
         let (_, ticket) = self.decide(change);
         look(&mut Box::pin(self.kept(ticket, goal)), looks).await;
     }
@@ -198,9 +201,9 @@ impl World {
     /// Decides `change`, looks at the wait `looks` times, and again only once `other` is kept.
     async fn rest(&self, change: u64, other: u64, looks: usize) {
         let (_, ticket) = self.decide(change);
-        let mut kept = Box::pin(self.kept(ticket, Goal::Appended));
+        let mut kept = Box::pin(self.kept(ticket, DurabilityLevel::Appended));
         let is_over = look(&mut kept, looks).await;
-        self.check(other, Goal::Appended).await.unwrap();
+        self.check(other, DurabilityLevel::Appended).await.unwrap();
         if !is_over {
             kept.await.unwrap();
         }
@@ -220,10 +223,10 @@ async fn look<T>(kept: &mut Pin<Box<impl Future<Output = T>>>, looks: usize) -> 
 
 /// A table that serves [`SLOTS`].
 fn table() -> Table {
-    let capacity = Capacity {
-        keys_max: 100,
-        bytes_max: u64::MAX,
-        evicts: true,
+    let capacity = TableCapacity {
+        max_keys: 100,
+        max_bytes: u64::MAX,
+        can_evict: true,
     };
     let table = Table::new(capacity, 1, NodeId(1), Arc::new(SlotClocks::default()));
     let epoch = Epoch {
@@ -231,8 +234,8 @@ fn table() -> Table {
         node: NodeId(1),
     };
     for slot in SLOTS.map(|number| Slot::new(number).unwrap()) {
-        table.hold_unmarked(slot);
-        table.serve_own(slot, epoch);
+        table.load_without_manifest(slot);
+        table.serve_standalone(slot, epoch);
     }
     table
 }
@@ -240,7 +243,7 @@ fn table() -> Table {
 /// The state that a change counts in: two of each three changes have one of their own.
 fn state_of(change: u64) -> StateId {
     let slot = SLOTS[usize::try_from(change).unwrap() % SLOTS.len()];
-    let first = StateId::first_of(Slot::new(slot).unwrap());
+    let first = StateId::first_in_slot(Slot::new(slot).unwrap());
     StateId(first.0 + u128::from(change % 2))
 }
 
@@ -273,7 +276,7 @@ where
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-fn checks(world: &Arc<World>, change: u64, goal: Goal) -> Task {
+fn checks(world: &Arc<World>, change: u64, goal: DurabilityLevel) -> Task {
     let world = Arc::clone(world);
     Box::pin(async move { world.check(change, goal).await.unwrap() })
 }
@@ -283,7 +286,7 @@ fn checks_all(world: &Arc<World>, change: u64) -> Task {
     Box::pin(async move { world.check_all(change).await })
 }
 
-fn gives_up(world: &Arc<World>, change: u64, goal: Goal, looks: usize) -> Task {
+fn gives_up(world: &Arc<World>, change: u64, goal: DurabilityLevel, looks: usize) -> Task {
     let world = Arc::clone(world);
     Box::pin(async move { world.give_up(change, goal, looks).await })
 }
@@ -304,14 +307,17 @@ fn no_answer_is_released_before_its_change_is_kept_and_nobody_waits_for_ever() {
         let world = World::new(None);
         let tasks = vec![
             vec![
-                checks(&world, 0, Goal::Appended),
-                checks(&world, 1, Goal::Synced),
+                checks(&world, 0, DurabilityLevel::Appended),
+                checks(&world, 1, DurabilityLevel::Synced),
             ],
             vec![
-                checks(&world, 2, Goal::Appended),
-                checks(&world, 3, Goal::Appended),
+                checks(&world, 2, DurabilityLevel::Appended),
+                checks(&world, 3, DurabilityLevel::Appended),
             ],
-            vec![checks(&world, 4, Goal::Synced), checks_all(&world, 5)],
+            vec![
+                checks(&world, 4, DurabilityLevel::Synced),
+                checks_all(&world, 5),
+            ],
         ];
         run(&world, tasks);
     });
@@ -323,16 +329,16 @@ fn waits_that_are_given_up_strand_nobody() {
         let world = World::new(None);
         let tasks = vec![
             vec![
-                gives_up(&world, 0, Goal::Appended, 1),
-                checks(&world, 1, Goal::Appended),
+                gives_up(&world, 0, DurabilityLevel::Appended, 1),
+                checks(&world, 1, DurabilityLevel::Appended),
             ],
             vec![
-                gives_up(&world, 2, Goal::Synced, 2),
-                checks(&world, 3, Goal::Synced),
+                gives_up(&world, 2, DurabilityLevel::Synced, 2),
+                checks(&world, 3, DurabilityLevel::Synced),
             ],
             vec![
-                gives_up(&world, 4, Goal::Appended, 3),
-                checks(&world, 5, Goal::Appended),
+                gives_up(&world, 4, DurabilityLevel::Appended, 3),
+                checks(&world, 5, DurabilityLevel::Appended),
             ],
         ];
         run(&world, tasks);
@@ -347,8 +353,8 @@ fn a_wait_that_rests_holds_nobody_up() {
             vec![rests(&world, 0, 1, 2)],
             vec![rests(&world, 2, 3, 3)],
             vec![
-                checks(&world, 4, Goal::Appended),
-                checks(&world, 5, Goal::Appended),
+                checks(&world, 4, DurabilityLevel::Appended),
+                checks(&world, 5, DurabilityLevel::Appended),
             ],
         ];
         run(&world, tasks);
@@ -368,11 +374,17 @@ fn after_a_failed_commit_every_wait_ends() {
             })
         };
         let tasks = vec![
-            vec![task(0, Goal::Appended), task(1, Goal::Synced)],
-            vec![task(2, Goal::Appended), task(3, Goal::Appended)],
             vec![
-                task(4, Goal::Appended),
-                gives_up(&world, 5, Goal::Appended, 1),
+                task(0, DurabilityLevel::Appended),
+                task(1, DurabilityLevel::Synced),
+            ],
+            vec![
+                task(2, DurabilityLevel::Appended),
+                task(3, DurabilityLevel::Appended),
+            ],
+            vec![
+                task(4, DurabilityLevel::Appended),
+                gives_up(&world, 5, DurabilityLevel::Appended, 1),
             ],
         ];
         run(&world, tasks);

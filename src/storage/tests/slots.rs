@@ -7,7 +7,7 @@ use super::conformance::{Bed, MemoryBed, RocksBed, options, states};
 use super::directory::copy;
 use crate::storage::memory::MemoryStore;
 use crate::storage::rocks::RocksStore;
-use crate::storage::store::{SlotInstall, StateRow, Store, StoreError, writes_of};
+use crate::storage::store::{SlotInstall, StateRow, Store, StoreError, install_batches};
 use crate::types::{Slot, SlotSet, StateId};
 
 pub(super) fn slot(number: u16) -> Slot {
@@ -22,7 +22,7 @@ pub(super) fn row(of: u16, n: u8, byte: u8) -> StateRow {
         n => u128::from(n),
     };
     (
-        StateId(StateId::first_of(slot(of)).0 | within),
+        StateId(StateId::first_in_slot(slot(of)).0 | within),
         vec![byte; 5],
     )
 }
@@ -30,8 +30,8 @@ pub(super) fn row(of: u16, n: u8, byte: u8) -> StateRow {
 pub(super) fn install_of(of: u16, byte: u8, rows: Option<Vec<StateRow>>) -> SlotInstall {
     SlotInstall {
         slot: slot(of),
-        register: vec![byte; 3],
-        mark: vec![byte; 2],
+        acceptor_state: vec![byte; 3],
+        manifest: vec![byte; 2],
         rows,
     }
 }
@@ -39,17 +39,17 @@ pub(super) fn install_of(of: u16, byte: u8, rows: Option<Vec<StateRow>>) -> Slot
 fn registers_are_kept_by_slot_and_in_order<B: Bed>() {
     let mut bed = B::create();
     let register = |of, byte| (slot(of), vec![byte; 4]);
-    bed.store().put_registers(&[]).unwrap();
-    assert_eq!(bed.store().registers().unwrap(), []);
+    bed.store().put_acceptor_states(&[]).unwrap();
+    assert_eq!(bed.store().acceptor_states().unwrap(), []);
     let first = [register(4095, 1), register(0, 1), register(70, 1)];
-    bed.store().put_registers(&first).unwrap();
-    bed.store().put_registers(&[register(70, 2)]).unwrap();
+    bed.store().put_acceptor_states(&first).unwrap();
+    bed.store().put_acceptor_states(&[register(70, 2)]).unwrap();
     bed.store().put_meta("registes", b"before").unwrap();
     bed.store().put_meta("registf", b"behind").unwrap();
     for _ in 0..2 {
         let expected = [register(0, 1), register(70, 2), register(4095, 1)];
-        assert_eq!(bed.store().registers().unwrap(), expected);
-        assert_eq!(bed.store().slot_marks().unwrap(), []);
+        assert_eq!(bed.store().acceptor_states().unwrap(), expected);
+        assert_eq!(bed.store().slot_manifests().unwrap(), []);
         bed.reopen();
     }
 }
@@ -59,15 +59,15 @@ fn marks_are_put_without_touching_rows_or_registers<B: Bed>() {
     let rows = vec![row(7, 0, 1), row(7, 9, 1)];
     let installs = [install_of(7, 1, Some(rows.clone())), install_of(8, 1, None)];
     bed.store().install(&installs).unwrap();
-    bed.store().put_slot_marks(&[]).unwrap();
+    bed.store().put_slot_manifests(&[]).unwrap();
     bed.store()
-        .put_slot_marks(&[(slot(7), vec![5; 4])])
+        .put_slot_manifests(&[(slot(7), vec![5; 4])])
         .unwrap();
     for _ in 0..2 {
         let marks = [(slot(7), vec![5; 4]), (slot(8), vec![1; 2])];
-        assert_eq!(bed.store().slot_marks().unwrap(), marks);
+        assert_eq!(bed.store().slot_manifests().unwrap(), marks);
         let registers = [7, 8].map(|of| (slot(of), vec![1; 3]));
-        assert_eq!(bed.store().registers().unwrap(), registers);
+        assert_eq!(bed.store().acceptor_states().unwrap(), registers);
         assert_eq!(states(bed.store()), rows);
         bed.reopen();
     }
@@ -91,8 +91,8 @@ fn an_installed_slot_has_its_new_rows_and_others_theirs<B: Bed>() {
     for _ in 0..2 {
         assert_eq!(states(bed.store()), expected);
         let values = |byte, len| [7, 8, 4095].map(|of| (slot(of), vec![byte; len]));
-        assert_eq!(bed.store().registers().unwrap(), values(2, 3));
-        assert_eq!(bed.store().slot_marks().unwrap(), values(2, 2));
+        assert_eq!(bed.store().acceptor_states().unwrap(), values(2, 3));
+        assert_eq!(bed.store().slot_manifests().unwrap(), values(2, 2));
         bed.reopen();
     }
 }
@@ -108,8 +108,8 @@ fn a_dropped_slot_keeps_its_register_only<B: Bed>() {
     for _ in 0..2 {
         let left = [vec![row(7, 3, 4)], rows(8)].concat();
         assert_eq!(states(bed.store()), left);
-        assert_eq!(bed.store().registers().unwrap().len(), 4);
-        let marks = bed.store().slot_marks().unwrap();
+        assert_eq!(bed.store().acceptor_states().unwrap().len(), 4);
+        let marks = bed.store().slot_manifests().unwrap();
         let gone = marks.iter().filter(|(_, mark)| mark == b"gone");
         assert!(gone.map(|(slot, _)| *slot).eq(dropped.iter()));
         bed.reopen();
@@ -144,9 +144,9 @@ fn a_closed_store_refuses<B: Bed>() {
     let store = bed.store();
     store.close().unwrap();
     let refusals = [
-        store.put_registers(&[]),
-        store.registers().map(drop),
-        store.slot_marks().map(drop),
+        store.put_acceptor_states(&[]),
+        store.acceptor_states().map(drop),
+        store.slot_manifests().map(drop),
         store.install(&[install_of(1, 1, None)]),
         store.drop_slots(&SlotSet::EMPTY, b""),
         store.slot_rows(slot(1), None, 1).map(drop),
@@ -188,15 +188,18 @@ fn large(byte: u8) -> Vec<SlotInstall> {
 
 /// How many slots are as `new` says; all others must be as `old` does.
 fn count_new(store: &impl Store, old: &[SlotInstall], new: &[SlotInstall]) -> usize {
-    let (registers, marks) = (store.registers().unwrap(), store.slot_marks().unwrap());
+    let (registers, marks) = (
+        store.acceptor_states().unwrap(),
+        store.slot_manifests().unwrap(),
+    );
     let rows = states(store);
     let found = registers.into_iter().zip(marks).map(|(register, mark)| {
         assert_eq!(register.0, mark.0);
         let rows = rows.iter().filter(|(id, _)| id.slot() == register.0);
         SlotInstall {
             slot: register.0,
-            register: register.1,
-            mark: mark.1,
+            acceptor_state: register.1,
+            manifest: mark.1,
             rows: Some(rows.cloned().collect()),
         }
     });
@@ -212,15 +215,15 @@ fn count_new(store: &impl Store, old: &[SlotInstall], new: &[SlotInstall]) -> us
 #[test]
 fn slots_are_written_whole_and_few_at_once() {
     let slots = large(1);
-    let writes: Vec<_> = writes_of(&slots).map(<[_]>::len).collect();
+    let writes: Vec<_> = install_batches(&slots).map(<[_]>::len).collect();
     assert_eq!(writes, [3, 3, 3, 1]);
-    assert!(writes_of(&[]).next().is_none());
+    assert!(install_batches(&[]).next().is_none());
 }
 
 #[test]
 fn a_crash_at_any_point_of_an_installation_leaves_each_slot_old_or_new() {
     let (old, new) = (large(1), large(2));
-    let writes = writes_of(&new).count() as u64;
+    let writes = install_batches(&new).count() as u64;
     let mut counts = std::collections::BTreeSet::new();
     for failing in 1..=writes + 1 {
         for seed in 0..6 {
@@ -258,7 +261,7 @@ fn a_drop_is_all_or_nothing_and_synced() {
             store.drop_slots(&all, b"gone").unwrap();
         }
         let after = store.power_loss(seed);
-        let marks = after.slot_marks().unwrap();
+        let marks = after.slot_manifests().unwrap();
         let gone = marks.iter().filter(|(_, mark)| mark == b"gone").count();
         let left = states(&after).len();
         assert!((gone, left) == (2, 0) || seed % 2 == 0 && (gone, left) == (0, 2));
@@ -318,7 +321,7 @@ fn no_damage_to_a_log_takes_a_register_with_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(&options(dir.path().to_owned(), true)).unwrap();
     store
-        .put_registers(&[(slot(1), vec![1]), (slot(2), vec![1])])
+        .put_acceptor_states(&[(slot(1), vec![1]), (slot(2), vec![1])])
         .unwrap();
     store
         .install(&[install_of(2, 2, Some(vec![row(2, 1, 2)]))])
@@ -326,7 +329,10 @@ fn no_damage_to_a_log_takes_a_register_with_it() {
     store
         .drop_slots(&[slot(3)].into_iter().collect(), b"gone")
         .unwrap();
-    let expected = (store.registers().unwrap(), store.slot_marks().unwrap());
+    let expected = (
+        store.acceptor_states().unwrap(),
+        store.slot_manifests().unwrap(),
+    );
     store.append_commit(1, &[7; 500]).unwrap();
     store.close().unwrap();
     for file in fs::read_dir(dir.path().join("db")).unwrap() {
@@ -340,7 +346,10 @@ fn no_damage_to_a_log_takes_a_register_with_it() {
         }
     }
     let store = RocksStore::open(&options(dir.path().to_owned(), false)).unwrap();
-    let found = (store.registers().unwrap(), store.slot_marks().unwrap());
+    let found = (
+        store.acceptor_states().unwrap(),
+        store.slot_manifests().unwrap(),
+    );
     assert_eq!(found, expected);
 }
 
@@ -348,9 +357,9 @@ fn no_damage_to_a_log_takes_a_register_with_it() {
 fn a_register_that_cannot_be_read_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(&options(dir.path().to_owned(), true)).unwrap();
-    store.put_registers(&[(slot(1), vec![1])]).unwrap();
+    store.put_acceptor_states(&[(slot(1), vec![1])]).unwrap();
     store.put_meta("register/4096", b"").unwrap();
-    let unreadable = store.registers().unwrap_err();
+    let unreadable = store.acceptor_states().unwrap_err();
     let StoreError::MetaUnreadable { name } = unreadable else {
         panic!("{unreadable:?}")
     };

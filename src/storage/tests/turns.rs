@@ -8,8 +8,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use parking_lot::Mutex;
 
 use crate::storage::fence::StorageFailed;
-use crate::storage::tickets::{Places, Step, Tickets, Turn};
-use crate::types::{Goal, Guarded};
+use crate::storage::tickets::{GroupCommit, Leader, Places, Step};
+use crate::types::{DurabilityLevel, GenericMutex};
 
 thread_local! {
     /// How often this thread has locked a [`Counted`].
@@ -18,7 +18,7 @@ thread_local! {
 
 struct Counted<T>(Mutex<T>);
 
-impl<T: Send> Guarded<T> for Counted<T> {
+impl<T: Send> GenericMutex<T> for Counted<T> {
     fn new(value: T) -> Self {
         Self(Mutex::new(value))
     }
@@ -31,7 +31,7 @@ impl<T: Send> Guarded<T> for Counted<T> {
 }
 
 /// Takes the lock when it is dropped.
-struct Locks(Arc<Tickets<Counted<Places>>>);
+struct Locks(Arc<GroupCommit<Counted<Places>>>);
 
 impl Wake for Locks {
     fn wake(self: Arc<Self>) {}
@@ -43,16 +43,16 @@ impl Drop for Locks {
     }
 }
 
-async fn turn<G: Guarded<Places>>(tickets: &Tickets<G>) -> Turn<'_, G> {
-    match tickets.wait(u64::MAX, Goal::Appended).await {
-        Ok(Step::Turn(turn)) => turn,
+async fn turn<G: GenericMutex<Places>>(tickets: &GroupCommit<G>) -> Leader<'_, G> {
+    match tickets.wait(u64::MAX, DurabilityLevel::Appended).await {
+        Ok(Step::Leader(turn)) => turn,
         Ok(Step::Kept) | Err(StorageFailed) => panic!("nobody has it"),
     }
 }
 
 #[tokio::test]
 async fn who_has_all_committed_waits_for_two_turns_of_others_at_most() {
-    let tickets: Tickets<Mutex<Places>> = Tickets::new(0, Box::new(|| {}));
+    let tickets: GroupCommit<Mutex<Places>> = GroupCommit::new(0, Box::new(|| {}));
     let mut all = Box::pin(tickets.all_committed(|_turn| Err(StorageFailed)));
     let mut others = turn(&tickets).await;
     for number in [5, 10] {
@@ -68,10 +68,10 @@ async fn who_has_all_committed_waits_for_two_turns_of_others_at_most() {
 
 #[tokio::test]
 async fn who_waits_for_a_commit_takes_the_lock_once() {
-    let tickets: Tickets<Counted<Places>> = Tickets::new(0, Box::new(|| {}));
+    let tickets: GroupCommit<Counted<Places>> = GroupCommit::new(0, Box::new(|| {}));
     let others = turn(&tickets).await;
     let before = LOCKED.get();
-    let mut wait = Box::pin(tickets.wait(1, Goal::Appended));
+    let mut wait = Box::pin(tickets.wait(1, DurabilityLevel::Appended));
     assert!(poll_fn(|cx| Poll::Ready(wait.as_mut().poll(cx).is_pending())).await);
     assert_eq!(LOCKED.get() - before, 1);
     others.end(1);
@@ -82,9 +82,9 @@ async fn who_waits_for_a_commit_takes_the_lock_once() {
 
 #[tokio::test]
 async fn wakers_are_dropped_behind_the_lock() {
-    let tickets: Arc<Tickets<Counted<Places>>> = Arc::new(Tickets::new(0, Box::new(|| {})));
+    let tickets: Arc<GroupCommit<Counted<Places>>> = Arc::new(GroupCommit::new(0, Box::new(|| {})));
     let others = turn(&tickets).await;
-    let mut wait = Box::pin(tickets.wait(1, Goal::Appended));
+    let mut wait = Box::pin(tickets.wait(1, DurabilityLevel::Appended));
     // The second look replaces the waker of the first.
     for look in 1..=2 {
         let waker = Waker::from(Arc::new(Locks(Arc::clone(&tickets))));
@@ -92,5 +92,5 @@ async fn wakers_are_dropped_behind_the_lock() {
         assert!(looked.is_pending(), "{look}");
     }
     drop(others);
-    assert!(matches!(wait.await, Ok(Step::Turn(_))));
+    assert!(matches!(wait.await, Ok(Step::Leader(_))));
 }

@@ -15,11 +15,11 @@ pub(crate) use client_side::client_endpoint;
 pub(crate) use client_side::peer_config;
 pub(crate) use client_side::{client_config, client_endpoint_from};
 #[cfg(feature = "server")]
-pub(crate) use server_side::{ServerSetup, bind};
-pub(crate) use settings::probe;
+pub(crate) use server_side::{ServerEndpointConfig, bind};
+pub(crate) use settings::send_probe;
 #[cfg(feature = "server")]
-pub(crate) use settings::widen_for_peer;
+pub(crate) use settings::use_peer_send_window;
 #[cfg(feature = "server")]
-pub(crate) use silence::silent;
+pub(crate) use silence::wait_for_silence;
 #[cfg(feature = "server")]
-pub(crate) use tcp::{bind_tcp, set_up_tcp};
+pub(crate) use tcp::{bind_tcp, configure_tcp};

@@ -23,18 +23,18 @@ const CONNECTION_ID_BYTES: usize = 8;
 /// of the node, or the client's port has changed and the system handed it to another endpoint) is
 /// answered by a reset that the client believes, so that it connects again at once.
 #[derive(Clone)]
-pub(crate) struct ServerSetup {
+pub(crate) struct ServerEndpointConfig {
     server: ServerConfig,
     endpoint: EndpointConfig,
 }
 
-impl fmt::Debug for ServerSetup {
+impl fmt::Debug for ServerEndpointConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ServerSetup").finish_non_exhaustive()
     }
 }
 
-impl ServerSetup {
+impl ServerEndpointConfig {
     /// A node's setup, with fresh keys for tokens.
     ///
     /// # Errors
@@ -53,14 +53,14 @@ impl ServerSetup {
         endpoint.max_udp_payload_size(PEER_MTU_MAX).ok();
         let mut setup = Self { server, endpoint };
         if let Some(secret) = credentials.reset_secret() {
-            setup.sign_resets_with(secret.as_ref());
+            setup.set_reset_secret(secret.as_ref());
         }
         Ok(setup)
     }
 
     /// Has the endpoints that are made from now on sign their resets with another secret than that of
     /// the credentials.
-    pub(crate) fn sign_resets_with(&mut self, secret: &[u8]) {
+    pub(crate) fn set_reset_secret(&mut self, secret: &[u8]) {
         let key = Key::new(HMAC_SHA256, secret);
         self.endpoint.reset_key(Arc::new(key));
     }
@@ -129,15 +129,15 @@ pub(crate) fn bind(address: SocketAddr, count: usize) -> Result<Vec<UdpSocket>, 
 mod tests {
     use super::*;
     use crate::transport::Role;
-    use crate::transport::certs::Authority;
+    use crate::transport::certs::CertificateAuthority;
     use crate::transport::endpoint::{client_endpoint, peer_config};
 
     #[tokio::test]
     async fn nodes_send_each_other_packets_as_large_as_the_path_carries() {
-        let authority = Authority::create("test").unwrap();
+        let authority = CertificateAuthority::create("test").unwrap();
         let node = authority.issue(Role::Node, "node-1", &[]).unwrap();
         let credentials = Credentials::issued(&authority, &node).unwrap();
-        let setup = ServerSetup::new(&credentials, ClientAuth::Required).unwrap();
+        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
         let mut sockets = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap();
         let server = setup.endpoint(sockets.pop().unwrap()).unwrap();
         let address = server.local_addr().unwrap();

@@ -134,7 +134,7 @@ pub(super) fn peer_transport() -> TransportConfig {
 /// Has the other end of a connection of [`client_transport`] acknowledge something now, if it lives,
 /// whatever its answers wait for: tells it that it may send a byte more ahead. QUIC's own sign of life
 /// would be sent on idle connections too.
-pub(crate) fn probe(connection: &quinn::Connection) {
+pub(crate) fn send_probe(connection: &quinn::Connection) {
     // Only growth is told, so the window shrinks first.
     let window = VarInt::from_u32(CONNECTION_WINDOW_BYTES);
     let more = VarInt::from_u32(CONNECTION_WINDOW_BYTES.saturating_add(1));
@@ -144,7 +144,7 @@ pub(crate) fn probe(connection: &quinn::Connection) {
 
 /// Lets a node that was connected to send ahead as much as [`peer_transport`] takes.
 #[cfg(feature = "server")]
-pub(crate) fn widen_for_peer(connection: &quinn::Connection) {
+pub(crate) fn use_peer_send_window(connection: &quinn::Connection) {
     connection.set_send_window(u64::from(PEER_WINDOW_BYTES));
 }
 

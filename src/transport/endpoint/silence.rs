@@ -7,7 +7,7 @@ use quinn::Connection;
 /// Waits until no packet has come in so many looks in a row, one each `every`: not even an
 /// acknowledgement. Before each look `say` is to have something sent that is to be acknowledged, unless
 /// something is sent anyhow. Cancel safe.
-pub(crate) async fn silent(
+pub(crate) async fn wait_for_silence(
     connection: &Connection,
     (every, looks): (Duration, u32),
     say: impl Fn(&Connection),

@@ -28,7 +28,7 @@ const ASKS_MAX: u32 = 6;
 ///
 /// # Errors
 /// The system's: the connection is lost.
-pub(crate) fn set_up_tcp(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn configure_tcp(stream: &TcpStream) -> io::Result<()> {
     // Answers are small and somebody waits for each.
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
@@ -91,7 +91,7 @@ mod tests {
             .await
             .unwrap();
         let (stream, _peer) = listener.accept().await.unwrap();
-        set_up_tcp(&stream).unwrap();
+        configure_tcp(&stream).unwrap();
         assert!(SockRef::from(&stream).keepalive().unwrap());
     }
 

@@ -12,8 +12,8 @@ use rustls::{CertificateError, RootCertStore};
 
 use super::own_key::OwnKey;
 #[cfg(feature = "server")]
-use super::term::{CertKind, Term, end_of};
-use crate::transport::certs::{Authority, Issued, NAME_BYTES_MAX, is_name};
+use super::term::{CertExpiry, CertKind, not_after_of};
+use crate::transport::certs::{CertificateAuthority, IssuedCert, MAX_NAME_BYTES, is_valid_name};
 use crate::transport::files::{self, CA_CERT};
 use crate::transport::role::name_of_certificate;
 use crate::transport::{CertError, Role};
@@ -91,7 +91,7 @@ impl Credentials {
     ///
     /// # Errors
     /// [`CertError`], naming the file and what to do about it.
-    pub fn load_even_expired(dir: &Path, role: Role) -> Result<Self, CertError> {
+    pub fn load_allow_expired(dir: &Path, role: Role) -> Result<Self, CertError> {
         Self::read(dir, role, Expired::Accept)
     }
 
@@ -133,14 +133,14 @@ impl Credentials {
         let read = Self::load(dir, own.role)?;
         let shown = |name: &str| dir.join(name).display().to_string();
         if read.roots.roots != self.roots.roots {
-            return Err(CertError::NewAuthority {
+            return Err(CertError::AuthorityChanged {
                 file: shown(CA_CERT),
             });
         }
         // Nodes know each other by these names.
         let (name, found) = (self.name(), read.name());
         if name != found {
-            return Err(CertError::OtherName {
+            return Err(CertError::NameChanged {
                 file: shown(files::cert_file(own.role)),
                 name: name.unwrap_or_default(),
                 found: found.unwrap_or_default(),
@@ -173,7 +173,10 @@ impl Credentials {
     ///
     /// # Errors
     /// [`CertError`], if `issued` is not of `authority`.
-    pub fn issued(authority: &Authority, issued: &Issued) -> Result<Self, CertError> {
+    pub fn issued(
+        authority: &CertificateAuthority,
+        issued: &IssuedCert,
+    ) -> Result<Self, CertError> {
         Self::from_texts(&Texts {
             ca_file: CA_CERT.to_owned(),
             ca: authority.cert_pem().as_bytes(),
@@ -192,7 +195,7 @@ impl Credentials {
     ///
     /// # Errors
     /// [`CertError`], if the authority's certificate cannot be read.
-    pub fn anonymous(authority: &Authority) -> Result<Self, CertError> {
+    pub fn anonymous(authority: &CertificateAuthority) -> Result<Self, CertError> {
         Self::from_texts(&Texts {
             ca_file: CA_CERT.to_owned(),
             ca: authority.cert_pem().as_bytes(),
@@ -213,14 +216,14 @@ impl Credentials {
 
     /// When the certificate ends, and the authority's.
     #[cfg(feature = "server")]
-    pub(crate) fn terms(&self) -> Vec<Term> {
-        let term = |kind, name: &str, ends| Term {
+    pub(crate) fn expiries(&self) -> Vec<CertExpiry> {
+        let term = |kind, name: &str, ends| CertExpiry {
             kind,
             file: self.dir.clone().unwrap_or_default().join(name),
-            ends,
+            not_after: ends,
         };
         let own = self.identity.as_ref().and_then(|own| {
-            let ends = end_of(own.key.current().cert.first()?)?;
+            let ends = not_after_of(own.key.current().cert.first()?)?;
             Some(term(CertKind::Node, files::cert_file(own.role), ends))
         });
         let authority = self.authority_ends;
@@ -240,7 +243,7 @@ impl Credentials {
         let mut roots = RootCertStore::empty();
         let authorities = certificates(texts.ca, &texts.ca_file)?;
         #[cfg(feature = "server")]
-        let authority_ends = authorities.iter().filter_map(|it| end_of(it)).min();
+        let authority_ends = authorities.iter().filter_map(|it| not_after_of(it)).min();
         for root in authorities {
             roots
                 .add(root)
@@ -345,19 +348,19 @@ fn check(
         ) => CertError::NotYetValid { file: file_name() },
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => CertError::OtherAuthority { file: file_name() },
+        ) => CertError::UnknownIssuer { file: file_name() },
         other => unusable(file, "certificate", &other),
     })?;
     if Role::of_certificate(own) != Some(role) {
-        return Err(CertError::OtherRole {
+        return Err(CertError::WrongRole {
             file: file_name(),
             needed: role,
         });
     }
     // Another authority's tools may have made it. The nodes of a cluster could not take note of this one.
-    if role == Role::Node && name_of_certificate(own).is_some_and(|name| !is_name(&name)) {
+    if role == Role::Node && name_of_certificate(own).is_some_and(|name| !is_valid_name(&name)) {
         let reason =
-            format!("its name has more than {NAME_BYTES_MAX} bytes, or control characters");
+            format!("its name has more than {MAX_NAME_BYTES} bytes, or control characters");
         return Err(unusable(file, "certificate", &reason));
     }
     Ok(())

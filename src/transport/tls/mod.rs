@@ -19,6 +19,6 @@ pub(crate) mod web;
 pub(crate) use client_side::client_tls;
 pub use credentials::Credentials;
 #[cfg(feature = "server")]
-pub(crate) use server_side::{Alpn, ClientAuth, Remote, certificate_name, server_tls};
+pub(crate) use server_side::{Alpn, ClientAuth, RemoteIdentity, certificate_name, server_tls};
 #[cfg(feature = "server")]
-pub(crate) use term::Term;
+pub(crate) use term::CertExpiry;

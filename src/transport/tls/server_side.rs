@@ -37,7 +37,7 @@ pub(crate) fn server_tls(
         .identity
         .as_ref()
         .filter(|identity| identity.role == Role::Node)
-        .ok_or_else(|| CertError::OtherRole {
+        .ok_or_else(|| CertError::WrongRole {
             file: "the certificate given".to_owned(),
             needed: Role::Node,
         })?;
@@ -70,7 +70,7 @@ pub(crate) fn server_tls(
 impl Credentials {
     /// Whether the certificate is for `host`, a name or an IP address: else nobody who looks for the node
     /// there believes it.
-    pub(crate) fn is_for(&self, host: &str) -> bool {
+    pub(crate) fn is_valid_for(&self, host: &str) -> bool {
         let Some(identity) = &self.identity else {
             return false;
         };
@@ -96,11 +96,11 @@ pub(crate) enum Alpn {
 
 /// Who is at the other end, by its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Remote {
+pub(crate) enum RemoteIdentity {
     /// Without a certificate, which only [`ClientAuth::Optional`] lets through the handshake.
     Anonymous,
     /// With a certificate of the cluster's authority, in this role.
-    Known(Role),
+    Authenticated(Role),
     /// With a certificate of the cluster's authority that names no role.
     WithoutRole,
 }
@@ -122,19 +122,27 @@ impl Alpn {
     }
 
     /// Whether `remote` may speak this protocol.
-    pub(crate) const fn admits(self, remote: Remote) -> bool {
+    pub(crate) const fn allows(self, remote: RemoteIdentity) -> bool {
         match (self, remote) {
-            (Self::Client, Remote::Anonymous | Remote::Known(_))
-            | (Self::Admin, Remote::Known(Role::Admin))
-            | (Self::Peer, Remote::Known(Role::Node)) => true,
-            (Self::Client | Self::Admin | Self::Peer, Remote::WithoutRole)
-            | (Self::Admin, Remote::Anonymous | Remote::Known(Role::Node | Role::Client))
-            | (Self::Peer, Remote::Anonymous | Remote::Known(Role::Client | Role::Admin)) => false,
+            (Self::Client, RemoteIdentity::Anonymous | RemoteIdentity::Authenticated(_))
+            | (Self::Admin, RemoteIdentity::Authenticated(Role::Admin))
+            | (Self::Peer, RemoteIdentity::Authenticated(Role::Node)) => true,
+            (Self::Client | Self::Admin | Self::Peer, RemoteIdentity::WithoutRole)
+            | (
+                Self::Admin,
+                RemoteIdentity::Anonymous
+                | RemoteIdentity::Authenticated(Role::Node | Role::Client),
+            )
+            | (
+                Self::Peer,
+                RemoteIdentity::Anonymous
+                | RemoteIdentity::Authenticated(Role::Client | Role::Admin),
+            ) => false,
         }
     }
 
     /// The role that would be let in.
-    pub(crate) const fn needed(self) -> Role {
+    pub(crate) const fn required_role(self) -> Role {
         match self {
             Self::Client => Role::Client,
             Self::Admin => Role::Admin,
@@ -143,14 +151,14 @@ impl Alpn {
     }
 }
 
-impl Remote {
+impl RemoteIdentity {
     /// Who is at the other end of `connection`, once the handshake is done.
     pub(crate) fn of(connection: &quinn::Connection) -> Self {
         if connection.peer_identity().is_none() {
             return Self::Anonymous;
         }
         of_certificate(connection, |own| Role::of_certificate(own))
-            .map_or(Self::WithoutRole, Self::Known)
+            .map_or(Self::WithoutRole, Self::Authenticated)
     }
 }
 

@@ -20,10 +20,10 @@ pub(crate) enum CertKind {
 
 /// A certificate and its end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Term {
+pub(crate) struct CertExpiry {
     pub(crate) kind: CertKind,
     pub(crate) file: PathBuf,
-    pub(crate) ends: ASN1Time,
+    pub(crate) not_after: ASN1Time,
 }
 
 impl CertKind {
@@ -37,7 +37,7 @@ impl CertKind {
     }
 
     /// How to get a new one.
-    pub(crate) const fn renewal(self) -> &'static str {
+    pub(crate) const fn renewal_hint(self) -> &'static str {
         match self {
             Self::Node => {
                 "where ca.key is, run `ratelimitctl certs node NAME --host HOST --ca CA --dir DIR --force` with the same name and hosts as before, copy node.pem and node.key here, and send SIGHUP"
@@ -52,20 +52,20 @@ impl CertKind {
     }
 }
 
-impl Term {
+impl CertExpiry {
     /// Its end, in seconds since 1970.
-    pub(crate) fn ends_s(&self) -> u64 {
-        u64::try_from(self.ends.timestamp()).unwrap_or(0)
+    pub(crate) fn unix_seconds(&self) -> u64 {
+        u64::try_from(self.not_after.timestamp()).unwrap_or(0)
     }
 
     /// Whether it has ended at `now_s`, in seconds since 1970, or will within 30 days.
-    pub(crate) fn ends_soon(&self, now_s: u64) -> bool {
-        self.ends_s().saturating_sub(now_s) <= WARNED_S
+    pub(crate) fn is_near(&self, now_s: u64) -> bool {
+        self.unix_seconds().saturating_sub(now_s) <= WARNED_S
     }
 }
 
 /// When a certificate ends, if it can be read.
-pub(super) fn end_of(der: &[u8]) -> Option<ASN1Time> {
+pub(super) fn not_after_of(der: &[u8]) -> Option<ASN1Time> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     Some(certificate.validity().not_after)
 }

@@ -8,13 +8,15 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use super::{Alpn, ClientAuth, Credentials, Remote, certificate_name, client_tls, server_tls};
+use super::{
+    Alpn, ClientAuth, Credentials, RemoteIdentity, certificate_name, client_tls, server_tls,
+};
 use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
-use crate::transport::certs::{Authority, Existing};
-use crate::transport::endpoint::{ServerSetup, bind, client_config, client_endpoint};
+use crate::transport::certs::{CertificateAuthority, IfExists};
+use crate::transport::endpoint::{ServerEndpointConfig, bind, client_config, client_endpoint};
 use crate::transport::{CertError, Role};
 
-fn credentials(authority: &Authority, role: Role) -> Credentials {
+fn credentials(authority: &CertificateAuthority, role: Role) -> Credentials {
     let issued = authority.issue(role, "someone", &[]).unwrap();
     Credentials::issued(authority, &issued).unwrap()
 }
@@ -22,7 +24,7 @@ fn credentials(authority: &Authority, role: Role) -> Credentials {
 /// A node, and a task that accepts whoever comes.
 fn node(credentials: &Credentials, client_auth: ClientAuth) -> Endpoint {
     let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
-    let setup = ServerSetup::new(credentials, client_auth).unwrap();
+    let setup = ServerEndpointConfig::new(credentials, client_auth).unwrap();
     setup.endpoint(socket).unwrap()
 }
 
@@ -47,7 +49,7 @@ async fn connect(
 
 #[tokio::test]
 async fn each_alpn_admits_the_roles_it_is_for() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let node = node(&credentials(&authority, Role::Node), ClientAuth::Optional);
     let cases = [
         (ALPN_CLIENT, None, true),
@@ -70,10 +72,13 @@ async fn each_alpn_admits_the_roles_it_is_for() {
         };
         let config = client_config(&credentials, alpn).unwrap();
         let (theirs, _ours) = connect(&node, config).await.unwrap();
-        let (spoken, remote) = (Alpn::of(&theirs).unwrap(), Remote::of(&theirs));
-        assert_eq!(remote, role.map_or(Remote::Anonymous, Remote::Known));
-        assert_eq!(spoken.admits(remote), expected, "{spoken:?} {remote:?}");
-        assert!(!spoken.admits(Remote::WithoutRole));
+        let (spoken, remote) = (Alpn::of(&theirs).unwrap(), RemoteIdentity::of(&theirs));
+        assert_eq!(
+            remote,
+            role.map_or(RemoteIdentity::Anonymous, RemoteIdentity::Authenticated)
+        );
+        assert_eq!(spoken.allows(remote), expected, "{spoken:?} {remote:?}");
+        assert!(!spoken.allows(RemoteIdentity::WithoutRole));
         let name = role.map(|_| "someone".to_owned());
         assert_eq!(certificate_name(&theirs), name);
     }
@@ -81,8 +86,8 @@ async fn each_alpn_admits_the_roles_it_is_for() {
 
 #[tokio::test]
 async fn strangers_do_not_get_through_the_handshake() {
-    let authority = Authority::create("test").unwrap();
-    let stranger = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
+    let stranger = CertificateAuthority::create("test").unwrap();
     let node = node(&credentials(&authority, Role::Node), ClientAuth::Required);
     let client = credentials(&authority, Role::Client);
     let of_stranger = credentials(&stranger, Role::Client);
@@ -109,7 +114,7 @@ async fn strangers_do_not_get_through_the_handshake() {
 
 #[tokio::test]
 async fn a_client_talks_to_nodes_only() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     for role in Role::ALL {
         let own = credentials(&authority, role);
         let tls = server_tls(&own, ClientAuth::Optional);
@@ -161,7 +166,7 @@ async fn early_data_is_possible(server: rustls::ServerConfig, credentials: &Cred
 
 #[tokio::test]
 async fn early_data_is_off_on_both_ends() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let client = credentials(&authority, Role::Client);
     let ours = server_tls(&credentials(&authority, Role::Node), ClientAuth::Required).unwrap();
     assert_eq!(ours.max_early_data_size, 0);
@@ -192,15 +197,15 @@ async fn several_endpoints_share_a_port_that_another_process_cannot_take() {
 
 #[test]
 fn a_certificate_is_for_its_hosts_and_loopback() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let hosts = ["limits.example".to_owned(), "10.0.0.7".to_owned()];
     let issued = authority.issue(Role::Node, "n", &hosts).unwrap();
     let own = Credentials::issued(&authority, &issued).unwrap();
     for host in ["limits.example", "10.0.0.7", "127.0.0.1", "::1"] {
-        assert!(own.is_for(host), "{host}");
+        assert!(own.is_valid_for(host), "{host}");
     }
     for host in ["other.example", "10.0.0.8", "", "no host"] {
-        assert!(!own.is_for(host), "{host}");
+        assert!(!own.is_valid_for(host), "{host}");
     }
 }
 
@@ -208,11 +213,11 @@ fn a_certificate_is_for_its_hosts_and_loopback() {
 fn credentials_are_read_from_the_files_that_certs_writes() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("made/on/the/way");
-    Authority::create("test")
+    CertificateAuthority::create("test")
         .unwrap()
-        .save(&dir, Existing::Refuse)
+        .save(&dir, IfExists::Refuse)
         .unwrap();
-    let authority = Authority::load(&dir).unwrap();
+    let authority = CertificateAuthority::load(&dir).unwrap();
     for role in Role::ALL {
         let error = Credentials::load(&dir, role).unwrap_err();
         assert!(matches!(error, CertError::Missing { .. }), "{error}");
@@ -224,12 +229,12 @@ fn credentials_are_read_from_the_files_that_certs_writes() {
         let issued = authority
             .issue(role, "me", &["example.org".to_owned()])
             .unwrap();
-        let paths = issued.save(&dir, Existing::Refuse).unwrap();
+        let paths = issued.save(&dir, IfExists::Refuse).unwrap();
         assert_eq!(Credentials::load(&dir, role).unwrap().role(), Some(role));
 
-        let error = issued.save(&dir, Existing::Refuse).unwrap_err();
+        let error = issued.save(&dir, IfExists::Refuse).unwrap_err();
         assert!(matches!(error, CertError::Exists { .. }), "{error}");
-        issued.save(&dir, Existing::Replace).unwrap();
+        issued.save(&dir, IfExists::Replace).unwrap();
         #[cfg(unix)]
         for path in paths {
             use std::os::unix::fs::PermissionsExt as _;
@@ -244,7 +249,7 @@ fn credentials_are_read_from_the_files_that_certs_writes() {
 
 #[test]
 fn no_certificate_has_a_name_that_nodes_cannot_note() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     for role in Role::ALL {
         let longest = "n".repeat(64);
         authority.issue(role, &longest, &[]).unwrap();
@@ -257,7 +262,7 @@ fn no_certificate_has_a_name_that_nodes_cannot_note() {
 
 #[test]
 fn what_cannot_be_used_names_its_file() {
-    type Spoil = fn(&std::path::Path, &Authority);
+    type Spoil = fn(&std::path::Path, &CertificateAuthority);
     let cases: &[(&str, &str, Spoil)] = &[
         ("node.pem", "does not exist", |dir, _| {
             std::fs::remove_file(dir.join("node.pem")).unwrap();
@@ -275,9 +280,9 @@ fn what_cannot_be_used_names_its_file() {
             std::fs::write(dir.join("ca.pem"), "").unwrap();
         }),
         ("node.pem", "not signed by", |dir, _| {
-            let other = Authority::create("test").unwrap();
+            let other = CertificateAuthority::create("test").unwrap();
             let issued = other.issue(Role::Node, "n", &[]).unwrap();
-            issued.save(dir, Existing::Replace).unwrap();
+            issued.save(dir, IfExists::Replace).unwrap();
         }),
         (
             "node.pem",
@@ -300,26 +305,26 @@ fn what_cannot_be_used_names_its_file() {
                     "n".repeat(65),
                 );
                 let issued = authority.issue_at(made, Role::Node, &name, &[]).unwrap();
-                issued.save(dir, Existing::Replace).unwrap();
+                issued.save(dir, IfExists::Replace).unwrap();
             },
         ),
         ("node.pem", "has expired", |dir, authority| {
             let made = Duration::from_secs(1_000_000_000);
             let issued = authority.issue_at(made, Role::Node, "n", &[]).unwrap();
-            issued.save(dir, Existing::Replace).unwrap();
+            issued.save(dir, IfExists::Replace).unwrap();
         }),
         ("node.pem", "not valid yet", |dir, authority| {
             let made = Duration::from_secs(4_000_000_000);
             let issued = authority.issue_at(made, Role::Node, "n", &[]).unwrap();
-            issued.save(dir, Existing::Replace).unwrap();
+            issued.save(dir, IfExists::Replace).unwrap();
         }),
     ];
     for (file, told, spoil) in cases {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create("test").unwrap();
-        authority.save(dir.path(), Existing::Refuse).unwrap();
+        let authority = CertificateAuthority::create("test").unwrap();
+        authority.save(dir.path(), IfExists::Refuse).unwrap();
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
-        issued.save(dir.path(), Existing::Refuse).unwrap();
+        issued.save(dir.path(), IfExists::Refuse).unwrap();
         spoil(dir.path(), &authority);
         let error = Credentials::load(dir.path(), Role::Node).unwrap_err();
         let text = error.to_string();
@@ -337,11 +342,11 @@ fn shown(connection: &Connection) -> CertificateDer<'static> {
 #[tokio::test]
 async fn a_renewed_certificate_is_shown_by_both_ends_of_new_connections_and_old_ones_live_on() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::create("test").unwrap();
-    authority.save(dir.path(), Existing::Refuse).unwrap();
-    let issue = |authority: &Authority, name: &str| {
+    let authority = CertificateAuthority::create("test").unwrap();
+    authority.save(dir.path(), IfExists::Refuse).unwrap();
+    let issue = |authority: &CertificateAuthority, name: &str| {
         let issued = authority.issue(Role::Node, name, &[]).unwrap();
-        issued.save(dir.path(), Existing::Replace).unwrap();
+        issued.save(dir.path(), IfExists::Replace).unwrap();
     };
     issue(&authority, "n");
     let own = Credentials::load(dir.path(), Role::Node).unwrap();
@@ -359,14 +364,14 @@ async fn a_renewed_certificate_is_shown_by_both_ends_of_new_connections_and_old_
     before.0.accept_bi().await.unwrap();
 
     // What cannot take its place leaves it there.
-    let other = Authority::create("test").unwrap();
+    let other = CertificateAuthority::create("test").unwrap();
     issue(&authority, "m");
     let renamed = own.reload().unwrap_err().to_string();
     assert!(renamed.contains("make one with the name `n`"), "{renamed}");
     issue(&other, "n");
     let strange = own.reload().unwrap_err().to_string();
     assert!(strange.contains("not signed by ca.pem"), "{strange}");
-    other.save(dir.path(), Existing::Replace).unwrap();
+    other.save(dir.path(), IfExists::Replace).unwrap();
     let distrusted = own.reload().unwrap_err().to_string();
     assert!(distrusted.contains("restart to trust it"), "{distrusted}");
     let still = connect(&node, config).await.unwrap();
@@ -379,12 +384,12 @@ async fn a_renewed_certificate_is_shown_by_both_ends_of_new_connections_and_old_
 #[tokio::test]
 async fn who_trusts_two_authorities_can_change_from_one_to_the_other() {
     let dir = tempfile::tempdir().unwrap();
-    let [old, new] = [(); 2].map(|()| Authority::create("test").unwrap());
+    let [old, new] = [(); 2].map(|()| CertificateAuthority::create("test").unwrap());
     let both = format!("{}{}", old.cert_pem(), new.cert_pem());
     std::fs::write(dir.path().join("ca.pem"), both).unwrap();
-    let issue = |authority: &Authority| {
+    let issue = |authority: &CertificateAuthority| {
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
-        issued.save(dir.path(), Existing::Replace).unwrap();
+        issued.save(dir.path(), IfExists::Replace).unwrap();
         Credentials::load(dir.path(), Role::Node).unwrap()
     };
     let own = issue(&old);

@@ -21,7 +21,7 @@ use rustls::{RootCertStore, ServerConfig};
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
 use super::credentials::provider;
-use super::term::{CertKind, Term, end_of};
+use super::term::{CertExpiry, CertKind, not_after_of};
 
 /// Most bytes of a file that are read: an authority's whole store of certificates has a quarter of it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -124,19 +124,19 @@ impl WebTls {
     }
 
     /// When the certificate ends, if that can be read.
-    pub(crate) fn term(&self) -> Option<Term> {
+    pub(crate) fn expiry(&self) -> Option<CertExpiry> {
         let ends = self.current.read().1?;
-        Some(Term {
+        Some(CertExpiry {
             kind: CertKind::Https,
             file: self.files.cert.clone(),
-            ends,
+            not_after: ends,
         })
     }
 }
 
 fn read(files: &WebTlsFiles, protocols: &[Vec<u8>]) -> Result<Loaded, WebTlsError> {
     let key = own_key(files)?;
-    let ends = key.cert.first().and_then(|own| end_of(own));
+    let ends = key.cert.first().and_then(|own| not_after_of(own));
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier(files)?)

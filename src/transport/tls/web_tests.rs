@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::transport::Role;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 
 /// A directory with two certificates of one authority, and things that are none.
 fn files() -> tempfile::TempDir {
     let dir = tempfile::TempDir::new().unwrap();
     let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
-    let authority = Authority::create("web").unwrap();
+    let authority = CertificateAuthority::create("web").unwrap();
     put("ca.pem", authority.cert_pem());
     for name in ["one", "two"] {
         let issued = authority.issue(Role::Node, name, &["localhost".into()]);
@@ -119,5 +119,5 @@ fn files_that_cannot_be_used_later_leave_what_was_read_before() {
     copy("two.key", "one.key");
     tls.reload().unwrap();
     assert!(!Arc::ptr_eq(&before, &tls.current()));
-    assert_eq!(tls.term().unwrap().file, dir.path().join("one.pem"));
+    assert_eq!(tls.expiry().unwrap().file, dir.path().join("one.pem"));
 }

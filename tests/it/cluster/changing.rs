@@ -25,7 +25,7 @@ async fn a_join_and_a_drain_cost_no_error_and_no_count() {
     cluster
         .admin(0)
         .await
-        .node(NodeCommand::Drain)
+        .node_command(NodeCommand::Drain)
         .await
         .unwrap();
     drained(&cluster, 0).await;
@@ -42,7 +42,7 @@ async fn a_node_drains_although_another_one_is_down() {
     let mut cluster = Cluster::start(3, &policies()).await;
     cluster.lose(2);
     let admin = cluster.admin(0).await;
-    admin.node(NodeCommand::Drain).await.unwrap();
+    admin.node_command(NodeCommand::Drain).await.unwrap();
     drained(&cluster, 0).await;
     cluster.lose(0);
     // What was its own has waited for it, and it takes its share of the rest.
@@ -75,7 +75,7 @@ async fn a_stopping_node_still_answers_until_health_checks_can_have_noticed() {
     let mut cluster = Cluster::start_with(3, 1, &policies(), settings).await;
     // It has nothing left to hand over, which would keep it for a while too.
     let admin = cluster.admin(0).await;
-    admin.node(NodeCommand::Drain).await.unwrap();
+    admin.node_command(NodeCommand::Drain).await.unwrap();
     drained(&cluster, 0).await;
     let http = cluster.http(0);
     let told_ns = now_ns();
@@ -176,7 +176,7 @@ pub(super) async fn tell_seals(cluster: &Cluster) {
     for (place, status) in cluster.statuses().await {
         println!(
             "node {place}: {} slots sealed, the longest for {} ms",
-            status.seals, status.seal_longest_ms
+            status.freezes, status.longest_freeze_ms
         );
     }
 }

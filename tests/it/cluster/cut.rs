@@ -80,7 +80,7 @@ async fn clients_that_reach_no_owner_are_served_by_the_others() {
     let mut random = random("clients_that_reach_no_owner");
     let cluster = Cluster::start(3, &policies()).await;
     // Every check goes to a node that must pass it on.
-    let client = cluster.client().routing(Routing::Others);
+    let client = cluster.client().routing(Routing::NonOwners);
     let client = client.connect().await.unwrap();
     let load = load(&client, &mut random);
     answered(&load, 4_000).await;

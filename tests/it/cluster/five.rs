@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{Admin, Client, NodeCommand, Ring};
+use distributed_rate_limiter::client::{Admin, Client, NodeCommand, RingStatus};
 use distributed_rate_limiter::{Decision, Source};
 use tokio::time::sleep;
 
@@ -31,10 +31,10 @@ async fn five_nodes_and_their_clients_agree_after_every_planned_change() {
     agreed("a fifth node joined", &cluster, &client).await;
     answered(&load, 1_000).await;
     let admin = cluster.admin(1).await;
-    admin.node(NodeCommand::Drain).await.unwrap();
+    admin.node_command(NodeCommand::Drain).await.unwrap();
     drained(&cluster, 1).await;
     answered(&load, 1_000).await;
-    admin.node(NodeCommand::Resume).await.unwrap();
+    admin.node_command(NodeCommand::Resume).await.unwrap();
     agreed("a node drained and came back", &cluster, &client).await;
     for place in 0..=fifth {
         answered(&load, 500).await;
@@ -56,7 +56,7 @@ async fn five_nodes_know_that_one_was_killed_and_that_it_is_back() {
     cluster.lose(2);
     let since = now_ns();
     let admins = cluster.admins().await;
-    let all = |views: &[Ring]| views.iter().all(|view| state_of(view, lost) == "down");
+    let all = |views: &[RingStatus]| views.iter().all(|view| state_of(view, lost) == "down");
     until("all know that the node is down", &admins, all).await;
     told("a killed node was known to all", since, KNOWN_DOWN);
     cluster.restart(2);
@@ -70,7 +70,7 @@ async fn five_nodes_know_that_one_was_killed_and_that_it_is_back() {
 async fn agreed(what: &str, cluster: &Cluster, client: &Client) {
     let admins = cluster.admins().await;
     let mut last_move = now_ns();
-    let settled = |views: &[Ring]| {
+    let settled = |views: &[RingStatus]| {
         if views.iter().any(|view| !view.hand_offs.is_empty()) {
             last_move = now_ns();
         }
@@ -97,7 +97,7 @@ async fn asks_owners(client: &Client) -> bool {
 }
 
 /// Looks at all nodes until `holds`.
-async fn until(what: &str, admins: &[Admin], mut holds: impl FnMut(&[Ring]) -> bool) {
+async fn until(what: &str, admins: &[Admin], mut holds: impl FnMut(&[RingStatus]) -> bool) {
     let given_up = now_ns() + u64::try_from(PATIENCE.as_nanos()).unwrap();
     loop {
         let mut views = Vec::new();
@@ -112,7 +112,7 @@ async fn until(what: &str, admins: &[Admin], mut holds: impl FnMut(&[Ring]) -> b
     }
 }
 
-fn state_of(view: &Ring, node: u128) -> &str {
+fn state_of(view: &RingStatus, node: u128) -> &str {
     let node = view.nodes.iter().find(|it| it.node == node);
     node.map_or("unknown", |node| &node.state)
 }

@@ -22,7 +22,7 @@ async fn after_the_loss_of_all_nodes_the_first_one_back_answers_as_on_failure_sa
     let all_pass = async {
         loop {
             let checks = keys.iter().map(|key| Check::new("open", key.as_str()));
-            let answers = client.check_many(checks).await;
+            let answers = client.check_batch(checks).await;
             let answers = answers.iter().flatten();
             let passed = answers.filter(|it| it.allowed && it.is_degraded());
             if passed.count() == keys.len() {

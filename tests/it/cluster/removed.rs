@@ -18,7 +18,7 @@ async fn a_node_that_was_removed_grants_nothing_once_it_hears_of_it() {
     let admin = cluster.admin(0).await;
     // It is not removed before the node that is asked takes it for down.
     let remove = NodeCommand::Remove { node: gone };
-    while let Err(refused) = admin.node(remove).await {
+    while let Err(refused) = admin.node_command(remove).await {
         let reason = refused.to_string();
         assert!(reason.contains("once it is down"), "{reason}");
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -57,7 +57,7 @@ async fn a_node_that_was_removed_grants_nothing_once_it_hears_of_it() {
     let status = cluster.admin(2).await.status().await.unwrap();
     assert!(
         status
-            .shut_out
+            .evicted_from_cluster
             .contains("was removed from the cluster; stop it"),
         "{status:?}"
     );

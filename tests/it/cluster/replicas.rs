@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distributed_rate_limiter::Source;
-use distributed_rate_limiter::client::{Check, Client, NodeCommand, ReplicaSet, ResendLost};
+use distributed_rate_limiter::client::{Check, Client, NodeCommand, ReplicaGroup, RetryPolicy};
 use tokio::time::sleep;
 
 use super::{
@@ -105,7 +105,9 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
             keys.push(key);
         }
     }
-    let builder = cluster.client_of(&[0]).resend_lost(ResendLost::Never);
+    let builder = cluster
+        .client_of(&[0])
+        .retry_policy(RetryPolicy::AtMostOnce);
     let client = builder.connect().await.unwrap();
     let key = &keys[0];
     while client.check("long", key).await.unwrap().source != Source::Owner {}
@@ -248,7 +250,7 @@ async fn count_many(client: &Client) {
     for batch in 0..40 {
         let keys: Vec<String> = (0..500).map(|n| format!("many-{batch}-{n}")).collect();
         let checks = keys.iter().map(|key| Check::new("long", key.as_str()));
-        for answer in client.check_many(checks).await {
+        for answer in client.check_batch(checks).await {
             assert!(answer.unwrap().allowed);
         }
     }
@@ -264,7 +266,7 @@ async fn with_two_of_three_lost_nothing_is_granted_and_with_one_back_nothing_is_
     let seen = judge(load).await;
     cluster.lose(1);
     cluster.lose(2);
-    let survivor = cluster.client_of(&[0]).deadline(Duration::from_secs(1));
+    let survivor = cluster.client_of(&[0]).timeout(Duration::from_secs(1));
     let survivor = survivor.connect().await.unwrap();
     // Grants that were under way when the majority was lost are over by then.
     sleep(Duration::from_secs(2)).await;
@@ -318,11 +320,15 @@ async fn a_node_that_has_left_can_be_turned_off_at_once() {
     let left = cluster.admin(0).await.ring().await.unwrap().node;
     let (code, said) = cluster.ctl(0, &["node", "leave", "--yes"]);
     assert_eq!(code, Some(0), "{said}");
-    let back = cluster.admin(0).await.node(NodeCommand::Resume).await;
+    let back = cluster
+        .admin(0)
+        .await
+        .node_command(NodeCommand::Resume)
+        .await;
     let reason = back.unwrap_err().to_string();
     assert!(reason.contains("restart it"), "{reason}");
     for view in cluster.views().await {
-        let counts_on_it = |set: &ReplicaSet| set.replicas.contains(&left);
+        let counts_on_it = |set: &ReplicaGroup| set.replicas.contains(&left);
         assert!(!view.replicas.sets.iter().any(counts_on_it), "{view:?}");
     }
 }
@@ -376,14 +382,22 @@ async fn replicas_are_made_and_given_up_under_load_without_an_error() {
     for replicas in [3, 1, 3] {
         answered(&load, 1_000).await;
         let admin = cluster.admin(0).await;
-        admin.node(NodeCommand::Replicas(replicas)).await.unwrap();
+        admin
+            .node_command(NodeCommand::Replicas(replicas))
+            .await
+            .unwrap();
         answered(&load, 500).await;
         cluster.settled().await;
     }
     cluster.in_sync().await;
     // Nor does a node take copies away that the others have no room for.
     for command in [NodeCommand::Drain, NodeCommand::Leave] {
-        let refused = cluster.admin(0).await.node(command).await.unwrap_err();
+        let refused = cluster
+            .admin(0)
+            .await
+            .node_command(command)
+            .await
+            .unwrap_err();
         let reason = refused.to_string();
         assert!(reason.contains("start another node first"), "{reason}");
     }

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{Admin, Builder, Client};
+use distributed_rate_limiter::client::{Admin, Client, ClientBuilder};
 use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::certs::{Authority, Existing};
+use distributed_rate_limiter::transport::certs::{CertificateAuthority, IfExists};
 use distributed_rate_limiter::transport::tls::Credentials;
 use tempfile::TempDir;
 
@@ -36,7 +36,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct Cluster {
     dir: TempDir,
-    authority: Authority,
+    authority: CertificateAuthority,
     places: Vec<Place>,
     replicas: u8,
     /// Size of the disk that each node has of its own, in MiB; 0: none has one.
@@ -101,12 +101,12 @@ impl Cluster {
             format!("{SETTINGS}{level}{settings}"),
         )
         .unwrap();
-        let authority = Authority::create("test").unwrap();
+        let authority = CertificateAuthority::create("test").unwrap();
         let clients = dir.path().join("certs");
-        authority.save(&clients, Existing::Refuse).unwrap();
+        authority.save(&clients, IfExists::Refuse).unwrap();
         for role in [Role::Client, Role::Admin] {
             let issued = authority.issue(role, role.as_str(), &[]).unwrap();
-            issued.save(&clients, Existing::Refuse).unwrap();
+            issued.save(&clients, IfExists::Refuse).unwrap();
         }
         let mut cluster = Self {
             dir,
@@ -128,13 +128,13 @@ impl Cluster {
         let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 0, number));
         let listen = free_address(ip);
         let certs = self.certs(number);
-        self.authority.save(&certs, Existing::Refuse).unwrap();
+        self.authority.save(&certs, IfExists::Refuse).unwrap();
         let name = format!("node-{number}");
         let issued = self
             .authority
             .issue(Role::Node, &name, &[ip.to_string()])
             .unwrap();
-        issued.save(&certs, Existing::Refuse).unwrap();
+        issued.save(&certs, IfExists::Refuse).unwrap();
         let disk = (self.disk_mib > 0).then(|| Disk::mount(self.disk_mib));
         self.places.push(Place {
             number,
@@ -343,16 +343,16 @@ impl Cluster {
     }
 
     /// Describes clients that know these nodes to begin with.
-    pub(crate) fn client_of(&self, seeds: &[usize]) -> Builder {
+    pub(crate) fn client_of(&self, seeds: &[usize]) -> ClientBuilder {
         let seeds = seeds.iter().map(|&place| self.address(place));
         Client::builder()
             .seeds(seeds)
             .tls(self.credentials(Role::Client))
-            .deadline(DEADLINE)
+            .timeout(DEADLINE)
     }
 
     /// Describes clients that know all nodes.
-    pub(crate) fn client(&self) -> Builder {
+    pub(crate) fn client(&self) -> ClientBuilder {
         let all: Vec<usize> = (0..self.places.len()).collect();
         self.client_of(&all)
     }
@@ -371,7 +371,7 @@ impl Cluster {
         let builder = Client::builder()
             .seeds([address])
             .tls(self.credentials(Role::Admin))
-            .deadline(PATIENCE);
+            .timeout(PATIENCE);
         connected(async || builder.clone().connect_admin().await).await
     }
 

@@ -24,6 +24,6 @@ pub(crate) async fn write_until_noticed(
         assert!(now_ns() < given_up_ns, "the full disk was never noticed");
         let keys: Vec<String> = (0..BATCH).map(|n| format!("fill-{batch}-{n}")).collect();
         let checks = keys.iter().map(|key| Check::new(policy, key.as_str()));
-        drop(client.check_many(checks).await);
+        drop(client.check_batch(checks).await);
     }
 }

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use distributed_rate_limiter::client::{Admin, Builder, Client};
+use distributed_rate_limiter::client::{Admin, Client, ClientBuilder};
 use distributed_rate_limiter::transport::Role;
 use distributed_rate_limiter::transport::tls::Credentials;
 use tempfile::TempDir;
@@ -116,7 +116,7 @@ impl Home {
     }
 
     /// Describes clients of the node.
-    pub(crate) fn client(&self, node: &Node) -> Builder {
+    pub(crate) fn client(&self, node: &Node) -> ClientBuilder {
         let address = node.address();
         Client::builder()
             .seeds([address])
@@ -131,7 +131,7 @@ impl Home {
         let builder = Client::builder()
             .seeds([address])
             .tls(self.credentials(Role::Admin))
-            .deadline(super::PATIENCE);
+            .timeout(super::PATIENCE);
         connected(async || builder.clone().connect_admin().await).await
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use distributed_rate_limiter::Decision;
-use distributed_rate_limiter::client::{Check, CheckError, Client};
+use distributed_rate_limiter::client::{Check, Client, Error};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -159,7 +159,7 @@ impl Asker {
                 .iter()
                 .map(|((policy, key), cost)| Check::new(policy, key.as_str()).cost(*cost));
             let sent_ns = now_ns();
-            let answers = self.client.check_many(checks).await;
+            let answers = self.client.check_batch(checks).await;
             let received_ns = now_ns();
             let took_ns = received_ns - sent_ns;
             self.seen.slowest_ns = self.seen.slowest_ns.max(took_ns);
@@ -194,7 +194,7 @@ impl Asker {
         (0..checks).map(one).collect()
     }
 
-    fn remember(&mut self, state: State, call: Granted, answer: &Result<Decision, CheckError>) {
+    fn remember(&mut self, state: State, call: Granted, answer: &Result<Decision, Error>) {
         match answer {
             Ok(decision) => {
                 if decision.is_degraded() {

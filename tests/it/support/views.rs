@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{Admin, Ring, Status};
+use distributed_rate_limiter::client::{Admin, NodeStatus, RingStatus};
 
 use super::cluster::Cluster;
 use super::now_ns;
@@ -50,7 +50,7 @@ impl Cluster {
     }
 
     /// How each running node is, by its place.
-    pub(crate) async fn statuses(&self) -> Vec<(usize, Status)> {
+    pub(crate) async fn statuses(&self) -> Vec<(usize, NodeStatus)> {
         let mut statuses = Vec::new();
         for place in self.running() {
             let status = self.admin(place).await.status().await.unwrap();
@@ -69,7 +69,7 @@ impl Cluster {
     }
 
     /// What each running node thinks of the cluster.
-    pub(crate) async fn views(&self) -> Vec<Ring> {
+    pub(crate) async fn views(&self) -> Vec<RingStatus> {
         let mut views = Vec::new();
         for place in self.running() {
             views.push(self.admin(place).await.ring().await.unwrap());
@@ -79,7 +79,7 @@ impl Cluster {
 }
 
 /// What is wrong in these views, a line each.
-fn told(views: &[Ring]) -> String {
+fn told(views: &[RingStatus]) -> String {
     let lines = views.iter().map(|view| {
         let states = view.nodes.iter().map(|it| (it.address.as_str(), it.state.as_str()));
         let states: Vec<_> = states.collect();
@@ -98,7 +98,7 @@ fn told(views: &[Ring]) -> String {
 }
 
 /// Whether every slot is served by a node of these that reaches enough replicas to grant.
-pub(crate) fn is_served(views: &[(Ring, Status)]) -> bool {
+pub(crate) fn is_served(views: &[(RingStatus, NodeStatus)]) -> bool {
     let mut served = 0_usize;
     for (view, status) in views {
         let told = &view.replicas;
@@ -119,8 +119,8 @@ pub(crate) fn is_served(views: &[(Ring, Status)]) -> bool {
 }
 
 /// Whether all views name the same owner of each slot, and the ring's target is that owner.
-pub(crate) fn is_settled(views: &[Ring]) -> bool {
-    let owners = |view: &Ring| -> Option<Vec<u128>> {
+pub(crate) fn is_settled(views: &[RingStatus]) -> bool {
+    let owners = |view: &RingStatus| -> Option<Vec<u128>> {
         let mut owners = Vec::new();
         for &(slots, owner, target) in &view.runs {
             let owner_id = view.nodes.get(usize::from(owner))?.node;
@@ -132,7 +132,7 @@ pub(crate) fn is_settled(views: &[Ring]) -> bool {
         Some(owners)
     };
     let first = views.first().and_then(owners);
-    let alive = |view: &Ring| {
+    let alive = |view: &RingStatus| {
         view.nodes
             .iter()
             .filter(|node| node.state == "alive")
@@ -145,7 +145,7 @@ pub(crate) fn is_settled(views: &[Ring]) -> bool {
 }
 
 /// Whether every slot is served on as many nodes in sync as are wanted.
-pub(crate) fn are_in_sync(views: &[Ring]) -> bool {
+pub(crate) fn are_in_sync(views: &[RingStatus]) -> bool {
     let mut whole = 0_usize;
     for view in views {
         let told = &view.replicas;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use distributed_rate_limiter::client::{
-    Admin, CheckError, HotKeys, NodeCommand, Ring, RingNode, SlotView,
+    Admin, Error, HotKeys, NodeCommand, RingNode, RingStatus, SlotView,
 };
 use distributed_rate_limiter::node::clock::mono_now;
 use futures_util::future::join_all;
@@ -119,7 +119,7 @@ impl<'a> Cluster<'a> {
 
     /// Asks every node for the keys that are asked for most.
     pub(crate) async fn hot(&mut self) -> Result<Vec<Told<HotKeys>>, Failure> {
-        self.each(async |admin| admin.hot().await).await
+        self.each(async |admin| admin.hot_keys().await).await
     }
 
     /// Has every node carry out a command; the address of each, and why it has not.
@@ -127,7 +127,9 @@ impl<'a> Cluster<'a> {
         &mut self,
         command: NodeCommand,
     ) -> Result<Vec<(String, Result<(), String>)>, Failure> {
-        let told = self.each(async |admin| admin.node(command).await).await?;
+        let told = self
+            .each(async |admin| admin.node_command(command).await)
+            .await?;
         let told = told.into_iter().map(|it| (it.address, it.answer));
         Ok(told.collect())
     }
@@ -135,7 +137,7 @@ impl<'a> Cluster<'a> {
     /// Asks every node at once.
     async fn each<T>(
         &mut self,
-        ask: impl AsyncFn(&Admin) -> Result<T, CheckError>,
+        ask: impl AsyncFn(&Admin) -> Result<T, Error>,
     ) -> Result<Vec<Told<T>>, Failure> {
         let seen = self.ask().await?;
         let (open, ask) = (&self.open, &ask);
@@ -270,7 +272,7 @@ fn unknown(seen: &[Seen]) -> Vec<RingNode> {
 
 /// The node of `ring` that `name` means: its address, its id, or the beginning of its id that no
 /// other has. One that has gone is meant only if no other is.
-pub(crate) fn find_node<'r>(ring: &'r Ring, name: &str) -> Result<&'r RingNode, Failure> {
+pub(crate) fn find_node<'r>(ring: &'r RingStatus, name: &str) -> Result<&'r RingNode, Failure> {
     // Logs and errors write it without dashes.
     let plain = name.to_lowercase().replace('-', "");
     let begins = |node: &&RingNode| format!("{:032x}", node.node).starts_with(&plain);

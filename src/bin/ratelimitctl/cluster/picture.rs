@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use distributed_rate_limiter::client::{HandOff, NodeLoad, Ring, RingNode, Status};
+use distributed_rate_limiter::client::{HandOff, NodeLoad, NodeStatus, RingNode, RingStatus};
 use serde::Serialize;
 
 use super::remarks::remarks;
@@ -35,9 +35,9 @@ pub(crate) struct Silence {
 /// What a node said.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Answer {
-    pub(crate) ring: Ring,
+    pub(crate) ring: RingStatus,
     /// Absent if it could not be had.
-    pub(crate) status: Option<Status>,
+    pub(crate) status: Option<NodeStatus>,
     pub(crate) round_trip_us: u64,
     /// What it had counted when it was asked the time before.
     pub(crate) before: Option<Counted>,
@@ -130,7 +130,7 @@ impl Silence {
 
 impl Counted {
     /// What a node has counted.
-    pub(crate) fn of(load: &NodeLoad, status: Option<&Status>) -> Self {
+    pub(crate) fn of(load: &NodeLoad, status: Option<&NodeStatus>) -> Self {
         Self {
             uptime_ms: load.uptime_ms,
             checks: load.checks,
@@ -252,7 +252,7 @@ impl Own {
 }
 
 /// What this view says of the node `id`.
-pub(super) fn line_of(ring: &Ring, id: u128) -> Option<&RingNode> {
+pub(super) fn line_of(ring: &RingStatus, id: u128) -> Option<&RingNode> {
     ring.nodes.iter().find(|node| node.node == id)
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use distributed_rate_limiter::client::{ReplicaSet, RingReplicas};
+use distributed_rate_limiter::client::{ReplicaGroup, RingReplicas};
 
 use super::has_gone;
 use super::picture::{Answer, Seen};
@@ -65,7 +65,7 @@ impl Replicas {
         if all.wanted == 0 {
             return all;
         }
-        let mut served: Vec<Option<(u128, &ReplicaSet)>> = vec![None; slots.count()];
+        let mut served: Vec<Option<(u128, &ReplicaGroup)>> = vec![None; slots.count()];
         for answer in &answers {
             let node = answer.ring.node;
             for (slot, set) in sets(&answer.ring.replicas, served.len()) {
@@ -84,7 +84,7 @@ impl Replicas {
         all
     }
 
-    fn add(&mut self, set: &ReplicaSet) {
+    fn add(&mut self, set: &ReplicaGroup) {
         let in_sync = in_sync(set);
         let majority = set.replicas.len() / 2 + 1;
         if in_sync.len() < usize::from(self.wanted) {
@@ -207,7 +207,7 @@ fn unlinked(answers: &[&Answer]) -> BTreeSet<(u128, u128)> {
 }
 
 /// Each slot that the node serves, and its replicas; of at most `count` slots.
-fn sets(told: &RingReplicas, count: usize) -> Vec<(usize, &ReplicaSet)> {
+fn sets(told: &RingReplicas, count: usize) -> Vec<(usize, &ReplicaGroup)> {
     let mut served = Vec::new();
     let mut first = 0_usize;
     for &(slots, set) in &told.runs {
@@ -221,7 +221,7 @@ fn sets(told: &RingReplicas, count: usize) -> Vec<(usize, &ReplicaSet)> {
 }
 
 /// The nodes of a set that have all of its slots.
-fn in_sync(set: &ReplicaSet) -> Vec<u128> {
+fn in_sync(set: &ReplicaGroup) -> Vec<u128> {
     let bit = |n: usize| u32::try_from(n).ok().and_then(|n| 1_u8.checked_shl(n));
     let nodes = set.replicas.iter().enumerate();
     let nodes = nodes.filter(|(n, _)| bit(*n).is_some_and(|bit| set.in_sync & bit != 0));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use distributed_rate_limiter::client::Ring;
+use distributed_rate_limiter::client::RingStatus;
 
 /// Most slots that a node is believed to have: ten times as many as there are.
 const SLOTS_MAX: usize = 40_960;
@@ -16,7 +16,7 @@ pub(crate) struct Slots {
 
 impl Slots {
     /// The slots as one node sees them. Places that are not in its list of nodes are nobody's.
-    pub(crate) fn of(ring: &Ring) -> Self {
+    pub(crate) fn of(ring: &RingStatus) -> Self {
         let node = |place: u16| ring.nodes.get(usize::from(place)).map(|node| node.node);
         let mut slots = Self::default();
         for &(count, owner, target) in &ring.runs {

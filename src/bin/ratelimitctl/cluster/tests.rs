@@ -1,5 +1,5 @@
 use distributed_rate_limiter::client::{
-    HandOff, NodeLoad, ReplicaLink, ReplicaSet, Ring, RingNode, Status,
+    HandOff, NodeLoad, NodeStatus, ReplicaGroup, ReplicaLink, RingNode, RingStatus,
 };
 
 use super::picture::{Answer, Counted, Rates};
@@ -8,8 +8,8 @@ use super::*;
 pub(crate) use super::picture::Seen;
 
 /// The view of `node`, of a cluster of `ids` at 10.0.0.1:7400 and so on.
-pub(crate) fn ring(node: u128, ids: &[u128], runs: &[(u16, u16, u16)]) -> Ring {
-    let mut ring = Ring::default();
+pub(crate) fn ring(node: u128, ids: &[u128], runs: &[(u16, u16, u16)]) -> RingStatus {
+    let mut ring = RingStatus::default();
     ring.node = node;
     ring.runs = runs.to_vec();
     for (n, &id) in ids.iter().enumerate() {
@@ -29,7 +29,7 @@ pub(crate) fn ring(node: u128, ids: &[u128], runs: &[(u16, u16, u16)]) -> Ring {
 }
 
 /// A node that gave this answer, or this reason for none.
-pub(crate) fn seen(node: u128, answer: Result<Ring, &str>) -> Seen {
+pub(crate) fn seen(node: u128, answer: Result<RingStatus, &str>) -> Seen {
     let answer = answer.map_err(str::to_owned).map(|ring| {
         let (status, round_trip_us) = (None, 500);
         let before = Some(Counted::default());
@@ -49,7 +49,7 @@ pub(crate) fn seen(node: u128, answer: Result<Ring, &str>) -> Seen {
 }
 
 /// A node that gave this answer.
-pub(crate) fn answers(ring: Ring) -> Seen {
+pub(crate) fn answers(ring: RingStatus) -> Seen {
     seen(ring.node, Ok(ring))
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn replicated(count: u16) -> Vec<Seen> {
     let mut all = healthy(count);
     for place in 0..count {
         change(&mut all, usize::from(place), |ring| {
-            let mut set = ReplicaSet::default();
+            let mut set = ReplicaGroup::default();
             let behind = (0..3).map(|n| (place + n) % count);
             set.replicas = behind.map(|n| ring.nodes[usize::from(n)].node).collect();
             set.in_sync = 0b111;
@@ -96,7 +96,7 @@ pub(crate) fn replicated(count: u16) -> Vec<Seen> {
 }
 
 /// Changes the answer of the node at `place`.
-pub(crate) fn change(all: &mut [Seen], place: usize, change: impl FnOnce(&mut Ring)) {
+pub(crate) fn change(all: &mut [Seen], place: usize, change: impl FnOnce(&mut RingStatus)) {
     change(&mut all[place].answer.as_mut().unwrap().ring);
 }
 
@@ -107,7 +107,7 @@ pub(crate) fn unlink(all: &mut [Seen], place: usize, others: &[u128]) {
         link.node = node;
         link
     };
-    let mut status = Status::default();
+    let mut status = NodeStatus::default();
     status.storage = "ok".into();
     status.replica_links = others.iter().map(link).collect();
     all[place].answer.as_mut().unwrap().status = Some(status);
@@ -222,7 +222,7 @@ fn nodes_that_are_not_well_are_said_in_words() {
         ),
         (
             |all| {
-                let mut status = Status::default();
+                let mut status = NodeStatus::default();
                 status.storage = "no space left".into();
                 all[0].answer.as_mut().unwrap().status = Some(status);
             },

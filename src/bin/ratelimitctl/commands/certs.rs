@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use distributed_rate_limiter::transport::certs::{Authority, Existing};
+use distributed_rate_limiter::transport::certs::{CertificateAuthority, IfExists};
 use distributed_rate_limiter::transport::{CertError, Role};
 use serde::Serialize;
 
@@ -86,11 +86,11 @@ struct Issue {
 }
 
 impl Place {
-    const fn existing(&self) -> Existing {
+    const fn existing(&self) -> IfExists {
         if self.force {
-            Existing::Replace
+            IfExists::Replace
         } else {
-            Existing::Refuse
+            IfExists::Refuse
         }
     }
 }
@@ -98,7 +98,7 @@ impl Place {
 /// Runs `certs`.
 pub(crate) fn run(args: &Args, output: Output) -> Result<Exit, Failure> {
     let made = match &args.action {
-        Action::Init { place } => Authority::create("distributed-rate-limiter")
+        Action::Init { place } => CertificateAuthority::create("distributed-rate-limiter")
             .and_then(|authority| authority.save(&place.dir, place.existing())),
         Action::Node { name, host, issue } => issue.make(Role::Node, name, host),
         Action::Client { name, issue } => issue.make(Role::Client, name, &[]),
@@ -112,7 +112,7 @@ pub(crate) fn run(args: &Args, output: Output) -> Result<Exit, Failure> {
 impl Issue {
     fn make(&self, role: Role, name: &str, hosts: &[String]) -> Result<Vec<PathBuf>, CertError> {
         let Self { ca, place } = self;
-        let authority = Authority::load(ca.as_ref().unwrap_or(&place.dir))?;
+        let authority = CertificateAuthority::load(ca.as_ref().unwrap_or(&place.dir))?;
         let issued = authority.issue(role, name, hosts)?;
         let mut files = Vec::new();
         if ca.is_some() {
@@ -127,7 +127,7 @@ fn failure(error: CertError) -> Failure {
     match &error {
         CertError::Exists { .. } => Failure::usage(error)
             .hint("--force replaces it, and what a replaced ca.key has signed is worthless then; for one more node, give a directory of its own with --dir, and --ca"),
-        CertError::Make(_) | CertError::Tls(_) => Failure::internal(error),
+        CertError::Generate(_) | CertError::Tls(_) => Failure::internal(error),
         _ => Failure::usage(error),
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distributed_rate_limiter::client::{Check, Limit, Limits};
-use distributed_rate_limiter::limiter::policy::LIMITS_MAX;
+use distributed_rate_limiter::limiter::policy::MAX_LIMITS;
 use distributed_rate_limiter::{Decision, Source};
 use serde::Serialize;
 
@@ -64,14 +64,14 @@ async fn decide(args: &Args, nodes: &Nodes) -> Result<Decision, Failure> {
     if args.peek {
         return Ok(client.peek_one(check).await?);
     }
-    let answer = client.check_many([check]).await.pop();
+    let answer = client.check_batch([check]).await.pop();
     let answer = answer.ok_or_else(|| Failure::internal(anyhow::anyhow!("no answer came")))?;
     Ok(answer?)
 }
 
 fn limits(limits: &[Limit]) -> Result<Limits, Failure> {
     Limits::new(limits.to_vec())
-        .ok_or_else(|| Failure::usage(anyhow::anyhow!("at most {LIMITS_MAX} limits can be given")))
+        .ok_or_else(|| Failure::usage(anyhow::anyhow!("at most {MAX_LIMITS} limits can be given")))
 }
 
 /// A decision as it is shown.

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use distributed_rate_limiter::config::{
-    self, ConfigError, Diagnostic, FileKind, NodeConfig, NodeOverrides, PolicyFile, Severity,
+    self, ConfigError, ConfigFileKind, Diagnostic, NodeConfig, NodeOverrides, PolicyFile, Severity,
 };
-use distributed_rate_limiter::node::{holds_counts, unusable_http_files};
+use distributed_rate_limiter::node::{check_http_files, is_initialized};
 use distributed_rate_limiter::transport::tls::Credentials;
 use distributed_rate_limiter::transport::{CertError, Role};
 use serde::Serialize;
@@ -58,7 +58,7 @@ pub(crate) fn run(args: &Args, output: Output) -> Result<Exit, Failure> {
         }
         Err(ConfigError::Invalid {
             diagnostics,
-            left_out,
+            omitted: left_out,
         }) => Shown::new(file, None, &diagnostics, left_out),
         Err(error) => return Err(Failure::usage(error)),
     };
@@ -67,9 +67,9 @@ pub(crate) fn run(args: &Args, output: Output) -> Result<Exit, Failure> {
 }
 
 /// What the file is, and what is wrong or odd about it and the files that it names.
-fn check(file: &Path, no_files: bool) -> Result<(FileKind, Vec<Diagnostic>), ConfigError> {
+fn check(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnostic>), ConfigError> {
     let checked = config::validate(file)?;
-    if no_files || checked.value != FileKind::Node {
+    if no_files || checked.value != ConfigFileKind::Node {
         return Ok((checked.value, checked.warnings));
     }
     let loaded = NodeConfig::load(NodeOverrides {
@@ -92,10 +92,10 @@ fn unusable(file: &Path, config: &NodeConfig) -> Vec<Diagnostic> {
         .flatten();
     // A node starts with an expired certificate, but not if that is not all.
     let beside_expiry = matches!(certs, Some(CertError::Expired { .. }))
-        .then(|| Credentials::load_even_expired(&dir, Role::Node).err())
+        .then(|| Credentials::load_allow_expired(&dir, Role::Node).err())
         .flatten();
     let password = config.resp.load_password().err();
-    let http = unusable_http_files(&config.http).into_iter();
+    let http = check_http_files(&config.http).into_iter();
     let errors = certs.into_iter().chain(beside_expiry);
     let errors = errors.map(anyhow::Error::new);
     let errors = errors.chain(password.map(anyhow::Error::new));
@@ -116,7 +116,7 @@ fn policies(file: &Path, config: &NodeConfig) -> Vec<Diagnostic> {
         Ok(checked) => return checked.warnings,
         Err(error) => anyhow::Error::new(error),
     };
-    let found = if holds_counts(&config.data_dir) {
+    let found = if is_initialized(&config.data_dir) {
         let error = error.context("the node would start with the policies that it has stored");
         diagnostic(file, Severity::Warning, &error)
     } else {
@@ -130,7 +130,7 @@ fn diagnostic(file: &Path, severity: Severity, error: &anyhow::Error) -> Diagnos
     Diagnostic {
         severity,
         file: file.display().to_string(),
-        place: None,
+        location: None,
         message: format!("{error:#}"),
         hint: Some(FILE_HINT.to_owned()),
     }
@@ -165,15 +165,15 @@ struct ShownDiagnostic {
 impl Shown {
     fn new(
         file: &Path,
-        kind: Option<FileKind>,
+        kind: Option<ConfigFileKind>,
         diagnostics: &[Diagnostic],
         left_out: usize,
     ) -> Self {
         Self {
             file: file.display().to_string(),
             kind: kind.map(|kind| match kind {
-                FileKind::Limits => "limits",
-                FileKind::Node => "node",
+                ConfigFileKind::Limits => "limits",
+                ConfigFileKind::Node => "node",
                 _ => "other",
             }),
             valid: kind.is_some(),
@@ -188,8 +188,8 @@ impl From<&Diagnostic> for ShownDiagnostic {
         Self {
             severity: Severity::as_str(diagnostic.severity),
             file: diagnostic.file.clone(),
-            line: diagnostic.place.as_ref().map(|place| place.line),
-            column: diagnostic.place.as_ref().map(|place| place.column),
+            line: diagnostic.location.as_ref().map(|place| place.line),
+            column: diagnostic.location.as_ref().map(|place| place.column),
             message: diagnostic.message.clone(),
             hint: diagnostic.hint.clone(),
             text: diagnostic.to_string(),

@@ -112,7 +112,7 @@ impl Hot {
         Self {
             nodes: told.len(),
             span_ms: told.iter().map(|keys| keys.span_ms).max().unwrap_or(0),
-            asked: merged(|keys| &keys.asked),
+            asked: merged(|keys| &keys.requested),
             denied: merged(|keys| &keys.denied),
             silent,
         }
@@ -170,7 +170,7 @@ mod tests {
             let mut key = HotKey::default();
             (key.policy, key.key) = ("api".into(), (*name).into());
             (key.checks, key.denied) = (*checks, *denied);
-            keys.asked.push(key);
+            keys.requested.push(key);
         }
         Told {
             node: 1 << 96,
@@ -198,7 +198,7 @@ mod tests {
     fn a_key_that_is_denied_often_is_shown_though_none_is_asked_often() {
         let mut only_denied = told(10_000, &[("a", 1000, 1000)]);
         if let Ok(keys) = &mut only_denied.answer {
-            keys.denied = std::mem::take(&mut keys.asked);
+            keys.denied = std::mem::take(&mut keys.requested);
         }
         let mut page = Page::new(false, None);
         Hot::of(&[only_denied], 1).page(&mut page);

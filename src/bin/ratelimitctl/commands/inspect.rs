@@ -1,7 +1,7 @@
 //! `inspect`: what is counted for a key, bucket by bucket.
 
 use comfy_table::CellAlignment::{Left, Right};
-use distributed_rate_limiter::client::{Inspected, InspectedLimit, Limit};
+use distributed_rate_limiter::client::{KeyInspection, Limit, LimitInspection};
 use serde::Serialize;
 
 use crate::nodes::{self, ANSWER_WAIT, Nodes};
@@ -81,7 +81,7 @@ struct ShownReservation {
 }
 
 impl Shown {
-    fn new(args: Args, inspected: &Inspected) -> Self {
+    fn new(args: Args, inspected: &KeyInspection) -> Self {
         let limits = inspected.limits.iter();
         let reservations = inspected.reservations.iter();
         Self {
@@ -104,8 +104,8 @@ impl Shown {
 }
 
 impl ShownLimit {
-    fn new(limit: &InspectedLimit, now_ms: u64) -> Self {
-        let written = Limit::new(limit.permits, limit.window_ms);
+    fn new(limit: &LimitInspection, now_ms: u64) -> Self {
+        let written = Limit::from_millis(limit.permits, limit.window_ms);
         let buckets = limit.buckets.iter();
         Self {
             limit: written.map_or_else(String::new, |limit| limit.to_string()),

@@ -1,6 +1,6 @@
 //! `members`: the nodes of the cluster, as one of them sees them.
 
-use distributed_rate_limiter::client::Ring;
+use distributed_rate_limiter::client::RingStatus;
 use serde::Serialize;
 
 use crate::cluster::{id, policies_id, short};
@@ -60,7 +60,7 @@ struct Member {
 }
 
 impl Members {
-    fn of(ring: &Ring) -> Self {
+    fn of(ring: &RingStatus) -> Self {
         let members = ring.nodes.iter().map(|line| Member {
             node: id(line.node),
             name: short(line.node),
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
     use crate::cluster::tests::ring;
 
-    fn page(ring: &Ring, width: Option<usize>) -> String {
+    fn page(ring: &RingStatus, width: Option<usize>) -> String {
         let mut page = Page::new(false, width);
         Members::of(ring).page(&mut page);
         page.text().to_owned()
@@ -142,7 +142,7 @@ mod tests {
             "{narrow}"
         );
         assert_eq!(
-            page(&Ring::default(), None),
+            page(&RingStatus::default(), None),
             "the node knows of no cluster\n"
         );
     }

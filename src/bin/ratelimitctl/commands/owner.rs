@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{Owner, Ring};
+use distributed_rate_limiter::client::{KeyOwner, RingStatus};
 use serde::Serialize;
 
 use crate::cluster::id;
@@ -54,7 +54,7 @@ pub(crate) fn run(args: &Args, nodes: &Nodes, output: Output) -> Result<Exit, Fa
 const OWNER_WAIT: Duration = Duration::from_secs(2);
 
 /// What the owner itself says, if it still is and can be reached.
-async fn own_word(told: &Owner, key: &str, nodes: &Nodes) -> Option<Owner> {
+async fn own_word(told: &KeyOwner, key: &str, nodes: &Nodes) -> Option<KeyOwner> {
     let admin = nodes.admin_at(&told.owner_address, OWNER_WAIT).await.ok()?;
     let own = admin.owner(key).await.ok()?;
     own.served.then_some(own)
@@ -86,7 +86,7 @@ struct Replica {
 }
 
 impl Shown {
-    fn new(key: String, owner: &Owner, ring: &Ring) -> Self {
+    fn new(key: String, owner: &KeyOwner, ring: &RingStatus) -> Self {
         let node = |node: u128| (node != 0).then(|| id(node));
         let address = printable(&owner.owner_address, 253);
         let replicas = owner.replicas.iter();
@@ -104,7 +104,7 @@ impl Shown {
 }
 
 impl Replica {
-    fn of(node: u128, owner: &Owner, ring: &Ring) -> Self {
+    fn of(node: u128, owner: &KeyOwner, ring: &RingStatus) -> Self {
         let line = ring.nodes.iter().find(|line| line.node == node);
         let is_owner = node == owner.owner;
         Self {
@@ -182,13 +182,13 @@ mod tests {
             (0, two, "owner    none is known\n"),
             (0, 0, "target   none is known\n"),
         ] {
-            let mut found = Owner::default();
+            let mut found = KeyOwner::default();
             (found.slot, found.epoch, found.owner, found.target) = (7, 5, owner, target);
             if owner != 0 {
                 found.owner_address = "a:1".into();
             }
             let mut page = Page::new(false, None);
-            Shown::new("user-7".into(), &found, &Ring::default()).page(&mut page);
+            Shown::new("user-7".into(), &found, &RingStatus::default()).page(&mut page);
             assert!(page.text().contains(said), "{said} in {}", page.text());
         }
     }
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn replicas_are_named_and_whether_they_lag() {
         let ids = [1_u128 << 96, 2 << 96, 3 << 96];
-        let mut found = Owner::default();
+        let mut found = KeyOwner::default();
         (found.owner, found.target) = (ids[0], ids[0]);
         found.replicas = ids.to_vec();
         found.in_sync = vec![ids[2]];

@@ -1,7 +1,7 @@
 //! `policies`: the policies that a node has in force.
 
 use comfy_table::CellAlignment::{Left, Right};
-use distributed_rate_limiter::client::PolicyLine;
+use distributed_rate_limiter::client::PolicySummary;
 use serde::Serialize;
 
 use crate::nodes::{self, Nodes};
@@ -30,7 +30,7 @@ pub(crate) fn run(_args: &Args, nodes: &Nodes, output: Output) -> Result<Exit, F
 
 #[derive(Debug, Serialize)]
 struct Policies {
-    policies: Vec<PolicyLine>,
+    policies: Vec<PolicySummary>,
 }
 
 impl View for Policies {
@@ -48,7 +48,7 @@ impl View for Policies {
             ("", Left),
         ];
         let rows = self.policies.iter().map(|policy| {
-            let marks = [(policy.shadow, "shadow"), (policy.carried, "carried")];
+            let marks = [(policy.shadow, "shadow"), (policy.inline, "carried")];
             let marks = marks.iter().filter(|(set, _)| *set).map(|(_, word)| *word);
             vec![
                 policy.name.clone(),

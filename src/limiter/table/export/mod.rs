@@ -15,4 +15,4 @@ mod served;
 mod walk;
 
 pub(crate) use progress::{ExportError, SlotExport};
-pub(crate) use served::ServedCopy;
+pub(crate) use served::FuzzySnapshot;

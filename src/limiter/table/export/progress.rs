@@ -19,7 +19,7 @@ pub(crate) enum ExportError<E> {
     StillServed(Slot),
     /// The slot was dropped, installed anew, or is copied by somebody else.
     #[error("the copy of slot {0} is void: the slot has changed hands")]
-    Void(Slot),
+    Superseded(Slot),
     /// Rows cannot be read.
     #[error("stored rows cannot be read")]
     Store(#[source] E),
@@ -91,7 +91,7 @@ impl SlotExport {
         }
         let of_slot = |(&slot, &clock): (&Slot, &SlotTime)| {
             let mut digest = SlotDigest::default();
-            let sent = self.sent.range(StateId::first_of(slot)..);
+            let sent = self.sent.range(StateId::first_in_slot(slot)..);
             sent.take_while(|(id, _)| id.slot() == slot)
                 .filter(|(_, sent)| sent.expires_at > clock)
                 .for_each(|(_, sent)| digest.add(sent.hash));

@@ -13,17 +13,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::walk::{first_from, row_counts, stripe_from};
-use crate::limiter::codec::{counts_at, encode_row};
+use crate::limiter::codec::{encode_row, is_live_at};
 use crate::limiter::reservation::Reservations;
-use crate::limiter::table::stored_rows::StoredRows;
+use crate::limiter::table::stored_rows::RowStore;
 use crate::limiter::table::striped::{Table, slots_of};
 use crate::limiter::table::upkeep::ROWS_MAX;
-use crate::limiter::transfer::{CHUNK_BYTES_MAX, Row};
+use crate::limiter::transfer::{MAX_CHUNK_BYTES, Row};
 use crate::types::{Slot, SlotSet, StateId};
 
 /// A copy of served slots, as far as it has come.
 #[derive(Debug)]
-pub(crate) struct ServedCopy {
+pub(crate) struct FuzzySnapshot {
     slots: SlotSet,
     stage: Stage,
     /// States of the stage's stripe, to be told.
@@ -46,7 +46,7 @@ enum Stage {
     Done,
 }
 
-impl ServedCopy {
+impl FuzzySnapshot {
     /// A copy of `slots` that has not begun yet.
     pub(crate) const fn new(slots: SlotSet) -> Self {
         Self {
@@ -60,7 +60,7 @@ impl ServedCopy {
     }
 
     /// How many rows of a slot were told so far.
-    pub(crate) fn count(&self, slot: Slot) -> u64 {
+    pub(crate) fn row_count(&self, slot: Slot) -> u64 {
         self.counts.get(&slot).copied().unwrap_or(0)
     }
 
@@ -76,9 +76,9 @@ impl Table {
     ///
     /// # Errors
     /// If stored rows cannot be read; the copy has then failed.
-    pub(crate) fn copy_served<S: StoredRows>(
+    pub(crate) fn export_fuzzy<S: RowStore>(
         &self,
-        copy: &mut ServedCopy,
+        copy: &mut FuzzySnapshot,
         stored: &S,
         rows: &mut Vec<Row>,
     ) -> Result<bool, S::Error> {
@@ -114,7 +114,7 @@ impl Table {
 
     /// Notes which states of the slots are in memory in the `n`th stripe, and in which slots the
     /// store alone has some now.
-    fn note_states(&self, copy: &mut ServedCopy, n: usize) -> Stage {
+    fn note_states(&self, copy: &mut FuzzySnapshot, n: usize) -> Stage {
         let stripe = self.lock_nth(n);
         for slot in slots_of(n).filter(|slot| copy.slots.contains(*slot)) {
             if self.evicted_until(slot) > stripe.slots.time(slot, stripe.latest) {
@@ -130,9 +130,9 @@ impl Table {
     }
 
     /// Tells some of the states that were noted in the `n`th stripe.
-    fn tell_states<S: StoredRows>(
+    fn tell_states<S: RowStore>(
         &self,
-        copy: &mut ServedCopy,
+        copy: &mut FuzzySnapshot,
         n: usize,
         stored: &S,
         rows: &mut Vec<Row>,
@@ -142,7 +142,7 @@ impl Table {
         let none = Reservations::default();
         let mut bytes = 0usize;
         for _ in 0..ROWS_MAX {
-            if bytes >= CHUNK_BYTES_MAX {
+            if bytes >= MAX_CHUNK_BYTES {
                 break;
             }
             let Some(id) = copy.ids.pop() else { break };
@@ -155,8 +155,8 @@ impl Table {
                 continue;
             };
             let reservations = stripe.reservations.get(&id).unwrap_or(&none);
-            let row = encode_row(id, state, &self.shapes.get(state.shape), reservations);
-            if counts_at(&row, stripe.time_of(id)) {
+            let row = encode_row(id, state, &self.layouts.get(state.layout), reservations);
+            if is_live_at(&row, stripe.time_of(id)) {
                 bytes = bytes.saturating_add(row.len());
                 copy.tell(id, row, rows);
             }
@@ -172,9 +172,9 @@ impl Table {
     }
 
     /// Tells a page of the rows that the store alone has; returns where it goes on.
-    fn tell_stored<S: StoredRows>(
+    fn tell_stored<S: RowStore>(
         &self,
-        copy: &mut ServedCopy,
+        copy: &mut FuzzySnapshot,
         stored: &S,
         (slot, after): (Slot, Option<StateId>),
         rows: &mut Vec<Row>,
@@ -192,7 +192,7 @@ impl Table {
     }
 
     /// Tells a row of the store if it counts.
-    fn tell_row(&self, copy: &mut ServedCopy, id: StateId, row: Vec<u8>, rows: &mut Vec<Row>) {
+    fn tell_row(&self, copy: &mut FuzzySnapshot, id: StateId, row: Vec<u8>, rows: &mut Vec<Row>) {
         if row_counts(&mut self.lock(id), id, &row) {
             copy.tell(id, row, rows);
         }
@@ -200,7 +200,7 @@ impl Table {
 }
 
 /// The first slot from the `n`th on of which the store alone has states, or what comes then.
-fn next_stored(copy: &ServedCopy, n: usize) -> Stage {
+fn next_stored(copy: &FuzzySnapshot, n: usize) -> Stage {
     let next = first_from(&copy.stored, n);
     next.map_or(Stage::Quarantined(0), |slot| Stage::Stored(slot, None))
 }

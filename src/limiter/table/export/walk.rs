@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use super::progress::{ExportError, SlotExport, Stage};
-use crate::limiter::codec::{counts_at, decode_row, encode_row, quarantine_row};
-use crate::limiter::key_state::Marks;
+use crate::limiter::codec::{decode_row, encode_row, is_live_at, quarantine_row};
+use crate::limiter::key_state::StateFlags;
 use crate::limiter::reservation::Reservations;
-use crate::limiter::table::stored_rows::StoredRows;
+use crate::limiter::table::stored_rows::RowStore;
 use crate::limiter::table::stripe::Stripe;
 use crate::limiter::table::striped::{Table, stripe_of_slot};
 use crate::limiter::table::upkeep::ROWS_MAX;
-use crate::limiter::transfer::{CHUNK_BYTES_MAX, Row};
+use crate::limiter::transfer::{MAX_CHUNK_BYTES, Row};
 use crate::types::{Slot, SlotSet, StateId};
 
-type Exported<T, S> = Result<T, ExportError<<S as StoredRows>::Error>>;
+type Exported<T, S> = Result<T, ExportError<<S as RowStore>::Error>>;
 
 impl Table {
     /// Begins a copy of slots; any other copy of one of them is void.
@@ -28,7 +28,7 @@ impl Table {
             let mut stripe = self.lock_nth(n);
             let copied = stripe.records.iter_mut();
             for record in copied.filter(|record| slots.contains(record.id.slot())) {
-                record.state.marks.clear(Marks::COPIED);
+                record.state.flags.clear(StateFlags::COPIED);
             }
         }
         SlotExport::new(number, slots)
@@ -38,8 +38,8 @@ impl Table {
     /// at the end.
     ///
     /// # Errors
-    /// [`ExportError::Void`] and [`ExportError::Store`].
-    pub(crate) fn export_copy<S: StoredRows>(
+    /// [`ExportError::Superseded`] and [`ExportError::Store`].
+    pub(crate) fn export_snapshot<S: RowStore>(
         &self,
         export: &mut SlotExport,
         stored: &S,
@@ -49,14 +49,14 @@ impl Table {
         while rows.len() == from {
             match export.stage {
                 Stage::Memory(n) if export.ids.is_empty() => {
-                    export.stage = match self.collect(export, n).map_err(ExportError::Void)? {
+                    export.stage = match self.collect(export, n).map_err(ExportError::Superseded)? {
                         Some(n) => Stage::Memory(n),
                         None => stored_from(&export.slots, 0),
                     };
                 }
                 Stage::Memory(n) => self
                     .hand_out(export, n.saturating_sub(1), rows)
-                    .map_err(ExportError::Void)?,
+                    .map_err(ExportError::Superseded)?,
                 Stage::Stored(slot, after) => {
                     let last = self.copy_stored(export, stored, (slot, after), rows)?;
                     export.stage = match last {
@@ -80,7 +80,7 @@ impl Table {
     ///
     /// # Errors
     /// [`ExportError`].
-    pub(crate) fn export_rest<S: StoredRows>(
+    pub(crate) fn export_delta<S: RowStore>(
         &self,
         export: &mut SlotExport,
         stored: &S,
@@ -93,16 +93,16 @@ impl Table {
         while rows.len() == from {
             match export.stage {
                 Stage::Memory(_) | Stage::Stored(..) => {
-                    self.export_copy(export, stored, rows)?;
+                    self.export_snapshot(export, stored, rows)?;
                 }
                 Stage::Copied => export.stage = Stage::Changed(0),
                 Stage::Changed(n) if export.ids.is_empty() => {
-                    let next = self.collect(export, n).map_err(ExportError::Void)?;
+                    let next = self.collect(export, n).map_err(ExportError::Superseded)?;
                     export.stage = next.map_or(Stage::Removed(0), Stage::Changed);
                 }
                 Stage::Changed(n) => self
                     .hand_out(export, n.saturating_sub(1), rows)
-                    .map_err(ExportError::Void)?,
+                    .map_err(ExportError::Superseded)?,
                 Stage::Removed(n) if export.ids.is_empty() => {
                     export.stage = match first_from(&export.slots, n) {
                         Some(slot) => self.collect_removed(export, slot),
@@ -145,7 +145,7 @@ impl Table {
         for slot in export.slots.iter() {
             let stripe = self.lock_slot(slot);
             if !stripe.slots.is_copied(slot, export.number) {
-                return Err(ExportError::Void(slot));
+                return Err(ExportError::Superseded(slot));
             }
             // What follows an owner elsewhere changes too.
             if stripe.slots.is_served(slot) || stripe.slots.is_followed(slot) {
@@ -166,7 +166,7 @@ impl Table {
         let stripe = self.lock_nth(n);
         export.check(&stripe, n)?;
         let wanted = stripe.records.iter().filter(|record| {
-            !record.state.marks.has(Marks::COPIED) && export.slots.contains(record.id.slot())
+            !record.state.flags.has(StateFlags::COPIED) && export.slots.contains(record.id.slot())
         });
         export.ids.extend(wanted.map(|record| record.id));
         Ok(Some(n.saturating_add(1)))
@@ -185,7 +185,7 @@ impl Table {
         let none = Reservations::default();
         let mut bytes = 0usize;
         for _ in 0..ROWS_MAX {
-            if bytes >= CHUNK_BYTES_MAX {
+            if bytes >= MAX_CHUNK_BYTES {
                 break;
             }
             let Some(id) = export.ids.pop() else { break };
@@ -198,10 +198,10 @@ impl Table {
                 continue;
             }
             let reservations = stripe.reservations.get(&id).unwrap_or(&none);
-            let row = encode_row(id, state, &self.shapes.get(state.shape), reservations);
+            let row = encode_row(id, state, &self.layouts.get(state.layout), reservations);
             // Also if it has expired, so that it need not be looked for once it is forgotten.
-            state.marks.set(Marks::COPIED);
-            if counts_at(&row, now) {
+            state.flags.set(StateFlags::COPIED);
+            if is_live_at(&row, now) {
                 bytes = bytes.saturating_add(row.len());
                 export.send(id, row, rows);
             } else {
@@ -213,7 +213,7 @@ impl Table {
 
     /// Hands out a page of the rows that the store alone has and that were not handed out yet; returns
     /// the last state it looked at, `None` at the slot's end.
-    fn copy_stored<S: StoredRows>(
+    fn copy_stored<S: RowStore>(
         &self,
         export: &mut SlotExport,
         stored: &S,
@@ -222,7 +222,7 @@ impl Table {
     ) -> Exported<Option<StateId>, S> {
         let n = stripe_of_slot(slot);
         let stripe = self.lock_nth(n);
-        export.check(&stripe, n).map_err(ExportError::Void)?;
+        export.check(&stripe, n).map_err(ExportError::Superseded)?;
         if self.evicted_until(slot) <= stripe.slots.time(slot, stripe.latest) {
             return Ok(None);
         }
@@ -248,7 +248,7 @@ impl Table {
             return Stage::Removed(slot.index().saturating_add(1));
         }
         // Any that was handed out may have changed since, and there may be others that never were.
-        let of_slot = export.sent.range(StateId::first_of(slot)..);
+        let of_slot = export.sent.range(StateId::first_in_slot(slot)..);
         let of_slot = of_slot.map(|(id, _)| *id);
         export
             .ids
@@ -258,7 +258,7 @@ impl Table {
 
     /// Hands out what the store has of some of the states that were collected. One whose row is damaged is
     /// put in quarantine.
-    fn look_again<S: StoredRows>(
+    fn look_again<S: RowStore>(
         &self,
         export: &mut SlotExport,
         stored: &S,
@@ -271,7 +271,7 @@ impl Table {
             }
             let clock = export.clocks.get(&id.slot()).copied().unwrap_or_default();
             let row = match stored.row(id) {
-                Err(error) if !S::is_damage(&error) => return Err(ExportError::Store(error)),
+                Err(error) if !S::is_corruption(&error) => return Err(ExportError::Store(error)),
                 row => row.ok(),
             };
             let readable = row.filter(|row| {
@@ -282,7 +282,7 @@ impl Table {
                 self.lock(id).quarantine.insert(id, clock);
                 continue;
             };
-            match row.filter(|row| counts_at(row, clock)) {
+            match row.filter(|row| is_live_at(row, clock)) {
                 Some(row) => export.send(id, row, rows),
                 None => export.send_gone(id, rows),
             }
@@ -312,7 +312,7 @@ pub(super) fn row_counts(stripe: &mut Stripe, id: StateId, row: &[u8]) -> bool {
         stripe.quarantine.insert(id, now);
         return false;
     };
-    decoded.quarantined_since.is_none() && counts_at(row, now)
+    decoded.quarantined_since.is_none() && is_live_at(row, now)
 }
 
 /// What the store alone has of the first of `slots` whose number is `n` or more, or what comes then.

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::limiter::codec::{encode_row, expires_at};
-use crate::limiter::installed::{Installed, SlotMark};
-use crate::limiter::table::{ExportError, NotInstalled, SlotExport, StoredRows};
-use crate::limiter::transfer::{Row, SlotDigest, Staging, row_hash};
+use crate::limiter::installed::{InstalledSlot, SlotManifest};
+use crate::limiter::table::{ExportError, NotInstalled, RowStore, SlotExport};
+use crate::limiter::transfer::{Row, SlotDigest, StagedSnapshot, row_hash};
 use crate::types::SlotSet;
 
 /// What a store keeps, with pages of two rows.
-impl StoredRows for Disk {
+impl RowStore for Disk {
     type Error = ();
 
     fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, ()> {
         Ok(self.rows.get(&id).cloned())
     }
 
-    fn is_damage((): &()) -> bool {
+    fn is_corruption((): &()) -> bool {
         false
     }
 
@@ -35,8 +35,8 @@ pub(super) struct Node {
     id: NodeId,
     pub(super) table: Table,
     disk: Disk,
-    marks: BTreeMap<Slot, SlotMark>,
-    shape: ShapeId,
+    marks: BTreeMap<Slot, SlotManifest>,
+    shape: LayoutId,
     /// What its clock shows at real time 0, and how slow it is in thousandths.
     starts_at_us: u64,
     slow: u64,
@@ -45,13 +45,16 @@ pub(super) struct Node {
 impl Node {
     pub(super) fn new(
         id: u128,
-        capacity: Capacity,
+        capacity: TableCapacity,
         limits: &Limits,
         starts_at_us: u64,
         slow: u64,
     ) -> Self {
         let table = Table::new(capacity, 1, NodeId(id), Arc::default());
-        let shape = table.shapes.intern(Shape::of(limits)).unwrap();
+        let shape = table
+            .layouts
+            .intern(WindowLayout::from_limits(limits))
+            .unwrap();
         Self {
             id: NodeId(id),
             table,
@@ -71,16 +74,16 @@ impl Node {
         let mut record = Vec::new();
         let taken = self.table.take_commit(now, &mut record);
         if !taken.empty {
-            self.disk.journal.insert(taken.number, record);
+            self.disk.journal.insert(taken.seq, record);
         }
     }
 
     pub(super) fn checkpoint(&mut self) {
         let committed = self.table.open_commit.load(Ordering::SeqCst) - 1;
-        let (mut cursor, mut rows) = (UnsavedCursor::default(), Vec::new());
-        while self.table.unsaved(&mut cursor, &mut rows) {
+        let (mut cursor, mut rows) = (CheckpointCursor::default(), Vec::new());
+        while self.table.collect_unsaved(&mut cursor, &mut rows) {
             self.disk.rows.extend(rows.iter().cloned());
-            self.table.saved(&rows);
+            self.table.mark_saved(&rows);
             rows.clear();
         }
         self.disk.journal.retain(|number, _| *number > committed);
@@ -89,11 +92,15 @@ impl Node {
     pub(super) fn restart(&mut self, limits: &Limits, now: SlotTime) {
         let next = self.table.open_commit.load(Ordering::SeqCst) + 1;
         self.table = Table::new(self.table.capacity, next, self.id, Arc::default());
-        self.shape = self.table.shapes.intern(Shape::of(limits)).unwrap();
+        self.shape = self
+            .table
+            .layouts
+            .intern(WindowLayout::from_limits(limits))
+            .unwrap();
         for (slot, mark) in &self.marks {
-            match SlotMark::decode(&mark.encode()).unwrap() {
-                SlotMark::Dropped => {}
-                SlotMark::Installed(installed) => self.table.hold(*slot, &installed),
+            match SlotManifest::decode(&mark.encode()).unwrap() {
+                SlotManifest::Dropped => {}
+                SlotManifest::Installed(installed) => self.table.load_manifest(*slot, &installed),
             }
         }
         for (id, row) in &self.disk.rows {
@@ -101,32 +108,32 @@ impl Node {
         }
         for record in self.disk.journal.values() {
             let fetch = |id| self.disk.rows.get(&id).cloned();
-            let (_, groups) = commit_record::groups(record).unwrap();
+            let (_, groups) = commit_record::parse(record).unwrap();
             self.table.replay(groups, |_| true, fetch).unwrap();
         }
     }
 
-    pub(super) fn install(&mut self, slot: Slot, rows: &[Row], installed: Installed) {
-        let prepared = self.table.prepare(slot, rows).unwrap();
+    pub(super) fn install(&mut self, slot: Slot, rows: &[Row], installed: InstalledSlot) {
+        let prepared = self.table.prepare_install(slot, rows).unwrap();
         self.disk.rows.retain(|id, _| id.slot() != slot);
         self.disk.rows.extend(rows.iter().cloned());
-        self.marks.insert(slot, SlotMark::Installed(installed));
+        self.marks.insert(slot, SlotManifest::Installed(installed));
         self.table.install(prepared, &installed);
     }
 
     pub(super) fn drop_slot(&mut self, slot: Slot) {
         self.disk.rows.retain(|id, _| id.slot() != slot);
-        self.marks.insert(slot, SlotMark::Dropped);
+        self.marks.insert(slot, SlotManifest::Dropped);
         self.table.drop_slot(slot);
     }
 
     /// The digest of all that counts in a frozen slot, from memory and disk.
     pub(super) fn digest(&self, slot: Slot, clock: SlotTime) -> SlotDigest {
-        let stripe = self.table.lock(StateId::first_of(slot));
+        let stripe = self.table.lock(StateId::first_in_slot(slot));
         let none = Reservations::default();
         let in_memory = stripe.records.iter().map(|record| {
             let reservations = stripe.reservations.get(&record.id).unwrap_or(&none);
-            let shape = self.table.shapes.get(record.state.shape);
+            let shape = self.table.layouts.get(record.state.layout);
             let row = encode_row(record.id, &record.state, &shape, reservations);
             (record.id, row)
         });
@@ -145,7 +152,7 @@ impl Node {
 /// A copy on its way.
 pub(super) struct Copy {
     export: SlotExport,
-    staging: BTreeMap<Slot, Staging>,
+    staging: BTreeMap<Slot, StagedSnapshot>,
 }
 
 pub(super) struct Cluster {
@@ -166,10 +173,10 @@ pub(super) fn slots() -> [Slot; 2] {
 
 impl Cluster {
     pub(super) fn new(limits: &Limits, keys_max: u64, slow: [u64; 2]) -> Self {
-        let capacity = Capacity {
-            keys_max,
-            bytes_max: u64::MAX,
-            evicts: true,
+        let capacity = TableCapacity {
+            max_keys: keys_max,
+            max_bytes: u64::MAX,
+            can_evict: true,
         };
         let node = |n, at| Node::new(n, capacity, limits, at, slow[usize::from(n > 1)]);
         let mut cluster = Self {
@@ -183,7 +190,8 @@ impl Cluster {
         };
         for slot in slots() {
             let (epoch, now) = (cluster.next_epoch(0), cluster.nodes[0].clock(0));
-            let installed = Installed::new(start_of(epoch), start_of(epoch), SlotTime::ZERO, now);
+            let installed =
+                InstalledSlot::owned(start_of(epoch), start_of(epoch), SlotTime::ZERO, now);
             cluster.nodes[0].install(slot, &[], installed);
             cluster.nodes[0].table.serve(slot, epoch).unwrap();
         }
@@ -230,7 +238,9 @@ impl Cluster {
                 .iter()
                 .for_each(|node| node.table.end_export(&copy.export));
         }
-        let staging = owned.iter().map(|slot| (slot, Staging::new(slot, 1 << 20)));
+        let staging = owned
+            .iter()
+            .map(|slot| (slot, StagedSnapshot::new(slot, 1 << 20)));
         let staging: BTreeMap<_, _> = staging.collect();
         self.copy = (!staging.is_empty()).then(|| Copy {
             staging,
@@ -245,11 +255,11 @@ impl Cluster {
         let mut rows = Vec::new();
         let copied = node
             .table
-            .export_copy(&mut copy.export, &node.disk, &mut rows);
+            .export_snapshot(&mut copy.export, &node.disk, &mut rows);
         match copied {
             Ok(more) => assert_eq!(more, !rows.is_empty()),
             Err(error) => {
-                assert!(matches!(error, ExportError::Void(_)), "{error:?}");
+                assert!(matches!(error, ExportError::Superseded(_)), "{error:?}");
                 self.copy = None;
                 return;
             }
@@ -269,8 +279,8 @@ impl Cluster {
         let old = &mut self.nodes[from];
         let served = old
             .table
-            .export_rest(&mut copy.export, &old.disk, &mut Vec::new());
-        let void = matches!(served, Err(ExportError::Void(_)));
+            .export_delta(&mut copy.export, &old.disk, &mut Vec::new());
+        let void = matches!(served, Err(ExportError::Superseded(_)));
         assert!(void || matches!(served, Err(ExportError::StillServed(_))));
         if void {
             return;
@@ -280,7 +290,7 @@ impl Cluster {
         let mut rows = Vec::new();
         while old
             .table
-            .export_rest(&mut copy.export, &old.disk, &mut rows)
+            .export_delta(&mut copy.export, &old.disk, &mut rows)
             .unwrap()
         {
             take_all(&mut copy, std::mem::take(&mut rows));
@@ -295,13 +305,18 @@ impl Cluster {
             let epoch = self.next_epoch(to);
             let now = self.nodes[to].clock(self.real_us);
             if keeps_it {
-                let mark = self.nodes[to]
-                    .table
-                    .mark_of_own((slot, start_of(epoch)), 0, clock, now);
-                self.nodes[to].marks.insert(slot, SlotMark::Installed(mark));
-                self.nodes[to].table.install_own(slot, &mark);
+                let mark = self.nodes[to].table.manifest_for_local_state(
+                    (slot, start_of(epoch)),
+                    0,
+                    clock,
+                    now,
+                );
+                self.nodes[to]
+                    .marks
+                    .insert(slot, SlotManifest::Installed(mark));
+                self.nodes[to].table.install_local_state(slot, &mark);
             } else {
-                let installed = Installed::new(start_of(epoch), start_of(epoch), clock, now);
+                let installed = InstalledSlot::owned(start_of(epoch), start_of(epoch), clock, now);
                 self.nodes[to].install(slot, &rows, installed);
                 self.nodes[from].drop_slot(slot);
             }
@@ -319,7 +334,7 @@ impl Cluster {
         node.restart(&self.limits, node.clock(real_us));
         for slot in slots() {
             let held = self.owners[slot.index()] == n;
-            assert_eq!(self.nodes[n].table.holds(slot), held);
+            assert_eq!(self.nodes[n].table.has_slot(slot), held);
             if !held {
                 continue;
             }
@@ -329,11 +344,16 @@ impl Cluster {
             assert!(matches!(refused, Err(NotInstalled { .. })), "from memory");
             let (epoch, now) = (self.next_epoch(n), self.nodes[n].clock(real_us));
             let clock = self.nodes[n].table.slot_now(slot, now);
-            let mark = self.nodes[n]
-                .table
-                .mark_of_own((slot, start_of(epoch)), 0, clock, now);
-            self.nodes[n].marks.insert(slot, SlotMark::Installed(mark));
-            self.nodes[n].table.install_own(slot, &mark);
+            let mark = self.nodes[n].table.manifest_for_local_state(
+                (slot, start_of(epoch)),
+                0,
+                clock,
+                now,
+            );
+            self.nodes[n]
+                .marks
+                .insert(slot, SlotManifest::Installed(mark));
+            self.nodes[n].table.install_local_state(slot, &mark);
             self.nodes[n].table.serve(slot, epoch).unwrap();
         }
     }
@@ -342,7 +362,7 @@ impl Cluster {
         &mut self,
         key: u8,
         cost: u64,
-        ask: impl Fn(&Table, SlotTime, &Asked<'_>) -> Ask<T>,
+        ask: impl Fn(&Table, SlotTime, &KeyQuery<'_>) -> Ask<T>,
     ) -> T {
         let id = state_id(key);
         let n = self.owners[id.slot().index()];
@@ -350,10 +370,10 @@ impl Cluster {
         for _ in 0..4 {
             let node = &mut self.nodes[n];
             let now = node.clock(self.real_us);
-            let asked = Asked {
+            let asked = KeyQuery {
                 id,
                 limits: &self.limits,
-                shape: node.shape,
+                layout: node.shape,
                 cost,
                 journaled: true,
                 absent_at,
@@ -365,10 +385,10 @@ impl Cluster {
                     let row = node.disk.rows.get(&id).cloned();
                     let reloaded = node.table.reload_state(id, row.as_deref(), evictions, now);
                     let reloaded = reloaded.unwrap();
-                    if reloaded == Reloaded::Absent {
+                    if reloaded == ReloadOutcome::Absent {
                         absent_at = Some(evictions);
                     }
-                    reloaded == Reloaded::NoRoom
+                    reloaded == ReloadOutcome::TableFull
                 }
             };
             if full {
@@ -383,6 +403,6 @@ impl Cluster {
 pub(super) fn take_all(copy: &mut Copy, rows: Vec<Row>) {
     for (id, row) in rows {
         let staging = copy.staging.get_mut(&id.slot()).unwrap();
-        staging.take(id, row).unwrap();
+        staging.insert(id, row).unwrap();
     }
 }

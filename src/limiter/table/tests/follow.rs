@@ -8,8 +8,8 @@ use super::following::{
 };
 use super::*;
 use crate::limiter::codec::quarantine_row;
-use crate::limiter::commit_record::cut;
-use crate::limiter::table::{Applied, LoadError, ServedCopy, StoredRows};
+use crate::limiter::commit_record::split_groups;
+use crate::limiter::table::{FuzzySnapshot, GroupOutcome, RowStore, TableLoadError};
 use crate::limiter::transfer::Row;
 use crate::types::SlotPosition;
 
@@ -32,16 +32,16 @@ proptest! {
             }
             let (slot, raw) = which.get(&owner.log);
             let before = replica.table.position(*slot);
-            let at = group_of(raw).at;
-            let expected = if at.n <= before.n {
-                Applied::Known
-            } else if at.n == before.n + 1 {
-                Applied::Done
+            let at = group_of(raw).position;
+            let expected = if at.index <= before.index {
+                GroupOutcome::Duplicate
+            } else if at.index == before.index + 1 {
+                GroupOutcome::Applied
             } else {
-                Applied::Gap { at: before }
+                GroupOutcome::Gap { position: before }
             };
             prop_assert_eq!(apply(&mut replica, raw), expected);
-            let after = if expected == Applied::Done { at } else { before };
+            let after = if expected == GroupOutcome::Applied { at } else { before };
             prop_assert_eq!(replica.table.position(*slot), after);
             match then {
                 0 => replica.checkpoint(),
@@ -71,12 +71,12 @@ proptest! {
         owner.commit();
         owner.log.clear();
         let n0: Vec<_> = both().into_iter().map(|slot| (slot, owner.at(slot))).collect();
-        let mut copy = ServedCopy::new(both().into_iter().collect());
+        let mut copy = FuzzySnapshot::new(both().into_iter().collect());
         let mut copied = BTreeMap::new();
         let mut during = during.into_iter();
         loop {
             let mut rows = Vec::new();
-            let more = owner.side.table.copy_served(&mut copy, &owner.side.disk, &mut rows).unwrap();
+            let more = owner.side.table.export_fuzzy(&mut copy, &owner.side.disk, &mut rows).unwrap();
             copied.extend(rows);
             if !more {
                 break;
@@ -98,7 +98,7 @@ proptest! {
         }
         let log = std::mem::take(&mut owner.log);
         for (_, raw) in &log {
-            prop_assert_eq!(apply(&mut replica, raw), Applied::Done);
+            prop_assert_eq!(apply(&mut replica, raw), GroupOutcome::Applied);
         }
         assert_same(&owner, &replica, &both().into_iter().collect());
     }
@@ -117,11 +117,11 @@ proptest! {
         let from = at.index(raw.len());
         raw.truncate(from);
         raw.extend(&bytes);
-        for group in cut(OWNER, &raw).flatten() {
+        for group in split_groups(OWNER, &raw).flatten() {
             let before = replica.table.position(group.slot);
             let applied = replica.table.apply(&group, &replica.disk);
             let after = replica.table.position(group.slot);
-            prop_assert_eq!(after != before, applied == Ok(Applied::Done));
+            prop_assert_eq!(after != before, applied == Ok(GroupOutcome::Applied));
         }
     }
 }
@@ -135,7 +135,7 @@ fn a_slot_that_is_served_frozen_or_of_another_reign_takes_nothing_in() {
     owner.step(&Step::Check { key: 2, cost: 3 });
     owner.commit();
     let raw = owner.log[0].1.clone();
-    let closed = Applied::Closed { at };
+    let closed = GroupOutcome::NotFollowing { position: at };
 
     replica
         .table
@@ -144,7 +144,7 @@ fn a_slot_that_is_served_frozen_or_of_another_reign_takes_nothing_in() {
     assert_eq!(apply(&mut replica, &raw), closed, "after a promise");
     replica.table.follow(slot, at.epoch).unwrap();
     assert!(replica.table.is_followed(slot));
-    let other = cut(NodeId(7), &raw).next().unwrap().unwrap();
+    let other = split_groups(NodeId(7), &raw).next().unwrap().unwrap();
     assert_eq!(replica.table.apply(&other, &replica.disk), Ok(closed));
     assert!(replica.table.follow(slot, epoch(2)).is_err());
     assert!(
@@ -153,12 +153,18 @@ fn a_slot_that_is_served_frozen_or_of_another_reign_takes_nothing_in() {
     );
     replica.table.drop_slot(slot);
     let at = Position::default();
-    assert_eq!(apply(&mut replica, &raw), Applied::Closed { at });
+    assert_eq!(
+        apply(&mut replica, &raw),
+        GroupOutcome::NotFollowing { position: at }
+    );
     assert!(replica.table.follow(slot, epoch(1)).is_err());
 
     let at = owner.at(slot);
     assert!(owner.side.table.follow(slot, at.epoch).is_err(), "its own");
-    assert_eq!(apply(&mut owner.side, &raw), Applied::Closed { at });
+    assert_eq!(
+        apply(&mut owner.side, &raw),
+        GroupOutcome::NotFollowing { position: at }
+    );
     assert!(owner.side.table.is_served(slot));
 }
 
@@ -168,12 +174,18 @@ fn the_clock_of_a_followed_slot_is_what_was_told_of_its_reign() {
     let replica = replica_of(&owner, 100);
     let (slot, now) = (both()[0], owner.now);
     let shown = || replica.table.slot_now(slot, SlotTime::from_ms(1_000_000));
-    let published = || replica.table.clocks.reached(slot);
+    let published = || replica.table.clocks.lower_bound(slot);
     assert_eq!((shown(), published()), (now, Some(now)), "it does not run");
-    replica.table.note_clock(slot, epoch(2), now.plus_ms(70));
+    replica
+        .table
+        .advance_replica_clock(slot, epoch(2), now.plus_ms(70));
     assert_eq!(shown(), now, "another reign's");
-    replica.table.note_clock(slot, epoch(1), now.plus_ms(50));
-    replica.table.note_clock(slot, epoch(1), now.plus_ms(20));
+    replica
+        .table
+        .advance_replica_clock(slot, epoch(1), now.plus_ms(50));
+    replica
+        .table
+        .advance_replica_clock(slot, epoch(1), now.plus_ms(20));
     let told = now.plus_ms(50);
     assert_eq!((shown(), published()), (told, Some(told)));
     owner.step(&Step::Wait(80));
@@ -182,7 +194,7 @@ fn the_clock_of_a_followed_slot_is_what_was_told_of_its_reign() {
     let applied = replica
         .table
         .apply(&group_of(&owner.log[0].1), &replica.disk);
-    assert_eq!(applied, Ok(Applied::Done));
+    assert_eq!(applied, Ok(GroupOutcome::Applied));
     let told = now.plus_ms(79);
     assert_eq!((shown(), published()), (told, Some(told)), "as the owner's");
     assert_eq!(owner.side.table.slot_now(slot, owner.now), told);
@@ -190,7 +202,9 @@ fn the_clock_of_a_followed_slot_is_what_was_told_of_its_reign() {
         .table
         .freeze(&[slot].into_iter().collect(), SlotTime::from_ms(1_000_000));
     assert_eq!((shown(), published()), (told, None));
-    replica.table.note_clock(slot, epoch(1), now.plus_ms(900));
+    replica
+        .table
+        .advance_replica_clock(slot, epoch(1), now.plus_ms(900));
     assert_eq!(shown(), told, "it is sealed");
 }
 
@@ -204,7 +218,7 @@ fn what_has_expired_by_the_owners_clock_is_forgotten_and_old_buckets_go() {
         owner.commit();
     }
     for (_, raw) in std::mem::take(&mut owner.log) {
-        assert_eq!(apply(&mut replica, &raw), Applied::Done);
+        assert_eq!(apply(&mut replica, &raw), GroupOutcome::Applied);
         let stripe = replica.table.lock(state_id(2));
         let state = stripe.records.get(state_id(2)).unwrap();
         assert!(state.buckets(0).count() <= 62);
@@ -213,7 +227,7 @@ fn what_has_expired_by_the_owners_clock_is_forgotten_and_old_buckets_go() {
     assert_eq!(replica.table.sweep(SlotTime::ZERO), 0);
     replica
         .table
-        .note_clock(both()[0], epoch(1), owner.now.plus_ms(2000));
+        .advance_replica_clock(both()[0], epoch(1), owner.now.plus_ms(2000));
     assert_eq!(replica.table.sweep(SlotTime::ZERO), 1);
     assert_eq!(replica.table.counters().keys, 0);
 }
@@ -233,20 +247,27 @@ fn a_state_becomes_that_of_a_new_reign_only_where_it_is_exactly_there_and_writte
     let at = owner.at(slot);
     let (next, clock) = (epoch(9), SlotTime::from_ms(123));
     let mark = |at| {
-        let told = SlotPosition { slot, at, clock };
-        table.mark_if_at(told, next, SlotTime::from_ms(77), u64::MAX)
+        let told = SlotPosition {
+            slot,
+            position: at,
+            clock,
+        };
+        table.try_adopt_epoch(told, next, SlotTime::from_ms(77), u64::MAX)
     };
     assert_eq!(mark(before), None);
     assert_eq!(mark(at), None, "its last commit may be lost by a crash");
     assert!(table.is_followed(slot));
-    assert_eq!(table.positions(u64::MAX)[0].at, before);
-    table.journaled(slot, at);
-    assert_eq!(table.positions(u64::MAX)[0].at, at);
+    assert_eq!(table.durable_positions(u64::MAX)[0].position, before);
+    table.mark_journaled(slot, at);
+    assert_eq!(table.durable_positions(u64::MAX)[0].position, at);
     let installed = mark(at).unwrap();
-    assert_eq!((installed.at, installed.clock), (start_of(next), clock));
+    assert_eq!(
+        (installed.position, installed.clock),
+        (start_of(next), clock)
+    );
     assert_eq!(installed.replay_after, before, "the journal has the rest");
     assert!(!table.is_followed(slot), "nothing comes in between");
-    table.install_own(slot, &installed);
+    table.install_local_state(slot, &installed);
     assert_eq!(table.slot_now(slot, SlotTime::from_ms(9999)), clock);
     table.follow(slot, next).unwrap();
     assert_eq!(
@@ -285,17 +306,17 @@ fn a_full_table_keeps_the_followed_keys_that_are_in_use() {
         owner.log.pop().unwrap().1
     };
     // All have one home. So whoever is evicted without regard to use is the one that came first.
-    assert_eq!(apply(&mut replica, &grant(34)), Applied::Done);
+    assert_eq!(apply(&mut replica, &grant(34)), GroupOutcome::Applied);
     for new in (50..=242).step_by(16) {
         let [busy, busy_too, new] = [2, 18, new].map(&mut grant);
         // Taken in together, the second is taken in the short way.
         let groups = [group_of(&busy), group_of(&busy_too)];
         let table = &replica.table;
-        table.apply_all(&groups, &replica.disk, |_, applied| {
-            assert_eq!(applied, Ok(Applied::Done));
+        table.apply_groups(&groups, &replica.disk, |_, applied| {
+            assert_eq!(applied, Ok(GroupOutcome::Applied));
         });
         replica.checkpoint();
-        assert_eq!(apply(&mut replica, &new), Applied::Done);
+        assert_eq!(apply(&mut replica, &new), GroupOutcome::Applied);
         replica.checkpoint();
         let stripe = replica.table.lock(state_id(2));
         let is_here = |key| stripe.records.find(state_id(key)).is_some();
@@ -307,14 +328,14 @@ fn a_full_table_keeps_the_followed_keys_that_are_in_use() {
 /// A store that cannot read.
 struct Broken;
 
-impl StoredRows for Broken {
+impl RowStore for Broken {
     type Error = ();
 
     fn row(&self, _: StateId) -> Result<Option<Vec<u8>>, ()> {
         Err(())
     }
 
-    fn is_damage((): &()) -> bool {
+    fn is_corruption((): &()) -> bool {
         false
     }
 
@@ -336,7 +357,7 @@ fn a_state_whose_row_cannot_be_read_is_not_taken_for_one_that_counts_nothing() {
     let group = group_of(&owner.log[0].1);
     let before = replica.table.position(slot);
     let refused = replica.table.apply(&group, &Broken);
-    assert_eq!(refused, Err(LoadError::Unreadable(state_id(2))));
+    assert_eq!(refused, Err(TableLoadError::Unreadable(state_id(2))));
     assert_eq!(replica.table.position(slot), before);
     assert_eq!(replica.table.counters().keys, 0);
 }
@@ -349,7 +370,7 @@ fn a_followed_slot_is_not_handed_over_as_if_it_stood_still() {
     let mut export = replica.table.begin_export([slot].into_iter().collect());
     let rest = replica
         .table
-        .export_rest(&mut export, &disk, &mut Vec::new());
+        .export_delta(&mut export, &disk, &mut Vec::new());
     assert!(matches!(rest, Err(ExportError::StillServed(of)) if of == slot));
 }
 
@@ -363,7 +384,7 @@ fn a_reset_ends_the_quarantine_of_its_key_at_replicas_too() {
     assert_eq!(replica.table.quarantined_count(owner.now, 1000), 1);
     owner.step(&Step::Reset { key: 2 });
     owner.commit();
-    assert_eq!(apply(&mut replica, &owner.log[0].1), Applied::Done);
+    assert_eq!(apply(&mut replica, &owner.log[0].1), GroupOutcome::Applied);
     assert_eq!(replica.table.quarantined_count(owner.now, 1000), 0);
     assert_same(&owner, &replica, &[slot].into_iter().collect());
 }

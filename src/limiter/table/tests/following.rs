@@ -1,10 +1,10 @@
 //! An owner of two slots whose commits are remembered, and what follows it.
 
 use super::*;
-use crate::limiter::commit_record::{Group, cut, groups};
-use crate::limiter::installed::Installed;
-use crate::limiter::reservation::Open;
-use crate::limiter::table::Applied;
+use crate::limiter::commit_record::{SlotGroup, parse, split_groups};
+use crate::limiter::installed::InstalledSlot;
+use crate::limiter::reservation::ReservationEntry;
+use crate::limiter::table::GroupOutcome;
 use crate::limiter::transfer::Row;
 use crate::limiter::window::Bucket;
 use crate::types::SlotSet;
@@ -12,11 +12,11 @@ use crate::types::SlotSet;
 pub(super) const OWNER: NodeId = NodeId(1);
 pub(super) const REPLICA: NodeId = NodeId(2);
 
-pub(super) fn roomy(keys_max: u64) -> Capacity {
-    Capacity {
-        keys_max,
-        bytes_max: u64::MAX,
-        evicts: true,
+pub(super) fn roomy(keys_max: u64) -> TableCapacity {
+    TableCapacity {
+        max_keys: keys_max,
+        max_bytes: u64::MAX,
+        can_evict: true,
     }
 }
 
@@ -29,13 +29,16 @@ pub(super) fn both() -> [Slot; 2] {
 pub(super) struct Side {
     pub(super) table: Table,
     pub(super) disk: Disk,
-    pub(super) shape: ShapeId,
+    pub(super) shape: LayoutId,
 }
 
 impl Side {
     pub(super) fn new(node: NodeId, limits: &Limits, keys_max: u64) -> Self {
         let table = Table::new(roomy(keys_max), 1, node, Arc::default());
-        let shape = table.shapes.intern(Shape::of(limits)).unwrap();
+        let shape = table
+            .layouts
+            .intern(WindowLayout::from_limits(limits))
+            .unwrap();
         Self {
             table,
             disk: Disk::default(),
@@ -44,21 +47,21 @@ impl Side {
     }
 
     pub(super) fn checkpoint(&mut self) {
-        let (mut cursor, mut rows) = (UnsavedCursor::default(), Vec::new());
-        while self.table.unsaved(&mut cursor, &mut rows) {
+        let (mut cursor, mut rows) = (CheckpointCursor::default(), Vec::new());
+        while self.table.collect_unsaved(&mut cursor, &mut rows) {
             self.disk.rows.extend(rows.iter().cloned());
-            self.table.saved(&rows);
+            self.table.mark_saved(&rows);
             rows.clear();
         }
     }
 
     /// The buckets that count at `now` and the reservations of a key, from memory or disk.
-    pub(super) fn seen(&self, id: StateId, now: SlotTime) -> (Vec<Bucket>, Vec<Open>) {
+    pub(super) fn seen(&self, id: StateId, now: SlotTime) -> (Vec<Bucket>, Vec<ReservationEntry>) {
         let stripe = self.table.lock(id);
         let none = Reservations::default();
         let row = if let Some(state) = stripe.records.get(id) {
             let reservations = stripe.reservations.get(&id).unwrap_or(&none);
-            let shape = self.table.shapes.get(state.shape);
+            let shape = self.table.layouts.get(state.layout);
             crate::limiter::codec::encode_row(id, state, &shape, reservations)
         } else if let Some(row) = self.disk.rows.get(&id) {
             row.clone()
@@ -66,7 +69,7 @@ impl Side {
             return Default::default();
         };
         let decoded = crate::limiter::codec::decode_row(id, &row).unwrap();
-        let oldest = decoded.shape.spans()[0].oldest_counting(now);
+        let oldest = decoded.layout.specs()[0].oldest_live_start(now);
         let buckets = decoded.buckets.list(0).iter().copied();
         // That of a reset included.
         let open = decoded.reservations.entries().iter().copied();
@@ -89,12 +92,12 @@ pub(super) struct Owner {
 
 impl Owner {
     pub(super) fn new(keys_max: u64) -> Self {
-        let limits = Limits::from(Limit::new(100, 1000).unwrap());
+        let limits = Limits::from(Limit::from_millis(100, 1000).unwrap());
         let side = Side::new(OWNER, &limits, keys_max);
         for slot in both() {
             let at = start_of(epoch(1));
-            let installed = Installed::new(at, at, SlotTime::ZERO, SlotTime::ZERO);
-            let nothing = side.table.prepare(slot, &[]).unwrap();
+            let installed = InstalledSlot::owned(at, at, SlotTime::ZERO, SlotTime::ZERO);
+            let nothing = side.table.prepare_install(slot, &[]).unwrap();
             side.table.install(nothing, &installed);
             side.table.serve(slot, epoch(1)).unwrap();
         }
@@ -111,7 +114,7 @@ impl Owner {
     pub(super) fn commit(&mut self) {
         let mut record = Vec::new();
         self.side.table.take_commit(self.now, &mut record);
-        let (_, read) = groups(&record).unwrap();
+        let (_, read) = parse(&record).unwrap();
         let read = read.map(Result::unwrap);
         self.log
             .extend(read.map(|group| (group.slot, group.raw().to_vec())));
@@ -121,14 +124,14 @@ impl Owner {
         &mut self,
         key: u8,
         cost: u64,
-        ask: impl Fn(&Table, &Asked<'_>) -> Ask<T>,
+        ask: impl Fn(&Table, &KeyQuery<'_>) -> Ask<T>,
     ) -> T {
         let mut absent_at = None;
         for _ in 0..20 {
-            let asked = Asked {
+            let asked = KeyQuery {
                 id: state_id(key),
                 limits: &self.limits,
-                shape: self.side.shape,
+                layout: self.side.shape,
                 cost,
                 journaled: true,
                 absent_at,
@@ -147,10 +150,10 @@ impl Owner {
                         .side
                         .table
                         .reload_state(asked.id, row, evictions, self.now);
-                    if reloaded == Ok(Reloaded::Absent) {
+                    if reloaded == Ok(ReloadOutcome::Absent) {
                         absent_at = Some(evictions);
                     }
-                    if reloaded == Ok(Reloaded::NoRoom) {
+                    if reloaded == Ok(ReloadOutcome::TableFull) {
                         self.commit();
                         self.side.checkpoint();
                         self.side.table.make_room(self.now);
@@ -173,7 +176,11 @@ impl Owner {
             }
             Step::Check { key, cost } => {
                 let outcome = self.ask(key, cost, |t, asked| outcome(t.check(now, asked)));
-                if let Outcome::Decided { at, ticket, .. } = outcome
+                if let CheckOutcome::Decided {
+                    at,
+                    commit_seq: ticket,
+                    ..
+                } = outcome
                     && ticket.is_some()
                 {
                     self.grants.insert(key, Grant { at, cost });
@@ -184,13 +191,13 @@ impl Owner {
                     return;
                 };
                 let cost = cost.min(grant.cost);
-                let refund = Change::Refund(Grant { cost, ..grant });
+                let refund = KeyUpdate::Refund(Grant { cost, ..grant });
                 let done = self.ask(key, 0, |t, asked| change(t, now, asked, refund));
                 assert!(done.is_ok());
             }
             Step::Reserve { key, cost } => {
                 let id = self.open.get(&key).copied().unwrap_or(0) + 1;
-                let reserve = Reserve {
+                let reserve = ReservationRequest {
                     id: ReservationId(id),
                     ttl_ms: 700,
                 };
@@ -198,16 +205,16 @@ impl Owner {
                 let reserved = self.ask(key, cost, |t, asked| {
                     outcome(t.reserve(now, asked, reserve))
                 });
-                assert!(matches!(reserved, Outcome::Decided { .. }));
+                assert!(matches!(reserved, CheckOutcome::Decided { .. }));
             }
             Step::Settle { key, actual } => {
                 let id = ReservationId(self.open.get(&key).copied().unwrap_or(0));
-                let settle = Change::Settle(id, actual);
+                let settle = KeyUpdate::Settle(id, actual);
                 self.ask(key, 0, |t, asked| change(t, now, asked, settle))
                     .ok();
             }
             Step::Reset { key } => {
-                let reset = Change::Reset;
+                let reset = KeyUpdate::Reset;
                 let done = self.ask(key, 0, |t, asked| change(t, now, asked, reset));
                 assert!(done.is_ok());
             }
@@ -219,8 +226,8 @@ impl Owner {
     }
 }
 
-pub(super) fn group_of(raw: &[u8]) -> Group<'_> {
-    cut(OWNER, raw).next().unwrap().unwrap()
+pub(super) fn group_of(raw: &[u8]) -> SlotGroup<'_> {
+    split_groups(OWNER, raw).next().unwrap().unwrap()
 }
 
 /// A replica that holds both slots at the owner's positions, empty, and follows.
@@ -233,24 +240,24 @@ pub(super) fn replica_of(owner: &Owner, keys_max: u64) -> Side {
 }
 
 pub(super) fn install(side: &Side, slot: Slot, at: Position, rows: &[Row], clock: SlotTime) {
-    let installed = side.table.mark(at, at, clock, SlotTime::from_ms(1));
-    let rows = side.table.prepare(slot, rows).unwrap();
+    let installed = side.table.manifest(at, at, clock, SlotTime::from_ms(1));
+    let rows = side.table.prepare_install(slot, rows).unwrap();
     side.table.install(rows, &installed);
     side.table.follow(slot, at.epoch).unwrap();
 }
 
 /// As a node does: makes room when there is none.
-pub(super) fn apply(side: &mut Side, raw: &[u8]) -> Applied {
+pub(super) fn apply(side: &mut Side, raw: &[u8]) -> GroupOutcome {
     for _ in 0..3 {
         match side.table.apply(&group_of(raw), &side.disk).unwrap() {
-            Applied::Full => {
+            GroupOutcome::Full => {
                 side.checkpoint();
                 side.table.make_room(SlotTime::ZERO);
             }
-            applied @ (Applied::Done
-            | Applied::Known
-            | Applied::Gap { .. }
-            | Applied::Closed { .. }) => return applied,
+            applied @ (GroupOutcome::Applied
+            | GroupOutcome::Duplicate
+            | GroupOutcome::Gap { .. }
+            | GroupOutcome::NotFollowing { .. }) => return applied,
         }
     }
     panic!("no room")

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use super::cluster::{Cluster, Node, slots};
 use super::*;
-use crate::limiter::installed::Installed;
-use crate::limiter::reservation::Open;
+use crate::limiter::installed::InstalledSlot;
+use crate::limiter::reservation::ReservationEntry;
 use crate::types::SlotSet;
 
 #[derive(Debug, Clone)]
@@ -66,12 +66,12 @@ impl Cluster {
                 let Some(grant) = last.take() else { return };
                 let cost = cost.min(grant.cost);
                 let grant = Grant { cost, ..grant };
-                let expected = if open.has_forgotten(grant.at, now) {
+                let expected = if open.was_reset_after(grant.at, now) {
                     0
                 } else {
                     state.refund(&self.limits, grant, now)
                 };
-                let refund = Change::Refund(grant);
+                let refund = KeyUpdate::Refund(grant);
                 let got = self.ask(key, 0, |t, now, asked| change(t, now, asked, refund));
                 assert_eq!(got, Ok(expected));
             }
@@ -81,15 +81,17 @@ impl Cluster {
                 let id = ReservationId(u64::from(key));
                 let (state, open, _) = model.entry(key).or_default();
                 let expected = open.settle(state, &self.limits, id, actual, now);
-                let settle = Change::Settle(id, actual);
+                let settle = KeyUpdate::Settle(id, actual);
                 let got = self.ask(key, 0, |t, now, asked| change(t, now, asked, settle));
                 assert_eq!(got.is_ok(), expected.is_ok());
             }
             Step::Reset { key } => {
                 let now = self.slot_now(state_id(key).slot());
                 let (state, open, _) = model.entry(key).or_default();
-                open.reset(state, &Shape::of(&self.limits), now);
-                let got = self.ask(key, 0, |t, now, asked| change(t, now, asked, Change::Reset));
+                open.reset(state, &WindowLayout::from_limits(&self.limits), now);
+                let got = self.ask(key, 0, |t, now, asked| {
+                    change(t, now, asked, KeyUpdate::Reset)
+                });
                 assert!(got.is_ok());
             }
         }
@@ -100,7 +102,7 @@ impl Cluster {
         let (state, _, last) = model.entry(key).or_default();
         let expected = state.check(&self.limits, cost, now).unwrap();
         let got = self.ask(key, cost, |t, now, asked| outcome(t.check(now, asked)));
-        let Outcome::Decided { verdict, at, .. } = got else {
+        let CheckOutcome::Decided { verdict, at, .. } = got else {
             panic!("{got:?}")
         };
         assert_eq!((verdict, at), (expected, now));
@@ -111,7 +113,7 @@ impl Cluster {
 
     fn reserve(&mut self, model: &mut Model, key: u8, cost: u64) {
         let now = self.slot_now(state_id(key).slot());
-        let reserve = Reserve {
+        let reserve = ReservationRequest {
             id: ReservationId(u64::from(key)),
             ttl_ms: 300,
         };
@@ -121,17 +123,17 @@ impl Cluster {
         }
         let expected = state.check(&self.limits, cost, now).unwrap();
         if expected.granted {
-            let entry = Open {
+            let entry = ReservationEntry {
                 id: reserve.id,
                 grant: Grant { at: now, cost },
                 expires_at: now.plus_ms(300),
             };
-            open.remember(entry, now);
+            open.insert(entry, now);
         }
         let got = self.ask(key, cost, |t, now, asked| {
             outcome(t.reserve(now, asked, reserve))
         });
-        let Outcome::Decided { verdict, .. } = got else {
+        let CheckOutcome::Decided { verdict, .. } = got else {
             panic!("{got:?}")
         };
         assert_eq!(verdict, expected);
@@ -148,9 +150,9 @@ proptest! {
         keys_max in 2..14u64,
         slow in prop::array::uniform2(0..50u64),
     ) {
-        let mut all = vec![Limit::new(70, 600).unwrap()];
+        let mut all = vec![Limit::from_millis(70, 600).unwrap()];
         if two_limits {
-            all.push(Limit::new(20, 150).unwrap());
+            all.push(Limit::from_millis(20, 150).unwrap());
         }
         let limits = Limits::new(all).unwrap();
         let mut cluster = Cluster::new(&limits, keys_max, slow);
@@ -161,7 +163,7 @@ proptest! {
         for (key, (state, ..)) in model {
             let now = cluster.slot_now(state_id(key).slot());
             let got = cluster.ask(key, 0, |t, now, asked| outcome(t.peek(now, asked)));
-            let Outcome::Decided { verdict, .. } = got else { panic!("{got:?}") };
+            let CheckOutcome::Decided { verdict, .. } = got else { panic!("{got:?}") };
             prop_assert_eq!(verdict, state.peek(&limits, 0, now).unwrap());
         }
     }
@@ -173,7 +175,7 @@ proptest! {
     ) {
         let show = |n: usize, real_us: u64| SlotTime::from_ms((starts_at_us[n] + real_us) / 1000);
         let [slot, _] = slots();
-        let capacity = Capacity { keys_max: 1, bytes_max: 1, evicts: true };
+        let capacity = TableCapacity { max_keys: 1, max_bytes: 1, can_evict: true };
         let tables = [1, 2, 3].map(|n| Table::new(capacity, 1, NodeId(n), Arc::default()));
         let (mut real_us, mut clock, mut owner) = (0, SlotTime::ZERO, None::<usize>);
         for (counter, (to, waits_us)) in moves.into_iter().enumerate() {
@@ -186,8 +188,8 @@ proptest! {
                 prop_assert!(clock.as_ms() * 1000 <= real_us, "{clock} after {real_us} us");
             }
             let epoch = Epoch { counter: counter as u64, node: NodeId(to as u128 + 1) };
-            let installed = Installed::new(start_of(epoch), start_of(epoch), clock, show(to, real_us));
-            tables[to].install(tables[to].prepare(slot, &[]).unwrap(), &installed);
+            let installed = InstalledSlot::owned(start_of(epoch), start_of(epoch), clock, show(to, real_us));
+            tables[to].install(tables[to].prepare_install(slot, &[]).unwrap(), &installed);
             tables[to].serve(slot, epoch).unwrap();
             owner = Some(to);
             real_us += waits_us;

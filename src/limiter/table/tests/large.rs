@@ -1,44 +1,50 @@
 //! The upkeep of tables with more states than are looked at in one go.
 
 use super::*;
-use crate::limiter::key_state::Marks;
+use crate::limiter::key_state::StateFlags;
 use crate::limiter::table::striped::{STRIPES, stripe_of};
 use crate::types::SplitMix64;
 
 /// A table with room for so many keys, and bytes of them.
 fn table(keys_max: u64, bytes_max: u64) -> Table {
-    let capacity = Capacity {
-        keys_max,
-        bytes_max,
-        evicts: true,
+    let capacity = TableCapacity {
+        max_keys: keys_max,
+        max_bytes: bytes_max,
+        can_evict: true,
     };
     open_table(capacity, 1, 1)
 }
 
 /// Grants each a permit at time 0, of which the store then knows.
 fn grant(table: &Table, ids: impl Iterator<Item = StateId>) {
-    let limits = Limits::from(Limit::new(10, 1000).unwrap());
-    let shape = table.shapes.intern(Shape::of(&limits)).unwrap();
+    let limits = Limits::from(Limit::from_millis(10, 1000).unwrap());
+    let shape = table
+        .layouts
+        .intern(WindowLayout::from_limits(&limits))
+        .unwrap();
     for id in ids {
-        let mut asked = Asked {
+        let mut asked = KeyQuery {
             id,
             limits: &limits,
-            shape,
+            layout: shape,
             cost: 1,
             journaled: true,
             absent_at: None,
         };
         let mut outcome = table.check(SlotTime::ZERO, &asked);
-        if let Outcome::Cold { evictions } = outcome {
+        if let CheckOutcome::NotLoaded { evictions } = outcome {
             asked.absent_at = Some(evictions);
             outcome = table.check(SlotTime::ZERO, &asked);
         }
-        assert!(matches!(outcome, Outcome::Decided { .. }), "{outcome:?}");
+        assert!(
+            matches!(outcome, CheckOutcome::Decided { .. }),
+            "{outcome:?}"
+        );
     }
     table.take_commit(SlotTime::ZERO, &mut Vec::new());
-    let (mut cursor, mut rows) = (UnsavedCursor::default(), Vec::new());
-    while table.unsaved(&mut cursor, &mut rows) {
-        table.saved(&rows);
+    let (mut cursor, mut rows) = (CheckpointCursor::default(), Vec::new());
+    while table.collect_unsaved(&mut cursor, &mut rows) {
+        table.mark_saved(&rows);
         rows.clear();
     }
 }
@@ -99,7 +105,7 @@ fn memory_is_freed_at_the_cost_of_few_keys_though_many_are_in_use() {
     assert_eq!(full.counters().bytes, bytes_max);
     for n in 0..STRIPES {
         for record in full.lock_nth(n).records.iter_mut() {
-            record.state.marks.clear(Marks::RECENT);
+            record.state.flags.clear(StateFlags::RECENT);
         }
     }
     grant(&full, (0..KEYS / 2).map(id));

@@ -12,7 +12,7 @@ use crate::limiter::commit_record;
 use crate::limiter::key_state::KeyState;
 use crate::limiter::policy::{Limit, Limits};
 use crate::limiter::reservation::Reservations;
-use crate::limiter::shape::{Shape, ShapeId};
+use crate::limiter::shape::{LayoutId, WindowLayout};
 use crate::types::{Epoch, Grant, NodeId, Position, ReservationId, Slot, SlotTime, StateId};
 
 mod cluster;
@@ -84,20 +84,23 @@ struct World {
     table: Table,
     disk: Disk,
     limits: Limits,
-    shape: ShapeId,
+    shape: LayoutId,
     now: SlotTime,
-    capacity: Capacity,
+    capacity: TableCapacity,
 }
 
 impl World {
     fn new(limits: Limits, keys_max: u64) -> Self {
-        let capacity = Capacity {
-            keys_max,
-            bytes_max: u64::MAX,
-            evicts: true,
+        let capacity = TableCapacity {
+            max_keys: keys_max,
+            max_bytes: u64::MAX,
+            can_evict: true,
         };
         let table = open_table(capacity, 1, 1);
-        let shape = table.shapes.intern(Shape::of(&limits)).unwrap();
+        let shape = table
+            .layouts
+            .intern(WindowLayout::from_limits(&limits))
+            .unwrap();
         Self {
             table,
             disk: Disk::default(),
@@ -112,18 +115,18 @@ impl World {
         let mut record = Vec::new();
         let taken = self.table.take_commit(self.now, &mut record);
         if !taken.empty {
-            self.disk.log.insert(taken.number, record.clone());
-            self.disk.journal.insert(taken.number, record);
+            self.disk.log.insert(taken.seq, record.clone());
+            self.disk.journal.insert(taken.seq, record);
         }
     }
 
     fn checkpoint(&mut self) {
         let committed = self.table.open_commit.load(Ordering::SeqCst) - 1;
-        let (mut cursor, mut rows) = (UnsavedCursor::default(), Vec::new());
-        while self.table.unsaved(&mut cursor, &mut rows) {
+        let (mut cursor, mut rows) = (CheckpointCursor::default(), Vec::new());
+        while self.table.collect_unsaved(&mut cursor, &mut rows) {
             assert!(rows.is_sorted_by_key(|(id, _)| *id));
             self.disk.rows.extend(rows.iter().cloned());
-            self.table.saved(&rows);
+            self.table.mark_saved(&rows);
             rows.clear();
         }
         self.disk.journal.retain(|number, _| *number > committed);
@@ -132,12 +135,16 @@ impl World {
     fn restart(&mut self) {
         let next = self.table.open_commit.load(Ordering::SeqCst) + 1;
         self.table = open_table(self.capacity, next, 2);
-        self.shape = self.table.shapes.intern(Shape::of(&self.limits)).unwrap();
+        self.shape = self
+            .table
+            .layouts
+            .intern(WindowLayout::from_limits(&self.limits))
+            .unwrap();
         for (id, row) in &self.disk.rows {
             self.table.load_row(*id, row, self.now).unwrap();
         }
         for record in self.disk.journal.values() {
-            let (_, groups) = commit_record::groups(record).unwrap();
+            let (_, groups) = commit_record::parse(record).unwrap();
             let fetch = |id| self.disk.rows.get(&id).cloned();
             self.table.replay(groups, |_| true, fetch).unwrap();
         }
@@ -148,16 +155,16 @@ impl World {
         &mut self,
         key: u8,
         cost: u64,
-        ask: impl Fn(&Table, SlotTime, &Asked<'_>) -> Ask<T>,
+        ask: impl Fn(&Table, SlotTime, &KeyQuery<'_>) -> Ask<T>,
     ) -> T {
         let id = state_id(key);
         let mut absent_at = None;
         for _ in 0..4 {
             let limits = self.limits.clone();
-            let asked = Asked {
+            let asked = KeyQuery {
                 id,
                 limits: &limits,
-                shape: self.shape,
+                layout: self.shape,
                 cost,
                 journaled: true,
                 absent_at,
@@ -175,9 +182,9 @@ impl World {
                         .reload_state(id, row.as_deref(), evictions, self.now)
                         .unwrap()
                     {
-                        Reloaded::Absent => absent_at = Some(evictions),
-                        Reloaded::Here => {}
-                        Reloaded::NoRoom => {
+                        ReloadOutcome::Absent => absent_at = Some(evictions),
+                        ReloadOutcome::Retry => {}
+                        ReloadOutcome::TableFull => {
                             self.commit();
                             self.checkpoint();
                         }
@@ -195,23 +202,23 @@ enum Ask<T> {
     Full,
 }
 
-fn outcome(outcome: Outcome) -> Ask<Outcome> {
+fn outcome(outcome: CheckOutcome) -> Ask<CheckOutcome> {
     match outcome {
-        Outcome::Cold { evictions } => Ask::Cold(evictions),
-        Outcome::Full => Ask::Full,
-        Outcome::Decided { .. }
-        | Outcome::CostAboveLimit(_)
-        | Outcome::Quarantined { .. }
-        | Outcome::TooManyReservations
-        | Outcome::NotServed => Ask::Answer(outcome),
+        CheckOutcome::NotLoaded { evictions } => Ask::Cold(evictions),
+        CheckOutcome::Full => Ask::Full,
+        CheckOutcome::Decided { .. }
+        | CheckOutcome::CostAboveLimit(_)
+        | CheckOutcome::Quarantined { .. }
+        | CheckOutcome::TooManyReservations
+        | CheckOutcome::NotServed => Ask::Answer(outcome),
     }
 }
 
-fn open_table(capacity: Capacity, first_commit: u64, counter: u64) -> Table {
+fn open_table(capacity: TableCapacity, first_commit: u64, counter: u64) -> Table {
     let table = Table::new(capacity, first_commit, NodeId(1), Arc::default());
     for slot in Slot::all() {
-        table.hold_unmarked(slot);
-        table.serve_own(slot, epoch(counter));
+        table.load_without_manifest(slot);
+        table.serve_standalone(slot, epoch(counter));
     }
     table
 }
@@ -225,7 +232,7 @@ fn epoch(counter: u64) -> Epoch {
 
 /// Where a reign begins.
 fn start_of(epoch: Epoch) -> Position {
-    Position { epoch, n: 0 }
+    Position { epoch, index: 0 }
 }
 
 fn state_id(key: u8) -> StateId {
@@ -242,16 +249,16 @@ proptest! {
         two_limits in any::<bool>(),
         keys_max in 2..14u64,
     ) {
-        let mut all = vec![Limit::new(70, 600).unwrap()];
+        let mut all = vec![Limit::from_millis(70, 600).unwrap()];
         if two_limits {
-            all.push(Limit::new(20, 150).unwrap());
+            all.push(Limit::from_millis(20, 150).unwrap());
         }
         let limits = Limits::new(all).unwrap();
         let mut world = World::new(limits.clone(), keys_max);
         let mut model: BTreeMap<u8, (KeyState, Reservations, Option<Grant>)> = BTreeMap::new();
         for step in steps {
-            prop_assert_eq!(world.table.unsaved_count(), world.table.unsaved_seen());
-            prop_assert_eq!(world.table.counters().bytes, world.table.bytes_seen());
+            prop_assert_eq!(world.table.unsaved_count(), world.table.count_unsaved_by_scan());
+            prop_assert_eq!(world.table.counters().bytes, world.table.count_bytes_by_scan());
             match step {
                 Step::Wait(ms) => world.now = world.now.plus_ms(ms),
                 Step::Commit => world.commit(),
@@ -265,7 +272,7 @@ proptest! {
                     let got = world.ask(key, cost, |t, now, asked| outcome(t.check(now, asked)));
                     let (state, _, last) = model.entry(key).or_default();
                     let expected = state.check(&limits, cost, world.now).unwrap();
-                    let Outcome::Decided { verdict, .. } = got else { panic!("{got:?}") };
+                    let CheckOutcome::Decided { verdict, .. } = got else { panic!("{got:?}") };
                     prop_assert_eq!(verdict, expected);
                     if verdict.granted && cost > 0 {
                         *last = Some(Grant { at: world.now, cost });
@@ -274,46 +281,46 @@ proptest! {
                 Step::Refund { key, cost } => {
                     let (state, open, last) = model.entry(key).or_default();
                     let Some(grant) = last.take().map(|g| Grant { cost: cost.min(g.cost), ..g }) else { continue };
-                    let forgotten = open.has_forgotten(grant.at, world.now);
+                    let forgotten = open.was_reset_after(grant.at, world.now);
                     let expected = if forgotten { 0 } else { state.refund(&limits, grant, world.now) };
-                    let got = world.ask(key, 0, |t, now, asked| change(t, now, asked, Change::Refund(grant)));
+                    let got = world.ask(key, 0, |t, now, asked| change(t, now, asked, KeyUpdate::Refund(grant)));
                     prop_assert_eq!(got, Ok(expected));
                 }
                 Step::Reserve { key, cost } => {
-                    let reserve = Reserve { id: ReservationId(u64::from(key)), ttl_ms: 300 };
+                    let reserve = ReservationRequest { id: ReservationId(u64::from(key)), ttl_ms: 300 };
                     let (state, open, _) = model.entry(key).or_default();
                     if open.open_at(world.now).count() > 0 { continue }
                     let expected = state.check(&limits, cost, world.now).unwrap();
                     if expected.granted {
                         let grant = Grant { at: world.now, cost };
                         let expires_at = world.now.plus_ms(300);
-                        let entry = crate::limiter::reservation::Open { id: reserve.id, grant, expires_at };
-                        open.remember(entry, world.now);
+                        let entry = crate::limiter::reservation::ReservationEntry { id: reserve.id, grant, expires_at };
+                        open.insert(entry, world.now);
                     }
                     let got = world.ask(key, cost, |t, now, asked| {
                         outcome(t.reserve(now, asked, reserve))
                     });
-                    let Outcome::Decided { verdict, .. } = got else { panic!("{got:?}") };
+                    let CheckOutcome::Decided { verdict, .. } = got else { panic!("{got:?}") };
                     prop_assert_eq!(verdict, expected);
                 }
                 Step::Settle { key, actual } => {
                     let id = ReservationId(u64::from(key));
                     let (state, open, _) = model.entry(key).or_default();
                     let expected = open.settle(state, &limits, id, actual, world.now);
-                    let got = world.ask(key, 0, |t, now, asked| change(t, now, asked, Change::Settle(id, actual)));
+                    let got = world.ask(key, 0, |t, now, asked| change(t, now, asked, KeyUpdate::Settle(id, actual)));
                     prop_assert_eq!(got.is_ok(), expected.is_ok());
                 }
                 Step::Reset { key } => {
                     let (state, open, _) = model.entry(key).or_default();
-                    open.reset(state, &Shape::of(&limits), world.now);
-                    let got = world.ask(key, 0, |t, now, asked| change(t, now, asked, Change::Reset));
+                    open.reset(state, &WindowLayout::from_limits(&limits), world.now);
+                    let got = world.ask(key, 0, |t, now, asked| change(t, now, asked, KeyUpdate::Reset));
                     prop_assert!(got.is_ok());
                 }
             }
         }
         for (key, (state, ..)) in model {
             let got = world.ask(key, 0, |t, now, asked| outcome(t.peek(now, asked)));
-            let Outcome::Decided { verdict, .. } = got else { panic!("{got:?}") };
+            let CheckOutcome::Decided { verdict, .. } = got else { panic!("{got:?}") };
             prop_assert_eq!(verdict, state.peek(&limits, 0, world.now).unwrap());
         }
     }
@@ -321,8 +328,8 @@ proptest! {
 
 #[test]
 fn a_full_table_keeps_a_key_that_only_reservations_use() {
-    let mut world = World::new(Limits::from(Limit::new(10, 1000).unwrap()), 2);
-    let reserve = Reserve {
+    let mut world = World::new(Limits::from(Limit::from_millis(10, 1000).unwrap()), 2);
+    let reserve = ReservationRequest {
         id: ReservationId(1),
         ttl_ms: 300,
     };
@@ -342,11 +349,11 @@ fn a_full_table_keeps_a_key_that_only_reservations_use() {
 fn change(
     table: &Table,
     now: SlotTime,
-    asked: &Asked<'_>,
-    change: Change,
-) -> Ask<Result<u64, ChangeError>> {
-    match table.change(now, asked, change) {
-        Err(ChangeError::Cold { evictions }) => Ask::Cold(evictions),
+    asked: &KeyQuery<'_>,
+    change: KeyUpdate,
+) -> Ask<Result<u64, UpdateError>> {
+    match table.update(now, asked, change) {
+        Err(UpdateError::NotLoaded { evictions }) => Ask::Cold(evictions),
         done => Ask::Answer(done.map(|(permits, _)| permits)),
     }
 }

@@ -11,12 +11,16 @@ impl World {
     fn checks(&mut self, at_ms: u64, cost: u64) -> bool {
         self.now = SlotTime::from_ms(at_ms);
         let got = self.ask(0, cost, |t, now, asked| outcome(t.check(now, asked)));
-        matches!(got, Outcome::Decided { verdict, .. } if verdict.granted)
+        matches!(got, CheckOutcome::Decided { verdict, .. } if verdict.granted)
     }
 
     fn change_limits(&mut self, text: &str) {
         self.limits = limits(text);
-        self.shape = self.table.shapes.intern(Shape::of(&self.limits)).unwrap();
+        self.shape = self
+            .table
+            .layouts
+            .intern(WindowLayout::from_limits(&self.limits))
+            .unwrap();
     }
 }
 
@@ -99,14 +103,18 @@ fn a_shorter_window_keeps_nobody_out_for_longer_than_it_is() {
 #[test]
 fn without_a_store_a_key_that_was_refunded_is_forgotten_like_any_other() {
     let mut world = World::new(limits("10/s"), 9);
-    world.capacity.evicts = false;
+    world.capacity.can_evict = false;
     world.table = open_table(world.capacity, 1, 1);
-    world.shape = world.table.shapes.intern(Shape::of(&world.limits)).unwrap();
+    world.shape = world
+        .table
+        .layouts
+        .intern(WindowLayout::from_limits(&world.limits))
+        .unwrap();
     let limits = world.limits.clone();
-    let mut asked = Asked {
+    let mut asked = KeyQuery {
         id: state_id(0),
         limits: &limits,
-        shape: world.shape,
+        layout: world.shape,
         cost: 2,
         journaled: false,
         absent_at: None,
@@ -114,8 +122,8 @@ fn without_a_store_a_key_that_was_refunded_is_forgotten_like_any_other() {
     let at = SlotTime::from_ms(5);
     world.table.check(at, &asked);
     asked.cost = 0;
-    let refund = Change::Refund(Grant { at, cost: 1 });
-    assert_eq!(world.table.change(at, &asked, refund), Ok((1, None)));
+    let refund = KeyUpdate::Refund(Grant { at, cost: 1 });
+    assert_eq!(world.table.update(at, &asked, refund), Ok((1, None)));
     assert_eq!(world.table.sweep(at.plus_ms(5000)), 1);
 }
 
@@ -123,12 +131,14 @@ fn without_a_store_a_key_that_was_refunded_is_forgotten_like_any_other() {
 fn a_refund_of_what_a_reset_forgot_takes_no_grant_of_others() {
     let mut world = World::new(limits("1000/hour"), 9);
     assert!(world.checks(5, 500));
-    let refund = Change::Refund(Grant {
+    let refund = KeyUpdate::Refund(Grant {
         at: world.now,
         cost: 500,
     });
     world.now = SlotTime::from_ms(6);
-    let reset = world.ask(0, 0, |t, now, asked| change(t, now, asked, Change::Reset));
+    let reset = world.ask(0, 0, |t, now, asked| {
+        change(t, now, asked, KeyUpdate::Reset)
+    });
     assert_eq!(reset, Ok(0));
     assert!(world.checks(7, 1000));
     world.commit();
@@ -146,12 +156,14 @@ fn a_refund_of_what_a_reset_forgot_takes_no_grant_of_others() {
 fn a_refund_of_what_a_reset_forgot_takes_no_grant_of_others_once_the_window_is_longer() {
     let mut world = World::new(limits("100/min"), 9);
     assert!(world.checks(0, 50));
-    let refund = Change::Refund(Grant {
+    let refund = KeyUpdate::Refund(Grant {
         at: world.now,
         cost: 50,
     });
     world.now = SlotTime::from_ms(1000);
-    let reset = world.ask(0, 0, |t, now, asked| change(t, now, asked, Change::Reset));
+    let reset = world.ask(0, 0, |t, now, asked| {
+        change(t, now, asked, KeyUpdate::Reset)
+    });
     assert_eq!(reset, Ok(0));
     assert!(world.checks(2000, 100));
     world.change_limits("100/hour");
@@ -173,7 +185,9 @@ fn a_reset_ends_the_quarantine_of_its_key_for_good() {
             world.disk.rows.insert(id, quarantine_row(id, since));
         }
         world.now = lost_at.plus_ms(after_ms);
-        let reset = world.ask(2, 0, |t, now, asked| change(t, now, asked, Change::Reset));
+        let reset = world.ask(2, 0, |t, now, asked| {
+            change(t, now, asked, KeyUpdate::Reset)
+        });
         assert_eq!(reset, Ok(0));
         world.commit();
         if checkpoints {
@@ -184,12 +198,15 @@ fn a_reset_ends_the_quarantine_of_its_key_for_good() {
         let [granted, denied] =
             [2, 4].map(|key| world.ask(key, 100, |t, now, asked| outcome(t.check(now, asked))));
         assert!(
-            matches!(granted, Outcome::Decided { verdict, .. } if verdict.granted),
+            matches!(granted, CheckOutcome::Decided { verdict, .. } if verdict.granted),
             "{granted:?}"
         );
-        assert!(matches!(denied, Outcome::Quarantined { .. }), "{denied:?}");
+        assert!(
+            matches!(denied, CheckOutcome::Quarantined { .. }),
+            "{denied:?}"
+        );
         // It was granted before the loss, in the same bucket.
-        let refund = Change::Refund(Grant {
+        let refund = KeyUpdate::Refund(Grant {
             at: SlotTime::from_ms(350),
             cost: 100,
         });

@@ -2,8 +2,8 @@
 //! together they are the state, whatever happens while the copy is taken.
 
 use super::*;
-use crate::limiter::table::ServedCopy;
-use crate::limiter::transfer::{Row, Staging};
+use crate::limiter::table::FuzzySnapshot;
+use crate::limiter::transfer::{Row, StagedSnapshot};
 use crate::types::SlotSet;
 
 #[derive(Debug, Clone)]
@@ -18,7 +18,7 @@ fn act() -> impl Strategy<Value = Do> {
 
 /// Copies for two replicas.
 struct Copying {
-    copies: Vec<(ServedCopy, Vec<Row>, bool)>,
+    copies: Vec<(FuzzySnapshot, Vec<Row>, bool)>,
     /// The last commit before.
     behind: u64,
 }
@@ -27,7 +27,7 @@ impl Copying {
     /// Two copies at once, which do not disturb each other.
     fn begin(world: &World) -> Self {
         let slots: SlotSet = [0, 1].map(|n| Slot::new(n).unwrap()).into_iter().collect();
-        let copy = || (ServedCopy::new(slots.clone()), Vec::new(), true);
+        let copy = || (FuzzySnapshot::new(slots.clone()), Vec::new(), true);
         Self {
             copies: vec![copy(), copy()],
             behind: world.table.open_commit.load(Ordering::SeqCst) - 1,
@@ -37,7 +37,7 @@ impl Copying {
     fn chunk(&mut self, world: &World, n: usize) {
         let (copy, rows, more) = &mut self.copies[n];
         let from = rows.len();
-        *more = world.table.copy_served(copy, &world.disk, rows).unwrap();
+        *more = world.table.export_fuzzy(copy, &world.disk, rows).unwrap();
         assert_eq!(*more, rows.len() > from);
     }
 
@@ -64,15 +64,15 @@ impl Copying {
 }
 
 /// What a replica makes of rows as they came.
-fn staged(copy: &ServedCopy, rows: Vec<Row>, clock: SlotTime) -> BTreeMap<StateId, Vec<u8>> {
-    let mut of_slots: BTreeMap<Slot, Staging> = BTreeMap::new();
+fn staged(copy: &FuzzySnapshot, rows: Vec<Row>, clock: SlotTime) -> BTreeMap<StateId, Vec<u8>> {
+    let mut of_slots: BTreeMap<Slot, StagedSnapshot> = BTreeMap::new();
     for (id, row) in rows {
         let staging = of_slots.entry(id.slot());
-        let staging = staging.or_insert_with(|| Staging::new(id.slot(), 1 << 20));
-        staging.take(id, row).unwrap();
+        let staging = staging.or_insert_with(|| StagedSnapshot::new(id.slot(), 1 << 20));
+        staging.insert(id, row).unwrap();
     }
-    let finish = |(slot, staging): (Slot, Staging)| {
-        let rows = staging.finish_served(clock, copy.count(slot));
+    let finish = |(slot, staging): (Slot, StagedSnapshot)| {
+        let rows = staging.finish_fuzzy(clock, copy.row_count(slot));
         rows.unwrap()
     };
     of_slots.into_iter().flat_map(finish).collect()
@@ -90,13 +90,15 @@ fn act_on(world: &mut World, act: &Step) {
                 at: world.now,
                 cost,
             };
-            let refund = Change::Refund(grant);
+            let refund = KeyUpdate::Refund(grant);
             world
                 .ask(key, 0, |t, now, asked| change(t, now, asked, refund))
                 .ok();
         }
         Step::Settle { key, .. } | Step::Reset { key } => {
-            let reset = world.ask(key, 0, |t, now, asked| change(t, now, asked, Change::Reset));
+            let reset = world.ask(key, 0, |t, now, asked| {
+                change(t, now, asked, KeyUpdate::Reset)
+            });
             assert!(reset.is_ok());
         }
         Step::Commit => world.commit(),
@@ -117,7 +119,7 @@ proptest! {
         during in prop::collection::vec(act(), 0..80),
         keys_max in 2..14u64,
     ) {
-        let limits = Limits::new(vec![Limit::new(70, 600).unwrap()]).unwrap();
+        let limits = Limits::new(vec![Limit::from_millis(70, 600).unwrap()]).unwrap();
         let mut world = World::new(limits.clone(), keys_max);
         for step in before {
             act_on(&mut world, &step);
@@ -133,7 +135,7 @@ proptest! {
             for key in 0..12 {
                 let peek = |world: &mut World| {
                     let outcome = world.ask(key, 0, |t, now, asked| outcome(t.peek(now, asked)));
-                    let Outcome::Decided { verdict, .. } = outcome else {
+                    let CheckOutcome::Decided { verdict, .. } = outcome else {
                         panic!("{outcome:?}");
                     };
                     verdict

@@ -6,26 +6,26 @@ use tokio::sync::mpsc;
 
 use crate::client::{Admin, Client};
 use crate::limiter::policy::{Limit, Policy, PolicySet};
-use crate::membership::identity::{Address, Identity};
+use crate::membership::identity::{Address, MemberId};
 use crate::membership::roster::Roster;
 use crate::membership::swim::{Swim, SwimConfig, SwimEffect, SwimEvent};
 use crate::node::clock;
 use crate::node::peers::tests::{TestNode, credentials, free_address, name};
-use crate::node::peers::{ClusterIdentity, Joiner, PeerEvent, PeerNet, join};
+use crate::node::peers::{ClusterIdentity, JoiningNode, PeerEvent, PeerNetwork, join};
 use crate::node::{Node, NodeOptions};
 use crate::protocol::ownership::WireMessage;
 use crate::protocol::peer::PeerFrame;
 use crate::transport::Role;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::Credentials;
-use crate::types::{BootCounter, Configuration, Epoch, NodeId, Replicas, Slot};
+use crate::types::{BootCounter, Epoch, NodeId, Replicas, Slot, SlotConfig};
 
 /// The peer.
 pub(super) const FORGER: NodeId = NodeId(66);
 
 /// A real node, and a peer in session with it that does not keep to the protocol.
 pub(super) struct Bed {
-    authority: Authority,
+    authority: CertificateAuthority,
     cluster: ClusterIdentity,
     node: Node,
     pub(super) admin: Admin,
@@ -42,7 +42,7 @@ pub(super) struct Bed {
 
 impl Bed {
     pub(super) async fn start() -> Self {
-        let authority = Authority::create("test").unwrap();
+        let authority = CertificateAuthority::create("test").unwrap();
         let own = authority.issue(Role::Node, "honest", &["127.0.0.1".to_owned()]);
         let own = Credentials::issued(&authority, &own.unwrap()).unwrap();
         let mut options = NodeOptions::new(own);
@@ -57,11 +57,11 @@ impl Bed {
             Client::builder()
                 .seeds([node.address()])
                 .tls(credentials(&authority, role, "someone"))
-                .deadline(Duration::from_secs(60))
+                .timeout(Duration::from_secs(60))
         };
         let client = connect(Role::Client).connect().await.unwrap();
         let admin = connect(Role::Admin).connect_admin().await.unwrap();
-        let joiner = Joiner {
+        let joiner = JoiningNode {
             node: FORGER,
             address: free_address(),
             boot: BootCounter(1),
@@ -116,7 +116,7 @@ impl Bed {
         let owner = self.owner;
         let sent = self
             .forger
-            .tell(move |net: &mut PeerNet| frames.iter().all(|frame| net.send(owner, frame)));
+            .tell(move |net: &mut PeerNetwork| frames.iter().all(|frame| net.send(owner, frame)));
         assert!(sent.await, "the session is on");
     }
 
@@ -125,17 +125,17 @@ impl Bed {
     }
 
     /// What is chosen of a slot, by the node's word.
-    pub(super) async fn chosen(&self) -> Configuration {
+    pub(super) async fn chosen(&self) -> SlotConfig {
         let it = self.admin.owner("key").await.unwrap();
         let owner = NodeId(it.owner);
-        Configuration {
+        SlotConfig {
             version: it.version,
             epoch: Epoch {
                 counter: it.epoch,
                 node: owner,
             },
             owner,
-            replicas: Replicas::one(owner),
+            replicas: Replicas::single(owner),
         }
     }
 
@@ -181,7 +181,7 @@ async fn listen(forger: &mut TestNode) -> (mpsc::Receiver<WireMessage>, mpsc::Re
             };
             // The test listens to some.
             match frame {
-                PeerFrame::Ownership(message) => {
+                PeerFrame::Consensus(message) => {
                     say.try_send(message).ok();
                 }
                 PeerFrame::Roster(nodes) => {
@@ -198,9 +198,9 @@ async fn listen(forger: &mut TestNode) -> (mpsc::Receiver<WireMessage>, mpsc::Re
 /// What a node that has just begun gossips to another.
 pub(super) fn gossip_of(node: NodeId, to: NodeId) -> Vec<u8> {
     let at = |port| Address::new(&format!("127.0.0.1:{port}")).unwrap();
-    let me = Identity::new(node, at(1), BootCounter(1));
+    let me = MemberId::new(node, at(1), BootCounter(1));
     let mut swim = Swim::new(me, SwimConfig::default(), 1);
-    let to = Identity::new(to, at(2), BootCounter(1));
+    let to = MemberId::new(to, at(2), BootCounter(1));
     let effects = swim.step(clock::mono_now(), SwimEvent::Announce { to });
     let sent = effects.into_iter().find_map(|effect| match effect {
         SwimEffect::Send { bytes, .. } => Some(bytes),

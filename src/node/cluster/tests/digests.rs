@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use crate::limiter::codec::quarantine_row;
 use crate::limiter::transfer::{SlotDigest, row_hash};
-use crate::node::cluster::pull::{Pull, PullError, Staged};
+use crate::node::cluster::pull::{SnapshotReceiver, StagedSlots, TransferError};
 use crate::node::peers::PeerEvent;
 use crate::node::peers::tests::couple;
-use crate::protocol::bulk::{BulkChunk, BulkRequest, WireRow};
-use crate::transport::certs::Authority;
+use crate::protocol::bulk::{SnapshotChunk, SnapshotRequest, WireRow};
+use crate::transport::certs::CertificateAuthority;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotTime, StateId};
 
 /// Where the slots were sealed.
@@ -18,7 +18,7 @@ const AT: Position = Position {
         counter: 7,
         node: NodeId(1),
     },
-    n: 3,
+    index: 3,
 };
 
 fn slot(number: u16) -> Slot {
@@ -26,12 +26,12 @@ fn slot(number: u16) -> Slot {
 }
 
 /// The end of a slot that has one row.
-fn end(number: u16, change: impl FnOnce(&mut SlotDigest, &mut Position)) -> BulkChunk<'static> {
+fn end(number: u16, change: impl FnOnce(&mut SlotDigest, &mut Position)) -> SnapshotChunk<'static> {
     let (id, row) = row(number);
     let (mut digest, mut at) = (SlotDigest::default(), AT);
     digest.add(row_hash(id, &row));
     change(&mut digest, &mut at);
-    BulkChunk::SlotEnd {
+    SnapshotChunk::SlotEnd {
         slot: number,
         count: digest.count,
         digest: digest.xor,
@@ -41,17 +41,17 @@ fn end(number: u16, change: impl FnOnce(&mut SlotDigest, &mut Position)) -> Bulk
 }
 
 fn row(number: u16) -> (StateId, Vec<u8>) {
-    let id = StateId::first_of(slot(number));
+    let id = StateId::first_in_slot(slot(number));
     (id, quarantine_row(id, SlotTime::from_ms(5)))
 }
 
 /// What comes of slots 1 to 5 when their holder tells it so.
-async fn told(chunks: Vec<BulkChunk<'static>>) -> Result<(Vec<u16>, usize), PullError> {
-    let authority = Authority::create("test").unwrap();
+async fn told(chunks: Vec<SnapshotChunk<'static>>) -> Result<(Vec<u16>, usize), TransferError> {
+    let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = couple(&authority).await;
-    let fetcher = two.tell(|net| net.fetcher()).await;
+    let fetcher = two.tell(|net| net.snapshot_client()).await;
     let giving = async {
-        let PeerEvent::Bulk { chunks: mut to, .. } = one.event().await else {
+        let PeerEvent::SnapshotRequested { chunks: mut to, .. } = one.event().await else {
             panic!("a request for bulk");
         };
         for number in 1..=5 {
@@ -60,22 +60,24 @@ async fn told(chunks: Vec<BulkChunk<'static>>) -> Result<(Vec<u16>, usize), Pull
                 id: id.0,
                 bytes: &bytes,
             }];
-            let rows = BulkChunk::Rows { slot: number, rows };
+            let rows = SnapshotChunk::Rows { slot: number, rows };
             to.send(&rows).await.unwrap();
         }
         for chunk in chunks {
             to.send(&chunk).await.unwrap();
         }
         // Fails if the other end has heard enough.
-        to.finish(&BulkChunk::End).await.ok();
+        to.finish(&SnapshotChunk::End).await.ok();
     };
     let taking = async {
-        let reader = fetcher.fetch(NodeId(1), &BulkRequest::Policies).await;
-        let pull = Pull::new(reader.unwrap(), Arc::default(), 1 << 20);
+        let reader = fetcher.fetch(NodeId(1), &SnapshotRequest::Policies).await;
+        let pull = SnapshotReceiver::new(reader.unwrap(), Arc::default(), 1 << 20);
         let expected: BTreeMap<Slot, Position> = (1..=4).map(|it| (slot(it), AT)).collect();
-        let (rest, _line) = pull.rest(Staged::new(), &expected).await?;
+        let (rest, _line) = pull
+            .receive_final_delta(StagedSlots::new(), &expected)
+            .await?;
         let whole = rest.slots.keys().map(|slot| slot.number()).collect();
-        Ok((whole, rest.refused))
+        Ok((whole, rest.rejected))
     };
     let ((), taken) = tokio::join!(giving, taking);
     taken
@@ -98,19 +100,22 @@ async fn only_slots_that_were_asked_for_and_add_up_are_taken() {
 
 #[tokio::test]
 async fn what_cannot_be_ends_the_transfer() {
-    let end_of_none = BulkChunk::SlotEnd {
+    let end_of_none = SnapshotChunk::SlotEnd {
         slot: 4096,
         count: 0,
         digest: 0,
         at: AT.into(),
         clock_ms: 0,
     };
-    for senseless in [end_of_none, BulkChunk::Policies(b"x")] {
+    for senseless in [end_of_none, SnapshotChunk::Policies(b"x")] {
         let error = told(vec![senseless]).await.unwrap_err();
-        assert!(matches!(error, PullError::Senseless(_)), "{error:?}");
+        assert!(
+            matches!(error, TransferError::ProtocolViolation(_)),
+            "{error:?}"
+        );
     }
     // A row of another slot than it says.
-    let stray = BulkChunk::Rows {
+    let stray = SnapshotChunk::Rows {
         slot: 9,
         rows: vec![WireRow {
             id: row(1).0.0,
@@ -118,5 +123,5 @@ async fn what_cannot_be_ends_the_transfer() {
         }],
     };
     let error = told(vec![stray]).await.unwrap_err();
-    assert!(matches!(error, PullError::Staging(_)), "{error:?}");
+    assert!(matches!(error, TransferError::Staging(_)), "{error:?}");
 }

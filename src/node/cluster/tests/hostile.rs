@@ -2,50 +2,50 @@
 //! nothing changes owner.
 
 use super::bed::{Bed, FORGER, gossip_of};
-use crate::node::peer_wire::ownership_frames;
-use crate::ownership::message::{Message, Proposal, SealedSlot};
-use crate::protocol::bulk::{BulkChunk, BulkRefusal, BulkRequest};
+use crate::node::peer_wire::consensus_frames;
+use crate::ownership::message::{ConsensusMessage, Proposal, SlotPromise};
+use crate::protocol::bulk::{SnapshotChunk, SnapshotRejection, SnapshotRequest};
 use crate::protocol::ownership::WireMessage;
-use crate::protocol::peer::{PeerFrame, WireNode, WireStanding};
-use crate::types::{Configuration, Epoch, NodeId, Position, Replicas, Slot, SlotRecord, SlotSet};
+use crate::protocol::peer::{PeerFrame, WireMemberState, WireNode};
+use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotConfig, SlotRecord, SlotSet};
 
 const fn ballot(counter: u64, node: NodeId) -> Epoch {
     Epoch { counter, node }
 }
 
 /// What the forger would like to be chosen.
-fn usurped(version: u64, epoch: Epoch) -> Configuration {
-    Configuration {
+fn usurped(version: u64, epoch: Epoch) -> SlotConfig {
+    SlotConfig {
         version,
         epoch,
         owner: FORGER,
-        replicas: Replicas::one(FORGER),
+        replicas: Replicas::single(FORGER),
     }
 }
 
 /// Messages that cannot be, each with its name.
-fn senseless(slot: Slot, chosen: Configuration) -> Vec<(&'static str, Message)> {
+fn senseless(slot: Slot, chosen: SlotConfig) -> Vec<(&'static str, ConsensusMessage)> {
     let (own, high) = (ballot(500, FORGER), ballot(500, chosen.owner));
     let slots: SlotSet = [slot].into_iter().collect();
-    let sealed = SealedSlot {
+    let sealed = SlotPromise {
         slot,
         chosen: None,
         accepted: None,
-        at: Position::default(),
+        position: Position::default(),
         clock: crate::types::SlotTime::from_ms(9),
         complete: true,
     };
-    let seal = |ballot| Message::Seal {
+    let seal = |ballot| ConsensusMessage::Prepare {
         ballot,
         slots: slots.clone(),
     };
-    let answer = |ballot| Message::Sealed {
+    let answer = |ballot| ConsensusMessage::Promise {
         ballot,
         slots: vec![sealed],
-        refused: Vec::new(),
+        rejected: Vec::new(),
     };
     let next = chosen.version + 1;
-    let propose = |base, proposed| Message::Accept {
+    let propose = |base, proposed| ConsensusMessage::Accept {
         ballot: own,
         slots: vec![Proposal {
             slot,
@@ -53,12 +53,12 @@ fn senseless(slot: Slot, chosen: Configuration) -> Vec<(&'static str, Message)> 
             proposed,
         }],
     };
-    let tell = |chosen| Message::Chosen {
+    let tell = |chosen| ConsensusMessage::Chosen {
         records: vec![SlotRecord { slot, chosen }],
     };
-    let stolen = Configuration {
+    let stolen = SlotConfig {
         owner: FORGER,
-        replicas: Replicas::one(FORGER),
+        replicas: Replicas::single(FORGER),
         ..chosen
     };
     let foreign = usurped(chosen.version, ballot(chosen.epoch.counter, FORGER));
@@ -85,7 +85,7 @@ fn senseless(slot: Slot, chosen: Configuration) -> Vec<(&'static str, Message)> 
         ("a record whose owner did not win", tell(stolen)),
         (
             "a digest of the wrong size",
-            Message::Digest { groups: vec![1; 3] },
+            ConsensusMessage::Digest { groups: vec![1; 3] },
         ),
     ]
 }
@@ -96,10 +96,10 @@ async fn what_cannot_be_said_is_refused_and_nothing_changes_owner() {
     let (slot, chosen) = (bed.slot().await, bed.chosen().await);
     for (what, message) in senseless(slot, chosen) {
         let before = bed.refused().await;
-        bed.send(ownership_frames(&message)).await;
+        bed.send(consensus_frames(&message)).await;
         bed.refuses(what, before).await;
         // Twice is no better.
-        bed.send(ownership_frames(&message)).await;
+        bed.send(consensus_frames(&message)).await;
         bed.refuses(what, before + 1).await;
         assert_eq!(bed.chosen().await, chosen, "{what}");
         bed.is_unmoved(what).await;
@@ -109,7 +109,7 @@ async fn what_cannot_be_said_is_refused_and_nothing_changes_owner() {
         node: 67,
         boot: 1,
         revision: 1,
-        standing: WireStanding::Active,
+        state: WireMemberState::Active,
         weight: 0,
         policies: 0,
         addresses: Vec::new(),
@@ -126,15 +126,15 @@ async fn an_answer_that_nobody_waits_for_is_left_aside_and_not_counted() {
     let mut bed = Bed::start().await;
     let (slot, chosen) = (bed.slot().await, bed.chosen().await);
     let before = bed.refused().await;
-    let late = Message::Accepted {
+    let late = ConsensusMessage::Accepted {
         ballot: ballot(500, chosen.owner),
         slots: [slot].into_iter().collect(),
-        refused: Vec::new(),
+        rejected: Vec::new(),
     };
-    bed.send(ownership_frames(&late)).await;
+    bed.send(consensus_frames(&late)).await;
     // It is heard once what was sent after it is refused.
-    let senseless = Message::Digest { groups: vec![1; 3] };
-    bed.send(ownership_frames(&senseless)).await;
+    let senseless = ConsensusMessage::Digest { groups: vec![1; 3] };
+    bed.send(consensus_frames(&senseless)).await;
     bed.refuses("a digest of the wrong size", before).await;
     assert_eq!(bed.chosen().await, chosen);
     bed.is_unmoved("a late answer").await;
@@ -147,14 +147,14 @@ async fn a_seal_that_nobody_finishes_is_undone_and_its_late_proposal_is_refused(
     let mut bed = Bed::start().await;
     let (slot, chosen) = (bed.slot().await, bed.chosen().await);
     let slots: SlotSet = [slot].into_iter().collect();
-    let seal = |ballot| Message::Seal {
+    let seal = |ballot| ConsensusMessage::Prepare {
         ballot,
         slots: slots.clone(),
     };
     // The first is good; the same again, and one below it, are not.
     let own = ballot(500, FORGER);
     for (ballot, granted) in [(own, 1), (own, 0), (ballot(1, FORGER), 0)] {
-        bed.send(ownership_frames(&seal(ballot))).await;
+        bed.send(consensus_frames(&seal(ballot))).await;
         let answer = loop {
             if let WireMessage::Sealed { slots, refused, .. } = bed.said.recv().await.unwrap() {
                 break (slots.len(), refused.len());
@@ -167,7 +167,7 @@ async fn a_seal_that_nobody_finishes_is_undone_and_its_late_proposal_is_refused(
         tokio::task::yield_now().await;
     }
     let taken_back = bed.chosen().await;
-    let late = Message::Accept {
+    let late = ConsensusMessage::Accept {
         ballot: own,
         slots: vec![Proposal {
             slot,
@@ -175,7 +175,7 @@ async fn a_seal_that_nobody_finishes_is_undone_and_its_late_proposal_is_refused(
             proposed: usurped(chosen.version + 1, own),
         }],
     };
-    bed.send(ownership_frames(&late)).await;
+    bed.send(consensus_frames(&late)).await;
     loop {
         if let WireMessage::Accepted { slots, refused, .. } = bed.said.recv().await.unwrap() {
             assert_eq!((SlotSet::from(&slots).len(), refused.len()), (0, 1));
@@ -191,10 +191,10 @@ async fn a_seal_that_nobody_finishes_is_undone_and_its_late_proposal_is_refused(
 async fn slots_that_were_not_sealed_are_not_told() {
     let mut bed = Bed::start().await;
     let (slot, owner) = (bed.slot().await, bed.owner);
-    let fetcher = bed.forger.tell(|net| net.fetcher()).await;
+    let fetcher = bed.forger.tell(|net| net.snapshot_client()).await;
     for (copied, node) in [(false, FORGER), (true, FORGER), (false, owner)] {
         let before = bed.refused().await;
-        let request = BulkRequest::Rest {
+        let request = SnapshotRequest::FinalDelta {
             ballot: ballot(500, node).into(),
             slots: vec![(slot.number(), Position::default().into())],
             copied,
@@ -202,7 +202,7 @@ async fn slots_that_were_not_sealed_are_not_told() {
         let mut reader = fetcher.fetch(owner, &request).await.unwrap();
         let told = reader.next().await.unwrap().unwrap();
         let number = slot.number();
-        let expected = BulkChunk::Refused(BulkRefusal::NotHeld { slot: number });
+        let expected = SnapshotChunk::Rejected(SnapshotRejection::NotHeld { slot: number });
         assert_eq!(told, expected);
         bed.refuses("a request for what was not sealed", before)
             .await;
@@ -239,10 +239,10 @@ async fn random_bytes_and_forged_senders_in_gossip_are_refused() {
 async fn random_bytes_on_a_bulk_stream_are_refused() {
     let mut bed = Bed::start().await;
     let owner = bed.owner;
-    let fetcher = bed.forger.tell(|net| net.fetcher()).await;
+    let fetcher = bed.forger.tell(|net| net.snapshot_client()).await;
     for garbage in [&[0xff_u8; 64][..], &[5, 0, 0, 0, 9, 9, 9, 9, 9]] {
         let before = bed.refused().await;
-        fetcher.garble(owner, garbage).await.unwrap();
+        fetcher.send_garbage(owner, garbage).await.unwrap();
         bed.refuses("garbage on a bulk stream", before).await;
     }
     bed.is_unmoved("garbage").await;

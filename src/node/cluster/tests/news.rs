@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::bed::Bed;
-use crate::membership::roster::{RosterEntry, Standing};
-use crate::node::cluster::members::next_to_tell;
+use crate::membership::roster::{MemberStatus, RosterEntry};
+use crate::node::cluster::members::gossip_targets;
 use crate::node::peer_wire::roster_frames;
 use crate::node::peers::PeerEvent;
 use crate::node::peers::tests::{TestNode, free_address};
@@ -17,9 +17,9 @@ fn left(node: u128) -> RosterEntry {
         node: NodeId(node),
         boot: BootCounter(1),
         revision: 1,
-        standing: Standing::Left,
+        status: MemberStatus::Left,
         weight: 1,
-        policies: 0,
+        policy_hash: 0,
         addresses: vec![free_address()],
         certificate: String::new(),
         zone: String::new(),
@@ -106,7 +106,7 @@ fn news_is_soon_with_all_though_a_third_of_the_links_are_cut() {
     let (mut know, mut to_tell) = (BTreeSet::from([first]), VecDeque::from([first]));
     let mut frames = 0;
     while let Some(node) = to_tell.pop_front() {
-        for peer in next_to_tell(node, &connected(node)) {
+        for peer in gossip_targets(node, &connected(node)) {
             frames += 1;
             if know.insert(peer) {
                 to_tell.push_back(peer);

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::client::{Admin, CheckError, Client};
+use crate::client::{Admin, Client, Error};
 use crate::limiter::policy::{Limit, Limits, Policy, PolicySet};
 use crate::node::clock;
 use crate::node::peers::tests::credentials;
-use crate::node::policy_sets::versioned::SPREAD_BYTES_MAX;
+use crate::node::policy_sets::versioned::MAX_POLICY_TEXT_BYTES;
 use crate::node::{Node, NodeOptions};
 use crate::protocol::error::WireError;
 use crate::transport::Role;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::Credentials;
 
 fn policies(limit: &str) -> PolicySet {
@@ -29,14 +29,18 @@ fn long_policies() -> PolicySet {
     let mut set = policies("5/hour");
     let policy = set.policies.get_mut("api").unwrap();
     let limits: Limits = "9/hour".parse::<Limit>().unwrap().into();
-    for n in 0..=SPREAD_BYTES_MAX / 250 {
+    for n in 0..=MAX_POLICY_TEXT_BYTES / 250 {
         policy.exact.insert(format!("{n:0250}"), limits.clone());
     }
     set
 }
 
 /// A node with this file that joins these others, and its admin.
-async fn start(authority: &Authority, file: &PolicySet, join: &[SocketAddr]) -> (Node, Admin) {
+async fn start(
+    authority: &CertificateAuthority,
+    file: &PolicySet,
+    join: &[SocketAddr],
+) -> (Node, Admin) {
     let name = format!("node-{}", join.len());
     let own = authority.issue(Role::Node, &name, &["127.0.0.1".to_owned()]);
     let own = Credentials::issued(authority, &own.unwrap()).unwrap();
@@ -47,7 +51,7 @@ async fn start(authority: &Authority, file: &PolicySet, join: &[SocketAddr]) -> 
     let admin = Client::builder()
         .seeds([node.address()])
         .tls(credentials(authority, Role::Admin, "operator"))
-        .deadline(Duration::from_secs(60));
+        .timeout(Duration::from_secs(60));
     let admin = admin.connect_admin().await.unwrap();
     (node, admin)
 }
@@ -61,11 +65,11 @@ async fn end(nodes: Vec<Node>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_that_is_read_again_unchanged_does_not_undo_what_was_applied() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let file = policies("5/hour");
     let (node, admin) = start(&authority, &file, &[]).await;
     assert!(node.set_policies(&file).unwrap());
-    let applied = admin.policy_apply("policy.api.limit = \"7/hour\"").await;
+    let applied = admin.apply_policies("policy.api.limit = \"7/hour\"").await;
     let applied = applied.unwrap();
     assert!(!node.set_policies(&file).unwrap(), "the file does not hold");
     assert_eq!(admin.policy_file().await.unwrap(), applied);
@@ -76,7 +80,7 @@ async fn a_file_that_is_read_again_unchanged_does_not_undo_what_was_applied() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cluster_is_told_of_a_set_that_came_with_a_changed_file() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (node, admin) = start(&authority, &policies("5/hour"), &[]).await;
     assert!(node.set_policies(&policies("6/hour")).unwrap());
     let in_force = admin.policy_file().await.unwrap();
@@ -90,47 +94,47 @@ async fn the_cluster_is_told_of_a_set_that_came_with_a_changed_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_another_admin_applied_meanwhile_is_not_undone() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (node, admin) = start(&authority, &policies("5/hour"), &[]).await;
     let seen = admin.policy_file().await.unwrap();
-    let others = admin.policy_apply("policy.api.limit = \"7/hour\"").await;
+    let others = admin.apply_policies("policy.api.limit = \"7/hour\"").await;
     let others = others.unwrap();
     let text = "policy.api.limit = \"9/hour\"";
-    let refused = admin.policy_replace(&seen, text).await.unwrap_err();
+    let refused = admin.replace_policies(&seen, text).await.unwrap_err();
     assert!(refused.to_string().contains("look again"), "{refused}");
     assert_eq!(admin.policy_file().await.unwrap(), others);
-    let replaced = admin.policy_replace(&others, text).await.unwrap();
+    let replaced = admin.replace_policies(&others, text).await.unwrap();
     assert!(replaced.version > others.version);
     end(vec![node]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_that_are_too_long_to_spread_can_be_looked_at_and_replaced() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (node, admin) = start(&authority, &long_policies(), &[]).await;
     let seen = admin.policy_file().await.unwrap();
-    assert!(seen.text.len() > SPREAD_BYTES_MAX);
+    assert!(seen.text.len() > MAX_POLICY_TEXT_BYTES);
     let text = "policy.api.limit = \"7/hour\"";
-    let replaced = admin.policy_replace(&seen, text).await.unwrap();
+    let replaced = admin.replace_policies(&seen, text).await.unwrap();
     assert!(replaced.version > seen.version);
     end(vec![node]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_joins_takes_slots_once_it_has_the_clusters_policies() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (founder, operator) = start(&authority, &long_policies(), &[]).await;
     let seeds = [founder.address()];
     let (joined, admin) = start(&authority, &policies("1000/hour"), &seeds).await;
     let target = admin.owner("key").await.unwrap().target;
     assert_eq!(target, 0, "it would take slots with its own policies");
-    let refused = admin.policy_apply("policy.api.limit = \"5/hour\"").await;
-    let CheckError::Refused(WireError::CommandRefused { reason }) = refused.unwrap_err() else {
+    let refused = admin.apply_policies("policy.api.limit = \"5/hour\"").await;
+    let Error::Refused(WireError::CommandRefused { reason }) = refused.unwrap_err() else {
         panic!("no refusal of a command");
     };
     assert!(reason.contains("has just joined"), "{reason}");
     operator
-        .policy_apply("policy.api.limit = \"5/hour\"")
+        .apply_policies("policy.api.limit = \"5/hour\"")
         .await
         .unwrap();
     let given_up = clock::mono_now().plus(Duration::from_secs(60));
@@ -145,12 +149,12 @@ async fn a_node_that_joins_takes_slots_once_it_has_the_clusters_policies() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_worker_serves_on_while_a_change_of_the_policies_waits_for_the_disk() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (node, admin) = start(&authority, &policies("5/hour"), &[]).await;
     let client = Client::builder()
         .seeds([node.address()])
         .tls(credentials(&authority, Role::Client, "someone"))
-        .deadline(Duration::from_secs(60));
+        .timeout(Duration::from_secs(60));
     let client = client.connect().await.unwrap();
     let engine = Arc::clone(node.engine());
     let (begins, begun) = oneshot::channel();
@@ -173,7 +177,7 @@ async fn the_only_worker_serves_on_while_a_change_of_the_policies_waits_for_the_
         }
         drop(write);
     };
-    let apply = admin.policy_apply("policy.api.limit = \"7/hour\"");
+    let apply = admin.apply_policies("policy.api.limit = \"7/hour\"");
     let (applied, ()) = tokio::join!(apply, meanwhile);
     assert_eq!(admin.policy_file().await.unwrap(), applied.unwrap());
     let decision = client.peek("api", "key").await.unwrap();

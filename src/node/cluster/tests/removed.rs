@@ -3,32 +3,32 @@
 use std::time::Duration;
 
 use super::bed::{Bed, FORGER, gossip_of};
-use crate::client::{CheckError, NodeCommand};
-use crate::membership::roster::{RosterEntry, Standing};
+use crate::client::{Error, NodeCommand};
+use crate::membership::roster::{MemberStatus, RosterEntry};
 use crate::node::clock;
-use crate::node::peer_wire::{ownership_frames, roster_frames};
+use crate::node::peer_wire::{consensus_frames, roster_frames};
 use crate::node::peers::tests::{free_address, name};
-use crate::ownership::message::Message;
+use crate::ownership::message::ConsensusMessage;
 use crate::protocol::error::WireError;
 use crate::protocol::ownership::WireMessage;
-use crate::types::{BootCounter, Configuration, Epoch, NodeId, Replicas, SlotRecord};
+use crate::types::{BootCounter, Epoch, NodeId, Replicas, SlotConfig, SlotRecord};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_is_removed_once_it_is_down_and_silent_though_its_connection_lasts() {
     let mut bed = Bed::start().await;
     let remove = |node| NodeCommand::Remove { node };
-    let itself = bed.admin.node(remove(bed.owner.0)).await;
+    let itself = bed.admin.node_command(remove(bed.owner.0)).await;
     assert!(is_refused(&itself), "{itself:?}");
     let entry = bed.entry();
     bed.send(roster_frames([&entry])).await;
     bed.lives_for_a_moment().await;
-    let early = bed.admin.node(remove(FORGER.0)).await;
+    let early = bed.admin.node_command(remove(FORGER.0)).await;
     assert!(is_refused(&early), "{early:?}");
     bed.is("down").await;
     assert!(bed.forger.tell(|net| net.connected().count()).await > 0);
     // It does not gossip, and yet it lives.
     bed.asks().await;
-    let early = bed.admin.node(remove(FORGER.0)).await;
+    let early = bed.admin.node_command(remove(FORGER.0)).await;
     assert!(is_refused(&early), "{early:?}");
     bed.remove_silent().await.unwrap();
     bed.is("removed").await;
@@ -49,20 +49,20 @@ async fn lost_slots_wait_until_all_nodes_that_are_left_are_seen() {
     bed.lives_for_a_moment().await;
     bed.is("down").await;
     let chosen = bed.chosen().await;
-    let taken = Configuration {
+    let taken = SlotConfig {
         version: chosen.version + 1,
         epoch: Epoch {
             counter: chosen.epoch.counter + 1,
             node: FORGER,
         },
         owner: FORGER,
-        replicas: Replicas::one(FORGER),
+        replicas: Replicas::single(FORGER),
     };
     let records = vec![SlotRecord {
         slot: bed.slot().await,
         chosen: taken,
     }];
-    bed.send(ownership_frames(&Message::Chosen { records }))
+    bed.send(consensus_frames(&ConsensusMessage::Chosen { records }))
         .await;
     while bed.chosen().await != taken {
         tokio::task::yield_now().await;
@@ -78,12 +78,12 @@ async fn lost_slots_wait_until_all_nodes_that_are_left_are_seen() {
         assert_eq!(bed.chosen().await, taken, "another may have it by now");
     }
     // With this one all are gone, and both words count.
-    bed.admin.node(remove(unseen.node)).await.unwrap();
+    bed.admin.node_command(remove(unseen.node)).await.unwrap();
     assert_eq!(bed.chosen().await.owner, bed.owner);
     assert!(bed.quarantined().await > 0);
     while bed.quarantined().await > 0 {
         let end = NodeCommand::EndQuarantines(0);
-        bed.admin.node(end).await.unwrap();
+        bed.admin.node_command(end).await.unwrap();
     }
     bed.end().await;
 }
@@ -93,9 +93,9 @@ async fn no_node_is_removed_before_the_others_can_have_told_what_they_know() {
     let bed = Bed::start().await;
     // The peer was met a moment ago.
     let remove = NodeCommand::Remove { node: 67 };
-    let early = bed.admin.node(remove).await;
+    let early = bed.admin.node_command(remove).await;
     assert!(is_refused(&early), "{early:?}");
-    while let Err(refused) = bed.admin.node(remove).await {
+    while let Err(refused) = bed.admin.node_command(remove).await {
         let reason = refused.to_string();
         assert!(reason.contains("again in a few seconds"), "{reason}");
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -103,10 +103,10 @@ async fn no_node_is_removed_before_the_others_can_have_told_what_they_know() {
     bed.end().await;
 }
 
-fn is_refused(answer: &Result<(), CheckError>) -> bool {
+fn is_refused(answer: &Result<(), Error>) -> bool {
     matches!(
         answer,
-        Err(CheckError::Refused(WireError::CommandRefused { .. }))
+        Err(Error::Refused(WireError::CommandRefused { .. }))
     )
 }
 
@@ -122,9 +122,9 @@ impl Bed {
             node: FORGER,
             boot: BootCounter(1),
             revision: 1,
-            standing: Standing::Active,
+            status: MemberStatus::Active,
             weight: 1,
-            policies: 0,
+            policy_hash: 0,
             addresses: vec![self.forger_at.clone()],
             certificate: name(FORGER.0),
             zone: String::new(),
@@ -143,17 +143,17 @@ impl Bed {
 
     /// The peer asks something and is answered: the node has heard it.
     async fn asks(&mut self) {
-        let question = Message::AskHeard { owner: self.owner };
-        self.send(ownership_frames(&question)).await;
+        let question = ConsensusMessage::PreVote { owner: self.owner };
+        self.send(consensus_frames(&question)).await;
         while !matches!(self.said.recv().await.unwrap(), WireMessage::Heard { .. }) {}
     }
 
     /// Removes the peer, as soon as it has said nothing for long enough.
-    async fn remove_silent(&self) -> Result<(), CheckError> {
-        let speaks = |refused: &CheckError| refused.to_string().contains("is connected");
+    async fn remove_silent(&self) -> Result<(), Error> {
+        let speaks = |refused: &Error| refused.to_string().contains("is connected");
         loop {
             let remove = NodeCommand::Remove { node: FORGER.0 };
-            let answer = self.admin.node(remove).await;
+            let answer = self.admin.node_command(remove).await;
             if !answer.as_ref().is_err_and(speaks) {
                 return answer;
             }

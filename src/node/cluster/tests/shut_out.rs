@@ -6,17 +6,21 @@ use std::time::Duration;
 use crate::client::Client;
 use crate::limiter::policy::PolicySet;
 use crate::membership::identity::Address;
-use crate::membership::roster::{Roster, RosterEntry, Standing};
+use crate::membership::roster::{MemberStatus, Roster, RosterEntry};
 use crate::node::peer_wire::roster_frames;
 use crate::node::peers::PeerEvent;
 use crate::node::peers::tests::{CLUSTER, TestNode, credentials, free_address, name};
 use crate::node::{Node, NodeOptions, StartError};
 use crate::transport::Role;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 use crate::types::{BootCounter, NodeId};
 
 /// Starts node 2 on `dir`; it knows of the others by `seed` alone.
-async fn start(authority: &Authority, dir: &Path, seed: &Address) -> Result<Node, StartError> {
+async fn start(
+    authority: &CertificateAuthority,
+    dir: &Path,
+    seed: &Address,
+) -> Result<Node, StartError> {
     let mut options = NodeOptions::new(credentials(authority, Role::Node, &name(2)));
     options.workers = 1;
     options.data_dir = Some(dir.to_owned());
@@ -31,7 +35,7 @@ async fn stop(node: Node) {
 }
 
 /// Has the node join the cluster of `seed` and stop; its id.
-async fn join_once(authority: &Authority, dir: &Path, seed: &mut TestNode) -> NodeId {
+async fn join_once(authority: &CertificateAuthority, dir: &Path, seed: &mut TestNode) -> NodeId {
     let node = start(authority, dir, &seed.address).await.unwrap();
     let id = loop {
         if let PeerEvent::Connected { peer } = seed.event().await {
@@ -43,17 +47,17 @@ async fn join_once(authority: &Authority, dir: &Path, seed: &mut TestNode) -> No
 }
 
 /// Waits until the node says why it is shut out.
-async fn shut_out(authority: &Authority, node: &Node) -> String {
+async fn shut_out(authority: &CertificateAuthority, node: &Node) -> String {
     let admin = Client::builder()
         .seeds([node.address()])
         .tls(credentials(authority, Role::Admin, "someone"))
-        .deadline(Duration::from_secs(60));
+        .timeout(Duration::from_secs(60));
     let admin = admin.connect_admin().await.unwrap();
     let told = async {
         loop {
             let status = admin.status().await.unwrap();
-            if !status.shut_out.is_empty() {
-                return status.shut_out;
+            if !status.evicted_from_cluster.is_empty() {
+                return status.evicted_from_cluster;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -64,11 +68,11 @@ async fn shut_out(authority: &Authority, node: &Node) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_only_a_seed_turns_away_grants_nothing_and_does_not_start_again() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     // The second one is believed to have started as often as it will have when it starts once more.
     for (standing, boot, told) in [
-        (Standing::Removed, 1, "was removed"),
-        (Standing::Active, 3, "was seen with 3"),
+        (MemberStatus::Removed, 1, "was removed"),
+        (MemberStatus::Active, 3, "was seen with 3"),
     ] {
         let at = free_address();
         let mut seed = TestNode::start_in(CLUSTER, &authority, (1, 1), &at, Roster::default());
@@ -83,7 +87,7 @@ async fn a_node_that_only_a_seed_turns_away_grants_nothing_and_does_not_start_ag
         assert!(reason.contains(told), "{reason}");
         stop(node).await;
         let again = start(&authority, dir.path(), &at).await;
-        let Err(StartError::ShutOut { reason }) = again else {
+        let Err(StartError::Evicted { reason }) = again else {
             panic!("it starts again: {again:?}");
         };
         assert!(reason.contains(told), "{reason}");
@@ -92,7 +96,7 @@ async fn a_node_that_only_a_seed_turns_away_grants_nothing_and_does_not_start_ag
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_on_a_copied_data_directory_grants_nothing_once_the_first_one_answers() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let start_in = |id: u128| {
         let at = free_address();
         TestNode::start_in(CLUSTER, &authority, (id, 1), &at, Roster::default())
@@ -108,14 +112,14 @@ async fn a_node_on_a_copied_data_directory_grants_nothing_once_the_first_one_ans
     stop(copy).await;
     let again = start(&authority, dir.path(), &first.address).await;
     assert!(
-        matches!(again, Err(StartError::ShutOut { .. })),
+        matches!(again, Err(StartError::Evicted { .. })),
         "{again:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_shut_out_leaves_those_that_have_let_it_in() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let start_in = |id| {
         let at = free_address();
         TestNode::start_in(CLUSTER, &authority, (id, 1), &at, Roster::default())
@@ -124,7 +128,7 @@ async fn a_node_that_is_shut_out_leaves_those_that_have_let_it_in() {
     let dir = tempfile::tempdir().unwrap();
     let id = join_once(&authority, dir.path(), &mut one).await;
     let mut roster = Roster::default();
-    roster.merge(entry(id, 9, Standing::Active)).unwrap();
+    roster.merge(entry(id, 9, MemberStatus::Active)).unwrap();
     three.tell(|net| net.set_roster(roster)).await;
 
     let node = start(&authority, dir.path(), &one.address).await.unwrap();
@@ -135,12 +139,12 @@ async fn a_node_that_is_shut_out_leaves_those_that_have_let_it_in() {
     let other = RosterEntry {
         addresses: vec![three.address.clone()],
         certificate: name(3),
-        ..entry(three.id, 1, Standing::Active)
+        ..entry(three.id, 1, MemberStatus::Active)
     };
     let frames = roster_frames([&other]);
     let sent = one.tell(move |net| frames.iter().all(|frame| net.send(id, frame)));
     assert!(sent.await);
-    let left = async { while !matches!(one.event().await, PeerEvent::Lost { .. }) {} };
+    let left = async { while !matches!(one.event().await, PeerEvent::Disconnected { .. }) {} };
     let left = tokio::time::timeout(Duration::from_secs(60), left).await;
     left.expect("it stays with a node that has let it in");
     let reason = shut_out(&authority, &node).await;
@@ -148,14 +152,14 @@ async fn a_node_that_is_shut_out_leaves_those_that_have_let_it_in() {
     stop(node).await;
 }
 
-pub(super) fn entry(node: NodeId, boot: u64, standing: Standing) -> RosterEntry {
+pub(super) fn entry(node: NodeId, boot: u64, standing: MemberStatus) -> RosterEntry {
     RosterEntry {
         node,
         boot: BootCounter(boot),
         revision: 1,
-        standing,
+        status: standing,
         weight: 1,
-        policies: 0,
+        policy_hash: 0,
         addresses: vec![free_address()],
         certificate: name(2),
         zone: String::new(),

@@ -12,46 +12,46 @@ use tokio::task::LocalSet;
 use super::shut_out::entry;
 use crate::config::ClusterConfig;
 use crate::limiter::policy::{Durability, PolicySet};
-use crate::membership::roster::Standing;
-use crate::node::cluster::Part;
-use crate::node::cluster::control::{Control, Done};
+use crate::membership::roster::MemberStatus;
+use crate::node::cluster::ClusterOptions;
+use crate::node::cluster::control::{Controller, TransferOutcome};
 use crate::node::cluster::control_thread::control;
-use crate::node::cluster::handle::Command;
-use crate::node::cluster::push::Push;
+use crate::node::cluster::handle::ControllerCommand;
+use crate::node::cluster::push::SnapshotSender;
 use crate::node::follow::tests::open;
 use crate::node::links::tests::{TestNode, keys, reign};
 use crate::node::peers::tests::{CLUSTER, credentials, free_address, name};
-use crate::node::start::Birth;
-use crate::ownership::event::{Event, TaskId};
-use crate::ownership::message::Message;
-use crate::ownership::{Ownership, Settings};
-use crate::storage::store::{Operation, StoreError};
+use crate::node::start::NodeRole;
+use crate::ownership::event::{ConsensusEvent, TaskId};
+use crate::ownership::message::ConsensusMessage;
+use crate::ownership::{Consensus, ConsensusConfig};
+use crate::storage::store::{StoreError, StoreOp};
 use crate::transport::Role;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::Credentials;
-use crate::types::{Configuration, NodeId, Replicas, SLOT_COUNT, Slot, SlotRecord, SlotSet};
+use crate::types::{NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotSet};
 
 /// A node that takes slots.
 const OTHER: NodeId = NodeId(3);
 
-const JOINS: Birth = Birth::Joins {
+const JOINS: NodeRole = NodeRole::Join {
     node: NodeId(2),
     cluster: CLUSTER,
 };
 
 /// What a node is told of its part in its cluster.
-pub(super) fn part(credentials: &Credentials) -> Part<'_> {
-    Part {
+pub(super) fn part(credentials: &Credentials) -> ClusterOptions<'_> {
+    ClusterOptions {
         credentials,
-        cluster: ClusterConfig::default(),
+        config: ClusterConfig::default(),
         advertise: free_address().to_string(),
-        from: None,
-        owner_checks_max: 1,
+        source_ip: None,
+        max_forwarded_checks: 1,
     }
 }
 
 /// The control loop of a node that keeps its counts in `dir`.
-fn control_of(authority: &Authority, dir: &Path, birth: Birth) -> Control {
+fn control_of(authority: &CertificateAuthority, dir: &Path, birth: NodeRole) -> Controller {
     let engine = open(dir, birth);
     let credentials = credentials(authority, Role::Node, &name(2));
     let (policies, workers) = (PolicySet::default(), vec![Handle::current()]);
@@ -60,39 +60,39 @@ fn control_of(authority: &Authority, dir: &Path, birth: Birth) -> Control {
 }
 
 /// The node meets [`OTHER`].
-fn meet(control: &mut Control) {
-    let other = entry(OTHER, 1, Standing::Active);
+fn meet(control: &mut Controller) {
+    let other = entry(OTHER, 1, MemberStatus::Active);
     assert!(control.roster.merge(other).unwrap());
     control.connected.insert(OTHER);
 }
 
 /// The node begins to take a slot from [`OTHER`].
-async fn begin_move(control: &mut Control) {
-    let me = control.engine.about.node;
-    let at_once = Settings {
-        settle: Duration::ZERO,
-        ..Settings::default()
+async fn begin_move(control: &mut Controller) {
+    let me = control.engine.info.node;
+    let at_once = ConsensusConfig {
+        rebalance_delay: Duration::ZERO,
+        ..ConsensusConfig::default()
     };
     let slots = usize::from(SLOT_COUNT);
-    control.ownership = Ownership::new(me, vec![None; slots], at_once, 1);
-    let chosen = Configuration {
+    control.ownership = Consensus::new(me, vec![None; slots], at_once, 1);
+    let chosen = SlotConfig {
         version: 1,
         epoch: reign(OTHER),
         owner: OTHER,
-        replicas: Replicas::one(OTHER),
+        replicas: Replicas::single(OTHER),
     };
     let slot = Slot::new(9).unwrap();
     let records = vec![SlotRecord { slot, chosen }];
-    let targets = vec![Replicas::one(me); slots];
+    let targets = vec![Replicas::single(me); slots];
     let reachable = vec![me, OTHER];
     for event in [
-        Event::Connected { peer: OTHER },
-        Event::Received {
+        ConsensusEvent::Connected { peer: OTHER },
+        ConsensusEvent::Received {
             from: OTHER,
-            message: Message::Chosen { records },
+            message: ConsensusMessage::Chosen { records },
         },
-        Event::Retargeted { targets, reachable },
-        Event::Tick,
+        ConsensusEvent::TargetsChanged { targets, reachable },
+        ConsensusEvent::Tick,
     ] {
         control.ownership(event).await;
     }
@@ -101,18 +101,23 @@ async fn begin_move(control: &mut Control) {
 
 /// Has slots copied from an owner that goes on serving them; the end of it, which the loop has not taken
 /// notice of yet.
-async fn copied(control: &mut Control, owner: &mut TestNode, task: u64, slots: &SlotSet) -> Done {
+async fn copied(
+    control: &mut Controller,
+    owner: &mut TestNode,
+    task: u64,
+    slots: &SlotSet,
+) -> TransferOutcome {
     control.pre_copy(TaskId(task), owner.id(), slots);
     let (_, _, chunks) = owner.bulk.recv().await.unwrap();
     let export = owner.engine.table.begin_export(slots.clone());
-    let push = Push::new(Arc::clone(&owner.engine), chunks, 1 << 30);
-    assert!(push.copy(export).await.is_some());
+    let push = SnapshotSender::new(Arc::clone(&owner.engine), chunks, 1 << 30);
+    assert!(push.send_pre_copy(export).await.is_some());
     control.ended.recv().await.unwrap()
 }
 
 #[tokio::test]
 async fn a_copy_that_was_given_up_replaces_no_newer_one() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let steps = async {
         let mut owner = TestNode::start(&authority, 1);
@@ -140,15 +145,15 @@ async fn a_copy_that_was_given_up_replaces_no_newer_one() {
 
 #[tokio::test]
 async fn nobody_waits_for_a_node_to_give_slots_away_whose_storage_failed() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let mut control = control_of(&authority, dir.path(), Birth::Founder);
+    let mut control = control_of(&authority, dir.path(), NodeRole::Bootstrap);
     meet(&mut control);
     let (drained, waits) = bounded(1);
-    control.command(Command::Drain(drained)).await;
+    control.command(ControllerCommand::Drain(drained)).await;
     assert_eq!(waits.try_recv(), Err(TryRecvError::Empty));
-    control.engine.fence.close(StoreError::Failed {
-        operation: Operation::Sync,
+    control.engine.fail_stop.trip(StoreError::Failed {
+        operation: StoreOp::Sync,
         source: "injected".into(),
     });
     control.note_drained();
@@ -157,7 +162,7 @@ async fn nobody_waits_for_a_node_to_give_slots_away_whose_storage_failed() {
 
 #[tokio::test]
 async fn a_node_that_still_takes_slots_has_not_given_all_away() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let steps = async {
         let mut control = control_of(&authority, dir.path(), JOINS);
@@ -165,15 +170,17 @@ async fn a_node_that_still_takes_slots_has_not_given_all_away() {
         begin_move(&mut control).await;
         let (drained, waits) = bounded(1);
         control.leaving = true;
-        control.command(Command::Drain(drained)).await;
+        control.command(ControllerCommand::Drain(drained)).await;
         control.leave_if_drained().await;
         assert_eq!(waits.try_recv(), Err(TryRecvError::Empty));
-        assert_eq!(control.standing, Standing::Draining);
-        control.ownership(Event::Lost { peer: OTHER }).await;
+        assert_eq!(control.standing, MemberStatus::Draining);
+        control
+            .ownership(ConsensusEvent::Disconnected { peer: OTHER })
+            .await;
         control.note_drained();
         control.leave_if_drained().await;
         assert_eq!(waits.try_recv(), Ok(true));
-        assert_eq!(control.standing, Standing::Left);
+        assert_eq!(control.standing, MemberStatus::Left);
     };
     LocalSet::new().run_until(Box::pin(steps)).await;
 }

@@ -9,26 +9,26 @@ use tokio::sync::oneshot;
 
 use super::steps::part;
 use crate::limiter::policy::PolicySet;
-use crate::node::cluster::ControlThread;
-use crate::node::cluster::handle::Command;
+use crate::node::cluster::ControllerThread;
+use crate::node::cluster::handle::ControllerCommand;
 use crate::node::follow::tests::open;
 use crate::node::peers::tests::{credentials, name};
-use crate::node::start::Birth;
+use crate::node::start::NodeRole;
 use crate::transport::Role;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_node_stops_though_its_control_loop_is_asked_more_than_it_can_answer() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let engine = open(dir.path(), Birth::Founder);
+    let engine = open(dir.path(), NodeRole::Bootstrap);
     let credentials = credentials(&authority, Role::Node, &name(1));
     let part = part(&credentials);
     let workers = vec![Handle::current()];
     let policies = PolicySet::default();
-    let mut control = ControlThread::start(&engine, &part, Ok(&policies), workers).unwrap();
+    let mut control = ControllerThread::start(&engine, &part, Ok(&policies), workers).unwrap();
     let cluster = Arc::clone(&control.cluster);
-    let ask = move || cluster.command(Command::Replicas(oneshot::channel().0));
+    let ask = move || cluster.send_command(ControllerCommand::Replicas(oneshot::channel().0));
     while ask().is_ok() {}
     let stopped = Arc::new(AtomicBool::new(false));
     let enough = Arc::clone(&stopped);

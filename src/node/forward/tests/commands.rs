@@ -1,11 +1,11 @@
 use super::*;
 use crate::protocol::admin::{AdminRequest, AdminResponse};
-use crate::protocol::client::{RequestBody, ResponseBody, Target};
-use crate::server::{CommandAnswer, Host};
+use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+use crate::server::{CommandResponse, Host};
 
 pub(super) fn refund(key: &str) -> RequestBody<'_> {
     RequestBody::Refund {
-        target: Target::named("free", key),
+        target: PolicyKey::named("free", key),
         at_ms: 1,
         cost: 3,
     }
@@ -13,7 +13,7 @@ pub(super) fn refund(key: &str) -> RequestBody<'_> {
 
 pub(super) fn reserve(key: &str) -> RequestBody<'_> {
     RequestBody::Reserve {
-        ask: ask("free", key),
+        check: ask("free", key),
         ttl_ms: 1000,
     }
 }
@@ -23,23 +23,23 @@ impl Node {
         &self,
         body: RequestBody<'_>,
         left: Duration,
-        via: Via,
+        via: Hop,
     ) -> ResponseBody {
-        match Service::command(&self.clustered, &body, left, via) {
-            CommandAnswer::Now(body, None) => body,
-            CommandAnswer::Later(task) | CommandAnswer::Open(task) => task.await,
-            answer @ CommandAnswer::Now(_, Some(_)) => panic!("{answer:?}"),
+        match Backend::command(&self.clustered, &body, left, via) {
+            CommandResponse::Ready(body, None) => body,
+            CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => task.await,
+            answer @ CommandResponse::Ready(_, Some(_)) => panic!("{answer:?}"),
         }
     }
 }
 
 #[tokio::test]
 async fn commands_are_carried_out_by_the_owner() {
-    let cluster = Cluster::with_owners(2, Waits::default());
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);
-    let done = one.carry_out(refund("20:a"), LONG, Via::Caller).await;
+    let done = one.carry_out(refund("20:a"), LONG, Hop::Client).await;
     assert_eq!(done, ResponseBody::Refunded { permits: 3 });
-    let reserved = one.carry_out(reserve("20:a"), LONG, Via::Caller).await;
+    let reserved = one.carry_out(reserve("20:a"), LONG, Hop::Client).await;
     let decision = granted("20:a", WireSource::Proxied).unwrap();
     let reservation = Some(7);
     let expected = ResponseBody::Reserved {
@@ -47,9 +47,9 @@ async fn commands_are_carried_out_by_the_owner() {
         reservation,
     };
     assert_eq!(reserved, expected);
-    let target = Target::named("free", "10:own");
+    let target = PolicyKey::named("free", "10:own");
     let done = one
-        .carry_out(RequestBody::Reset { target }, LONG, Via::Caller)
+        .carry_out(RequestBody::Reset { target }, LONG, Hop::Client)
         .await;
     assert_eq!(done, ResponseBody::Done);
     let counted = ["refund", "reserve", "reset"].map(|what| cluster.node(2).toy.counted(what));
@@ -58,16 +58,16 @@ async fn commands_are_carried_out_by_the_owner() {
 
 #[tokio::test]
 async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_sealed() {
-    let waits = Waits {
-        seal: LONG,
-        ..Waits::default()
+    let waits = ProxyOptions {
+        owner_wait: LONG,
+        ..ProxyOptions::default()
     };
     let cluster = Cluster::with_owners(3, waits);
     let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
     two.toy.seal(20);
     two.knows(20, 9, 3);
     three.knows(20, 9, 3);
-    let command = one.carry_out(refund("20:a"), LONG, Via::Caller);
+    let command = one.carry_out(refund("20:a"), LONG, Hop::Client);
     let serve = async {
         while two.forwarder.counts().not_owner == 0 {
             tokio::task::yield_now().await;
@@ -77,7 +77,7 @@ async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_sealed() {
     let (done, ()) = tokio::join!(command, serve);
     assert_eq!(done, ResponseBody::Refunded { permits: 3 });
     assert_eq!(three.toy.counted("refund"), 1);
-    let elsewhere = two.carry_out(refund("20:a"), LONG, Via::Proxy).await;
+    let elsewhere = two.carry_out(refund("20:a"), LONG, Hop::Forwarded).await;
     let error = WireError::NotOwner {
         slot: 20,
         epoch: 9,
@@ -88,25 +88,25 @@ async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_sealed() {
 
 #[tokio::test]
 async fn without_its_owner_a_reservation_goes_by_on_failure_and_a_refund_fails() {
-    let cluster = Cluster::with_owners(1, Waits::default());
+    let cluster = Cluster::with_owners(1, ProxyOptions::default());
     let one = cluster.node(1);
     // An owner that nobody knows the address of.
     one.knows(50, 1, 77);
-    let reserved = one.carry_out(reserve("50:a"), LONG, Via::Caller).await;
+    let reserved = one.carry_out(reserve("50:a"), LONG, Hop::Client).await;
     let expected = ResponseBody::Reserved {
         decision: degraded("50:a").unwrap(),
         reservation: None,
     };
     assert_eq!(reserved, expected);
-    let failed = one.carry_out(refund("50:a"), LONG, Via::Caller).await;
+    let failed = one.carry_out(refund("50:a"), LONG, Hop::Client).await;
     assert_eq!(failed, ResponseBody::Failed(WireError::Unavailable));
 }
 
 #[tokio::test]
 async fn inspecting_a_key_of_another_node_names_the_owner() {
-    let cluster = Cluster::with_owners(2, Waits::default());
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let inspect = async |key| {
-        let request = AdminRequest::Inspect(Target::named("free", key));
+        let request = AdminRequest::Inspect(PolicyKey::named("free", key));
         Host::admin(&cluster.node(1).clustered, &request).await
     };
     let expected = WireError::NotOwner {
@@ -116,5 +116,5 @@ async fn inspecting_a_key_of_another_node_names_the_owner() {
     };
     assert_eq!(inspect("20:a").await, AdminResponse::Failed(expected));
     let own = inspect("10:a").await;
-    assert!(matches!(own, AdminResponse::Inspected(_)));
+    assert!(matches!(own, AdminResponse::KeyInspection(_)));
 }

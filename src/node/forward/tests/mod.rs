@@ -17,20 +17,22 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use tokio::task::JoinHandle;
 
 use self::toy::Toy;
-use super::{Clustered, Forwarder, Waits};
-use crate::client::Greeting;
-use crate::client::peer::PeerSetup;
+use super::{Forwarder, ProxyOptions, Router};
+use crate::client::Handshake;
+use crate::client::peer::PeerClientConfig;
 use crate::node::clock;
-use crate::protocol::client::{Ask, WireDecision, WireSource};
+use crate::protocol::client::{CheckRequest, WireDecision, WireSource};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{FrameBuffer, decode, encode};
-use crate::protocol::hello::{ALPN_CLIENT, Hello, HelloAnswer};
-use crate::server::{Bounds, Decided, DeferredCheck, Mode, Server, Service, Via, serve_requests};
+use crate::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse};
+use crate::server::{
+    Backend, CheckMode, CheckResult, DeferredCheck, Hop, Server, ServerLimits, serve_forwarded,
+};
 use crate::transport::Role;
-use crate::transport::certs::Authority;
-use crate::transport::endpoint::{ServerSetup, bind, client_config};
+use crate::transport::certs::CertificateAuthority;
+use crate::transport::endpoint::{ServerEndpointConfig, bind, client_config};
 use crate::transport::tls::{ClientAuth, Credentials};
-use crate::types::{Configuration, Epoch, NodeId, Replicas, Slot, SlotRecord};
+use crate::types::{Epoch, NodeId, Replicas, Slot, SlotConfig, SlotRecord};
 
 /// Far more than anything takes here.
 const LONG: Duration = Duration::from_secs(60);
@@ -39,7 +41,7 @@ const LONG: Duration = Duration::from_secs(60);
 struct Node {
     toy: Arc<Toy>,
     forwarder: Arc<Forwarder>,
-    clustered: Arc<Clustered<Toy>>,
+    clustered: Arc<Router<Toy>>,
     clients: SocketAddr,
     peers: SocketAddr,
     running: Vec<JoinHandle<()>>,
@@ -53,18 +55,18 @@ impl Drop for Node {
 
 /// The nodes 1, 2, ...; none serves any slot yet, and none knows of an owner.
 struct Cluster {
-    authority: Authority,
+    authority: CertificateAuthority,
     nodes: Vec<Node>,
 }
 
-fn credentials(authority: &Authority, role: Role) -> Credentials {
+fn credentials(authority: &CertificateAuthority, role: Role) -> Credentials {
     let issued = authority.issue(role, "someone", &[]).unwrap();
     Credentials::issued(authority, &issued).unwrap()
 }
 
 impl Cluster {
-    fn start(count: u128, waits: Waits) -> Self {
-        let authority = Authority::create("test").unwrap();
+    fn start(count: u128, waits: ProxyOptions) -> Self {
+        let authority = CertificateAuthority::create("test").unwrap();
         let node = |id| Node::start(NodeId(id), &authority, waits);
         let nodes: Vec<Node> = (1..=count).map(node).collect();
         let addresses: Vec<_> = (1..)
@@ -78,7 +80,7 @@ impl Cluster {
     }
 
     /// A cluster in which node 1 owns slots 10 to 19, node 2 those from 20 on, and so forth.
-    fn with_owners(count: u16, waits: Waits) -> Self {
+    fn with_owners(count: u16, waits: ProxyOptions) -> Self {
         let cluster = Self::start(count.into(), waits);
         for slot in 10..10 * (count + 1) {
             let owner = u128::from(slot / 10);
@@ -96,26 +98,30 @@ impl Cluster {
 }
 
 impl Node {
-    fn start(id: NodeId, authority: &Authority, waits: Waits) -> Self {
+    fn start(id: NodeId, authority: &CertificateAuthority, waits: ProxyOptions) -> Self {
         let credentials = credentials(authority, Role::Node);
         let toy = Arc::new(Toy::default());
         // As a client: the hello of a peer is the business of its own room.
-        let peer_setup = PeerSetup {
+        let peer_setup = PeerClientConfig {
             config: client_config(&credentials, ALPN_CLIENT).unwrap(),
-            greeting: Greeting::of_client(),
-            from: None,
+            handshake: Handshake::client(),
+            bind_ip: None,
         };
         let forwarder = Arc::new(Forwarder::new(id, (peer_setup.clone(), peer_setup), waits));
-        let clustered = Arc::new(Clustered::new(Arc::clone(&toy), Arc::clone(&forwarder)));
-        let server = Server::new(Arc::clone(&clustered), Bounds::default(), clock::mono_now);
-        let setup = ServerSetup::new(&credentials, ClientAuth::Required).unwrap();
+        let clustered = Arc::new(Router::new(Arc::clone(&toy), Arc::clone(&forwarder)));
+        let server = Server::new(
+            Arc::clone(&clustered),
+            ServerLimits::default(),
+            clock::mono_now,
+        );
+        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
         let endpoint = || {
             let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
             let address = socket.local_addr().unwrap();
             (setup.endpoint(socket).unwrap(), address)
         };
         let ((for_clients, clients), (for_peers, peers)) = (endpoint(), endpoint());
-        let serving = Arc::clone(&server).run(for_clients);
+        let serving = Arc::clone(&server).serve_quic(for_clients);
         let running = vec![
             tokio::spawn(async move { drop(serving.await) }),
             tokio::spawn(serve_peers(server, for_peers)),
@@ -140,14 +146,14 @@ impl Node {
         let node = replicas[0];
         self.forwarder.apply(&[SlotRecord {
             slot: Slot::new(slot).unwrap(),
-            chosen: Configuration {
+            chosen: SlotConfig {
                 version: epoch,
                 epoch: Epoch {
                     counter: epoch,
                     node,
                 },
                 owner: node,
-                replicas: Replicas::of(replicas),
+                replicas: Replicas::from_nodes(replicas),
             },
         }]);
     }
@@ -155,32 +161,36 @@ impl Node {
     /// Serves a slot, and tells who waits for it.
     fn serve(&self, slot: u16) {
         self.toy.serve(slot);
-        self.forwarder.changed();
+        self.forwarder.notify_changed();
     }
 
     /// Has the node decide checks that it does not serve itself.
-    async fn decide(&self, keys: &[&str], left: Duration, via: Via) -> Vec<Decided> {
+    async fn decide(&self, keys: &[&str], left: Duration, via: Hop) -> Vec<CheckResult> {
         let asks: Vec<_> = keys.iter().map(|key| ask("free", key)).collect();
-        self.decide_all(&asks, Mode::Count, left, via).await
+        self.decide_all(&asks, CheckMode::Consume, left, via).await
     }
 
     async fn decide_all(
         &self,
-        asks: &[Ask<'_>],
-        mode: Mode,
+        asks: &[CheckRequest<'_>],
+        mode: CheckMode,
         left: Duration,
-        via: Via,
-    ) -> Vec<Decided> {
+        via: Hop,
+    ) -> Vec<CheckResult> {
         let deferred_checks: Vec<_> = asks
             .iter()
-            .map(|ask| DeferredCheck { ask, mode, left })
+            .map(|ask| DeferredCheck {
+                request: ask,
+                mode,
+                timeout: left,
+            })
             .collect();
-        let tasks = Service::defer(&self.clustered, &deferred_checks, via);
+        let tasks = Backend::defer(&self.clustered, &deferred_checks, via);
         let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();
-        let mut answers: Vec<Option<Decided>> = vec![None; asks.len()];
+        let mut answers: Vec<Option<CheckResult>> = vec![None; asks.len()];
         while let Some(resolved) = tasks.next().await {
-            tasks.extend(resolved.more);
-            for (n, decided) in resolved.decided {
+            tasks.extend(resolved.remaining);
+            for (n, decided) in resolved.results {
                 assert!(answers[n].replace(decided).is_none(), "decided once");
             }
         }
@@ -189,13 +199,13 @@ impl Node {
 }
 
 /// Accepts peers as the node's peer port does: a hello, then requests that are not passed on.
-async fn serve_peers(server: Arc<Server<Clustered<Toy>>>, endpoint: Endpoint) {
+async fn serve_peers(server: Arc<Server<Router<Toy>>>, endpoint: Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         let server = Arc::clone(&server);
         tokio::spawn(async move {
             let connection = incoming.await.unwrap();
             let first = greet(&connection).await;
-            serve_requests(&server, &connection, first).await;
+            serve_forwarded(&server, &connection, first).await;
         });
     }
 }
@@ -211,7 +221,7 @@ async fn greet(connection: &Connection) -> (SendStream, RecvStream, FrameBuffer)
         let piece = receive.read_chunk(1 << 16, true).await.unwrap().unwrap();
         buffer.push(&piece.bytes);
     }
-    let welcome: HelloAnswer = Ok(toy::welcome());
+    let welcome: HelloResponse = Ok(toy::welcome());
     let mut frame = Vec::new();
     encode(&welcome, &mut frame).unwrap();
     send.write_all(&frame).await.unwrap();
@@ -219,8 +229,8 @@ async fn greet(connection: &Connection) -> (SendStream, RecvStream, FrameBuffer)
 }
 
 /// A check of `key`, whose slot is the number before its colon.
-fn ask<'a>(policy: &'a str, key: &'a str) -> Ask<'a> {
-    Ask::named(policy, key, 1)
+fn ask<'a>(policy: &'a str, key: &'a str) -> CheckRequest<'a> {
+    CheckRequest::named(policy, key, 1)
 }
 
 /// What the toys grant.
@@ -228,7 +238,7 @@ fn ask<'a>(policy: &'a str, key: &'a str) -> Ask<'a> {
     clippy::unnecessary_wraps,
     reason = "to be compared with what was decided"
 )]
-fn granted(key: &str, source: WireSource) -> Decided {
+fn granted(key: &str, source: WireSource) -> CheckResult {
     Ok(WireDecision {
         source,
         ..toy::decision(true, key)
@@ -239,13 +249,13 @@ fn granted(key: &str, source: WireSource) -> Decided {
     clippy::unnecessary_wraps,
     reason = "to be compared with what was decided"
 )]
-fn degraded(key: &str) -> Decided {
+fn degraded(key: &str) -> CheckResult {
     Ok(WireDecision {
         source: WireSource::Degraded,
         ..toy::decision(false, key)
     })
 }
 
-fn is_overloaded(decided: &Decided) -> bool {
+fn is_overloaded(decided: &CheckResult) -> bool {
     matches!(decided, Err(WireError::Overloaded { .. }))
 }

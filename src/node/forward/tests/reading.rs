@@ -1,11 +1,11 @@
 use super::*;
 use crate::protocol::client::{RequestBody, ResponseBody};
-use crate::server::CommandAnswer;
+use crate::server::CommandResponse;
 
 const COLD: &str = "10:cold";
 
 fn chilled() -> Cluster {
-    let cluster = Cluster::with_owners(1, Waits::default());
+    let cluster = Cluster::with_owners(1, ProxyOptions::default());
     cluster.node(1).toy.chill(COLD);
     cluster
 }
@@ -14,14 +14,14 @@ fn chilled() -> Cluster {
 async fn a_check_that_must_be_read_for_holds_up_no_other() {
     let cluster = chilled();
     let one = cluster.node(1);
-    for mode in [Mode::Count, Mode::Look] {
+    for mode in [CheckMode::Consume, CheckMode::Peek] {
         one.toy.chill(COLD);
         let asks = [ask("free", COLD), ask("held", COLD)];
-        let cold = one.decide_all(&asks, mode, LONG, Via::Caller);
+        let cold = one.decide_all(&asks, mode, LONG, Hop::Client);
         // All on one thread, as the streams of a worker are.
         let other = async {
             tokio::task::yield_now().await;
-            let warm = one.decide(&["10:warm"], LONG, Via::Caller).await;
+            let warm = one.decide(&["10:warm"], LONG, Hop::Client).await;
             assert_eq!(warm, [granted("10:warm", WireSource::Owner)]);
             one.toy.let_read();
             one.toy.release();
@@ -35,7 +35,7 @@ async fn a_check_that_must_be_read_for_holds_up_no_other() {
 
 #[tokio::test]
 async fn checks_of_many_slots_are_read_for_together_and_each_is_answered() {
-    let cluster = Cluster::with_owners(1, Waits::default());
+    let cluster = Cluster::with_owners(1, ProxyOptions::default());
     let one = cluster.node(1);
     let keys: Vec<String> = (11..31).map(|slot| format!("{slot}:cold")).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
@@ -45,7 +45,7 @@ async fn checks_of_many_slots_are_read_for_together_and_each_is_answered() {
     }
     one.toy.let_read();
     one.toy.let_read();
-    let answers = one.decide(&keys, LONG, Via::Caller).await;
+    let answers = one.decide(&keys, LONG, Hop::Client).await;
     let expected = keys.iter().map(|key| granted(key, WireSource::Owner));
     assert_eq!(answers, expected.collect::<Vec<_>>());
     assert_eq!(one.toy.counted_in_all(), 20);
@@ -59,30 +59,30 @@ async fn a_read_that_takes_too_long_ends_by_the_deadline() {
     let cluster = chilled();
     let one = cluster.node(1);
     let answers = one
-        .decide(&[COLD], Duration::from_millis(5), Via::Caller)
+        .decide(&[COLD], Duration::from_millis(5), Hop::Client)
         .await;
-    assert_eq!(answers, [Err(WireError::AnswerLost)]);
+    assert_eq!(answers, [Err(WireError::ResponseLost)]);
     assert_eq!(*one.toy.failed_later.lock(), 1);
     one.toy.let_read();
 }
 
 #[tokio::test]
 async fn a_commit_that_takes_too_long_ends_by_the_deadline() {
-    let cluster = Cluster::with_owners(1, Waits::default());
+    let cluster = Cluster::with_owners(1, ProxyOptions::default());
     let one = cluster.node(1);
     let (held, left) = ([ask("held", "10:a")], Duration::from_millis(5));
-    let answers = one.decide_all(&held, Mode::Count, left, Via::Caller);
-    assert_eq!(answers.await, [Err(WireError::AnswerLost)]);
+    let answers = one.decide_all(&held, CheckMode::Consume, left, Hop::Client);
+    assert_eq!(answers.await, [Err(WireError::ResponseLost)]);
     let refund = RequestBody::Refund {
         target: ask("held", "10:a").target,
         at_ms: 1,
         cost: 3,
     };
-    let answer = one.clustered.command_elsewhere(&refund, left, Via::Caller);
-    let CommandAnswer::Later(task) = answer else {
+    let answer = one.clustered.command_elsewhere(&refund, left, Hop::Client);
+    let CommandResponse::Deferred(task) = answer else {
         panic!("it was carried out at once");
     };
-    assert_eq!(task.await, ResponseBody::Failed(WireError::AnswerLost));
+    assert_eq!(task.await, ResponseBody::Failed(WireError::ResponseLost));
     assert_eq!(*one.toy.failed_later.lock(), 1, "a refund is no check");
 }
 
@@ -95,7 +95,8 @@ async fn a_command_that_must_be_read_for_is_carried_out_once() {
         at_ms: 1,
         cost: 3,
     };
-    let CommandAnswer::Later(task) = Service::command(&one.clustered, &refund, LONG, Via::Caller)
+    let CommandResponse::Deferred(task) =
+        Backend::command(&one.clustered, &refund, LONG, Hop::Client)
     else {
         panic!("it was carried out at once");
     };

@@ -3,10 +3,10 @@ use crate::protocol::client::{RequestBody, ResponseBody};
 
 #[tokio::test]
 async fn checks_of_a_sealed_slot_wait_until_it_is_served_again() {
-    for via in [Via::Caller, Via::Proxy] {
-        let waits = Waits {
-            seal: LONG,
-            ..Waits::default()
+    for via in [Hop::Client, Hop::Forwarded] {
+        let waits = ProxyOptions {
+            owner_wait: LONG,
+            ..ProxyOptions::default()
         };
         let cluster = Cluster::with_owners(2, waits);
         let one = cluster.node(1);
@@ -14,7 +14,7 @@ async fn checks_of_a_sealed_slot_wait_until_it_is_served_again() {
         let checks = one.decide(&["10:a", "10:b"], LONG, via);
         let serve = async {
             tokio::task::yield_now().await;
-            one.forwarder.changed();
+            one.forwarder.notify_changed();
             tokio::task::yield_now().await;
             one.serve(10);
         };
@@ -28,14 +28,14 @@ async fn checks_of_a_sealed_slot_wait_until_it_is_served_again() {
 
 #[tokio::test]
 async fn checks_of_a_sealed_slot_follow_it_to_its_new_owner() {
-    let waits = Waits {
-        seal: LONG,
-        ..Waits::default()
+    let waits = ProxyOptions {
+        owner_wait: LONG,
+        ..ProxyOptions::default()
     };
     let cluster = Cluster::with_owners(2, waits);
     let (one, two) = (cluster.node(1), cluster.node(2));
     one.toy.seal(10);
-    let checks = one.decide(&["10:a"], LONG, Via::Caller);
+    let checks = one.decide(&["10:a"], LONG, Hop::Client);
     let move_it = async {
         tokio::task::yield_now().await;
         two.knows(10, 5, 2);
@@ -48,29 +48,29 @@ async fn checks_of_a_sealed_slot_follow_it_to_its_new_owner() {
 
 #[tokio::test]
 async fn checks_wait_for_a_slot_only_so_long() {
-    let waits = Waits {
-        seal: Duration::from_millis(1),
-        ..Waits::default()
+    let waits = ProxyOptions {
+        owner_wait: Duration::from_millis(1),
+        ..ProxyOptions::default()
     };
     let cluster = Cluster::with_owners(2, waits);
     let one = cluster.node(1);
     one.toy.seal(10);
     // Slot 90 has no owner that anybody knows.
     for key in ["10:a", "90:b"] {
-        for via in [Via::Caller, Via::Proxy] {
+        for via in [Hop::Client, Hop::Forwarded] {
             let answers = one.decide(&[key], LONG, via).await;
             assert!(is_overloaded(&answers[0]), "{answers:?}");
         }
     }
-    assert_eq!(one.forwarder.counts().sealed_out, 4);
+    assert_eq!(one.forwarder.counts().owner_wait_timeouts, 4);
     assert_eq!(one.toy.counted_in_all(), 0);
 }
 
 #[tokio::test]
 async fn nothing_waits_for_a_slot_that_has_long_been_without_an_owner() {
-    let waits = Waits {
-        seal: LONG,
-        ..Waits::default()
+    let waits = ProxyOptions {
+        owner_wait: LONG,
+        ..ProxyOptions::default()
     };
     let cluster = Cluster::with_owners(2, waits);
     let one = cluster.node(1);
@@ -78,7 +78,7 @@ async fn nothing_waits_for_a_slot_that_has_long_been_without_an_owner() {
     // Slot 11 is served again, which the control thread has not noticed yet.
     let ownerless = [10, 11].into_iter().filter_map(Slot::new);
     one.forwarder.set_ownerless(ownerless.collect());
-    for via in [Via::Caller, Via::Proxy] {
+    for via in [Hop::Client, Hop::Forwarded] {
         let answers = one.decide(&["10:a", "11:b"], LONG, via).await;
         let expected = [degraded("10:a"), granted("11:b", WireSource::Owner)];
         assert_eq!(answers, expected);
@@ -91,24 +91,24 @@ async fn nothing_waits_for_a_slot_that_has_long_been_without_an_owner() {
 
 #[tokio::test]
 async fn a_sealed_slot_holds_up_no_other_key() {
-    let waits = Waits {
-        seal: LONG,
-        ..Waits::default()
+    let waits = ProxyOptions {
+        owner_wait: LONG,
+        ..ProxyOptions::default()
     };
     let cluster = Cluster::with_owners(2, waits);
     let one = cluster.node(1);
     one.toy.seal(10);
     let asks = [ask("free", "10:a"), ask("free", "20:b")];
     let deferred_checks = asks.each_ref().map(|ask| DeferredCheck {
-        ask,
-        mode: Mode::Count,
-        left: LONG,
+        request: ask,
+        mode: CheckMode::Consume,
+        timeout: LONG,
     });
-    let tasks = Service::defer(&one.clustered, &deferred_checks, Via::Caller);
+    let tasks = Backend::defer(&one.clustered, &deferred_checks, Hop::Client);
     let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();
     let first = tasks.next().await.unwrap();
     let expected = (1, granted("20:b", WireSource::Proxied));
-    assert_eq!(first.decided, [expected]);
+    assert_eq!(first.results, [expected]);
     one.serve(10);
-    assert_eq!(tasks.next().await.unwrap().decided[0].0, 0);
+    assert_eq!(tasks.next().await.unwrap().results[0].0, 0);
 }

@@ -10,15 +10,15 @@ use tokio::sync::watch;
 
 use crate::limiter::descriptors::DescriptorRules;
 use crate::limiter::policy::{Durability, Limits};
-use crate::node::decide::OnCold;
-use crate::node::forward::Local;
-use crate::protocol::admin::{AdminRequest, AdminResponse, Inspected};
+use crate::node::decide::OnEvicted;
+use crate::node::forward::LocalLimiter;
+use crate::protocol::admin::{AdminRequest, AdminResponse, KeyInspection};
 use crate::protocol::client::{
-    Ask, PolicyRef, RequestBody, ResponseBody, Target, WireDecision, WireSource,
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::hello::{VERSIONS, Welcome};
-use crate::server::{Answer, Decided, Host, Kept, Mode, Wait};
+use crate::server::{CheckMode, CheckResult, CommitBarrier, CommitOutcome, Host, PendingDecision};
 use crate::types::Slot;
 
 /// Under the policy `held` a change is kept once [`Toy::release`] was called; under `free` at once.
@@ -56,7 +56,7 @@ pub(super) fn welcome() -> Welcome {
         cluster: 2,
         slot_count: 4096,
         key_secret: [0; 16],
-        in_flight_max: 8192,
+        max_in_flight: 8192,
     }
 }
 
@@ -121,27 +121,27 @@ impl Toy {
         self.serves(self.slot(key)) && !self.cold.lock().contains(key)
     }
 
-    fn answer(&self, ask: &Ask<'_>, mode: Mode) -> Answer {
-        if mode == Mode::Count {
+    fn answer(&self, ask: &CheckRequest<'_>, mode: CheckMode) -> PendingDecision {
+        if mode == CheckMode::Consume {
             self.count(ask.target.key);
         }
-        Answer {
+        PendingDecision {
             decision: Ok(decision(true, ask.target.key)),
-            wait: self.wait(&ask.target),
+            barrier: self.wait(&ask.target),
         }
     }
 
-    fn wait(&self, target: &Target<'_>) -> Option<Wait> {
+    fn wait(&self, target: &PolicyKey<'_>) -> Option<CommitBarrier> {
         let held = target.policy == PolicyRef::Named("held");
-        held.then(|| Wait {
-            ticket: 1,
+        held.then(|| CommitBarrier {
+            commit: 1,
             durability: Durability::Process,
             slot: self.slot(target.key),
         })
     }
 }
 
-impl Local for Toy {
+impl LocalLimiter for Toy {
     fn slot(&self, key: &str) -> Slot {
         let number = key.split(':').next().unwrap().parse().unwrap();
         Slot::new(number).unwrap()
@@ -153,12 +153,12 @@ impl Local for Toy {
 
     fn decide(
         &self,
-        asks: &[Ask<'_>],
-        mode: Mode,
-        on_cold: OnCold,
-        answers: &mut Vec<Answer>,
+        asks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        on_cold: OnEvicted,
+        answers: &mut Vec<PendingDecision>,
     ) -> Vec<usize> {
-        if on_cold == OnCold::Read {
+        if on_cold == OnEvicted::Load {
             self.read_for.lock().push(asks.len());
             self.read();
         }
@@ -168,27 +168,27 @@ impl Local for Toy {
                 answers.push(self.answer(ask, mode));
             } else {
                 late.push(n);
-                answers.push(Answer {
+                answers.push(PendingDecision {
                     decision: Err(WireError::StorageFailed),
-                    wait: None,
+                    barrier: None,
                 });
             }
         }
         late
     }
 
-    fn carry_out(
+    fn execute(
         &self,
         body: &RequestBody<'_>,
-        on_cold: OnCold,
-    ) -> Option<(ResponseBody, Option<Wait>)> {
-        if on_cold == OnCold::Read {
+        on_cold: OnEvicted,
+    ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
+        if on_cold == OnEvicted::Load {
             self.read_for.lock().push(1);
             self.read();
         }
         let (target, what) = match body {
             RequestBody::Refund { target, .. } => (target, "refund"),
-            RequestBody::Reserve { ask, .. } => (&ask.target, "reserve"),
+            RequestBody::Reserve { check: ask, .. } => (&ask.target, "reserve"),
             RequestBody::Reset { target } => (target, "reset"),
             other => panic!("{other:?}"),
         };
@@ -207,7 +207,7 @@ impl Local for Toy {
         Some((body, self.wait(target)))
     }
 
-    fn without_owner(&self, ask: &Ask<'_>) -> Decided {
+    fn owner_unreachable(&self, ask: &CheckRequest<'_>) -> CheckResult {
         Ok(WireDecision {
             source: WireSource::Degraded,
             ..decision(false, ask.target.key)
@@ -225,13 +225,13 @@ impl Host for Toy {
         Err(WireError::UnknownPolicy { name })
     }
 
-    fn descriptors(&self) -> Arc<DescriptorRules> {
+    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
         Arc::default()
     }
 
     async fn admin(self: &Arc<Self>, request: &AdminRequest<'_>) -> AdminResponse {
         assert!(matches!(request, AdminRequest::Inspect(_)));
-        AdminResponse::Inspected(Inspected {
+        AdminResponse::KeyInspection(KeyInspection {
             slot: 0,
             now_ms: 0,
             limits: Vec::new(),
@@ -240,23 +240,23 @@ impl Host for Toy {
         })
     }
 
-    async fn kept(&self, _wait: Wait) -> Result<Kept, WireError> {
+    async fn wait_durable(&self, _wait: CommitBarrier) -> Result<CommitOutcome, WireError> {
         let mut released = self.released.subscribe();
         let kept = released.wait_for(|released| *released).await;
         // What is lost is said by `is_lost` alone.
-        kept.map(|_| Kept::Some)
+        kept.map(|_| CommitOutcome::PartlyInDoubt)
             .map_err(|_| WireError::StorageFailed)
     }
 
-    fn is_lost(&self, wait: Wait) -> bool {
+    fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
         self.lost.lock().contains(&wait.slot.number())
     }
 
-    fn connections_changed(&self, _open: usize) {}
+    fn set_open_connections(&self, _open: usize) {}
 
-    fn failed_later(&self, answers: usize) {
+    fn record_late_errors(&self, answers: usize) {
         *self.failed_later.lock() += answers;
     }
 
-    fn turned_away(&self) {}
+    fn record_overload(&self) {}
 }

@@ -5,9 +5,9 @@ use quinn::Connection;
 
 use super::forged::{GROUP, commit, frame};
 use super::*;
-use crate::node::links::visit::Visit;
-use crate::node::links::visitor::Visitor;
-use crate::node::peers::VisitingLink;
+use crate::node::links::visit::InboundStream;
+use crate::node::links::visitor::ReplicationReceiver;
+use crate::node::peers::InboundLink;
 use crate::protocol::frame::FrameBuffer;
 use crate::protocol::replicate::OwnerFrame;
 use crate::transport::CloseCode;
@@ -15,7 +15,7 @@ use crate::types::Position;
 
 #[tokio::test]
 async fn a_slot_that_follows_by_now_is_not_told_as_behind_unless_its_owner_says_so() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let replica = TestNode::start(&authority, 2);
     let owner = TestNode::start(&authority, 3);
     let dialer = owner.dialer(&authority).await;
@@ -28,7 +28,7 @@ async fn a_slot_that_follows_by_now_is_not_told_as_behind_unless_its_owner_says_
     replica.install(epoch, vec![(slot, 0, Some(Vec::new()))]);
     replica.links.follow(&[(slot, epoch)]);
     let at = replica.engine.table.position(slot);
-    assert_eq!(at, Position { epoch, n: 1 });
+    assert_eq!(at, Position { epoch, index: 1 });
     assert_eq!(replica.links.next_event().now_or_never(), None);
 
     let slots: SlotSet = std::iter::once(slot).collect();
@@ -37,7 +37,7 @@ async fn a_slot_that_follows_by_now_is_not_told_as_behind_unless_its_owner_says_
     };
     link.send.write_all(&frame(&said)).await.unwrap();
     let told = replica.links.next_event().await;
-    let behind = Event::Behind {
+    let behind = ConsensusEvent::FellBehind {
         owner: owner.id(),
         slots,
     };
@@ -48,10 +48,10 @@ async fn a_slot_that_follows_by_now_is_not_told_as_behind_unless_its_owner_says_
 
 /// A link that the owner had dialled before all others. Of it only what had come before it ended matters: its
 /// streams may be any.
-async fn old_link(owner: &TestNode, connection: &Connection) -> VisitingLink {
+async fn old_link(owner: &TestNode, connection: &Connection) -> InboundLink {
     let (send, stream) = connection.open_bi().await.unwrap();
-    VisitingLink {
-        number: 0,
+    InboundLink {
+        id: 0,
         peer: owner.identity.clone(),
         connection: connection.clone(),
         send,
@@ -62,7 +62,7 @@ async fn old_link(owner: &TestNode, connection: &Connection) -> VisitingLink {
 
 #[tokio::test]
 async fn what_an_owner_said_on_a_link_that_was_replaced_is_not_heard_any_more() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let replica = TestNode::start(&authority, 2);
     let owner = TestNode::start(&authority, 3);
     let dialer = owner.dialer(&authority).await;
@@ -71,11 +71,11 @@ async fn what_an_owner_said_on_a_link_that_was_replaced_is_not_heard_any_more() 
     let slots = (&Slot::all().collect::<SlotSet>()).into();
     old.buffer.push(&frame(&OwnerFrame::Behind { slots }));
     let connection = old.connection.clone();
-    let visit = Visit::new(old.number, owner.id(), connection, SlotSet::EMPTY);
+    let visit = InboundStream::new(old.id, owner.id(), connection, SlotSet::EMPTY);
     visit.end();
     let visit = Arc::new(visit);
-    let ended = Visitor::new(&replica.links.replica, &visit, old).serve();
-    assert_eq!(ended.await, Some(CloseCode::Renewed));
+    let ended = ReplicationReceiver::new(&replica.links.replica, &visit, old).serve();
+    assert_eq!(ended.await, Some(CloseCode::Replaced));
     assert_eq!(replica.links.next_event().now_or_never(), None);
     owner.stop().await;
     replica.stop().await;
@@ -83,7 +83,7 @@ async fn what_an_owner_said_on_a_link_that_was_replaced_is_not_heard_any_more() 
 
 #[tokio::test]
 async fn a_link_that_is_late_does_not_end_the_one_that_has_taken_its_place() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let replica = TestNode::start(&authority, 2);
     let owner = TestNode::start(&authority, 3);
     let dialer = owner.dialer(&authority).await;
@@ -92,8 +92,8 @@ async fn a_link_that_is_late_does_not_end_the_one_that_has_taken_its_place() {
         tokio::task::yield_now().await;
     }
     let late = old_link(&owner, &newest.connection).await;
-    let ended = replica.links.replica.carry(late).await;
-    assert_eq!(ended, Some(CloseCode::Renewed));
+    let ended = replica.links.replica.serve(late).await;
+    assert_eq!(ended, Some(CloseCode::Replaced));
     newest.send.write_all(&commit(1, &GROUP)).await.unwrap();
     assert!(newest.stream.read_chunk(1, true).await.unwrap().is_some());
     owner.stop().await;

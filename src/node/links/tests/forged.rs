@@ -1,10 +1,10 @@
 //! Ends that no honest node has: what they say is refused, counted, and moves nothing.
 
 use super::*;
-use crate::node::peers::{DialledLink, LinkDoor, Passage, VisitingLink};
+use crate::node::peers::{InboundLink, LinkFuture, LinkHandler, OutboundLink};
 use crate::protocol::frame::encode_within;
 use crate::protocol::ownership::WirePosition;
-use crate::protocol::replicate::{LINK_FRAME_BYTES_MAX, OwnerFrame, ReplicaFrame};
+use crate::protocol::replicate::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
 use crate::transport::CloseCode;
 
 /// A replica's end that says the same on every link and then waits how it ends.
@@ -14,8 +14,8 @@ pub(super) struct Liar {
     pub(super) ended: mpsc::Sender<Option<CloseCode>>,
 }
 
-impl LinkDoor for Liar {
-    fn carry(&self, mut link: VisitingLink) -> Passage<'_> {
+impl LinkHandler for Liar {
+    fn serve(&self, mut link: InboundLink) -> LinkFuture<'_> {
         Box::pin(async move {
             link.send.write_all(&self.says).await.ok();
             let code = code(link.connection.closed().await);
@@ -40,7 +40,7 @@ pub(super) async fn end(ends: &mut mpsc::Receiver<Option<CloseCode>>) -> Option<
     loop {
         let code = ends.recv().await.unwrap();
         // Dropped while it was dialled, a connection ends with the first code.
-        if !matches!(code, Some(CloseCode::Renewed | CloseCode::Done)) {
+        if !matches!(code, Some(CloseCode::Replaced | CloseCode::Done)) {
             return code;
         }
     }
@@ -48,13 +48,13 @@ pub(super) async fn end(ends: &mut mpsc::Receiver<Option<CloseCode>>) -> Option<
 
 pub(super) fn frame(frame: &impl serde::Serialize) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode_within(LINK_FRAME_BYTES_MAX, frame, &mut bytes).unwrap();
+    encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut bytes).unwrap();
     bytes
 }
 
 #[tokio::test]
 async fn a_replica_that_says_what_cannot_be_is_cut_off_again_and_again() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let owner = TestNode::start(&authority, 1);
     let at = WirePosition {
         epoch: reign(owner.id()).into(),
@@ -66,7 +66,7 @@ async fn a_replica_that_says_what_cannot_be_is_cut_off_again_and_again() {
         vec![255, 255, 255, 255, 0],
         frame(&ReplicaFrame::Applied {
             through: 9,
-            refused,
+            rejected: refused,
         }),
         frame(&ReplicaFrame::Synced { through: 9 }),
         frame(&ReplicaFrame::InSync {
@@ -97,7 +97,7 @@ async fn a_replica_that_says_what_cannot_be_is_cut_off_again_and_again() {
 }
 
 /// Sends bytes on a link of its own, and how the link ends.
-async fn ends(link: &mut DialledLink, says: &[u8]) -> Option<CloseCode> {
+async fn ends(link: &mut OutboundLink, says: &[u8]) -> Option<CloseCode> {
     link.send.write_all(says).await.unwrap();
     code(link.connection.closed().await)
 }
@@ -116,7 +116,7 @@ pub(super) const GROUP: [u8; 9] = [5, 0, 7, 1, 0, 0, 0, 0, 0];
 
 #[tokio::test]
 async fn an_owner_that_sends_what_cannot_be_is_cut_off_and_changes_nothing() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
     let forger = TestNode::start(&authority, 3);
     let dialer = forger.dialer(&authority).await;
@@ -147,7 +147,7 @@ async fn an_owner_that_sends_what_cannot_be_is_cut_off_and_changes_nothing() {
 
 #[tokio::test]
 async fn a_node_cannot_bring_commits_and_clocks_of_another_owners_slots() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
     let forger = TestNode::start(&authority, 3);
     let dialer = forger.dialer(&authority).await;

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn what_is_answered_is_in_the_replicas_table() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
     for round in 0..6 {
         let keys = keys(round * 10..round * 10 + 30);
@@ -25,7 +25,7 @@ async fn what_is_answered_is_in_the_replicas_table() {
 
 #[tokio::test]
 async fn what_is_answered_is_in_the_replicas_journal() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let replica = TestNode::with(&authority, open(Some(dir.path()), 2), None);
     let (owner, replica) = couple_with(&authority, replica).await;
@@ -42,7 +42,7 @@ async fn what_is_answered_is_in_the_replicas_journal() {
 
 #[tokio::test]
 async fn what_the_replicas_journal_does_not_take_is_never_answered() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
     replica.engine.committer.close().await.unwrap();
     let answered = owner.granted(&keys(0..20), Durability::Process).await;
@@ -55,7 +55,7 @@ async fn what_the_replicas_journal_does_not_take_is_never_answered() {
 
 #[tokio::test]
 async fn clocks_of_the_replica_follow_and_both_are_heard_although_nothing_is_granted() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
     let slot = Slot::new(5).unwrap();
     let clock = |node: &TestNode| node.engine.table.slot_now(slot, node.engine.now());

@@ -10,7 +10,7 @@ use crate::transport::CloseCode;
 
 #[tokio::test]
 async fn a_cut_link_is_made_anew_and_what_was_missed_is_caught_up_with() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
     for round in 0..2 {
         let first = keys(round * 50..round * 50 + 20);
@@ -28,7 +28,7 @@ async fn a_cut_link_is_made_anew_and_what_was_missed_is_caught_up_with() {
             let kept = owner
                 .engine
                 .committer
-                .kept(waits[0].ticket, Durability::Process);
+                .wait_durable(waits[0].commit, Durability::Process);
             kept.await.unwrap();
         }
         replica.follow(&owner, reign(owner.id())).await;
@@ -42,7 +42,7 @@ async fn a_cut_link_is_made_anew_and_what_was_missed_is_caught_up_with() {
 
 #[tokio::test]
 async fn what_a_cut_link_has_not_brought_is_never_answered() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
     let before = owner.engine.table.position(Slot::new(0).unwrap()).epoch;
     owner.tell(|net| net.set_targets(Vec::new())).await;
@@ -55,7 +55,7 @@ async fn what_a_cut_link_has_not_brought_is_never_answered() {
 
 #[tokio::test]
 async fn of_three_one_may_die_and_all_that_was_answered_is_on_two() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let nodes = [1, 2, 3].map(|n| TestNode::start(&authority, n));
     let [owner, two, three] = nodes;
     let epoch = reign(owner.id());
@@ -91,7 +91,7 @@ async fn hold_rows(engine: &Arc<Engine>) -> (SyncSender<()>, JoinHandle<bool>) {
             holds.send(()).unwrap();
             in_time = told.recv_timeout(Duration::from_secs(10)).is_ok();
         };
-        engine.row_writer().mark(&[], wait).unwrap();
+        engine.row_writer().put_manifests(&[], wait).unwrap();
         in_time
     });
     held.await.unwrap();
@@ -100,8 +100,11 @@ async fn hold_rows(engine: &Arc<Engine>) -> (SyncSender<()>, JoinHandle<bool>) {
 
 /// An owner and a replica that follows it and is full, with keys in the order of their slots: the replica
 /// has the first one, and must write rows to make room for the others.
-async fn full_replica(authority: &Authority, dir: &Path) -> (TestNode, TestNode, Vec<String>) {
-    let birth = Birth::Joins {
+async fn full_replica(
+    authority: &CertificateAuthority,
+    dir: &Path,
+) -> (TestNode, TestNode, Vec<String>) {
+    let birth = NodeRole::Join {
         node: NodeId(2),
         cluster: CLUSTER,
     };
@@ -111,7 +114,7 @@ async fn full_replica(authority: &Authority, dir: &Path) -> (TestNode, TestNode,
     let known = keys(0..1000);
     assert_eq!(owner.granted(&known, Durability::Process).await, known);
     let table = &replica.engine.table;
-    assert_eq!(table.counters().keys, table.capacity().keys_max);
+    assert_eq!(table.counters().keys, table.capacity().max_keys);
 
     let slot_of = |key: &String| owner.engine.slot_of(key);
     let first = known.into_iter().min_by_key(slot_of).unwrap();
@@ -124,7 +127,7 @@ async fn full_replica(authority: &Authority, dir: &Path) -> (TestNode, TestNode,
 
 #[tokio::test]
 async fn a_replica_that_waits_for_its_store_holds_up_nothing_else() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let (owner, replica, asked) = full_replica(&authority, dir.path()).await;
     let (table, slot) = (&replica.engine.table, owner.engine.slot_of(&asked[0]));
@@ -146,7 +149,7 @@ async fn a_replica_that_waits_for_its_store_holds_up_nothing_else() {
 
 #[tokio::test]
 async fn a_link_that_waits_for_the_end_of_the_one_before_holds_up_nothing_else() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let (owner, replica, asked) = full_replica(&authority, dir.path()).await;
     let (table, slot) = (&replica.engine.table, owner.engine.slot_of(&asked[0]));
@@ -154,7 +157,7 @@ async fn a_link_that_waits_for_the_end_of_the_one_before_holds_up_nothing_else()
     let before = table.position(slot);
     let waits = owner.grant(&asked, Durability::Process);
     let committer = &owner.engine.committer;
-    let kept = committer.kept(waits[0].ticket, Durability::Process);
+    let kept = committer.wait_durable(waits[0].commit, Durability::Process);
     kept.await.unwrap();
     while table.position(slot) == before {
         tokio::task::yield_now().await;
@@ -182,7 +185,7 @@ async fn a_link_that_waits_for_the_end_of_the_one_before_holds_up_nothing_else()
 
 #[tokio::test]
 async fn what_was_promised_elsewhere_is_told_to_the_owner() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
     let slot = Slot::new(9).unwrap();
     let sealed: SlotSet = std::iter::once(slot).collect();
@@ -192,7 +195,9 @@ async fn what_was_promised_elsewhere_is_told_to_the_owner() {
         counter: 8,
         node: replica.id(),
     };
-    replica.links.deaf(owner.id(), &[(slot, promised)]);
+    replica
+        .links
+        .send_stale_epoch(owner.id(), &[(slot, promised)]);
     let (peer, slots) = (replica.id(), sealed);
     let told = [
         owner.links.next_event().await,
@@ -202,8 +207,8 @@ async fn what_was_promised_elsewhere_is_told_to_the_owner() {
     assert_eq!(
         told,
         [
-            Event::OutOfSync { peer, slots },
-            Event::Deaf { peer, slots: deaf }
+            ConsensusEvent::OutOfSync { peer, slots },
+            ConsensusEvent::StaleEpoch { peer, slots: deaf }
         ]
     );
     owner.stop().await;

@@ -17,42 +17,40 @@ use tokio::task::JoinHandle;
 
 pub(in crate::node) use rows::{assert_same, rows_of};
 
-use super::{LinkRuntime, Links};
+use super::{ReplicationStreams, StreamRuntime};
 use crate::limiter::policy::{Durability, Limit, Policy, PolicySet};
 use crate::limiter::transfer::Row;
-use crate::membership::identity::{Address, Identity};
+use crate::membership::identity::{Address, MemberId};
 use crate::membership::roster::Roster;
 use crate::node::clock;
-use crate::node::decide::OnCold;
+use crate::node::decide::OnEvicted;
 use crate::node::engine::Engine;
 use crate::node::peers::tests::{CLUSTER, credentials, name};
-use crate::node::peers::{BulkSender, LinkDialer, LinkDoor, Own, PeerEvent, PeerNet};
-use crate::node::slots::{Installation, NewState};
+use crate::node::peers::{ChunkWriter, LinkDialer, LinkHandler, LocalPeer, PeerEvent, PeerNetwork};
+use crate::node::slots::{Installation, SlotSource};
 use crate::node::slots_tests::options;
-use crate::node::start::Birth;
-use crate::ownership::event::Event;
-use crate::protocol::bulk::BulkRequest;
-use crate::protocol::client::Ask;
-use crate::server::{Bounds, Mode, Server, Toy, Wait};
+use crate::node::start::NodeRole;
+use crate::ownership::event::ConsensusEvent;
+use crate::protocol::bulk::SnapshotRequest;
+use crate::protocol::client::CheckRequest;
+use crate::server::{CheckMode, CommitBarrier, FakeBackend, Server, ServerLimits};
 use crate::transport::Role;
-use crate::transport::certs::Authority;
-use crate::transport::endpoint::{ServerSetup, bind};
+use crate::transport::certs::CertificateAuthority;
+use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::ClientAuth;
-use crate::types::{
-    BootCounter, Configuration, Epoch, NodeId, Replicas, SLOT_COUNT, Slot, SlotSet,
-};
+use crate::types::{BootCounter, Epoch, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet};
 
-type Command = Box<dyn FnOnce(&mut PeerNet) + Send>;
-type Bulk = (NodeId, BulkRequest, BulkSender);
+type Command = Box<dyn FnOnce(&mut PeerNetwork) + Send>;
+type Bulk = (NodeId, SnapshotRequest, ChunkWriter);
 
 /// A node of the cluster.
 pub(in crate::node) struct TestNode {
     pub(in crate::node) engine: Arc<Engine>,
-    pub(in crate::node) links: Arc<Links>,
+    pub(in crate::node) links: Arc<ReplicationStreams>,
     pub(in crate::node) bulk: mpsc::Receiver<Bulk>,
-    pub(in crate::node) identity: Identity,
+    pub(in crate::node) identity: MemberId,
     commands: mpsc::Sender<Command>,
-    server: Arc<Server<Toy>>,
+    server: Arc<Server<FakeBackend>>,
     running: Vec<JoinHandle<()>>,
 }
 
@@ -67,55 +65,63 @@ fn policies() -> PolicySet {
 }
 
 fn open(dir: Option<&Path>, node: u128) -> Arc<Engine> {
-    let birth = Birth::Joins {
+    let birth = NodeRole::Join {
         node: NodeId(node),
         cluster: CLUSTER,
     };
     let mut options = options(dir, birth);
-    options.keys_max = 100_000;
+    options.max_keys = 100_000;
     Engine::open(&options, &policies()).unwrap()
 }
 
 impl TestNode {
-    pub(in crate::node) fn start(authority: &Authority, node: u128) -> Self {
+    pub(in crate::node) fn start(authority: &CertificateAuthority, node: u128) -> Self {
         Self::with(authority, open(None, node), None)
     }
 
     /// A node with a directory.
-    pub(in crate::node) fn start_in(authority: &Authority, node: u128, dir: &Path) -> Self {
+    pub(in crate::node) fn start_in(
+        authority: &CertificateAuthority,
+        node: u128,
+        dir: &Path,
+    ) -> Self {
         Self::with(authority, open(Some(dir), node), None)
     }
 
     /// A node with this engine, whose links from others go to `door` if there is one.
     fn with(
-        authority: &Authority,
+        authority: &CertificateAuthority,
         engine: Arc<Engine>,
-        links_to: Option<Arc<dyn LinkDoor>>,
+        links_to: Option<Arc<dyn LinkHandler>>,
     ) -> Self {
-        let node = engine.about.node;
+        let node = engine.info.node;
         let credentials = credentials(authority, Role::Node, &name(node.0));
         let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
         let address = Address::new(&socket.local_addr().unwrap().to_string()).unwrap();
-        let identity = Identity::new(node, address, BootCounter(1));
-        let own = Own {
+        let identity = MemberId::new(node, address, BootCounter(1));
+        let own = LocalPeer {
             cluster: CLUSTER,
             identity: identity.clone(),
-            from: None,
-            in_flight_max: 100,
+            source_ip: None,
+            max_in_flight: 100,
         };
-        let net = PeerNet::new(own, Roster::default(), &credentials).unwrap();
-        let runtime = LinkRuntime {
+        let net = PeerNetwork::new(own, Roster::default(), &credentials).unwrap();
+        let runtime = StreamRuntime {
             handle: Handle::current(),
             dialer: net.link_dialer(&credentials).unwrap(),
         };
-        let links = Links::start(&engine, vec![runtime]).unwrap();
-        let server = Server::new(Arc::new(Toy::default()), Bounds::default(), clock::mono_now);
-        let door = net.door();
-        door.open_to_links(links_to.unwrap_or_else(|| links.door()));
-        server.open_to_peers(door);
-        let setup = ServerSetup::new(&credentials, ClientAuth::Optional).unwrap();
+        let links = ReplicationStreams::start(&engine, vec![runtime]).unwrap();
+        let server = Server::new(
+            Arc::new(FakeBackend::default()),
+            ServerLimits::default(),
+            clock::mono_now,
+        );
+        let door = net.listener();
+        door.set_replication_handler(links_to.unwrap_or_else(|| links.acceptor()));
+        server.set_peer_acceptor(door);
+        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
         let endpoint = setup.endpoint(socket).unwrap();
-        let serving = Arc::clone(&server).run(endpoint);
+        let serving = Arc::clone(&server).serve_quic(endpoint);
         let mut running = vec![tokio::spawn(async move { drop(serving.await) })];
         let (commands, told) = mpsc::channel(1);
         let (asked, bulk) = mpsc::channel(4);
@@ -138,7 +144,7 @@ impl TestNode {
     /// Has the control task do something.
     pub(in crate::node) async fn tell<T: Send + 'static>(
         &self,
-        command: impl FnOnce(&mut PeerNet) -> T + Send + 'static,
+        command: impl FnOnce(&mut PeerNetwork) -> T + Send + 'static,
     ) -> T {
         let (answer, mut answered) = mpsc::channel(1);
         let command: Command = Box::new(move |net| {
@@ -155,7 +161,7 @@ impl TestNode {
     }
 
     /// Makes links of its own.
-    async fn dialer(&self, authority: &Authority) -> LinkDialer {
+    async fn dialer(&self, authority: &CertificateAuthority) -> LinkDialer {
         let credentials = credentials(authority, Role::Node, &name(self.id().0));
         let dialer = self.tell(move |net| net.link_dialer(&credentials)).await;
         dialer.unwrap()
@@ -163,7 +169,7 @@ impl TestNode {
 
     /// What was refused of what others said.
     async fn refused(&self) -> u64 {
-        self.tell(|net| net.refused()).await
+        self.tell(|net| net.rejected_count()).await
     }
 
     /// Installs rows of all slots, in a reign and as many of its commits.
@@ -171,9 +177,9 @@ impl TestNode {
         let slots = slots.into_iter().map(|(slot, n, rows)| Installation {
             slot,
             n,
-            register: vec![1],
+            acceptor_state: vec![1],
             clock: self.engine.table.slot_now(slot, self.engine.now()),
-            state: rows.map_or(NewState::Own, NewState::Rows),
+            state: rows.map_or(SlotSource::Local, SlotSource::Rows),
         });
         self.engine.install(epoch, slots.collect()).unwrap();
     }
@@ -181,14 +187,14 @@ impl TestNode {
     /// Owns all slots from here on, with these nodes as replicas.
     pub(in crate::node) fn serve(&self, epoch: Epoch, replicas: &[NodeId]) {
         self.install(epoch, Slot::all().map(|slot| (slot, 0, None)).collect());
-        let chosen = Configuration {
+        let chosen = SlotConfig {
             version: 1,
             epoch,
             owner: self.id(),
-            replicas: Replicas::of(replicas),
+            replicas: Replicas::from_nodes(replicas),
         };
         for slot in Slot::all() {
-            self.engine.replication.serve(slot, &chosen, &[]);
+            self.engine.replication.start_serving(slot, &chosen, &[]);
             self.engine.serve(&[(slot, epoch)]).unwrap();
         }
     }
@@ -202,8 +208,8 @@ impl TestNode {
     /// Copies all slots from their owner, as bulk does, and follows.
     async fn catch_up(&self, owner: &Self, epoch: Epoch) {
         let slots = Slot::all().collect();
-        self.links.restart(owner.id(), &slots);
-        while !owner.links.feed(self.id(), &slots) {
+        self.links.begin_catch_up(owner.id(), &slots);
+        while !owner.links.add_learner(self.id(), &slots) {
             // The link is known at this end first.
             tokio::task::yield_now().await;
         }
@@ -213,7 +219,7 @@ impl TestNode {
         let mut rows = rows_of(&owner.engine);
         let copied = noted.into_iter().map(|(slot, at)| {
             assert_eq!(at.epoch, epoch);
-            (slot, at.n, Some(rows.remove(&slot).unwrap_or_default()))
+            (slot, at.index, Some(rows.remove(&slot).unwrap_or_default()))
         });
         self.install(epoch, copied.collect());
         let all: Vec<_> = Slot::all().map(|slot| (slot, epoch)).collect();
@@ -227,7 +233,7 @@ impl TestNode {
         loop {
             tokio::select! {
                 event = self.links.next_event() => match event {
-                    Event::Behind { .. } => self.catch_up(owner, epoch).await,
+                    ConsensusEvent::FellBehind { .. } => self.catch_up(owner, epoch).await,
                     other => panic!("{other:?}"),
                 },
                 () = in_sync.as_mut() => return,
@@ -240,31 +246,35 @@ impl TestNode {
         let mut in_sync = SlotSet::EMPTY;
         while in_sync.len() < usize::from(SLOT_COUNT) {
             match owner.links.next_event().await {
-                Event::InSync { peer, slots } => {
+                ConsensusEvent::InSync { peer, slots } => {
                     assert_eq!(peer, self.id());
                     in_sync.extend(slots.iter());
                 }
-                Event::OutOfSync { slots, .. } => in_sync.remove_all(&slots),
+                ConsensusEvent::OutOfSync { slots, .. } => in_sync.remove_all(&slots),
                 other => panic!("{other:?}"),
             }
         }
     }
 
     /// Asks for a check of each key; what is to be waited for of those that are granted.
-    pub(in crate::node) fn grant(&self, keys: &[String], durability: Durability) -> Vec<Wait> {
+    pub(in crate::node) fn grant(
+        &self,
+        keys: &[String],
+        durability: Durability,
+    ) -> Vec<CommitBarrier> {
         let policy = format!("{durability:?}");
-        let asks = keys.iter().map(|key| Ask::named(&policy, key, 1));
+        let asks = keys.iter().map(|key| CheckRequest::named(&policy, key, 1));
         let asks: Vec<_> = asks.collect();
         let mut answers = Vec::new();
         self.engine
-            .batch(&asks, (Mode::Count, OnCold::Read), &mut answers);
+            .check_batch(&asks, (CheckMode::Consume, OnEvicted::Load), &mut answers);
         let waits = answers.into_iter().zip(keys).filter_map(|(answer, key)| {
             // Without a majority for long, nothing is granted.
             let granted = answer.decision.unwrap().allowed;
-            let ticket = answer.wait.filter(|_| granted)?.ticket;
+            let ticket = answer.barrier.filter(|_| granted)?.commit;
             let slot = self.engine.slot_of(key);
-            Some(Wait {
-                ticket,
+            Some(CommitBarrier {
+                commit: ticket,
                 durability,
                 slot,
             })
@@ -282,15 +292,18 @@ impl TestNode {
         let waits = self.grant(keys, durability);
         // Nothing is granted meanwhile, so the last wait is all.
         if let Some(wait) = waits.last() {
-            let kept = self.engine.committer.kept(wait.ticket, wait.durability);
+            let kept = self
+                .engine
+                .committer
+                .wait_durable(wait.commit, wait.durability);
             kept.await.unwrap();
-            self.engine.replication.kept(*wait).await;
+            self.engine.replication.wait_replicated(*wait).await;
         }
         if waits.len() < keys.len() {
             return Vec::new();
         }
         let kept = keys.iter().zip(waits);
-        let kept = kept.filter(|(_, wait)| !self.engine.replication.is_lost(*wait));
+        let kept = kept.filter(|(_, wait)| !self.engine.replication.is_in_doubt(*wait));
         kept.map(|(key, _)| key.clone()).collect()
     }
 
@@ -303,7 +316,7 @@ impl TestNode {
         }
         self.links.stop();
         // Its tasks are of this runtime, and hold the engine.
-        while !self.links.are_over() {
+        while !self.links.senders_finished() {
             tokio::task::yield_now().await;
         }
     }
@@ -321,8 +334,8 @@ pub(in crate::node) const fn reign(owner: NodeId) -> Epoch {
 }
 
 async fn control(
-    mut net: PeerNet,
-    links: Arc<Links>,
+    mut net: PeerNetwork,
+    links: Arc<ReplicationStreams>,
     mut told: mpsc::Receiver<Command>,
     bulk: mpsc::Sender<Bulk>,
 ) {
@@ -335,12 +348,12 @@ async fn control(
             },
             event = net.next() => match event {
                 PeerEvent::Connected { peer } => links.connect(&peer),
-                PeerEvent::Lost { peer } => links.lost(peer),
-                PeerEvent::Bulk { from, request, chunks } => {
+                PeerEvent::Disconnected { peer } => links.disconnect(peer),
+                PeerEvent::SnapshotRequested { from, request, chunks } => {
                     bulk.send((from, request, chunks)).await.ok().unwrap();
                 }
                 PeerEvent::Frame { .. } | PeerEvent::Datagram { .. } => {}
-                PeerEvent::Refused { refusal, .. } | PeerEvent::RefusedBySeed { refusal, .. } => {
+                PeerEvent::Rejected { reason: refusal, .. } | PeerEvent::RejectedBySeed { reason: refusal, .. } => {
                     panic!("{refusal}")
                 }
             },
@@ -349,12 +362,12 @@ async fn control(
 }
 
 /// An owner of all slots and a replica that is in sync.
-pub(in crate::node) async fn couple(authority: &Authority) -> (TestNode, TestNode) {
+pub(in crate::node) async fn couple(authority: &CertificateAuthority) -> (TestNode, TestNode) {
     couple_with(authority, TestNode::start(authority, 2)).await
 }
 
 /// An owner of all slots, and this replica in sync with it.
-async fn couple_with(authority: &Authority, replica: TestNode) -> (TestNode, TestNode) {
+async fn couple_with(authority: &CertificateAuthority, replica: TestNode) -> (TestNode, TestNode) {
     let owner = TestNode::start(authority, 1);
     let epoch = reign(owner.id());
     owner.serve(epoch, &[owner.id(), replica.id()]);

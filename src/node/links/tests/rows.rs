@@ -2,32 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use crate::limiter::table::ServedCopy;
-use crate::limiter::transfer::{Row, Staging};
+use crate::limiter::table::FuzzySnapshot;
+use crate::limiter::transfer::{Row, StagedSnapshot};
 use crate::node::engine::Engine;
 use crate::types::Slot;
 
 /// All rows that an engine holds in memory, by slot.
 pub(in crate::node) fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
-    let mut copy = ServedCopy::new(Slot::all().collect());
+    let mut copy = FuzzySnapshot::new(Slot::all().collect());
     let mut rows = Vec::new();
     let stored = engine.stored_rows();
     while engine
         .table
-        .copy_served(&mut copy, &stored, &mut rows)
+        .export_fuzzy(&mut copy, &stored, &mut rows)
         .unwrap()
     {}
     let mut staged = BTreeMap::new();
     for (id, row) in rows {
         let staging = staged.entry(id.slot());
-        let staging = staging.or_insert_with(|| Staging::new(id.slot(), 1 << 30));
-        staging.take(id, row).unwrap();
+        let staging = staging.or_insert_with(|| StagedSnapshot::new(id.slot(), 1 << 30));
+        staging.insert(id, row).unwrap();
     }
-    let finish = |(slot, staging): (Slot, Staging)| {
+    let finish = |(slot, staging): (Slot, StagedSnapshot)| {
         let clock = engine.table.slot_now(slot, engine.now());
         (
             slot,
-            staging.finish_served(clock, copy.count(slot)).unwrap(),
+            staging.finish_fuzzy(clock, copy.row_count(slot)).unwrap(),
         )
     };
     staged.into_iter().map(finish).collect()

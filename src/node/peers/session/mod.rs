@@ -12,28 +12,28 @@ use std::collections::VecDeque;
 use quinn::Connection;
 use tokio::sync::mpsc;
 
-use super::admission::Known;
-use super::dial::{DialError, close};
+use super::admission::VerifiedPeer;
+use super::dial::{PeerDialError, close};
 use super::event::PeerEvent;
-use crate::membership::identity::Identity;
+use crate::membership::identity::MemberId;
 use crate::protocol::peer::PeerFrame;
 use crate::transport::CloseCode;
 use crate::types::NodeId;
 
 /// Frames that wait for the session to begin, at most: the peer has just begun to talk.
-const HELD_MAX: usize = 256;
+const MAX_EARLY_FRAMES: usize = 256;
 
 /// What connections bring, in the one queue to the control thread.
 #[derive(Debug)]
-pub(super) enum Arrival {
+pub(super) enum ConnectionEvent {
     /// A peer has connected to talk.
     Incoming {
         number: u64,
-        known: Known,
+        known: VerifiedPeer,
         connection: Connection,
     },
     /// That connection is gone.
-    IncomingGone { number: u64, from: NodeId },
+    InboundClosed { number: u64, from: NodeId },
     /// A frame came on it.
     Frame {
         number: u64,
@@ -43,31 +43,31 @@ pub(super) enum Arrival {
     /// A peer was reached.
     Outgoing {
         /// The task that dialled.
-        keeper: u64,
+        connector: u64,
         number: u64,
-        known: Known,
+        known: VerifiedPeer,
         connection: Connection,
         queue: mpsc::Sender<Vec<u8>>,
     },
     /// That connection is gone.
-    OutgoingGone { number: u64, node: NodeId },
+    OutboundClosed { number: u64, node: NodeId },
     /// A peer was not reached; it is dialled again.
-    NotReached { node: NodeId, error: DialError },
+    DialFailed { node: NodeId, error: PeerDialError },
     /// A seed has said which node it is, and where.
-    Found { identity: Identity },
+    Discovered { identity: MemberId },
     /// Gossip, a request for bulk, or what a seed refuses, which are told as they are.
     Event(PeerEvent),
 }
 
 /// What a session does to a connection.
-pub(super) trait HangUp {
+pub(super) trait Disconnect {
     /// Ends it; the peer is told that it is to be made anew.
     fn hang_up(&self);
 }
 
-impl HangUp for Connection {
+impl Disconnect for Connection {
     fn hang_up(&self) {
-        close(self, CloseCode::Renewed);
+        close(self, CloseCode::Replaced);
     }
 }
 
@@ -75,7 +75,7 @@ impl HangUp for Connection {
 #[derive(Debug)]
 pub(super) struct Outgoing<C = Connection> {
     number: u64,
-    pub(super) identity: Identity,
+    pub(super) identity: MemberId,
     pub(super) connection: C,
     pub(super) queue: mpsc::Sender<Vec<u8>>,
 }
@@ -84,77 +84,81 @@ pub(super) struct Outgoing<C = Connection> {
 #[derive(Debug)]
 struct Incoming<C> {
     number: u64,
-    identity: Identity,
+    identity: MemberId,
     connection: C,
 }
 
 /// What has become of the session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum SessionEvent {
     /// It has ended, with all that was on its way.
-    Lost,
+    Ended,
     /// It has begun, with the peer as it says itself.
-    Begun(Identity),
+    Established(MemberId),
     /// A frame belongs to it.
     Frame(PeerFrame),
 }
 
 /// Both connections with one peer.
 #[derive(Debug)]
-pub(super) struct Session<C = Connection> {
+pub(super) struct ControlSession<C = Connection> {
     outgoing: Option<Outgoing<C>>,
     incoming: Option<Incoming<C>>,
-    held: VecDeque<PeerFrame>,
-    is_on: bool,
+    early_frames: VecDeque<PeerFrame>,
+    is_established: bool,
 }
 
-impl<C> Default for Session<C> {
+impl<C> Default for ControlSession<C> {
     fn default() -> Self {
         Self {
             outgoing: None,
             incoming: None,
-            held: VecDeque::new(),
-            is_on: false,
+            early_frames: VecDeque::new(),
+            is_established: false,
         }
     }
 }
 
-impl<C: HangUp> Session<C> {
+impl<C: Disconnect> ControlSession<C> {
     /// The outgoing connection, session or not.
     pub(super) const fn outgoing(&self) -> Option<&Outgoing<C>> {
         self.outgoing.as_ref()
     }
 
     /// Who the peer says it is on its own connection.
-    pub(super) fn visitor(&self) -> Option<&Identity> {
+    pub(super) fn inbound_identity(&self) -> Option<&MemberId> {
         self.incoming.as_ref().map(|it| &it.identity)
     }
 
     /// Whether both connections work.
-    pub(super) const fn is_on(&self) -> bool {
-        self.is_on
+    pub(super) const fn is_established(&self) -> bool {
+        self.is_established
     }
 
     /// The peer was reached.
-    pub(super) fn reached(&mut self, outgoing: Outgoing<C>, turns: &mut Vec<Turn>) {
+    pub(super) fn on_outbound_connected(
+        &mut self,
+        outgoing: Outgoing<C>,
+        turns: &mut Vec<SessionEvent>,
+    ) {
         self.end(turns);
         self.hang_up();
         let stale = |it: &Incoming<C>| it.identity.boot != outgoing.identity.boot;
         if self.incoming.as_ref().is_some_and(stale) {
-            self.hang_up_on_visitor();
+            self.close_inbound();
         }
         self.outgoing = Some(outgoing);
-        self.begin(turns);
+        self.try_establish(turns);
     }
 
     /// The peer has connected.
-    pub(super) fn visited(
+    pub(super) fn on_inbound_connected(
         &mut self,
-        (number, identity, connection): (u64, Identity, C),
-        turns: &mut Vec<Turn>,
+        (number, identity, connection): (u64, MemberId, C),
+        turns: &mut Vec<SessionEvent>,
     ) {
         self.end(turns);
-        self.hang_up_on_visitor();
+        self.close_inbound();
         let stale = |it: &Outgoing<C>| it.identity.boot != identity.boot;
         if self.outgoing.as_ref().is_some_and(stale) {
             self.hang_up();
@@ -164,11 +168,11 @@ impl<C: HangUp> Session<C> {
             identity,
             connection,
         });
-        self.begin(turns);
+        self.try_establish(turns);
     }
 
     /// An outgoing connection is gone.
-    pub(super) fn lost(&mut self, number: u64, turns: &mut Vec<Turn>) {
+    pub(super) fn on_outbound_closed(&mut self, number: u64, turns: &mut Vec<SessionEvent>) {
         if self.outgoing.as_ref().is_some_and(|it| it.number == number) {
             self.end(turns);
             self.outgoing = None;
@@ -176,55 +180,60 @@ impl<C: HangUp> Session<C> {
     }
 
     /// An incoming connection is gone.
-    pub(super) fn left(&mut self, number: u64, turns: &mut Vec<Turn>) {
+    pub(super) fn on_inbound_closed(&mut self, number: u64, turns: &mut Vec<SessionEvent>) {
         if self.incoming.as_ref().is_some_and(|it| it.number == number) {
             self.end(turns);
             self.incoming = None;
-            self.held.clear();
+            self.early_frames.clear();
         }
     }
 
     /// A frame came. It is lost if its connection is an earlier one, or too many wait for the session.
-    pub(super) fn heard(&mut self, number: u64, frame: PeerFrame, turns: &mut Vec<Turn>) {
+    pub(super) fn on_frame(
+        &mut self,
+        number: u64,
+        frame: PeerFrame,
+        turns: &mut Vec<SessionEvent>,
+    ) {
         if self.incoming.as_ref().is_none_or(|it| it.number != number) {
             return;
         }
-        if self.is_on {
-            turns.push(Turn::Frame(frame));
-        } else if self.held.len() < HELD_MAX {
-            self.held.push_back(frame);
+        if self.is_established {
+            turns.push(SessionEvent::Frame(frame));
+        } else if self.early_frames.len() < MAX_EARLY_FRAMES {
+            self.early_frames.push_back(frame);
         }
     }
 
     /// Gives up both connections.
-    pub(super) fn close(&mut self, turns: &mut Vec<Turn>) {
+    pub(super) fn close(&mut self, turns: &mut Vec<SessionEvent>) {
         self.end(turns);
         self.hang_up();
-        self.hang_up_on_visitor();
+        self.close_inbound();
     }
 
     /// Gives up the outgoing connection, since it leads to where the peer is no more.
-    pub(super) fn abandon(&mut self, turns: &mut Vec<Turn>) {
+    pub(super) fn abandon_outbound(&mut self, turns: &mut Vec<SessionEvent>) {
         if self.outgoing.is_some() {
             self.end(turns);
             self.hang_up();
         }
     }
 
-    fn begin(&mut self, turns: &mut Vec<Turn>) {
+    fn try_establish(&mut self, turns: &mut Vec<SessionEvent>) {
         if let (Some(_), Some(incoming)) = (&self.outgoing, &self.incoming) {
-            self.is_on = true;
-            turns.push(Turn::Begun(incoming.identity.clone()));
-            turns.extend(self.held.drain(..).map(Turn::Frame));
+            self.is_established = true;
+            turns.push(SessionEvent::Established(incoming.identity.clone()));
+            turns.extend(self.early_frames.drain(..).map(SessionEvent::Frame));
         }
     }
 
     /// Ends the session, if there is one, so that neither connection is used again.
-    fn end(&mut self, turns: &mut Vec<Turn>) {
-        if std::mem::take(&mut self.is_on) {
+    fn end(&mut self, turns: &mut Vec<SessionEvent>) {
+        if std::mem::take(&mut self.is_established) {
             self.hang_up();
-            self.hang_up_on_visitor();
-            turns.push(Turn::Lost);
+            self.close_inbound();
+            turns.push(SessionEvent::Ended);
         }
     }
 
@@ -234,8 +243,8 @@ impl<C: HangUp> Session<C> {
         }
     }
 
-    fn hang_up_on_visitor(&mut self) {
-        self.held.clear();
+    fn close_inbound(&mut self) {
+        self.early_frames.clear();
         if let Some(incoming) = self.incoming.take() {
             incoming.connection.hang_up();
         }
@@ -245,7 +254,7 @@ impl<C: HangUp> Session<C> {
 impl<C> Outgoing<C> {
     pub(super) const fn new(
         number: u64,
-        identity: Identity,
+        identity: MemberId,
         connection: C,
         queue: mpsc::Sender<Vec<u8>>,
     ) -> Self {

@@ -9,15 +9,15 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use tokio::sync::mpsc;
 
-use super::{HangUp, Outgoing, Session};
-use crate::membership::identity::{Address, Identity};
+use super::{ControlSession, Disconnect, Outgoing};
+use crate::membership::identity::{Address, MemberId};
 use crate::types::{BootCounter, NodeId};
 
 /// A connection: its number, and whether it was ended.
 #[derive(Debug, Clone)]
 struct Line(u64, Rc<Cell<bool>>);
 
-impl HangUp for Line {
+impl Disconnect for Line {
     fn hang_up(&self) {
         self.1.set(true);
     }
@@ -47,7 +47,7 @@ enum Turn {
 
 #[derive(Debug, Default)]
 struct End {
-    session: Session<Line>,
+    session: ControlSession<Line>,
     news: VecDeque<News>,
     /// What it has dialled, and what the other end has, as long as it does not know it to be lost.
     dialled: Option<Line>,
@@ -55,9 +55,9 @@ struct End {
     dials: u32,
 }
 
-fn identity(end: usize) -> Identity {
+fn identity(end: usize) -> MemberId {
     let node = NodeId(u128::try_from(end).unwrap());
-    Identity::new(node, Address::new("a:1").unwrap(), BootCounter(1))
+    MemberId::new(node, Address::new("a:1").unwrap(), BootCounter(1))
 }
 
 impl End {
@@ -71,14 +71,14 @@ impl End {
             News::Reached(line) => {
                 let (queue, _) = mpsc::channel(1);
                 let outgoing = Outgoing::new(line.0, identity(other), line, queue);
-                self.session.reached(outgoing, turns);
+                self.session.on_outbound_connected(outgoing, turns);
             }
             News::Visited(line) => {
                 let visitor = (line.0, identity(other), line);
-                self.session.visited(visitor, turns);
+                self.session.on_inbound_connected(visitor, turns);
             }
-            News::Lost(number) => self.session.lost(number, turns),
-            News::Left(number) => self.session.left(number, turns),
+            News::Lost(number) => self.session.on_outbound_closed(number, turns),
+            News::Left(number) => self.session.on_inbound_closed(number, turns),
         }
         true
     }
@@ -101,7 +101,7 @@ impl End {
 
     /// The connections of its session: its own, and the other end's.
     fn pair(&self) -> Option<(u64, u64)> {
-        let session = Some(&self.session).filter(|it| it.is_on())?;
+        let session = Some(&self.session).filter(|it| it.is_established())?;
         let (outgoing, incoming) = (session.outgoing.as_ref()?, session.incoming.as_ref()?);
         Some((outgoing.number, incoming.number))
     }
@@ -124,7 +124,7 @@ fn happen(ends: &mut [End; 2], at: usize, turn: Turn, number: u64) {
         Turn::Dial => dial(ends, at, number),
         Turn::Take => drop(ends[at].take(1 - at)),
         Turn::Notice => drop(ends[at].notice()),
-        Turn::Break => ends[at].dialled.iter().for_each(HangUp::hang_up),
+        Turn::Break => ends[at].dialled.iter().for_each(Disconnect::hang_up),
     }
 }
 

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use super::{CLUSTER, TestNode, credentials, free_address, name};
 use crate::membership::identity::Address;
-use crate::membership::roster::{Roster, RosterEntry, Standing};
-use crate::node::peers::counts::Refused;
-use crate::node::peers::dial::DialError;
+use crate::membership::roster::{MemberStatus, Roster, RosterEntry};
+use crate::node::peers::counts::RejectionKind;
+use crate::node::peers::dial::PeerDialError;
 use crate::node::peers::join::JoinError;
-use crate::node::peers::{Joiner, join};
+use crate::node::peers::{JoiningNode, join};
 use crate::transport::Role;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 use crate::types::{BootCounter, NodeId};
 
-fn joiner(id: u128) -> Joiner {
-    Joiner {
+fn joiner(id: u128) -> JoiningNode {
+    JoiningNode {
         node: NodeId(id),
         address: free_address(),
         boot: BootCounter(1),
@@ -23,7 +23,7 @@ fn joiner(id: u128) -> Joiner {
 
 #[tokio::test]
 async fn the_first_seed_that_answers_tells_all() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let one = TestNode::start(&authority, 1);
     let (_, port) = one.address.host_and_port();
     let seeds = [
@@ -42,15 +42,15 @@ async fn the_first_seed_that_answers_tells_all() {
 
 #[tokio::test]
 async fn who_may_not_join_is_told_why_at_once() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let mut roster = Roster::default();
     let removed = RosterEntry {
         node: NodeId(2),
         boot: BootCounter(1),
         revision: 1,
-        standing: Standing::Removed,
+        status: MemberStatus::Removed,
         weight: 1,
-        policies: 0,
+        policy_hash: 0,
         addresses: vec![free_address()],
         certificate: String::new(),
         zone: String::new(),
@@ -66,19 +66,19 @@ async fn who_may_not_join_is_told_why_at_once() {
     ] {
         let joined = join(&seeds, &node, &joiner(id), patience).await;
         match joined {
-            Err(JoinError::Refused { refusal, .. }) => {
+            Err(JoinError::Rejected { refusal, .. }) => {
                 assert!(refusal.to_string().contains(told), "{refusal}");
             }
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(one.refused(Refused::Identity).await, 2);
+    assert_eq!(one.refused(RejectionKind::Identity).await, 2);
     let none = join(&[], &node, &joiner(3), patience).await;
     assert!(matches!(none, Err(JoinError::NoSeeds)), "{none:?}");
     // A client's certificate opens no door, however often it is shown.
     let client = credentials(&authority, Role::Client, "c");
     let joined = join(&seeds, &client, &joiner(3), Duration::ZERO).await;
-    let Err(error @ JoinError::NotReached { .. }) = joined else {
+    let Err(error @ JoinError::Unreachable { .. }) = joined else {
         panic!("{joined:?}");
     };
     assert!(error.to_string().contains("are they started and reachable"));
@@ -86,15 +86,18 @@ async fn who_may_not_join_is_told_why_at_once() {
 
 #[tokio::test]
 async fn who_has_a_certificate_of_another_authority_is_told_so_whoever_else_is_silent() {
-    let one = TestNode::start(&Authority::create("test").unwrap(), 1);
-    let other = Authority::create("test").unwrap();
+    let one = TestNode::start(&CertificateAuthority::create("test").unwrap(), 1);
+    let other = CertificateAuthority::create("test").unwrap();
     let seeds = [one.address.clone(), free_address()];
     let node = credentials(&other, Role::Node, &name(2));
     let joined = join(&seeds, &node, &joiner(2), Duration::ZERO).await;
-    let Err(JoinError::NotReached { last, .. }) = joined else {
+    let Err(JoinError::Unreachable { last, .. }) = joined else {
         panic!("{joined:?}");
     };
-    assert!(matches!(last, DialError::Broken { .. }), "{last:?}");
+    assert!(
+        matches!(last, PeerDialError::ConnectionFailed { .. }),
+        "{last:?}"
+    );
     let told = last.to_string();
     assert!(told.ends_with("at 127.0.0.1 failed"), "{told}");
 }

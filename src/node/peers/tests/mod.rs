@@ -11,15 +11,15 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::counts::Refused;
-use super::{ClusterIdentity, Own, PeerEvent, PeerNet};
-use crate::membership::identity::{Address, Identity};
+use super::counts::RejectionKind;
+use super::{ClusterIdentity, LocalPeer, PeerEvent, PeerNetwork};
+use crate::membership::identity::{Address, MemberId};
 use crate::membership::roster::Roster;
 use crate::node::clock;
-use crate::server::{Bounds, Server, Toy};
+use crate::server::{FakeBackend, Server, ServerLimits};
 use crate::transport::Role;
-use crate::transport::certs::Authority;
-use crate::transport::endpoint::{ServerSetup, bind};
+use crate::transport::certs::CertificateAuthority;
+use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::{ClientAuth, Credentials};
 use crate::types::{BootCounter, NodeId, SLOT_COUNT};
 
@@ -29,7 +29,7 @@ pub(in crate::node) const CLUSTER: ClusterIdentity = ClusterIdentity {
     key_secret: *b"0123456789abcdef",
 };
 
-type Command = Box<dyn FnOnce(&mut PeerNet) + Send>;
+type Command = Box<dyn FnOnce(&mut PeerNetwork) + Send>;
 
 /// A node whose control thread is a task that passes on what happens.
 pub(in crate::node) struct TestNode {
@@ -38,11 +38,15 @@ pub(in crate::node) struct TestNode {
     pub(in crate::node) address: Address,
     pub(in crate::node) events: mpsc::Receiver<PeerEvent>,
     commands: mpsc::Sender<Command>,
-    server: Arc<Server<Toy>>,
+    server: Arc<Server<FakeBackend>>,
     running: Vec<JoinHandle<()>>,
 }
 
-pub(in crate::node) fn credentials(authority: &Authority, role: Role, name: &str) -> Credentials {
+pub(in crate::node) fn credentials(
+    authority: &CertificateAuthority,
+    role: Role,
+    name: &str,
+) -> Credentials {
     let issued = authority.issue(role, name, &[]).unwrap();
     Credentials::issued(authority, &issued).unwrap()
 }
@@ -59,12 +63,12 @@ pub(in crate::node) fn free_address() -> Address {
 }
 
 impl TestNode {
-    fn start(authority: &Authority, id: u128) -> Self {
+    fn start(authority: &CertificateAuthority, id: u128) -> Self {
         Self::start_at(authority, (id, 1), &free_address(), Roster::default())
     }
 
     fn start_at(
-        authority: &Authority,
+        authority: &CertificateAuthority,
         (id, boot): (u128, u64),
         address: &Address,
         roster: Roster,
@@ -75,28 +79,32 @@ impl TestNode {
     /// A node of some cluster.
     pub(in crate::node) fn start_in(
         cluster: ClusterIdentity,
-        authority: &Authority,
+        authority: &CertificateAuthority,
         (id, boot): (u128, u64),
         address: &Address,
         roster: Roster,
     ) -> Self {
         let credentials = credentials(authority, Role::Node, &name(id));
-        let identity = Identity::new(NodeId(id), address.clone(), BootCounter(boot));
-        let own = Own {
+        let identity = MemberId::new(NodeId(id), address.clone(), BootCounter(boot));
+        let own = LocalPeer {
             cluster,
             identity,
-            from: None,
-            in_flight_max: 100,
+            source_ip: None,
+            max_in_flight: 100,
         };
-        let net = PeerNet::new(own, roster, &credentials).unwrap();
-        let server = Server::new(Arc::new(Toy::default()), Bounds::default(), clock::mono_now);
-        server.open_to_peers(net.door());
-        let setup = ServerSetup::new(&credentials, ClientAuth::Optional).unwrap();
+        let net = PeerNetwork::new(own, roster, &credentials).unwrap();
+        let server = Server::new(
+            Arc::new(FakeBackend::default()),
+            ServerLimits::default(),
+            clock::mono_now,
+        );
+        server.set_peer_acceptor(net.listener());
+        let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
         let socket = bind(address.as_str().parse().unwrap(), 1)
             .unwrap()
             .remove(0);
         let endpoint = setup.endpoint(socket).unwrap();
-        let serving = Arc::clone(&server).run(endpoint);
+        let serving = Arc::clone(&server).serve_quic(endpoint);
         let mut running = vec![tokio::spawn(async move { drop(serving.await) })];
         let (tell, events) = mpsc::channel(1);
         let (commands, told) = mpsc::channel(1);
@@ -112,14 +120,14 @@ impl TestNode {
         }
     }
 
-    fn identity(&self) -> Identity {
-        Identity::new(self.id, self.address.clone(), BootCounter(self.boot))
+    fn identity(&self) -> MemberId {
+        MemberId::new(self.id, self.address.clone(), BootCounter(self.boot))
     }
 
     /// Has the control task do something.
     pub(in crate::node) async fn tell<T: Send + 'static>(
         &mut self,
-        command: impl FnOnce(&mut PeerNet) -> T + Send + 'static,
+        command: impl FnOnce(&mut PeerNetwork) -> T + Send + 'static,
     ) -> T {
         let (answer, mut answered) = mpsc::channel(1);
         let command: Command = Box::new(move |net| {
@@ -138,8 +146,9 @@ impl TestNode {
     }
 
     /// How many it has refused for this reason.
-    async fn refused(&mut self, why: Refused) -> u64 {
-        self.tell(move |net| net.admission.counters.of(why)).await
+    async fn refused(&mut self, why: RejectionKind) -> u64 {
+        self.tell(move |net| net.admission.counters.count(why))
+            .await
     }
 
     pub(in crate::node) async fn event(&mut self) -> PeerEvent {
@@ -150,16 +159,21 @@ impl TestNode {
     async fn heard(&mut self) -> String {
         match self.event().await {
             PeerEvent::Connected { peer, .. } => format!("connected {}", { peer.node.0 }),
-            PeerEvent::Lost { peer } => format!("lost {}", { peer.0 }),
+            PeerEvent::Disconnected { peer } => format!("lost {}", { peer.0 }),
             PeerEvent::Frame { from, frame, .. } => format!("{} says {frame:?}", { from.0 }),
             PeerEvent::Datagram { from, bytes } => format!("{} gossips {bytes:?}", { from.0 }),
-            PeerEvent::Bulk { from, request, .. } => format!("{} wants {request:?}", { from.0 }),
-            PeerEvent::Refused {
+            PeerEvent::SnapshotRequested { from, request, .. } => {
+                format!("{} wants {request:?}", { from.0 })
+            }
+            PeerEvent::Rejected {
                 peer,
-                refusal,
+                reason: refusal,
                 by_peer,
             } => format!("refused {} {by_peer} {refusal}", { peer.0 }),
-            PeerEvent::RefusedBySeed { seed, refusal } => format!("refused at {seed}: {refusal}"),
+            PeerEvent::RejectedBySeed {
+                seed,
+                reason: refusal,
+            } => format!("refused at {seed}: {refusal}"),
         }
     }
 
@@ -179,7 +193,7 @@ impl TestNode {
 }
 
 async fn control(
-    mut net: PeerNet,
+    mut net: PeerNetwork,
     tell: mpsc::Sender<PeerEvent>,
     mut told: mpsc::Receiver<Command>,
 ) {
@@ -209,7 +223,7 @@ async fn control(
 }
 
 /// Two nodes in session.
-pub(in crate::node) async fn couple(authority: &Authority) -> (TestNode, TestNode) {
+pub(in crate::node) async fn couple(authority: &CertificateAuthority) -> (TestNode, TestNode) {
     let mut one = TestNode::start(authority, 1);
     let mut two = TestNode::start(authority, 2);
     one.knows(&[&two]).await;

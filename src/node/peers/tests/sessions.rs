@@ -3,26 +3,26 @@
 use std::net::Ipv4Addr;
 
 use super::{CLUSTER, PeerEvent, TestNode, couple, credentials, free_address, name};
-use crate::membership::identity::{Address, Identity};
+use crate::membership::identity::{Address, MemberId};
 use crate::membership::roster::Roster;
-use crate::membership::swim::PACKET_BYTES_MAX;
-use crate::node::peers::counts::Refused;
-use crate::node::peers::dial::DialError;
-use crate::node::peers::misses::MISSES_MIN;
-use crate::node::peers::session::Arrival;
-use crate::node::peers::{Own, requests_answer};
-use crate::protocol::client::{Ask, Request, RequestBody, Response, ResponseBody};
+use crate::membership::swim::MAX_PACKET_BYTES;
+use crate::node::peers::counts::RejectionKind;
+use crate::node::peers::dial::PeerDialError;
+use crate::node::peers::misses::FAILURES_BEFORE_WARNING;
+use crate::node::peers::session::ConnectionEvent;
+use crate::node::peers::{LocalPeer, decode_requests_welcome};
+use crate::protocol::client::{CheckRequest, Request, RequestBody, Response, ResponseBody};
 use crate::protocol::frame::{FrameBuffer, decode, encode};
 use crate::protocol::ownership::WireMessage;
-use crate::protocol::peer::{PeerAnswer, PeerFrame, PeerRefusal};
+use crate::protocol::peer::{PeerFrame, PeerHelloResponse, PeerRejection};
 use crate::transport::Role;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::{client_endpoint, peer_config};
 use crate::types::{BootCounter, NodeId};
 
 #[tokio::test]
 async fn two_nodes_talk_both_ways_in_order_and_gossip() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = couple(&authority).await;
     for n in 0..500 {
         let frame = PeerFrame::RosterDigest(n);
@@ -38,7 +38,7 @@ async fn two_nodes_talk_both_ways_in_order_and_gossip() {
             .await
     );
     assert_eq!(two.heard().await, "1 gossips [1, 2]");
-    let longest = vec![0; PACKET_BYTES_MAX];
+    let longest = vec![0; MAX_PACKET_BYTES];
     assert!(two.tell(|net| net.send_datagram(NodeId(1), longest)).await);
     assert!(one.heard().await.starts_with("2 gossips"));
     assert!(
@@ -54,7 +54,7 @@ async fn two_nodes_talk_both_ways_in_order_and_gossip() {
 
 #[tokio::test]
 async fn a_node_that_nobody_has_named_is_dialled_back() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start(&authority, 1);
     let mut two = TestNode::start(&authority, 2);
     two.knows(&[&one]).await;
@@ -67,7 +67,7 @@ async fn a_node_that_nobody_has_named_is_dialled_back() {
 
 #[tokio::test]
 async fn a_node_finds_others_by_seeds_of_which_one_is_itself_and_one_is_nobody() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start(&authority, 1);
     let mut two = TestNode::start(&authority, 2);
     let port = one.address.host_and_port().1;
@@ -81,12 +81,12 @@ async fn a_node_finds_others_by_seeds_of_which_one_is_itself_and_one_is_nobody()
     assert_eq!(two.heard().await, "connected 1");
     assert_eq!(one.heard().await, "connected 2");
     assert_eq!(two.tell(|net| net.connected().count()).await, 1);
-    assert_eq!(two.refused(Refused::Identity).await, 0);
+    assert_eq!(two.refused(RejectionKind::Identity).await, 0);
 }
 
 #[tokio::test]
 async fn a_restarted_node_begins_a_new_session_under_its_new_life() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, two) = couple(&authority).await;
     let address = two.address.clone();
     two.stop().await;
@@ -108,7 +108,7 @@ async fn a_restarted_node_begins_a_new_session_under_its_new_life() {
 
 #[tokio::test]
 async fn a_node_that_has_moved_is_followed() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, two) = couple(&authority).await;
     two.stop().await;
     assert_eq!(one.heard().await, "lost 2");
@@ -121,7 +121,7 @@ async fn a_node_that_has_moved_is_followed() {
 
 #[tokio::test]
 async fn nodes_that_have_all_moved_find_each_other_by_seeds() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start_at(&authority, (1, 2), &free_address(), Roster::default());
     let mut two = TestNode::start_at(&authority, (2, 2), &free_address(), Roster::default());
     // By the roster of each, the other is where it was.
@@ -137,7 +137,7 @@ async fn nodes_that_have_all_moved_find_each_other_by_seeds() {
 
 #[tokio::test]
 async fn nodes_in_session_find_others_that_have_moved_by_seeds() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, two) = couple(&authority).await;
     // It does not know the others any more, nor has it seeds.
     let mut three = TestNode::start(&authority, 3);
@@ -152,17 +152,17 @@ async fn nodes_in_session_find_others_that_have_moved_by_seeds() {
 
 #[tokio::test]
 async fn a_node_that_is_not_where_it_said_is_looked_for_where_the_roster_says() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start(&authority, 1);
     let two = TestNode::start(&authority, 2);
     let three = TestNode::start(&authority, 3);
     let wanted = vec![(NodeId(2), two.address.clone())];
-    let identity = Identity::new(NodeId(2), three.address.clone(), BootCounter(1));
+    let identity = MemberId::new(NodeId(2), three.address.clone(), BootCounter(1));
     let said = three.address.clone();
     one.tell(move |net| {
         net.set_targets(wanted);
-        net.take(Arrival::Found { identity });
-        let dialled = net.peers[&NodeId(2)].keeper.as_ref();
+        net.on_connection_event(ConnectionEvent::Discovered { identity });
+        let dialled = net.peers[&NodeId(2)].connector.as_ref();
         assert_eq!(dialled.unwrap().address, said);
     })
     .await;
@@ -171,7 +171,7 @@ async fn a_node_that_is_not_where_it_said_is_looked_for_where_the_roster_says() 
 
 #[tokio::test]
 async fn attempts_in_vain_to_reach_a_node_that_only_a_seed_names_add_up() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let alone = TestNode::start(&authority, 4);
     let (mut in_session, two) = couple(&authority).await;
     // Seeds are asked by it too, since another node is missing.
@@ -180,21 +180,21 @@ async fn attempts_in_vain_to_reach_a_node_that_only_a_seed_names_add_up() {
     for mut one in [alone, in_session] {
         let named = NodeId(5);
         let address = free_address();
-        let identity = Identity::new(named, address.clone(), BootCounter(1));
+        let identity = MemberId::new(named, address.clone(), BootCounter(1));
         one.tell(move |net| {
-            for missed in 1..=MISSES_MIN {
+            for missed in 1..=FAILURES_BEFORE_WARNING {
                 let identity = identity.clone();
-                net.take(Arrival::Found { identity });
-                assert!(net.peers[&named].keeper.is_some());
-                let error = DialError::Silent {
+                net.on_connection_event(ConnectionEvent::Discovered { identity });
+                assert!(net.peers[&named].connector.is_some());
+                let error = PeerDialError::Timeout {
                     address: address.clone(),
                     at: Ipv4Addr::LOCALHOST.into(),
                 };
                 let node = named;
-                net.take(Arrival::NotReached { node, error });
+                net.on_connection_event(ConnectionEvent::DialFailed { node, error });
                 let peer = &net.peers[&named];
-                assert!(peer.keeper.is_none(), "it is dialled where nobody is");
-                assert_eq!(peer.misses.count, missed);
+                assert!(peer.connector.is_none(), "it is dialled where nobody is");
+                assert_eq!(peer.dial_failures.count, missed);
             }
         })
         .await;
@@ -203,21 +203,21 @@ async fn attempts_in_vain_to_reach_a_node_that_only_a_seed_names_add_up() {
 
 #[tokio::test]
 async fn a_node_that_a_seed_names_and_that_refuses_this_one_is_not_taken_for_out_of_reach() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start(&authority, 1);
     let address = free_address();
-    let identity = Identity::new(NodeId(2), address.clone(), BootCounter(1));
+    let identity = MemberId::new(NodeId(2), address.clone(), BootCounter(1));
     one.tell(move |net| {
         for _ in 0..2 {
             let identity = identity.clone();
-            net.take(Arrival::Found { identity });
-            let error = DialError::Refused {
+            net.on_connection_event(ConnectionEvent::Discovered { identity });
+            let error = PeerDialError::RejectedByPeer {
                 address: address.clone(),
-                refusal: PeerRefusal::Removed { node: 1 },
+                refusal: PeerRejection::Removed { node: 1 },
             };
             let node = NodeId(2);
-            net.take(Arrival::NotReached { node, error });
-            assert_eq!(net.peers[&node].misses.count, 0);
+            net.on_connection_event(ConnectionEvent::DialFailed { node, error });
+            assert_eq!(net.peers[&node].dial_failures.count, 0);
             assert_eq!(net.ready.len(), 1, "the reason is told once");
         }
     })
@@ -226,7 +226,7 @@ async fn a_node_that_a_seed_names_and_that_refuses_this_one_is_not_taken_for_out
 
 #[tokio::test]
 async fn a_node_that_is_no_target_any_more_is_lost() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = couple(&authority).await;
     two.knows(&[]).await;
     assert_eq!(two.heard().await, "lost 1");
@@ -235,10 +235,10 @@ async fn a_node_that_is_no_target_any_more_is_lost() {
 
 #[tokio::test]
 async fn a_peer_that_does_not_read_is_connected_anew_and_its_queue_is_gone() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = couple(&authority).await;
     let groups = vec![u64::MAX; 64];
-    let long = PeerFrame::Ownership(WireMessage::Digest { groups });
+    let long = PeerFrame::Consensus(WireMessage::Digest { groups });
     let long = &long;
     let mut sent = 0;
     loop {
@@ -274,7 +274,7 @@ async fn a_peer_that_does_not_read_is_connected_anew_and_its_queue_is_gone() {
 
 #[tokio::test]
 async fn three_nodes_that_start_at_once_are_all_in_session() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let mut nodes = [1, 2, 3].map(|id| TestNode::start(&authority, id));
     for n in 0..3 {
         let (before, rest) = nodes.split_at_mut(n);
@@ -294,13 +294,13 @@ async fn three_nodes_that_start_at_once_are_all_in_session() {
 
 #[tokio::test]
 async fn a_node_that_comes_to_ask_is_served_like_a_client() {
-    let authority = Authority::create("test").unwrap();
+    let authority = CertificateAuthority::create("test").unwrap();
     let one = TestNode::start(&authority, 1);
-    let two = Own {
+    let two = LocalPeer {
         cluster: CLUSTER,
-        identity: Identity::new(NodeId(2), free_address(), BootCounter(1)),
-        from: None,
-        in_flight_max: 1,
+        identity: MemberId::new(NodeId(2), free_address(), BootCounter(1)),
+        source_ip: None,
+        max_in_flight: 1,
     };
     let config = peer_config(&credentials(&authority, Role::Node, &name(2))).unwrap();
     let to = one.address.as_str().parse().unwrap();
@@ -310,7 +310,7 @@ async fn a_node_that_comes_to_ask_is_served_like_a_client() {
     let request = Request {
         id: 5,
         deadline_ms: 60_000,
-        body: RequestBody::Check(vec![Ask::named("free", "k", 1)]),
+        body: RequestBody::Check(vec![CheckRequest::named("free", "k", 1)]),
     };
     let mut bytes = two.requests_hello();
     encode(&request, &mut bytes).unwrap();
@@ -324,16 +324,16 @@ async fn a_node_that_comes_to_ask_is_served_like_a_client() {
             frames.push(frame.to_vec());
         }
     }
-    let welcome = requests_answer(&frames[0]).unwrap().unwrap();
-    assert_eq!((welcome.node, welcome.in_flight_max), (1, 100));
+    let welcome = decode_requests_welcome(&frames[0]).unwrap().unwrap();
+    assert_eq!((welcome.node, welcome.max_in_flight), (1, 100));
     assert_eq!(welcome.key_secret, [0; 16]);
     let response: Response = decode(&frames[1]).unwrap();
     assert_eq!(response.id, 5);
     assert!(matches!(response.body, ResponseBody::Decisions(answers) if answers[0].is_ok()));
 
-    let refusal = PeerRefusal::OtherCluster { cluster: 77 };
+    let refusal = PeerRejection::ClusterMismatch { cluster: 77 };
     let mut answer = Vec::new();
-    encode(&PeerAnswer::Err(refusal), &mut answer).unwrap();
-    let told = requests_answer(&answer[4..]).unwrap().unwrap_err();
+    encode(&PeerHelloResponse::Err(refusal), &mut answer).unwrap();
+    let told = decode_requests_welcome(&answer[4..]).unwrap().unwrap_err();
     assert!(told.to_string().contains("[cluster] join"), "{told}");
 }

@@ -7,21 +7,21 @@ use std::task::Poll;
 
 use parking_lot::Mutex;
 
-use super::{Outgoing, Replication};
+use super::{FrameSink, Replicator};
 use crate::limiter::commit_record::{self, write_groups};
 use crate::limiter::policy::{Durability, Limit, Policy, PolicySet};
-use crate::limiter::table::Outcome;
-use crate::node::decide::OnCold;
+use crate::limiter::table::CheckOutcome;
+use crate::node::decide::OnEvicted;
 use crate::node::engine::Engine;
 use crate::node::slots_tests::options;
-use crate::node::start::Birth;
-use crate::protocol::client::{Ask, RequestBody, ResponseBody, Target, WireSource};
+use crate::node::start::NodeRole;
+use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::FrameBuffer;
-use crate::protocol::replicate::{GROUPS_BYTES_MAX, LINK_FRAME_BYTES_MAX, OwnerFrame};
-use crate::server::{Kept, Wait};
+use crate::protocol::replicate::{MAX_GROUPS_BYTES, MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
+use crate::server::{CommitBarrier, CommitOutcome};
 use crate::types::{
-    Configuration, Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotSet, SlotTime,
+    Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotSet, SlotTime,
 };
 
 mod engine;
@@ -42,7 +42,7 @@ struct Links {
     full: Mutex<bool>,
 }
 
-impl Outgoing for Links {
+impl FrameSink for Links {
     fn send(&self, peer: NodeId, link: u64, frame: Vec<u8>) -> bool {
         let has_room = !*self.full.lock();
         if has_room {
@@ -61,7 +61,7 @@ impl Links {
     fn take(&self) -> Vec<String> {
         let sent = std::mem::take(&mut *self.sent.lock());
         let words = sent.iter().map(|(peer, link, frame)| {
-            let mut buffer = FrameBuffer::with_max(LINK_FRAME_BYTES_MAX);
+            let mut buffer = FrameBuffer::with_max(MAX_REPLICATION_FRAME_BYTES);
             buffer.push(frame);
             let body = buffer.take().unwrap().unwrap();
             match crate::protocol::frame::decode(body).unwrap() {
@@ -106,35 +106,35 @@ fn record(number: u64, groups: &[(u16, u64, usize)]) -> Vec<u8> {
 }
 
 /// Slots 1 and 2 on A and B, slot 3 here alone; A, on link 5, is in sync for slot 1.
-fn replication() -> (Replication, Arc<Links>) {
-    let replication = Replication::new(ME, &Arc::default());
+fn replication() -> (Replicator, Arc<Links>) {
+    let replication = Replicator::new(ME, &Arc::default());
     let links = Arc::new(Links::default());
-    replication.attach(Arc::clone(&links) as Arc<dyn Outgoing>);
-    replication.connected(A, 5);
+    replication.attach(Arc::clone(&links) as Arc<dyn FrameSink>);
+    replication.on_connected(A, 5);
     for (n, nodes) in [(1, &[ME, A, B][..]), (2, &[ME, A, B]), (3, &[ME])] {
-        let chosen = Configuration {
+        let chosen = SlotConfig {
             version: 1,
             epoch: EPOCH,
             owner: ME,
-            replicas: Replicas::of(nodes),
+            replicas: Replicas::from_nodes(nodes),
         };
         let in_sync = if n == 1 { &[A][..] } else { &[] };
-        replication.serve(slot(n), &chosen, in_sync);
+        replication.start_serving(slot(n), &chosen, in_sync);
     }
     (replication, links)
 }
 
-fn wait(ticket: u64, on: u16, durability: Durability) -> Wait {
-    Wait {
-        ticket,
+fn wait(ticket: u64, on: u16, durability: Durability) -> CommitBarrier {
+    CommitBarrier {
+        commit: ticket,
         durability,
         slot: slot(on),
     }
 }
 
 /// What the wait gives at once.
-async fn now(replication: &Replication, wait: Wait) -> Option<Kept> {
-    let mut kept = Box::pin(replication.kept(wait));
+async fn now(replication: &Replicator, wait: CommitBarrier) -> Option<CommitOutcome> {
+    let mut kept = Box::pin(replication.wait_replicated(wait));
     poll_fn(|cx| match kept.as_mut().poll(cx) {
         Poll::Ready(kept) => Poll::Ready(Some(kept)),
         Poll::Pending => Poll::Ready(None),
@@ -145,33 +145,36 @@ async fn now(replication: &Replication, wait: Wait) -> Option<Kept> {
 #[tokio::test]
 async fn a_grant_waits_for_a_replica_and_is_released_by_its_acknowledgement() {
     let (replication, links) = replication();
-    replication.commit(1, &record(1, &[(1, 1, 20), (3, 1, 20)]), false);
+    replication.on_commit(1, &record(1, &[(1, 1, 20), (3, 1, 20)]), false);
     assert_eq!(links.take(), ["1.5: 1 at 55 true 20"]);
     let granted = wait(1, 1, Durability::None);
     assert_eq!(now(&replication, granted).await, None);
-    let waiting = replication.kept(granted);
+    let waiting = replication.wait_replicated(granted);
     let acknowledge = async {
         tokio::task::yield_now().await;
-        assert!(replication.applied(A, 5, 1, &SlotSet::EMPTY));
+        assert!(replication.on_applied(A, 5, 1, &SlotSet::EMPTY));
     };
     let (kept, ()) = tokio::join!(waiting, acknowledge);
-    assert_eq!(kept, Kept::All);
-    assert!(!replication.is_lost(granted));
+    assert_eq!(kept, CommitOutcome::Durable);
+    assert!(!replication.is_in_doubt(granted));
 }
 
 #[tokio::test]
 async fn a_sync_is_asked_for_where_somebody_waits_for_one() {
     let (replication, links) = replication();
-    let wanted = replication.wants_sync();
-    replication.commit(1, &record(1, &[(1, 1, 19)]), false);
+    let wanted = replication.register_sync_waiter();
+    replication.on_commit(1, &record(1, &[(1, 1, 19)]), false);
     assert_eq!(links.take(), ["1.5: 1 at 55 true 19", "1.5: sync 1"]);
     drop(wanted);
-    assert!(replication.applied(A, 5, 1, &SlotSet::EMPTY));
+    assert!(replication.on_applied(A, 5, 1, &SlotSet::EMPTY));
     let granted = wait(1, 1, Durability::Fsync);
     assert_eq!(now(&replication, granted).await, None);
-    assert!(replication.synced(A, 5, 1));
-    assert_eq!(now(&replication, granted).await, Some(Kept::All));
-    replication.commit(2, &record(2, &[(1, 2, 19)]), false);
+    assert!(replication.on_synced(A, 5, 1));
+    assert_eq!(
+        now(&replication, granted).await,
+        Some(CommitOutcome::Durable)
+    );
+    replication.on_commit(2, &record(2, &[(1, 2, 19)]), false);
     assert_eq!(links.take(), ["1.5: 2 at 55 true 19"]);
     assert_eq!(now(&replication, wait(2, 1, Durability::Fsync)).await, None);
     assert_eq!(links.take(), ["1.5: sync 2"]);
@@ -180,35 +183,41 @@ async fn a_sync_is_asked_for_where_somebody_waits_for_one() {
 #[tokio::test]
 async fn without_a_majority_just_that_slots_answers_are_lost() {
     let (replication, _links) = replication();
-    replication.commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false);
-    assert!(replication.applied(A, 5, 1, &SlotSet::EMPTY));
+    replication.on_commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false);
+    assert!(replication.on_applied(A, 5, 1, &SlotSet::EMPTY));
     let [one, two, three] = [1, 2, 3].map(|n| wait(1, n, Durability::Process));
     assert_eq!(now(&replication, one).await, None);
-    assert!(!replication.some_without_majority());
+    assert!(!replication.any_slot_without_quorum());
     replication.tick(MonoTime::from_ns(1));
     replication.tick(MonoTime::from_ns(600_000_000));
-    assert!(replication.some_without_majority());
+    assert!(replication.any_slot_without_quorum());
     assert_eq!(
-        [1, 2, 3].map(|n| replication.has_majority(slot(n))),
+        [1, 2, 3].map(|n| replication.has_quorum(slot(n))),
         [true, false, true]
     );
-    assert_eq!(now(&replication, one).await, Some(Kept::Some));
     assert_eq!(
-        [one, two, three].map(|it| replication.is_lost(it)),
+        now(&replication, one).await,
+        Some(CommitOutcome::PartlyInDoubt)
+    );
+    assert_eq!(
+        [one, two, three].map(|it| replication.is_in_doubt(it)),
         [false, true, false]
     );
     // It comes back.
-    let at = Position { epoch: EPOCH, n: 1 };
-    replication.in_sync(A, 5, &[(slot(2), at)]);
-    assert!(!replication.some_without_majority() && replication.has_majority(slot(2)));
-    assert!(replication.is_lost(two));
-    assert!(!replication.is_lost(wait(2, 2, Durability::Process)));
+    let at = Position {
+        epoch: EPOCH,
+        index: 1,
+    };
+    replication.on_in_sync(A, 5, &[(slot(2), at)]);
+    assert!(!replication.any_slot_without_quorum() && replication.has_quorum(slot(2)));
+    assert!(replication.is_in_doubt(two));
+    assert!(!replication.is_in_doubt(wait(2, 2, Durability::Process)));
 }
 
 /// Whether that is so at once.
-async fn settled(replication: &Replication, slots: &[u16]) -> bool {
+async fn settled(replication: &Replicator, slots: &[u16]) -> bool {
     let slots: SlotSet = slots.iter().map(|n| slot(*n)).collect();
-    let mut settled = Box::pin(replication.settled(&slots));
+    let mut settled = Box::pin(replication.wait_slots_replicated(&slots));
     poll_fn(|cx| Poll::Ready(settled.as_mut().poll(cx).is_ready())).await
 }
 
@@ -216,24 +225,24 @@ async fn settled(replication: &Replication, slots: &[u16]) -> bool {
 async fn a_seal_waits_for_what_was_granted_in_its_slots_and_for_no_others() {
     let (replication, _links) = replication();
     assert!(settled(&replication, &[1, 2, 3]).await);
-    replication.commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false);
+    replication.on_commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false);
     assert!(settled(&replication, &[3]).await);
     let sealed = SlotSet::from_iter([slot(1)]);
     let acknowledge = async {
         tokio::task::yield_now().await;
         assert!(!settled(&replication, &[1]).await);
-        assert!(replication.applied(A, 5, 1, &SlotSet::EMPTY));
+        assert!(replication.on_applied(A, 5, 1, &SlotSet::EMPTY));
     };
-    tokio::join!(replication.settled(&sealed), acknowledge);
+    tokio::join!(replication.wait_slots_replicated(&sealed), acknowledge);
     // Slot 2 has no majority, and holds the watermark back.
     assert_eq!(
         now(&replication, wait(1, 1, Durability::Process)).await,
         None
     );
     assert!(!settled(&replication, &[2]).await);
-    let _wanted = replication.wants_sync();
+    let _wanted = replication.register_sync_waiter();
     assert!(!settled(&replication, &[1]).await, "it is not synced there");
-    assert!(replication.synced(A, 5, 1));
+    assert!(replication.on_synced(A, 5, 1));
     assert!(settled(&replication, &[1]).await);
     replication.tick(MonoTime::from_ns(1));
     replication.tick(MonoTime::from_ns(600_000_000));
@@ -247,57 +256,68 @@ fn a_node_is_cut_off_when_none_of_its_slots_of_several_replicas_has_a_majority()
     later(1);
     later(600);
     // Slot 2 lacks one, slot 1 does not.
-    assert!(replication.some_without_majority() && !replication.is_cut_off());
-    replication.lost(A, 5);
+    assert!(replication.any_slot_without_quorum() && !replication.is_partitioned());
+    replication.on_disconnected(A, 5);
     assert!(
-        !replication.is_cut_off(),
+        !replication.is_partitioned(),
         "the link may be made anew at once"
     );
     // Clients are to have gone to others before they are answered without the counts.
     later(700);
-    assert!(replication.is_cut_off() && replication.has_majority(slot(1)));
+    assert!(replication.is_partitioned() && replication.has_quorum(slot(1)));
     later(1300);
-    assert!(replication.is_cut_off() && !replication.has_majority(slot(1)));
-    replication.connected(A, 6);
-    let at = Position { epoch: EPOCH, n: 0 };
-    replication.in_sync(A, 6, &[(slot(1), at)]);
-    assert!(!replication.is_cut_off());
+    assert!(replication.is_partitioned() && !replication.has_quorum(slot(1)));
+    replication.on_connected(A, 6);
+    let at = Position {
+        epoch: EPOCH,
+        index: 0,
+    };
+    replication.on_in_sync(A, 6, &[(slot(1), at)]);
+    assert!(!replication.is_partitioned());
 }
 
 #[tokio::test]
 async fn a_full_link_is_given_up_and_no_commit_waits_for_it() {
     let (replication, links) = replication();
     *links.full.lock() = true;
-    replication.commit(1, &record(1, &[(1, 1, 12)]), false);
+    replication.on_commit(1, &record(1, &[(1, 1, 12)]), false);
     assert_eq!(*links.closed.lock(), [(A, 5)]);
-    assert!(replication.peers().iter().all(|peer| !peer.linked));
-    replication.commit(2, &record(2, &[(1, 2, 12)]), false);
+    assert!(
+        replication
+            .replica_lags()
+            .iter()
+            .all(|peer| !peer.connected)
+    );
+    replication.on_commit(2, &record(2, &[(1, 2, 12)]), false);
     assert_eq!(links.closed.lock().len(), 1);
 }
 
 #[tokio::test]
 async fn a_large_commit_is_cut_between_groups_and_a_group_too_large_is_left_out() {
     let (replication, links) = replication();
-    let half = GROUPS_BYTES_MAX / 2 + 1;
+    let half = MAX_GROUPS_BYTES / 2 + 1;
     let groups = [(1, 1, half), (2, 1, half)];
-    replication.commit(1, &record(1, &groups), false);
+    replication.on_commit(1, &record(1, &groups), false);
     let parts = [
         format!("1.5: 1 at 55 false {half}"),
         format!("1.5: 1 at 55 true {half}"),
     ];
     assert_eq!(links.take(), parts);
-    replication.commit(2, &record(2, &[(1, 2, 2 * half)]), false);
+    replication.on_commit(2, &record(2, &[(1, 2, 2 * half)]), false);
     assert_eq!(links.take(), ["1.5: 2 at 55 true 0"]);
-    assert!(replication.applied(A, 5, 2, &SlotSet::EMPTY));
+    assert!(replication.on_applied(A, 5, 2, &SlotSet::EMPTY));
     assert_eq!(replication.replicated().appended, 0, "A lacks slot 1 now");
-    assert_eq!(replication.reports().len(), 2);
+    assert_eq!(replication.take_reports().len(), 2);
 }
 
 #[tokio::test]
 async fn where_nothing_is_replicated_nothing_waits() {
-    let replication = Replication::new(ME, &Arc::default());
-    replication.commit(1, &record(1, &[(3, 1, 12)]), false);
+    let replication = Replicator::new(ME, &Arc::default());
+    replication.on_commit(1, &record(1, &[(3, 1, 12)]), false);
     let granted = wait(9, 3, Durability::Fsync);
-    assert_eq!(now(&replication, granted).await, Some(Kept::All));
-    assert!(!replication.is_active() && !replication.is_lost(granted));
+    assert_eq!(
+        now(&replication, granted).await,
+        Some(CommitOutcome::Durable)
+    );
+    assert!(!replication.is_active() && !replication.is_in_doubt(granted));
 }

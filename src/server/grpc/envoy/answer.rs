@@ -13,8 +13,8 @@ use crate::limiter::policy::{Limit, Limits};
 use crate::protocol::client::WireSource;
 use crate::server::grpc::all::is_over;
 use crate::server::grpc::ask::{Part, Policy};
-use crate::server::service::Service;
-use crate::server::{Decided, Desk};
+use crate::server::service::Backend;
+use crate::server::{CheckResult, Dispatcher};
 use crate::types::HeaderStyle;
 
 /// What is told of a descriptor.
@@ -90,13 +90,16 @@ pub(super) fn blocked() -> Told {
 }
 
 /// Of one that was decided.
-pub(super) fn counted<S: Service>(desk: &Desk<S>, part: &Part, answer: &Decided) -> Told {
+pub(super) fn counted<S: Backend>(desk: &Dispatcher<S>, part: &Part, answer: &CheckResult) -> Told {
     let over = is_over(answer);
     let (name, limits) = match &part.policy {
         Policy::Named(name) => (name, desk.limits(name, &part.key).ok()),
         Policy::Carried { name, limit } => {
             let (permits, window_ms) = *limit;
-            (name, Limit::new(permits, window_ms).map(Limits::from))
+            (
+                name,
+                Limit::from_millis(permits, window_ms).map(Limits::from),
+            )
         }
     };
     let limit = limits.map(|limits| told_limit(name, &limits, answer));
@@ -108,7 +111,7 @@ pub(super) fn counted<S: Service>(desk: &Desk<S>, part: &Part, answer: &Decided)
 }
 
 /// Whether nothing is known of what is left: the counts could not be asked.
-pub(super) fn is_unknown(answer: &Decided) -> bool {
+pub(super) fn is_unknown(answer: &CheckResult) -> bool {
     match answer {
         Ok(decision) => decision.source == WireSource::Degraded,
         Err(_) => true,
@@ -116,9 +119,9 @@ pub(super) fn is_unknown(answer: &Decided) -> bool {
 }
 
 /// Where there is no decision, the smallest limit is the one.
-fn told_limit(name: &str, limits: &Limits, answer: &Decided) -> ToldLimit {
+fn told_limit(name: &str, limits: &Limits, answer: &CheckResult) -> ToldLimit {
     let decision = answer.as_ref().ok();
-    let permits = decision.map_or_else(|| limits.least_permits(), |decision| decision.limit);
+    let permits = decision.map_or_else(|| limits.min_permits(), |decision| decision.limit);
     let deciding = limits
         .as_slice()
         .iter()

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Counted since the process began.
 #[derive(Debug, Default)]
-pub(crate) struct EnvoyCounts {
+pub(crate) struct EnvoyCounters {
     /// Requests of domains that are not known.
     pub(crate) unknown_domains: Count,
     /// Descriptors that no rule of their domain is there for.

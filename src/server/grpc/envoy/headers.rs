@@ -23,7 +23,7 @@ pub(super) fn headers(told: &[Told], style: HeaderStyle) -> Vec<HeaderValue> {
     if limit.known && style.has_ietf() {
         headers.extend(ietf_headers(limit));
     }
-    if limit.known && style.has_x() {
+    if limit.known && style.has_x_ratelimit() {
         headers.extend(x_headers(limit));
     }
     if over && limit.retry_after_ms > 0 {

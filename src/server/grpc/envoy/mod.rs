@@ -16,5 +16,5 @@ mod slow_tests;
 #[cfg(test)]
 pub(super) mod tests;
 
-pub(crate) use counts::EnvoyCounts;
-pub(super) use service::EnvoyEdge;
+pub(crate) use counts::EnvoyCounters;
+pub(super) use service::EnvoyService;

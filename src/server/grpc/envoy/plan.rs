@@ -10,7 +10,7 @@ use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descri
 use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use tonic::Status;
 
-use crate::limiter::descriptors::{DomainRules, Then, joined};
+use crate::limiter::descriptors::{DomainRules, RuleAction, join_values};
 use crate::server::grpc::ask::{Part, Policy, state_key};
 
 const SECOND_MS: u64 = 1000;
@@ -49,15 +49,15 @@ pub(super) fn plan(
             return Ok(Planned::Blocked);
         };
         let texts = entries.iter().flat_map(|(key, value)| [*key, *value]);
-        (limit, joined([name].into_iter().chain(texts)))
+        (limit, join_values([name].into_iter().chain(texts)))
     } else {
         let Some(rule) = domain.find(&entries) else {
             return Ok(Planned::Unmatched);
         };
-        match (&rule.then, rule.key(&entries)) {
-            (Then::Limit { policy, .. }, Some(key)) => (Policy::Named(policy.clone()), key),
-            (Then::Blocked, _) => return Ok(Planned::Blocked),
-            (Then::Unlimited | Then::Limit { .. }, _) => return Ok(Planned::Unlimited),
+        match (&rule.action, rule.key(&entries)) {
+            (RuleAction::Limit { policy, .. }, Some(key)) => (Policy::Named(policy.clone()), key),
+            (RuleAction::Blocked, _) => return Ok(Planned::Blocked),
+            (RuleAction::Unlimited | RuleAction::Limit { .. }, _) => return Ok(Planned::Unlimited),
         }
     };
     // The request's 0 is what is sent where nothing is said; a descriptor's own 0 is meant.

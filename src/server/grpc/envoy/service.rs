@@ -18,17 +18,17 @@ use futures_util::future::join_all;
 use tonic::{Request, Response, Status};
 
 use super::answer::{Told, blocked, counted, is_unknown, passing, response, unlimited};
-use super::counts::EnvoyCounts;
+use super::counts::EnvoyCounters;
 use super::plan::{Planned, plan};
 use crate::limiter::descriptors::DomainRules;
-use crate::protocol::client::{BATCH_MAX, WireDecision};
+use crate::protocol::client::{MAX_BATCH_SIZE, WireDecision};
 use crate::protocol::error::WireError;
 use crate::server::grpc::all::{count_all, is_over};
 use crate::server::grpc::ask::{Part, one};
 use crate::server::grpc::deadline;
 use crate::server::grpc::status::status;
-use crate::server::service::Service;
-use crate::server::{Decided, Desk, Mode};
+use crate::server::service::Backend;
+use crate::server::{CheckMode, CheckResult, Dispatcher};
 use crate::types::{HeaderStyle, MonoTime};
 
 /// Most characters of a domain's name that are logged.
@@ -36,14 +36,17 @@ const LOGGED_CHARS_MAX: usize = 64;
 
 /// Answers Envoy.
 #[derive(Debug)]
-pub(in crate::server::grpc) struct EnvoyEdge<S> {
-    desk: Desk<S>,
-    counts: Arc<EnvoyCounts>,
+pub(in crate::server::grpc) struct EnvoyService<S> {
+    desk: Dispatcher<S>,
+    counts: Arc<EnvoyCounters>,
 }
 
-impl<S: Service> EnvoyEdge<S> {
+impl<S: Backend> EnvoyService<S> {
     /// Asks at `desk`, and counts what no policy decides.
-    pub(in crate::server::grpc) const fn new(desk: Desk<S>, counts: Arc<EnvoyCounts>) -> Self {
+    pub(in crate::server::grpc) const fn new(
+        desk: Dispatcher<S>,
+        counts: Arc<EnvoyCounters>,
+    ) -> Self {
         Self { desk, counts }
     }
 
@@ -104,9 +107,9 @@ impl<S: Service> EnvoyEdge<S> {
         if !over && let Some(error) = alone.iter().find_map(|answer| answer.as_ref().err()) {
             return Err(status(error));
         }
-        let mut mode = Mode::Count;
+        let mut mode = CheckMode::Consume;
         if over {
-            (mode, end) = (Mode::Look, self.end_once_denied(end));
+            (mode, end) = (CheckMode::Peek, self.end_once_denied(end));
         }
         let mut decided = self.decide(&parts, mode, self.left(end)).await?;
         if !over && decided.iter().any(is_over) {
@@ -121,7 +124,9 @@ impl<S: Service> EnvoyEdge<S> {
             }
         }
         let costless: Vec<Part> = back.iter().map(|part| part.costing(0)).collect();
-        let after = self.decide(&costless, Mode::Look, self.left(end)).await?;
+        let after = self
+            .decide(&costless, CheckMode::Peek, self.left(end))
+            .await?;
         let mut alone = own.iter().zip(&alone);
         let mut decided = parts.iter().zip(&decided);
         let mut after = back.iter().zip(&after);
@@ -131,7 +136,7 @@ impl<S: Service> EnvoyEdge<S> {
                 Planned::Unlimited => return Ok(unlimited()),
                 Planned::Blocked => return Ok(blocked()),
                 Planned::Own(_) => (alone.next(), false),
-                Planned::Count(_) => (decided.next(), mode == Mode::Look),
+                Planned::Count(_) => (decided.next(), mode == CheckMode::Peek),
                 Planned::GiveBack(_) => (after.next(), true),
             };
             let (part, answer) = next.ok_or_else(|| Status::internal("an answer is missing"))?;
@@ -145,7 +150,7 @@ impl<S: Service> EnvoyEdge<S> {
     }
 
     /// Asks what is left where more than a whole limit was wanted: of that there is no decision.
-    async fn look_above(&self, parts: &[Part], decided: &mut [Decided], left: Duration) {
+    async fn look_above(&self, parts: &[Part], decided: &mut [CheckResult], left: Duration) {
         let above = parts
             .iter()
             .zip(decided)
@@ -170,13 +175,16 @@ impl<S: Service> EnvoyEdge<S> {
 
     /// Decides a descriptor that brings its own hits. 0 asks whether anything is left. If they are more
     /// than is left, all that is left is counted, so that who comes next is denied.
-    async fn alone(&self, part: &Part, end: MonoTime) -> Decided {
+    async fn alone(&self, part: &Part, end: MonoTime) -> CheckResult {
         let left = self.left(end);
         if part.cost == 0 {
             let any = part.costing(1);
-            return one(self.desk.decide(&[any.ask()], Mode::Look, left).await);
+            return one(self.desk.decide(&[any.ask()], CheckMode::Peek, left).await);
         }
-        let mut answer = one(self.desk.decide(&[part.ask()], Mode::Count, left).await);
+        let mut answer = one(self
+            .desk
+            .decide(&[part.ask()], CheckMode::Consume, left)
+            .await);
         let leaves_some = match &answer {
             // In shadow mode as well: a trial tells what would be.
             Ok(decision) => (!decision.allowed || decision.shadow_denied) && decision.remaining > 0,
@@ -186,7 +194,10 @@ impl<S: Service> EnvoyEdge<S> {
         if leaves_some && let Ok(mut now) = part.look(&self.desk, self.left(end)).await {
             if now.remaining > 0 {
                 let (rest, left) = (part.costing(now.remaining), self.left(end));
-                let counted = one(self.desk.decide(&[rest.ask()], Mode::Count, left).await);
+                let counted = one(self
+                    .desk
+                    .decide(&[rest.ask()], CheckMode::Consume, left)
+                    .await);
                 now = counted.unwrap_or(now);
             }
             match &mut answer {
@@ -202,17 +213,17 @@ impl<S: Service> EnvoyEdge<S> {
     async fn decide(
         &self,
         parts: &[Part],
-        mode: Mode,
+        mode: CheckMode,
         left: Duration,
-    ) -> Result<Vec<Decided>, Status> {
+    ) -> Result<Vec<CheckResult>, Status> {
         let decided = match (mode, parts.len()) {
-            (Mode::Look, _) => {
+            (CheckMode::Peek, _) => {
                 let asks: Vec<_> = parts.iter().map(Part::ask).collect();
                 self.desk.decide(&asks, mode, left).await
             }
             // There is nothing to undo.
-            (Mode::Count, 0 | 1) => count_all(&self.desk, parts, left).await,
-            (Mode::Count, _) => {
+            (CheckMode::Consume, 0 | 1) => count_all(&self.desk, parts, left).await,
+            (CheckMode::Consume, _) => {
                 let (desk, parts) = (self.desk.clone(), parts.to_vec());
                 // In a task of its own: who goes away does not keep it from giving back.
                 let all = tokio::spawn(async move { count_all(&desk, &parts, left).await });
@@ -222,7 +233,7 @@ impl<S: Service> EnvoyEdge<S> {
         };
         let failed = decided.iter().find_map(|answer| answer.as_ref().err());
         match failed {
-            Some(error) if mode == Mode::Count && !decided.iter().any(is_over) => {
+            Some(error) if mode == CheckMode::Consume && !decided.iter().any(is_over) => {
                 Err(status(error))
             }
             Some(_) | None => Ok(decided),
@@ -231,7 +242,7 @@ impl<S: Service> EnvoyEdge<S> {
 }
 
 #[tonic::async_trait]
-impl<S: Service> RateLimitService for EnvoyEdge<S> {
+impl<S: Backend> RateLimitService for EnvoyService<S> {
     async fn should_rate_limit(
         &self,
         request: Request<RateLimitRequest>,
@@ -264,9 +275,9 @@ fn check_form(request: &RateLimitRequest) -> Result<(), Status> {
             "rate limit descriptor list must not be empty",
         ));
     }
-    if count > BATCH_MAX {
+    if count > MAX_BATCH_SIZE {
         return Err(Status::invalid_argument(format!(
-            "the request holds {count} descriptors, at most {BATCH_MAX} are allowed"
+            "the request holds {count} descriptors, at most {MAX_BATCH_SIZE} are allowed"
         )));
     }
     Ok(())

@@ -10,10 +10,10 @@ use tokio::time::timeout;
 use tonic::Request;
 
 use super::tests::request;
-use super::{EnvoyCounts, EnvoyEdge};
+use super::{EnvoyCounters, EnvoyService};
 use crate::config::PolicyFile;
 use crate::node::clock::mono_now;
-use crate::server::{Bounds, Desk, Server, Toy};
+use crate::server::{Dispatcher, FakeBackend, Server, ServerLimits};
 
 /// The toy knows the policies by their names.
 const LIMITS: &str = r#"
@@ -45,18 +45,18 @@ const LIMITS: &str = r#"
     blocked = true
 "#;
 
-fn edge() -> (Arc<Toy>, EnvoyEdge<Toy>) {
-    let toy = Arc::new(Toy::default());
+fn edge() -> (Arc<FakeBackend>, EnvoyService<FakeBackend>) {
+    let toy = Arc::new(FakeBackend::default());
     let set = PolicyFile::parse("limits.toml", LIMITS).unwrap().value;
     *toy.rules.lock() = Arc::new(set.descriptors);
-    let server = Server::new(Arc::clone(&toy), Bounds::default(), mono_now);
-    let edge = EnvoyEdge::new(Desk::new(server), Arc::new(EnvoyCounts::default()));
+    let server = Server::new(Arc::clone(&toy), ServerLimits::default(), mono_now);
+    let edge = EnvoyService::new(Dispatcher::new(server), Arc::new(EnvoyCounters::default()));
     (toy, edge)
 }
 
 /// What is answered to who waits for as long as `left`; `None` if nothing is.
 async fn answer(
-    edge: &EnvoyEdge<Toy>,
+    edge: &EnvoyService<FakeBackend>,
     descriptors: &[&str],
     left: Duration,
 ) -> Option<RateLimitResponse> {
@@ -67,12 +67,16 @@ async fn answer(
 }
 
 /// The same of the request as a whole.
-async fn ask(edge: &EnvoyEdge<Toy>, descriptors: &[&str], left: Duration) -> Option<Code> {
+async fn ask(
+    edge: &EnvoyService<FakeBackend>,
+    descriptors: &[&str],
+    left: Duration,
+) -> Option<Code> {
     Some(answer(edge, descriptors, left).await?.overall_code())
 }
 
 /// What is told of each descriptor.
-async fn told(edge: &EnvoyEdge<Toy>, descriptors: &[&str]) -> Vec<Code> {
+async fn told(edge: &EnvoyService<FakeBackend>, descriptors: &[&str]) -> Vec<Code> {
     let answer = answer(edge, descriptors, Duration::from_secs(3)).await;
     let statuses = answer.unwrap().statuses;
     statuses.iter().map(DescriptorStatus::code).collect()
@@ -106,9 +110,9 @@ async fn who_is_denied_does_not_wait_for_a_silent_owner_as_others_do() {
 async fn a_denial_does_not_wait_until_what_it_gives_back_is_kept() {
     for other in ["fsync=a", "late=a"] {
         let (toy, edge) = edge();
-        toy.open("a");
+        toy.open_gate("a");
         // One sync ends in time. What is given back is in the next, or another node says nothing of it.
-        toy.keep(|kept| kept.synced = 1);
+        toy.update_progress(|kept| kept.synced = 1);
         let left = Duration::from_millis(900);
         let answer = ask(&edge, &[other, "deny=b"], left).await;
         assert_eq!(answer, Some(Code::OverLimit), "{other}");

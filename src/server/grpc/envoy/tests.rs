@@ -12,7 +12,7 @@ use envoy_types::pb::google::protobuf::UInt64Value;
 use futures_util::future::join_all;
 use tonic::Status;
 
-use crate::server::grpc::tests::Bed;
+use crate::server::grpc::tests::TestNode;
 
 const LIMITS: &str = r#"
     allow_request_limits = true
@@ -86,13 +86,13 @@ pub(super) fn request<T: AsRef<str>>(domain: &str, asked: &[T], hits: u32) -> Ra
     }
 }
 
-async fn ask(bed: &Bed, descriptors: &[&str], hits: u32) -> Result<RateLimitResponse, Status> {
+async fn ask(bed: &TestNode, descriptors: &[&str], hits: u32) -> Result<RateLimitResponse, Status> {
     ask_in("edge", bed, descriptors, hits).await
 }
 
 pub(in crate::server::grpc) async fn ask_in(
     domain: &str,
-    bed: &Bed,
+    bed: &TestNode,
     descriptors: &[impl AsRef<str>],
     hits: u32,
 ) -> Result<RateLimitResponse, Status> {
@@ -131,7 +131,7 @@ fn short(answer: &RateLimitResponse) -> String {
 }
 
 /// Asks one after the other; each is answered so.
-async fn check(bed: &Bed, steps: &[(&[&str], u32, &str)]) {
+async fn check(bed: &TestNode, steps: &[(&[&str], u32, &str)]) {
     for (descriptors, hits, expected) in steps {
         let answer = match ask(bed, descriptors, *hits).await {
             Ok(answer) => short(&answer),
@@ -143,7 +143,7 @@ async fn check(bed: &Bed, steps: &[(&[&str], u32, &str)]) {
 
 #[tokio::test]
 async fn descriptors_are_held_to_their_rules() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     check(
         &bed,
         &[
@@ -184,7 +184,7 @@ async fn descriptors_are_held_to_their_rules() {
 
 #[tokio::test]
 async fn if_one_is_over_nothing_counts_for_the_others() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let login = "generic_key=login remote_address=1";
     let address = "remote_address=1";
     check(
@@ -210,7 +210,7 @@ async fn if_one_is_over_nothing_counts_for_the_others() {
 
 #[tokio::test]
 async fn hits_are_taken_from_the_descriptor_or_the_request_and_given_back() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     check(
         &bed,
         &[
@@ -235,7 +235,7 @@ async fn hits_are_taken_from_the_descriptor_or_the_request_and_given_back() {
 
 #[tokio::test]
 async fn a_descriptors_own_hits_count_as_far_as_there_is_room_and_0_asks_whether_there_is_any() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     check(
         &bed,
         &[
@@ -267,7 +267,7 @@ async fn a_descriptors_own_hits_count_as_far_as_there_is_room_and_0_asks_whether
 
 #[tokio::test]
 async fn a_descriptor_may_bring_its_own_limit_where_that_is_allowed() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     check(
         &bed,
         &[
@@ -282,7 +282,7 @@ async fn a_descriptor_may_bring_its_own_limit_where_that_is_allowed() {
         ],
     )
     .await;
-    let bed = Bed::start(&LIMITS.replace("allow_request_limits = true", "")).await;
+    let bed = TestNode::start(&LIMITS.replace("allow_request_limits = true", "")).await;
     let refused = ask(&bed, &["any=1 limit:2:2"], 0).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
     assert!(
@@ -293,7 +293,7 @@ async fn a_descriptor_may_bring_its_own_limit_where_that_is_allowed() {
 
 #[tokio::test]
 async fn keys_of_any_length_are_told_apart() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let long = format!("remote_address={}", "a".repeat(5000));
     let other = format!("{long}b");
     check(
@@ -310,7 +310,7 @@ async fn keys_of_any_length_are_told_apart() {
 
 #[tokio::test]
 async fn headers_tell_of_the_nearest_limit() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let told = |answer: &RateLimitResponse| -> Vec<(String, String)> {
         let headers = answer.response_headers_to_add.iter();
         headers
@@ -348,7 +348,7 @@ async fn headers_tell_of_the_nearest_limit() {
 
 #[tokio::test]
 async fn what_no_rule_is_there_for_passes_and_is_counted() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let counts = &bed.envoy;
     let counted = || (counts.unknown_domains.total(), counts.unmatched.total());
     let two = ["remote_address=1", "generic_key=other"];
@@ -367,7 +367,7 @@ async fn what_no_rule_is_there_for_passes_and_is_counted() {
 
 #[tokio::test]
 async fn many_at_once_never_get_more_than_the_least_limit_and_leave_nothing_counted() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let descriptors = [
         "remote_address=1",
         "odd=1",
@@ -393,8 +393,8 @@ async fn many_at_once_never_get_more_than_the_least_limit_and_leave_nothing_coun
 
 #[tokio::test]
 async fn descriptors_that_are_decided_together_are_timed_as_one() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let two = ["remote_address=1.2.3.4", "odd=1"];
     ask(&bed, &two, 1).await.unwrap();
-    assert_eq!(bed.timed(), [1, 0]);
+    assert_eq!(bed.latency_samples(), [1, 0]);
 }

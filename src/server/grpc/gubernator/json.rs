@@ -1,5 +1,5 @@
 //! The same as Gubernator's gateway has it: JSON with the names of the fields as they are in
-//! `gubernator.proto` or in camel case, 64-bit numbers as numbers or strings, flags as numbers or by
+//! `gubernator.proto` or in camel case, 64-bit numbers or strings, flags as numbers or by
 //! name. Answers have the former names, numbers as strings, and all fields.
 
 use axum::Json;
@@ -14,15 +14,15 @@ use tonic::{Code, Status};
 
 use super::messages::{GetRateLimitsReq, LimitStatus, RateLimitResp};
 use super::plan::{ALGORITHMS, BEHAVIORS};
-use super::service::GubernatorEdge;
+use super::service::GubernatorService;
 use crate::protocol::object::Object;
 use crate::server::grpc::deadline;
-use crate::server::grpc::routes::MESSAGE_BYTES_MAX;
-use crate::server::service::Service;
+use crate::server::grpc::routes::MAX_MESSAGE_BYTES;
+use crate::server::service::Backend;
 
 /// `POST /v1/GetRateLimits`.
-pub(in crate::server::grpc) async fn get_rate_limits<S: Service>(
-    State(edge): State<GubernatorEdge<S>>,
+pub(in crate::server::grpc) async fn get_rate_limits<S: Backend>(
+    State(edge): State<GubernatorService<S>>,
     body: Result<Bytes, BytesRejection>,
 ) -> Response {
     let body = match body {
@@ -46,8 +46,8 @@ pub(in crate::server::grpc) async fn get_rate_limits<S: Service>(
 }
 
 /// `GET /v1/HealthCheck`.
-pub(in crate::server::grpc) async fn health_check<S: Service>(
-    State(edge): State<GubernatorEdge<S>>,
+pub(in crate::server::grpc) async fn health_check<S: Backend>(
+    State(edge): State<GubernatorService<S>>,
 ) -> Response {
     Json(edge.health().await).into_response()
 }
@@ -67,7 +67,7 @@ impl IntoResponse for OfWebPage {
 fn unread(why: BytesRejection) -> Response {
     let http = why.status();
     if http == StatusCode::PAYLOAD_TOO_LARGE {
-        let why = format!("a body has at most {MESSAGE_BYTES_MAX} bytes; send several requests");
+        let why = format!("a body has at most {MAX_MESSAGE_BYTES} bytes; send several requests");
         return told(http, &Status::out_of_range(why));
     }
     let status = Status::from_error(why.into());

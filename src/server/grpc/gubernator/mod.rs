@@ -27,4 +27,4 @@ mod service;
 #[cfg(test)]
 mod tests;
 
-pub(super) use service::{GubernatorEdge, SERVICE};
+pub(super) use service::{GubernatorService, SERVICE};

@@ -1,8 +1,8 @@
 //! What each item of a request asks for.
 
 use super::messages::{LimitStatus, RateLimitReq, RateLimitResp};
-use crate::limiter::policy::{POLICY_NAME_BYTES_MAX, is_policy_name};
-use crate::protocol::client::Ask;
+use crate::limiter::policy::{MAX_POLICY_NAME_BYTES, is_policy_name};
+use crate::protocol::client::CheckRequest;
 use crate::server::grpc::ask::{Part, Policy, hashed, state_key};
 
 const GLOBAL: i32 = 2;
@@ -66,7 +66,7 @@ pub(super) enum Planned {
 
 impl Planned {
     /// The question, if it is a check.
-    pub(super) fn ask(&self) -> Option<Ask<'_>> {
+    pub(super) fn ask(&self) -> Option<CheckRequest<'_>> {
         match self {
             Self::Count { part, .. } | Self::Look { part, .. } => Some(part.ask()),
             Self::Known(_) | Self::GiveBack(_) | Self::Reset(_) => None,
@@ -94,7 +94,7 @@ pub(super) fn plan(request: &RateLimitReq, now_ms: i64) -> Planned {
         request.name.clone()
     } else {
         let mut name = hashed(HASHED_NAME, &request.name);
-        name.truncate(POLICY_NAME_BYTES_MAX);
+        name.truncate(MAX_POLICY_NAME_BYTES);
         name
     };
     let part = Part {

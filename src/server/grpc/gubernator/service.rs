@@ -20,9 +20,9 @@ use crate::protocol::error::WireError;
 use crate::server::grpc::ask::{Part, Policy, one};
 use crate::server::grpc::deadline;
 use crate::server::grpc::health::is_ready;
-use crate::server::grpc::routes::MESSAGE_BYTES_MAX;
-use crate::server::service::Service;
-use crate::server::{Decided, Desk, Mode};
+use crate::server::grpc::routes::MAX_MESSAGE_BYTES;
+use crate::server::service::Backend;
+use crate::server::{CheckMode, CheckResult, Dispatcher};
 use crate::types::MonoTime;
 
 /// The service's full name.
@@ -33,13 +33,13 @@ const ITEMS_MAX: usize = 1000;
 
 /// Answers Gubernator's clients.
 #[derive(Debug)]
-pub(in crate::server::grpc) struct GubernatorEdge<S> {
-    desk: Desk<S>,
+pub(in crate::server::grpc) struct GubernatorService<S> {
+    desk: Dispatcher<S>,
     ready: watch::Receiver<Option<bool>>,
     wall_ms: fn() -> u64,
 }
 
-impl<S> Clone for GubernatorEdge<S> {
+impl<S> Clone for GubernatorService<S> {
     fn clone(&self) -> Self {
         Self {
             desk: self.desk.clone(),
@@ -49,10 +49,10 @@ impl<S> Clone for GubernatorEdge<S> {
     }
 }
 
-impl<S: Service> GubernatorEdge<S> {
+impl<S: Backend> GubernatorService<S> {
     /// Asks at `desk`; healthy as `ready` says, and `wall_ms` is the time of day.
     pub(in crate::server::grpc) const fn new(
-        desk: Desk<S>,
+        desk: Dispatcher<S>,
         ready: watch::Receiver<Option<bool>>,
         wall_ms: fn() -> u64,
     ) -> Self {
@@ -84,7 +84,7 @@ impl<S: Service> GubernatorEdge<S> {
         let end = deadline::end(self.desk.now(), left);
         let all = timeout(left, self.answers(&items, end));
         all.await
-            .map_err(|_| Status::deadline_exceeded(WireError::AnswerLost.to_string()))
+            .map_err(|_| Status::deadline_exceeded(WireError::ResponseLost.to_string()))
     }
 
     /// Has one batch decided after the other, each in the time that those before it have left: where an
@@ -93,8 +93,8 @@ impl<S: Service> GubernatorEdge<S> {
         let mut answers = Vec::with_capacity(items.len());
         for run in items.chunk_by(|(one, _), (next, _)| goes_on(one, next)) {
             let mode = match run {
-                [(Planned::Look { .. }, _), ..] => Mode::Look,
-                _ => Mode::Count,
+                [(Planned::Look { .. }, _), ..] => CheckMode::Peek,
+                _ => CheckMode::Consume,
             };
             let asks: Vec<_> = run.iter().filter_map(|(item, _)| item.ask()).collect();
             let decided = self.desk.decide(&asks, mode, self.left(end)).await;
@@ -115,7 +115,7 @@ impl<S: Service> GubernatorEdge<S> {
     async fn answer(
         &self,
         item: &Planned,
-        decided: Decided,
+        decided: CheckResult,
         now_ms: i64,
         end: MonoTime,
     ) -> RateLimitResp {
@@ -154,7 +154,7 @@ impl<S: Service> GubernatorEdge<S> {
     async fn settled(
         &self,
         part: &Part,
-        (answer, drain): (Decided, bool),
+        (answer, drain): (CheckResult, bool),
         now_ms: i64,
         end: MonoTime,
     ) -> RateLimitResp {
@@ -172,7 +172,10 @@ impl<S: Service> GubernatorEdge<S> {
         {
             let rest = part.costing(decision.remaining);
             let left = self.left(end);
-            answer = one(self.desk.decide(&[rest.ask()], Mode::Count, left).await);
+            answer = one(self
+                .desk
+                .decide(&[rest.ask()], CheckMode::Consume, left)
+                .await);
         }
         let known = over.then_some(LimitStatus::OverLimit);
         told(part, &answer, known, now_ms)
@@ -207,7 +210,7 @@ const fn goes_on(one: &Planned, next: &Planned) -> bool {
 
 /// The answer to an item, by the last decision about it. What is `known` already is told even if that one failed,
 /// with as little left as there may be: after an error clients ask again, and would give back twice.
-fn told(part: &Part, last: &Decided, known: Option<LimitStatus>, now_ms: i64) -> RateLimitResp {
+fn told(part: &Part, last: &CheckResult, known: Option<LimitStatus>, now_ms: i64) -> RateLimitResp {
     let (limit, window_ms) = limit_of(part);
     let (remaining, reset_after_ms) = match (last, known) {
         (Ok(decision), _) => (decision.remaining, decision.reset_after_ms),
@@ -232,11 +235,11 @@ fn limit_of(part: &Part) -> (i64, u64) {
     }
 }
 
-impl<S> NamedService for GubernatorEdge<S> {
+impl<S> NamedService for GubernatorService<S> {
     const NAME: &'static str = SERVICE;
 }
 
-impl<S: Service> tonic::codegen::Service<http::Request<Body>> for GubernatorEdge<S> {
+impl<S: Backend> tonic::codegen::Service<http::Request<Body>> for GubernatorService<S> {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Self::Error>;
@@ -275,10 +278,10 @@ where
     E: prost::Message + 'static,
     D: prost::Message + Default + 'static,
 {
-    Grpc::new(ProstCodec::default()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    Grpc::new(ProstCodec::default()).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-impl<S: Service> UnaryService<GetRateLimitsReq> for GubernatorEdge<S> {
+impl<S: Backend> UnaryService<GetRateLimitsReq> for GubernatorService<S> {
     type Response = GetRateLimitsResp;
     type Future = BoxFuture<Response<Self::Response>, Status>;
 
@@ -293,7 +296,7 @@ impl<S: Service> UnaryService<GetRateLimitsReq> for GubernatorEdge<S> {
     }
 }
 
-impl<S: Service> UnaryService<HealthCheckReq> for GubernatorEdge<S> {
+impl<S: Backend> UnaryService<HealthCheckReq> for GubernatorService<S> {
     type Response = HealthCheckResp;
     type Future = BoxFuture<Response<Self::Response>, Status>;
 

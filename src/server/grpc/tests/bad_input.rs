@@ -12,11 +12,11 @@ use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::Bed;
+use super::TestNode;
 use crate::server::grpc::envoy::tests::ask_in;
-use crate::server::grpc::routes::MESSAGE_BYTES_MAX;
+use crate::server::grpc::routes::MAX_MESSAGE_BYTES;
 use crate::server::http::RemoteAddress;
-use crate::server::pieces::now_or_never;
+use crate::server::pieces::poll_once;
 
 const LIMITS: &str = r#"
     [policy.all]
@@ -36,7 +36,7 @@ fn many(count: usize) -> Vec<String> {
 
 #[tokio::test]
 async fn what_is_too_large_or_says_nothing_is_refused() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let cases = [
         ("", many(1), Code::InvalidArgument),
         ("edge", Vec::new(), Code::InvalidArgument),
@@ -58,7 +58,7 @@ async fn what_is_too_large_or_says_nothing_is_refused() {
 
 #[tokio::test]
 async fn no_web_page_asks_through_its_visitors_browser() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let mut router = bed.router.clone();
     for (path, body) in [
         ("/v1/GetRateLimits", &b"{}"[..]),
@@ -81,8 +81,8 @@ async fn no_web_page_asks_through_its_visitors_browser() {
 
 #[tokio::test]
 async fn a_message_that_does_not_end_is_given_up() {
-    let bed = Bed::start(LIMITS).await;
-    let mut router = bed.hasty(Duration::from_millis(20));
+    let bed = TestNode::start(LIMITS).await;
+    let mut router = bed.router_with_timeout(Duration::from_millis(20));
     for (path, kind, status, code) in [
         (
             "/pb.gubernator.V1/GetRateLimits",
@@ -117,11 +117,11 @@ async fn a_message_that_does_not_end_is_given_up() {
 
 #[tokio::test]
 async fn a_host_that_does_not_end_its_messages_keeps_nobody_else_out() {
-    let bed = Bed::start("").await;
+    let bed = TestNode::start("").await;
     let remote = |host| RemoteAddress(Ipv4Addr::new(10, 0, 0, host).into());
     // As many as there is room for, each without its last five bytes.
-    let mut begun = vec![0; MESSAGE_BYTES_MAX];
-    let length = u32::try_from(MESSAGE_BYTES_MAX).unwrap();
+    let mut begun = vec![0; MAX_MESSAGE_BYTES];
+    let length = u32::try_from(MAX_MESSAGE_BYTES).unwrap();
     begun[1..5].copy_from_slice(&length.to_be_bytes());
     let begun = Bytes::from(begun);
     let mut router = bed.router.clone();
@@ -133,7 +133,7 @@ async fn a_host_that_does_not_end_its_messages_keeps_nobody_else_out() {
             .header("content-type", "application/grpc")
             .extension(remote(1));
         let mut answer = Box::pin(router.call(request.body(body).unwrap()));
-        drop(now_or_never(answer.as_mut()).await);
+        drop(poll_once(answer.as_mut()).await);
         answers.push(answer);
     }
     let mut asked = tonic::Request::new(HealthCheckRequest::default());
@@ -144,7 +144,7 @@ async fn a_host_that_does_not_end_its_messages_keeps_nobody_else_out() {
 
 #[tokio::test]
 async fn a_thousand_descriptors_count_all_or_none() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let over = ask_in("edge", &bed, &many(1000), 0).await.unwrap();
     assert_eq!(over.overall_code(), Over::OverLimit);
     assert_eq!(over.statuses.len(), 1000);
@@ -156,7 +156,7 @@ async fn a_thousand_descriptors_count_all_or_none() {
 
 #[tokio::test]
 async fn rules_change_with_the_policy_set_and_a_rule_keeps_its_counts() {
-    let bed = Bed::start(LIMITS).await;
+    let bed = TestNode::start(LIMITS).await;
     let left = async |expected: Option<u32>| {
         let answer = ask_in("edge", &bed, &many(1), 0).await.unwrap();
         let status = &answer.statuses[0];
@@ -167,8 +167,8 @@ async fn rules_change_with_the_policy_set_and_a_rule_keeps_its_counts() {
         assert_eq!(left, expected);
     };
     left(Some(599)).await;
-    bed.set("[policy.all]\nlimit = \"600/hour\"");
+    bed.set_limits("[policy.all]\nlimit = \"600/hour\"");
     left(None).await;
-    bed.set(LIMITS);
+    bed.set_limits(LIMITS);
     left(Some(598)).await;
 }

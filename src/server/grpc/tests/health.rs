@@ -5,11 +5,11 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::Bed;
+use super::TestNode;
 
 #[tokio::test]
 async fn health_turns_red_when_the_node_drains() {
-    let bed = Bed::start("").await;
+    let bed = TestNode::start("").await;
     let mut client = HealthClient::new(bed.channel());
     let request = |service: &str| HealthCheckRequest {
         service: service.to_owned(),

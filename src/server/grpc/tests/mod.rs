@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{EnvoyCounts, GrpcSetup, routes};
+use super::{EnvoyCounters, GrpcSetup, routes};
 use crate::config::PolicyFile;
 use crate::testing::Server;
 
@@ -24,27 +24,27 @@ use crate::testing::Server;
 const WALL_MS: u64 = 1_700_000_000_000;
 
 /// A node with this `limits.toml`, and its router behind a port.
-pub(super) struct Bed {
+pub(super) struct TestNode {
     node: Server,
     pub(super) router: Router,
     pub(super) ready: watch::Sender<Option<bool>>,
-    pub(super) envoy: Arc<EnvoyCounts>,
+    pub(super) envoy: Arc<EnvoyCounters>,
     address: SocketAddr,
     running: JoinHandle<()>,
 }
 
-impl Drop for Bed {
+impl Drop for TestNode {
     fn drop(&mut self) {
         self.running.abort();
     }
 }
 
-impl Bed {
+impl TestNode {
     pub(super) async fn start(limits: &str) -> Self {
         let set = PolicyFile::parse("limits.toml", limits).unwrap().value;
         let node = Server::start_with(&set, |_| {}).unwrap();
         let ready = watch::Sender::new(Some(true));
-        let envoy = Arc::new(EnvoyCounts::default());
+        let envoy = Arc::new(EnvoyCounters::default());
         let setup = GrpcSetup {
             ready: ready.subscribe(),
             wall_ms: || WALL_MS,
@@ -66,13 +66,13 @@ impl Bed {
     }
 
     /// Puts another `limits.toml` in force.
-    fn set(&self, limits: &str) {
+    fn set_limits(&self, limits: &str) {
         let set = PolicyFile::parse("limits.toml", limits).unwrap().value;
         self.node.node().set_policies(&set).unwrap();
     }
 
     /// A router at the same node to which messages must come in this time.
-    fn hasty(&self, message_timeout: Duration) -> Router {
+    fn router_with_timeout(&self, message_timeout: Duration) -> Router {
         let setup = GrpcSetup {
             ready: self.ready.subscribe(),
             wall_ms: || WALL_MS,
@@ -83,10 +83,10 @@ impl Bed {
     }
 
     /// How often checks were timed as Envoy's, and as those of Gubernator's clients.
-    pub(super) fn timed(&self) -> [u64; 2] {
+    pub(super) fn latency_samples(&self) -> [u64; 2] {
         let desk = self.node.node().desk();
-        let timings = desk.timings();
-        [&timings.envoy, &timings.gubernator].map(|it| it.counted().counts.iter().sum())
+        let timings = desk.latencies();
+        [&timings.envoy, &timings.gubernator].map(|it| it.snapshot().counts.iter().sum())
     }
 
     pub(super) fn channel(&self) -> Channel {

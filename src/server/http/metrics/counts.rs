@@ -35,7 +35,7 @@ impl Counts {
     pub(in crate::server::http) fn ended(&self, error: &(dyn Error + Send + Sync + 'static)) {
         let error = error.downcast_ref();
         if error.is_some_and(hyper::Error::is_parse) {
-            self.answered(&Problem::BadRequest.because("").told());
+            self.answered(&Problem::BadRequest.because("").into_http());
         }
     }
 
@@ -54,7 +54,7 @@ impl Counts {
         let problems = Problem::ALL.iter().zip(&self.problems);
         let problems = problems
             .filter(|(problem, _)| **problem != Problem::Denied)
-            .map(|(problem, count)| (vec![("kind", problem.about().code.to_owned())], load(count)));
+            .map(|(problem, count)| (vec![("kind", problem.info().code.to_owned())], load(count)));
         vec![
             counters("ratelimit_http_responses", classes.collect(),
                 "Responses of the HTTP edge, by class of their status."),

@@ -1,12 +1,12 @@
 //! What the node, its cluster and its edges tell, as families of metrics: name, value, help.
 
-use super::figures::{Lack, NodeFigures, PolicyFigures, WithoutCounts};
+use super::figures::{DegradedCounts, DegradedReason, NodeFigures, PolicyMetrics};
 use super::page::{Family, Labels, counter, counters, durations, float, gauge, gauges, seconds};
-use crate::protocol::admin::{Ring, Status};
-use crate::server::grpc::EnvoyCounts;
+use crate::protocol::admin::{NodeStatus, RingStatus};
+use crate::server::grpc::EnvoyCounters;
 use crate::server::http::page::under_replicated;
-use crate::server::timings::Timings;
-use crate::transport::tls::Term;
+use crate::server::timings::RequestLatencies;
+use crate::transport::tls::CertExpiry;
 
 /// States of a node in a ring, all of which are told, so that one that is gone shows as a zero.
 const NODE_STATES: [&str; 7] = [
@@ -14,7 +14,7 @@ const NODE_STATES: [&str; 7] = [
 ];
 
 /// What the node itself does and holds.
-pub(super) fn of_node(status: &Status, node: &NodeFigures) -> Vec<Family> {
+pub(super) fn of_node(status: &NodeStatus, node: &NodeFigures) -> Vec<Family> {
     let certificates = node.certificates.iter().map(ends);
     #[rustfmt::skip]
     let mut families = vec![
@@ -33,13 +33,13 @@ pub(super) fn of_node(status: &Status, node: &NodeFigures) -> Vec<Family> {
     families
 }
 
-fn ends(term: &Term) -> (Labels, f64) {
+fn ends(term: &CertExpiry) -> (Labels, f64) {
     let kind = term.kind.as_str().to_owned();
-    (vec![("kind", kind)], float(term.ends_s()))
+    (vec![("kind", kind)], float(term.unix_seconds()))
 }
 
 #[rustfmt::skip]
-fn of_checks(status: &Status, node: &NodeFigures) -> Vec<Family> {
+fn of_checks(status: &NodeStatus, node: &NodeFigures) -> Vec<Family> {
     let outcomes = node.policies.iter().flat_map(outcomes);
     let file_differs = status.policy_file_differs || !status.policy_file_error.is_empty();
     vec![
@@ -55,7 +55,7 @@ fn of_checks(status: &Status, node: &NodeFigures) -> Vec<Family> {
             "Requests turned away because there was too much work."),
         counter("ratelimit_not_owner", status.not_owner,
             "Checks that came to the wrong node, and were answered so."),
-        counter("ratelimit_sealed_out", status.sealed_out,
+        counter("ratelimit_sealed_out", status.handoff_timeouts,
             "Checks that waited in vain for a slot that was moving."),
         gauge("ratelimit_connections", float(status.connections),
             "Open connections of all protocols."),
@@ -69,7 +69,7 @@ fn of_checks(status: &Status, node: &NodeFigures) -> Vec<Family> {
     ]
 }
 
-fn outcomes(policy: &PolicyFigures) -> [(Labels, u64); 4] {
+fn outcomes(policy: &PolicyMetrics) -> [(Labels, u64); 4] {
     [
         ("allowed", policy.allowed),
         ("denied", policy.denied),
@@ -79,10 +79,10 @@ fn outcomes(policy: &PolicyFigures) -> [(Labels, u64); 4] {
     .map(|(outcome, count)| (labels(policy, ("outcome", outcome)), count))
 }
 
-fn denials(policy: &PolicyFigures) -> impl Iterator<Item = (Labels, u64)> {
-    let without = Lack::ALL.iter().zip(policy.without_counts);
+fn denials(policy: &PolicyMetrics) -> impl Iterator<Item = (Labels, u64)> {
+    let without = DegradedReason::ALL.iter().zip(policy.degraded_by_reason);
     // Where the storage failed, who is not let through is told an error, and counted as that.
-    let without = without.filter(|(lack, _)| **lack != Lack::Storage);
+    let without = without.filter(|(lack, _)| **lack != DegradedReason::StorageFailed);
     let without = without.map(|(lack, count)| (lack.as_str(), count.denied));
     [("over_limit", policy.denied)]
         .into_iter()
@@ -90,9 +90,9 @@ fn denials(policy: &PolicyFigures) -> impl Iterator<Item = (Labels, u64)> {
         .map(|(reason, count)| (labels(policy, ("reason", reason)), count))
 }
 
-fn degraded(policy: &PolicyFigures) -> [(Labels, u64); 2] {
-    let sum = |of: fn(&WithoutCounts) -> u64| {
-        let counts = policy.without_counts.iter().map(of);
+fn degraded(policy: &PolicyMetrics) -> [(Labels, u64); 2] {
+    let sum = |of: fn(&DegradedCounts) -> u64| {
+        let counts = policy.degraded_by_reason.iter().map(of);
         counts.fold(0, u64::saturating_add)
     };
     [
@@ -102,12 +102,12 @@ fn degraded(policy: &PolicyFigures) -> [(Labels, u64); 2] {
     .map(|(outcome, count)| (labels(policy, ("outcome", outcome)), count))
 }
 
-fn labels(policy: &PolicyFigures, (name, value): (&'static str, &str)) -> Labels {
+fn labels(policy: &PolicyMetrics, (name, value): (&'static str, &str)) -> Labels {
     vec![("policy", policy.policy.clone()), (name, value.to_owned())]
 }
 
 #[rustfmt::skip]
-fn of_memory(status: &Status) -> Vec<Family> {
+fn of_memory(status: &NodeStatus) -> Vec<Family> {
     vec![
         gauge("ratelimit_keys", float(status.keys), "Key states in memory."),
         gauge("ratelimit_keys_max", float(status.keys_max), "Most key states in memory."),
@@ -125,7 +125,7 @@ fn of_memory(status: &Status) -> Vec<Family> {
 }
 
 #[rustfmt::skip]
-fn of_storage(status: &Status, node: &NodeFigures) -> Vec<Family> {
+fn of_storage(status: &NodeStatus, node: &NodeFigures) -> Vec<Family> {
     let unsynced = status.committed.saturating_sub(status.synced);
     vec![
         gauge("ratelimit_storage_up", truth(status.storage == "ok"),
@@ -137,7 +137,7 @@ fn of_storage(status: &Status, node: &NodeFigures) -> Vec<Family> {
             "Bytes of commits written to the write-ahead log."),
         gauge("ratelimit_unsynced_commits", float(unsynced),
             "Commits written and not yet synced to disk."),
-        durations("ratelimit_commit_duration_seconds", &node.commits.whole,
+        durations("ratelimit_commit_duration_seconds", &node.commits.total,
             "How long a group commit took, from gathering what had changed until it was written."),
         durations("ratelimit_commit_write_duration_seconds", &node.commits.writes,
             "How long the write of a commit to the write-ahead log took."),
@@ -149,7 +149,7 @@ fn of_storage(status: &Status, node: &NodeFigures) -> Vec<Family> {
 }
 
 /// What the node sees of its cluster, and its part in it.
-pub(super) fn of_cluster(ring: &Ring, status: &Status) -> Vec<Family> {
+pub(super) fn of_cluster(ring: &RingStatus, status: &NodeStatus) -> Vec<Family> {
     let in_state = |state: &str| {
         let nodes = ring.nodes.iter().filter(|node| node.state == state);
         u64::try_from(nodes.count()).unwrap_or(u64::MAX)
@@ -160,13 +160,13 @@ pub(super) fn of_cluster(ring: &Ring, status: &Status) -> Vec<Family> {
     let mut families = vec![
         gauges("ratelimit_nodes", states.to_vec(),
             "Nodes of the cluster as this one sees them, itself included, by state."),
-        gauge("ratelimit_new_nodes_possible", float(ring.new_nodes_possible()),
+        gauge("ratelimit_new_nodes_possible", float(ring.remaining_node_ids()),
             "New nodes that the cluster can still remember, as it does all that it ever had; 256 can be in it at a time."),
         counter("ratelimit_proxied_checks", ring.load.proxied,
             "Checks passed on to the nodes that own their keys."),
         counter("ratelimit_peers_refused", status.peers_refused,
             "What other nodes said or claimed that was refused."),
-        gauge("ratelimit_shut_out", truth(!status.shut_out.is_empty()),
+        gauge("ratelimit_shut_out", truth(!status.evicted_from_cluster.is_empty()),
             "1 if the cluster has shut this node out."),
     ];
     families.extend(of_slots(ring, status));
@@ -175,7 +175,7 @@ pub(super) fn of_cluster(ring: &Ring, status: &Status) -> Vec<Family> {
 }
 
 #[rustfmt::skip]
-fn of_slots(ring: &Ring, status: &Status) -> Vec<Family> {
+fn of_slots(ring: &RingStatus, status: &NodeStatus) -> Vec<Family> {
     let moving = ring.hand_offs.iter().map(|it| u64::from(it.slots));
     let hand_offs = u64::try_from(ring.hand_offs.len()).unwrap_or(u64::MAX);
     let replicas = &ring.replicas;
@@ -195,8 +195,8 @@ fn of_slots(ring: &Ring, status: &Status) -> Vec<Family> {
             "Hand-offs to this node that are under way."),
         gauge("ratelimit_hand_off_slots", float(moving.sum()),
             "Slots in hand-offs to this node that are under way."),
-        counter("ratelimit_seals", status.seals, "Slots that were sealed here while they moved."),
-        gauge("ratelimit_seal_longest_seconds", seconds(status.seal_longest_ms),
+        counter("ratelimit_seals", status.freezes, "Slots that were sealed here while they moved."),
+        gauge("ratelimit_seal_longest_seconds", seconds(status.longest_freeze_ms),
             "The longest of these seals."),
     ]
 }
@@ -208,11 +208,11 @@ fn gauge_if_told(name: &'static str, value: Option<u64>, help: &'static str) -> 
 }
 
 #[rustfmt::skip]
-fn of_replicas(status: &Status) -> Vec<Family> {
+fn of_replicas(status: &NodeStatus) -> Vec<Family> {
     let links = &status.replica_links;
     let up = u64::try_from(links.iter().filter(|it| it.linked).count()).unwrap_or(u64::MAX);
     let all = u64::try_from(links.len()).unwrap_or(u64::MAX);
-    let owed = links.iter().map(|it| it.owed).fold(0, u64::saturating_add);
+    let owed = links.iter().map(|it| it.unacked).fold(0, u64::saturating_add);
     let refused = status
         .acknowledgements_refused
         .iter()
@@ -229,24 +229,24 @@ fn of_replicas(status: &Status) -> Vec<Family> {
 
 /// How long requests took, by protocol.
 #[rustfmt::skip]
-pub(super) fn of_requests(timings: &Timings) -> [Family; 5] {
+pub(super) fn of_requests(timings: &RequestLatencies) -> [Family; 5] {
     [
-        durations("ratelimit_quic_request_duration_seconds", &timings.quic.counted(),
+        durations("ratelimit_quic_request_duration_seconds", &timings.quic.snapshot(),
             "How long requests over QUIC took, from their arrival until they were decided and kept; those that other nodes passed on are counted too."),
-        durations("ratelimit_http_check_duration_seconds", &timings.http.counted(),
+        durations("ratelimit_http_check_duration_seconds", &timings.http.snapshot(),
             "How long the checks of a request to the HTTP edge took to be decided and kept."),
-        durations("ratelimit_envoy_check_duration_seconds", &timings.envoy.counted(),
+        durations("ratelimit_envoy_check_duration_seconds", &timings.envoy.snapshot(),
             "How long Envoy's checks took to be decided and kept; those decided together count as one."),
-        durations("ratelimit_gubernator_check_duration_seconds", &timings.gubernator.counted(),
+        durations("ratelimit_gubernator_check_duration_seconds", &timings.gubernator.snapshot(),
             "How long checks of Gubernator's clients took to be decided and kept; those decided together count as one."),
-        durations("ratelimit_resp_check_duration_seconds", &timings.resp.counted(),
+        durations("ratelimit_resp_check_duration_seconds", &timings.resp.snapshot(),
             "How long checks over the Redis protocol took to be decided and kept; those decided together, as of a pipeline, count as one."),
     ]
 }
 
 /// What Envoy asked that no policy decides.
 #[rustfmt::skip]
-pub(super) fn of_envoy(counts: &EnvoyCounts) -> [Family; 3] {
+pub(super) fn of_envoy(counts: &EnvoyCounters) -> [Family; 3] {
     [
         counter("ratelimit_envoy_unknown_domain_requests", counts.unknown_domains.total(),
             "Requests of Envoy whose domain has no rules; they pass."),

@@ -2,8 +2,8 @@
 
 use std::fmt::Debug;
 
-use crate::telemetry::DurationCounts;
-use crate::transport::tls::Term;
+use crate::telemetry::HistogramSnapshot;
+use crate::transport::tls::CertExpiry;
 
 /// Tells it, at once.
 pub(crate) trait Figures: Debug + Send + Sync + 'static {
@@ -21,34 +21,34 @@ pub(crate) struct NodeFigures {
     /// The wall clock, in milliseconds since 1970.
     pub(crate) wall_ms: u64,
     /// By policy, in order of name.
-    pub(crate) policies: Vec<PolicyFigures>,
+    pub(crate) policies: Vec<PolicyMetrics>,
     /// Version of the policy set in force.
     pub(crate) policies_version: u64,
     /// Bytes of commit records written.
     pub(crate) commit_bytes: u64,
     /// How long commits took.
-    pub(crate) commits: CommitFigures,
+    pub(crate) commits: CommitLatencies,
     /// Key states that changed since they were last written to rows of the store.
     pub(crate) unsaved_keys: u64,
     /// When its certificates end, one of each kind at most.
-    pub(crate) certificates: Vec<Term>,
+    pub(crate) certificates: Vec<CertExpiry>,
 }
 
 /// How long commits took, in parts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct CommitFigures {
+pub(crate) struct CommitLatencies {
     /// From when the committing task began to gather what had changed until it was written.
-    pub(crate) whole: DurationCounts,
+    pub(crate) total: HistogramSnapshot,
     /// The writes alone.
-    pub(crate) writes: DurationCounts,
+    pub(crate) writes: HistogramSnapshot,
     /// The syncs, which commits share.
-    pub(crate) syncs: DurationCounts,
+    pub(crate) syncs: HistogramSnapshot,
 }
 
 /// The checks of one policy that this node has answered by its own counts or by `on_failure`; what it
 /// passed on is counted where it was decided.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PolicyFigures {
+pub(crate) struct PolicyMetrics {
     /// Name of the policy.
     pub(crate) policy: String,
     /// Granted.
@@ -60,13 +60,13 @@ pub(crate) struct PolicyFigures {
     /// Answered without the counts, as `on_failure` says.
     pub(crate) degraded: u64,
     /// All answers without the counts, those to looks and reservations included, by what was lacking,
-    /// in the order of [`Lack::ALL`].
-    pub(crate) without_counts: [WithoutCounts; Lack::ALL.len()],
+    /// in the order of [`DegradedReason::ALL`].
+    pub(crate) degraded_by_reason: [DegradedCounts; DegradedReason::ALL.len()],
 }
 
 /// How requests were answered without the counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct WithoutCounts {
+pub(crate) struct DegradedCounts {
     /// Let through.
     pub(crate) allowed: u64,
     /// Denied.
@@ -75,29 +75,33 @@ pub(crate) struct WithoutCounts {
 
 /// Why a request is not decided by the counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lack {
+pub(crate) enum DegradedReason {
     /// The storage failed.
-    Storage,
+    StorageFailed,
     /// What was counted may be lost in part, and a window has not passed since.
     Quarantine,
     /// Too few replicas can be reached.
-    Majority,
+    NoQuorum,
     /// The owner cannot be reached.
-    Owner,
+    OwnerUnreachable,
 }
 
-impl Lack {
+impl DegradedReason {
     /// All of them.
-    pub(crate) const ALL: [Self; 4] =
-        [Self::Storage, Self::Quarantine, Self::Majority, Self::Owner];
+    pub(crate) const ALL: [Self; 4] = [
+        Self::StorageFailed,
+        Self::Quarantine,
+        Self::NoQuorum,
+        Self::OwnerUnreachable,
+    ];
 
     /// The word used in metrics.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
-            Self::Storage => "storage_failed",
+            Self::StorageFailed => "storage_failed",
             Self::Quarantine => "quarantine",
-            Self::Majority => "no_majority",
-            Self::Owner => "owner_unreachable",
+            Self::NoQuorum => "no_majority",
+            Self::OwnerUnreachable => "owner_unreachable",
         }
     }
 }

@@ -14,22 +14,24 @@ use http::header::CONTENT_TYPE;
 use tokio::task::spawn_blocking;
 
 use super::edge::{Edge, Look};
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 use super::routes::At;
-use crate::server::Service;
+use crate::server::Backend;
 
 pub(super) use counts::Counts;
-pub(crate) use figures::{CommitFigures, Figures, Lack, NodeFigures, PolicyFigures, WithoutCounts};
+pub(crate) use figures::{
+    CommitLatencies, DegradedCounts, DegradedReason, Figures, NodeFigures, PolicyMetrics,
+};
 
 /// `GET /metrics`.
-pub(super) async fn metrics<S: Service>(State(edge): At<S>) -> Result<Response, Failure> {
+pub(super) async fn metrics<S: Backend>(State(edge): At<S>) -> Result<Response, ApiError> {
     let text = edge.metrics().await.ok_or_else(|| {
         Problem::Unavailable.because("the node does not tell how it is; see its log")
     })?;
     Ok(([(CONTENT_TYPE, page::CONTENT_TYPE)], text).into_response())
 }
 
-impl<S: Service> Edge<S> {
+impl<S: Backend> Edge<S> {
     async fn metrics(&self) -> Option<String> {
         let look = self.look().await.unwrap_or_default();
         let edge = self.clone();
@@ -50,7 +52,7 @@ impl<S: Service> Edge<S> {
         let node = self.rules.figures.figures();
         let mut families = families::of_node(status, &node);
         families.extend(families::of_cluster(ring, status));
-        families.extend(families::of_requests(self.desk.timings()));
+        families.extend(families::of_requests(self.desk.latencies()));
         families.extend(self.rules.counts.families());
         families.extend(families::of_envoy(&self.rules.envoy));
         page::text(families).ok()

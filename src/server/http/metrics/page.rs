@@ -7,7 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, 
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-use crate::telemetry::{BOUNDS_US, DurationCounts};
+use crate::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
 
 /// The media type of the text.
 pub(super) const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
@@ -74,10 +74,10 @@ pub(super) const fn gauges(
 /// A histogram of durations in seconds.
 pub(super) fn durations(
     name: &'static str,
-    counted: &DurationCounts,
+    counted: &HistogramSnapshot,
     help: &'static str,
 ) -> Family {
-    let bounds = BOUNDS_US.iter().map(|us| float(*us) / 1e6);
+    let bounds = BUCKET_BOUNDS_US.iter().map(|us| float(*us) / 1e6);
     let bounds = bounds.chain([f64::INFINITY]);
     Family {
         name,

@@ -18,10 +18,10 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::edge::Edge;
-use super::problem::{Failure, Problem};
+use super::problem::{ApiError, Problem};
 use super::query::{Parameter, Parameters};
 use super::routes::At;
-use crate::server::Service;
+use crate::server::Backend;
 use view::Counted;
 
 pub(super) use view::under_replicated;
@@ -59,7 +59,7 @@ impl Watchers {
     }
 }
 
-impl<S: Service> Edge<S> {
+impl<S: Backend> Edge<S> {
     /// A place among those who are told how the node is; none if there are too many.
     fn watch(&self) -> Option<watch::Receiver<Made>> {
         let mut telling = self.rules.watchers.0.lock();
@@ -99,10 +99,10 @@ pub(super) async fn page() -> Response {
 
 /// `GET /v1/events`: how the node is, a JSON object at once and then each second, until the node stops or
 /// the request's time is over.
-pub(super) async fn events<S: Service>(
+pub(super) async fn events<S: Backend>(
     State(edge): At<S>,
     request: Request,
-) -> Result<Response, Failure> {
+) -> Result<Response, ApiError> {
     let parameters = Parameters::read(request.uri().query(), &[Parameter::TimeoutMs])?;
     let left = parameters.timeout()?;
     let Some(told) = edge.watch() else {
@@ -118,7 +118,7 @@ pub(super) async fn events<S: Service>(
     });
     let events = views(told).take(more.saturating_add(1));
     let events = events.map(|view| Ok::<_, Infallible>(Event::default().data(view)));
-    Ok(Sse::new(events.take_until(edge.stopping.begun())).into_response())
+    Ok(Sse::new(events.take_until(edge.stopping.triggered())).into_response())
 }
 
 /// The last view at once, and then each new one.

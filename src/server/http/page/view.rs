@@ -7,11 +7,11 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use crate::limiter::policy::Limits;
-use crate::protocol::admin::{Ring, Status};
-use crate::protocol::routes::NOBODY;
-use crate::server::Service;
+use crate::protocol::admin::{NodeStatus, RingStatus};
+use crate::protocol::routes::NO_INDEX;
+use crate::server::Backend;
 use crate::server::http::edge::Edge;
-use crate::server::http::metrics::PolicyFigures;
+use crate::server::http::metrics::PolicyMetrics;
 
 /// All that anybody is told of a policy file that cannot be used: what is wrong with it quotes words of it.
 const FILE_ERROR: &str = "the log and `ratelimitctl status` say why";
@@ -23,7 +23,7 @@ const POLICIES_SHOWN: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Counted {
     uptime_ms: u64,
-    policies: Vec<PolicyFigures>,
+    policies: Vec<PolicyMetrics>,
 }
 
 /// How the node is.
@@ -81,7 +81,7 @@ struct PolicyView<'a> {
     checks_per_second: u64,
 }
 
-impl<S: Service> Edge<S> {
+impl<S: Backend> Edge<S> {
     /// The node's view as JSON, and what was counted, which the next one is to be given as `last`; none if
     /// the node does not tell how it is.
     pub(super) async fn view(&self, last: Counted) -> Option<(String, Counted)> {
@@ -109,7 +109,12 @@ impl<S: Service> Edge<S> {
     }
 }
 
-fn view<'a>(status: &'a Status, ring: &'a Ring, now: &'a Counted, last: &Counted) -> View<'a> {
+fn view<'a>(
+    status: &'a NodeStatus,
+    ring: &'a RingStatus,
+    now: &'a Counted,
+    last: &Counted,
+) -> View<'a> {
     let hand_offs = ring.hand_offs.iter().map(|it| HandOffView {
         from: id(it.from),
         to: id(it.to),
@@ -134,7 +139,7 @@ fn view<'a>(status: &'a Status, ring: &'a Ring, now: &'a Counted, last: &Counted
         under_replicated: under_replicated(ring),
         without_majority: status.without_majority,
         storage: &status.storage,
-        shut_out: &status.shut_out,
+        shut_out: &status.evicted_from_cluster,
         policy_file_error: if status.policy_file_error.is_empty() {
             ""
         } else {
@@ -145,7 +150,7 @@ fn view<'a>(status: &'a Status, ring: &'a Ring, now: &'a Counted, last: &Counted
     }
 }
 
-fn nodes(ring: &Ring) -> Vec<NodeView<'_>> {
+fn nodes(ring: &RingStatus) -> Vec<NodeView<'_>> {
     let mut views: Vec<NodeView<'_>> = ring
         .nodes
         .iter()
@@ -171,12 +176,12 @@ fn nodes(ring: &Ring) -> Vec<NodeView<'_>> {
 }
 
 /// Slots that the node serves and that fewer nodes have in sync than are wanted; `None` if it does not say.
-pub(in crate::server::http) fn under_replicated(ring: &Ring) -> Option<u64> {
+pub(in crate::server::http) fn under_replicated(ring: &RingStatus) -> Option<u64> {
     let replicas = &ring.replicas;
     if replicas.wanted == 0 {
         return None;
     }
-    let runs = replicas.runs.iter().filter(|run| run.1 != NOBODY);
+    let runs = replicas.runs.iter().filter(|run| run.1 != NO_INDEX);
     let under = runs.filter(|run| {
         let set = replicas.sets.get(usize::from(run.1));
         set.is_some_and(|set| set.in_sync.count_ones() < u32::from(replicas.wanted))
@@ -188,7 +193,7 @@ pub(in crate::server::http) fn under_replicated(ring: &Ring) -> Option<u64> {
 /// their limits.
 fn most_limited<'a>(now: &'a Counted, last: &Counted) -> Vec<PolicyView<'a>> {
     let passed_ms = now.uptime_ms.saturating_sub(last.uptime_ms);
-    let allowed = |it: &PolicyFigures| it.allowed.saturating_add(it.shadow_denied);
+    let allowed = |it: &PolicyMetrics| it.allowed.saturating_add(it.shadow_denied);
     let since = now.policies.iter().enumerate().map(|(place, it)| {
         // Once after a change of the policies, others stand there: as if nothing had been asked since.
         let was = last.policies.get(place);
@@ -224,7 +229,7 @@ fn id(node: u128) -> String {
 mod tests {
     use super::*;
     use crate::protocol::admin::{HandOff, RingNode};
-    use crate::protocol::replicas::ReplicaSet;
+    use crate::protocol::replicas::ReplicaGroup;
 
     fn node(node: u128, state: &str) -> RingNode {
         RingNode {
@@ -235,11 +240,11 @@ mod tests {
         }
     }
 
-    fn ring() -> Ring {
-        let mut ring = Ring {
+    fn ring() -> RingStatus {
+        let mut ring = RingStatus {
             node: 1,
             nodes: vec![node(1, "alive"), node(2, "down")],
-            runs: vec![(4000, 0, 0), (90, 1, 0), (6, NOBODY, 1)],
+            runs: vec![(4000, 0, 0), (90, 1, 0), (6, NO_INDEX, 1)],
             hand_offs: vec![HandOff {
                 from: 2,
                 to: 1,
@@ -247,15 +252,15 @@ mod tests {
                 step: "seal".into(),
                 bytes: 7,
             }],
-            ..Ring::default()
+            ..RingStatus::default()
         };
         ring.replicas.wanted = 3;
-        let set = |in_sync| ReplicaSet {
+        let set = |in_sync| ReplicaGroup {
             replicas: vec![1, 2, 3],
             in_sync,
         };
         ring.replicas.sets = vec![set(0b111), set(0b011)];
-        ring.replicas.runs = vec![(3000, 0), (1000, 1), (96, NOBODY)];
+        ring.replicas.runs = vec![(3000, 0), (1000, 1), (96, NO_INDEX)];
         ring
     }
 
@@ -263,11 +268,11 @@ mod tests {
     fn counted(uptime_ms: u64, policies: &[(&str, u64, u64)]) -> Counted {
         let policies = policies
             .iter()
-            .map(|&(name, allowed, denied)| PolicyFigures {
+            .map(|&(name, allowed, denied)| PolicyMetrics {
                 policy: name.to_owned(),
                 allowed,
                 denied,
-                ..PolicyFigures::default()
+                ..PolicyMetrics::default()
             });
         Counted {
             uptime_ms,
@@ -298,7 +303,7 @@ mod tests {
         for last in [Counted::default(), counted(5_000, &counts[1..])] {
             assert_eq!(told(&now, &last)[0], ("p30000".to_owned(), 0));
         }
-        let (status, ring) = (Status::default(), ring());
+        let (status, ring) = (NodeStatus::default(), ring());
         let view = serde_json::to_value(view(&status, &ring, &now, &last)).unwrap();
         assert_eq!(view["policy_count"], 40_000);
     }
@@ -318,9 +323,9 @@ mod tests {
     fn no_line_of_a_broken_policy_file_is_told() {
         let why = "limits.toml:4:15: error: `fortnight` is not a known unit\n  4 | \"key-7\" = \"9/fortnight\"";
         for (why, expected) in [(why, FILE_ERROR), ("", "")] {
-            let status = Status {
+            let status = NodeStatus {
                 policy_file_error: why.to_owned(),
-                ..Status::default()
+                ..NodeStatus::default()
             };
             let (ring, none) = (ring(), Counted::default());
             let told = serde_json::to_value(view(&status, &ring, &none, &none)).unwrap();
@@ -343,7 +348,7 @@ mod tests {
 
     #[test]
     fn the_page_reads_nothing_that_it_is_not_told() {
-        let (ring, status) = (ring(), Status::default());
+        let (ring, status) = (ring(), NodeStatus::default());
         let now = counted(0, &[("api", 0, 0)]);
         let value = serde_json::to_value(view(&status, &ring, &now, &now)).unwrap();
         let of_page = [("view", &value), ("node", &value["nodes"][0])];

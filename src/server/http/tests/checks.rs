@@ -6,14 +6,14 @@ use super::*;
 use crate::limiter::policy::{Limit, Limits};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::http::answer::{Telling, Told};
-use crate::server::http::problem::{Failure, Problem};
+use crate::server::http::answer::{DecisionView, ResponseRenderer};
+use crate::server::http::problem::{ApiError, Problem};
 
 #[tokio::test]
 async fn a_check_is_told_in_full() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let reply = site
-        .ask(&plain("GET /v1/check/free?key=four&cost=3", &[]))
+        .request(&bodiless("GET /v1/check/free?key=four&cost=3", &[]))
         .await;
     assert_eq!(reply.status, 200);
     let expected = json!({
@@ -25,7 +25,9 @@ async fn a_check_is_told_in_full() {
     assert_eq!(reply.header("cache-control"), Some("no-store"));
     assert_eq!(reply.header("x-ratelimit-limit"), Some("4"));
 
-    let denied = site.ask(&plain("GET /v1/check/deny?key=four", &[])).await;
+    let denied = site
+        .request(&bodiless("GET /v1/check/deny?key=four", &[]))
+        .await;
     assert_eq!((denied.status, denied.code().as_str()), (429, "denied"));
     let body = denied.json();
     assert_eq!(body["violated-policies"], json!(["deny"]));
@@ -40,7 +42,7 @@ async fn a_check_is_told_in_full() {
 fn a_denial_has_one_name_and_one_time_in_headers_and_body() {
     let limits = ["100/min", "5/10s"].map(|limit| limit.parse::<Limit>().unwrap());
     let limits = Limits::new(limits.to_vec()).unwrap();
-    let telling = Telling {
+    let telling = ResponseRenderer {
         headers: HeaderStyle::Ietf,
         deny_status: http::StatusCode::TOO_MANY_REQUESTS,
     };
@@ -63,7 +65,7 @@ fn a_denial_has_one_name_and_one_time_in_headers_and_body() {
             source: WireSource::Owner,
             granted_at_ms: None,
         };
-        let response = telling.check(Told {
+        let response = telling.check(DecisionView {
             policy: "two",
             decision: &decision,
             limits: Some(&limits),
@@ -78,7 +80,7 @@ fn a_denial_has_one_name_and_one_time_in_headers_and_body() {
 
 #[tokio::test]
 async fn key_and_cost_come_from_the_query_or_the_body() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let limit = |reply: &Reply| reply.json()["limit"].as_u64();
     for (path, body, expected) in [
         ("/v1/check/free", r#"{"key":"four"}"#, Some(4)),
@@ -124,18 +126,20 @@ async fn who_brings_no_usable_key_is_refused_as_the_proxy_in_front_asks_for() {
             key_from: KeyFrom::Header("x-api-key".into()),
             ..settings()
         };
-        let site = Site::with(&from_header, HttpBounds::default()).await;
+        let site = TestServer::with(&from_header, HttpLimits::default()).await;
         for (headers, code) in [
             (&[][..], "key-empty"),
             (&["X-Api-Key: "], "key-empty"),
             (&["X-Api-Key: a", "X-Api-Key: b"], "bad-request"),
             (&[long.as_str()], "key-too-long"),
         ] {
-            let reply = site.ask(&plain("GET /v1/check/free", headers)).await;
+            let reply = site.request(&bodiless("GET /v1/check/free", headers)).await;
             assert_eq!((reply.status, reply.code().as_str()), (refused, code));
         }
         // Who asks is to blame for what it says itself.
-        let reply = site.ask(&plain("GET /v1/check/free?kost=1", &[])).await;
+        let reply = site
+            .request(&bodiless("GET /v1/check/free?kost=1", &[]))
+            .await;
         assert_eq!(reply.status, 400);
     }
 }
@@ -151,9 +155,11 @@ async fn how_long_a_check_waits_is_not_up_to_the_headers_that_a_proxy_passes_on(
             key_from,
             ..settings()
         };
-        let site = Site::with(&settings, HttpBounds::default()).await;
+        let site = TestServer::with(&settings, HttpLimits::default()).await;
         for wait in ["X-Timeout-Ms: 0", "X-Timeout-Ms: soon"] {
-            let reply = site.ask(&plain(start, &["X-Api-Key: a", wait])).await;
+            let reply = site
+                .request(&bodiless(start, &["X-Api-Key: a", wait]))
+                .await;
             assert_eq!(reply.status, 200, "{start} {wait}");
         }
     }
@@ -161,7 +167,7 @@ async fn how_long_a_check_waits_is_not_up_to_the_headers_that_a_proxy_passes_on(
 
 #[tokio::test]
 async fn several_checks_are_each_told() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let ask = async |body: &str| site.post("/v1/check", body).await;
     let fine =
         ask(r#"{"checks":[{"policy":"free","key":"a"},{"policy":"free","key":"bb","cost":2}]}"#)
@@ -198,29 +204,31 @@ async fn several_checks_are_each_told() {
 
 #[tokio::test]
 async fn keys_are_for_who_has_the_token() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let shown = format!("Authorization: Bearer {TOKEN}");
     let shown: &[&str] = &[&shown];
     for method in ["GET", "DELETE"] {
         let path = format!("{method} /v1/keys/free/a%2Fb");
-        let without = site.ask(&plain(&path, &[])).await;
+        let without = site.request(&bodiless(&path, &[])).await;
         assert_eq!(
             (without.status, without.code().as_str()),
             (401, "unauthorized")
         );
         assert_eq!(without.header("www-authenticate"), Some("Bearer"));
         let almost = format!("Authorization: Bearer {}", TOKEN.replace('f', "g"));
-        assert_eq!(site.ask(&plain(&path, &[&almost])).await.status, 401);
-        assert!(site.toy.commands().is_empty());
+        assert_eq!(site.request(&bodiless(&path, &[&almost])).await.status, 401);
+        assert!(site.backend.commands().is_empty());
     }
     let look = site
-        .ask(&plain("GET /v1/keys/deny/a%2Fb?cost=2", shown))
+        .request(&bodiless("GET /v1/keys/deny/a%2Fb?cost=2", shown))
         .await;
     assert_eq!((look.status, &look.json()["limit"]), (200, &json!(3)));
     assert_eq!(look.json()["allowed"], false);
-    let reset = site.ask(&plain("DELETE /v1/keys/free/a%2Fb", shown)).await;
+    let reset = site
+        .request(&bodiless("DELETE /v1/keys/free/a%2Fb", shown))
+        .await;
     assert_eq!((reset.status, reset.body.as_slice()), (204, &b""[..]));
-    let commands = site.toy.commands();
+    let commands = site.backend.commands();
     assert!(
         commands[0].contains("Reset") && commands[0].contains("a/b"),
         "{commands:?}"
@@ -230,8 +238,10 @@ async fn keys_are_for_who_has_the_token() {
         token: None,
         ..settings()
     };
-    let site = Site::with(&open, HttpBounds::default()).await;
-    let refused = site.ask(&plain("DELETE /v1/keys/free/a", shown)).await;
+    let site = TestServer::with(&open, HttpLimits::default()).await;
+    let refused = site
+        .request(&bodiless("DELETE /v1/keys/free/a", shown))
+        .await;
     assert_eq!((refused.status, refused.code().as_str()), (403, "no-token"));
     let detail = refused.json()["detail"].to_string();
     assert!(detail.contains("token_file"), "{detail}");
@@ -239,7 +249,7 @@ async fn keys_are_for_who_has_the_token() {
 
 #[tokio::test]
 async fn a_plain_check_is_answered_as_any_other() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     for path in [
         "free?key=ab",
         "free?key=a%20b&cost=1",
@@ -247,9 +257,9 @@ async fn a_plain_check_is_answered_as_any_other() {
         "unknown?key=a",
     ] {
         let start = format!("GET /v1/check/{path}");
-        let mut plainly = site.ask(&plain(&start, &[])).await;
+        let mut plainly = site.request(&bodiless(&start, &[])).await;
         let start = format!("{start}&timeout_ms=1000");
-        let mut fully = site.ask(&plain(&start, &[])).await;
+        let mut fully = site.request(&bodiless(&start, &[])).await;
         for reply in [&mut plainly, &mut fully] {
             let date = reply.headers.remove("date").unwrap();
             assert!(date.ends_with(" GMT"), "{date}");
@@ -262,16 +272,16 @@ async fn a_plain_check_is_answered_as_any_other() {
 
 #[tokio::test]
 async fn a_check_by_head_is_decided_and_has_no_body() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     // What is sent too much would be read as the next answer.
     let mut line = site.connect().await;
     for (path, status) in [("deny?key=four", 429), ("free?key=four", 200)] {
         let start = format!("HEAD /v1/check/{path}");
-        let reply = line.ask(&plain(&start, &[])).await;
+        let reply = line.request(&bodiless(&start, &[])).await;
         let limit = reply.header("x-ratelimit-limit");
         assert_eq!((reply.status, limit), (status, Some("4")), "{path}");
     }
-    assert_eq!(site.toy.batches(), [1, 1]);
+    assert_eq!(site.backend.batches(), [1, 1]);
 }
 
 #[tokio::test]
@@ -282,9 +292,9 @@ async fn settings_say_what_is_told_and_whose_key_it_is() {
         key_from: KeyFrom::Header("x-api-key".into()),
         ..settings()
     };
-    let site = Site::with(&header, HttpBounds::default()).await;
+    let site = TestServer::with(&header, HttpLimits::default()).await;
     let denied = site
-        .ask(&plain("GET /v1/check/deny", &["X-Api-Key: abc"]))
+        .request(&bodiless("GET /v1/check/deny", &["X-Api-Key: abc"]))
         .await;
     assert_eq!((denied.status, &denied.json()["limit"]), (403, &json!(3)));
     assert!(
@@ -293,11 +303,13 @@ async fn settings_say_what_is_told_and_whose_key_it_is() {
     );
     assert_eq!(denied.header("retry-after"), Some("0"));
     let named = site
-        .ask(&plain("GET /v1/check/free?key=ab", &["X-Api-Key: abc"]))
+        .request(&bodiless("GET /v1/check/free?key=ab", &["X-Api-Key: abc"]))
         .await;
     assert_eq!(named.json()["limit"], 2);
     assert_eq!(
-        site.ask(&plain("GET /v1/check/free", &[])).await.code(),
+        site.request(&bodiless("GET /v1/check/free", &[]))
+            .await
+            .code(),
         "key-empty"
     );
 
@@ -305,9 +317,12 @@ async fn settings_say_what_is_told_and_whose_key_it_is() {
         key_from: KeyFrom::ClientAddress,
         ..settings()
     };
-    let site = Site::with(&address, HttpBounds::default()).await;
+    let site = TestServer::with(&address, HttpLimits::default()).await;
     let reply = site
-        .ask(&plain("GET /v1/check/free", &["X-Forwarded-For: 1.1.1.1"]))
+        .request(&bodiless(
+            "GET /v1/check/free",
+            &["X-Forwarded-For: 1.1.1.1"],
+        ))
         .await;
     let own = u64::try_from("127.0.0.1".len()).unwrap();
     assert_eq!(reply.json()["limit"], own);
@@ -316,13 +331,16 @@ async fn settings_say_what_is_told_and_whose_key_it_is() {
             deny_status: bad,
             ..settings()
         };
-        assert!(Http::new(&settings, Arc::new(Known)).is_err(), "{bad}");
+        assert!(
+            HttpFrontend::new(&settings, Arc::new(FixedMetrics)).is_err(),
+            "{bad}"
+        );
     }
 }
 
 #[test]
 fn every_error_has_a_status_and_says_when_to_come_back_if_that_is_known() {
-    let status = |error: &WireError| Failure::from(error).told();
+    let status = |error: &WireError| ApiError::from(error).into_http();
     for (error, expected, retry) in [
         (WireError::UnknownPolicy { name: "a".into() }, 404, None),
         (WireError::KeyEmpty, 400, None),
@@ -332,7 +350,7 @@ fn every_error_has_a_status_and_says_when_to_come_back_if_that_is_known() {
         (WireError::DeadlineExceeded, 504, None),
         (WireError::Unavailable, 503, Some("1")),
         (WireError::StorageFailed, 503, None),
-        (WireError::AnswerLost, 503, None),
+        (WireError::ResponseLost, 503, None),
         (WireError::CommandRefused { reason: "a".into() }, 409, None),
     ] {
         let response = status(&error);
@@ -340,7 +358,7 @@ fn every_error_has_a_status_and_says_when_to_come_back_if_that_is_known() {
         let told = response.headers().get("retry-after");
         assert_eq!(told.map(|it| it.to_str().unwrap()), retry, "{error}");
     }
-    let mut codes: Vec<_> = Problem::ALL.iter().map(|it| it.about().code).collect();
+    let mut codes: Vec<_> = Problem::ALL.iter().map(|it| it.info().code).collect();
     codes.sort_unstable();
     codes.dedup();
     assert_eq!(

@@ -2,21 +2,21 @@
 
 use tokio::sync::Semaphore;
 
-use super::page::Long;
+use super::page::HugeMetrics;
 use super::*;
 
 #[tokio::test]
 async fn a_connection_carries_many_requests_one_after_the_other() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let mut line = site.connect().await;
     for n in 1..=3 {
         let key = "k".repeat(n);
-        let request = plain(&format!("GET /v1/check/free?key={key}"), &[]);
-        let reply = line.ask(&request).await;
+        let request = bodiless(&format!("GET /v1/check/free?key={key}"), &[]);
+        let reply = line.request(&request).await;
         assert_eq!(reply.json()["limit"], u64::try_from(n).unwrap());
     }
-    let two = plain("GET /healthz", &[]).repeat(2);
-    line.say(two.as_bytes()).await;
+    let two = bodiless("GET /healthz", &[]).repeat(2);
+    line.send(two.as_bytes()).await;
     for _ in 0..2 {
         assert_eq!(line.reply(false).await.unwrap().status, 200);
     }
@@ -24,9 +24,9 @@ async fn a_connection_carries_many_requests_one_after_the_other() {
 
 #[tokio::test]
 async fn who_has_said_all_and_closes_its_half_is_answered() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let mut line = site.connect().await;
-    line.say(plain("GET /healthz", &[]).as_bytes()).await;
+    line.send(bodiless("GET /healthz", &[]).as_bytes()).await;
     line.stream.shutdown().await.unwrap();
     assert_eq!(line.reply(false).await.unwrap().status, 200);
     assert!(line.closed().await.is_empty());
@@ -34,28 +34,31 @@ async fn who_has_said_all_and_closes_its_half_is_answered() {
     let json = "Content-Type: application/json";
     let late = with_body("POST /v1/check/late", json, r#"{"key":"a"}"#);
     let mut line = site.connect().await;
-    line.say(late.as_bytes()).await;
-    site.toy.decided(1).await;
+    line.send(late.as_bytes()).await;
+    site.backend.wait_for_batch(1).await;
     line.stream.shutdown().await.unwrap();
     // Once another is answered, the node has seen that this one says no more.
-    site.ask(&plain("GET /healthz", &[])).await;
-    site.toy.open("a");
+    site.request(&bodiless("GET /healthz", &[])).await;
+    site.backend.open_gate("a");
     assert_eq!(line.reply(false).await.unwrap().status, 200);
     assert!(line.closed().await.is_empty());
 }
 
 #[tokio::test]
 async fn a_silent_connection_is_closed_and_holds_up_nobody() {
-    let bounds = HttpBounds {
+    let bounds = HttpLimits {
         idle_timeout: Duration::from_millis(50),
-        ..HttpBounds::default()
+        ..HttpLimits::default()
     };
-    let site = Site::with(&settings(), bounds).await;
+    let site = TestServer::with(&settings(), bounds).await;
     let silent = site.connect().await;
     let mut half = site.connect().await;
-    half.say(b"GET /healthz HTT").await;
+    half.send(b"GET /healthz HTT").await;
     let mut kept = site.connect().await;
-    assert_eq!(kept.ask(&plain("GET /healthz", &[])).await.status, 200);
+    assert_eq!(
+        kept.request(&bodiless("GET /healthz", &[])).await.status,
+        200
+    );
     for line in [silent, half, kept] {
         let rest = line.closed().await;
         assert!(
@@ -67,15 +70,15 @@ async fn a_silent_connection_is_closed_and_holds_up_nobody() {
 
 #[tokio::test]
 async fn a_node_that_stops_answers_what_it_has_read() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let idle = site.connect().await;
     let mut line = site.connect().await;
-    line.say(plain("GET /v1/check/late?key=a", &[]).as_bytes())
+    line.send(bodiless("GET /v1/check/late?key=a", &[]).as_bytes())
         .await;
-    site.toy.decided(1).await;
+    site.backend.wait_for_batch(1).await;
     site.server.shutdown(LONG);
     assert!(idle.closed().await.is_empty());
-    site.toy.open("a");
+    site.backend.open_gate("a");
     let reply = line.reply(false).await.unwrap();
     assert_eq!(reply.status, 200);
     assert!(line.closed().await.is_empty());
@@ -84,16 +87,18 @@ async fn a_node_that_stops_answers_what_it_has_read() {
 
 #[tokio::test]
 async fn what_takes_too_long_is_told_to_be_lost() {
-    let site = Site::start().await;
-    site.toy.keep(|kept| kept.committed = 0);
+    let site = TestServer::start().await;
+    site.backend.update_progress(|kept| kept.committed = 0);
     let reply = site
-        .ask(&plain("GET /v1/check/process?key=a&timeout_ms=1", &[]))
+        .request(&bodiless("GET /v1/check/process?key=a&timeout_ms=1", &[]))
         .await;
     assert_eq!((reply.status, reply.code().as_str()), (503, "answer-lost"));
     let detail = reply.json()["detail"].to_string();
     assert!(detail.contains("may have been carried out"), "{detail}");
-    site.toy.keep(|kept| kept.failed = true);
-    let reply = site.ask(&plain("GET /v1/check/process?key=a", &[])).await;
+    site.backend.update_progress(|kept| kept.failed = true);
+    let reply = site
+        .request(&bodiless("GET /v1/check/process?key=a", &[]))
+        .await;
     assert_eq!(
         (reply.status, reply.code().as_str()),
         (503, "storage-failed")
@@ -102,16 +107,16 @@ async fn what_takes_too_long_is_told_to_be_lost() {
 
 #[tokio::test]
 async fn who_asks_over_http_2_and_does_not_let_the_answer_come_is_cut_off() {
-    let bounds = HttpBounds {
+    let bounds = HttpLimits {
         idle_timeout: Duration::from_millis(50),
-        ..HttpBounds::default()
+        ..HttpLimits::default()
     };
-    let site = Site::with(&settings(), bounds).await;
+    let site = TestServer::with(&settings(), bounds).await;
     // A window of no bytes, and one that lets the answer begin.
     for window in [0, 1] {
         let mut line = site.connect().await;
         line.begin_http_2(&[0, 4, 0, 0, 0, window]).await;
-        line.say(&get(1, "/v1/check/free?key=a")).await;
+        line.send(&get(1, "/v1/check/free?key=a")).await;
         // It is never idle: it goes on asking, by `HEAD`, which is answered without a body.
         let bodiless = [&b"\x02\x04HEAD"[..], &head("/healthz")[1..]].concat();
         let mut stream = 3;
@@ -120,7 +125,7 @@ async fn who_asks_over_http_2_and_does_not_let_the_answer_come_is_cut_off() {
             .write_all(&frame(1, 5, stream, &bodiless))
             .await
             .is_ok()
-            && line.more().await.is_some()
+            && line.read_more().await.is_some()
         {
             stream += 2;
         }
@@ -129,28 +134,36 @@ async fn who_asks_over_http_2_and_does_not_let_the_answer_come_is_cut_off() {
 
 #[tokio::test]
 async fn who_leaves_too_much_unread_is_cut_off_at_once_and_who_reads_is_not() {
-    let total = Bounds {
-        unread_total_max: 10_000,
-        ..Bounds::default()
+    let total = ServerLimits {
+        max_unread_bytes: 10_000,
+        ..ServerLimits::default()
     };
-    let site = Site::within(total, Arc::new(Long), &settings(), HttpBounds::default()).await;
+    let site = TestServer::with_server_limits(
+        total,
+        Arc::new(HugeMetrics),
+        &settings(),
+        HttpLimits::default(),
+    )
+    .await;
     let mut http_1 = site.connect().await;
-    let one = plain("GET /v1/events?timeout_ms=1", &[]);
-    http_1.say(one.as_bytes()).await;
+    let one = bodiless("GET /v1/events?timeout_ms=1", &[]);
+    http_1.send(one.as_bytes()).await;
     let mut http_2 = site.connect().await;
     http_2.begin_http_2(&[0, 4, 0, 0, 0, 1]).await;
-    http_2.say(&get(1, "/openapi.json")).await;
+    http_2.send(&get(1, "/openapi.json")).await;
     assert!(http_1.closed().await.len() < 16 << 20, "all of the event");
     http_2.closed().await;
-    let read = site.ask(&plain("GET /openapi.json", &[])).await;
+    let read = site.request(&bodiless("GET /openapi.json", &[])).await;
     assert!(read.body.len() > 10_000);
 }
 
 #[tokio::test]
 async fn readiness_is_told_however_many_ask_for_metrics() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     // Far fewer looks than requests, although the edge takes one a second for itself.
-    site.toy.looks.forget_permits(Semaphore::MAX_PERMITS - 20);
+    site.backend
+        .status_permits
+        .forget_permits(Semaphore::MAX_PERMITS - 20);
     let mut line = site.connect().await;
     line.begin_http_2(&[]).await;
     let mut asked = Vec::new();
@@ -158,34 +171,42 @@ async fn readiness_is_told_however_many_ask_for_metrics() {
         asked.extend(get(stream, "/metrics"));
     }
     asked.extend(get(201, "/readyz"));
-    line.say(&asked).await;
+    line.send(&asked).await;
     while !matches!(next_frame(&mut line).await, (1, 201, _)) {}
 }
 
 #[tokio::test]
 async fn the_first_health_check_waits_for_the_first_look_at_the_node() {
-    let site = Site::start().await;
-    site.toy.looks.forget_permits(Semaphore::MAX_PERMITS);
+    let site = TestServer::start().await;
+    site.backend
+        .status_permits
+        .forget_permits(Semaphore::MAX_PERMITS);
     let mut first = site.connect().await;
-    let asked = plain("GET /v1/HealthCheck", &[]);
-    first.say(asked.as_bytes()).await;
-    assert_eq!(site.ask(&plain("GET /healthz", &[])).await.status, 200);
-    site.toy.looks.add_permits(100);
+    let asked = bodiless("GET /v1/HealthCheck", &[]);
+    first.send(asked.as_bytes()).await;
+    assert_eq!(
+        site.request(&bodiless("GET /healthz", &[])).await.status,
+        200
+    );
+    site.backend.status_permits.add_permits(100);
     // The toy does not say that its storage is well.
     let told = first.reply(false).await.unwrap().json();
     assert_eq!(told["status"], "unhealthy");
-    assert_eq!(site.ask(&plain("GET /readyz", &[])).await.status, 503);
+    assert_eq!(
+        site.request(&bodiless("GET /readyz", &[])).await.status,
+        503
+    );
 }
 
 #[tokio::test]
 async fn who_cancels_many_requests_at_once_costs_others_on_the_connection_no_answer() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let mut line = site.connect().await;
     line.begin_http_2(&[]).await;
     let mut said = get(1, "/v1/check/free?key=other");
     said.extend(cancelled(5000));
     said.extend(get(20_001, "/v1/check/free?key=another"));
-    line.say(&said).await;
+    line.send(&said).await;
     let mut awaited = vec!["other".len(), "another".len()];
     while !awaited.is_empty() {
         let (kind, _, payload) = next_frame(&mut line).await;
@@ -199,19 +220,19 @@ async fn who_cancels_many_requests_at_once_costs_others_on_the_connection_no_ans
 
 #[tokio::test]
 async fn who_cancels_more_requests_than_the_node_can_begin_with_is_cut_off() {
-    let bounds = HttpBounds {
-        cancelled_max: 4000,
-        ..HttpBounds::default()
+    let bounds = HttpLimits {
+        max_cancelled: 4000,
+        ..HttpLimits::default()
     };
-    let site = Site::with(&settings(), bounds).await;
+    let site = TestServer::with(&settings(), bounds).await;
     let mut line = site.connect().await;
     line.begin_http_2(&[]).await;
     let mut said = cancelled(20_000);
     said.extend(get(40_003, "/v1/check/free?key=a"));
     // It may be cut off before all is said.
     drop(line.stream.write_all(&said).await);
-    while line.more().await.is_some() {
-        let is_answered = line.read.windows(5).any(|it| it == b"limit");
+    while line.read_more().await.is_some() {
+        let is_answered = line.buffer.windows(5).any(|it| it == b"limit");
         assert!(!is_answered, "the connection goes on");
     }
 }
@@ -226,11 +247,11 @@ fn cancelled(count: u32) -> Vec<u8> {
     streams.flat_map(check).collect()
 }
 
-impl Line {
+impl RawConnection {
     /// Begins to speak HTTP/2; `settings` are a number and a value each.
     pub(super) async fn begin_http_2(&mut self, settings: &[u8]) {
-        self.say(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
-        self.say(&frame(4, 0, 0, settings)).await;
+        self.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
+        self.send(&frame(4, 0, 0, settings)).await;
     }
 }
 
@@ -258,39 +279,39 @@ fn head(path: &str) -> Vec<u8> {
 }
 
 /// The next frame of HTTP/2: its kind, its stream and its payload.
-pub(super) async fn next_frame(line: &mut Line) -> (u8, u8, Vec<u8>) {
-    while line.read.len() < 9 {
-        line.more().await.unwrap();
+pub(super) async fn next_frame(line: &mut RawConnection) -> (u8, u8, Vec<u8>) {
+    while line.buffer.len() < 9 {
+        line.read_more().await.unwrap();
     }
-    let bytes = &line.read;
+    let bytes = &line.buffer;
     let length = usize::from(bytes[1]) << 8 | usize::from(bytes[2]);
     let (kind, stream) = (bytes[3], bytes[8]);
-    while line.read.len() < 9 + length {
-        line.more().await.unwrap();
+    while line.buffer.len() < 9 + length {
+        line.read_more().await.unwrap();
     }
-    let rest = line.read.split_off(9 + length);
-    let payload = std::mem::replace(&mut line.read, rest).split_off(9);
+    let rest = line.buffer.split_off(9 + length);
+    let payload = std::mem::replace(&mut line.buffer, rest).split_off(9);
     (kind, stream, payload)
 }
 
 #[tokio::test]
 async fn http_2_is_spoken_without_an_upgrade() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     speak_http_2(&site, site.connect().await).await;
 }
 
-pub(super) async fn speak_http_2(site: &Site, mut line: Line) {
+pub(super) async fn speak_http_2(site: &TestServer, mut line: RawConnection) {
     line.begin_http_2(&[]).await;
     // Two requests in flight at once; the second is answered first.
-    line.say(&get(1, "/v1/check/late?key=four")).await;
-    line.say(&get(3, "/v1/check/free?key=five5")).await;
+    line.send(&get(1, "/v1/check/late?key=four")).await;
+    line.send(&get(3, "/v1/check/free?key=five5")).await;
     let mut told = Vec::new();
     while told.len() < 2 {
         let (kind, stream, payload) = next_frame(&mut line).await;
         if kind == 0 && !payload.is_empty() {
             let body: Value = serde_json::from_slice(&payload).unwrap();
             told.push((stream, body["limit"].as_u64().unwrap()));
-            site.toy.open("four");
+            site.backend.open_gate("four");
         }
     }
     assert_eq!(told, [(3, 5), (1, 4)]);
@@ -298,10 +319,10 @@ pub(super) async fn speak_http_2(site: &Site, mut line: Line) {
 
 #[tokio::test]
 async fn a_head_over_http_2_that_does_not_end_is_cut_off() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let mut line = site.connect().await;
     line.begin_http_2(&[]).await;
-    line.say(&frame(1, 1, 1, &head("/healthz"))).await;
+    line.send(&frame(1, 1, 1, &head("/healthz"))).await;
     // A megabyte in headers of 16,000 bytes: not indexed, named `x`, their length in HPACK's form.
     let length = u16::try_from(16_000 - 127).unwrap();
     let low = u8::try_from(length % 128).unwrap() | 0x80;
@@ -319,5 +340,8 @@ async fn a_head_over_http_2_that_does_not_end_is_cut_off() {
         }
     }
     line.closed().await;
-    assert_eq!(site.ask(&plain("GET /healthz", &[])).await.status, 200);
+    assert_eq!(
+        site.request(&bodiless("GET /healthz", &[])).await.status,
+        200
+    );
 }

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::server::http::answer::Telling;
+use crate::server::http::answer::ResponseRenderer;
 use crate::server::http::openapi::build;
-use crate::server::http::origin::Origin;
+use crate::server::http::origin::KeyExtractor;
 use crate::server::http::problem::Problem;
 use crate::server::http::routes;
 
-fn telling(status: u16) -> Telling {
-    Telling {
+fn telling(status: u16) -> ResponseRenderer {
+    ResponseRenderer {
         headers: HeaderStyle::Ietf,
         deny_status: http::StatusCode::from_u16(status).unwrap(),
     }
@@ -36,8 +36,8 @@ fn operations(document: &Value) -> BTreeSet<(String, String)> {
 
 #[test]
 fn it_lists_the_routes_and_methods_that_there_are() {
-    let document = build(telling(429), &Origin::Nowhere).unwrap();
-    let known = routes::known::<Toy>().map(|(path, methods, _)| (path, methods));
+    let document = build(telling(429), &KeyExtractor::None).unwrap();
+    let known = routes::known::<FakeBackend>().map(|(path, methods, _)| (path, methods));
     let gubernator = [
         ("/v1/GetRateLimits", "POST"),
         ("/v1/HealthCheck", "GET, HEAD"),
@@ -53,7 +53,7 @@ fn it_lists_the_routes_and_methods_that_there_are() {
 
 #[test]
 fn each_problem_leads_to_its_description_and_has_the_status_it_says() {
-    let document = build(telling(403), &Origin::Nowhere).unwrap();
+    let document = build(telling(403), &KeyExtractor::None).unwrap();
     let mut listed = BTreeSet::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
@@ -76,11 +76,11 @@ fn each_problem_leads_to_its_description_and_has_the_status_it_says() {
         }
     }
     for problem in Problem::ALL {
-        let code = problem.about().code;
+        let code = problem.info().code;
         if problem != Problem::Denied {
-            let pointer = problem.kind().replace("/openapi.json#", "");
+            let pointer = problem.type_uri().replace("/openapi.json#", "");
             let described = document.pointer(&pointer).unwrap();
-            assert_eq!(described["title"], problem.about().title);
+            assert_eq!(described["title"], problem.info().title);
         }
         let everywhere = [
             Problem::Denied,
@@ -103,8 +103,8 @@ fn each_problem_leads_to_its_description_and_has_the_status_it_says() {
 
 #[test]
 fn keys_must_be_named_unless_they_come_from_elsewhere() {
-    let elsewhere = Origin::Address { trusted_proxies: 0 };
-    for (origin, expected) in [(Origin::Nowhere, true), (elsewhere, false)] {
+    let elsewhere = KeyExtractor::Address { trusted_proxies: 0 };
+    for (origin, expected) in [(KeyExtractor::None, true), (elsewhere, false)] {
         let document = build(telling(429), &origin).unwrap();
         for method in ["get", "head"] {
             let parameters = &document["paths"]["/v1/check/{policy}"][method]["parameters"];
@@ -134,7 +134,7 @@ fn every_reference_leads_somewhere_and_every_list_says_of_what_it_is() {
             _ => {}
         }
     }
-    let document = build(telling(429), &Origin::Nowhere).unwrap();
+    let document = build(telling(429), &KeyExtractor::None).unwrap();
     follow(&document, &document);
 }
 
@@ -158,8 +158,11 @@ fn expect_listed(document: &Value, (method, path): (&str, &str), reply: &Reply) 
 
 #[tokio::test]
 async fn what_is_answered_is_in_the_document() {
-    let site = Site::start().await;
-    let document = site.ask(&plain("GET /openapi.json", &[])).await.json();
+    let site = TestServer::start().await;
+    let document = site
+        .request(&bodiless("GET /openapi.json", &[]))
+        .await
+        .json();
     let shown = format!("Authorization: Bearer {TOKEN}");
     let shown = &[shown.as_str()][..];
     let (one, key) = ("/v1/check/{policy}", "/v1/keys/{policy}/{key}");
@@ -196,7 +199,7 @@ async fn what_is_answered_is_in_the_document() {
         ("/v1/HealthCheck", "HEAD /v1/HealthCheck", &[]),
     ] {
         let method = start.split(' ').next().unwrap();
-        let reply = site.ask(&plain(start, headers)).await;
+        let reply = site.request(&bodiless(start, headers)).await;
         expect_listed(&document, (method, path), &reply);
     }
 }

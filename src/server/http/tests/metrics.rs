@@ -8,7 +8,7 @@ const DASHBOARD: &str = include_str!("../../../../config/grafana.json");
 
 /// A family of metrics as it was read.
 #[derive(Debug, Default)]
-pub(super) struct Read {
+pub(super) struct MetricFamily {
     kind: String,
     help: String,
     /// Name, labels, value.
@@ -16,8 +16,8 @@ pub(super) struct Read {
 }
 
 /// Reads the text format of Prometheus, version 0.0.4, and asserts its rules.
-pub(super) fn read(text: &str) -> BTreeMap<String, Read> {
-    let mut families: BTreeMap<String, Read> = BTreeMap::new();
+pub(super) fn parse_metrics(text: &str) -> BTreeMap<String, MetricFamily> {
+    let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
     let mut current = String::new();
     assert!(text.ends_with('\n'));
     for line in text.lines() {
@@ -26,9 +26,9 @@ pub(super) fn read(text: &str) -> BTreeMap<String, Read> {
             current = name.to_owned();
             let before = families.insert(
                 current.clone(),
-                Read {
+                MetricFamily {
                     help: help.to_owned(),
-                    ..Read::default()
+                    ..MetricFamily::default()
                 },
             );
             assert!(before.is_none(), "{name} is there twice");
@@ -64,7 +64,7 @@ fn sample(line: &str) -> (String, BTreeMap<String, String>, f64) {
 }
 
 /// What `promtool check metrics` minds, as far as it goes for these.
-fn mind_conventions(families: &BTreeMap<String, Read>) {
+fn assert_conventions(families: &BTreeMap<String, MetricFamily>) {
     for (name, family) in families {
         assert!(name.starts_with("ratelimit_"), "{name}");
         assert!(
@@ -115,7 +115,11 @@ fn mind_conventions(families: &BTreeMap<String, Read>) {
     }
 }
 
-pub(super) fn value(families: &BTreeMap<String, Read>, name: &str, labels: &[(&str, &str)]) -> f64 {
+pub(super) fn value(
+    families: &BTreeMap<String, MetricFamily>,
+    name: &str,
+    labels: &[(&str, &str)],
+) -> f64 {
     let family = families.get(name).unwrap_or_else(|| panic!("no {name}"));
     let labels: BTreeMap<_, _> = labels
         .iter()
@@ -128,20 +132,20 @@ pub(super) fn value(families: &BTreeMap<String, Read>, name: &str, labels: &[(&s
 #[tokio::test]
 #[expect(clippy::float_cmp, reason = "whole numbers")]
 async fn metrics_keep_the_format_and_its_conventions() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     for path in [
         "/v1/check/free?key=a",
         "/v1/check/deny?key=a",
         "/v1/check/none?key=a",
         "/nothing",
     ] {
-        site.ask(&plain(&format!("GET {path}"), &[])).await;
+        site.request(&bodiless(&format!("GET {path}"), &[])).await;
     }
-    let reply = site.ask(&plain("GET /metrics", &[])).await;
+    let reply = site.request(&bodiless("GET /metrics", &[])).await;
     let kind = reply.header("content-type");
     assert_eq!(kind, Some("text/plain; version=0.0.4; charset=utf-8"));
-    let families = read(std::str::from_utf8(&reply.body).unwrap());
-    mind_conventions(&families);
+    let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
+    assert_conventions(&families);
     let of = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
     for (outcome, expected) in [
         ("allowed", 7.0),
@@ -189,9 +193,9 @@ async fn metrics_keep_the_format_and_its_conventions() {
 #[tokio::test]
 #[expect(clippy::float_cmp, reason = "whole numbers, and sums told as they are")]
 async fn it_is_told_why_requests_were_denied_and_how_long_commits_took() {
-    let site = Site::start().await;
-    let reply = site.ask(&plain("GET /metrics", &[])).await;
-    let families = read(std::str::from_utf8(&reply.body).unwrap());
+    let site = TestServer::start().await;
+    let reply = site.request(&bodiless("GET /metrics", &[])).await;
+    let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     let of = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
     for (reason, expected) in [
         ("over_limit", 5.0),
@@ -222,12 +226,12 @@ async fn it_is_told_why_requests_were_denied_and_how_long_commits_took() {
 #[tokio::test]
 #[expect(clippy::float_cmp, reason = "whole numbers")]
 async fn requests_that_cannot_be_read_are_counted() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let mut line = site.connect().await;
-    line.say(b"GET / HTTP/9.9\r\n\r\n").await;
+    line.send(b"GET / HTTP/9.9\r\n\r\n").await;
     assert!(line.closed().await.starts_with(b"HTTP/1.1 400 "));
-    let reply = site.ask(&plain("GET /metrics", &[])).await;
-    let families = read(std::str::from_utf8(&reply.body).unwrap());
+    let reply = site.request(&bodiless("GET /metrics", &[])).await;
+    let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     for (name, label) in [
         ("ratelimit_http_responses_total", ("class", "4xx")),
         ("ratelimit_http_errors_total", ("kind", "bad-request")),
@@ -238,9 +242,9 @@ async fn requests_that_cannot_be_read_are_counted() {
 
 #[tokio::test]
 async fn what_a_node_does_not_say_of_its_replicas_is_no_zero() {
-    let site = Site::start().await;
-    let reply = site.ask(&plain("GET /metrics", &[])).await;
-    let families = read(std::str::from_utf8(&reply.body).unwrap());
+    let site = TestServer::start().await;
+    let reply = site.request(&bodiless("GET /metrics", &[])).await;
+    let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     for name in [
         "ratelimit_slots_held",
         "ratelimit_slots_behind",
@@ -252,9 +256,9 @@ async fn what_a_node_does_not_say_of_its_replicas_is_no_zero() {
 
 #[tokio::test]
 async fn the_dashboard_names_only_metrics_that_there_are() {
-    let site = Site::start().await;
-    let reply = site.ask(&plain("GET /metrics", &[])).await;
-    let families = read(std::str::from_utf8(&reply.body).unwrap());
+    let site = TestServer::start().await;
+    let reply = site.request(&bodiless("GET /metrics", &[])).await;
+    let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     let parsed: Value = serde_json::from_str(DASHBOARD).unwrap();
     assert!(parsed["panels"].as_array().unwrap().len() > 10);
     let words = DASHBOARD.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');

@@ -19,12 +19,12 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use super::bounds::HttpBounds;
-use super::edge::{Http, HttpSettings};
-use super::metrics::{CommitFigures, Figures, NodeFigures, PolicyFigures, WithoutCounts};
+use super::bounds::HttpLimits;
+use super::edge::{HttpFrontend, HttpSettings};
+use super::metrics::{CommitLatencies, DegradedCounts, Figures, NodeFigures, PolicyMetrics};
 use crate::server::tests::serve_on_loopback;
-use crate::server::{Bounds, Server, Toy};
-use crate::telemetry::DurationCounts;
+use crate::server::{FakeBackend, Server, ServerLimits};
+use crate::telemetry::HistogramSnapshot;
 use crate::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime};
 
 const TOKEN: &str = "0123456789abcdef";
@@ -44,10 +44,10 @@ fn settings() -> HttpSettings {
 }
 
 /// So many durations, all above the last bound but the first.
-fn took(count: u64, sum_ns: u64) -> DurationCounts {
-    let mut counts = DurationCounts {
+fn histogram(count: u64, sum_ns: u64) -> HistogramSnapshot {
+    let mut counts = HistogramSnapshot {
         sum_ns,
-        ..DurationCounts::default()
+        ..HistogramSnapshot::default()
     };
     counts.counts[0] = 1;
     *counts.counts.last_mut().unwrap() = count - 1;
@@ -55,27 +55,27 @@ fn took(count: u64, sum_ns: u64) -> DurationCounts {
 }
 
 #[derive(Debug)]
-struct Known;
+struct FixedMetrics;
 
-impl Figures for Known {
+impl Figures for FixedMetrics {
     fn figures(&self) -> NodeFigures {
         NodeFigures {
             wall_ms: 1_500,
-            policies: vec![PolicyFigures {
+            policies: vec![PolicyMetrics {
                 policy: "free".into(),
                 allowed: 7,
                 denied: 5,
                 shadow_denied: 3,
                 degraded: 2,
-                without_counts: [(1, 0), (4, 8), (16, 32), (64, 128)]
-                    .map(|(allowed, denied)| WithoutCounts { allowed, denied }),
+                degraded_by_reason: [(1, 0), (4, 8), (16, 32), (64, 128)]
+                    .map(|(allowed, denied)| DegradedCounts { allowed, denied }),
             }],
             policies_version: 1_800_000_000,
             commit_bytes: 1 << 40,
-            commits: CommitFigures {
-                whole: took(2, 30_000),
-                writes: took(3, 20_000),
-                syncs: took(1, 4_000_000_000),
+            commits: CommitLatencies {
+                total: histogram(2, 30_000),
+                writes: histogram(3, 20_000),
+                syncs: histogram(1, 4_000_000_000),
             },
             unsaved_keys: 77,
             certificates: Vec::new(),
@@ -88,62 +88,62 @@ impl Figures for Known {
 }
 
 /// A toy behind the edge.
-struct Site {
-    toy: Arc<Toy>,
-    server: Arc<Server<Toy>>,
+struct TestServer {
+    backend: Arc<FakeBackend>,
+    server: Arc<Server<FakeBackend>>,
     address: SocketAddr,
     running: JoinHandle<()>,
 }
 
-impl Site {
+impl TestServer {
     async fn start() -> Self {
-        Self::with(&settings(), HttpBounds::default()).await
+        Self::with(&settings(), HttpLimits::default()).await
     }
 
-    async fn with(settings: &HttpSettings, bounds: HttpBounds) -> Self {
-        Self::telling(Arc::new(Known), settings, bounds).await
+    async fn with(settings: &HttpSettings, bounds: HttpLimits) -> Self {
+        Self::with_metrics(Arc::new(FixedMetrics), settings, bounds).await
     }
 
-    async fn telling(
+    async fn with_metrics(
         figures: Arc<dyn Figures>,
         settings: &HttpSettings,
-        bounds: HttpBounds,
+        bounds: HttpLimits,
     ) -> Self {
-        Self::within(Bounds::default(), figures, settings, bounds).await
+        Self::with_server_limits(ServerLimits::default(), figures, settings, bounds).await
     }
 
     /// With bounds for all protocols together.
-    async fn within(
-        total: Bounds,
+    async fn with_server_limits(
+        total: ServerLimits,
         figures: Arc<dyn Figures>,
         settings: &HttpSettings,
-        bounds: HttpBounds,
+        bounds: HttpLimits,
     ) -> Self {
-        let toy = Arc::new(Toy::default());
+        let toy = Arc::new(FakeBackend::default());
         let server = Server::new(Arc::clone(&toy), total, || MonoTime::from_ns(0));
-        let http = Http::bounded(settings, figures, bounds).unwrap();
+        let http = HttpFrontend::with_limits(settings, figures, bounds).unwrap();
         let (address, running) = serve_on_loopback(&server, http).await;
         Self {
-            toy,
+            backend: toy,
             server,
             address,
             running,
         }
     }
 
-    async fn connect(&self) -> Line {
-        Line::to(self.address).await
+    async fn connect(&self) -> RawConnection {
+        RawConnection::connect(self.address).await
     }
 
     /// One request on a connection of its own.
-    async fn ask(&self, request: &str) -> Reply {
-        self.connect().await.ask(request).await
+    async fn request(&self, request: &str) -> Reply {
+        self.connect().await.request(request).await
     }
 
     /// One request with a body of JSON.
     async fn post(&self, path: &str, body: &str) -> Reply {
         let head = "Content-Type: application/json";
-        self.ask(&with_body(&format!("POST {path}"), head, body))
+        self.request(&with_body(&format!("POST {path}"), head, body))
             .await
     }
 }
@@ -154,20 +154,20 @@ fn with_body(start: &str, head: &str, body: &str) -> String {
 }
 
 /// A request without a body: its start, such as `GET /`, and more headers.
-fn plain(start: &str, headers: &[&str]) -> String {
+fn bodiless(start: &str, headers: &[&str]) -> String {
     let lines = [&["Host: h"], headers, &["\r\n"]].concat().join("\r\n");
     format!("{start} HTTP/1.1\r\n{lines}")
 }
 
 /// What a connection is spoken over.
-trait Wire: AsyncRead + AsyncWrite + Unpin + Send {}
+trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Wire for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
 
 /// A connection that speaks HTTP/1.1 by hand.
-struct Line {
-    stream: Box<dyn Wire>,
-    read: Vec<u8>,
+struct RawConnection {
+    stream: Box<dyn Transport>,
+    buffer: Vec<u8>,
 }
 
 /// What was answered.
@@ -178,24 +178,24 @@ struct Reply {
     body: Vec<u8>,
 }
 
-impl Line {
-    async fn to(address: SocketAddr) -> Self {
-        Self::over(TcpStream::connect(address).await.unwrap())
+impl RawConnection {
+    async fn connect(address: SocketAddr) -> Self {
+        Self::new(TcpStream::connect(address).await.unwrap())
     }
 
-    fn over(stream: impl Wire + 'static) -> Self {
+    fn new(stream: impl Transport + 'static) -> Self {
         Self {
             stream: Box::new(stream),
-            read: Vec::new(),
+            buffer: Vec::new(),
         }
     }
 
-    async fn say(&mut self, bytes: &[u8]) {
+    async fn send(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).await.unwrap();
     }
 
-    async fn ask(&mut self, request: &str) -> Reply {
-        self.say(request.as_bytes()).await;
+    async fn request(&mut self, request: &str) -> Reply {
+        self.send(request.as_bytes()).await;
         let bodiless = request.starts_with("HEAD");
         self.reply(bodiless).await.expect("an answer")
     }
@@ -203,11 +203,11 @@ impl Line {
     /// The next answer; `None` if the connection ends first.
     async fn reply(&mut self, bodiless: bool) -> Option<Reply> {
         let head = loop {
-            if let Some(at) = self.read.windows(4).position(|it| it == b"\r\n\r\n") {
-                let rest = self.read.split_off(at + 4);
-                break String::from_utf8(std::mem::replace(&mut self.read, rest)).unwrap();
+            if let Some(at) = self.buffer.windows(4).position(|it| it == b"\r\n\r\n") {
+                let rest = self.buffer.split_off(at + 4);
+                break String::from_utf8(std::mem::replace(&mut self.buffer, rest)).unwrap();
             }
-            self.more().await?;
+            self.read_more().await?;
         };
         let mut lines = head.split("\r\n");
         let status = lines.next()?.split(' ').nth(1)?.parse().unwrap();
@@ -219,11 +219,11 @@ impl Line {
             .get("content-length")
             .map_or(0, |it| it.parse().unwrap());
         let length = if bodiless { 0 } else { length };
-        while self.read.len() < length {
-            self.more().await?;
+        while self.buffer.len() < length {
+            self.read_more().await?;
         }
-        let rest = self.read.split_off(length);
-        let body = std::mem::replace(&mut self.read, rest);
+        let rest = self.buffer.split_off(length);
+        let body = std::mem::replace(&mut self.buffer, rest);
         Some(Reply {
             status,
             headers,
@@ -231,15 +231,15 @@ impl Line {
         })
     }
 
-    async fn more(&mut self) -> Option<()> {
-        let read = self.stream.read_buf(&mut self.read).await;
+    async fn read_more(&mut self) -> Option<()> {
+        let read = self.stream.read_buf(&mut self.buffer).await;
         read.is_ok_and(|bytes| bytes > 0).then_some(())
     }
 
     /// Waits until the other side has closed the connection, and says what it had said before.
     async fn closed(mut self) -> Vec<u8> {
-        while self.more().await.is_some() {}
-        self.read
+        while self.read_more().await.is_some() {}
+        self.buffer
     }
 }
 

@@ -1,6 +1,6 @@
 //! The edge of a whole node: true limits, true counts.
 
-use super::metrics::{read, value};
+use super::metrics::{parse_metrics, value};
 use super::*;
 use crate::limiter::policy::{Limit, Limits, Policy, PolicySet};
 use crate::testing;
@@ -23,7 +23,10 @@ fn start(change: impl FnOnce(&mut crate::node::NodeOptions)) -> (testing::Server
 }
 
 async fn ask(address: SocketAddr, start: &str, headers: &[&str]) -> Reply {
-    Line::to(address).await.ask(&plain(start, headers)).await
+    RawConnection::connect(address)
+        .await
+        .request(&bodiless(start, headers))
+        .await
 }
 
 fn number(reply: &Reply, header: &str, name: &str) -> u64 {
@@ -138,7 +141,7 @@ async fn metrics_count_what_was_decided() {
     let reply = ask(address, "GET /metrics", &[]).await;
     let text = String::from_utf8(reply.body).unwrap();
     assert!(!text.contains("secret-k"), "no key is ever told");
-    let families = read(&text);
+    let families = parse_metrics(&text);
     let of = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
     let api = |outcome| {
         of(
@@ -163,7 +166,7 @@ async fn metrics_count_what_was_decided() {
 async fn metrics_tell_what_time_it_is_and_when_certificates_end() {
     let (server, address) = start(|_| {});
     let reply = ask(address, "GET /metrics", &[]).await;
-    let families = read(std::str::from_utf8(&reply.body).unwrap());
+    let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     let now = Duration::from_secs(rustls::pki_types::UnixTime::now().as_secs());
     let told = value(&families, "ratelimit_time_seconds", &[]);
     assert!((told - now.as_secs_f64()).abs() < 3600.0, "{told}");

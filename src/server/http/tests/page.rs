@@ -7,20 +7,20 @@ use super::connections::{get, next_frame};
 use super::*;
 
 /// Reads until `end` has come.
-async fn until(line: &mut Line, end: &str) -> String {
+async fn until(line: &mut RawConnection, end: &str) -> String {
     loop {
-        let text = String::from_utf8_lossy(&line.read).into_owned();
+        let text = String::from_utf8_lossy(&line.buffer).into_owned();
         if text.contains(end) {
             return text;
         }
-        line.more().await.expect("more of the stream");
+        line.read_more().await.expect("more of the stream");
     }
 }
 
 #[tokio::test]
 async fn the_page_loads_nothing_from_elsewhere() {
-    let site = Site::start().await;
-    let page = site.ask(&plain("GET /", &[])).await;
+    let site = TestServer::start().await;
+    let page = site.request(&bodiless("GET /", &[])).await;
     assert_eq!(page.status, 200);
     assert_eq!(
         page.header("content-type"),
@@ -38,9 +38,9 @@ async fn the_page_loads_nothing_from_elsewhere() {
 
 #[tokio::test]
 async fn events_tell_how_the_node_is_until_it_stops() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let mut line = site.connect().await;
-    line.say(plain("GET /v1/events", &[]).as_bytes()).await;
+    line.send(bodiless("GET /v1/events", &[]).as_bytes()).await;
     let text = until(&mut line, "\n\n").await;
     assert!(text.contains("content-type: text/event-stream"), "{text}");
     let start = text.find("data: ").unwrap() + "data: ".len();
@@ -55,11 +55,11 @@ async fn events_tell_how_the_node_is_until_it_stops() {
 
 /// Tells how often it was asked, as the denials of a policy.
 #[derive(Debug, Default)]
-struct Asked(AtomicU64);
+struct CountingMetrics(AtomicU64);
 
-impl Figures for Asked {
+impl Figures for CountingMetrics {
     fn figures(&self) -> NodeFigures {
-        let mut figures = Known.figures();
+        let mut figures = FixedMetrics.figures();
         figures.policies[0].denied = self.0.fetch_add(1, Ordering::Relaxed);
         figures
     }
@@ -70,8 +70,8 @@ impl Figures for Asked {
 }
 
 /// The denials that were told on a line.
-fn denials(line: &Line) -> BTreeSet<String> {
-    let text = String::from_utf8_lossy(&line.read);
+fn denials(line: &RawConnection) -> BTreeSet<String> {
+    let text = String::from_utf8_lossy(&line.buffer);
     let counts = text.split("\"denied\":").skip(1);
     let counts = counts.filter_map(|it| Some(it.split_once(',')?.0.to_owned()));
     counts.collect()
@@ -79,27 +79,27 @@ fn denials(line: &Line) -> BTreeSet<String> {
 
 #[tokio::test]
 async fn what_all_who_watch_are_told_is_made_once() {
-    let figures = Arc::new(Asked::default());
-    let site = Site::telling(figures, &settings(), HttpBounds::default()).await;
+    let figures = Arc::new(CountingMetrics::default());
+    let site = TestServer::with_metrics(figures, &settings(), HttpLimits::default()).await;
     let (mut one, mut other) = (site.connect().await, site.connect().await);
     for line in [&mut one, &mut other] {
-        line.say(plain("GET /v1/events", &[]).as_bytes()).await;
+        line.send(bodiless("GET /v1/events", &[]).as_bytes()).await;
         until(line, "data: ").await;
     }
     while denials(&one).is_disjoint(&denials(&other)) {
         assert!(denials(&one).len() < 5, "each has events of its own");
-        one.more().await.expect("more events");
-        other.more().await.expect("more events");
+        one.read_more().await.expect("more events");
+        other.read_more().await.expect("more events");
     }
 }
 
 /// Figures that make an event longer than what a system keeps for a client that does not read.
 #[derive(Debug)]
-pub(super) struct Long;
+pub(super) struct HugeMetrics;
 
-impl Figures for Long {
+impl Figures for HugeMetrics {
     fn figures(&self) -> NodeFigures {
-        let mut figures = Known.figures();
+        let mut figures = FixedMetrics.figures();
         figures.policies[0].policy = "p".repeat(16 << 20);
         figures
     }
@@ -111,14 +111,15 @@ impl Figures for Long {
 
 #[tokio::test]
 async fn who_does_not_read_its_events_holds_up_no_stop() {
-    let site = Site::telling(Arc::new(Long), &settings(), HttpBounds::default()).await;
+    let site =
+        TestServer::with_metrics(Arc::new(HugeMetrics), &settings(), HttpLimits::default()).await;
     let mut line = site.connect().await;
-    line.say(plain("GET /v1/events", &[]).as_bytes()).await;
+    line.send(bodiless("GET /v1/events", &[]).as_bytes()).await;
     until(&mut line, "data: ").await;
     let mut other = site.connect().await;
     // A window of no bytes.
     other.begin_http_2(&[0, 4, 0, 0, 0, 0]).await;
-    other.say(&get(1, "/v1/events")).await;
+    other.send(&get(1, "/v1/events")).await;
     while next_frame(&mut other).await.0 != 1 {}
     site.server.shutdown(LONG);
     site.running.await.unwrap();
@@ -126,45 +127,45 @@ async fn who_does_not_read_its_events_holds_up_no_stop() {
 
 #[tokio::test]
 async fn who_waits_for_the_next_event_is_not_idle() {
-    let bounds = HttpBounds {
+    let bounds = HttpLimits {
         idle_timeout: Duration::from_millis(50),
-        ..HttpBounds::default()
+        ..HttpLimits::default()
     };
-    let site = Site::with(&settings(), bounds).await;
+    let site = TestServer::with(&settings(), bounds).await;
     let mut line = site.connect().await;
-    line.say(plain("GET /v1/events", &[]).as_bytes()).await;
+    line.send(bodiless("GET /v1/events", &[]).as_bytes()).await;
     while until(&mut line, "data: ").await.matches("data: ").count() < 2 {
-        line.more().await.expect("a second event");
+        line.read_more().await.expect("a second event");
     }
 }
 
 #[tokio::test]
 async fn events_end_when_the_time_that_was_asked_for_is_over() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let mut line = site.connect().await;
     let start = "GET /v1/events?timeout_ms=1";
-    line.say(plain(start, &[]).as_bytes()).await;
+    line.send(bodiless(start, &[]).as_bytes()).await;
     let text = until(&mut line, "\r\n0\r\n\r\n").await;
     assert_eq!(text.matches("data: ").count(), 1, "{text}");
     let mut line = site.connect().await;
     let start = "GET /v1/events?timeout_ms=60000";
-    line.say(plain(start, &[]).as_bytes()).await;
+    line.send(bodiless(start, &[]).as_bytes()).await;
     while until(&mut line, "data: ").await.matches("data: ").count() < 2 {
-        line.more().await.expect("a second event");
+        line.read_more().await.expect("a second event");
     }
 }
 
 #[tokio::test]
 async fn so_many_pages_are_watched_at_once_and_no_more() {
-    let site = Site::start().await;
+    let site = TestServer::start().await;
     let mut lines = Vec::new();
     for _ in 0..32 {
         let mut line = site.connect().await;
-        line.say(plain("GET /v1/events", &[]).as_bytes()).await;
+        line.send(bodiless("GET /v1/events", &[]).as_bytes()).await;
         until(&mut line, "data: ").await;
         lines.push(line);
     }
-    let refused = site.ask(&plain("GET /v1/events", &[])).await;
+    let refused = site.request(&bodiless("GET /v1/events", &[])).await;
     assert_eq!(
         (refused.status, refused.code().as_str()),
         (503, "overloaded")
@@ -172,6 +173,6 @@ async fn so_many_pages_are_watched_at_once_and_no_more() {
     drop(lines);
     // Whoever has gone makes room, as soon as the node notices: by an event that cannot be sent.
     let mut line = site.connect().await;
-    let request = plain("HEAD /v1/events", &[]);
-    while line.ask(&request).await.status != 200 {}
+    let request = bodiless("HEAD /v1/events", &[]);
+    while line.request(&request).await.status != 200 {}
 }

@@ -16,22 +16,22 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::connections::speak_http_2;
-use super::metrics::{read, value};
+use super::metrics::{parse_metrics, value};
 use super::*;
 use crate::transport::Role;
-use crate::transport::certs::Authority;
+use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::web::{WebTls, WebTlsFiles};
 
 /// A site with a certificate, and who issued it.
-struct Secured {
-    site: Site,
-    authority: Authority,
+struct TlsServer {
+    server: TestServer,
+    authority: CertificateAuthority,
     tls: Arc<WebTls>,
     dir: tempfile::TempDir,
 }
 
 /// Puts a certificate of `authority` where a site reads it.
-fn put(authority: &Authority, dir: &std::path::Path) {
+fn write_certificate(authority: &CertificateAuthority, dir: &std::path::Path) {
     let own = authority.issue(Role::Node, "own", &["localhost".into()]);
     let own = own.unwrap();
     std::fs::write(dir.join("own.pem"), own.cert_pem()).unwrap();
@@ -39,15 +39,15 @@ fn put(authority: &Authority, dir: &std::path::Path) {
     std::fs::write(dir.join("ca.pem"), authority.cert_pem()).unwrap();
 }
 
-impl Secured {
+impl TlsServer {
     async fn start() -> Self {
-        Self::with(HttpBounds::default(), false).await
+        Self::with(HttpLimits::default(), false).await
     }
 
-    async fn with(bounds: HttpBounds, asks_for_certificates: bool) -> Self {
+    async fn with(bounds: HttpLimits, asks_for_certificates: bool) -> Self {
         let dir = tempfile::TempDir::new().unwrap();
-        let authority = Authority::create("web").unwrap();
-        put(&authority, dir.path());
+        let authority = CertificateAuthority::create("web").unwrap();
+        write_certificate(&authority, dir.path());
         let files = WebTlsFiles {
             cert: dir.path().join("own.pem"),
             key: dir.path().join("own.key"),
@@ -59,7 +59,7 @@ impl Secured {
             ..settings()
         };
         Self {
-            site: Site::with(&settings, bounds).await,
+            server: TestServer::with(&settings, bounds).await,
             authority,
             tls,
             dir,
@@ -67,28 +67,32 @@ impl Secured {
     }
 
     /// Who trusts the site's authority, speaks this protocol, and has a certificate of `own`.
-    fn trusting(&self, alpn: &[u8], own: Option<&Authority>) -> ClientConfig {
+    fn trusting(&self, alpn: &[u8], own: Option<&CertificateAuthority>) -> ClientConfig {
         trusting(&self.authority, alpn, own)
     }
 
     async fn open(&self, config: ClientConfig) -> std::io::Result<TlsStream<TcpStream>> {
-        open(self.site.address, Arc::new(config)).await
+        open(self.server.address, Arc::new(config)).await
     }
 
     /// A connection that speaks HTTP/1.1; asks again where the site's time for a handshake is short.
-    async fn line(&self) -> Line {
+    async fn connect_http1(&self) -> RawConnection {
         loop {
             if let Ok(stream) = self.open(self.trusting(b"http/1.1", None)).await {
-                return Line::over(stream);
+                return RawConnection::new(stream);
             }
         }
     }
 
     /// Waits until so many handshakes have failed.
-    async fn failed(&self, count: f64) {
+    async fn wait_for_failed_handshakes(&self, count: f64) {
         loop {
-            let page = self.line().await.ask(&plain("GET /metrics", &[])).await;
-            let families = read(std::str::from_utf8(&page.body).unwrap());
+            let page = self
+                .connect_http1()
+                .await
+                .request(&bodiless("GET /metrics", &[]))
+                .await;
+            let families = parse_metrics(std::str::from_utf8(&page.body).unwrap());
             if value(&families, "ratelimit_http_handshakes_failed_total", &[]) >= count {
                 return;
             }
@@ -96,7 +100,11 @@ impl Secured {
     }
 }
 
-fn trusting(authority: &Authority, alpn: &[u8], own: Option<&Authority>) -> ClientConfig {
+fn trusting(
+    authority: &CertificateAuthority,
+    alpn: &[u8],
+    own: Option<&CertificateAuthority>,
+) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     let root = CertificateDer::from_pem_slice(authority.cert_pem().as_bytes()).unwrap();
     roots.add(root).unwrap();
@@ -128,19 +136,19 @@ async fn open(
 
 #[tokio::test]
 async fn both_versions_of_http_are_spoken_over_tls() {
-    let secured = Secured::start().await;
+    let secured = TlsServer::start().await;
     let stream = secured.open(secured.trusting(b"http/1.1", None)).await;
     let stream = stream.unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"http/1.1"[..]));
-    let mut line = Line::over(stream);
+    let mut line = RawConnection::new(stream);
     for n in 1..=3 {
         let key = "k".repeat(n);
-        let request = plain(&format!("GET /v1/check/free?key={key}"), &[]);
-        assert_eq!(line.ask(&request).await.json()["limit"], n);
+        let request = bodiless(&format!("GET /v1/check/free?key={key}"), &[]);
+        assert_eq!(line.request(&request).await.json()["limit"], n);
     }
     let stream = secured.open(secured.trusting(b"h2", None)).await.unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
-    speak_http_2(&secured.site, Line::over(stream)).await;
+    speak_http_2(&secured.server, RawConnection::new(stream)).await;
     let neither = secured.open(secured.trusting(b"spdy/3", None)).await;
     assert!(neither.is_err(), "no other protocol is");
 }
@@ -166,9 +174,9 @@ impl tower_service::Service<Uri> for Dial {
 
 #[tokio::test]
 async fn grpc_is_spoken_over_tls() {
-    let secured = Secured::start().await;
+    let secured = TlsServer::start().await;
     let dial = Dial(
-        secured.site.address,
+        secured.server.address,
         Arc::new(secured.trusting(b"h2", None)),
     );
     let endpoint = Endpoint::from_static("http://localhost");
@@ -186,23 +194,23 @@ async fn grpc_is_spoken_over_tls() {
 
 #[tokio::test]
 async fn who_speaks_in_the_clear_or_trusts_another_authority_gets_nothing_and_is_counted() {
-    let secured = Secured::start().await;
-    let mut clear = secured.site.connect().await;
-    clear.say(plain("GET /healthz", &[]).as_bytes()).await;
+    let secured = TlsServer::start().await;
+    let mut clear = secured.server.connect().await;
+    clear.send(bodiless("GET /healthz", &[]).as_bytes()).await;
     let told = clear.closed().await;
     assert!(!told.starts_with(b"HTTP"), "{told:?}");
-    secured.failed(1.0).await;
-    let other = Authority::create("other").unwrap();
+    secured.wait_for_failed_handshakes(1.0).await;
+    let other = CertificateAuthority::create("other").unwrap();
     let refused = secured.open(trusting(&other, b"h2", None)).await;
     let refused = refused.unwrap_err().to_string();
     assert!(refused.contains("UnknownIssuer"), "{refused}");
-    secured.failed(2.0).await;
+    secured.wait_for_failed_handshakes(2.0).await;
 }
 
 #[tokio::test]
 async fn only_holders_of_a_certificate_get_in_where_one_is_asked_for() {
-    let secured = Secured::with(HttpBounds::default(), true).await;
-    let other = Authority::create("other").unwrap();
+    let secured = TlsServer::with(HttpLimits::default(), true).await;
+    let other = CertificateAuthority::create("other").unwrap();
     for (own, gets_in) in [
         (None, false),
         (Some(&other), false),
@@ -212,9 +220,9 @@ async fn only_holders_of_a_certificate_get_in_where_one_is_asked_for() {
         // With TLS 1.3 the client has finished before the certificate it sent is judged.
         let answer = match secured.open(config).await {
             Ok(mut stream) => {
-                let request = plain("GET /healthz", &[]);
+                let request = bodiless("GET /healthz", &[]);
                 stream.write_all(request.as_bytes()).await.ok();
-                Line::over(stream).reply(false).await
+                RawConnection::new(stream).reply(false).await
             }
             Err(_) => None,
         };
@@ -224,51 +232,63 @@ async fn only_holders_of_a_certificate_get_in_where_one_is_asked_for() {
 
 #[tokio::test]
 async fn a_slow_handshake_costs_its_own_connection_only() {
-    let bounds = HttpBounds {
+    let bounds = HttpLimits {
         handshake_timeout: Duration::from_millis(50),
-        ..HttpBounds::default()
+        ..HttpLimits::default()
     };
-    let secured = Secured::with(bounds, false).await;
-    let silent = secured.site.connect().await;
-    let mut half = secured.site.connect().await;
+    let secured = TlsServer::with(bounds, false).await;
+    let silent = secured.server.connect().await;
+    let mut half = secured.server.connect().await;
     // The beginning of a record of 512 bytes.
-    half.say(&[22, 3, 1, 2, 0, 1]).await;
-    let mut line = secured.line().await;
-    assert_eq!(line.ask(&plain("GET /healthz", &[])).await.status, 200);
+    half.send(&[22, 3, 1, 2, 0, 1]).await;
+    let mut line = secured.connect_http1().await;
+    assert_eq!(
+        line.request(&bodiless("GET /healthz", &[])).await.status,
+        200
+    );
     for line in [silent, half] {
         assert_eq!(line.closed().await, b"");
     }
     // One that was there before goes on.
-    assert_eq!(line.ask(&plain("GET /healthz", &[])).await.status, 200);
-    secured.failed(2.0).await;
+    assert_eq!(
+        line.request(&bodiless("GET /healthz", &[])).await.status,
+        200
+    );
+    secured.wait_for_failed_handshakes(2.0).await;
 }
 
 #[tokio::test]
 async fn a_node_that_stops_waits_for_no_handshake() {
-    let secured = Secured::start().await;
-    let silent = secured.site.connect().await;
-    let mut line = secured.line().await;
-    assert_eq!(line.ask(&plain("GET /healthz", &[])).await.status, 200);
-    secured.site.server.shutdown(LONG);
+    let secured = TlsServer::start().await;
+    let silent = secured.server.connect().await;
+    let mut line = secured.connect_http1().await;
+    assert_eq!(
+        line.request(&bodiless("GET /healthz", &[])).await.status,
+        200
+    );
+    secured.server.server.shutdown(LONG);
     assert_eq!(silent.closed().await, b"");
     assert_eq!(line.closed().await, b"");
-    secured.site.running.await.unwrap();
+    secured.server.running.await.unwrap();
 }
 
 #[tokio::test]
 async fn a_certificate_that_was_read_again_is_shown_to_those_who_come_later() {
-    let secured = Secured::start().await;
-    let mut before = secured.line().await;
-    let newer = Authority::create("newer").unwrap();
-    put(&newer, secured.dir.path());
+    let secured = TlsServer::start().await;
+    let mut before = secured.connect_http1().await;
+    let newer = CertificateAuthority::create("newer").unwrap();
+    write_certificate(&newer, secured.dir.path());
     let known = secured.open(secured.trusting(b"http/1.1", None)).await;
     known.expect("nothing changes by itself");
     secured.tls.reload().unwrap();
     let refused = secured.open(secured.trusting(b"http/1.1", None)).await;
     refused.expect_err("the old authority's is gone");
     let now = secured.open(trusting(&newer, b"http/1.1", None)).await;
-    let mut now = Line::over(now.unwrap());
+    let mut now = RawConnection::new(now.unwrap());
     for line in [&mut before, &mut now] {
-        assert_eq!(line.ask(&plain("GET /healthz", &[])).await.status, 200);
+        assert_eq!(
+            line.request(&bodiless("GET /healthz", &[])).await.status,
+            200
+        );
     }
 }

@@ -62,29 +62,29 @@ const TALKS: &[(&str, &str)] = &[
 
 #[tokio::test]
 async fn commands_are_answered_as_clients_expect() {
-    let edge = Edge::start(Bounds::default(), None).await;
+    let edge = TestServer::start(ServerLimits::default(), None).await;
     for (said, expected) in TALKS {
-        let answered = edge.answers(format!("{said}\r\n").as_bytes()).await;
+        let answered = edge.replies(format!("{said}\r\n").as_bytes()).await;
         assert_eq!(&answered, expected, "{said}");
     }
 }
 
 #[tokio::test]
 async fn a_connection_may_have_a_long_name_but_not_any() {
-    let edge = Edge::start(Bounds::default(), None).await;
+    let edge = TestServer::start(ServerLimits::default(), None).await;
     let (longest, longer) = ("n".repeat(256), "n".repeat(257));
     let said = format!("CLIENT SETNAME {longest}\r\nCLIENT SETNAME {longer}\r\nCLIENT GETNAME\r\n");
     let expected = format!(
         "+OK\r\n-ERR Client names cannot be longer than 256 bytes.\r\n$256\r\n{longest}\r\n"
     );
-    assert_eq!(edge.answers(said.as_bytes()).await, expected);
+    assert_eq!(edge.replies(said.as_bytes()).await, expected);
 }
 
 #[tokio::test]
 async fn version_3_has_maps_and_the_same_five_numbers() {
-    let edge = Edge::start(Bounds::default(), None).await;
+    let edge = TestServer::start(ServerLimits::default(), None).await;
     let answered = edge
-        .answers(
+        .replies(
             b"HELLO 3 AUTH default x\r\nRATELIMIT deny key\r\nCLIENT GETNAME\r\nHELLO 2\r\nRATELIMIT deny k\r\n",
         )
         .await;
@@ -101,7 +101,7 @@ async fn version_3_has_maps_and_the_same_five_numbers() {
 
 #[tokio::test]
 async fn all_that_is_read_is_one_batch_answered_in_order() {
-    let edge = Edge::start(Bounds::default(), None).await;
+    let edge = TestServer::start(ServerLimits::default(), None).await;
     let mut said = Vec::new();
     let mut expected = String::new();
     for n in 1..=100 {
@@ -122,11 +122,11 @@ async fn all_that_is_read_is_one_batch_answered_in_order() {
             expected.extend([format!("${n}\r\n"), key, "\r\n".to_owned()]);
         }
     }
-    assert_eq!(edge.answers(&said).await, expected);
-    let batches = edge.toy.batches.lock().clone();
+    assert_eq!(edge.replies(&said).await, expected);
+    let batches = edge.backend.batches.lock().clone();
     assert_eq!(batches.iter().sum::<usize>(), 100);
     assert!(batches.len() < 10, "{batches:?}");
-    let timed = edge.server.timings().resp.counted().counts;
+    let timed = edge.server.timings().resp.snapshot().counts;
     assert_eq!(
         timed.iter().sum::<u64>(),
         u64::try_from(batches.len()).unwrap()
@@ -135,45 +135,51 @@ async fn all_that_is_read_is_one_batch_answered_in_order() {
 
 #[tokio::test]
 async fn a_round_holds_no_more_checks_than_may_wait() {
-    let bounds = Bounds {
-        in_flight_max: 3,
-        ..Bounds::default()
+    let bounds = ServerLimits {
+        max_in_flight: 3,
+        ..ServerLimits::default()
     };
-    let edge = Edge::start(bounds, None).await;
+    let edge = TestServer::start(bounds, None).await;
     let said = b"RATELIMIT free k\r\n".repeat(10);
-    let answered = edge.answers(&said).await;
+    let answered = edge.replies(&said).await;
     assert_eq!(answered, "*5\r\n:0\r\n:1\r\n:0\r\n:-1\r\n:0\r\n".repeat(10));
-    assert_eq!(*edge.toy.turned_away.lock(), 0);
-    assert!(edge.toy.batches.lock().iter().all(|checks| *checks <= 3));
+    assert_eq!(*edge.backend.overloads.lock(), 0);
+    assert!(
+        edge.backend
+            .batches
+            .lock()
+            .iter()
+            .all(|checks| *checks <= 3)
+    );
 }
 
 #[tokio::test]
 async fn a_grant_is_told_when_it_is_kept_and_late_checks_hold_their_place() {
-    let edge = Edge::start(Bounds::default(), None).await;
-    edge.toy.keep(|kept| kept.committed = 0);
+    let edge = TestServer::start(ServerLimits::default(), None).await;
+    edge.backend.update_progress(|kept| kept.committed = 0);
     let mut stream = edge.connect().await;
     stream
         .write_all(b"RATELIMIT late 22\r\nRATELIMIT process 333\r\n")
         .await
         .unwrap();
-    edge.toy.decided(2).await;
-    edge.toy.open("22");
+    edge.backend.wait_for_batch(2).await;
+    edge.backend.open_gate("22");
     tokio::task::yield_now().await;
     assert!(stream.try_read(&mut [0; 1]).is_err(), "it is not kept yet");
-    edge.toy.keep(|kept| kept.committed = 1);
-    let answered = talk(&mut stream, b"").await;
+    edge.backend.update_progress(|kept| kept.committed = 1);
+    let answered = exchange(&mut stream, b"").await;
     assert_eq!(
         answered,
         "*5\r\n:0\r\n:2\r\n:0\r\n:-1\r\n:0\r\n*5\r\n:0\r\n:3\r\n:0\r\n:-1\r\n:0\r\n"
     );
-    edge.toy.keep(|kept| kept.failed = true);
-    let failed = talk(&mut stream, b"RATELIMIT process 1\r\n").await;
+    edge.backend.update_progress(|kept| kept.failed = true);
+    let failed = exchange(&mut stream, b"RATELIMIT process 1\r\n").await;
     assert!(failed.starts_with("-STORAGEFAILED "), "{failed}");
 }
 
 #[tokio::test]
 async fn nothing_is_told_without_the_password() {
-    let edge = Edge::start(Bounds::default(), Some("open sesame")).await;
+    let edge = TestServer::start(ServerLimits::default(), Some("open sesame")).await;
     let no_auth = "-NOAUTH Authentication required.\r\n";
     let wrong = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
     for (said, expected) in [
@@ -196,7 +202,7 @@ async fn nothing_is_told_without_the_password() {
             format!("+OK\r\n+RESET\r\n{no_auth}"),
         ),
     ] {
-        let mut answered = edge.answers(format!("{said}\r\n").as_bytes()).await;
+        let mut answered = edge.replies(format!("{said}\r\n").as_bytes()).await;
         // Where the first refusal was read alone, that of the mark is still to come.
         if !expected.starts_with("+OK\r\n+PONG") && answered.matches("NOAUTH").count() > 1 {
             answered = answered.replacen(no_auth, "", 1);
@@ -207,21 +213,24 @@ async fn nothing_is_told_without_the_password() {
             "{said}: {answered}"
         );
     }
-    assert!(edge.toy.batches.lock().is_empty(), "a check came through");
-    let guesses = edge.answers(&b"AUTH x\r\n".repeat(20)).await;
+    assert!(
+        edge.backend.batches.lock().is_empty(),
+        "a check came through"
+    );
+    let guesses = edge.replies(&b"AUTH x\r\n".repeat(20)).await;
     assert_eq!(guesses, format!("{}closed", wrong.repeat(8)));
 }
 
 #[tokio::test]
 async fn quit_and_a_stop_end_a_connection_after_its_answers() {
-    let edge = Edge::start(Bounds::default(), None).await;
-    let answered = edge.answers(b"RATELIMIT free k\r\nQUIT\r\nPING\r\n").await;
+    let edge = TestServer::start(ServerLimits::default(), None).await;
+    let answered = edge.replies(b"RATELIMIT free k\r\nQUIT\r\nPING\r\n").await;
     assert_eq!(
         answered,
         "*5\r\n:0\r\n:1\r\n:0\r\n:-1\r\n:0\r\n+OK\r\nclosed"
     );
     let mut stream = edge.connect().await;
-    assert_eq!(talk(&mut stream, b"PING\r\n").await, "+PONG\r\n");
+    assert_eq!(exchange(&mut stream, b"PING\r\n").await, "+PONG\r\n");
     edge.server.shutdown(LONG);
     edge.running.await.unwrap();
     assert_eq!(stream.read(&mut [0; 1]).await.unwrap(), 0);

@@ -13,28 +13,28 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use super::Resp;
+use super::RespFrontend;
 use crate::server::tests::serve_on_loopback;
-use crate::server::{Bounds, Server, Toy};
+use crate::server::{FakeBackend, Server, ServerLimits};
 use crate::types::MonoTime;
 
 const LONG: Duration = Duration::from_secs(3600);
 
-/// A server of the Redis protocol in front of a [`Toy`].
-struct Edge {
-    toy: Arc<Toy>,
-    server: Arc<Server<Toy>>,
+/// A server of the Redis protocol in front of a [`FakeBackend`].
+struct TestServer {
+    backend: Arc<FakeBackend>,
+    server: Arc<Server<FakeBackend>>,
     address: std::net::SocketAddr,
     running: JoinHandle<()>,
 }
 
-impl Edge {
-    async fn start(bounds: Bounds, password: Option<&str>) -> Self {
-        let toy = Arc::new(Toy::default());
+impl TestServer {
+    async fn start(bounds: ServerLimits, password: Option<&str>) -> Self {
+        let toy = Arc::new(FakeBackend::default());
         let server = Server::new(Arc::clone(&toy), bounds, || MonoTime::from_ns(0));
-        let (address, running) = serve_on_loopback(&server, Resp::new(password)).await;
+        let (address, running) = serve_on_loopback(&server, RespFrontend::new(password)).await;
         Self {
-            toy,
+            backend: toy,
             server,
             address,
             running,
@@ -46,14 +46,14 @@ impl Edge {
     }
 
     /// All that is answered to `said` until the server closes, or has answered a last `ECHO`.
-    async fn answers(&self, said: &[u8]) -> String {
+    async fn replies(&self, said: &[u8]) -> String {
         let mut stream = self.connect().await;
-        talk(&mut stream, said).await
+        exchange(&mut stream, said).await
     }
 }
 
 /// Sends bytes and the mark after which no more answers come; returns all answers before it.
-async fn talk(stream: &mut TcpStream, said: &[u8]) -> String {
+async fn exchange(stream: &mut TcpStream, said: &[u8]) -> String {
     const MARK: &[u8] = b"$4\r\nmark\r\n";
     stream.write_all(said).await.unwrap();
     // Fails only if the server has closed already.

@@ -21,7 +21,7 @@ async fn connect(server: &Server) -> TcpStream {
 
 /// Answers of five numbers, each in a line; what is told of times is checked to be `seconds` or less.
 async fn numbers(stream: &mut TcpStream, said: &str, seconds: i64) -> Vec<String> {
-    let answered = talk(stream, said.as_bytes()).await;
+    let answered = exchange(stream, said.as_bytes()).await;
     let mut all = Vec::new();
     for answer in answered.split("*5\r\n").skip(1) {
         let numbers: Vec<i64> = answer
@@ -66,7 +66,7 @@ async fn a_throttle_is_counted_as_redis_cell_answers() {
     assert_eq!(looked, ["0 2 0 -1"]);
     let by_name = numbers(&mut stream, &"RATELIMIT api k\r\n".repeat(3), 65).await;
     assert_eq!(by_name, ["0 2 1 -1", "0 2 0 -1", "1 2 0 later"]);
-    let answered = talk(&mut stream, b"RATELIMIT api k 3\r\nRATELIMIT api \"\"\r\n").await;
+    let answered = exchange(&mut stream, b"RATELIMIT api k 3\r\nRATELIMIT api \"\"\r\n").await;
     let words = answered.lines().map(|line| line.split(' ').next().unwrap());
     assert_eq!(words.collect::<Vec<_>>(), ["-COSTABOVELIMIT", "-BADKEY"]);
 }
@@ -86,7 +86,7 @@ async fn a_transaction_counts_nothing() {
 async fn a_throttle_needs_request_limits_to_be_allowed() {
     let server = server(false);
     let mut stream = connect(&server).await;
-    let answered = talk(&mut stream, b"CL.THROTTLE k 1 60 3600\r\n").await;
+    let answered = exchange(&mut stream, b"CL.THROTTLE k 1 60 3600\r\n").await;
     assert!(answered.starts_with("-NOREQUESTLIMITS "), "{answered}");
     assert!(
         answered.contains("allow_request_limits in limits.toml"),
@@ -100,17 +100,23 @@ async fn keys_that_are_asked_for_most_are_told_to_an_admin() {
     let mut stream = connect(&server).await;
     for n in 0..20 {
         let said = "RATELIMIT api hot\r\n".repeat(50) + &format!("RATELIMIT api cold-{n}\r\n");
-        talk(&mut stream, said.as_bytes()).await;
+        exchange(&mut stream, said.as_bytes()).await;
     }
     let admin = server
         .client()
         .tls(server.credentials(Role::Admin).unwrap());
-    let told = admin.connect_admin().await.unwrap().hot().await.unwrap();
-    for list in [&told.asked, &told.denied] {
+    let told = admin
+        .connect_admin()
+        .await
+        .unwrap()
+        .hot_keys()
+        .await
+        .unwrap();
+    for list in [&told.requested, &told.denied] {
         let first = list.first().unwrap();
         assert_eq!((first.policy.as_str(), first.key.as_str()), ("api", "hot"));
         assert!((300..=3000).contains(&first.checks), "{first:?} of 1000");
     }
-    assert!(told.asked[0].denied > 0);
+    assert!(told.requested[0].denied > 0);
     assert!(told.denied.iter().all(|line| !line.key.starts_with("cold")));
 }

@@ -5,10 +5,10 @@ use proptest::prelude::*;
 
 use super::command;
 use crate::server::resp::parse::{
-    ARGUMENTS_MAX, BULK_BYTES_MAX, Broken, COMMAND_BYTES_MAX, INLINE_BYTES_MAX, Parser,
+    MAX_ARGUMENTS, MAX_BULK_BYTES, MAX_COMMAND_BYTES, MAX_INLINE_BYTES, ParseError, Parser,
 };
 
-type Commands = (Vec<Vec<Vec<u8>>>, Result<usize, Broken>);
+type Commands = (Vec<Vec<Vec<u8>>>, Result<usize, ParseError>);
 
 /// The commands in `bytes`, which come in pieces of these lengths, the last one what is left; and the
 /// bytes that are left over, or why the rest is none.
@@ -24,7 +24,7 @@ fn commands(bytes: &[u8], pieces: &[usize]) -> Commands {
             match parser.next(&mut here) {
                 Ok(Some(used)) => {
                     assert!(used > 0 && used <= here.len());
-                    let words = parser.words().iter().cloned();
+                    let words = parser.arguments().iter().cloned();
                     all.push(words.map(|place| here[place].to_vec()).collect());
                     here.drain(..used);
                 }
@@ -33,7 +33,7 @@ fn commands(bytes: &[u8], pieces: &[usize]) -> Commands {
             }
         }
         assert!(
-            here.len() <= COMMAND_BYTES_MAX + piece.len(),
+            here.len() <= MAX_COMMAND_BYTES + piece.len(),
             "more is kept"
         );
     }
@@ -78,33 +78,33 @@ fn arrays_and_lines_are_commands() {
 
 #[test]
 fn what_is_no_command_is_told_apart() {
-    let long_bulk = format!("*1\r\n${}\r\n", BULK_BYTES_MAX + 1);
-    let many = format!("*{}\r\n", ARGUMENTS_MAX + 1);
-    let long_line = "x".repeat(INLINE_BYTES_MAX + 1);
+    let long_bulk = format!("*1\r\n${}\r\n", MAX_BULK_BYTES + 1);
+    let many = format!("*{}\r\n", MAX_ARGUMENTS + 1);
+    let long_line = "x".repeat(MAX_INLINE_BYTES + 1);
     let long_line_with_end = format!("{long_line}\r\n");
-    let words = "a ".repeat(ARGUMENTS_MAX + 1) + "\n";
-    let long_word = "x".repeat(BULK_BYTES_MAX);
+    let words = "a ".repeat(MAX_ARGUMENTS + 1) + "\n";
+    let long_word = "x".repeat(MAX_BULK_BYTES);
     let two_long = command(&[long_word.as_str(); 2]);
-    let cases: [(&[u8], Broken); 19] = [
-        (b"*x\r\n", Broken::Count),
-        (b"*-2\r\n", Broken::Count),
-        (b"*+1\r\n", Broken::Count),
-        (b"*\r\n", Broken::Count),
-        (b"*1\n", Broken::Count),
-        (b"*99999999999999999999\r\n", Broken::Count),
-        (b"*0000000000000000000000000000", Broken::Count),
-        (many.as_bytes(), Broken::Count),
-        (words.as_bytes(), Broken::Count),
-        (b"*1\r\n:1\r\n", Broken::NoBulk),
-        (b"*1\r\n$-1\r\n", Broken::Bulk),
-        (b"*1\r\n$x\r\n", Broken::Bulk),
-        (long_bulk.as_bytes(), Broken::Bulk),
-        (b"*1\r\n$1\r\nab\r\n", Broken::NoEnd),
-        (b"*1\r\n$1\r\na\rx", Broken::NoEnd),
-        (&two_long, Broken::TooLong),
-        (long_line.as_bytes(), Broken::InlineTooLong),
-        (long_line_with_end.as_bytes(), Broken::InlineTooLong),
-        (b"a \"b\n", Broken::Quotes),
+    let cases: [(&[u8], ParseError); 19] = [
+        (b"*x\r\n", ParseError::BadArrayLength),
+        (b"*-2\r\n", ParseError::BadArrayLength),
+        (b"*+1\r\n", ParseError::BadArrayLength),
+        (b"*\r\n", ParseError::BadArrayLength),
+        (b"*1\n", ParseError::BadArrayLength),
+        (b"*99999999999999999999\r\n", ParseError::BadArrayLength),
+        (b"*0000000000000000000000000000", ParseError::BadArrayLength),
+        (many.as_bytes(), ParseError::BadArrayLength),
+        (words.as_bytes(), ParseError::BadArrayLength),
+        (b"*1\r\n:1\r\n", ParseError::ExpectedBulk),
+        (b"*1\r\n$-1\r\n", ParseError::BadBulkLength),
+        (b"*1\r\n$x\r\n", ParseError::BadBulkLength),
+        (long_bulk.as_bytes(), ParseError::BadBulkLength),
+        (b"*1\r\n$1\r\nab\r\n", ParseError::ExpectedCrlf),
+        (b"*1\r\n$1\r\na\rx", ParseError::ExpectedCrlf),
+        (&two_long, ParseError::TooLong),
+        (long_line.as_bytes(), ParseError::InlineTooLong),
+        (long_line_with_end.as_bytes(), ParseError::InlineTooLong),
+        (b"a \"b\n", ParseError::UnbalancedQuotes),
     ];
     for (given, expected) in cases {
         let (before, end) = commands(given, &[]);
@@ -119,21 +119,24 @@ fn what_is_no_command_is_told_apart() {
         let bytes = vec![1; given.len().min(300)];
         assert_eq!(commands(given, &bytes).1, Err(expected));
     }
-    assert_eq!(commands(b"\"a\"b\n", &[]).1, Err(Broken::Quotes));
+    assert_eq!(
+        commands(b"\"a\"b\n", &[]).1,
+        Err(ParseError::UnbalancedQuotes)
+    );
 }
 
 #[test]
 fn what_is_just_short_enough_is_read() {
-    let longest = "x".repeat(BULK_BYTES_MAX);
+    let longest = "x".repeat(MAX_BULK_BYTES);
     let long = command(&["ECHO", &longest]);
     assert_eq!(
         commands(&long, &[1000; 100]).0,
         [words(&["ECHO", &longest])]
     );
-    let most = command(&["a"; ARGUMENTS_MAX]);
-    assert_eq!(commands(&most, &[7]).0[0].len(), ARGUMENTS_MAX);
-    let line = "x".repeat(INLINE_BYTES_MAX) + "\n";
-    assert_eq!(commands(line.as_bytes(), &[INLINE_BYTES_MAX]).0[0].len(), 1);
+    let most = command(&["a"; MAX_ARGUMENTS]);
+    assert_eq!(commands(&most, &[7]).0[0].len(), MAX_ARGUMENTS);
+    let line = "x".repeat(MAX_INLINE_BYTES) + "\n";
+    assert_eq!(commands(line.as_bytes(), &[MAX_INLINE_BYTES]).0[0].len(), 1);
 }
 
 /// Bytes that look like commands, some of them damaged.

@@ -3,10 +3,10 @@
 use proptest::prelude::*;
 
 use crate::protocol::client::PolicyRef;
-use crate::server::resp::throttle::{BadParameter, Parameters, Throttle};
+use crate::server::resp::throttle::{InvalidThrottle, Throttle, ThrottleParams};
 
-fn throttle(max_burst: u64, count: u64, period_s: u64) -> Result<Throttle, BadParameter> {
-    Throttle::new(Parameters {
+fn throttle(max_burst: u64, count: u64, period_s: u64) -> Result<Throttle, InvalidThrottle> {
+    Throttle::new(ThrottleParams {
         max_burst,
         count,
         period_s,
@@ -15,7 +15,7 @@ fn throttle(max_burst: u64, count: u64, period_s: u64) -> Result<Throttle, BadPa
 
 fn limit(throttle: &Throttle) -> (String, u64, u64) {
     match throttle.policy() {
-        PolicyRef::Carried { name, limits } => (name.to_owned(), limits[0].0, limits[0].1),
+        PolicyRef::Inline { name, limits } => (name.to_owned(), limits[0].0, limits[0].1),
         PolicyRef::Named(name) => (name.to_owned(), 0, 0),
     }
 }
@@ -38,9 +38,9 @@ fn the_window_is_the_time_that_gives_a_whole_burst_back() {
     }
     let longest = throttle(big, big, big).unwrap();
     assert!(limit(&longest).0.len() <= 64, "it is a policy's name");
-    assert_eq!(throttle(big + 1, 1, 1), Err(BadParameter::TooLarge));
-    assert_eq!(throttle(1, 0, 1), Err(BadParameter::Zero));
-    assert_eq!(throttle(1, 1, 0), Err(BadParameter::Zero));
+    assert_eq!(throttle(big + 1, 1, 1), Err(InvalidThrottle::TooLarge));
+    assert_eq!(throttle(1, 0, 1), Err(InvalidThrottle::Zero));
+    assert_eq!(throttle(1, 1, 0), Err(InvalidThrottle::Zero));
 }
 
 proptest! {

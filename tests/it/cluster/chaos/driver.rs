@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{Admin, CheckError, Client, Ring, Status};
+use distributed_rate_limiter::client::{Admin, Client, Error, NodeStatus, RingStatus};
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
@@ -190,7 +190,12 @@ impl Chaos {
     }
 
     /// Waits until what these nodes say `holds`.
-    async fn until(&mut self, what: &str, places: &[usize], holds: fn(&[(Ring, Status)]) -> bool) {
+    async fn until(
+        &mut self,
+        what: &str,
+        places: &[usize],
+        holds: fn(&[(RingStatus, NodeStatus)]) -> bool,
+    ) {
         let began_ns = now_ns();
         loop {
             if let Some(views) = self.look(places).await
@@ -209,7 +214,7 @@ impl Chaos {
     }
 
     /// What these nodes say; nothing if one of them does not answer.
-    async fn look(&mut self, places: &[usize]) -> Option<Vec<(Ring, Status)>> {
+    async fn look(&mut self, places: &[usize]) -> Option<Vec<(RingStatus, NodeStatus)>> {
         let mut views = Vec::new();
         for &place in places {
             if !self.admins.contains_key(&place) {
@@ -246,7 +251,7 @@ impl Chaos {
                 continue;
             }
             let client = &self.clients[usize::try_from(self.peeks).unwrap() % self.clients.len()];
-            let decision: Result<_, CheckError> = client.peek(policy, key.as_str()).await;
+            let decision: Result<_, Error> = client.peek(policy, key.as_str()).await;
             let decision = decision.unwrap();
             let counted = decision.limit - decision.remaining;
             assert!(
@@ -259,8 +264,8 @@ impl Chaos {
     }
 }
 
-fn is_whole(views: &[(Ring, Status)]) -> bool {
-    let rings: Vec<Ring> = views.iter().map(|(ring, _)| ring.clone()).collect();
+fn is_whole(views: &[(RingStatus, NodeStatus)]) -> bool {
+    let rings: Vec<RingStatus> = views.iter().map(|(ring, _)| ring.clone()).collect();
     is_served(views) && is_settled(&rings) && are_in_sync(&rings)
 }
 

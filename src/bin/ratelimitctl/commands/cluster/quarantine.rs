@@ -138,7 +138,7 @@ impl View for Done {
 
 #[cfg(test)]
 mod tests {
-    use distributed_rate_limiter::client::Status;
+    use distributed_rate_limiter::client::NodeStatus;
 
     use super::*;
     use crate::cluster::tests::{answers, ring};
@@ -160,7 +160,7 @@ mod tests {
             ),
             (1, 60_000, Some("still denies all keys, for 1 min")),
         ] {
-            let mut status = Status::default();
+            let mut status = NodeStatus::default();
             (status.quarantined_keys, status.quarantine_ms) = (quarantined_keys, quarantine_ms);
             let mut seen = answers(ring(1, &[1], &[]));
             seen.answer.as_mut().unwrap().status = Some(status);

@@ -58,7 +58,7 @@ impl Standing {
             status.is_some_and(|status| status.disk_is_slow)
         };
         let answers = seen.iter().filter_map(|seen| seen.answer.as_ref().ok());
-        let new_nodes = answers.map(|answer| answer.ring.new_nodes_possible());
+        let new_nodes = answers.map(|answer| answer.ring.remaining_node_ids());
         let nodes = picture.nodes.iter().map(|line| ShownNode {
             node: id(line.node),
             address: printable(&line.address, CHARS_MAX),

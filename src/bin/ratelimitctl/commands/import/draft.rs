@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use distributed_rate_limiter::limiter::descriptors::{
-    DescriptorRule, DomainRules, ENTRIES_MAX, EntryMatch, HeaderStyle, KeyTemplate, ValueMatch,
+    DescriptorRule, DomainRules, EntryMatch, HeaderStyle, KeyTemplate, MAX_ENTRIES, ValueMatch,
 };
 use distributed_rate_limiter::limiter::policy::{
-    POLICY_NAME_BYTES_MAX, Policy, PolicySet, is_policy_name,
+    MAX_POLICY_NAME_BYTES, Policy, PolicySet, is_policy_name,
 };
 use serde::Serialize;
 
@@ -64,7 +64,7 @@ impl Draft {
         while self.policies.contains_key(&name) {
             number = number.saturating_add(1);
             let mut short = base.clone();
-            short.truncate(POLICY_NAME_BYTES_MAX.saturating_sub(NUMBER_BYTES));
+            short.truncate(MAX_POLICY_NAME_BYTES.saturating_sub(NUMBER_BYTES));
             name = format!("{short}-{number}");
         }
         self.policies.insert(name.clone(), policy);
@@ -88,10 +88,10 @@ impl Draft {
         path: &[Step],
         (line, counts): (usize, bool),
     ) -> bool {
-        if path.len() > ENTRIES_MAX {
+        if path.len() > MAX_ENTRIES {
             self.note(
                 line,
-                format!("not carried over: more than {ENTRIES_MAX} entries"),
+                format!("not carried over: more than {MAX_ENTRIES} entries"),
             );
             return false;
         }
@@ -159,7 +159,7 @@ pub(super) fn shared_key(path: &[Step]) -> Option<KeyTemplate> {
     let pieces: Vec<String> = path.iter().enumerate().map(piece).collect();
     let key = KeyTemplate::parse(&pieces.join("|")).ok();
     let names = path.iter().map(|step| step.entry.key.as_str());
-    key.filter(|key| key.lacking(&names).is_none())
+    key.filter(|key| key.first_missing_entry(&names).is_none())
 }
 
 /// A name for entries, to read: `path:/api.remote_address`.
@@ -180,7 +180,7 @@ pub(super) fn entries_name(domain: &str, entries: &[EntryMatch]) -> String {
 fn policy_name(wanted: &str) -> String {
     let mut name = String::new();
     for c in wanted.chars() {
-        if name.len() == POLICY_NAME_BYTES_MAX {
+        if name.len() == MAX_POLICY_NAME_BYTES {
             break;
         }
         let fits = c.is_ascii_alphanumeric() || "-_.:".contains(c);

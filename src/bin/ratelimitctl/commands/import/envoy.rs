@@ -5,7 +5,7 @@
 //! windows are fixed, and slide here.
 
 use distributed_rate_limiter::limiter::descriptors::{
-    DescriptorRule, ENTRIES_MAX, EntryMatch, Then, ValueMatch,
+    DescriptorRule, EntryMatch, MAX_ENTRIES, RuleAction, ValueMatch,
 };
 use distributed_rate_limiter::limiter::policy::{Limit, Policy};
 
@@ -145,8 +145,8 @@ fn descriptor(
     if let Some(then) = then {
         put(node.line(), domain, &path, then, draft);
     }
-    if path.len() >= ENTRIES_MAX && !read.below.is_empty() {
-        let message = format!("what is below is not carried over: more than {ENTRIES_MAX} entries");
+    if path.len() >= MAX_ENTRIES && !read.below.is_empty() {
+        let message = format!("what is below is not carried over: more than {MAX_ENTRIES} entries");
         draft.note(node.line(), message);
         return;
     }
@@ -238,7 +238,7 @@ fn limit_of(
     let known = UNITS.iter().find(|(name, _)| *name == word);
     let times: Option<u64> = written.multiplier.as_deref().unwrap_or("1").parse().ok();
     let window_ms = known.and_then(|(_, ms)| ms.checked_mul(times?.max(1)));
-    let Some(limit) = window_ms.and_then(|window_ms| Limit::new(permits, window_ms)) else {
+    let Some(limit) = window_ms.and_then(|window_ms| Limit::from_millis(permits, window_ms)) else {
         let message = format!("not carried over: `{unit}` gives no window of 1 ms to 366 days");
         draft.note(line, message);
         return None;
@@ -284,12 +284,18 @@ fn put(line: usize, domain: &str, path: &[Step], then: Limited, draft: &mut Draf
         return;
     }
     let then = match then {
-        Limited::Unlimited => Then::Unlimited,
-        Limited::Blocked => Then::Blocked,
-        Limited::To(policy) => Then::Limit {
+        Limited::Unlimited => RuleAction::Unlimited,
+        Limited::Blocked => RuleAction::Blocked,
+        Limited::To(policy) => RuleAction::Limit {
             policy: draft.policy(&entries_name(domain, &entries), policy),
             key: shared_key(path),
         },
     };
-    draft.rule(domain, DescriptorRule { entries, then });
+    draft.rule(
+        domain,
+        DescriptorRule {
+            entries,
+            action: then,
+        },
+    );
 }

@@ -7,7 +7,7 @@
 //! variables part those who are counted: all that a condition lets through count as one.
 
 use distributed_rate_limiter::limiter::descriptors::{
-    DescriptorRule, EntryMatch, Then, ValueMatch,
+    DescriptorRule, EntryMatch, RuleAction, ValueMatch,
 };
 use distributed_rate_limiter::limiter::policy::{Limit, Limits, Policy};
 
@@ -70,7 +70,7 @@ fn limit(node: Node<'_>, draft: &mut Draft) {
     };
     let limit = seconds
         .checked_mul(1000)
-        .and_then(|ms| Limit::new(permits.max(1), ms));
+        .and_then(|ms| Limit::from_millis(permits.max(1), ms));
     let Some(limit) = limit else {
         draft.note(
             line,
@@ -92,14 +92,14 @@ fn limit(node: Node<'_>, draft: &mut Draft) {
         return;
     }
     let then = if permits == 0 {
-        Then::Blocked
+        RuleAction::Blocked
     } else {
         let wanted = written
             .name
             .unwrap_or_else(|| entries_name(&namespace, &entries));
         let policy = draft.policy(&wanted, Policy::new(limit));
         draft.made.insert(place, policy.clone());
-        Then::Limit { policy, key }
+        RuleAction::Limit { policy, key }
     };
     draft.note(
         line,
@@ -108,7 +108,13 @@ fn limit(node: Node<'_>, draft: &mut Draft) {
             told(&entries)
         ),
     );
-    draft.rule(&namespace, DescriptorRule { entries, then });
+    draft.rule(
+        &namespace,
+        DescriptorRule {
+            entries,
+            action: then,
+        },
+    );
 }
 
 /// One limit more for entries that have a policy.

@@ -1,7 +1,7 @@
 //! What is printed reads as a set with the expected rules, and what is lost is told with its line.
 
 use distributed_rate_limiter::config::PolicyFile;
-use distributed_rate_limiter::limiter::descriptors::Then;
+use distributed_rate_limiter::limiter::descriptors::RuleAction;
 use distributed_rate_limiter::limiter::policy::PolicySet;
 
 use super::command::{Import, Shown, imported};
@@ -33,10 +33,10 @@ fn held(set: &PolicySet, domain: &str, text: &str) -> String {
     else {
         return "none".to_owned();
     };
-    match &rule.then {
-        Then::Unlimited => "unlimited".to_owned(),
-        Then::Blocked => "blocked".to_owned(),
-        Then::Limit { policy, .. } => {
+    match &rule.action {
+        RuleAction::Unlimited => "unlimited".to_owned(),
+        RuleAction::Blocked => "blocked".to_owned(),
+        RuleAction::Limit { policy, .. } => {
             let policy = &set.policies[policy];
             let shadow = if policy.shadow { " shadow" } else { "" };
             format!(

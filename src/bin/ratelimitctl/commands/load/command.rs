@@ -61,7 +61,7 @@ impl From<Route> for Routing {
         match route {
             Route::Owners => Self::Owners,
             Route::Seeds => Self::Seeds,
-            Route::Others => Self::Others,
+            Route::Others => Self::NonOwners,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distributed_rate_limiter::Decision;
-use distributed_rate_limiter::client::{Check, CheckError, Client};
+use distributed_rate_limiter::client::{Check, Client, Error};
 use distributed_rate_limiter::node::clock::mono_now;
 use tokio::sync::watch;
 
@@ -158,13 +158,13 @@ impl Batch {
         }
         let check = |name| Check::new(&desk.policy, name).cost(desk.cost);
         let answers = client
-            .check_many(self.names.iter().map(|name| check(name)))
+            .check_batch(self.names.iter().map(|name| check(name)))
             .await;
         self.outcomes.extend(answers.iter().map(outcome));
     }
 }
 
-fn outcome(answer: &Result<Decision, CheckError>) -> Outcome {
+fn outcome(answer: &Result<Decision, Error>) -> Outcome {
     match answer {
         Ok(Decision {
             allowed, source, ..

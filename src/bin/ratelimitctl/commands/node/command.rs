@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clap::Subcommand;
-use distributed_rate_limiter::client::{Admin, NodeCommand, Ring};
+use distributed_rate_limiter::client::{Admin, NodeCommand, RingStatus};
 use serde::Serialize;
 
 use super::drain;
@@ -111,7 +111,7 @@ async fn carry_out(action: &Action, nodes: &Nodes) -> Result<(Outcome, Exit), Fa
         Action::Drain { which, no_wait } => {
             let (admin, ring) = which.find(nodes).await?;
             drain::possible(&ring)?;
-            admin.node(NodeCommand::Drain).await?;
+            admin.node_command(NodeCommand::Drain).await?;
             let look = async || admin.ring().await;
             let owns = drain::wait(look, &ring, *no_wait, drain::Until::Drained).await?;
             Ok(Outcome::draining(&ring, "drained", owns))
@@ -128,19 +128,19 @@ async fn carry_out(action: &Action, nodes: &Nodes) -> Result<(Outcome, Exit), Fa
                 described(&ring)
             );
             confirm(&question, *yes, "--yes").await?;
-            admin.node(NodeCommand::Leave).await?;
+            admin.node_command(NodeCommand::Leave).await?;
             let look = async || admin.ring().await;
             let owns = drain::wait(look, &ring, *no_wait, drain::Until::Gone).await?;
             Ok(Outcome::draining(&ring, "left", owns))
         }
         Action::Resume { which } => {
             let (admin, ring) = which.find(nodes).await?;
-            admin.node(NodeCommand::Resume).await?;
+            admin.node_command(NodeCommand::Resume).await?;
             Ok((Outcome::at_once(ring.node, "takes slots again"), Exit::Ok))
         }
         Action::Weight { weight, which } => {
             let (admin, ring) = which.find(nodes).await?;
-            admin.node(NodeCommand::Weight(*weight)).await?;
+            admin.node_command(NodeCommand::Weight(*weight)).await?;
             let now = format!("has weight {weight}; slots move to fit it");
             Ok((Outcome::at_once(ring.node, &now), Exit::Ok))
         }
@@ -156,7 +156,7 @@ async fn carry_out(action: &Action, nodes: &Nodes) -> Result<(Outcome, Exit), Fa
             }
             confirm(&question, *yes || *force, "--yes").await?;
             let node = gone.node;
-            admin.node(NodeCommand::Remove { node }).await?;
+            admin.node_command(NodeCommand::Remove { node }).await?;
             let now = match Loss::of(&ring, gone) {
                 Loss::Nothing => "is removed; it had no slot",
                 Loss::Replicas => "is removed; other nodes hold what it held",
@@ -175,7 +175,7 @@ async fn carry_out(action: &Action, nodes: &Nodes) -> Result<(Outcome, Exit), Fa
 
 impl Which {
     /// A connection to the node, and how it sees the cluster.
-    async fn find(&self, nodes: &Nodes) -> Result<(Admin, Ring), Failure> {
+    async fn find(&self, nodes: &Nodes) -> Result<(Admin, RingStatus), Failure> {
         let Some(name) = &self.node else {
             if nodes.endpoints().len() > 1 {
                 let several = anyhow::anyhow!(
@@ -219,13 +219,13 @@ fn is_of_one(endpoint: &str, own_address: Option<&str>) -> bool {
 }
 
 /// Where the node that gave this answer says that it is reached.
-fn own_address(ring: &Ring) -> Option<&str> {
+fn own_address(ring: &RingStatus) -> Option<&str> {
     let own = ring.nodes.iter().find(|node| node.node == ring.node);
     own.map(|own| own.address.as_str())
 }
 
 /// A node's id and address, for people.
-pub(super) fn described(ring: &Ring) -> String {
+pub(super) fn described(ring: &RingStatus) -> String {
     match own_address(ring) {
         Some(address) => format!("{} at {address}", short(ring.node)),
         None => short(ring.node),
@@ -253,7 +253,7 @@ impl Outcome {
         }
     }
 
-    fn draining(ring: &Ring, word: &str, end: drain::End) -> (Self, Exit) {
+    fn draining(ring: &RingStatus, word: &str, end: drain::End) -> (Self, Exit) {
         let node = short(ring.node);
         let (done, slots, text, exit) = match end {
             drain::End::Done => (true, 0, format!("{node} {word}: it owns nothing"), Exit::Ok),

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{CheckError, Ring};
+use distributed_rate_limiter::client::{Error, RingStatus};
 use tokio::time::sleep;
 
 use crate::cluster::short;
@@ -31,7 +31,7 @@ pub(super) enum Until {
 }
 
 impl Until {
-    fn is_reached(self, ring: &Ring) -> bool {
+    fn is_reached(self, ring: &RingStatus) -> bool {
         match self {
             Self::Drained => ring.owned() == 0,
             Self::Gone => {
@@ -60,7 +60,7 @@ pub(super) enum End {
 }
 
 /// Whether somebody is there to take the slots of the node that gave this answer.
-pub(super) fn possible(ring: &Ring) -> Result<(), Failure> {
+pub(super) fn possible(ring: &RingStatus) -> Result<(), Failure> {
     let takes = |state: &str| !["down", "draining", "stopping", "left", "removed"].contains(&state);
     let mut others = ring.nodes.iter().filter(|node| node.node != ring.node);
     if others.any(|node| takes(&node.state)) {
@@ -75,8 +75,8 @@ pub(super) fn possible(ring: &Ring) -> Result<(), Failure> {
 /// Waits until it is done, with a line that tells how far it is. `look` asks the node how it is, and
 /// `began` is how it was when it was told.
 pub(super) async fn wait(
-    mut look: impl AsyncFnMut() -> Result<Ring, CheckError>,
-    began: &Ring,
+    mut look: impl AsyncFnMut() -> Result<RingStatus, Error>,
+    began: &RingStatus,
     no_wait: bool,
     until: Until,
 ) -> Result<End, Failure> {
@@ -122,7 +122,7 @@ fn clear(shown: bool) {
 }
 
 /// How far it is. Hand-offs are not told: only the nodes that take know of them.
-fn line(ring: &Ring, total: u32, until: Until) -> String {
+fn line(ring: &RingStatus, total: u32, until: Until) -> String {
     let (left, total) = (u64::from(ring.owned()), u64::from(total));
     let slots = format!(
         "{}: {} of {} slots left",
@@ -148,7 +148,7 @@ struct Still {
 }
 
 impl Still {
-    fn for_looks(&mut self, ring: &Ring) -> u32 {
+    fn for_looks(&mut self, ring: &RingStatus) -> u32 {
         let now = Some((ring.owned(), ring.replicas.held));
         self.looks = if self.last == now { self.looks + 1 } else { 0 };
         self.last = now;
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn a_node_that_dies_half_way_is_not_said_to_have_left() {
         let began = ring(1 << 96, &[1 << 96], &[(4096, 0, 0)]);
-        let lost = async || Err::<Ring, _>(CheckError::ConnectionLost);
+        let lost = async || Err::<RingStatus, _>(Error::ConnectionLost);
         let failure = wait_for(wait(lost, &began, false, Until::Gone)).unwrap_err();
         let said = format!("{failure:?}");
         assert!(

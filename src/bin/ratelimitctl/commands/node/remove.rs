@@ -1,6 +1,6 @@
 //! What an operator must know before a node is given up.
 
-use distributed_rate_limiter::client::{Ring, RingNode};
+use distributed_rate_limiter::client::{RingNode, RingStatus};
 
 use crate::cluster::{Seen, Slots, short};
 use crate::outcome::{Exit, Failure};
@@ -13,7 +13,7 @@ use crate::output::number;
 /// It is the node that is asked, or one that this sees: what serves must not be replaced. Or, without
 /// `force`, one that answers, or that another node sees.
 pub(super) fn question(
-    ring: &Ring,
+    ring: &RingStatus,
     gone: &RingNode,
     seen: &[Seen],
     force: bool,
@@ -68,7 +68,7 @@ pub(super) fn question(
 }
 
 /// What to say first if too few nodes are left without `gone` for the copies that are wanted.
-pub(super) fn too_few_left(ring: &Ring, gone: &RingNode) -> Option<String> {
+pub(super) fn too_few_left(ring: &RingStatus, gone: &RingNode) -> Option<String> {
     let stays = |it: &&RingNode| {
         it.node != gone.node && !["draining", "left", "removed"].contains(&it.state.as_str())
     };
@@ -98,7 +98,7 @@ pub(super) enum Loss {
 
 impl Loss {
     /// What is lost with `gone`, as the node of `ring` sees it.
-    pub(super) fn of(ring: &Ring, gone: &RingNode) -> Self {
+    pub(super) fn of(ring: &RingStatus, gone: &RingNode) -> Self {
         match owned(ring, gone) {
             0 if ring.replicas.wanted > 1 => Self::Replicas,
             0 => Self::Nothing,
@@ -108,7 +108,7 @@ impl Loss {
     }
 }
 
-fn owned(ring: &Ring, node: &RingNode) -> u64 {
+fn owned(ring: &RingStatus, node: &RingNode) -> u64 {
     let slots = Slots::of(ring);
     let owned = slots.owners.iter().filter(|it| **it == Some(node.node));
     u64::try_from(owned.count()).unwrap_or(u64::MAX)
@@ -161,7 +161,7 @@ mod tests {
 
     const IDS: [u128; 3] = [1 << 96, 2 << 96, 3 << 96];
 
-    fn ring_with(state: &str, place: usize) -> Ring {
+    fn ring_with(state: &str, place: usize) -> RingStatus {
         let mut ring = ring(IDS[0], &IDS, &[(1000, 0, 0), (3096, 1, 0)]);
         ring.nodes[place].state = state.into();
         ring

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
-use distributed_rate_limiter::client::{Admin, PolicyFile};
+use distributed_rate_limiter::client::{ActivePolicies, Admin};
 use distributed_rate_limiter::config;
 use distributed_rate_limiter::limiter::policy::PolicySet;
 use tokio::time::sleep;
@@ -75,7 +75,7 @@ pub(crate) fn run(args: &Args, nodes: &Nodes, output: Output) -> Result<Exit, Fa
     }
 }
 
-fn in_force(nodes: &Nodes) -> Result<PolicyFile, Failure> {
+fn in_force(nodes: &Nodes) -> Result<ActivePolicies, Failure> {
     nodes::wait_for(async { Ok(nodes.admin().await?.policy_file().await?) })
 }
 
@@ -119,7 +119,7 @@ fn apply(file: &Path, yes: bool, nodes: &Nodes, output: Output) -> Result<Exit, 
         }
         confirm("Put this in force on the whole cluster?", yes, "--yes").await?;
         // Others may have applied a set while the person was thinking.
-        let applied = admin.policy_replace(&in_force, &next.text).await?;
+        let applied = admin.replace_policies(&in_force, &next.text).await?;
         let missing = missing(nodes, &applied).await;
         // It is applied; that the node does not answer now is no reason to call it failed.
         if let Ok(in_force) = admin.policy_file().await {
@@ -147,8 +147,8 @@ fn apply(file: &Path, yes: bool, nodes: &Nodes, output: Output) -> Result<Exit, 
 
 /// Fails if the node has taken another set since: of two that are applied to two nodes at the same moment
 /// one wins on all, and neither node knows at first.
-fn check_kept(applied: &PolicyFile, in_force: &PolicyFile) -> Result<(), Failure> {
-    let of = |set: &PolicyFile| (set.version, set.hash);
+fn check_kept(applied: &ActivePolicies, in_force: &ActivePolicies) -> Result<(), Failure> {
+    let of = |set: &ActivePolicies| (set.version, set.hash);
     if of(in_force) == of(applied) {
         return Ok(());
     }
@@ -168,7 +168,7 @@ async fn is_for_now(admin: &Admin) -> bool {
 }
 
 /// The nodes that do not have this set even after a while. Who does not answer is not waited for.
-async fn missing(nodes: &Nodes, applied: &PolicyFile) -> Vec<String> {
+async fn missing(nodes: &Nodes, applied: &ActivePolicies) -> Vec<String> {
     let mut cluster = Cluster::new(nodes);
     let mut missing = Vec::new();
     for _ in 0..SPREAD_LOOKS {
@@ -230,7 +230,7 @@ impl Next {
         Ok(Self { text, set })
     }
 
-    fn against(&self, in_force: &PolicyFile) -> Result<Shown, Failure> {
+    fn against(&self, in_force: &ActivePolicies) -> Result<Shown, Failure> {
         let now =
             config::PolicyFile::parse("the set in force", &in_force.text).map_err(|error| {
                 Failure::internal(error)
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn who_has_lost_against_another_operator_is_told_so() {
         let set = |version, hash| {
-            let mut set = PolicyFile::default();
+            let mut set = ActivePolicies::default();
             set.version = version;
             set.hash = hash;
             set

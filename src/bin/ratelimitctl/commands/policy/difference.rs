@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use distributed_rate_limiter::limiter::descriptors::{DomainRules, EntryMatch, Then, ValueMatch};
+use distributed_rate_limiter::limiter::descriptors::{
+    DomainRules, EntryMatch, RuleAction, ValueMatch,
+};
 use distributed_rate_limiter::limiter::policy::{Durability, OnFailure, Policy, PolicySet};
 use serde::Serialize;
 
@@ -117,21 +119,21 @@ fn rules(domain: &str, from: &DomainRules, to: &DomainRules) -> Vec<String> {
 
 /// What holds for the entries of each rule.
 fn by_entries(rules: &DomainRules) -> BTreeMap<&[EntryMatch], String> {
-    let then = |then: &Then| match then {
-        Then::Limit { policy, key: None } => format!("policy {policy}"),
-        Then::Limit {
+    let then = |then: &RuleAction| match then {
+        RuleAction::Limit { policy, key: None } => format!("policy {policy}"),
+        RuleAction::Limit {
             policy,
             key: Some(key),
         } => format!(
             "policy {policy} by {}",
             printable(key.as_str(), KEY_CHARS_MAX)
         ),
-        Then::Unlimited => "unlimited".to_owned(),
-        Then::Blocked => "blocked".to_owned(),
+        RuleAction::Unlimited => "unlimited".to_owned(),
+        RuleAction::Blocked => "blocked".to_owned(),
     };
     let rules = rules.rules().iter();
     rules
-        .map(|rule| (rule.entries.as_slice(), then(&rule.then)))
+        .map(|rule| (rule.entries.as_slice(), then(&rule.action)))
         .collect()
 }
 

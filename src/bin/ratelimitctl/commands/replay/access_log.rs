@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::str::{self, FromStr};
 
-use distributed_rate_limiter::KEY_BYTES_MAX;
+use distributed_rate_limiter::MAX_KEY_BYTES;
 use distributed_rate_limiter::node::address_key;
 use regex::bytes::Regex;
 use time::{Date, Month, PrimitiveDateTime, Time, UtcOffset};
@@ -54,7 +54,7 @@ pub(super) enum LineError {
     #[error("no match for the regular expression")]
     NoMatch,
     /// A node would refuse this key.
-    #[error("its key has {bytes} bytes, at most {KEY_BYTES_MAX} are allowed")]
+    #[error("its key has {bytes} bytes, at most {MAX_KEY_BYTES} are allowed")]
     KeyTooLong { bytes: usize },
 }
 
@@ -249,7 +249,7 @@ fn first_match<'a>(regex: &Regex, line: &'a [u8]) -> Result<&'a [u8], LineError>
 }
 
 fn text(key: &[u8]) -> Result<String, LineError> {
-    if key.len() > KEY_BYTES_MAX {
+    if key.len() > MAX_KEY_BYTES {
         return Err(LineError::KeyTooLong { bytes: key.len() });
     }
     let mut text = String::with_capacity(key.len());

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use distributed_rate_limiter::limiter::policy::{LIMITS_MAX, Limit, Limits};
+use distributed_rate_limiter::limiter::policy::{Limit, Limits, MAX_LIMITS};
 
 use super::access_log::KeyBy;
 use super::decide::decide;
@@ -46,7 +46,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, output: Output) -> Result<Exit, Failure> {
     let limits = Limits::new(args.limit.clone()).ok_or_else(|| {
         Failure::usage(anyhow::anyhow!(
-            "at most {LIMITS_MAX} limits can be tried at once"
+            "at most {MAX_LIMITS} limits can be tried at once"
         ))
     })?;
     let traffic = Traffic::read(&args.log, &args.by)?;

@@ -108,7 +108,7 @@ mod tests {
                 .collect();
             let limits = permits
                 .into_iter()
-                .map(|(permits, seconds)| Limit::new(permits, seconds * 1000).unwrap())
+                .map(|(permits, seconds)| Limit::from_millis(permits, seconds * 1000).unwrap())
                 .collect();
             let (limits, traffic) = (Limits::new(limits).unwrap(), traffic(&requests));
             prop_assert_eq!(decide(&limits, &traffic).unwrap(), exact_log(&limits, &traffic));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use distributed_rate_limiter::client::{Ring, Status};
+use distributed_rate_limiter::client::{NodeStatus, RingStatus};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -67,7 +67,7 @@ pub(super) struct InCluster {
 }
 
 impl InCluster {
-    pub(super) fn of(ring: &Ring) -> Self {
+    pub(super) fn of(ring: &RingStatus) -> Self {
         // Those that have gone are remembered for ever, with all that was known of them.
         let members = ring.nodes.iter().filter(|node| !has_gone(&node.state));
         let mut states = BTreeMap::new();
@@ -92,7 +92,7 @@ impl InCluster {
         }
     }
 
-    pub(super) fn page(&self, status: &Status, page: &mut Page) {
+    pub(super) fn page(&self, status: &NodeStatus, page: &mut Page) {
         page.heading("cluster");
         let states = self.states.iter();
         let states = states.map(|(state, count)| format!("{count} {state}"));
@@ -133,7 +133,7 @@ pub(super) struct Shown {
     pub(super) address: String,
     /// Absent if the node is alone.
     pub(super) cluster: Option<InCluster>,
-    pub(super) status: Status,
+    pub(super) status: NodeStatus,
 }
 
 impl Serialize for Shown {
@@ -204,18 +204,18 @@ impl View for Shown {
     }
 }
 
-fn seals(status: &Status) -> String {
-    match status.seals {
+fn seals(status: &NodeStatus) -> String {
+    match status.freezes {
         0 => "no slot".to_owned(),
         slots => format!(
             "{} slots, the longest for {} ms",
             number(slots),
-            number(status.seal_longest_ms)
+            number(status.longest_freeze_ms)
         ),
     }
 }
 
-fn checks(status: &Status) -> [(&'static str, String); 9] {
+fn checks(status: &NodeStatus) -> [(&'static str, String); 9] {
     [
         ("checks", number(status.checks)),
         ("granted", number(status.grants)),
@@ -224,12 +224,12 @@ fn checks(status: &Status) -> [(&'static str, String); 9] {
         ("errors", number(status.errors)),
         ("overloaded", number(status.overloaded)),
         ("not the owner", number(status.not_owner)),
-        ("waited in vain", number(status.sealed_out)),
+        ("waited in vain", number(status.handoff_timeouts)),
         ("peers refused", number(status.peers_refused)),
     ]
 }
 
-fn storage(status: &Status) -> [(&'static str, String); 6] {
+fn storage(status: &NodeStatus) -> [(&'static str, String); 6] {
     let [none, process, fsync] = status.durability;
     let policies = format!(
         "{} of {}",
@@ -262,8 +262,11 @@ impl Shown {
             (failed, _) => page.tone(Tone::Bad, failed),
         };
         let mut health = vec![("storage", storage)];
-        if !status.shut_out.is_empty() {
-            health.push(("shut out", page.tone(Tone::Bad, &status.shut_out)));
+        if !status.evicted_from_cluster.is_empty() {
+            health.push((
+                "shut out",
+                page.tone(Tone::Bad, &status.evicted_from_cluster),
+            ));
         }
         let quarantine = match (status.quarantine_ms, status.quarantined_keys) {
             (0, 0) => "nothing".to_owned(),
@@ -298,7 +301,7 @@ mod tests {
     #[test]
     fn a_small_terminal_shows_what_is_wrong_with_a_node() {
         let ring = ring(1 << 96, &[1 << 96, 2 << 96], &[(4096, 0, 0)]);
-        let mut status = Status::default();
+        let mut status = NodeStatus::default();
         status.storage = "the disk hangs".to_owned();
         status.quarantined_keys = 7;
         status.policy_file_error = "x".repeat(1000);
@@ -326,7 +329,7 @@ mod tests {
             ),
             ("the disk hangs", true, "the disk hangs"),
         ] {
-            let mut status = Status::default();
+            let mut status = NodeStatus::default();
             (status.storage, status.disk_is_slow) = (storage.to_owned(), disk_is_slow);
             let shown = Shown {
                 address: "a:1".to_owned(),
@@ -350,7 +353,7 @@ mod tests {
         ring.nodes[3].state = "removed".into();
         ring.nodes[3].policies = 6;
         let mut page = Page::new(false, None);
-        InCluster::of(&ring).page(&Status::default(), &mut page);
+        InCluster::of(&ring).page(&NodeStatus::default(), &mut page);
         assert_eq!(
             page.text(),
             "cluster\nnodes      2 alive, 1 down\nslots      1,024 of 4,096  (25.0 %)\nproxied    0\n\

@@ -1,6 +1,6 @@
 //! What a node's status says of replicas.
 
-use distributed_rate_limiter::client::{ReplicaLink, RingReplicas, Status};
+use distributed_rate_limiter::client::{NodeStatus, ReplicaLink, RingReplicas};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -39,11 +39,11 @@ impl InReplicas {
     }
 
     /// Whether there are several replicas, or should be.
-    pub(super) fn is_of_interest(&self, status: &Status) -> bool {
+    pub(super) fn is_of_interest(&self, status: &NodeStatus) -> bool {
         self.wanted > 1 || self.held > 0 || !status.replica_links.is_empty()
     }
 
-    pub(super) fn page(&self, status: &Status, page: &mut Page) {
+    pub(super) fn page(&self, status: &NodeStatus, page: &mut Page) {
         page.heading("replicas");
         let wanted = match (self.wanted, self.possible) {
             (wanted, possible) if possible < wanted => page.tone(
@@ -81,7 +81,7 @@ impl InReplicas {
 }
 
 /// What was refused of replicas, and why.
-fn reasons(status: &Status) -> String {
+fn reasons(status: &NodeStatus) -> String {
     let reasons = status.acknowledgements_refused.iter();
     let reasons = reasons.map(|(why, count)| format!("{} {}", number(*count), printable(why, 40)));
     match reasons.collect::<Vec<_>>().join(", ") {
@@ -96,7 +96,7 @@ fn link(link: &ReplicaLink, page: &Page) -> (&'static str, String) {
     let state = if link.linked {
         format!(
             "{} commits not acknowledged, {} waiting for a sync",
-            number(link.owed),
+            number(link.unacked),
             number(link.unsynced)
         )
     } else {
@@ -115,19 +115,19 @@ pub(super) struct ShownLink {
 }
 
 /// The links to replicas.
-pub(super) fn links(status: &Status) -> Vec<ShownLink> {
+pub(super) fn links(status: &NodeStatus) -> Vec<ShownLink> {
     let links = status.replica_links.iter();
     let links = links.map(|link| ShownLink {
         node: id(link.node),
         linked: link.linked,
-        owed: link.owed,
+        owed: link.unacked,
         unsynced: link.unsynced,
     });
     links.collect()
 }
 
 /// What was refused of replicas, by why.
-pub(super) fn refused(status: &Status) -> Map<String, Value> {
+pub(super) fn refused(status: &NodeStatus) -> Map<String, Value> {
     let refused = status.acknowledgements_refused.iter();
     refused
         .map(|(why, count)| (why.clone(), (*count).into()))
@@ -136,7 +136,7 @@ pub(super) fn refused(status: &Status) -> Map<String, Value> {
 
 #[cfg(test)]
 mod tests {
-    use distributed_rate_limiter::client::ReplicaSet;
+    use distributed_rate_limiter::client::ReplicaGroup;
 
     use super::super::command::{InCluster, Shown};
     use super::*;
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn replicas_are_told_where_there_are_some() {
         let mut ring = ring(1 << 96, &[1 << 96, 2 << 96], &[(4096, 0, 0)]);
-        let mut behind = ReplicaSet::default();
+        let mut behind = ReplicaGroup::default();
         (behind.replicas, behind.in_sync) = (vec![1 << 96, 2 << 96, 3 << 96], 0b001);
         let mut whole = behind.clone();
         whole.in_sync = 0b111;
@@ -153,11 +153,11 @@ mod tests {
         ring.replicas.runs = vec![(1000, 0), (3096, 1)];
         (ring.replicas.wanted, ring.replicas.possible) = (3, 1);
         (ring.replicas.held, ring.replicas.behind) = (7, 2);
-        let mut status = Status::default();
+        let mut status = NodeStatus::default();
         status.without_majority = 5;
         status.acknowledgements_refused = vec![("of another epoch".to_owned(), 4)];
         let mut link = ReplicaLink::default();
-        (link.node, link.linked, link.owed, link.unsynced) = (2 << 96, true, 8, 9);
+        (link.node, link.linked, link.unacked, link.unsynced) = (2 << 96, true, 8, 9);
         status.replica_links = vec![link, ReplicaLink::default()];
         let cluster = InCluster::of(&ring);
         let mut page = Page::new(false, None);

@@ -147,7 +147,7 @@ const AT_ONCE: &[(&str, &[Hit])] = &[
 
 #[tokio::test]
 async fn gubernators_cases_are_answered_alike_but_where_a_window_must_not() {
-    let bed = Bed::start(ON).await;
+    let bed = TestNode::start(ON).await;
     for (case, hits) in AT_ONCE {
         for (n, &(algorithm, limit, hits, behavior, theirs, here)) in hits.iter().enumerate() {
             let request = RateLimitReq {
@@ -167,7 +167,7 @@ async fn gubernators_cases_are_answered_alike_but_where_a_window_must_not() {
 /// `TestMultipleAsync`, and the order that `TestGetPeerRateLimits` asks of batches.
 #[tokio::test]
 async fn answers_are_in_the_order_of_the_requests() {
-    let bed = Bed::start(ON).await;
+    let bed = TestNode::start(ON).await;
     for count in [1, 2, 5, 10, 100] {
         let limits = 1000..1000 + count;
         let requests = limits.clone().map(|limit| RateLimitReq {
@@ -237,7 +237,7 @@ const OVER_TIME: &[(&str, u64, u64, &[Timed])] = &[
 #[test]
 fn gubernators_cases_over_time_differ_only_by_when_permits_come_back() {
     for (case, permits, window_ms, hits) in OVER_TIME {
-        let limits = Limits::from(Limit::new(*permits, *window_ms).unwrap());
+        let limits = Limits::from(Limit::from_millis(*permits, *window_ms).unwrap());
         let (mut state, mut now_ms) = (KeyState::new(), 1_000_000);
         for (n, (wait_ms, hits, theirs, here)) in hits.iter().enumerate() {
             let (cost, now) = (u64::try_from(*hits).unwrap(), SlotTime::from_ms(now_ms));

@@ -14,12 +14,12 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use super::GubernatorEdge;
+use super::GubernatorService;
 use super::messages::*;
 use crate::node::clock::mono_now;
 use crate::protocol::error::WireError;
-use crate::server::grpc::tests::Bed;
-use crate::server::{Bounds, Desk, Server, Toy};
+use crate::server::grpc::tests::TestNode;
+use crate::server::{Dispatcher, FakeBackend, Server, ServerLimits};
 
 const ON: &str = "allow_request_limits = true\n[policy.own]\nlimit = \"1/s\"";
 
@@ -40,7 +40,7 @@ fn request(key: &str, hits: i64, behavior: i32) -> RateLimitReq {
 }
 
 /// Calls a method over gRPC.
-async fn call<Q, A>(bed: &Bed, path: &'static str, message: Q) -> Result<A, Status>
+async fn call<Q, A>(bed: &TestNode, path: &'static str, message: Q) -> Result<A, Status>
 where
     Q: Message + 'static,
     A: Message + Default + 'static,
@@ -52,7 +52,7 @@ where
     answer.await.map(tonic::Response::into_inner)
 }
 
-async fn ask(bed: &Bed, requests: Vec<RateLimitReq>) -> Result<Vec<RateLimitResp>, Status> {
+async fn ask(bed: &TestNode, requests: Vec<RateLimitReq>) -> Result<Vec<RateLimitResp>, Status> {
     let message = GetRateLimitsReq { requests };
     let answer = call(bed, "/pb.gubernator.V1/GetRateLimits", message).await;
     answer.map(|answer: GetRateLimitsResp| answer.responses)
@@ -72,7 +72,7 @@ fn short(answer: &RateLimitResp) -> String {
 
 #[tokio::test]
 async fn hits_are_counted_looked_at_given_back_reset_and_drained() {
-    let bed = Bed::start(ON).await;
+    let bed = TestNode::start(ON).await;
     let steps = [
         ("k", 0, 0, "UNDER 10"),
         ("k", 1, 0, "UNDER 9"),
@@ -109,7 +109,7 @@ async fn hits_are_counted_looked_at_given_back_reset_and_drained() {
 
 #[tokio::test]
 async fn items_that_cannot_be_answered_say_why_and_do_not_stop_the_others() {
-    let bed = Bed::start(ON).await;
+    let bed = TestNode::start(ON).await;
     let base = || request("k", 1, 0);
     let cases = [
         (
@@ -174,7 +174,7 @@ async fn items_that_cannot_be_answered_say_why_and_do_not_stop_the_others() {
 
 #[tokio::test]
 async fn what_is_not_carried_over_is_said_in_the_item() {
-    let bed = Bed::start(ON).await;
+    let bed = TestNode::start(ON).await;
     let base = || request("k", 1, 0);
     for (request, part) in [
         (request("k", 1, 2), "GLOBAL is not supported"),
@@ -202,7 +202,7 @@ async fn what_is_not_carried_over_is_said_in_the_item() {
 
 #[tokio::test]
 async fn a_thousand_items_are_answered_and_no_more() {
-    let bed = Bed::start(ON).await;
+    let bed = TestNode::start(ON).await;
     let many = |count: usize| (0..count).map(|_| request("many", 1, 0)).collect();
     let refused = ask(&bed, many(1001)).await.unwrap_err();
     assert_eq!(refused.code(), Code::OutOfRange);
@@ -215,15 +215,19 @@ async fn a_thousand_items_are_answered_and_no_more() {
         .iter()
         .filter(|it| it.status() == LimitStatus::UnderLimit);
     assert_eq!(under.count(), 10);
-    assert_eq!(bed.timed(), [0, 1]);
+    assert_eq!(bed.latency_samples(), [0, 1]);
     assert_eq!(ask(&bed, Vec::new()).await.unwrap(), []);
 }
 
 /// What is answered, within 3 s, to items with these names and hits in front of a toy.
 async fn ask_toy(items: &[(&str, i64)]) -> Vec<RateLimitResp> {
-    let server = Server::new(Arc::new(Toy::default()), Bounds::default(), mono_now);
+    let server = Server::new(
+        Arc::new(FakeBackend::default()),
+        ServerLimits::default(),
+        mono_now,
+    );
     let ready = watch::Sender::new(Some(true));
-    let edge = GubernatorEdge::new(Desk::new(server), ready.subscribe(), || 0);
+    let edge = GubernatorService::new(Dispatcher::new(server), ready.subscribe(), || 0);
     let requests = items.iter().map(|(name, hits)| RateLimitReq {
         name: (*name).to_owned(),
         ..request("k", *hits, 0)
@@ -252,7 +256,7 @@ async fn a_silent_owner_costs_no_other_item_its_answer() {
 
 #[tokio::test]
 async fn without_request_limits_the_setting_is_named() {
-    let bed = Bed::start("").await;
+    let bed = TestNode::start("").await;
     for hits in [-1, 0, 1] {
         let answers = ask(&bed, vec![request("k", hits, 0)]).await.unwrap();
         assert!(
@@ -264,7 +268,7 @@ async fn without_request_limits_the_setting_is_named() {
 }
 
 /// Asks over HTTP; the status and the body.
-async fn http(bed: &Bed, method: &str, path: &str, body: &str) -> (u16, String) {
+async fn http(bed: &TestNode, method: &str, path: &str, body: &str) -> (u16, String) {
     let request = http::Request::builder().method(method).uri(path);
     let request = request.body(Body::from(body.to_owned())).unwrap();
     let response = bed.router.clone().call(request).await.unwrap();
@@ -275,7 +279,7 @@ async fn http(bed: &Bed, method: &str, path: &str, body: &str) -> (u16, String) 
 
 #[tokio::test]
 async fn json_is_read_and_written_as_the_gateway_does() {
-    let bed = Bed::start(ON).await;
+    let bed = TestNode::start(ON).await;
     let cases = [
         (
             r#"{"requests":[{"name":"r","unique_key":"k","hits":"1","limit":10,"duration":"60000"}]}"#,
@@ -326,7 +330,7 @@ async fn json_is_read_and_written_as_the_gateway_does() {
 
 #[tokio::test]
 async fn health_follows_the_node() {
-    let bed = Bed::start("").await;
+    let bed = TestNode::start("").await;
     let (status, answer) = http(&bed, "GET", "/v1/HealthCheck", "").await;
     assert_eq!(status, 200);
     assert!(
