@@ -3,9 +3,9 @@
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use distributed_rate_limiter::SlotTime;
+use distributed_rate_limiter::algorithm::KeyState;
 use distributed_rate_limiter::internals::{decode, encode};
-use distributed_rate_limiter::limiter::KeyState;
-use distributed_rate_limiter::limiter::policy::Limits;
+use distributed_rate_limiter::policy::Limits;
 
 fn codec(criterion: &mut Criterion) {
     let limit = "1000/min".parse().expect("a limit");

@@ -7,8 +7,8 @@ use std::borrow::Borrow;
 use std::time::Duration;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use distributed_rate_limiter::limiter::policy::{Limit, Policy, PolicySet};
 use distributed_rate_limiter::node::{Limiter, LimiterOptions};
+use distributed_rate_limiter::policy::{Limit, Policy, PolicySet};
 use governor::{DefaultKeyedRateLimiter, Quota};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -3,8 +3,8 @@
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use distributed_rate_limiter::SlotTime;
-use distributed_rate_limiter::limiter::KeyState;
-use distributed_rate_limiter::limiter::policy::Limits;
+use distributed_rate_limiter::algorithm::KeyState;
+use distributed_rate_limiter::policy::Limits;
 
 fn window(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("one key");

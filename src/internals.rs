@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use crate::limiter::codec::{decode_row, encode_row};
-use crate::limiter::policy::{Limit, Limits};
-use crate::limiter::reservation::Reservations;
-use crate::limiter::shape::{LayoutId, WindowLayout};
-use crate::limiter::table::{self, KeyQuery, Table, TableCapacity};
-use crate::limiter::{KeyState, SlotClocks};
+use crate::algorithm::KeyState;
+use crate::algorithm::layout::{LayoutId, WindowLayout};
+use crate::algorithm::reservation::Reservations;
+use crate::policy::{Limit, Limits};
 pub use crate::sim::{Coverage, Outcome, Plan, Violation, mutations};
+use crate::table;
+use crate::table::codec::{decode_row, encode_row};
+use crate::table::slot_clocks::SlotClocks;
+use crate::table::{KeyQuery, Table, TableCapacity};
 use crate::types::{Epoch, NodeId, Slot, SlotTime, StateId};
 
 /// The name under which the rows of [`encode`] are written.

@@ -112,22 +112,21 @@
     )
 )]
 
+pub mod algorithm;
 pub mod client;
 #[cfg(feature = "server")]
+mod cluster;
+#[cfg(feature = "server")]
 pub mod config;
+#[cfg(feature = "server")]
+mod engine;
 #[cfg(all(feature = "internals", feature = "server"))]
 #[doc(hidden)]
 pub mod internals;
-pub mod limiter;
-#[cfg(feature = "server")]
-mod membership;
 #[cfg(feature = "server")]
 pub mod node;
-#[cfg(feature = "server")]
-mod ownership;
+pub mod policy;
 mod protocol;
-#[cfg(feature = "server")]
-mod replication;
 mod routing;
 #[cfg(feature = "server")]
 mod server;
@@ -135,6 +134,8 @@ mod server;
 mod sim;
 #[cfg(feature = "server")]
 mod storage;
+#[cfg(feature = "server")]
+pub(crate) mod table;
 #[cfg(feature = "server")]
 pub mod telemetry;
 #[cfg(feature = "server")]

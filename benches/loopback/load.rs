@@ -3,12 +3,11 @@
 //! at the same time travels in one write.
 
 use std::cell::Cell;
-use std::fmt;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Barrier, LazyLock};
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};

@@ -14,13 +14,12 @@ mod echo;
 mod load;
 
 use distributed_rate_limiter::client::Client;
-use distributed_rate_limiter::limiter::policy::{Durability, Limit, Policy, PolicySet};
 use distributed_rate_limiter::node::clock::mono_now;
+use distributed_rate_limiter::policy::{Durability, Limit, Policy, PolicySet};
 use distributed_rate_limiter::testing::Server;
+use load::Layout;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
-
-use load::Layout;
 
 /// Turns of the first table; in each, every row is asked [`ASKED`] times.
 const TURNS: usize = 40;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::batch::{ASK_BYTES_MAX, encode_ask};
 use super::error::Error;
-use crate::limiter::policy::{Limits, MAX_POLICY_NAME_BYTES, is_policy_name};
+use crate::policy::{Limits, MAX_POLICY_NAME_BYTES, is_policy_name};
 use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, RequestBody};
 use crate::protocol::error::WireError;
 use crate::types::validate_key;

@@ -17,7 +17,7 @@ use super::error::{Error, unfitting};
 use super::many::ask_all;
 use super::reservation::ReserveCall;
 use super::settings::{OnUnavailable, RetryPolicy, Settings};
-use crate::limiter::policy::Limits;
+use crate::policy::Limits;
 use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
 use crate::types::{Decision, Grant};
 

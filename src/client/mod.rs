@@ -72,15 +72,6 @@ mod waiters;
 mod waiting;
 mod watch;
 
-pub use crate::limiter::policy::{Limit, LimitError, Limits};
-pub use crate::protocol::admin::{
-    ActivePolicies, HandOff, HotKey, HotKeys, KeyInspection, KeyOwner, LimitInspection,
-    NodeCommand, NodeLoad, NodeStatus, PolicySummary, RingNode, RingStatus,
-};
-pub use crate::protocol::replicas::{
-    ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
-};
-pub use crate::transport::{CertError, Role, tls::Credentials};
 pub use admin::Admin;
 pub use all::{AtomicDecision, MAX_ATOMIC_CHECKS};
 #[cfg(feature = "server")]
@@ -100,3 +91,14 @@ pub use layer::{RateLimit, RateLimitFuture, RateLimitLayer};
 pub use reservation::{DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved};
 pub use seed::Seed;
 pub use settings::{DEFAULT_TIMEOUT, Hedging, OnUnavailable, RetryPolicy, Routing};
+
+pub use crate::policy::{Limit, LimitError, Limits};
+pub use crate::protocol::admin::{
+    ActivePolicies, HandOff, HotKey, HotKeys, KeyInspection, KeyOwner, LimitInspection,
+    NodeCommand, NodeLoad, NodeStatus, PolicySummary, RingNode, RingStatus,
+};
+pub use crate::protocol::replicas::{
+    ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
+};
+pub use crate::transport::tls::Credentials;
+pub use crate::transport::{CertError, Role};

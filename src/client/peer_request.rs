@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 
-use super::batch::{ASK_BYTES_MAX, ASKS_BYTES_MAX, CHECK_VARIANT, PEEK_VARIANT};
-use super::batch::{encode_ask, encode_checks};
+use super::batch::{
+    ASK_BYTES_MAX, ASKS_BYTES_MAX, CHECK_VARIANT, PEEK_VARIANT, encode_ask, encode_checks,
+};
 use super::check::encode_body;
 use super::error::Error;
 use crate::protocol::client::{CheckRequest, MAX_BATCH_SIZE, RequestBody};

@@ -20,7 +20,7 @@
 //! | `policy` | the policy that counts it | one of these three |
 //! | `unlimited` | `true`: it always passes | |
 //! | `blocked` | `true`: it never passes | |
-//! | `key` | the key that is counted: `"{remote_address}"`, `"{path}@{user#2}"`; see [`crate::limiter::descriptors`] | all values |
+//! | `key` | the key that is counted: `"{remote_address}"`, `"{path}@{user#2}"`; see [`crate::policy::descriptors`] | all values |
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ use toml::de::DeValue;
 use super::keys::Keys;
 use super::limits::{TOP_KEYS, shortened, warn_inner_star};
 use super::reader::{Found, Reader, Table};
-use crate::limiter::descriptors::{
+use crate::policy::descriptors::{
     DescriptorRule, DescriptorRules, DomainRules, EntryMatch, HeaderStyle, KeyTemplate,
     MAX_ENTRIES, RuleAction, ValueMatch,
 };

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::config::{PolicyFile, render_policies};
-use crate::limiter::policy::{Limit, Policy, PolicySet};
+use crate::policy::{Limit, Policy, PolicySet};
 
 const POLICIES: &str = "[policy.login]\nlimit = \"5/min\"\n[policy.address]\nlimit = \"9/s\"\n";
 

@@ -27,7 +27,7 @@ use super::keys::Keys;
 use super::reader::{Found, Reader, Table, read};
 use super::redundant::redundant;
 use super::source::{Source, Span};
-use crate::limiter::policy::{
+use crate::policy::{
     DEFAULT_MAX_POLICIES, Durability, Limit, LimitError, Limits, MAX_LIMITS, MAX_POLICY_NAME_BYTES,
     OnFailure, Policy, PolicySet, UNITS, is_policy_name,
 };

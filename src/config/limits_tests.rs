@@ -3,7 +3,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::config::render_policies;
-use crate::limiter::policy::MAX_WINDOW_MS;
+use crate::policy::MAX_WINDOW_MS;
 
 fn parse(text: &str) -> Result<Validated<PolicySet>, ConfigError> {
     parse_policies(&Source::new("f", text))

@@ -16,15 +16,14 @@ mod overrides;
 mod quantities;
 mod reader;
 mod redundant;
-mod reload;
 mod render;
 mod resp;
 mod source;
 mod suggest;
 mod units;
 mod validate;
+mod watch;
 
-pub use crate::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom};
 pub use cluster::ClusterConfig;
 pub use diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, Validated};
 pub use http::HttpConfig;
@@ -32,11 +31,13 @@ pub use node::{
     AfterPowerLoss, ClockConfig, LogConfig, NodeConfig, ServerConfig, StorageConfig, TableConfig,
 };
 pub use overrides::NodeOverrides;
-pub use reload::{PolicyFile, PolicyFileWatcher};
 pub use render::render_policies;
 pub use resp::{Password, PasswordError, RespConfig};
 pub use units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
 pub use validate::{ConfigFileKind, validate};
+pub use watch::{PolicyFile, PolicyFileWatcher};
+
+pub use crate::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom};
 
 #[cfg(test)]
 mod samples;

@@ -1,6 +1,6 @@
 //! Limits that stand beside a stricter one and so never deny anything.
 
-use crate::limiter::policy::Limit;
+use crate::policy::Limit;
 
 /// The limits that never bind, each with the one that is always reached first, as places in
 /// `limits`. Of two equal ones the later is named.

@@ -3,10 +3,8 @@
 use std::fmt::{self, Write};
 
 use super::keys::Keys;
-use crate::limiter::descriptors::{
-    DescriptorRule, DomainRules, EntryMatch, RuleAction, ValueMatch,
-};
-use crate::limiter::policy::{Limits, Policy, PolicySet};
+use crate::policy::descriptors::{DescriptorRule, DomainRules, EntryMatch, RuleAction, ValueMatch};
+use crate::policy::{Limits, Policy, PolicySet};
 
 /// The set as a `limits.toml` that reads as the same set, every key shown.
 pub fn render_policies(set: &PolicySet) -> String {

@@ -6,7 +6,7 @@ use super::limits::parse_policies;
 use super::node_file::{TABLES, read_node};
 use super::source::Source;
 use super::{NodeConfig, RespConfig, render_policies};
-use crate::limiter::policy::{OnFailure, Policy, PolicySet};
+use crate::policy::{OnFailure, Policy, PolicySet};
 
 fn sample(name: &str) -> Source {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::limiter::policy::UNITS;
+use crate::policy::UNITS;
 
 /// Words for units of size and their bytes; those before `B` are used in output.
 const SIZE_UNITS: &[(&str, u64)] = &[

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use super::clock;
 use super::error::StartError;
 use super::http;
 use super::run::{Node, NodeOptions};
-use crate::membership::identity::Address;
+use crate::cluster::gossip::identity::Address;
+use crate::engine::clock;
 use crate::storage::store::{Store, StoreError};
 use crate::transport::endpoint::ServerEndpointConfig;
 use crate::transport::tls::web::WebTls;

@@ -1,8 +1,8 @@
 //! Why a node does not start.
 
+use crate::algorithm::layout::TooManyLayouts;
 use crate::config::PasswordError;
-use crate::limiter::shape::TooManyLayouts;
-use crate::storage::fence::StorageFailed;
+use crate::storage::fail_stop::StorageFailed;
 use crate::storage::open::OpenError;
 use crate::storage::store::{REINITIALIZE_HINT, StoreError};
 use crate::transport::{CertError, TransportError};

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::certificates::Certificates;
-use super::edges::BoundListener;
-use super::engine::Engine;
 use super::error::StartError;
-use super::forward::Router;
+use super::listener::BoundListener;
 use super::run::Node;
+use crate::cluster::proxy::Router;
 use crate::config::{BearerToken, HttpConfig, InvalidToken};
+use crate::engine::Engine;
 use crate::server::{CommitLatencies, Figures, HttpFrontend, HttpSettings, NodeFigures};
 use crate::transport::tls::web::{WebTls, WebTlsFiles};
 
@@ -93,7 +93,7 @@ pub(super) fn listen(
         token: token(config)?,
         timeout: config.timeout,
         tls: certificates.web.clone(),
-        wall_ms: super::clock::wall_now_ms,
+        wall_ms: crate::engine::clock::wall_now_ms,
     };
     let figures = Arc::new(NodeMetricsSource {
         engine: Arc::clone(engine),
@@ -184,7 +184,7 @@ impl Figures for NodeMetricsSource {
         let timings = engine.committer.timings();
         let cluster = engine.cluster.get();
         NodeFigures {
-            wall_ms: super::clock::wall_now_ms(),
+            wall_ms: crate::engine::clock::wall_now_ms(),
             policies: engine.policies.metrics(),
             policies_version: cluster.map_or(0, |it| it.active_policies().version),
             commit_bytes: engine.committer.bytes(),

@@ -13,58 +13,21 @@
 //! - [`journal`], [`recovered`], [`stamp`], [`mend`], [`incomplete`], [`quarantine`]: the store, and what it
 //!   cannot vouch for.
 
-pub mod clock;
-
-mod batch;
 mod certificates;
-mod cluster;
-mod cold;
-mod data_dir;
-mod decide;
-mod engine;
-mod follow;
-mod forward;
-mod hot;
-mod incomplete;
-mod journal;
-pub(crate) mod peer_wire;
-pub(crate) mod peers;
-mod policies;
-mod policy_sets;
-mod reserve;
-mod service;
-mod slots;
-mod stamp;
-mod start;
-mod status;
-mod tally;
-mod upkeep;
-mod workers;
+pub(crate) mod workers;
 
-mod edges;
 mod error;
+mod fallback_worker;
 mod http;
-mod limiter;
-mod links;
-mod mend;
-mod quarantine;
-mod recovered;
-mod replication;
+mod listener;
 mod resp;
 mod run;
-mod stand_in;
 
-pub use data_dir::{DataReport, DirectoryError, is_initialized, read_data_dir};
 pub use error::StartError;
 pub use http::check_http_files;
-pub use limiter::{CheckError, Limiter, LimiterOptions};
 pub use run::{Node, NodeOptions};
 
+pub use crate::engine::clock;
+pub use crate::engine::data_dir::{DataReport, DirectoryError, is_initialized, read_data_dir};
+pub use crate::engine::limiter::{CheckError, Limiter, LimiterOptions};
 pub use crate::server::address_key;
-
-#[cfg(test)]
-mod cold_tests;
-#[cfg(test)]
-mod slots_tests;
-#[cfg(test)]
-mod tests;

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::edges::BoundListener;
-use super::engine::Engine;
 use super::error::StartError;
-use super::forward::Router;
+use super::listener::BoundListener;
 use super::run::Node;
+use crate::cluster::proxy::Router;
 use crate::config::{Password, RespConfig};
+use crate::engine::Engine;
 use crate::server::RespFrontend;
 
 /// The edge of a node that runs: where it is, and what its password is read from again.

@@ -8,25 +8,24 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 
 use super::certificates::{Certificates, persist_reset_secret};
-use super::clock;
-use super::cluster::{
+use super::error::StartError;
+use super::fallback_worker::FallbackWorker;
+use super::http::HttpHandle;
+use super::resp::RespHandle;
+use super::workers::Workers;
+use crate::cluster::controller::{
     ClusterOptions, ControllerThread, LoadedPolicyFile, bootstrap, to_versioned_set,
 };
-use super::engine::Engine;
-use super::error::StartError;
-use super::forward::Router;
-use super::http::HttpHandle;
-use super::policy_sets::rule::PolicyFileState;
-use super::resp::RespHandle;
-use super::stand_in::FallbackWorker;
-use super::start::{EngineOptions, NodeRole};
-use super::upkeep::MaintenanceThread;
-use super::workers::Workers;
+use crate::cluster::gossip::policies::selector::PolicyFileState;
+use crate::cluster::proxy::Router;
 use crate::config::{AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig};
-use crate::limiter::policy::PolicySet;
+use crate::engine::maintenance::MaintenanceThread;
+use crate::engine::startup::{EngineOptions, NodeRole};
+use crate::engine::{Engine, clock};
+use crate::policy::PolicySet;
 use crate::protocol::error::WireError;
 use crate::server::{Server, ServerLimits};
-use crate::storage::layout::is_new;
+use crate::storage::data_dir::is_new;
 use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::{ClientAuth, Credentials};
 

@@ -15,10 +15,10 @@ use quinn::Endpoint;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{oneshot, watch};
 
-use super::edges::{BoundListener, ServeFn};
-use super::engine::Engine;
 use super::error::StartError;
-use super::forward::Router;
+use super::listener::{BoundListener, ServeFn};
+use crate::cluster::proxy::Router;
+use crate::engine::Engine;
 use crate::server::Server;
 use crate::telemetry::join_threads;
 use crate::transport::endpoint::ServerEndpointConfig;
@@ -101,7 +101,7 @@ impl Workers {
     }
 
     /// Where their tasks run.
-    pub(super) fn runtimes(&self) -> Vec<Handle> {
+    pub(crate) fn runtimes(&self) -> Vec<Handle> {
         let runtimes = self.list.iter();
         runtimes.map(|worker| worker.runtime.clone()).collect()
     }
@@ -189,6 +189,6 @@ impl Worker {
 ///
 /// # Errors
 /// The process has no file descriptor left.
-pub(super) fn runtime() -> std::io::Result<Runtime> {
+pub(crate) fn runtime() -> std::io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }

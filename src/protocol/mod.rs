@@ -6,10 +6,6 @@
 //! by id, in any order. Nodes among each other begin with a [`peer::PeerHello`], which says what the
 //! connection is for. Enum variants keep their numbers: new ones are appended, and `Retired` stands in
 //! the place of one that is not said any more.
-#![cfg_attr(
-    not(test),
-    warn(clippy::arithmetic_side_effects, clippy::float_arithmetic)
-)]
 #![warn(clippy::wildcard_enum_match_arm)]
 
 mod added;
@@ -17,8 +13,6 @@ pub(crate) mod admin;
 #[cfg(feature = "server")]
 pub(crate) mod batch;
 mod bounded;
-#[cfg(feature = "server")]
-pub(crate) mod bulk;
 pub(crate) mod client;
 mod decision;
 pub(crate) mod error;
@@ -34,8 +28,10 @@ pub(crate) mod ownership;
 pub(crate) mod peer;
 pub(crate) mod replicas;
 #[cfg(feature = "server")]
-pub(crate) mod replicate;
+pub(crate) mod replication;
 pub(crate) mod routes;
+#[cfg(feature = "server")]
+pub(crate) mod snapshot;
 #[cfg(feature = "server")]
 mod split;
 

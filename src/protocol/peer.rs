@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `Control` | [`PeerConfirm`], then [`PeerFrame`]s behind the hello, one way, and gossip in datagrams; the other node talks back on a connection of its own |
 //! | `Requests` | [`super::client::Request`]s and responses, as on `drl-client/1` |
-//! | `Snapshot` | on each further stream one [`super::bulk::BulkRequest`] and its chunks |
+//! | `Snapshot` | on each further stream one [`super::snapshot::BulkRequest`] and its chunks |
 //! | `Join` | nothing: the welcome holds all that a node needs to be born into the cluster |
 //! | `Replicate` | [`PeerConfirm`], then behind the hello the commits of the node that dials, behind the welcome what the other one acknowledges: a *link* |
 //!
@@ -194,7 +194,7 @@ pub(crate) enum PeerFrame {
     /// A hash of the sender's roster; who has another one sends its own.
     RosterDigest(u64),
     /// The policy set that the sender has in force; who has an older one fetches it
-    /// ([`super::bulk::BulkRequest::Policies`]).
+    /// ([`super::snapshot::BulkRequest::Policies`]).
     Policies {
         /// Its version.
         version: u64,

@@ -3,7 +3,6 @@
 
 use serde::Serialize;
 
-use super::bulk::{SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow};
 use super::frame::{decode, encode};
 use super::golden::{hex, pinned};
 use super::ownership::{
@@ -14,6 +13,7 @@ use super::peer::{
     ConnectionKind, PeerConfirm, PeerFrame, PeerHello, PeerHelloResponse, PeerRejection,
     PeerWelcome, WireMemberState, WireNode,
 };
+use super::snapshot::{SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow};
 use crate::types::{Slot, SlotSet};
 
 const EPOCH: WireEpoch = WireEpoch {

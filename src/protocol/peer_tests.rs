@@ -4,15 +4,15 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::bulk::{
-    MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SnapshotChunk, SnapshotRequest, WireRow,
-};
 use super::frame::{decode, encode, encode_within};
 use super::hello::{VERSIONS, negotiate_version};
 use super::ownership::{
     PROPOSALS_MAX, RECORDS_MAX, WireConfiguration, WireEpoch, WireMessage, WirePosition, WireRecord,
 };
 use super::peer::{PeerFrame, PeerHello, PeerHelloResponse};
+use super::snapshot::{
+    MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SnapshotChunk, SnapshotRequest, WireRow,
+};
 
 #[test]
 fn versions_meet_at_the_newest_that_both_speak() {

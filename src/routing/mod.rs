@@ -2,10 +2,6 @@
 //!
 //! - [`placement`], [`ring`]: who should hold each slot, by the members alone.
 //! - [`slot_map`]: who does own it, by the newest records known, and so where a check goes.
-#![cfg_attr(
-    not(test),
-    warn(clippy::arithmetic_side_effects, clippy::float_arithmetic)
-)]
 #![warn(clippy::wildcard_enum_match_arm)]
 
 mod key_hash;

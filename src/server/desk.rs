@@ -23,8 +23,8 @@ use super::service::{
     DeferredCheck, DeferredResults, Hop, PendingDecision, fail_checks,
 };
 use super::timings::{RequestLatencies, Timed};
-use crate::limiter::descriptors::DescriptorRules;
-use crate::limiter::policy::Limits;
+use crate::policy::Limits;
+use crate::policy::descriptors::DescriptorRules;
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;

@@ -46,9 +46,6 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 mod timings;
-#[cfg(test)]
-pub(crate) use tests::toy::FakeBackend;
-
 pub(crate) use bounds::ServerLimits;
 #[cfg(test)]
 pub(crate) use connection::serve_forwarded;
@@ -70,3 +67,5 @@ pub(crate) use service::{
     DeferredCheck, DeferredResults, Hop, Host, PendingDecision, spawn_durability_wait,
 };
 pub(crate) use tcp::{TcpFrontend, serve as serve_tcp};
+#[cfg(test)]
+pub(crate) use tests::toy::FakeBackend;

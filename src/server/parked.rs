@@ -191,7 +191,7 @@ impl Parked {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::policy::Durability;
+    use crate::policy::Durability;
     use crate::server::ServerLimits;
     use crate::server::pieces::poll_once;
     use crate::server::service::Hop;

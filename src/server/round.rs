@@ -11,7 +11,7 @@ use super::parked::{Group, Parked};
 use super::service::{
     Backend, CheckMode, CommandResponse, CommitBarrier, DeferredCheck, Hop, PendingDecision,
 };
-use crate::limiter::policy::Durability;
+use crate::policy::Durability;
 use crate::protocol::batch::{BatchedBody, BatchedRequest, read_request};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::limiter::descriptors::DescriptorRules;
-use crate::limiter::policy::{Durability, Limits};
+use crate::policy::descriptors::DescriptorRules;
+use crate::policy::{Durability, Limits};
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;

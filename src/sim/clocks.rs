@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::random::Random;
-use crate::limiter::StartupClocks;
+use crate::algorithm::StartupClocks;
 use crate::types::MonoTime;
 
 /// The largest error of two readings of a wall clock together.

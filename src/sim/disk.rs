@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::judge::GrantId;
 use super::state::SlotState;
-use crate::limiter::StartupClocks;
-use crate::ownership::register::AcceptorState;
+use crate::algorithm::StartupClocks;
+use crate::cluster::consensus::state::AcceptorState;
 use crate::types::{Epoch, Slot, SlotTime};
 
 /// Something that is written at once, all or nothing.
 #[derive(Debug, Clone)]
 pub(super) enum Write {
-    /// Registers of [`crate::ownership::event::Effect::Persist`].
+    /// Registers of [`crate::cluster::consensus::event::Effect::Persist`].
     Registers(Vec<(Slot, AcceptorState)>),
     /// Registers and the states that go with them.
     Install(Vec<(Slot, AcceptorState, SlotState)>),

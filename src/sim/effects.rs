@@ -10,9 +10,9 @@ use super::mutations::Mutation;
 use super::queue::{AfterSync, Happening, NodeEvent};
 use super::words::brief;
 use super::world::{MS, World};
-use crate::ownership::event::{ConsensusEffect, ConsensusEvent, TaskId};
-use crate::ownership::message::ConsensusMessage;
-use crate::ownership::register::AcceptorState;
+use crate::cluster::consensus::event::{ConsensusEffect, ConsensusEvent, TaskId};
+use crate::cluster::consensus::message::ConsensusMessage;
+use crate::cluster::consensus::state::AcceptorState;
 use crate::types::{MonoTime, Slot, SlotPosition, SlotRecord, SlotSet};
 
 impl World {

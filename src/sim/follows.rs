@@ -5,8 +5,8 @@ use super::machine::{node_id, node_of};
 use super::mutations::Mutation;
 use super::replica_link::{found, one};
 use super::world::World;
-use crate::ownership::event::ConsensusEvent;
-use crate::replication::{ApplyOutcome, BufferedGroup as Kept};
+use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::replication::{ApplyOutcome, BufferedGroup as Kept};
 use crate::types::{Epoch, Slot, SlotSet};
 
 impl World {

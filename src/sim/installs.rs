@@ -7,8 +7,8 @@ use super::mutations::Mutation;
 use super::queue::{AfterSync, NodeEvent};
 use super::state::SlotState;
 use super::world::{MS, World};
-use crate::limiter::SlotClock;
-use crate::ownership::event::{ConsensusEvent, DataSource, SlotInstall, TaskId};
+use crate::algorithm::SlotClock;
+use crate::cluster::consensus::event::{ConsensusEvent, DataSource, SlotInstall, TaskId};
 use crate::types::{Epoch, Position, Replicas, Slot, SlotConfig, SlotSet};
 
 impl World {

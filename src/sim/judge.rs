@@ -3,8 +3,8 @@
 use super::invariants::{self, Invariant};
 use super::ledger::Ledger;
 use super::state::{Key, SlotState};
-use crate::limiter::policy::Limits;
-use crate::ownership::register::AcceptorState;
+use crate::cluster::consensus::state::AcceptorState;
+use crate::policy::Limits;
 use crate::types::{Epoch, Position, Slot, SlotConfig, SlotTime};
 
 /// Names one grant of a run.

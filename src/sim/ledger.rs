@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use super::judge::{Fact, GrantId};
 use super::state::{KEYS_PER_SLOT, Key, SlotState};
-use crate::limiter::policy::Limits;
-use crate::limiter::window::{bucket_start, oldest_live_start};
+use crate::algorithm::window::{bucket_start, oldest_live_start};
+use crate::policy::Limits;
 use crate::types::{Epoch, Position, Slot, SlotTime};
 
 /// One grant.

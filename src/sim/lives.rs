@@ -10,8 +10,8 @@ use super::machine::node_id;
 use super::queue::{AfterSync, Happening, NodeEvent};
 use super::wire::{Asker, Wire};
 use super::world::{MS, World};
-use crate::membership::swim::SwimEvent;
-use crate::ownership::event::ConsensusEvent;
+use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::gossip::swim::SwimEvent;
 use crate::types::SlotConfig;
 
 /// How a process ends.

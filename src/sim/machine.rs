@@ -10,12 +10,12 @@ use super::queue::NodeEvent;
 use super::replica_link::Visit;
 use super::state::{KEYS_PER_SLOT, SlotState};
 use super::wire::{Answer, Asker};
-use crate::limiter::SlotClock;
-use crate::membership::swim::Swim;
-use crate::ownership::Consensus;
-use crate::ownership::event::{ConsensusEffect, TaskId};
-use crate::ownership::register::AcceptorState;
-use crate::replication::{CommitFanout, QuorumTracker, Watermarks};
+use crate::algorithm::SlotClock;
+use crate::cluster::consensus::Consensus;
+use crate::cluster::consensus::event::{ConsensusEffect, TaskId};
+use crate::cluster::consensus::state::AcceptorState;
+use crate::cluster::gossip::swim::Swim;
+use crate::cluster::replication::{CommitFanout, QuorumTracker, Watermarks};
 use crate::types::{
     DurabilityLevel, Epoch, MonoTime, NodeId, Slot, SlotConfig, SlotPosition, SlotSet, SlotTime,
 };

@@ -6,8 +6,8 @@ use super::mutations::Mutation;
 use super::wire::Wire;
 use super::words::brief_message;
 use super::world::{MS, World};
-use crate::ownership::event::ConsensusEvent;
-use crate::ownership::message::{ConsensusMessage, Proposal, SlotPromise};
+use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::consensus::message::{ConsensusMessage, Proposal, SlotPromise};
 use crate::types::{Position, SlotSet};
 
 impl World {

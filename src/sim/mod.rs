@@ -3,8 +3,8 @@
 //!
 //! A run has two phases. In the first, faults happen and nothing may be granted that must not be
 //! ([`invariants`]); in the second, faults have stopped and everything must become available again.
-//! What is real: [`crate::ownership`], [`crate::replication`], the SWIM of [`crate::membership`], the window
-//! and key states and slot clocks of [`crate::limiter`]. What is modelled after the node: commits
+//! What is real: [`crate::cluster::consensus`], [`crate::cluster::replication`], the SWIM of [`crate::cluster::gossip`], the window
+//! and key states and slot clocks of [`crate::algorithm`]. What is modelled after the node: commits
 //! and their durability, links to replicas, transfers of states, proxies, clients with their denial cache, the weights
 //! of nodes and what targets follow from them.
 //!

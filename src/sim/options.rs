@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::mutations::Mutation;
 use super::random::Random;
 use super::state::{KEYS_PER_SLOT, Policies};
-use crate::limiter::policy::{Durability, Limit, Limits};
-use crate::ownership::ConsensusConfig;
+use crate::cluster::consensus::ConsensusConfig;
+use crate::policy::{Durability, Limit, Limits};
 use crate::types::Slot;
 
 /// Slots that carry keys: neighbours, ends, and borders of the words of a bitmap.

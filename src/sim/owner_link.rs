@@ -11,10 +11,10 @@ use super::queue::{AfterSync, NodeEvent};
 use super::state::SlotState;
 use super::wire::{Answer, GroupId, OwnerSaid, ReplicaSaid, Wire};
 use super::world::{MS, World};
-use crate::limiter::KeyState;
-use crate::limiter::policy::Durability;
-use crate::ownership::event::ConsensusEvent;
-use crate::replication::ReplicaReport;
+use crate::algorithm::KeyState;
+use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::replication::ReplicaReport;
+use crate::policy::Durability;
 use crate::types::{DurabilityLevel, NodeId, Position, Slot, SlotSet, SlotTime};
 
 /// How often the tracker is told that time has passed.

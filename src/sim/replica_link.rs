@@ -12,8 +12,8 @@ use super::queue::{AfterSync, NodeEvent};
 use super::state::SlotState;
 use super::wire::{GroupId, OwnerSaid, ReplicaSaid, Wire};
 use super::world::{MS, World};
-use crate::ownership::event::ConsensusEvent;
-use crate::replication::{ApplyOutcome, Follower, GroupAction};
+use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::replication::{ApplyOutcome, Follower, GroupAction};
 use crate::types::{Epoch, Position, Slot, SlotSet};
 
 /// The replica's end of one link.

@@ -8,8 +8,8 @@ use super::queue::{Happening, NodeEvent};
 use super::state::Key;
 use super::wire::{Answer, Ask, Asker, What, Wire};
 use super::world::{MS, World};
-use crate::limiter::policy::Durability;
-use crate::limiter::slot_to_real_ms;
+use crate::algorithm::slot_to_real_ms;
+use crate::policy::Durability;
 use crate::types::{Grant, SlotTime};
 
 /// How often a request looks again whether its slot is served.

@@ -4,8 +4,8 @@ use super::machine::{node_id, node_of};
 use super::queue::NodeEvent;
 use super::wire::Wire;
 use super::world::World;
-use crate::membership::identity::{Address, MemberId};
-use crate::membership::swim::{Liveness, Swim, SwimConfig, SwimEffect, SwimEvent};
+use crate::cluster::gossip::identity::{Address, MemberId};
+use crate::cluster::gossip::swim::{Liveness, Swim, SwimConfig, SwimEffect, SwimEvent};
 use crate::types::{BootCounter, MonoTime};
 
 /// The SWIM of a node that starts for the `boots`th time.

@@ -12,12 +12,12 @@ use super::queue::NodeEvent;
 use super::sight::swim_of;
 use super::state::SlotState;
 use super::world::{MS, World};
-use crate::limiter::{ClockStamp, SlotClock, StartupClocks, resume_slot_clock};
-use crate::membership::swim::SwimEvent;
-use crate::ownership::event::ConsensusEvent;
-use crate::ownership::register::AcceptorState;
-use crate::ownership::{Consensus, ConsensusConfig};
-use crate::replication::{CommitFanout, QuorumTracker, Watermarks};
+use crate::algorithm::{ClockStamp, SlotClock, StartupClocks, resume_slot_clock};
+use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::consensus::state::AcceptorState;
+use crate::cluster::consensus::{Consensus, ConsensusConfig};
+use crate::cluster::gossip::swim::SwimEvent;
+use crate::cluster::replication::{CommitFanout, QuorumTracker, Watermarks};
 use crate::types::{Epoch, Replicas, Slot, SlotSet, SlotTime};
 
 impl World {

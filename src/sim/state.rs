@@ -1,8 +1,8 @@
 //! What a node holds of a slot: the real key states, how far they are, and the slot time that they
 //! have seen.
 
-use crate::limiter::KeyState;
-use crate::limiter::policy::Limits;
+use crate::algorithm::KeyState;
+use crate::policy::Limits;
 use crate::types::{Position, Slot, SlotTime, mix};
 
 /// Keys of each slot that are asked for.
@@ -61,7 +61,7 @@ impl SlotState {
 
 fn key_digest(n: u64, key: &KeyState) -> u64 {
     let mut hash = mix(n + 1);
-    for limit in 0..crate::limiter::policy::MAX_LIMITS {
+    for limit in 0..crate::policy::MAX_LIMITS {
         for bucket in key.buckets(limit) {
             hash = mix(hash ^ bucket.start.as_ms());
             hash = mix(hash ^ bucket.permits);

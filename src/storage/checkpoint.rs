@@ -9,8 +9,8 @@
 //!
 //! Commits go on meanwhile: nothing here takes their turn, and rows go in small batches.
 
-use super::fence::StorageFailed;
-use super::replace::RowWriter;
+use super::fail_stop::StorageFailed;
+use super::row_writer::RowWriter;
 use super::store::StateRow;
 
 /// Rows that a source should hand out at once: about 40 KB, written in under a millisecond.

@@ -4,7 +4,7 @@
 //! commit of that number is kept as the policy's durability says. The task that finds nobody
 //! committing commits itself, after letting the other ready tasks decide first; what they decided
 //! goes along. Tasks that come while a commit runs wait, and one of them commits next
-//! (see [`super::tickets`]). Syncs have a thread of their own ([`super::syncer`]).
+//! (see [`super::group_commit`]). Syncs have a thread of their own ([`super::syncer`]).
 //!
 //! Records of other nodes' commits ([`ReplicatedRecord`]) queue up and are appended at the beginning of the
 //! next turn, whoever has it, before its own commit: so neither waits for more than one turn, and
@@ -21,16 +21,16 @@ use std::time::Duration;
 use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
 use parking_lot::Mutex;
 
-use super::disk_watch::{DiskMonitor, DiskOp};
-use super::fence::{FailStop, StorageFailed, TripOnUnwind};
-use super::followed::{self, ReplicatedQueue, ReplicatedRecord};
-use super::record;
+use super::disk_monitor::{DiskMonitor, DiskOp};
+use super::fail_stop::{FailStop, StorageFailed, TripOnUnwind};
+use super::group_commit::{GroupCommit, Leader, Places, Step};
+use super::replicated::{ReplicatedQueue, ReplicatedRecord};
 use super::store::{Store, StoreError, StoreOp};
 use super::syncer::Syncer;
-use super::tickets::{GroupCommit, Leader, Places, Step};
 use super::timings::{ClockFn, CommitTimings, Timed};
-use crate::limiter::policy::Durability;
-use crate::limiter::table::TakenCommit;
+use super::{record, replicated as followed};
+use crate::policy::Durability;
+use crate::table::TakenCommit;
 use crate::types::DurabilityLevel;
 
 /// A commit record's buffer above this size is given back after use.

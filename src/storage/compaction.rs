@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use rocksdb::CompactionDecision;
 
-use crate::limiter::SlotClocks;
-use crate::limiter::codec::expires_at;
+use crate::table::codec::expires_at;
+use crate::table::slot_clocks::SlotClocks;
 use crate::types::{SlotTime, StateId};
 
 /// A compaction filter that drops the rows that have expired by `clocks`. RocksDB may call it on several

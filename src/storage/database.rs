@@ -9,13 +9,13 @@ use std::sync::Arc;
 use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
 use rocksdb::{DB, ErrorKind, WriteBufferManager};
 
-use super::layout::DataDir;
+use super::data_dir::DataDir;
 use super::log_frames;
 use super::log_records::take_out_damaged;
 use super::open::{OpenError, of_io, of_rocks};
 use super::settings::{self, JOURNAL, LogRecovery, META, STATE, WRITE_BUFFER_BYTES};
 use super::watermark::WatermarkFile;
-use crate::limiter::SlotClocks;
+use crate::table::slot_clocks::SlotClocks;
 
 /// More than all buffers take.
 const BUFFERS_BYTES_MAX: usize = 1 << 30;

@@ -6,14 +6,13 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use rocksdb::{DB, InfoLogger, LogLevel};
 
-use super::layout::DataDir;
+use super::data_dir::DataDir;
 use super::log_frames;
 use super::log_records::take_out_damaged;
 use super::meta::{self, NodeIdentity};

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::layout::DataDir;
+use super::data_dir::DataDir;
 use super::rocks::{Database, RocksStore};
 use super::store::StoreError;
 

@@ -20,37 +20,37 @@
 pub(crate) mod store;
 
 pub(crate) mod committer;
-mod disk_watch;
-pub(crate) mod followed;
 mod record;
 mod syncer;
-mod tickets;
 pub(crate) mod timings;
 
 pub(crate) mod checkpoint;
-pub(crate) mod fence;
 pub(crate) mod recovery;
-pub(crate) mod replace;
 pub(crate) mod watermark;
 
 pub(crate) mod memory;
 
 mod compaction;
+pub(crate) mod data_dir;
 mod database;
+mod disk_monitor;
+pub(crate) mod fail_stop;
 mod flusher;
+mod group_commit;
 pub(crate) mod inspect;
-pub(crate) mod layout;
 mod lock;
 mod log_frames;
 mod log_records;
-mod mend;
 mod meta;
 pub(crate) mod open;
+mod repair;
+pub(crate) mod replicated;
 pub(crate) mod rocks;
 mod rocks_birth;
 mod rocks_error;
 mod rocks_journal;
 mod rocks_slots;
+pub(crate) mod row_writer;
 mod scan;
 mod settings;
 

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use rocksdb::ErrorKind;
 
+use super::data_dir::{DataDir, DirContent};
 use super::database::open_database;
-use super::layout::{DataDir, DirContent};
 use super::lock::DirLock;
 use super::meta::{self, FORMAT_VERSION, NodeIdentity};
 use super::rocks::{Parts, RocksStore};
 use super::store::{BoxError, OpenState, REINITIALIZE_HINT, Store, StoreError};
 use super::watermark::{BootId, Watermark, WatermarkFile};
-use crate::limiter::SlotClocks;
+use crate::table::slot_clocks::SlotClocks;
 use crate::types::BootCounter;
 
 /// How a node begins.

@@ -22,7 +22,7 @@ use super::store::{
     OpenState, ReplacementRows, ScanOutcome, SlotInstall, StateRow, Store, StoreError, StoreOp,
 };
 use super::watermark::{Watermark, WatermarkFile};
-use crate::limiter::SlotClocks;
+use crate::table::slot_clocks::SlotClocks;
 use crate::types::{BootCounter, Slot, SlotSet, StateId};
 
 /// The store of a node: one directory, one process.

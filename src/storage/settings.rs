@@ -1,14 +1,14 @@
 //! RocksDB's settings, each with its reason.
 
+use std::sync::Arc;
+
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, LogLevel,
     Options, ReadOptions,
 };
 
-use std::sync::Arc;
-
 use super::compaction::drop_expired;
-use crate::limiter::SlotClocks;
+use crate::table::slot_clocks::SlotClocks;
 
 /// Column family of named values.
 pub(super) const META: &str = "meta";

@@ -15,7 +15,7 @@
 //! A crash in the middle of a call leaves of each slot that it concerns either all or nothing.
 //! Writes that a power loss may take are lost from the end only: what is left is a prefix of them.
 //! After a failed write or sync the store's content is unknown; nothing may be retried (see
-//! [`super::fence`]).
+//! [`super::fail_stop`]).
 
 use std::error::Error;
 use std::fmt;
@@ -101,7 +101,7 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// Puts register and mark of slots, and replaces all their rows; when this returns all survives
     /// power loss, and so does all that was written before. Each slot is written whole or not at all.
     ///
-    /// No checkpoint may run meanwhile; see [`super::replace`].
+    /// No checkpoint may run meanwhile; see [`super::row_writer`].
     fn install(&self, slots: &[SlotInstall]) -> Result<(), StoreError>;
 
     /// Deletes all rows of these slots and puts `mark` as the mark of each; when this returns it

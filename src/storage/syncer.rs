@@ -12,8 +12,8 @@ use crossbeam::channel::{Receiver, Sender, bounded, tick};
 use crossbeam::select;
 
 use super::committer::Shared;
-use super::disk_watch::DiskOp;
-use super::fence::{StorageFailed, TripOnUnwind};
+use super::disk_monitor::DiskOp;
+use super::fail_stop::{StorageFailed, TripOnUnwind};
 use super::store::{Store, StoreError, StoreOp};
 use super::timings::Timed;
 use crate::telemetry::join_threads;

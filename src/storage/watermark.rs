@@ -20,11 +20,10 @@
 //! | 26 | 16 | boot id (u128 LE) |
 //! | 42 | 4 | crc32 over all before (u32 LE) |
 
-use std::fmt;
 use std::fs::{File, OpenOptions};
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::{fmt, io};
 
 const MAGIC: &[u8; 8] = b"drlwmark";
 const VERSION: u8 = 1;

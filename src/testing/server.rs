@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::client::{Client, ClientBuilder};
-use crate::limiter::policy::{Policy, PolicySet};
 use crate::node::{Node, NodeOptions, StartError};
+use crate::policy::{Policy, PolicySet};
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::Credentials;
 use crate::transport::{CertError, Role};
@@ -12,7 +12,7 @@ use crate::transport::{CertError, Role};
 /// A running server; it stops when dropped.
 ///
 /// ```
-/// use distributed_rate_limiter::limiter::policy::{Limit, Policy};
+/// use crate::policy::{Limit, Policy};
 /// use distributed_rate_limiter::testing::Server;
 ///
 /// # #[tokio::main(flavor = "current_thread")]

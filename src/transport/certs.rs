@@ -297,8 +297,7 @@ fn unusable(path: &Path, what: &'static str, reason: &dyn ToString) -> CertError
 
 #[cfg(all(test, feature = "server"))]
 mod tests {
-    use std::fs;
-    use std::thread;
+    use std::{fs, thread};
 
     use super::*;
     use crate::transport::tls::Credentials;

@@ -7,16 +7,16 @@
 mod backoff;
 pub mod certs;
 mod close;
+mod connection_log;
 pub(crate) mod endpoint;
 mod error;
 mod files;
-mod log_pace;
 mod role;
 pub mod tls;
 
 pub(crate) use backoff::Backoff;
 pub(crate) use close::CloseCode;
+pub(crate) use connection_log::ConnectionLog;
 pub(crate) use error::{ALERT_CERT_EXPIRED, CERT_EXPIRED_HINT, error_chain, tls_alert};
 pub use error::{CertError, TransportError};
-pub(crate) use log_pace::ConnectionLog;
 pub use role::Role;

@@ -4,11 +4,11 @@
 //! wait by it are in rooms that may not use each other.
 
 mod address;
+#[cfg(feature = "server")]
+pub(crate) mod atomic_slot_set;
 mod decision;
 #[cfg(feature = "server")]
-mod goal;
-#[cfg(feature = "server")]
-mod guarded;
+mod durability;
 #[cfg_attr(
     not(feature = "server"),
     expect(dead_code, reason = "a client alone needs a key's slot and no more")
@@ -18,6 +18,8 @@ mod header_style;
 #[cfg(feature = "server")]
 mod http;
 mod key;
+#[cfg(feature = "server")]
+mod mutex;
 mod node;
 #[cfg(feature = "server")]
 mod random;
@@ -31,11 +33,7 @@ mod time;
 pub(crate) use address::parse_host_port;
 pub use decision::{Decision, Grant, ReservationId, Source};
 #[cfg(feature = "server")]
-pub(crate) use goal::DurabilityLevel;
-#[cfg(feature = "server")]
-pub(crate) use guarded::GenericMutex;
-#[cfg(all(feature = "server", test))]
-pub(crate) use guarded::ShuttleMutex;
+pub(crate) use durability::DurabilityLevel;
 pub(crate) use hash::KeyHash;
 #[cfg(feature = "server")]
 pub(crate) use hash::StateId;
@@ -44,6 +42,10 @@ pub use header_style::HeaderStyle;
 pub use http::{BearerToken, InvalidToken, KeyFrom};
 pub(crate) use key::validate_key;
 pub use key::{KeyError, MAX_KEY_BYTES};
+#[cfg(feature = "server")]
+pub(crate) use mutex::GenericMutex;
+#[cfg(all(feature = "server", test))]
+pub(crate) use mutex::ShuttleMutex;
 #[cfg(feature = "server")]
 pub(crate) use node::{BootCounter, MAX_WEIGHT};
 pub(crate) use node::{MAX_KNOWN_NODES, NodeId};

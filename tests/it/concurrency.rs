@@ -1,8 +1,8 @@
 //! Many ask for the last permit at once, and one gets it.
 
 use distributed_rate_limiter::client::Client;
-use distributed_rate_limiter::limiter::policy::{Limit, Policy, PolicySet};
 use distributed_rate_limiter::node::{Limiter, LimiterOptions};
+use distributed_rate_limiter::policy::{Limit, Policy, PolicySet};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distributed_rate_limiter::limiter::policy::Limit;
+use distributed_rate_limiter::policy::Limit;
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::runtime::Runtime;

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-use distributed_rate_limiter::limiter::policy::Limit;
+use distributed_rate_limiter::policy::Limit;
 
 use crate::support::{
     Home, Load, Mix, Node, PATIENCE, eventually, field, free_address, run_by, windows_above,

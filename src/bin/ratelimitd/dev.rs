@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use distributed_rate_limiter::config::{PolicyFile, PolicyFileWatcher};
-use distributed_rate_limiter::limiter::policy::PolicySet;
 use distributed_rate_limiter::node::{Node, NodeOptions};
+use distributed_rate_limiter::policy::PolicySet;
 use distributed_rate_limiter::telemetry;
 use distributed_rate_limiter::transport::Role;
 use distributed_rate_limiter::transport::tls::Credentials;

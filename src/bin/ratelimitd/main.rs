@@ -16,11 +16,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use arguments::{Arguments, Command};
 use clap::{CommandFactory as _, Parser as _};
 use distributed_rate_limiter::telemetry::{self, LogFormat};
 use toml::de::{DeTable, DeValue};
-
-use arguments::{Arguments, Command};
 
 /// How much of a settings file is read to see which form the log has.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;

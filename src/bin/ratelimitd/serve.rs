@@ -6,16 +6,14 @@ use anyhow::Context as _;
 use distributed_rate_limiter::config::{
     ConfigError, Diagnostic, NodeConfig, NodeOverrides, PolicyFile, PolicyFileWatcher, Validated,
 };
-use distributed_rate_limiter::limiter::policy::PolicySet;
 use distributed_rate_limiter::node::{Node, NodeOptions, StartError, is_initialized};
+use distributed_rate_limiter::policy::PolicySet;
 use distributed_rate_limiter::telemetry;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::certificates;
-use crate::files;
-use crate::memory;
 use crate::signals::{SignalAction, SignalListener};
+use crate::{certificates, files, memory};
 
 /// A node that has counts in hand closes its storage if it serves within so long of a signal to stop: else the
 /// next start could take a reboot for a loss of power.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::client::OnUnavailable;
-use crate::limiter::policy::{Limit as PolicyLimit, Policy};
+use crate::policy::{Limit as PolicyLimit, Policy};
 use crate::testing::Server;
 use crate::types::Source;
 

@@ -6,7 +6,7 @@ use futures_util::future::{FutureExt, join_all};
 
 use super::toy::{Frame, Peer, Toy, denied, granted, key_in, routes};
 use crate::client::{AtomicDecision, Client, Error, Limit, MAX_ATOMIC_CHECKS, OnUnavailable};
-use crate::limiter::policy::Policy;
+use crate::policy::Policy;
 use crate::protocol::client::{RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 use crate::testing::Server;

@@ -7,7 +7,7 @@ use futures_util::future::FutureExt;
 use super::all::{expect, reserved};
 use super::toy::{Peer, Toy, granted};
 use crate::client::{Client, Limit, Reservation};
-use crate::limiter::policy::Policy;
+use crate::policy::Policy;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::testing::Server;

@@ -10,15 +10,15 @@
 //!
 //! Whether a slot is this node's own is read without a lock; all else is under one.
 
-mod directory;
+mod snapshot;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
+pub(crate) use snapshot::SlotMapSnapshot;
 
-pub(crate) use self::directory::SlotMapSnapshot;
 use crate::types::{Epoch, NodeId, Replicas, SLOT_COUNT, Slot, SlotRecord};
 
 /// See the module.

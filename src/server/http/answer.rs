@@ -12,7 +12,7 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderVal
 use serde::Serialize;
 
 use super::problem::{ApiError, Problem, json};
-use crate::limiter::policy::{Limit, Limits};
+use crate::policy::{Limit, Limits};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::http::{BatchItemResult, BatchResults, DecisionBody, ErrorBody};
 use crate::server::CheckResult;

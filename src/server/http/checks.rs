@@ -13,7 +13,7 @@ use super::edge::{Edge, RemoteAddress};
 use super::problem::{ApiError, Problem};
 use super::query::{Parameter, Parameters, Space, decode};
 use super::routes::At;
-use crate::limiter::policy::Limits;
+use crate::policy::Limits;
 use crate::protocol::client::{CheckRequest, MAX_BATCH_SIZE};
 use crate::protocol::error::WireError;
 use crate::protocol::http::{BatchBody, BatchItem, SingleCheckBody};

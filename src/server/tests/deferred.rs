@@ -3,9 +3,8 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
-use crate::server::Hop;
 use crate::server::connection::serve_forwarded;
-use crate::server::hello;
+use crate::server::{Hop, hello};
 
 fn keyed(id: u64, asks: &[(&'static str, &'static str)]) -> Request<'static> {
     let asks = asks.iter().map(|&(policy, key)| ask(policy, key)).collect();

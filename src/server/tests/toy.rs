@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
-use crate::limiter::descriptors::DescriptorRules;
-use crate::limiter::policy::{Durability, Limits};
+use crate::policy::descriptors::DescriptorRules;
+use crate::policy::{Durability, Limits};
 use crate::protocol::admin::{AdminRequest, AdminResponse, NodeStatus, PolicySummary};
 use crate::protocol::client::{
     CheckRequest, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,

@@ -2,8 +2,8 @@
 
 use super::super::judge::{Decided, Fact, Judge};
 use super::super::state::{Key, SlotState};
-use crate::limiter::policy::{Limit, Limits};
-use crate::ownership::register::{AcceptorState, Completeness};
+use crate::cluster::consensus::state::{AcceptorState, Completeness};
+use crate::policy::{Limit, Limits};
 use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotConfig, SlotTime};
 
 const MS: u64 = 1_000_000;

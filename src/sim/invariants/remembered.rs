@@ -11,8 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::Invariant;
-use crate::sim::judge::Fact;
-use crate::sim::judge::GrantId;
+use crate::sim::judge::{Fact, GrantId};
 use crate::sim::ledger::Ledger;
 use crate::sim::state::SlotState;
 use crate::types::{Epoch, Slot};

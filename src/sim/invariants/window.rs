@@ -5,7 +5,7 @@
 //! grants in any window one is the last, and when it was decided all others were counted.
 
 use super::Invariant;
-use crate::limiter::policy::Limit;
+use crate::policy::Limit;
 use crate::sim::judge::Fact;
 use crate::sim::ledger::{Granted, Ledger};
 

@@ -10,11 +10,10 @@ mod image;
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use image::{Image, Write};
 use parking_lot::Mutex;
 #[cfg(test)]
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-
-use image::{Image, Write};
 
 use super::meta;
 use super::store::{

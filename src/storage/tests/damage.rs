@@ -1,10 +1,9 @@
 //! Real RocksDB directories, damaged in every way at hand: each opens with a typed error, or
 //! recovery tells what is missing. Nothing is ever missing in silence.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
+use std::{fs, thread};
 
 use super::conformance::options;
 use super::directory::{

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use super::conformance::{journal, options};
 use super::directory::{Loaded, commit_of_bytes, edit, row_of, with_extension};
-use crate::storage::fence::FailStop;
+use crate::storage::fail_stop::FailStop;
 use crate::storage::open::OpenError;
 use crate::storage::recovery::recover;
 use crate::storage::rocks::RocksStore;

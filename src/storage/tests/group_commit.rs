@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::limiter::policy::Durability;
-use crate::limiter::table::TakenCommit;
+use crate::policy::Durability;
 use crate::storage::committer::{CommitSource, Committer};
-use crate::storage::fence::{FailStop, StorageFailed};
+use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::memory::MemoryStore;
 use crate::storage::recovery::{BadRecord, RecoveryReport, RecoverySink, recover};
 use crate::storage::store::{Store, StoreError};
+use crate::table::TakenCommit;
 use crate::types::{MonoTime, StateId};
 
 /// Never comes in a test, so that only the calls of the test sync.

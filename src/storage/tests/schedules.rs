@@ -17,13 +17,12 @@ use shuttle::sync::atomic::{AtomicU64, Ordering};
 use shuttle::sync::{Condvar, Mutex};
 use shuttle::{future, thread};
 
-use crate::limiter::SlotClocks;
-use crate::limiter::commit_record;
-use crate::limiter::policy::{Limit, Limits};
-use crate::limiter::shape::{LayoutId, WindowLayout};
-use crate::limiter::table::{CheckOutcome, KeyQuery, Table, TableCapacity};
-use crate::storage::fence::StorageFailed;
-use crate::storage::tickets::{GroupCommit, Leader, Places};
+use crate::algorithm::layout::{LayoutId, WindowLayout};
+use crate::policy::{Limit, Limits};
+use crate::storage::fail_stop::StorageFailed;
+use crate::storage::group_commit::{GroupCommit, Leader, Places};
+use crate::table::slot_clocks::SlotClocks;
+use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity, commit_record};
 use crate::types::{DurabilityLevel, Epoch, NodeId, ShuttleMutex, Slot, SlotTime, StateId};
 
 /// All that is decided is decided at this time, so that a state has one bucket.

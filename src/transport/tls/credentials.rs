@@ -10,9 +10,9 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 
-use super::own_key::OwnKey;
 #[cfg(feature = "server")]
-use super::term::{CertExpiry, CertKind, not_after_of};
+use super::expiry::{CertExpiry, CertKind, not_after_of};
+use super::own_key::OwnKey;
 use crate::transport::certs::{CertificateAuthority, IssuedCert, MAX_NAME_BYTES, is_valid_name};
 use crate::transport::files::{self, CA_CERT};
 use crate::transport::role::name_of_certificate;

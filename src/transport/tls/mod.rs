@@ -6,11 +6,11 @@
 
 mod client_side;
 mod credentials;
+#[cfg(feature = "server")]
+mod expiry;
 mod own_key;
 #[cfg(feature = "server")]
 mod server_side;
-#[cfg(feature = "server")]
-mod term;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "server")]
@@ -19,6 +19,6 @@ pub(crate) mod web;
 pub(crate) use client_side::client_tls;
 pub use credentials::Credentials;
 #[cfg(feature = "server")]
-pub(crate) use server_side::{Alpn, ClientAuth, RemoteIdentity, certificate_name, server_tls};
+pub(crate) use expiry::CertExpiry;
 #[cfg(feature = "server")]
-pub(crate) use term::CertExpiry;
+pub(crate) use server_side::{Alpn, ClientAuth, RemoteIdentity, certificate_name, server_tls};

@@ -21,7 +21,7 @@ use rustls::{RootCertStore, ServerConfig};
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
 use super::credentials::provider;
-use super::term::{CertExpiry, CertKind, not_after_of};
+use super::expiry::{CertExpiry, CertKind, not_after_of};
 
 /// Most bytes of a file that are read: an authority's whole store of certificates has a quarter of it.
 const FILE_BYTES_MAX: u64 = 1 << 20;

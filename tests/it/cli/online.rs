@@ -4,8 +4,8 @@ use std::net::UdpSocket;
 use std::process::Output;
 use std::time::Duration;
 
-use distributed_rate_limiter::limiter::policy::{Limit, Limits, Policy, PolicySet};
 use distributed_rate_limiter::node::{Node, NodeOptions};
+use distributed_rate_limiter::policy::{Limit, Limits, Policy, PolicySet};
 use distributed_rate_limiter::transport::Role;
 use distributed_rate_limiter::transport::tls::Credentials;
 use serde_json::{Value, json};

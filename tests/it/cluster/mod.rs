@@ -1,19 +1,19 @@
 //! Clusters of real nodes under load, judged by what their clients saw.
 
-mod changing;
 mod chaos;
-mod cut;
-mod disks;
-mod five;
-mod lost;
-mod removed;
-mod replicas;
-mod steady;
+mod convergence;
+mod disk_failures;
+mod failover;
+mod membership_changes;
+mod node_removal;
+mod partitions;
+mod quorum_loss;
+mod steady_state;
 
 use std::time::Duration;
 
 use distributed_rate_limiter::client::Client;
-use distributed_rate_limiter::limiter::policy::Limit;
+use distributed_rate_limiter::policy::Limit;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;

@@ -14,26 +14,25 @@ mod power;
 mod relay;
 mod views;
 
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
+
 pub(crate) use checker::{Granted, fullest_window, windows_above};
 pub(crate) use cluster::Cluster;
 pub(crate) use disk::Disk;
+use distributed_rate_limiter::client::ConnectError;
+use distributed_rate_limiter::node::clock::mono_now;
 pub(crate) use filling::write_until_noticed;
 pub(crate) use home::Home;
 pub(crate) use load::{Failed, Load, Mix, Seen};
 pub(crate) use log::{Log, field};
 pub(crate) use node::{Node, run_by};
 pub(crate) use power::Power;
-pub(crate) use relay::{Cut, Relay};
-pub(crate) use views::{are_in_sync, is_served, is_settled};
-
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::Duration;
-
-use distributed_rate_limiter::client::ConnectError;
-use distributed_rate_limiter::node::clock::mono_now;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+pub(crate) use relay::{Cut, Relay};
+pub(crate) use views::{are_in_sync, is_served, is_settled};
 
 /// The clock of all histories, in nanoseconds.
 pub(crate) fn now_ns() -> u64 {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distributed_rate_limiter::client::{Check, Limit, Limits};
-use distributed_rate_limiter::limiter::policy::MAX_LIMITS;
+use distributed_rate_limiter::policy::MAX_LIMITS;
 use distributed_rate_limiter::{Decision, Source};
 use serde::Serialize;
 

@@ -9,7 +9,7 @@ use envoy_types::pb::google::protobuf::Duration as ProtoDuration;
 
 use super::headers::{headers, seconds};
 use super::plan::DAY_MS;
-use crate::limiter::policy::{Limit, Limits};
+use crate::policy::{Limit, Limits};
 use crate::protocol::client::WireSource;
 use crate::server::grpc::all::is_over;
 use crate::server::grpc::ask::{Part, Policy};

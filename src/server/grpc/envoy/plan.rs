@@ -10,7 +10,7 @@ use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descri
 use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use tonic::Status;
 
-use crate::limiter::descriptors::{DomainRules, RuleAction, join_values};
+use crate::policy::descriptors::{DomainRules, RuleAction, join_values};
 use crate::server::grpc::ask::{Part, Policy, state_key};
 
 const SECOND_MS: u64 = 1000;

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 use super::answer::{Told, blocked, counted, is_unknown, passing, response, unlimited};
 use super::counts::EnvoyCounters;
 use super::plan::{Planned, plan};
-use crate::limiter::descriptors::DomainRules;
+use crate::policy::descriptors::DomainRules;
 use crate::protocol::client::{MAX_BATCH_SIZE, WireDecision};
 use crate::protocol::error::WireError;
 use crate::server::grpc::all::{count_all, is_over};

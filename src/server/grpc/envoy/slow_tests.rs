@@ -12,7 +12,7 @@ use tonic::Request;
 use super::tests::request;
 use super::{EnvoyCounters, EnvoyService};
 use crate::config::PolicyFile;
-use crate::node::clock::mono_now;
+use crate::engine::clock::mono_now;
 use crate::server::{Dispatcher, FakeBackend, Server, ServerLimits};
 
 /// The toy knows the policies by their names.

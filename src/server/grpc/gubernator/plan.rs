@@ -1,7 +1,7 @@
 //! What each item of a request asks for.
 
 use super::messages::{LimitStatus, RateLimitReq, RateLimitResp};
-use crate::limiter::policy::{MAX_POLICY_NAME_BYTES, is_policy_name};
+use crate::policy::{MAX_POLICY_NAME_BYTES, is_policy_name};
 use crate::protocol::client::CheckRequest;
 use crate::server::grpc::ask::{Part, Policy, hashed, state_key};
 

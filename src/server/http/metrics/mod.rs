@@ -10,6 +10,10 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
+pub(super) use counts::Counts;
+pub(crate) use figures::{
+    CommitLatencies, DegradedCounts, DegradedReason, Figures, NodeFigures, PolicyMetrics,
+};
 use http::header::CONTENT_TYPE;
 use tokio::task::spawn_blocking;
 
@@ -17,11 +21,6 @@ use super::edge::{Edge, Look};
 use super::problem::{ApiError, Problem};
 use super::routes::At;
 use crate::server::Backend;
-
-pub(super) use counts::Counts;
-pub(crate) use figures::{
-    CommitLatencies, DegradedCounts, DegradedReason, Figures, NodeFigures, PolicyMetrics,
-};
 
 /// `GET /metrics`.
 pub(super) async fn metrics<S: Backend>(State(edge): At<S>) -> Result<Response, ApiError> {

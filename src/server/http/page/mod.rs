@@ -16,15 +16,14 @@ use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use view::Counted;
+pub(super) use view::under_replicated;
 
 use super::edge::Edge;
 use super::problem::{ApiError, Problem};
 use super::query::{Parameter, Parameters};
 use super::routes::At;
 use crate::server::Backend;
-use view::Counted;
-
-pub(super) use view::under_replicated;
 
 /// Everything the page is made of.
 const HTML: &str = include_str!("page.html");

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 
-use crate::limiter::policy::Limits;
+use crate::policy::Limits;
 use crate::protocol::admin::{NodeStatus, RingStatus};
 use crate::protocol::routes::NO_INDEX;
 use crate::server::Backend;

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::limiter::policy::{Limit, Limits};
+use crate::policy::{Limit, Limits};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
 use crate::server::http::answer::{DecisionView, ResponseRenderer};

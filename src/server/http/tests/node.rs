@@ -2,7 +2,7 @@
 
 use super::metrics::{parse_metrics, value};
 use super::*;
-use crate::limiter::policy::{Limit, Limits, Policy, PolicySet};
+use crate::policy::{Limit, Limits, Policy, PolicySet};
 use crate::testing;
 use crate::transport::certs::{CA_VALIDITY, CERT_VALIDITY};
 

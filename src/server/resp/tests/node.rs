@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::client::Role;
-use crate::limiter::policy::{Limit, Policy, PolicySet};
+use crate::policy::{Limit, Policy, PolicySet};
 use crate::testing::Server;
 
 fn server(allow_request_limits: bool) -> Server {

@@ -11,13 +11,13 @@ mod faults;
 
 use std::time::Duration;
 
+use budget::Budget;
 use distributed_rate_limiter::client::Client;
+use driver::{Chaos, Length};
 use rand::Rng;
 
 use super::random;
 use crate::support::{Cluster, Load, Mix, Seen};
-use budget::Budget;
-use driver::{Chaos, Length};
 
 /// Nodes of the cluster.
 const NODES: usize = 5;

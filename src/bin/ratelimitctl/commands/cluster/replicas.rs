@@ -76,7 +76,7 @@ fn text(now: &RingReplicas, replicas: u8) -> String {
             more => format!("{more} nodes take"),
         };
         return format!(
-            "{wanted}, but only {nodes} slots: until there are {MIN_NODES_FOR_REPLICATION}, each is on one, and the loss \
+            "{wanted}, but only {nodes} slots: until there are {NODES_MIN}, each is on one, and the loss \
              of a node stops its keys until it is back"
         );
     }

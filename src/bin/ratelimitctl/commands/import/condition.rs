@@ -3,7 +3,7 @@
 //! `descriptors[0].method == 'GET'`, `descriptors[0]['req.method'] == "GET"`, `method == GET`, and
 //! `descriptors[0].path.startsWith('/api')`. Anything else is CEL that a rule cannot say.
 
-use distributed_rate_limiter::limiter::descriptors::{EntryMatch, ValueMatch};
+use distributed_rate_limiter::policy::descriptors::{EntryMatch, ValueMatch};
 
 /// The one descriptor that rules can be made of: of requests with several it is not known which.
 const FIRST: &str = "descriptors[0]";

@@ -3,12 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
-use distributed_rate_limiter::limiter::descriptors::{
+use distributed_rate_limiter::policy::descriptors::{
     DescriptorRule, DomainRules, EntryMatch, HeaderStyle, KeyTemplate, MAX_ENTRIES, ValueMatch,
 };
-use distributed_rate_limiter::limiter::policy::{
-    MAX_POLICY_NAME_BYTES, Policy, PolicySet, is_policy_name,
-};
+use distributed_rate_limiter::policy::{MAX_POLICY_NAME_BYTES, Policy, PolicySet, is_policy_name};
 use serde::Serialize;
 
 /// Most policies that a set may have.

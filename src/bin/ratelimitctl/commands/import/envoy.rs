@@ -4,10 +4,10 @@
 //! becomes a rule that lets all pass, since there it keeps more general ones from matching. Its
 //! windows are fixed, and slide here.
 
-use distributed_rate_limiter::limiter::descriptors::{
+use distributed_rate_limiter::policy::descriptors::{
     DescriptorRule, EntryMatch, MAX_ENTRIES, RuleAction, ValueMatch,
 };
-use distributed_rate_limiter::limiter::policy::{Limit, Policy};
+use distributed_rate_limiter::policy::{Limit, Policy};
 
 use super::draft::{Draft, Step, entries_name, shared_key};
 use super::yaml::Node;

@@ -6,10 +6,10 @@
 //! noted. A limit whose conditions cannot be said so is left out, as it would hold for more. Only the
 //! variables part those who are counted: all that a condition lets through count as one.
 
-use distributed_rate_limiter::limiter::descriptors::{
+use distributed_rate_limiter::policy::descriptors::{
     DescriptorRule, EntryMatch, RuleAction, ValueMatch,
 };
-use distributed_rate_limiter::limiter::policy::{Limit, Limits, Policy};
+use distributed_rate_limiter::policy::{Limit, Limits, Policy};
 
 use super::condition::{condition, variable};
 use super::draft::{Draft, Step, entries_name, shared_key};

@@ -1,8 +1,8 @@
 //! What is printed reads as a set with the expected rules, and what is lost is told with its line.
 
 use distributed_rate_limiter::config::PolicyFile;
-use distributed_rate_limiter::limiter::descriptors::RuleAction;
-use distributed_rate_limiter::limiter::policy::PolicySet;
+use distributed_rate_limiter::policy::PolicySet;
+use distributed_rate_limiter::policy::descriptors::RuleAction;
 
 use super::command::{Import, Shown, imported};
 use super::{envoy, limitador};

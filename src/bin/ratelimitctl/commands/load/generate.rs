@@ -1,12 +1,11 @@
 //! The life of a load: connect, begin all at once, watch, end, sum up.
 
 use std::cell::RefCell;
-use std::io;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, Barrier};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use distributed_rate_limiter::client::{Check, Client};
 use tokio::runtime::{Builder, Runtime};

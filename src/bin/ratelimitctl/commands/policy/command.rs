@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use distributed_rate_limiter::client::{ActivePolicies, Admin};
 use distributed_rate_limiter::config;
-use distributed_rate_limiter::limiter::policy::PolicySet;
+use distributed_rate_limiter::policy::PolicySet;
 use tokio::time::sleep;
 
 use super::difference::difference;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use distributed_rate_limiter::limiter::descriptors::{
+use distributed_rate_limiter::policy::descriptors::{
     DomainRules, EntryMatch, RuleAction, ValueMatch,
 };
-use distributed_rate_limiter::limiter::policy::{Durability, OnFailure, Policy, PolicySet};
+use distributed_rate_limiter::policy::{Durability, OnFailure, Policy, PolicySet};
 use serde::Serialize;
 
 use crate::output::{number, printable};

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use distributed_rate_limiter::limiter::policy::{Limit, Limits, MAX_LIMITS};
+use distributed_rate_limiter::policy::{Limit, Limits, MAX_LIMITS};
 
 use super::access_log::KeyBy;
 use super::decide::decide;

@@ -1,8 +1,8 @@
 //! The decisions of a replay.
 
 use distributed_rate_limiter::SlotTime;
-use distributed_rate_limiter::limiter::KeyState;
-use distributed_rate_limiter::limiter::policy::Limits;
+use distributed_rate_limiter::algorithm::KeyState;
+use distributed_rate_limiter::policy::Limits;
 
 use super::report::Tally;
 use super::traffic::Traffic;
@@ -33,9 +33,8 @@ pub(super) fn decide(limits: &Limits, traffic: &Traffic) -> Result<Vec<Tally>, F
 mod tests {
     //! Against an obviously right model: a plain log of all grants.
 
+    use distributed_rate_limiter::policy::Limit;
     use proptest::prelude::*;
-
-    use distributed_rate_limiter::limiter::policy::Limit;
 
     use super::super::access_log::Request;
     use super::*;

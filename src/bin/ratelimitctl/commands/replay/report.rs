@@ -1,7 +1,7 @@
 //! What a replay found, for people and for scripts.
 
 use comfy_table::CellAlignment::{Left, Right};
-use distributed_rate_limiter::limiter::policy::Limits;
+use distributed_rate_limiter::policy::Limits;
 use serde::Serialize;
 use time::OffsetDateTime;
 

@@ -2,8 +2,8 @@
 //! what is answered here: the same, or something else for a reason that each such case names.
 
 use super::*;
-use crate::limiter::KeyState;
-use crate::limiter::policy::{Limit, Limits};
+use crate::algorithm::KeyState;
+use crate::policy::{Limit, Limits};
 use crate::types::SlotTime;
 
 const TOKEN: i32 = 0;

@@ -16,7 +16,7 @@ use tonic_prost::ProstCodec;
 
 use super::GubernatorService;
 use super::messages::*;
-use crate::node::clock::mono_now;
+use crate::engine::clock::mono_now;
 use crate::protocol::error::WireError;
 use crate::server::grpc::tests::TestNode;
 use crate::server::{Dispatcher, FakeBackend, Server, ServerLimits};

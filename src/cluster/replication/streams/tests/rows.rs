@@ -1,0 +1,42 @@
+//! What engines hold, row by row.
+
+use std::collections::BTreeMap;
+
+use crate::engine::Engine;
+use crate::table::FuzzySnapshot;
+use crate::table::staging::{Row, StagedSnapshot};
+use crate::types::Slot;
+
+/// All rows that an engine holds in memory, by slot.
+pub(crate) fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
+    let mut copy = FuzzySnapshot::new(Slot::all().collect());
+    let mut rows = Vec::new();
+    let stored = engine.stored_rows();
+    while engine
+        .table
+        .export_fuzzy(&mut copy, &stored, &mut rows)
+        .unwrap()
+    {}
+    let mut staged = BTreeMap::new();
+    for (id, row) in rows {
+        let staging = staged.entry(id.slot());
+        let staging = staging.or_insert_with(|| StagedSnapshot::new(id.slot(), 1 << 30));
+        staging.insert(id, row).unwrap();
+    }
+    let finish = |(slot, staging): (Slot, StagedSnapshot)| {
+        let clock = engine.table.slot_now(slot, engine.now());
+        (
+            slot,
+            staging.finish_fuzzy(clock, copy.row_count(slot)).unwrap(),
+        )
+    };
+    staged.into_iter().map(finish).collect()
+}
+
+/// Both hold the same of all slots, up to the same commits.
+pub(crate) fn assert_same(owner: &Engine, replica: &Engine) {
+    for slot in Slot::all() {
+        assert_eq!(owner.table.position(slot), replica.table.position(slot));
+    }
+    assert_eq!(rows_of(owner), rows_of(replica));
+}

@@ -1,0 +1,4 @@
+//! MERGED: describe this module.
+
+pub(crate) mod receiver;
+pub(crate) mod sender;
