@@ -26,7 +26,7 @@ where
 }
 
 /// Reads a list of at most `MAX` items; for `#[serde(deserialize_with)]`.
-pub(super) fn at_most<'de, D, T, const MAX: usize>(from: D) -> Result<Vec<T>, D::Error>
+pub(crate) fn at_most<'de, D, T, const MAX: usize>(from: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de>,

@@ -12,7 +12,7 @@ mod added;
 pub(crate) mod admin;
 #[cfg(feature = "server")]
 pub(crate) mod batch;
-mod bounded;
+pub(crate) mod bounded;
 pub(crate) mod client;
 mod decision;
 pub(crate) mod error;
@@ -23,8 +23,6 @@ pub(crate) mod http;
 #[cfg(feature = "server")]
 pub(crate) mod object;
 #[cfg(feature = "server")]
-pub(crate) mod ownership;
-#[cfg(feature = "server")]
 pub(crate) mod peer;
 pub(crate) mod replicas;
 #[cfg(feature = "server")]
@@ -32,8 +30,6 @@ pub(crate) mod replication;
 pub(crate) mod routes;
 #[cfg(feature = "server")]
 pub(crate) mod snapshot;
-#[cfg(feature = "server")]
-mod split;
 
 #[cfg(test)]
 mod golden;

@@ -5,7 +5,7 @@
 //!
 //! | purpose | what follows |
 //! |---|---|
-//! | `Control` | [`PeerConfirm`], then [`PeerFrame`]s behind the hello, one way, and gossip in datagrams; the other node talks back on a connection of its own |
+//! | `Control` | [`PeerConfirm`], then `PeerFrame`s behind the hello, one way, and gossip in datagrams; the other node talks back on a connection of its own |
 //! | `Requests` | [`super::client::Request`]s and responses, as on `drl-client/1` |
 //! | `Snapshot` | on each further stream one [`super::snapshot::BulkRequest`] and its chunks |
 //! | `Join` | nothing: the welcome holds all that a node needs to be born into the cluster |
@@ -15,9 +15,6 @@
 //! most [`super::frame::FRAME_BYTES_MAX`] long, and every list has a bound.
 
 use serde::{Deserialize, Serialize};
-
-use super::bounded;
-use super::ownership::WireMessage;
 
 /// What a connection between nodes is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -180,77 +177,4 @@ pub(crate) enum PeerRejection {
         /// Why, and what to do about it.
         reason: String,
     },
-}
-
-/// What a node tells another one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PeerFrame {
-    /// About slots and who owns them.
-    Consensus(WireMessage),
-    /// Nodes of the cluster, as the sender knows them; see [`MAX_ROSTER_ENTRIES`].
-    Roster(
-        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_ROSTER_ENTRIES>")] Vec<WireNode>,
-    ),
-    /// A hash of the sender's roster; who has another one sends its own.
-    RosterDigest(u64),
-    /// The policy set that the sender has in force; who has an older one fetches it
-    /// ([`super::snapshot::BulkRequest::Policies`]).
-    Policies {
-        /// Its version.
-        version: u64,
-        /// Its hash.
-        hash: u64,
-    },
-    /// What the operator wants of the whole cluster, as the sender knows it; the later one wins.
-    Settings {
-        /// Counts the changes.
-        version: u64,
-        /// Nodes that hold each slot.
-        replicas: u8,
-    },
-}
-
-/// Most nodes in one [`PeerFrame::Roster`]: so many fit at their longest. More go in several.
-pub(crate) const MAX_ROSTER_ENTRIES: usize = 48;
-
-/// Most addresses of a [`WireNode`].
-pub(crate) const MAX_NODE_ADDRESSES: usize = 4;
-
-/// What a node is to the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum WireMemberState {
-    /// It takes slots.
-    Active,
-    /// It gives its slots to others.
-    Draining,
-    /// It has gone and may come back.
-    Left,
-    /// It has gone for good.
-    Removed,
-    /// It is about to stop and comes back.
-    Stopping,
-}
-
-/// A node of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WireNode {
-    /// Its id.
-    pub(crate) node: u128,
-    /// Which start of it.
-    pub(crate) boot: u64,
-    /// Counts changes within that start.
-    pub(crate) revision: u64,
-    /// What it is to the cluster.
-    pub(crate) state: WireMemberState,
-    /// Its share of the slots, relative to the others'.
-    pub(crate) weight: u32,
-    /// Hash of the policy set that it has in force.
-    pub(crate) policies: u64,
-    /// Where it is reached, `host:port` each.
-    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_NODE_ADDRESSES>")]
-    pub(crate) addresses: Vec<String>,
-    /// The name in its certificate; may be empty.
-    pub(crate) certificate: String,
-    /// Where it stands; may be empty.
-    pub(crate) zone: String,
 }

@@ -5,38 +5,27 @@ use serde::Serialize;
 
 use super::frame::{decode, encode};
 use super::golden::{hex, pinned};
-use super::ownership::{
-    WireBecoming, WireConfiguration, WireEpoch, WireMessage, WirePosition, WireProposal,
-    WireRecord, WireRefused, WireSealed, WireSlots,
-};
 use super::peer::{
-    ConnectionKind, PeerConfirm, PeerFrame, PeerHello, PeerHelloResponse, PeerRejection,
-    PeerWelcome, WireMemberState, WireNode,
+    ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
 use super::snapshot::{SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow};
-use crate::types::{Slot, SlotSet};
+use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
 
-const EPOCH: WireEpoch = WireEpoch {
+const EPOCH: Epoch = Epoch {
     counter: 300,
-    node: 1,
+    node: NodeId(1),
 };
 
-fn configuration() -> WireConfiguration {
-    WireConfiguration {
-        version: 2,
-        epoch: EPOCH,
-        owner: 1,
-        replicas: vec![1, 200],
-    }
-}
-
-fn slots() -> WireSlots {
+fn slots() -> SlotSet {
     let numbers = [0, 9, 64].map(|n| Slot::new(n).unwrap());
-    (&numbers.into_iter().collect::<SlotSet>()).into()
+    numbers.into_iter().collect()
 }
 
-fn position() -> WirePosition {
-    WirePosition { epoch: EPOCH, n: 5 }
+fn position() -> Position {
+    Position {
+        epoch: EPOCH,
+        index: 5,
+    }
 }
 
 #[test]
@@ -118,162 +107,6 @@ fn refusals_keep_their_bytes() {
     ];
     for (refusal, golden) in cases {
         pinned::<PeerHelloResponse>(&Err(refusal), golden);
-    }
-}
-
-#[test]
-fn control_frames_keep_their_bytes() {
-    let node = |standing| WireNode {
-        node: 300,
-        boot: 1,
-        revision: 2,
-        state: standing,
-        weight: 3,
-        policies: 4,
-        addresses: vec!["a:1".to_owned()],
-        certificate: "c".to_owned(),
-        zone: "z".to_owned(),
-    };
-    let cases = [
-        (
-            PeerFrame::Roster(vec![
-                node(WireMemberState::Active),
-                node(WireMemberState::Draining),
-                node(WireMemberState::Left),
-                node(WireMemberState::Removed),
-                node(WireMemberState::Stopping),
-            ]),
-            "520000000105ac0201020003040103613a310163017aac0201020103040103613a310163017aac0201020203040103613a310163017aac0201020303040103613a310163017aac0201020403040103613a310163017a",
-        ),
-        (PeerFrame::RosterDigest(300), "0300000002ac02"),
-        (
-            PeerFrame::Policies {
-                version: 3,
-                hash: 300,
-            },
-            "040000000303ac02",
-        ),
-        (
-            PeerFrame::Settings {
-                version: 3,
-                replicas: 1,
-            },
-            "03000000040301",
-        ),
-    ];
-    for (frame, golden) in cases {
-        pinned(&frame, golden);
-    }
-}
-
-#[test]
-fn ownership_messages_keep_their_bytes() {
-    let sealed = WireSealed {
-        slot: 300,
-        chosen: Some(configuration()),
-        accepted: Some((EPOCH, configuration())),
-        at: position(),
-        clock_ms: 1000,
-        complete: true,
-    };
-    let refused = WireRefused {
-        slot: 9,
-        promised: EPOCH,
-        chosen: None,
-    };
-    let proposal = WireProposal {
-        slot: 9,
-        base: configuration(),
-        proposed: configuration(),
-    };
-    let record = WireRecord {
-        slot: 9,
-        chosen: configuration(),
-    };
-    let (ballot, refused) = (EPOCH, vec![refused]);
-    let cases = [
-        (
-            WireMessage::Seal {
-                ballot,
-                slots: slots(),
-            },
-            "090000000000ac020102810401",
-        ),
-        (
-            WireMessage::Sealed {
-                ballot,
-                slots: vec![sealed],
-                refused: refused.clone(),
-            },
-            "2c0000000001ac020101ac020102ac0201010201c80101ac020102ac0201010201c801ac020105e807010109ac020100",
-        ),
-        (
-            WireMessage::Accept {
-                ballot,
-                slots: vec![proposal],
-            },
-            "190000000002ac0201010902ac0201010201c80102ac0201010201c801",
-        ),
-        (
-            WireMessage::Accepted {
-                ballot,
-                slots: slots(),
-                refused,
-            },
-            "0f0000000003ac0201028104010109ac020100",
-        ),
-        (
-            WireMessage::Digest {
-                groups: vec![1, 300],
-            },
-            "0600000000040201ac02",
-        ),
-        (
-            WireMessage::Chosen {
-                records: vec![record],
-            },
-            "0d0000000005010902ac0201010201c801",
-        ),
-    ];
-    for (message, golden) in cases {
-        pinned(&PeerFrame::Consensus(message), golden);
-    }
-}
-
-#[test]
-fn what_replicas_tell_each_other_keeps_its_bytes() {
-    let ballot = EPOCH;
-    let cases = [
-        (
-            WireMessage::Become {
-                ballot,
-                slots: vec![WireBecoming {
-                    slot: 9,
-                    at: position(),
-                    clock_ms: 1000,
-                }],
-            },
-            "0d0000000006ac02010109ac020105e807",
-        ),
-        (
-            WireMessage::Became {
-                ballot,
-                slots: slots(),
-                refused: WireSlots::default(),
-            },
-            "0a0000000007ac02010281040100",
-        ),
-        (WireMessage::AskHeard { owner: 300 }, "040000000008ac02"),
-        (
-            WireMessage::Heard {
-                owner: 300,
-                lately: true,
-            },
-            "050000000009ac0201",
-        ),
-    ];
-    for (message, golden) in cases {
-        pinned(&PeerFrame::Consensus(message), golden);
     }
 }
 

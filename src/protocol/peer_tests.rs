@@ -4,50 +4,19 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::frame::{decode, encode, encode_within};
+use super::frame::{decode, encode_within};
 use super::hello::{VERSIONS, negotiate_version};
-use super::ownership::{
-    PROPOSALS_MAX, RECORDS_MAX, WireConfiguration, WireEpoch, WireMessage, WirePosition, WireRecord,
-};
-use super::peer::{PeerFrame, PeerHello, PeerHelloResponse};
+use super::peer::{PeerHello, PeerHelloResponse};
 use super::snapshot::{
     MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SnapshotChunk, SnapshotRequest, WireRow,
 };
+use crate::types::{Epoch, NodeId, Position};
 
 #[test]
 fn versions_meet_at_the_newest_that_both_speak() {
     assert_eq!(negotiate_version(0, 9), Some(VERSIONS.1));
     assert_eq!(negotiate_version(VERSIONS.1 + 1, 9), None);
     assert_eq!(negotiate_version(0, VERSIONS.0 - 1), None);
-}
-
-#[test]
-fn a_list_above_its_bound_is_refused_whatever_it_holds() {
-    let chosen = WireConfiguration {
-        version: 1,
-        epoch: WireEpoch {
-            counter: 1,
-            node: 1,
-        },
-        owner: 1,
-        replicas: vec![1],
-    };
-    for (count, fits) in [(RECORDS_MAX, true), (RECORDS_MAX + 1, false)] {
-        let record = WireRecord {
-            slot: 1,
-            chosen: chosen.clone(),
-        };
-        let records = vec![record; count];
-        let message = PeerFrame::Consensus(WireMessage::Chosen { records });
-        let mut frame = Vec::new();
-        encode(&message, &mut frame).unwrap();
-        assert_eq!(decode::<PeerFrame>(&frame[4..]).is_ok(), fits);
-    }
-    // An announced length takes no memory by itself.
-    let mut bytes = vec![0, 2, 1, 1];
-    bytes.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
-    assert!(decode::<PeerFrame>(&bytes).is_err());
-    const { assert!(PROPOSALS_MAX < u16::MAX as usize) };
 }
 
 #[test]
@@ -70,12 +39,12 @@ fn a_full_chunk_of_rows_fits_its_frame() {
         Ok(&chunk)
     );
 
-    let at = WirePosition {
-        epoch: WireEpoch {
+    let at = Position {
+        epoch: Epoch {
             counter: u64::MAX,
-            node: u128::MAX,
+            node: NodeId(u128::MAX),
         },
-        n: u64::MAX,
+        index: u64::MAX,
     };
     let rest = SnapshotRequest::FinalDelta {
         ballot: at.epoch,
@@ -93,9 +62,6 @@ proptest! {
         let mut begun = vec![first];
         begun.extend_from_slice(&bytes);
         for bytes in [bytes, begun] {
-            if let Ok(PeerFrame::Consensus(message)) = decode::<PeerFrame>(&bytes) {
-                prop_assert_eq!(message.clone().split(), [message]);
-            }
             // Outcomes do not matter, only that there are some.
             drop(decode::<PeerHello>(&bytes));
             drop(decode::<PeerHelloResponse>(&bytes));

@@ -10,7 +10,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
-use super::ownership::{SLOTS_MAX, WireEpoch, WirePosition, WireSlots};
+use crate::types::{Epoch, Position, SLOT_COUNT, SlotSet};
+
+/// Bound of lists that have at most one item per slot.
+const MAX_SLOTS: usize = SLOT_COUNT as usize;
 
 /// Most bytes of groups in a frame.
 pub(crate) const MAX_GROUPS_BYTES: usize = 1024 * 1024;
@@ -42,13 +45,13 @@ pub(crate) enum OwnerFrame<'a> {
     /// What the slots' clocks show now, each in the owner's reign of this counter.
     Clocks {
         /// Slot, counter, milliseconds.
-        #[serde(deserialize_with = "bounded::at_most::<_, _, SLOTS_MAX>")]
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<(u16, u64, u64)>,
     },
     /// What the replica said of these slots is not so on this link: it has to catch up.
     Behind {
         /// Which slots.
-        slots: WireSlots,
+        slots: SlotSet,
     },
 }
 
@@ -60,7 +63,7 @@ pub(crate) enum ReplicaFrame {
         /// A number that was sent.
         through: u64,
         /// The slots of which something was refused.
-        rejected: WireSlots,
+        rejected: SlotSet,
     },
     /// What was taken in up to this number is synced.
     Synced {
@@ -70,19 +73,19 @@ pub(crate) enum ReplicaFrame {
     /// All up to these positions is here and synced, and what comes next is taken in.
     InSync {
         /// Each slot and how far it is.
-        #[serde(deserialize_with = "bounded::at_most::<_, _, SLOTS_MAX>")]
-        slots: Vec<(u16, WirePosition)>,
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
+        slots: Vec<(u16, Position)>,
     },
     /// These slots do not follow any more.
     OutOfSync {
         /// Which slots.
-        slots: WireSlots,
+        slots: SlotSet,
     },
     /// Nothing of the owner's reign is taken in any more: these higher ones are promised.
     StaleEpoch {
         /// Each slot and what was promised.
-        #[serde(deserialize_with = "bounded::at_most::<_, _, SLOTS_MAX>")]
-        slots: Vec<(u16, WireEpoch)>,
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
+        slots: Vec<(u16, Epoch)>,
     },
 }
 
@@ -94,16 +97,16 @@ mod tests {
     use super::*;
     use crate::protocol::frame::{decode, encode_within};
     use crate::protocol::golden::pinned;
-    use crate::types::{SLOT_COUNT, Slot, SlotSet};
+    use crate::types::{NodeId, Slot};
 
-    const EPOCH: WireEpoch = WireEpoch {
+    const EPOCH: Epoch = Epoch {
         counter: 300,
-        node: 1,
+        node: NodeId(1),
     };
 
-    fn slots() -> WireSlots {
+    fn slots() -> SlotSet {
         let numbers = [0, 9, 64].map(|n| Slot::new(n).unwrap());
-        (&numbers.into_iter().collect::<SlotSet>()).into()
+        numbers.into_iter().collect()
     }
 
     #[test]
@@ -137,7 +140,13 @@ mod tests {
             (ReplicaFrame::Synced { through: 300 }, "0300000001ac02"),
             (
                 ReplicaFrame::InSync {
-                    slots: vec![(9, WirePosition { epoch: EPOCH, n: 5 })],
+                    slots: vec![(
+                        9,
+                        Position {
+                            epoch: EPOCH,
+                            index: 5,
+                        },
+                    )],
                 },
                 "07000000020109ac020105",
             ),
@@ -175,11 +184,17 @@ mod tests {
             groups: &groups,
         };
         let all = |n: u16| {
-            let epoch = WireEpoch {
+            let epoch = Epoch {
                 counter: u64::MAX,
-                node: u128::MAX,
+                node: NodeId(u128::MAX),
             };
-            (n, WirePosition { epoch, n: u64::MAX })
+            (
+                n,
+                Position {
+                    epoch,
+                    index: u64::MAX,
+                },
+            )
         };
         let in_sync = ReplicaFrame::InSync {
             slots: (0..SLOT_COUNT).map(all).collect(),

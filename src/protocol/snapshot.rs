@@ -7,7 +7,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
-use super::ownership::{SLOTS_MAX, WireEpoch, WirePosition, WireSlots};
+use crate::types::{Epoch, Position, SLOT_COUNT, SlotSet};
+
+/// Bound of lists that have at most one item per slot.
+const MAX_SLOTS: usize = SLOT_COUNT as usize;
 
 /// Longest body of a frame on a bulk stream.
 pub(crate) const MAX_SNAPSHOT_FRAME_BYTES: usize = 1024 * 1024;
@@ -24,15 +27,15 @@ pub(crate) enum SnapshotRequest {
     /// The state of these slots, which the owner goes on serving.
     PreCopy {
         /// Which slots.
-        slots: WireSlots,
+        slots: SlotSet,
     },
     /// The state of sealed slots, as far as a pre-copy on this peer's behalf has not told it.
     FinalDelta {
         /// Under which ballot they were sealed.
-        ballot: WireEpoch,
+        ballot: Epoch,
         /// Each slot and the position that its state must have.
-        #[serde(deserialize_with = "bounded::at_most::<_, _, SLOTS_MAX>")]
-        slots: Vec<(u16, WirePosition)>,
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
+        slots: Vec<(u16, Position)>,
         /// Whether the pre-copy of just these slots is here; if not, all is told.
         copied: bool,
     },
@@ -43,8 +46,8 @@ pub(crate) enum SnapshotRequest {
     CatchUp {
         /// Each slot, the reign it is to be served in, and how far the replica's own state is, if
         /// it counts for anything.
-        #[serde(deserialize_with = "bounded::at_most::<_, _, SLOTS_MAX>")]
-        slots: Vec<(u16, WireEpoch, Option<WirePosition>)>,
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
+        slots: Vec<(u16, Epoch, Option<Position>)>,
     },
 }
 
@@ -78,7 +81,7 @@ pub(crate) enum SnapshotChunk<'a> {
         /// The exclusive or of a hash of each.
         digest: u128,
         /// How far the state is.
-        at: WirePosition,
+        at: Position,
         /// The highest slot time that it has seen.
         clock_ms: u64,
     },
@@ -95,7 +98,7 @@ pub(crate) enum SnapshotChunk<'a> {
         /// Which slot.
         slot: u16,
         /// All commits up to here are in the rows.
-        at: WirePosition,
+        at: Position,
         /// The highest slot time that it has seen.
         clock_ms: u64,
         /// How many rows were told of it.
@@ -106,7 +109,7 @@ pub(crate) enum SnapshotChunk<'a> {
         /// Which slot.
         slot: u16,
         /// How far it is.
-        at: WirePosition,
+        at: Position,
         /// The highest slot time that it has seen.
         clock_ms: u64,
     },

@@ -29,6 +29,7 @@ mod random;
 )]
 mod slot;
 mod time;
+mod wire;
 
 pub(crate) use address::parse_host_port;
 pub use decision::{Decision, Grant, ReservationId, Source};

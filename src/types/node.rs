@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 /// Most nodes that a cluster remembers, those that have gone among them: who was removed must be known for
 /// ever. Each machine that is replaced is one more.
 pub(crate) const MAX_KNOWN_NODES: usize = 4096;
@@ -13,7 +15,7 @@ pub(crate) const MAX_WEIGHT: u32 = 16;
 
 /// 128 random bits, born with the data directory; printed like a UUID. Aligned like its neighbours, so
 /// that an epoch takes 24 bytes and not 32: they lie in tables for each slot.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[repr(Rust, packed(8))]
 pub(crate) struct NodeId(pub(crate) u128);
 
@@ -40,7 +42,9 @@ impl fmt::Debug for NodeId {
 
 /// How often the node has started on its data directory; stored before the node serves.
 #[cfg(feature = "server")]
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub(crate) struct BootCounter(pub(crate) u64);
 
 #[cfg(feature = "server")]

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::iter::successors;
 
+use serde::{Deserialize, Serialize};
+
 use super::{NodeId, SlotTime};
 
 /// Number of slots; fixed when a cluster is created.
@@ -57,7 +59,9 @@ impl fmt::Display for Slot {
 
 /// A reign over a slot, and the ballot that it was won with: a counter above all seen, and the node
 /// that reigns. No node uses one twice, so no two reigns share one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub(crate) struct Epoch {
     /// Compared first.
     pub(crate) counter: u64,
@@ -144,7 +148,7 @@ pub(crate) struct SlotConfig {
 }
 
 /// A slot and what was chosen about it: the durable slot record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct SlotRecord {
     /// Which slot.
     pub(crate) slot: Slot,
@@ -153,7 +157,9 @@ pub(crate) struct SlotRecord {
 }
 
 /// How far the state of a slot is: so many commits within a reign.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub(crate) struct Position {
     /// The reign.
     pub(crate) epoch: Epoch,
@@ -162,7 +168,7 @@ pub(crate) struct Position {
 }
 
 /// How far the state of a slot is, and what its clock shows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotPosition {
     /// Which slot.
     pub(crate) slot: Slot,

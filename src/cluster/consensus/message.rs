@@ -1,140 +1,209 @@
-//! What nodes tell each other about slots. Each belongs to one connection between one life of the
-//! sender and one of the receiver (R6); the edge never carries one over to another connection.
+//! The messages of the consensus protocol.
 //!
-//! A message holds many slots. A refused slot never fails its neighbours, and one synced write
-//! covers all that a message asks for.
+//! A message covers many slots, so that one fsync serves them all. Each slot is handled on its own:
+//! a rejected slot does not affect the others, and a message can be [split](ConsensusMessage::split)
+//! freely. Deserialization enforces the list limits below.
 
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::bounded;
 use crate::types::{
-    Epoch, NodeId, Position, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet, SlotTime,
+    Epoch, NodeId, Position, SLOT_COUNT, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet,
+    SlotTime,
 };
 
-/// See the module.
-#[derive(Debug, Clone, PartialEq, Eq)]
+// List limits per message. With maximum-size items, every message still fits in one frame.
+const MAX_PROMISES: usize = 100;
+const MAX_REJECTIONS: usize = 100;
+const MAX_PROPOSALS: usize = 180;
+const MAX_RECORDS: usize = 380;
+const MAX_ADOPTIONS: usize = 800;
+
+/// Slots covered by one hash of a [`ConsensusMessage::Digest`].
+pub(super) const DIGEST_GROUP_SLOTS: usize = 64;
+/// Hashes in a [`ConsensusMessage::Digest`].
+pub(super) const DIGEST_GROUPS: usize = SLOT_COUNT as usize / DIGEST_GROUP_SLOTS;
+
+/// A message between the consensus state machines of two nodes.
+///
+/// It must never be carried over to a later connection (R6). The order of variants and fields is
+/// part of the wire format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "few at a time, each consumed at once"
+    reason = "messages are few and short-lived"
 )]
 pub(crate) enum ConsensusMessage {
-    /// T1: promise this ballot for these slots, and tell what you hold.
-    Prepare {
-        /// The sender's ballot; its node is the sender.
-        ballot: Epoch,
-        /// Which slots.
-        slots: SlotSet,
-    },
-    /// R3: promised; or, for a slot that was promised to a higher ballot, what was.
+    /// Paxos phase 1a (T1): requests a promise for the sender's ballot.
+    Prepare { ballot: Epoch, slots: SlotSet },
+    /// Paxos phase 1b (R3): the reply to `Prepare`.
+    ///
+    /// A replica also sends it unprompted, with the owner's epoch as `ballot` and only rejections,
+    /// to report that it has promised a higher ballot.
     Promise {
-        /// The ballot of the `Prepare`.
         ballot: Epoch,
-        /// Each slot that the ballot was promised.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_PROMISES>")]
         slots: Vec<SlotPromise>,
-        /// Each that it was not.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_REJECTIONS>")]
         rejected: Vec<SlotRejection>,
     },
-    /// T7, or T4 for a configuration that was found: accept these.
+    /// Paxos phase 2a: proposes the sender's own configurations (T7), or ones that it found already
+    /// accepted (T4).
     Accept {
-        /// The sender's ballot.
         ballot: Epoch,
-        /// What to accept.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_PROPOSALS>")]
         slots: Vec<Proposal>,
     },
-    /// R4: accepted and synced.
+    /// Paxos phase 2b (R4): the reply to `Accept`.
     Accepted {
-        /// The ballot of the `Accept`.
         ballot: Epoch,
-        /// The slots that were accepted.
         slots: SlotSet,
-        /// Those that were not.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_REJECTIONS>")]
         rejected: Vec<SlotRejection>,
     },
-    /// Hashes of the sender's newest records, 64 slots to a group: what differs is told in answer.
+    /// Anti-entropy: one hash of the sender's chosen configurations per group of slots. The receiver
+    /// replies with `Chosen` for the groups that differ.
     Digest {
-        /// One hash a group, in order.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, DIGEST_GROUPS>")]
         groups: Vec<u64>,
     },
-    /// Configurations that are chosen: sent when a slot has a new owner, and where a digest differed.
+    /// The newest chosen configurations that the sender knows.
     Chosen {
-        /// The newest that the sender knows, one a slot.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_RECORDS>")]
         records: Vec<SlotRecord>,
     },
-    /// T6, for replicas that hold exactly what the candidate has installed: it becomes `(ballot, 0)`.
+    /// Installs without a transfer (T6): a replica whose data is exactly at the given position
+    /// relabels it as `(ballot, 0)`.
     AdoptEpoch {
-        /// The sender's ballot.
         ballot: Epoch,
-        /// Of each slot what the candidate's state was made of, and the highest slot time that it has seen.
+        /// The position and slot clock of the data that the proposer installed.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_ADOPTIONS>")]
         slots: Vec<SlotPosition>,
     },
-    /// R2: these are at `(ballot, 0)`, synced.
+    /// The reply to `AdoptEpoch`.
     EpochAdopted {
-        /// The ballot of the `AdoptEpoch`.
         ballot: Epoch,
-        /// The slots that are.
+        /// Slots that are now at `(ballot, 0)`, synced.
         slots: SlotSet,
-        /// Those that are not: something higher was promised, or the state is another.
+        /// Slots with a higher promise or different data.
         rejected: SlotSet,
     },
-    /// Has this owner spoken to you lately?
-    PreVote {
-        /// The owner that the sender does not hear any more.
-        owner: NodeId,
-    },
-    /// It has, or has not.
-    PreVoteReply {
-        /// The owner that was asked about.
-        owner: NodeId,
-        /// Whether it has.
-        owner_alive: bool,
-    },
+    /// Asks whether the receiver has recently heard from `owner`, which the sender suspects.
+    PreVote { owner: NodeId },
+    /// The reply to `PreVote`.
+    PreVoteReply { owner: NodeId, owner_alive: bool },
 }
 
-/// What a replica that has promised holds of a slot. Below the promised ballot none of it can change
-/// any more, so that the state itself may be fetched later.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+impl ConsensusMessage {
+    /// Splits the message into one or more messages that each fit in a frame.
+    pub(crate) fn split(self) -> Vec<Self> {
+        match self {
+            Self::Prepare { .. }
+            | Self::Digest { .. }
+            | Self::EpochAdopted { .. }
+            | Self::PreVote { .. }
+            | Self::PreVoteReply { .. } => vec![self],
+            Self::Promise {
+                ballot,
+                slots,
+                rejected,
+            } => zip_padded(
+                chunks(slots, MAX_PROMISES),
+                chunks(rejected, MAX_REJECTIONS),
+            )
+            .map(|(slots, rejected)| Self::Promise {
+                ballot,
+                slots,
+                rejected,
+            })
+            .collect(),
+            Self::Accept { ballot, slots } => chunks(slots, MAX_PROPOSALS)
+                .map(|slots| Self::Accept { ballot, slots })
+                .collect(),
+            Self::Accepted {
+                ballot,
+                slots,
+                rejected,
+            } => zip_padded(std::iter::once(slots), chunks(rejected, MAX_REJECTIONS))
+                .map(|(slots, rejected)| Self::Accepted {
+                    ballot,
+                    slots,
+                    rejected,
+                })
+                .collect(),
+            Self::Chosen { records } => chunks(records, MAX_RECORDS)
+                .map(|records| Self::Chosen { records })
+                .collect(),
+            Self::AdoptEpoch { ballot, slots } => chunks(slots, MAX_ADOPTIONS)
+                .map(|slots| Self::AdoptEpoch { ballot, slots })
+                .collect(),
+        }
+    }
+}
+
+/// Splits `items` into chunks of at most `max`. An empty list yields one empty chunk.
+fn chunks<T>(items: Vec<T>, max: usize) -> impl Iterator<Item = Vec<T>> {
+    let count = items.len().div_ceil(max).max(1);
+    let mut items = items.into_iter();
+    (0..count).map(move |_| items.by_ref().take(max).collect())
+}
+
+/// Like `zip`, but pads the shorter iterator with default values.
+fn zip_padded<A: Default, B: Default>(
+    mut a: impl Iterator<Item = A>,
+    mut b: impl Iterator<Item = B>,
+) -> impl Iterator<Item = (A, B)> {
+    std::iter::from_fn(move || match (a.next(), b.next()) {
+        (None, None) => None,
+        (a, b) => Some((a.unwrap_or_default(), b.unwrap_or_default())),
+    })
+}
+
+/// An acceptor's promise for one slot.
+///
+/// No lower ballot can change the slot's data any more, so the proposer can fetch it later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotPromise {
-    /// Which slot.
     pub(crate) slot: Slot,
-    /// The newest configuration known to be chosen.
+    /// The newest configuration that the acceptor knows to be chosen.
     pub(crate) chosen: Option<SlotConfig>,
-    /// What it has accepted but does not know to be chosen.
+    /// Its last accepted proposal and that proposal's ballot.
     pub(crate) accepted: Option<(Epoch, SlotConfig)>,
-    /// How far its state is; [`Position::default`] if nobody can say.
+    /// The position of its data, or [`Position::default`] if the data is invalid.
     pub(crate) position: Position,
-    /// The highest slot time that its state has seen.
+    /// The highest slot time that its data has seen.
     pub(crate) clock: SlotTime,
-    /// Whether the state is all there. If not, and it has a position, it was cut short by a loss of power.
+    /// Whether the data is complete. Incomplete data that has a position is truncated (R5).
     pub(crate) complete: bool,
 }
 
 impl SlotPromise {
-    /// R5: whether the state is all there.
     pub(super) const fn is_complete(&self) -> bool {
         self.complete
     }
 
-    /// Whether the state is all there, or lacks only what was not synced when the power failed.
+    /// Whether the data is complete or truncated.
     pub(crate) fn has_data(&self) -> bool {
         self.complete || self.position != Position::default()
     }
 }
 
-/// Why a slot was refused: both are above what the sender of the request knew.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// An acceptor's rejection of one slot, with what the proposer needs to catch up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotRejection {
-    /// Which slot.
     pub(crate) slot: Slot,
-    /// What was promised.
+    /// The acceptor's current promise.
     pub(crate) promised: Epoch,
-    /// The newest configuration known to be chosen.
+    /// The newest configuration that the acceptor knows to be chosen.
     pub(crate) chosen: Option<SlotConfig>,
 }
 
-/// A configuration to accept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// One slot of a [`ConsensusMessage::Accept`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Proposal {
-    /// Which slot.
     pub(crate) slot: Slot,
-    /// What the proposer knows to be chosen.
+    /// The newest configuration that the proposer knows to be chosen.
     pub(crate) base: SlotConfig,
-    /// Of the version behind it.
+    /// The proposed successor of `base`.
     pub(crate) proposed: SlotConfig,
 }

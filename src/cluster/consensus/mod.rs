@@ -105,3 +105,10 @@ pub(crate) use machine::Consensus;
 #[cfg(test)]
 pub(crate) use machine::SlotRole;
 pub(crate) use proposer::MoveStage;
+#[allow(unused_imports, reason = "callers still use the submodule paths")]
+pub(crate) use {
+    event::{CaughtUpSlot, ConsensusEffect, ConsensusEvent, DataSource, SlotInstall, TaskId},
+    message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection},
+    proposer::MoveProgress,
+    state::{AcceptorState, Completeness},
+};

@@ -12,7 +12,7 @@ use crate::engine::slots::{Installation, SlotSource};
 use crate::policy::Durability;
 use crate::protocol::snapshot::SnapshotRequest;
 use crate::transport::certs::CertificateAuthority;
-use crate::types::{Epoch, NodeId, Position, Slot};
+use crate::types::{Epoch, NodeId, Slot};
 
 /// Answers the next request for bulk, granting meanwhile.
 async fn give(owner: &mut TestNode, granting: usize) {
@@ -21,8 +21,8 @@ async fn give(owner: &mut TestNode, granting: usize) {
         panic!("{request:?}");
     };
     let asked = slots.into_iter().map(|(slot, epoch, at)| {
-        let own = at.map(Position::from);
-        (Slot::new(slot).unwrap(), (Epoch::from(epoch), own))
+        let own = at;
+        (Slot::new(slot).unwrap(), (epoch, own))
     });
     let asked: CatchUpRequest = asked.collect();
     let feed = |slots: &_| owner.links.add_learner(from, slots);
@@ -46,7 +46,7 @@ async fn fetch(replica: &TestNode, owner: NodeId, asked: CatchUpRequest) -> Vec<
     let fetcher = replica.tell(|net| net.snapshot_client()).await;
     let slots = asked
         .iter()
-        .map(|(slot, (epoch, at))| (slot.number(), (*epoch).into(), at.map(Into::into)));
+        .map(|(slot, (epoch, at))| (slot.number(), *epoch, *at));
     let request = SnapshotRequest::CatchUp {
         slots: slots.collect(),
     };

@@ -161,7 +161,7 @@ impl Controller {
             self.whole.remove(&slot);
         }
         let request = SnapshotRequest::PreCopy {
-            slots: slots.into(),
+            slots: slots.clone(),
         };
         let (bytes, fetcher, done) = (
             self.bytes_of(task),
@@ -211,10 +211,10 @@ impl Controller {
             }
         }
         let request = SnapshotRequest::FinalDelta {
-            ballot: ballot.into(),
+            ballot,
             slots: slots
                 .iter()
-                .map(|&(slot, at)| (slot.number(), at.into()))
+                .map(|&(slot, at)| (slot.number(), at))
                 .collect(),
             copied,
         };

@@ -7,11 +7,10 @@ use std::fmt::Display;
 use super::control::Controller;
 use super::stored::EVICTED_KEY;
 use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::consensus::message::ConsensusMessage;
 use crate::cluster::consensus::{IgnoreReason, IgnoredCounts};
 use crate::cluster::gossip::swim::SwimEvent;
-use crate::cluster::peer::frame::ownership_message;
 use crate::cluster::transfer::receiver::TransferError;
-use crate::protocol::ownership::WireMessage;
 use crate::protocol::peer::PeerRejection;
 use crate::types::{NodeId, Slot, SlotSet};
 
@@ -26,11 +25,7 @@ struct Refused {
 
 impl Controller {
     /// Takes in a message about slots.
-    pub(super) async fn hear(&mut self, from: NodeId, message: &WireMessage) {
-        let message = match ownership_message(message) {
-            Ok(message) => message,
-            Err(error) => return self.net.report_violation(from, &error.to_string()),
-        };
+    pub(super) async fn hear(&mut self, from: NodeId, message: ConsensusMessage) {
         self.note_became(from, &message);
         let before = self.messages_refused();
         self.ownership(ConsensusEvent::Received { from, message })

@@ -11,10 +11,9 @@ use super::stored;
 use crate::cluster::consensus::MoveStage;
 use crate::cluster::gossip::roster::{MemberStatus, RosterEntry, RosterError};
 use crate::cluster::gossip::swim::{Liveness, SwimEffect, SwimEvent};
-use crate::cluster::peer::frame::roster_frames;
+use crate::cluster::peer::frame::{PeerFrame, roster_frames};
 use crate::engine::clock;
 use crate::protocol::admin::{HandOff, RingNode};
-use crate::protocol::peer::PeerFrame;
 use crate::types::{BootCounter, NodeId, Slot};
 
 /// Name of the roster in `meta`.

@@ -9,8 +9,8 @@ use super::control::Controller;
 use crate::cluster::consensus::event::ConsensusEvent;
 use crate::cluster::gossip::cluster_settings::{ClusterSettings, InvalidReplicaCount};
 use crate::cluster::gossip::roster::MemberStatus;
+use crate::cluster::peer::frame::PeerFrame;
 use crate::engine::clock;
-use crate::protocol::peer::PeerFrame;
 use crate::routing::placement::{self, PlacementNode};
 use crate::types::{NodeId, Replicas, Slot};
 

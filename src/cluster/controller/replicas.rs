@@ -157,7 +157,7 @@ impl Controller {
         let request = SnapshotRequest::CatchUp {
             slots: asked
                 .iter()
-                .map(|(slot, (epoch, at))| (slot.number(), (*epoch).into(), at.map(Into::into)))
+                .map(|(slot, (epoch, at))| (slot.number(), *epoch, *at))
                 .collect(),
         };
         let (bytes, fetcher, done) = (

@@ -6,22 +6,21 @@ use std::time::Duration;
 
 use super::control::{Controller, TransferOutcome};
 use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::gossip::roster::RosterEntry;
 use crate::cluster::gossip::swim::SwimEvent;
-use crate::cluster::peer::frame::roster_entry;
+use crate::cluster::peer::frame::PeerFrame;
 use crate::cluster::peer::{ChunkWriter, PeerEvent};
 use crate::cluster::transfer::receiver as pull;
 use crate::cluster::transfer::receiver::CatchUpRequest;
 use crate::cluster::transfer::sender::{CatchUpPlan, SnapshotSender};
 use crate::engine::clock;
-use crate::protocol::ownership::{WireEpoch, WirePosition};
-use crate::protocol::peer::{PeerFrame, WireNode};
 use crate::protocol::snapshot::{SnapshotRejection, SnapshotRequest};
 use crate::table::{SlotExport, Table};
 use crate::transport::error_chain;
 use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotSet};
 
 /// What a replica asks for of a slot.
-type WireAsked = (u16, WireEpoch, Option<WirePosition>);
+type WireAsked = (u16, Epoch, Option<Position>);
 
 /// Most copies that are remembered for peers who have not asked for the rest yet.
 const EXPORTS_MAX: usize = 32;
@@ -101,8 +100,8 @@ impl Controller {
 
     async fn frame(&mut self, from: NodeId, frame: PeerFrame) {
         match frame {
-            PeerFrame::Consensus(message) => self.hear(from, &message).await,
-            PeerFrame::Roster(nodes) => self.learn_nodes(from, &nodes).await,
+            PeerFrame::Consensus(message) => self.hear(from, message).await,
+            PeerFrame::Roster(nodes) => self.learn_nodes(from, nodes).await,
             PeerFrame::RosterDigest(digest) => {
                 if digest != self.roster.digest() {
                     self.tell_roster(from);
@@ -120,17 +119,10 @@ impl Controller {
         }
     }
 
-    async fn learn_nodes(&mut self, from: NodeId, nodes: &[WireNode]) {
+    async fn learn_nodes(&mut self, from: NodeId, nodes: Vec<RosterEntry>) {
         let known = self.roster.entries().len();
         let mut news = Vec::new();
-        for node in nodes {
-            let entry = match roster_entry(node) {
-                Ok(entry) => entry,
-                Err(error) => {
-                    self.net.report_violation(from, &error.to_string());
-                    continue;
-                }
-            };
+        for entry in nodes {
             let node = entry.node;
             match self.roster.merge(entry) {
                 Ok(true) => news.push(node),
@@ -163,7 +155,7 @@ impl Controller {
                     return;
                 }
                 self.end_export(from);
-                let export = self.engine.table.begin_export(SlotSet::from(&slots));
+                let export = self.engine.table.begin_export(slots);
                 let done = self.done.clone();
                 self.tasks.spawn_local(async move {
                     let export = push.send_pre_copy(export).await;
@@ -179,7 +171,7 @@ impl Controller {
                 copied,
             } => {
                 let slots = slots.iter().filter_map(|(slot, _)| Slot::new(*slot));
-                self.tell_rest(from, ballot.into(), slots.collect(), copied, push);
+                self.tell_rest(from, ballot, slots.collect(), copied, push);
             }
             SnapshotRequest::CatchUp { slots } => self.tell_served(from, slots, push),
             SnapshotRequest::Policies => {
@@ -234,8 +226,8 @@ impl Controller {
     /// Tells a replica slots that go on being served here, and feeds it their commits.
     fn tell_served(&mut self, from: NodeId, asked: Vec<WireAsked>, push: SnapshotSender) {
         let known = asked.into_iter().map(|(slot, epoch, at)| {
-            let own = at.map(Position::from);
-            Some((Slot::new(slot)?, (Epoch::from(epoch), own)))
+            let own = at;
+            Some((Slot::new(slot)?, (epoch, own)))
         });
         let Some(asked) = known.collect::<Option<CatchUpRequest>>() else {
             let reason = "there is no such slot".to_owned();

@@ -9,7 +9,8 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::types::{BootCounter, NodeId, parse_host_port};
 
@@ -17,7 +18,7 @@ use crate::types::{BootCounter, NodeId, parse_host_port};
 pub(crate) const MAX_ADDRESS_BYTES: usize = 259;
 
 /// Where a node is reached: `host:port`, with a DNS name or an IP address (`[v6]:port`).
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub(crate) struct Address(Box<str>);
 
 impl Address {
@@ -41,6 +42,13 @@ impl Address {
     }
 }
 
+impl<'de> Deserialize<'de> for Address {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::new(&String::deserialize(deserializer)?)
+            .ok_or_else(|| D::Error::custom("address is not of the form host:port"))
+    }
+}
+
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
@@ -49,7 +57,6 @@ impl fmt::Display for Address {
 
 /// A member: one life of a node, between two times that it was taken for dead.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(into = "WireMemberId", try_from = "WireMemberId")]
 pub(crate) struct MemberId {
     /// Which node.
     pub(crate) node: NodeId,
@@ -95,40 +102,6 @@ impl foca::Identity for MemberId {
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         // Of two that claim the same life all nodes must keep the same one, whichever.
         (self.incarnation(), &self.address) > (adversary.incarnation(), &adversary.address)
-    }
-}
-
-/// An [`MemberId`] as it is sent.
-#[derive(Serialize, Deserialize)]
-struct WireMemberId(u128, String, u64, u32);
-
-impl From<MemberId> for WireMemberId {
-    fn from(identity: MemberId) -> Self {
-        Self(
-            identity.node.0,
-            identity.address.0.into(),
-            identity.boot.0,
-            identity.renewal,
-        )
-    }
-}
-
-/// An identity with an address that is none.
-#[derive(Debug, thiserror::Error)]
-#[error("a member's address is not of the form host:port")]
-struct InvalidAddress;
-
-impl TryFrom<WireMemberId> for MemberId {
-    type Error = InvalidAddress;
-
-    fn try_from(spoken: WireMemberId) -> Result<Self, InvalidAddress> {
-        let WireMemberId(node, address, boot, renewal) = spoken;
-        Ok(Self {
-            node: NodeId(node),
-            address: Address::new(&address).ok_or(InvalidAddress)?,
-            boot: BootCounter(boot),
-            renewal,
-        })
     }
 }
 

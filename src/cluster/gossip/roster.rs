@@ -11,10 +11,12 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as Place;
 
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::identity::Address;
 use super::roster_bytes;
+use crate::protocol::bounded;
 use crate::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 
 /// Most nodes that are part of the cluster.
@@ -39,7 +41,7 @@ const DIGEST_SEED: u64 = 0x726f_7374_6572_0001;
 const REJOIN_HINT: &str = "start it with --join and a data directory that is empty but for `certs`";
 
 /// What a node is to the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) enum MemberStatus {
     /// It takes slots.
     Active,
@@ -55,7 +57,7 @@ pub(crate) enum MemberStatus {
 }
 
 /// A node of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct RosterEntry {
     /// Which one.
     pub(crate) node: NodeId,
@@ -70,6 +72,7 @@ pub(crate) struct RosterEntry {
     /// Hash of the policy set that it has in force.
     pub(crate) policy_hash: u64,
     /// Where it is reached; at least one, at most [`MAX_ADDRESSES`].
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_ADDRESSES>")]
     pub(crate) addresses: Vec<Address>,
     /// The name in its certificate; empty if none is known.
     pub(crate) certificate: String,

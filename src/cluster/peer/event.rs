@@ -1,8 +1,9 @@
 //! What the control thread gets to know from other nodes.
 
+use super::frame::PeerFrame;
 use super::snapshot::ChunkWriter;
 use crate::cluster::gossip::identity::{Address, MemberId};
-use crate::protocol::peer::{PeerFrame, PeerRejection};
+use crate::protocol::peer::PeerRejection;
 use crate::protocol::snapshot::SnapshotRequest;
 use crate::types::NodeId;
 

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::admission::{PeerAdmission, VerifiedPeer};
 use super::event::PeerEvent;
+use super::frame::PeerFrame;
 use super::link::{InboundLink, LinkHandler};
 use super::rejections::RejectionKind;
 use super::session::ConnectionEvent;
@@ -17,7 +18,7 @@ use super::snapshot::ChunkWriter;
 use crate::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES, decode, encode};
 use crate::protocol::hello::FOUND_SINCE;
 use crate::protocol::peer::{
-    ConnectionKind, PeerConfirm, PeerFrame, PeerHello, PeerHelloResponse, PeerRejection,
+    ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection,
 };
 use crate::protocol::snapshot::{MAX_SNAPSHOT_FRAME_BYTES, SnapshotRequest};
 use crate::server::{ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};

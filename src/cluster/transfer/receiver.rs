@@ -201,7 +201,7 @@ impl SnapshotReceiver {
                     clock_ms,
                     count,
                 } => {
-                    let (slot, at) = (still(&open, slot)?, Position::from(at));
+                    let (slot, at) = (still(&open, slot)?, at);
                     let clock = SlotTime::from_ms(clock_ms);
                     if asked.get(&slot).is_none_or(|it| it.0 != at.epoch) {
                         return Err(TransferError::ProtocolViolation("a slot of another reign"));
@@ -219,7 +219,7 @@ impl SnapshotReceiver {
                     Some(slot)
                 }
                 SnapshotChunk::UpToDate { slot, at, clock_ms } => {
-                    let (slot, at) = (still(&open, slot)?, Position::from(at));
+                    let (slot, at) = (still(&open, slot)?, at);
                     let clock = SlotTime::from_ms(clock_ms);
                     if asked.get(&slot) != Some(&(at.epoch, Some(at))) {
                         return Err(TransferError::ProtocolViolation(
@@ -270,7 +270,7 @@ impl SnapshotReceiver {
                 clock_ms,
             } => Told::SlotEnd(SlotEnd {
                 slot: known(slot)?,
-                at: at.into(),
+                at,
                 clock: SlotTime::from_ms(clock_ms),
                 digest: SlotDigest { count, xor: digest },
             }),

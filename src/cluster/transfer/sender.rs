@@ -213,7 +213,7 @@ impl SnapshotSender {
                 slot: slot.number(),
                 count: digest.count,
                 digest: digest.xor,
-                at: self.engine.table.position(slot).into(),
+                at: self.engine.table.position(slot),
                 clock_ms: clock.as_ms(),
             };
             self.chunks.send(&end).await?;
@@ -272,7 +272,7 @@ impl SnapshotSender {
         // Read before it is asked who serves: of a slot that has changed hands since, it is not told.
         let clock_ms = table.slot_now(slot, self.engine.now()).as_ms();
         let still = table.is_served(slot) && table.position(slot).epoch == at.epoch;
-        let (slot, at) = (slot.number(), at.into());
+        let (slot, at) = (slot.number(), at);
         let chunk = match count {
             _ if !still => SnapshotChunk::NotServed { slot },
             None => SnapshotChunk::UpToDate { slot, at, clock_ms },

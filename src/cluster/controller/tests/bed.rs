@@ -5,16 +5,16 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::client::{Admin, Client};
+use crate::cluster::consensus::message::ConsensusMessage;
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::Roster;
 use crate::cluster::gossip::swim::{Swim, SwimConfig, SwimEffect, SwimEvent};
+use crate::cluster::peer::frame::PeerFrame;
 use crate::cluster::peer::tests::{TestNode, credentials, free_address, name};
 use crate::cluster::peer::{ClusterIdentity, JoiningNode, PeerEvent, PeerNetwork, join};
 use crate::engine::clock;
 use crate::node::{Node, NodeOptions};
 use crate::policy::{Limit, Policy, PolicySet};
-use crate::protocol::ownership::WireMessage;
-use crate::protocol::peer::PeerFrame;
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::Credentials;
@@ -34,7 +34,7 @@ pub(super) struct Bed {
     /// Where it is reached.
     pub(super) forger_at: Address,
     /// What the node says about slots.
-    pub(super) said: mpsc::Receiver<WireMessage>,
+    pub(super) said: mpsc::Receiver<ConsensusMessage>,
     /// Which nodes it tells of, frame by frame.
     pub(super) told_of: mpsc::Receiver<Vec<u128>>,
     pub(super) owner: NodeId,
@@ -168,7 +168,9 @@ impl Bed {
 
 /// Waits for the session; from then on what the node says about slots, and of which nodes it tells, is
 /// passed on.
-async fn listen(forger: &mut TestNode) -> (mpsc::Receiver<WireMessage>, mpsc::Receiver<Vec<u128>>) {
+async fn listen(
+    forger: &mut TestNode,
+) -> (mpsc::Receiver<ConsensusMessage>, mpsc::Receiver<Vec<u128>>) {
     while !matches!(forger.event().await, PeerEvent::Connected { .. }) {}
     let nothing = mpsc::channel(1).1;
     let mut events = std::mem::replace(&mut forger.events, nothing);
@@ -185,7 +187,7 @@ async fn listen(forger: &mut TestNode) -> (mpsc::Receiver<WireMessage>, mpsc::Re
                     say.try_send(message).ok();
                 }
                 PeerFrame::Roster(nodes) => {
-                    let nodes = nodes.iter().map(|it| it.node).collect();
+                    let nodes = nodes.iter().map(|it| it.node.0).collect();
                     tell.try_send(nodes).ok();
                 }
                 _ => {}

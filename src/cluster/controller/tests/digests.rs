@@ -35,7 +35,7 @@ fn end(number: u16, change: impl FnOnce(&mut SlotDigest, &mut Position)) -> Snap
         slot: number,
         count: digest.count,
         digest: digest.xor,
-        at: at.into(),
+        at,
         clock_ms: 5,
     }
 }
@@ -104,7 +104,7 @@ async fn what_cannot_be_ends_the_transfer() {
         slot: 4096,
         count: 0,
         digest: 0,
-        at: AT.into(),
+        at: AT,
         clock_ms: 0,
     };
     for senseless in [end_of_none, SnapshotChunk::Policies(b"x")] {

@@ -3,9 +3,8 @@
 
 use super::bed::{Bed, FORGER, gossip_of};
 use crate::cluster::consensus::message::{ConsensusMessage, Proposal, SlotPromise};
-use crate::cluster::peer::frame::consensus_frames;
-use crate::protocol::ownership::WireMessage;
-use crate::protocol::peer::{PeerFrame, WireMemberState, WireNode};
+use crate::cluster::gossip::roster::{MemberStatus, RosterEntry};
+use crate::cluster::peer::frame::{PeerFrame, consensus_frames};
 use crate::protocol::snapshot::{SnapshotChunk, SnapshotRejection, SnapshotRequest};
 use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotConfig, SlotRecord, SlotSet};
 
@@ -105,13 +104,13 @@ async fn what_cannot_be_said_is_refused_and_nothing_changes_owner() {
         bed.is_unmoved(what).await;
     }
     let before = bed.refused().await;
-    let nobody = WireNode {
-        node: 67,
-        boot: 1,
+    let nobody = RosterEntry {
+        node: NodeId(67),
+        boot: crate::types::BootCounter(1),
         revision: 1,
-        state: WireMemberState::Active,
+        status: MemberStatus::Active,
         weight: 0,
-        policies: 0,
+        policy_hash: 0,
         addresses: Vec::new(),
         certificate: String::new(),
         zone: String::new(),
@@ -156,7 +155,12 @@ async fn a_seal_that_nobody_finishes_is_undone_and_its_late_proposal_is_refused(
     for (ballot, granted) in [(own, 1), (own, 0), (ballot(1, FORGER), 0)] {
         bed.send(consensus_frames(&seal(ballot))).await;
         let answer = loop {
-            if let WireMessage::Sealed { slots, refused, .. } = bed.said.recv().await.unwrap() {
+            if let ConsensusMessage::Promise {
+                slots,
+                rejected: refused,
+                ..
+            } = bed.said.recv().await.unwrap()
+            {
                 break (slots.len(), refused.len());
             }
         };
@@ -177,8 +181,13 @@ async fn a_seal_that_nobody_finishes_is_undone_and_its_late_proposal_is_refused(
     };
     bed.send(consensus_frames(&late)).await;
     loop {
-        if let WireMessage::Accepted { slots, refused, .. } = bed.said.recv().await.unwrap() {
-            assert_eq!((SlotSet::from(&slots).len(), refused.len()), (0, 1));
+        if let ConsensusMessage::Accepted {
+            slots,
+            rejected: refused,
+            ..
+        } = bed.said.recv().await.unwrap()
+        {
+            assert_eq!((slots.len(), refused.len()), (0, 1));
             break;
         }
     }
@@ -195,8 +204,8 @@ async fn slots_that_were_not_sealed_are_not_told() {
     for (copied, node) in [(false, FORGER), (true, FORGER), (false, owner)] {
         let before = bed.refused().await;
         let request = SnapshotRequest::FinalDelta {
-            ballot: ballot(500, node).into(),
-            slots: vec![(slot.number(), Position::default().into())],
+            ballot: ballot(500, node),
+            slots: vec![(slot.number(), Position::default())],
             copied,
         };
         let mut reader = fetcher.fetch(owner, &request).await.unwrap();

@@ -6,9 +6,8 @@ use super::bed::Bed;
 use crate::cluster::controller::members::gossip_targets;
 use crate::cluster::gossip::roster::{MemberStatus, RosterEntry};
 use crate::cluster::peer::PeerEvent;
-use crate::cluster::peer::frame::roster_frames;
+use crate::cluster::peer::frame::{PeerFrame, roster_frames};
 use crate::cluster::peer::tests::{TestNode, free_address};
-use crate::protocol::peer::PeerFrame;
 use crate::types::{BootCounter, NodeId};
 
 /// A node that has left: nobody dials it.
@@ -90,7 +89,7 @@ async fn was_told(peer: &mut TestNode, node: NodeId) -> bool {
             if nodes.len() == 2 {
                 return told;
             }
-            told |= nodes.iter().any(|it| it.node == 70);
+            told |= nodes.iter().any(|it| it.node.0 == 70);
         }
     }
 }

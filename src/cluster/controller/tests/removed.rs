@@ -10,7 +10,6 @@ use crate::cluster::peer::frame::{consensus_frames, roster_frames};
 use crate::cluster::peer::tests::{free_address, name};
 use crate::engine::clock;
 use crate::protocol::error::WireError;
-use crate::protocol::ownership::WireMessage;
 use crate::types::{BootCounter, Epoch, NodeId, Replicas, SlotConfig, SlotRecord};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,7 +144,10 @@ impl Bed {
     async fn asks(&mut self) {
         let question = ConsensusMessage::PreVote { owner: self.owner };
         self.send(consensus_frames(&question)).await;
-        while !matches!(self.said.recv().await.unwrap(), WireMessage::Heard { .. }) {}
+        while !matches!(
+            self.said.recv().await.unwrap(),
+            ConsensusMessage::PreVoteReply { .. }
+        ) {}
     }
 
     /// Removes the peer, as soon as it has said nothing for long enough.

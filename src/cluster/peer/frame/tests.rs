@@ -1,264 +1,253 @@
-//! Messages go over the wire and come back as they were, however long they are.
+//! Golden vectors, round trips, bounds and validation of control frames.
+
+use std::fmt::Write as _;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::{consensus_frames, ownership_message, roster_entry, roster_frames};
+use super::{PeerFrame, consensus_frames, roster_frames};
 use crate::cluster::consensus::message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
 use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
 use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
-use crate::protocol::ownership::{BadWire, WireMessage};
-use crate::protocol::peer::PeerFrame;
 use crate::types::{
     BootCounter, Epoch, MAX_REPLICAS, MAX_WEIGHT, NodeId, Position, Replicas, Slot, SlotConfig,
     SlotPosition, SlotRecord, SlotSet, SlotTime,
 };
 
-/// What arrives when `frames` are sent.
-fn sent(frames: &[PeerFrame]) -> Vec<PeerFrame> {
-    let over_the_wire = |frame| {
-        let mut bytes = Vec::new();
-        encode(frame, &mut bytes).unwrap();
-        assert!(bytes.len() <= 4 + MAX_FRAME_BYTES);
-        decode(&bytes[4..]).unwrap()
-    };
-    frames.iter().map(over_the_wire).collect()
+const EPOCH: Epoch = Epoch {
+    counter: 300,
+    node: NodeId(1),
+};
+
+const POSITION: Position = Position {
+    epoch: EPOCH,
+    index: 5,
+};
+
+const MAX_EPOCH: Epoch = Epoch {
+    counter: u64::MAX,
+    node: NodeId(u128::MAX),
+};
+
+const MAX_POSITION: Position = Position {
+    epoch: MAX_EPOCH,
+    index: u64::MAX,
+};
+
+const STATUSES: [MemberStatus; 5] = [
+    MemberStatus::Active,
+    MemberStatus::Draining,
+    MemberStatus::Left,
+    MemberStatus::Removed,
+    MemberStatus::Stopping,
+];
+
+fn slot(number: u16) -> Slot {
+    Slot::new(number).unwrap()
 }
 
-fn messages(message: &ConsensusMessage) -> Vec<ConsensusMessage> {
-    let frames = sent(&consensus_frames(message)).into_iter();
-    let messages = frames.map(|frame| match frame {
-        PeerFrame::Consensus(wire) => ownership_message(&wire).unwrap(),
-        other => panic!("{other:?}"),
-    });
-    messages.collect()
+fn slots() -> SlotSet {
+    [0, 9, 64].map(slot).into_iter().collect()
 }
 
-fn longest_epoch() -> Epoch {
-    Epoch {
-        counter: u64::MAX,
-        node: NodeId(u128::MAX),
+fn config() -> SlotConfig {
+    SlotConfig {
+        version: 2,
+        epoch: EPOCH,
+        owner: NodeId(1),
+        replicas: Replicas::from_nodes(&[NodeId(1), NodeId(200)]),
     }
 }
 
-fn longest() -> SlotConfig {
+/// A configuration with the longest possible encoding.
+fn max_config() -> SlotConfig {
     let nodes: Vec<NodeId> = (0..5).map(|n| NodeId(u128::MAX - n)).collect();
     assert_eq!(nodes.len(), MAX_REPLICAS);
     SlotConfig {
         version: u64::MAX,
-        epoch: longest_epoch(),
+        epoch: MAX_EPOCH,
         owner: nodes[4],
         replicas: Replicas::from_nodes(&nodes),
     }
 }
 
-/// All slots, each at its longest.
-fn longest_messages() -> [ConsensusMessage; 7] {
-    let ballot = longest_epoch();
-    let sealed = |slot| SlotPromise {
-        slot,
-        chosen: Some(longest()),
-        accepted: Some((longest_epoch(), longest())),
-        position: Position {
-            epoch: longest_epoch(),
-            index: u64::MAX,
-        },
-        clock: SlotTime::from_ms(u64::MAX),
+fn entry(status: MemberStatus) -> RosterEntry {
+    RosterEntry {
+        node: NodeId(300),
+        boot: BootCounter(1),
+        revision: 2,
+        status,
+        weight: 3,
+        policy_hash: 4,
+        addresses: vec![Address::new("a:1").unwrap()],
+        certificate: "c".to_owned(),
+        zone: "z".to_owned(),
+    }
+}
+
+/// Encodes a frame, with its length prefix.
+fn encoded(frame: &PeerFrame) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(frame, &mut bytes).unwrap();
+    assert!(bytes.len() <= 4 + MAX_FRAME_BYTES);
+    bytes
+}
+
+fn round_trip(frame: &PeerFrame) -> Option<PeerFrame> {
+    decode(&encoded(frame)[4..]).ok()
+}
+
+/// The messages that a peer receives when `message` is sent.
+fn transmit(message: &ConsensusMessage) -> Vec<ConsensusMessage> {
+    consensus_frames(message)
+        .iter()
+        .map(|frame| match round_trip(frame) {
+            Some(PeerFrame::Consensus(message)) => message,
+            other => panic!("{other:?}"),
+        })
+        .collect()
+}
+
+fn assert_golden(frame: &PeerFrame, golden: &str) {
+    let mut hex = String::new();
+    for byte in encoded(frame) {
+        write!(hex, "{byte:02x}").unwrap();
+    }
+    assert_eq!(hex, golden, "{frame:?}");
+    assert_eq!(round_trip(frame).as_ref(), Some(frame));
+}
+
+#[test]
+fn gossip_frames_match_golden_vectors() {
+    assert_golden(
+        &PeerFrame::Roster(STATUSES.map(entry).to_vec()),
+        "520000000105ac0201020003040103613a310163017aac0201020103040103613a310163017aac0201020203040103613a310163017aac0201020303040103613a310163017aac0201020403040103613a310163017a",
+    );
+    assert_golden(&PeerFrame::RosterDigest(300), "0300000002ac02");
+    let (version, hash, replicas) = (3, 300, 1);
+    assert_golden(&PeerFrame::Policies { version, hash }, "040000000303ac02");
+    assert_golden(&PeerFrame::Settings { version, replicas }, "03000000040301");
+}
+
+#[test]
+fn consensus_messages_match_golden_vectors() {
+    use ConsensusMessage::{
+        Accept, Accepted, AdoptEpoch, Chosen, Digest, EpochAdopted, PreVote, PreVoteReply, Prepare,
+        Promise,
+    };
+    let (ballot, owner, clock) = (EPOCH, NodeId(300), SlotTime::from_ms(1000));
+    let promise = SlotPromise {
+        slot: slot(300),
+        chosen: Some(config()),
+        accepted: Some((EPOCH, config())),
+        position: POSITION,
+        clock,
         complete: true,
     };
-    let refused = |slot| SlotRejection {
+    let slot = slot(9);
+    let rejection = SlotRejection {
         slot,
-        promised: longest_epoch(),
-        chosen: Some(longest()),
+        promised: EPOCH,
+        chosen: None,
     };
-    let proposal = |slot| Proposal {
-        slot,
-        base: longest(),
-        proposed: longest(),
-    };
-    let record = |slot| SlotRecord {
-        slot,
-        chosen: longest(),
-    };
-    [
-        ConsensusMessage::Prepare {
-            ballot,
-            slots: Slot::all().collect(),
-        },
-        ConsensusMessage::Promise {
-            ballot,
-            slots: Slot::all().map(sealed).collect(),
-            rejected: Slot::all().map(refused).collect(),
-        },
-        ConsensusMessage::Accept {
-            ballot,
-            slots: Slot::all().map(proposal).collect(),
-        },
-        ConsensusMessage::Accepted {
-            ballot,
-            slots: Slot::all().collect(),
-            rejected: Slot::all().map(refused).collect(),
-        },
-        ConsensusMessage::Digest {
-            groups: vec![u64::MAX; 64],
-        },
-        ConsensusMessage::Chosen {
-            records: Slot::all().map(record).collect(),
-        },
-        ConsensusMessage::EpochAdopted {
-            ballot,
-            slots: Slot::all().collect(),
-            rejected: Slot::all().collect(),
-        },
-    ]
-}
-
-#[test]
-fn what_replicas_say_comes_over_whole() {
-    let becoming = |slot| SlotPosition {
-        slot,
-        position: Position {
-            epoch: longest_epoch(),
-            index: u64::MAX,
-        },
-        clock: SlotTime::from_ms(u64::MAX),
-    };
-    let becoming: Vec<SlotPosition> = Slot::all().map(becoming).collect();
-    let ballot = longest_epoch();
-    let slots = becoming.clone();
-    let parts = messages(&ConsensusMessage::AdoptEpoch { ballot, slots });
-    let parts = parts.into_iter().map(|part| match part {
-        ConsensusMessage::AdoptEpoch { ballot: it, slots } if it == ballot => slots,
-        other => panic!("{other:?}"),
-    });
-    assert_eq!(parts.flatten().collect::<Vec<_>>(), becoming);
-    let owner = NodeId(u128::MAX);
-    let lately = true;
-    for message in [
-        ConsensusMessage::PreVote { owner },
-        ConsensusMessage::PreVoteReply {
-            owner,
-            owner_alive: lately,
-        },
-    ] {
-        assert_eq!(messages(&message), [message]);
+    #[rustfmt::skip]
+    let cases = [
+        (Prepare { ballot, slots: slots() }, "090000000000ac020102810401"),
+        (Promise { ballot, slots: vec![promise], rejected: vec![rejection] },
+            "2c0000000001ac020101ac020102ac0201010201c80101ac020102ac0201010201c801ac020105e807010109ac020100"),
+        (Accept { ballot, slots: vec![Proposal { slot, base: config(), proposed: config() }] },
+            "190000000002ac0201010902ac0201010201c80102ac0201010201c801"),
+        (Accepted { ballot, slots: slots(), rejected: vec![rejection] }, "0f0000000003ac0201028104010109ac020100"),
+        (Digest { groups: vec![1, 300] }, "0600000000040201ac02"),
+        (Chosen { records: vec![SlotRecord { slot, chosen: config() }] }, "0d0000000005010902ac0201010201c801"),
+        (AdoptEpoch { ballot, slots: vec![SlotPosition { slot, position: POSITION, clock }] },
+            "0d0000000006ac02010109ac020105e807"),
+        (EpochAdopted { ballot, slots: slots(), rejected: SlotSet::EMPTY }, "0a0000000007ac02010281040100"),
+        (PreVote { owner }, "040000000008ac02"),
+        (PreVoteReply { owner, owner_alive: true }, "050000000009ac0201"),
+    ];
+    for (message, golden) in cases {
+        assert_golden(&PeerFrame::Consensus(message), golden);
     }
 }
 
-#[test]
-fn a_message_about_all_slots_comes_over_whole_in_parts_that_fit() {
-    for message in longest_messages() {
-        let parts = messages(&message);
-        let mut whole: Option<ConsensusMessage> = None;
-        for part in parts {
-            whole = Some(match (whole, part) {
-                (None, part) => part,
-                (
-                    Some(ConsensusMessage::Promise {
-                        ballot,
-                        slots,
-                        rejected: refused,
-                    }),
-                    ConsensusMessage::Promise {
-                        slots: s,
-                        rejected: r,
-                        ..
-                    },
-                ) => {
-                    let (slots, refused) = ([slots, s].concat(), [refused, r].concat());
-                    ConsensusMessage::Promise {
-                        ballot,
-                        slots,
-                        rejected: refused,
-                    }
-                }
-                (
-                    Some(ConsensusMessage::Accept { ballot, slots }),
-                    ConsensusMessage::Accept { slots: s, .. },
-                ) => ConsensusMessage::Accept {
-                    ballot,
-                    slots: [slots, s].concat(),
-                },
-                (
-                    Some(ConsensusMessage::Accepted {
-                        ballot,
-                        slots,
-                        rejected: refused,
-                    }),
-                    ConsensusMessage::Accepted {
-                        slots: s,
-                        rejected: r,
-                        ..
-                    },
-                ) => {
-                    assert!(s.is_empty());
-                    ConsensusMessage::Accepted {
-                        ballot,
-                        slots,
-                        rejected: [refused, r].concat(),
-                    }
-                }
-                (
-                    Some(ConsensusMessage::Chosen { records }),
-                    ConsensusMessage::Chosen { records: r },
-                ) => ConsensusMessage::Chosen {
-                    records: [records, r].concat(),
-                },
-                (whole, part) => panic!("{whole:?} and {part:?}"),
-            });
+/// One message of each kind, covering all slots with maximum-size items.
+fn largest_messages() -> [ConsensusMessage; 10] {
+    use ConsensusMessage::{
+        Accept, Accepted, AdoptEpoch, Chosen, Digest, EpochAdopted, PreVote, PreVoteReply, Prepare,
+        Promise,
+    };
+    let (ballot, config, owner) = (MAX_EPOCH, max_config(), NodeId(u128::MAX));
+    let (position, clock) = (MAX_POSITION, SlotTime::from_ms(u64::MAX));
+    let promise = |slot| SlotPromise {
+        slot,
+        chosen: Some(config),
+        accepted: Some((ballot, config)),
+        position,
+        clock,
+        complete: true,
+    };
+    let rejection = |slot| SlotRejection {
+        slot,
+        promised: ballot,
+        chosen: Some(config),
+    };
+    let all = Slot::all;
+    #[rustfmt::skip]
+    let messages = [
+        Prepare { ballot, slots: all().collect() },
+        Promise { ballot, slots: all().map(promise).collect(), rejected: all().map(rejection).collect() },
+        Accept { ballot, slots: all().map(|slot| Proposal { slot, base: config, proposed: config }).collect() },
+        Accepted { ballot, slots: all().collect(), rejected: all().map(rejection).collect() },
+        Digest { groups: vec![u64::MAX; 64] },
+        Chosen { records: all().map(|slot| SlotRecord { slot, chosen: config }).collect() },
+        AdoptEpoch { ballot, slots: all().map(|slot| SlotPosition { slot, position, clock }).collect() },
+        EpochAdopted { ballot, slots: all().collect(), rejected: all().collect() },
+        PreVote { owner },
+        PreVoteReply { owner, owner_alive: true },
+    ];
+    messages
+}
+
+/// Reverses [`ConsensusMessage::split`].
+fn join(mut whole: ConsensusMessage, part: ConsensusMessage) -> ConsensusMessage {
+    use ConsensusMessage::{Accept, Accepted, AdoptEpoch, Chosen, Promise};
+    #[rustfmt::skip]
+    match (&mut whole, part) {
+        (Promise { ballot, slots, rejected }, Promise { ballot: b, slots: s, rejected: r }) if *ballot == b => {
+            slots.extend(s);
+            rejected.extend(r);
         }
-        assert_eq!(whole, Some(message));
+        (Accept { ballot, slots }, Accept { ballot: b, slots: s }) if *ballot == b => slots.extend(s),
+        (Accepted { ballot, rejected, .. }, Accepted { ballot: b, slots: s, rejected: r }) if *ballot == b => {
+            assert!(s.is_empty());
+            rejected.extend(r);
+        }
+        (Chosen { records }, Chosen { records: r }) => records.extend(r),
+        (AdoptEpoch { ballot, slots }, AdoptEpoch { ballot: b, slots: s }) if *ballot == b => slots.extend(s),
+        (whole, part) => panic!("cannot join {whole:?} and {part:?}"),
+    };
+    whole
+}
+
+#[test]
+fn the_largest_messages_are_split_into_frames_that_fit() {
+    for message in largest_messages() {
+        assert_eq!(transmit(&message).into_iter().reduce(join), Some(message));
     }
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
-    let chosen = longest();
-    let record = |chosen| ConsensusMessage::Chosen {
-        records: vec![SlotRecord {
-            slot: Slot::new(4095).unwrap(),
-            chosen,
-        }],
-    };
-    let spoilt = |spoil: fn(&mut crate::protocol::ownership::WireRecord)| {
-        let frames = consensus_frames(&record(chosen));
-        let [PeerFrame::Consensus(WireMessage::Chosen { records })] = &frames[..] else {
-            panic!("{frames:?}");
-        };
-        let mut records = records.clone();
-        spoil(&mut records[0]);
-        ownership_message(&WireMessage::Chosen { records })
-    };
-    assert_eq!(spoilt(|_| {}), Ok(record(chosen)));
-    assert_eq!(spoilt(|it| it.slot = 4096), Err(BadWire::Slot(4096)));
-    assert_eq!(spoilt(|it| it.chosen.owner = 1), Err(BadWire::Replicas));
-    assert_eq!(
-        spoilt(|it| it.chosen.replicas.clear()),
-        Err(BadWire::Replicas)
-    );
-    assert_eq!(
-        spoilt(|it| it.chosen.replicas[0] = it.chosen.replicas[1]),
-        Err(BadWire::Replicas)
-    );
-}
-
-#[test]
-fn a_whole_roster_comes_over_in_parts_that_fit() {
+fn the_largest_roster_is_split_into_frames_that_fit() {
     let mut roster = Roster::default();
-    for n in 0..u128::try_from(MAX_NODES).unwrap() {
+    for (n, status) in (0..).zip(STATUSES.into_iter().cycle().take(MAX_NODES)) {
         let address = |port| Address::new(&format!("{}:1{port:04}", "h".repeat(253))).unwrap();
-        let standings = [
-            MemberStatus::Active,
-            MemberStatus::Draining,
-            MemberStatus::Left,
-            MemberStatus::Removed,
-        ];
         let entry = RosterEntry {
             node: NodeId(u128::MAX - n),
             boot: BootCounter(u64::MAX),
             revision: u64::MAX,
-            status: standings[usize::try_from(n % 4).unwrap()],
+            status,
             weight: MAX_WEIGHT,
             policy_hash: u64::MAX,
             addresses: (0..4).map(address).collect(),
@@ -267,17 +256,56 @@ fn a_whole_roster_comes_over_in_parts_that_fit() {
         };
         assert_eq!(roster.merge(entry), Ok(true));
     }
-    let mut copy = Roster::default();
-    for frame in sent(&roster_frames(roster.entries())) {
-        let PeerFrame::Roster(nodes) = frame else {
+    let mut received = Roster::default();
+    for frame in roster_frames(roster.entries()) {
+        let Some(PeerFrame::Roster(entries)) = round_trip(&frame) else {
             panic!("{frame:?}");
         };
-        for node in &nodes {
-            assert_eq!(copy.merge(roster_entry(node).unwrap()), Ok(true));
+        for entry in entries {
+            assert_eq!(received.merge(entry), Ok(true));
         }
     }
-    assert_eq!(copy, roster);
+    assert_eq!(received, roster);
     assert_eq!(roster_frames([]), []);
+}
+
+#[test]
+fn invalid_slots_and_configurations_are_rejected() {
+    // A `Chosen` with one record: frame tag, message tag, list length, slot, configuration.
+    let is_valid = |slot: u16, owner: u128, replicas: &[u128]| {
+        let config = (1_u64, EPOCH, owner, replicas);
+        let bytes = postcard::to_stdvec(&(0_u8, 5_u8, 1_u8, slot, config)).unwrap();
+        decode::<PeerFrame>(&bytes).is_ok()
+    };
+    assert!(is_valid(4095, 1, &[1, 2, 3, 4, 5]));
+    assert!(!is_valid(4096, 1, &[1]), "slot out of range");
+    assert!(!is_valid(0, 1, &[2, 3]), "owner is not a replica");
+    assert!(!is_valid(0, 1, &[]), "no replicas");
+    assert!(!is_valid(0, 1, &[1, 2, 2]), "duplicate replica");
+    assert!(!is_valid(0, 1, &[1, 2, 3, 4, 5, 6]), "too many replicas");
+}
+
+#[test]
+fn lists_above_their_limit_are_rejected() {
+    let record = SlotRecord {
+        slot: slot(1),
+        chosen: config(),
+    };
+    for (count, fits) in [(380, true), (381, false)] {
+        let records = vec![record; count];
+        let frame = PeerFrame::Consensus(ConsensusMessage::Chosen { records });
+        assert_eq!(round_trip(&frame).is_some(), fits);
+    }
+    for (words, fits) in [(64, true), (65, false)] {
+        let prepare = postcard::to_stdvec(&(0_u8, 0_u8, EPOCH, vec![1_u64; words])).unwrap();
+        assert_eq!(decode::<PeerFrame>(&prepare).is_ok(), fits);
+    }
+    let mut entry = entry(MemberStatus::Active);
+    entry.addresses = vec![entry.addresses[0].clone(); 5];
+    assert_eq!(round_trip(&PeerFrame::Roster(vec![entry])), None);
+    // A huge length prefix must not cause an allocation.
+    let accept = [0, 2, 1, 1, 0xff, 0xff, 0xff, 0xff, 0x0f];
+    assert!(decode::<PeerFrame>(&accept).is_err());
 }
 
 fn any_epoch() -> impl Strategy<Value = Epoch> {
@@ -287,57 +315,56 @@ fn any_epoch() -> impl Strategy<Value = Epoch> {
     })
 }
 
-fn any_configuration() -> impl Strategy<Value = SlotConfig> {
-    let nodes = vec(any::<u128>(), 1..6);
-    (any::<u64>(), any_epoch(), nodes).prop_map(|(version, epoch, nodes)| {
-        let nodes: Vec<NodeId> = nodes.into_iter().map(NodeId).collect();
-        SlotConfig {
-            version,
-            epoch,
-            owner: nodes[0],
-            replicas: Replicas::from_nodes(&nodes),
-        }
+fn any_config() -> impl Strategy<Value = SlotConfig> {
+    let nodes = vec(any::<u128>().prop_map(NodeId), 1..6);
+    (any::<u64>(), any_epoch(), nodes).prop_map(|(version, epoch, nodes)| SlotConfig {
+        version,
+        epoch,
+        owner: nodes[0],
+        replicas: Replicas::from_nodes(&nodes),
     })
-}
-
-fn any_slot() -> impl Strategy<Value = Slot> {
-    (0..4096_u16).prop_map(|n| Slot::new(n).unwrap())
 }
 
 proptest! {
     #[test]
-    fn any_message_comes_back_as_it_was(
+    fn messages_round_trip(
         ballot in any_epoch(),
-        slots in vec(any_slot(), 0..40),
-        chosen in prop::option::of(any_configuration()),
-        accepted in prop::option::of((any_epoch(), any_configuration())),
-        n: u64,
+        slots in vec((0..4096_u16).prop_map(slot), 0..40),
+        chosen in prop::option::of(any_config()),
+        accepted in prop::option::of((any_epoch(), any_config())),
+        index: u64,
         complete: bool,
     ) {
         let set: SlotSet = slots.iter().copied().collect();
-        let refused: Vec<SlotRejection> = slots
+        let rejected: Vec<SlotRejection> = slots
             .iter()
             .map(|&slot| SlotRejection { slot, promised: ballot, chosen })
             .collect();
-        let sealed = |&slot: &Slot| SlotPromise {
+        let promise = |&slot: &Slot| SlotPromise {
             slot,
             chosen,
             accepted,
-            position: Position { epoch: ballot, index: n },
-            clock: SlotTime::from_ms(n),
+            position: Position { epoch: ballot, index },
+            clock: SlotTime::from_ms(index),
             complete,
         };
-        let sealed = ConsensusMessage::Promise {
-            ballot,
-            slots: slots.iter().map(sealed).collect(),
-            rejected: refused.clone(),
-        };
+        let promises = slots.iter().map(promise).collect();
         for message in [
             ConsensusMessage::Prepare { ballot, slots: set.clone() },
-            sealed,
-            ConsensusMessage::Accepted { ballot, slots: set, rejected: refused },
+            ConsensusMessage::Promise { ballot, slots: promises, rejected: rejected.clone() },
+            ConsensusMessage::Accepted { ballot, slots: set, rejected },
         ] {
-            prop_assert_eq!(messages(&message), std::slice::from_ref(&message));
+            prop_assert_eq!(transmit(&message), std::slice::from_ref(&message));
+        }
+    }
+
+    #[test]
+    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..2000), tag in 0_u8..8) {
+        let tagged = [vec![tag], bytes.clone()].concat();
+        for bytes in [bytes, tagged] {
+            if let Ok(PeerFrame::Consensus(message)) = decode::<PeerFrame>(&bytes) {
+                prop_assert_eq!(message.clone().split(), [message]);
+            }
         }
     }
 }

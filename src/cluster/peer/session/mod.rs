@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use super::admission::VerifiedPeer;
 use super::dial::{PeerDialError, close};
 use super::event::PeerEvent;
+use super::frame::PeerFrame;
 use crate::cluster::gossip::identity::MemberId;
-use crate::protocol::peer::PeerFrame;
 use crate::transport::CloseCode;
 use crate::types::NodeId;
 

@@ -138,7 +138,7 @@ async fn a_copied_data_directory_is_told_apart_while_the_first_one_lives() {
     let told = refusal(&stranger, &one, &hello(2, 2, &two.address)).await;
     assert!(told.to_string().contains("certificate `node-2`"), "{told}");
     // The first one is not disturbed.
-    let frame = crate::protocol::peer::PeerFrame::RosterDigest(1);
+    let frame = crate::cluster::peer::frame::PeerFrame::RosterDigest(1);
     assert!(two.tell(move |net| net.send(NodeId(1), &frame)).await);
 }
 
@@ -338,7 +338,7 @@ async fn who_looks_for_another_node_where_one_lives_now_disturbs_no_session() {
     // As node 1 does that looks for the node whose disk was wiped, and that finds node 2 in its place.
     let greeted = call(&caller, &two, hello(1, 1, &one.address)).await;
     assert_eq!(greeted.unwrap().welcome.node, 2);
-    let frame = crate::protocol::peer::PeerFrame::RosterDigest(1);
+    let frame = crate::cluster::peer::frame::PeerFrame::RosterDigest(1);
     assert!(one.tell(move |net| net.send(NodeId(2), &frame)).await);
     assert_eq!(two.heard().await, "1 says RosterDigest(1)");
 }
@@ -375,6 +375,6 @@ async fn bytes_that_are_no_frame_end_the_connection_and_nothing_else() {
         assert!(reason.contains("not a frame of this protocol"), "{reason}");
         assert_eq!(one.refused(RejectionKind::Malformed).await, n);
     }
-    let frame = crate::protocol::peer::PeerFrame::RosterDigest(1);
+    let frame = crate::cluster::peer::frame::PeerFrame::RosterDigest(1);
     assert!(one.tell(move |net| net.send(two.id, &frame)).await);
 }

@@ -3,18 +3,19 @@
 use std::net::Ipv4Addr;
 
 use super::{CLUSTER, PeerEvent, TestNode, couple, credentials, free_address, name};
+use crate::cluster::consensus::message::ConsensusMessage;
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::Roster;
 use crate::cluster::gossip::swim::MAX_PACKET_BYTES;
 use crate::cluster::peer::dial::PeerDialError;
 use crate::cluster::peer::dial_failures::FAILURES_BEFORE_WARNING;
+use crate::cluster::peer::frame::PeerFrame;
 use crate::cluster::peer::rejections::RejectionKind;
 use crate::cluster::peer::session::ConnectionEvent;
 use crate::cluster::peer::{LocalPeer, decode_requests_welcome};
 use crate::protocol::client::{CheckRequest, Request, RequestBody, Response, ResponseBody};
 use crate::protocol::frame::{FrameBuffer, decode, encode};
-use crate::protocol::ownership::WireMessage;
-use crate::protocol::peer::{PeerFrame, PeerHelloResponse, PeerRejection};
+use crate::protocol::peer::{PeerHelloResponse, PeerRejection};
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::{client_endpoint, peer_config};
@@ -238,7 +239,7 @@ async fn a_peer_that_does_not_read_is_connected_anew_and_its_queue_is_gone() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = couple(&authority).await;
     let groups = vec![u64::MAX; 64];
-    let long = PeerFrame::Consensus(WireMessage::Digest { groups });
+    let long = PeerFrame::Consensus(ConsensusMessage::Digest { groups });
     let long = &long;
     let mut sent = 0;
     loop {

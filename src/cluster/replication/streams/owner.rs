@@ -148,7 +148,7 @@ impl Owner {
                     stream_id: link,
                     slots,
                 } => {
-                    let slots = (&slots).into();
+                    let slots = slots.clone();
                     self.push(peer, link, &OwnerFrame::Behind { slots });
                 }
                 ReplicaReport::InSync { .. }

@@ -16,7 +16,7 @@ use crate::engine::Engine;
 use crate::protocol::frame::{FrameBuffer, decode, encode_within};
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
 use crate::transport::CloseCode;
-use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime};
+use crate::types::{Epoch, NodeId, Slot, SlotTime};
 
 /// Most bytes that one read takes.
 const READ_BYTES_MAX: usize = 256 << 10;
@@ -149,7 +149,7 @@ impl<'a> ReplicationReceiver<'a> {
                 let appended = replica.engine.committer.commit_all().await;
                 appended.map_err(|_fenced| End::Close(CloseCode::Interrupted))?;
             }
-            let refused = (&refused).into();
+            let refused = refused.clone();
             self.say(&ReplicaFrame::Applied {
                 through,
                 rejected: refused,
@@ -158,13 +158,13 @@ impl<'a> ReplicationReceiver<'a> {
         let to_say = self.visit.to_say()?;
         if let Some(behind) = &to_say.behind {
             self.syncs.forget(behind);
-            let slots = behind.into();
+            let slots = behind.clone();
             self.say(&ReplicaFrame::OutOfSync { slots });
             replica.events.behind(self.visit.owner, behind);
         }
         if !to_say.deaf.is_empty() {
             let slots = to_say.deaf.iter();
-            let slots = slots.map(|(slot, epoch)| (slot.number(), (*epoch).into()));
+            let slots = slots.map(|(slot, epoch)| (slot.number(), *epoch));
             let slots = slots.collect();
             self.say(&ReplicaFrame::StaleEpoch { slots });
         }
@@ -221,7 +221,7 @@ impl<'a> ReplicationReceiver<'a> {
         self.visit.still_follow(&mut synced.followed);
         if !synced.followed.is_empty() {
             let slots = synced.followed.iter();
-            let slots = slots.map(|(slot, at)| (slot.number(), (*at).into()));
+            let slots = slots.map(|(slot, at)| (slot.number(), *at));
             let slots = slots.collect();
             self.say(&ReplicaFrame::InSync { slots });
         }
@@ -283,7 +283,7 @@ impl Arrived {
                 }
                 OwnerFrame::Clocks { slots } => note_clocks(visit.owner, engine, &slots)?,
                 OwnerFrame::Behind { slots } => {
-                    let slots = SlotSet::from(&slots);
+                    let slots = slots;
                     // Else a newer link has begun with all slots behind, and may have caught up since.
                     if visit.restart(&slots) {
                         events.behind(visit.owner, &slots);

@@ -14,11 +14,10 @@ use crate::cluster::peer::{MAX_REDIAL_BACKOFF, OutboundLink, STABLE_CONNECTION_A
 use crate::engine::clock;
 use crate::policy::Durability;
 use crate::protocol::frame::{FrameBuffer, decode};
-use crate::protocol::ownership::slot;
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
 use crate::transport::endpoint::wait_for_silence;
 use crate::transport::{Backoff, CloseCode};
-use crate::types::{Epoch, Position, Slot, SlotSet};
+use crate::types::{Epoch, Position, Slot};
 
 /// How often a replica is told what the slots' clocks show, which is also the sign of life.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
@@ -152,13 +151,13 @@ impl ReplicationSender {
     /// Passes on what the replica says; why, if no replica says so.
     fn take(&self, link: u64, frame: ReplicaFrame) -> Result<(), &'static str> {
         let (replication, peer) = (&self.owner.engine.replication, self.peer.node);
-        let known = |number: u16| slot(number).map_err(|_none| "there is no such slot");
+        let known = |number: u16| Slot::new(number).ok_or("there is no such slot");
         match frame {
             ReplicaFrame::Applied {
                 through,
                 rejected: refused,
             } => {
-                if !replication.on_applied(peer, link, through, &SlotSet::from(&refused)) {
+                if !replication.on_applied(peer, link, through, &refused) {
                     return Err("an acknowledgement of what was not sent");
                 }
             }
@@ -169,16 +168,16 @@ impl ReplicationSender {
             }
             ReplicaFrame::InSync { slots } => {
                 let slots = slots.into_iter();
-                let slots = slots.map(|(slot, at)| Ok((known(slot)?, Position::from(at))));
+                let slots = slots.map(|(slot, at)| Ok((known(slot)?, at)));
                 let slots: Vec<(Slot, Position)> = slots.collect::<Result<_, &'static str>>()?;
                 replication.on_in_sync(peer, link, &slots);
             }
             ReplicaFrame::OutOfSync { slots } => {
-                replication.on_out_of_sync(peer, link, &SlotSet::from(&slots));
+                replication.on_out_of_sync(peer, link, &slots);
             }
             ReplicaFrame::StaleEpoch { slots } => {
                 let slots = slots.into_iter();
-                let slots = slots.map(|(slot, epoch)| Ok((known(slot)?, Epoch::from(epoch))));
+                let slots = slots.map(|(slot, epoch)| Ok((known(slot)?, epoch)));
                 let slots: Vec<(Slot, Epoch)> = slots.collect::<Result<_, &'static str>>()?;
                 replication.on_stale_epoch(peer, link, &slots);
             }

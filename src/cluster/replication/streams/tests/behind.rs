@@ -33,7 +33,7 @@ async fn a_slot_that_follows_by_now_is_not_told_as_behind_unless_its_owner_says_
 
     let slots: SlotSet = std::iter::once(slot).collect();
     let said = OwnerFrame::Behind {
-        slots: (&slots).into(),
+        slots: slots.clone(),
     };
     link.send.write_all(&frame(&said)).await.unwrap();
     let told = replica.links.next_event().await;
@@ -68,7 +68,7 @@ async fn what_an_owner_said_on_a_link_that_was_replaced_is_not_heard_any_more() 
     let dialer = owner.dialer(&authority).await;
     let newest = dialer.dial(&replica.identity).await.unwrap();
     let mut old = old_link(&owner, &newest.connection).await;
-    let slots = (&Slot::all().collect::<SlotSet>()).into();
+    let slots = Slot::all().collect::<SlotSet>();
     old.buffer.push(&frame(&OwnerFrame::Behind { slots }));
     let connection = old.connection.clone();
     let visit = InboundStream::new(old.id, owner.id(), connection, SlotSet::EMPTY);

@@ -3,9 +3,9 @@
 use super::*;
 use crate::cluster::peer::{InboundLink, LinkFuture, LinkHandler, OutboundLink};
 use crate::protocol::frame::encode_within;
-use crate::protocol::ownership::WirePosition;
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
 use crate::transport::CloseCode;
+use crate::types::Position;
 
 /// A replica's end that says the same on every link and then waits how it ends.
 #[derive(Debug)]
@@ -56,11 +56,11 @@ pub(super) fn frame(frame: &impl serde::Serialize) -> Vec<u8> {
 async fn a_replica_that_says_what_cannot_be_is_cut_off_again_and_again() {
     let authority = CertificateAuthority::create("test").unwrap();
     let owner = TestNode::start(&authority, 1);
-    let at = WirePosition {
-        epoch: reign(owner.id()).into(),
-        n: 1,
+    let at = Position {
+        epoch: reign(owner.id()),
+        index: 1,
     };
-    let refused = (&SlotSet::EMPTY).into();
+    let refused = SlotSet::EMPTY;
     let lies = [
         vec![5, 0, 0, 0, 99, 1, 1, 1, 1],
         vec![255, 255, 255, 255, 0],
