@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU64;
 use std::str::FromStr;
+use std::time::Duration;
 
 use descriptors::DescriptorRules;
 use longest_prefix::longest_prefix;
@@ -93,8 +94,59 @@ pub(crate) const UNITS: &[(&str, u64)] = &[
 ];
 
 impl Limit {
-    /// A limit of `permits` in any `window_ms` milliseconds, or `None` if either is zero or the
-    /// window is longer than [`MAX_WINDOW_MS`].
+    /// Creates a limit of `permits` in any interval of length `window`.
+    ///
+    /// A window that is not a whole number of milliseconds is rounded up.
+    ///
+    /// # Errors
+    /// [`LimitError::Permits`] if `permits` is zero; [`LimitError::Window`] if `window` is zero or
+    /// longer than 366 days.
+    pub fn new(permits: u64, window: Duration) -> Result<Self, LimitError> {
+        if permits == 0 {
+            let text = permits.to_string();
+            return Err(LimitError::Permits { text });
+        }
+        u64::try_from(window.as_nanos().div_ceil(1_000_000))
+            .ok()
+            .and_then(|window_ms| Self::from_millis(permits, window_ms))
+            .ok_or_else(|| LimitError::Window {
+                text: format!("{window:?}"),
+            })
+    }
+
+    /// Creates a limit of `permits` in any second.
+    ///
+    /// # Panics
+    /// If `permits` is zero. Use [`Limit::new`] for values that are not known to be valid.
+    pub const fn per_second(permits: u64) -> Self {
+        Self::from_millis(permits, 1000).expect("a limit needs at least one permit")
+    }
+
+    /// Creates a limit of `permits` in any minute.
+    ///
+    /// # Panics
+    /// If `permits` is zero. Use [`Limit::new`] for values that are not known to be valid.
+    pub const fn per_minute(permits: u64) -> Self {
+        Self::from_millis(permits, 60_000).expect("a limit needs at least one permit")
+    }
+
+    /// Creates a limit of `permits` in any hour.
+    ///
+    /// # Panics
+    /// If `permits` is zero. Use [`Limit::new`] for values that are not known to be valid.
+    pub const fn per_hour(permits: u64) -> Self {
+        Self::from_millis(permits, 3_600_000).expect("a limit needs at least one permit")
+    }
+
+    /// Creates a limit of `permits` in any 24 hours.
+    ///
+    /// # Panics
+    /// If `permits` is zero. Use [`Limit::new`] for values that are not known to be valid.
+    pub const fn per_day(permits: u64) -> Self {
+        Self::from_millis(permits, 86_400_000).expect("a limit needs at least one permit")
+    }
+
+    /// Returns `None` if either argument is zero or the window exceeds [`MAX_WINDOW_MS`].
     pub const fn from_millis(permits: u64, window_ms: u64) -> Option<Self> {
         let bucket_ms = if permits <= 64 {
             1
@@ -122,6 +174,11 @@ impl Limit {
     /// Permits that may be granted in any window; at least 1.
     pub const fn permits(self) -> u64 {
         self.permits.get()
+    }
+
+    /// The length of the window.
+    pub const fn window(self) -> Duration {
+        Duration::from_millis(self.window_ms())
     }
 
     /// The window's length in milliseconds; at least 1.

@@ -71,3 +71,30 @@ fn the_whole_key_beats_the_longest_prefix_beats_the_policy() {
         assert_eq!(policy.limits_for(key).to_string(), expected, "{key}");
     }
 }
+
+#[test]
+fn constructors_agree_with_the_text_form() {
+    let from_duration = Limit::new(5, Duration::from_micros(1500)).unwrap();
+    for (limit, text) in [
+        (Limit::per_second(1), "1/s"),
+        (Limit::per_minute(2), "2/min"),
+        (Limit::per_hour(3), "3/hour"),
+        (Limit::per_day(4), "4/day"),
+        (from_duration, "5/2ms"),
+    ] {
+        assert_eq!(text.parse(), Ok(limit));
+    }
+    let no_permits = Limit::new(0, Duration::from_secs(1));
+    assert!(matches!(no_permits, Err(LimitError::Permits { .. })));
+    for window in [
+        Duration::ZERO,
+        Duration::from_secs(367 * 86_400),
+        Duration::MAX,
+    ] {
+        let result = Limit::new(1, window);
+        assert!(
+            matches!(result, Err(LimitError::Window { .. })),
+            "{window:?}"
+        );
+    }
+}

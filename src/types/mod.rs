@@ -6,6 +6,8 @@
 mod address;
 #[cfg(feature = "server")]
 pub(crate) mod atomic_slot_set;
+#[cfg(feature = "server")]
+mod byte_reader;
 mod decision;
 #[cfg(feature = "server")]
 mod durability;
@@ -28,10 +30,13 @@ mod random;
     expect(dead_code, reason = "a client alone knows owners and no records")
 )]
 mod slot;
+mod slot_array;
 mod time;
 mod wire;
 
 pub(crate) use address::parse_host_port;
+#[cfg(feature = "server")]
+pub(crate) use byte_reader::{ByteReader, MalformedBytes, put_varint};
 pub use decision::{Decision, Grant, ReservationId, Source};
 #[cfg(feature = "server")]
 pub(crate) use durability::DurabilityLevel;
@@ -59,4 +64,5 @@ pub(crate) use slot::{
     Epoch, MAX_REPLICAS, Position, Replicas, SlotConfig, SlotPosition, SlotRecord, SlotSet,
 };
 pub(crate) use slot::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT, Slot};
+pub(crate) use slot_array::SlotArray;
 pub use time::{MonoTime, SlotTime};

@@ -1,0 +1,63 @@
+//! An array with one element per slot.
+
+use std::ops::{Index, IndexMut};
+
+use super::Slot;
+
+/// One `T` per slot, on the heap. Indexing by [`Slot`] cannot go out of bounds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SlotArray<T>(Box<[T]>);
+
+impl<T> SlotArray<T> {
+    pub(crate) fn from_fn(init: impl FnMut(Slot) -> T) -> Self {
+        Self(Slot::all().map(init).collect())
+    }
+
+    /// Creates an array with a clone of `value` for every slot.
+    pub(crate) fn filled(value: T) -> Self
+    where
+        T: Clone,
+    {
+        Self(vec![value; Slot::all().len()].into())
+    }
+
+    /// Iterates over all slots and their elements, in slot order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &T)> {
+        Slot::all().zip(self.values())
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (Slot, &mut T)> {
+        Slot::all().zip(self.values_mut())
+    }
+
+    /// Iterates over the elements, in slot order.
+    pub(crate) fn values(&self) -> std::slice::Iter<'_, T> {
+        self.0.iter()
+    }
+
+    pub(crate) fn values_mut(&mut self) -> std::slice::IterMut<'_, T> {
+        self.0.iter_mut()
+    }
+}
+
+impl<T: Default> Default for SlotArray<T> {
+    fn default() -> Self {
+        Self::from_fn(|_| T::default())
+    }
+}
+
+impl<T> Index<Slot> for SlotArray<T> {
+    type Output = T;
+
+    #[inline]
+    fn index(&self, slot: Slot) -> &T {
+        &self.0[slot.index()]
+    }
+}
+
+impl<T> IndexMut<Slot> for SlotArray<T> {
+    #[inline]
+    fn index_mut(&mut self, slot: Slot) -> &mut T {
+        &mut self.0[slot.index()]
+    }
+}
