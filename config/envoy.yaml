@@ -1,6 +1,6 @@
-# Envoy with its rate limit filter in front of a service, and three nodes behind the filter. Which policy
-# a descriptor is held to stands in limits.toml, under [[envoy]] with the same domain; a file of
-# envoyproxy/ratelimit becomes one by `ratelimitctl import envoy FILE > limits.toml`.
+# Envoy in front of a service, with its rate limit filter backed by three ratelimitd nodes.
+# The [[envoy]] section of limits.toml with the same domain maps descriptors to policies. To convert
+# an envoyproxy/ratelimit configuration, run `ratelimitctl import envoy FILE > limits.toml`.
 static_resources:
   listeners:
     - name: ingress
@@ -11,11 +11,11 @@ static_resources:
               typed_config:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: ingress
-                # The client's address is that of its connection, not what it writes into X-Forwarded-For.
+                # Take the client address from the connection, because X-Forwarded-For can be forged.
                 # Behind N other proxies, add `xff_num_trusted_hops: N`, or all clients share one address.
                 use_remote_address: true
-                # One path, one way to write it: `//login`, `/%2Flogin` and `/%6cogin` would escape a rule for
-                # `/login*`. If your paths have `%2F` in their parts, leave out the last line.
+                # Normalize paths, or `//login`, `/%2Flogin` and `/%6cogin` would bypass a rule for
+                # `/login*`. Remove the third line if your path segments contain `%2F`.
                 normalize_path: true
                 merge_slashes: true
                 path_with_escaped_slashes_action: UNESCAPE_AND_FORWARD
@@ -24,13 +24,12 @@ static_resources:
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
                       domain: edge
-                      # How long a request waits for the limiter, and whether it is refused if no
-                      # answer came.
+                      # How long to wait for the rate limiter, and whether to deny the request on failure.
                       timeout: 0.25s
                       failure_mode_deny: false
-                      # x-ratelimit-limit, -remaining and -reset for clients, made by Envoy. Then leave
-                      # `headers` of [[envoy]] at "none". For Retry-After after a denial, add
-                      # `enable_retry_after_header: true`, which Envoy before 1.40 refuses.
+                      # Let Envoy add the x-ratelimit-* response headers, and leave `headers` in [[envoy]]
+                      # at "none". On Envoy 1.40 or later, `enable_retry_after_header: true` also adds
+                      # Retry-After to denials.
                       enable_x_ratelimit_headers: DRAFT_VERSION_03
                       rate_limit_service:
                         transport_api_version: V3
@@ -42,12 +41,13 @@ static_resources:
                   virtual_hosts:
                     - name: service
                       domains: ["*"]
-                      # Each entry makes a descriptor; all are checked together. One whose header a request
-                      # lacks is not made, so a client can leave it out: hence the address, which all have.
-                      # `:path` has the query in it, which a client can change each time. So its rule needs a
-                      # star, as in `value = "/login*"`, which also matches `/login2`, and a key without the
-                      # path, as in `key = "{api_key}"`. Where a client can make up its key or leave it out, as
-                      # at a login, have Envoy ask about `path` and `remote_address` instead.
+                      # Each entry produces one descriptor, and a request must pass all of them.
+                      # Envoy skips a descriptor whose header is missing, so a client can avoid it. Always
+                      # limit by address too.
+                      # `:path` includes the query string, which a client can vary. A rule for it needs a
+                      # prefix match, as in `value = "/login*"` (which also matches `/login2`), and a key
+                      # without the path, as in `key = "{api_key}"`. Where a client can invent or omit its
+                      # API key, such as at login, use `path` with `remote_address` instead.
                       rate_limits:
                         - actions: [{ remote_address: {} }]
                         - actions:
@@ -67,7 +67,8 @@ static_resources:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
           explicit_http_config: { http2_protocol_options: {} }
-      # A node that stops says so for 3 s before it is gone; one that is lost does not answer.
+      # A node that is shutting down fails its health check for 3 s before it closes the port.
+      # A node that has crashed times out.
       health_checks:
         - grpc_health_check: { service_name: envoy.service.ratelimit.v3.RateLimitService }
           timeout: 1s

@@ -1,7 +1,10 @@
-# Three nodes with three copies of each slot, as a StatefulSet. Build the image (config/container/Dockerfile),
-# push it to a registry that the cluster reaches, and write its name behind `image` below. Before the first
-# start, make the certificates and put them into a secret, from a machine that keeps ca.key to itself. If the
-# pods run in another namespace than `default`, write its name for that here and in the commands below:
+# A StatefulSet of three nodes with three replicas of each slot. If you deploy to a namespace other
+# than `default`, replace `default` in the host names below.
+#
+# Install
+#
+# 1. Build the image (config/container/Dockerfile), push it to your registry and set `image` below.
+# 2. Create the certificates and their secret. Do this on a machine that keeps ca.key private:
 #
 #   ratelimitctl certs init --dir certs
 #   for n in 0 1 2; do
@@ -12,48 +15,59 @@
 #       $(for n in 0 1 2; do echo --from-file=ratelimit-$n.pem=node-$n/node.pem \
 #                                 --from-file=ratelimit-$n.key=node-$n/node.key; done) \
 #       --dry-run=client -o yaml | kubectl apply -f -
-#   kubectl apply -f config/kubernetes/ratelimit.yaml
 #
-# If a mistake in this file keeps the first pods from starting, mend it, apply it again, and
-# `kubectl delete pod -l app=ratelimit`: the update would wait for ratelimit-2, and that one for ratelimit-0.
+# 3. Run `kubectl apply -f config/kubernetes/ratelimit.yaml`.
+#    If an error in this file keeps the pods from starting, fix it, apply it again and run
+#    `kubectl delete pod -l app=ratelimit`. A rolling update would deadlock: it waits for
+#    ratelimit-2, which waits for ratelimit-0.
+# 4. When all three pods are ready, set `create` below to "no" and apply the file again. This
+#    prevents ratelimit-0 from creating a second cluster if it ever loses its volume.
 #
-# Once the three are ready, write "no" behind `create` below, and apply the file again: then no node ever
-# makes a second cluster of its own.
+# Connect
 #
-# A rolling update stops the next pod only once the last one has caught up, however long that takes. Begin
-# no other update before `kubectl rollout status statefulset/ratelimit` says that it is done.
+# QUIC clients connect to ratelimit.default:7400 with a client certificate. HTTP clients use port
+# 7480. They need a short connect timeout and must retry with the next address, because the name
+# also resolves to pods that are restarting. To run ratelimitctl, see ratelimitctl.yaml.
 #
-# Operators run ratelimitctl in a pod, which ratelimitctl.yaml beside this file makes.
+# Update
 #
-# For more nodes, make their certificates, add them to the secret by the command above, and under `items`
-# below, then raise `replicas`. With more pods than workers some may stay Pending, since a control plane that
-# takes none counts as an empty machine. `nodeTaintsPolicy: Honor` beside `maxSkew` leaves it out, but also any
-# worker that is drained: its pod may then join another on one machine.
+# A rolling update restarts the next pod only after the previous one has caught up, however long
+# that takes. Wait for `kubectl rollout status statefulset/ratelimit` before you start another.
 #
-# For fewer, have nodes leave first, one after the other from the highest number down:
+# Scale up
+#
+# Issue certificates for the new nodes, add them to the secret (step 2) and to `items` below, then
+# raise `replicas`. With more pods than worker machines, some pods may stay Pending, because the
+# spread constraint counts a tainted control plane machine as empty. `nodeTaintsPolicy: Honor` next
+# to `maxSkew` excludes it, but also excludes drained workers, so two pods may then share a machine.
+#
+# Scale down
+#
+# First make the surplus nodes leave, one at a time, starting with the highest ordinal:
 #
 #   ratelimitctl node leave --yes --node ratelimit-4.ratelimit.default:7400
 #
-# Only then lower `replicas`. That stops all surplus pods at once: keys with two of their copies on nodes that
-# have not left get no more grants, until you raise it again.
+# Only then lower `replicas`, which stops all surplus pods at once. If two replicas of a slot are on
+# stopped nodes that have not left, the slot has no quorum until you raise `replicas` again.
 #
-# A pod whose volume is lost comes back as a new node and joins; give the old one up with
+# Replace a lost volume
+#
+# A pod that has lost its volume joins as a new node. Remove the old node with
 # `ratelimitctl node remove NODE`.
 #
-# To renew certificates, make them again with --force, and put them into the secret by the command above. The
-# pods have them within two minutes. Then tell each node: `kubectl exec ratelimit-0 -- sh -c 'kill -HUP 1'`,
-# again if its log says that the certificate is the same as before.
+# Renew certificates
 #
-# Clients ask ratelimit.default:7400 with a client's certificate. Those of HTTP ask port 7480, and need a short
-# connect timeout and a retry at the next address: the name leads to a pod also while it restarts.
+# Issue them again with --force and update the secret (step 2). The pods see the new files within
+# two minutes. Then reload each node with `kubectl exec ratelimit-0 -- sh -c 'kill -HUP 1'`, and
+# repeat that if its log reports an unchanged certificate.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: ratelimit
 data:
-  # yes: ratelimit-0 makes the cluster if its volume is empty. Only for the very first start.
+  # If "yes", ratelimit-0 creates a cluster when its volume is empty. Only for the first start.
   create: "yes"
-  # What the first start puts in force. Later only `ratelimitctl policy apply` changes policies.
+  # The initial policies. After the first start, change them with `ratelimitctl policy apply`.
   limits.toml: |
     [policy.api]
     limit = "100/min"
@@ -64,14 +78,14 @@ metadata:
   name: ratelimit
   labels: {app: ratelimit}
 spec:
-  # Headless: its name leads to every node, and each node has a name below it. A node that joins must
-  # find the others before it is ready itself.
+  # Headless: the service name resolves to all nodes, and each pod gets its own DNS name. Unready
+  # pods are published because a joining node must find its peers before it can become ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app: ratelimit}
   ports:
     - {name: quic, port: 7400, protocol: UDP}
-    # Whoever reaches this one can use all limits, without a certificate: keep others out by a NetworkPolicy.
+    # This port is unauthenticated. Restrict access to it with a NetworkPolicy.
     - {name: http, port: 7480, protocol: TCP}
 ---
 apiVersion: policy/v1
@@ -79,7 +93,7 @@ kind: PodDisruptionBudget
 metadata:
   name: ratelimit
 spec:
-  # With three copies one node may be away, and not two.
+  # With three replicas, a quorum survives the loss of one node only.
   maxUnavailable: 1
   selector:
     matchLabels: {app: ratelimit}
@@ -91,8 +105,8 @@ metadata:
 spec:
   serviceName: ratelimit
   replicas: 3
-  # All start at once: after an outage of all, none is in sync before others are there. Updates still go
-  # one by one.
+  # Start all pods together: after a full outage, no node becomes ready without its peers. Updates
+  # still restart one pod at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: ratelimit}
@@ -100,7 +114,7 @@ spec:
     metadata:
       labels: {app: ratelimit}
     spec:
-      # SIGTERM hands the node's slots to the others, for at most 30 s, and answers what was asked.
+      # On SIGTERM the node spends up to 30 s handing off its slots, then finishes its requests.
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
       securityContext:
@@ -131,27 +145,27 @@ spec:
                   --policies /etc/ratelimit/policies/limits.toml --log-format json
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            # Without it, a node's name would lead to it from its own namespace only.
+            # With the namespace, the advertised name also resolves from other namespaces.
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-            # Each machine is a zone: else two copies of a slot could share one that runs several pods. The name
-            # of a zone has at most 64 bytes, and machines differ in the first part of theirs.
+            # Each machine is a zone, so that two replicas of a slot do not share a machine. The name
+            # is truncated to the 64 bytes that a zone allows; machine names differ in their prefix.
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: CREATE, valueFrom: {configMapKeyRef: {name: ratelimit, key: create}}}
           ports:
             - {name: quic, containerPort: 7400, protocol: UDP}
             - {name: http, containerPort: 7480, protocol: TCP}
-          # Not ready before its copies are in sync: else an update would stop the next pod, and slots would
-          # have no majority. It answers all the same, and the service leads to it.
+          # Ready only once its replicas are in sync. Otherwise a rolling update would stop the next
+          # pod and slots would lose their quorum. An unready pod still receives and serves requests.
           readinessProbe:
             httpGet: {path: "/readyz?in_sync=1", port: http}
             periodSeconds: 2
-          # The port opens when all counts are there: a start with fifty million keys takes minutes.
+          # The port opens after recovery, which takes minutes with fifty million keys.
           startupProbe:
             tcpSocket: {port: http}
             periodSeconds: 5
             failureThreshold: 720
-          # Not /healthz: a node with as many connections as it takes accepts more, but closes them without
-          # an answer, and a restart would only bring the same clients back.
+          # Not /healthz: at max_connections the node accepts new connections but closes them without
+          # a response. Restarting it would not help, because the same clients would reconnect.
           livenessProbe:
             tcpSocket: {port: http}
             periodSeconds: 10

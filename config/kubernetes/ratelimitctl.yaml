@@ -1,5 +1,5 @@
-# A pod to run ratelimitctl in: it asks the nodes over UDP, which `kubectl port-forward` does not carry. Write
-# the image's name behind `image`, as in ratelimit.yaml, and give the pod an admin's certificate:
+# A pod for running ratelimitctl inside the cluster. It is needed because ratelimitctl uses QUIC and
+# `kubectl port-forward` does not support UDP. Set `image` as in ratelimit.yaml, then:
 #
 #   ratelimitctl certs admin operator --dir certs
 #   kubectl create secret generic ratelimit-admin --from-file=certs/ca.pem \
@@ -8,7 +8,7 @@
 #   kubectl exec -it ratelimitctl -- ratelimitctl cluster status
 #   kubectl exec -i ratelimitctl -- ratelimitctl policy apply --yes /dev/stdin <limits.toml
 #
-# Whoever may run commands in the pod, or read the secret, is an admin of all limits. Delete both when done.
+# Anyone who can exec into the pod or read the secret has admin access. Delete both when you are done.
 apiVersion: v1
 kind: Pod
 metadata:
