@@ -21,13 +21,13 @@ impl HeaderStyle {
     pub const ALL: [Self; 4] = [Self::Ietf, Self::XRateLimit, Self::Both, Self::None];
 
     /// Whether there are `RateLimit-Policy` and `RateLimit`.
-    #[cfg(feature = "server")]
+    #[cfg(feature = "tower")]
     pub(crate) const fn has_ietf(self) -> bool {
         matches!(self, Self::Ietf | Self::Both)
     }
 
     /// Whether there are `X-RateLimit-Limit` and its like.
-    #[cfg(feature = "server")]
+    #[cfg(feature = "tower")]
     pub(crate) const fn has_x_ratelimit(self) -> bool {
         matches!(self, Self::XRateLimit | Self::Both)
     }

@@ -25,6 +25,8 @@ mod mutex;
 mod node;
 #[cfg(feature = "server")]
 mod random;
+#[cfg(feature = "tower")]
+mod rate_limit_headers;
 #[cfg_attr(
     not(feature = "server"),
     expect(dead_code, reason = "a client alone knows owners and no records")
@@ -59,6 +61,8 @@ pub(crate) use node::{MAX_KNOWN_NODES, NodeId};
 pub(crate) use random::SplitMix64;
 #[cfg(all(feature = "server", any(test, feature = "internals")))]
 pub(crate) use random::mix;
+#[cfg(feature = "tower")]
+pub(crate) use rate_limit_headers::{Quota, QuotaUsage, RateLimitHeaders, ceil_seconds};
 #[cfg(feature = "server")]
 pub(crate) use slot::{
     Epoch, MAX_REPLICAS, Position, Replicas, SlotConfig, SlotPosition, SlotRecord, SlotSet,
