@@ -10,13 +10,13 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
 use super::hello::HelloStream;
-use super::peer_door::RejectReason;
 use super::pieces::End;
 use super::places::Place;
 use super::quic::{Presence, Server, ShutdownSignal};
 use super::service::{Backend, Hop};
 use super::stream::Stream;
 use super::{admin, hello, peer_door};
+use crate::cluster::peer::RejectReason;
 use crate::protocol::frame::FrameBuffer;
 use crate::transport::tls::{Alpn, RemoteIdentity};
 use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, Role, tls_alert};

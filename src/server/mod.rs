@@ -56,9 +56,6 @@ pub(crate) use http::{
     CommitLatencies, DegradedCounts, DegradedReason, Figures, HttpFrontend, HttpSettings,
     NodeFigures, PolicyMetrics,
 };
-pub(crate) use peer_door::{
-    ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason,
-};
 pub(crate) use quic::{Server, ShutdownSignal};
 pub(crate) use resp::RespFrontend;
 pub(crate) use round::release_command_response;

@@ -14,10 +14,10 @@ use tokio::time::timeout;
 use super::admission::{Admission, Knock};
 use super::bounds::ServerLimits;
 use super::connection;
-use super::peer_door::{PeerAcceptor, RejectReason};
 use super::places::Place;
 use super::service::Backend;
 use super::timings::RequestLatencies;
+use crate::cluster::peer::{PeerAcceptor, RejectReason};
 use crate::transport::CloseCode;
 use crate::types::MonoTime;
 

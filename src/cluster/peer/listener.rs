@@ -12,6 +12,9 @@ use super::admission::{PeerAdmission, VerifiedPeer};
 use super::event::PeerEvent;
 use super::frame::PeerFrame;
 use super::link::{InboundLink, LinkHandler};
+use super::peer_acceptor::{
+    ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason,
+};
 use super::rejections::RejectionKind;
 use super::session::ConnectionEvent;
 use super::snapshot::ChunkWriter;
@@ -21,7 +24,6 @@ use crate::protocol::peer::{
     ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection,
 };
 use crate::protocol::snapshot::{MAX_SNAPSHOT_FRAME_BYTES, SnapshotRequest};
-use crate::server::{ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};
 use crate::transport::endpoint::use_peer_send_window;
 use crate::transport::tls::certificate_name;
 use crate::transport::{CERT_EXPIRED_HINT, CloseCode};

@@ -33,6 +33,7 @@ mod link;
 mod listener;
 mod local;
 mod network;
+mod peer_acceptor;
 mod rejections;
 mod session;
 mod snapshot;
@@ -48,4 +49,5 @@ pub(crate) use link::{
 pub(crate) use listener::PeerListener;
 pub(crate) use local::{ClusterIdentity, LocalPeer, decode_requests_welcome};
 pub(crate) use network::PeerNetwork;
+pub(crate) use peer_acceptor::{PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};
 pub(crate) use snapshot::{ChunkReader, ChunkWriter, SnapshotConnection, SnapshotStreamError};

@@ -8,11 +8,12 @@ use quinn::{Connecting, Connection, TransportConfig, VarInt};
 use tokio::net::UdpSocket;
 
 use super::{TestClient, TestNode, advance_ms, check, code_of};
+use crate::cluster::peer::{PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};
 use crate::protocol::client::{MAX_BATCH_SIZE, Request, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::encode;
 use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
-use crate::server::{PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason, ServerLimits};
+use crate::server::ServerLimits;
 use crate::transport::endpoint::{client_endpoint, client_endpoint_from};
 use crate::transport::{CloseCode, Role};
 

@@ -1,0 +1,54 @@
+//! The interface through which the QUIC server hands incoming peer connections to the cluster layer.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use futures_util::future::BoxFuture;
+use quinn::{Connection, RecvStream, SendStream};
+
+use crate::protocol::frame::FrameBuffer;
+use crate::transport::CloseCode;
+use crate::types::NodeId;
+
+/// Authenticates and serves connections from other nodes.
+pub(crate) trait PeerAcceptor: fmt::Debug + Send + Sync + 'static {
+    /// Serves a `drl-peer/1` connection that presented a node certificate, until it ends or turns out to carry
+    /// forwarded requests.
+    fn accept<'a>(&'a self, connection: &'a Connection) -> PeerSession<'a>;
+
+    /// Called for every rejected connection, whichever protocol it requested.
+    fn on_rejected(&self, address: SocketAddr, reason: RejectReason);
+}
+
+/// A peer connection being served. The server drops it on shutdown.
+pub(crate) type PeerSession<'a> = BoxFuture<'a, PeerSessionOutcome>;
+
+/// How a [`PeerSession`] ended.
+#[derive(Debug)]
+pub(crate) enum PeerSessionOutcome {
+    /// The connection carries forwarded requests, which the server must now serve.
+    Requests(ForwardingPeer),
+    /// The session is over. Holds the close code to send, or `None` if the connection is already gone.
+    Closed(Option<CloseCode>),
+}
+
+/// An authenticated node that forwards requests to this one.
+#[derive(Debug)]
+pub(crate) struct ForwardingPeer {
+    pub(crate) node: NodeId,
+    /// The stream that carried the hello, with any bytes read past it. It becomes the first request stream.
+    pub(crate) stream: (SendStream, RecvStream, FrameBuffer),
+}
+
+/// Why an incoming connection was rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RejectReason {
+    /// The TLS handshake failed: the certificate was missing or issued by another CA.
+    Handshake,
+    /// A certificate has expired or is not yet valid, according to the clock of either side.
+    Expired,
+    /// The remote side aborted the handshake because it does not trust this node's certificate.
+    NodeNotTrusted,
+    /// The certificate's role may not use the requested protocol.
+    Role,
+}
