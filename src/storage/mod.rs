@@ -26,6 +26,7 @@ pub(crate) mod timings;
 
 pub(crate) mod checkpoint;
 pub(crate) mod recovery;
+pub(crate) mod waiter;
 pub(crate) mod watermark;
 
 pub(crate) mod memory;
