@@ -136,7 +136,7 @@ mod sim;
 mod storage;
 #[cfg(feature = "server")]
 pub(crate) mod table;
-#[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod telemetry;
 #[cfg(feature = "server")]
 pub mod testing;

@@ -54,7 +54,7 @@ use crate::storage::row_writer::{RowLock, RowWriter};
 use crate::storage::store::Store;
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::{CheckOutcome, KeyQuery, Table};
-use crate::transport::ConnectionLog;
+use crate::telemetry::LogThrottle;
 use crate::types::{MonoTime, NodeId, Slot, SlotTime, StateId, validate_key};
 
 /// Everything that decides, behind one door.
@@ -111,7 +111,7 @@ pub(crate) struct EngineCounters {
     /// Which keys are asked for most.
     pub(crate) hot_keys: HotKeySampler,
     /// When it was last told that states cannot be read.
-    pub(crate) read_error_log: Mutex<ConnectionLog>,
+    pub(crate) read_error_log: Mutex<LogThrottle>,
 }
 
 impl EngineCounters {

@@ -76,7 +76,7 @@ impl Engine {
     /// Logs that a state could not be read, unless that was logged a moment ago.
     fn tell_unread(&self, id: StateId, error: &StoreError) {
         let now = Duration::from_nanos(clock::mono_now().as_ns());
-        let line = self.counters.read_error_log.lock().line(now);
+        let line = self.counters.read_error_log.lock().check(now);
         if let Some(held_back) = line {
             let error = error_chain(error);
             tracing::error!(state = %id, error, held_back, "a stored state cannot be read now; its counts are kept");

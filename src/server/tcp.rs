@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::desk::Dispatcher;
 use super::quic::{Presence, Server, ShutdownSignal, report};
 use super::service::Backend;
-use crate::transport::ConnectionLog;
+use crate::telemetry::LogThrottle;
 use crate::transport::endpoint::configure_tcp;
 use crate::types::MonoTime;
 
@@ -45,7 +45,7 @@ pub(crate) async fn serve<S: Backend, P: TcpFrontend<S>>(
     stopping: ShutdownSignal,
 ) {
     let mut connections = JoinSet::new();
-    let mut log_pace = ConnectionLog::default();
+    let mut log_pace = LogThrottle::default();
     let mut stop = std::pin::pin!(stopping.triggered());
     loop {
         tokio::select! {
@@ -87,8 +87,8 @@ pub(crate) async fn serve<S: Backend, P: TcpFrontend<S>>(
 }
 
 /// Who is refused is told nothing, so the log tells of some.
-fn log_refused(log_pace: &mut ConnectionLog, peer: SocketAddr, protocol: &str, now: MonoTime) {
-    if let Some(held_back) = log_pace.line(Duration::from_nanos(now.as_ns())) {
+fn log_refused(log_pace: &mut LogThrottle, peer: SocketAddr, protocol: &str, now: MonoTime) {
+    if let Some(held_back) = log_pace.check(Duration::from_nanos(now.as_ns())) {
         tracing::warn!(
             address = %peer,
             protocol,

@@ -1,35 +1,37 @@
-//! Logs of the process: human or JSON lines on standard error.
+//! Sets up the process's logging: human-readable or JSON lines on stderr.
 //!
-//! The level comes from the configuration; `RUST_LOG` wins, so that a running setup can be looked
-//! into without a change of files. Colour is used on a terminal only, and never when `NO_COLOR` is
-//! set.
+//! The level comes from the configuration, but `RUST_LOG` overrides it so that a deployment can be
+//! debugged without editing files. Colour is used only on a terminal, and never if `NO_COLOR` is set.
 
-use std::env::{self, VarError};
 use std::ffi::OsStr;
-use std::fmt;
 use std::io::{self, IsTerminal};
 use std::str::FromStr;
+use std::{env, fmt};
 
 use tracing::{Dispatch, Subscriber};
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
-use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer as _};
 
-use super::writer::Writer;
+use super::writer::{self, MAX_QUEUED_LINES};
 
-/// How log lines look.
+const LEVELS: [&str; 6] = ["trace", "debug", "info", "warn", "error", "off"];
+
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum LogFormat {
-    /// For people: one line an event, with colour on a terminal. The default.
+    /// One line of text per event, coloured on a terminal.
     #[default]
     Human,
-    /// For machines: one JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
 impl LogFormat {
-    /// The word used in `node.toml` and on the command line.
+    /// The format's name in `node.toml` and on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Human => "human",
@@ -62,198 +64,195 @@ impl FromStr for LogFormat {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
-    /// The word is no format.
+    /// The format is unknown.
     #[error("`{given}` is not a log format; use human or json")]
     Format {
-        /// The word as given.
+        /// The rejected name.
         given: String,
     },
-    /// The level or a directive cannot be read.
+    /// The configured level or filter is invalid.
     #[error("`{given}` is not a log level: {reason}")]
     Level {
-        /// The text as given.
+        /// The rejected text.
         given: String,
-        /// Which part is wrong.
+        /// What is wrong with it.
         reason: String,
     },
-    /// The environment's directives cannot be read.
+    /// The filter in `RUST_LOG` is invalid.
     #[error("RUST_LOG=`{given}` cannot be read: {reason}; unset it or correct it")]
     Environment {
-        /// The text as given.
+        /// The rejected text.
         given: String,
-        /// Which part is wrong.
+        /// What is wrong with it.
         reason: String,
     },
-    /// The process logs already.
+    /// A global subscriber is already installed.
     #[error("logging is set up already; do it once, at the start of the process")]
     AlreadyInitialized,
-    /// There is no thread to write the lines.
-    #[error("cannot start the thread that writes the log")]
-    Thread(#[source] io::Error),
 }
 
-/// Sets up the logs of this process. `level` is a level or a list of directives, such as
-/// `"info,distributed_rate_limiter::storage=debug"`; `RUST_LOG`, if set and not empty, is used
-/// instead. A thread of its own writes the lines: call [`flush`](super::flush) before the process ends.
+/// Keeps the trace exporter running, if there is one. Dropping it exports the remaining spans.
+#[derive(Debug, Default)]
+pub struct TraceGuard {
+    #[cfg(feature = "otlp")]
+    _exporter: Option<super::traces::TraceExporter>,
+}
+
+/// Sets up logging for this process. Call [`flush`](super::flush) before it exits.
+///
+/// `level` is a level or a list of filter directives, such as
+/// `"info,distributed_rate_limiter::storage=debug"`. A non-empty `RUST_LOG` overrides it.
 ///
 /// # Errors
-/// [`LogError`]; nothing is logged then.
+/// Fails if a filter is invalid or logging is already set up.
 pub fn init(format: LogFormat, level: &str) -> Result<(), LogError> {
     init_with_traces(format, level, None).map(drop)
 }
 
-/// Sends traces while it is there, if any are sent; dropped, it sends those that wait.
-#[derive(Debug, Default)]
-pub struct TraceGuard {
-    #[cfg(feature = "otlp")]
-    #[expect(dead_code, reason = "kept to be dropped at the end")]
-    sending: Option<super::traces::TraceExporter>,
-}
-
-/// The same, and sends traces of sampled requests to the OpenTelemetry collector at `otlp`, else at
-/// what `OTEL_EXPORTER_OTLP_ENDPOINT` says in the environment; to none if there is neither. What is
-/// wrong with that is logged, as is that the program was built without the feature `otlp`.
+/// Like [`init`], and also exports traces of sampled requests to the OpenTelemetry collector at `otlp`
+/// or, failing that, at `OTEL_EXPORTER_OTLP_ENDPOINT`.
+///
+/// Problems with tracing are only logged. That includes a build without the `otlp` feature.
 ///
 /// # Errors
-/// [`LogError`]; nothing is logged then.
+/// The same as for [`init`].
 pub fn init_with_traces(
     format: LogFormat,
     level: &str,
     otlp: Option<&str>,
 ) -> Result<TraceGuard, LogError> {
-    let environment = match env::var("RUST_LOG") {
-        Ok(directives) => Some(directives),
-        Err(VarError::NotPresent) => None,
-        Err(VarError::NotUnicode(directives)) => Some(directives.to_string_lossy().into_owned()),
-    };
-    let filter = filter(level, environment.as_deref())?;
-    let no_color = env::var_os("NO_COLOR");
-    let colour = colour(no_color.as_deref(), io::stderr().is_terminal());
-    // That lines were lost is told whatever the filter lets pass.
-    let unfiltered = subscriber(format, EnvFilter::new("warn"), colour, io::stderr);
-    let writer = Writer::of_process(Dispatch::new(unfiltered)).map_err(LogError::Thread)?;
-    let of_environment = env::var("OTEL_EXPORTER_OTLP_ENDPOINT").ok();
-    let url = otlp.map(str::to_owned).or(of_environment);
-    let url = url.filter(|url| !url.is_empty());
-    begin(format, (filter, colour), writer, url.as_deref())
+    let rust_log = env::var_os("RUST_LOG");
+    let filter = build_filter(
+        level,
+        rust_log.as_deref().map(OsStr::to_string_lossy).as_deref(),
+    )?;
+    let colour = use_colour(
+        env::var_os("NO_COLOR").as_deref(),
+        io::stderr().is_terminal(),
+    );
+    // Dropped lines are reported directly to stderr, regardless of the filter.
+    let reporter = subscriber(format, EnvFilter::new("warn"), colour, io::stderr);
+    let (output, worker) =
+        writer::non_blocking(io::stderr(), MAX_QUEUED_LINES, Dispatch::new(reporter));
+    let collector = otlp
+        .map(str::to_owned)
+        .or_else(|| env::var("OTEL_EXPORTER_OTLP_ENDPOINT").ok())
+        .filter(|url| !url.is_empty());
+    let guard = install(
+        subscriber(format, filter, colour, output),
+        collector.as_deref(),
+    )?;
+    writer::keep_until_flush(worker);
+    Ok(guard)
 }
 
 #[cfg(feature = "otlp")]
-fn begin(
-    format: LogFormat,
-    (filter, colour): (EnvFilter, bool),
-    writer: Writer,
-    otlp: Option<&str>,
+fn install(
+    subscriber: impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
+    collector: Option<&str>,
 ) -> Result<TraceGuard, LogError> {
-    let started = otlp.map(super::traces::TraceExporter::start).transpose();
-    let (sending, problem) = match started {
-        Ok(started) => (started, None),
-        Err(problem) => (None, Some(problem)),
+    let (exporter, error) = match collector
+        .map(super::traces::TraceExporter::start)
+        .transpose()
+    {
+        Ok(exporter) => (exporter, None),
+        Err(error) => (None, Some(error)),
     };
-    let (sending, lines) = match sending {
-        Some((sending, tracer)) => {
-            let lines = super::traces::lines(format, (filter, colour), writer, tracer);
-            (Some(sending), lines)
-        }
-        None => (None, subscriber(format, filter, colour, writer)),
-    };
-    lines.try_init().map_err(|_| LogError::AlreadyInitialized)?;
-    if let Some(error) = problem {
+    let tracer = exporter.as_ref().map(super::traces::TraceExporter::tracer);
+    subscriber
+        .with(tracer.map(|tracer| tracing_opentelemetry::layer().with_tracer(tracer)))
+        .try_init()
+        .map_err(|_| LogError::AlreadyInitialized)?;
+    if let Some(error) = error {
         let cause = std::error::Error::source(&error).map(tracing::field::display);
         tracing::error!(%error, cause, "no traces are sent");
     }
-    Ok(TraceGuard { sending })
+    Ok(TraceGuard {
+        _exporter: exporter,
+    })
 }
 
 #[cfg(not(feature = "otlp"))]
-fn begin(
-    format: LogFormat,
-    (filter, colour): (EnvFilter, bool),
-    writer: Writer,
-    otlp: Option<&str>,
+fn install(
+    subscriber: impl Subscriber + Send + Sync,
+    collector: Option<&str>,
 ) -> Result<TraceGuard, LogError> {
-    let lines = subscriber(format, filter, colour, writer);
-    lines.try_init().map_err(|_| LogError::AlreadyInitialized)?;
-    if otlp.is_some() {
+    subscriber
+        .try_init()
+        .map_err(|_| LogError::AlreadyInitialized)?;
+    if collector.is_some() {
         tracing::warn!("no traces are sent: this program was built without the feature `otlp`");
     }
     Ok(TraceGuard::default())
 }
 
-/// Checks that `level` is a level or a list of directives that [`init`] takes.
+/// Checks that [`init`] would accept `level`.
 ///
 /// # Errors
-/// [`LogError::Level`], saying which part is wrong.
+/// [`LogError::Level`].
 pub fn check_level(level: &str) -> Result<(), LogError> {
     parse_level(level).map(drop)
 }
 
-fn filter(level: &str, environment: Option<&str>) -> Result<EnvFilter, LogError> {
-    // A bad flag is told even when the environment wins.
+fn build_filter(level: &str, rust_log: Option<&str>) -> Result<EnvFilter, LogError> {
+    // An invalid level is reported even if `RUST_LOG` overrides it.
     let configured = parse_level(level)?;
-    match environment.filter(|directives| !directives.trim().is_empty()) {
-        None => Ok(configured),
-        Some(given) => EnvFilter::builder()
-            .parse(given)
-            .map_err(|error| LogError::Environment {
-                given: given.to_owned(),
-                reason: error.to_string(),
-            }),
-    }
+    let Some(directives) = rust_log.filter(|directives| !directives.trim().is_empty()) else {
+        return Ok(configured);
+    };
+    EnvFilter::builder()
+        .parse(directives)
+        .map_err(|error| LogError::Environment {
+            given: directives.to_owned(),
+            reason: error.to_string(),
+        })
 }
 
 fn parse_level(level: &str) -> Result<EnvFilter, LogError> {
-    let fail = |reason: String| LogError::Level {
+    let invalid = |reason: String| LogError::Level {
         given: level.to_owned(),
         reason,
     };
     if level.trim().is_empty() {
-        return Err(fail("it is empty".to_owned()));
+        return Err(invalid("it is empty".to_owned()));
     }
-    // A bare word that is no level would be taken for the name of a crate: `inof` would log
-    // nothing.
-    let levels = ["trace", "debug", "info", "warn", "error", "off"];
+    // `EnvFilter` takes an unknown bare word for a crate name, so the typo `inof` would log nothing.
     for directive in level.split(',').map(str::trim) {
-        let word = directive.chars().all(char::is_alphanumeric);
-        let number = directive.parse::<u8>().is_ok_and(|number| number <= 5);
-        let known = levels
+        let is_bare_word = directive.chars().all(char::is_alphanumeric);
+        let is_level = LEVELS
             .iter()
-            .any(|level| directive.eq_ignore_ascii_case(level));
-        if word && !known && !number {
-            return Err(fail(format!(
-                "`{directive}` is none of {}",
-                levels.join(", ")
-            )));
+            .any(|level| directive.eq_ignore_ascii_case(level))
+            || directive.parse::<u8>().is_ok_and(|number| number <= 5);
+        if is_bare_word && !is_level {
+            let levels = LEVELS.join(", ");
+            return Err(invalid(format!("`{directive}` is none of {levels}")));
         }
     }
     EnvFilter::builder()
         .parse(level)
-        .map_err(|error| fail(error.to_string()))
+        .map_err(|error| invalid(error.to_string()))
 }
 
-fn colour(no_color: Option<&OsStr>, is_terminal: bool) -> bool {
+fn use_colour(no_color: Option<&OsStr>, is_terminal: bool) -> bool {
     is_terminal && no_color.is_none_or(OsStr::is_empty)
 }
 
-fn subscriber<W>(
+fn subscriber(
     format: LogFormat,
     filter: EnvFilter,
     colour: bool,
-    writer: W,
-) -> Box<dyn Subscriber + Send + Sync>
-where
-    W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
-{
-    let lines = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    writer: impl for<'w> MakeWriter<'w> + Send + Sync + 'static,
+) -> impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync {
+    let lines = tracing_subscriber::fmt::layer()
         .with_writer(writer)
-        // It would be told on stderr, and where that is what cannot be written, end the thread.
+        // Internal errors are printed to stderr, which panics if stderr is what has failed.
         .log_internal_errors(false)
         .with_ansi(colour);
-    match format {
-        LogFormat::Human => Box::new(lines.finish()),
-        LogFormat::Json => Box::new(lines.json().flatten_event(true).finish()),
-    }
+    let lines = match format {
+        LogFormat::Human => lines.boxed(),
+        LogFormat::Json => lines.json().flatten_event(true).boxed(),
+    };
+    tracing_subscriber::registry().with(lines).with(filter)
 }
 
 #[cfg(test)]
@@ -278,7 +277,7 @@ mod tests {
         }
     }
 
-    /// What a warning and a debug line come out as.
+    /// The output for one warning and one debug event.
     fn logged(format: LogFormat, filter: EnvFilter, colour: bool) -> String {
         let captured = Captured::default();
         let writer = captured.clone();
@@ -292,21 +291,21 @@ mod tests {
     }
 
     #[test]
-    fn a_human_line_names_level_text_and_fields_and_has_no_colour_unless_asked() {
-        let line = logged(LogFormat::Human, filter("info", None).unwrap(), false);
+    fn a_human_line_has_level_message_and_fields_and_optional_colour() {
+        let line = logged(LogFormat::Human, build_filter("info", None).unwrap(), false);
         assert!(
             line.contains("WARN") && line.ends_with("slow sync slot=7\n"),
             "{line}"
         );
         assert_eq!(line.lines().count(), 1, "{line}");
         assert!(!line.contains('\u{1b}'), "{line}");
-        let line = logged(LogFormat::Human, filter("info", None).unwrap(), true);
+        let line = logged(LogFormat::Human, build_filter("info", None).unwrap(), true);
         assert!(line.contains('\u{1b}'), "{line}");
     }
 
     #[test]
     fn a_json_line_is_one_object() {
-        let line = logged(LogFormat::Json, filter("debug", None).unwrap(), false);
+        let line = logged(LogFormat::Json, build_filter("debug", None).unwrap(), false);
         let lines: Vec<serde_json::Value> = line
             .lines()
             .map(|line| serde_json::from_str(line).unwrap())
@@ -318,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_beats_the_configured_level() {
+    fn rust_log_overrides_the_configured_level() {
         let cases = [
             ("info", None, 1),
             ("debug", None, 2),
@@ -328,15 +327,15 @@ mod tests {
             ("debug", Some(" "), 2),
             ("debug,distributed_rate_limiter=error", None, 0),
         ];
-        for (level, environment, lines) in cases {
-            let filter = filter(level, environment).unwrap();
+        for (level, rust_log, lines) in cases {
+            let filter = build_filter(level, rust_log).unwrap();
             let text = logged(LogFormat::Human, filter, false);
-            assert_eq!(text.lines().count(), lines, "{level} {environment:?}");
+            assert_eq!(text.lines().count(), lines, "{level} {rust_log:?}");
         }
     }
 
     #[test]
-    fn what_is_no_level_is_an_error() {
+    fn an_invalid_level_is_an_error() {
         let cases = [
             (
                 "inof",
@@ -352,7 +351,7 @@ mod tests {
             let error = check_level(level).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
         }
-        let error = filter("info", Some("a=b=c")).unwrap_err();
+        let error = build_filter("info", Some("a=b=c")).unwrap_err();
         assert!(matches!(error, LogError::Environment { .. }), "{error}");
         for level in [
             "info",
@@ -376,7 +375,7 @@ mod tests {
         ];
         for (no_color, terminal, expected) in cases {
             assert_eq!(
-                colour(no_color.map(OsStr::new), terminal),
+                use_colour(no_color.map(OsStr::new), terminal),
                 expected,
                 "{no_color:?}"
             );
@@ -384,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn formats_read_as_they_print() {
+    fn format_names_round_trip() {
         for format in [LogFormat::Human, LogFormat::Json] {
             assert_eq!(format.to_string().parse::<LogFormat>().unwrap(), format);
         }

@@ -1,20 +1,31 @@
-//! WHAT LOGS SHOW: the log format and level of the process, and what may stand in a line. Metrics are
-//! told by the HTTP edge; what several rooms count with is here.
+//! Logging, tracing and the primitives behind metrics.
+//!
+//! Only the log throttle is part of the client-only build. The metrics endpoint is in `server::http`.
 
+#[cfg(feature = "server")]
 mod histogram;
+#[cfg(feature = "server")]
 mod logging;
-mod redact;
+#[cfg(feature = "server")]
 mod threads;
 mod throttle;
 #[cfg(feature = "otlp")]
 mod traces;
+#[cfg(feature = "server")]
 mod writer;
 
-pub(crate) use histogram::{BUCKET_BOUNDS_US, Histogram, HistogramSnapshot, StripedHistogram};
-pub use logging::{LogError, LogFormat, TraceGuard, check_level, init, init_with_traces};
-pub use redact::{Redacted, redacted};
-pub(crate) use threads::join_threads;
-pub(crate) use throttle::NodeLogThrottle;
+#[cfg(feature = "server")]
+pub(crate) use self::histogram::{
+    BUCKET_BOUNDS_US, Histogram, HistogramSnapshot, StripedHistogram,
+};
+#[cfg(feature = "server")]
+pub use self::logging::{LogError, LogFormat, TraceGuard, check_level, init, init_with_traces};
+#[cfg(feature = "server")]
+pub(crate) use self::threads::join_threads;
+pub(crate) use self::throttle::LogThrottle;
+#[cfg(feature = "server")]
+pub(crate) use self::throttle::NodeLogThrottle;
 #[cfg(feature = "otlp")]
-pub(crate) use traces::request_span;
-pub use writer::flush;
+pub(crate) use self::traces::request_span;
+#[cfg(feature = "server")]
+pub use self::writer::flush;

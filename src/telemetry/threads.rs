@@ -1,8 +1,8 @@
-//! The ends of threads: none panics unheard.
+//! Joining threads without losing their panics.
 
 use std::thread::JoinHandle;
 
-/// Waits until all of these threads have ended, and logs which of them panicked.
+/// Joins `threads`, and logs each one that panicked.
 pub(crate) fn join_threads(threads: impl IntoIterator<Item = JoinHandle<()>>) {
     for thread in threads {
         let name = thread.thread().name().map(str::to_owned);

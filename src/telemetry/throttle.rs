@@ -1,55 +1,116 @@
-//! How often the log tells of each node that something is wrong with it.
+//! Rate limiting of log lines, so that a recurring event cannot fill the disk.
 
+#[cfg(feature = "server")]
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+#[cfg(feature = "server")]
 use crate::types::{MonoTime, NodeId};
 
-/// Nodes that are remembered at once; with more, the oldest line is forgotten.
-const MAX_NODES: usize = 64;
+/// Allows one log line per interval, and counts the events that it suppresses.
+///
+/// Times are durations since any fixed instant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LogThrottle {
+    interval: Duration,
+    last_line: Option<Duration>,
+    suppressed: u64,
+}
 
-/// When each node was last told of, and how many events were held back since.
+impl Default for LogThrottle {
+    fn default() -> Self {
+        Self::new(Self::DEFAULT_INTERVAL)
+    }
+}
+
+impl LogThrottle {
+    pub(crate) const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
+
+    pub(crate) const fn new(interval: Duration) -> Self {
+        Self {
+            interval,
+            last_line: None,
+            suppressed: 0,
+        }
+    }
+
+    /// Records one event. If it should be logged, returns how many events were suppressed since the
+    /// previous line.
+    pub(crate) fn check(&mut self, now: Duration) -> Option<u64> {
+        self.record(1, now).map(|events| events - 1)
+    }
+
+    /// Records `events` events. If a line is due, returns how many it covers, these included.
+    fn record(&mut self, events: u64, now: Duration) -> Option<u64> {
+        self.suppressed += events;
+        let elapsed = self.last_line.map(|last| now.saturating_sub(last));
+        if elapsed.is_some_and(|elapsed| elapsed < self.interval) {
+            return None;
+        }
+        self.last_line = Some(now);
+        Some(std::mem::take(&mut self.suppressed))
+    }
+
+    pub(crate) const fn set_interval(&mut self, interval: Duration) {
+        self.interval = interval;
+    }
+
+    /// Starts a new interval, as if a line had just been logged.
+    pub(crate) const fn restart(&mut self, now: Duration) {
+        self.last_line = Some(now);
+    }
+}
+
+/// A separate [`LogThrottle`] for each node.
+#[cfg(feature = "server")]
 #[derive(Debug, Default)]
-pub(crate) struct NodeLogThrottle(BTreeMap<NodeId, (Option<MonoTime>, u64)>);
+pub(crate) struct NodeLogThrottle(BTreeMap<NodeId, LogThrottle>);
 
+#[cfg(feature = "server")]
 impl NodeLogThrottle {
-    /// Counts `events` of `node`. Whether they are worth a line now, if there is at most one `every` so
-    /// often; and then how many there were since the last one.
+    /// Beyond this many nodes, the least recently logged one is forgotten.
+    const MAX_NODES: usize = 64;
+
+    /// Records `events` events for `node`. If a line is due, returns how many events it covers, these
+    /// included.
     pub(crate) fn count(
         &mut self,
         node: NodeId,
         events: u64,
         now: MonoTime,
-        every: Duration,
+        interval: Duration,
     ) -> Option<u64> {
-        if self.0.len() >= MAX_NODES && !self.0.contains_key(&node) {
-            let oldest = self.0.iter().min_by_key(|(_, (told, _))| *told);
-            if let Some(oldest) = oldest.map(|(&node, _)| node) {
-                self.0.remove(&oldest);
-            }
+        if self.0.len() >= Self::MAX_NODES
+            && !self.0.contains_key(&node)
+            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, entry)| entry.last_line)
+        {
+            self.0.remove(&oldest);
         }
-        let (told, held_back) = self.0.entry(node).or_default();
-        *held_back = held_back.saturating_add(events);
-        if told.is_some_and(|told| now.since(told) < every) {
-            return None;
-        }
-        *told = Some(now);
-        Some(std::mem::take(held_back))
+        let throttle = self.0.entry(node).or_default();
+        throttle.set_interval(interval);
+        throttle.record(events, Duration::from_nanos(now.as_ns()))
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "server"))]
 mod tests {
     use super::*;
 
-    const EVERY: Duration = Duration::from_secs(1);
+    const INTERVAL: Duration = Duration::from_secs(1);
 
     #[test]
-    fn each_node_is_told_of_once_in_a_while_with_what_was_held_back() {
-        let mut paces = NodeLogThrottle::default();
+    fn the_first_event_is_logged_and_then_one_per_interval() {
+        let mut throttle = LogThrottle::default();
+        let lines = [0, 1, 9, 10, 11, 25].map(|secs| throttle.check(Duration::from_secs(secs)));
+        assert_eq!(lines, [Some(0), None, None, Some(2), None, Some(1)]);
+    }
+
+    #[test]
+    fn each_node_is_throttled_separately() {
+        let mut throttle = NodeLogThrottle::default();
         let mut count = |node, events, ms: u64| {
             let now = MonoTime::from_ns(ms * 1_000_000);
-            paces.count(NodeId(node), events, now, EVERY)
+            throttle.count(NodeId(node), events, now, INTERVAL)
         };
         assert_eq!(count(1, 5, 0), Some(5));
         assert_eq!(count(1, 7, 10), None);
@@ -60,12 +121,12 @@ mod tests {
     }
 
     #[test]
-    fn only_so_many_nodes_are_remembered() {
-        let mut paces = NodeLogThrottle::default();
-        for node in 0..1000 {
-            let now = MonoTime::from_ns(u64::try_from(node).unwrap());
-            assert_eq!(paces.count(NodeId(node), 1, now, EVERY), Some(1));
+    fn the_number_of_tracked_nodes_is_bounded() {
+        let mut throttle = NodeLogThrottle::default();
+        for n in 0..1000 {
+            let now = MonoTime::from_ns(n);
+            assert_eq!(throttle.count(NodeId(n.into()), 1, now, INTERVAL), Some(1));
         }
-        assert_eq!(paces.0.len(), MAX_NODES);
+        assert_eq!(throttle.0.len(), NodeLogThrottle::MAX_NODES);
     }
 }

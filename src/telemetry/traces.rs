@@ -1,8 +1,8 @@
-//! Traces of requests, sent to an OpenTelemetry collector (OTLP over gRPC).
+//! Exports request traces to an OpenTelemetry collector (OTLP over gRPC).
 //!
-//! Only a request whose `traceparent` says that it is sampled gets a span: whoever asks decides, and
-//! all others cost a look for that header. Whatever is wrong with the collector is logged, and stops
-//! nothing: spans wait in a queue of bounded length, and are dropped when it is full.
+//! The caller decides on sampling: only a request with a sampled `traceparent` header gets a span, and
+//! all others cost one header lookup. A failing collector never affects requests. Spans wait in a
+//! bounded queue and are dropped when it is full.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,36 +15,28 @@ use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithExportConfig as _
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 use tokio::runtime::{Builder, Runtime};
-use tracing::{Span, Subscriber};
-use tracing_opentelemetry::{OpenTelemetrySpanExt as _, layer};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::MakeWriter;
-use tracing_subscriber::layer::SubscriberExt as _;
+use tracing::Span;
+use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
-use super::LogFormat;
+/// Whether an exporter is running.
+static ENABLED: AtomicBool = AtomicBool::new(false);
 
-/// Whether anybody takes spans.
-static ON: AtomicBool = AtomicBool::new(false);
-
-/// Why no traces are sent.
+/// Why the exporter cannot be started.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TraceError {
-    /// Not an address of a collector.
-    #[error("`{url}` is no collector's address; write it like \"http://127.0.0.1:4317\"")]
+    #[error("`{url}` is not a collector address; use the form \"http://127.0.0.1:4317\"")]
     Url { url: String },
-    /// The exporter cannot be made.
-    #[error("cannot send traces to {url}; write it like \"http://127.0.0.1:4317\"")]
+    #[error("cannot send traces to {url}; use the form \"http://127.0.0.1:4317\"")]
     Exporter {
         url: String,
         #[source]
         source: ExporterBuildError,
     },
-    /// Its thread cannot be started.
     #[error("cannot start the thread that sends traces")]
     Thread(#[source] std::io::Error),
 }
 
-/// Sends spans until it is dropped, which sends those that wait.
+/// Exports spans in the background. Dropping it exports the remaining ones.
 #[derive(Debug)]
 pub(super) struct TraceExporter {
     provider: SdkTracerProvider,
@@ -52,8 +44,8 @@ pub(super) struct TraceExporter {
 }
 
 impl TraceExporter {
-    /// Begins to send spans of the returned tracer to the collector at `url`.
-    pub(super) fn start(url: &str) -> Result<(Self, SdkTracer), TraceError> {
+    /// Starts exporting to the collector at `url`.
+    pub(super) fn start(url: &str) -> Result<Self, TraceError> {
         if !url.starts_with("http://") {
             let url = url.to_owned();
             return Err(TraceError::Url { url });
@@ -76,16 +68,19 @@ impl TraceExporter {
             .with_resource(Resource::builder().with_service_name("ratelimitd").build())
             .build();
         drop(entered);
-        let tracer = provider.tracer("distributed-rate-limiter");
-        ON.store(true, Ordering::Release);
+        ENABLED.store(true, Ordering::Release);
         let runtime = Some(runtime);
-        Ok((Self { provider, runtime }, tracer))
+        Ok(Self { provider, runtime })
+    }
+
+    pub(super) fn tracer(&self) -> SdkTracer {
+        self.provider.tracer("distributed-rate-limiter")
     }
 }
 
 impl Drop for TraceExporter {
     fn drop(&mut self) {
-        ON.store(false, Ordering::Release);
+        ENABLED.store(false, Ordering::Release);
         if let Err(error) = self.provider.shutdown() {
             tracing::warn!(%error, "the last traces were not sent");
         }
@@ -95,44 +90,24 @@ impl Drop for TraceExporter {
     }
 }
 
-/// Log lines as without traces, with spans going to `tracer` too.
-pub(super) fn lines<W>(
-    format: LogFormat,
-    (filter, colour): (EnvFilter, bool),
-    writer: W,
-    tracer: SdkTracer,
-) -> Box<dyn Subscriber + Send + Sync>
-where
-    W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
-{
-    let lines = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(writer)
-        // It would be told on stderr, and where that is what cannot be written, end the thread.
-        .log_internal_errors(false)
-        .with_ansi(colour);
-    match format {
-        LogFormat::Human => Box::new(lines.finish().with(layer().with_tracer(tracer))),
-        LogFormat::Json => {
-            let lines = lines.json().flatten_event(true).finish();
-            Box::new(lines.with(layer().with_tracer(tracer)))
-        }
-    }
-}
-
-/// The span of a request over HTTP that is sampled; else none. It tells no key: of the path only the
-/// first two parts.
+/// A span for a sampled HTTP request, or a disabled span otherwise. It records only the first two path
+/// segments, so that it never contains a key.
 pub(crate) fn request_span(method: &Method, path: &str, headers: &HeaderMap) -> Span {
-    if !ON.load(Ordering::Acquire) {
+    if !ENABLED.load(Ordering::Acquire) {
         return Span::none();
     }
-    let parent = headers.get("traceparent").and_then(|it| it.to_str().ok());
-    let Some(parent) = parent.and_then(sampled) else {
+    let parent = headers
+        .get("traceparent")
+        .and_then(|value| value.to_str().ok());
+    let Some(parent) = parent.and_then(parse_sampled_parent) else {
         return Span::none();
     };
-    let end = path.match_indices('/').nth(2).map_or(path.len(), |it| it.0);
-    let route = path.get(..end).unwrap_or_default();
-    // So that no level of logs leaves it out.
+    let end = path
+        .match_indices('/')
+        .nth(2)
+        .map_or(path.len(), |(index, _)| index);
+    let route = &path[..end];
+    // Use the highest level, so that no log filter disables the span.
     let span = tracing::error_span!(
         "request",
         "otel.kind" = "server",
@@ -147,8 +122,8 @@ pub(crate) fn request_span(method: &Method, path: &str, headers: &HeaderMap) -> 
     span
 }
 
-/// The parent that a `traceparent` names (W3C Trace Context, level 1), if it is sampled.
-fn sampled(text: &str) -> Option<SpanContext> {
+/// Parses a `traceparent` header (W3C Trace Context, level 1). Returns `None` unless it is sampled.
+fn parse_sampled_parent(text: &str) -> Option<SpanContext> {
     let mut parts = text.trim().split('-');
     let (version, trace, span, flags) =
         (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
@@ -169,13 +144,15 @@ mod tests {
     use std::io::Read as _;
     use std::net::TcpListener;
 
+    use tracing_subscriber::layer::SubscriberExt as _;
+
     use super::*;
 
     const SAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn only_a_sampled_parent_is_taken() {
-        assert!(sampled(SAMPLED).is_some());
+    fn only_a_valid_sampled_parent_is_accepted() {
+        assert!(parse_sampled_parent(SAMPLED).is_some());
         for other in [
             "",
             "00",
@@ -186,12 +163,12 @@ mod tests {
             "00-00000000000000000000000000000000-00f067aa0ba902b7-01",
             "00-4bf92f3577b34da6a3ce929d0e0e4736-0000000000000000-01",
         ] {
-            assert!(sampled(other).is_none(), "{other}");
+            assert!(parse_sampled_parent(other).is_none(), "{other}");
         }
     }
 
     #[test]
-    fn a_sampled_request_is_told_to_the_collector_and_others_have_no_span() {
+    fn a_sampled_request_is_exported_and_others_have_no_span() {
         for bad in ["", "ftp://x", "127.0.0.1:4317"] {
             assert!(matches!(
                 TraceExporter::start(bad),
@@ -201,24 +178,24 @@ mod tests {
         let mut headers = HeaderMap::new();
         let span = |headers: &HeaderMap| request_span(&Method::GET, "/v1/keys/api/me", headers);
         headers.insert("traceparent", SAMPLED.parse().unwrap());
-        assert!(span(&headers).is_none(), "nobody takes it");
+        assert!(span(&headers).is_none(), "no exporter is running");
         let collector = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", collector.local_addr().unwrap());
-        let (sending, tracer) = TraceExporter::start(&url).unwrap();
-        let layer = layer().with_tracer(tracer);
-        let lines = tracing_subscriber::registry().with(layer);
-        tracing::subscriber::with_default(lines, || {
+        let exporter = TraceExporter::start(&url).unwrap();
+        let layer = tracing_opentelemetry::layer().with_tracer(exporter.tracer());
+        let subscriber = tracing_subscriber::registry().with(layer);
+        tracing::subscriber::with_default(subscriber, || {
             assert!(span(&HeaderMap::new()).is_none());
             assert!(!span(&headers).is_none());
         });
-        let told = std::thread::spawn(move || {
-            let mut begun = [0; 14];
+        let collector_thread = std::thread::spawn(move || {
+            let mut preface = [0; 14];
             let (mut stream, _) = collector.accept().unwrap();
-            stream.read_exact(&mut begun).unwrap();
-            begun
+            stream.read_exact(&mut preface).unwrap();
+            preface
         });
-        // Sends what waits; this collector hangs up then, which stops nothing.
-        drop(sending);
-        assert_eq!(&told.join().unwrap(), b"PRI * HTTP/2.0");
+        // Exports the span. The collector then disconnects, which must be harmless.
+        drop(exporter);
+        assert_eq!(&collector_thread.join().unwrap(), b"PRI * HTTP/2.0");
     }
 }

@@ -1,142 +1,133 @@
-//! The thread that writes the log, so that nothing else stands still where nobody reads it: a line waits in a
-//! queue until standard error takes it, and is lost if the queue is full.
+//! Non-blocking log output, so that a stalled reader of stderr cannot stall the node.
+//!
+//! `tracing-appender` queues lines for a background thread and drops them when the queue is full.
+//! This module adds a warning that says how many were dropped.
 
 use std::io::{self, Write};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::thread::Builder;
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
-use crossbeam::channel::{Receiver, Sender, bounded};
+use parking_lot::Mutex;
 use tracing::{Dispatch, dispatcher};
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 
-/// Most lines that wait, of some 200 bytes each: enough for a burst at the level `debug`.
-const WAITING_MAX: usize = 8192;
+/// Enough for a burst at level `debug`. A line has about 200 bytes.
+pub(super) const MAX_QUEUED_LINES: usize = 8192;
 
-/// How long the end of the process waits for room in the queue, and then for the last line.
-const LAST_WAIT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-static WRITER: OnceLock<Writer> = OnceLock::new();
+/// The guard of the process's log thread, until [`flush`] takes it.
+static WORKER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
-/// Waits until all lines so far are written, but no more than two seconds, since nobody may read them. Call
-/// it before the process ends.
+/// Writes the queued log lines and stops the log thread. Call this just before the process exits.
+///
+/// It waits at most two seconds, since nothing may be reading stderr.
 pub fn flush() {
-    let Some(writer) = WRITER.get() else { return };
-    let (written, wait) = bounded(0);
-    let mark = Entry::Mark(written);
-    if writer.entries.send_timeout(mark, LAST_WAIT).is_ok() {
-        // Nothing is sent: it ends when the other side is dropped.
-        wait.recv_timeout(LAST_WAIT).ok();
+    let Some(worker) = WORKER.lock().take() else {
+        return;
+    };
+    // If the queue is full, dropping the guard prints to stdout, which may be blocked as well. So it
+    // happens on a thread that can be left behind.
+    let (done, finished) = mpsc::sync_channel::<()>(0);
+    let thread = std::thread::Builder::new().spawn(move || drop((worker, done)));
+    if thread.is_ok() {
+        finished.recv_timeout(FLUSH_TIMEOUT).ok();
     }
 }
 
-/// Takes whole lines, and never waits.
-#[derive(Debug, Clone)]
-pub(super) struct Writer {
-    entries: Sender<Entry>,
-    lost: Arc<AtomicU64>,
+/// Keeps the log thread running until [`flush`] is called.
+pub(super) fn keep_until_flush(worker: WorkerGuard) {
+    *WORKER.lock() = Some(worker);
 }
 
-#[derive(Debug)]
-enum Entry {
-    Line(Vec<u8>),
-    /// Dropped once all lines before it are written.
-    Mark(Sender<()>),
+/// Starts a thread that writes queued lines to `output`, and reports dropped lines to `reporter`.
+pub(super) fn non_blocking(
+    output: impl Write + Send + 'static,
+    max_queued_lines: usize,
+    reporter: Dispatch,
+) -> (NonBlocking, WorkerGuard) {
+    let counter = Arc::new(OnceLock::new());
+    let output = ReportDropped {
+        output,
+        counter: Arc::clone(&counter),
+        reported: 0,
+        reporter,
+    };
+    let (writer, worker) = NonBlockingBuilder::default()
+        .buffered_lines_limit(max_queued_lines)
+        .thread_name("log")
+        .finish(output);
+    counter.get_or_init(|| writer.error_counter());
+    (writer, worker)
 }
 
-impl Writer {
-    /// The one of this process, which writes to standard error. How many lines were lost is told to
-    /// `unfiltered`.
-    pub(super) fn of_process(unfiltered: Dispatch) -> io::Result<Self> {
-        if let Some(writer) = WRITER.get() {
-            return Ok(writer.clone());
-        }
-        let (writer, waiting) = Self::new(WAITING_MAX);
-        let lost = Arc::clone(&writer.lost);
-        Builder::new()
-            .name("log".to_owned())
-            .spawn(move || write_out(io::stderr(), &waiting, &lost, &unfiltered))?;
-        Ok(WRITER.get_or_init(|| writer).clone())
-    }
-
-    fn new(waiting_max: usize) -> (Self, Receiver<Entry>) {
-        let (entries, waiting) = bounded(waiting_max);
-        let lost = Arc::default();
-        (Self { entries, lost }, waiting)
-    }
+/// Reports dropped lines on each flush, which the log thread does whenever it has emptied the queue.
+struct ReportDropped<W> {
+    output: W,
+    /// Set once the queue exists.
+    counter: Arc<OnceLock<ErrorCounter>>,
+    reported: usize,
+    reporter: Dispatch,
 }
 
-impl Write for Writer {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.entries.try_send(Entry::Line(line.to_vec())).is_err() {
-            self.lost.fetch_add(1, Ordering::Relaxed);
-        }
-        Ok(line.len())
+impl<W: Write> Write for ReportDropped<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.output.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl<'w> MakeWriter<'w> for Writer {
-    type Writer = Self;
-
-    fn make_writer(&'w self) -> Self {
-        self.clone()
-    }
-}
-
-fn write_out(
-    mut out: impl Write,
-    waiting: &Receiver<Entry>,
-    lost: &AtomicU64,
-    unfiltered: &Dispatch,
-) {
-    for entry in waiting {
-        match entry {
-            // If that fails, there is nobody to tell.
-            Entry::Line(line) => drop(out.write_all(&line)),
-            Entry::Mark(written) => drop(written),
+        let dropped = self.counter.get().map_or(0, ErrorCounter::dropped_lines);
+        let lines = dropped - std::mem::replace(&mut self.reported, dropped);
+        if lines > 0 {
+            dispatcher::with_default(&self.reporter, || {
+                tracing::warn!(lines, "dropped log lines: stderr was not read fast enough");
+            });
         }
-        // Told once for all of them, and not after each line.
-        if waiting.is_empty() {
-            let lines = lost.swap(0, Ordering::Relaxed);
-            if lines > 0 {
-                dispatcher::with_default(unfiltered, || {
-                    tracing::warn!(
-                        lines,
-                        "lines of the log were lost: they were not read in time"
-                    );
-                });
-            }
-        }
+        self.output.flush()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use crossbeam::channel::{Sender, bounded};
+
     use super::*;
 
-    #[test]
-    fn lines_beyond_a_full_queue_are_lost_and_their_number_is_told() {
-        let (mut writer, waiting) = Writer::new(2);
-        for line in ["one\n", "two\n", "three\n", "four\n", "five\n"] {
-            writer.write_all(line.as_bytes()).unwrap();
+    /// Each write blocks until the test receives it.
+    #[derive(Clone)]
+    struct Rendezvous(Sender<String>);
+
+    impl Write for Rendezvous {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            let line = String::from_utf8_lossy(bytes).into_owned();
+            self.0.send(line).map_err(io::Error::other)?;
+            Ok(bytes.len())
         }
-        let lost = Arc::clone(&writer.lost);
-        drop(writer);
-        let (log, told) = Writer::new(1);
-        let lines = tracing_subscriber::fmt().with_ansi(false).with_writer(log);
-        let mut out = Vec::new();
-        // The filter of the process, which lets nothing pass here, does not matter.
-        write_out(&mut out, &waiting, &lost, &Dispatch::new(lines.finish()));
-        assert_eq!(out, b"one\ntwo\n");
-        let Ok(Entry::Line(line)) = told.try_recv() else {
-            unreachable!("it is not told");
-        };
-        let line = String::from_utf8(line).unwrap();
-        assert!(line.contains("WARN") && line.contains("lines=3"), "{line}");
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn lines_beyond_a_full_queue_are_dropped_and_reported() {
+        let (sender, lines) = bounded(0);
+        let output = Rendezvous(sender);
+        let report_output = output.clone();
+        let reporter = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_writer(move || report_output.clone());
+        let (mut writer, _worker) = non_blocking(output, 2, Dispatch::new(reporter.finish()));
+        for n in 0..10 {
+            writer.write_all(n.to_string().as_bytes()).unwrap();
+        }
+        // Two lines fit in the queue, and the thread may have taken a third.
+        let dropped = writer.error_counter().dropped_lines();
+        assert!((7..=8).contains(&dropped), "{dropped}");
+        let received: Vec<String> = lines.iter().take(10 - dropped + 1).collect();
+        assert_eq!(received[..2], ["0", "1"]);
+        let report = received.last().unwrap();
+        assert!(report.contains("WARN"), "{report}");
+        assert!(report.contains(&format!("lines={dropped}")), "{report}");
     }
 }

@@ -1,191 +1,166 @@
-//! Logs bad news, such as the loss of a connection, but not too often.
+//! Throttled logging for a reconnect loop.
 
 use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::error::error_chain;
+use crate::telemetry::LogThrottle;
 
-/// Least time between two lines above debug level of one kind: a stranger who tries again and again must
-/// not fill a disk.
-const LINE_EVERY: Duration = Duration::from_secs(10);
+/// During an outage, the interval between warnings doubles from the minimum to the maximum. A node
+/// may be down for days.
+const MIN_INTERVAL: Duration = LogThrottle::DEFAULT_INTERVAL;
+const MAX_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The same for a connection that has long been lost: a node may be down for days.
-const LOSS_EVERY_MAX: Duration = Duration::from_secs(600);
+/// The interval is reset once this many consecutive failures have had a different cause than the last
+/// warning. Two causes that alternate do not reset it.
+const FAILURES_FOR_NEW_CAUSE: u32 = 4;
 
-/// A cause other than the one told last is told soon once so many losses on end have had another one: two that
-/// take turns are no news.
-const OTHER_MIN: u32 = 4;
-
-/// Whether the next event is worth a line. Times are those since any moment that stays the same.
+/// Logs the state changes of one connection. Failures that are throttled appear at debug level.
+///
+/// Times are durations since any fixed instant.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ConnectionLog {
-    last_line: Option<Duration>,
-    /// Least time until the next line once one has said that the connection is not there; else zero.
-    wait: Duration,
-    held_back: u64,
-    /// The cause of the last loss that was told.
-    told: String,
-    /// How many losses on end have had another one.
-    other: u32,
+    throttle: LogThrottle,
+    /// The current interval between warnings. `None` until an outage has been logged.
+    outage_interval: Option<Duration>,
+    /// The cause given in the last warning, without digits.
+    logged_cause: String,
+    /// The number of consecutive failures with a different cause.
+    other_causes: u32,
 }
 
 impl ConnectionLog {
-    /// A connection was made.
+    /// Logs that the connection was established.
     pub(crate) fn restored(&mut self, now: Duration, address: SocketAddr) {
-        if std::mem::take(&mut self.wait).is_zero() {
-            tracing::debug!(%address, "connected");
-        } else {
-            self.last_line = Some(now);
+        if self.outage_interval.take().is_some() {
+            self.throttle.restart(now);
             tracing::info!(%address, "connection restored");
+        } else {
+            tracing::debug!(%address, "connected");
         }
     }
 
-    /// A connection was lost.
     pub(crate) fn lost(&mut self, now: Duration, address: SocketAddr, cause: &str) {
-        if let Some(held_back) = self.loss_line(now, cause) {
-            tracing::warn!(%address, cause, held_back, "connection lost");
+        if let Some(suppressed) = self.check_failure(now, cause) {
+            tracing::warn!(%address, cause, suppressed, "connection lost");
         } else {
             tracing::debug!(%address, cause, "connection lost");
         }
     }
 
-    /// The other side ended the connection, as a node does that stops. It may soon be back: until a line is due
-    /// again, no failed attempt is worth a warning.
+    /// Logs an orderly close, such as a node's shutdown. The node may be restarting, so failed
+    /// attempts produce no warning for one interval.
     #[cfg(feature = "server")]
     pub(crate) fn closed_by_peer(&mut self, now: Duration, address: SocketAddr) {
-        self.last_line = Some(now);
-        tracing::debug!(%address, "connection ended");
+        self.throttle.restart(now);
+        tracing::debug!(%address, "connection closed by peer");
     }
 
-    /// An attempt to connect failed.
+    /// Logs a failed connection attempt.
     pub(crate) fn failed(&mut self, now: Duration, error: &dyn Error) {
         let cause = error.source().map(tracing::field::display);
-        if let Some(held_back) = self.loss_line(now, &error_chain(error)) {
-            tracing::warn!(%error, cause, held_back, "cannot connect");
+        if let Some(suppressed) = self.check_failure(now, &error_chain(error)) {
+            tracing::warn!(%error, cause, suppressed, "cannot connect");
         } else {
             tracing::debug!(%error, cause, "cannot connect");
         }
     }
 
-    /// As [`ConnectionLog::line`], for a connection that is not there: each line doubles the wait for the next, until
-    /// there is another `cause`.
-    fn loss_line(&mut self, now: Duration, cause: &str) -> Option<u64> {
-        // Who refuses a certificate since it is not valid yet says what time it is.
-        let cause: String = cause.chars().filter(|it| !it.is_ascii_digit()).collect();
-        self.other = if cause == self.told {
-            0
+    /// Like [`LogThrottle::check`], with an interval that doubles while the cause stays the same.
+    fn check_failure(&mut self, now: Duration, cause: &str) -> Option<u64> {
+        // Ignore digits: the error for a certificate that is not valid yet includes the current time.
+        let cause: String = cause.chars().filter(|c| !c.is_ascii_digit()).collect();
+        if cause == self.logged_cause {
+            self.other_causes = 0;
         } else {
-            self.other.saturating_add(1)
-        };
-        if self.other >= OTHER_MIN {
-            self.wait = self.wait.min(LINE_EVERY);
+            self.other_causes += 1;
         }
-        let held_back = self.line(now)?;
-        (self.told, self.other) = (cause, 0);
-        self.wait = self
-            .wait
-            .saturating_mul(2)
-            .clamp(LINE_EVERY, LOSS_EVERY_MAX);
-        Some(held_back)
-    }
-
-    /// Whether bad news is worth a line now, and how many were held back since the last one.
-    pub(crate) fn line(&mut self, now: Duration) -> Option<u64> {
-        if self
-            .last_line
-            .is_some_and(|last| now.saturating_sub(last) < self.wait.max(LINE_EVERY))
-        {
-            self.held_back = self.held_back.saturating_add(1);
-            return None;
+        if self.other_causes >= FAILURES_FOR_NEW_CAUSE {
+            self.outage_interval = self.outage_interval.map(|_| MIN_INTERVAL);
         }
-        self.last_line = Some(now);
-        Some(std::mem::take(&mut self.held_back))
+        let interval = self.outage_interval;
+        self.throttle.set_interval(interval.unwrap_or(MIN_INTERVAL));
+        let suppressed = self.throttle.check(now)?;
+        self.logged_cause = cause;
+        self.other_causes = 0;
+        let doubled = interval.map(|interval| MAX_INTERVAL.min(interval * 2));
+        self.outage_interval = Some(doubled.unwrap_or(MIN_INTERVAL));
+        Some(suppressed)
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "server"))]
 mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+    use std::ops::Range;
+
     use super::*;
 
-    #[test]
-    fn bad_news_is_told_at_once_then_every_ten_seconds_with_what_was_held_back() {
-        let mut log_pace = ConnectionLog::default();
-        let told: Vec<Option<u64>> = [0, 1, 9, 10, 11, 25]
-            .map(|s| log_pace.line(Duration::from_secs(s)))
-            .to_vec();
-        assert_eq!(told, [Some(0), None, None, Some(2), None, Some(1)]);
+    const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+
+    /// Fails once per second, and returns the seconds from the start at which a warning is logged.
+    fn warnings<C: AsRef<str>>(
+        log: &mut ConnectionLog,
+        seconds: Range<u64>,
+        cause_at: impl Fn(u64) -> C,
+    ) -> Vec<u64> {
+        let start = seconds.start;
+        let is_logged = |&secs: &u64| {
+            let line = log.check_failure(Duration::from_secs(secs), cause_at(secs).as_ref());
+            line.is_some()
+        };
+        seconds.filter(is_logged).map(|secs| secs - start).collect()
     }
 
     #[test]
-    fn a_loss_is_told_ever_more_rarely_until_the_connection_is_restored() {
-        let mut log_pace = ConnectionLog::default();
-        let mut told_from = |start: u64| -> Vec<u64> {
-            let seconds = start..start + 3000;
-            let told = |s: &u64| log_pace.loss_line(Duration::from_secs(*s), "").is_some();
-            let told: Vec<_> = seconds.filter(told).map(|s| s - start).collect();
-            let restored = Duration::from_secs(start + 3000);
-            log_pace.restored(restored, "127.0.0.1:1".parse().unwrap());
-            told
-        };
+    fn warnings_back_off_until_the_connection_is_restored() {
+        let mut log = ConnectionLog::default();
         let expected = [0, 10, 30, 70, 150, 310, 630, 1230, 1830, 2430];
-        assert_eq!(told_from(0), expected);
-        assert_eq!(told_from(4000), expected);
+        assert_eq!(warnings(&mut log, 0..3000, |_| ""), expected);
+        log.restored(Duration::from_secs(3000), ADDRESS);
+        assert_eq!(warnings(&mut log, 4000..7000, |_| ""), expected);
     }
 
     #[test]
-    fn a_node_that_stops_is_missed_only_if_it_stays_away() {
-        let mut log_pace = ConnectionLog::default();
-        log_pace.closed_by_peer(Duration::ZERO, "127.0.0.1:1".parse().unwrap());
-        let told = [0, 1, 9, 10].map(|s| log_pace.loss_line(Duration::from_secs(s), ""));
-        assert_eq!(told, [None, None, None, Some(3)]);
+    fn a_node_that_shuts_down_causes_a_warning_only_if_it_stays_down() {
+        let mut log = ConnectionLog::default();
+        log.closed_by_peer(Duration::ZERO, ADDRESS);
+        let lines = [0, 1, 9, 10].map(|secs| log.check_failure(Duration::from_secs(secs), ""));
+        assert_eq!(lines, [None, None, None, Some(3)]);
     }
 
     #[test]
-    fn another_cause_is_told_soon_unless_two_take_turns() {
-        let told = |cause: fn(u64) -> &'static str| -> Vec<u64> {
-            let mut log_pace = ConnectionLog::default();
-            let told = |s: &u64| {
-                let line = log_pace.loss_line(Duration::from_secs(*s), cause(*s));
-                line.is_some()
-            };
-            (0..1300).filter(told).collect()
-        };
-        let mended = |s: u64| if s < 1000 { "silent" } else { "not trusted" };
-        let expected = [0, 10, 30, 70, 150, 310, 630, 1003, 1023, 1063, 1143];
-        assert_eq!(told(mended), expected);
-        let in_turn = |s: u64| {
-            if s.is_multiple_of(2) {
-                "silent"
-            } else {
-                "not known"
-            }
-        };
-        assert_eq!(told(in_turn), [0, 10, 30, 70, 150, 310, 630, 1230]);
+    fn a_new_cause_resets_the_interval_but_alternating_causes_do_not() {
+        let changing = |secs| if secs < 1000 { "timeout" } else { "untrusted" };
+        assert_eq!(
+            warnings(&mut ConnectionLog::default(), 0..1300, changing),
+            [0, 10, 30, 70, 150, 310, 630, 1003, 1023, 1063, 1143]
+        );
+        let alternating = |secs| if secs % 2 == 0 { "timeout" } else { "unknown" };
+        assert_eq!(
+            warnings(&mut ConnectionLog::default(), 0..1300, alternating),
+            [0, 10, 30, 70, 150, 310, 630, 1230]
+        );
     }
 
     #[test]
-    fn a_cause_that_tells_the_time_is_the_same_one_later() {
-        let mut log_pace = ConnectionLog::default();
-        let told = |s: &u64| {
-            let cause = format!("not valid yet: verification time {s}");
-            log_pace
-                .loss_line(Duration::from_secs(*s), &cause)
-                .is_some()
-        };
-        let told: Vec<u64> = (0..1300).filter(told).collect();
-        assert_eq!(told, [0, 10, 30, 70, 150, 310, 630, 1230]);
+    fn a_timestamp_in_the_cause_does_not_make_it_a_new_cause() {
+        let cause = |secs| format!("not valid yet: verification time {secs}");
+        assert_eq!(
+            warnings(&mut ConnectionLog::default(), 0..1300, cause),
+            [0, 10, 30, 70, 150, 310, 630, 1230]
+        );
     }
 
     #[test]
-    fn a_connection_is_called_restored_only_if_its_loss_was_told() {
-        let mut log_pace = ConnectionLog::default();
-        let address = "127.0.0.1:1".parse().unwrap();
-        log_pace.restored(Duration::ZERO, address);
-        assert_eq!(log_pace, ConnectionLog::default());
-        log_pace.lost(Duration::ZERO, address, "test");
-        assert!(!log_pace.wait.is_zero());
-        log_pace.restored(Duration::ZERO, address);
-        assert!(log_pace.wait.is_zero());
+    fn a_connection_is_logged_as_restored_only_after_a_logged_outage() {
+        let mut log = ConnectionLog::default();
+        log.restored(Duration::ZERO, ADDRESS);
+        assert_eq!(log, ConnectionLog::default());
+        log.lost(Duration::ZERO, ADDRESS, "test");
+        assert!(log.outage_interval.is_some());
+        log.restored(Duration::ZERO, ADDRESS);
+        assert!(log.outage_interval.is_none());
     }
 }

@@ -21,7 +21,7 @@ use tower_service::Service;
 
 use super::client::Client;
 use super::error::Error;
-use crate::transport::ConnectionLog;
+use crate::telemetry::LogThrottle;
 use crate::types::Decision;
 
 const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
@@ -110,7 +110,7 @@ struct Limit<K> {
     policy: String,
     key: K,
     /// Holds warnings back: while nothing can be decided, every request is refused.
-    log_pace: Mutex<ConnectionLog>,
+    log_pace: Mutex<LogThrottle>,
 }
 
 impl<K> Limit<K> {
@@ -126,7 +126,7 @@ impl<K> Limit<K> {
             Err(error) => error,
         };
         let policy = self.policy.as_str();
-        let line = self.log_pace.lock().line(self.client.core().now());
+        let line = self.log_pace.lock().check(self.client.core().now());
         if let Some(held_back) = line {
             tracing::warn!(policy, %cause, held_back, "request refused without its key's counts");
         } else {

@@ -195,7 +195,7 @@ async fn of_many_refused_requests_one_is_a_warning() {
         assert_eq!(ask(&mut unknown, None).await[0], "503");
     }
     // The next warning tells of the others.
-    let held_back = unknown.limit.log_pace.lock().line(Duration::MAX);
+    let held_back = unknown.limit.log_pace.lock().check(Duration::MAX);
     assert_eq!(held_back, Some(2));
 }
 
@@ -210,7 +210,7 @@ async fn a_denial_without_the_counts_is_a_warning_too() {
     for _ in 0..3 {
         assert_eq!(ask(&mut denying, None).await[0], "429");
     }
-    let held_back = denying.limit.log_pace.lock().line(Duration::MAX);
+    let held_back = denying.limit.log_pace.lock().check(Duration::MAX);
     assert_eq!(held_back, Some(2));
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::engine::clock;
-use crate::transport::ConnectionLog;
+use crate::telemetry::LogThrottle;
 
 /// Why somebody was not let in, or was cut off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(super) struct RejectionCounters([RejectionCounter; 7]);
 #[derive(Debug, Default)]
 struct RejectionCounter {
     count: AtomicU64,
-    log_pace: Mutex<ConnectionLog>,
+    log_pace: Mutex<LogThrottle>,
 }
 
 impl RejectionCounters {
@@ -47,7 +47,7 @@ impl RejectionCounters {
         };
         kind.count.fetch_add(1, Ordering::Relaxed);
         let now = Duration::from_nanos(clock::mono_now().as_ns());
-        let line = kind.log_pace.lock().line(now);
+        let line = kind.log_pace.lock().check(now);
         if let Some(held_back) = line {
             tracing::warn!(from = %peer, ?why, reason, held_back, "what a peer sent was refused");
         }
