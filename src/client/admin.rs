@@ -13,7 +13,6 @@ use crate::protocol::error::WireError;
 use crate::protocol::frame::{
     FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode, encode_within,
 };
-use crate::protocol::hello::POLICY_REPLACE_SINCE;
 use crate::protocol::replicas::SlotView;
 use crate::types::validate_key;
 
@@ -188,7 +187,7 @@ impl Admin {
     }
 
     /// As [`Admin::policy_apply`], but only in the place of `shown`, so that nothing is undone that somebody
-    /// else has applied since. A node of an older version does not look at that.
+    /// else has applied since.
     ///
     /// # Errors
     /// The same; [`CommandRefused`](WireError::CommandRefused) also if another set is in force by now.
@@ -197,9 +196,6 @@ impl Admin {
         shown: &ActivePolicies,
         text: &str,
     ) -> Result<ActivePolicies, Error> {
-        if self.session.welcome.version < POLICY_REPLACE_SINCE {
-            return self.apply_policies(text).await;
-        }
         let request = AdminRequest::PolicyReplace((shown.version, shown.hash), text);
         match self.ask(&request).await? {
             AdminResponse::Applied(file) => Ok(file),
@@ -253,8 +249,7 @@ impl Admin {
 fn unexpected(response: AdminResponse) -> Error {
     match response {
         AdminResponse::Failed(error) => error.into(),
-        AdminResponse::Retired
-        | AdminResponse::KeyInspection(_)
+        AdminResponse::KeyInspection(_)
         | AdminResponse::Policies(_)
         | AdminResponse::NodeStatus(_)
         | AdminResponse::RingStatus(_)

@@ -95,7 +95,8 @@ pub use settings::{DEFAULT_TIMEOUT, Hedging, OnUnavailable, RetryPolicy, Routing
 pub use crate::policy::{Limit, LimitError, Limits};
 pub use crate::protocol::admin::{
     ActivePolicies, HandOff, HotKey, HotKeys, KeyInspection, KeyOwner, LimitInspection,
-    NodeCommand, NodeLoad, NodeStatus, PolicySummary, RingNode, RingStatus,
+    NodeCommand, NodeLoad, NodeState, NodeStatus, PolicySummary, RingNode, RingStatus,
+    StorageHealth,
 };
 pub use crate::protocol::replicas::{
     ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,

@@ -71,7 +71,6 @@ impl Sent {
                 | ResponseBody::Refunded { .. }
                 | ResponseBody::Reserved { .. }
                 | ResponseBody::Done
-                | ResponseBody::Retired
                 | ResponseBody::ReplicaRoutes(_),
             ) => {
                 for waiter in each {

@@ -158,8 +158,7 @@ async fn ask(
                 ResponseBody::Decisions(_)
                 | ResponseBody::Refunded { .. }
                 | ResponseBody::Reserved { .. }
-                | ResponseBody::Done
-                | ResponseBody::Retired => return Err(WatchEnd::Garbled),
+                | ResponseBody::Done => return Err(WatchEnd::Garbled),
             }
         }
         match recv.read_chunk(MAX_FRAME_BYTES, true).await {

@@ -7,7 +7,9 @@ use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag};
 use crate::engine::decide::OnEvicted;
 use crate::engine::{Engine, clock};
 use crate::policy::Durability;
-use crate::protocol::admin::{KeyInspection, LimitInspection, NodeStatus, PolicySummary, RingNode};
+use crate::protocol::admin::{
+    KeyInspection, LimitInspection, NodeState, NodeStatus, PolicySummary, RingNode, StorageHealth,
+};
 use crate::protocol::client::PolicyKey;
 use crate::protocol::error::WireError;
 use crate::protocol::replicas::ReplicaLink;
@@ -153,11 +155,13 @@ impl Engine {
     }
 
     /// `ok`, or why nothing is granted.
-    fn storage(&self) -> String {
+    fn storage(&self) -> StorageHealth {
         match self.fail_stop.cause() {
-            Some(cause) => error_chain(cause),
-            None if self.committer.disk_blocks_grants() => "the disk hangs".to_owned(),
-            None => "ok".to_owned(),
+            Some(cause) => StorageHealth::Failed(error_chain(cause)),
+            None if self.committer.disk_blocks_grants() => {
+                StorageHealth::Failed("the disk hangs".to_owned())
+            }
+            None => StorageHealth::Ok,
         }
     }
 
@@ -177,7 +181,7 @@ fn replica_links(peers: &[ReplicaLag], nodes: &[RingNode]) -> Vec<ReplicaLink> {
     let count = |count: usize| u64::try_from(count).unwrap_or(u64::MAX);
     let has_gone = |peer: &ReplicaLag| {
         let node = nodes.iter().find(|it| it.node == peer.node.0);
-        node.is_some_and(|it| ["left", "removed"].contains(&it.state.as_str()))
+        node.is_some_and(|it| [NodeState::Left, NodeState::Removed].contains(&it.state))
     };
     let links = peers.iter().filter(|peer| !has_gone(peer));
     let links = links.map(|peer| ReplicaLink {
@@ -211,12 +215,17 @@ mod tests {
 
     #[test]
     fn links_to_nodes_that_have_gone_for_good_are_not_told() {
-        let states = ["alive", "down", "left", "removed"];
+        let states = [
+            NodeState::Alive,
+            NodeState::Down,
+            NodeState::Left,
+            NodeState::Removed,
+        ];
         let nodes: Vec<RingNode> = (1..)
             .zip(states)
             .map(|(node, state)| RingNode {
                 node,
-                state: state.to_owned(),
+                state,
                 ..RingNode::default()
             })
             .collect();

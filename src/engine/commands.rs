@@ -158,10 +158,7 @@ impl Engine {
                 self.done(target, cancel, on_cold)
             }
             RequestBody::Reset { target } => self.done(target, KeyUpdate::Reset, on_cold),
-            RequestBody::Check(_)
-            | RequestBody::Peek(_)
-            | RequestBody::Retired
-            | RequestBody::ReplicaRoutes { .. } => {
+            RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => {
                 let reason = "this is not a command".into();
                 Err(WireError::Malformed { reason }.into())
             }
@@ -214,10 +211,6 @@ impl Engine {
             }
             AdminRequest::PolicyReplace(seen, text) => {
                 AdminResponse::Applied(self.apply_policies(cluster?, Some(*seen), text).await?)
-            }
-            AdminRequest::Retired => {
-                let reason = "this is not asked any more".into();
-                return Err(WireError::Malformed { reason });
             }
         })
     }

@@ -1,8 +1,12 @@
-//! Requests and answers on `drl-admin/1`.
+//! Requests and responses on `drl-admin/1`.
 //!
-//! On an admin connection the first stream carries the hello and nothing else. Each further stream
-//! carries one [`AdminRequest`] frame of at most [`super::frame::ADMIN_REQUEST_BYTES_MAX`] and one
-//! [`AdminResponse`] frame of at most [`super::frame::ADMIN_ANSWER_BYTES_MAX`].
+//! The first stream of an admin connection carries only the hello. Each further stream carries one
+//! [`AdminRequest`] and its [`AdminResponse`].
+//!
+//! `ratelimitctl -o json` prints several of these structs directly, so their field names are part of
+//! its interface.
+
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,327 +15,363 @@ use super::error::WireError;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
 use crate::types::MAX_KNOWN_NODES;
 
-/// What an admin asks.
+/// Unless noted otherwise, a request returns the [`AdminResponse`] variant of the same name. Any of
+/// them can fail with [`AdminResponse::Failed`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdminRequest<'a> {
-    /// See [`super`]; answered by `Failed`.
-    Retired,
-    /// The state of one key; answered by `KeyInspection`.
+    /// Reads one key's counts. Returns `KeyInspection`.
     Inspect(#[serde(borrow)] PolicyKey<'a>),
-    /// The policy set; answered by `Policies`.
+    /// Lists the policies.
     Policies,
-    /// How the node is; answered by `NodeStatus`.
     NodeStatus,
-    /// The cluster as this node sees it; answered by `RingStatus`.
     RingStatus,
-    /// Who owns a key; answered by `KeyOwner`.
     KeyOwner(&'a str),
-    /// Change a node's part in the cluster; answered by `Done`.
+    /// Changes cluster membership or settings. Returns `Done`.
     Node(NodeCommand),
-    /// The text of the policy set in force, and its place; answered by `ActivePolicies`.
+    /// Reads the text and version of the active policy set.
     ActivePolicies,
-    /// Put this text of a `limits.toml` in force on the whole cluster; answered by `Applied`.
+    /// Activates this `limits.toml` text on the whole cluster. Returns `Applied`.
     PolicyApply(&'a str),
-    /// What the node knows and holds of a slot; answered by `Slot`.
+    /// Reads the node's view of one slot.
     Slot(u16),
-    /// Which keys are asked for most; answered by `Hot`.
+    /// Lists the most requested keys.
     Hot,
-    /// As `PolicyApply`, but refused if the set in force is another one than that of this version and hash.
+    /// Like `PolicyApply`, but fails unless the active set has this `(version, hash)`.
     PolicyReplace((u64, u64), &'a str),
 }
 
-/// What the node answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdminResponse {
-    /// See [`super`]; never sent.
-    Retired,
-    /// A key's state.
     KeyInspection(KeyInspection),
-    /// The policies, by name.
+    /// Sorted by name.
     Policies(Vec<PolicySummary>),
-    /// How the node is.
     NodeStatus(Box<NodeStatus>),
-    /// The request was not carried out.
     Failed(WireError),
-    /// The cluster as the node sees it.
     RingStatus(Box<RingStatus>),
-    /// Who owns a key.
     KeyOwner(KeyOwner),
-    /// It is done.
     Done,
-    /// The policy set in force.
     ActivePolicies(ActivePolicies),
-    /// The set is in force here, and on its way to all other nodes.
+    /// The set is active on this node, and is being distributed to the others.
     Applied(ActivePolicies),
-    /// A slot at this node.
     Slot(Box<SlotView>),
-    /// The keys that are asked for most.
     Hot(Box<HotKeys>),
 }
 
-/// A change of a node's part in the cluster.
+/// A command that changes cluster membership or settings. "The node" is the one that receives it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum NodeCommand {
-    /// The node that is asked gives all its slots to the others and takes none, until it restarts or
-    /// is told to [`NodeCommand::Resume`].
+    /// The node hands off all its slots, and accepts none until it restarts or receives
+    /// [`NodeCommand::Resume`].
     Drain,
-    /// It takes slots again.
+    /// The node accepts slots again.
     Resume,
-    /// It drains and then leaves the cluster for good.
+    /// The node drains and then leaves the cluster permanently.
     Leave,
-    /// The operator vouches that this node is gone: its slots start empty, in quarantine, at others. Those
-    /// that nobody else holds wait until the node that is asked sees all that are left, and is asked again.
+    /// Declares another node permanently lost. Its slots restart empty and quarantined on other nodes.
+    ///
+    /// Slots without a surviving replica are recovered only if the receiving node can reach all
+    /// remaining nodes. Otherwise, repeat the command once it can.
     Remove {
-        /// Its id.
+        /// The id of the lost node.
         node: u128,
     },
-    /// The node that is asked owns a share of the slots by this weight.
+    /// Sets the node's weight, which determines its share of the slots.
     Weight(u32),
-    /// Each slot of the whole cluster is on this many nodes, 1 or 3, as soon as there are as many.
+    /// Sets the cluster's replication factor, 1 or 3. It takes effect once there are enough nodes.
     Replicas(u8),
-    /// The node that is asked ends the quarantines of slots that have lasted for so many milliseconds: the
-    /// operator vouches that no longer window was in force when their counts were lost.
+    /// The node ends all slot quarantines that have lasted this many milliseconds. This is safe only
+    /// if no policy had a longer window when the counts were lost.
     EndQuarantines(u64),
 }
 
-/// The cluster as one node sees it.
+/// One node's view of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RingStatus {
-    /// Id of the node that answers.
+    /// The id of the reporting node.
     pub node: u128,
-    /// All nodes of the cluster that it knows, itself included, by id.
+    /// All nodes that it knows, including itself, sorted by id.
     pub nodes: Vec<RingNode>,
-    /// Runs of slots in order: how many, the owner's place in `nodes` (65535: none known),
-    /// and the place of the node that should own them by the ring.
+    /// Run-length encoded ownership, in slot order: `(slot count, owner, target)`.
+    ///
+    /// The owner and the target are indices into `nodes`, or 65535 if unknown. The target is the node
+    /// that the ring assigns the slots to.
     pub runs: Vec<(u16, u16, u16)>,
-    /// Hand-offs that the node takes part in.
+    /// The hand-offs that the reporting node takes part in.
     pub hand_offs: Vec<HandOff>,
-    /// What the node itself holds and does.
+    /// The reporting node's own load.
     pub load: NodeLoad,
-    /// How the replicas of what it serves and holds stand.
+    /// The replication state of the slots that it serves or replicates.
     pub replicas: RingReplicas,
 }
 
 impl RingStatus {
-    /// How many slots the node owns. It serves fewer while some are sealed for a hand-off, which are
-    /// still its own until another node is chosen: a node that is to be stopped has given all away once
-    /// it owns none.
+    /// The number of slots that the reporting node owns. A drain is complete when this is zero.
+    ///
+    /// It can exceed the number of slots served, because a slot that is frozen for a hand-off keeps its
+    /// owner until the new one is chosen.
     #[must_use]
     pub fn owned(&self) -> u32 {
-        let is_own = |place: u16| {
-            let owner = self.nodes.get(usize::from(place));
-            owner.is_some_and(|it| it.node == self.node)
+        let is_self = |index: u16| {
+            let owner = self.nodes.get(usize::from(index));
+            owner.is_some_and(|owner| owner.node == self.node)
         };
-        let runs = self.runs.iter().filter(|(_, owner, _)| is_own(*owner));
+        let runs = self.runs.iter().filter(|(_, owner, _)| is_self(*owner));
         runs.map(|(slots, ..)| u32::from(*slots)).sum()
     }
 
-    /// How many new nodes the cluster can still remember, as it does all that it ever had: at most 4096.
+    /// How many more nodes can ever join. A cluster remembers all its past members, up to 4096.
     #[must_use]
     pub fn remaining_node_ids(&self) -> u64 {
-        let possible = MAX_KNOWN_NODES.saturating_sub(self.nodes.len());
-        u64::try_from(possible).unwrap_or(u64::MAX)
+        MAX_KNOWN_NODES.saturating_sub(self.nodes.len()) as u64
     }
 }
 
-/// A node of the cluster as another one sees it.
+/// A cluster member, as seen by the reporting node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RingNode {
-    /// Its id.
+    /// The node's id.
     pub node: u128,
     /// Its advertised address.
     pub address: String,
-    /// `alive`, `suspect`, `down`, `draining`, `stopping`, `left` or `removed`.
-    pub state: String,
-    /// How often it has started, as far as is known.
+    /// Its membership state and liveness.
+    pub state: NodeState,
+    /// Its last known boot counter.
     pub boot_counter: u64,
-    /// Its share of the slots, against others'.
+    /// Its relative share of the slots.
     pub weight: u32,
-    /// Hash of its policy set; 0 if not known.
+    /// The hash of its active policy set, or 0 if unknown.
     pub policies: u64,
-    /// Round trip to it in microseconds; 0 if not known.
+    /// The round-trip time to it, or 0 if unknown.
     pub round_trip_us: u64,
+}
+
+/// The state of a cluster member. In JSON and in `Display` it is the lower-case variant name.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeState {
+    /// Active and reachable.
+    #[default]
+    Alive,
+    /// Active, but it has missed a probe.
+    Suspect,
+    /// Active, but unreachable.
+    Down,
+    /// It is handing off its slots and accepts no new ones.
+    Draining,
+    /// It is shutting down and is expected to return.
+    Stopping,
+    /// It has left the cluster and may rejoin.
+    Left,
+    /// It was removed permanently.
+    Removed,
+}
+
+impl NodeState {
+    /// All states.
+    pub const ALL: [Self; 7] = [
+        Self::Alive,
+        Self::Suspect,
+        Self::Down,
+        Self::Draining,
+        Self::Stopping,
+        Self::Left,
+        Self::Removed,
+    ];
+
+    /// The name used in JSON, metric labels and `ratelimitctl` output.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Alive => "alive",
+            Self::Suspect => "suspect",
+            Self::Down => "down",
+            Self::Draining => "draining",
+            Self::Stopping => "stopping",
+            Self::Left => "left",
+            Self::Removed => "removed",
+        }
+    }
+}
+
+impl fmt::Display for NodeState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
 }
 
 /// A hand-off in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HandOff {
-    /// The node that gives.
+    /// The id of the sending node.
     pub from: u128,
-    /// The node that takes.
+    /// The id of the receiving node.
     pub to: u128,
-    /// Slots in it.
+    /// The number of slots being moved.
     pub slots: u32,
-    /// `catch-up`, `pre-copy`, `seal`, `finish`, `fetch`, `install`, `become` or `accept`.
+    /// `catch-up`, `pre-copy`, `prepare`, `fetch`, `install`, `adopt-epoch`, `accept` or `finish`.
     pub step: String,
-    /// Bytes of state moved so far.
+    /// The bytes transferred so far.
     pub bytes: u64,
 }
 
-/// What a node holds and does. Counters start at zero with the process.
+/// A node's load. Counters start at zero when the process starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeLoad {
-    /// Slots that it serves.
+    /// Slots served.
     pub slots: u32,
     /// Key states in memory.
     pub keys: u64,
-    /// Checks decided here.
+    /// Checks decided by this node.
     pub checks: u64,
-    /// Checks passed on to their owners.
+    /// Checks forwarded to their owners.
     pub proxied: u64,
-    /// Answers given without the counts.
+    /// Degraded decisions, made without the key's counts.
     pub degraded: u64,
-    /// Commits written and not yet synced.
+    /// Commits appended but not yet synced.
     pub unsynced_commits: u64,
-    /// Since the process began to serve.
+    /// Time since the process began serving.
     pub uptime_ms: u64,
 }
 
-/// Who owns a key.
-#[expect(
-    clippy::struct_field_names,
-    reason = "the owner and the target are both nodes"
-)]
+/// The owner and replicas of a key's slot, as known to the reporting node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KeyOwner {
     /// The key's slot.
     pub slot: u16,
-    /// Counter of the owner's epoch.
+    /// The counter of the owner's epoch.
     pub epoch: u64,
-    /// Version of the slot's configuration.
+    /// The version of the slot's configuration.
     pub version: u64,
-    /// Id of the owner; 0 if none is known.
+    /// The owner's id, or 0 if unknown.
     pub owner: u128,
-    /// Its address, if known.
+    /// The owner's address, or empty if unknown.
     pub owner_address: String,
-    /// Id of the node that should own it by the ring.
+    /// The id of the node that the ring assigns the slot to.
     pub target: u128,
-    /// Ids of the nodes that hold the slot, the owner included, as far as the node that answers knows.
+    /// The ids of the slot's replicas, including the owner.
     pub replicas: Vec<u128>,
-    /// Whether the node that answers serves the slot, and so knows who is in sync.
+    /// Whether the reporting node serves the slot. Only then is `in_sync` known.
     pub served: bool,
-    /// Ids of those other nodes that have all of the slot and follow.
+    /// The ids of the other replicas that are in sync.
     pub in_sync: Vec<u128>,
 }
 
-/// The keys that are asked for most at one node, by a sample of the checks that it decided.
+/// A node's most active keys, estimated from a sample of the checks that it decided.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HotKeys {
-    /// The time that was sampled, 20 seconds at most.
+    /// The length of the sampled period; at most 20 seconds.
     pub span_ms: u64,
-    /// One check in so many was looked at; all counts are multiplied by it.
+    /// One in this many checks was sampled. All counts are already scaled by it.
     pub sampled: u64,
-    /// The keys asked for most, at most 64, the first first; none that was sampled a few times only.
+    /// Up to 64 keys with the most checks, in descending order. Keys with few samples are omitted.
     pub requested: Vec<HotKey>,
-    /// The keys denied most; their `checks` are denials.
+    /// The keys with the most denials. In this list `checks` counts denials.
     pub denied: Vec<HotKey>,
 }
 
-/// A key that is asked for often.
+/// One entry of [`HotKeys`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HotKey {
-    /// Name of the policy.
+    /// The policy's name.
     pub policy: String,
     /// The key.
     pub key: String,
-    /// Checks in the time that was sampled, about.
+    /// The estimated number of checks in the sampled period.
     pub checks: u64,
-    /// By how much that may be too high, since others had the key's place before.
+    /// The maximum overestimate of `checks`, inherited from keys that this one displaced.
     pub error: u64,
-    /// Of these, denied.
+    /// How many of the checks were denied.
     pub denied: u64,
 }
 
-/// A policy set as text.
+/// The cluster's active policy set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ActivePolicies {
-    /// Higher than that of any set before: when it was applied, in seconds since 1970, or somewhat more.
+    /// The Unix time at which the set was applied, raised if necessary to exceed all earlier versions.
     pub version: u64,
-    /// Hash of the set.
+    /// The hash of the set.
     pub hash: u64,
-    /// The `limits.toml`.
+    /// The set as the text of a `limits.toml`.
     pub text: String,
 }
 
-/// A key's state under a policy.
+/// A key's state under one policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KeyInspection {
     /// The key's slot.
     pub slot: u16,
-    /// The slot clock now; bucket starts are on the same clock.
+    /// The current slot time, on the same clock as the bucket starts.
     pub now_ms: u64,
-    /// One entry a limit of the policy, in its order.
+    /// One entry per limit, in the policy's order.
     pub limits: Vec<LimitInspection>,
-    /// Open reservations: id, permits, and milliseconds until they expire.
+    /// The open reservations: `(id, permits, milliseconds until expiry)`.
     pub reservations: Vec<(u64, u64, u64)>,
-    /// Time left in quarantine; 0 if the key is in none.
+    /// The remaining quarantine time, or 0.
     pub quarantine_ms: u64,
 }
 
-/// What one limit of a key has counted.
+/// A key's counts under one limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LimitInspection {
-    /// Permits in any window.
+    /// The permits allowed per window.
     pub permits: u64,
-    /// The window's length.
+    /// The length of the window.
     pub window_ms: u64,
-    /// Width of a bucket.
+    /// The width of a bucket.
     pub bucket_ms: u64,
-    /// The counting buckets, oldest first: start on the slot clock, permits granted.
+    /// The buckets within the window, oldest first: `(start in slot time, permits granted)`.
     pub buckets: Vec<(u64, u64)>,
 }
 
-/// One policy as the node has it. `ratelimitctl policies -o json` shows it to scripts, which rely on the names
-/// of its fields.
+/// A summary of one policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PolicySummary {
-    /// Its name.
+    /// The policy's name.
     pub name: String,
-    /// Its limits, as written.
+    /// Its limits, in the syntax of `limits.toml`.
     pub limits: Vec<String>,
     /// `deny` or `allow`.
     pub on_failure: String,
     /// `none`, `process` or `fsync`.
     pub durability: String,
-    /// Whether it only counts and reports.
+    /// Whether the policy only reports denials instead of enforcing them.
     pub shadow: bool,
-    /// Number of overrides.
+    /// The number of overrides.
     pub overrides: u32,
-    /// Whether a request brought it along.
+    /// Whether the policy was supplied by a request instead of being configured.
     pub inline: bool,
 }
 
-/// How a node is. Counters start at zero with the process.
+/// A node's health and statistics. Counters start at zero when the process starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeStatus {
-    /// Version of the software.
+    /// The software version.
     pub version: String,
-    /// Id of the node, as printed.
+    /// The node's id, formatted for display.
     pub node: String,
-    /// How often the node has started on this directory.
+    /// How many times the node has started on this data directory.
     pub boot_counter: u64,
-    /// Since the process began to serve.
+    /// Time since the process began serving.
     pub uptime_ms: u64,
     /// Key states in memory.
     pub keys: u64,
-    /// Most key states in memory.
+    /// The limit on `keys`.
     pub keys_max: u64,
-    /// Bytes of key states in memory.
+    /// Memory used by key states.
     pub table_bytes: u64,
-    /// Most bytes of key states in memory.
+    /// The limit on `table_bytes`.
     pub table_bytes_max: u64,
     /// Resident memory of the process.
     pub resident_bytes: u64,
@@ -339,62 +379,111 @@ pub struct NodeStatus {
     pub checks: u64,
     /// Checks granted.
     pub grants: u64,
-    /// Checks denied.
+    /// Checks denied, including those whose cost exceeds the limit.
     pub denials: u64,
-    /// Answers given without the counts.
+    /// Degraded decisions, made without the key's counts.
     pub degraded: u64,
-    /// Checks answered by an error, but for those that cost more than the whole limit: they count as denied.
+    /// Checks that failed with an error.
     pub errors: u64,
-    /// Requests turned away because there was too much work.
+    /// Requests rejected because of overload.
     pub overloaded: u64,
     /// Key states evicted to disk.
     pub evictions: u64,
     /// Commits written.
     pub commits: u64,
-    /// Number of the last commit written.
+    /// The sequence number of the last appended commit.
     pub committed: u64,
-    /// Number of the last commit synced to disk.
+    /// The sequence number of the last synced commit.
     pub synced: u64,
-    /// Keys in quarantine; a slot all of whose keys are counts as one.
+    /// Quarantined keys. A quarantined slot counts as one.
     pub quarantined_keys: u64,
-    /// Time left of a quarantine of the whole node; 0 if there is none.
+    /// The remaining time of a node-wide quarantine, or 0.
     pub quarantine_ms: u64,
-    /// `ok`, or what failed, or hangs while other nodes take over.
-    pub storage: String,
-    /// Where the data is; `memory` if it is not kept.
+    /// Whether the node can store grants.
+    pub storage: StorageHealth,
+    /// The path of the data directory, or `memory`.
     pub data_dir: String,
     /// Open connections.
     pub connections: u64,
-    /// Policies known, those brought along by requests included.
+    /// Known policies, including inline ones.
     pub policies: u64,
-    /// Most policies at once.
+    /// The limit on `policies`.
     pub policies_max: u64,
-    /// Names of the policies by durability mode, none, process, fsync: how many there are of each.
+    /// The number of policies with durability `none`, `process` and `fsync`, in that order.
     pub durability: [u64; 3],
-    /// The node's policy file says something else than the set in force in the cluster.
+    /// Whether the node's policy file differs from the cluster's active set.
     pub policy_file_differs: bool,
-    /// Checks that came to this node although another one owns their slot, and were answered so.
+    /// Checks rejected because another node owns their slot.
     pub not_owner: u64,
-    /// Checks that waited in vain for a slot that was moving.
+    /// Checks that timed out while their slot was being handed off.
     pub handoff_timeouts: u64,
-    /// What other nodes said or claimed that was refused: strangers, wrong roles, forged or odd messages.
+    /// Rejected peer connections and messages: unknown nodes, wrong roles and protocol violations.
     pub peers_refused: u64,
-    /// Why the node's policy file cannot be used, so that an earlier set stays in force; empty if it can.
+    /// Why the node's policy file is invalid, or empty. The previous set stays active meanwhile.
     pub policy_file_error: String,
-    /// Slots that were sealed here while they moved, each time counted, and are served again.
+    /// Completed slot freezes for hand-offs. A slot counts each time that it is frozen.
     pub freezes: u64,
-    /// The longest of these seals; checks of its keys waited for so long.
+    /// The longest freeze, during which checks for the slot had to wait.
     pub longest_freeze_ms: u64,
-    /// Why the cluster has shut this node out, so that it serves nothing, and what to do; empty if it has not.
+    /// Why the cluster has evicted this node and what to do about it, or empty. An evicted node serves
+    /// nothing.
     pub evicted_from_cluster: String,
-    /// The links on which commits go to replicas.
+    /// The replication streams to other nodes.
     pub replica_links: Vec<ReplicaLink>,
-    /// Slots that it serves and in which it grants nothing, since too few of their replicas can be reached.
+    /// Served slots that grant nothing because a quorum of their replicas is unreachable.
     pub without_majority: u64,
-    /// What replicas acknowledged or claimed that was refused, how often for which reason. Some are
-    /// normal after a reconnect, or when a slot has moved.
+    /// Rejected replica acknowledgements, as `(reason, count)`. Some are normal after a reconnect or a
+    /// hand-off.
     pub acknowledgements_refused: Vec<(String, u64)>,
-    /// A write or sync to its disk takes seconds, or did within the last 10 s: requests that wait for it may fail.
-    #[serde(with = "super::added")]
+    /// Whether a disk write or sync is taking seconds, or did so within the last 10 s. Requests that
+    /// wait for it may fail.
     pub disk_is_slow: bool,
+}
+
+/// The health of a node's storage. In JSON and in `Display` it is `ok` or the description.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum StorageHealth {
+    /// Storage is working.
+    #[default]
+    Ok,
+    /// Storage has failed or stalled, as described, and the node grants nothing.
+    Failed(String),
+}
+
+impl StorageHealth {
+    /// Whether this is [`Self::Ok`].
+    pub const fn is_ok(&self) -> bool {
+        matches!(self, Self::Ok)
+    }
+
+    /// `ok`, or the description of the failure.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Ok => "ok",
+            Self::Failed(description) => description,
+        }
+    }
+}
+
+impl fmt::Display for StorageHealth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl From<String> for StorageHealth {
+    fn from(text: String) -> Self {
+        if text == "ok" {
+            Self::Ok
+        } else {
+            Self::Failed(text)
+        }
+    }
+}
+
+impl From<StorageHealth> for String {
+    fn from(health: StorageHealth) -> Self {
+        health.to_string()
+    }
 }

@@ -1,55 +1,97 @@
-//! Reads requests so that the checks of many frames stand in one list, decided as one batch.
+//! Batched encoding and decoding of checks and decisions, without building the message structs.
 //!
-//! The plain way, `frame::decode::<Request>`, makes a list for each frame. A server reads dozens of
-//! frames at once, mostly of one check each; here their checks are appended to one list.
+//! A server reads dozens of frames at once, most with a single check, and appends all their checks to
+//! one list. A client concatenates checks that were encoded separately. This is the only module that
+//! knows `postcard`'s variant numbers; tests compare its output with the derived encoding.
+#![cfg_attr(
+    not(feature = "server"),
+    expect(dead_code, reason = "a client only encodes checks")
+)]
 
 use std::ops::Range;
+
+use serde::{Serialize, Serializer};
 
 use super::client::{CheckRequest, MAX_BATCH_SIZE, RequestBody};
 use super::error::WireError;
 use super::frame;
 
-/// Place of [`RequestBody::Check`] among the variants; pinned by the golden vectors.
-const CHECK: u32 = 0;
-/// Place of [`RequestBody::Peek`] among the variants; pinned by the golden vectors.
-const PEEK: u32 = 1;
+/// The position of `RequestBody::Check`.
+const CHECK_VARIANT: u32 = 0;
+/// The position of `RequestBody::Peek`.
+const PEEK_VARIANT: u32 = 1;
+/// The position of `ResponseBody::Decisions`.
+const DECISIONS_VARIANT: u32 = 0;
 
-/// A request whose checks, if any, were appended to a shared list.
+/// The two requests that contain a list of checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CheckKind {
+    Check,
+    Peek,
+}
+
+/// Appends a `RequestBody::Check` or `RequestBody::Peek` to `out`. `encoded_checks` must be the
+/// concatenation of `count` encoded `CheckRequest`s.
+pub(crate) fn encode_checks(
+    kind: CheckKind,
+    count: usize,
+    encoded_checks: &[u8],
+    out: &mut Vec<u8>,
+) {
+    let variant = match kind {
+        CheckKind::Check => CHECK_VARIANT,
+        CheckKind::Peek => PEEK_VARIANT,
+    };
+    let mut buffer = [0; 16];
+    let header = postcard::to_slice(&(variant, count), &mut buffer).expect("two varints fit");
+    out.reserve(header.len() + encoded_checks.len());
+    out.extend_from_slice(header);
+    out.extend_from_slice(encoded_checks);
+}
+
+/// Serializes like `Response { id, body: ResponseBody::Decisions(items) }`.
+#[derive(Debug)]
+pub(crate) struct Decisions<T> {
+    pub(crate) id: u64,
+    /// Must serialize like a `Vec<Result<WireDecision, WireError>>`.
+    pub(crate) items: T,
+}
+
+impl<T: Serialize> Serialize for Decisions<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.id, DECISIONS_VARIANT, &self.items).serialize(serializer)
+    }
+}
+
+/// A request whose checks, if it has any, were appended to a shared list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BatchedRequest<'a> {
-    /// The request's id.
     pub(crate) id: u64,
-    /// Time that was left until nobody waits for the answer any more, when it was sent.
+    /// The time that remained until the client's deadline when it sent the request.
     pub(crate) deadline_ms: u32,
-    /// What is asked.
     pub(crate) body: BatchedBody<'a>,
 }
 
-/// What is asked, checks by their places in the shared list.
+/// A [`RequestBody`] that refers to its checks by their indices in the shared list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum BatchedBody<'a> {
-    /// See [`RequestBody::Check`].
     Check(Range<usize>),
-    /// See [`RequestBody::Peek`].
     Peek(Range<usize>),
     /// Any other request.
     Command(RequestBody<'a>),
 }
 
-/// Why a frame is not a request that can be carried out.
+/// A frame that is not a valid request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BadRequest {
-    /// The request's id, if it could be read.
+    /// The request's id, if it could be decoded.
     pub(crate) id: Option<u64>,
-    /// What to answer.
+    /// The error to respond with.
     pub(crate) error: WireError,
 }
 
-/// Reads a frame's body as a request and appends its checks to `checks` or `peeks`; both are as
-/// they were when it fails.
-///
-/// # Errors
-/// [`BadRequest`], with the id if it could be read.
+/// Decodes a frame's body as a request, and appends its checks to `checks` or `peeks`. On failure
+/// both lists are unchanged.
 pub(crate) fn read_request<'a>(
     body: &'a [u8],
     checks: &mut Vec<CheckRequest<'a>>,
@@ -62,9 +104,9 @@ pub(crate) fn read_request<'a>(
     let (variant, items) = postcard::take_from_bytes::<u32>(after_deadline)
         .map_err(|_| malformed(Some(id), "the request has no body"))?;
     let body = match variant {
-        CHECK => BatchedBody::Check(read_checks(id, items, checks)?),
-        PEEK => BatchedBody::Peek(read_checks(id, items, peeks)?),
-        _command => frame::decode(after_deadline)
+        CHECK_VARIANT => BatchedBody::Check(read_checks(id, items, checks)?),
+        PEEK_VARIANT => BatchedBody::Peek(read_checks(id, items, peeks)?),
+        _ => frame::decode(after_deadline)
             .map(BatchedBody::Command)
             .map_err(|error| malformed(Some(id), &error.to_string()))?,
     };
@@ -78,40 +120,39 @@ pub(crate) fn read_request<'a>(
 fn read_checks<'a>(
     id: u64,
     items: &'a [u8],
-    asks: &mut Vec<CheckRequest<'a>>,
+    checks: &mut Vec<CheckRequest<'a>>,
 ) -> Result<Range<usize>, BadRequest> {
-    let start = asks.len();
+    let start = checks.len();
     let (count, mut rest) = postcard::take_from_bytes::<u32>(items)
-        .map_err(|_| malformed(Some(id), "the request has no number of checks"))?;
-    if usize::try_from(count).is_ok_and(|count| count > MAX_BATCH_SIZE) {
+        .map_err(|_| malformed(Some(id), "the request has no check count"))?;
+    if count as usize > MAX_BATCH_SIZE {
         return Err(BadRequest {
             id: Some(id),
             error: WireError::BatchTooLarge {
                 items: count,
-                max: u32::try_from(MAX_BATCH_SIZE).unwrap_or(u32::MAX),
+                max: u32::try_from(MAX_BATCH_SIZE).expect("a small constant"),
             },
         });
     }
     for _ in 0..count {
-        let Ok((ask, after)) = postcard::take_from_bytes(rest) else {
-            asks.truncate(start);
+        let Ok((check, remaining)) = postcard::take_from_bytes(rest) else {
+            checks.truncate(start);
             return Err(malformed(Some(id), "a check cannot be decoded"));
         };
-        asks.push(ask);
-        rest = after;
+        checks.push(check);
+        rest = remaining;
     }
     if !rest.is_empty() {
-        asks.truncate(start);
-        return Err(malformed(Some(id), "the frame goes on behind its request"));
+        checks.truncate(start);
+        return Err(malformed(Some(id), "the frame has trailing bytes"));
     }
-    Ok(start..asks.len())
+    Ok(start..checks.len())
 }
 
 fn malformed(id: Option<u64>, reason: &str) -> BadRequest {
+    let reason = reason.to_owned();
     BadRequest {
         id,
-        error: WireError::Malformed {
-            reason: reason.to_owned(),
-        },
+        error: WireError::Malformed { reason },
     }
 }

@@ -8,22 +8,8 @@ use std::marker::PhantomData;
 
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
-use super::client::MAX_BATCH_SIZE;
-
 /// Items for which room is made before the first one was read.
 const FIRST_ITEMS: usize = 16;
-
-/// Reads a list of at most [`MAX_BATCH_SIZE`] items; for `#[serde(deserialize_with)]`.
-pub(super) fn batch<'de, D, T>(from: D) -> Result<Vec<T>, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Deserialize<'de>,
-{
-    from.deserialize_seq(BoundedList {
-        items_max: MAX_BATCH_SIZE,
-        item: PhantomData,
-    })
-}
 
 /// Reads a list of at most `MAX` items; for `#[serde(deserialize_with)]`.
 pub(crate) fn at_most<'de, D, T, const MAX: usize>(from: D) -> Result<Vec<T>, D::Error>

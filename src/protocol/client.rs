@@ -1,225 +1,259 @@
-//! Requests and answers on `drl-client/1`.
+//! Requests and responses on `drl-client/1`.
+//!
+//! After the [hello](super::hello), each stream carries [`Request`]s one way and [`Response`]s the
+//! other. Responses are matched to requests by id and may arrive in any order.
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
 use super::error::WireError;
 use super::routes::ReplicaRoutes;
+use crate::types::{Decision, Grant, SlotTime, Source};
 
-/// Most checks in one request.
+/// The maximum number of checks in one request.
 pub(crate) const MAX_BATCH_SIZE: usize = 1024;
 
-/// One request; several are in flight on a stream at once.
-#[cfg_attr(
-    not(test),
-    expect(
-        dead_code,
-        reason = "both ends write and read it in pieces; tests hold them against it"
-    )
-)]
+/// The definition of a request frame. For speed, both ends encode and decode it field by field (see
+/// [`super::batch`]), and tests compare their bytes with this struct's.
+#[cfg_attr(not(test), expect(dead_code, reason = "defines the wire format"))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Request<'a> {
-    /// Chosen by the client, unique among its open requests on the stream.
+    /// Chosen by the client; unique among its pending requests on the stream.
     pub(crate) id: u64,
-    /// Time left until nobody waits for the answer any more.
+    /// The time remaining until the client stops waiting for the response.
     pub(crate) deadline_ms: u32,
-    /// What is asked.
     #[serde(borrow)]
     pub(crate) body: RequestBody<'a>,
 }
 
-/// What is asked.
+/// The operations that a client can request. Any of them can fail with [`ResponseBody::Failed`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RequestBody<'a> {
-    /// Decide each of these by itself; answered by `Decisions` of the same length and order.
-    Check(#[serde(borrow, deserialize_with = "bounded::batch")] Vec<CheckRequest<'a>>),
-    /// Like `Check`, but nothing is ever counted.
-    Peek(#[serde(borrow, deserialize_with = "bounded::batch")] Vec<CheckRequest<'a>>),
-    /// Give back what a check counted; answered by `Refunded`. Never sent twice.
+    /// Decides each check independently. Returns [`ResponseBody::Decisions`].
+    Check(
+        #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        Vec<CheckRequest<'a>>,
+    ),
+    /// Like `Check`, but counts nothing.
+    Peek(
+        #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        Vec<CheckRequest<'a>>,
+    ),
+    /// Refunds permits that a check was granted. Returns [`ResponseBody::Refunded`]. Not idempotent,
+    /// so it must never be resent.
     Refund {
-        /// Whose state.
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        /// Slot time of the grant; [`u64::MAX`] if it is not known: then the oldest are given back.
+        /// The slot time of the grant. If it is unknown, [`u64::MAX`] refunds the oldest permits.
         at_ms: u64,
-        /// Permits to give back.
         cost: u64,
     },
-    /// Count an estimate now, to be settled later; answered by `Reserved`.
+    /// Counts an estimated cost, to be settled later. Returns [`ResponseBody::Reserved`].
     Reserve {
-        /// Policy, key and estimated cost.
         #[serde(borrow)]
         check: CheckRequest<'a>,
-        /// How long the reservation stays open; the node keeps none for more than a day.
+        /// How long the reservation stays open. The node caps it at one day.
         ttl_ms: u64,
     },
-    /// Replace a reservation's estimate by what was really used; answered by `Done`.
+    /// Replaces a reservation's estimate with the actual cost. Returns [`ResponseBody::Done`].
     Settle {
-        /// Whose state.
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        /// Which reservation.
         reservation: u64,
-        /// Permits really used.
         actual: u64,
     },
-    /// Give all of a reservation back; answered by `Done`.
+    /// Refunds a whole reservation. Returns [`ResponseBody::Done`].
     Cancel {
-        /// Whose state.
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        /// Which reservation.
         reservation: u64,
     },
-    /// Forget all counts of a key under a policy; answered by `Done`.
+    /// Clears a key's counts under one policy. Returns [`ResponseBody::Done`].
     Reset {
-        /// Whose state.
         #[serde(borrow)]
         target: PolicyKey<'a>,
     },
-    /// See [`super`]; answered by `Failed`.
-    Retired,
-    /// Who owns which slot, and who else holds it; answered by `ReplicaRoutes`, see
-    /// [`super::routes`].
+    /// Long-polls for the [slot routes](super::routes). Returns [`ResponseBody::ReplicaRoutes`].
     ReplicaRoutes {
-        /// Tag of the routes that the client has; 0 if it has none.
+        /// The tag of the routes that the client has, or 0.
         known: u64,
     },
 }
 
-/// A check: policy, key, cost.
+/// A request for `cost` permits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CheckRequest<'a> {
-    /// Whose state.
     #[serde(borrow)]
     pub(crate) target: PolicyKey<'a>,
-    /// Permits asked for; 0 only looks.
+    /// A cost of 0 counts nothing.
     pub(crate) cost: u64,
 }
 
 #[cfg(any(test, feature = "server"))]
 impl<'a> CheckRequest<'a> {
-    /// A check under a policy of the node's set.
+    /// A check under a configured policy.
     pub(crate) const fn named(policy: &'a str, key: &'a str, cost: u64) -> Self {
         let target = PolicyKey::named(policy, key);
         Self { target, cost }
     }
 }
 
-/// A key under a policy.
+/// A key under a policy, which together identify one set of counts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PolicyKey<'a> {
-    /// Which policy.
     #[serde(borrow)]
     pub(crate) policy: PolicyRef<'a>,
-    /// The key that is limited.
     pub(crate) key: &'a str,
 }
 
 impl<'a> PolicyKey<'a> {
-    /// A key under a policy of the node's set.
+    /// A key under a configured policy.
     pub(crate) const fn named(policy: &'a str, key: &'a str) -> Self {
         let policy = PolicyRef::Named(policy);
         Self { policy, key }
     }
 }
 
-/// A policy by name, or with the limits that the request brings along.
+/// How a request specifies its policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PolicyRef<'a> {
-    /// A policy of the node's set.
+    /// A policy configured on the node.
     Named(&'a str),
-    /// The request's own limits under its own name, where the set allows it.
+    /// Limits supplied by the request, if `allow_request_limits` is set.
     Inline {
-        /// Name under which the counts are kept.
+        /// The name under which the counts are stored.
         name: &'a str,
-        /// One to four (permits, `window_ms`).
-        #[serde(deserialize_with = "bounded::batch")]
+        /// One to four `(permits, window_ms)` pairs.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         limits: Vec<(u64, u64)>,
     },
 }
 
-/// The answer to the request of the same id.
+/// The response to the request with the same id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Response {
-    /// The request's id.
     pub(crate) id: u64,
-    /// The answer.
     pub(crate) body: ResponseBody,
 }
 
-/// What is answered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ResponseBody {
-    /// One answer a check, in the order asked.
-    Decisions(#[serde(deserialize_with = "bounded::batch")] Vec<Result<WireDecision, WireError>>),
-    /// How much of a refund was given back; 0 if its bucket no longer counts.
+    /// One result per check, in request order.
+    Decisions(
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        Vec<Result<WireDecision, WireError>>,
+    ),
     Refunded {
-        /// Permits given back.
+        /// The number of permits refunded; 0 if the grant has already left the window.
         permits: u64,
     },
-    /// The decision, and if it was granted the reservation's id.
     Reserved {
-        /// As for a check.
         decision: WireDecision,
-        /// Names the reservation; absent when denied.
+        /// The reservation's id; `None` if it was denied.
         reservation: Option<u64>,
     },
-    /// It is done, and kept as the policy's durability says.
+    /// The change was made, and is as durable as the policy requires.
     Done,
-    /// The request as a whole was not carried out.
+    /// The whole request failed.
     Failed(WireError),
-    /// See [`super`]; never sent.
-    Retired,
-    /// Who owns which slot, and who else holds it.
     ReplicaRoutes(Box<ReplicaRoutes>),
 }
 
 impl ResponseBody {
-    /// The error, if it is one. Who asked for something else takes `None` for a mistake of the node's.
+    /// Returns the error if this is [`Self::Failed`].
     pub(crate) fn into_error(self) -> Option<WireError> {
-        match self {
-            Self::Failed(error) => Some(error),
-            Self::Decisions(_)
-            | Self::Refunded { .. }
-            | Self::Reserved { .. }
-            | Self::Done
-            | Self::Retired
-            | Self::ReplicaRoutes(_) => None,
+        if let Self::Failed(error) = self {
+            Some(error)
+        } else {
+            None
         }
     }
 }
 
-/// A [`crate::types::Decision`] as it travels.
+/// The wire form of a [`Decision`]. It omits the cost of a grant, which the client already knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireDecision {
-    /// Whether it may pass.
     pub(crate) allowed: bool,
-    /// A policy in shadow mode would have denied.
+    /// The policy is in shadow mode and would otherwise have denied the request.
     pub(crate) shadow_denied: bool,
-    /// The limit that decided.
+    /// The permits per window of the deciding limit.
     pub(crate) limit: u64,
-    /// Permits left of it.
     pub(crate) remaining: u64,
-    /// Until the window is empty.
+    /// The time until the window is empty.
     pub(crate) reset_after_ms: u64,
-    /// Until the same request is granted.
+    /// The time until the same request would be granted.
     pub(crate) retry_after_ms: u64,
-    /// Who answered.
     pub(crate) source: WireSource,
-    /// Slot time under which the cost was counted, if it was.
+    /// The slot time at which the cost was counted, if it was.
     pub(crate) granted_at_ms: Option<u64>,
 }
 
-/// A [`crate::types::Source`] as it travels.
+impl WireDecision {
+    /// Converts to a [`Decision`], given the cost that was requested.
+    #[inline]
+    pub(crate) fn decision(self, cost: u64) -> Decision {
+        Decision {
+            reset_after: Duration::from_millis(self.reset_after_ms),
+            retry_after: Duration::from_millis(self.retry_after_ms),
+            shadow_denied: self.shadow_denied,
+            grant: self.granted_at_ms.map(|at_ms| Grant {
+                at: SlotTime::from_ms(at_ms),
+                cost,
+            }),
+            ..Decision::new(self.allowed, self.limit, self.remaining, self.source.into())
+        }
+    }
+}
+
+impl From<&Decision> for WireDecision {
+    fn from(decision: &Decision) -> Self {
+        Self {
+            allowed: decision.allowed,
+            shadow_denied: decision.shadow_denied,
+            limit: decision.limit,
+            remaining: decision.remaining,
+            reset_after_ms: ceil_millis(decision.reset_after),
+            retry_after_ms: ceil_millis(decision.retry_after),
+            source: decision.source.into(),
+            granted_at_ms: decision.grant.map(|grant| grant.at.as_ms()),
+        }
+    }
+}
+
+/// Rounds up, so that a client that waits this long has waited long enough.
+fn ceil_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
+
+/// The wire form of a [`Source`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WireSource {
-    /// See [`crate::types::Source::Owner`].
     Owner,
-    /// See [`crate::types::Source::Proxied`].
     Proxied,
-    /// See [`crate::types::Source::Cached`].
     Cached,
-    /// See [`crate::types::Source::Degraded`].
     Degraded,
+}
+
+impl From<Source> for WireSource {
+    fn from(source: Source) -> Self {
+        match source {
+            Source::Owner => Self::Owner,
+            Source::Proxied => Self::Proxied,
+            Source::Cached => Self::Cached,
+            Source::Degraded => Self::Degraded,
+        }
+    }
+}
+
+impl From<WireSource> for Source {
+    fn from(source: WireSource) -> Self {
+        match source {
+            WireSource::Owner => Self::Owner,
+            WireSource::Proxied => Self::Proxied,
+            WireSource::Cached => Self::Cached,
+            WireSource::Degraded => Self::Degraded,
+        }
+    }
 }

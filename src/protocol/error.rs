@@ -1,17 +1,17 @@
-//! Errors as they travel: a closed list of typed answers, appended to and never reordered.
+//! The errors that a node can send. Variants are encoded by position: append, never reorder.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::{KeyError, MAX_KEY_BYTES};
 
-/// Why a request was not decided. Unless a variant says otherwise, nothing was counted.
+/// An error response from a node. Unless the variant says otherwise, nothing was counted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
-    /// No policy of this name exists on the node.
+    /// The node has no policy with this name.
     #[error("no policy is named `{name}`; `ratelimitctl policies` lists them")]
     UnknownPolicy {
-        /// The name as sent.
+        /// The requested name.
         name: String,
     },
     /// The key is empty.
@@ -20,108 +20,109 @@ pub enum WireError {
     /// The key is longer than 256 bytes.
     #[error("{}", KeyError::TooLong { bytes: *bytes as usize })]
     KeyTooLong {
-        /// Its length.
+        /// The key's length.
         bytes: u32,
     },
-    /// The cost exceeds a limit of the policy, so that it can never be granted.
+    /// The cost exceeds one of the policy's limits, so it can never be granted.
     #[error("a cost of {cost} can never pass a limit of {limit}; send a smaller cost")]
     CostAboveLimit {
-        /// The cost as sent.
+        /// The requested cost.
         cost: u64,
-        /// The limit it exceeds.
+        /// The limit that it exceeds.
         limit: u64,
     },
-    /// The node has more work than it takes; normal under overload.
+    /// The node is shedding load.
     #[error("the node is overloaded; try again in {retry_ms} ms")]
     Overloaded {
-        /// When to try again.
+        /// How long to wait before retrying.
         retry_ms: u32,
     },
-    /// The deadline passed before the request was looked at.
+    /// The deadline passed before the node got to the request.
     #[error("the deadline passed before the request was decided")]
     DeadlineExceeded,
-    /// The node does not serve: it starts, drains or stops.
-    #[error("the node does not serve now; try again or ask another node")]
+    /// The node is starting, draining or stopping.
+    #[error("the node is not serving requests; try again or use another node")]
     Unavailable,
-    /// The node could not write or sync and has stopped granting, or could not read what the key has counted;
-    /// the permit may have been counted.
+    /// The node failed to write or sync and has stopped granting, or it could not read the key's
+    /// counts. The request may have been counted.
     #[error("the node's storage failed; see its log")]
     StorageFailed,
-    /// The two sides have no protocol version in common.
+    /// The client and the node have no protocol version in common.
     #[error("this node speaks protocol versions {oldest} to {newest}; upgrade the older side")]
     VersionMismatch {
-        /// Oldest version that the node speaks.
+        /// The oldest version that the node supports.
         oldest: u16,
-        /// Newest version that the node speaks.
+        /// The newest version that the node supports.
         newest: u16,
     },
-    /// The frame could not be decoded, or came out of order.
+    /// The frame could not be decoded, or was not expected at this point.
     #[error("the node could not read the request: {reason}")]
     Malformed {
-        /// What was wrong, in a few words.
+        /// A short description of the problem.
         reason: String,
     },
-    /// The policy set does not let requests carry a limit of their own.
-    #[error("requests may not carry their own limit here; set allow_request_limits in limits.toml")]
+    /// The request has inline limits, which the node's configuration does not allow.
+    #[error("inline limits are disabled; set allow_request_limits in limits.toml")]
     InlineLimitsDisabled,
-    /// The limit carried by the request is not a valid one, or its name is a configured policy's.
-    #[error("the limit carried under `{name}` cannot be used: {reason}")]
+    /// The request's inline limits are invalid, or use the name of a configured policy.
+    #[error("the inline limit `{name}` is invalid: {reason}")]
     InvalidInlineLimit {
-        /// The name as sent.
+        /// The requested name.
         name: String,
-        /// What is wrong with it, in a few words.
+        /// A short description of the problem.
         reason: String,
     },
-    /// The configured policies leave no room for one that a request brings along.
+    /// The configured policies alone reach `max_policies`, so no inline policy can be added.
     #[error(
         "{max} policies are configured, as many as max_policies allows; raise it in limits.toml"
     )]
     TooManyPolicies {
-        /// The bound.
+        /// The value of `max_policies`.
         max: u64,
     },
-    /// The key holds as many open reservations as it may.
+    /// The key already has the maximum number of open reservations.
     #[error("the key has {max} open reservations already; settle or cancel some")]
     TooManyReservations {
-        /// The bound.
+        /// The maximum per key.
         max: u32,
     },
-    /// No open reservation has this id: it was settled, cancelled or has expired. Nothing changed.
+    /// The reservation does not exist, or has been settled, cancelled or has expired.
     #[error("no open reservation has this id; it was settled, cancelled or has expired")]
     UnknownReservation,
-    /// More checks in one request than a node takes.
+    /// The request contains too many checks.
     #[error("the request holds {items} checks, at most {max} are allowed; send several requests")]
     BatchTooLarge {
-        /// Checks in the request.
+        /// The number of checks in the request.
         items: u32,
-        /// The bound.
+        /// The maximum per request.
         max: u32,
     },
-    /// The caller has shown no certificate with the role that this request needs.
-    #[error("this takes a certificate with the role `{needed}`")]
+    /// The caller's certificate does not have the role that the request requires.
+    #[error("this requires a certificate with the role `{needed}`")]
     RoleRefused {
-        /// The role that is needed.
+        /// The required role.
         needed: String,
     },
-    /// Another node owns the key's slot (a cluster of several nodes only).
+    /// Another node owns the key's slot.
     #[error("slot {slot} is owned by node {owner:032x} at epoch {epoch}")]
     NotOwner {
         /// The key's slot.
         slot: u16,
-        /// Epoch of the newest record known.
+        /// The newest epoch of the slot that the node knows of.
         epoch: u64,
-        /// The owner it names.
+        /// The id of the owner in that epoch.
         owner: u128,
     },
-    /// The request was passed on to the key's owner, whose answer did not come; or it was decided, and
-    /// not enough replicas have said that they know of it. It may have been carried out, and must not
-    /// be repeated if it gives permits back.
-    #[error("the answer was lost; the request may have been carried out")]
+    /// The request was forwarded and the owner's response did not arrive, or it was decided but not
+    /// acknowledged by a quorum of replicas. It may have taken effect, so a refund must not be
+    /// repeated.
+    #[error("the response was lost; the request may have taken effect")]
     ResponseLost,
-    /// An operator's command does not fit how things stand. Nothing has changed, unless the reason says so.
+    /// An admin command is not possible in the cluster's current state. Nothing has changed, unless
+    /// the reason says so.
     #[error("{reason}")]
     CommandRefused {
-        /// Why not, and what to do.
+        /// Why the command was refused, and what to do instead.
         reason: String,
     },
 }

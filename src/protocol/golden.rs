@@ -254,17 +254,17 @@ fn errors_keep_their_bytes() {
 #[test]
 fn admin_requests_keep_their_bytes() {
     let cases = [
-        (AdminRequest::Inspect(NAMED), "09000000010003617069026b31"),
-        (AdminRequest::Policies, "0100000002"),
-        (AdminRequest::NodeStatus, "0100000003"),
+        (AdminRequest::Inspect(NAMED), "09000000000003617069026b31"),
+        (AdminRequest::Policies, "0100000001"),
+        (AdminRequest::NodeStatus, "0100000002"),
         (
             AdminRequest::Node(NodeCommand::EndQuarantines(5)),
-            "03000000060605",
+            "03000000050605",
         ),
-        (AdminRequest::Hot, "010000000a"),
+        (AdminRequest::Hot, "0100000009"),
         (
             AdminRequest::PolicyReplace((4, 300), "a"),
-            "060000000b04ac020161",
+            "060000000a04ac020161",
         ),
     ];
     for (request, golden) in cases {
@@ -298,24 +298,24 @@ fn admin_answers_keep_their_bytes() {
     let cases = [
         (
             AdminResponse::KeyInspection(inspected),
-            "1700000001ff1fe8070164e0d403e807020001e807020101020304",
+            "1700000000ff1fe8070164e0d403e807020001e807020101020304",
         ),
         (
             AdminResponse::Policies(vec![line]),
-            "1f00000002010361706901073130302f6d696e0464656e790770726f63657373000101",
+            "1f00000001010361706901073130302f6d696e0464656e790770726f63657373000101",
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),
-            "3b0000000305302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
-             01652223017201240125262701017728",
+            "3c0000000205302e312e30016e0102030405060708090a0b0c0d0e0f10111213026f6b0164141516171819011f2021\
+             0165222301720124012526270101772800",
         ),
         (
             AdminResponse::Failed(WireError::Unavailable),
-            "020000000406",
+            "020000000306",
         ),
         (
             AdminResponse::Hot(Box::new(hot_keys())),
-            "0f0000000b01020103617069026b3103040500",
+            "0f0000000a01020103617069026b3103040500",
         ),
     ];
     for (answer, golden) in cases {
@@ -362,7 +362,7 @@ fn status() -> NodeStatus {
         synced: 17,
         quarantined_keys: 18,
         quarantine_ms: 19,
-        storage: "ok".to_owned(),
+        storage: super::admin::StorageHealth::Ok,
         data_dir: "d".to_owned(),
         connections: 20,
         policies: 21,

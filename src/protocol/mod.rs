@@ -1,20 +1,19 @@
-//! WHAT IS SAID: frames and messages, versions, wire errors; bytes to values and back, no sockets.
+//! Wire messages and framing. This module converts between bytes and values, and does no I/O.
 //!
-//! A frame is a little-endian `u32` length and a `postcard` body. The first frame on a connection
-//! is a [`hello::Hello`] on the client's first stream, answered by a [`hello::Welcome`]; after it
-//! every stream carries [`client::Request`]s one way and [`client::Response`]s the other, matched
-//! by id, in any order. Nodes among each other begin with a [`peer::PeerHello`], which says what the
-//! connection is for. Enum variants keep their numbers: new ones are appended, and `Retired` stands in
-//! the place of one that is not said any more.
+//! | ALPN | between | messages |
+//! |---|---|---|
+//! | `drl-client/1` | client and node | [`hello`], then [`client`] |
+//! | `drl-admin/1` | `ratelimitctl` and node | [`hello`], then [`admin`] |
+//! | `drl-peer/1` | two nodes | [`peer`], then e.g. [`replication`] or [`snapshot`] |
+//!
+//! Each message is one [`frame`]: a length and a `postcard` body. `postcard` encodes enum variants
+//! by position, so new variants must be appended. [`http`] has the JSON bodies of the HTTP API.
 #![warn(clippy::wildcard_enum_match_arm)]
 
-mod added;
 pub(crate) mod admin;
-#[cfg(feature = "server")]
 pub(crate) mod batch;
 pub(crate) mod bounded;
 pub(crate) mod client;
-mod decision;
 pub(crate) mod error;
 pub(crate) mod frame;
 pub(crate) mod hello;

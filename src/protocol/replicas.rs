@@ -134,7 +134,7 @@ mod tests {
     fn slots_keep_their_bytes() {
         let mut frame = Vec::new();
         crate::protocol::frame::encode(&AdminRequest::Slot(4095), &mut frame).unwrap();
-        assert_eq!(frame, [3, 0, 0, 0, 9, 0xff, 0x1f]);
+        assert_eq!(frame, [3, 0, 0, 0, 8, 0xff, 0x1f]);
         let view = SlotView {
             node: 7,
             slot: 4095,
@@ -154,7 +154,7 @@ mod tests {
         };
         pinned(
             &AdminResponse::Slot(Box::new(view)),
-            "290000000a07ff1f080101090201010201030108010a0201010201030101000b010cac02010d01010e01020f10",
+            "290000000907ff1f080101090201010201030108010a0201010201030101000b010cac02010d01010e01020f10",
         );
     }
 
@@ -180,7 +180,7 @@ mod tests {
         };
         pinned(
             &AdminResponse::RingStatus(Box::new(ring)),
-            "2b0000000501010000000000000001802000ffff030000000000000000030102010201020202ff1f0001ffff030405",
+            "2b0000000401010000000000000001802000ffff030000000000000000030102010201020202ff1f0001ffff030405",
         );
         let owner = KeyOwner {
             slot: 1,
@@ -195,7 +195,7 @@ mod tests {
         };
         pinned(
             &AdminResponse::KeyOwner(owner),
-            "10000000060102030403613a3105020406010106",
+            "10000000050102030403613a3105020406010106",
         );
     }
 }

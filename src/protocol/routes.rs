@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::bounded;
 use crate::types::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT};
 
+const MAX_NODES: usize = 1024;
+
 /// Most runs and sets: one a slot.
 const MAX_RUNS: usize = SLOT_COUNT as usize;
 
@@ -23,7 +25,7 @@ pub(crate) struct ReplicaRoutes {
     /// A hash of the policy set in force, which denials that a client keeps are tied to.
     pub(crate) policies: u64,
     /// The nodes that hold slots, and those that could be asked instead.
-    #[serde(deserialize_with = "bounded::batch")]
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_NODES>")]
     pub(crate) nodes: Vec<RouteNode>,
     /// The sets of nodes that hold slots, each once, by their places in `nodes`: the owner, then the
     /// others by the rank in which they would take over; [`NO_INDEX`] where there are fewer, or the
@@ -58,7 +60,7 @@ mod tests {
     fn routes_keep_their_bytes() {
         let mut frame = Vec::new();
         encode(&RequestBody::ReplicaRoutes { known: 300 }, &mut frame).unwrap();
-        assert_eq!(hex(&frame), "0300000008ac02");
+        assert_eq!(hex(&frame), "0300000007ac02");
         let node = |node| RouteNode {
             node,
             address: format!("n{node}:1"),
@@ -73,7 +75,7 @@ mod tests {
         let body = ResponseBody::ReplicaRoutes(Box::new(routes));
         pinned(
             &Response { id: 200, body },
-            "2f000000c80106ac02070201046e313a3102046e323a31030001ffff0300ffff03ffff030100ffff0303e80700d00f01c80802",
+            "2f000000c80105ac02070201046e313a3102046e323a31030001ffff0300ffff03ffff030100ffff0303e80700d00f01c80802",
         );
     }
 

@@ -15,13 +15,11 @@ use crate::protocol::frame::{
     FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode,
     encode_within,
 };
-use crate::protocol::hello::SLOW_DISK_SINCE;
 use crate::transport::CloseCode;
 
 /// Reads the request, has it carried out, and answers.
 pub(super) async fn serve<S: Backend>(
     server: Arc<Server<S>>,
-    version: u16,
     mut send: SendStream,
     mut receive: RecvStream,
 ) -> End {
@@ -33,17 +31,11 @@ pub(super) async fn serve<S: Backend>(
         Ok(Err(end)) => return reset(end, &mut send),
         Err(_elapsed) => return reset(End::Reset(CloseCode::SlowFrame), &mut send),
     };
-    let mut answer = match frame.ok().flatten().map(decode::<AdminRequest<'_>>) {
+    let answer = match frame.ok().flatten().map(decode::<AdminRequest<'_>>) {
         Some(Ok(request)) => server.service().admin(&request).await,
         Some(Err(error)) => failed(error.to_string()),
         None => return reset(End::Reset(CloseCode::BadFrame), &mut send),
     };
-    if let AdminResponse::NodeStatus(status) = &mut answer
-        && version < SLOW_DISK_SINCE
-    {
-        // It could not be read.
-        status.disk_is_slow = false;
-    }
     match timeout(bounds.slow_reader_timeout, write(&mut send, answer)).await {
         Ok(end) => end,
         Err(_elapsed) => End::Close(CloseCode::SlowReader),

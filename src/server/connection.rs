@@ -169,7 +169,7 @@ async fn serve_client<S: Backend>(
     alpn: Alpn,
     stopping: &ShutdownSignal,
 ) -> Option<CloseCode> {
-    let (greeted, version) = tokio::select! {
+    let (greeted, _version) = tokio::select! {
         greeted = hello::exchange(server, connection) => match greeted {
             Ok(greeted) => greeted,
             Err(code) => return Some(code),
@@ -187,7 +187,7 @@ async fn serve_client<S: Backend>(
         }
         Alpn::Admin => {
             drop(greeted);
-            accept_streams(server, connection, Kind::Admin(version), stopping, None).await
+            accept_streams(server, connection, Kind::Admin, stopping, None).await
         }
     }
 }
@@ -214,8 +214,7 @@ pub(crate) async fn serve_forwarded<S: Backend>(
 #[derive(Debug, Clone, Copy)]
 enum Kind {
     Requests(Hop),
-    /// In this version of the protocol.
-    Admin(u16),
+    Admin,
 }
 
 /// Serves all streams; the code to close the connection with, unless it is gone already.
@@ -238,8 +237,8 @@ async fn accept_streams<S: Backend>(
             );
             streams.spawn(stream.serve(stopping.clone()));
         }
-        Kind::Admin(version) => {
-            streams.spawn(admin::serve(Arc::clone(server), version, send, receive));
+        Kind::Admin => {
+            streams.spawn(admin::serve(Arc::clone(server), send, receive));
         }
     };
     if let Some(first) = first {

@@ -376,7 +376,7 @@ impl<S: Backend> Stream<S> {
                 Err(_elapsed) => End::Close(CloseCode::SlowReader),
             },
             // Who lives acknowledges what is sent, whether it reads or not.
-            () = wait_for_silence(&self.connection, GONE_LOOKS, send_probe) => End::Lost,
+            () = wait_for_silence(&self.connection, GONE_LOOKS.0, GONE_LOOKS.1, send_probe) => End::Lost,
         }
     }
 

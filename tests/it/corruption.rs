@@ -355,7 +355,7 @@ async fn a_damaged_block_is_mended_by_the_first_start_and_frees_no_permit() {
         let decision = client.check("open", &key).await.unwrap();
         assert!(decision.allowed, "start {start}: {decision:?}");
         let status = home.admin(&node).await.status().await.unwrap();
-        assert_eq!(status.storage, "ok", "start {start}");
+        assert_eq!(status.storage.as_str(), "ok", "start {start}");
         // The windows have not passed, and nobody forgets it.
         assert!(status.quarantined_keys > 0, "start {start}");
         drop(client);

@@ -88,7 +88,7 @@ async fn a_full_disk_stops_the_granting_and_costs_no_count() {
     );
     let status = home.admin(&node).await.status().await.unwrap();
     assert!(
-        status.storage.contains("No space left"),
+        status.storage.as_str().contains("No space left"),
         "{}",
         status.storage
     );

@@ -28,11 +28,13 @@ fn cluster_answer(request: &AdminRequest<'_>) -> AdminResponse {
             version: 1,
             ..ActivePolicies::default()
         }),
-        AdminRequest::PolicyApply(text) => AdminResponse::Applied(ActivePolicies {
-            version: 2,
-            text: (*text).to_owned(),
-            ..ActivePolicies::default()
-        }),
+        AdminRequest::PolicyApply(text) | AdminRequest::PolicyReplace(_, text) => {
+            AdminResponse::Applied(ActivePolicies {
+                version: 2,
+                text: (*text).to_owned(),
+                ..ActivePolicies::default()
+            })
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -77,7 +79,6 @@ async fn an_admin_asks_each_request_on_a_stream_of_its_own() {
         let long = "# limits\n".repeat(20_000);
         let applied = admin.apply_policies(&long).await.unwrap();
         assert_eq!((applied.version, applied.text), (2, long));
-        // This node is of an older version, and is asked as it understands.
         let replaced = admin
             .replace_policies(&ActivePolicies::default(), "a")
             .await;

@@ -13,7 +13,7 @@ use crate::cluster::gossip::roster::{MemberStatus, RosterEntry, RosterError};
 use crate::cluster::gossip::swim::{Liveness, SwimEffect, SwimEvent};
 use crate::cluster::peer::frame::{PeerFrame, roster_frames};
 use crate::engine::clock;
-use crate::protocol::admin::{HandOff, RingNode};
+use crate::protocol::admin::{HandOff, NodeState, RingNode};
 use crate::types::{BootCounter, NodeId, Slot};
 
 /// Name of the roster in `meta`.
@@ -290,7 +290,7 @@ impl Controller {
                 .addresses
                 .first()
                 .map_or_else(String::new, |address| address.as_str().to_owned()),
-            state: self.state_of(entry).to_owned(),
+            state: self.state_of(entry),
             boot_counter: entry.boot.0,
             weight: entry.weight,
             policies: entry.policy_hash,
@@ -316,20 +316,22 @@ impl Controller {
         });
     }
 
-    fn state_of(&self, entry: &RosterEntry) -> &'static str {
+    fn state_of(&self, entry: &RosterEntry) -> NodeState {
         let node = entry.node;
         match entry.status {
-            MemberStatus::Left => "left",
-            MemberStatus::Removed => "removed",
+            MemberStatus::Left => NodeState::Left,
+            MemberStatus::Removed => NodeState::Removed,
             // One that went without having given all away may never be back.
-            MemberStatus::Draining | MemberStatus::Stopping if self.is_down(node) => "down",
-            MemberStatus::Draining => "draining",
-            MemberStatus::Stopping => "stopping",
-            MemberStatus::Active if node == self.engine.info.node => "alive",
+            MemberStatus::Draining | MemberStatus::Stopping if self.is_down(node) => {
+                NodeState::Down
+            }
+            MemberStatus::Draining => NodeState::Draining,
+            MemberStatus::Stopping => NodeState::Stopping,
+            MemberStatus::Active if node == self.engine.info.node => NodeState::Alive,
             MemberStatus::Active => match self.swim.liveness(node) {
-                Some(Liveness::Up) => "alive",
-                Some(Liveness::Suspect) => "suspect",
-                Some(Liveness::Down) | None => "down",
+                Some(Liveness::Up) => NodeState::Alive,
+                Some(Liveness::Suspect) => NodeState::Suspect,
+                Some(Liveness::Down) | None => NodeState::Down,
             },
         }
     }

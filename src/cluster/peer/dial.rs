@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::admission::{EvictionInhibitor, PeerAdmission, VerifiedPeer};
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES, decode, encode};
-use crate::protocol::hello::{FOUND_SINCE, VERSIONS};
+use crate::protocol::hello::VERSIONS;
 use crate::protocol::peer::{
     ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
@@ -134,8 +134,7 @@ impl Handshake {
     pub(super) async fn confirm(&mut self) {
         let node = self.welcome.node;
         let mut frame = Vec::new();
-        if self.welcome.version >= FOUND_SINCE
-            && encode(&PeerConfirm { node }, &mut frame).is_ok()
+        if encode(&PeerConfirm { node }, &mut frame).is_ok()
             && let Err(error) = self.send.write_all(&frame).await
         {
             tracing::debug!(%error, "a connection was lost as soon as it was made");

@@ -19,7 +19,6 @@ use super::rejections::RejectionKind;
 use super::session::ConnectionEvent;
 use super::snapshot::ChunkWriter;
 use crate::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES, decode, encode};
-use crate::protocol::hello::FOUND_SINCE;
 use crate::protocol::peer::{
     ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection,
 };
@@ -195,7 +194,7 @@ impl PeerListener {
             Ok((known, purpose, version)) => {
                 let welcome = self.admission.local.welcome(version, purpose);
                 send_hello_response(&mut send, &Ok(welcome)).await?;
-                if purpose.replaces_previous() && version >= FOUND_SINCE {
+                if purpose.replaces_previous() {
                     self.await_confirmation(connection, &mut incoming).await?;
                 }
                 Ok((known, purpose, send, incoming))

@@ -224,10 +224,7 @@ const fn key_of<'a>(body: &RequestBody<'a>) -> Option<&'a str> {
         | RequestBody::Cancel { target, .. }
         | RequestBody::Reset { target } => Some(target.key),
         RequestBody::Reserve { check: ask, .. } => Some(ask.target.key),
-        RequestBody::Check(_)
-        | RequestBody::Peek(_)
-        | RequestBody::Retired
-        | RequestBody::ReplicaRoutes { .. } => None,
+        RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => None,
     }
 }
 

@@ -60,7 +60,7 @@ impl<S: Backend> Edge<S> {
 
 fn of_status(status: &NodeStatus) -> Vec<String> {
     let mut reasons = Vec::new();
-    if status.storage != "ok" {
+    if !status.storage.is_ok() {
         reasons.push(format!("the node grants nothing: {}", status.storage));
     }
     if !status.evicted_from_cluster.is_empty() {
@@ -95,7 +95,7 @@ fn of_restart(status: &NodeStatus, ring: &RingStatus) -> Option<String> {
 /// while it serves stays ready: so may all others be, and then its answers by `on_failure` are better than none.
 fn cut_off(ring: &RingStatus) -> Option<String> {
     let mut others = others(ring).peekable();
-    let is_alone = others.peek().is_some() && others.all(|it| it.state == "down");
+    let is_alone = others.peek().is_some() && others.all(|it| it.state.as_str() == "down");
     (is_alone && ring.load.slots == 0)
         .then(|| "the node reaches no other one, and serves no keys without them".to_owned())
 }
@@ -104,7 +104,7 @@ fn cut_off(ring: &RingStatus) -> Option<String> {
 fn others(ring: &RingStatus) -> impl Iterator<Item = &RingNode> {
     let has_gone = |state: &str| matches!(state, "left" | "removed");
     let others = ring.nodes.iter().filter(|it| it.node != ring.node);
-    others.filter(move |it| !has_gone(&it.state))
+    others.filter(move |it| !has_gone(it.state.as_str()))
 }
 
 /// While a node lacks something, the loss of another one may leave slots without a majority.
@@ -128,21 +128,25 @@ fn fine(body: &'static str) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::admin::NodeState;
 
     #[test]
     fn a_node_is_ready_unless_something_says_otherwise() {
         let mut status = NodeStatus {
-            storage: "ok".into(),
             ..NodeStatus::default()
         };
         assert!(of_status(&status).is_empty());
-        status.storage = "disk full".into();
+        status.storage = "disk full".to_owned().into();
         status.evicted_from_cluster = "removed".into();
         assert_eq!(of_status(&status).len(), 2);
-        for (state, ready) in [("alive", true), ("draining", false), ("left", false)] {
+        for (state, ready) in [
+            (NodeState::Alive, true),
+            (NodeState::Draining, false),
+            (NodeState::Left, false),
+        ] {
             let node = RingNode {
                 node: 7,
-                state: state.into(),
+                state,
                 ..RingNode::default()
             };
             let ring = RingStatus {
@@ -156,17 +160,17 @@ mod tests {
 
     #[test]
     fn a_node_of_several_that_starts_again_waits_for_news_of_policies() {
-        let node = |node, state: &str| RingNode {
+        let node = |node, state: NodeState| RingNode {
             node,
-            state: state.into(),
+            state,
             ..RingNode::default()
         };
         for (boot_counter, uptime_ms, other, ready) in [
-            (2, 999, "alive", false),
-            (2, 999, "down", false),
-            (2, 1000, "alive", true),
-            (1, 0, "alive", true),
-            (2, 0, "left", true),
+            (2, 999, NodeState::Alive, false),
+            (2, 999, NodeState::Down, false),
+            (2, 1000, NodeState::Alive, true),
+            (1, 0, NodeState::Alive, true),
+            (2, 0, NodeState::Left, true),
         ] {
             let status = NodeStatus {
                 boot_counter,
@@ -175,7 +179,7 @@ mod tests {
             };
             let ring = RingStatus {
                 node: 7,
-                nodes: vec![node(7, "alive"), node(8, other)],
+                nodes: vec![node(7, NodeState::Alive), node(8, other)],
                 ..RingStatus::default()
             };
             let told = of_restart(&status, &ring);
@@ -186,17 +190,17 @@ mod tests {
     #[test]
     fn a_node_that_serves_nothing_is_ready_only_if_it_reaches_another_one() {
         for (slots, others, ready) in [
-            (0, &["down", "down"][..], false),
-            (0, &["down", "removed"], false),
-            (0, &["down", "alive"], true),
-            (0, &["removed"], true),
+            (0, &[NodeState::Down, NodeState::Down][..], false),
+            (0, &[NodeState::Down, NodeState::Removed], false),
+            (0, &[NodeState::Down, NodeState::Alive], true),
+            (0, &[NodeState::Removed], true),
             (0, &[], true),
-            (1365, &["down", "down"], true),
+            (1365, &[NodeState::Down, NodeState::Down], true),
         ] {
-            let states = std::iter::once(&"alive").chain(others);
+            let states = std::iter::once(&NodeState::Alive).chain(others);
             let nodes = (7..).zip(states).map(|(node, state)| RingNode {
                 node,
-                state: (*state).into(),
+                state: *state,
                 ..RingNode::default()
             });
             let mut ring = RingStatus {

@@ -33,13 +33,6 @@ fn line(name: String) -> PolicySummary {
 }
 
 #[tokio::test]
-async fn an_admin_of_an_earlier_version_is_not_told_of_a_slow_disk() {
-    let node = TestNode::start(ServerLimits::default());
-    let status = ask_admin(&admin(&node).await, &AdminRequest::NodeStatus).await;
-    assert_eq!(status, AdminResponse::NodeStatus(Box::default()));
-}
-
-#[tokio::test]
 async fn an_admin_is_answered_while_checks_are_turned_away() {
     let node = TestNode::start(ServerLimits {
         max_total_in_flight: 0,

@@ -316,7 +316,6 @@ impl Host for FakeBackend {
             }
             AdminRequest::Policies => AdminResponse::Policies(self.policies.lock().clone()),
             AdminRequest::Inspect(_)
-            | AdminRequest::Retired
             | AdminRequest::RingStatus
             | AdminRequest::KeyOwner(_)
             | AdminRequest::Node(_)

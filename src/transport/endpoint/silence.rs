@@ -9,7 +9,8 @@ use quinn::Connection;
 /// something is sent anyhow. Cancel safe.
 pub(crate) async fn wait_for_silence(
     connection: &Connection,
-    (every, looks): (Duration, u32),
+    every: Duration,
+    looks: u32,
     say: impl Fn(&Connection),
 ) {
     let packets = || connection.stats().udp_rx.datagrams;

@@ -148,7 +148,7 @@ fn a_check_may_bring_its_own_limits() {
     assert_eq!(served.ctl(&arguments).status.code(), Some(1));
     let policies = served.json(&["policies"]);
     assert_eq!(policies["policies"][0]["name"], "login");
-    assert_eq!(policies["policies"][0]["carried"], true);
+    assert_eq!(policies["policies"][0]["inline"], true);
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn policies_and_status_tell_what_the_node_has() {
     let policies = served.json(&["policies"]);
     let expected = json!({
         "name": "api", "limits": ["10/min", "1000/hour"], "on_failure": "deny",
-        "durability": "process", "shadow": false, "overrides": 0, "carried": false,
+        "durability": "process", "shadow": false, "overrides": 0, "inline": false,
     });
     assert_eq!(policies["policies"][0], expected);
     assert_eq!(policies["policies"].as_array().unwrap().len(), 2);

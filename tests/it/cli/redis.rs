@@ -90,8 +90,8 @@ fn redis_benchmark_is_served_and_its_hot_key_shown() {
         "60",
     ]);
     let hot = served.json(&["hot", "--limit", "1"]);
-    assert_eq!(hot["asked"][0]["key"], "hot", "{hot}");
-    assert_eq!(hot["asked"][0]["policy"], "many", "{hot}");
+    assert_eq!(hot["requested"][0]["key"], "hot", "{hot}");
+    assert_eq!(hot["requested"][0]["policy"], "many", "{hot}");
     assert_eq!(hot["denied"][0]["policy"], "throttle:9:10:60", "{hot}");
     served.stop();
 }

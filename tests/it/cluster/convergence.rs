@@ -114,7 +114,7 @@ async fn until(what: &str, admins: &[Admin], mut holds: impl FnMut(&[RingStatus]
 
 fn state_of(view: &RingStatus, node: u128) -> &str {
     let node = view.nodes.iter().find(|it| it.node == node);
-    node.map_or("unknown", |node| &node.state)
+    node.map_or("unknown", |node| node.state.as_str())
 }
 
 fn told(what: &str, since_ns: u64, promised: Duration) {

@@ -25,7 +25,7 @@ async fn a_node_that_was_removed_grants_nothing_once_it_hears_of_it() {
     }
     let ring = admin.ring().await.unwrap();
     let state = ring.nodes.iter().find(|node| node.node == gone);
-    assert_eq!(state.unwrap().state, "removed");
+    assert_eq!(state.unwrap().state.as_str(), "removed");
     cluster.settled().await;
 
     // As long as it reaches nobody, it serves what was its own: the operator vouched that it is gone.

@@ -111,7 +111,7 @@ pub(crate) fn is_served(views: &[(RingStatus, NodeStatus)]) -> bool {
                 served += usize::from(slots);
             }
         }
-        if status.without_majority > 0 || status.storage != "ok" {
+        if status.without_majority > 0 || !status.storage.is_ok() {
             return false;
         }
     }
@@ -135,7 +135,7 @@ pub(crate) fn is_settled(views: &[RingStatus]) -> bool {
     let alive = |view: &RingStatus| {
         view.nodes
             .iter()
-            .filter(|node| node.state == "alive")
+            .filter(|node| node.state.as_str() == "alive")
             .count()
     };
     first.is_some()

@@ -266,7 +266,7 @@ fn unknown(seen: &[Seen]) -> Vec<RingNode> {
     let room = NODES_MAX.saturating_sub(known.len());
     let told = seen.iter().filter_map(|seen| seen.answer.as_ref().ok());
     let told = told.flat_map(|answer| &answer.ring.nodes);
-    let told = told.filter(|line| !has_gone(&line.state) && known.insert(line.node));
+    let told = told.filter(|line| !has_gone(line.state.as_str()) && known.insert(line.node));
     told.take(room).cloned().collect()
 }
 
@@ -283,11 +283,14 @@ pub(crate) fn find_node<'r>(ring: &'r RingStatus, name: &str) -> Result<&'r Ring
     } else {
         ring.nodes.iter().filter(begins).collect()
     };
-    if found.iter().any(|node| !has_gone(&node.state)) {
-        found.retain(|node| !has_gone(&node.state));
+    if found.iter().any(|node| !has_gone(node.state.as_str())) {
+        found.retain(|node| !has_gone(node.state.as_str()));
     }
     let known = || {
-        let known = ring.nodes.iter().filter(|node| !has_gone(&node.state));
+        let known = ring
+            .nodes
+            .iter()
+            .filter(|node| !has_gone(node.state.as_str()));
         let known = known.map(|node| format!("{} at {}", short(node.node), node.address));
         known.collect::<Vec<_>>().join(", ")
     };
@@ -305,6 +308,8 @@ pub(crate) fn find_node<'r>(ring: &'r RingStatus, name: &str) -> Result<&'r Ring
 
 #[cfg(test)]
 mod tests {
+    use distributed_rate_limiter::client::NodeState;
+
     use super::*;
     use crate::cluster::id;
     use crate::cluster::tests::{answers, ring, seen};
@@ -312,8 +317,8 @@ mod tests {
     #[test]
     fn nodes_that_others_tell_of_are_asked_once_each() {
         let mut left = ring(1, &[1, 2, 3, 4, 6], &[]);
-        left.nodes[3].state = "left".into();
-        left.nodes[4].state = "removed".into();
+        left.nodes[3].state = NodeState::Left;
+        left.nodes[4].state = NodeState::Removed;
         let mut all = vec![answers(left), answers(ring(2, &[1, 2, 3, 5], &[]))];
         all.push(seen(5, Err("no")));
         let ids: Vec<u128> = unknown(&all).iter().map(|line| line.node).collect();
@@ -332,7 +337,7 @@ mod tests {
         let mut ring = ring(ids[0], &ids, &[]);
         // The first one has taken the place of the last.
         ring.nodes[3].address = ring.nodes[0].address.clone();
-        ring.nodes[3].state = "removed".into();
+        ring.nodes[3].state = NodeState::Removed;
         let whole = id(ids[1]);
         for (name, expected) in [
             ("cc", Ok(ids[2])),

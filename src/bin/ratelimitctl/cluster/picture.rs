@@ -223,10 +223,10 @@ fn node(id: u128, seen: &[Seen], answers: &[&Answer], slots: &Slots) -> NodeLine
     NodeLine {
         node: id,
         address,
-        state: if line.state.is_empty() {
+        state: if told.is_empty() {
             "unknown".to_owned()
         } else {
-            line.state
+            line.state.to_string()
         },
         boots: line.boot_counter,
         weight: line.weight,
@@ -246,7 +246,7 @@ impl Own {
             held: answer.ring.replicas.held,
             behind: answer.ring.replicas.behind,
             round_trip_us: answer.round_trip_us,
-            storage: status.map(|status| status.storage.clone()),
+            storage: status.map(|status| status.storage.to_string()),
         }
     }
 }

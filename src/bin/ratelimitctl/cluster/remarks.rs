@@ -157,7 +157,9 @@ fn states(nodes: &[NodeLine], answers: &[&Answer]) -> Vec<String> {
         for state in ["down", "suspect", "left", "removed"] {
             let says = |answer: &&&Answer| {
                 let other = answer.ring.node != node.node;
-                other && line_of(&answer.ring, node.node).is_some_and(|line| line.state == state)
+                other
+                    && line_of(&answer.ring, node.node)
+                        .is_some_and(|line| line.state.as_str() == state)
             };
             let who: Vec<_> = answers.iter().filter(says).collect();
             if let Some(first) = who.first() {

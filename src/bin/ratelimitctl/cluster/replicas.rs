@@ -191,7 +191,7 @@ impl Replicas {
 /// nobody, though it may still run.
 fn unlinked(answers: &[&Answer]) -> BTreeSet<(u128, u128)> {
     let lines = answers.iter().flat_map(|answer| &answer.ring.nodes);
-    let gone = lines.filter(|line| has_gone(&line.state));
+    let gone = lines.filter(|line| has_gone(line.state.as_str()));
     let gone: BTreeSet<u128> = gone.map(|line| line.node).collect();
     let here = answers.iter().map(|answer| answer.ring.node);
     let here: BTreeSet<u128> = here.filter(|node| !gone.contains(node)).collect();
@@ -238,6 +238,8 @@ fn slots(count: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use distributed_rate_limiter::client::NodeState;
+
     use crate::cluster::tests::{Seen, change, healthy, replicated, unlink};
     use crate::cluster::{Picture, short};
 
@@ -357,7 +359,7 @@ mod tests {
             ["no link between 00000001 and 00000003, 00000001 and 00000004; see their logs"]
         );
         // One has left, and one is down.
-        change(&mut all, 1, |ring| ring.nodes[2].state = "left".into());
+        change(&mut all, 1, |ring| ring.nodes[2].state = NodeState::Left);
         all[3].answer = Err("no answer".into());
         assert_eq!(Picture::of(&all).replicas.broken_links(short), None);
         let mut all = replicated(5);

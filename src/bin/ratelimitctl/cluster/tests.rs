@@ -1,5 +1,5 @@
 use distributed_rate_limiter::client::{
-    HandOff, NodeLoad, NodeStatus, ReplicaGroup, ReplicaLink, RingNode, RingStatus,
+    HandOff, NodeLoad, NodeState, NodeStatus, ReplicaGroup, ReplicaLink, RingNode, RingStatus,
 };
 
 pub(crate) use super::picture::Seen;
@@ -15,7 +15,7 @@ pub(crate) fn ring(node: u128, ids: &[u128], runs: &[(u16, u16, u16)]) -> RingSt
         let mut line = RingNode::default();
         line.node = id;
         line.address = format!("10.0.0.{}:7400", n + 1);
-        line.state = "alive".into();
+        line.state = NodeState::Alive;
         line.boot_counter = 1;
         line.weight = 1;
         line.policies = 0xabcd_0000_0000_0000;
@@ -107,7 +107,6 @@ pub(crate) fn unlink(all: &mut [Seen], place: usize, others: &[u128]) {
         link
     };
     let mut status = NodeStatus::default();
-    status.storage = "ok".into();
     status.replica_links = others.iter().map(link).collect();
     all[place].answer.as_mut().unwrap().status = Some(status);
 }
@@ -209,7 +208,7 @@ fn nodes_that_are_not_well_are_said_in_words() {
         ),
         (
             |all| [0, 2].into_iter().for_each(|place| {
-                change(all, place, |ring| ring.nodes[1].state = "down".into());
+                change(all, place, |ring| ring.nodes[1].state = NodeState::Down);
             }),
             true,
             &["00000002 answers, but is down to 00000001 and another node"],
@@ -222,7 +221,7 @@ fn nodes_that_are_not_well_are_said_in_words() {
         (
             |all| {
                 let mut status = NodeStatus::default();
-                status.storage = "no space left".into();
+                status.storage = "no space left".to_owned().into();
                 all[0].answer.as_mut().unwrap().status = Some(status);
             },
             true,

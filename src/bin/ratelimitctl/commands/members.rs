@@ -65,7 +65,7 @@ impl Members {
             node: id(line.node),
             name: short(line.node),
             address: printable(&line.address, 253),
-            state: printable(&line.state, 16),
+            state: line.state.to_string(),
             boots: line.boot_counter,
             weight: line.weight,
             policies: (line.policies != 0).then(|| policies_id(line.policies)),
@@ -116,6 +116,8 @@ impl View for Members {
 
 #[cfg(test)]
 mod tests {
+    use distributed_rate_limiter::client::NodeState;
+
     use super::*;
     use crate::cluster::tests::ring;
 
@@ -128,7 +130,7 @@ mod tests {
     #[test]
     fn members_are_shown_as_the_asked_node_sees_them() {
         let mut ring = ring(2 << 96, &[1 << 96, 2 << 96], &[]);
-        ring.nodes[0].state = "down".into();
+        ring.nodes[0].state = NodeState::Down;
         ring.nodes[0].policies = 0;
         assert_eq!(
             page(&ring, None),

@@ -169,7 +169,7 @@ impl Bed {
         loop {
             let nodes = self.admin.ring().await.unwrap().nodes;
             let peer = nodes.iter().find(|it| it.node == FORGER.0);
-            if peer.is_some_and(|it| it.state == state) {
+            if peer.is_some_and(|it| it.state.as_str() == state) {
                 return;
             }
             assert!(clock::mono_now() < given_up, "never {state}: {nodes:?}");

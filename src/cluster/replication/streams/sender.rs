@@ -103,7 +103,7 @@ impl ReplicationSender {
             fault = self.write(&mut link.send, &outbox) => fault,
             () = outbox.overflowed() => Some(Fault::Slow),
             fault = self.hear(&mut link.stream, number, buffer) => fault,
-            () = wait_for_silence(&link.connection, (HEARTBEAT_INTERVAL, SILENT_LOOKS_MAX), |_| {}) => Some(Fault::Silent),
+            () = wait_for_silence(&link.connection, HEARTBEAT_INTERVAL, SILENT_LOOKS_MAX, |_| {}) => Some(Fault::Silent),
             never = self.tell_clocks(number) => match never {},
         };
         drop(known);

@@ -128,7 +128,7 @@ fn of_memory(status: &NodeStatus) -> Vec<Family> {
 fn of_storage(status: &NodeStatus, node: &NodeFigures) -> Vec<Family> {
     let unsynced = status.committed.saturating_sub(status.synced);
     vec![
-        gauge("ratelimit_storage_up", truth(status.storage == "ok"),
+        gauge("ratelimit_storage_up", truth(status.storage.is_ok()),
             "1 if the storage works; 0 if it failed or hangs, and the node grants nothing."),
         gauge("ratelimit_disk_slow", truth(status.disk_is_slow),
             "1 if a write or sync to the disk takes seconds, or did within the last 10 s, so that requests that wait for it may fail."),
@@ -151,7 +151,10 @@ fn of_storage(status: &NodeStatus, node: &NodeFigures) -> Vec<Family> {
 /// What the node sees of its cluster, and its part in it.
 pub(super) fn of_cluster(ring: &RingStatus, status: &NodeStatus) -> Vec<Family> {
     let in_state = |state: &str| {
-        let nodes = ring.nodes.iter().filter(|node| node.state == state);
+        let nodes = ring
+            .nodes
+            .iter()
+            .filter(|node| node.state.as_str() == state);
         u64::try_from(nodes.count()).unwrap_or(u64::MAX)
     };
     let states =

@@ -138,7 +138,7 @@ fn view<'a>(
         connections: status.connections,
         under_replicated: under_replicated(ring),
         without_majority: status.without_majority,
-        storage: &status.storage,
+        storage: status.storage.as_str(),
         shut_out: &status.evicted_from_cluster,
         policy_file_error: if status.policy_file_error.is_empty() {
             ""
@@ -157,7 +157,7 @@ fn nodes(ring: &RingStatus) -> Vec<NodeView<'_>> {
         .map(|it| NodeView {
             node: id(it.node),
             address: &it.address,
-            state: &it.state,
+            state: it.state.as_str(),
             me: it.node == ring.node,
             slots: 0,
             target_slots: 0,
@@ -228,13 +228,13 @@ fn id(node: u128) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::admin::{HandOff, RingNode};
+    use crate::protocol::admin::{HandOff, NodeState, RingNode};
     use crate::protocol::replicas::ReplicaGroup;
 
-    fn node(node: u128, state: &str) -> RingNode {
+    fn node(node: u128, state: NodeState) -> RingNode {
         RingNode {
             node,
-            state: state.into(),
+            state,
             address: format!("node-{node}:7400"),
             ..RingNode::default()
         }
@@ -243,7 +243,7 @@ mod tests {
     fn ring() -> RingStatus {
         let mut ring = RingStatus {
             node: 1,
-            nodes: vec![node(1, "alive"), node(2, "down")],
+            nodes: vec![node(1, NodeState::Alive), node(2, NodeState::Down)],
             runs: vec![(4000, 0, 0), (90, 1, 0), (6, NO_INDEX, 1)],
             hand_offs: vec![HandOff {
                 from: 2,

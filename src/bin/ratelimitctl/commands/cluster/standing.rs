@@ -125,7 +125,7 @@ impl View for Standing {
 
 #[cfg(test)]
 mod tests {
-    use distributed_rate_limiter::client::RingNode;
+    use distributed_rate_limiter::client::{NodeState, RingNode};
 
     use super::*;
     use crate::cluster::tests::{change, replicated, unlink};
@@ -165,7 +165,7 @@ mod tests {
             let mut all = replicated(3);
             change(&mut all, 1, |ring| {
                 let mut gone = RingNode::default();
-                gone.state = "removed".into();
+                gone.state = NodeState::Removed;
                 ring.nodes.resize(remembered, gone);
             });
             let mut page = Page::new(false, None);

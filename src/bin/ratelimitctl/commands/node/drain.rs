@@ -36,7 +36,7 @@ impl Until {
             Self::Drained => ring.owned() == 0,
             Self::Gone => {
                 let own = ring.nodes.iter().find(|it| it.node == ring.node);
-                own.is_none_or(|own| own.state == "left")
+                own.is_none_or(|own| own.state.as_str() == "left")
             }
         }
     }
@@ -63,7 +63,7 @@ pub(super) enum End {
 pub(super) fn possible(ring: &RingStatus) -> Result<(), Failure> {
     let takes = |state: &str| !["down", "draining", "stopping", "left", "removed"].contains(&state);
     let mut others = ring.nodes.iter().filter(|node| node.node != ring.node);
-    if others.any(|node| takes(&node.state)) {
+    if others.any(|node| takes(node.state.as_str())) {
         return Ok(());
     }
     let node = short(ring.node);
@@ -158,6 +158,8 @@ impl Still {
 
 #[cfg(test)]
 mod tests {
+    use distributed_rate_limiter::client::NodeState;
+
     use super::*;
     use crate::cluster::tests::ring;
     use crate::nodes::wait_for;
@@ -167,10 +169,19 @@ mod tests {
         let own = 1 << 96;
         for (states, can) in [
             (&[][..], false),
-            (&["alive"], true),
-            (&["suspect"], true),
-            (&["down", "draining", "stopping", "left", "removed"], false),
-            (&["down", "alive"], true),
+            (&[NodeState::Alive], true),
+            (&[NodeState::Suspect], true),
+            (
+                &[
+                    NodeState::Down,
+                    NodeState::Draining,
+                    NodeState::Stopping,
+                    NodeState::Left,
+                    NodeState::Removed,
+                ],
+                false,
+            ),
+            (&[NodeState::Down, NodeState::Alive], true),
         ] {
             let ids: Vec<u128> = (1..)
                 .take(states.len() + 1)
@@ -178,7 +189,7 @@ mod tests {
                 .collect();
             let mut ring = ring(own, &ids, &[]);
             for (line, state) in ring.nodes[1..].iter_mut().zip(states) {
-                line.state = (*state).into();
+                line.state = *state;
             }
             assert_eq!(possible(&ring).is_ok(), can, "{states:?}");
         }

@@ -155,19 +155,21 @@ fn not_asked(gone: &RingNode, seen: &[Seen]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use distributed_rate_limiter::client::NodeState;
+
     use super::*;
     use crate::cluster::Answer;
     use crate::cluster::tests::ring;
 
     const IDS: [u128; 3] = [1 << 96, 2 << 96, 3 << 96];
 
-    fn ring_with(state: &str, place: usize) -> RingStatus {
+    fn ring_with(state: NodeState, place: usize) -> RingStatus {
         let mut ring = ring(IDS[0], &IDS, &[(1000, 0, 0), (3096, 1, 0)]);
-        ring.nodes[place].state = state.into();
+        ring.nodes[place].state = state;
         ring
     }
 
-    fn seen(node: u128, state: Option<&str>) -> Seen {
+    fn seen(node: u128, state: Option<NodeState>) -> Seen {
         let answer = state.map(|state| {
             let ring = ring_with(state, 1);
             Box::new(Answer {
@@ -185,11 +187,11 @@ mod tests {
     #[test]
     fn only_a_node_that_is_gone_can_be_removed_and_what_is_lost_is_said() {
         for (place, state, can) in [
-            (0, "alive", false),
-            (1, "alive", false),
-            (1, "draining", false),
-            (1, "suspect", true),
-            (1, "down", true),
+            (0, NodeState::Alive, false),
+            (1, NodeState::Alive, false),
+            (1, NodeState::Draining, false),
+            (1, NodeState::Suspect, true),
+            (1, NodeState::Down, true),
         ] {
             for force in [false, true] {
                 let ring = ring_with(state, place);
@@ -208,7 +210,7 @@ mod tests {
     #[test]
     fn a_node_whose_slots_others_hold_costs_no_count() {
         let mut ring = ring(IDS[0], &IDS, &[(4096, 0, 0)]);
-        ring.nodes[1].state = "down".into();
+        ring.nodes[1].state = NodeState::Down;
         for (wanted, said) in [
             (1, "owns no slot: no count is lost"),
             (3, "owns no slot: other nodes hold"),
@@ -221,7 +223,7 @@ mod tests {
 
     #[test]
     fn slots_that_others_may_hold_are_not_told_to_start_empty() {
-        let mut ring = ring_with("down", 1);
+        let mut ring = ring_with(NodeState::Down, 1);
         ring.replicas.wanted = 3;
         let asked = question(&ring, &ring.nodes[1], &[], false).unwrap();
         let said = "owns 3,096 slots still. Those that enough other nodes hold keep their counts";
@@ -233,16 +235,16 @@ mod tests {
     fn who_leaves_too_few_nodes_for_the_copies_is_told_that_each_slot_will_be_on_one() {
         let ids = [IDS[0], IDS[1], IDS[2], 4 << 96];
         for (count, wanted, other, few) in [
-            (4, 3, "alive", false),
-            (4, 3, "down", false),
-            (4, 3, "draining", true),
-            (4, 3, "removed", true),
-            (3, 3, "alive", true),
-            (3, 1, "alive", false),
+            (4, 3, NodeState::Alive, false),
+            (4, 3, NodeState::Down, false),
+            (4, 3, NodeState::Draining, true),
+            (4, 3, NodeState::Removed, true),
+            (3, 3, NodeState::Alive, true),
+            (3, 1, NodeState::Alive, false),
         ] {
             let mut ring = ring(IDS[0], &ids[..count], &[(4096, 0, 0)]);
             ring.replicas.wanted = wanted;
-            ring.nodes[2].state = other.into();
+            ring.nodes[2].state = other;
             let said = too_few_left(&ring, &ring.nodes[1]);
             assert_eq!(said.is_some(), few, "{count} {wanted} {other}: {said:?}");
         }
@@ -250,12 +252,12 @@ mod tests {
 
     #[test]
     fn a_node_that_answers_or_that_another_one_sees_is_removed_by_force_only() {
-        let ring = ring_with("down", 1);
+        let ring = ring_with(NodeState::Down, 1);
         for (seen, can) in [
-            (seen(IDS[1], Some("alive")), false),
-            (seen(IDS[2], Some("alive")), false),
-            (seen(IDS[2], Some("draining")), false),
-            (seen(IDS[2], Some("suspect")), true),
+            (seen(IDS[1], Some(NodeState::Alive)), false),
+            (seen(IDS[2], Some(NodeState::Alive)), false),
+            (seen(IDS[2], Some(NodeState::Draining)), false),
+            (seen(IDS[2], Some(NodeState::Suspect)), true),
             (seen(IDS[1], None), true),
             (seen(IDS[2], None), true),
         ] {

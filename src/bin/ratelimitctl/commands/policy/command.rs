@@ -163,7 +163,7 @@ async fn is_for_now(admin: &Admin) -> bool {
     let (Ok(status), Ok(ring)) = (admin.status().await, admin.ring().await) else {
         return false;
     };
-    let members = ring.nodes.iter().filter(|it| !has_gone(&it.state));
+    let members = ring.nodes.iter().filter(|it| !has_gone(it.state.as_str()));
     status.policy_file_differs && members.count() == 1
 }
 

@@ -69,10 +69,13 @@ pub(super) struct InCluster {
 impl InCluster {
     pub(super) fn of(ring: &RingStatus) -> Self {
         // Those that have gone are remembered for ever, with all that was known of them.
-        let members = ring.nodes.iter().filter(|node| !has_gone(&node.state));
+        let members = ring
+            .nodes
+            .iter()
+            .filter(|node| !has_gone(node.state.as_str()));
         let mut states = BTreeMap::new();
         for node in members.clone() {
-            *states.entry(node.state.clone()).or_default() += 1;
+            *states.entry(node.state.to_string()).or_default() += 1;
         }
         let own = ring.nodes.iter().find(|node| node.node == ring.node);
         let policies = own.map_or(0, |own| own.policies);
@@ -294,6 +297,8 @@ impl Shown {
 
 #[cfg(test)]
 mod tests {
+    use distributed_rate_limiter::client::NodeState;
+
     use super::*;
     use crate::cluster::tests::ring;
     use crate::output::cut;
@@ -302,7 +307,7 @@ mod tests {
     fn a_small_terminal_shows_what_is_wrong_with_a_node() {
         let ring = ring(1 << 96, &[1 << 96, 2 << 96], &[(4096, 0, 0)]);
         let mut status = NodeStatus::default();
-        status.storage = "the disk hangs".to_owned();
+        status.storage = "the disk hangs".to_owned().into();
         status.quarantined_keys = 7;
         status.policy_file_error = "x".repeat(1000);
         let shown = Shown {
@@ -330,7 +335,7 @@ mod tests {
             ("the disk hangs", true, "the disk hangs"),
         ] {
             let mut status = NodeStatus::default();
-            (status.storage, status.disk_is_slow) = (storage.to_owned(), disk_is_slow);
+            (status.storage, status.disk_is_slow) = (storage.to_owned().into(), disk_is_slow);
             let shown = Shown {
                 address: "a:1".to_owned(),
                 cluster: None,
@@ -348,9 +353,9 @@ mod tests {
             &[1 << 96, 2 << 96, 3 << 96, 4 << 96],
             &[(1024, 0, 0), (3072, 1, 1)],
         );
-        ring.nodes[2].state = "down".into();
+        ring.nodes[2].state = NodeState::Down;
         ring.nodes[1].policies = 5;
-        ring.nodes[3].state = "removed".into();
+        ring.nodes[3].state = NodeState::Removed;
         ring.nodes[3].policies = 6;
         let mut page = Page::new(false, None);
         InCluster::of(&ring).page(&NodeStatus::default(), &mut page);
