@@ -1,209 +1,200 @@
-//! What an admin sees: a key's state, the policies, and how the node is.
+//! Serves the admin protocol, combining the engine's state with the cluster's.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::gossip::policies::selector::PolicyFileState;
+use super::controller::{self, ClusterHandle};
+use super::gossip::policies::selector::{PolicyApplyError, PolicyFileState};
+use super::replication::replicator::Replicator;
 use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag};
-use crate::engine::decide::OnEvicted;
-use crate::engine::{Engine, clock};
-use crate::policy::Durability;
+use crate::engine::Engine;
 use crate::protocol::admin::{
-    KeyInspection, LimitInspection, NodeState, NodeStatus, PolicySummary, RingNode, StorageHealth,
+    ActivePolicies, AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode,
 };
-use crate::protocol::client::PolicyKey;
 use crate::protocol::error::WireError;
 use crate::protocol::replicas::ReplicaLink;
-use crate::table::KeyDetails;
-use crate::transport::error_chain;
+use crate::types::{SLOT_COUNT, Slot};
 
-/// Most characters that the status tells of what is wrong with the policy file.
-const FILE_ERROR_MAX: usize = 1000;
+/// The status truncates a policy file error to this many characters.
+const MAX_FILE_ERROR_CHARS: usize = 1000;
 
-impl Engine {
-    /// The state of one key.
-    pub(crate) fn inspect(&self, target: &PolicyKey<'_>) -> Result<KeyInspection, WireError> {
-        let policy = self.find_policy(&target.policy)?;
-        let mut asked = self.key_query(&policy, target.key, 0)?;
-        let seen = loop {
-            let now = self.now();
-            match self.table.inspect(now, &asked) {
-                Ok(seen) => break seen,
-                Err(error) => self.recover_change(error, &mut asked, (now, OnEvicted::Load))?,
+/// Executes admin requests on this node.
+#[derive(Debug)]
+pub(crate) struct AdminApi {
+    engine: Arc<Engine>,
+    cluster: Arc<ClusterHandle>,
+    replicator: Arc<Replicator>,
+    open_connections: AtomicU64,
+}
+
+impl AdminApi {
+    pub(crate) const fn new(
+        engine: Arc<Engine>,
+        cluster: Arc<ClusterHandle>,
+        replicator: Arc<Replicator>,
+    ) -> Self {
+        Self {
+            engine,
+            cluster,
+            replicator,
+            open_connections: AtomicU64::new(0),
+        }
+    }
+
+    /// Sets the number of client connections that the status reports.
+    pub(crate) fn set_open_connections(&self, open: usize) {
+        self.open_connections.store(open as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) async fn handle(
+        self: &Arc<Self>,
+        request: &AdminRequest<'_>,
+    ) -> Result<AdminResponse, WireError> {
+        let (engine, cluster) = (&self.engine, &self.cluster);
+        Ok(match request {
+            AdminRequest::Inspect(target) => {
+                let slot = engine.slot_of(target.key);
+                cluster.forwarder.check_not_remote(slot)?;
+                AdminResponse::KeyInspection(engine.inspect(target)?)
             }
-        };
-        let KeyDetails {
-            at: now,
-            buckets,
-            reservations,
-            quarantine_ms,
-        } = seen;
-        let limits = asked
-            .limits
-            .as_slice()
-            .iter()
-            .zip(buckets)
-            .map(|(limit, buckets)| LimitInspection {
-                permits: limit.permits(),
-                window_ms: limit.window_ms(),
-                bucket_ms: limit.bucket_ms(),
-                buckets: buckets
-                    .iter()
-                    .map(|b| (b.start.as_ms(), b.permits))
-                    .collect(),
-            });
-        Ok(KeyInspection {
-            slot: asked.id.slot().number(),
-            now_ms: now.as_ms(),
-            limits: limits.collect(),
-            reservations: reservations
-                .iter()
-                .map(|open| (open.id.0, open.grant.cost, open.expires_at.ms_since(now)))
-                .collect(),
-            quarantine_ms: quarantine_ms.max(self.quarantine.remaining_ms(self.now())),
+            AdminRequest::Policies => {
+                let summaries = self.run_blocking(|api| api.engine.policy_summaries());
+                AdminResponse::Policies(summaries.await?)
+            }
+            AdminRequest::NodeStatus => {
+                AdminResponse::NodeStatus(self.run_blocking(Self::status).await?.into())
+            }
+            AdminRequest::Hot => AdminResponse::Hot(engine.hot_keys().into()),
+            AdminRequest::RingStatus => {
+                AdminResponse::RingStatus(controller::ring_status(engine, cluster).await.into())
+            }
+            AdminRequest::KeyOwner(key) => {
+                AdminResponse::KeyOwner(controller::key_owner(engine, cluster, key).await)
+            }
+            AdminRequest::Slot(number) => {
+                let slot = Slot::new(*number).ok_or_else(|| WireError::Malformed {
+                    reason: format!("slot numbers range from 0 to {}", SLOT_COUNT - 1),
+                })?;
+                AdminResponse::Slot(Box::new(cluster.slot_view(slot).await?))
+            }
+            AdminRequest::Node(command) => {
+                cluster.node_command(*command).await?;
+                AdminResponse::Done
+            }
+            AdminRequest::ActivePolicies => {
+                AdminResponse::ActivePolicies(cluster.active_policies().to_admin())
+            }
+            AdminRequest::PolicyApply(text) => {
+                AdminResponse::Applied(self.apply_policies(None, text).await?)
+            }
+            AdminRequest::PolicyReplace(expected, text) => {
+                AdminResponse::Applied(self.apply_policies(Some(*expected), text).await?)
+            }
         })
     }
 
-    /// The policies in force, by name.
-    pub(crate) fn policy_lines(&self) -> Vec<PolicySummary> {
-        let set = self.policies.current();
-        let line = |active: &std::sync::Arc<crate::engine::policies::ActivePolicy>| {
-            let policy = &active.policy;
-            let overrides = policy.exact.len().saturating_add(policy.prefixes.len());
-            PolicySummary {
-                name: active.name.clone(),
-                limits: policy
-                    .limits
-                    .as_slice()
-                    .iter()
-                    .map(ToString::to_string)
-                    .collect(),
-                on_failure: policy.on_failure.as_str().to_owned(),
-                durability: policy.durability.as_str().to_owned(),
-                shadow: policy.shadow,
-                overrides: u32::try_from(overrides).unwrap_or(u32::MAX),
-                inline: active.is_inline,
-            }
-        };
-        set.all().map(line).collect()
+    /// Runs `work` on the blocking pool. It may visit tens of thousands of policies, which would stall
+    /// all connections of a worker.
+    async fn run_blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, WireError> {
+        let this = Arc::clone(self);
+        let result = tokio::task::spawn_blocking(move || work(&this)).await;
+        // The task panicked or the runtime is shutting down.
+        result.map_err(|_| WireError::Unavailable)
     }
 
-    /// How the node is.
+    /// Activates the policy file `text` in the whole cluster. With `expected`, only if the active
+    /// policies have that version and hash.
+    async fn apply_policies(
+        self: &Arc<Self>,
+        expected: Option<(u64, u64)>,
+        text: &str,
+    ) -> Result<ActivePolicies, WireError> {
+        let text = text.to_owned();
+        let apply = move |api: &Self| api.cluster.apply_policies(&api.engine, expected, &text);
+        let applied = self.run_blocking(apply).await;
+        match applied.map_err(|_| WireError::ResponseLost)? {
+            // The policies may be neither stored nor active on this node.
+            Ok(_) if self.engine.fail_stop().is_tripped() => Err(WireError::StorageFailed),
+            Ok(active) => Ok(active),
+            Err(error @ (PolicyApplyError::Invalid(_) | PolicyApplyError::TooLong { .. })) => {
+                Err(WireError::Malformed {
+                    reason: error.to_string(),
+                })
+            }
+            Err(error) => Err(WireError::CommandRefused {
+                reason: error.to_string(),
+            }),
+        }
+    }
+
     pub(crate) fn status(&self) -> NodeStatus {
-        let table = self.table.counters();
-        let set = self.policies.current();
-        let of = |durability| {
-            let of = set.all().filter(|p| p.policy.durability == durability);
-            of.count() as u64
-        };
-        let load = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
-        let cluster = self.cluster.get();
-        let forwarded = cluster.map(|cluster| cluster.forwarder.counts());
-        let forwarded = forwarded.unwrap_or_default();
-        let file = cluster.map(|cluster| cluster.policy_file_state());
-        let view = cluster.map(|cluster| cluster.view()).unwrap_or_default();
-        let uptime = clock::mono_now().since(self.info.started).as_millis();
+        let proxy = self.cluster.forwarder.counts();
+        let policy_file = self.cluster.policy_file_state();
+        let view = self.cluster.view();
+        let (freezes, longest_freeze) = view.freezes;
         NodeStatus {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            node: self.info.node.to_string(),
-            boot_counter: self.info.boot_counter,
-            uptime_ms: u64::try_from(uptime).unwrap_or(u64::MAX),
-            keys: table.keys,
-            keys_max: self.table.capacity().max_keys,
-            table_bytes: table.bytes,
-            table_bytes_max: self.table.capacity().max_bytes,
-            resident_bytes: clock::resident_bytes(),
-            checks: table.grants.saturating_add(table.denials),
-            grants: table.grants,
-            denials: table.denials,
-            degraded: load(&self.counters.degraded),
-            errors: load(&self.counters.errors),
-            overloaded: load(&self.counters.overloaded),
-            evictions: table.evictions,
-            commits: self.committer.commits(),
-            committed: self.committer.committed(),
-            synced: self.committer.synced(),
-            quarantined_keys: self
-                .table
-                .quarantined_count(self.now(), self.quarantine.longest_ms()),
-            quarantine_ms: self.quarantine.remaining_ms(self.now()),
-            storage: self.storage(),
-            data_dir: self.info.data_dir.clone(),
-            connections: load(&self.counters.connections),
-            policies: set.all().len() as u64,
-            policies_max: set.max_policies() as u64,
-            durability: [
-                of(Durability::None),
-                of(Durability::Process),
-                of(Durability::Fsync),
-            ],
-            policy_file_differs: file == Some(PolicyFileState::Differs),
-            not_owner: forwarded.not_owner,
-            handoff_timeouts: forwarded.owner_wait_timeouts,
-            peers_refused: view.rejected_messages,
-            policy_file_error: match file {
-                Some(PolicyFileState::Invalid(why)) => why.chars().take(FILE_ERROR_MAX).collect(),
-                Some(PolicyFileState::Same | PolicyFileState::Differs) | None => String::new(),
+            connections: self.open_connections.load(Ordering::Relaxed),
+            policy_file_differs: policy_file == PolicyFileState::Differs,
+            policy_file_error: match policy_file {
+                PolicyFileState::Invalid(error) => {
+                    error.chars().take(MAX_FILE_ERROR_CHARS).collect()
+                }
+                PolicyFileState::Same | PolicyFileState::Differs => String::new(),
             },
-            freezes: view.freezes.0,
-            longest_freeze_ms: u64::try_from(view.freezes.1.as_millis()).unwrap_or(u64::MAX),
+            not_owner: proxy.not_owner,
+            handoff_timeouts: proxy.owner_wait_timeouts,
+            peers_refused: view.rejected_messages,
+            freezes,
+            longest_freeze_ms: u64::try_from(longest_freeze.as_millis()).unwrap_or(u64::MAX),
             evicted_from_cluster: view.eviction_reason.clone().unwrap_or_default(),
-            replica_links: replica_links(&self.replication.replica_lags(), &view.nodes),
-            without_majority: self.replication.slots_without_quorum(),
-            acknowledgements_refused: self.acknowledgements_refused(),
-            disk_is_slow: !self.fail_stop.is_tripped() && self.committer.disk_is_slow(),
+            replica_links: replica_links(&self.replicator.replica_lags(), &view.nodes),
+            without_majority: self.replicator.slots_without_quorum(),
+            acknowledgements_refused: rejected_acks(&self.replicator.rejections()),
+            ..self.engine.status()
         }
-    }
-
-    /// `ok`, or why nothing is granted.
-    fn storage(&self) -> StorageHealth {
-        match self.fail_stop.cause() {
-            Some(cause) => StorageHealth::Failed(error_chain(cause)),
-            None if self.committer.disk_blocks_grants() => {
-                StorageHealth::Failed("the disk hangs".to_owned())
-            }
-            None => StorageHealth::Ok,
-        }
-    }
-
-    fn acknowledgements_refused(&self) -> Vec<(String, u64)> {
-        let refusals = self.replication.rejections();
-        let counts = AckRejectionCounts::ALL
-            .iter()
-            .map(|it| (*it, refusals.count(*it)));
-        let some = counts.filter(|(_, count)| *count > 0);
-        some.map(|(why, count)| (reason(why).to_owned(), count))
-            .collect()
     }
 }
 
-/// The links to peers, without those that have gone from the cluster for good: they stay down.
-fn replica_links(peers: &[ReplicaLag], nodes: &[RingNode]) -> Vec<ReplicaLink> {
-    let count = |count: usize| u64::try_from(count).unwrap_or(u64::MAX);
-    let has_gone = |peer: &ReplicaLag| {
-        let node = nodes.iter().find(|it| it.node == peer.node.0);
-        node.is_some_and(|it| [NodeState::Left, NodeState::Removed].contains(&it.state))
+/// The replication streams to peers, except to nodes that have left the cluster and never reconnect.
+fn replica_links(replicas: &[ReplicaLag], nodes: &[RingNode]) -> Vec<ReplicaLink> {
+    let has_left = |replica: &ReplicaLag| {
+        let node = nodes.iter().find(|node| node.node == replica.node.0);
+        node.is_some_and(|node| matches!(node.state, NodeState::Left | NodeState::Removed))
     };
-    let links = peers.iter().filter(|peer| !has_gone(peer));
-    let links = links.map(|peer| ReplicaLink {
-        node: peer.node.0,
-        linked: peer.connected,
-        unacked: count(peer.unacked),
-        unsynced: count(peer.unsynced),
-    });
-    links.collect()
+    replicas
+        .iter()
+        .filter(|replica| !has_left(replica))
+        .map(|replica| ReplicaLink {
+            node: replica.node.0,
+            linked: replica.connected,
+            unacked: replica.unacked as u64,
+            unsynced: replica.unsynced as u64,
+        })
+        .collect()
 }
 
-/// Why what a replica said was refused.
-const fn reason(refusal: AckRejection) -> &'static str {
-    match refusal {
-        AckRejection::StaleStream => "of an earlier link",
-        AckRejection::NeverSent => "of what was never sent",
-        AckRejection::Regressed => "taken back",
-        AckRejection::NotApplied => "synced before it was applied",
-        AckRejection::NotServed => "of slots not served here",
-        AckRejection::WrongEpoch => "of another epoch",
-        AckRejection::InvalidPosition => "of a position that cannot be",
-        AckRejection::NotSubscribed => "of slots that are not sent there",
+/// The non-zero counts of rejected acknowledgements, by reason.
+fn rejected_acks(counts: &AckRejectionCounts) -> Vec<(String, u64)> {
+    AckRejectionCounts::ALL
+        .iter()
+        .map(|&rejection| (describe(rejection).to_owned(), counts.count(rejection)))
+        .filter(|(_, count)| *count > 0)
+        .collect()
+}
+
+const fn describe(rejection: AckRejection) -> &'static str {
+    match rejection {
+        AckRejection::StaleStream => "stale stream",
+        AckRejection::NeverSent => "commit never sent",
+        AckRejection::Regressed => "lower than an earlier ack",
+        AckRejection::NotApplied => "synced but not applied",
+        AckRejection::NotServed => "slot not served here",
+        AckRejection::WrongEpoch => "wrong epoch",
+        AckRejection::InvalidPosition => "invalid position",
+        AckRejection::NotSubscribed => "slot not replicated to this peer",
         AckRejection::TooManyLearners => "too many learners",
     }
 }
@@ -214,7 +205,7 @@ mod tests {
     use crate::types::NodeId;
 
     #[test]
-    fn links_to_nodes_that_have_gone_for_good_are_not_told() {
+    fn links_to_nodes_that_left_the_cluster_are_omitted() {
         let states = [
             NodeState::Alive,
             NodeState::Down,
@@ -229,7 +220,7 @@ mod tests {
                 ..RingNode::default()
             })
             .collect();
-        let peers: Vec<ReplicaLag> = (1..=5)
+        let replicas: Vec<ReplicaLag> = (1..=5)
             .map(|node| ReplicaLag {
                 node: NodeId(node),
                 connected: false,
@@ -237,8 +228,8 @@ mod tests {
                 unsynced: 0,
             })
             .collect();
-        let links = replica_links(&peers, &nodes);
-        let told: Vec<u128> = links.iter().map(|it| it.node).collect();
-        assert_eq!(told, [1, 2, 5]);
+        let links = replica_links(&replicas, &nodes);
+        let listed: Vec<u128> = links.iter().map(|link| link.node).collect();
+        assert_eq!(listed, [1, 2, 5]);
     }
 }

@@ -64,17 +64,6 @@ pub(crate) fn start_clocks() -> StartupClocks {
     }
 }
 
-/// Resident memory of this process; 0 where it cannot be read.
-pub(crate) fn resident_bytes() -> u64 {
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages = statm
-        .split_ascii_whitespace()
-        .nth(1)
-        .and_then(|pages| pages.parse::<u64>().ok());
-    let page_bytes = u64::try_from(rustix::param::page_size()).unwrap_or(4096);
-    pages.unwrap_or(0).saturating_mul(page_bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,243 +1,447 @@
-//! One check: what stands in the way of a decision by the counts, and the answer to what the table says.
+//! Turns a table lookup into a decision, with the fallbacks for when the counts cannot be used:
+//! storage failure, quarantine, lost quorum, and evicted keys.
 
+use std::sync::Arc;
+
+use super::metrics::{DegradedReason, EngineCounters};
 use super::policies::ActivePolicy;
-use super::state_store::StateUnavailable;
-use super::{CheckMode, Engine, decided, placeholder};
-use crate::protocol::client::WireSource;
-use crate::server::{DegradedReason, PendingDecision};
+use super::quarantine::NodeQuarantine;
+use super::quorum::CommitQuorum;
+use super::response::{CheckMode, PendingDecision};
+use super::state_store::{StateStore, StateUnavailable};
+use crate::algorithm::reservation::MAX_RESERVATIONS;
+use crate::algorithm::{Verdict, slot_to_real_ms};
+use crate::policy::{Limits, OnFailure};
+use crate::protocol::client::{WireDecision, WireSource};
+use crate::protocol::error::WireError;
 use crate::table::{CheckOutcome, KeyQuery, ReservationRequest, quarantine_left_ms};
 use crate::types::SlotTime;
 
-/// How often a question that the store has a part in is asked again before the caller is turned away:
-/// another eviction in its stripe may come between reading and asking, and another key may take the room
-/// that was made.
-const ASKS_MAX: usize = 6;
+/// Attempts to load a key or make room for it before the check is rejected. An attempt can fail
+/// because of another eviction in the stripe, or because another key takes the freed space.
+const MAX_LOAD_ATTEMPTS: usize = 6;
 
-/// When who is denied since too few replicas can be reached should come back.
-const MAJORITY_RETRY_MS: u64 = 1000;
+/// Retry hint for a degraded denial when the slot has no quorum.
+const NO_QUORUM_RETRY_MS: u64 = 1000;
 
-/// What to do about a state that is only in the store.
+/// Retry hint when the table has no room for a key.
+const TABLE_FULL_RETRY_MS: u32 = 100;
+
+/// What to do when a request needs disk I/O, to load its key or to make room for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnEvicted {
-    /// Read it. Blocks.
+    /// Do the I/O, blocking the calling thread.
     Load,
-    /// Leave it over.
+    /// Return the request to the caller, which retries it on a thread that may block.
     Defer,
 }
 
-/// What holds for all decisions of a batch.
+/// A check whose policy has been looked up and whose key has been hashed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ResolvedCheck<'a> {
+    pub(super) query: KeyQuery<'a>,
+    pub(super) policy: &'a ActivePolicy,
+}
+
+/// The time, options and node health that all decisions of a batch share.
 #[derive(Debug)]
-pub(crate) struct DecisionContext {
-    pub(crate) now: SlotTime,
-    pub(crate) mode: CheckMode,
-    /// What is counted is remembered as this reservation.
-    pub(crate) reserve: Option<ReservationRequest>,
-    on_cold: OnEvicted,
-    /// The storage failed: nothing is granted any more.
-    fenced: bool,
-    /// Since when the whole node is in quarantine.
+pub(super) struct DecisionContext {
+    now: SlotTime,
+    mode: CheckMode,
+    on_evicted: OnEvicted,
+    /// If set, granted permits are recorded under this reservation.
+    reservation: Option<ReservationRequest>,
+    storage_failed: bool,
+    /// Start of the node-wide quarantine, if one is active.
     quarantined_since: Option<SlotTime>,
-    /// Some slots have too few replicas that can be reached: nothing is granted in them.
-    thin: bool,
+    any_slot_without_quorum: bool,
 }
 
 impl DecisionContext {
-    /// The table alone decides.
-    pub(crate) const fn is_plain(&self) -> bool {
-        !self.fenced && self.quarantined_since.is_none() && !self.thin
+    pub(super) const fn now(&self) -> SlotTime {
+        self.now
     }
-}
 
-impl Engine {
-    /// Decides one check of a named policy; reads the store if need be.
-    pub(crate) fn check_one(&self, policy: &str, key: &str, cost: u64) -> PendingDecision {
-        let set = self.policies.current();
-        let found = set
-            .named(policy)
-            .and_then(|policy| Ok((self.key_query(policy, key, cost)?, policy)));
-        match found {
-            Ok((asked, policy)) => {
-                self.table.prefetch(asked.id);
-                let moment = self.moment(CheckMode::Consume, OnEvicted::Load);
-                self.decide_one(&asked, policy, &moment)
-                    .unwrap_or_else(placeholder)
-            }
-            Err(error) => self.reject(error),
+    pub(super) const fn reserving(self, reservation: ReservationRequest) -> Self {
+        Self {
+            reservation: Some(reservation),
+            ..self
         }
     }
 
-    /// What holds for all decisions that are made now.
-    pub(crate) fn moment(&self, mode: CheckMode, on_cold: OnEvicted) -> DecisionContext {
-        let now = self.now();
+    /// Whether the table alone decides.
+    const fn is_healthy(&self) -> bool {
+        !self.storage_failed && self.quarantined_since.is_none() && !self.any_slot_without_quorum
+    }
+}
+
+/// Decides resolved checks.
+#[derive(Debug)]
+pub(super) struct Decider {
+    states: Arc<StateStore>,
+    quarantine: Arc<NodeQuarantine>,
+    quorum: Arc<dyn CommitQuorum>,
+    counters: Arc<EngineCounters>,
+}
+
+impl Decider {
+    pub(super) fn new(
+        states: &Arc<StateStore>,
+        quarantine: &Arc<NodeQuarantine>,
+        quorum: &Arc<dyn CommitQuorum>,
+        counters: &Arc<EngineCounters>,
+    ) -> Self {
+        Self {
+            states: Arc::clone(states),
+            quarantine: Arc::clone(quarantine),
+            quorum: Arc::clone(quorum),
+            counters: Arc::clone(counters),
+        }
+    }
+
+    pub(super) fn context(&self, mode: CheckMode, on_evicted: OnEvicted) -> DecisionContext {
+        let now = self.states.now();
         DecisionContext {
             now,
             mode,
-            reserve: None,
-            on_cold,
-            fenced: self.fail_stop.is_tripped(),
-            quarantined_since: self.quarantined_since(now),
-            thin: self.replication.any_slot_without_quorum(),
+            on_evicted,
+            reservation: None,
+            storage_failed: self.states.fail_stop().is_tripped(),
+            quarantined_since: self.quarantine.since(now),
+            any_slot_without_quorum: self.quorum.any_slot_without_quorum(),
         }
     }
 
-    /// The answer; `None` if the slot is not served here, or the check is left over.
-    pub(crate) fn decide_one(
+    /// Appends one decision per check and returns the indices of the deferred checks.
+    ///
+    /// The first pass decides the keys whose state fits in their table record and prefetches the
+    /// others, which the second pass decides.
+    #[inline]
+    pub(super) fn decide_batch(
         &self,
-        asked: &KeyQuery<'_>,
-        policy: &ActivePolicy,
-        moment: &DecisionContext,
-    ) -> Option<PendingDecision> {
-        if !moment.is_plain() && !self.serves(asked.id.slot()) {
-            return None;
+        checks: &[Result<ResolvedCheck<'_>, WireError>],
+        context: &DecisionContext,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        let table = self.states.table();
+        // A separate loop from the hashing, so that the CPU overlaps the cache and TLB misses.
+        for check in checks.iter().flatten() {
+            table.prefetch_home(check.query.id);
         }
-        if moment.fenced {
-            return Some(self.unready(policy, asked.limits, StateUnavailable::StorageFailed));
-        }
-        if let Some(since) = moment.quarantined_since {
-            let left_ms = quarantine_left_ms(since, asked.limits.longest_window_ms(), moment.now);
-            if left_ms > 0 {
-                let lack = (DegradedReason::Quarantine, left_ms);
-                return Some(self.degraded_decision(policy, asked.limits, lack));
+
+        let use_fast_path = context.mode == CheckMode::Consume && context.is_healthy();
+        let start = decisions.len();
+        decisions.reserve(checks.len());
+        let mut undecided = Vec::new();
+        for (index, check) in checks.iter().enumerate() {
+            if let Ok(check) = check
+                && use_fast_path
+                && let Some(CheckOutcome::Decided {
+                    verdict,
+                    at,
+                    commit_seq,
+                }) = table.check_fast_path(context.now, &check.query)
+            {
+                let mode = CheckMode::Consume;
+                decisions.push(from_verdict(check, mode, verdict, at, commit_seq));
+            } else {
+                undecided.reserve(checks.len() - index);
+                undecided.push(index);
+                decisions.push(PendingDecision::PLACEHOLDER);
             }
         }
-        if moment.thin && self.lacks_quorum(asked.id.slot()) {
-            return self.look(asked, policy, moment);
-        }
-        let outcome = self.ask(asked, moment);
-        self.settle(outcome, asked, policy, moment)
+
+        undecided.retain(|&index| {
+            let decision = match &checks[index] {
+                Ok(check) => self.decide(check, context),
+                Err(error) => Some(self.reject(error.clone())),
+            };
+            let Some(decision) = decision else {
+                return true;
+            };
+            decisions[start + index] = decision;
+            false
+        });
+        undecided
     }
 
-    /// The answer to an outcome, after a look into the store if need be and wanted; `None` if the slot
-    /// is not served here, or the check is left over.
-    #[inline]
-    fn settle(
+    /// Decides one check. Returns `None` if it is deferred.
+    pub(super) fn decide(
         &self,
-        outcome: CheckOutcome,
-        asked: &KeyQuery<'_>,
-        policy: &ActivePolicy,
-        moment: &DecisionContext,
+        check: &ResolvedCheck<'_>,
+        context: &DecisionContext,
     ) -> Option<PendingDecision> {
-        let slot = asked.id.slot();
-        match outcome {
+        let ResolvedCheck { query, policy } = check;
+        let slot = query.id.slot();
+        // This node's problems must not affect keys that another node owns.
+        if !context.is_healthy() && !self.states.table().is_served(slot) {
+            return None;
+        }
+        if context.storage_failed {
+            return Some(self.unavailable(check, StateUnavailable::StorageFailed));
+        }
+        if let Some(since) = context.quarantined_since {
+            let window_ms = query.limits.longest_window_ms();
+            let remaining_ms = quarantine_left_ms(since, window_ms, context.now);
+            if remaining_ms > 0 {
+                let reason = DegradedReason::Quarantine;
+                return Some(self.degraded(policy, query.limits, reason, remaining_ms));
+            }
+        }
+        if context.any_slot_without_quorum && self.quorum.lacks_quorum(slot) {
+            return self.decide_without_quorum(check, context);
+        }
+        self.decide_from_counts(check, context)
+    }
+
+    /// Without a quorum nothing can be counted. A key that is over its limit is still denied by its
+    /// counts; any other is answered by the policy's `on_failure`.
+    fn decide_without_quorum(
+        &self,
+        check: &ResolvedCheck<'_>,
+        context: &DecisionContext,
+    ) -> Option<PendingDecision> {
+        let peek = DecisionContext {
+            mode: CheckMode::Peek,
+            ..*context
+        };
+        let pending = self.decide_from_counts(check, &peek)?;
+        // A quarantined key that fails open is already degraded and must not be recorded twice.
+        let would_grant = matches!(
+            &pending.decision,
+            Ok(peeked) if peeked.allowed && !peeked.shadow_denied && peeked.source == WireSource::Owner
+        );
+        if would_grant && context.mode == CheckMode::Consume && check.query.cost > 0 {
+            let (policy, limits) = (check.policy, check.query.limits);
+            let reason = DegradedReason::NoQuorum;
+            return Some(self.degraded(policy, limits, reason, NO_QUORUM_RETRY_MS));
+        }
+        Some(pending)
+    }
+
+    #[inline]
+    fn decide_from_counts(
+        &self,
+        check: &ResolvedCheck<'_>,
+        context: &DecisionContext,
+    ) -> Option<PendingDecision> {
+        let mut outcome = self.query_table(&check.query, context);
+        if needs_disk(outcome) {
+            outcome = match self.retry_with_store(outcome, check.query, context) {
+                Ok(outcome) => outcome?,
+                Err(cause) => return Some(self.unavailable(check, cause)),
+            };
+        }
+        Some(match outcome {
             CheckOutcome::Decided {
                 verdict,
                 at,
-                commit_seq: ticket,
-            } => Some(decided((verdict, at, ticket), policy, slot, moment.mode)),
-            CheckOutcome::NotServed => None,
-            CheckOutcome::NotLoaded { .. } | CheckOutcome::Full => {
-                self.settle_stored(outcome, *asked, policy, moment)
+                commit_seq,
+            } => from_verdict(check, context.mode, verdict, at, commit_seq),
+            CheckOutcome::NotServed => return None,
+            CheckOutcome::CostAboveLimit(error) if check.policy.policy.shadow => {
+                self.shadow_cost_above_limit(check, context.mode, error.limit)
             }
-            CheckOutcome::CostAboveLimit(_)
-            | CheckOutcome::Quarantined { .. }
-            | CheckOutcome::TooManyReservations => {
-                Some(self.answer((asked, outcome), policy, moment.mode))
+            // Not `reject`: the metrics count this as a denial, not as an error.
+            CheckOutcome::CostAboveLimit(error) => {
+                PendingDecision::failed(WireError::CostAboveLimit {
+                    cost: error.cost,
+                    limit: error.limit,
+                })
             }
-        }
-    }
-
-    /// The answer where nothing may be granted because too few replicas can be reached: what is over
-    /// the limit is denied by the counts, and of the rest the policy says what is answered without
-    /// them. `None` if the slot is not served here.
-    fn look(
-        &self,
-        asked: &KeyQuery<'_>,
-        policy: &ActivePolicy,
-        moment: &DecisionContext,
-    ) -> Option<PendingDecision> {
-        let looking = DecisionContext {
-            mode: CheckMode::Peek,
-            ..*moment
-        };
-        let counts = moment.mode == CheckMode::Consume && asked.cost > 0;
-        let outcome = self.ask(asked, &looking);
-        let answer = self.settle(outcome, asked, policy, &looking)?;
-        // What a quarantine lets pass is answered without the counts already.
-        let grants = matches!(
-            &answer.decision,
-            Ok(it) if it.allowed && !it.shadow_denied && it.source == WireSource::Owner
-        );
-        Some(if grants && counts {
-            self.degraded_decision(
-                policy,
-                asked.limits,
-                (DegradedReason::NoQuorum, MAJORITY_RETRY_MS),
-            )
-        } else {
-            answer
+            CheckOutcome::Quarantined { retry_after_ms } => {
+                let reason = DegradedReason::Quarantine;
+                self.degraded(check.policy, check.query.limits, reason, retry_after_ms)
+            }
+            CheckOutcome::NotLoaded { .. } | CheckOutcome::Full => self.reject(self.table_full()),
+            CheckOutcome::TooManyReservations => self.reject(WireError::TooManyReservations {
+                max: u32::try_from(MAX_RESERVATIONS).unwrap_or(u32::MAX),
+            }),
         })
     }
 
-    /// Asks again about a state that the store certainly does not have: most keys of a slot that has
-    /// evicted ones are just new. `None` if the store must be read or written.
-    fn settle_absent(
-        &self,
-        evictions: u64,
-        mut asked: KeyQuery<'_>,
-        moment: &DecisionContext,
-    ) -> Option<CheckOutcome> {
-        if !self.store.is_known_absent(asked.id) {
-            return None;
-        }
-        asked.absent_at = Some(evictions);
-        let outcome = self.ask(&asked, moment);
-        (!matches!(outcome, CheckOutcome::NotLoaded { .. } | CheckOutcome::Full)).then_some(outcome)
-    }
-
-    fn ask(&self, asked: &KeyQuery<'_>, moment: &DecisionContext) -> CheckOutcome {
-        match (moment.mode, moment.reserve) {
-            (CheckMode::Consume, None) => self.table.check(moment.now, asked),
-            (CheckMode::Consume, Some(reserve)) => self.table.reserve(moment.now, asked, reserve),
-            (CheckMode::Peek, _) => self.table.peek(moment.now, asked),
-        }
-    }
-
-    /// The answer where the store has a part in it: the state may be there, or others must be saved
-    /// before this one finds room.
-    #[cold]
-    fn settle_stored(
-        &self,
-        outcome: CheckOutcome,
-        asked: KeyQuery<'_>,
-        policy: &ActivePolicy,
-        moment: &DecisionContext,
-    ) -> Option<PendingDecision> {
-        let outcome = match (moment.on_cold, outcome) {
-            (OnEvicted::Load, _) => match self.ask_again(outcome, asked, moment) {
-                Ok(outcome) => outcome,
-                Err(why) => return Some(self.unready(policy, asked.limits, why)),
-            },
-            (OnEvicted::Defer, CheckOutcome::NotLoaded { evictions }) => {
-                self.settle_absent(evictions, asked, moment)?
+    fn query_table(&self, query: &KeyQuery<'_>, context: &DecisionContext) -> CheckOutcome {
+        let table = self.states.table();
+        match (context.mode, context.reservation) {
+            (CheckMode::Consume, None) => table.check(context.now, query),
+            (CheckMode::Consume, Some(reservation)) => {
+                table.reserve(context.now, query, reservation)
             }
-            (OnEvicted::Defer, _) if self.info.persistent => return None,
-            (OnEvicted::Defer, _) => outcome,
-        };
-        (outcome != CheckOutcome::NotServed)
-            .then(|| self.answer((&asked, outcome), policy, moment.mode))
+            (CheckMode::Peek, _) => table.peek(context.now, query),
+        }
     }
 
-    /// Reads the state from the store or makes room for it, and asks again.
-    fn ask_again(
+    /// Retries a query whose key may be on disk or did not fit in the table. Returns `None` if that
+    /// takes disk I/O and the context says to defer.
+    #[cold]
+    fn retry_with_store(
         &self,
         mut outcome: CheckOutcome,
-        mut asked: KeyQuery<'_>,
-        moment: &DecisionContext,
-    ) -> Result<CheckOutcome, StateUnavailable> {
-        for _ in 0..ASKS_MAX {
-            match outcome {
-                CheckOutcome::NotLoaded { evictions } => {
-                    asked.absent_at = self.reload_state(asked.id, evictions, moment.now)?;
-                }
-                CheckOutcome::Full => self.make_room_for(asked.id)?,
-                settled => return Ok(settled),
-            }
-            outcome = self.ask(&asked, moment);
+        mut query: KeyQuery<'_>,
+        context: &DecisionContext,
+    ) -> Result<Option<CheckOutcome>, StateUnavailable> {
+        if context.on_evicted == OnEvicted::Defer {
+            return Ok(self.retry_without_io(outcome, query, context));
         }
-        Ok(outcome)
+        for _ in 0..MAX_LOAD_ATTEMPTS {
+            if let CheckOutcome::NotLoaded { evictions } = outcome {
+                query.absent_at = self.states.load_evicted(query.id, evictions, context.now)?;
+            } else if outcome == CheckOutcome::Full {
+                self.states.make_room_for(query.id)?;
+            } else {
+                break;
+            }
+            outcome = self.query_table(&query, context);
+        }
+        Ok(Some(outcome))
+    }
+
+    fn retry_without_io(
+        &self,
+        outcome: CheckOutcome,
+        mut query: KeyQuery<'_>,
+        context: &DecisionContext,
+    ) -> Option<CheckOutcome> {
+        let CheckOutcome::NotLoaded { evictions } = outcome else {
+            // The table is full. Without a disk to evict to, deferring would not help.
+            return (!self.states.is_persistent()).then_some(outcome);
+        };
+        // Most unknown keys are simply new, which the store can often tell without reading.
+        if !self.states.store().is_known_absent(query.id) {
+            return None;
+        }
+        query.absent_at = Some(evictions);
+        let outcome = self.query_table(&query, context);
+        (!needs_disk(outcome)).then_some(outcome)
+    }
+
+    /// In shadow mode a cost above the limit is reported like any other would-be denial.
+    #[cold]
+    fn shadow_cost_above_limit(
+        &self,
+        check: &ResolvedCheck<'_>,
+        mode: CheckMode,
+        limit: u64,
+    ) -> PendingDecision {
+        let now = self.states.now();
+        let query = KeyQuery {
+            cost: 0,
+            ..check.query
+        };
+        let peeked = self.states.table().peek(now, &query);
+        let verdict = if let CheckOutcome::Decided { verdict, .. } = peeked {
+            Verdict {
+                granted: false,
+                ..verdict
+            }
+        } else {
+            // The store has been consulted already, so the key has no counts.
+            Verdict {
+                granted: false,
+                limit,
+                remaining: limit,
+                reset_after_ms: 0,
+                retry_after_ms: 0,
+            }
+        };
+        from_verdict(check, mode, verdict, now, None)
+    }
+
+    /// Answers according to the policy's `on_failure`. `limits` are those that apply to the key, and
+    /// `retry_after_ms` is in slot time.
+    #[inline(never)]
+    pub(super) fn degraded(
+        &self,
+        active: &ActivePolicy,
+        limits: &Limits,
+        reason: DegradedReason,
+        retry_after_ms: u64,
+    ) -> PendingDecision {
+        let policy = &active.policy;
+        let allowed = policy.fails_open();
+        self.counters.record_degraded();
+        active.counters.record_degraded_reason(reason, allowed);
+        let retry_after_ms = slot_to_real_ms(retry_after_ms);
+        PendingDecision {
+            decision: Ok(WireDecision {
+                allowed,
+                shadow_denied: policy.shadow && policy.on_failure == OnFailure::Deny,
+                limit: limits.min_permits(),
+                remaining: 0,
+                reset_after_ms: retry_after_ms,
+                retry_after_ms: if allowed { 0 } else { retry_after_ms },
+                source: WireSource::Degraded,
+                granted_at_ms: None,
+            }),
+            barrier: None,
+        }
+    }
+
+    /// Fails a check and counts the error.
+    #[inline(never)]
+    pub(super) fn reject(&self, error: WireError) -> PendingDecision {
+        self.counters.record_errors(1);
+        PendingDecision::failed(error)
+    }
+
+    #[cold]
+    fn unavailable(&self, check: &ResolvedCheck<'_>, cause: StateUnavailable) -> PendingDecision {
+        if cause == StateUnavailable::StorageFailed && check.policy.policy.fails_open() {
+            let reason = DegradedReason::StorageFailed;
+            return self.degraded(check.policy, check.query.limits, reason, 0);
+        }
+        self.reject(self.unavailable_error(cause))
+    }
+
+    pub(super) fn unavailable_error(&self, cause: StateUnavailable) -> WireError {
+        match cause {
+            StateUnavailable::TableFull => self.table_full(),
+            StateUnavailable::StorageFailed => WireError::StorageFailed,
+        }
+    }
+
+    /// Asks the maintenance thread to free memory, and returns the error to send meanwhile.
+    #[cold]
+    pub(super) fn table_full(&self) -> WireError {
+        self.states.maintenance().request_room();
+        self.counters.record_overload();
+        WireError::Overloaded {
+            retry_ms: TABLE_FULL_RETRY_MS,
+        }
     }
 }
 
-#[cfg(test)]
-#[path = "decide_tests.rs"]
-mod tests;
+const fn needs_disk(outcome: CheckOutcome) -> bool {
+    matches!(outcome, CheckOutcome::NotLoaded { .. } | CheckOutcome::Full)
+}
+
+/// Builds the decision for a check that its counts decided at slot time `at`.
+#[inline]
+fn from_verdict(
+    check: &ResolvedCheck<'_>,
+    mode: CheckMode,
+    verdict: Verdict,
+    at: SlotTime,
+    commit_seq: Option<u64>,
+) -> PendingDecision {
+    let shadow_denied = check.policy.policy.shadow && !verdict.granted;
+    let counted = verdict.granted && mode == CheckMode::Consume;
+    let retry_after_ms = if shadow_denied {
+        0
+    } else {
+        slot_to_real_ms(verdict.retry_after_ms)
+    };
+    PendingDecision {
+        decision: Ok(WireDecision {
+            allowed: verdict.granted || shadow_denied,
+            shadow_denied,
+            limit: verdict.limit,
+            remaining: verdict.remaining,
+            reset_after_ms: slot_to_real_ms(verdict.reset_after_ms),
+            retry_after_ms,
+            source: WireSource::Owner,
+            granted_at_ms: counted.then(|| at.as_ms()),
+        }),
+        barrier: commit_seq.map(|seq| check.policy.barrier(seq, check.query.id.slot())),
+    }
+}

@@ -1,148 +1,65 @@
-//! R5: what a replica may have lost it does not vouch for, so that a state that others have whole is
-//! never taken from here.
+//! Finds the replicated slots whose local copy may have lost commits (R5), so that such a copy is never
+//! preferred to a complete one on another node.
 //!
-//! Where the node holds the only state of a slot, lost counts put it in quarantine. Where other nodes
-//! hold it too, the state here counts for nothing until it is copied anew: those slots are named
-//! ([`Engine::incomplete`]) so that their registers are told first of all. They are kept in the store
-//! until that is done, since what told of the loss is overwritten by the start.
+//! If this node has the only copy of a slot, lost counts mean a quarantine. If the slot is replicated,
+//! the local copy is marked incomplete in its acceptor state and replaced with a snapshot. The list of
+//! these slots is persisted until the acceptor states are updated, because startup erases the evidence
+//! of the loss.
 //!
-//! A loss of power leaves a state that is cut short: it lacks no more than what was not synced. If no
-//! majority of a slot's replicas has more, that will do, unless the operator wants a quarantine then.
+//! After a power loss a copy is merely *truncated*: it lacks only commits that were not synced. It can
+//! still be used if no quorum has a better one, unless `after_power_loss` demands a quarantine.
 
-use super::Engine;
-use crate::cluster::consensus::state::AcceptorState;
 use crate::config::AfterPowerLoss;
-use crate::node::StartError;
-use crate::storage::fail_stop::StorageFailed;
 use crate::storage::recovery::RecoveryReport;
-use crate::storage::store::{StateRow, Store};
+use crate::storage::store::{Store, StoreError};
 use crate::table::Table;
-use crate::table::codec::quarantine_row;
-use crate::types::{NodeId, SLOT_COUNT, Slot, SlotSet, SlotTime, StateId};
+use crate::types::{Epoch, NodeId, SLOT_COUNT, Slot, SlotSet, StateId};
 
-/// Name of the meta value that says whose registers are still to be told: a bit a slot, and then a bit
-/// for each that is cut short.
-const INCOMPLETE: &str = "incomplete";
+/// Metadata key of the [`IncompleteSlots`]: two bitmaps, `slots` and then `truncated`.
+pub(super) const META_KEY: &str = "incomplete";
 
-const SET_BYTES: usize = SLOT_COUNT as usize / 8;
+const BITMAP_BYTES: usize = SLOT_COUNT as usize / 8;
 
-/// Slots that the node holds with others, and whose state here may lack something.
+/// What recovery needs to know from a slot's acceptor state, whose format belongs to consensus.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StoredSlotState {
+    /// Other nodes hold the slot too.
+    pub(crate) is_replicated: bool,
+    /// The local copy is complete or truncated.
+    pub(crate) has_data: bool,
+    pub(crate) is_complete: bool,
+}
+
+/// Decodes an acceptor state, given the node's ID and the epoch of its copy of the slot. Returns `None`
+/// if it is corrupt.
+pub(crate) type DecodeSlotState = fn(&[u8], NodeId, Epoch) -> Option<StoredSlotState>;
+
+/// Replicated slots whose local copy may have lost commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct IncompleteSlots {
-    /// All of them.
     pub(crate) slots: SlotSet,
-    /// Those that lack no more than what was not synced when the machine lost power.
+    /// The subset that lost only unsynced commits, in a power loss.
     pub(crate) truncated: SlotSet,
 }
 
-/// The slots whose states here count, by whether other nodes hold them too.
-#[derive(Debug)]
-pub(crate) struct HeldSlots {
-    unreplicated: SlotSet,
-    replicated: SlotSet,
-}
-
-impl HeldSlots {
-    /// By the registers of `me`, as they are stored, and the states that were recovered.
-    pub(crate) fn by(me: NodeId, registers: &[(Slot, Vec<u8>)], table: &Table) -> Self {
-        let (mut alone, mut replicated) = (table.local_slots(), SlotSet::EMPTY);
-        for (slot, register) in registers {
-            // One that is damaged is refused by the ownership, before anything is served.
-            let Ok(register) = AcceptorState::decode(register) else {
-                continue;
-            };
-            let is_shared = register.is_replicated(me, table.position(*slot).epoch);
-            // What counts for nothing since an earlier start can lose no more.
-            if is_shared && register.has_data() && alone.contains(*slot) {
-                replicated.insert(*slot);
-            }
-            // What is not complete counts for nothing, as of a slot that another node owns.
-            if is_shared || !register.is_complete() {
-                alone.remove(*slot);
-            }
-        }
-        Self {
-            unreplicated: alone,
-            replicated,
-        }
-    }
-
-    /// The slots held with others whose state may not be whole, by what recovery found and by earlier
-    /// starts; it is stored when this returns.
-    pub(crate) fn incomplete(
-        &self,
-        store: &dyn Store,
-        recovery: &RecoveryReport,
-        after_power_loss: AfterPowerLoss,
-    ) -> Result<IncompleteSlots, StartError> {
-        let stored = store.meta(INCOMPLETE)?.unwrap_or_default();
-        let before = IncompleteSlots::decode(&stored);
-        let accepts = after_power_loss == AfterPowerLoss::Accept;
-        let lost_power = recovery.may_have_lost_power();
-        let (mut slots, mut cut_short) = (SlotSet::EMPTY, SlotSet::EMPTY);
-        for slot in self.replicated.iter() {
-            let (doubted, damaged) = (before.slots.contains(slot), is_damaged(recovery, slot));
-            if !(doubted || damaged || lost_power) {
-                continue;
-            }
-            slots.insert(slot);
-            let was_usable = !doubted || before.truncated.contains(slot);
-            if was_usable && !damaged && (accepts || !lost_power) {
-                cut_short.insert(slot);
-            }
-        }
-        let incomplete = IncompleteSlots {
-            slots,
-            truncated: cut_short,
-        };
-        if incomplete != before {
-            store.put_meta(INCOMPLETE, &incomplete.encode())?;
-        }
-        incomplete.tell();
-        Ok(incomplete)
-    }
-
-    /// Denies the keys of the slots that only this node holds from `now` on, over restarts; false if
-    /// these are all slots, so that the whole node may be meant. Where other nodes hold some, those may
-    /// come here with all of their counts, and are then served.
-    pub(crate) fn quarantine_alone(
-        &self,
-        store: &dyn Store,
-        table: &Table,
-        now: SlotTime,
-    ) -> Result<bool, StartError> {
-        if self.unreplicated.len() == usize::from(SLOT_COUNT) {
-            return Ok(false);
-        }
-        let rows: Vec<StateRow> = self
-            .unreplicated
-            .iter()
-            .map(|slot| quarantine_slot(table, slot, now))
-            .collect();
-        store.put_states(&rows)?;
-        store.sync()?;
-        Ok(true)
-    }
-}
-
 impl IncompleteSlots {
-    fn tell(&self) {
-        let cut_short = self.truncated.len();
-        if cut_short > 0 {
+    fn log(&self) {
+        let truncated = self.truncated.len();
+        if truncated > 0 {
             tracing::warn!(
-                slots = cut_short,
-                "counts of slots that other nodes hold too may be missing here, if they were not synced; they \
-                 are copied anew. Of slots whose other replicas have lost power too, the longest copy is taken \
-                 once all their nodes are back"
+                slots = truncated,
+                "replicated slots may have lost unsynced counts on this node and will be restored \
+                 from other replicas; if those lost power too, the longest copy is used once all of \
+                 them are back"
             );
         }
-        let others = self.slots.len().saturating_sub(cut_short);
-        if others > 0 {
+        let invalid = self.slots.len() - truncated;
+        if invalid > 0 {
             tracing::error!(
-                slots = others,
-                "counts of slots that other nodes hold too may be missing here; they are copied anew. Slots of \
-                 which another replica has lost power or data too may start empty once all their nodes are \
-                 back, and their keys are then denied until their window has passed"
+                slots = invalid,
+                "replicated slots may have lost counts on this node and will be restored from other \
+                 replicas; if another replica lost power or data too, a slot may restart empty once \
+                 all replicas are back, and its keys are then denied for one window"
             );
         }
     }
@@ -152,48 +69,17 @@ impl IncompleteSlots {
         words.flat_map(|word| word.to_le_bytes()).collect()
     }
 
-    /// The reverse of [`IncompleteSlots::encode`]; of an earlier version of the software, nothing is cut short.
+    /// Missing bytes decode as zeros, so an empty value means that no slot is incomplete.
     fn decode(bytes: &[u8]) -> Self {
-        let (slots, cut_short) = bytes.split_at_checked(SET_BYTES).unwrap_or((bytes, &[]));
+        let (slots, truncated) = bytes.split_at(bytes.len().min(BITMAP_BYTES));
         Self {
-            slots: decode_set(slots),
-            truncated: decode_set(cut_short),
+            slots: decode_bitmap(slots),
+            truncated: decode_bitmap(truncated),
         }
     }
 }
 
-impl Engine {
-    /// The registers of all [`Engine::incomplete`] slots are stored, and say so.
-    ///
-    /// # Errors
-    /// [`StorageFailed`].
-    pub(crate) fn clear_incomplete_slots(&self) -> Result<(), StorageFailed> {
-        self.fail_stop.check()?;
-        self.put_meta(INCOMPLETE, &[])
-    }
-}
-
-/// Denies all keys of a slot for one window from `now` on, by the node's clock. The row that says so
-/// belongs to the slot's state, so that whoever gets that state denies them too.
-pub(crate) fn quarantine_slot(table: &Table, slot: Slot, now: SlotTime) -> StateRow {
-    let since = table.slot_now(slot, now);
-    table.quarantine_slot(slot, since);
-    let id = StateId::first_in_slot(slot);
-    (id, quarantine_row(id, since))
-}
-
-/// Whether changes of the slot may be missing that had been synced.
-fn is_damaged(recovery: &RecoveryReport, slot: Slot) -> bool {
-    let in_range = |(after, before): (Option<StateId>, Option<StateId>)| {
-        after.is_none_or(|after| after.slot() <= slot)
-            && before.is_none_or(|before| slot <= before.slot())
-    };
-    recovery.lost_commits.is_some()
-        || recovery.unreadable.is_some_and(in_range)
-        || recovery.bad_rows.iter().any(|id| id.slot() == slot)
-}
-
-fn decode_set(bytes: &[u8]) -> SlotSet {
+fn decode_bitmap(bytes: &[u8]) -> SlotSet {
     let mut words = *SlotSet::EMPTY.words();
     for (word, bytes) in words.iter_mut().zip(bytes.as_chunks().0) {
         *word = u64::from_le_bytes(*bytes);
@@ -201,6 +87,94 @@ fn decode_set(bytes: &[u8]) -> SlotSet {
     SlotSet::from_words(words)
 }
 
+/// The slots of which this node has a usable copy, split by whether other nodes have one too.
+#[derive(Debug)]
+pub(super) struct HeldSlots {
+    unreplicated: SlotSet,
+    replicated: SlotSet,
+}
+
+impl HeldSlots {
+    pub(super) fn classify(
+        node: NodeId,
+        acceptor_states: &[(Slot, Vec<u8>)],
+        table: &Table,
+        decode: DecodeSlotState,
+    ) -> Self {
+        let (mut unreplicated, mut replicated) = (table.local_slots(), SlotSet::EMPTY);
+        for (slot, bytes) in acceptor_states {
+            // The controller refuses to start with a corrupt acceptor state, before anything is served.
+            let Some(state) = decode(bytes, node, table.position(*slot).epoch) else {
+                continue;
+            };
+            // A copy that an earlier start invalidated has nothing more to lose.
+            if state.is_replicated && state.has_data && unreplicated.contains(*slot) {
+                replicated.insert(*slot);
+            }
+            // An incomplete copy is never served as it is, so it needs no quarantine.
+            if state.is_replicated || !state.is_complete {
+                unreplicated.remove(*slot);
+            }
+        }
+        Self {
+            unreplicated,
+            replicated,
+        }
+    }
+
+    /// The slots of which this node has the only copy.
+    pub(super) const fn unreplicated(&self) -> &SlotSet {
+        &self.unreplicated
+    }
+
+    /// Combines the findings of this recovery with those left by earlier starts, and persists the
+    /// result.
+    pub(super) fn find_incomplete(
+        &self,
+        store: &dyn Store,
+        report: &RecoveryReport,
+        after_power_loss: AfterPowerLoss,
+    ) -> Result<IncompleteSlots, StoreError> {
+        let previous = IncompleteSlots::decode(&store.meta(META_KEY)?.unwrap_or_default());
+        let lost_power = report.may_have_lost_power();
+        let accept_truncated = !lost_power || after_power_loss == AfterPowerLoss::Accept;
+        let (mut slots, mut truncated) = (SlotSet::EMPTY, SlotSet::EMPTY);
+        for slot in self.replicated.iter() {
+            let was_incomplete = previous.slots.contains(slot);
+            let damaged = is_damaged(report, slot);
+            if !(was_incomplete || damaged || lost_power) {
+                continue;
+            }
+            slots.insert(slot);
+            let was_usable = !was_incomplete || previous.truncated.contains(slot);
+            if was_usable && !damaged && accept_truncated {
+                truncated.insert(slot);
+            }
+        }
+        let incomplete = IncompleteSlots { slots, truncated };
+        if incomplete != previous {
+            store.put_meta(META_KEY, &incomplete.encode())?;
+        }
+        incomplete.log();
+        Ok(incomplete)
+    }
+}
+
+/// Whether the slot may have lost changes that had been synced.
+fn is_damaged(report: &RecoveryReport, slot: Slot) -> bool {
+    report.lost_commits.is_some()
+        || report.unreadable.is_some_and(|gap| gap_touches(gap, slot))
+        || report.bad_rows.iter().any(|id| id.slot() == slot)
+}
+
+/// The readable IDs on either side of a range of unreadable rows. `None` is an open end.
+pub(super) type RowGap = (Option<StateId>, Option<StateId>);
+
+/// Whether the gap may have contained rows of `slot`.
+pub(super) fn gap_touches((after, before): RowGap, slot: Slot) -> bool {
+    after.is_none_or(|after| after.slot() <= slot)
+        && before.is_none_or(|before| slot <= before.slot())
+}
+
 #[cfg(test)]
-#[path = "incomplete_tests.rs"]
 mod tests;

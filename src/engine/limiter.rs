@@ -6,17 +6,14 @@ use std::time::Duration;
 
 use tokio::sync::OnceCell;
 
-use super::Engine;
-use super::batch::{DecisionSink, put};
 use super::decide::OnEvicted;
-use super::maintenance::{MaintenanceThread, write_checkpoint};
+use super::maintenance::MaintenanceThread;
 use super::startup::{EngineOptions, NodeRole};
+use super::{CheckMode, CommitBarrier, Engine, EngineError};
 use crate::config::{AfterPowerLoss, StorageConfig};
-use crate::node::StartError;
 use crate::policy::PolicySet;
 use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
-use crate::server::{CheckMode, CommitBarrier, Host, PendingDecision};
 use crate::types::{Decision, Grant};
 
 /// How a [`Limiter`] is to run.
@@ -100,8 +97,8 @@ impl Limiter {
     /// Opens a limiter, with the counts that its data directory holds.
     ///
     /// # Errors
-    /// [`StartError`], for example if another process uses the directory.
-    pub fn open(options: LimiterOptions) -> Result<Self, StartError> {
+    /// [`EngineError`], for example if another process uses the directory.
+    pub fn open(options: LimiterOptions) -> Result<Self, EngineError> {
         let engine = Engine::open(
             &EngineOptions {
                 data_dir: options.data_dir,
@@ -117,7 +114,7 @@ impl Limiter {
             &options.policies,
         )?;
         let upkeep = MaintenanceThread::start(Arc::clone(&engine), options.storage);
-        let upkeep = upkeep.map_err(StartError::Thread)?;
+        let upkeep = upkeep.map_err(EngineError::Thread)?;
         Ok(Self {
             engine,
             upkeep: Arc::new(parking_lot::Mutex::new(upkeep)),
@@ -134,7 +131,9 @@ impl Limiter {
     /// # Errors
     /// [`CheckError`]; after `StorageFailed` the grant may have been counted.
     pub async fn check(&self, policy: &str, key: &str, cost: u64) -> Result<Decision, CheckError> {
-        let answer = self.engine.check_one(policy, key, cost);
+        let answer = self
+            .engine
+            .check_single(&CheckRequest::named(policy, key, cost), CheckMode::Consume);
         if let Some(wait) = answer.barrier {
             self.kept(wait).await?;
         }
@@ -147,28 +146,33 @@ impl Limiter {
         &self,
         requests: &[(&str, &str, u64)],
     ) -> Vec<Result<Decision, CheckError>> {
-        let mut decided = Decided {
-            requests,
-            decisions: Vec::with_capacity(requests.len()),
-            waits: Vec::new(),
-        };
-        self.engine.check_batch_named(requests, &mut decided);
-        let Decided {
-            mut decisions,
-            waits,
-            ..
-        } = decided;
-        if let Some(wait) = waits
+        let requests: Vec<_> = requests
             .iter()
-            .map(|(_, wait)| *wait)
+            .map(|&(policy, key, cost)| CheckRequest::named(policy, key, cost))
+            .collect();
+        let mut decisions = Vec::new();
+        self.engine.check_batch(
+            &requests,
+            CheckMode::Consume,
+            OnEvicted::Load,
+            &mut decisions,
+        );
+        let durable = match decisions
+            .iter()
+            .filter_map(|pending| pending.barrier)
             .reduce(CommitBarrier::join)
-            && let Err(error) = self.kept(wait).await
         {
-            for (n, _) in waits {
-                put(&mut decisions, n, Err(error.clone()));
-            }
-        }
+            Some(barrier) => self.kept(barrier).await,
+            None => Ok(()),
+        };
         decisions
+            .into_iter()
+            .zip(&requests)
+            .map(|(pending, request)| match &durable {
+                Err(error) if pending.barrier.is_some() => Err(error.clone()),
+                _ => Ok(pending.decision?.decision(request.cost)),
+            })
+            .collect()
     }
 
     /// What a check would be answered, counting nothing.
@@ -179,7 +183,7 @@ impl Limiter {
         let mut answers = Vec::with_capacity(1);
         let asks = [CheckRequest::named(policy, key, cost)];
         self.engine
-            .check_batch(&asks, (CheckMode::Peek, OnEvicted::Load), &mut answers);
+            .check_batch(&asks, CheckMode::Peek, OnEvicted::Load, &mut answers);
         let answer = answers.pop().ok_or(CheckError::Unavailable)?;
         answer.decision.map(|decision| decision.decision(cost))
     }
@@ -217,8 +221,8 @@ impl Limiter {
     /// Puts another set of policies in force. Counts stay with the names of the policies.
     ///
     /// # Errors
-    /// [`StartError::Policies`]; the old set stays in force.
-    pub fn set_policies(&self, policies: &PolicySet) -> Result<(), StartError> {
+    /// [`EngineError::Policies`]; the old set stays in force.
+    pub fn set_policies(&self, policies: &PolicySet) -> Result<(), EngineError> {
         self.engine.activate_policies(policies)
     }
 
@@ -239,12 +243,12 @@ impl Limiter {
 
     /// Waits until a change is kept. There are no other nodes, so nothing is lost on them.
     async fn kept(&self, wait: CommitBarrier) -> Result<(), CheckError> {
-        Host::wait_durable(&*self.engine, wait).await.map(drop)
+        self.engine.wait_durable(wait).await.map(drop)
     }
 
     async fn command(&self, body: RequestBody<'_>) -> Result<ResponseBody, CheckError> {
         // In process all slots are served here.
-        let done = self.engine.command(&body, OnEvicted::Load);
+        let done = self.engine.execute(&body, OnEvicted::Load);
         let (response, wait) = done.ok_or(CheckError::Unavailable)?;
         if let Some(wait) = wait {
             self.kept(wait).await?;
@@ -253,39 +257,5 @@ impl Limiter {
             ResponseBody::Failed(error) => Err(error),
             response => Ok(response),
         }
-    }
-}
-
-/// The decisions of a batch, and what some of them wait for.
-struct Decided<'a> {
-    requests: &'a [(&'a str, &'a str, u64)],
-    decisions: Vec<Result<Decision, CheckError>>,
-    waits: Vec<(usize, CommitBarrier)>,
-}
-
-impl DecisionSink for Decided<'_> {
-    #[expect(clippy::inline_always, reason = "see `Answers`")]
-    #[inline(always)]
-    fn put(&mut self, n: usize, answer: PendingDecision) {
-        let cost = self.requests.get(n).map_or(0, |(_, _, cost)| *cost);
-        self.waits.extend(answer.barrier.map(|wait| (n, wait)));
-        let decision = answer.decision.map(|known| known.decision(cost));
-        put(&mut self.decisions, n, decision);
-    }
-}
-
-impl Engine {
-    /// Commits, checkpoints and syncs what there is, and marks the store as cleanly closed.
-    pub(crate) async fn close(&self) -> Result<(), WireError> {
-        let failed = |_| WireError::StorageFailed;
-        if self.info.persistent {
-            super::clock_stamp::put(self).map_err(failed)?;
-            self.committer.flush().await.map_err(failed)?;
-            write_checkpoint(self).map_err(failed)?;
-        }
-        self.committer.close().await.map_err(failed)?;
-        self.store
-            .close()
-            .map_err(|error| failed(self.fail_stop.trip(error)))
     }
 }

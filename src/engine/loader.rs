@@ -1,5 +1,5 @@
-//! Takes what is recovered into the table. With many keys most of a start goes by in loading rows and in
-//! replaying commits, so several threads share both.
+//! Loads recovered rows and commits into the table. With many keys this dominates startup time, so the
+//! slots are partitioned across several threads.
 
 use std::ops::RangeInclusive;
 use std::panic::resume_unwind;
@@ -10,100 +10,100 @@ use crate::storage::store::{Store, StoreError};
 use crate::table::{Table, TableLoadError, commit_record};
 use crate::types::{SLOT_COUNT, Slot, SlotTime, StateId};
 
-/// Records are replayed when there are so many bytes of them: enough that starting threads costs nothing
-/// beside it.
+/// Commit records are buffered up to this size, which amortizes the cost of spawning threads.
 const REPLAY_BATCH_BYTES: usize = 4 << 20;
 
-/// Threads that load and replay, on a machine with as many processors: more would wait for memory.
+/// More threads than this would be limited by memory bandwidth.
 const MAX_THREADS: usize = 8;
 
-/// How often a row is read until its counts are given up: one failed read does not tell that they are lost.
+/// A single failed read does not prove that a row is lost.
 const MAX_READ_ATTEMPTS: usize = 3;
 
-/// Takes what is recovered into the table.
-pub(crate) struct TableLoader<'a> {
+/// The result of a replay. An error carries the sequence number of the commit that failed.
+type ReplayResult = Result<(), (u64, TableLoadError)>;
+
+/// The [`RecoverySink`] that fills the table.
+pub(super) struct TableLoader<'a> {
     table: &'a Table,
     store: &'a dyn Store,
-    /// What the slot clock is known to be at least: rows that ended before are left out.
+    /// A lower bound on the slot time. Rows that expired before it are skipped.
     now: SlotTime,
     newest_stamp: SlotTime,
-    /// Commit records to be replayed, back to back, each with its number and where it ends.
-    waiting: Vec<u8>,
-    ends: Vec<(u64, usize)>,
-    failed: Result<(), (u64, TableLoadError)>,
-    /// See [`RecoverySink::unread`].
-    unread: Vec<StateId>,
+    /// Concatenated commit records that await replay.
+    buffer: Vec<u8>,
+    /// Sequence number and end offset of each record in `buffer`.
+    records: Vec<(u64, usize)>,
+    result: ReplayResult,
+    /// States whose rows were needed for replay but could not be read.
+    unreadable: Vec<StateId>,
     threads: usize,
 }
 
-/// What became of a share of the commits, and the states whose rows could not be read for them.
-type Replayed = (Result<(), (u64, TableLoadError)>, Vec<StateId>);
-
 impl<'a> TableLoader<'a> {
-    pub(crate) fn new(table: &'a Table, store: &'a dyn Store, now: SlotTime) -> Self {
-        let processors = thread::available_parallelism().map_or(1, usize::from);
+    pub(super) fn new(table: &'a Table, store: &'a dyn Store, now: SlotTime) -> Self {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
         Self {
             table,
             store,
             now,
             newest_stamp: SlotTime::ZERO,
-            waiting: Vec::new(),
-            ends: Vec::new(),
-            failed: Ok(()),
-            unread: Vec::new(),
-            threads: processors.min(MAX_THREADS),
+            buffer: Vec::new(),
+            records: Vec::new(),
+            result: Ok(()),
+            unreadable: Vec::new(),
+            threads: cores.min(MAX_THREADS),
         }
     }
 
-    /// The newest stamp of a commit record.
-    pub(crate) const fn newest_stamp(&self) -> SlotTime {
+    /// The latest slot time in any commit record.
+    pub(super) const fn newest_stamp(&self) -> SlotTime {
         self.newest_stamp
     }
 
     fn replay_buffered(&mut self) {
-        let shares = self.threads.min(self.ends.len()).max(1);
-        for (replayed, unread) in for_each_partition(shares, |ids| self.replay_partition(&ids)) {
-            self.failed = self.failed.and(replayed);
-            self.unread.extend(unread);
+        let partitions = self.threads.min(self.records.len()).max(1);
+        let results = for_each_partition(partitions, |ids| self.replay_partition(&ids));
+        for (result, unreadable) in results {
+            self.result = self.result.and(result);
+            self.unreadable.extend(unreadable);
         }
-        self.waiting.clear();
-        self.ends.clear();
+        self.buffer.clear();
+        self.records.clear();
     }
 
-    /// Replays what waits of the slots with these ids.
-    fn replay_partition(&self, ids: &RangeInclusive<StateId>) -> Replayed {
-        let is_ours = |slot| ids.contains(&StateId::first_in_slot(slot));
-        let mut unread = Vec::new();
-        let mut fetch = |id| {
-            let read = (0..MAX_READ_ATTEMPTS).find_map(|_| self.store.state(id).ok());
-            if read.is_none() {
-                // The commit alone would make the key begin anew.
-                unread.push(id);
+    /// Replays the buffered changes of the slots in `ids`. Also returns the unreadable states.
+    fn replay_partition(&self, ids: &RangeInclusive<StateId>) -> (ReplayResult, Vec<StateId>) {
+        let in_partition = |slot| ids.contains(&StateId::first_in_slot(slot));
+        let mut unreadable = Vec::new();
+        let mut read_row = |id| {
+            let row = (0..MAX_READ_ATTEMPTS).find_map(|_| self.store.state(id).ok());
+            if row.is_none() {
+                // The commit holds only the changed buckets, so the key would lose its older counts.
+                unreadable.push(id);
             }
-            read.flatten()
+            row.flatten()
         };
-        let (mut from, mut replayed) = (0, Ok(()));
-        for (number, end) in &self.ends {
-            let record = self.waiting.get(from..*end).unwrap_or_default();
-            from = *end;
-            let this = commit_record::parse_unchecked(record)
+        let (mut start, mut result) = (0, Ok(()));
+        for &(seq, end) in &self.records {
+            let replayed = commit_record::parse_unchecked(&self.buffer[start..end])
                 .map_err(TableLoadError::from)
-                .and_then(|(_, groups)| self.table.replay(groups, is_ours, &mut fetch))
-                .map_err(|error| (*number, error));
-            replayed = replayed.and(this);
+                .and_then(|(_, groups)| self.table.replay(groups, in_partition, &mut read_row))
+                .map_err(|error| (seq, error));
+            result = result.and(replayed);
+            start = end;
         }
-        (replayed, unread)
+        (result, unreadable)
     }
 }
 
 impl RecoverySink for TableLoader<'_> {
     fn load_row(&mut self, id: StateId, row: &[u8]) -> Result<(), BadRecord> {
         let loaded = self.table.load_row(id, row, self.now);
-        loaded.map_err(|error| bad(&error))
+        loaded.map_err(|error| bad_record(&error))
     }
 
     fn load_rows<S: Store + ?Sized>(&mut self, store: &S) -> Result<Vec<RowScan>, StoreError> {
-        // Rows leave nothing in a sink, so each thread has one of its own.
+        // Loading rows leaves no state in the sink, so each thread can use its own.
         let load = |ids| {
             let mut sink = Self::new(self.table, self.store, self.now);
             RowScan::read(store, ids, &mut sink)
@@ -111,12 +111,12 @@ impl RecoverySink for TableLoader<'_> {
         for_each_partition(self.threads, load).into_iter().collect()
     }
 
-    fn replay(&mut self, number: u64, record: &[u8]) -> Result<(), BadRecord> {
-        let (head, _) = commit_record::parse(record).map_err(|error| bad(&error))?;
-        self.newest_stamp = self.newest_stamp.max(head.stamp);
-        self.waiting.extend_from_slice(record);
-        self.ends.push((number, self.waiting.len()));
-        if self.waiting.len() >= REPLAY_BATCH_BYTES {
+    fn replay(&mut self, seq: u64, record: &[u8]) -> Result<(), BadRecord> {
+        let (header, _) = commit_record::parse(record).map_err(|error| bad_record(&error))?;
+        self.newest_stamp = self.newest_stamp.max(header.stamp);
+        self.buffer.extend_from_slice(record);
+        self.records.push((seq, self.buffer.len()));
+        if self.buffer.len() >= REPLAY_BATCH_BYTES {
             self.replay_buffered();
         }
         Ok(())
@@ -124,52 +124,53 @@ impl RecoverySink for TableLoader<'_> {
 
     fn finish(&mut self) -> Result<(), (u64, BadRecord)> {
         self.replay_buffered();
-        self.failed.map_err(|(number, error)| (number, bad(&error)))
+        self.result
+            .map_err(|(seq, error)| (seq, bad_record(&error)))
     }
 
     fn unreadable_states(&mut self) -> Vec<StateId> {
-        std::mem::take(&mut self.unread)
+        std::mem::take(&mut self.unreadable)
     }
 }
 
-/// Shares all ids out among so many threads, this one included; what each returns, in order.
+/// Runs `work` on `count` partitions of the ID space in parallel and returns the results in order. The
+/// calling thread takes the first partition, and any for which no thread can be spawned.
 fn for_each_partition<T: Send>(
-    shares: usize,
+    count: usize,
     work: impl Fn(RangeInclusive<StateId>) -> T + Sync,
 ) -> Vec<T> {
-    let work = |share| work(partition_ids(share, shares));
+    let work = |index| work(partition_ids(index, count));
     thread::scope(|scope| {
-        let helper = |share| {
-            let thread = thread::Builder::new().name("recovery".to_owned());
-            (share, thread.spawn_scoped(scope, move || work(share)))
+        let spawn = |index| {
+            let builder = thread::Builder::new().name("recovery".to_owned());
+            (index, builder.spawn_scoped(scope, move || work(index)))
         };
-        let helpers: Vec<_> = (1..shares).map(helper).collect();
-        let own = work(0);
-        let theirs = helpers.into_iter().map(|(share, helper)| match helper {
-            Ok(helper) => helper.join().unwrap_or_else(|panic| resume_unwind(panic)),
-            Err(_no_thread) => work(share),
+        let threads: Vec<_> = (1..count).map(spawn).collect();
+        let first = work(0);
+        let rest = threads.into_iter().map(|(index, thread)| match thread {
+            Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+            Err(_) => work(index),
         });
-        iter::once(own).chain(theirs).collect()
+        iter::once(first).chain(rest).collect()
     })
 }
 
-/// The ids of one of so many equal shares. They are those of neighbouring slots, so that no two threads want
-/// the same lock.
-fn partition_ids(share: usize, shares: usize) -> RangeInclusive<StateId> {
-    let first = |share: usize| {
-        let slot = Slot::all().nth(usize::from(SLOT_COUNT) * share / shares);
+/// The IDs of one of `count` equal partitions. Each is a run of adjacent slots, so threads do not
+/// contend for stripe locks.
+fn partition_ids(index: usize, count: usize) -> RangeInclusive<StateId> {
+    let first_id = |index: usize| {
+        let slot = Slot::all().nth(usize::from(SLOT_COUNT) * index / count);
         slot.map_or(0, |slot| StateId::first_in_slot(slot).0)
     };
-    // Behind the last id comes the first one again.
-    StateId(first(share))..=StateId(first(share + 1).wrapping_sub(1))
+    // For the last partition, 0 wraps around to the highest ID.
+    StateId(first_id(index))..=StateId(first_id(index + 1).wrapping_sub(1))
 }
 
-fn bad(error: &impl ToString) -> BadRecord {
+fn bad_record(error: &impl ToString) -> BadRecord {
     BadRecord {
         reason: error.to_string(),
     }
 }
 
 #[cfg(test)]
-#[path = "loader_tests.rs"]
 mod tests;

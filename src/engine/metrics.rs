@@ -1,110 +1,197 @@
-//! How the checks of each policy were answered, for the metrics: counted once a batch, so that a
-//! check costs no write of its own to memory that all threads share.
+//! The engine's counters, and the snapshots of them that the metrics endpoint exports.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::policies::ActivePolicy;
-use crate::protocol::client::{WireDecision, WireSource};
+use super::response::CheckResult;
+use crate::protocol::client::WireSource;
 use crate::protocol::error::WireError;
-use crate::server::{CheckResult, DegradedCounts, DegradedReason, PolicyMetrics};
+use crate::telemetry::HistogramSnapshot;
 
-/// What was counted of one policy, or of all that requests bring along, since the process began; it outlives
-/// changes of the policy.
+/// Why a request was answered by `on_failure` instead of by its counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DegradedReason {
+    StorageFailed,
+    /// Counts may have been lost less than one window ago.
+    Quarantine,
+    NoQuorum,
+    OwnerUnreachable,
+}
+
+impl DegradedReason {
+    /// All reasons, in declaration order.
+    pub(crate) const ALL: [Self; 4] = [
+        Self::StorageFailed,
+        Self::Quarantine,
+        Self::NoQuorum,
+        Self::OwnerUnreachable,
+    ];
+
+    /// The value of the metric label.
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::StorageFailed => "storage_failed",
+            Self::Quarantine => "quarantine",
+            Self::NoQuorum => "no_majority",
+            Self::OwnerUnreachable => "owner_unreachable",
+        }
+    }
+}
+
+/// The checks of one policy that this node has answered. Forwarded checks are counted by the node that
+/// decides them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PolicyMetrics {
+    pub(crate) policy: String,
+    pub(crate) allowed: u64,
+    pub(crate) denied: u64,
+    /// Allowed only because the policy is in shadow mode.
+    pub(crate) shadow_denied: u64,
+    /// Answered by `on_failure`.
+    pub(crate) degraded: u64,
+    /// All degraded decisions, including peeks, in the order of [`DegradedReason::ALL`].
+    pub(crate) degraded_by_reason: [DegradedCounts; DegradedReason::ALL.len()],
+}
+
+/// Degraded decisions by outcome.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct DegradedCounts {
+    pub(crate) allowed: u64,
+    pub(crate) denied: u64,
+}
+
+/// Latency histograms of the group commit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct CommitLatencies {
+    /// From collecting the dirty states to the end of the write.
+    pub(crate) total: HistogramSnapshot,
+    pub(crate) writes: HistogramSnapshot,
+    /// One sync can cover several commits.
+    pub(crate) syncs: HistogramSnapshot,
+}
+
+/// Node-wide counters since the process started. Grants and denials are counted by the table.
+#[derive(Debug, Default)]
+pub(crate) struct EngineCounters {
+    degraded: AtomicU64,
+    errors: AtomicU64,
+    overloaded: AtomicU64,
+}
+
+impl EngineCounters {
+    pub(super) fn record_degraded(&self) {
+        self.degraded.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn record_errors(&self, count: u64) {
+        self.errors.fetch_add(count, Ordering::Relaxed);
+    }
+
+    /// Counts a request that was rejected because a limit of the node was reached.
+    pub(crate) fn record_overload(&self) {
+        self.overloaded.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn degraded(&self) -> u64 {
+        self.degraded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn errors(&self) -> u64 {
+        self.errors.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn overloaded(&self) -> u64 {
+        self.overloaded.load(Ordering::Relaxed)
+    }
+}
+
+/// The counters behind [`PolicyMetrics`]. They survive policy reloads.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyCounters {
     allowed: AtomicU64,
     denied: AtomicU64,
     shadow_denied: AtomicU64,
     degraded: AtomicU64,
-    /// Let through and denied without the counts, in the order of [`DegradedReason::ALL`].
-    without_counts: [[AtomicU64; 2]; DegradedReason::ALL.len()],
-}
-
-/// Some checks that their tally is not told of yet.
-#[derive(Debug, Default)]
-pub(crate) struct CounterBatch<'a> {
-    tally: Option<&'a PolicyCounters>,
-    allowed: u64,
-    denied: u64,
-    shadow_denied: u64,
-    degraded: u64,
+    /// `[allowed, denied]`, indexed by [`DegradedReason`].
+    degraded_by_reason: [[AtomicU64; 2]; DegradedReason::ALL.len()],
 }
 
 impl PolicyCounters {
-    /// As the metrics tell it.
-    pub(crate) fn figures(&self, policy: &str) -> PolicyMetrics {
+    pub(super) fn snapshot(&self, policy: &str) -> PolicyMetrics {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let by_reason = self.degraded_by_reason.each_ref();
         PolicyMetrics {
             policy: policy.to_owned(),
             allowed: load(&self.allowed),
             denied: load(&self.denied),
             shadow_denied: load(&self.shadow_denied),
             degraded: load(&self.degraded),
-            degraded_by_reason: self.without_counts.each_ref().map(|[allowed, denied]| {
-                DegradedCounts {
-                    allowed: load(allowed),
-                    denied: load(denied),
-                }
+            degraded_by_reason: by_reason.map(|[allowed, denied]| DegradedCounts {
+                allowed: load(allowed),
+                denied: load(denied),
             }),
         }
     }
 
-    /// Counts one answer without the counts, which are not known for the lack of this.
-    pub(crate) fn without_counts(&self, lack: DegradedReason, allowed: bool) {
-        let place = DegradedReason::ALL.iter().position(|it| *it == lack);
-        if let Some([let_through, denied]) = place.and_then(|at| self.without_counts.get(at)) {
-            let counter = if allowed { let_through } else { denied };
-            counter.fetch_add(1, Ordering::Relaxed);
-        }
+    pub(super) fn record_degraded_reason(&self, reason: DegradedReason, was_allowed: bool) {
+        let [allowed, denied] = &self.degraded_by_reason[reason as usize];
+        let counter = if was_allowed { allowed } else { denied };
+        counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts one check that was answered without the counts.
-    pub(crate) fn degraded(&self) {
+    /// Counts a degraded check that is not part of a [`CounterBatch`].
+    pub(super) fn record_degraded_check(&self) {
         self.degraded.fetch_add(1, Ordering::Relaxed);
     }
 }
 
+/// Accumulates the results of a batch locally, so that a check costs no write to shared memory.
+/// Flushes when the policy changes and on drop.
+#[derive(Debug, Default)]
+pub(super) struct CounterBatch<'a> {
+    target: Option<&'a PolicyCounters>,
+    allowed: u64,
+    denied: u64,
+    shadow_denied: u64,
+    degraded: u64,
+}
+
 impl<'a> CounterBatch<'a> {
-    /// Counts one check of `policy`, unless it failed.
+    /// Counts one check, unless it failed.
     #[inline]
-    pub(crate) fn add(&mut self, policy: &'a ActivePolicy, answer: &CheckResult) {
-        // Nearly all batches have one tally: they are of one policy, or of names that requests bring along.
-        let tally = &*policy.counters;
-        if !self.tally.is_some_and(|of| std::ptr::eq(of, tally)) {
-            self.tell();
-            self.tally = Some(tally);
+    pub(super) fn record(&mut self, counters: &'a PolicyCounters, result: &CheckResult) {
+        if !self.target.is_some_and(|old| std::ptr::eq(old, counters)) {
+            self.flush();
+            self.target = Some(counters);
         }
-        let counter = match answer {
-            Ok(WireDecision {
-                source: WireSource::Degraded,
-                ..
-            }) => &mut self.degraded,
-            Ok(WireDecision {
-                shadow_denied: true,
-                ..
-            }) => &mut self.shadow_denied,
-            Ok(WireDecision { allowed: true, .. }) => &mut self.allowed,
-            Ok(WireDecision { .. }) | Err(WireError::CostAboveLimit { .. }) => &mut self.denied,
-            Err(_) => return,
-        };
-        *counter = counter.saturating_add(1);
+        match result {
+            Ok(decision) if decision.source == WireSource::Degraded => self.degraded += 1,
+            Ok(decision) if decision.shadow_denied => self.shadow_denied += 1,
+            Ok(decision) if decision.allowed => self.allowed += 1,
+            Ok(_) | Err(WireError::CostAboveLimit { .. }) => self.denied += 1,
+            Err(_) => {}
+        }
     }
 
-    /// Tells the tally what was counted.
-    pub(crate) fn tell(&mut self) {
-        let Some(tally) = self.tally.take() else {
+    fn flush(&mut self) {
+        let Some(target) = self.target.take() else {
             return;
         };
-        for (counter, count) in [
-            (&tally.allowed, &mut self.allowed),
-            (&tally.denied, &mut self.denied),
-            (&tally.shadow_denied, &mut self.shadow_denied),
-            (&tally.degraded, &mut self.degraded),
+        for (shared, local) in [
+            (&target.allowed, &mut self.allowed),
+            (&target.denied, &mut self.denied),
+            (&target.shadow_denied, &mut self.shadow_denied),
+            (&target.degraded, &mut self.degraded),
         ] {
-            let count = std::mem::take(count);
+            let count = std::mem::take(local);
             if count > 0 {
-                counter.fetch_add(count, Ordering::Relaxed);
+                shared.fetch_add(count, Ordering::Relaxed);
             }
         }
+    }
+}
+
+impl Drop for CounterBatch<'_> {
+    fn drop(&mut self) {
+        self.flush();
     }
 }

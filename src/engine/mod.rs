@@ -1,161 +1,546 @@
-//! The engine: finds each check's policy, hashes its key, asks the table, and knows what must be
-//! kept before the answer may leave. It never waits but in [`Engine::kept`].
+//! One node's rate limiter: resolves each check's policy, decides it against the table, and reports
+//! which commit must be durable before the response may be sent.
+//!
+//! [`Engine`] is the entry point for the server, the cluster and the embedded [`Limiter`]. It knows
+//! nothing about the network; other replicas are reached only through [`CommitQuorum`].
+//!
+//! A check passes through:
+//! 1. [`policies`]: policy lookup and key hashing.
+//! 2. [`decide`]: the table lookup, and the fallbacks for quarantine, lost quorum and storage failure.
+//! 3. [`state_store`]: loading the key from disk, if it was evicted.
+//! 4. [`Engine::wait_durable`]: group commit and replication. [`response`] has the types that hold a
+//!    grant back until then.
+//!
+//! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
+//! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
+//! writes checkpoints in the background.
 
-pub(crate) mod batch;
 pub mod clock;
-pub(crate) mod clock_stamp;
-pub(crate) mod commands;
+mod clock_stamp;
 pub(crate) mod data_dir;
-pub(crate) mod decide;
-#[cfg(test)]
-mod eviction_tests;
-pub(crate) mod follow;
-pub(crate) mod hot_keys;
-pub(crate) mod incomplete;
+mod decide;
+mod error;
+mod hot_keys;
+mod incomplete;
 pub(crate) mod limiter;
-#[cfg(test)]
-mod limiter_tests;
-pub(crate) mod loader;
+mod loader;
 pub(crate) mod maintenance;
-pub(crate) mod metrics;
-pub(crate) mod policies;
-pub(crate) mod quarantine;
-pub(crate) mod repair;
-pub(crate) mod reserve;
+mod metrics;
+mod policies;
+mod quarantine;
+mod quorum;
+mod repair;
+mod response;
 pub(crate) mod slots;
+mod startup;
+mod state_store;
+mod status;
+mod wal_source;
+
 #[cfg(test)]
-pub(crate) mod slots_tests;
-pub(crate) mod startup;
-pub(crate) mod state_store;
-pub(crate) mod wal_source;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+pub(crate) mod test_util;
+#[cfg(test)]
+mod tests;
 
-use hot_keys::HotKeySampler;
-use incomplete::IncompleteSlots;
-use maintenance::MaintenanceSignal;
-use parking_lot::Mutex;
-use policies::{ActivePolicy, PolicyRegistry};
-use quarantine::NodeQuarantine;
-use wal_source::WalSource;
+use std::sync::Arc;
 
-use crate::algorithm::reservation::MAX_RESERVATIONS;
-use crate::algorithm::{SlotClock, Verdict, slot_to_real_ms};
-use crate::cluster::controller::ClusterHandle;
-use crate::cluster::replication::replicator::Replicator;
-use crate::policy::{Durability, Limits, OnFailure};
-use crate::protocol::client::{WireDecision, WireSource};
+pub(crate) use self::decide::OnEvicted;
+use self::decide::{Decider, ResolvedCheck};
+pub use self::error::EngineError;
+use self::hot_keys::HotKeySampler;
+use self::incomplete::IncompleteSlots;
+pub(crate) use self::incomplete::StoredSlotState;
+use self::metrics::CounterBatch;
+pub(crate) use self::metrics::{
+    CommitLatencies, DegradedCounts, DegradedReason, EngineCounters, PolicyMetrics,
+};
+use self::policies::{ActivePolicy, PolicyCache, PolicyRegistry};
+use self::quarantine::NodeQuarantine;
+use self::quorum::NoReplicas;
+pub(crate) use self::quorum::{CommitQuorum, SyncWaiters};
+pub(crate) use self::response::{
+    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantFilter, GrantTracker,
+    PendingDecision, release_command_response,
+};
+use self::slots::SlotManager;
+use self::startup::OpenedStore;
+pub(crate) use self::startup::{ClusterHooks, EngineOptions, NodeInfo, NodeRole};
+use self::state_store::StateStore;
+use self::wal_source::WalSource;
+use crate::algorithm::slot_to_real_ms;
+use crate::policy::{Durability, Limits, PolicySet};
+use crate::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
+use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
-pub(crate) use crate::server::CheckMode;
-use crate::server::{CommitBarrier, CommitOutcome, DegradedReason, PendingDecision};
+use crate::routing::KeyHasher;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
-use crate::storage::row_writer::{RowLock, RowWriter};
 use crate::storage::store::Store;
-use crate::table::slot_clocks::SlotClocks;
-use crate::table::{CheckOutcome, KeyQuery, Table};
-use crate::telemetry::LogThrottle;
-use crate::types::{MonoTime, NodeId, Slot, SlotTime, StateId, validate_key};
+use crate::table::top_keys::KeySample;
+use crate::table::{KeyQuery, KeyUpdate, ReservationRequest, Table, UpdateError};
+use crate::types::{Grant, ReservationId, Slot, SlotTime, validate_key};
 
-/// Everything that decides, behind one door.
+/// Attempts at an update whose key keeps being evicted before the update can be applied.
+const MAX_UPDATE_ATTEMPTS: usize = 4;
+
+/// A reservation stays open for at most a day.
+const MAX_RESERVATION_TTL_MS: u64 = 24 * 3_600_000;
+
+/// Retry hint for a degraded denial when the key's owner is unreachable.
+const OWNER_UNREACHABLE_RETRY_MS: u64 = 1000;
+
+/// The hooks of an engine that is not part of a cluster.
+const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
+    new_quorum: |_, _| NoReplicas::default(),
+    decode_slot_state: |_, _, _| None,
+};
+
+/// One node's rate limiter. See the [module documentation](self).
 pub(crate) struct Engine {
-    pub(crate) table: Arc<Table>,
-    pub(crate) clock: SlotClock,
-    pub(crate) policies: PolicyRegistry,
-    pub(crate) store: Arc<dyn Store>,
-    pub(crate) committer: Committer<WalSource, dyn Store>,
-    pub(crate) fail_stop: Arc<FailStop>,
-    pub(crate) maintenance: MaintenanceSignal,
-    pub(crate) counters: EngineCounters,
-    pub(crate) info: NodeInfo,
-    /// Which commits are on a majority of their slots' replicas.
-    pub(crate) replication: Arc<Replicator>,
-    /// The cluster that the node is part of; none for a limiter in process.
-    pub(crate) cluster: OnceLock<Arc<ClusterHandle>>,
-    pub(crate) quarantine: NodeQuarantine,
-    /// The slots' clocks as the store's compactions see them.
-    pub(crate) slot_clocks: Arc<SlotClocks>,
-    /// Held by whoever writes rows of states.
-    pub(crate) row_lock: RowLock,
-    /// The registers that the start found, in order of their slots; none on a new directory, and
-    /// where no cluster ever was.
-    pub(crate) stored_acceptor_states: Vec<(Slot, Vec<u8>)>,
-    /// The slots held with other nodes whose state here may lack something (R5): their registers must
-    /// say so, synced, before anything else is done. Then [`Engine::incomplete_is_stored`].
-    pub(crate) incomplete_slots: IncompleteSlots,
+    info: NodeInfo,
+    policies: PolicyRegistry,
+    decider: Decider,
+    slots: SlotManager,
+    states: Arc<StateStore>,
+    quarantine: Arc<NodeQuarantine>,
+    quorum: Arc<dyn CommitQuorum>,
+    counters: Arc<EngineCounters>,
+    hot_keys: HotKeySampler,
+    stored_acceptor_states: Vec<(Slot, Vec<u8>)>,
+    incomplete_slots: IncompleteSlots,
 }
 
-/// What the node is, for answers.
-#[derive(Debug, Clone)]
-pub(crate) struct NodeInfo {
-    pub(crate) node: NodeId,
-    pub(crate) cluster: u128,
-    pub(crate) key_secret: [u8; 16],
-    /// Whether it created its cluster, and so owns all slots of which nothing else is known.
-    pub(crate) is_bootstrap_node: bool,
-    pub(crate) boot_counter: u64,
-    pub(crate) started: MonoTime,
-    pub(crate) data_dir: String,
-    pub(crate) max_in_flight: u32,
-    /// Whether anything is kept on disk; if not, all policies count in memory only.
-    pub(crate) persistent: bool,
+/// Why a command was not executed. Nothing has changed.
+#[derive(Debug)]
+pub(crate) enum NotExecuted {
+    /// The slot is not served here, or the key needs disk I/O and the caller passed
+    /// [`OnEvicted::Defer`].
+    Deferred,
+    Rejected(WireError),
 }
 
-/// What the table does not count by itself.
-#[derive(Debug, Default)]
-pub(crate) struct EngineCounters {
-    pub(crate) degraded: AtomicU64,
-    pub(crate) errors: AtomicU64,
-    pub(crate) overloaded: AtomicU64,
-    pub(crate) connections: AtomicU64,
-    /// Which keys are asked for most.
-    pub(crate) hot_keys: HotKeySampler,
-    /// When it was last told that states cannot be read.
-    pub(crate) read_error_log: Mutex<LogThrottle>,
+impl From<WireError> for NotExecuted {
+    fn from(error: WireError) -> Self {
+        Self::Rejected(error)
+    }
 }
 
-impl EngineCounters {
-    pub(crate) fn add(counter: &AtomicU64) {
-        counter.fetch_add(1, Ordering::Relaxed);
+impl From<NotExecuted> for WireError {
+    fn from(not_executed: NotExecuted) -> Self {
+        match not_executed {
+            NotExecuted::Deferred => Self::Unavailable,
+            NotExecuted::Rejected(error) => error,
+        }
     }
 }
 
 impl Engine {
-    /// The node's clock now; each slot's is this, moved by its offset.
-    pub(crate) fn now(&self) -> SlotTime {
-        self.clock.read(clock::mono_now())
+    /// Opens an engine that has no other replicas.
+    pub(crate) fn open(
+        options: &EngineOptions,
+        policies: &PolicySet,
+    ) -> Result<Arc<Self>, EngineError> {
+        Ok(Self::open_in_cluster(options, policies, &NO_CLUSTER)?.0)
     }
 
-    /// Writes rows of states, in turn with all others who do.
-    pub(crate) fn row_writer(&self) -> RowWriter<'_> {
-        RowWriter {
-            store: &*self.store,
-            lock: &self.row_lock,
-            fail_stop: &self.fail_stop,
+    /// Recovers the data directory and activates `policies`. Also returns the quorum that `hooks`
+    /// created.
+    ///
+    /// A [`NodeRole::Standalone`] engine serves all slots immediately. Any other serves none until
+    /// consensus has decided who owns them.
+    pub(crate) fn open_in_cluster<Q: CommitQuorum>(
+        options: &EngineOptions,
+        policies: &PolicySet,
+        hooks: &ClusterHooks<Q>,
+    ) -> Result<(Arc<Self>, Arc<Q>), EngineError> {
+        Self::recover(startup::open_store(options)?, options, policies, hooks)
+    }
+
+    fn recover<Q: CommitQuorum>(
+        opened: OpenedStore,
+        options: &EngineOptions,
+        policies: &PolicySet,
+        hooks: &ClusterHooks<Q>,
+    ) -> Result<(Arc<Self>, Arc<Q>), EngineError> {
+        let recovered = startup::recover_node(opened, options, hooks)?;
+        let quorum: Arc<dyn CommitQuorum> = Arc::<Q>::clone(&recovered.quorum);
+        let states = Arc::new(recovered.states);
+        let quarantine = NodeQuarantine::load(Arc::clone(&states), Arc::clone(&quorum))?;
+        let quarantine = Arc::new(quarantine);
+        let counters = Arc::new(EngineCounters::default());
+        let engine = Self {
+            policies: PolicyRegistry::new(KeyHasher::new(&recovered.info.key_secret)),
+            info: recovered.info,
+            decider: Decider::new(&states, &quarantine, &quorum, &counters),
+            slots: SlotManager::new(Arc::clone(&states), Arc::clone(&quarantine)),
+            states,
+            quarantine,
+            quorum,
+            counters,
+            hot_keys: HotKeySampler::default(),
+            stored_acceptor_states: recovered.acceptor_states,
+            incomplete_slots: recovered.incomplete_slots,
+        };
+        engine.activate_policies(policies)?;
+        engine.quarantine.purge_expired()?;
+        if let NodeRole::Standalone = options.role {
+            let info = &engine.info;
+            engine.slots.serve_standalone(info.node, info.boot_counter);
+        }
+        Ok((Arc::new(engine), recovered.quorum))
+    }
+
+    /// Commits, checkpoints and syncs everything, and marks the store as cleanly closed.
+    pub(crate) async fn close(&self) -> Result<(), WireError> {
+        let closed = self.states.close().await;
+        closed.map_err(|_| WireError::StorageFailed)
+    }
+
+    /// Decides `requests` independently of each other and appends one decision per request.
+    ///
+    /// Returns the indices, in ascending order, of the deferred requests: those whose slot is not
+    /// served here, and with [`OnEvicted::Defer`] those that need disk I/O. Nothing was counted for
+    /// them and their decisions are placeholders.
+    pub(crate) fn check_batch(
+        &self,
+        requests: &[CheckRequest<'_>],
+        mode: CheckMode,
+        on_evicted: OnEvicted,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        let inline_policies = self.inline_policies(requests);
+        let mut inline_policies = inline_policies.iter();
+        let snapshot = self.policies.current();
+        let mut named_policies = PolicyCache::new(&snapshot);
+        let resolve = |request: &'_ CheckRequest<'_>, policy| {
+            let query = self.key_query(policy, request.target.key, request.cost)?;
+            Ok(ResolvedCheck { query, policy })
+        };
+        let checks: Vec<_> = requests
+            .iter()
+            .map(|request| {
+                let policy = match &request.target.policy {
+                    PolicyRef::Named(name) => named_policies.get(name)?,
+                    PolicyRef::Inline { .. } => match inline_policies.next() {
+                        Some(policy) => policy.as_deref().map_err(WireError::clone)?,
+                        None => unreachable!("every inline request has an entry"),
+                    },
+                };
+                resolve(request, policy)
+            })
+            .collect();
+
+        let context = self.decider.context(mode, on_evicted);
+        let start = decisions.len();
+        let deferred = self.decider.decide_batch(&checks, &context, decisions);
+        if mode == CheckMode::Consume {
+            let decisions = &decisions[start..];
+            record_policy_metrics(&checks, decisions, &deferred);
+            self.hot_keys
+                .sample(requests.len(), context.now(), |index| {
+                    key_sample(&requests[index], &checks[index], &decisions[index])
+                });
+        }
+        deferred
+    }
+
+    /// Decides one request, blocking on the disk if its key was evicted. Unlike
+    /// [`Engine::check_batch`] it does not allocate, and does not update the per-policy metrics.
+    pub(crate) fn check_single(
+        &self,
+        request: &CheckRequest<'_>,
+        mode: CheckMode,
+    ) -> PendingDecision {
+        let decide = |policy: &ActivePolicy| {
+            let query = self.key_query(policy, request.target.key, request.cost)?;
+            self.table().prefetch(query.id);
+            let context = self.decider.context(mode, OnEvicted::Load);
+            let check = ResolvedCheck { query, policy };
+            let decision = self.decider.decide(&check, &context);
+            Ok(decision.unwrap_or(PendingDecision::PLACEHOLDER))
+        };
+        // Not `find_policy`: cloning the `Arc` would make all threads contend on its count.
+        let decision = match &request.target.policy {
+            PolicyRef::Named(name) => self.policies.current().named(name).and_then(|p| decide(p)),
+            PolicyRef::Inline { name, limits } => {
+                self.inline_policy(name, limits).and_then(|p| decide(&p))
+            }
+        };
+        decision.unwrap_or_else(|error| self.decider.reject(error))
+    }
+
+    /// Answers `request` according to its policy's `on_failure`, because the key's owner is
+    /// unreachable.
+    pub(crate) fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
+        let policy = self.find_policy(&request.target.policy)?;
+        policy.counters.record_degraded_check();
+        let pending = self.decider.degraded(
+            &policy,
+            &policy.limits_for(request.target.key).limits,
+            DegradedReason::OwnerUnreachable,
+            OWNER_UNREACHABLE_RETRY_MS,
+        );
+        pending.decision
+    }
+
+    /// Resolves when the barrier's commit is durable on this node and on a quorum of every
+    /// replicated slot. Cancel safe.
+    ///
+    /// # Errors
+    /// [`WireError::StorageFailed`]: no grant behind the barrier may be sent.
+    pub(crate) async fn wait_durable(
+        &self,
+        barrier: CommitBarrier,
+    ) -> Result<CommitOutcome, WireError> {
+        // Registered before the commit is taken, so that the replicas sync in parallel with this node.
+        let needs_sync = self.quorum.is_active() && barrier.durability == Durability::Fsync;
+        let _sync_waiter = needs_sync.then(|| self.quorum.sync_waiters().register());
+        self.committer()
+            .wait_durable(barrier.commit, barrier.durability)
+            .await
+            .map_err(|_| WireError::StorageFailed)?;
+        if !self.quorum.is_active() {
+            return Ok(CommitOutcome::Durable);
+        }
+        Ok(self.quorum.wait_replicated(barrier).await)
+    }
+
+    /// Executes a refund, reserve, settle, cancel or reset request. Returns `None` if it was
+    /// [deferred](NotExecuted::Deferred).
+    pub(crate) fn execute(
+        &self,
+        body: &RequestBody<'_>,
+        on_evicted: OnEvicted,
+    ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
+        let apply = |target, update| {
+            let (_, barrier) = self.update(target, update, on_evicted)?;
+            Ok((ResponseBody::Done, barrier))
+        };
+        let result = match body {
+            RequestBody::Refund {
+                target,
+                at_ms,
+                cost,
+            } => {
+                let grant = Grant {
+                    at: SlotTime::from_ms(*at_ms),
+                    cost: *cost,
+                };
+                self.update(target, KeyUpdate::Refund(grant), on_evicted)
+                    .map(|(permits, barrier)| (ResponseBody::Refunded { permits }, barrier))
+            }
+            RequestBody::Reserve { check, ttl_ms } => {
+                self.reserve(check, *ttl_ms, on_evicted)
+                    .map(|(pending, reservation)| {
+                        let body = match pending.decision {
+                            Ok(decision) => ResponseBody::Reserved {
+                                decision,
+                                reservation: reservation.map(|id| id.0),
+                            },
+                            Err(error) => ResponseBody::Failed(error),
+                        };
+                        (body, pending.barrier)
+                    })
+            }
+            RequestBody::Settle {
+                target,
+                reservation,
+                actual,
+            } => apply(
+                target,
+                KeyUpdate::Settle(ReservationId(*reservation), *actual),
+            ),
+            RequestBody::Cancel {
+                target,
+                reservation,
+            } => apply(target, KeyUpdate::Settle(ReservationId(*reservation), 0)),
+            RequestBody::Reset { target } => apply(target, KeyUpdate::Reset),
+            RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => {
+                let reason = "the request is not a command".into();
+                Err(WireError::Malformed { reason }.into())
+            }
+        };
+        match result {
+            Ok(response) => Some(response),
+            Err(NotExecuted::Deferred) => None,
+            Err(NotExecuted::Rejected(error)) => {
+                // Only checks count as errors: settling an expired reservation, say, is routine.
+                if let RequestBody::Reserve { .. } = body {
+                    self.counters.record_errors(1);
+                }
+                Some((ResponseBody::Failed(error), None))
+            }
         }
     }
 
-    /// As [`Store::put_meta`].
-    ///
-    /// # Errors
-    /// [`StorageFailed`]; the fence is then closed.
-    pub(crate) fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StorageFailed> {
-        let put = self.store.put_meta(name, value);
-        put.map_err(|error| self.fail_stop.trip(error))
+    /// Decides `request` like a check. If permits were counted, also opens a reservation for them
+    /// and returns its ID.
+    pub(crate) fn reserve(
+        &self,
+        request: &CheckRequest<'_>,
+        ttl_ms: u64,
+        on_evicted: OnEvicted,
+    ) -> Result<(PendingDecision, Option<ReservationId>), NotExecuted> {
+        // Before the policy lookup, because the owner may know policies that this node does not.
+        if !self.serves(self.slot_of(request.target.key)) {
+            return Err(NotExecuted::Deferred);
+        }
+        let policy = &*self.find_policy(&request.target.policy)?;
+        let query = self.key_query(policy, request.target.key, request.cost)?;
+        let id = ReservationId(rand::random());
+        let context = self.decider.context(CheckMode::Consume, on_evicted);
+        let context = context.reserving(ReservationRequest {
+            id,
+            ttl_ms: ttl_ms.clamp(1, MAX_RESERVATION_TTL_MS),
+        });
+        let check = ResolvedCheck { query, policy };
+        let pending = self.decider.decide(&check, &context);
+        let pending = pending.ok_or(NotExecuted::Deferred)?;
+        CounterBatch::default().record(&policy.counters, &pending.decision);
+        let counted = matches!(&pending.decision, Ok(decision) if decision.granted_at_ms.is_some());
+        Ok((pending, counted.then_some(id)))
     }
 
-    /// Whether the slot was served here a moment ago. What counts is what the table says under its
-    /// lock.
-    pub(crate) fn serves(&self, slot: Slot) -> bool {
-        self.table.is_served(slot)
+    /// Applies a refund, settlement or reset. Returns the number of permits refunded and the commit
+    /// to wait for.
+    pub(crate) fn update(
+        &self,
+        target: &PolicyKey<'_>,
+        update: KeyUpdate,
+        on_evicted: OnEvicted,
+    ) -> Result<(u64, Option<CommitBarrier>), NotExecuted> {
+        let slot = self.slot_of(target.key);
+        if !self.serves(slot) {
+            return Err(NotExecuted::Deferred);
+        }
+        if self.quorum.lacks_quorum(slot) {
+            return Err(WireError::Unavailable.into());
+        }
+        if self.fail_stop().is_tripped() {
+            return Err(WireError::StorageFailed.into());
+        }
+        let policy = self.find_policy(&target.policy)?;
+        let mut query = self.key_query(&policy, target.key, 0)?;
+        if update == KeyUpdate::Reset && !policy.policy.fails_open() {
+            self.quarantine.check_reset_allowed(&query)?;
+        }
+        for _ in 0..MAX_UPDATE_ATTEMPTS {
+            let now = self.now();
+            match self.table().update(now, &query, update) {
+                Ok((permits, commit_seq)) => {
+                    return Ok((permits, commit_seq.map(|seq| policy.barrier(seq, slot))));
+                }
+                Err(error) => self.prepare_retry(error, &mut query, now, on_evicted)?,
+            }
+        }
+        Err(self.decider.table_full().into())
     }
 
-    /// The slot of a key.
-    pub(crate) fn slot_of(&self, key: &str) -> Slot {
-        self.policies.hasher().key(key).slot()
+    /// Loads the key if `error` says that it was evicted, so that the caller can retry. Any other
+    /// error is final.
+    fn prepare_retry(
+        &self,
+        error: UpdateError,
+        query: &mut KeyQuery<'_>,
+        now: SlotTime,
+        on_evicted: OnEvicted,
+    ) -> Result<(), NotExecuted> {
+        match (error, on_evicted) {
+            (UpdateError::NotLoaded { evictions }, OnEvicted::Load) => {
+                let loaded = self.states.load_evicted(query.id, evictions, now);
+                query.absent_at = loaded.map_err(|cause| self.decider.unavailable_error(cause))?;
+                Ok(())
+            }
+            (UpdateError::NotLoaded { .. }, OnEvicted::Defer) | (UpdateError::NotServed, _) => {
+                Err(NotExecuted::Deferred)
+            }
+            (UpdateError::UnknownReservation(_), _) => Err(WireError::UnknownReservation.into()),
+        }
     }
 
-    /// The question about a key's state under a policy.
+    /// Returns the buckets and reservations of one key. Blocks if the key was evicted.
+    pub(crate) fn inspect(&self, target: &PolicyKey<'_>) -> Result<KeyInspection, WireError> {
+        let policy = self.find_policy(&target.policy)?;
+        let mut query = self.key_query(&policy, target.key, 0)?;
+        let mut state = loop {
+            let now = self.now();
+            match self.table().inspect(now, &query) {
+                Ok(state) => break status::key_inspection(&query, state),
+                Err(error) => self.prepare_retry(error, &mut query, now, OnEvicted::Load)?,
+            }
+        };
+        let node_quarantine_ms = self.quarantine.remaining_ms(self.now());
+        state.quarantine_ms = state.quarantine_ms.max(node_quarantine_ms);
+        Ok(state)
+    }
+
+    /// Replaces the configured policies. On error the old ones stay active.
+    pub(crate) fn activate_policies(&self, set: &PolicySet) -> Result<(), EngineError> {
+        let longest_ms = policies::longest_window_ms(set);
+        self.quarantine.record_window(longest_ms)?;
+        self.policies.replace(set, &self.table().layouts)?;
+        let (slots, remaining_ms) = self.table().quarantined_slots(self.now(), longest_ms);
+        if slots > 0 {
+            tracing::warn!(
+                slots,
+                remaining_s = slot_to_real_ms(remaining_ms).div_ceil(1000),
+                "slots that lost their counts are quarantined: each key is denied for one window \
+                 after the loss; if all windows were shorter at the time, \
+                 `ratelimitctl cluster end-quarantine` ends this sooner"
+            );
+        }
+        Ok(())
+    }
+
+    /// The limits that the named policy applies to `key`.
+    pub(crate) fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError> {
+        let snapshot = self.policies.current();
+        Ok(snapshot.named(policy)?.limits_for(key).limits.clone())
+    }
+
+    fn find_policy(&self, policy: &PolicyRef<'_>) -> Result<Arc<ActivePolicy>, WireError> {
+        match policy {
+            PolicyRef::Named(name) => self.policies.current().named(name).cloned(),
+            PolicyRef::Inline { name, limits } => self.inline_policy(name, limits),
+        }
+    }
+
+    fn inline_policy(
+        &self,
+        name: &str,
+        limits: &[(u64, u64)],
+    ) -> Result<Arc<ActivePolicy>, WireError> {
+        let record_window = |window_ms: u64| {
+            // Rounded up, or a client could force one blocking sync after another with slowly
+            // growing windows.
+            let recorded = self.quarantine.record_window(window_ms.next_power_of_two());
+            recorded.map_err(|_| WireError::StorageFailed)
+        };
+        self.policies
+            .get_or_insert_inline(name, limits, &self.table().layouts, record_window)
+    }
+
+    /// Resolves the inline policies of a batch: one entry per inline request, in order.
+    fn inline_policies(
+        &self,
+        requests: &[CheckRequest<'_>],
+    ) -> Vec<Result<Arc<ActivePolicy>, WireError>> {
+        let mut resolved: Vec<Result<_, _>> = Vec::new();
+        let mut previous = None;
+        for policy in requests.iter().map(|request| &request.target.policy) {
+            let PolicyRef::Inline { name, limits } = policy else {
+                continue;
+            };
+            // Most batches repeat a single policy.
+            let repeated = resolved.last().filter(|_| previous == Some(policy));
+            let entry = repeated.map_or_else(|| self.inline_policy(name, limits), Clone::clone);
+            resolved.push(entry);
+            previous = Some(policy);
+        }
+        resolved
+    }
+
+    /// Validates and hashes `key`, and builds the table query for it.
     #[inline]
     pub(crate) fn key_query<'a>(
         &self,
@@ -164,200 +549,193 @@ impl Engine {
         cost: u64,
     ) -> Result<KeyQuery<'a>, WireError> {
         validate_key(key)?;
-        let plan = policy.limits_for(key);
-        let id = self.state_id(policy, key);
+        let resolved = policy.limits_for(key);
         Ok(KeyQuery {
-            id,
-            limits: &plan.limits,
-            layout: plan.shape,
+            id: self.policies.hasher().key(key).state_id(policy.hash),
+            limits: &resolved.limits,
+            layout: resolved.layout,
             cost,
             journaled: self.info.persistent && policy.policy.durability != Durability::None,
             absent_at: None,
         })
     }
 
-    /// What the change under `ticket` of a policy's key waits for. What is journaled is waited for:
-    /// `none` is kept like `process` where a slot has several replicas.
-    pub(crate) fn barrier_for(ticket: u64, policy: &ActivePolicy, slot: Slot) -> CommitBarrier {
-        CommitBarrier {
-            commit: ticket,
-            durability: policy.policy.durability.max(Durability::Process),
-            slot,
+    pub(crate) fn slot_of(&self, key: &str) -> Slot {
+        self.policies.hasher().key(key).slot()
+    }
+
+    /// Whether `slot` is served here. Only a hint: the table checks again under the stripe lock.
+    pub(crate) fn serves(&self, slot: Slot) -> bool {
+        self.table().is_served(slot)
+    }
+
+    /// The node's slot clock. Each slot's own clock is this plus the slot's offset.
+    pub(crate) fn now(&self) -> SlotTime {
+        self.states.now()
+    }
+
+    /// Writes and syncs a metadata value. A failure trips the fail-stop latch.
+    pub(crate) fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StorageFailed> {
+        self.states.put_meta(name, value)
+    }
+
+    /// The acceptor states found at startup, in slot order. Empty for a new data directory.
+    pub(crate) fn stored_acceptor_states(&self) -> &[(Slot, Vec<u8>)] {
+        &self.stored_acceptor_states
+    }
+
+    /// Replicated slots whose local copy may have lost commits (R5). The caller must record this in
+    /// their acceptor states, synced, before anything else, and then call
+    /// [`Engine::clear_incomplete_slots`].
+    pub(crate) const fn incomplete_slots(&self) -> &IncompleteSlots {
+        &self.incomplete_slots
+    }
+
+    /// Removes the stored list of incomplete slots, once their acceptor states record the loss.
+    pub(crate) fn clear_incomplete_slots(&self) -> Result<(), StorageFailed> {
+        self.fail_stop().check()?;
+        self.put_meta(incomplete::META_KEY, &[])
+    }
+
+    /// The engine's part of the node status; the cluster's fields have their default values. Visits
+    /// every policy.
+    pub(crate) fn status(&self) -> NodeStatus {
+        status::node_status(
+            &self.info,
+            &self.states,
+            &self.policies.current(),
+            &self.quarantine,
+            &self.counters,
+        )
+    }
+
+    /// All active policies, sorted by name.
+    pub(crate) fn policy_summaries(&self) -> Vec<PolicySummary> {
+        let snapshot = self.policies.current();
+        snapshot.all().map(|p| status::policy_summary(p)).collect()
+    }
+
+    pub(crate) fn hot_keys(&self) -> HotKeys {
+        self.hot_keys.report(self.now())
+    }
+
+    pub(crate) fn commit_latencies(&self) -> CommitLatencies {
+        let timings = self.committer().timings();
+        CommitLatencies {
+            total: timings.commits(),
+            writes: timings.writes(),
+            syncs: timings.syncs(),
         }
     }
 
-    /// The name of a key's state under a policy.
-    pub(crate) fn state_id(&self, policy: &ActivePolicy, key: &str) -> StateId {
+    pub(crate) const fn info(&self) -> &NodeInfo {
+        &self.info
+    }
+
+    pub(crate) const fn policies(&self) -> &PolicyRegistry {
+        &self.policies
+    }
+
+    pub(crate) const fn slots(&self) -> &SlotManager {
+        &self.slots
+    }
+
+    pub(crate) fn quarantine(&self) -> &NodeQuarantine {
+        &self.quarantine
+    }
+
+    pub(crate) fn counters(&self) -> &EngineCounters {
+        &self.counters
+    }
+
+    pub(crate) fn table(&self) -> &Table {
+        self.states.table()
+    }
+
+    pub(crate) fn store(&self) -> &Arc<dyn Store> {
+        self.states.store()
+    }
+
+    pub(crate) fn committer(&self) -> &Committer<WalSource, dyn Store> {
+        self.states.committer()
+    }
+
+    pub(crate) fn fail_stop(&self) -> &Arc<FailStop> {
+        self.states.fail_stop()
+    }
+
+    pub(crate) fn states(&self) -> &StateStore {
+        &self.states
+    }
+
+    /// Consumes `cost` permits of `key` under a named policy.
+    #[cfg(test)]
+    pub(crate) fn check_one(&self, policy: &str, key: &str, cost: u64) -> PendingDecision {
+        self.check_single(&CheckRequest::named(policy, key, cost), CheckMode::Consume)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn quorum(&self) -> Arc<dyn CommitQuorum> {
+        Arc::clone(&self.quorum)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn state_id(&self, policy: &ActivePolicy, key: &str) -> crate::types::StateId {
         self.policies.hasher().key(key).state_id(policy.hash)
     }
-
-    /// The answer to an outcome.
-    pub(crate) fn answer(
-        &self,
-        (asked, outcome): (&KeyQuery<'_>, CheckOutcome),
-        policy: &ActivePolicy,
-        mode: CheckMode,
-    ) -> PendingDecision {
-        match outcome {
-            CheckOutcome::Decided {
-                verdict,
-                at,
-                commit_seq: ticket,
-            } => decided((verdict, at, ticket), policy, asked.id.slot(), mode),
-            CheckOutcome::CostAboveLimit(error) if policy.policy.shadow => {
-                self.above_limit_in_shadow((asked, error.limit), policy, mode)
-            }
-            // It counts as denied, as in shadow mode: the node did not fail.
-            CheckOutcome::CostAboveLimit(error) => PendingDecision {
-                decision: Err(WireError::CostAboveLimit {
-                    cost: error.cost,
-                    limit: error.limit,
-                }),
-                barrier: None,
-            },
-            CheckOutcome::NotServed => placeholder(),
-            CheckOutcome::Quarantined { retry_after_ms } => self.degraded_decision(
-                policy,
-                asked.limits,
-                (DegradedReason::Quarantine, retry_after_ms),
-            ),
-            CheckOutcome::NotLoaded { .. } | CheckOutcome::Full => self.reject(self.no_room()),
-            CheckOutcome::TooManyReservations => self.reject(WireError::TooManyReservations {
-                max: u32::try_from(MAX_RESERVATIONS).unwrap_or(u32::MAX),
-            }),
-        }
-    }
-
-    /// What shadow mode answers to a cost above `limit`: the same as to any other that would be denied.
-    #[cold]
-    fn above_limit_in_shadow(
-        &self,
-        (asked, limit): (&KeyQuery<'_>, u64),
-        policy: &ActivePolicy,
-        mode: CheckMode,
-    ) -> PendingDecision {
-        let (now, nothing) = (self.now(), KeyQuery { cost: 0, ..*asked });
-        let verdict = if let CheckOutcome::Decided { verdict, .. } = self.table.peek(now, &nothing)
-        {
-            Verdict {
-                granted: false,
-                ..verdict
-            }
-        } else {
-            // The store was asked already, and has no counts of the key.
-            Verdict {
-                granted: false,
-                limit,
-                remaining: limit,
-                reset_after_ms: 0,
-                retry_after_ms: 0,
-            }
-        };
-        decided((verdict, now, None), policy, asked.id.slot(), mode)
-    }
-
-    #[inline(never)]
-    pub(crate) fn reject(&self, error: WireError) -> PendingDecision {
-        EngineCounters::add(&self.counters.errors);
-        PendingDecision {
-            decision: Err(error),
-            barrier: None,
-        }
-    }
-
-    /// What the policy's `on_failure` says, since `lack` keeps the counts from deciding; `limits` are those
-    /// that hold for the key.
-    #[inline(never)]
-    pub(crate) fn degraded_decision(
-        &self,
-        policy: &ActivePolicy,
-        limits: &Limits,
-        (lack, retry_after_ms): (DegradedReason, u64),
-    ) -> PendingDecision {
-        EngineCounters::add(&self.counters.degraded);
-        let retry_after_ms = slot_to_real_ms(retry_after_ms);
-        let allowed = policy.policy.fails_open();
-        policy.counters.without_counts(lack, allowed);
-        let decision = WireDecision {
-            allowed,
-            shadow_denied: policy.policy.shadow && policy.policy.on_failure == OnFailure::Deny,
-            limit: limits.min_permits(),
-            remaining: 0,
-            reset_after_ms: retry_after_ms,
-            retry_after_ms: if allowed { 0 } else { retry_after_ms },
-            source: WireSource::Degraded,
-            granted_at_ms: None,
-        };
-        PendingDecision {
-            decision: Ok(decision),
-            barrier: None,
-        }
-    }
-
-    /// Resolves when `wait` holds: here, and on a majority of the replicas of each slot that has
-    /// several. Cancel safe.
-    pub(crate) async fn wait_durable(
-        &self,
-        wait: CommitBarrier,
-    ) -> Result<CommitOutcome, StorageFailed> {
-        // Before the commit is taken, so that the replicas sync it while this node does.
-        let wants_sync = self.replication.is_active() && wait.durability == Durability::Fsync;
-        let _wanted = wants_sync.then(|| self.replication.register_sync_waiter());
-        self.committer
-            .wait_durable(wait.commit, wait.durability)
-            .await?;
-        Ok(self.replication.wait_replicated(wait).await)
-    }
-
-    /// Whether nothing may be granted in the slot: it has several replicas, and too few of them can be
-    /// reached. What is looked at may still be denied.
-    pub(crate) fn lacks_quorum(&self, slot: Slot) -> bool {
-        self.replication.any_slot_without_quorum() && !self.replication.has_quorum(slot)
-    }
 }
 
-/// The answer when the limits decided.
-#[inline]
-pub(crate) fn decided(
-    (verdict, at, ticket): (Verdict, SlotTime, Option<u64>),
-    policy: &ActivePolicy,
-    slot: Slot,
-    mode: CheckMode,
-) -> PendingDecision {
-    let shadow_denied = policy.policy.shadow && !verdict.granted;
-    let counted = verdict.granted && mode == CheckMode::Consume;
-    let retry_after_ms = if shadow_denied {
-        0
-    } else {
-        slot_to_real_ms(verdict.retry_after_ms)
-    };
-    PendingDecision {
-        decision: Ok(WireDecision {
-            allowed: verdict.granted || shadow_denied,
-            shadow_denied,
-            limit: verdict.limit,
-            remaining: verdict.remaining,
-            reset_after_ms: slot_to_real_ms(verdict.reset_after_ms),
-            retry_after_ms,
-            source: WireSource::Owner,
-            granted_at_ms: counted.then(|| at.as_ms()),
-        }),
-        barrier: ticket.map(|ticket| Engine::barrier_for(ticket, policy, slot)),
+impl GrantTracker for Engine {
+    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
+        self.quorum.is_in_doubt(barrier)
     }
-}
 
-/// Stands where a check is decided elsewhere.
-pub(crate) const fn placeholder() -> PendingDecision {
-    PendingDecision {
-        decision: Err(WireError::Unavailable),
-        barrier: None,
+    fn record_late_errors(&self, count: usize) {
+        self.counters.record_errors(count as u64);
     }
 }
 
 impl std::fmt::Debug for Engine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Engine")
-            .field("about", &self.info)
+            .field("info", &self.info)
             .finish_non_exhaustive()
     }
+}
+
+/// Counts the decisions of a batch, except the deferred ones, in their policies' metrics.
+fn record_policy_metrics(
+    checks: &[Result<ResolvedCheck<'_>, WireError>],
+    decisions: &[PendingDecision],
+    deferred: &[usize],
+) {
+    let mut deferred = deferred.iter().peekable();
+    let mut batch = CounterBatch::default();
+    for (index, (check, pending)) in checks.iter().zip(decisions).enumerate() {
+        if deferred.next_if_eq(&&index).is_none()
+            && let Ok(check) = check
+        {
+            batch.record(&check.policy.counters, &pending.decision);
+        }
+    }
+}
+
+/// Describes a check for the hot-key sampler, unless it failed or was deferred.
+fn key_sample<'a>(
+    request: &'a CheckRequest<'_>,
+    check: &'a Result<ResolvedCheck<'_>, WireError>,
+    pending: &PendingDecision,
+) -> Option<KeySample<'a>> {
+    let denied = match &pending.decision {
+        Ok(decision) => !decision.allowed || decision.shadow_denied,
+        Err(WireError::CostAboveLimit { .. }) => true,
+        Err(_) => return None,
+    };
+    let check = check.as_ref().ok()?;
+    Some(KeySample {
+        id: check.query.id,
+        policy: &check.policy.name,
+        key: request.target.key,
+        denied,
+    })
 }

@@ -1,5 +1,4 @@
-//! The policies in force: the configured set and those that requests bring along, each with what a
-//! check needs of it worked out beforehand.
+//! The active policies, configured and inline, with everything a check needs precomputed.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -8,50 +7,45 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use rpds::RedBlackTreeMapSync;
 
-use super::Engine;
-use super::metrics::PolicyCounters;
+use super::metrics::{PolicyCounters, PolicyMetrics};
+use super::response::CommitBarrier;
 use crate::algorithm::layout::{
     LayoutId, LayoutPins, LayoutRegistry, TooManyLayouts, WindowLayout,
 };
-use crate::algorithm::slot_to_real_ms;
-use crate::node::StartError;
 use crate::policy::descriptors::DescriptorRules;
 use crate::policy::longest_prefix::longest_prefix;
-use crate::policy::{Limit, Limits, Policy, PolicySet, is_policy_name};
-use crate::protocol::client::PolicyRef;
+use crate::policy::{
+    Durability, Limit, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet, is_policy_name,
+};
 use crate::protocol::error::WireError;
 use crate::routing::KeyHasher;
-use crate::server::PolicyMetrics;
+use crate::types::Slot;
 
-/// How metrics call all policies together that requests bring along. No policy can have this name.
-pub(crate) const INLINE_POLICIES_LABEL: &str = "(from requests)";
+/// The metric label that all inline policies share. It is not a valid policy name.
+pub(super) const INLINE_POLICIES_LABEL: &str = "(from requests)";
 
-/// Limits of some keys, ready for the table.
+/// Limits together with their interned window layout.
 #[derive(Debug, Clone)]
 pub(crate) struct ResolvedLimits {
-    /// The limits.
     pub(crate) limits: Limits,
-    /// Their shape.
-    pub(crate) shape: LayoutId,
+    pub(crate) layout: LayoutId,
 }
 
-/// A policy in force.
+/// A policy that is ready for checks.
 #[derive(Debug)]
 pub(crate) struct ActivePolicy {
-    /// Its name.
     pub(crate) name: String,
-    /// Mixed into key hashes.
+    /// Hash of the name, which is mixed into state IDs.
     pub(crate) hash: u64,
-    /// What it says.
     pub(crate) policy: Policy,
-    /// Whether a request brought it along.
+    /// Whether a request defined this policy.
     pub(crate) is_inline: bool,
-    /// How its checks were answered; one for all that requests bring along.
+    /// All inline policies share one set of counters.
     pub(crate) counters: Arc<PolicyCounters>,
-    plan: ResolvedLimits,
+    default_limits: ResolvedLimits,
     exact: HashMap<String, ResolvedLimits>,
     prefixes: BTreeMap<String, ResolvedLimits>,
-    /// Of the plans' shapes.
+    /// Keeps the layouts registered for as long as the policy exists.
     _pins: LayoutPins,
 }
 
@@ -59,33 +53,33 @@ impl ActivePolicy {
     fn new(
         name: &str,
         policy: Policy,
-        carried: bool,
+        is_inline: bool,
         hasher: &KeyHasher,
-        shapes: &LayoutRegistry,
+        layouts: &LayoutRegistry,
     ) -> Result<Self, TooManyLayouts> {
         let mut pins = LayoutPins::default();
-        let mut plan = |limits: &Limits| -> Result<ResolvedLimits, TooManyLayouts> {
+        let mut resolve = |limits: &Limits| -> Result<ResolvedLimits, TooManyLayouts> {
             Ok(ResolvedLimits {
                 limits: limits.clone(),
-                shape: shapes.intern_pinned(WindowLayout::from_limits(limits), &mut pins)?,
+                layout: layouts.intern_pinned(WindowLayout::from_limits(limits), &mut pins)?,
             })
         };
         let exact = policy
             .exact
             .iter()
-            .map(|(key, limits)| Ok((key.clone(), plan(limits)?)));
-        let exact = exact.collect::<Result<_, _>>()?;
+            .map(|(key, limits)| Ok((key.clone(), resolve(limits)?)))
+            .collect::<Result<_, _>>()?;
         let prefixes = policy
             .prefixes
             .iter()
-            .map(|(key, limits)| Ok((key.clone(), plan(limits)?)));
-        let prefixes = prefixes.collect::<Result<_, _>>()?;
+            .map(|(prefix, limits)| Ok((prefix.clone(), resolve(limits)?)))
+            .collect::<Result<_, _>>()?;
         Ok(Self {
             name: name.to_owned(),
             hash: hasher.policy(name),
-            plan: plan(&policy.limits)?,
+            default_limits: resolve(&policy.limits)?,
             policy,
-            is_inline: carried,
+            is_inline,
             counters: Arc::default(),
             exact,
             prefixes,
@@ -93,13 +87,13 @@ impl ActivePolicy {
         })
     }
 
-    /// What holds for `key`: the limits that [`Policy::limits_for`] finds, with their shape.
+    /// Like [`Policy::limits_for`], but with the layout.
     #[inline]
     pub(crate) fn limits_for(&self, key: &str) -> &ResolvedLimits {
         if self.exact.is_empty() && self.prefixes.is_empty() {
-            return &self.plan;
+            return &self.default_limits;
         }
-        self.override_for(key).unwrap_or(&self.plan)
+        self.override_for(key).unwrap_or(&self.default_limits)
     }
 
     fn override_for(&self, key: &str) -> Option<&ResolvedLimits> {
@@ -107,209 +101,53 @@ impl ActivePolicy {
             .get(key)
             .or_else(|| longest_prefix(&self.prefixes, key))
     }
+
+    /// The barrier for a change under this policy that goes into commit `commit_seq`.
+    ///
+    /// A policy with durability `none` gets a commit only if its slot is replicated, and then waits like
+    /// `process`.
+    pub(super) fn barrier(&self, commit_seq: u64, slot: Slot) -> CommitBarrier {
+        CommitBarrier {
+            commit: commit_seq,
+            durability: self.policy.durability.max(Durability::Process),
+            slot,
+        }
+    }
 }
 
-/// A copy shares all but the few nodes on the way to what is changed in it: a request may bring a new
-/// policy along with every check.
-type ByName = RedBlackTreeMapSync<String, Arc<ActivePolicy>>;
+/// A persistent map, because every request may add an inline policy and that must not copy the others.
+type PolicyMap = RedBlackTreeMapSync<String, Arc<ActivePolicy>>;
 
-/// All policies in force at one time.
+/// An immutable snapshot of the active policies.
 #[derive(Debug, Default)]
 pub(crate) struct PolicySnapshot {
-    by_name: ByName,
+    by_name: PolicyMap,
     max_policies: usize,
-    /// How many of them requests may bring along: what the configured ones leave.
+    /// `max_policies` minus the configured policies.
     max_inline: usize,
     allow_request_limits: bool,
     descriptors: Arc<DescriptorRules>,
 }
 
-/// The policies in force, replaced as a whole.
-#[derive(Debug)]
-pub(crate) struct PolicyRegistry {
-    hasher: KeyHasher,
-    current: ArcSwap<PolicySnapshot>,
-    /// The names that requests brought along and that are in force, in the order in which they came.
-    /// Locked by whoever replaces the set, so that no check waits while the next one is made.
-    inline_names: Mutex<VecDeque<String>>,
-    /// Of all that requests ever brought along: there is no end of their names.
-    inline_counters: Arc<PolicyCounters>,
-}
-
-impl PolicyRegistry {
-    /// No policies yet; names are hashed with `hasher`.
-    pub(crate) fn new(hasher: KeyHasher) -> Self {
-        Self {
-            hasher,
-            current: ArcSwap::default(),
-            inline_names: Mutex::default(),
-            inline_counters: Arc::default(),
-        }
-    }
-
-    /// The policies in force now. Every batch of every thread asks for them: a lock, or a count of who
-    /// uses them, would have all cores write to the same memory in turn.
-    pub(crate) fn current(&self) -> Guard<Arc<PolicySnapshot>> {
-        self.current.load()
-    }
-
-    /// Puts a new configured set in force. Counts stay with the names. Of the policies that requests
-    /// brought along, those that came last stay, as many as the new set has room for.
-    pub(crate) fn replace(
-        &self,
-        set: &PolicySet,
-        shapes: &LayoutRegistry,
-    ) -> Result<(), TooManyLayouts> {
-        let before = self.current();
-        let mut by_name = ByName::default();
-        for (name, policy) in &set.policies {
-            let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher, shapes)?;
-            if let Some(earlier) = before.by_name.get(name).filter(|it| !it.is_inline) {
-                active.counters = Arc::clone(&earlier.counters);
-            }
-            by_name.insert_mut(name.clone(), Arc::new(active));
-        }
-        let max_carried = set.max_policies.saturating_sub(by_name.size());
-        let mut carried = self.inline_names.lock();
-        let current = self.current();
-        carried.retain(|name| set.allow_request_limits && !by_name.contains_key(name));
-        let surplus = carried.len().saturating_sub(max_carried);
-        carried.drain(..surplus);
-        for name in carried.iter() {
-            if let Some(policy) = current.by_name.get(name) {
-                by_name.insert_mut(name.clone(), Arc::clone(policy));
-            }
-        }
-        self.current.store(Arc::new(PolicySnapshot {
-            by_name,
-            max_policies: set.max_policies,
-            max_inline: max_carried,
-            allow_request_limits: set.allow_request_limits,
-            descriptors: Arc::new(set.descriptors.clone()),
-        }));
-        Ok(())
-    }
-
-    /// The policy that a request brings along, put in force if it is new; its longest window in
-    /// milliseconds is told to `expect` before.
-    pub(crate) fn get_or_insert_inline(
-        &self,
-        name: &str,
-        limits: &[(u64, u64)],
-        shapes: &LayoutRegistry,
-        expect: impl FnOnce(u64) -> Result<(), WireError>,
-    ) -> Result<Arc<ActivePolicy>, WireError> {
-        let bad = |reason: &str| bad_request_limit(name, reason);
-        let set = self.current();
-        set.check_inline_allowed(name)?;
-        let limits: Option<Vec<Limit>> = limits
-            .iter()
-            .map(|&(permits, window_ms)| Limit::from_millis(permits, window_ms))
-            .collect();
-        let limits = limits.and_then(Limits::new).ok_or_else(|| {
-            bad("send one to four limits of at least 1 permit, with windows of 1 ms to 366 days")
-        })?;
-        if let Some(known) = set.by_name.get(name)
-            && known.policy.limits == limits
-        {
-            return Ok(Arc::clone(known));
-        }
-        if !is_policy_name(name) {
-            return Err(bad(
-                "a name has 1 to 64 letters, digits, `-`, `_`, `.` or `:`",
-            ));
-        }
-        let too_many = |error: TooManyLayouts| bad(&error.to_string());
-        if let Err(error) = shapes.intern_inline(WindowLayout::from_limits(&limits)) {
-            self.evict_oldest_inline();
-            return Err(too_many(error));
-        }
-        expect(limits.longest_window_ms())?;
-        let policy = ActivePolicy::new(name, Policy::new(limits), true, &self.hasher, shapes);
-        self.insert_inline(policy.map_err(too_many)?)
-    }
-
-    /// Puts a policy that a request brought along in force. If its name is new and there is no room, the
-    /// name that came first gives way: its counts stay, since they hang on its hash.
-    fn insert_inline(&self, mut policy: ActivePolicy) -> Result<Arc<ActivePolicy>, WireError> {
-        let mut carried = self.inline_names.lock();
-        // Another set may have been put in force meanwhile.
-        let current = self.current();
-        current.check_inline_allowed(&policy.name)?;
-        policy.counters = Arc::clone(&self.inline_counters);
-        let mut by_name = current.by_name.clone();
-        if !by_name.contains_key(&policy.name) {
-            if carried.len() >= current.max_inline
-                && let Some(first) = carried.pop_front()
-            {
-                by_name.remove_mut(&first);
-            }
-            carried.push_back(policy.name.clone());
-        }
-        let policy = Arc::new(policy);
-        by_name.insert_mut(policy.name.clone(), Arc::clone(&policy));
-        self.publish(&current, by_name);
-        Ok(policy)
-    }
-
-    /// Has the name that a request brought first give way, so that its windows make room for others once
-    /// nothing is counted under them. Names that are still asked for come again.
-    fn evict_oldest_inline(&self) {
-        let mut carried = self.inline_names.lock();
-        let Some(first) = carried.pop_front() else {
-            return;
-        };
-        let current = self.current();
-        let mut by_name = current.by_name.clone();
-        by_name.remove_mut(&first);
-        self.publish(&current, by_name);
-    }
-
-    /// Puts `current` in force with other policies; the names that requests brought are locked.
-    fn publish(&self, current: &PolicySnapshot, by_name: ByName) {
-        self.current.store(Arc::new(PolicySnapshot {
-            by_name,
-            descriptors: Arc::clone(&current.descriptors),
-            ..*current
-        }));
-    }
-
-    /// What was counted, in order of name.
-    pub(crate) fn metrics(&self) -> Vec<PolicyMetrics> {
-        let set = self.current();
-        let carried = || self.inline_counters.figures(INLINE_POLICIES_LABEL);
-        let carried = set.allow_request_limits.then(carried);
-        let configured = set.all().filter(|policy| !policy.is_inline);
-        let configured = configured.map(|policy| policy.counters.figures(&policy.name));
-        carried.into_iter().chain(configured).collect()
-    }
-
-    /// The hasher of keys and names.
-    pub(crate) const fn hasher(&self) -> &KeyHasher {
-        &self.hasher
-    }
-}
-
 impl PolicySnapshot {
-    /// The policy of this name.
     pub(crate) fn named(&self, name: &str) -> Result<&Arc<ActivePolicy>, WireError> {
         self.by_name
             .get(name)
             .ok_or_else(|| WireError::UnknownPolicy {
-                name: name.chars().take(64).collect(),
+                name: truncate_name(name),
             })
     }
 
-    /// Whether a request may bring limits along under this name.
+    /// Checks that a request may define an inline policy with this name.
     fn check_inline_allowed(&self, name: &str) -> Result<(), WireError> {
         if !self.allow_request_limits {
             return Err(WireError::InlineLimitsDisabled);
         }
         match self.by_name.get(name) {
-            Some(known) if known.is_inline => Ok(()),
+            Some(existing) if existing.is_inline => Ok(()),
             Some(_) => {
                 let reason = "a configured policy has this name; choose another";
-                Err(bad_request_limit(name, reason))
+                Err(invalid_inline_limit(name, reason))
             }
             None if self.max_inline == 0 => Err(WireError::TooManyPolicies {
                 max: self.max_policies as u64,
@@ -318,87 +156,232 @@ impl PolicySnapshot {
         }
     }
 
-    /// All policies, in order of name.
+    /// All policies, sorted by name.
     pub(crate) fn all(&self) -> impl ExactSizeIterator<Item = &Arc<ActivePolicy>> {
         self.by_name.values()
     }
 
-    /// Which policies Envoy's descriptors are held to.
+    /// The rules that map Envoy descriptors to policies.
     pub(crate) const fn descriptors(&self) -> &Arc<DescriptorRules> {
         &self.descriptors
     }
 
-    /// Most policies at once.
     pub(crate) const fn max_policies(&self) -> usize {
         self.max_policies
     }
 }
 
-impl Engine {
-    /// Puts a set of policies in force.
-    ///
-    /// # Errors
-    /// [`StartError`]; the old set stays in force.
-    pub(crate) fn activate_policies(&self, set: &PolicySet) -> Result<(), StartError> {
-        let longest_ms = longest_window_ms(set);
-        self.record_window(longest_ms)?;
-        self.policies.replace(set, &self.table.layouts)?;
-        let (slots, left_ms) = self.table.quarantined_slots(self.now(), longest_ms);
-        if slots > 0 {
-            tracing::warn!(
-                slots,
-                left_s = slot_to_real_ms(left_ms).div_ceil(1000),
-                "counts of these slots were lost, and their keys are denied until their window has \
-                 passed since; if no window was as long then, `ratelimitctl cluster end-quarantine` \
-                 ends that sooner"
-            );
+/// Remembers the last policy looked up in a snapshot, since most batches use only one.
+pub(super) struct PolicyCache<'a, 'name> {
+    snapshot: &'a PolicySnapshot,
+    last: Option<(&'name str, &'a ActivePolicy)>,
+}
+
+impl<'a, 'name> PolicyCache<'a, 'name> {
+    pub(super) const fn new(snapshot: &'a PolicySnapshot) -> Self {
+        Self {
+            snapshot,
+            last: None,
         }
+    }
+
+    #[inline]
+    pub(super) fn get(&mut self, name: &'name str) -> Result<&'a ActivePolicy, WireError> {
+        match self.last {
+            // Callers of the embedded limiter usually pass the very same string.
+            Some((last, policy)) if std::ptr::eq(last, name) || last == name => Ok(policy),
+            _ => Ok(self.last.insert((name, self.snapshot.named(name)?)).1),
+        }
+    }
+}
+
+/// Holds the current [`PolicySnapshot`] and replaces it atomically.
+#[derive(Debug)]
+pub(crate) struct PolicyRegistry {
+    hasher: KeyHasher,
+    current: ArcSwap<PolicySnapshot>,
+    /// Names of the inline policies, oldest first. This lock also serializes all writers of `current`;
+    /// readers never take it.
+    inline_names: Mutex<VecDeque<String>>,
+    /// Shared by all inline policies, because there is no bound on their names.
+    inline_counters: Arc<PolicyCounters>,
+}
+
+impl PolicyRegistry {
+    pub(super) fn new(hasher: KeyHasher) -> Self {
+        Self {
+            hasher,
+            current: ArcSwap::default(),
+            inline_names: Mutex::default(),
+            inline_counters: Arc::default(),
+        }
+    }
+
+    /// Every batch on every thread calls this, so it takes no lock and touches no shared reference
+    /// count.
+    pub(crate) fn current(&self) -> Guard<Arc<PolicySnapshot>> {
+        self.current.load()
+    }
+
+    pub(super) const fn hasher(&self) -> &KeyHasher {
+        &self.hasher
+    }
+
+    /// Replaces the configured policies. The newest inline policies stay, as far as the new set leaves
+    /// room for them.
+    pub(super) fn replace(
+        &self,
+        set: &PolicySet,
+        layouts: &LayoutRegistry,
+    ) -> Result<(), TooManyLayouts> {
+        let previous = self.current();
+        let mut by_name = PolicyMap::default();
+        for (name, policy) in &set.policies {
+            let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher, layouts)?;
+            if let Some(old) = previous.by_name.get(name).filter(|old| !old.is_inline) {
+                active.counters = Arc::clone(&old.counters);
+            }
+            by_name.insert_mut(name.clone(), Arc::new(active));
+        }
+        let max_inline = set.max_policies.saturating_sub(by_name.size());
+        let mut inline_names = self.inline_names.lock();
+        let current = self.current();
+        inline_names.retain(|name| set.allow_request_limits && !by_name.contains_key(name));
+        let excess = inline_names.len().saturating_sub(max_inline);
+        inline_names.drain(..excess);
+        for name in inline_names.iter() {
+            if let Some(policy) = current.by_name.get(name) {
+                by_name.insert_mut(name.clone(), Arc::clone(policy));
+            }
+        }
+        self.current.store(Arc::new(PolicySnapshot {
+            by_name,
+            max_policies: set.max_policies,
+            max_inline,
+            allow_request_limits: set.allow_request_limits,
+            descriptors: Arc::new(set.descriptors.clone()),
+        }));
         Ok(())
     }
 
-    /// The policy that a request brings along.
-    pub(crate) fn inline_policy(
+    /// Returns the inline policy with these `(permits, window_ms)` limits. If it is new, calls
+    /// `record_window` with its longest window and then activates it.
+    pub(super) fn get_or_insert_inline(
         &self,
         name: &str,
         limits: &[(u64, u64)],
+        layouts: &LayoutRegistry,
+        record_window: impl FnOnce(u64) -> Result<(), WireError>,
     ) -> Result<Arc<ActivePolicy>, WireError> {
-        let expect = |window_ms: u64| {
-            // Rounded up: else ever longer ones would each be synced while all others of the thread wait.
-            let expected = self.record_window(window_ms.next_power_of_two());
-            expected.map_err(|_| WireError::StorageFailed)
-        };
-        self.policies
-            .get_or_insert_inline(name, limits, &self.table.layouts, expect)
+        let invalid = |reason: &str| invalid_inline_limit(name, reason);
+        let snapshot = self.current();
+        snapshot.check_inline_allowed(name)?;
+        let limits: Option<Vec<Limit>> = limits
+            .iter()
+            .map(|&(permits, window_ms)| Limit::from_millis(permits, window_ms))
+            .collect();
+        let limits = limits.and_then(Limits::new).ok_or_else(|| {
+            invalid(
+                "send one to four limits of at least 1 permit, with windows of 1 ms to 366 days",
+            )
+        })?;
+        if let Some(existing) = snapshot.by_name.get(name)
+            && existing.policy.limits == limits
+        {
+            return Ok(Arc::clone(existing));
+        }
+        if !is_policy_name(name) {
+            return Err(invalid(
+                "a name must have 1 to 64 letters, digits, `-`, `_`, `.` or `:`",
+            ));
+        }
+        let too_many_layouts = |error: TooManyLayouts| invalid(&error.to_string());
+        if let Err(error) = layouts.intern_inline(WindowLayout::from_limits(&limits)) {
+            self.evict_oldest_inline();
+            return Err(too_many_layouts(error));
+        }
+        record_window(limits.longest_window_ms())?;
+        let policy = ActivePolicy::new(name, Policy::new(limits), true, &self.hasher, layouts);
+        self.insert_inline(policy.map_err(too_many_layouts)?)
     }
 
-    /// The policy that a request names or brings along.
-    pub(crate) fn find_policy(
-        &self,
-        policy: &PolicyRef<'_>,
-    ) -> Result<Arc<ActivePolicy>, WireError> {
-        match policy {
-            PolicyRef::Named(name) => self.policies.current().named(name).cloned(),
-            PolicyRef::Inline { name, limits } => self.inline_policy(name, limits),
+    /// Activates an inline policy, evicting the oldest one if there is no room. The evicted policy's
+    /// counts remain, because they are keyed by the hash of its name.
+    fn insert_inline(&self, mut policy: ActivePolicy) -> Result<Arc<ActivePolicy>, WireError> {
+        let mut inline_names = self.inline_names.lock();
+        // The configured policies may have changed since the caller checked.
+        let current = self.current();
+        current.check_inline_allowed(&policy.name)?;
+        policy.counters = Arc::clone(&self.inline_counters);
+        let mut by_name = current.by_name.clone();
+        if !by_name.contains_key(&policy.name) {
+            if inline_names.len() >= current.max_inline
+                && let Some(oldest) = inline_names.pop_front()
+            {
+                by_name.remove_mut(&oldest);
+            }
+            inline_names.push_back(policy.name.clone());
         }
+        let policy = Arc::new(policy);
+        by_name.insert_mut(policy.name.clone(), Arc::clone(&policy));
+        self.publish(&current, by_name);
+        Ok(policy)
+    }
+
+    /// Evicts the oldest inline policy, so that its layout can be released once its counts expire. A
+    /// policy that is still in use comes back with its next request.
+    fn evict_oldest_inline(&self) {
+        let mut inline_names = self.inline_names.lock();
+        let Some(oldest) = inline_names.pop_front() else {
+            return;
+        };
+        let current = self.current();
+        self.publish(&current, current.by_name.remove(&oldest));
+    }
+
+    /// Publishes a copy of `current` with different policies. The caller must hold `inline_names`.
+    fn publish(&self, current: &PolicySnapshot, by_name: PolicyMap) {
+        self.current.store(Arc::new(PolicySnapshot {
+            by_name,
+            descriptors: Arc::clone(&current.descriptors),
+            ..*current
+        }));
+    }
+
+    /// The metrics of all policies, sorted by name.
+    pub(crate) fn metrics(&self) -> Vec<PolicyMetrics> {
+        let snapshot = self.current();
+        let inline = snapshot
+            .allow_request_limits
+            .then(|| self.inline_counters.snapshot(INLINE_POLICIES_LABEL));
+        let configured = snapshot
+            .all()
+            .filter(|policy| !policy.is_inline)
+            .map(|policy| policy.counters.snapshot(&policy.name));
+        inline.into_iter().chain(configured).collect()
     }
 }
 
-/// The longest window of any policy of a set, in milliseconds.
-fn longest_window_ms(set: &PolicySet) -> u64 {
-    let all = set.policies.values().flat_map(|policy| {
+/// The longest window of any policy or override in `set`.
+pub(super) fn longest_window_ms(set: &PolicySet) -> u64 {
+    let limits = set.policies.values().flat_map(|policy| {
         let overrides = policy.exact.values().chain(policy.prefixes.values());
         overrides.chain([&policy.limits])
     });
-    all.map(Limits::longest_window_ms).max().unwrap_or(0)
+    limits.map(Limits::longest_window_ms).max().unwrap_or(0)
 }
 
-fn bad_request_limit(name: &str, reason: &str) -> WireError {
+fn invalid_inline_limit(name: &str, reason: &str) -> WireError {
     WireError::InvalidInlineLimit {
-        name: name.chars().take(64).collect(),
+        name: truncate_name(name),
         reason: reason.to_owned(),
     }
 }
 
+/// Bounds a client-supplied name that is echoed in an error.
+fn truncate_name(name: &str) -> String {
+    name.chars().take(MAX_POLICY_NAME_BYTES).collect()
+}
+
 #[cfg(test)]
-#[path = "policies_tests.rs"]
 mod tests;

@@ -1,223 +1,207 @@
-//! What the node cannot vouch for: since when all its keys are denied, for how long, and how that
-//! outlives a restart.
+//! The node-wide quarantine: after a possible loss of counts, every key is denied for one window.
 //!
-//! A quarantine of the whole node lasts for the longest window that was ever in force here, also of
-//! policies that requests brought along and that nobody knows of after a restart: that window is
-//! kept in the store before the first grant under it. Each key is denied for its own window only, so
-//! that one which is kept as longer than it is denies nobody for longer.
+//! The quarantine lasts as long as the longest window that was ever active on this node. That includes
+//! inline policies, which are forgotten on restart, so the longest window is persisted before the first
+//! grant under it. Each key is denied only for its own window, so overestimating it is harmless.
+//!
+//! Quarantines of single keys and slots live in the table.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::Engine;
-use super::policies::ActivePolicy;
+use super::quorum::CommitQuorum;
+use super::state_store::StateStore;
 use crate::algorithm::slot_to_real_ms;
 use crate::protocol::error::WireError;
-use crate::storage::fail_stop::{FailStop, StorageFailed};
+use crate::storage::fail_stop::StorageFailed;
 use crate::storage::store::{Store, StoreError};
 use crate::table::codec::empty_row;
 use crate::table::{KeyQuery, quarantine_left_ms};
-use crate::types::{SlotTime, StateId};
+use crate::types::{Slot, SlotTime, StateId};
 
-/// Name of the meta value that says since when the whole node is in quarantine, by its clock in ms
-/// (u64 LE); [`NEVER`] if it is not.
-const SINCE: &str = "quarantined_since";
+/// Metadata key of the quarantine's start in slot time (ms, little-endian `u64`), or [`INACTIVE`].
+const SINCE_KEY: &str = "quarantined_since";
 
-/// Name of the meta value that says how long the longest window is that ever was in force, in ms
-/// (u64 LE).
-const LONGEST_WINDOW: &str = "longest_window_ms";
+/// Metadata key of the longest window that was ever active (ms, little-endian `u64`).
+const LONGEST_WINDOW_KEY: &str = "longest_window_ms";
 
-const NEVER: u64 = u64::MAX;
+const INACTIVE: u64 = u64::MAX;
 
-/// Since when all keys of the node are denied, and how long at most.
+/// Durably starts a node-wide quarantine. Must be called before [`NodeQuarantine::load`].
+pub(super) fn persist_start(store: &dyn Store, since: SlotTime) -> Result<(), StoreError> {
+    store.put_meta(SINCE_KEY, &since.as_ms().to_le_bytes())
+}
+
+/// Tracks whether the whole node is quarantined, and for how long.
 #[derive(Debug)]
 pub(crate) struct NodeQuarantine {
-    /// [`NEVER`]: they are not.
+    states: Arc<StateStore>,
+    quorum: Arc<dyn CommitQuorum>,
     since_ms: AtomicU64,
-    /// As stored.
-    stored_ms: AtomicU64,
-    /// The longest window that ever was in force, as stored.
-    longest_ms: AtomicU64,
-    /// Held while a longer one is stored.
-    storing: Mutex<()>,
+    /// The value in the store. It lags behind `since_ms` until [`NodeQuarantine::purge_expired`] runs.
+    stored_since_ms: AtomicU64,
+    longest_window_ms: AtomicU64,
+    /// Serializes writes of the longest window.
+    write_lock: Mutex<()>,
 }
 
 impl NodeQuarantine {
-    /// What the store says.
-    pub(crate) fn read(store: &dyn Store) -> Result<Self, StoreError> {
-        let number = |name| -> Result<Option<u64>, StoreError> {
-            let value = store.meta(name)?;
+    pub(super) fn load(
+        states: Arc<StateStore>,
+        quorum: Arc<dyn CommitQuorum>,
+    ) -> Result<Self, StoreError> {
+        let read_u64 = |key| -> Result<Option<u64>, StoreError> {
+            let value = states.store().meta(key)?;
             let bytes = value.and_then(|value| value.first_chunk().copied());
             Ok(bytes.map(u64::from_le_bytes))
         };
-        let since_ms = number(SINCE)?.unwrap_or(NEVER);
+        let since_ms = read_u64(SINCE_KEY)?.unwrap_or(INACTIVE);
+        let longest_window_ms = read_u64(LONGEST_WINDOW_KEY)?.unwrap_or(0);
         Ok(Self {
+            states,
+            quorum,
             since_ms: AtomicU64::new(since_ms),
-            stored_ms: AtomicU64::new(since_ms),
-            longest_ms: AtomicU64::new(number(LONGEST_WINDOW)?.unwrap_or(0)),
-            storing: Mutex::new(()),
+            stored_since_ms: AtomicU64::new(since_ms),
+            longest_window_ms: AtomicU64::new(longest_window_ms),
+            write_lock: Mutex::new(()),
         })
     }
 
-    /// Denies all keys from `since` on, durably.
-    pub(crate) fn begin(&self, store: &dyn Store, since: SlotTime) -> Result<(), StoreError> {
-        self.set(store, since.as_ms())?;
-        self.since_ms.store(since.as_ms(), Ordering::Release);
-        Ok(())
-    }
-
-    fn set(&self, store: &dyn Store, since_ms: u64) -> Result<(), StoreError> {
-        store.put_meta(SINCE, &since_ms.to_le_bytes())?;
-        self.stored_ms.store(since_ms, Ordering::Release);
-        Ok(())
-    }
-
-    /// Denies no key any more, durably.
-    fn end(&self, store: &dyn Store) -> Result<(), StoreError> {
-        self.set(store, NEVER)?;
-        self.since_ms.store(NEVER, Ordering::Release);
-        Ok(())
-    }
-
-    /// Since when all keys are denied; ends it once the longest window has passed.
+    /// When the quarantine started, if it is active. Ends it once the longest window has passed.
     pub(crate) fn since(&self, now: SlotTime) -> Option<SlotTime> {
-        let since = self.since_ms.load(Ordering::Acquire);
-        if since == NEVER {
+        let since_ms = self.since_ms.load(Ordering::Acquire);
+        if since_ms == INACTIVE {
             return None;
         }
-        let since = SlotTime::from_ms(since);
+        let since = SlotTime::from_ms(since_ms);
         if self.ends_at(since) <= now {
-            self.since_ms.store(NEVER, Ordering::Release);
-            tracing::info!("the quarantine of all keys has ended: the longest window has passed");
+            self.since_ms.store(INACTIVE, Ordering::Release);
+            tracing::info!("node-wide quarantine ended: the longest window has passed");
             return None;
         }
         Some(since)
     }
 
-    /// Time left; 0 if no key is denied by it.
-    pub(crate) fn remaining_ms(&self, now: SlotTime) -> u64 {
+    /// Slot time until the quarantine ends for all keys; 0 if it is not active.
+    pub(super) fn remaining_ms(&self, now: SlotTime) -> u64 {
         let since = self.since(now);
         since.map_or(0, |since| self.ends_at(since).ms_since(now))
     }
 
-    /// The longest window that was ever in force.
-    pub(crate) fn longest_ms(&self) -> u64 {
-        self.longest_ms.load(Ordering::Acquire)
+    fn ends_at(&self, since: SlotTime) -> SlotTime {
+        since.plus_ms(self.longest_window_ms()).plus_ms(1)
     }
 
-    /// To be called before a window of this length is in force: what is granted in it may be lost,
-    /// and then counts for so long. Blocks for a synced write where it is the longest so far, which
-    /// at most a few windows ever are.
-    pub(crate) fn record_window(
-        &self,
-        store: &dyn Store,
-        fence: &FailStop,
-        window_ms: u64,
-    ) -> Result<(), StorageFailed> {
-        if window_ms <= self.longest_ms() {
+    /// The longest window that was ever active on this node.
+    pub(super) fn longest_window_ms(&self) -> u64 {
+        self.longest_window_ms.load(Ordering::Acquire)
+    }
+
+    /// Must be called before anything is granted under a window of this length, because a later
+    /// quarantine has to outlast those grants. Blocks for a synced write if it is the longest so far.
+    pub(super) fn record_window(&self, window_ms: u64) -> Result<(), StorageFailed> {
+        if window_ms <= self.longest_window_ms() {
             return Ok(());
         }
-        let _storing = self.storing.lock();
-        if window_ms > self.longest_ms() {
-            let put = store.put_meta(LONGEST_WINDOW, &window_ms.to_le_bytes());
-            put.map_err(|error| fence.write_failed(error))?;
-            self.longest_ms.store(window_ms, Ordering::Release);
+        // The other clients of this thread are stuck behind the sync too.
+        let _sync_waiter = self.quorum.sync_waiters().register();
+        let _guard = self.write_lock.lock();
+        if window_ms > self.longest_window_ms() {
+            self.states
+                .store()
+                .put_meta(LONGEST_WINDOW_KEY, &window_ms.to_le_bytes())
+                .map_err(|error| self.states.fail_stop().write_failed(error))?;
+            self.longest_window_ms.store(window_ms, Ordering::Release);
         }
         Ok(())
     }
 
-    fn ends_at(&self, since: SlotTime) -> SlotTime {
-        since.plus_ms(self.longest_ms()).plus_ms(1)
-    }
-}
-
-impl Engine {
-    /// Since when the whole node is in quarantine.
-    pub(crate) fn quarantined_since(&self, now: SlotTime) -> Option<SlotTime> {
-        self.quarantine.since(now)
-    }
-
-    /// See [`NodeQuarantine::expect_window`].
-    pub(crate) fn record_window(&self, window_ms: u64) -> Result<(), StorageFailed> {
-        // Whatever else the thread has to do for clients waits for the sync as well.
-        let is_longer = window_ms > self.quarantine.longest_ms();
-        let _wanted = is_longer.then(|| self.replication.register_sync_waiter());
-        self.quarantine
-            .record_window(&*self.store, &self.fail_stop, window_ms)
+    /// Copies an active node-wide quarantine into the state of `slots`, so that a node that receives
+    /// them keeps denying their keys.
+    pub(crate) fn copy_to_slots(&self, slots: impl Iterator<Item = Slot>, now: SlotTime) {
+        let Some(since) = self.since(now) else {
+            return;
+        };
+        let table = self.states.table();
+        let elapsed_ms = now.ms_since(since);
+        for slot in slots {
+            table.quarantine_slot(slot, table.slot_now(slot, now).minus_ms(elapsed_ms));
+        }
     }
 
-    /// Refuses to reset a key that would stay denied: a reset ends the quarantine of its key, but not that of
-    /// the whole slot or node.
-    ///
-    /// # Errors
-    /// [`WireError::CommandRefused`].
-    pub(crate) fn check_reset(
-        &self,
-        policy: &ActivePolicy,
-        asked: &KeyQuery<'_>,
-    ) -> Result<(), WireError> {
-        let now = self.now();
-        let window_ms = asked.limits.longest_window_ms();
-        let of_node_ms = self
-            .quarantined_since(now)
+    /// Rejects the reset of a key that would stay denied: a reset ends the key's own quarantine, but
+    /// not that of its slot or of the node.
+    pub(super) fn check_reset_allowed(&self, query: &KeyQuery<'_>) -> Result<(), WireError> {
+        let now = self.states.now();
+        let window_ms = query.limits.longest_window_ms();
+        let node_ms = self
+            .since(now)
             .map_or(0, |since| quarantine_left_ms(since, window_ms, now));
-        let left_ms = of_node_ms.max(self.table.slot_quarantine_left_ms(now, asked));
-        if left_ms == 0 || policy.policy.fails_open() {
+        let slot_ms = self.states.table().slot_quarantine_left_ms(now, query);
+        let remaining_ms = node_ms.max(slot_ms);
+        if remaining_ms == 0 {
             return Ok(());
         }
-        let left_s = slot_to_real_ms(left_ms).div_ceil(1000);
+        let remaining_s = slot_to_real_ms(remaining_ms).div_ceil(1000);
         Err(WireError::CommandRefused {
             reason: format!(
-                "counts of the key's slot may be lost, so that it stays denied for {left_s} s more, \
-                 until its window has passed"
+                "the key's slot may have lost counts and is quarantined; the key stays denied for \
+                 {remaining_s} s more"
             ),
         })
     }
 
-    /// Forgets the quarantines that have ended: that of the node in the store too, so that no window of
-    /// later brings it back.
-    pub(crate) fn forget_ended_quarantines(&self) -> Result<(), StorageFailed> {
-        let now = self.now();
-        self.table.purge_expired_quarantines(now);
-        let ended = self.quarantined_since(now).is_none();
-        if ended && self.quarantine.stored_ms.load(Ordering::Acquire) != NEVER {
-            let set = self.quarantine.set(&*self.store, NEVER);
-            set.map_err(|error| self.fail_stop.trip(error))?;
+    /// Removes expired quarantines. The node-wide one is also cleared in the store, or a longer window
+    /// could revive it after a restart.
+    pub(super) fn purge_expired(&self) -> Result<(), StorageFailed> {
+        let now = self.states.now();
+        self.states.table().purge_expired_quarantines(now);
+        if self.since(now).is_none() && self.stored_since_ms.load(Ordering::Acquire) != INACTIVE {
+            self.persist_end()?;
         }
         Ok(())
     }
 
-    /// Ends the quarantines of the node and of whole slots that have lasted for `window_ms` at `now`, on an
-    /// operator's word that no longer window was in force when their counts were lost. No node knows that
-    /// for certain: one that is lost may have had windows that no other has heard of. Blocks.
+    /// Ends the node and slot quarantines that have lasted for `window_ms`. Blocks.
     ///
-    /// # Errors
-    /// [`StorageFailed`].
-    pub(crate) fn end_quarantines(
+    /// The operator asserts that no longer window was active when the counts were lost. No node can
+    /// know that: a lost node may have had inline policies that no other node has seen.
+    pub(crate) fn end_older_than(
         &self,
         window_ms: u64,
         now: SlotTime,
     ) -> Result<(), StorageFailed> {
-        let since = self.quarantined_since(now);
+        let since = self.since(now);
         if since.is_some_and(|since| since.plus_ms(window_ms) < now) {
-            let ended = self.quarantine.end(&*self.store);
-            ended.map_err(|error| self.fail_stop.trip(error))?;
+            self.persist_end()?;
+            self.since_ms.store(INACTIVE, Ordering::Release);
         }
-        let ended = self.table.end_slot_quarantines(now, window_ms);
-        let stored = ended.iter().filter(|_| self.info.persistent);
-        let rows = stored.map(|slot| {
-            let id = StateId::first_in_slot(slot);
-            (id, empty_row(id))
-        });
-        self.row_writer().put_rows(rows)?;
-        // Once the operator is told, no power loss brings them back.
-        self.store
-            .sync()
-            .map_err(|error| self.fail_stop.trip(error))
+        let slots = self.states.table().end_slot_quarantines(now, window_ms);
+        let rows = slots
+            .iter()
+            .filter(|_| self.states.is_persistent())
+            .map(StateId::first_in_slot)
+            .map(|id| (id, empty_row(id)));
+        self.states.row_writer().put_rows(rows)?;
+        // Once the command is acknowledged, a power loss must not bring the quarantines back.
+        self.states.sync()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn begin(&self, since: SlotTime) {
+        persist_start(&**self.states.store(), since).unwrap();
+        self.stored_since_ms.store(since.as_ms(), Ordering::Release);
+        self.since_ms.store(since.as_ms(), Ordering::Release);
+    }
+
+    fn persist_end(&self) -> Result<(), StorageFailed> {
+        self.states.put_meta(SINCE_KEY, &INACTIVE.to_le_bytes())?;
+        self.stored_since_ms.store(INACTIVE, Ordering::Release);
+        Ok(())
     }
 }
 
 #[cfg(test)]
-#[path = "quarantine_tests.rs"]
 mod tests;

@@ -1,94 +1,115 @@
-//! What recovery cannot vouch for: it is put in quarantine as narrowly as it can be named, durably,
-//! and then the damage is mended, so that the next start finds a whole directory.
+//! Handles damage found by recovery: durably quarantines the narrowest set of keys that may have lost
+//! counts, then repairs the store so that the next start finds it intact.
 //!
-//! - A row that cannot be used: its key. The row that says so takes its place.
-//! - Rows that cannot be read at all: the slots that they may have been in, which are those between
-//!   the rows before and behind them. The files are written anew, with a row that says so for each
-//!   slot.
-//! - Commits that are lost may have been of any key: all keys of the node. What is there is then
-//!   written as rows, and the journal begins anew.
+//! | Damage | Quarantined | Repair |
+//! |---|---|---|
+//! | corrupt row | its key | a quarantine row replaces it |
+//! | unreadable range of rows | every slot that the range touches | the rows are copied to new files |
+//! | lost commits | every key | a checkpoint, then a new WAL |
 
-use std::iter;
-
-use super::incomplete::{HeldSlots, quarantine_slot};
-use super::quarantine::NodeQuarantine;
+use super::error::EngineError;
+use super::incomplete::{HeldSlots, RowGap, gap_touches};
 use super::wal_source::WalSource;
+use super::{clock, quarantine};
 use crate::config::AfterPowerLoss;
-use crate::node::StartError;
 use crate::storage::fail_stop::FailStop;
 use crate::storage::recovery::RecoveryReport;
 use crate::storage::row_writer::{RowLock, RowWriter};
 use crate::storage::store::{ScanOutcome, StateRow, Store};
 use crate::table::Table;
 use crate::table::codec::quarantine_row;
-use crate::types::{Slot, SlotSet, SlotTime, StateId};
+use crate::types::{SLOT_COUNT, Slot, SlotSet, SlotTime, StateId};
 
-/// What is mended, before anything else uses it.
-pub(crate) struct Repair<'a> {
-    pub(crate) store: &'a dyn Store,
-    pub(crate) journal: &'a WalSource,
-    pub(crate) fence: &'a FailStop,
-    /// Which slots the node holds alone, and which with others.
-    pub(crate) held: &'a HeldSlots,
-    pub(crate) now: SlotTime,
+/// Repairs a store that nothing else is using yet.
+pub(super) struct Repair<'a> {
+    store: &'a dyn Store,
+    source: &'a WalSource,
+    fail_stop: &'a FailStop,
+    held: &'a HeldSlots,
+    now: SlotTime,
 }
 
-impl Repair<'_> {
-    /// Puts in quarantine what `recovery` could not vouch for, and mends what is damaged. Returns the
-    /// quarantine of the whole node.
-    ///
-    /// # Errors
-    /// [`StartError`]: the store could not be written. Nothing was granted meanwhile, and the next
-    /// start does it again.
-    pub(crate) fn judge(
-        &self,
-        recovery: &RecoveryReport,
-        after_power_loss: AfterPowerLoss,
-    ) -> Result<NodeQuarantine, StartError> {
-        let quarantine = NodeQuarantine::read(self.store)?;
-        if let Some(why) = why_all(recovery, after_power_loss) {
-            self.deny_all(&quarantine, &why)?;
+impl<'a> Repair<'a> {
+    pub(super) fn new(
+        store: &'a dyn Store,
+        source: &'a WalSource,
+        fail_stop: &'a FailStop,
+        held: &'a HeldSlots,
+    ) -> Self {
+        Self {
+            store,
+            source,
+            fail_stop,
+            held,
+            now: source.clock().read(clock::mono_now()),
         }
-        self.mend_states(recovery)?;
-        if recovery.lost_commits.is_some() {
-            self.mend_journal(recovery)?;
-        }
-        Ok(quarantine)
     }
 
-    /// Denies all keys whose counts nobody else has: those of the whole node, unless other nodes hold
-    /// slots too. What comes from there, or is copied anew (R5), lacks nothing.
-    fn deny_all(&self, quarantine: &NodeQuarantine, why: &str) -> Result<(), StartError> {
-        let (store, table, now) = (self.store, self.table(), self.now);
-        if self.held.quarantine_alone(store, table, now)? {
-            tracing::error!(
-                why,
-                "counts may be missing; every key of a slot that no other node holds is denied until \
-                 its window has passed"
-            );
-            return Ok(());
+    /// Quarantines and repairs whatever `report` lists. If this fails, nothing has been granted and the
+    /// next start tries again.
+    pub(super) fn run(
+        &self,
+        report: &RecoveryReport,
+        after_power_loss: AfterPowerLoss,
+    ) -> Result<(), EngineError> {
+        if let Some(reason) = full_quarantine_reason(report, after_power_loss) {
+            self.quarantine_all(&reason)?;
         }
-        tracing::error!(
-            why,
-            "counts may be missing; every key is denied until its window has passed"
-        );
-        quarantine.begin(store, now)?;
+        self.repair_rows(report)?;
+        if report.lost_commits.is_some() {
+            self.repair_wal(report)?;
+        }
         Ok(())
     }
 
-    fn mend_states(&self, recovery: &RecoveryReport) -> Result<(), StartError> {
+    /// Quarantines every key of which this node has the only counts.
+    ///
+    /// If other nodes hold some slots, a node-wide quarantine would be too broad: those slots can later
+    /// arrive here with complete counts (R5).
+    fn quarantine_all(&self, reason: &str) -> Result<(), EngineError> {
+        let slots = self.held.unreplicated();
+        if slots.len() == usize::from(SLOT_COUNT) {
+            tracing::error!(
+                reason,
+                "counts may have been lost; every key is denied for one window"
+            );
+            quarantine::persist_start(self.store, self.now)?;
+        } else {
+            self.store.put_states(&self.quarantine_slots(slots))?;
+            self.store.sync()?;
+            tracing::error!(
+                reason,
+                "counts may have been lost; every key in an unreplicated slot is denied for one window"
+            );
+        }
+        Ok(())
+    }
+
+    /// Quarantines `slots` in the table and returns the rows that persist this. The rows are part of
+    /// the slots' state, so the quarantine moves with them.
+    fn quarantine_slots(&self, slots: &SlotSet) -> Vec<StateRow> {
+        let quarantine = |slot| {
+            let since = self.table().slot_now(slot, self.now);
+            self.table().quarantine_slot(slot, since);
+            let id = StateId::first_in_slot(slot);
+            (id, quarantine_row(id, since))
+        };
+        slots.iter().map(quarantine).collect()
+    }
+
+    fn repair_rows(&self, report: &RecoveryReport) -> Result<(), EngineError> {
         let mut rows: Vec<StateRow> = Vec::new();
-        for &id in &recovery.bad_rows {
-            tracing::error!(state = %id, "the stored state is damaged; its key is denied for one window");
+        for &id in &report.bad_rows {
+            tracing::error!(state = %id, "stored key state is corrupt; the key is denied for one window");
             let since = self.table().quarantine(id, self.now);
             rows.push((id, quarantine_row(id, since)));
         }
-        if let Some(unreadable) = recovery.unreadable {
+        if let Some(gap) = report.unreadable {
             self.store.repair_states(&mut |copied| {
-                rows.extend(self.deny_unreadable(unreadable, copied));
+                rows.extend(self.quarantine_unreadable(gap, copied));
                 std::mem::take(&mut rows)
             })?;
-            tracing::warn!("the stored states were written anew; the damage is mended");
+            tracing::warn!("repaired the store by rewriting its key states");
         } else if !rows.is_empty() {
             self.store.put_states(&rows)?;
             self.store.sync()?;
@@ -96,73 +117,63 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// Denies the slots whose rows recovery could not read, and those whose rows it could but that could not be
-    /// copied now.
-    fn deny_unreadable(&self, unreadable: Between, copied: ScanOutcome<StateId>) -> Vec<StateRow> {
-        let uncopied = match copied {
+    /// Quarantines the slots whose rows could not be read, either by recovery or by the repair's copy.
+    fn quarantine_unreadable(&self, gap: RowGap, copied: ScanOutcome<StateId>) -> Vec<StateRow> {
+        let copy_gap = match copied {
             ScanOutcome::Complete => None,
             ScanOutcome::Damaged { after, before } => Some((after, before)),
         };
-        let slots = iter::once(unreadable).chain(uncopied);
-        let slots = slots.flat_map(slots_between);
-        let slots: SlotSet = slots.filter(|slot| self.table().has_slot(*slot)).collect();
+        let slots: SlotSet = Slot::all()
+            .filter(|&slot| {
+                gap_touches(gap, slot) || copy_gap.is_some_and(|gap| gap_touches(gap, slot))
+            })
+            .filter(|&slot| self.table().has_slot(slot))
+            .collect();
         tracing::error!(
             first = slots.iter().next().map(|slot| slot.to_string()),
             last = slots.iter().last().map(|slot| slot.to_string()),
             slots = slots.len(),
-            "part of the stored states cannot be read; all keys of these slots are denied until \
-             their window has passed"
+            "some stored key states are unreadable; all keys in these slots are denied for one window"
         );
-        let denied = slots.iter();
-        let denied = denied.map(|slot| quarantine_slot(self.table(), slot, self.now));
-        denied.collect()
+        self.quarantine_slots(&slots)
     }
 
-    /// Writes all that was recovered as rows, so that no commit record is needed any more.
-    fn mend_journal(&self, recovery: &RecoveryReport) -> Result<(), StartError> {
-        let through = recovery.next_commit.saturating_sub(1);
+    /// Checkpoints everything that was recovered, so that the WAL is no longer needed.
+    fn repair_wal(&self, report: &RecoveryReport) -> Result<(), EngineError> {
         let writer = RowWriter {
             store: self.store,
             lock: &RowLock::default(),
-            fail_stop: self.fence,
+            fail_stop: self.fail_stop,
         };
-        writer.checkpoint(self.journal, through)?;
-        if recovery.journal_is_broken {
+        writer.checkpoint(self.source, report.next_commit.saturating_sub(1))?;
+        if report.journal_is_broken {
             self.store.repair_journal()?;
-            tracing::warn!("the journal begins anew; the damage is mended");
+            tracing::warn!("repaired the store by starting a new WAL");
         }
         Ok(())
     }
 
     fn table(&self) -> &Table {
-        &self.journal.table
+        self.source.table()
     }
 }
 
-/// All ids strictly between these two; `None` is either end.
-type Between = (Option<StateId>, Option<StateId>);
-
-/// The slots of the ids between two.
-fn slots_between((after, before): Between) -> impl Iterator<Item = Slot> {
-    Slot::all().filter(move |slot| {
-        after.is_none_or(|after| after.slot() <= *slot)
-            && before.is_none_or(|before| *slot <= before.slot())
-    })
-}
-
-/// Why all keys are to be denied, if they are.
-fn why_all(recovery: &RecoveryReport, after_power_loss: AfterPowerLoss) -> Option<String> {
-    if let Some(lost) = &recovery.lost_commits {
-        return Some(lost.to_string());
+/// Why all keys must be quarantined, if they must. Logs a possible power loss either way.
+fn full_quarantine_reason(
+    report: &RecoveryReport,
+    after_power_loss: AfterPowerLoss,
+) -> Option<String> {
+    if let Some(loss) = &report.lost_commits {
+        return Some(loss.to_string());
     }
-    if !recovery.may_have_lost_power() {
+    if !report.may_have_lost_power() {
         return None;
     }
     tracing::warn!(
         ?after_power_loss,
-        "the machine restarted and this node had not been stopped, or its disk had failed to sync: \
-         grants of policies with durability `process` may be missing, if they were not synced"
+        "possible power loss (a reboot without a clean shutdown, or a failed sync): unsynced grants \
+         of policies with durability `process` may be missing"
     );
-    let quarantines = after_power_loss == AfterPowerLoss::Quarantine;
-    quarantines.then(|| "the machine may have lost power".to_owned())
+    (after_power_loss == AfterPowerLoss::Quarantine)
+        .then(|| "the machine may have lost power".to_owned())
 }

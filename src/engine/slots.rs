@@ -1,144 +1,166 @@
-//! Slots as the engine carries out what is decided about them: served, frozen, installed, dropped.
+//! Executes what consensus decides about slots: freeze, install, serve, follow and drop.
 //!
-//! What may be done when is the ownership's to decide; here each step is made durable and then true
-//! in the table, in the order that a crash in between leaves nothing that may be served.
+//! Every step is made durable before it takes effect in the table, so a crash in between leaves
+//! nothing that could be served by mistake.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::sync::Arc;
 
-use super::Engine;
-use crate::storage::checkpoint::POSITIONS_KEY;
+use super::quarantine::NodeQuarantine;
+use super::state_store::StateStore;
 use crate::storage::fail_stop::StorageFailed;
-use crate::storage::store::{SlotInstall, Store, StoreError, StoreOp};
+use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
+use crate::storage::store::{SlotInstall, StoreError, StoreOp};
 use crate::table::codec::quarantine_row;
+use crate::table::commit_record::{SlotGroup, write_groups};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
-use crate::table::staging::{MAX_CHUNK_BYTES, Row};
-use crate::table::{NotInstalled, PreparedSlot, RowStore, Table, positions};
-use crate::types::{Epoch, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId};
+use crate::table::staging::Row;
+use crate::table::{GroupOutcome, NotInstalled, PreparedSlot, Table};
+use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId};
 
-/// A slot whose state is to be installed.
+/// A slot state to install.
 #[derive(Debug)]
 pub(crate) struct Installation {
-    /// Which slot.
     pub(crate) slot: Slot,
-    /// The commits of the epoch that are part of its state.
+    /// How many commits of the epoch the state includes.
     pub(crate) n: u64,
-    /// Written with it.
+    /// The encoded acceptor state, written atomically with the slot's state.
     pub(crate) acceptor_state: Vec<u8>,
     /// The highest slot time that the state has seen.
     pub(crate) clock: SlotTime,
-    /// The state.
     pub(crate) state: SlotSource,
 }
 
 /// Where the state of an [`Installation`] comes from.
 #[derive(Debug)]
 pub(crate) enum SlotSource {
-    /// It is here.
+    /// The state that this node already has.
     Local,
-    /// These rows are all of it.
+    /// A complete snapshot.
     Rows(Vec<Row>),
-    /// The same, and [`Engine::store_ahead`] has stored them, but for those of these states.
+    /// A complete snapshot that [`SlotManager::store_ahead`] has written, except for the listed states,
+    /// which changed afterwards.
     Prestored(Vec<Row>, BTreeSet<StateId>),
-    /// Nobody has it: it is empty, and all its keys are denied for one window.
+    /// No node has the state. The slot starts empty and its keys are denied for one window.
     Lost,
 }
 
-impl Engine {
-    /// Stops granting in these slots at once, then commits and syncs what was granted. Of each slot
-    /// it says how far its state is and the highest slot time that it has seen. A slot that is not
-    /// served is just reported.
-    ///
-    /// # Errors
-    /// [`StorageFailed`]; the slots stay frozen.
-    pub(crate) async fn freeze(&self, slots: &SlotSet) -> Result<Vec<SlotPosition>, StorageFailed> {
-        let now = self.now();
-        let since = self.quarantined_since(now);
-        for slot in slots.iter() {
-            // Whoever gets the state must deny its keys as this node would have.
-            if let Some(since) = since {
-                let ago_ms = now.ms_since(since);
-                let since = self.table.slot_now(slot, now).minus_ms(ago_ms);
-                self.table.quarantine_slot(slot, since);
-            }
-        }
-        self.table.freeze(slots, now);
-        self.committer.flush().await?;
-        let report = |slot| SlotPosition {
-            slot,
-            position: self.table.position(slot),
-            clock: self.table.slot_now(slot, now),
-        };
-        Ok(slots.iter().map(report).collect())
+/// Why a replicated slot group was not applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ApplyRejection {
+    /// Earlier commits of the slot are missing.
+    Gap,
+    /// The slot does not follow the group's epoch.
+    Closed,
+    /// The table is full. The maintenance thread has been asked to make room.
+    Full,
+    /// The group or the local state is corrupt, so the slot needs a new snapshot.
+    Unusable,
+}
+
+/// An installation that has been decoded but has not taken effect yet.
+struct PendingInstall {
+    slot: Slot,
+    /// `None` if the table already holds the state.
+    prepared: Option<PreparedSlot>,
+    manifest: InstalledSlot,
+}
+
+/// Changes the slots of this node, in the store and in the table.
+#[derive(Debug)]
+pub(crate) struct SlotManager {
+    states: Arc<StateStore>,
+    quarantine: Arc<NodeQuarantine>,
+}
+
+impl SlotManager {
+    pub(super) const fn new(states: Arc<StateStore>, quarantine: Arc<NodeQuarantine>) -> Self {
+        Self { states, quarantine }
     }
 
-    /// Makes these states the node's own at `(epoch, n)`, each replacing all that was here of its
-    /// slot, written and synced with its register. Each slot is installed whole or not at all, also
-    /// by a crash. They are served once [`Engine::serve`] says so. Blocks.
+    fn table(&self) -> &Table {
+        self.states.table()
+    }
+
+    /// Stops granting in `slots` immediately, then commits and syncs what was granted. Returns the
+    /// position and clock of each slot, including those that were not being served.
     ///
-    /// Whoever owned the slots before has stopped by the time this is called: their clocks run on
-    /// from here.
+    /// The slots stay frozen on error.
+    pub(crate) async fn freeze(&self, slots: &SlotSet) -> Result<Vec<SlotPosition>, StorageFailed> {
+        let (table, now) = (self.table(), self.states.now());
+        self.quarantine.copy_to_slots(slots.iter(), now);
+        table.freeze(slots, now);
+        self.states.committer().flush().await?;
+        let position = |slot| SlotPosition {
+            slot,
+            position: table.position(slot),
+            clock: table.slot_now(slot, now),
+        };
+        Ok(slots.iter().map(position).collect())
+    }
+
+    /// Replaces the state of each slot, and syncs it together with its acceptor state. Each slot is
+    /// installed atomically, even across a crash. It is not served until [`SlotManager::serve`].
+    /// Blocks.
+    ///
+    /// The previous owner must have stopped serving, because the slots' clocks resume here.
     ///
     /// # Errors
-    /// [`StorageFailed`], also if rows cannot be taken in: see [`Engine::cannot_install`].
+    /// If the store fails or a row cannot be decoded. Either trips the fail-stop latch.
     pub(crate) fn install(
         &self,
         epoch: Epoch,
-        slots: Vec<Installation>,
+        installations: Vec<Installation>,
     ) -> Result<(), StorageFailed> {
-        let now = self.now();
-        let mut writes = Vec::with_capacity(slots.len());
-        let mut taken_in = Vec::with_capacity(slots.len());
-        let mut late = Vec::new();
-        for installation in slots {
-            // The rows of one state must not be judged by the clock of another.
-            self.table.unfollow(installation.slot);
-            let (write, prepared, installed) =
-                self.prepare((epoch, now), installation, &mut late)?;
-            taken_in.push((write.slot, prepared, installed));
+        let (table, now) = (self.table(), self.states.now());
+        let mut writes = Vec::with_capacity(installations.len());
+        let mut pending = Vec::with_capacity(installations.len());
+        let mut changed_rows = Vec::new();
+        for installation in installations {
+            // The new rows must not be expired by the clock of the old state.
+            table.unfollow(installation.slot);
+            let (write, install) = self.prepare(epoch, now, installation, &mut changed_rows)?;
             writes.push(write);
+            pending.push(install);
         }
-        self.row_writer().install((&late, &writes), || {
-            for (slot, prepared, installed) in taken_in {
-                match prepared {
-                    Some(prepared) => self.table.install(prepared, &installed),
-                    None => self.table.install_local_state(slot, &installed),
+        let update_table = || {
+            for install in pending {
+                match install.prepared {
+                    Some(prepared) => table.install(prepared, &install.manifest),
+                    None => table.install_local_state(install.slot, &install.manifest),
                 }
             }
-        })
+        };
+        self.states
+            .row_writer()
+            .install((&changed_rows, &writes), update_table)
     }
 
-    /// Closes the fence because a slot's state cannot be installed. Its register says in memory that it is: the
-    /// next promise would store that, and the state that was here before would pass for the new one.
-    pub(crate) fn cannot_install(&self, slot: Slot, why: &dyn Display) -> StorageFailed {
-        tracing::error!(%slot, %why, "the state of a slot cannot be installed");
-        let operation = StoreOp::ReplaceSlots;
-        self.fail_stop.trip(StoreError::Abandoned { operation })
-    }
-
-    /// What is to be written of a slot, and to be taken into the table. `late` gets rows that its
-    /// [`SlotSource::StoredRowReader`] lacks.
+    /// Decodes an installation and builds its write. Rows of a [`SlotSource::Prestored`] snapshot that
+    /// still need writing are appended to `changed_rows`.
     fn prepare(
         &self,
-        (epoch, now): (Epoch, SlotTime),
+        epoch: Epoch,
+        now: SlotTime,
         installation: Installation,
-        late: &mut Vec<Row>,
-    ) -> Result<(SlotInstall, Option<PreparedSlot>, InstalledSlot), StorageFailed> {
+        changed_rows: &mut Vec<Row>,
+    ) -> Result<(SlotInstall, PendingInstall), StorageFailed> {
         let Installation {
             slot,
-            n,
-            acceptor_state: register,
+            n: index,
+            acceptor_state,
             clock,
             state,
         } = installation;
-        let mut is_stored = false;
+        let table = self.table();
+        let is_prestored = matches!(state, SlotSource::Prestored(..));
         let rows = match state {
-            SlotSource::Local if self.table.has_slot(slot) => None,
+            SlotSource::Local if table.has_slot(slot) => None,
             SlotSource::Local => Some(Vec::new()),
             SlotSource::Rows(rows) => Some(rows),
-            SlotSource::Prestored(rows, since) => {
-                is_stored = true;
-                late.extend(rows.iter().filter(|(id, _)| since.contains(id)).cloned());
+            SlotSource::Prestored(rows, changed) => {
+                changed_rows.extend(rows.iter().filter(|(id, _)| changed.contains(id)).cloned());
                 Some(rows)
             }
             SlotSource::Lost => {
@@ -146,184 +168,240 @@ impl Engine {
                 Some(vec![(id, quarantine_row(id, clock))])
             }
         };
-        let prepared = rows
-            .as_deref()
-            .map(|rows| self.table.prepare_install(slot, rows));
-        let prepared = prepared
-            .transpose()
-            .map_err(|error| self.cannot_install(slot, &error))?;
-        let at = Position { epoch, index: n };
-        let longest = prepared.as_ref().map_or(0, PreparedSlot::longest_window_ms);
-        self.record_window(longest)?;
-        let installed = if rows.is_some() {
-            self.table.manifest(at, at, clock, now)
+        let position = Position { epoch, index };
+        let (prepared, manifest) = if let Some(rows) = &rows {
+            let prepared = table
+                .prepare_install(slot, rows)
+                .map_err(|error| self.cannot_install(slot, &error))?;
+            self.quarantine
+                .record_window(prepared.longest_window_ms())?;
+            let manifest = table.manifest(position, position, clock, now);
+            (Some(prepared), manifest)
         } else {
-            let committed = self.committer.committed();
-            self.table
-                .manifest_for_local_state((slot, at), committed, clock, now)
+            let committed = self.states.committer().committed();
+            let manifest = table.manifest_for_local_state((slot, position), committed, clock, now);
+            (None, manifest)
         };
-        // In memory only, the table holds them all.
-        let rows = rows.filter(|_| !is_stored).map(|rows| {
-            if self.info.persistent {
-                rows
-            } else {
-                Vec::new()
-            }
-        });
+        let rows_to_write = match rows {
+            Some(_) if is_prestored => None,
+            // Nothing is ever evicted, so the table alone holds the rows.
+            Some(_) if !self.states.is_persistent() => Some(Vec::new()),
+            rows => rows,
+        };
         let write = SlotInstall {
             slot,
-            acceptor_state: register,
-            manifest: SlotManifest::Installed(installed).encode(),
-            rows,
+            acceptor_state,
+            manifest: SlotManifest::Installed(manifest).encode(),
+            rows: rows_to_write,
         };
-        Ok((write, prepared, installed))
+        let pending = PendingInstall {
+            slot,
+            prepared,
+            manifest,
+        };
+        Ok((write, pending))
     }
 
-    /// Replaces all that the store has of these slots by `rows`, of a state that is served elsewhere, so
-    /// that little is left to be written and synced once that is sealed. Until it is installed as
-    /// [`SlotSource::StoredRowReader`] it counts for nothing, also after a crash. Blocks.
+    /// Trips the fail-stop latch because a slot cannot be installed.
     ///
-    /// # Errors
-    /// [`StorageFailed`].
+    /// The in-memory acceptor state already claims the new state. If the node kept running, its next
+    /// promise would persist that claim, and the old state would pass for the new one.
+    pub(crate) fn cannot_install(&self, slot: Slot, reason: &dyn Display) -> StorageFailed {
+        tracing::error!(%slot, %reason, "cannot install slot state");
+        let operation = StoreOp::ReplaceSlots;
+        let error = StoreError::Abandoned { operation };
+        self.states.fail_stop().trip(error)
+    }
+
+    /// Replaces the stored rows of `slots` with a snapshot while the old owner is still serving, so
+    /// that little remains to be written once it freezes. The rows are ignored, also after a crash,
+    /// until they are installed as [`SlotSource::Prestored`]. Blocks.
     pub(crate) fn store_ahead(
         &self,
         slots: &SlotSet,
         rows: impl Iterator<Item = Row>,
     ) -> Result<(), StorageFailed> {
         self.drop_slots(slots)?;
-        self.row_writer().put_rows(rows)?;
-        // Else it is synced with the next promise: if that takes long, the move is given up.
-        self.store
-            .sync()
-            .map_err(|error| self.fail_stop.trip(error))
+        self.states.row_writer().put_rows(rows)?;
+        // Otherwise the next promise would pay for this sync, and the hand-off could time out.
+        self.states.sync()
     }
 
-    /// Serves slots that were installed at these epochs.
+    /// Starts serving slots that were installed at the given epochs.
     ///
     /// # Errors
-    /// [`NotInstalled`] for the first that was not, or was frozen since; the others are served.
+    /// For the first slot that was not installed, or was frozen since. The others are served.
     pub(crate) fn serve(&self, slots: &[(Slot, Epoch)]) -> Result<(), NotInstalled> {
-        let served = slots.iter();
-        let served = served.map(|(slot, epoch)| self.table.serve(*slot, *epoch));
-        served.fold(Ok(()), Result::and)
+        slots
+            .iter()
+            .map(|&(slot, epoch)| self.table().serve(slot, epoch))
+            .fold(Ok(()), Result::and)
     }
 
-    /// Deletes all that there is of these slots but their registers. Blocks.
-    ///
-    /// # Errors
-    /// [`StorageFailed`].
+    /// Serves every local slot under a new, higher epoch, without consensus. Only for the embedded
+    /// limiter, whose slots no other node can own.
+    pub(super) fn serve_standalone(&self, node: NodeId, boot_counter: u64) {
+        let table = self.table();
+        let counter = table.max_epoch_counter().saturating_add(1);
+        let counter = counter.max(boot_counter);
+        for slot in table.local_slots().iter() {
+            table.serve_standalone(slot, Epoch { counter, node });
+        }
+    }
+
+    /// Deletes everything about `slots` except their acceptor states. Blocks.
     pub(crate) fn drop_slots(&self, slots: &SlotSet) -> Result<(), StorageFailed> {
-        self.table.freeze(slots, self.now());
-        let mark = SlotManifest::Dropped.encode();
-        self.row_writer().drop_slots((slots, &mark), || {
-            slots.iter().for_each(|slot| self.table.drop_slot(slot));
+        let table = self.table();
+        table.freeze(slots, self.states.now());
+        let manifest = SlotManifest::Dropped.encode();
+        self.states.row_writer().drop_slots((slots, &manifest), || {
+            slots.iter().for_each(|slot| table.drop_slot(slot));
         })
     }
 
-    /// The rows behind the table, for copies of slots.
-    pub(crate) fn stored_rows(&self) -> StoredRowReader<'_> {
-        StoredRowReader(self)
+    /// The stored rows, which a snapshot needs for evicted states.
+    pub(crate) fn stored_rows(&self) -> &StateStore {
+        &self.states
     }
 
-    /// What a node does whose slots nobody else may own: it serves all that it holds, by right of
-    /// having been started, at an epoch above all that it ever had.
+    /// Makes slots that are installed at another node's epoch accept that node's commits.
     ///
-    /// A node of a cluster runs the ownership's procedure instead.
-    pub(crate) fn serve_standalone(&self) {
-        let counter = self.table.max_epoch_counter().saturating_add(1);
-        let epoch = Epoch {
-            counter: counter.max(self.info.boot_counter),
-            node: self.info.node,
-        };
-        for slot in self.table.local_slots().iter() {
-            self.table.serve_standalone(slot, epoch);
-        }
+    /// # Errors
+    /// For the first slot that is not installed at its epoch. The others follow.
+    pub(crate) fn follow(&self, slots: &[(Slot, Epoch)]) -> Result<(), NotInstalled> {
+        slots
+            .iter()
+            .map(|&(slot, epoch)| self.table().follow(slot, epoch))
+            .fold(Ok(()), Result::and)
     }
-}
 
-/// Takes the slots for the node's own whose marks say so, or that have none, and how far they are.
-pub(crate) fn hold(table: &Table, store: &dyn Store) -> Result<(), StoreError> {
-    let mut marks = store.slot_manifests()?.into_iter().peekable();
-    for slot in Slot::all() {
-        let Some((_, mark)) = marks.next_if(|(of, _)| *of == slot) else {
-            table.load_without_manifest(slot);
-            continue;
+    /// Applies slot groups that `owner` has committed, in order (R1), and queues them for the local
+    /// WAL.
+    ///
+    /// Returns the indices of the rejected groups, and a future that resolves when all other groups,
+    /// including duplicates, are in the WAL. The future yields the sequence number that a sync must
+    /// reach to cover them. Dropping it does not cancel the append.
+    ///
+    /// Blocks to load evicted states or make room. Only one task per owner may call it at a time.
+    pub(crate) fn apply_replicated<'a>(
+        &'a self,
+        owner: NodeId,
+        groups: &[SlotGroup<'_>],
+    ) -> (
+        Vec<(usize, ApplyRejection)>,
+        impl Future<Output = Result<u64, StorageFailed>> + Send + use<'a>,
+    ) {
+        let (table, committer) = (self.table(), self.states.committer());
+        let mut record = AppliedGroups {
+            table: Arc::clone(self.states.table()),
+            owner,
+            // Not the owner's stamp, which would move this node's clock on replay.
+            stamp: self.states.now(),
+            bytes: Vec::with_capacity(groups.iter().map(|group| group.raw().len()).sum()),
+            positions: Vec::with_capacity(groups.len()),
         };
-        match SlotManifest::decode(&mark) {
-            Ok(SlotManifest::Installed(installed)) => table.load_manifest(slot, &installed),
-            Ok(SlotManifest::Dropped) => {}
-            Err(_) => {
-                let name = format!("slot/{slot}");
-                return Err(StoreError::MetaUnreadable { name });
+        let mut has_duplicates = false;
+        let mut rejected = Vec::new();
+        let mut index = 0;
+        table.apply_groups(groups, &*self.states, |group, outcome| {
+            let slot = group.slot;
+            let mut reject = |rejection| rejected.push((index, rejection));
+            match outcome {
+                Ok(GroupOutcome::Applied) => {
+                    record.bytes.extend_from_slice(group.raw());
+                    record.positions.push((slot, group.position));
+                }
+                Ok(GroupOutcome::Duplicate) => has_duplicates = true,
+                Ok(GroupOutcome::Gap { .. }) => reject(ApplyRejection::Gap),
+                Ok(GroupOutcome::NotFollowing { .. }) => reject(ApplyRejection::Closed),
+                Ok(GroupOutcome::Full) => {
+                    self.states.maintenance().request_room();
+                    reject(ApplyRejection::Full);
+                }
+                Err(error) => {
+                    tracing::warn!(%slot, %owner, %error, "cannot apply a replicated commit; the slot needs a new snapshot");
+                    table.unfollow(slot);
+                    reject(ApplyRejection::Unusable);
+                }
             }
+            index += 1;
+        });
+        let append =
+            (!record.bytes.is_empty()).then(|| committer.append_replicated(Box::new(record)));
+        let appended = async move {
+            match append {
+                // The originals of any duplicates were queued earlier, so this covers them too.
+                Some(append) => append.await,
+                None if has_duplicates => committer.commit_all().await,
+                None => Ok(committer.committed()),
+            }
+        };
+        (rejected, appended)
+    }
+
+    /// Adopts a new epoch without a snapshot (R2): each slot whose state is exactly at the given
+    /// position, and fully in the WAL, moves to `(epoch, 0)` with the given clock. The change is
+    /// synced; acceptor states are not written. Blocks.
+    ///
+    /// Returns the slots that adopted the epoch. The others are unchanged.
+    pub(crate) fn adopt_epoch(
+        &self,
+        epoch: Epoch,
+        slots: &[SlotPosition],
+    ) -> Result<SlotSet, StorageFailed> {
+        let table = self.table();
+        let (now, committed) = (self.states.now(), self.states.committer().committed());
+        let adopted: Vec<_> = slots
+            .iter()
+            .filter_map(|expected| {
+                let manifest = table.try_adopt_epoch(*expected, epoch, now, committed)?;
+                Some((expected.slot, manifest))
+            })
+            .collect();
+        let encoded: Vec<_> = adopted
+            .iter()
+            .map(|(slot, manifest)| (*slot, SlotManifest::Installed(*manifest).encode()))
+            .collect();
+        if !encoded.is_empty() {
+            self.states.row_writer().put_manifests(&encoded, || {
+                for (slot, manifest) in &adopted {
+                    table.install_local_state(*slot, manifest);
+                }
+            })?;
         }
-    }
-    let stored = store.meta(POSITIONS_KEY)?.unwrap_or_default();
-    let stored = Some(stored).filter(|stored| !stored.is_empty());
-    let positions = stored.map(|stored| positions::decode(&stored)).transpose();
-    let positions = positions.map_err(|_| StoreError::MetaUnreadable {
-        name: POSITIONS_KEY.to_owned(),
-    })?;
-    for it in positions.into_iter().flatten() {
-        table.restore_position(it.slot, it.position, it.clock);
-    }
-    Ok(())
-}
-
-/// See [`Engine::stored_rows`].
-pub(crate) struct StoredRowReader<'a>(&'a Engine);
-
-impl RowStore for StoredRowReader<'_> {
-    type Error = StoreError;
-
-    fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError> {
-        self.0.store.state(id)
-    }
-
-    fn is_corruption(error: &StoreError) -> bool {
-        matches!(error, StoreError::Unreadable { .. })
-    }
-
-    fn rows(&self, slot: Slot, after: Option<StateId>) -> Result<Vec<Row>, StoreError> {
-        self.0.store.slot_rows(slot, after, MAX_CHUNK_BYTES)
-    }
-
-    fn make_room_for(&self, id: StateId) {
-        // If there is none, the table says so.
-        self.0.make_room_for(id).ok();
+        Ok(adopted.into_iter().map(|(slot, _)| slot).collect())
     }
 }
 
-impl std::fmt::Debug for StoredRowReader<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Stored").finish_non_exhaustive()
-    }
+/// Replicated slot groups that are in the table and on their way to the WAL.
+struct AppliedGroups {
+    table: Arc<Table>,
+    owner: NodeId,
+    stamp: SlotTime,
+    /// The encoded groups, concatenated.
+    bytes: Vec<u8>,
+    /// The position that each group advances its slot to.
+    positions: Vec<(Slot, Position)>,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::engine::slots_tests::{open_with, policies};
-    use crate::policy::Durability;
+impl ReplicatedRecord for AppliedGroups {
+    fn owner(&self) -> NodeId {
+        self.owner
+    }
 
-    #[tokio::test]
-    async fn a_node_that_cannot_install_a_state_stores_nothing_more() {
-        let dir = tempfile::tempdir().unwrap();
-        let engine = open_with(dir.path(), &policies(Durability::Process));
-        let slot = Slot::new(9).unwrap();
-        let installation = Installation {
-            slot,
-            n: 0,
-            acceptor_state: b"register".to_vec(),
-            clock: SlotTime::ZERO,
-            state: SlotSource::Rows(vec![(StateId::first_in_slot(slot), b"no row".to_vec())]),
-        };
-        let epoch = Epoch {
-            counter: 10,
-            node: engine.info.node,
-        };
-        engine.install(epoch, vec![installation]).unwrap_err();
-        assert!(engine.fail_stop.is_tripped());
-        assert_eq!(engine.store.acceptor_states().unwrap(), []);
+    fn groups(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    fn encode(&self, seq: u64, merged: &[QueuedRecord], record: &mut Vec<u8>) {
+        let merged = merged.iter().map(|(queued, _)| queued.groups());
+        let groups = std::iter::once(self.groups()).chain(merged);
+        write_groups(record, (seq, self.stamp, self.owner), groups);
+    }
+
+    fn on_appended(&self) {
+        for &(slot, position) in &self.positions {
+            self.table.mark_journaled(slot, position);
+        }
     }
 }

@@ -1,218 +1,209 @@
-//! Builds an engine: opens the store, takes in what it holds, works out what time it is, and puts
-//! in quarantine what it cannot vouch for.
+//! Startup: opens the store, loads it into the table, resumes the slot clock, and quarantines whatever
+//! may have lost counts.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::incomplete::HeldSlots;
+use super::error::EngineError;
+use super::incomplete::{DecodeSlotState, HeldSlots, IncompleteSlots};
 use super::loader::TableLoader;
-use super::maintenance::MaintenanceSignal;
-use super::policies::PolicyRegistry;
+use super::quorum::CommitQuorum;
 use super::repair::Repair;
+use super::state_store::StateStore;
 use super::wal_source::WalSource;
-use super::{Engine, EngineCounters, NodeInfo, clock, clock_stamp as stamp, slots};
-use crate::algorithm::resume_slot_clock;
-use crate::cluster::peer::ClusterIdentity;
-use crate::cluster::replication::replicator::Replicator;
+use super::{clock, clock_stamp};
+use crate::algorithm::{SlotClock, resume_slot_clock};
 use crate::config::AfterPowerLoss;
-use crate::node::StartError;
-use crate::policy::PolicySet;
-use crate::routing::KeyHasher;
 use crate::storage::NodeIdentity;
+use crate::storage::checkpoint::POSITIONS_KEY;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::FailStop;
 use crate::storage::memory::MemoryStore;
 use crate::storage::open::StoreOptions;
 use crate::storage::recovery::{RecoveryReport, recover};
 use crate::storage::rocks::RocksStore;
-use crate::storage::row_writer::RowLock;
-use crate::storage::store::Store;
+use crate::storage::store::{Store, StoreError};
 use crate::storage::watermark::BootId;
+use crate::table::manifest::SlotManifest;
 use crate::table::slot_clocks::SlotClocks;
-use crate::table::{Table, TableCapacity};
-use crate::types::{NodeId, SLOT_COUNT, SlotTime};
+use crate::table::{Table, TableCapacity, positions};
+use crate::types::atomic_slot_set::AtomicSlotSet;
+use crate::types::{MonoTime, NodeId, SLOT_COUNT, Slot, SlotTime};
 
-/// How an engine is to be built.
+/// Options for opening an engine.
 #[derive(Debug, Clone)]
 pub(crate) struct EngineOptions {
-    /// Where to keep counts; `None`: in memory only.
+    /// `None` keeps all counts in memory.
     pub(crate) data_dir: Option<PathBuf>,
-    /// Make the directory if it is missing or empty.
+    /// Initialize the directory if it is missing or empty.
     pub(crate) create: bool,
     pub(crate) max_keys: u64,
     pub(crate) max_bytes: u64,
     pub(crate) sync_interval: Duration,
-    /// By how much the wall clock may be wrong; `None`: no time is credited after a reboot.
+    /// Maximum error of the wall clock. With `None`, the downtime of a reboot does not advance the slot
+    /// clock.
     pub(crate) max_clock_error: Option<Duration>,
     pub(crate) after_power_loss: AfterPowerLoss,
     pub(crate) max_in_flight: u32,
     pub(crate) role: NodeRole,
 }
 
-/// What the node is, and what it becomes if its directory is created now.
+/// How the engine is used, which determines the identity of a new data directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum NodeRole {
-    /// A limiter by itself: it serves all slots at once.
+    /// The embedded limiter, which serves all slots without consensus.
     Standalone,
-    /// A node of a cluster, which it creates; what it serves is decided by its ownership.
+    /// A cluster node. If its data directory is new, it creates a new cluster.
     Bootstrap,
-    /// A node of a cluster that is there already.
+    /// A new node that an existing cluster has admitted under this identity.
     Join {
-        /// The id that it has told the cluster.
         node: NodeId,
-        /// What it was told.
-        cluster: ClusterIdentity,
+        cluster: u128,
+        key_secret: [u8; 16],
+        slot_count: u16,
     },
 }
 
-/// A store and who it belongs to.
-struct Opened {
-    store: Arc<dyn Store>,
-    identity: NodeIdentity,
-    boots: u64,
-    slot_clocks: Arc<SlotClocks>,
+/// The cluster layer's part in opening an engine.
+#[derive(Debug)]
+pub(crate) struct ClusterHooks<Q> {
+    /// Creates the quorum from the node's ID and the table's set of replicated slots, which the quorum
+    /// keeps up to date.
+    pub(crate) new_quorum: fn(NodeId, &Arc<AtomicSlotSet>) -> Q,
+    pub(crate) decode_slot_state: DecodeSlotState,
 }
 
-impl Engine {
-    /// Builds an engine with `set` in force. It serves all slots at once if it is [`NodeRole::Standalone`];
-    /// else none, until who owns them is worked out from [`Engine::found_registers`].
-    ///
-    /// # Errors
-    /// [`StartError`]; nothing serves then.
-    pub(crate) fn open(options: &EngineOptions, set: &PolicySet) -> Result<Arc<Self>, StartError> {
-        let opened = open_store(options)?;
-        let fence = Arc::new(FailStop::new());
-        let stored = stamp::read(&*opened.store)?;
-        let clocks = clock::start_clocks();
-        let known = resume_slot_clock(
-            stored.as_ref(),
-            SlotTime::ZERO,
-            &clocks,
-            options.max_clock_error,
-        );
-        let mut table = new_table(options, &opened)?;
-        let registers = opened.store.acceptor_states()?;
-        if matches!(options.role, NodeRole::Standalone) && !registers.is_empty() {
-            return Err(StartError::ClusterDataDirectory);
-        }
-        let (recovery, newest) = replay(&opened, &table, known.read(clocks.mono))?;
-        let clock = resume_slot_clock(stored.as_ref(), newest, &clocks, options.max_clock_error);
-        table.set_next_commit_seq(recovery.next_commit);
-        let table = Arc::new(table);
-        let now = clock.read(clock::mono_now());
-        let held = HeldSlots::by(opened.identity.node, &registers, &table);
-        let incomplete = held.incomplete(&*opened.store, &recovery, options.after_power_loss)?;
-        let replication = Arc::new(Replicator::new(
-            opened.identity.node,
-            &table.replicated_slots,
-        ));
-        let journal = WalSource {
-            table: Arc::clone(&table),
-            clock,
-            replication: Arc::clone(&replication),
-        };
-        let mending = Repair {
-            store: &*opened.store,
-            journal: &journal,
-            fence: &fence,
-            held: &held,
-            now,
-        };
-        let quarantine = mending.judge(&recovery, options.after_power_loss)?;
-        let committer = Committer::start(
-            journal,
-            Arc::clone(&opened.store),
-            Arc::clone(&fence),
-            recovery.next_commit.saturating_sub(1),
-            options.sync_interval,
-            clock::mono_now,
-        )?;
-        let about = about(options, &opened);
-        let engine = Arc::new(Self {
-            table,
-            clock,
-            policies: PolicyRegistry::new(KeyHasher::new(&opened.identity.key_secret)),
-            store: opened.store,
-            committer,
-            fail_stop: fence,
-            maintenance: MaintenanceSignal::default(),
-            counters: EngineCounters::default(),
-            info: about,
-            replication,
-            cluster: OnceLock::new(),
-            quarantine,
-            slot_clocks: opened.slot_clocks,
-            row_lock: RowLock::default(),
-            stored_acceptor_states: registers,
-            incomplete_slots: incomplete,
-        });
-        engine.activate_policies(set)?;
-        engine.forget_ended_quarantines()?;
-        if let NodeRole::Standalone = options.role {
-            engine.serve_standalone();
-        }
-        engine.tell_start(&recovery);
-        Ok(engine)
-    }
-
-    fn tell_start(&self, recovery: &RecoveryReport) {
-        tracing::info!(
-            node = %self.info.node,
-            boot = self.info.boot_counter,
-            keys = self.table.counters().keys,
-            rows = recovery.rows,
-            records = recovery.records,
-            unclean = recovery.unclean,
-            data_dir = self.info.data_dir,
-            "counts recovered"
-        );
-    }
+/// Facts about the node that do not change while it runs.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeInfo {
+    pub(crate) node: NodeId,
+    pub(crate) cluster: u128,
+    pub(crate) key_secret: [u8; 16],
+    /// Whether this node created the cluster, and therefore initially owned all slots.
+    pub(crate) is_bootstrap_node: bool,
+    pub(crate) boot_counter: u64,
+    pub(crate) started: MonoTime,
+    pub(crate) data_dir: String,
+    pub(crate) max_in_flight: u32,
+    /// False if there is no data directory. All policies then count in memory only.
+    pub(crate) persistent: bool,
 }
 
-fn about(options: &EngineOptions, opened: &Opened) -> NodeInfo {
-    let data_dir = options.data_dir.as_deref();
-    let data_dir = data_dir.map_or_else(|| "memory".into(), Path::to_string_lossy);
-    NodeInfo {
-        node: opened.identity.node,
-        cluster: opened.identity.cluster,
-        key_secret: opened.identity.key_secret,
-        is_bootstrap_node: opened.identity.bootstrapped,
-        boot_counter: opened.boots,
-        started: clock::mono_now(),
-        data_dir: data_dir.into_owned(),
-        max_in_flight: options.max_in_flight,
-        persistent: options.data_dir.is_some(),
-    }
+/// A store that has been opened but not recovered yet.
+pub(super) struct OpenedStore {
+    pub(super) store: Arc<dyn Store>,
+    pub(super) info: NodeInfo,
+    /// Shared with the store's compaction filter.
+    pub(super) slot_clocks: Arc<SlotClocks>,
 }
 
-/// A table that holds the slots that are the node's own, and nothing of them yet.
-fn new_table(options: &EngineOptions, opened: &Opened) -> Result<Table, StartError> {
+/// The result of [`recover_node`].
+pub(super) struct RecoveredNode<Q> {
+    pub(super) info: NodeInfo,
+    pub(super) states: StateStore,
+    pub(super) quorum: Arc<Q>,
+    pub(super) acceptor_states: Vec<(Slot, Vec<u8>)>,
+    pub(super) incomplete_slots: IncompleteSlots,
+}
+
+/// Recovers the store, repairs any damage, and starts the committer.
+pub(super) fn recover_node<Q: CommitQuorum>(
+    opened: OpenedStore,
+    options: &EngineOptions,
+    hooks: &ClusterHooks<Q>,
+) -> Result<RecoveredNode<Q>, EngineError> {
+    let OpenedStore {
+        store,
+        info,
+        slot_clocks,
+    } = opened;
+    let acceptor_states = store.acceptor_states()?;
+    if matches!(options.role, NodeRole::Standalone) && !acceptor_states.is_empty() {
+        return Err(EngineError::ClusterDataDirectory);
+    }
+
     let capacity = TableCapacity {
         max_keys: options.max_keys,
         max_bytes: options.max_bytes,
-        can_evict: options.data_dir.is_some(),
+        can_evict: info.persistent,
     };
-    let clocks = Arc::clone(&opened.slot_clocks);
-    let table = Table::new(capacity, 1, opened.identity.node, clocks);
-    slots::hold(&table, &*opened.store)?;
-    Ok(table)
+    let mut table = Table::new(capacity, 1, info.node, Arc::clone(&slot_clocks));
+    load_manifests(&table, &*store)?;
+    let (report, slot_clock) = load_states(&table, &*store, options.max_clock_error)?;
+    table.set_next_commit_seq(report.next_commit);
+    let table = Arc::new(table);
+
+    let held = HeldSlots::classify(info.node, &acceptor_states, &table, hooks.decode_slot_state);
+    let incomplete_slots = held.find_incomplete(&*store, &report, options.after_power_loss)?;
+    let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
+    let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));
+    let fail_stop = Arc::new(FailStop::new());
+    Repair::new(&*store, &source, &fail_stop, &held).run(&report, options.after_power_loss)?;
+
+    let committer = Committer::start(
+        source,
+        Arc::clone(&store),
+        Arc::clone(&fail_stop),
+        report.next_commit.saturating_sub(1),
+        options.sync_interval,
+        clock::mono_now,
+    )?;
+    tracing::info!(
+        node = %info.node,
+        boot = info.boot_counter,
+        keys = table.counters().keys,
+        rows = report.rows,
+        records = report.records,
+        unclean = report.unclean,
+        data_dir = info.data_dir,
+        "counts recovered"
+    );
+    Ok(RecoveredNode {
+        states: StateStore::new(committer, store, fail_stop, slot_clocks, info.persistent),
+        // Uptime does not include recovery.
+        info: NodeInfo {
+            started: clock::mono_now(),
+            ..info
+        },
+        quorum,
+        acceptor_states,
+        incomplete_slots,
+    })
 }
 
-/// Reads what is stored into the table; and the newest stamp that was seen.
-fn replay(
-    opened: &Opened,
-    table: &Table,
-    now: SlotTime,
-) -> Result<(RecoveryReport, SlotTime), StartError> {
-    let mut sink = TableLoader::new(table, &*opened.store, now);
-    let recovery = recover(&*opened.store, &mut sink)?;
-    Ok((recovery, sink.newest_stamp()))
-}
-
-fn open_store(options: &EngineOptions) -> Result<Opened, StartError> {
+pub(super) fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
     let slot_clocks = Arc::new(SlotClocks::default());
-    let newborn = match options.role {
+    let new_identity = new_identity(options.role);
+    let Some(path) = &options.data_dir else {
+        return Ok(OpenedStore {
+            store: Arc::new(MemoryStore::volatile()),
+            info: node_info(options, &new_identity, 1),
+            slot_clocks,
+        });
+    };
+    let store = RocksStore::open(&StoreOptions {
+        path: path.clone(),
+        create: options.create,
+        new_identity,
+        // An unreadable boot ID is treated as a reboot.
+        boot: BootId::parse(&clock::boot_id()).unwrap_or_else(|| BootId(rand::random())),
+        slot_clocks: Arc::clone(&slot_clocks),
+    })?;
+    if options.create && !store.open_state().created {
+        tracing::info!(path = %path.display(), "--create has no effect: the data directory is already initialized");
+    }
+    let info = node_info(options, &store.identity(), store.boot_counter().0);
+    Ok(OpenedStore {
+        store: Arc::new(store),
+        info,
+        slot_clocks,
+    })
+}
+
+/// The identity to use if the data directory turns out to be new.
+fn new_identity(role: NodeRole) -> NodeIdentity {
+    match role {
         NodeRole::Standalone | NodeRole::Bootstrap => NodeIdentity {
             node: NodeId(rand::random()),
             cluster: rand::random(),
@@ -220,39 +211,77 @@ fn open_store(options: &EngineOptions) -> Result<Opened, StartError> {
             slot_count: SLOT_COUNT,
             bootstrapped: true,
         },
-        NodeRole::Join { node, cluster } => NodeIdentity {
+        NodeRole::Join {
             node,
-            cluster: cluster.cluster,
-            key_secret: cluster.key_secret,
-            slot_count: cluster.slot_count,
+            cluster,
+            key_secret,
+            slot_count,
+        } => NodeIdentity {
+            node,
+            cluster,
+            key_secret,
+            slot_count,
             bootstrapped: false,
         },
-    };
-    let Some(path) = &options.data_dir else {
-        let store: Arc<dyn Store> = Arc::new(MemoryStore::volatile());
-        return Ok(Opened {
-            store,
-            identity: newborn,
-            boots: 1,
-            slot_clocks,
-        });
-    };
-    let store = RocksStore::open(&StoreOptions {
-        path: path.clone(),
-        create: options.create,
-        new_identity: newborn,
-        // One that cannot be read is taken for another one than before: for a reboot.
-        boot: BootId::parse(&clock::boot_id()).unwrap_or_else(|| BootId(rand::random())),
-        slot_clocks: Arc::clone(&slot_clocks),
-    })?;
-    if options.create && !store.open_state().created {
-        tracing::info!(path = %path.display(), "--create has no effect: the directory is in use already");
     }
-    let (identity, boots) = (store.identity(), store.boot_counter().0);
-    Ok(Opened {
-        store: Arc::new(store),
-        identity,
-        boots,
-        slot_clocks,
-    })
+}
+
+fn node_info(options: &EngineOptions, identity: &NodeIdentity, boot_counter: u64) -> NodeInfo {
+    let data_dir = options.data_dir.as_deref();
+    let data_dir = data_dir.map_or_else(|| "memory".into(), Path::to_string_lossy);
+    NodeInfo {
+        node: identity.node,
+        cluster: identity.cluster,
+        key_secret: identity.key_secret,
+        is_bootstrap_node: identity.bootstrapped,
+        boot_counter,
+        started: clock::mono_now(),
+        data_dir: data_dir.into_owned(),
+        max_in_flight: options.max_in_flight,
+        persistent: options.data_dir.is_some(),
+    }
+}
+
+/// Tells the table which slots this node holds, and their positions as of the last checkpoint.
+fn load_manifests(table: &Table, store: &dyn Store) -> Result<(), StoreError> {
+    let mut manifests = store.slot_manifests()?.into_iter().peekable();
+    for slot in Slot::all() {
+        let Some((_, manifest)) = manifests.next_if(|(next, _)| *next == slot) else {
+            table.load_without_manifest(slot);
+            continue;
+        };
+        match SlotManifest::decode(&manifest) {
+            Ok(SlotManifest::Installed(installed)) => table.load_manifest(slot, &installed),
+            Ok(SlotManifest::Dropped) => {}
+            Err(_) => {
+                let name = format!("slot/{slot}");
+                return Err(StoreError::MetaUnreadable { name });
+            }
+        }
+    }
+    if let Some(bytes) = store.meta(POSITIONS_KEY)?.filter(|bytes| !bytes.is_empty()) {
+        let positions = positions::decode(&bytes).map_err(|_| StoreError::MetaUnreadable {
+            name: POSITIONS_KEY.to_owned(),
+        })?;
+        for stored in positions {
+            table.restore_position(stored.slot, stored.position, stored.clock);
+        }
+    }
+    Ok(())
+}
+
+/// Loads the stored rows, replays the WAL, and resumes the slot clock.
+fn load_states(
+    table: &Table,
+    store: &dyn Store,
+    max_clock_error: Option<Duration>,
+) -> Result<(RecoveryReport, SlotClock), EngineError> {
+    let stamp = clock_stamp::read(store)?;
+    let clocks = clock::start_clocks();
+    let resume = |at_least| resume_slot_clock(stamp.as_ref(), at_least, &clocks, max_clock_error);
+    // The WAL may hold later stamps, so this is only a lower bound on the slot time.
+    let earliest_now = resume(SlotTime::ZERO).read(clocks.mono);
+    let mut loader = TableLoader::new(table, store, earliest_now);
+    let report = recover(store, &mut loader)?;
+    Ok((report, resume(loader.newest_stamp())))
 }

@@ -1,28 +1,30 @@
-//! What the table needs the store for: states that were evicted, and room for new ones.
+//! The node's key states: the in-memory table together with the store behind it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::policies::ActivePolicy;
-use super::{Engine, EngineCounters, clock};
-use crate::policy::Limits;
-use crate::protocol::error::WireError;
-use crate::server::{DegradedReason, PendingDecision};
-use crate::storage::fail_stop::StorageFailed;
-use crate::storage::store::{StateRow, StoreError};
+use parking_lot::{Condvar, Mutex};
+
+use super::wal_source::WalSource;
+use super::{clock, clock_stamp};
+use crate::algorithm::SlotClock;
+use crate::storage::committer::Committer;
+use crate::storage::fail_stop::{FailStop, StorageFailed};
+use crate::storage::row_writer::{RowLock, RowWriter};
+use crate::storage::store::{StateRow, Store, StoreError};
 use crate::table::codec::quarantine_row;
-use crate::table::{ReloadOutcome, TableLoadError};
+use crate::table::slot_clocks::SlotClocks;
+use crate::table::staging::{MAX_CHUNK_BYTES, Row};
+use crate::table::{ReloadOutcome, RowStore, Table, TableLoadError};
+use crate::telemetry::LogThrottle;
 use crate::transport::error_chain;
-use crate::types::{SlotTime, StateId};
+use crate::types::{Slot, SlotTime, StateId};
 
-/// When a caller whose key found no room should come back.
-const NO_ROOM_RETRY_MS: u32 = 100;
-
-/// Why a state cannot be had now. Its counts are as they were.
+/// Why a key's state cannot be used right now. Its counts are unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StateUnavailable {
-    /// The table has no room for it.
-    NoRoom,
-    /// The store could not be read, or not be written to make room.
+pub(super) enum StateUnavailable {
+    TableFull,
+    /// The store could not be read, or could not be written to make room.
     StorageFailed,
 }
 
@@ -32,70 +34,151 @@ impl From<StorageFailed> for StateUnavailable {
     }
 }
 
-impl Engine {
-    /// Brings an evicted state back from the store; says if there is none. A row that is damaged puts its
-    /// key in quarantine. Where the table was full, only room is made: the next try reads.
+/// Moves key states between the table and the store: commits, checkpoints, eviction and reloading.
+pub(crate) struct StateStore {
+    table: Arc<Table>,
+    clock: SlotClock,
+    store: Arc<dyn Store>,
+    committer: Committer<WalSource, dyn Store>,
+    fail_stop: Arc<FailStop>,
+    /// The slots' clocks, as the store's compaction filter sees them.
+    slot_clocks: Arc<SlotClocks>,
+    /// Serializes all writers of state rows.
+    row_lock: RowLock,
+    /// False if there is no data directory.
+    persistent: bool,
+    maintenance: MaintenanceSignal,
+    read_error_log: Mutex<LogThrottle>,
+}
+
+impl StateStore {
+    pub(super) fn new(
+        committer: Committer<WalSource, dyn Store>,
+        store: Arc<dyn Store>,
+        fail_stop: Arc<FailStop>,
+        slot_clocks: Arc<SlotClocks>,
+        persistent: bool,
+    ) -> Self {
+        Self {
+            table: Arc::clone(committer.source().table()),
+            clock: committer.source().clock(),
+            store,
+            committer,
+            fail_stop,
+            slot_clocks,
+            row_lock: RowLock::default(),
+            persistent,
+            maintenance: MaintenanceSignal::default(),
+            read_error_log: Mutex::default(),
+        }
+    }
+
+    pub(super) fn now(&self) -> SlotTime {
+        self.clock.read(clock::mono_now())
+    }
+
+    pub(super) const fn table(&self) -> &Arc<Table> {
+        &self.table
+    }
+
+    pub(super) fn store(&self) -> &Arc<dyn Store> {
+        &self.store
+    }
+
+    pub(super) const fn committer(&self) -> &Committer<WalSource, dyn Store> {
+        &self.committer
+    }
+
+    pub(super) const fn fail_stop(&self) -> &Arc<FailStop> {
+        &self.fail_stop
+    }
+
+    pub(super) const fn maintenance(&self) -> &MaintenanceSignal {
+        &self.maintenance
+    }
+
+    pub(super) const fn is_persistent(&self) -> bool {
+        self.persistent
+    }
+
+    pub(crate) fn row_writer(&self) -> RowWriter<'_> {
+        RowWriter {
+            store: &*self.store,
+            lock: &self.row_lock,
+            fail_stop: &self.fail_stop,
+        }
+    }
+
+    /// Writes and syncs a metadata value. A failure trips the fail-stop latch.
+    pub(super) fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StorageFailed> {
+        let written = self.store.put_meta(name, value);
+        written.map_err(|error| self.fail_stop.trip(error))
+    }
+
+    /// Syncs the store. A failure trips the fail-stop latch.
+    pub(super) fn sync(&self) -> Result<(), StorageFailed> {
+        let synced = self.store.sync();
+        synced.map_err(|error| self.fail_stop.trip(error))
+    }
+
+    /// Loads an evicted state into the table, or only makes room for it if the table is full. A
+    /// corrupt row quarantines its key. Blocks.
     ///
-    /// # Errors
-    /// [`StateUnavailable`].
-    pub(crate) fn reload_state(
+    /// Returns the `absent_at` for the retried query: `Some(evictions)` if the store has no usable
+    /// row.
+    pub(super) fn load_evicted(
         &self,
         id: StateId,
         evictions: u64,
         now: SlotTime,
     ) -> Result<Option<u64>, StateUnavailable> {
-        let damage = match self.store.state(id) {
+        let corruption = match self.store.state(id) {
             Ok(row) => match self.table.reload_state(id, row.as_deref(), evictions, now) {
                 Ok(ReloadOutcome::Retry) => return Ok(None),
                 Ok(ReloadOutcome::Absent) => return Ok(Some(evictions)),
                 Ok(ReloadOutcome::TableFull) => return self.make_room_for(id).map(|()| None),
-                // The row is whole, and can be taken in once fewer windows are in use.
-                Err(TableLoadError::Layouts(_)) => return Err(StateUnavailable::NoRoom),
+                // The row is intact, and can be loaded once fewer window layouts are in use.
+                Err(TableLoadError::Layouts(_)) => return Err(StateUnavailable::TableFull),
                 Err(error) => error.to_string(),
             },
             Err(error @ StoreError::Unreadable { .. }) => error.to_string(),
-            // Nothing has failed: see `Fence::write_failed`.
+            // A clean shutdown, so there is nothing to log.
             Err(StoreError::Closed) => return Err(StateUnavailable::StorageFailed),
-            // That says nothing about the row.
+            // An I/O error does not mean that the row is corrupt.
             Err(error) => {
-                self.tell_unread(id, &error);
+                self.log_read_error(id, &error);
                 return Err(StateUnavailable::StorageFailed);
             }
         };
-        tracing::error!(state = %id, error = %damage, "stored state cannot be used; its key is denied for one window");
-        // In the place of the damaged row, which else would deny the key again after that. A failure
-        // closes the fence, which logs it.
-        let denied = |rows: &mut Vec<StateRow>| {
+        tracing::error!(state = %id, error = %corruption, "stored key state is corrupt; the key is denied for one window");
+        // Overwrite the corrupt row, or it would quarantine the key again later. If this fails, the
+        // fail-stop latch logs it.
+        let quarantine = |rows: &mut Vec<StateRow>| {
             rows.push((id, quarantine_row(id, self.table.quarantine(id, now))));
         };
         let source = self.committer.source();
-        self.row_writer().save(source, denied).ok();
+        self.row_writer().save(source, quarantine).ok();
         Ok(Some(evictions))
     }
 
-    /// Logs that a state could not be read, unless that was logged a moment ago.
-    fn tell_unread(&self, id: StateId, error: &StoreError) {
+    fn log_read_error(&self, id: StateId, error: &StoreError) {
         let now = Duration::from_nanos(clock::mono_now().as_ns());
-        let line = self.counters.read_error_log.lock().check(now);
-        if let Some(held_back) = line {
+        let due = self.read_error_log.lock().check(now);
+        if let Some(suppressed) = due {
             let error = error_chain(error);
-            tracing::error!(state = %id, error, held_back, "a stored state cannot be read now; its counts are kept");
+            tracing::error!(state = %id, error, suppressed, "cannot read a stored key state; its counts are not lost");
         }
     }
 
-    /// Has states saved that changed, so that one can be evicted for that of `id`: some that lie near its
-    /// place, or all if none there may go. Blocks.
-    ///
-    /// # Errors
-    /// [`StateUnavailable`] if nothing can be saved.
-    pub(crate) fn make_room_for(&self, id: StateId) -> Result<(), StateUnavailable> {
-        if !self.info.persistent {
-            return Err(StateUnavailable::NoRoom);
+    /// Saves dirty states so that one of them can be evicted in favor of `id`: those near its
+    /// position in the table, or all of them if that is not enough. Blocks.
+    pub(super) fn make_room_for(&self, id: StateId) -> Result<(), StateUnavailable> {
+        if !self.persistent {
+            return Err(StateUnavailable::TableFull);
         }
         let (writer, source) = (self.row_writer(), self.committer.source());
-        // A failure closes the fence, which logs it.
-        let near = |rows: &mut Vec<StateRow>| self.table.collect_unsaved_near(id, rows);
-        let saved = writer.save(source, near)?;
+        let nearby = |rows: &mut Vec<StateRow>| self.table.collect_unsaved_near(id, rows);
+        let saved = writer.save(source, nearby)?;
         if saved == 0 && !self.table.can_evict_near(id) {
             writer.save_all(source)?;
             self.table.make_room(self.now());
@@ -103,35 +186,108 @@ impl Engine {
         Ok(())
     }
 
-    /// The answer to a check whose state cannot be had.
-    #[cold]
-    pub(crate) fn unready(
-        &self,
-        policy: &ActivePolicy,
-        limits: &Limits,
-        why: StateUnavailable,
-    ) -> PendingDecision {
-        if why == StateUnavailable::StorageFailed && policy.policy.fails_open() {
-            return self.degraded_decision(policy, limits, (DegradedReason::StorageFailed, 0));
-        }
-        self.reject(self.unready_error(why))
+    /// Writes all dirty states as rows and truncates the WAL. Blocks.
+    pub(crate) fn checkpoint(&self) -> Result<(), StorageFailed> {
+        let committed = self.committer.committed();
+        let source = self.committer.source();
+        let stats = self.row_writer().checkpoint(source, committed)?;
+        tracing::debug!(
+            rows = stats.rows,
+            through = stats.through,
+            "checkpoint written"
+        );
+        Ok(())
     }
 
-    /// The error for whoever needs the counts.
-    pub(crate) fn unready_error(&self, why: StateUnavailable) -> WireError {
-        match why {
-            StateUnavailable::NoRoom => self.no_room(),
-            StateUnavailable::StorageFailed => WireError::StorageFailed,
-        }
+    /// Stores the current slot time, so that the clock can resume from it after a restart.
+    pub(super) fn save_clock_stamp(&self) -> Result<(), StorageFailed> {
+        let clocks = clock::start_clocks();
+        let slot_time = self.clock.read(clocks.mono);
+        self.slot_clocks.publish(slot_time);
+        let stamp = clock_stamp::encode(slot_time, &clocks);
+        self.put_meta(clock_stamp::META_KEY, &stamp)
     }
 
-    /// Has room made; what a caller is answered meanwhile.
-    #[cold]
-    pub(crate) fn no_room(&self) -> WireError {
-        self.maintenance.make_room();
-        EngineCounters::add(&self.counters.overloaded);
-        WireError::Overloaded {
-            retry_ms: NO_ROOM_RETRY_MS,
+    /// Commits, checkpoints and syncs everything, and marks the store as cleanly closed.
+    pub(super) async fn close(&self) -> Result<(), StorageFailed> {
+        if self.persistent {
+            self.save_clock_stamp()?;
+            self.committer.flush().await?;
+            self.checkpoint()?;
         }
+        self.committer.close().await?;
+        let closed = self.store.close();
+        closed.map_err(|error| self.fail_stop.trip(error))
+    }
+}
+
+impl RowStore for StateStore {
+    type Error = StoreError;
+
+    fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError> {
+        self.store.state(id)
+    }
+
+    fn is_corruption(error: &StoreError) -> bool {
+        matches!(error, StoreError::Unreadable { .. })
+    }
+
+    fn rows(&self, slot: Slot, after: Option<StateId>) -> Result<Vec<Row>, StoreError> {
+        self.store.slot_rows(slot, after, MAX_CHUNK_BYTES)
+    }
+
+    fn make_room_for(&self, id: StateId) {
+        // On failure the table stays full, which it reports to its own caller.
+        Self::make_room_for(self, id).ok();
+    }
+}
+
+impl std::fmt::Debug for StateStore {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StateStore")
+            .field("persistent", &self.persistent)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Wakes the maintenance thread before its next tick.
+#[derive(Debug, Default)]
+pub(super) struct MaintenanceSignal {
+    request: Mutex<Wakeup>,
+    changed: Condvar,
+}
+
+/// Why the maintenance thread woke up, in order of precedence.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Wakeup {
+    #[default]
+    Tick,
+    MakeRoom,
+    Stop,
+}
+
+impl MaintenanceSignal {
+    /// Requests an immediate sweep and checkpoint, so that states can be evicted.
+    pub(super) fn request_room(&self) {
+        self.raise(Wakeup::MakeRoom);
+    }
+
+    pub(super) fn request_stop(&self) {
+        self.raise(Wakeup::Stop);
+    }
+
+    fn raise(&self, wakeup: Wakeup) {
+        let mut request = self.request.lock();
+        *request = wakeup.max(*request);
+        self.changed.notify_one();
+    }
+
+    /// Blocks until there is a request, or for at most `tick`.
+    pub(super) fn wait(&self, tick: Duration) -> Wakeup {
+        let mut request = self.request.lock();
+        if *request == Wakeup::Tick {
+            self.changed.wait_for(&mut request, tick);
+        }
+        std::mem::take(&mut *request)
     }
 }

@@ -1,32 +1,50 @@
-//! Joins the table and the storage: what the committer and the checkpoint see of it.
+//! Adapts the table to the storage layer, which pulls commits and checkpoint rows from it.
 
 use std::sync::Arc;
 
 use super::clock;
+use super::quorum::CommitQuorum;
 use crate::algorithm::SlotClock;
-use crate::cluster::replication::replicator::Replicator;
 use crate::storage::checkpoint::CheckpointSource;
 use crate::storage::committer::CommitSource;
 use crate::storage::store::StateRow;
 use crate::table::{CheckpointCursor, Table, TakenCommit, positions};
 
-/// The table as the storage sees it.
-#[derive(Debug, Clone)]
+/// Supplies commit records and checkpoint rows, and passes each commit on to replication.
+#[derive(Debug)]
 pub(crate) struct WalSource {
-    pub(crate) table: Arc<Table>,
-    pub(crate) clock: SlotClock,
-    pub(crate) replication: Arc<Replicator>,
+    table: Arc<Table>,
+    clock: SlotClock,
+    quorum: Arc<dyn CommitQuorum>,
+}
+
+impl WalSource {
+    pub(super) fn new(table: Arc<Table>, clock: SlotClock, quorum: Arc<dyn CommitQuorum>) -> Self {
+        Self {
+            table,
+            clock,
+            quorum,
+        }
+    }
+
+    pub(super) const fn table(&self) -> &Arc<Table> {
+        &self.table
+    }
+
+    pub(super) const fn clock(&self) -> SlotClock {
+        self.clock
+    }
 }
 
 impl CommitSource for WalSource {
     fn take_commit(&self, record: &mut Vec<u8>) -> TakenCommit {
-        let from = record.len();
-        let taken = self
-            .table
-            .take_commit(self.clock.read(clock::mono_now()), record);
-        // O2: it may leave before it is written here, since no reign goes on after a start (O5).
-        let packed = record.get(from..).unwrap_or_default();
-        self.replication.on_commit(taken.seq, packed, taken.empty);
+        let start = record.len();
+        let now = self.clock.read(clock::mono_now());
+        let taken = self.table.take_commit(now, record);
+        // Replicas may get the commit before it is written locally (O2). That is safe because a
+        // restarted owner never continues its old epoch (O5).
+        self.quorum
+            .on_commit(taken.seq, &record[start..], taken.empty);
         taken
     }
 

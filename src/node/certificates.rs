@@ -1,49 +1,96 @@
-//! The certificates that a node shows, its own and that of HTTPS: when they end, whether others will believe
-//! them, and how they are read again while it runs; and the secret that outlives them.
+//! The node's own certificate and the HTTPS certificate: loading, reloading and expiry warnings.
 
 use std::sync::Arc;
 
 use super::error::StartError;
-use super::http;
-use super::run::{Node, NodeOptions};
+use super::options::NodeOptions;
 use crate::cluster::gossip::identity::Address;
+use crate::config::HttpConfig;
 use crate::engine::clock;
 use crate::storage::store::{Store, StoreError};
 use crate::transport::endpoint::ServerEndpointConfig;
-use crate::transport::tls::web::WebTls;
+use crate::transport::tls::web::{WebTls, WebTlsFiles};
 use crate::transport::tls::{CertExpiry, Credentials};
 
-/// Name of the meta value.
-const RESET_SECRET: &str = "reset_secret";
+/// Metadata key of the secret for QUIC stateless resets.
+const RESET_SECRET_KEY: &str = "reset_secret";
 
-/// See the module.
+/// ALPN protocols for HTTPS, in order of preference.
+const HTTPS_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+
+/// The certificates that a node presents. Clones share them, and see reloads.
 #[derive(Debug, Clone)]
 pub(super) struct Certificates {
-    pub(super) own: Credentials,
-    /// That of HTTPS, if it is spoken.
-    pub(super) web: Option<Arc<WebTls>>,
-    /// The name or IP address at which others are told to reach the node, if they can.
-    host: Option<String>,
+    node: Credentials,
+    https: Option<Arc<WebTls>>,
+    /// The host name or IP address that other machines use to reach this node, if it is known.
+    advertised_host: Option<String>,
 }
 
 impl Certificates {
-    pub(super) fn of(options: &NodeOptions) -> Result<Self, StartError> {
+    pub(super) fn load(options: &NodeOptions) -> Result<Self, StartError> {
         Ok(Self {
-            own: options.credentials.clone(),
-            web: http::tls(&options.http)?,
-            host: host(options),
+            node: options.credentials.clone(),
+            https: load_https(&options.http)?,
+            advertised_host: advertised_host(options),
         })
     }
 
-    /// When each of them ends, and that of the node's authority.
-    pub(super) fn terms(&self) -> Vec<CertExpiry> {
-        let mut terms = self.own.expiries();
-        terms.extend(self.web.as_ref().and_then(|web| web.expiry()));
-        terms
+    pub(super) const fn https(&self) -> Option<&Arc<WebTls>> {
+        self.https.as_ref()
+    }
+
+    /// The expiry dates of the node, CA and HTTPS certificates.
+    pub(super) fn expiries(&self) -> Vec<CertExpiry> {
+        let mut expiries = self.node.expiries();
+        expiries.extend(self.https.as_ref().and_then(|https| https.expiry()));
+        expiries
+    }
+
+    pub(super) fn log_warnings(&self) {
+        if let Some(host) = &self.advertised_host
+            && !self.node.is_valid_for(host)
+        {
+            tracing::warn!(
+                "other machines will reject this node: its certificate is not for {host}; reissue it with \
+                 --host {host}"
+            );
+        }
+        let now_s = clock::wall_now_ms() / 1000;
+        for expiry in self
+            .expiries()
+            .iter()
+            .filter(|expiry| expiry.is_near(now_s))
+        {
+            tracing::warn!(
+                file = %expiry.file.display(),
+                expires = %expiry.not_after,
+                "a certificate expires soon or has expired; {}",
+                expiry.kind.renewal_hint()
+            );
+        }
+    }
+
+    /// Returns whether the certificate changed.
+    pub(super) fn reload_node(&self) -> Result<bool, StartError> {
+        let changed = self.node.reload().map_err(StartError::Credentials)?;
+        if !changed {
+            tracing::info!("the node certificate is unchanged");
+        }
+        Ok(changed)
+    }
+
+    /// Returns false if HTTPS is not enabled.
+    pub(super) fn reload_https(&self) -> Result<bool, StartError> {
+        let Some(https) = &self.https else {
+            return Ok(false);
+        };
+        https.reload().map_err(StartError::http)?;
+        Ok(true)
     }
 }
 
-fn host(options: &NodeOptions) -> Option<String> {
+fn advertised_host(options: &NodeOptions) -> Option<String> {
     let Some(advertise) = &options.cluster.advertise else {
         let ip = options.listen.ip();
         return (!ip.is_unspecified()).then(|| ip.to_string());
@@ -52,71 +99,50 @@ fn host(options: &NodeOptions) -> Option<String> {
     Some(address.host_and_port().0.to_owned())
 }
 
-impl Node {
-    /// Says in the log which certificates have ended or will within 30 days, and whether the node's own is
-    /// for another host than others look for it at; and how to get new ones.
-    pub fn log_certificate_warnings(&self) {
-        if let Some(host) = &self.certificates.host
-            && !self.certificates.own.is_valid_for(host)
-        {
-            tracing::warn!(
-                "other machines will refuse this node: its certificate is not for {host}; make it again with \
-                 --host {host}"
-            );
-        }
-        let now_s = clock::wall_now_ms() / 1000;
-        let terms = self.certificates.terms();
-        for term in terms.iter().filter(|term| term.is_near(now_s)) {
-            tracing::warn!(
-                file = %term.file.display(),
-                ends = %term.not_after,
-                "a certificate ends soon or has ended; {}",
-                term.kind.renewal_hint()
-            );
-        }
-    }
+#[derive(Debug, thiserror::Error)]
+#[error("`{given}` was set without `{missing}`; set both, or neither for plain HTTP")]
+struct IncompleteTlsConfig {
+    given: &'static str,
+    missing: &'static str,
+}
 
-    /// Reads the node's own certificate and its key again: connections that begin later, to it and from
-    /// it, have what the files say now. False if it is the same as before, which the log says.
-    ///
-    /// # Errors
-    /// [`StartError::Credentials`]; what was read before stays.
-    pub fn reload_certificate(&self) -> Result<bool, StartError> {
-        let read = self.certificates.own.reload();
-        let is_another = read.map_err(StartError::Credentials)?;
-        if !is_another {
-            tracing::info!("the node's certificate is the same as before");
-        }
-        Ok(is_another)
+/// Loads the HTTPS certificate. Returns `None` if HTTP is disabled or does not use TLS.
+pub(super) fn load_https(config: &HttpConfig) -> Result<Option<Arc<WebTls>>, StartError> {
+    if config.listen.is_none() {
+        return Ok(None);
     }
-
-    /// Reads the certificate of HTTPS and its key again, and the authorities of clients: connections
-    /// that begin later have what the files say now. False if the node does not answer HTTPS.
-    ///
-    /// # Errors
-    /// [`StartError::Http`]; what was read before stays.
-    pub fn reload_http_certificate(&self) -> Result<bool, StartError> {
-        let Some(web) = &self.certificates.web else {
-            return Ok(false);
-        };
-        let read = web.reload();
-        read.map(|()| true)
-            .map_err(|error| StartError::Http(error.into()))
+    let incomplete = |given, missing| Err(StartError::http(IncompleteTlsConfig { given, missing }));
+    match (&config.tls_cert, &config.tls_key, &config.tls_client_ca) {
+        (Some(cert), Some(key), client_ca) => {
+            let files = WebTlsFiles {
+                cert: cert.clone(),
+                key: key.clone(),
+                client_ca: client_ca.clone(),
+            };
+            let tls = WebTls::load(files, &HTTPS_PROTOCOLS).map_err(StartError::http)?;
+            Ok(Some(Arc::new(tls)))
+        }
+        (Some(_), None, _) => incomplete("tls_cert", "tls_key"),
+        (None, Some(_), _) => incomplete("tls_key", "tls_cert"),
+        (None, None, Some(_)) => incomplete("tls_client_ca", "tls_cert"),
+        (None, None, None) => Ok(None),
     }
 }
 
-/// Has a node sign its stateless resets with the secret that its store keeps; at first that is the one of
-/// its certificate. A client believes a reset by the secret that the node had when it connected: if each
-/// renewal brought another one, it would wait in vain for a node that was killed and is back.
+/// Keeps the secret for QUIC stateless resets stable across certificate renewals, by storing the one derived
+/// from the first certificate.
+///
+/// A client verifies a reset against the secret that the node had when it connected. With a new secret, it
+/// would ignore the resets of a restarted node and have to time out instead.
 pub(super) fn persist_reset_secret(
-    setup: &mut ServerEndpointConfig,
-    own: &Credentials,
+    config: &mut ServerEndpointConfig,
+    credentials: &Credentials,
     store: &dyn Store,
 ) -> Result<(), StoreError> {
-    if let Some(kept) = store.meta(RESET_SECRET)? {
-        setup.set_reset_secret(&kept);
-    } else if let Some(first) = own.reset_secret() {
-        store.put_meta(RESET_SECRET, first.as_ref())?;
+    if let Some(stored) = store.meta(RESET_SECRET_KEY)? {
+        config.set_reset_secret(&stored);
+    } else if let Some(secret) = credentials.reset_secret() {
+        store.put_meta(RESET_SECRET_KEY, secret.as_ref())?;
     }
     Ok(())
 }

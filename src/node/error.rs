@@ -1,9 +1,7 @@
 //! Why a node does not start.
 
-use crate::algorithm::layout::TooManyLayouts;
 use crate::config::PasswordError;
-use crate::storage::fail_stop::StorageFailed;
-use crate::storage::open::OpenError;
+use crate::engine::EngineError;
 use crate::storage::store::{REINITIALIZE_HINT, StoreError};
 use crate::transport::{CertError, TransportError};
 
@@ -30,10 +28,6 @@ pub enum StartError {
     /// The address cannot be listened on.
     #[error("cannot listen")]
     Listen(#[source] TransportError),
-    /// A limiter in process was given the directory of a cluster's node, whose slots may by now be
-    /// another node's.
-    #[error("the data directory is a cluster node's; give the limiter one of its own")]
-    ClusterDataDirectory,
     /// No address is known by which other nodes could reach this one.
     #[error("`{advertise}` cannot be advertised: it is not of the form host:port")]
     Advertise {
@@ -81,26 +75,26 @@ pub enum StartError {
     Thread(#[source] std::io::Error),
 }
 
-impl From<OpenError> for StartError {
-    fn from(error: OpenError) -> Self {
-        Self::DataDirectory(Box::new(error))
+impl StartError {
+    pub(super) fn http(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self::Http(Box::new(error))
+    }
+}
+
+impl From<EngineError> for StartError {
+    fn from(error: EngineError) -> Self {
+        match error {
+            EngineError::DataDirectory(source) => Self::DataDirectory(source),
+            EngineError::Storage(source) => Self::Storage(source),
+            EngineError::Policies(source) => Self::Policies(source),
+            EngineError::Thread(source) => Self::Thread(source),
+            error @ EngineError::ClusterDataDirectory => Self::DataDirectory(Box::new(error)),
+        }
     }
 }
 
 impl From<StoreError> for StartError {
     fn from(error: StoreError) -> Self {
         Self::Storage(Box::new(error))
-    }
-}
-
-impl From<StorageFailed> for StartError {
-    fn from(failed: StorageFailed) -> Self {
-        Self::Storage(Box::new(failed))
-    }
-}
-
-impl From<TooManyLayouts> for StartError {
-    fn from(error: TooManyLayouts) -> Self {
-        Self::Policies(Box::new(error))
     }
 }

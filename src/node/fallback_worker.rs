@@ -1,9 +1,9 @@
-//! The thread that stands in for workers over TCP while the disk is unwell, and says in the log that it is.
+//! A spare thread that serves the TCP frontends while the disk is slow.
 //!
-//! The worker that leads a commit writes it itself, since a healthy disk takes it in microseconds. If the disk
-//! hangs, that worker stands still with all its connections, and by default there is no other. This thread then
-//! serves the same sockets, so that whoever connects anew is answered: health checks above all. As only one
-//! commit is written at a time, a worker goes on should this thread be the one that writes.
+//! The worker that leads a group commit writes it inline, since a healthy disk takes microseconds. If the
+//! disk hangs, so do all connections of that worker, which may be the only one. This thread then accepts on
+//! the same sockets, so that new connections, above all health checks, are still answered. Only one commit is
+//! written at a time, so if this thread is the one that blocks, a worker keeps running.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,65 +14,54 @@ use futures_util::future::{join, join_all};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use super::backend::NodeBackend;
 use super::http::HttpHandle;
-use super::listener::{BoundListener, ServeFn};
-use super::workers::{NodeServer, runtime};
-use crate::cluster::proxy::Router;
-use crate::engine::Engine;
-use crate::server::ShutdownSignal;
+use super::listener::{Listeners, ServeFn};
+use super::workers::runtime;
+use crate::server::{Server, ShutdownSignal};
 use crate::telemetry::join_threads;
 
-/// How often the disk is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long connections may take to end here once the disk is well: new ones are the workers' again.
+/// How long this thread's connections get to finish once the disk has recovered.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The running thread; it ends when this is dropped.
+/// Handle to the thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(super) struct FallbackWorker {
-    /// Dropped, it ends the thread.
+    /// The thread exits when this is dropped.
     stop: Option<oneshot::Sender<Infallible>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl FallbackWorker {
-    /// Starts the thread. It also looks whether the node should be asked, for all whom `http` tells.
-    ///
-    /// # Errors
-    /// If it cannot be started.
+    /// Starts the thread. It also runs the HTTP readiness probe, which a blocked worker could not.
     pub(super) fn start(
-        (engine, server): (&Arc<Engine>, &NodeServer),
+        backend: &Arc<NodeBackend>,
+        server: &Arc<Server<NodeBackend>>,
         http: Option<&HttpHandle>,
-        edges: &[BoundListener<Router<Engine>>],
+        listeners: &Listeners,
     ) -> std::io::Result<Self> {
         let runtime = runtime()?;
         if let Some(http) = http {
-            let _inside = runtime.enter();
-            http.protocol.start_readiness_probe(server);
+            let _guard = runtime.enter();
+            http.frontend().start_readiness_probe(server);
         }
         let (stop, stopped) = oneshot::channel();
-        let node_stops = server.shutdown_signal().triggered();
-        let watch = watch(
-            Arc::clone(engine),
-            Arc::clone(server),
-            edges
-                .iter()
-                .flat_map(BoundListener::workers)
-                .cloned()
-                .collect(),
-        );
+        let shutdown = server.shutdown_signal().triggered();
+        let serve = serve_while_slow(Arc::clone(backend), Arc::clone(server), listeners.all());
         let work = async move {
-            // What is dropped here keeps the sockets open.
+            // At shutdown `serve` must be dropped, because it keeps the sockets open.
             tokio::select! {
-                () = node_stops => {}
-                never = watch => match never {},
+                () = shutdown => {}
+                never = serve => match never {},
             }
-            // Whom workers answer while they drain is still told that the node stops.
+            // Keep the readiness probe running while the workers drain.
             drop(stopped.await);
         };
-        let thread = std::thread::Builder::new().name("stand-in".to_owned());
-        let thread = thread.spawn(move || runtime.block_on(work))?;
+        let thread = std::thread::Builder::new()
+            .name("fallback-worker".to_owned())
+            .spawn(move || runtime.block_on(work))?;
         Ok(Self {
             stop: Some(stop),
             thread: Some(thread),
@@ -87,40 +76,40 @@ impl Drop for FallbackWorker {
     }
 }
 
-/// Serves whenever the disk is unwell, until it is well again.
-async fn watch(
-    engine: Arc<Engine>,
-    server: NodeServer,
-    sockets: Vec<ServeFn<Router<Engine>>>,
+async fn serve_while_slow(
+    backend: Arc<NodeBackend>,
+    server: Arc<Server<NodeBackend>>,
+    listeners: Vec<ServeFn>,
 ) -> Infallible {
-    let committer = &engine.committer;
-    // That has been told.
-    let has_failed = || engine.fail_stop.is_tripped();
+    let disk_is_slow = || backend.engine().committer().disk_is_slow();
+    // A failure has already been logged, and is the more important message.
+    let storage_failed = || backend.engine().fail_stop().is_tripped();
     loop {
-        while !committer.disk_is_slow() {
+        while !disk_is_slow() {
             sleep(POLL_INTERVAL).await;
         }
-        if !has_failed() {
+        if !storage_failed() {
             tracing::warn!(
-                "the disk takes very long for a write or sync: until it has been well for 10 s, this node takes \
-                 no replicated slots from others"
+                "disk writes or syncs are very slow; this node takes over no replicated slots until the \
+                 disk has been healthy for 10 s"
             );
         }
-        let (stop, stopping) = ShutdownSignal::channel();
-        let serving = sockets.iter();
-        let serving = serving.map(|serve| serve(Arc::clone(&server), stopping.clone()));
-        let until_well = async {
-            while committer.disk_is_slow() {
+        let (stop, shutdown) = ShutdownSignal::channel();
+        let serving = listeners
+            .iter()
+            .map(|serve| serve(Arc::clone(&server), shutdown.clone()));
+        let stop_when_healthy = async {
+            while disk_is_slow() {
                 sleep(POLL_INTERVAL).await;
             }
-            if !has_failed() {
+            if !storage_failed() {
                 tracing::info!(
-                    "the disk has been well for 10 s: this node takes slots from others again"
+                    "the disk has been healthy for 10 s; this node can take over slots again"
                 );
             }
             stop.send_replace(Some(DRAIN_TIMEOUT));
         };
-        join(join_all(serving), until_well).await;
-        server.service().close_thread_connections();
+        join(join_all(serving), stop_when_healthy).await;
+        backend.router().close_thread_connections();
     }
 }

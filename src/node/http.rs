@@ -1,209 +1,165 @@
-//! The HTTP edge of a node: its settings, its token, its TLS, and what the engine tells its metrics.
+//! Sets up the HTTP frontend: its settings, its bearer token and the source of its metrics.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use super::certificates::Certificates;
+use super::certificates::{Certificates, load_https};
 use super::error::StartError;
-use super::listener::BoundListener;
-use super::run::Node;
-use crate::cluster::proxy::Router;
+use super::listener::Listeners;
+use crate::cluster::controller::ClusterHandle;
 use crate::config::{BearerToken, HttpConfig, InvalidToken};
-use crate::engine::Engine;
-use crate::server::{CommitLatencies, Figures, HttpFrontend, HttpSettings, NodeFigures};
-use crate::transport::tls::web::{WebTls, WebTlsFiles};
+use crate::engine::{Engine, clock};
+use crate::server::{Figures, HttpFrontend, HttpSettings, NodeFigures};
 
-/// Most bytes of a token's file that are read.
+/// The rest of a longer token file is ignored.
 const MAX_TOKEN_FILE_BYTES: u64 = 4096;
 
-/// What is spoken over TLS, best first.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
-
-/// The edge of a node that runs: where it is, and what its token is read from again.
+/// The node's HTTP and gRPC frontend.
 #[derive(Debug)]
 pub(super) struct HttpHandle {
-    pub(super) address: SocketAddr,
-    pub(super) protocol: Arc<HttpFrontend>,
+    address: SocketAddr,
+    frontend: Arc<HttpFrontend>,
     token_file: Option<PathBuf>,
 }
 
-/// One file of TLS was named without the others that it needs.
-#[derive(Debug, thiserror::Error)]
-#[error("`{given}` was set without `{missing}`; set both, or neither for HTTP in the clear")]
-struct IncompleteTlsConfig {
-    given: &'static str,
-    missing: &'static str,
-}
-
-/// What `config` says that HTTP is encrypted with, if it is answered at all.
-pub(super) fn tls(config: &HttpConfig) -> Result<Option<Arc<WebTls>>, StartError> {
-    if config.listen.is_none() {
-        return Ok(None);
+impl HttpHandle {
+    /// Returns `None` if the frontend is disabled.
+    pub(super) fn bind(
+        config: &HttpConfig,
+        certificates: &Certificates,
+        metrics: NodeMetricsSource,
+        listeners: &mut Listeners,
+    ) -> Result<Option<Self>, StartError> {
+        let Some(listen) = config.listen else {
+            return Ok(None);
+        };
+        let settings = HttpSettings {
+            headers: config.headers,
+            deny_status: config.deny_status,
+            key_from: config.key_from.clone(),
+            trusted_proxies: config.trusted_proxies,
+            token: load_token(config)?,
+            timeout: config.timeout,
+            tls: certificates.https().cloned(),
+            wall_ms: clock::wall_now_ms,
+        };
+        let frontend = HttpFrontend::new(&settings, Arc::new(metrics)).map_err(StartError::http)?;
+        let frontend = Arc::new(frontend);
+        Ok(Some(Self {
+            address: listeners.bind(listen, &frontend)?,
+            frontend,
+            token_file: config.token_file.clone(),
+        }))
     }
-    let half = |given, missing| {
-        Err(StartError::Http(
-            IncompleteTlsConfig { given, missing }.into(),
-        ))
-    };
-    match (&config.tls_cert, &config.tls_key, &config.tls_client_ca) {
-        (Some(cert), Some(key), client_ca) => {
-            let files = WebTlsFiles {
-                cert: cert.clone(),
-                key: key.clone(),
-                client_ca: client_ca.clone(),
-            };
-            let loaded = WebTls::load(files, &PROTOCOLS);
-            loaded
-                .map(|tls| Some(Arc::new(tls)))
-                .map_err(|error| StartError::Http(error.into()))
-        }
-        (Some(_), None, _) => half("tls_cert", "tls_key"),
-        (None, Some(_), _) => half("tls_key", "tls_cert"),
-        (None, None, Some(_)) => half("tls_client_ca", "tls_cert"),
-        (None, None, None) => Ok(None),
+
+    pub(super) const fn address(&self) -> SocketAddr {
+        self.address
     }
-}
 
-/// What is wrong with the files that `config` names, of TLS and of the token, as a node would find that
-/// starts now; nothing if it answers no HTTP.
-pub fn check_http_files(config: &HttpConfig) -> Vec<StartError> {
-    if config.listen.is_none() {
-        return Vec::new();
+    pub(super) const fn frontend(&self) -> &Arc<HttpFrontend> {
+        &self.frontend
     }
-    let found = [tls(config).err(), token(config).err()];
-    found.into_iter().flatten().collect()
-}
 
-/// Has `edges` answer HTTP if `config` says so, encrypted as `certificates` say.
-pub(super) fn listen(
-    (config, certificates): (&HttpConfig, &Certificates),
-    engine: &Arc<Engine>,
-    workers: usize,
-    edges: &mut Vec<BoundListener<Router<Engine>>>,
-) -> Result<Option<HttpHandle>, StartError> {
-    let Some(listen) = config.listen else {
-        return Ok(None);
-    };
-    let settings = HttpSettings {
-        headers: config.headers,
-        deny_status: config.deny_status,
-        key_from: config.key_from.clone(),
-        trusted_proxies: config.trusted_proxies,
-        token: token(config)?,
-        timeout: config.timeout,
-        tls: certificates.web.clone(),
-        wall_ms: crate::engine::clock::wall_now_ms,
-    };
-    let figures = Arc::new(NodeMetricsSource {
-        engine: Arc::clone(engine),
-        certificates: certificates.clone(),
-    });
-    let protocol =
-        HttpFrontend::new(&settings, figures).map_err(|error| StartError::Http(error.into()))?;
-    let protocol = Arc::new(protocol);
-    let edge = BoundListener::bind(listen, workers, &protocol)?;
-    let address = edge.address();
-    edges.push(edge);
-    Ok(Some(HttpHandle {
-        address,
-        protocol,
-        token_file: config.token_file.clone(),
-    }))
-}
-
-impl Node {
-    /// Reads the file of the bearer token again: requests over HTTP that come later must show what it says
-    /// now. False if the node answers no HTTP or has no such file.
-    ///
-    /// # Errors
-    /// [`StartError::HttpFrontend`]; what was read before stays.
-    pub fn reload_token(&self) -> Result<bool, StartError> {
-        let Some(http) = &self.http else {
+    /// Returns false if the token does not come from a file.
+    pub(super) fn reload_token(&self) -> Result<bool, StartError> {
+        let Some(file) = &self.token_file else {
             return Ok(false);
         };
-        let Some(file) = &http.token_file else {
-            return Ok(false);
-        };
-        http.protocol.set_token(&read_token_file(file)?);
+        let token = read_token_file(file).map_err(StartError::http)?;
+        self.frontend.set_token(&token);
         Ok(true)
     }
 }
 
-/// Why a token's file cannot be used.
-#[derive(Debug, thiserror::Error)]
-enum TokenFileError {
-    /// It cannot be read.
-    #[error("cannot read the token in {path}; check that it is there and may be read")]
-    Read {
-        path: String,
-        #[source]
-        source: std::io::Error,
-    },
-    /// It holds no token.
-    #[error("there is no token in {path}; make one with: openssl rand -hex 32")]
-    Parse {
-        path: String,
-        #[source]
-        source: InvalidToken,
-    },
+/// Returns the errors that a starting node would find in the TLS and token files of `config`.
+pub fn check_http_files(config: &HttpConfig) -> Vec<StartError> {
+    if config.listen.is_none() {
+        return Vec::new();
+    }
+    let errors = [load_https(config).err(), load_token(config).err()];
+    errors.into_iter().flatten().collect()
 }
 
-fn token(config: &HttpConfig) -> Result<Option<BearerToken>, StartError> {
+#[derive(Debug, thiserror::Error)]
+enum TokenFileError {
+    #[error("cannot read the token in {path}; check that the file exists and is readable")]
+    Read {
+        path: String,
+        source: std::io::Error,
+    },
+    #[error("there is no token in {path}; generate one with: openssl rand -hex 32")]
+    Parse { path: String, source: InvalidToken },
+}
+
+fn load_token(config: &HttpConfig) -> Result<Option<BearerToken>, StartError> {
     match &config.token_file {
-        Some(file) => read_token_file(file).map(Some),
+        Some(file) => read_token_file(file).map(Some).map_err(StartError::http),
         None => Ok(config.token.clone()),
     }
 }
 
-fn read_token_file(file: &Path) -> Result<BearerToken, StartError> {
-    use std::io::Read as _;
+fn read_token_file(file: &Path) -> Result<BearerToken, TokenFileError> {
     let path = file.display().to_string();
     let mut text = String::new();
-    let read = std::fs::File::open(file)
-        .and_then(|file| file.take(MAX_TOKEN_FILE_BYTES).read_to_string(&mut text));
-    if let Err(source) = read {
-        return Err(StartError::Http(
-            TokenFileError::Read { path, source }.into(),
-        ));
+    let read =
+        File::open(file).and_then(|file| file.take(MAX_TOKEN_FILE_BYTES).read_to_string(&mut text));
+    match read {
+        Ok(_) => BearerToken::parse(&text).map_err(|source| TokenFileError::Parse { path, source }),
+        Err(source) => Err(TokenFileError::Read { path, source }),
     }
-    let token = BearerToken::parse(&text).map_err(|source| TokenFileError::Parse { path, source });
-    token.map_err(|error| StartError::Http(error.into()))
 }
 
-/// What metrics are told of.
+/// Supplies the metrics that are not part of the node status.
 #[derive(Debug)]
-struct NodeMetricsSource {
+pub(super) struct NodeMetricsSource {
     engine: Arc<Engine>,
+    /// Set once the controller has started, which is before any request is served.
+    cluster: Arc<OnceLock<Arc<ClusterHandle>>>,
     certificates: Certificates,
+}
+
+impl NodeMetricsSource {
+    pub(super) fn new(
+        engine: &Arc<Engine>,
+        cluster: &Arc<OnceLock<Arc<ClusterHandle>>>,
+        certificates: &Certificates,
+    ) -> Self {
+        Self {
+            engine: Arc::clone(engine),
+            cluster: Arc::clone(cluster),
+            certificates: certificates.clone(),
+        }
+    }
+
+    /// 0 until a joining node has fetched the cluster's policies.
+    fn policies_version(&self) -> u64 {
+        let cluster = self.cluster.get();
+        cluster.map_or(0, |cluster| cluster.active_policies().version)
+    }
 }
 
 impl Figures for NodeMetricsSource {
     fn figures(&self) -> NodeFigures {
         let engine = &self.engine;
-        let timings = engine.committer.timings();
-        let cluster = engine.cluster.get();
         NodeFigures {
-            wall_ms: crate::engine::clock::wall_now_ms(),
-            policies: engine.policies.metrics(),
-            policies_version: cluster.map_or(0, |it| it.active_policies().version),
-            commit_bytes: engine.committer.bytes(),
-            commits: CommitLatencies {
-                total: timings.commits(),
-                writes: timings.writes(),
-                syncs: timings.syncs(),
-            },
-            unsaved_keys: if engine.info.persistent {
-                engine.table.unsaved_count()
+            wall_ms: clock::wall_now_ms(),
+            policies: engine.policies().metrics(),
+            policies_version: self.policies_version(),
+            commit_bytes: engine.committer().bytes(),
+            commits: engine.commit_latencies(),
+            unsaved_keys: if engine.info().persistent {
+                engine.table().unsaved_count()
             } else {
                 0
             },
-            certificates: self.certificates.terms(),
+            certificates: self.certificates.expiries(),
         }
     }
 
     fn has_policies(&self) -> bool {
-        let cluster = self.engine.cluster.get();
-        cluster.is_none_or(|cluster| cluster.active_policies().version > 0)
+        self.policies_version() > 0
     }
 }

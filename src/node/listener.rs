@@ -1,81 +1,64 @@
-//! The protocols that a node speaks beside QUIC: where each listens, shared out over the workers.
+//! The TCP listeners of the HTTP and Redis frontends. Each worker gets its own socket for each address.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::net::TcpListener;
 
+use super::backend::NodeBackend;
 use super::error::StartError;
-use crate::server::{Backend, BoxedTask, Server, ShutdownSignal, TcpFrontend, serve_tcp};
+use crate::cluster::proxy::BoxedTask;
+use crate::server::{Server, ShutdownSignal, TcpFrontend, serve_tcp};
 use crate::transport::endpoint::bind_tcp;
 
-/// Serves one protocol on one socket until told to stop, inside the caller's runtime. Who calls it while another
-/// one serves there shares the connections with that one.
-pub(super) type ServeFn<S> =
-    Arc<dyn Fn(Arc<Server<S>>, ShutdownSignal) -> BoxedTask<()> + Send + Sync>;
+/// Serves one frontend on one socket until the signal fires. If several threads call it at once, they share
+/// the incoming connections.
+pub(super) type ServeFn =
+    Arc<dyn Fn(Arc<Server<NodeBackend>>, ShutdownSignal) -> BoxedTask<()> + Send + Sync>;
 
-/// One protocol on one address.
-pub(super) struct BoundListener<S> {
-    address: SocketAddr,
-    /// One for each worker that has not begun yet.
-    workers: Vec<ServeFn<S>>,
+/// Bound sockets that are not being served yet.
+pub(super) struct Listeners {
+    by_worker: Vec<Vec<ServeFn>>,
 }
 
-impl<S: Backend> BoundListener<S> {
-    /// Binds `address` for so many workers, which will serve `protocol` there.
-    ///
-    /// # Errors
-    /// [`StartError::Listen`].
-    pub(super) fn bind<P: TcpFrontend<S>>(
+impl Listeners {
+    pub(super) fn new(workers: usize) -> Self {
+        Self {
+            by_worker: vec![Vec::new(); workers],
+        }
+    }
+
+    /// Binds `address` for `frontend` and returns the actual address, which differs if the port is 0.
+    pub(super) fn bind<F: TcpFrontend<NodeBackend>>(
+        &mut self,
         address: SocketAddr,
-        workers: usize,
-        protocol: &Arc<P>,
-    ) -> Result<Self, StartError> {
-        let sockets = bind_tcp(address, workers).map_err(StartError::Listen)?;
-        let address = sockets
-            .first()
-            .and_then(|socket| socket.local_addr().ok())
-            .unwrap_or(address);
-        let workers = sockets.into_iter().map(|socket| -> ServeFn<S> {
-            let protocol = Arc::clone(protocol);
-            Arc::new(move |server, stopping| {
-                let (socket, protocol) = (socket.try_clone(), Arc::clone(&protocol));
+        frontend: &Arc<F>,
+    ) -> Result<SocketAddr, StartError> {
+        let sockets = bind_tcp(address, self.by_worker.len()).map_err(StartError::Listen)?;
+        let address = sockets[0].local_addr().unwrap_or(address);
+        for (worker, socket) in self.by_worker.iter_mut().zip(sockets) {
+            let frontend = Arc::clone(frontend);
+            worker.push(Arc::new(move |server, shutdown| {
+                let (socket, frontend) = (socket.try_clone(), Arc::clone(&frontend));
                 Box::pin(async move {
                     match socket.and_then(TcpListener::from_std) {
-                        Ok(listener) => serve_tcp(server, listener, protocol, stopping).await,
+                        Ok(listener) => serve_tcp(server, listener, frontend, shutdown).await,
                         Err(error) => {
-                            tracing::error!(%address, %error, protocol = P::NAME, "cannot listen");
+                            tracing::error!(%address, %error, protocol = F::NAME, "cannot listen");
                         }
                     }
                 })
-            })
-        });
-        Ok(Self {
-            address,
-            workers: workers.collect(),
-        })
+            }));
+        }
+        Ok(address)
     }
 
-    /// Where it listens.
-    pub(super) const fn address(&self) -> SocketAddr {
-        self.address
+    /// The sockets of all workers.
+    pub(super) fn all(&self) -> Vec<ServeFn> {
+        self.by_worker.concat()
     }
 
-    /// What all workers are to run that have not begun yet.
-    pub(super) fn workers(&self) -> &[ServeFn<S>] {
-        &self.workers
-    }
-
-    /// What the next worker is to run.
-    pub(super) fn next_worker(&mut self) -> Option<ServeFn<S>> {
-        self.workers.pop()
-    }
-}
-
-impl<S> std::fmt::Debug for BoundListener<S> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Edge")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
+    pub(super) fn into_per_worker(self) -> Vec<Vec<ServeFn>> {
+        self.by_worker
     }
 }

@@ -1,33 +1,35 @@
-//! THE COMPOSITION ROOT: builds a node from its configuration; the only room that knows every
-//! other, the only one that reads time ([`clock`]).
+//! The composition root: builds a [`Node`] from its options, starts its threads, and shuts it down.
 //!
-//! - [`run`]: a whole node; [`limiter`]: the same engine in process. [`start`] builds the engine,
-//!   [`workers`], [`stand_in`] and [`upkeep`] are its threads, [`edges`], [`http`] and [`resp`] what it speaks
-//!   beside QUIC, [`certificates`] what it shows.
-//! - [`engine`]: what decides. [`decide`] is one check, [`batch`] many, [`service`] all else that is
-//!   asked, [`cold`] what the store is needed for; [`policies`] are those in force, [`tally`], [`hot`] and
-//!   [`status`] what is told of it.
-//! - [`forward`]: checks of keys that other nodes own.
-//! - [`cluster`]: the control loop; [`peers`]: its connections; [`policy_sets`]: which set is in force.
-//! - [`replication`], [`links`], [`follow`], [`slots`]: commits to other nodes and from them.
-//! - [`journal`], [`recovered`], [`stamp`], [`mend`], [`incomplete`], [`quarantine`]: the store, and what it
-//!   cannot vouch for.
+//! A node runs these threads:
+//!
+//! | Thread | Work |
+//! |---|---|
+//! | `worker-N` | client connections, checks, group commits and replication streams |
+//! | `control` | consensus, gossip and slot transfers |
+//! | `maintenance` | checkpoints and eviction |
+//! | `fallback-worker` | TCP frontends while a slow disk blocks the workers |
 
+mod backend;
 mod certificates;
-pub(crate) mod workers;
-
 mod error;
 mod fallback_worker;
 mod http;
 mod listener;
+mod options;
 mod resp;
 mod run;
+pub(crate) mod workers;
 
-pub use error::StartError;
-pub use http::check_http_files;
-pub use run::{Node, NodeOptions};
-
+pub use self::error::StartError;
+#[doc(hidden)]
+pub use self::http::check_http_files;
+pub use self::options::NodeOptions;
+pub use self::run::Node;
+pub use crate::engine::EngineError;
+#[doc(hidden)]
 pub use crate::engine::clock;
+#[doc(hidden)]
 pub use crate::engine::data_dir::{DataReport, DirectoryError, is_initialized, read_data_dir};
 pub use crate::engine::limiter::{CheckError, Limiter, LimiterOptions};
+#[doc(hidden)]
 pub use crate::server::address_key;

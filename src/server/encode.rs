@@ -2,7 +2,8 @@
 
 use serde::ser::{Serialize, SerializeTuple, Serializer};
 
-use super::service::{CheckResult, CommitBarrier, CommitOutcome, Host, PendingDecision};
+pub(super) use crate::engine::GrantFilter;
+use crate::engine::PendingDecision;
 use crate::protocol::client::{Response, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{FrameError, encode};
@@ -10,79 +11,6 @@ use crate::protocol::frame::{FrameError, encode};
 /// Place of [`ResponseBody::Decisions`] among the variants; pinned by a test against
 /// [`Response`] itself.
 const DECISIONS: u32 = 0;
-
-impl PendingDecision {
-    /// Whether it may not be sent if what it waits for is lost: it grants something.
-    fn is_pending_grant(&self) -> bool {
-        let grants = matches!(&self.decision, Ok(decision) if decision.allowed);
-        grants && self.barrier.is_some()
-    }
-
-    /// The decision as it may be told once it was waited for.
-    pub(crate) fn release(self, outcome: GrantFilter<'_>) -> CheckResult {
-        let instead = self.withheld_error(outcome);
-        outcome.record_errors(instead.into_iter());
-        match instead {
-            Some(error) => Err(error.clone()),
-            None => self.decision,
-        }
-    }
-}
-
-/// What became of the changes behind answers.
-#[derive(Clone, Copy)]
-pub(crate) enum GrantFilter<'a> {
-    /// They are kept as their policies ask.
-    Durable,
-    /// All are but those that this says are lost: what they granted is not granted.
-    PartlyInDoubt(&'a dyn Host),
-    /// They may be lost: what they granted is not granted.
-    Failed(&'a dyn Host, &'a WireError),
-}
-
-/// What is answered instead of a grant that too few replicas have.
-const IN_DOUBT: WireError = WireError::ResponseLost;
-
-impl<'a> GrantFilter<'a> {
-    /// What became of them as [`Host::kept`] of this `host` says.
-    pub(crate) const fn new(
-        kept: &'a Result<CommitOutcome, WireError>,
-        host: &'a dyn Host,
-    ) -> Self {
-        match kept {
-            Ok(CommitOutcome::Durable) => Self::Durable,
-            Ok(CommitOutcome::PartlyInDoubt) => Self::PartlyInDoubt(host),
-            Err(error) => Self::Failed(host, error),
-        }
-    }
-
-    /// Counts the `errors` that are told instead of grants. To be called once for each answer that leaves.
-    pub(super) fn record_errors(self, errors: impl Iterator<Item = &'a WireError>) {
-        if let Self::PartlyInDoubt(host) | Self::Failed(host, _) = self {
-            let errors = errors.count();
-            if errors > 0 {
-                host.record_late_errors(errors);
-            }
-        }
-    }
-
-    /// The error to answer instead of what is withheld until `wait` holds.
-    pub(super) fn error_for(self, wait: CommitBarrier) -> Option<&'a WireError> {
-        match self {
-            Self::Durable => None,
-            Self::PartlyInDoubt(host) => host.is_in_doubt(wait).then_some(&IN_DOUBT),
-            Self::Failed(_, error) => Some(error),
-        }
-    }
-}
-
-impl PendingDecision {
-    /// The error to answer instead; none if the answer may leave as it is.
-    pub(super) fn withheld_error<'a>(&self, outcome: GrantFilter<'a>) -> Option<&'a WireError> {
-        let wait = self.barrier.filter(|_| self.is_pending_grant())?;
-        outcome.error_for(wait)
-    }
-}
 
 /// Appends the answer to a request of checks or peeks.
 pub(super) fn decisions(

@@ -50,19 +50,11 @@ pub(crate) use bounds::ServerLimits;
 #[cfg(test)]
 pub(crate) use connection::serve_forwarded;
 pub(crate) use desk::Dispatcher;
-pub(crate) use encode::GrantFilter;
 pub use http::address_key;
-pub(crate) use http::{
-    CommitLatencies, DegradedCounts, DegradedReason, Figures, HttpFrontend, HttpSettings,
-    NodeFigures, PolicyMetrics,
-};
+pub(crate) use http::{Figures, HttpFrontend, HttpSettings, NodeFigures};
 pub(crate) use quic::{Server, ShutdownSignal};
 pub(crate) use resp::RespFrontend;
-pub(crate) use round::release_command_response;
-pub(crate) use service::{
-    Backend, BoxedTask, CheckMode, CheckResult, CommandResponse, CommitBarrier, CommitOutcome,
-    DeferredCheck, DeferredResults, Hop, Host, PendingDecision, spawn_durability_wait,
-};
+pub(crate) use service::{Backend, Host};
 pub(crate) use tcp::{TcpFrontend, serve as serve_tcp};
 #[cfg(test)]
 pub(crate) use tests::toy::FakeBackend;

@@ -11,6 +11,7 @@ use super::parked::{Group, Parked};
 use super::service::{
     Backend, CheckMode, CommandResponse, CommitBarrier, DeferredCheck, Hop, PendingDecision,
 };
+pub(super) use crate::engine::release_command_response;
 use crate::policy::Durability;
 use crate::protocol::batch::{BatchedBody, BatchedRequest, read_request};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
@@ -330,22 +331,6 @@ impl Round {
                 .filter_map(|answer| answer.barrier)
                 .reduce(CommitBarrier::join),
         }
-    }
-}
-
-/// A command's answer, as it may be sent.
-pub(crate) fn release_command_response(
-    body: &ResponseBody,
-    wait: Option<CommitBarrier>,
-    outcome: GrantFilter<'_>,
-) -> ResponseBody {
-    let instead = wait.and_then(|wait| outcome.error_for(wait));
-    // Of commands, only a reservation is a check.
-    let is_check = matches!(body, ResponseBody::Reserved { .. });
-    outcome.record_errors(instead.filter(|_| is_check).into_iter());
-    match instead {
-        Some(error) => ResponseBody::Failed(error.clone()),
-        None => body.clone(),
     }
 }
 

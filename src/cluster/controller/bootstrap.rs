@@ -10,7 +10,7 @@ use crate::cluster::gossip::roster::MAX_NAME_BYTES;
 use crate::cluster::peer::{JoiningNode, join};
 use crate::cluster::proxy::ProxyOptions;
 use crate::config::ClusterConfig;
-use crate::engine::startup::NodeRole;
+use crate::engine::NodeRole;
 use crate::node::StartError;
 use crate::node::workers::runtime;
 use crate::storage::data_dir::is_new;
@@ -74,7 +74,9 @@ pub(crate) fn bootstrap(
     tracing::info!(peer = %joined.seed.node, "the cluster lets this node join");
     Ok(NodeRole::Join {
         node: joiner.node,
-        cluster: joined.cluster,
+        cluster: joined.cluster.cluster,
+        key_secret: joined.cluster.key_secret,
+        slot_count: joined.cluster.slot_count,
     })
 }
 

@@ -150,7 +150,7 @@ impl Controller {
                     "quarantines that have lasted for this window end on an operator's word"
                 );
                 let now = self.engine.now();
-                self.engine.end_quarantines(window_ms, now)?;
+                self.engine.quarantine().end_older_than(window_ms, now)?;
             }
         }
         Ok(())
@@ -159,7 +159,7 @@ impl Controller {
     /// Whether the other nodes can hold as many copies of each slot as there are now.
     fn can_be_spared(&self) -> Result<(), CommandError> {
         let replicas = self.targeted.replicas();
-        if self.targeted.replicas_without(self.engine.info.node) < replicas {
+        if self.targeted.replicas_without(self.engine.info().node) < replicas {
             return Err(CommandError::TooFewNodes(replicas));
         }
         Ok(())
@@ -168,7 +168,7 @@ impl Controller {
     /// Only the node that the operator asked takes the slots of those that are gone, and only if it sees all
     /// that are left: one that it does not see may own them by now, or be asked too, and both would serve them.
     async fn remove(&mut self, node: NodeId) -> Result<(), CommandError> {
-        if node == self.engine.info.node {
+        if node == self.engine.info().node {
             return Err(CommandError::RemoveSelf);
         }
         // The connection to a node that was killed lasts for some seconds more than the node. But gossip may
@@ -197,7 +197,7 @@ impl Controller {
         if !self.ownership.would_force_recover(&removed) {
             return Ok(());
         }
-        let me = self.engine.info.node;
+        let me = self.engine.info().node;
         let left = self.roster.entries();
         let left = left.filter(|it| it.is_member() && it.node != me);
         let unseen = left

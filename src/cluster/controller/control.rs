@@ -29,6 +29,7 @@ use crate::cluster::gossip::policies::fetch_backoff::FetchBackoff;
 use crate::cluster::gossip::roster::{MemberStatus, Roster};
 use crate::cluster::gossip::swim::{Swim, SwimEvent};
 use crate::cluster::peer::{PeerEvent, PeerNetwork, SnapshotConnection};
+use crate::cluster::replication::replicator::Replicator;
 use crate::cluster::replication::streams::ReplicationStreams;
 use crate::cluster::transfer::receiver::{
     CatchUpSnapshot, FinalDelta, Snapshots, StagedSlots, TransferError,
@@ -79,6 +80,7 @@ pub(super) enum TransferOutcome {
 /// See the module.
 pub(super) struct Controller {
     pub(super) engine: Arc<Engine>,
+    pub(super) replicator: Arc<Replicator>,
     pub(super) cluster: Arc<ClusterHandle>,
     pub(super) settings: LocalSettings,
     pub(super) ownership: Consensus,
@@ -251,12 +253,12 @@ impl Controller {
             self.changed = true;
             // One that has just started alone serves nothing, and may name itself for what others took over.
             let alone = self.note_ownerless(now) && self.connected.is_empty();
-            let cut_off = self.engine.replication.is_partitioned() || alone;
+            let cut_off = self.replicator.is_partitioned() || alone;
             self.cluster.forwarder.set_partitioned(cut_off);
             if self.ownership.progress().is_empty() {
                 self.lines.clear();
             }
-            end_abandoned(&mut self.exports, &self.engine.table, now);
+            end_abandoned(&mut self.exports, self.engine.table(), now);
             self.note_drained();
             self.note_unseen();
             self.retarget().await;

@@ -7,8 +7,8 @@ use crate::cluster::consensus::event::ConsensusEvent;
 use crate::cluster::replication::streams::tests::{TestNode, assert_same, keys, reign, rows_of};
 use crate::cluster::transfer::receiver::{CatchUpRequest, CatchUpSnapshot, SnapshotReceiver};
 use crate::cluster::transfer::sender::{CatchUpPlan, SnapshotSender};
-use crate::engine::follow::tests::ReplicaPair;
 use crate::engine::slots::{Installation, SlotSource};
+use crate::engine::test_util::ReplicaPair;
 use crate::policy::Durability;
 use crate::protocol::snapshot::SnapshotRequest;
 use crate::transport::certs::CertificateAuthority;
@@ -33,7 +33,7 @@ async fn give(owner: &mut TestNode, granting: usize) {
             let waits = owner.grant(part, Durability::Process);
             let kept = owner
                 .engine
-                .committer
+                .committer()
                 .wait_durable(waits[0].commit, Durability::Process);
             kept.await.unwrap();
         }
@@ -66,7 +66,11 @@ fn follow(replica: &TestNode, epoch: Epoch, caught_up: Vec<CatchUpSnapshot>) {
         state: it.rows.map_or(SlotSource::Local, SlotSource::Rows),
     });
     let installations = installations.collect();
-    replica.engine.install(epoch, installations).unwrap();
+    replica
+        .engine
+        .slots()
+        .install(epoch, installations)
+        .unwrap();
     let slots: Vec<_> = Slot::all().map(|slot| (slot, epoch)).collect();
     replica.links.follow(&slots);
 }
@@ -84,7 +88,7 @@ async fn a_replica_catches_up_while_the_owner_goes_on_and_again_if_it_has_all() 
     let waits = owner.grant(&keys(0..300), Durability::Process);
     let kept = owner
         .engine
-        .committer
+        .committer()
         .wait_durable(waits[0].commit, Durability::Process);
     kept.await.unwrap();
     owner.knows(&[&replica]).await;
@@ -111,13 +115,14 @@ async fn a_replica_catches_up_while_the_owner_goes_on_and_again_if_it_has_all() 
     let more = keys(0..20);
     assert_eq!(owner.granted(&more, Durability::Fsync).await, more);
     // It is no replica yet: nobody waits for what it takes in.
-    let is_same = |slot| owner.engine.table.position(slot) == replica.engine.table.position(slot);
+    let is_same =
+        |slot| owner.engine.table().position(slot) == replica.engine.table().position(slot);
     while !Slot::all().all(is_same) {
         tokio::task::yield_now().await;
     }
     assert_same(&owner.engine, &replica.engine);
 
-    let own = |slot| (slot, (epoch, Some(replica.engine.table.position(slot))));
+    let own = |slot| (slot, (epoch, Some(replica.engine.table().position(slot))));
     let asked: CatchUpRequest = Slot::all().map(own).collect();
     let other = Epoch {
         counter: 6,
@@ -136,8 +141,8 @@ async fn a_replica_catches_up_while_the_owner_goes_on_and_again_if_it_has_all() 
 async fn a_replica_gets_the_quarantine_of_its_owner_though_it_has_all_counts() {
     let pair = ReplicaPair::new();
     let owner = &*pair.owner;
-    owner.quarantine.begin(&*owner.store, owner.now()).unwrap();
-    let own = |slot| (slot, (pair.epoch, Some(owner.table.position(slot))));
+    owner.quarantine().begin(owner.now());
+    let own = |slot| (slot, (pair.epoch, Some(owner.table().position(slot))));
     let asked: CatchUpRequest = Slot::all().map(own).collect();
     let served = CatchUpPlan::as_asked(owner, &asked, |_| true).unwrap();
     assert_eq!(served.copied.len(), Slot::all().len());

@@ -67,7 +67,7 @@ impl Controller {
     /// Has the keys of slots that have long been without an owner answered by `on_failure`; whether there
     /// are any.
     pub(super) fn note_ownerless(&mut self, now: MonoTime) -> bool {
-        let (map, table) = (self.cluster.forwarder.map(), &self.engine.table);
+        let (map, table) = (self.cluster.forwarder.map(), self.engine.table());
         let is_unserved = |slot: &Slot| map.is_local(*slot) && !table.is_served(*slot);
         let unserved: SlotSet = Slot::all().filter(is_unserved).collect();
         let ownerless = self.seals.ownerless(&unserved, now);

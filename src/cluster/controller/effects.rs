@@ -70,7 +70,7 @@ impl Controller {
                 self.links.close(&slots);
                 self.stored.remove_all(&slots);
                 // A failure has closed the fence and was logged there.
-                self.engine.drop_slots(&slots).ok();
+                self.engine.slots().drop_slots(&slots).ok();
             }
             ConsensusEffect::Announce { records } => {
                 let moved = records.iter().map(|record| record.slot);
@@ -88,9 +88,9 @@ impl Controller {
             .iter()
             .map(|(slot, register)| (*slot, register.encode()))
             .collect();
-        let put = self.engine.fail_stop.check().and_then(|()| {
-            let put = self.engine.store.put_acceptor_states_unsynced(&encoded);
-            put.map_err(|error| self.engine.fail_stop.trip(error))
+        let put = self.engine.fail_stop().check().and_then(|()| {
+            let put = self.engine.store().put_acceptor_states_unsynced(&encoded);
+            put.map_err(|error| self.engine.fail_stop().trip(error))
         });
         if put.is_ok() {
             self.unsynced.add(task, clock::mono_now());
@@ -112,7 +112,9 @@ impl Controller {
                 DataSource::Lost => SlotSource::Lost,
                 DataSource::Fetched => {
                     let Some(whole) = self.whole.remove(&it.slot) else {
-                        self.engine.cannot_install(it.slot, &"it is not here");
+                        self.engine
+                            .slots()
+                            .cannot_install(it.slot, &"it is not here");
                         return None;
                     };
                     match whole.since_stored.filter(|_| is_stored) {
@@ -130,18 +132,18 @@ impl Controller {
             });
         }
         // A failure has closed the fence and was logged there.
-        let installed = self.engine.install(epoch, installations);
+        let installed = self.engine.slots().install(epoch, installations);
         installed.ok().map(|()| ConsensusEvent::Installed { task })
     }
 
     /// Stores what was copied of slots before they are sealed, so that little is left to be written then.
     /// Only of slots of which nothing is here.
     fn store_copied(&mut self, copied: &SlotSet) {
-        if !self.engine.info.persistent {
+        if !self.engine.info().persistent {
             return;
         }
         let is_free = |slot: &Slot| {
-            let is_nothing = self.engine.table.position(*slot) == Position::default();
+            let is_nothing = self.engine.table().position(*slot) == Position::default();
             is_nothing && !self.ownership.acceptor_state(*slot).is_complete()
         };
         let free: SlotSet = copied.iter().filter(is_free).collect();
@@ -149,7 +151,7 @@ impl Controller {
         let staged = staged.filter(|(slot, _)| free.contains(**slot));
         let rows = staged.flat_map(|(_, staging)| staging.rows_to_store());
         // A failure has closed the fence and was logged there.
-        if self.engine.store_ahead(&free, rows).is_ok() {
+        if self.engine.slots().store_ahead(&free, rows).is_ok() {
             self.stored.extend(free.iter());
         }
     }
@@ -316,7 +318,7 @@ impl Controller {
     }
 
     pub(super) fn slot_bytes_max(&self) -> usize {
-        usize::try_from(self.engine.table.capacity().max_bytes).unwrap_or(usize::MAX)
+        usize::try_from(self.engine.table().capacity().max_bytes).unwrap_or(usize::MAX)
     }
 
     pub(super) fn bytes_of(&mut self, task: TaskId) -> Arc<AtomicU64> {

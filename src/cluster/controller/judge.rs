@@ -62,7 +62,7 @@ impl Controller {
         match refusal {
             PeerRejection::Removed { .. } => {
                 // Remembered, so that the next start does not even begin to serve.
-                if self.roster.remove(self.engine.info.node) {
+                if self.roster.remove(self.engine.info().node) {
                     self.roster_changed().await;
                 }
                 self.shut_out(&refusal.to_string()).await;
@@ -105,8 +105,8 @@ impl Controller {
         self.net.mark_evicted();
         // A failure has closed the fence, and nothing is granted either.
         let all: SlotSet = Slot::all().collect();
-        self.engine.freeze(&all).await.ok();
-        self.engine.replication.stop_serving(&all);
+        self.engine.slots().freeze(&all).await.ok();
+        self.replicator.stop_serving(&all);
         self.links.close(&all);
         self.swim(SwimEvent::Leave);
         self.net.shut_down();

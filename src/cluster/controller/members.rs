@@ -85,7 +85,7 @@ impl Controller {
 
     /// Says anew what this node is, and tells the others if that changed.
     pub(super) async fn publish_self(&mut self) {
-        let about = &self.engine.info;
+        let about = self.engine.info();
         let entry = RosterEntry {
             node: about.node,
             boot: BootCounter(about.boot_counter),
@@ -100,7 +100,7 @@ impl Controller {
         match self.roster.publish(entry) {
             Ok(true) => {
                 self.roster_changed().await;
-                self.tell_news(self.engine.info.node);
+                self.tell_news(self.engine.info().node);
             }
             Ok(false) => {}
             Err(error @ RosterError::Removed { .. }) => self.shut_out(&error.to_string()).await,
@@ -125,7 +125,7 @@ impl Controller {
         self.cluster.forwarder.set_nodes(&texts);
         self.net.set_targets(addresses);
         self.net.set_roster(self.roster.clone());
-        let peers = stored::peers(&self.roster, &self.engine.info);
+        let peers = stored::peers(&self.roster, self.engine.info());
         self.cluster
             .policies(&self.engine, |sets| sets.peers(peers));
         self.retarget().await;
@@ -133,7 +133,7 @@ impl Controller {
 
     /// How many other nodes the cluster has.
     pub(super) fn others(&self) -> usize {
-        let me = self.engine.info.node;
+        let me = self.engine.info().node;
         let others = self.roster.entries();
         others
             .filter(|entry| entry.node != me && entry.is_member())
@@ -159,7 +159,7 @@ impl Controller {
     /// Passes on to a few peers what another node has told of these. Whoever changes something tells all that
     /// it reaches: did each of them tell all too, that would take a frame for each pair of nodes.
     pub(super) fn pass_on(&mut self, news: &[NodeId]) {
-        let peers = gossip_targets(self.engine.info.node, &self.connected);
+        let peers = gossip_targets(self.engine.info().node, &self.connected);
         let entries = self.roster.entries();
         for frame in roster_frames(entries.filter(|it| news.contains(&it.node))) {
             for peer in &peers {
@@ -218,7 +218,7 @@ impl Controller {
             it.status == MemberStatus::Active && self.connected.contains(&it.node)
         };
         // Who can write nothing can give nothing away.
-        let is_stuck = self.engine.fail_stop.is_tripped() || !self.roster.entries().any(takes);
+        let is_stuck = self.engine.fail_stop().is_tripped() || !self.roster.entries().any(takes);
         let owns_none = self.ownership.owned_count() == 0 && !self.is_taking_slots();
         if owns_none || is_stuck {
             for waiting in self.waits_drained.drain(..) {
@@ -230,7 +230,7 @@ impl Controller {
 
     /// After a drain that was to end in leaving: leave, once no slot counts on this node any more.
     pub(super) async fn leave_if_drained(&mut self) {
-        let me = self.engine.info.node;
+        let me = self.engine.info().node;
         let is_leaving = self.leaving && self.standing == MemberStatus::Draining;
         if is_leaving && !self.holds_any(me) && !self.is_taking_slots() {
             tracing::info!("left the cluster: this node holds nothing and may be stopped");
@@ -271,7 +271,7 @@ impl Controller {
 
     /// Whether a node is out of reach, and gossip does not know better.
     pub(super) fn is_down(&self, node: NodeId) -> bool {
-        let is_here = node == self.engine.info.node || self.connected.contains(&node);
+        let is_here = node == self.engine.info().node || self.connected.contains(&node);
         !is_here && matches!(self.swim.liveness(node), None | Some(Liveness::Down))
     }
 
@@ -327,7 +327,7 @@ impl Controller {
             }
             MemberStatus::Draining => NodeState::Draining,
             MemberStatus::Stopping => NodeState::Stopping,
-            MemberStatus::Active if node == self.engine.info.node => NodeState::Alive,
+            MemberStatus::Active if node == self.engine.info().node => NodeState::Alive,
             MemberStatus::Active => match self.swim.liveness(node) {
                 Some(Liveness::Up) => NodeState::Alive,
                 Some(Liveness::Suspect) => NodeState::Suspect,

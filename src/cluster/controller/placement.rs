@@ -52,13 +52,13 @@ impl Controller {
     /// was removed has changed. A node that joins takes no slots before it has the cluster's policies:
     /// it would grant by its own file.
     pub(super) async fn retarget(&mut self) {
-        let me = self.engine.info.node;
+        let me = self.engine.info().node;
         if self.cluster.active_policies().version == 0 && !self.holds_any(me) {
             return;
         }
         let replicas = usize::from(self.wanted.replicas());
         let mut reachable: Vec<NodeId> = self.connected.iter().copied().collect();
-        reachable.push(self.engine.info.node);
+        reachable.push(self.engine.info().node);
         if self.takes_no_slots() {
             reachable.clear();
         }

@@ -71,12 +71,10 @@ impl Controller {
             let became = self.became.remove(slot);
             let became = became.filter(|it| it.0 == chosen.epoch);
             let in_sync = became.map_or_else(Vec::new, |it| it.1);
-            self.engine
-                .replication
-                .start_serving(*slot, chosen, &in_sync);
+            self.replicator.start_serving(*slot, chosen, &in_sync);
         }
         let slots: Vec<(Slot, Epoch)> = slots.iter().map(|it| (it.0, it.1.epoch)).collect();
-        if let Err(error) = self.engine.serve(&slots) {
+        if let Err(error) = self.engine.slots().serve(&slots) {
             tracing::error!(%error, "a slot is not served; please report this");
         }
         self.cluster.forwarder.notify_changed();
@@ -87,7 +85,7 @@ impl Controller {
         let ConsensusMessage::EpochAdopted { ballot, slots, .. } = message else {
             return;
         };
-        if ballot.node != self.engine.info.node {
+        if ballot.node != self.engine.info().node {
             return;
         }
         for slot in slots.iter() {
@@ -110,18 +108,18 @@ impl Controller {
 
     /// Stops granting in slots, and taking in what others commit of them.
     pub(super) async fn freeze(&mut self, task: TaskId, slots: SlotSet) -> Option<ConsensusEvent> {
-        let served = slots.iter().filter(|it| self.engine.table.is_served(*it));
+        let served = slots.iter().filter(|it| self.engine.table().is_served(*it));
         let served: Vec<Slot> = served.collect();
         self.seals.begin(served.into_iter(), clock::mono_now());
         // Waits for what is being taken in of an owner's commits, so that it is in the journal as far as the
         // position that is told.
         self.links.close(&slots);
-        let frozen = self.engine.freeze(&slots).await;
+        let frozen = self.engine.slots().freeze(&slots).await;
         // Who waits for what was committed last gets an answer if the replicas take it in soon. If they
         // do not, those grants are lost to who asked for them, and count all the same.
-        let settled = self.engine.replication.wait_slots_replicated(&slots);
+        let settled = self.replicator.wait_slots_replicated(&slots);
         tokio::time::timeout(REPLICAS_WAIT, settled).await.ok();
-        self.engine.replication.stop_serving(&slots);
+        self.replicator.stop_serving(&slots);
         self.tell_deaf(&slots);
         self.cluster.forwarder.notify_changed();
         frozen
@@ -131,7 +129,7 @@ impl Controller {
 
     /// Has the owners of slots know that a higher ballot was promised here.
     fn tell_deaf(&self, slots: &SlotSet) {
-        let me = self.engine.info.node;
+        let me = self.engine.info().node;
         for slot in slots.iter() {
             let register = self.ownership.acceptor_state(slot);
             let owner = register.chosen.filter(|it| it.owner != me);
@@ -188,8 +186,8 @@ impl Controller {
     /// How far the state here is, if it counts for anything (R5).
     fn own_position(&self, slot: Slot) -> Option<Position> {
         let whole =
-            self.ownership.acceptor_state(slot).is_complete() && self.engine.table.has_slot(slot);
-        whole.then(|| self.engine.table.position(slot))
+            self.ownership.acceptor_state(slot).is_complete() && self.engine.table().has_slot(slot);
+        whole.then(|| self.engine.table().position(slot))
     }
 
     /// Slots were copied from their owner.
@@ -281,10 +279,10 @@ impl Becoming {
         promised: impl Fn(Slot) -> Epoch,
         now: MonoTime,
     ) -> Result<(), StorageFailed> {
-        let (table, epoch, until) = (&engine.table, self.epoch, self.until);
+        let (table, epoch, until) = (engine.table(), self.epoch, self.until);
         // R2: the ballot may have been overtaken meanwhile.
         self.waiting.retain(|it| promised(it.slot) <= epoch);
-        let became = engine.adopt_epoch(epoch, &self.waiting)?;
+        let became = engine.slots().adopt_epoch(epoch, &self.waiting)?;
         self.became.extend(became.iter());
         self.waiting.retain(
             |&SlotPosition {
@@ -311,7 +309,7 @@ impl Becoming {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::follow::tests::{ReplicaPair, apply_frames};
+    use crate::engine::test_util::{ReplicaPair, apply_frames};
     use crate::types::SlotTime;
 
     #[tokio::test]
@@ -322,7 +320,7 @@ mod tests {
         let slot = pair.owner.slot_of("key-0");
         let waits = SlotPosition {
             slot,
-            position: pair.replica.table.position(slot),
+            position: pair.replica.table().position(slot),
             clock: SlotTime::ZERO,
         };
         let epoch = Epoch {

@@ -27,7 +27,7 @@ impl Controller {
     /// Goes if the storage has failed and others hold slots of this node; whether it did, and the loop
     /// is to end.
     pub(super) fn stands_down(&mut self) -> bool {
-        if !self.engine.fail_stop.is_tripped() || !self.is_replica() {
+        if !self.engine.fail_stop().is_tripped() || !self.is_replica() {
             return false;
         }
         tracing::error!(
@@ -42,7 +42,7 @@ impl Controller {
 
     /// Whether the disk hangs while others could take over.
     pub(super) fn is_to_be_silent(&self) -> bool {
-        self.engine.committer.disk_blocks_grants() && self.is_replica()
+        self.engine.committer().disk_blocks_grants() && self.is_replica()
     }
 
     /// Has clients ask others who serves their keys; until the next [`Controller::time`].
@@ -52,12 +52,12 @@ impl Controller {
 
     /// Whether slots that this node should own stay with others: its disk hangs or is slow, or just was.
     pub(super) fn takes_no_slots(&self) -> bool {
-        self.engine.committer.disk_is_slow() && self.is_replica()
+        self.engine.committer().disk_is_slow() && self.is_replica()
     }
 
     /// Whether any slot is on this node and on others.
     fn is_replica(&self) -> bool {
-        let me = self.engine.info.node;
+        let me = self.engine.info().node;
         let shared = |it: &SlotConfig| it.replicas.quorum() > 1 && it.replicas.contains(me);
         Slot::all().any(|slot| self.ownership.chosen(slot).as_ref().is_some_and(shared))
     }

@@ -12,15 +12,15 @@ use crate::types::{Epoch, NodeId, Slot, SlotConfig, SlotSet, SlotTime};
 impl Controller {
     /// What is known and held here of a slot.
     pub(super) fn slot_view(&self, slot: Slot) -> SlotView {
-        let (seen, table) = (self.ownership.replica_status(slot), &self.engine.table);
+        let (seen, table) = (self.ownership.replica_status(slot), self.engine.table());
         let (register, at) = (seen.acceptor_state, table.position(slot));
         let holds = table.has_slot(slot);
         let clock = holds.then(|| table.slot_now(slot, self.engine.now()));
         let serves = table.is_served(slot);
-        let in_sync = follow(&self.engine.replication.in_sync_slots(), slot);
+        let in_sync = follow(&self.replicator.in_sync_slots(), slot);
         let targets = self.targets.get(slot.index());
         SlotView {
-            node: self.engine.info.node.0,
+            node: self.engine.info().node.0,
             slot: slot.number(),
             promised: epoch(register.promised),
             chosen: register.chosen.as_ref().map(configuration),
@@ -36,7 +36,7 @@ impl Controller {
             clock_ms: clock.map_or(0, SlotTime::as_ms),
             followed: seen.followed.map(epoch),
             in_sync: ids(&in_sync),
-            without_majority: serves && !self.engine.replication.has_quorum(slot),
+            without_majority: serves && !self.replicator.has_quorum(slot),
             targets: targets.map_or_else(Vec::new, |it| ids(it.as_slice())),
         }
     }
@@ -49,15 +49,12 @@ impl Controller {
             members: u32::try_from(self.targeted.members()).unwrap_or(u32::MAX),
             ..RingReplicas::default()
         };
-        let (me, followers) = (
-            self.engine.info.node,
-            self.engine.replication.in_sync_slots(),
-        );
+        let (me, followers) = (self.engine.info().node, self.replicator.in_sync_slots());
         for slot in Slot::all() {
             let seen = self.ownership.replica_status(slot);
             let chosen = seen.acceptor_state.chosen;
             let set = match &chosen {
-                Some(chosen) if self.engine.table.is_served(slot) => place(
+                Some(chosen) if self.engine.table().is_served(slot) => place(
                     &mut told.sets,
                     replica_set(me, chosen, &follow(&followers, slot)),
                 ),

@@ -1,7 +1,6 @@
 //! What the control loop last saw of the cluster, for admins.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::handle::ClusterHandle;
@@ -45,7 +44,7 @@ impl ClusterView {
 pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> RingStatus {
     // A control loop that has no time to tell of replicas hides nothing of the rest. While the disk hangs it
     // tells nothing.
-    let replicas = if engine.committer.disk_blocks_grants() {
+    let replicas = if engine.committer().disk_blocks_grants() {
         RingReplicas::default()
     } else {
         cluster.ring_replicas().await.unwrap_or_default()
@@ -64,7 +63,7 @@ pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> Rin
         }
     }
     RingStatus {
-        node: engine.info.node.0,
+        node: engine.info().node.0,
         nodes: view.nodes.clone(),
         runs,
         hand_offs: view.hand_offs.clone(),
@@ -75,18 +74,18 @@ pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> Rin
 
 /// What this node holds and does.
 pub(crate) fn node_load(engine: &Engine, cluster: &ClusterHandle) -> NodeLoad {
-    let counters = engine.table.counters();
+    let counters = engine.table().counters();
     let slots = Slot::all()
-        .filter(|slot| engine.table.is_served(*slot))
+        .filter(|slot| engine.table().is_served(*slot))
         .count();
-    let committer = &engine.committer;
-    let uptime = clock::mono_now().since(engine.info.started);
+    let committer = engine.committer();
+    let uptime = clock::mono_now().since(engine.info().started);
     NodeLoad {
         slots: u32::try_from(slots).unwrap_or(u32::MAX),
         keys: counters.keys,
         checks: counters.grants.saturating_add(counters.denials),
         proxied: cluster.forwarder.counts().proxied,
-        degraded: engine.counters.degraded.load(Ordering::Relaxed),
+        degraded: engine.counters().degraded(),
         unsynced_commits: committer.committed().saturating_sub(committer.synced()),
         uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
     }

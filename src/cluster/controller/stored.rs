@@ -26,14 +26,14 @@ pub(crate) type LoadedPolicyFile<'a> = Result<&'a PolicySet, &'a str>;
 
 /// The registers as stored; those of a founder if it has none yet, which are then stored.
 pub(super) fn registers(engine: &Engine) -> Result<Vec<Option<AcceptorState>>, StartError> {
-    let stored = &engine.stored_acceptor_states;
-    if stored.is_empty() && engine.info.is_bootstrap_node {
-        let founding = Consensus::bootstrap_states(engine.info.node);
+    let stored = engine.stored_acceptor_states();
+    if stored.is_empty() && engine.info().is_bootstrap_node {
+        let founding = Consensus::bootstrap_states(engine.info().node);
         let encoded: Vec<_> = Slot::all()
             .zip(&founding)
             .filter_map(|(slot, register)| Some((slot, register.as_ref()?.encode())))
             .collect();
-        engine.store.put_acceptor_states(&encoded)?;
+        engine.store().put_acceptor_states(&encoded)?;
         return Ok(founding);
     }
     let mut registers = vec![None; usize::from(SLOT_COUNT)];
@@ -56,14 +56,14 @@ fn note_incomplete(
     registers: &mut [Option<AcceptorState>],
 ) -> Result<(), StartError> {
     let mut told = Vec::new();
-    for slot in engine.incomplete_slots.slots.iter() {
+    for slot in engine.incomplete_slots().slots.iter() {
         if let Some(Some(register)) = registers.get_mut(slot.index()) {
-            register.mark_data_loss(!engine.incomplete_slots.truncated.contains(slot));
+            register.mark_data_loss(!engine.incomplete_slots().truncated.contains(slot));
             told.push((slot, register.encode()));
         }
     }
     if !told.is_empty() {
-        engine.store.put_acceptor_states(&told)?;
+        engine.store().put_acceptor_states(&told)?;
     }
     let stored = engine.clear_incomplete_slots();
     stored.map_err(|error| StartError::Storage(Box::new(error)))
@@ -74,25 +74,25 @@ pub(super) fn cluster_settings(
     engine: &Engine,
     replicas: u8,
 ) -> Result<ClusterSettings, StartError> {
-    if let Some(bytes) = engine.store.meta(CLUSTER_SETTINGS_KEY)? {
+    if let Some(bytes) = engine.store().meta(CLUSTER_SETTINGS_KEY)? {
         return ClusterSettings::from_bytes(&bytes).ok_or_else(|| StartError::Damaged {
             what: "the cluster's settings".to_owned(),
         });
     }
-    if !engine.info.is_bootstrap_node {
+    if !engine.info().is_bootstrap_node {
         return Ok(ClusterSettings::default());
     }
     let settings = ClusterSettings::new(1, replicas);
     let settings = settings.map_err(|_bad| StartError::BadReplicas { replicas })?;
     engine
-        .store
+        .store()
         .put_meta(CLUSTER_SETTINGS_KEY, &settings.to_bytes())?;
     Ok(settings)
 }
 
 /// The roster as stored.
 pub(super) fn roster(engine: &Engine) -> Result<Roster, StartError> {
-    let Some(bytes) = engine.store.meta(ROSTER_KEY)? else {
+    let Some(bytes) = engine.store().meta(ROSTER_KEY)? else {
         return Ok(Roster::default());
     };
     Roster::from_bytes(&bytes).ok_or_else(|| StartError::Damaged {
@@ -102,11 +102,11 @@ pub(super) fn roster(engine: &Engine) -> Result<Roster, StartError> {
 
 /// Refuses a node that has learned, in an earlier life, that it was removed or is an old copy.
 pub(super) fn may_take_part(engine: &Engine, roster: &Roster) -> Result<(), StartError> {
-    if let Some(reason) = engine.store.meta(EVICTED_KEY)? {
+    if let Some(reason) = engine.store().meta(EVICTED_KEY)? {
         let reason = String::from_utf8_lossy(&reason).into_owned();
         return Err(StartError::Evicted { reason });
     }
-    let me = engine.info.node;
+    let me = engine.info().node;
     let mut entries = roster.entries();
     if entries.any(|it| it.node == me && it.status == MemberStatus::Removed) {
         let reason = PeerRejection::Removed { node: me.0 }.to_string();
@@ -121,12 +121,12 @@ pub(super) fn policies(
     roster: &Roster,
     file: LoadedPolicyFile<'_>,
 ) -> Result<(PolicySelector, Vec<PolicyEffect>), StartError> {
-    let stored = engine.store.meta(META_NAME)?;
+    let stored = engine.store().meta(META_NAME)?;
     let stored = stored
         .map(|bytes| VersionedPolicies::decode(&bytes))
         .transpose();
     let stored = stored.map_err(|error| StartError::Policies(Box::new(error)))?;
-    let peers = peers(roster, &engine.info);
+    let peers = peers(roster, engine.info());
     match (file, stored) {
         (Ok(file), stored) => Ok(PolicySelector::start(
             peers,
@@ -166,9 +166,8 @@ pub(crate) fn to_versioned_set(file: &PolicySet) -> Result<VersionedPolicies, St
 mod tests {
     use super::*;
     use crate::cluster::gossip::identity::Address;
-    use crate::engine::follow::tests::open;
-    use crate::engine::slots_tests::lose_power;
-    use crate::engine::startup::NodeRole;
+    use crate::engine::NodeRole;
+    use crate::engine::test_util::{lose_power, open};
     use crate::types::{BootCounter, NodeId, Replicas};
 
     /// What node 1 takes its cluster for when it knows of these others.
@@ -229,18 +228,18 @@ mod tests {
     async fn a_replica_that_may_lack_counts_says_so_from_its_start_on() {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path(), NodeRole::Bootstrap);
-        let (me, slot) = (engine.info.node, Slot::new(9).unwrap());
+        let (me, slot) = (engine.info().node, Slot::new(9).unwrap());
         let mut register = AcceptorState::bootstrap(me);
         register.chosen.as_mut().unwrap().replicas = Replicas::from_nodes(&[me, NodeId(2)]);
         let whole = [(slot, register.encode())];
-        engine.store.put_acceptor_states(&whole).unwrap();
+        engine.store().put_acceptor_states(&whole).unwrap();
         drop(engine);
         lose_power(dir.path());
         let engine = open(dir.path(), NodeRole::Bootstrap);
         register.mark_data_loss(false);
         let found = registers(&engine).unwrap();
         assert_eq!(found[slot.index()], Some(register));
-        let stored = engine.store.acceptor_states().unwrap();
+        let stored = engine.store().acceptor_states().unwrap();
         assert_eq!(stored, [(slot, register.encode())]);
     }
 }

@@ -155,7 +155,7 @@ impl Controller {
                     return;
                 }
                 self.end_export(from);
-                let export = self.engine.table.begin_export(slots);
+                let export = self.engine.table().begin_export(slots);
                 let done = self.done.clone();
                 self.tasks.spawn_local(async move {
                     let export = push.send_pre_copy(export).await;
@@ -197,12 +197,12 @@ impl Controller {
             .is_some_and(|it| !copied || *it.slots() != slots)
             && let Some(unfit) = export.take()
         {
-            self.engine.table.end_export(&unfit);
+            self.engine.table().end_export(&unfit);
         }
         // R3: the state below a promised ballot cannot change, so it is told to who holds the ballot.
         let not_sealed = slots.iter().find(|slot| {
             let promised = self.ownership.acceptor_state(*slot).promised;
-            promised != ballot || ballot.node != from || self.engine.table.is_served(*slot)
+            promised != ballot || ballot.node != from || self.engine.table().is_served(*slot)
         });
         // R5: damage may have been found since the seal was answered.
         let damaged = slots
@@ -219,7 +219,7 @@ impl Controller {
                 .spawn_local(push.reject(SnapshotRejection::NotHeld { slot }));
             return;
         }
-        let export = export.unwrap_or_else(|| self.engine.table.begin_export(slots));
+        let export = export.unwrap_or_else(|| self.engine.table().begin_export(slots));
         self.tasks.spawn_local(push.send_final_delta(export));
     }
 
@@ -252,7 +252,7 @@ impl Controller {
 
     pub(super) fn end_export(&mut self, peer: NodeId) {
         if let Some((export, _)) = self.exports.remove(&peer) {
-            self.engine.table.end_export(&export);
+            self.engine.table().end_export(&export);
         }
     }
 

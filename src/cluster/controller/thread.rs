@@ -29,6 +29,7 @@ use crate::cluster::gossip::roster::{MemberStatus, Roster};
 use crate::cluster::gossip::swim::{Swim, SwimConfig};
 use crate::cluster::peer::{ClusterIdentity, LocalPeer, PeerListener, PeerNetwork};
 use crate::cluster::proxy::{Forwarder, peer_setup, relay_setup};
+use crate::cluster::replication::replicator::Replicator;
 use crate::cluster::replication::streams::{ReplicationStreams, StreamRuntime};
 use crate::engine::{Engine, NodeInfo, clock};
 use crate::node::StartError;
@@ -63,14 +64,15 @@ impl ControllerThread {
     /// [`StartError`]; nothing serves then.
     pub(crate) fn start(
         engine: &Arc<Engine>,
+        replicator: &Arc<Replicator>,
         part: &ClusterOptions<'_>,
         file: LoadedPolicyFile<'_>,
         workers: Vec<Handle>,
     ) -> Result<Self, StartError> {
         let seeds = part.seeds()?;
         let (stop, stopped) = oneshot::channel();
-        let mut control = control(engine, part, (file, workers), stopped)?;
-        let alone = held_alone(&control.ownership, engine.info.node);
+        let mut control = control(engine, replicator, part, (file, workers), stopped)?;
+        let alone = held_alone(&control.ownership, engine.info().node);
         let cluster = Arc::clone(&control.cluster);
         let door = control.net.listener();
         door.set_replication_handler(control.links.acceptor());
@@ -106,11 +108,11 @@ impl ControllerThread {
         let map = self.cluster.forwarder.map();
         let since = clock::mono_now();
         let mine = || alone.iter().filter(|slot| map.is_local(*slot));
-        while !mine().all(|slot| engine.table.is_served(slot)) {
+        while !mine().all(|slot| engine.table().is_served(slot)) {
             if let Some(reason) = self.cluster.view().eviction_reason.clone() {
                 return Err(StartError::Evicted { reason });
             }
-            if clock::mono_now().since(since) > START_TIMEOUT || engine.fail_stop.is_tripped() {
+            if clock::mono_now().since(since) > START_TIMEOUT || engine.fail_stop().is_tripped() {
                 return Err(StartError::NotReady);
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -186,12 +188,13 @@ fn held_alone(ownership: &Consensus, node: NodeId) -> SlotSet {
 /// A control loop about to run, until `stop` resolves.
 pub(super) fn control(
     engine: &Arc<Engine>,
+    replicator: &Arc<Replicator>,
     part: &ClusterOptions<'_>,
     (file, workers): (LoadedPolicyFile<'_>, Vec<Handle>),
     stop: oneshot::Receiver<Infallible>,
 ) -> Result<Controller, StartError> {
     let address = part.address()?;
-    let about = &engine.info;
+    let about = engine.info();
     let own = own(about, part, address.clone());
     let registers = registers(engine)?;
     let roster = roster(engine)?;
@@ -199,7 +202,7 @@ pub(super) fn control(
     let wanted = cluster_settings(engine, part.config.replicas)?;
     let peer = peer_setup(part.credentials, &own).map_err(StartError::Credentials)?;
     let relay = relay_setup(part.credentials, &own).map_err(StartError::Credentials)?;
-    let forwarder = Forwarder::new(about.node, (peer, relay), part.waits());
+    let forwarder = Forwarder::new(about.node, peer, relay, part.waits());
     let forwarder = Arc::new(forwarder);
     let (policies, effects) = policies(engine, &roster, file)?;
     let (command, commands) = mpsc::channel(MAX_QUEUED_COMMANDS);
@@ -214,7 +217,8 @@ pub(super) fn control(
         .map_err(StartError::Credentials)?;
     let runtimes = link_runtimes(&net, part.credentials, workers);
     let runtimes = runtimes.map_err(StartError::Credentials)?;
-    let links = ReplicationStreams::start(engine, runtimes).map_err(StartError::Thread)?;
+    let links =
+        ReplicationStreams::start(engine, replicator, runtimes).map_err(StartError::Thread)?;
     let ownership = Consensus::new(
         about.node,
         registers,
@@ -227,16 +231,26 @@ pub(super) fn control(
         Some(SlotRecord { slot, chosen })
     });
     cluster.forwarder.apply(&known.collect::<Vec<_>>());
-    let parts = (Arc::clone(engine), cluster, part.settings(address));
+    let parts = (
+        Arc::clone(engine),
+        Arc::clone(replicator),
+        cluster,
+        part.settings(address),
+    );
     let rooms = (ownership, swim, (roster, wanted));
     Ok(put_together(parts, rooms, (net, links), (commands, stop)))
 }
 
-type Parts = (Arc<Engine>, Arc<ClusterHandle>, LocalSettings);
+type Parts = (
+    Arc<Engine>,
+    Arc<Replicator>,
+    Arc<ClusterHandle>,
+    LocalSettings,
+);
 type Rooms = (Consensus, Swim, (Roster, ClusterSettings));
 
 fn put_together(
-    (engine, cluster, settings): Parts,
+    (engine, replicator, cluster, settings): Parts,
     (ownership, swim, (roster, wanted)): Rooms,
     (net, links): (PeerNetwork, Arc<ReplicationStreams>),
     (commands, stop): (
@@ -248,6 +262,7 @@ fn put_together(
     let now = clock::mono_now();
     Controller {
         engine,
+        replicator,
         cluster,
         settings,
         ownership,

@@ -51,7 +51,7 @@ impl Controller {
     /// Syncs what is written of registers, and reports it.
     pub(super) async fn sync_registers(&mut self) {
         let persisted = self.unsynced.take();
-        let (fence, store) = (&self.engine.fail_stop, &self.engine.store);
+        let (fence, store) = (self.engine.fail_stop(), self.engine.store());
         let synced = fence
             .check()
             .and_then(|()| store.sync().map_err(|error| fence.trip(error)));

@@ -1,246 +1,205 @@
-//! What becomes of checks that this node does not serve: sent to their owners, all at the same time,
-//! or kept waiting for a sealed slot. Every way ends by the check's deadline.
+//! The retry loop for checks and peeks. Every path ends by the check's deadline.
 
 use std::pin::pin;
 use std::sync::Arc;
 
-use super::batch::{CheckBatch, PendingCheck, RoutedChecks};
-use super::forwarder::{queue_full, with_margin};
-use super::local::LocalLimiter;
+use super::batch::{Batcher, CheckBatch, PendingCheck};
+use super::deferred::{BoxedTask, DeferredCheck, DeferredResults, Hop};
+use super::forwarder::{ForwardRequest, Forwarder, QUEUE_FULL, mark_proxied};
+use super::local::{LocalExecutor, LocalLimiter};
 use super::peers::ForwardError;
-use super::router::Router;
-use crate::client::RetryPolicy;
-use crate::engine::clock;
-use crate::engine::decide::OnEvicted;
-use crate::protocol::client::{ResponseBody, WireDecision, WireSource};
+use super::retry::RetryState;
+use crate::client;
+use crate::engine::{
+    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantFilter, OnEvicted, PendingDecision,
+    clock,
+};
+use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::routing::slot_map::SlotRoute;
-use crate::server::{
-    BoxedTask, CheckMode, CheckResult, CommitBarrier, CommitOutcome, DeferredCheck,
-    DeferredResults, GrantFilter, Hop,
-};
 use crate::types::{NodeId, Slot};
 
-/// How a check came here, and how often it may still be sent.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RetryState {
-    pub(super) via: Hop,
-    /// Whether it may be sent again when its owner turns out to be another node, or was lost.
-    may_retry: bool,
-    /// Whether it may then wait for news, once, if the node that was named knows nothing of it.
-    may_pause: bool,
-    /// Whether an owner that was lost may have counted it.
-    lost: bool,
+/// Evicted keys that one blocking thread reads in sequence. Large enough to amortize the hand-over to the
+/// thread, and small enough to keep several reads in flight on a slow disk.
+const CHECKS_PER_READ: usize = 16;
+
+/// Decides deferred checks by forwarding them, reading their keys, or waiting for their slots.
+#[derive(Debug)]
+pub(super) struct CheckProxy {
+    local: LocalExecutor,
+    forwarder: Arc<Forwarder>,
 }
 
-impl RetryState {
-    pub(super) const fn first(via: Hop) -> Self {
-        Self {
-            via,
-            may_retry: true,
-            may_pause: true,
-            lost: false,
-        }
+impl CheckProxy {
+    pub(super) const fn new(local: LocalExecutor, forwarder: Arc<Forwarder>) -> Self {
+        Self { local, forwarder }
     }
 
-    /// The leg behind one whose owner turned out to be another node, or was lost; once.
-    pub(super) fn retried(self) -> Option<Self> {
-        self.may_retry.then_some(Self {
-            may_retry: false,
-            ..self
-        })
-    }
-
-    /// The leg behind one whose node does not know yet that it is the owner: it may learn so a moment
-    /// later than we did; once.
-    pub(super) fn paused(self) -> Option<Self> {
-        self.may_pause.then_some(Self {
-            may_pause: false,
-            ..self
-        })
-    }
-
-    /// The leg behind one that was lost.
-    fn after_loss(self, resend: RetryPolicy) -> Option<Self> {
-        match resend {
-            RetryPolicy::AtLeastOnce => {
-                let leg = self.retried();
-                leg.map(|leg| Self { lost: true, ..leg })
-            }
-            RetryPolicy::AtMostOnce => None,
-        }
-    }
-
-    /// The error that its caller is told: after a loss none may say that nothing was counted.
-    fn told(self, error: WireError) -> WireError {
-        match error {
-            WireError::Overloaded { .. }
-            | WireError::Unavailable
-            | WireError::DeadlineExceeded
-            | WireError::NotOwner { .. }
-                if self.lost =>
-            {
-                WireError::ResponseLost
-            }
-            error => error,
-        }
-    }
-}
-
-impl<L: LocalLimiter> Router<L> {
-    /// Starts on the checks that the local limiter does not serve.
-    pub(super) fn defer_checks(
+    pub(super) fn start(
         self: &Arc<Self>,
-        asks: &[DeferredCheck<'_>],
-        via: Hop,
+        checks: &[DeferredCheck<'_>],
+        hop: Hop,
     ) -> Vec<BoxedTask<DeferredResults>> {
         let now = clock::mono_now();
-        let items = asks.iter().enumerate().map(|(place, asked)| PendingCheck {
-            index: place,
-            slot: self.local.slot(asked.request.target.key),
-            ask: asked.request,
-            mode: asked.mode,
-            deadline: now.plus(asked.timeout),
+        let checks = checks.iter().enumerate();
+        let checks = checks.map(|(index, check)| PendingCheck {
+            index,
+            slot: self.local.limiter().slot_of(check.request.target.key),
+            request: check.request,
+            mode: check.mode,
+            deadline: now.plus(check.timeout),
         });
-        let DeferredResults {
-            results: decided,
-            remaining: mut more,
-        } = self.sort(items, RetryState::first(via));
-        if !decided.is_empty() {
-            let resolved = DeferredResults {
-                results: decided,
-                remaining: Vec::new(),
-            };
-            more.push(Box::pin(std::future::ready(resolved)));
+        let routed = self.route(checks, RetryState::new(hop));
+        let mut tasks = routed.remaining;
+        if !routed.results.is_empty() {
+            tasks.push(Box::pin(std::future::ready(routed.results.into())));
         }
-        more
+        tasks
     }
 
-    /// Sends each check on its way.
-    fn sort<'a>(
+    /// Groups `checks` by destination and creates one task per batch.
+    fn route<'a>(
         self: &Arc<Self>,
-        items: impl Iterator<Item = PendingCheck<'a>>,
-        leg: RetryState,
+        checks: impl Iterator<Item = PendingCheck<'a>>,
+        retry: RetryState,
     ) -> DeferredResults {
+        let (limiter, forwarder) = (self.local.limiter(), &self.forwarder);
         let now = clock::mono_now();
-        let mut sorted = RoutedChecks::default();
-        for item in items {
-            if self.forwarder.is_evicted() {
-                let answer = self.local.owner_unreachable(item.ask);
-                sorted.decided.push((item.index, answer));
-                continue;
-            }
-            match (self.forwarder.route(item.slot), leg.via) {
+        let mut by_owner = Batcher::new(now);
+        let mut by_reader = Batcher::new(now);
+        let mut by_slot = Batcher::new(now);
+        let mut reads = 0;
+        let mut routed = DeferredResults::default();
+        for check in checks {
+            // `Ok(None)` if the check was added to a batch.
+            let result = match (forwarder.route(check.slot), retry.hop()) {
+                _ if forwarder.is_evicted() => limiter.owner_unreachable(check.request).map(Some),
                 (SlotRoute::Proxy(owner), Hop::Client | Hop::Relayed) => {
-                    sorted.send(owner, &item, now)
+                    by_owner.add(owner, &check).map(|()| None)
                 }
-                (SlotRoute::Proxy(_), Hop::Forwarded) => {
-                    let error = self.forwarder.not_owner(item.slot);
-                    sorted.decided.push((item.index, Err(error)));
+                (SlotRoute::Proxy(_), Hop::Forwarded) => Err(forwarder.not_owner(check.slot)),
+                // Deferred although the slot is served here, so the key must be on disk.
+                _ if limiter.serves(check.slot) => {
+                    let reader = reads / CHECKS_PER_READ;
+                    reads += 1;
+                    by_reader.add(reader, &check).map(|()| None)
                 }
-                // It was left over all the same: what is to be known of it is in the store.
-                _ if self.local.serves(item.slot) => sorted.read(&item, now),
-                _ if self.forwarder.is_ownerless(item.slot) => {
-                    let answer = self.local.owner_unreachable(item.ask);
-                    sorted.decided.push((item.index, answer));
+                _ if forwarder.is_ownerless(check.slot) => {
+                    limiter.owner_unreachable(check.request).map(Some)
                 }
-                (SlotRoute::Local | SlotRoute::Unknown, _) => sorted.hold(&item, now),
+                (SlotRoute::Local | SlotRoute::Unknown, _) => {
+                    by_slot.add(check.slot, &check).map(|()| None)
+                }
+            };
+            if let Some(result) = result.transpose() {
+                routed.results.push((check.index, result));
             }
         }
-        let mut more: Vec<BoxedTask<DeferredResults>> = Vec::new();
-        for (owner, batch) in sorted.owners {
-            let this = Arc::clone(self);
-            more.push(Box::pin(this.ask_owner(owner, batch, leg)));
+        let tasks = &mut routed.remaining;
+        for (owner, batch) in by_owner.finish() {
+            tasks.push(Box::pin(Arc::clone(self).forward(owner, batch, retry)));
         }
-        for (_, batch) in sorted.reads {
-            let this = Arc::clone(self);
-            more.push(Box::pin(this.read_for(batch, leg)));
+        for (_, batch) in by_reader.finish() {
+            tasks.push(Box::pin(Arc::clone(self).decide_evicted(batch, retry)));
         }
-        for (slot, batch) in sorted.waits {
-            let this = Arc::clone(self);
-            more.push(Box::pin(this.wait_for(slot, batch, leg)));
+        for (slot, batch) in by_slot.finish() {
+            tasks.push(Box::pin(Arc::clone(self).wait_for_slot(slot, batch, retry)));
         }
-        DeferredResults {
-            results: sorted.decided,
-            remaining: more,
-        }
+        routed
     }
 
-    /// Sends a whole batch on its way again.
-    fn sort_again(self: &Arc<Self>, batch: &CheckBatch, leg: RetryState) -> DeferredResults {
-        let asks = batch.asks();
-        let items = asks.iter().enumerate();
-        self.sort(items.filter_map(|(n, ask)| batch.item(n, ask)), leg)
+    fn reroute(self: &Arc<Self>, batch: &CheckBatch, retry: RetryState) -> DeferredResults {
+        let requests = batch.decode();
+        let checks = (0..batch.len()).map(|position| batch.check_at(position, &requests));
+        self.route(checks, retry)
     }
 
-    /// Has `owner` decide a batch.
-    async fn ask_owner(
+    async fn reroute_after_route_update(
+        self: Arc<Self>,
+        batch: CheckBatch,
+        retry: RetryState,
+    ) -> DeferredResults {
+        self.forwarder
+            .wait_for_route_update(batch.remaining())
+            .await;
+        self.reroute(&batch, retry)
+    }
+
+    /// Sends a batch to `owner`. If it gets no usable response and cannot be retried, `on_failure`
+    /// applies.
+    async fn forward(
         self: Arc<Self>,
         owner: NodeId,
         batch: CheckBatch,
-        leg: RetryState,
+        retry: RetryState,
     ) -> DeferredResults {
-        let (forwarder, request) = (&self.forwarder, (batch.request(), batch.len()));
-        let asked = forwarder.ask_or_relay(owner, batch.slot, &request, batch.deadline, leg.via);
-        let answer = tokio::select! {
-            // Both arms are cancel safe: what only looks may be asked of two nodes.
-            answer = asked => answer,
-            leg = self.look_elsewhere(owner, &batch, leg) => return self.sort_again(&batch, leg),
+        let request = ForwardRequest {
+            encoded: batch.to_request(),
+            checks: batch.len(),
+            slot: batch.first_slot(),
+            deadline: batch.deadline(),
         };
-        let why = match answer {
-            Ok(ResponseBody::Decisions(each)) if each.len() == batch.len() => {
-                return self.sort_answers(&batch, each, leg);
+        let response = tokio::select! {
+            response = self.forwarder.forward(owner, &request, retry.hop()) => response,
+            // Only for peeks, which are safe to send to two nodes.
+            retry = self.peek_owner_changed(owner, &batch, retry) => {
+                return self.reroute(&batch, retry);
             }
-            // It takes no requests any more, and has carried out nothing.
+        };
+        let error = match response {
+            Ok(ResponseBody::Decisions(results)) if results.len() == batch.len() => {
+                return self.handle_owner_results(&batch, results, retry);
+            }
+            // The owner is shutting down and has not executed the request.
             Ok(ResponseBody::Failed(WireError::Unavailable)) => {
-                if let Some(leg) = leg.paused() {
-                    return self.after_news(batch, leg).await;
+                if let Some(retry) = retry.retry_after_route_update() {
+                    return self.reroute_after_route_update(batch, retry).await;
                 }
                 ForwardError::NotSent(WireError::Unavailable.into())
             }
-            Ok(ResponseBody::Failed(error)) => return decided(batch.fail_all(&leg.told(error))),
-            Ok(_) => ForwardError::InDoubt(crate::client::Error::UnexpectedResponse),
-            Err(ForwardError::Lost) => match leg.after_loss(self.forwarder.options.resend_lost) {
-                Some(leg) => return self.sort_again(&batch, leg),
-                None => ForwardError::Lost,
-            },
-            Err(ForwardError::Overloaded) => {
-                return decided(batch.fail_all(&leg.told(queue_full())));
-            }
-            Err(why @ (ForwardError::NoAddress | ForwardError::NotSent(_))) => {
-                // Others may own the slots by now: a node gives them away before it stops.
-                match leg.retried().filter(|_| self.has_moved(owner, &batch)) {
-                    Some(leg) => return self.sort_again(&batch, leg),
-                    None => why,
+            Ok(ResponseBody::Failed(error)) => return fail(&batch, retry, error),
+            Ok(_) => ForwardError::InDoubt(client::Error::UnexpectedResponse),
+            Err(ForwardError::Lost) => {
+                match retry.retry_after_loss(self.forwarder.options().resend_lost) {
+                    Some(retry) => return self.reroute(&batch, retry),
+                    None => ForwardError::Lost,
                 }
             }
-            Err(why @ ForwardError::InDoubt(_)) => why,
+            Err(ForwardError::Overloaded) => return fail(&batch, retry, QUEUE_FULL),
+            Err(error @ (ForwardError::NoAddress | ForwardError::NotSent(_))) => {
+                // A node hands its slots off before it stops, so they may have a new owner by now.
+                match retry.retry().filter(|_| self.has_moved(owner, &batch)) {
+                    Some(retry) => return self.reroute(&batch, retry),
+                    None => error,
+                }
+            }
+            Err(error @ ForwardError::InDoubt(_)) => error,
         };
-        self.forwarder.unanswered(owner, batch.len(), &why);
-        let asks = batch.asks();
-        let each = batch.places().iter().zip(&asks);
-        decided(
-            each.map(|(&(place, _), ask)| (place, self.local.owner_unreachable(ask)))
-                .collect(),
-        )
+        self.forwarder.log_unreachable(owner, batch.len(), &error);
+        let limiter = self.local.limiter();
+        let requests = batch.decode();
+        let checks = batch.entries().iter().zip(&requests);
+        let results: Vec<_> = checks
+            .map(|(&(index, _), request)| (index, limiter.owner_unreachable(request)))
+            .collect();
+        results.into()
     }
 
-    /// Waits until a slot of a batch that counts nothing is not `owner`'s any more: one that does not
-    /// answer since it was lost is not waited for when the slot was taken over, as often as not by this
-    /// node. For ever if the batch counts, or may not be sent again.
-    async fn look_elsewhere(
+    /// Resolves when a slot of a batch of peeks moves away from `owner`, so that peeks need not wait for
+    /// a dead owner after a failover. Never resolves for checks, or if no retry is left.
+    async fn peek_owner_changed(
         &self,
         owner: NodeId,
         batch: &CheckBatch,
-        leg: RetryState,
+        retry: RetryState,
     ) -> RetryState {
-        if batch.mode == CheckMode::Peek
-            && let Some(leg) = leg.retried()
+        if batch.mode() == CheckMode::Peek
+            && let Some(retry) = retry.retry()
         {
             let mut changes = self.forwarder.subscribe();
             loop {
                 if self.has_moved(owner, batch) {
-                    return leg;
+                    return retry;
                 }
                 if changes.changed().await.is_err() {
                     break;
@@ -250,185 +209,168 @@ impl<L: LocalLimiter> Router<L> {
         std::future::pending().await
     }
 
-    /// Whether a slot of the batch is not `owner`'s any more, as far as is known.
     fn has_moved(&self, owner: NodeId, batch: &CheckBatch) -> bool {
-        let mut slots = batch.places().iter().map(|&(_, slot)| slot);
+        let mut slots = batch.slots();
         slots.any(|slot| self.forwarder.route(slot) != SlotRoute::Proxy(owner))
     }
 
-    /// Takes the answers of an owner; what it does not own goes on its way again.
-    fn sort_answers(
+    /// Passes the owner's results on, and retries the checks that it rejected with `NotOwner`.
+    fn handle_owner_results(
         self: &Arc<Self>,
         batch: &CheckBatch,
-        each: Vec<CheckResult>,
-        leg: RetryState,
+        results: Vec<CheckResult>,
+        retry: RetryState,
     ) -> DeferredResults {
-        let mut resolved = DeferredResults::default();
-        let (mut known_better, mut no_news) = (Vec::new(), Vec::new());
-        for (n, (answer, &(place, slot))) in each.into_iter().zip(batch.places()).enumerate() {
-            let Err(WireError::NotOwner { epoch, owner, .. }) = answer else {
-                let answer = answer.map(proxied).map_err(|error| leg.told(error));
-                resolved.results.push((place, answer));
+        let mut output = DeferredResults::default();
+        // Positions in the batch, by whether the rejection named a newer owner.
+        let (mut redirected, mut not_redirected) = (Vec::new(), Vec::new());
+        for (position, result) in results.into_iter().enumerate() {
+            let (index, slot) = batch.entries()[position];
+            let Err(WireError::NotOwner { epoch, owner, .. }) = result else {
+                let result = result.map_err(|error| retry.caller_error(error));
+                output.results.push((index, result.map(mark_proxied)));
                 continue;
             };
-            let is_news = self.forwarder.learn(slot, epoch, owner);
-            // Another check of the slot may have brought the news already.
-            let moved = is_news || known_better.iter().any(|&(_, other)| other == slot);
-            let next = if moved { leg.retried() } else { leg.paused() };
-            match next {
-                Some(_) if moved => known_better.push((n, slot)),
-                Some(_) => no_news.push((n, slot)),
-                None => {
-                    let error = leg.told(self.forwarder.sealed_out(1));
-                    resolved.results.push((place, Err(error)));
+            // An earlier check of the same slot may have applied the redirect already.
+            let has_new_owner = self.forwarder.on_not_owner(slot, epoch, NodeId(owner))
+                || redirected
+                    .iter()
+                    .any(|&p: &usize| batch.entries()[p].1 == slot);
+            if has_new_owner && retry.retry().is_some() {
+                redirected.push(position);
+            } else if !has_new_owner && retry.retry_after_route_update().is_some() {
+                not_redirected.push(position);
+            } else {
+                let error = retry.caller_error(self.forwarder.owner_wait_timed_out(1));
+                output.results.push((index, Err(error)));
+            }
+        }
+        if redirected.is_empty() && not_redirected.is_empty() {
+            return output;
+        }
+
+        let requests = batch.decode();
+        let check_at = |position| batch.check_at(position, &requests);
+        if let Some(retry) = retry.retry() {
+            let routed = self.route(redirected.into_iter().map(check_at), retry);
+            output.results.extend(routed.results);
+            output.remaining.extend(routed.remaining);
+        }
+        if let Some(retry) = retry.retry_after_route_update() {
+            let mut by_slot = Batcher::new(clock::mono_now());
+            for check in not_redirected.into_iter().map(check_at) {
+                if let Err(error) = by_slot.add(check.slot, &check) {
+                    output.results.push((check.index, Err(error)));
                 }
             }
-        }
-        let asks = batch.asks();
-        let part = |wanted: &[(usize, Slot)]| -> Vec<PendingCheck<'_>> {
-            let items = wanted.iter();
-            items
-                .filter_map(|&(n, _)| batch.item(n, asks.get(n)?))
-                .collect()
-        };
-        if let Some(leg) = leg.retried().filter(|_| !known_better.is_empty()) {
-            let sent = self.sort(part(&known_better).into_iter(), leg);
-            resolved.results.extend(sent.results);
-            resolved.remaining.extend(sent.remaining);
-        }
-        if let Some(leg) = leg.paused() {
-            let now = clock::mono_now();
-            let mut waiting = RoutedChecks::default();
-            for item in part(&no_news) {
-                waiting.hold(&item, now);
+            for (_, batch) in by_slot.finish() {
+                let task = Arc::clone(self).reroute_after_route_update(batch, retry);
+                output.remaining.push(Box::pin(task));
             }
-            for (_, batch) in waiting.waits {
-                let this = Arc::clone(self);
-                let later = async move { this.after_news(batch, leg).await };
-                resolved.remaining.push(Box::pin(later));
-            }
-            resolved.results.extend(waiting.decided);
         }
-        resolved
+        output
     }
 
-    /// Sends a batch on its way again when there is news, or after a while without.
-    async fn after_news(self: Arc<Self>, batch: CheckBatch, leg: RetryState) -> DeferredResults {
-        let mut changes = self.forwarder.subscribe();
-        let wait = self
-            .forwarder
-            .options
-            .route_update_wait
-            .min(batch.remaining());
-        // Whether there was news or not, the check is sent.
-        drop(tokio::time::timeout(wait, changes.changed()).await);
-        self.sort_again(&batch, leg)
-    }
-
-    /// Waits until a slot is served here or elsewhere, and goes on there.
-    async fn wait_for(
+    /// Waits until `slot` is served, here or by another node, and then continues there.
+    async fn wait_for_slot(
         self: Arc<Self>,
         slot: Slot,
         batch: CheckBatch,
-        leg: RetryState,
+        retry: RetryState,
     ) -> DeferredResults {
         let mut changes = self.forwarder.subscribe();
-        let wait = self
-            .forwarder
-            .options
-            .owner_wait
-            .min(with_margin(batch.remaining()));
-        let mut over = pin!(tokio::time::sleep(wait));
+        let mut timeout = pin!(self.forwarder.owner_wait_timer(batch.remaining()));
         loop {
             changes.borrow_and_update();
             if let SlotRoute::Proxy(_) = self.forwarder.route(slot) {
-                return self.sort_again(&batch, leg);
+                return self.reroute(&batch, retry);
             }
-            match self.decide_here(&batch, leg).await {
-                Ok(Some(resolved)) => return resolved,
-                Ok(None) => {}
-                Err(error) => return decided(batch.fail_all(&leg.told(error))),
+            if let Some(results) = self.decide_locally(&batch, retry).await {
+                return results;
             }
             tokio::select! {
-                // Both arms are cancel safe.
                 changed = changes.changed() => if changed.is_err() {
                     break;
                 },
-                () = over.as_mut() => break,
+                () = timeout.as_mut() => break,
             }
         }
-        let error = leg.told(self.forwarder.sealed_out(batch.len()));
-        decided(batch.fail_all(&error))
+        let error = self.forwarder.owner_wait_timed_out(batch.len());
+        fail(&batch, retry, error)
     }
 
-    /// Decides a batch that was left over although its slots are served here: reads from the store for
-    /// what is not in memory by now.
-    async fn read_for(self: Arc<Self>, batch: CheckBatch, leg: RetryState) -> DeferredResults {
-        match self.decide_here(&batch, leg).await {
-            Ok(Some(resolved)) => resolved,
-            Ok(None) => self.sort_again(&batch, leg),
-            Err(error) => decided(batch.fail_all(&leg.told(error))),
+    async fn decide_evicted(
+        self: Arc<Self>,
+        batch: CheckBatch,
+        retry: RetryState,
+    ) -> DeferredResults {
+        match self.decide_locally(&batch, retry).await {
+            Some(results) => results,
+            None => self.reroute(&batch, retry),
         }
     }
 
-    /// Decides a batch by the local limiter; `None` if that serves none of it.
-    async fn decide_here(
+    /// Decides as much of a batch as the local limiter can, waits for durability, and routes the rest.
+    /// Returns `None` if none of its slots is served here.
+    async fn decide_locally(
         self: &Arc<Self>,
         batch: &CheckBatch,
-        leg: RetryState,
-    ) -> Result<Option<DeferredResults>, WireError> {
-        let mut answers = Vec::new();
-        let mut left_over = {
-            let asks = batch.asks();
-            self.local
-                .decide(&asks, batch.mode, OnEvicted::Defer, &mut answers)
-        };
-        // What is not served here must not wait for a turn to read, only to learn that.
-        let is_served = |&(_, slot): &(usize, Slot)| self.local.serves(slot);
-        if left_over.len() >= batch.len() && batch.places().iter().any(is_served) {
-            (answers, left_over) = self.decide_reading(batch).await?;
+        retry: RetryState,
+    ) -> Option<DeferredResults> {
+        let limiter = self.local.limiter();
+        let (mut decisions, mut deferred) = check_batch(limiter, batch, OnEvicted::Defer);
+        // Do not queue for a disk read only to find out that the slot is not served.
+        if deferred.len() == batch.len() && batch.slots().any(|slot| limiter.serves(slot)) {
+            let owned = batch.clone();
+            let load =
+                move |limiter: &dyn LocalLimiter| check_batch(limiter, &owned, OnEvicted::Load);
+            match self.local.run_blocking(batch.remaining(), load).await {
+                Ok(loaded) => (decisions, deferred) = loaded,
+                Err(error) => {
+                    limiter.record_late_errors(batch.len());
+                    return Some(fail(batch, retry, error));
+                }
+            }
         }
-        if left_over.len() >= batch.len() {
-            return Ok(None);
+        if deferred.len() == batch.len() {
+            return None;
         }
-        let waits = answers.iter().enumerate();
-        let wait = waits
-            .filter(|(n, _)| left_over.binary_search(n).is_err())
-            .filter_map(|(_, answer)| answer.barrier)
-            .reduce(CommitBarrier::join);
-        let kept = match wait {
-            Some(wait) => self.kept_in_time(wait, batch.remaining()).await,
+
+        let decided: Vec<_> = decisions
+            .into_iter()
+            .enumerate()
+            .filter(|(position, _)| deferred.binary_search(position).is_err())
+            .collect();
+        let barriers = decided.iter().filter_map(|(_, pending)| pending.barrier);
+        let outcome = match barriers.reduce(CommitBarrier::join) {
+            Some(barrier) => self.local.wait_durable(barrier, batch.remaining()).await,
             None => Ok(CommitOutcome::Durable),
         };
-        let outcome = GrantFilter::new(&kept, &**self);
-        let asks = batch.asks();
-        let again = left_over
-            .iter()
-            .filter_map(|&n| batch.item(n, asks.get(n)?));
-        let mut resolved = self.sort(again, leg);
-        let each = answers.into_iter().zip(batch.places()).enumerate();
-        let here = each.filter(|(n, _)| left_over.binary_search(n).is_err());
-        resolved
-            .results
-            .extend(here.map(|(_, (answer, &(place, _)))| {
-                let answer = answer.release(outcome);
-                (place, answer.map_err(|error| leg.told(error)))
-            }));
-        Ok(Some(resolved))
+        let filter = GrantFilter::new(&outcome, limiter);
+
+        let requests = batch.decode();
+        let check_at = |position| batch.check_at(position, &requests);
+        let mut output = self.route(deferred.into_iter().map(check_at), retry);
+        for (position, pending) in decided {
+            let result = pending.release(filter);
+            let result = result.map_err(|error| retry.caller_error(error));
+            output.results.push((batch.entries()[position].0, result));
+        }
+        Some(output)
     }
 }
 
-/// The decision of an owner as the node that asked it passes it on.
-pub(super) fn proxied(mut decision: WireDecision) -> WireDecision {
-    if decision.source == WireSource::Owner {
-        decision.source = WireSource::Proxied;
-    }
-    decision
+/// Returns the decisions and the positions of the deferred checks.
+fn check_batch(
+    limiter: &dyn LocalLimiter,
+    batch: &CheckBatch,
+    on_evicted: OnEvicted,
+) -> (Vec<PendingDecision>, Vec<usize>) {
+    let mut decisions = Vec::with_capacity(batch.len());
+    let deferred = limiter.check_batch(&batch.decode(), batch.mode(), on_evicted, &mut decisions);
+    (decisions, deferred)
 }
 
-const fn decided(decided: Vec<(usize, CheckResult)>) -> DeferredResults {
-    DeferredResults {
-        results: decided,
-        remaining: Vec::new(),
-    }
+fn fail(batch: &CheckBatch, retry: RetryState, error: WireError) -> DeferredResults {
+    batch.fail_all(&retry.caller_error(error)).into()
 }

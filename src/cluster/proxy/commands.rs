@@ -1,233 +1,218 @@
-//! Commands for keys that this node does not serve: passed on whole. One that may have been carried
-//! out is never sent again, since a refund that is carried out twice lets too much through.
+//! The retry loop for commands (refund, reserve, settle, cancel and reset).
+//!
+//! A command that may have been executed is never sent again: a refund that runs twice would let the key
+//! exceed its limit.
 
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::checks::{RetryState, proxied};
-use super::forwarder::{queue_full, with_margin};
-use super::local::LocalLimiter;
+use super::deferred::{CommandResponse, Hop};
+use super::forwarder::{ForwardRequest, Forwarder, QUEUE_FULL, mark_proxied};
+use super::local::{LocalExecutor, LocalLimiter};
 use super::peers::ForwardError;
-use super::router::Router;
+use super::retry::RetryState;
 use crate::client::peer_request::EncodedRequest;
-use crate::engine::clock;
-use crate::engine::decide::OnEvicted;
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use crate::engine::{GrantFilter, OnEvicted, clock, release_command_response};
+use crate::protocol::client::{RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame;
 use crate::routing::slot_map::SlotRoute;
-use crate::server::{CommandResponse, GrantFilter, Hop, release_command_response};
-use crate::types::{MonoTime, NodeId, Slot};
+use crate::types::NodeId;
 
-/// A command on its way.
-struct Command {
-    request: EncodedRequest,
-    slot: Slot,
-    deadline: MonoTime,
+/// Executes deferred commands by forwarding them, reading their keys, or waiting for their slots.
+#[derive(Debug)]
+pub(super) struct CommandProxy {
+    local: LocalExecutor,
+    forwarder: Arc<Forwarder>,
 }
 
-impl<L: LocalLimiter> Router<L> {
-    /// Has a command carried out where its key is owned.
-    pub(super) fn command_elsewhere(
+impl CommandProxy {
+    pub(super) const fn new(local: LocalExecutor, forwarder: Arc<Forwarder>) -> Self {
+        Self { local, forwarder }
+    }
+
+    pub(super) fn start(
         self: &Arc<Self>,
         body: &RequestBody<'_>,
-        left: Duration,
-        via: Hop,
+        timeout: Duration,
+        hop: Hop,
     ) -> CommandResponse {
-        let Some(key) = key_of(body) else {
-            let reason = "this is not a command".to_owned();
-            return CommandResponse::Ready(failed(WireError::Malformed { reason }), None);
+        let reject = |error| CommandResponse::Ready(ResponseBody::Failed(error), None);
+        let Some(key) = command_key(body) else {
+            let reason = "the request is not a command".to_owned();
+            return reject(WireError::Malformed { reason });
         };
-        let Ok(request) = EncodedRequest::command(body) else {
-            return CommandResponse::Ready(failed(WireError::Unavailable), None);
+        let Ok(encoded) = EncodedRequest::command(body) else {
+            return reject(WireError::Unavailable);
         };
-        let command = Command {
-            request,
-            slot: self.local.slot(key),
-            deadline: clock::mono_now().plus(left),
+        let command = ForwardRequest {
+            encoded,
+            checks: 1,
+            slot: self.local.limiter().slot_of(key),
+            deadline: clock::mono_now().plus(timeout),
         };
-        let this = Arc::clone(self);
-        CommandResponse::Deferred(Box::pin(async move { this.carry_on(command, via).await }))
+        CommandResponse::Deferred(Box::pin(Arc::clone(self).run(command, hop)))
     }
 
-    async fn carry_on(self: Arc<Self>, command: Command, via: Hop) -> ResponseBody {
-        if self.forwarder.is_evicted() {
-            return self.without_owner(&command);
+    async fn run(self: Arc<Self>, command: ForwardRequest, hop: Hop) -> ResponseBody {
+        let forwarder = &self.forwarder;
+        if forwarder.is_evicted() {
+            return self.owner_unreachable(&command, WireError::Unavailable);
         }
-        let mut changes = self.forwarder.subscribe();
-        let mut over = pin!(tokio::time::sleep(
-            self.forwarder
-                .options
-                .owner_wait
-                .min(with_margin(command.left()))
-        ));
-        let mut leg = RetryState::first(via);
+        let mut changes = forwarder.subscribe();
+        let mut timeout = pin!(forwarder.owner_wait_timer(command.remaining()));
+        let mut retry = RetryState::new(hop);
         loop {
             changes.borrow_and_update();
-            match (self.forwarder.route(command.slot), via) {
-                (SlotRoute::Proxy(_), Hop::Forwarded) => {
-                    return failed(self.forwarder.not_owner(command.slot));
+            if let SlotRoute::Proxy(owner) = forwarder.route(command.slot) {
+                if hop == Hop::Forwarded {
+                    return ResponseBody::Failed(forwarder.not_owner(command.slot));
                 }
-                (SlotRoute::Proxy(owner), Hop::Client | Hop::Relayed) => {
-                    match self.pass_on(owner, &command, leg).await {
-                        Ok(body) => return body,
-                        Err(next) => leg = next,
-                    }
-                    continue;
+                match self.forward(owner, &command, retry).await {
+                    ControlFlow::Break(response) => return response,
+                    ControlFlow::Continue(next) => retry = next,
                 }
-                (SlotRoute::Local | SlotRoute::Unknown, _) => {}
+                continue;
             }
-            if let Some(body) = self.carry_out_here(&command).await {
-                return body;
+            if let Some(response) = self.execute_locally(&command).await {
+                return response;
             }
-            if self.forwarder.is_ownerless(command.slot) {
-                return self.without_owner(&command);
+            if forwarder.is_ownerless(command.slot) {
+                return self.owner_unreachable(&command, WireError::Unavailable);
             }
             tokio::select! {
-                // Both arms are cancel safe.
                 changed = changes.changed() => if changed.is_err() {
-                    return failed(WireError::Unavailable);
+                    return ResponseBody::Failed(WireError::Unavailable);
                 },
-                () = over.as_mut() => return failed(self.forwarder.sealed_out(1)),
+                () = timeout.as_mut() => {
+                    return ResponseBody::Failed(forwarder.owner_wait_timed_out(1));
+                }
             }
         }
     }
 
-    /// Has `owner` carry a command out; the next leg if it is another node's.
-    async fn pass_on(
+    /// Sends the command to `owner`. Continues only if it was certainly not executed and a retry is left.
+    async fn forward(
         &self,
         owner: NodeId,
-        command: &Command,
-        leg: RetryState,
-    ) -> Result<ResponseBody, RetryState> {
-        let request = (command.request.clone(), 1);
-        let (forwarder, deadline) = (&self.forwarder, command.deadline);
-        let asked = forwarder.ask_or_relay(owner, command.slot, &request, deadline, leg.via);
-        let why = match asked.await {
+        command: &ForwardRequest,
+        retry: RetryState,
+    ) -> ControlFlow<ResponseBody, RetryState> {
+        let forwarder = &self.forwarder;
+        let (error, caller_error) = match forwarder.forward(owner, command, retry.hop()).await {
             Ok(ResponseBody::Failed(WireError::NotOwner { epoch, owner, .. })) => {
-                let is_news = self.forwarder.learn(command.slot, epoch, owner);
-                return self.once_more(leg, is_news, command).await;
+                if forwarder.on_not_owner(command.slot, epoch, NodeId(owner)) {
+                    return self.continue_with(retry.retry());
+                }
+                return self.retry_after_route_update(command, retry).await;
             }
             Ok(ResponseBody::Failed(WireError::Unavailable)) => {
-                return self.once_more(leg, false, command).await;
+                return self.retry_after_route_update(command, retry).await;
             }
             Ok(ResponseBody::Reserved {
                 decision,
                 reservation,
             }) => {
-                return Ok(ResponseBody::Reserved {
-                    decision: proxied(decision),
+                return ControlFlow::Break(ResponseBody::Reserved {
+                    decision: mark_proxied(decision),
                     reservation,
                 });
             }
-            Ok(body) => return Ok(body),
-            Err(ForwardError::Overloaded) => return Ok(failed(queue_full())),
-            Err(why @ (ForwardError::NoAddress | ForwardError::NotSent(_))) => {
-                let moved = self.forwarder.route(command.slot) != SlotRoute::Proxy(owner);
-                match leg.retried().filter(|_| moved) {
-                    Some(leg) => return Err(leg),
-                    None => why,
+            Ok(response) => return ControlFlow::Break(response),
+            Err(ForwardError::Overloaded) => {
+                return ControlFlow::Break(ResponseBody::Failed(QUEUE_FULL));
+            }
+            Err(error @ (ForwardError::NoAddress | ForwardError::NotSent(_))) => {
+                let has_moved = forwarder.route(command.slot) != SlotRoute::Proxy(owner);
+                match retry.retry().filter(|_| has_moved) {
+                    Some(retry) => return ControlFlow::Continue(retry),
+                    None => (error, WireError::Unavailable),
                 }
             }
-            Err(why @ (ForwardError::Lost | ForwardError::InDoubt(_))) => why,
+            Err(error @ (ForwardError::Lost | ForwardError::InDoubt(_))) => {
+                (error, WireError::ResponseLost)
+            }
         };
-        self.forwarder.unanswered(owner, 1, &why);
-        Ok(self.without_answer(command, &why))
+        forwarder.log_unreachable(owner, 1, &error);
+        ControlFlow::Break(self.owner_unreachable(command, caller_error))
     }
 
-    async fn once_more(
+    async fn retry_after_route_update(
         &self,
-        leg: RetryState,
-        is_news: bool,
-        command: &Command,
-    ) -> Result<ResponseBody, RetryState> {
-        let next = if is_news { leg.retried() } else { leg.paused() };
-        let Some(leg) = next else {
-            return Ok(failed(self.forwarder.sealed_out(1)));
+        command: &ForwardRequest,
+        retry: RetryState,
+    ) -> ControlFlow<ResponseBody, RetryState> {
+        let retry = self.continue_with(retry.retry_after_route_update())?;
+        self.forwarder
+            .wait_for_route_update(command.remaining())
+            .await;
+        ControlFlow::Continue(retry)
+    }
+
+    /// Fails the command if its retries are used up.
+    fn continue_with(&self, retry: Option<RetryState>) -> ControlFlow<ResponseBody, RetryState> {
+        match retry {
+            Some(retry) => ControlFlow::Continue(retry),
+            None => {
+                ControlFlow::Break(ResponseBody::Failed(self.forwarder.owner_wait_timed_out(1)))
+            }
+        }
+    }
+
+    /// The response when the owner did not answer. A reservation is decided by `on_failure`, and anything
+    /// that the owner may have reserved stays counted. Other commands fail with `error`.
+    fn owner_unreachable(&self, command: &ForwardRequest, error: WireError) -> ResponseBody {
+        let Some(RequestBody::Reserve { check, .. }) = decode(&command.encoded) else {
+            return ResponseBody::Failed(error);
         };
-        if !is_news {
-            let wait = self.forwarder.options.route_update_wait.min(command.left());
-            let mut changes = self.forwarder.subscribe();
-            // Whether there was news or not, it is sent.
-            drop(tokio::time::timeout(wait, changes.changed()).await);
-        }
-        Err(leg)
-    }
-
-    /// What is answered when there is no owner that could be asked.
-    fn without_owner(&self, command: &Command) -> ResponseBody {
-        let why = ForwardError::NotSent(WireError::Unavailable.into());
-        self.without_answer(command, &why)
-    }
-
-    /// What is answered when the owner did not: a reservation goes by `on_failure`, and what the
-    /// owner may have reserved stays counted; of all else the caller is told what is known.
-    fn without_answer(&self, command: &Command, why: &ForwardError) -> ResponseBody {
-        if let Some(RequestBody::Reserve { check: ask, .. }) = command.body() {
-            return self.reserve_without_owner(&ask);
-        }
-        failed(match why {
-            ForwardError::Lost | ForwardError::InDoubt(_) => WireError::ResponseLost,
-            ForwardError::Overloaded => queue_full(),
-            ForwardError::NoAddress | ForwardError::NotSent(_) => WireError::Unavailable,
-        })
-    }
-
-    fn reserve_without_owner(&self, ask: &CheckRequest<'_>) -> ResponseBody {
-        match self.local.owner_unreachable(ask) {
+        match self.local.limiter().owner_unreachable(&check) {
             Ok(decision) => ResponseBody::Reserved {
                 decision,
                 reservation: None,
             },
-            Err(error) => failed(error),
+            Err(error) => ResponseBody::Failed(error),
         }
     }
 
-    /// Carries a command out by the local limiter; `None` if that does not serve its slot.
-    async fn carry_out_here(self: &Arc<Self>, command: &Command) -> Option<ResponseBody> {
-        let at_once = self.local.execute(&command.body()?, OnEvicted::Defer);
-        let done = if at_once.is_some() || !self.local.serves(command.slot) {
-            Ok(at_once)
-        } else {
-            let left = command.left();
-            self.carry_out_reading(&command.request, left).await
+    /// Executes the command on the local limiter and waits for durability. Returns `None` if its slot is
+    /// not served here.
+    async fn execute_locally(&self, command: &ForwardRequest) -> Option<ResponseBody> {
+        let limiter = self.local.limiter();
+        let mut executed = limiter.execute(&decode(&command.encoded)?, OnEvicted::Defer);
+        if executed.is_none() && limiter.serves(command.slot) {
+            let encoded = command.encoded.clone();
+            let load = move |limiter: &dyn LocalLimiter| {
+                limiter.execute(&decode(&encoded)?, OnEvicted::Load)
+            };
+            match self.local.run_blocking(command.remaining(), load).await {
+                Ok(loaded) => executed = loaded,
+                Err(error) => return Some(ResponseBody::Failed(error)),
+            }
+        }
+        let (response, barrier) = executed?;
+        let Some(barrier) = barrier else {
+            return Some(response);
         };
-        let (body, wait) = match done {
-            Ok(done) => done?,
-            Err(error) => return Some(failed(error)),
-        };
-        let Some(wait) = wait else {
-            return Some(body);
-        };
-        let kept = self.kept_in_time(wait, command.left()).await;
-        let outcome = GrantFilter::new(&kept, &**self);
-        Some(release_command_response(&body, Some(wait), outcome))
+        let outcome = self.local.wait_durable(barrier, command.remaining()).await;
+        let filter = GrantFilter::new(&outcome, limiter);
+        Some(release_command_response(&response, Some(barrier), filter))
     }
 }
 
-impl Command {
-    fn left(&self) -> Duration {
-        self.deadline.since(clock::mono_now())
-    }
-
-    fn body(&self) -> Option<RequestBody<'_>> {
-        frame::decode(self.request.body()).ok()
-    }
+fn decode(encoded: &EncodedRequest) -> Option<RequestBody<'_>> {
+    frame::decode(encoded.body()).ok()
 }
 
-/// The key that a command is about; `None` for what is no command.
-const fn key_of<'a>(body: &RequestBody<'a>) -> Option<&'a str> {
+/// The key that a command applies to, or `None` if the request is not a command.
+const fn command_key<'a>(body: &RequestBody<'a>) -> Option<&'a str> {
     match body {
         RequestBody::Refund { target, .. }
         | RequestBody::Settle { target, .. }
         | RequestBody::Cancel { target, .. }
         | RequestBody::Reset { target } => Some(target.key),
-        RequestBody::Reserve { check: ask, .. } => Some(ask.target.key),
+        RequestBody::Reserve { check, .. } => Some(check.target.key),
         RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => None,
     }
-}
-
-const fn failed(error: WireError) -> ResponseBody {
-    ResponseBody::Failed(error)
 }

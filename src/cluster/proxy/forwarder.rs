@@ -1,53 +1,63 @@
-//! What the forwarding knows: the slot map, who waits for it to change, the connections to owners,
-//! and what was counted.
+//! This node's routing table, and the connections over which it forwards requests.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Sleep;
 
+use super::deferred::Hop;
 use super::peers::{ForwardError, PeerPool};
-use crate::client::RetryPolicy;
+use super::retry::with_margin;
 use crate::client::peer::PeerClientConfig;
 use crate::client::peer_request::EncodedRequest;
+use crate::client::{self, RetryPolicy};
 use crate::engine::clock;
-use crate::protocol::client::ResponseBody;
+use crate::protocol::client::{ResponseBody, WireDecision, WireSource};
 use crate::protocol::error::WireError;
+use crate::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
 use crate::routing::slot_map::{SlotMap, SlotRoute};
-use crate::server::ServerLimits;
 use crate::telemetry::NodeLogThrottle;
-use crate::types::{Epoch, NodeId, Slot, SlotRecord, SlotSet};
+use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotRecord, SlotSet};
 
-/// Longest wait for an owner's answer, whatever the caller's deadline: an owner that takes longer is
-/// as good as gone.
+/// An owner that takes longer than this is treated as unreachable, whatever the caller's deadline.
 const MAX_RESPONSE_WAIT: Duration = Duration::from_secs(10);
 
-/// When to come back after a slot had no owner for as long as was waited.
-const NO_OWNER_RETRY_MS: u32 = 100;
-
-/// When to come back after an owner's queue was full.
-const QUEUE_FULL_RETRY_MS: u32 = 20;
-
-/// Least time between two lines that say of one owner that it cannot be reached.
+/// Minimum interval between two "owner unreachable" log lines about the same node.
 const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long checks may be kept waiting, and how many, and whether they are sent again.
+/// Delay of a route update per subscribed client. Routes take up to 26 kB, so this caps the traffic at
+/// 130 MB/s for up to 2,500 clients while slots move.
+const ROUTES_DEBOUNCE_PER_CLIENT: Duration = Duration::from_micros(200);
+
+/// Until clients get the update, their checks for moved slots have to be forwarded.
+const MAX_ROUTES_DEBOUNCE: Duration = Duration::from_millis(500);
+
+/// The error when a slot had no owner for as long as the request could wait.
+const NO_OWNER: WireError = WireError::Overloaded { retry_ms: 100 };
+
+/// The error when too many requests are queued for an owner.
+pub(super) const QUEUE_FULL: WireError = WireError::Overloaded { retry_ms: 20 };
+
+/// Timeouts and limits of the proxy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProxyOptions {
-    /// For a slot that is sealed, or has no known owner, to get one. 250 ms: a hand-off's seal takes
-    /// some milliseconds, and a caller's own deadline is seldom below it.
+    /// How long a request waits for its slot to get an owner. A hand-off freezes a slot for a few
+    /// milliseconds, and callers' deadlines are rarely below the default of 250 ms.
     pub(crate) owner_wait: Duration,
-    /// For news, when a node that was named as the owner does not know of it yet.
+    /// How long a request waits for a route update after the presumed owner has rejected it.
     pub(crate) route_update_wait: Duration,
-    /// For more changes, before a change of the routes is told to clients: a hand-off is many. Longer where
-    /// there are many clients.
+    /// Minimum delay before clients are sent changed routes, since a rebalance makes many changes.
     pub(crate) routes_debounce: Duration,
-    /// Most checks that wait for one owner, over all workers: one that is silent leaves room for others.
+    /// Maximum number of checks in flight to one owner, over all workers. It keeps an unresponsive owner
+    /// from using up the server's in-flight limit.
     pub(crate) max_checks_per_owner: usize,
-    /// Whether a check is sent again whose connection was lost on its way. It may then be counted
-    /// twice, which costs its key permits; commands are never sent again.
+    /// Whether a check that was lost in flight is sent again, at the risk of being counted twice.
+    /// Commands never are.
     pub(crate) resend_lost: RetryPolicy,
 }
 
@@ -57,81 +67,110 @@ impl Default for ProxyOptions {
             owner_wait: Duration::from_millis(250),
             route_update_wait: Duration::from_millis(25),
             routes_debounce: Duration::from_millis(20),
-            max_checks_per_owner: ServerLimits::default().max_deferred_per_owner(),
+            max_checks_per_owner: 8192,
             resend_lost: RetryPolicy::AtLeastOnce,
         }
     }
 }
 
-/// What the forwarding has counted since the process began.
+/// The proxy's counters since the process started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ProxyCounts {
-    /// Checks and commands passed on to their owners.
+    /// Checks and commands forwarded to other nodes.
     pub(crate) proxied: u64,
-    /// Checks that another node passed on to this one in vain, and those that this one did.
+    /// `NotOwner` errors sent and received.
     pub(crate) not_owner: u64,
-    /// Checks that waited for a slot in vain.
+    /// Requests that timed out waiting for their slot to get an owner.
     pub(crate) owner_wait_timeouts: u64,
 }
 
-/// See the module. One for all workers of a node.
+/// A batch of checks or a command, ready to be sent to another node.
+pub(super) struct ForwardRequest {
+    pub(super) encoded: EncodedRequest,
+    /// The number of checks, or 1 for a command.
+    pub(super) checks: usize,
+    /// The slot whose replicas can relay the request.
+    pub(super) slot: Slot,
+    pub(super) deadline: MonoTime,
+}
+
+impl ForwardRequest {
+    pub(super) fn remaining(&self) -> Duration {
+        self.deadline.since(clock::mono_now())
+    }
+}
+
+/// Knows who owns each slot and sends requests there. The controller keeps it up to date, and all workers
+/// share it.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
-    /// This node.
-    pub(super) me: NodeId,
+    local_node: NodeId,
     map: SlotMap,
-    /// Counts changes of the map and the gates; who waits is woken by it.
-    pub(super) changes: watch::Sender<u64>,
+    /// Wakes waiting requests when the routes or the set of locally served slots change.
+    changes: watch::Sender<()>,
+    /// Connections to owners, which do not forward what they receive.
     peers: PeerPool,
-    /// To nodes that ask an owner for this one.
+    /// Connections to replicas that forward requests to the owner on this node's behalf.
     relays: PeerPool,
-    unanswered_log: Mutex<NodeLogThrottle>,
+    /// The cluster has evicted this node, so it can neither grant nor forward.
+    evicted: AtomicBool,
+    /// This node reaches no other node, so its routes may be stale.
+    partitioned: AtomicBool,
+    /// Local slots that have been unavailable for so long that requests no longer wait for them.
+    ownerless: Mutex<SlotSet>,
+    options: ProxyOptions,
+    unreachable_log: Mutex<NodeLogThrottle>,
     proxied: AtomicU64,
     not_owner: AtomicU64,
-    sealed_out: AtomicU64,
-    /// The cluster has shut this node out: it neither grants nor can ask who does.
-    pub(super) mark_evicted: AtomicBool,
-    /// This node reaches none of the others: what it knows of owners may be old.
-    pub(super) partitioned: AtomicBool,
-    /// Slots of this node that it has long not been able to serve: checks do not wait for them.
-    ownerless: Mutex<SlotSet>,
-    pub(super) options: ProxyOptions,
+    owner_wait_timeouts: AtomicU64,
 }
 
 impl Forwarder {
-    /// The forwarding of node `me`, which knows of no other node and no owner yet. It connects to owners
-    /// by the first setup, and by the second to nodes that are to ask an owner for it.
+    /// Creates a forwarder with an empty slot map.
     pub(crate) fn new(
-        me: NodeId,
-        (peer, relay): (PeerClientConfig, PeerClientConfig),
-        waits: ProxyOptions,
+        local_node: NodeId,
+        peer_config: PeerClientConfig,
+        relay_config: PeerClientConfig,
+        options: ProxyOptions,
     ) -> Self {
         Self {
-            me,
-            map: SlotMap::new(me),
-            changes: watch::Sender::new(0),
-            peers: PeerPool::new(peer, waits.max_checks_per_owner),
-            relays: PeerPool::new(relay, waits.max_checks_per_owner),
-            unanswered_log: Mutex::default(),
-            proxied: AtomicU64::new(0),
-            not_owner: AtomicU64::new(0),
-            sealed_out: AtomicU64::new(0),
-            mark_evicted: AtomicBool::new(false),
+            local_node,
+            map: SlotMap::new(local_node),
+            changes: watch::Sender::new(()),
+            peers: PeerPool::new(peer_config, options.max_checks_per_owner),
+            relays: PeerPool::new(relay_config, options.max_checks_per_owner),
+            evicted: AtomicBool::new(false),
             partitioned: AtomicBool::new(false),
             ownerless: Mutex::new(SlotSet::EMPTY),
-            options: waits,
+            options,
+            unreachable_log: Mutex::default(),
+            proxied: AtomicU64::new(0),
+            not_owner: AtomicU64::new(0),
+            owner_wait_timeouts: AtomicU64::new(0),
         }
     }
 
-    /// The slot map, to read.
     pub(crate) const fn map(&self) -> &SlotMap {
         &self.map
     }
 
-    /// Takes in chosen configurations. Who has become an owner lives.
+    pub(super) const fn options(&self) -> &ProxyOptions {
+        &self.options
+    }
+
+    pub(crate) fn counts(&self) -> ProxyCounts {
+        ProxyCounts {
+            proxied: self.proxied.load(Ordering::Relaxed),
+            not_owner: self.not_owner.load(Ordering::Relaxed),
+            owner_wait_timeouts: self.owner_wait_timeouts.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Applies chosen slot configurations. A new owner is evidently alive, so reconnect backoff is
+    /// skipped for it.
     pub(crate) fn apply(&self, records: &[SlotRecord]) {
-        if self.map().apply(records) {
-            let owners: BTreeSet<NodeId> = records.iter().map(|it| it.chosen.owner).collect();
+        if self.map.apply(records) {
+            let owners: BTreeSet<_> = records.iter().map(|record| record.chosen.owner).collect();
             for owner in owners {
                 self.peers.reconnect_now(owner);
             }
@@ -139,194 +178,275 @@ impl Forwarder {
         }
     }
 
-    /// Says that a node can be reached, as far as this one knows.
+    /// Skips the reconnect backoff for a node that has been heard from.
     pub(crate) fn mark_reachable(&self, node: NodeId) {
         self.peers.reconnect_now(node);
         self.relays.reconnect_now(node);
     }
 
-    /// Closes the connections that this thread has asked over, of which it needs none any more.
-    pub(super) fn close_thread_connections(&self) {
-        self.peers.leave();
-        self.relays.leave();
-    }
-
-    /// Says where the nodes of the cluster are found, this one included. Connections to others are
-    /// closed.
+    /// Sets the addresses of all nodes, including this one, and closes connections to any others.
     pub(crate) fn set_nodes(&self, nodes: &[(NodeId, String)]) {
-        if self.map().set_nodes(nodes) {
-            let map = self.map();
-            self.peers.retain(|node| map.address(node).is_some());
-            self.relays.retain(|node| map.address(node).is_some());
+        if self.map.set_nodes(nodes) {
+            self.peers.retain(|node| self.map.address(node).is_some());
+            self.relays.retain(|node| self.map.address(node).is_some());
             self.notify_changed();
         }
     }
 
-    /// Sets the hash of the policy set in force, which clients learn with the routes.
+    /// Sets the hash of the active policies, which clients receive with the routes.
     pub(crate) fn set_policies(&self, hash: u64) {
-        if self.map().set_policy_hash(hash) {
+        if self.map.set_policy_hash(hash) {
             self.notify_changed();
         }
     }
 
-    /// To be called after slots have begun to be served here, or ceased to: checks that wait for
-    /// them look again.
+    /// Wakes waiting requests. Call it after this node starts or stops serving a slot.
     pub(crate) fn notify_changed(&self) {
-        self.changes.send_modify(|n| *n = n.wrapping_add(1));
+        self.changes.send_replace(());
     }
 
-    /// From now on every key is answered as one whose owner cannot be reached.
+    /// From now on, treats the owner of every key as unreachable.
     pub(crate) fn mark_evicted(&self) {
-        self.mark_evicted.store(true, Ordering::Release);
+        self.evicted.store(true, Ordering::Release);
         self.notify_changed();
     }
 
-    /// Says whether this node reaches none of the others. While it does not, clients are told no routes:
-    /// others may have taken over what it still takes for its own, and tell them so.
-    pub(crate) fn set_partitioned(&self, cut_off: bool) {
-        if self.partitioned.swap(cut_off, Ordering::AcqRel) != cut_off {
+    /// While partitioned, this node gives clients no routes, because its slots may have failed over.
+    pub(crate) fn set_partitioned(&self, partitioned: bool) {
+        if self.partitioned.swap(partitioned, Ordering::AcqRel) != partitioned {
             self.notify_changed();
         }
     }
 
-    /// Says which slots have been without an owner for so long that no check is to wait for them.
+    /// Sets the slots that have had no owner for so long that requests should not wait for one.
     pub(crate) fn set_ownerless(&self, slots: SlotSet) {
         *self.ownerless.lock() = slots;
     }
 
-    /// Whether [`Forwarder::set_ownerless`] named a slot, which is to be asked only if it is not served
-    /// here.
+    /// May be stale, so check first whether the slot is served here.
     pub(super) fn is_ownerless(&self, slot: Slot) -> bool {
         self.ownerless.lock().contains(slot)
     }
 
-    /// Whether [`Forwarder::shut_out`] was called.
     pub(super) fn is_evicted(&self) -> bool {
-        self.mark_evicted.load(Ordering::Acquire)
+        self.evicted.load(Ordering::Acquire)
     }
 
-    /// What was counted.
-    pub(crate) fn counts(&self) -> ProxyCounts {
-        ProxyCounts {
-            proxied: self.proxied.load(Ordering::Relaxed),
-            not_owner: self.not_owner.load(Ordering::Relaxed),
-            owner_wait_timeouts: self.sealed_out.load(Ordering::Relaxed),
-        }
+    fn is_partitioned(&self) -> bool {
+        self.partitioned.load(Ordering::Acquire)
     }
 
     pub(super) fn route(&self, slot: Slot) -> SlotRoute {
         self.map.route(slot)
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// The answer to who asks this node for a slot of another one's.
+    /// Waits for the next route change, or gives up after a short time.
+    pub(super) async fn wait_for_route_update(&self, remaining: Duration) {
+        let mut changes = self.subscribe();
+        let wait = self.options.route_update_wait.min(remaining);
+        drop(tokio::time::timeout(wait, changes.changed()).await);
+    }
+
+    /// Fires when a request should stop waiting for its slot to get an owner.
+    pub(super) fn owner_wait_timer(&self, remaining: Duration) -> Sleep {
+        tokio::time::sleep(self.options.owner_wait.min(with_margin(remaining)))
+    }
+
+    /// Counts requests that found no owner in time, and returns their error.
+    pub(super) fn owner_wait_timed_out(&self, checks: usize) -> WireError {
+        self.owner_wait_timeouts
+            .fetch_add(checks as u64, Ordering::Relaxed);
+        NO_OWNER
+    }
+
+    /// Fails with `NotOwner` if another node owns `slot`.
+    pub(crate) fn check_not_remote(&self, slot: Slot) -> Result<(), WireError> {
+        match self.route(slot) {
+            SlotRoute::Proxy(_) => Err(self.not_owner(slot)),
+            SlotRoute::Local | SlotRoute::Unknown => Ok(()),
+        }
+    }
+
+    /// Counts a request for another node's slot, and returns the error that redirects it.
     pub(super) fn not_owner(&self, slot: Slot) -> WireError {
         self.not_owner.fetch_add(1, Ordering::Relaxed);
-        match self.map().owner_info(slot) {
+        match self.map.owner_info(slot) {
             Some(owner) => WireError::NotOwner {
                 slot: slot.number(),
                 epoch: owner.epoch.counter,
                 owner: owner.node.0,
             },
-            None => sealed(),
+            None => NO_OWNER,
         }
     }
 
-    /// Takes in that another node answered `NotOwner`; whether it named an owner that is news.
-    pub(super) fn learn(&self, slot: Slot, epoch: u64, owner: u128) -> bool {
+    /// Applies a `NotOwner` redirect from another node. Returns whether it named a newer owner.
+    pub(super) fn on_not_owner(&self, slot: Slot, counter: u64, node: NodeId) -> bool {
         self.not_owner.fetch_add(1, Ordering::Relaxed);
-        let epoch = Epoch {
-            counter: epoch,
-            node: NodeId(owner),
-        };
-        let is_news = self.map().apply_hint(slot, epoch);
-        if is_news {
+        let is_newer = self.map.apply_hint(slot, Epoch { counter, node });
+        if is_newer {
             self.notify_changed();
         }
-        is_news
+        is_newer
     }
 
-    /// Asks a node; an answer comes a little before `left` is over, so that it can be passed on in
-    /// time.
-    pub(super) async fn ask(
+    /// Sends `request` to `owner`. If it certainly was not sent, tries to relay it through the slot's
+    /// other replicas: when only one network link is down, the owner stays in place.
+    pub(super) async fn forward(
         &self,
-        node: NodeId,
-        request: (EncodedRequest, usize),
-        left: Duration,
+        owner: NodeId,
+        request: &ForwardRequest,
+        hop: Hop,
     ) -> Result<ResponseBody, ForwardError> {
-        self.ask_over(&self.peers, node, request, left).await
+        let initial_timeout = request.remaining();
+        let error = match self.send(&self.peers, owner, request).await {
+            Err(error @ (ForwardError::NoAddress | ForwardError::NotSent(_))) => error,
+            result => return result,
+        };
+        // Relaying another node's request could loop, and a partitioned node has no relay to reach.
+        if hop != Hop::Client || self.is_partitioned() {
+            return Err(error);
+        }
+        // If the slot has moved meanwhile, the caller retries with the new owner instead.
+        let current = self.map.owner_info(request.slot);
+        let current = current.filter(|current| current.node == owner);
+        let replicas = current.map(|current| current.replicas).unwrap_or_default();
+        for &relay in replicas.as_slice() {
+            if relay == owner || relay == self.local_node {
+                continue;
+            }
+            // Two more hops are not worth trying once half the time is gone.
+            if request.remaining() <= initial_timeout / 2 {
+                break;
+            }
+            match self.send(&self.relays, relay, request).await {
+                // Nothing was counted, so the next replica can try.
+                Ok(ResponseBody::Failed(WireError::Overloaded { .. } | WireError::Unavailable))
+                | Err(
+                    ForwardError::Overloaded | ForwardError::NoAddress | ForwardError::NotSent(_),
+                ) => {}
+                // The relay may have forwarded it, so not even a check is sent again.
+                Err(ForwardError::Lost) => {
+                    return Err(ForwardError::InDoubt(client::Error::ConnectionLost));
+                }
+                result => return result,
+            }
+        }
+        Err(error)
     }
 
-    /// The same, but the node passes it on if it is not the owner.
-    pub(super) async fn ask_relay(
+    async fn send(
         &self,
+        pool: &PeerPool,
         node: NodeId,
-        request: (EncodedRequest, usize),
-        left: Duration,
+        request: &ForwardRequest,
     ) -> Result<ResponseBody, ForwardError> {
-        self.ask_over(&self.relays, node, request, left).await
-    }
-
-    async fn ask_over(
-        &self,
-        peers: &PeerPool,
-        node: NodeId,
-        (request, checks): (EncodedRequest, usize),
-        left: Duration,
-    ) -> Result<ResponseBody, ForwardError> {
-        let address = self.map().address(node).ok_or(ForwardError::NoAddress)?;
-        let after = with_margin(left.min(MAX_RESPONSE_WAIT));
-        let answer = peers.ask((node, address), request, after).await;
+        let address = self.map.address(node).ok_or(ForwardError::NoAddress)?;
+        let timeout = with_margin(request.remaining().min(MAX_RESPONSE_WAIT));
+        let encoded = request.encoded.clone();
+        let result = pool.request(node, address, encoded, timeout).await;
         if !matches!(
-            answer,
+            result,
             Err(ForwardError::Overloaded | ForwardError::NotSent(_))
         ) {
-            let checks = u64::try_from(checks).unwrap_or(u64::MAX);
-            self.proxied.fetch_add(checks, Ordering::Relaxed);
+            self.proxied
+                .fetch_add(request.checks as u64, Ordering::Relaxed);
         }
-        answer
+        result
     }
 
-    /// Tells that a node could not answer so many checks.
-    pub(super) fn unanswered(&self, node: NodeId, checks: usize, why: &ForwardError) {
-        let checks = u64::try_from(checks).unwrap_or(u64::MAX);
-        let (now, every) = (clock::mono_now(), UNREACHABLE_LOG_INTERVAL);
-        let line = self.unanswered_log.lock().count(node, checks, now, every);
-        if let Some(checks) = line {
-            let cause = std::error::Error::source(why).map(tracing::field::display);
+    pub(super) fn log_unreachable(&self, owner: NodeId, checks: usize, error: &ForwardError) {
+        let due = self.unreachable_log.lock().count(
+            owner,
+            checks as u64,
+            clock::mono_now(),
+            UNREACHABLE_LOG_INTERVAL,
+        );
+        if let Some(checks) = due {
+            let cause = std::error::Error::source(error).map(tracing::field::display);
             tracing::warn!(
-                peer = %node, %why, cause, checks,
-                "owner cannot be reached; its keys are answered by on_failure"
+                peer = %owner, %error, cause, checks,
+                "owner is unreachable; on_failure applies to its keys"
             );
         }
     }
 
-    /// Counts checks that waited in vain, and says what they are answered.
-    pub(super) fn sealed_out(&self, checks: usize) -> WireError {
-        let checks = u64::try_from(checks).unwrap_or(u64::MAX);
-        self.sealed_out.fetch_add(checks, Ordering::Relaxed);
-        sealed()
+    pub(super) fn close_thread_connections(&self) {
+        self.peers.close_thread_connections();
+        self.relays.close_thread_connections();
+    }
+
+    /// A client's long poll for routes. Resolves when their tag differs from `known_tag`, or shortly
+    /// before `timeout`.
+    ///
+    /// # Errors
+    /// [`WireError::Unavailable`] as soon as this node is partitioned or evicted.
+    pub(super) fn watch_routes(
+        self: &Arc<Self>,
+        known_tag: u64,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<ReplicaRoutes, WireError>> + Send + use<> {
+        let this = Arc::clone(self);
+        async move {
+            let mut changes = this.subscribe();
+            let mut timeout = pin!(tokio::time::sleep(with_margin(timeout)));
+            loop {
+                changes.borrow_and_update();
+                if this.is_partitioned() || this.is_evicted() {
+                    return Err(WireError::Unavailable);
+                }
+                if this.map.tag() != known_tag {
+                    // A client without routes gets them immediately.
+                    if known_tag != 0 {
+                        drop(tokio::time::timeout(this.routes_debounce(), timeout.as_mut()).await);
+                    }
+                    break;
+                }
+                tokio::select! {
+                    changed = changes.changed() => if changed.is_err() {
+                        break;
+                    },
+                    () = timeout.as_mut() => break,
+                }
+            }
+            Ok(this.routes())
+        }
+    }
+
+    pub(super) fn routes_debounce(&self) -> Duration {
+        // This also counts requests that wait for a slot, but those are few and short-lived.
+        let clients = u32::try_from(self.changes.receiver_count()).unwrap_or(u32::MAX);
+        let scaled = (ROUTES_DEBOUNCE_PER_CLIENT * clients).min(MAX_ROUTES_DEBOUNCE);
+        self.options.routes_debounce.max(scaled)
+    }
+
+    fn routes(&self) -> ReplicaRoutes {
+        let snapshot = self.map.snapshot();
+        let nodes = snapshot.nodes.iter().map(|(node, address)| RouteNode {
+            node: node.0,
+            address: address.to_string(),
+        });
+        let sets = snapshot.replica_sets.iter();
+        ReplicaRoutes {
+            tag: snapshot.tag,
+            policies: snapshot.policy_hash,
+            nodes: nodes.collect(),
+            sets: sets
+                .map(|set| set.map(|index| index.unwrap_or(NO_INDEX)))
+                .collect(),
+            runs: snapshot.runs.clone(),
+        }
     }
 }
 
-/// A little less than `left`, so that what comes then can still be passed on before a caller's
-/// deadline: a tenth less, but at most 50 ms.
-pub(super) fn with_margin(left: Duration) -> Duration {
-    let margin = (left / 10).clamp(Duration::from_millis(1), Duration::from_millis(50));
-    left.saturating_sub(margin).max(Duration::from_millis(1))
-}
-
-const fn sealed() -> WireError {
-    WireError::Overloaded {
-        retry_ms: NO_OWNER_RETRY_MS,
+/// Marks an owner's decision as having passed through this node.
+pub(super) fn mark_proxied(mut decision: WireDecision) -> WireDecision {
+    if decision.source == WireSource::Owner {
+        decision.source = WireSource::Proxied;
     }
-}
-
-pub(super) const fn queue_full() -> WireError {
-    WireError::Overloaded {
-        retry_ms: QUEUE_FULL_RETRY_MS,
-    }
+    decision
 }

@@ -1,39 +1,172 @@
-//! The limiter of this node, as the forwarding sees it.
+//! Runs deferred requests on this node's own limiter without blocking the worker thread.
 
-use crate::engine::decide::OnEvicted;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use super::deferred::spawn_durability_wait;
+use super::retry::with_margin;
+use crate::engine::{
+    CheckMode, CheckResult, CommitBarrier, CommitOutcome, Engine, GrantTracker, OnEvicted,
+    PendingDecision,
+};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
-use crate::server::{CheckMode, CheckResult, CommitBarrier, Host, PendingDecision};
+use crate::protocol::error::WireError;
 use crate::types::Slot;
 
-/// Decides what this node serves, and says what it does not serve. Everything but what is told
-/// [`OnEvicted::Read`] returns at once.
-pub(crate) trait LocalLimiter: Host {
-    /// The slot of a key.
-    fn slot(&self, key: &str) -> Slot;
+/// Blocking threads that read evicted keys at once: about what a disk serves well in parallel. The queue
+/// behind them is bounded by the server's in-flight limit.
+const MAX_CONCURRENT_READS: usize = 8;
 
-    /// Whether a slot is served here.
+/// Retry hint when a request timed out in the queue for a read.
+const READ_QUEUE_RETRY_MS: u32 = 50;
+
+/// The methods of [`Engine`] that the proxy uses; see there for their contracts. Tests substitute a fake.
+pub(crate) trait LocalLimiter: GrantTracker + Debug + 'static {
+    fn slot_of(&self, key: &str) -> Slot;
+
     fn serves(&self, slot: Slot) -> bool;
 
-    /// Decides `asks` as one batch and appends one answer for each, in order. Returns the places, in
-    /// order, of those whose slots are not served here, or that are left over as `on_cold` says; nothing
-    /// was counted for them, and their answers stand for nothing.
-    fn decide(
+    fn check_batch(
         &self,
-        asks: &[CheckRequest<'_>],
+        requests: &[CheckRequest<'_>],
         mode: CheckMode,
-        on_cold: OnEvicted,
-        answers: &mut Vec<PendingDecision>,
+        on_evicted: OnEvicted,
+        decisions: &mut Vec<PendingDecision>,
     ) -> Vec<usize>;
 
-    /// Carries out any request but checks, peeks and routes (which it answers with `Malformed`);
-    /// `None`, and nothing is done, if the key's slot is not served here, or it is left over as
-    /// `on_cold` says.
     fn execute(
         &self,
         body: &RequestBody<'_>,
-        on_cold: OnEvicted,
+        on_evicted: OnEvicted,
     ) -> Option<(ResponseBody, Option<CommitBarrier>)>;
 
-    /// What is answered when the owner cannot be reached: the policy's `on_failure`.
-    fn owner_unreachable(&self, ask: &CheckRequest<'_>) -> CheckResult;
+    fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult;
+
+    fn wait_durable(
+        &self,
+        barrier: CommitBarrier,
+    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>>;
+}
+
+impl LocalLimiter for Engine {
+    fn slot_of(&self, key: &str) -> Slot {
+        Self::slot_of(self, key)
+    }
+
+    fn serves(&self, slot: Slot) -> bool {
+        Self::serves(self, slot)
+    }
+
+    fn check_batch(
+        &self,
+        requests: &[CheckRequest<'_>],
+        mode: CheckMode,
+        on_evicted: OnEvicted,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        Self::check_batch(self, requests, mode, on_evicted, decisions)
+    }
+
+    fn execute(
+        &self,
+        body: &RequestBody<'_>,
+        on_evicted: OnEvicted,
+    ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
+        Self::execute(self, body, on_evicted)
+    }
+
+    fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
+        Self::owner_unreachable(self, request)
+    }
+
+    fn wait_durable(
+        &self,
+        barrier: CommitBarrier,
+    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
+        Box::pin(Self::wait_durable(self, barrier))
+    }
+}
+
+/// Puts timeouts on the local limiter's slow operations: disk reads and durability waits. Clones share
+/// one limit on concurrent reads.
+#[derive(Debug, Clone)]
+pub(super) struct LocalExecutor {
+    limiter: Arc<dyn LocalLimiter>,
+    read_permits: Arc<Semaphore>,
+}
+
+impl LocalExecutor {
+    pub(super) fn new(limiter: Arc<dyn LocalLimiter>) -> Self {
+        Self {
+            limiter,
+            read_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
+        }
+    }
+
+    pub(super) fn limiter(&self) -> &dyn LocalLimiter {
+        &*self.limiter
+    }
+
+    /// Waits for `barrier`.
+    ///
+    /// # Errors
+    /// [`WireError::ResponseLost`] on timeout; the commit may still become durable.
+    pub(super) async fn wait_durable(
+        &self,
+        barrier: CommitBarrier,
+        timeout: Duration,
+    ) -> Result<CommitOutcome, WireError> {
+        let limiter = Arc::clone(&self.limiter);
+        // The timeout is inside the task, so that tasks do not pile up while the disk stalls.
+        spawn_durability_wait(async move {
+            tokio::time::timeout(with_margin(timeout), limiter.wait_durable(barrier))
+                .await
+                .unwrap_or(Err(WireError::ResponseLost))
+        })
+        .await
+    }
+
+    /// Runs `work`, which may read from disk, on a blocking thread.
+    ///
+    /// # Errors
+    /// - [`WireError::Overloaded`] if it timed out before it started. Nothing was done.
+    /// - [`WireError::ResponseLost`] if it timed out afterwards. It may still complete.
+    pub(super) async fn run_blocking<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        work: impl FnOnce(&dyn LocalLimiter) -> T + Send + 'static,
+    ) -> Result<T, WireError> {
+        let Self {
+            limiter,
+            read_permits,
+        } = self.clone();
+        let started = Arc::new(AtomicBool::new(false));
+        let set_started = Arc::clone(&started);
+        // A separate task, because the caller may not be polled for a while and must not sit on a permit
+        // meanwhile. The `JoinSet` aborts it if the caller gives up before it starts.
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let permit = read_permits.acquire_owned().await;
+            set_started.store(true, Ordering::Release);
+            tokio::task::spawn_blocking(move || {
+                let output = work(&*limiter);
+                drop(permit);
+                output
+            })
+            .await
+        });
+        match tokio::time::timeout(with_margin(timeout), task.join_next()).await {
+            Ok(Some(Ok(Ok(output)))) => Ok(output),
+            Err(_elapsed) if !started.load(Ordering::Acquire) => Err(WireError::Overloaded {
+                retry_ms: READ_QUEUE_RETRY_MS,
+            }),
+            Ok(_) | Err(_) => Err(WireError::ResponseLost),
+        }
+    }
 }

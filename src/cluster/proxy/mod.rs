@@ -1,36 +1,112 @@
-//! Checks of keys that another node owns, or that wait a moment for their owner to be known: passed
-//! on to the owner, at most once more when it turns out to be another one, and answered by the
-//! policy's `on_failure` when the owner cannot be reached.
+//! Routes requests that this node cannot answer immediately.
 //!
-//! The way of such a check: [`clustered`] asks the node's own limiter ([`local`]) first; what that
-//! does not serve is sorted by owner into one request each ([`batch`]), sent at the same time over
-//! this worker's own connections ([`peers`]), and the answers are sorted out ([`checks`]). A request
-//! that another node has passed on is never passed on again: it is decided here, waits while its slot
-//! is sealed here, or is told who owns it. So no check makes more than two hops, and one retry.
+//! [`Router`] tries the local engine first. Whatever that defers takes one of three paths:
 //!
-//! Where only this node cannot reach an owner, another replica is asked as a client would ask it
-//! ([`relay`]), and passes the check or command on to the owner or to nobody: one hop more, and no loop.
+//! - **Another node owns the slot.** The request is forwarded to the owner ([`forwarder`]), and
+//!   retried once if the owner has changed. If the owner is unreachable, the policy's `on_failure`
+//!   applies.
+//! - **The slot has no owner right now**, usually because of a hand-off. The request waits briefly.
+//! - **The key was evicted to disk.** It is decided on a blocking thread ([`local`]).
 //!
-//! A check of a key that is only in the store goes the same way, as far as a thread that reads it, for
-//! several at a time ([`reading`]).
+//! A forwarded request is never forwarded again: the receiver decides it, waits for the slot, or names
+//! the owner. If only this node is cut off from the owner, it can relay the request through another
+//! replica, which forwards it to the owner and nowhere else. So there are no loops.
 //!
-//! A check waits for its own owner only: each owner, and each sealed slot, has a task of its own, and
-//! each peer a queue of its own, whose bound leaves room for what waits for others.
+//! Each owner and each waiting slot gets its own task, and each peer its own bounded queue, so a slow
+//! owner delays only its own keys. [`checks`] and [`commands`] hold the two retry loops.
 
 mod batch;
 mod checks;
-mod client_routes;
 mod commands;
+mod deferred;
 mod forwarder;
 mod local;
 mod peers;
-mod reading;
-mod relay;
-mod router;
+mod retry;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use forwarder::{Forwarder, ProxyOptions};
-pub(crate) use local::LocalLimiter;
-pub(crate) use peers::{peer_setup, relay_setup};
-pub(crate) use router::Router;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::checks::CheckProxy;
+use self::commands::CommandProxy;
+pub(crate) use self::deferred::{
+    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, spawn_durability_wait,
+};
+pub(crate) use self::forwarder::{Forwarder, ProxyOptions};
+use self::local::LocalExecutor;
+pub(crate) use self::local::LocalLimiter;
+pub(crate) use self::peers::{peer_setup, relay_setup};
+use crate::engine::{CheckMode, OnEvicted, PendingDecision};
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+
+/// Answers requests from the local limiter where it can, and from other nodes otherwise. No method
+/// blocks.
+#[derive(Debug)]
+pub(crate) struct Router {
+    limiter: Arc<dyn LocalLimiter>,
+    forwarder: Arc<Forwarder>,
+    checks: Arc<CheckProxy>,
+    commands: Arc<CommandProxy>,
+}
+
+impl Router {
+    pub(crate) fn new(limiter: Arc<dyn LocalLimiter>, forwarder: Arc<Forwarder>) -> Self {
+        let local = LocalExecutor::new(Arc::clone(&limiter));
+        Self {
+            checks: Arc::new(CheckProxy::new(local.clone(), Arc::clone(&forwarder))),
+            commands: Arc::new(CommandProxy::new(local, Arc::clone(&forwarder))),
+            limiter,
+            forwarder,
+        }
+    }
+
+    /// Appends one decision per request. Returns the indices of the requests that cannot be decided
+    /// immediately; pass those to [`Router::defer`].
+    pub(crate) fn decide(
+        &self,
+        requests: &[CheckRequest<'_>],
+        mode: CheckMode,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        self.limiter
+            .check_batch(requests, mode, OnEvicted::Defer, decisions)
+    }
+
+    /// Returns independent tasks that together decide each of `checks` exactly once.
+    pub(crate) fn defer(
+        &self,
+        checks: &[DeferredCheck<'_>],
+        hop: Hop,
+    ) -> Vec<BoxedTask<DeferredResults>> {
+        self.checks.start(checks, hop)
+    }
+
+    /// Executes any request other than a check or peek.
+    pub(crate) fn command(
+        &self,
+        body: &RequestBody<'_>,
+        timeout: Duration,
+        hop: Hop,
+    ) -> CommandResponse {
+        if let RequestBody::ReplicaRoutes { known } = body {
+            let routes = self.forwarder.watch_routes(*known, timeout);
+            return CommandResponse::LongPoll(Box::pin(async move {
+                match routes.await {
+                    Ok(routes) => ResponseBody::ReplicaRoutes(Box::new(routes)),
+                    Err(error) => ResponseBody::Failed(error),
+                }
+            }));
+        }
+        match self.limiter.execute(body, OnEvicted::Defer) {
+            Some((response, barrier)) => CommandResponse::Ready(response, barrier),
+            None => self.commands.start(body, timeout, hop),
+        }
+    }
+
+    /// Closes the calling thread's connections to other nodes. A worker calls this when it stops.
+    pub(crate) fn close_thread_connections(&self) {
+        self.forwarder.close_thread_connections();
+    }
+}

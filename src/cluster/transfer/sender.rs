@@ -63,7 +63,7 @@ impl CatchUpPlan {
         asked: &CatchUpRequest,
         feed: impl FnOnce(&SlotSet) -> bool,
     ) -> Option<Self> {
-        let table = &engine.table;
+        let table = engine.table();
         let serves = |slot, epoch| table.is_served(slot) && table.position(slot).epoch == epoch;
         let fed = asked.iter().filter(|(slot, it)| serves(**slot, it.0));
         let fed: SlotSet = fed.map(|(slot, _)| *slot).collect();
@@ -123,14 +123,14 @@ impl SnapshotSender {
         if self.end(told).await {
             return Some(export);
         }
-        engine.table.end_export(&export);
+        engine.table().end_export(&export);
         None
     }
 
     /// Tells what is left of slots that are sealed now, and how each ends.
     pub(crate) async fn send_final_delta(mut self, mut export: SlotExport) {
         let told = self.tell_rest(&mut export).await;
-        self.engine.table.end_export(&export);
+        self.engine.table().end_export(&export);
         self.end(told).await;
     }
 
@@ -180,10 +180,10 @@ impl SnapshotSender {
         loop {
             rows.clear();
             let more = {
-                let stored = self.engine.stored_rows();
+                let stored = self.engine.slots().stored_rows();
                 self.engine
-                    .table
-                    .export_snapshot(export, &stored, &mut rows)
+                    .table()
+                    .export_snapshot(export, stored, &mut rows)
             };
             if !more.map_err(|error| Stop::Refuse(refusal(&error)))? {
                 return Ok(());
@@ -200,8 +200,8 @@ impl SnapshotSender {
         loop {
             rows.clear();
             let more = {
-                let stored = self.engine.stored_rows();
-                self.engine.table.export_delta(export, &stored, &mut rows)
+                let stored = self.engine.slots().stored_rows();
+                self.engine.table().export_delta(export, stored, &mut rows)
             };
             if !more.map_err(|error| Stop::Refuse(refusal(&error)))? {
                 break;
@@ -213,7 +213,7 @@ impl SnapshotSender {
                 slot: slot.number(),
                 count: digest.count,
                 digest: digest.xor,
-                at: self.engine.table.position(slot),
+                at: self.engine.table().position(slot),
                 clock_ms: clock.as_ms(),
             };
             self.chunks.send(&end).await?;
@@ -242,9 +242,9 @@ impl SnapshotSender {
         loop {
             rows.clear();
             let more = {
-                let stored = self.engine.stored_rows();
-                let table = &self.engine.table;
-                table.export_fuzzy(&mut copy, &stored, &mut rows)
+                let stored = self.engine.slots().stored_rows();
+                let table = self.engine.table();
+                table.export_fuzzy(&mut copy, stored, &mut rows)
             };
             if !more.map_err(|error| Stop::Refuse(unreadable(&error)))? {
                 break;
@@ -268,7 +268,7 @@ impl SnapshotSender {
         at: Position,
         count: Option<u64>,
     ) -> Result<(), SnapshotStreamError> {
-        let table = &self.engine.table;
+        let table = self.engine.table();
         // Read before it is asked who serves: of a slot that has changed hands since, it is not told.
         let clock_ms = table.slot_now(slot, self.engine.now()).as_ms();
         let still = table.is_served(slot) && table.position(slot).epoch == at.epoch;
@@ -342,15 +342,8 @@ impl Pacer {
 /// whether it does.
 fn share_quarantine(engine: &Engine, slots: &SlotSet) -> bool {
     let now = engine.now();
-    let Some(since) = engine.quarantined_since(now) else {
-        return false;
-    };
-    let ago_ms = now.ms_since(since);
-    for slot in slots.iter() {
-        let since = engine.table.slot_now(slot, now).minus_ms(ago_ms);
-        engine.table.quarantine_slot(slot, since);
-    }
-    true
+    engine.quarantine().copy_to_slots(slots.iter(), now);
+    engine.quarantine().since(now).is_some()
 }
 
 fn refusal(error: &ExportError<StoreError>) -> SnapshotRejection {

@@ -23,8 +23,8 @@ use tokio::time::timeout;
 use super::ask::Part;
 use super::deadline;
 use crate::protocol::error::WireError;
-use crate::server::service::Backend;
-use crate::server::{CheckMode, CheckResult, Dispatcher};
+use crate::server::Dispatcher;
+use crate::server::service::{Backend, CheckMode, CheckResult};
 
 /// Least time that giving back is given: nobody may wait any more, but it should be done.
 const UNDO_TIME: Duration = Duration::from_secs(1);

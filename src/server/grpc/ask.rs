@@ -9,8 +9,8 @@ use crate::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
 };
 use crate::protocol::error::WireError;
-use crate::server::service::Backend;
-use crate::server::{CheckMode, CheckResult, Dispatcher};
+use crate::server::Dispatcher;
+use crate::server::service::{Backend, CheckMode, CheckResult};
 use crate::types::{MAX_KEY_BYTES, SlotTime};
 
 /// What a key that is too long begins with, before the SHA-256 of it in hexadecimal digits.

@@ -15,7 +15,7 @@ use super::problem::{ApiError, Problem, json};
 use crate::policy::{Limit, Limits};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::http::{BatchItemResult, BatchResults, DecisionBody, ErrorBody};
-use crate::server::CheckResult;
+use crate::server::service::CheckResult;
 use crate::types::HeaderStyle;
 
 const RATELIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");

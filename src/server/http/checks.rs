@@ -17,7 +17,8 @@ use crate::policy::Limits;
 use crate::protocol::client::{CheckRequest, MAX_BATCH_SIZE};
 use crate::protocol::error::WireError;
 use crate::protocol::http::{BatchBody, BatchItem, SingleCheckBody};
-use crate::server::{Backend, CheckMode, CheckResult};
+use crate::server::Backend;
+use crate::server::service::{CheckMode, CheckResult};
 
 /// Permits that a check asks for if it does not say.
 pub(super) const COST: u64 = 1;

@@ -15,7 +15,8 @@ use super::problem::{ApiError, Problem};
 use super::query::{Parameter, Parameters, Space, decode};
 use super::routes::At;
 use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
-use crate::server::{Backend, CheckMode};
+use crate::server::Backend;
+use crate::server::service::CheckMode;
 
 /// `GET /v1/keys/{policy}/{key}`.
 pub(super) async fn peek<S: Backend>(

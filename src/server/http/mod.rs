@@ -33,7 +33,5 @@ mod tests;
 
 pub(super) use edge::RemoteAddress;
 pub(crate) use edge::{HttpFrontend, HttpSettings};
-pub(crate) use metrics::{
-    CommitLatencies, DegradedCounts, DegradedReason, Figures, NodeFigures, PolicyMetrics,
-};
+pub(crate) use metrics::{Figures, NodeFigures};
 pub use origin::address_key;

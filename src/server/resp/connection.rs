@@ -20,7 +20,8 @@ use super::session::Session;
 use crate::protocol::client::MAX_BATCH_SIZE;
 use crate::server::pieces::{poll_once, write_responses};
 use crate::server::secret::Secret;
-use crate::server::{Backend, CheckMode, Dispatcher, ShutdownSignal, TcpFrontend};
+use crate::server::service::CheckMode;
+use crate::server::{Backend, Dispatcher, ShutdownSignal, TcpFrontend};
 
 /// How long a check may take: the protocol has no deadlines, and clients give up after a few seconds.
 const DECIDE_TIME: Duration = Duration::from_secs(2);

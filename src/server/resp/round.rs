@@ -12,7 +12,7 @@ use super::reply::{five_numbers, never};
 use super::session::Session;
 use super::throttle::{Throttle, ThrottleParams};
 use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
-use crate::server::CheckResult;
+use crate::server::service::CheckResult;
 
 /// Bytes of answers that need no limiter after which a round ends: few bytes can ask for many.
 const SAID_BYTES_MAX: usize = 64 * 1024;

@@ -4,7 +4,8 @@ use super::*;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::server::connection::serve_forwarded;
-use crate::server::{Hop, hello};
+use crate::server::hello;
+use crate::server::service::Hop;
 
 fn keyed(id: u64, asks: &[(&'static str, &'static str)]) -> Request<'static> {
     let asks = asks.iter().map(|&(policy, key)| ask(policy, key)).collect();

@@ -10,7 +10,8 @@ use super::*;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::server::pieces::write_responses;
-use crate::server::{CheckMode, Dispatcher, ShutdownSignal};
+use crate::server::service::CheckMode;
+use crate::server::{Dispatcher, ShutdownSignal};
 
 const LONG: Duration = Duration::from_secs(3600);
 

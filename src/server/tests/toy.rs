@@ -16,10 +16,11 @@ use crate::protocol::client::{
 };
 use crate::protocol::error::WireError;
 use crate::protocol::hello::Welcome;
-use crate::server::{
-    Backend, BoxedTask, CheckMode, CheckResult, CommandResponse, CommitBarrier, CommitOutcome,
-    DeferredCheck, DeferredResults, Hop, Host, PendingDecision,
+use crate::server::service::{
+    BoxedTask, CheckMode, CheckResult, CommandResponse, CommitBarrier, CommitOutcome,
+    DeferredCheck, DeferredResults, Hop, PendingDecision,
 };
+use crate::server::{Backend, Host};
 use crate::types::Slot;
 
 /// What is kept: numbers of commits, or that the storage failed.
@@ -348,19 +349,21 @@ impl Host for FakeBackend {
         }
     }
 
-    fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
-        self.in_doubt_slots.lock().contains(&wait.slot.number())
-    }
-
     fn set_open_connections(&self, open: usize) {
         self.connections.send_replace(open);
     }
 
-    fn record_late_errors(&self, answers: usize) {
-        *self.late_errors.lock() += answers;
-    }
-
     fn record_overload(&self) {
         *self.overloads.lock() += 1;
+    }
+}
+
+impl crate::engine::GrantTracker for FakeBackend {
+    fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
+        self.in_doubt_slots.lock().contains(&wait.slot.number())
+    }
+
+    fn record_late_errors(&self, answers: usize) {
+        *self.late_errors.lock() += answers;
     }
 }

@@ -157,10 +157,10 @@ async fn the_only_worker_serves_on_while_a_change_of_the_policies_waits_for_the_
         .timeout(Duration::from_secs(60));
     let client = client.connect().await.unwrap();
     let engine = Arc::clone(node.engine());
+    let cluster = Arc::clone(node.cluster());
     let (begins, begun) = oneshot::channel();
     let (write, written) = mpsc::sync_channel::<()>(1);
     let hanging = tokio::task::spawn_blocking(move || {
-        let cluster = engine.cluster.get().unwrap();
         cluster.policies(&engine, |_| {
             begins.send(()).unwrap();
             written.recv().ok();

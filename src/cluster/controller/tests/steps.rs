@@ -22,8 +22,8 @@ use crate::cluster::peer::tests::{CLUSTER, credentials, free_address, name};
 use crate::cluster::replication::streams::tests::{TestNode, keys, reign};
 use crate::cluster::transfer::sender::SnapshotSender;
 use crate::config::ClusterConfig;
-use crate::engine::follow::tests::open;
-use crate::engine::startup::NodeRole;
+use crate::engine::NodeRole;
+use crate::engine::test_util::open;
 use crate::policy::{Durability, PolicySet};
 use crate::storage::store::{StoreError, StoreOp};
 use crate::transport::Role;
@@ -36,7 +36,9 @@ const OTHER: NodeId = NodeId(3);
 
 const JOINS: NodeRole = NodeRole::Join {
     node: NodeId(2),
-    cluster: CLUSTER,
+    cluster: CLUSTER.cluster,
+    key_secret: CLUSTER.key_secret,
+    slot_count: CLUSTER.slot_count,
 };
 
 /// What a node is told of its part in its cluster.
@@ -56,7 +58,14 @@ fn control_of(authority: &CertificateAuthority, dir: &Path, birth: NodeRole) -> 
     let credentials = credentials(authority, Role::Node, &name(2));
     let (policies, workers) = (PolicySet::default(), vec![Handle::current()]);
     let stop = oneshot::channel().1;
-    control(&engine, &part(&credentials), (Ok(&policies), workers), stop).unwrap()
+    control(
+        &engine,
+        &crate::engine::test_util::replicator(&engine),
+        &part(&credentials),
+        (Ok(&policies), workers),
+        stop,
+    )
+    .unwrap()
 }
 
 /// The node meets [`OTHER`].
@@ -68,7 +77,7 @@ fn meet(control: &mut Controller) {
 
 /// The node begins to take a slot from [`OTHER`].
 async fn begin_move(control: &mut Controller) {
-    let me = control.engine.info.node;
+    let me = control.engine.info().node;
     let at_once = ConsensusConfig {
         rebalance_delay: Duration::ZERO,
         ..ConsensusConfig::default()
@@ -109,7 +118,7 @@ async fn copied(
 ) -> TransferOutcome {
     control.pre_copy(TaskId(task), owner.id(), slots);
     let (_, _, chunks) = owner.bulk.recv().await.unwrap();
-    let export = owner.engine.table.begin_export(slots.clone());
+    let export = owner.engine.table().begin_export(slots.clone());
     let push = SnapshotSender::new(Arc::clone(&owner.engine), chunks, 1 << 30);
     assert!(push.send_pre_copy(export).await.is_some());
     control.ended.recv().await.unwrap()
@@ -132,7 +141,7 @@ async fn a_copy_that_was_given_up_replaces_no_newer_one() {
         let late = copied(&mut control, &mut owner, 1, &slots).await;
         owner.grant(&key, Durability::Process);
         let newer = copied(&mut control, &mut owner, 2, &slots).await;
-        let store = Arc::clone(&control.engine.store);
+        let store = Arc::clone(control.engine.store());
         let stored = || store.slot_rows(slot, None, 1 << 20).unwrap();
         control.transferred(newer).await;
         let rows = stored();
@@ -152,7 +161,7 @@ async fn nobody_waits_for_a_node_to_give_slots_away_whose_storage_failed() {
     let (drained, waits) = bounded(1);
     control.command(ControllerCommand::Drain(drained)).await;
     assert_eq!(waits.try_recv(), Err(TryRecvError::Empty));
-    control.engine.fail_stop.trip(StoreError::Failed {
+    control.engine.fail_stop().trip(StoreError::Failed {
         operation: StoreOp::Sync,
         source: "injected".into(),
     });

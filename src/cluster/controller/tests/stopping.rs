@@ -11,8 +11,8 @@ use super::steps::part;
 use crate::cluster::controller::ControllerThread;
 use crate::cluster::controller::handle::ControllerCommand;
 use crate::cluster::peer::tests::{credentials, name};
-use crate::engine::follow::tests::open;
-use crate::engine::startup::NodeRole;
+use crate::engine::NodeRole;
+use crate::engine::test_util::open;
 use crate::policy::PolicySet;
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
@@ -26,7 +26,9 @@ async fn a_node_stops_though_its_control_loop_is_asked_more_than_it_can_answer()
     let part = part(&credentials);
     let workers = vec![Handle::current()];
     let policies = PolicySet::default();
-    let mut control = ControllerThread::start(&engine, &part, Ok(&policies), workers).unwrap();
+    let replicator = crate::engine::test_util::replicator(&engine);
+    let mut control =
+        ControllerThread::start(&engine, &replicator, &part, Ok(&policies), workers).unwrap();
     let cluster = Arc::clone(&control.cluster);
     let ask = move || cluster.send_command(ControllerCommand::Replicas(oneshot::channel().0));
     while ask().is_ok() {}

@@ -4,6 +4,7 @@ use tokio::runtime::Builder;
 use super::*;
 use crate::client::peer_request::EncodedChecks;
 use crate::client::{Check, Client};
+use crate::cluster::proxy::forwarder::ForwardRequest;
 use crate::cluster::proxy::peers::ForwardError;
 use crate::protocol::routes::ReplicaRoutes;
 use crate::server::Dispatcher;
@@ -225,9 +226,13 @@ async fn all_workers_together_have_one_bound_for_what_waits_for_an_owner() {
     let other_worker = async {
         let ask_too = move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-            let request = (EncodedChecks::default().to_request(true), 1);
-            let soon = Duration::from_millis(500);
-            let answer = runtime.block_on(forwarder.ask(NodeId(2), request, soon));
+            let request = ForwardRequest {
+                encoded: EncodedChecks::default().to_request(true),
+                checks: 1,
+                slot: Slot::new(20).unwrap(),
+                deadline: clock::mono_now().plus(Duration::from_millis(500)),
+            };
+            let answer = runtime.block_on(forwarder.forward(NodeId(2), &request, Hop::Client));
             matches!(answer, Err(ForwardError::Overloaded))
         };
         assert!(std::thread::spawn(ask_too).join().unwrap());

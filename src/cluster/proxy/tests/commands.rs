@@ -1,7 +1,6 @@
 use super::*;
-use crate::protocol::admin::{AdminRequest, AdminResponse};
+use crate::cluster::proxy::deferred::CommandResponse;
 use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
-use crate::server::{CommandResponse, Host};
 
 pub(super) fn refund(key: &str) -> RequestBody<'_> {
     RequestBody::Refund {
@@ -105,16 +104,13 @@ async fn without_its_owner_a_reservation_goes_by_on_failure_and_a_refund_fails()
 #[tokio::test]
 async fn inspecting_a_key_of_another_node_names_the_owner() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
-    let inspect = async |key| {
-        let request = AdminRequest::Inspect(PolicyKey::named("free", key));
-        Host::admin(&cluster.node(1).clustered, &request).await
-    };
+    let forwarder = &cluster.node(1).forwarder;
+    let inspect = |slot| forwarder.check_not_remote(Slot::new(slot).unwrap());
     let expected = WireError::NotOwner {
         slot: 20,
         epoch: 1,
         owner: 2,
     };
-    assert_eq!(inspect("20:a").await, AdminResponse::Failed(expected));
-    let own = inspect("10:a").await;
-    assert!(matches!(own, AdminResponse::KeyInspection(_)));
+    assert_eq!(inspect(20), Err(expected));
+    assert_eq!(inspect(10), Ok(()));
 }

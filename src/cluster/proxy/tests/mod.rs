@@ -16,18 +16,17 @@ use futures_util::stream::FuturesUnordered;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use tokio::task::JoinHandle;
 
-use self::toy::Toy;
+use self::toy::{RouterBackend, Toy};
+use super::deferred::{DeferredCheck, Hop};
 use super::{Forwarder, ProxyOptions, Router};
 use crate::client::Handshake;
 use crate::client::peer::PeerClientConfig;
-use crate::engine::clock;
+use crate::engine::{CheckMode, CheckResult, clock};
 use crate::protocol::client::{CheckRequest, WireDecision, WireSource};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{FrameBuffer, decode, encode};
 use crate::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse};
-use crate::server::{
-    Backend, CheckMode, CheckResult, DeferredCheck, Hop, Server, ServerLimits, serve_forwarded,
-};
+use crate::server::{Backend, Server, ServerLimits, serve_forwarded};
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::{ServerEndpointConfig, bind, client_config};
@@ -41,7 +40,7 @@ const LONG: Duration = Duration::from_secs(60);
 struct Node {
     toy: Arc<Toy>,
     forwarder: Arc<Forwarder>,
-    clustered: Arc<Router<Toy>>,
+    clustered: Arc<RouterBackend>,
     clients: SocketAddr,
     peers: SocketAddr,
     running: Vec<JoinHandle<()>>,
@@ -107,8 +106,11 @@ impl Node {
             handshake: Handshake::client(),
             bind_ip: None,
         };
-        let forwarder = Arc::new(Forwarder::new(id, (peer_setup.clone(), peer_setup), waits));
-        let clustered = Arc::new(Router::new(Arc::clone(&toy), Arc::clone(&forwarder)));
+        let forwarder = Arc::new(Forwarder::new(id, peer_setup.clone(), peer_setup, waits));
+        let clustered = Arc::new(RouterBackend {
+            router: Router::new(Arc::<Toy>::clone(&toy), Arc::clone(&forwarder)),
+            limiter: Arc::clone(&toy),
+        });
         let server = Server::new(
             Arc::clone(&clustered),
             ServerLimits::default(),
@@ -199,7 +201,7 @@ impl Node {
 }
 
 /// Accepts peers as the node's peer port does: a hello, then requests that are not passed on.
-async fn serve_peers(server: Arc<Server<Router<Toy>>>, endpoint: Endpoint) {
+async fn serve_peers(server: Arc<Server<RouterBackend>>, endpoint: Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         let server = Arc::clone(&server);
         tokio::spawn(async move {

@@ -1,6 +1,6 @@
 use super::*;
+use crate::cluster::proxy::deferred::CommandResponse;
 use crate::protocol::client::{RequestBody, ResponseBody};
-use crate::server::CommandResponse;
 
 const COLD: &str = "10:cold";
 
@@ -78,7 +78,11 @@ async fn a_commit_that_takes_too_long_ends_by_the_deadline() {
         at_ms: 1,
         cost: 3,
     };
-    let answer = one.clustered.command_elsewhere(&refund, left, Hop::Client);
+    let answer = one
+        .clustered
+        .router
+        .commands
+        .start(&refund, left, Hop::Client);
     let CommandResponse::Deferred(task) = answer else {
         panic!("it was carried out at once");
     };

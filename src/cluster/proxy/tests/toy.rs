@@ -5,20 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, Sender, bounded};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::cluster::proxy::LocalLimiter;
-use crate::engine::decide::OnEvicted;
+use crate::cluster::proxy::{
+    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, LocalLimiter, Router,
+};
+use crate::engine::{
+    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, OnEvicted, PendingDecision,
+};
 use crate::policy::descriptors::DescriptorRules;
 use crate::policy::{Durability, Limits};
-use crate::protocol::admin::{AdminRequest, AdminResponse, KeyInspection};
+use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::hello::{VERSIONS, Welcome};
-use crate::server::{CheckMode, CheckResult, CommitBarrier, CommitOutcome, Host, PendingDecision};
+use crate::server::{Backend, Host};
 use crate::types::Slot;
 
 /// Under the policy `held` a change is kept once [`Toy::release`] was called; under `free` at once.
@@ -118,7 +123,7 @@ impl Toy {
     }
 
     fn knows(&self, key: &str) -> bool {
-        self.serves(self.slot(key)) && !self.cold.lock().contains(key)
+        self.serves(self.slot_of(key)) && !self.cold.lock().contains(key)
     }
 
     fn answer(&self, ask: &CheckRequest<'_>, mode: CheckMode) -> PendingDecision {
@@ -136,13 +141,13 @@ impl Toy {
         held.then(|| CommitBarrier {
             commit: 1,
             durability: Durability::Process,
-            slot: self.slot(target.key),
+            slot: self.slot_of(target.key),
         })
     }
 }
 
 impl LocalLimiter for Toy {
-    fn slot(&self, key: &str) -> Slot {
+    fn slot_of(&self, key: &str) -> Slot {
         let number = key.split(':').next().unwrap().parse().unwrap();
         Slot::new(number).unwrap()
     }
@@ -151,7 +156,7 @@ impl LocalLimiter for Toy {
         self.served.lock().contains(&slot.number())
     }
 
-    fn decide(
+    fn check_batch(
         &self,
         asks: &[CheckRequest<'_>],
         mode: CheckMode,
@@ -213,9 +218,57 @@ impl LocalLimiter for Toy {
             ..decision(false, ask.target.key)
         })
     }
+
+    fn wait_durable(
+        &self,
+        _barrier: CommitBarrier,
+    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
+        Box::pin(async {
+            let mut released = self.released.subscribe();
+            let kept = released.wait_for(|released| *released).await;
+            // What is lost is said by `is_lost` alone.
+            kept.map(|_| CommitOutcome::PartlyInDoubt)
+                .map_err(|_| WireError::StorageFailed)
+        })
+    }
 }
 
-impl Host for Toy {
+/// Serves a [`Router`] to clients and peers.
+#[derive(Debug)]
+pub(super) struct RouterBackend {
+    pub(super) router: Router,
+    pub(super) limiter: Arc<Toy>,
+}
+
+impl Backend for RouterBackend {
+    fn decide(
+        &self,
+        requests: &[CheckRequest<'_>],
+        mode: CheckMode,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        self.router.decide(requests, mode, decisions)
+    }
+
+    fn defer(
+        self: &Arc<Self>,
+        checks: &[DeferredCheck<'_>],
+        hop: Hop,
+    ) -> Vec<BoxedTask<DeferredResults>> {
+        self.router.defer(checks, hop)
+    }
+
+    fn command(
+        self: &Arc<Self>,
+        body: &RequestBody<'_>,
+        timeout: Duration,
+        hop: Hop,
+    ) -> CommandResponse {
+        self.router.command(body, timeout, hop)
+    }
+}
+
+impl Host for RouterBackend {
     fn welcome(&self, _version: u16) -> Welcome {
         welcome()
     }
@@ -229,34 +282,35 @@ impl Host for Toy {
         Arc::default()
     }
 
-    async fn admin(self: &Arc<Self>, request: &AdminRequest<'_>) -> AdminResponse {
-        assert!(matches!(request, AdminRequest::Inspect(_)));
-        AdminResponse::KeyInspection(KeyInspection {
-            slot: 0,
-            now_ms: 0,
-            limits: Vec::new(),
-            reservations: Vec::new(),
-            quarantine_ms: 0,
-        })
+    async fn admin(self: &Arc<Self>, _request: &AdminRequest<'_>) -> AdminResponse {
+        AdminResponse::Failed(WireError::Unavailable)
     }
 
-    async fn wait_durable(&self, _wait: CommitBarrier) -> Result<CommitOutcome, WireError> {
-        let mut released = self.released.subscribe();
-        let kept = released.wait_for(|released| *released).await;
-        // What is lost is said by `is_lost` alone.
-        kept.map(|_| CommitOutcome::PartlyInDoubt)
-            .map_err(|_| WireError::StorageFailed)
-    }
-
-    fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
-        self.lost.lock().contains(&wait.slot.number())
+    async fn wait_durable(&self, barrier: CommitBarrier) -> Result<CommitOutcome, WireError> {
+        self.limiter.wait_durable(barrier).await
     }
 
     fn set_open_connections(&self, _open: usize) {}
 
+    fn record_overload(&self) {}
+}
+
+impl GrantTracker for RouterBackend {
+    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
+        self.limiter.is_in_doubt(barrier)
+    }
+
+    fn record_late_errors(&self, count: usize) {
+        self.limiter.record_late_errors(count);
+    }
+}
+
+impl GrantTracker for Toy {
+    fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
+        self.lost.lock().contains(&wait.slot.number())
+    }
+
     fn record_late_errors(&self, answers: usize) {
         *self.failed_later.lock() += answers;
     }
-
-    fn record_overload(&self) {}
 }

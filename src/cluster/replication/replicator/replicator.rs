@@ -5,9 +5,10 @@
 //! that they leave in the order of the commits, and never while anybody is woken.
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -15,7 +16,7 @@ use super::shipper::{FrameSink, LogShipper};
 use crate::cluster::replication::{
     AckRejectionCounts, Queue, QuorumTracker, ReplicaLag, ReplicaReport, Waiters, Watermarks,
 };
-use crate::server::{CommitBarrier, CommitOutcome};
+use crate::engine::{CommitBarrier, CommitOutcome, CommitQuorum, SyncWaiters};
 use crate::types::atomic_slot_set::AtomicSlotSet;
 use crate::types::{
     DurabilityLevel, Epoch, MonoTime, NodeId, Position, SLOT_COUNT, Slot, SlotConfig, SlotSet,
@@ -39,7 +40,7 @@ pub(crate) struct Replicator {
     lost_through: Box<[AtomicU64]>,
     some_lost: AtomicBool,
     /// How many wait for a sync, here or elsewhere.
-    waiting_for_sync: AtomicUsize,
+    waiting_for_sync: SyncWaiters,
     /// Told when something has changed under the lock.
     changed: Notify,
     outgoing: OnceLock<Arc<dyn FrameSink>>,
@@ -50,16 +51,6 @@ pub(crate) struct Replicator {
 struct Side {
     tracker: QuorumTracker,
     sender: LogShipper,
-}
-
-/// Counts somebody who waits for a sync, until it is dropped.
-#[derive(Debug)]
-pub(crate) struct SyncWaiterGuard<'a>(&'a AtomicUsize);
-
-impl Drop for SyncWaiterGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
-    }
 }
 
 impl Replicator {
@@ -80,7 +71,7 @@ impl Replicator {
             some_without: AtomicBool::new(false),
             lost_through: (0..SLOT_COUNT).map(|_| AtomicU64::new(0)).collect(),
             some_lost: AtomicBool::new(false),
-            waiting_for_sync: AtomicUsize::new(0),
+            waiting_for_sync: SyncWaiters::default(),
             changed: Notify::new(),
             outgoing: OnceLock::new(),
         }
@@ -257,15 +248,9 @@ impl Replicator {
         !self.without.contains(slot)
     }
 
-    /// Counts the caller among those who wait for a sync.
-    pub(crate) fn register_sync_waiter(&self) -> SyncWaiterGuard<'_> {
-        self.waiting_for_sync.fetch_add(1, Ordering::AcqRel);
-        SyncWaiterGuard(&self.waiting_for_sync)
-    }
-
     /// Whether anybody is counted so.
     pub(crate) fn has_sync_waiters(&self) -> bool {
-        self.waiting_for_sync.load(Ordering::Acquire) > 0
+        self.waiting_for_sync.any()
     }
 
     /// Resolves when all commits up to the wait's are on a majority, or lost; [`CommitOutcome::PartlyInDoubt`] if some
@@ -357,6 +342,36 @@ impl Replicator {
         }
         let some_without = !tracker.slots_without_quorum().is_empty();
         self.some_without.store(some_without, Ordering::Release);
+    }
+}
+
+impl CommitQuorum for Replicator {
+    fn on_commit(&self, seq: u64, record: &[u8], empty: bool) {
+        Self::on_commit(self, seq, record, empty);
+    }
+
+    fn is_active(&self) -> bool {
+        Self::is_active(self)
+    }
+
+    fn any_slot_without_quorum(&self) -> bool {
+        Self::any_slot_without_quorum(self)
+    }
+
+    fn lacks_quorum(&self, slot: Slot) -> bool {
+        Self::any_slot_without_quorum(self) && !self.has_quorum(slot)
+    }
+
+    fn sync_waiters(&self) -> &SyncWaiters {
+        &self.waiting_for_sync
+    }
+
+    fn wait_replicated(&self, barrier: CommitBarrier) -> BoxFuture<'_, CommitOutcome> {
+        Box::pin(Self::wait_replicated(self, barrier))
+    }
+
+    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
+        Self::is_in_doubt(self, barrier)
     }
 }
 

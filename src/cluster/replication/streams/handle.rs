@@ -14,7 +14,7 @@ use super::replica::Replica;
 use crate::cluster::consensus::event::ConsensusEvent;
 use crate::cluster::gossip::identity::MemberId;
 use crate::cluster::peer::LinkHandler;
-use crate::cluster::replication::replicator::FrameSink;
+use crate::cluster::replication::replicator::{FrameSink, Replicator};
 use crate::engine::Engine;
 use crate::node::workers::runtime;
 use crate::telemetry::join_threads;
@@ -27,7 +27,7 @@ pub(crate) struct ReplicationStreams {
     pub(super) replica: Arc<Replica>,
     events: Arc<StreamEvents>,
     heard: Arc<RecentPeers>,
-    engine: Arc<Engine>,
+    replicator: Arc<Replicator>,
     wanted: watch::Sender<Wanted>,
     thread: Mutex<Option<JoinHandle<()>>>,
     #[cfg(test)]
@@ -56,6 +56,7 @@ impl ReplicationStreams {
     /// If the thread cannot be started, or there is no runtime.
     pub(crate) fn start(
         engine: &Arc<Engine>,
+        replicator: &Arc<Replicator>,
         runtimes: Vec<StreamRuntime>,
     ) -> std::io::Result<Arc<Self>> {
         let first = runtimes.first().ok_or(std::io::ErrorKind::InvalidInput)?;
@@ -63,6 +64,7 @@ impl ReplicationStreams {
         let (outboxes, events, heard) = (Arc::default(), Arc::default(), Arc::default());
         let owner = Arc::new(Owner {
             engine: Arc::clone(engine),
+            replicator: Arc::clone(replicator),
             runtimes,
             misconduct: misconduct.clone(),
             outboxes: Arc::clone(&outboxes),
@@ -82,15 +84,13 @@ impl ReplicationStreams {
         let run = move || runtime.block_on(owner.run(wants));
         let thread = std::thread::Builder::new().name("links".to_owned());
         let thread = thread.spawn(run)?;
-        engine
-            .replication
-            .attach(Arc::new(Post(Arc::clone(&outboxes))));
+        replicator.attach(Arc::new(Post(Arc::clone(&outboxes))));
         Ok(Arc::new(Self {
             outboxes,
             replica: Arc::new(replica),
             events,
             heard,
-            engine: Arc::clone(engine),
+            replicator: Arc::clone(replicator),
             wanted,
             thread: Mutex::new(Some(thread)),
             #[cfg(test)]
@@ -124,7 +124,7 @@ impl ReplicationStreams {
         let Some(link) = self.outboxes.link(peer) else {
             return false;
         };
-        self.engine.replication.add_learner(peer, link, slots);
+        self.replicator.add_learner(peer, link, slots);
         true
     }
 

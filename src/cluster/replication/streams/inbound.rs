@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use crate::cluster::replication::{ApplyOutcome, Follower, GroupAction};
 use crate::engine::Engine;
-use crate::engine::follow::ApplyRejection;
+use crate::engine::slots::ApplyRejection;
 use crate::storage::fail_stop::StorageFailed;
 use crate::table::commit_record::{SlotGroup, collect_groups, split_groups};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
@@ -121,7 +121,7 @@ impl InboundStream {
                 // The link that takes its place begins with all slots behind.
                 return;
             };
-            let Ok(kept) = follower.follow(slot, engine.table.position(slot)) else {
+            let Ok(kept) = follower.follow(slot, engine.table().position(slot)) else {
                 continue;
             };
             for group in &kept {
@@ -130,7 +130,7 @@ impl InboundStream {
                 // In the queue of the journal: who acknowledges it waits until it is appended.
                 drop(apply(engine, follower, &groups));
             }
-            let at = engine.table.position(slot);
+            let at = engine.table().position(slot);
             if follower.is_following(slot, at.epoch) {
                 state.to_say.followed.push((slot, at));
             }
@@ -212,7 +212,7 @@ fn apply<'e>(
     groups: &[SlotGroup<'_>],
 ) -> Option<impl Appending + use<'e>> {
     let owner = groups.first()?.position.epoch.node;
-    let (refused, appending) = engine.apply_replicated(owner, groups);
+    let (refused, appending) = engine.slots().apply_replicated(owner, groups);
     for (place, why) in refused {
         if let Some(group) = groups.get(place) {
             let told = (group.position, group.clock, group.raw());

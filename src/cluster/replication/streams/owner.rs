@@ -16,6 +16,7 @@ use super::sender::ReplicationSender;
 use crate::cluster::gossip::identity::MemberId;
 use crate::cluster::peer::{LinkDialer, ViolationReporter};
 use crate::cluster::replication::ReplicaReport;
+use crate::cluster::replication::replicator::Replicator;
 use crate::engine::{Engine, clock};
 use crate::protocol::frame::encode_within;
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
@@ -37,6 +38,7 @@ pub(crate) struct StreamRuntime {
 #[derive(Debug)]
 pub(super) struct Owner {
     pub(super) engine: Arc<Engine>,
+    pub(super) replicator: Arc<Replicator>,
     /// At least one.
     pub(super) runtimes: Vec<StreamRuntime>,
     pub(super) misconduct: ViolationReporter,
@@ -83,11 +85,11 @@ impl Owner {
                 () = tokio::time::sleep(wait) => {
                     let now = clock::mono_now();
                     tick_at = now.plus(TICK);
-                    let replication = &self.engine.replication;
+                    let replication = &self.replicator;
                     replication.tick(now);
                     if replication.has_sync_waiters() {
                         let synced_elsewhere = replication.synced_elsewhere();
-                        self.engine.committer.record_sync_wait(synced_elsewhere);
+                        self.engine.committer().record_sync_wait(synced_elsewhere);
                     }
                     self.report();
                 }
@@ -141,7 +143,7 @@ impl Owner {
     /// first must not arrive last.
     pub(super) fn report(&self) {
         let _turn = self.telling.lock();
-        for report in self.engine.replication.take_reports() {
+        for report in self.replicator.take_reports() {
             match report {
                 ReplicaReport::Behind {
                     peer,
@@ -163,9 +165,9 @@ impl Owner {
     /// What the clocks show of the slots whose commits go to a peer.
     pub(super) fn clocks(&self, peer: NodeId, link: u64) -> Vec<(u16, u64, u64)> {
         let (engine, now) = (&self.engine, self.engine.now());
-        let given = engine.replication.subscribed_slots(peer, link).into_iter();
+        let given = self.replicator.subscribed_slots(peer, link).into_iter();
         let clocks = given.map(|(slot, epoch)| {
-            let clock = engine.table.slot_now(slot, now);
+            let clock = engine.table().slot_now(slot, now);
             (slot.number(), epoch.counter, clock.as_ms())
         });
         clocks.collect()

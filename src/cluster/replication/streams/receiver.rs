@@ -132,7 +132,7 @@ impl<'a> ReplicationReceiver<'a> {
     async fn turn(&mut self) -> Result<bool, End> {
         let replica = self.replica;
         let acknowledged = self.arrived.commits.through;
-        let may_wait = replica.engine.table.may_need_store() && self.arrived.has_frame();
+        let may_wait = replica.engine.table().may_need_store() && self.arrived.has_frame();
         let more = if may_wait {
             self.take_in_aside().await?
         } else {
@@ -146,7 +146,7 @@ impl<'a> ReplicationReceiver<'a> {
             let (refused, is_on_its_way) = self.visit.refused()?;
             if is_on_its_way {
                 // Taken in by the control loop, which waits for nothing.
-                let appended = replica.engine.committer.commit_all().await;
+                let appended = replica.engine.committer().commit_all().await;
                 appended.map_err(|_fenced| End::Close(CloseCode::Interrupted))?;
             }
             let refused = refused.clone();
@@ -205,7 +205,7 @@ impl<'a> ReplicationReceiver<'a> {
         self.arrived = arrived;
         let (is_on_its_way, more) = taken?;
         if is_on_its_way {
-            let appended = engine.committer.commit_all().await;
+            let appended = engine.committer().commit_all().await;
             appended.map_err(|_fenced| End::Close(CloseCode::Interrupted))?;
         }
         Ok(more)
@@ -310,7 +310,7 @@ fn note_clocks(owner: NodeId, engine: &Engine, slots: &[(u16, u64, u64)]) -> Res
             node: owner,
         };
         let clock = SlotTime::from_ms(clock_ms);
-        engine.table.advance_replica_clock(slot, epoch, clock);
+        engine.table().advance_replica_clock(slot, epoch, clock);
     }
     Ok(())
 }

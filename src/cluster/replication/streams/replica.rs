@@ -96,7 +96,7 @@ impl Replica {
 
     /// The slots that are here in a reign of this owner.
     fn held_of(&self, owner: NodeId) -> SlotSet {
-        let table = &self.engine.table;
+        let table = self.engine.table();
         let held = table.local_slots();
         let of_owner = held
             .iter()
@@ -113,7 +113,7 @@ impl Replica {
     pub(super) fn follow(&self, slots: &[(Slot, Epoch)]) {
         let mut of_owners: BTreeMap<NodeId, Vec<Slot>> = BTreeMap::new();
         for &(slot, epoch) in slots {
-            match self.engine.follow(&[(slot, epoch)]) {
+            match self.engine.slots().follow(&[(slot, epoch)]) {
                 Ok(()) => of_owners.entry(epoch.node).or_default().push(slot),
                 Err(error) => {
                     tracing::warn!(%slot, %error, "a slot does not follow; it catches up anew");
@@ -141,7 +141,7 @@ impl Replica {
         let Some(visit) = self.visit(owner) else {
             return;
         };
-        let table = &self.engine.table;
+        let table = self.engine.table();
         let followed = behind.iter().map(|slot| (slot, table.position(slot)));
         let mut followed: Vec<_> = followed.collect();
         visit.still_follow(&mut followed);

@@ -59,7 +59,7 @@ impl Drop for Known<'_> {
     fn drop(&mut self) {
         let (owner, peer) = (&self.keeper.owner, self.keeper.peer.node);
         owner.outboxes.close(peer, self.link);
-        owner.engine.replication.on_disconnected(peer, self.link);
+        owner.replicator.on_disconnected(peer, self.link);
         owner.report();
     }
 }
@@ -95,7 +95,7 @@ impl ReplicationSender {
             keeper: self,
             link: number,
         };
-        self.owner.engine.replication.on_connected(peer, number);
+        self.owner.replicator.on_connected(peer, number);
         self.owner.report();
         tracing::debug!(%peer, link = number, "a replica is linked");
         let buffer = std::mem::take(&mut link.buffer).with_limit(MAX_REPLICATION_FRAME_BYTES);
@@ -150,7 +150,7 @@ impl ReplicationSender {
 
     /// Passes on what the replica says; why, if no replica says so.
     fn take(&self, link: u64, frame: ReplicaFrame) -> Result<(), &'static str> {
-        let (replication, peer) = (&self.owner.engine.replication, self.peer.node);
+        let (replication, peer) = (&self.owner.replicator, self.peer.node);
         let known = |number: u16| Slot::new(number).ok_or("there is no such slot");
         match frame {
             ReplicaFrame::Applied {
@@ -190,12 +190,12 @@ impl ReplicationSender {
         loop {
             // It is the sign of life: told also if there are none, and not while nothing can be granted.
             let engine = &self.owner.engine;
-            if !engine.committer.disk_blocks_grants() && !engine.fail_stop.is_tripped() {
+            if !engine.committer().disk_blocks_grants() && !engine.fail_stop().is_tripped() {
                 // Time passes at the replica, and what has expired goes. So what has changed without a grant,
                 // such as the window that a denied key is counted by, must be there: nobody else waits for it.
                 let slots = self.owner.clocks(self.peer.node, link);
-                let next = engine.committer.committed().saturating_add(1);
-                let kept = engine.committer.wait_durable(next, Durability::Process);
+                let next = engine.committer().committed().saturating_add(1);
+                let kept = engine.committer().wait_durable(next, Durability::Process);
                 let slots = match timeout(HEARTBEAT_INTERVAL, kept).await {
                     Ok(Ok(())) => slots,
                     Ok(Err(_)) | Err(_) => Vec::new(),
@@ -214,7 +214,7 @@ impl ReplicationSender {
             let Some(piece) = outbox.next().await else {
                 return Some(Fault::Slow);
             };
-            while self.owner.engine.committer.disk_blocks_grants() {
+            while self.owner.engine.committer().disk_blocks_grants() {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             }
             let bytes = piece.len();

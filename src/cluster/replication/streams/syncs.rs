@@ -66,7 +66,7 @@ impl Syncs {
         let engine = Arc::clone(engine);
         // A task of its own, so that it commits and syncs while the link does something else.
         let task = tokio::spawn(async move {
-            let committer = &engine.committer;
+            let committer = engine.committer();
             let synced = match committer.commit_all().await {
                 Ok(number) => committer.wait_durable(number, Durability::Fsync).await,
                 Err(failed) => Err(failed),

@@ -11,10 +11,10 @@ use super::headers::{headers, seconds};
 use super::plan::DAY_MS;
 use crate::policy::{Limit, Limits};
 use crate::protocol::client::WireSource;
+use crate::server::Dispatcher;
 use crate::server::grpc::all::is_over;
 use crate::server::grpc::ask::{Part, Policy};
-use crate::server::service::Backend;
-use crate::server::{CheckResult, Dispatcher};
+use crate::server::service::{Backend, CheckResult};
 use crate::types::HeaderStyle;
 
 /// What is told of a descriptor.

@@ -23,12 +23,12 @@ use super::plan::{Planned, plan};
 use crate::policy::descriptors::DomainRules;
 use crate::protocol::client::{MAX_BATCH_SIZE, WireDecision};
 use crate::protocol::error::WireError;
+use crate::server::Dispatcher;
 use crate::server::grpc::all::{count_all, is_over};
 use crate::server::grpc::ask::{Part, one};
 use crate::server::grpc::deadline;
 use crate::server::grpc::status::status;
-use crate::server::service::Backend;
-use crate::server::{CheckMode, CheckResult, Dispatcher};
+use crate::server::service::{Backend, CheckMode, CheckResult};
 use crate::types::{HeaderStyle, MonoTime};
 
 /// Most characters of a domain's name that are logged.

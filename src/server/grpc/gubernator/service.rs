@@ -17,12 +17,12 @@ use super::messages::{
 };
 use super::plan::{Planned, error, plan};
 use crate::protocol::error::WireError;
+use crate::server::Dispatcher;
 use crate::server::grpc::ask::{Part, Policy, one};
 use crate::server::grpc::deadline;
 use crate::server::grpc::health::is_ready;
 use crate::server::grpc::routes::MAX_MESSAGE_BYTES;
-use crate::server::service::Backend;
-use crate::server::{CheckMode, CheckResult, Dispatcher};
+use crate::server::service::{Backend, CheckMode, CheckResult};
 use crate::types::MonoTime;
 
 /// The service's full name.

@@ -1,7 +1,8 @@
 //! What the node, its cluster and its edges tell, as families of metrics: name, value, help.
 
-use super::figures::{DegradedCounts, DegradedReason, NodeFigures, PolicyMetrics};
+use super::figures::NodeFigures;
 use super::page::{Family, Labels, counter, counters, durations, float, gauge, gauges, seconds};
+use crate::engine::{DegradedCounts, DegradedReason, PolicyMetrics};
 use crate::protocol::admin::{NodeStatus, RingStatus};
 use crate::server::grpc::EnvoyCounters;
 use crate::server::http::page::under_replicated;

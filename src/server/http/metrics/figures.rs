@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use crate::telemetry::HistogramSnapshot;
+use crate::engine::{CommitLatencies, PolicyMetrics};
 use crate::transport::tls::CertExpiry;
 
 /// Tells it, at once.
@@ -32,76 +32,4 @@ pub(crate) struct NodeFigures {
     pub(crate) unsaved_keys: u64,
     /// When its certificates end, one of each kind at most.
     pub(crate) certificates: Vec<CertExpiry>,
-}
-
-/// How long commits took, in parts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct CommitLatencies {
-    /// From when the committing task began to gather what had changed until it was written.
-    pub(crate) total: HistogramSnapshot,
-    /// The writes alone.
-    pub(crate) writes: HistogramSnapshot,
-    /// The syncs, which commits share.
-    pub(crate) syncs: HistogramSnapshot,
-}
-
-/// The checks of one policy that this node has answered by its own counts or by `on_failure`; what it
-/// passed on is counted where it was decided.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PolicyMetrics {
-    /// Name of the policy.
-    pub(crate) policy: String,
-    /// Granted.
-    pub(crate) allowed: u64,
-    /// Denied.
-    pub(crate) denied: u64,
-    /// Let through by a policy in shadow mode that would have denied.
-    pub(crate) shadow_denied: u64,
-    /// Answered without the counts, as `on_failure` says.
-    pub(crate) degraded: u64,
-    /// All answers without the counts, those to looks and reservations included, by what was lacking,
-    /// in the order of [`DegradedReason::ALL`].
-    pub(crate) degraded_by_reason: [DegradedCounts; DegradedReason::ALL.len()],
-}
-
-/// How requests were answered without the counts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct DegradedCounts {
-    /// Let through.
-    pub(crate) allowed: u64,
-    /// Denied.
-    pub(crate) denied: u64,
-}
-
-/// Why a request is not decided by the counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DegradedReason {
-    /// The storage failed.
-    StorageFailed,
-    /// What was counted may be lost in part, and a window has not passed since.
-    Quarantine,
-    /// Too few replicas can be reached.
-    NoQuorum,
-    /// The owner cannot be reached.
-    OwnerUnreachable,
-}
-
-impl DegradedReason {
-    /// All of them.
-    pub(crate) const ALL: [Self; 4] = [
-        Self::StorageFailed,
-        Self::Quarantine,
-        Self::NoQuorum,
-        Self::OwnerUnreachable,
-    ];
-
-    /// The word used in metrics.
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::StorageFailed => "storage_failed",
-            Self::Quarantine => "quarantine",
-            Self::NoQuorum => "no_majority",
-            Self::OwnerUnreachable => "owner_unreachable",
-        }
-    }
 }

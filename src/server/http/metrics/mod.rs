@@ -11,9 +11,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 pub(super) use counts::Counts;
-pub(crate) use figures::{
-    CommitLatencies, DegradedCounts, DegradedReason, Figures, NodeFigures, PolicyMetrics,
-};
+pub(crate) use figures::{Figures, NodeFigures};
 use http::header::CONTENT_TYPE;
 use tokio::task::spawn_blocking;
 

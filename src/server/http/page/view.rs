@@ -6,12 +6,12 @@ use std::cmp::Reverse;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 
+use crate::engine::PolicyMetrics;
 use crate::policy::Limits;
 use crate::protocol::admin::{NodeStatus, RingStatus};
 use crate::protocol::routes::NO_INDEX;
 use crate::server::Backend;
 use crate::server::http::edge::Edge;
-use crate::server::http::metrics::PolicyMetrics;
 
 /// All that anybody is told of a policy file that cannot be used: what is wrong with it quotes words of it.
 const FILE_ERROR: &str = "the log and `ratelimitctl status` say why";

@@ -21,7 +21,8 @@ use tokio::task::JoinHandle;
 
 use super::bounds::HttpLimits;
 use super::edge::{HttpFrontend, HttpSettings};
-use super::metrics::{CommitLatencies, DegradedCounts, Figures, NodeFigures, PolicyMetrics};
+use super::metrics::{Figures, NodeFigures};
+use crate::engine::{CommitLatencies, DegradedCounts, PolicyMetrics};
 use crate::server::tests::serve_on_loopback;
 use crate::server::{FakeBackend, Server, ServerLimits};
 use crate::telemetry::HistogramSnapshot;

@@ -12,7 +12,7 @@ fn alone(data_dir: Option<&Path>) -> Arc<Engine> {
     (trial.shadow, trial.on_failure) = (true, OnFailure::Allow);
     set.policies.insert("api".to_owned(), policy);
     set.policies.insert("trial".to_owned(), trial);
-    Engine::open(&options(data_dir, NodeRole::Standalone), &set).unwrap()
+    crate::engine::test_util::open_engine(&options(data_dir, NodeRole::Standalone), &set).unwrap()
 }
 
 #[test]
@@ -24,10 +24,10 @@ fn a_record_of_the_table_leaves_as_its_groups() {
     }
     let mut record = Vec::new();
     let stamp = SlotTime::from_ms(55);
-    let taken = engine.table.take_commit(stamp, &mut record);
-    let owner = engine.info.node;
+    let taken = engine.table().take_commit(stamp, &mut record);
+    let owner = engine.info().node;
     let [one, two, three] = ["one", "two", "three"].map(|key| engine.slot_of(key));
-    let at = |slot| engine.table.position(slot);
+    let at = |slot| engine.table().position(slot);
     let replication = Replicator::new(owner, &Arc::default());
     let links = Arc::new(Links::default());
     replication.attach(Arc::clone(&links) as Arc<dyn FrameSink>);
@@ -77,27 +77,28 @@ fn what_is_granted_while_a_replica_is_made_is_committed_though_its_policy_keeps_
     let is_committed = || {
         engine.check_one("api", "key", 1).decision.unwrap();
         let mut record = Vec::new();
-        !engine.table.take_commit(SlotTime::ZERO, &mut record).empty
+        !engine
+            .table()
+            .take_commit(SlotTime::ZERO, &mut record)
+            .empty
     };
     assert!(!is_committed());
-    engine.replication.on_connected(A, 5);
-    engine
-        .replication
-        .add_learner(A, 5, &[slot].into_iter().collect());
+    crate::engine::test_util::replicator(&engine).on_connected(A, 5);
+    crate::engine::test_util::replicator(&engine).add_learner(A, 5, &[slot].into_iter().collect());
     assert!(is_committed());
 }
 
 #[test]
 fn a_check_that_was_on_its_way_when_its_slot_got_a_replica_is_committed() {
     let engine = alone(None);
-    let set = engine.policies.current();
+    let set = engine.policies().current();
     let asked = engine
         .key_query(set.named("api").unwrap(), "key", 1)
         .unwrap();
-    engine.replication.on_connected(A, 5);
+    crate::engine::test_util::replicator(&engine).on_connected(A, 5);
     let slots = [asked.id.slot()].into_iter().collect();
-    engine.replication.add_learner(A, 5, &slots);
-    let outcome = engine.table.check(engine.now(), &asked);
+    crate::engine::test_util::replicator(&engine).add_learner(A, 5, &slots);
+    let outcome = engine.table().check(engine.now(), &asked);
     let CheckOutcome::Decided {
         commit_seq: ticket, ..
     } = outcome
@@ -109,16 +110,14 @@ fn a_check_that_was_on_its_way_when_its_slot_got_a_replica_is_committed() {
 
 /// Has the slot of `key` on `others` too, none of which can be reached.
 fn serve(engine: &Engine, key: &str, others: &[NodeId]) {
-    let owner = engine.info.node;
+    let owner = engine.info().node;
     let chosen = SlotConfig {
         version: 1,
         epoch: EPOCH,
         owner,
         replicas: Replicas::from_nodes(&[&[owner], others].concat()),
     };
-    engine
-        .replication
-        .start_serving(engine.slot_of(key), &chosen, &[]);
+    crate::engine::test_util::replicator(&engine).start_serving(engine.slot_of(key), &chosen, &[]);
 }
 
 #[tokio::test]
@@ -129,8 +128,8 @@ async fn without_a_majority_nothing_is_counted_and_what_is_over_the_limit_is_den
     for key in ["full", "half"] {
         serve(&engine, key, &[A, B]);
     }
-    engine.replication.tick(MonoTime::from_ns(1));
-    engine.replication.tick(MonoTime::from_ns(600_000_000));
+    crate::engine::test_util::replicator(&engine).tick(MonoTime::from_ns(1));
+    crate::engine::test_util::replicator(&engine).tick(MonoTime::from_ns(600_000_000));
     let (full, half) = (one("full"), one("half"));
     assert_eq!((full.allowed, full.source), (false, WireSource::Owner));
     assert_eq!((half.allowed, half.source), (false, WireSource::Degraded));
@@ -140,7 +139,7 @@ async fn without_a_majority_nothing_is_counted_and_what_is_over_the_limit_is_den
             check: ask,
             ttl_ms: 1000,
         };
-        match engine.command(&body, OnEvicted::Load).unwrap().0 {
+        match engine.execute(&body, OnEvicted::Load).unwrap().0 {
             ResponseBody::Reserved {
                 decision,
                 reservation: None,
@@ -152,7 +151,7 @@ async fn without_a_majority_nothing_is_counted_and_what_is_over_the_limit_is_den
     assert_eq!(reserve("half"), (false, WireSource::Degraded));
     let target = PolicyKey::named("api", "full");
     let (body, wait) = engine
-        .command(&RequestBody::Reset { target }, OnEvicted::Load)
+        .execute(&RequestBody::Reset { target }, OnEvicted::Load)
         .unwrap();
     assert_eq!(
         (body, wait),
@@ -170,12 +169,12 @@ async fn without_a_majority_nothing_is_counted_and_what_is_over_the_limit_is_den
 #[tokio::test]
 async fn without_a_majority_what_a_quarantine_lets_pass_is_counted_once() {
     let engine = alone(None);
-    let set = engine.policies.current();
+    let set = engine.policies().current();
     let id = engine.state_id(set.named("trial").unwrap(), "key");
-    engine.table.quarantine(id, engine.now());
+    engine.table().quarantine(id, engine.now());
     serve(&engine, "key", &[A, B]);
-    engine.replication.tick(MonoTime::from_ns(1));
-    engine.replication.tick(MonoTime::from_ns(600_000_000));
+    crate::engine::test_util::replicator(&engine).tick(MonoTime::from_ns(1));
+    crate::engine::test_util::replicator(&engine).tick(MonoTime::from_ns(600_000_000));
     let passed = engine.check_one("trial", "key", 1).decision.unwrap();
     assert!(passed.allowed && passed.source == WireSource::Degraded);
     assert_eq!(engine.status().degraded, 1);
@@ -189,8 +188,8 @@ async fn without_a_majority_shadow_mode_tells_what_the_counts_would_deny() {
     for key in ["full", "half"] {
         serve(&engine, key, &[A, B]);
     }
-    engine.replication.tick(MonoTime::from_ns(1));
-    engine.replication.tick(MonoTime::from_ns(600_000_000));
+    crate::engine::test_util::replicator(&engine).tick(MonoTime::from_ns(1));
+    crate::engine::test_util::replicator(&engine).tick(MonoTime::from_ns(600_000_000));
     for (key, shadow_denied, source) in [
         ("full", true, WireSource::Owner),
         ("half", false, WireSource::Degraded),

@@ -8,16 +8,13 @@ use std::task::Poll;
 use parking_lot::Mutex;
 
 use super::{FrameSink, Replicator};
-use crate::engine::Engine;
-use crate::engine::decide::OnEvicted;
-use crate::engine::slots_tests::options;
-use crate::engine::startup::NodeRole;
+use crate::engine::test_util::options;
+use crate::engine::{CommitBarrier, CommitOutcome, Engine, NodeRole, OnEvicted};
 use crate::policy::{Durability, Limit, Policy, PolicySet};
 use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::FrameBuffer;
 use crate::protocol::replication::{MAX_GROUPS_BYTES, MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
-use crate::server::{CommitBarrier, CommitOutcome};
 use crate::table::commit_record::write_groups;
 use crate::table::{CheckOutcome, commit_record};
 use crate::types::{
@@ -162,7 +159,7 @@ async fn a_grant_waits_for_a_replica_and_is_released_by_its_acknowledgement() {
 #[tokio::test]
 async fn a_sync_is_asked_for_where_somebody_waits_for_one() {
     let (replication, links) = replication();
-    let wanted = replication.register_sync_waiter();
+    let wanted = crate::engine::CommitQuorum::sync_waiters(&replication).register();
     replication.on_commit(1, &record(1, &[(1, 1, 19)]), false);
     assert_eq!(links.take(), ["1.5: 1 at 55 true 19", "1.5: sync 1"]);
     drop(wanted);
@@ -240,7 +237,7 @@ async fn a_seal_waits_for_what_was_granted_in_its_slots_and_for_no_others() {
         None
     );
     assert!(!settled(&replication, &[2]).await);
-    let _wanted = replication.register_sync_waiter();
+    let _wanted = crate::engine::CommitQuorum::sync_waiters(&replication).register();
     assert!(!settled(&replication, &[1]).await, "it is not synced there");
     assert!(replication.on_synced(A, 5, 1));
     assert!(settled(&replication, &[1]).await);

@@ -27,7 +27,7 @@ async fn a_slot_that_follows_by_now_is_not_told_as_behind_unless_its_owner_says_
     let (slot, epoch) = (Slot::new(5).unwrap(), reign(owner.id()));
     replica.install(epoch, vec![(slot, 0, Some(Vec::new()))]);
     replica.links.follow(&[(slot, epoch)]);
-    let at = replica.engine.table.position(slot);
+    let at = replica.engine.table().position(slot);
     assert_eq!(at, Position { epoch, index: 1 });
     assert_eq!(replica.links.next_event().now_or_never(), None);
 

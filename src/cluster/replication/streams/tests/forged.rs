@@ -159,7 +159,7 @@ async fn a_node_cannot_bring_commits_and_clocks_of_another_owners_slots() {
     // What is acknowledged was taken care of before.
     assert!(link.stream.read_chunk(1, true).await.unwrap().is_some());
     let slot = Slot::new(5).unwrap();
-    let clock = |node: &TestNode| node.engine.table.slot_now(slot, node.engine.now());
+    let clock = |node: &TestNode| node.engine.table().slot_now(slot, node.engine.now());
     assert!(clock(&replica) <= clock(&owner));
     assert_same(&owner.engine, &replica.engine);
     for node in [owner, replica, forger] {

@@ -10,11 +10,11 @@ async fn what_is_answered_is_in_the_replicas_table() {
         let keys = keys(round * 10..round * 10 + 30);
         let durability = [Durability::Process, Durability::Fsync][round % 2];
         let before: Vec<_> = Slot::all()
-            .map(|slot| owner.engine.table.position(slot))
+            .map(|slot| owner.engine.table().position(slot))
             .collect();
         assert_eq!(owner.granted(&keys, durability).await, keys);
         for (slot, before) in Slot::all().zip(before) {
-            assert!(replica.engine.table.position(slot) >= before);
+            assert!(replica.engine.table().position(slot) >= before);
         }
         assert_same(&owner.engine, &replica.engine);
     }
@@ -44,7 +44,7 @@ async fn what_is_answered_is_in_the_replicas_journal() {
 async fn what_the_replicas_journal_does_not_take_is_never_answered() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
-    replica.engine.committer.close().await.unwrap();
+    replica.engine.committer().close().await.unwrap();
     let answered = owner.granted(&keys(0..20), Durability::Process).await;
     assert_eq!(answered, Vec::<String>::new());
     // Although it is all in the replica's table.
@@ -58,7 +58,7 @@ async fn clocks_of_the_replica_follow_and_both_are_heard_although_nothing_is_gra
     let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
     let slot = Slot::new(5).unwrap();
-    let clock = |node: &TestNode| node.engine.table.slot_now(slot, node.engine.now());
+    let clock = |node: &TestNode| node.engine.table().slot_now(slot, node.engine.now());
     let before = clock(&owner);
     while clock(&replica) <= before {
         tokio::task::yield_now().await;

@@ -5,7 +5,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::engine::follow::tests::open as open_small;
+use crate::engine::test_util::open as open_small;
 use crate::transport::CloseCode;
 
 #[tokio::test]
@@ -27,7 +27,7 @@ async fn a_cut_link_is_made_anew_and_what_was_missed_is_caught_up_with() {
             let waits = owner.grant(part, Durability::Process);
             let kept = owner
                 .engine
-                .committer
+                .committer()
                 .wait_durable(waits[0].commit, Durability::Process);
             kept.await.unwrap();
         }
@@ -44,7 +44,7 @@ async fn a_cut_link_is_made_anew_and_what_was_missed_is_caught_up_with() {
 async fn what_a_cut_link_has_not_brought_is_never_answered() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (owner, replica) = couple(&authority).await;
-    let before = owner.engine.table.position(Slot::new(0).unwrap()).epoch;
+    let before = owner.engine.table().position(Slot::new(0).unwrap()).epoch;
     owner.tell(|net| net.set_targets(Vec::new())).await;
     replica.stop().await;
     let answered = owner.granted(&keys(0..20), Durability::Process).await;
@@ -91,7 +91,11 @@ async fn hold_rows(engine: &Arc<Engine>) -> (SyncSender<()>, JoinHandle<bool>) {
             holds.send(()).unwrap();
             in_time = told.recv_timeout(Duration::from_secs(10)).is_ok();
         };
-        engine.row_writer().put_manifests(&[], wait).unwrap();
+        engine
+            .states()
+            .row_writer()
+            .put_manifests(&[], wait)
+            .unwrap();
         in_time
     });
     held.await.unwrap();
@@ -106,14 +110,16 @@ async fn full_replica(
 ) -> (TestNode, TestNode, Vec<String>) {
     let birth = NodeRole::Join {
         node: NodeId(2),
-        cluster: CLUSTER,
+        cluster: CLUSTER.cluster,
+        key_secret: CLUSTER.key_secret,
+        slot_count: CLUSTER.slot_count,
     };
     let replica = TestNode::with(authority, open_small(dir, birth), None);
     let (owner, replica) = couple_with(authority, replica).await;
     // As many as it has room for. None can be evicted before it is saved.
     let known = keys(0..1000);
     assert_eq!(owner.granted(&known, Durability::Process).await, known);
-    let table = &replica.engine.table;
+    let table = replica.engine.table();
     assert_eq!(table.counters().keys, table.capacity().max_keys);
 
     let slot_of = |key: &String| owner.engine.slot_of(key);
@@ -130,7 +136,7 @@ async fn a_replica_that_waits_for_its_store_holds_up_nothing_else() {
     let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let (owner, replica, asked) = full_replica(&authority, dir.path()).await;
-    let (table, slot) = (&replica.engine.table, owner.engine.slot_of(&asked[0]));
+    let (table, slot) = (replica.engine.table(), owner.engine.slot_of(&asked[0]));
     let (tell, holder) = hold_rows(&replica.engine).await;
     let before = table.position(slot);
     let something_else = async {
@@ -152,11 +158,11 @@ async fn a_link_that_waits_for_the_end_of_the_one_before_holds_up_nothing_else()
     let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let (owner, replica, asked) = full_replica(&authority, dir.path()).await;
-    let (table, slot) = (&replica.engine.table, owner.engine.slot_of(&asked[0]));
+    let (table, slot) = (replica.engine.table(), owner.engine.slot_of(&asked[0]));
     let (tell, holder) = hold_rows(&replica.engine).await;
     let before = table.position(slot);
     let waits = owner.grant(&asked, Durability::Process);
-    let committer = &owner.engine.committer;
+    let committer = owner.engine.committer();
     let kept = committer.wait_durable(waits[0].commit, Durability::Process);
     kept.await.unwrap();
     while table.position(slot) == before {
@@ -189,7 +195,7 @@ async fn what_was_promised_elsewhere_is_told_to_the_owner() {
     let (owner, replica) = couple(&authority).await;
     let slot = Slot::new(9).unwrap();
     let sealed: SlotSet = std::iter::once(slot).collect();
-    replica.engine.freeze(&sealed).await.unwrap();
+    replica.engine.slots().freeze(&sealed).await.unwrap();
     replica.links.close(&sealed);
     let promised = Epoch {
         counter: 8,

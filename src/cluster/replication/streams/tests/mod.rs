@@ -24,15 +24,13 @@ use crate::cluster::peer::tests::{CLUSTER, credentials, name};
 use crate::cluster::peer::{
     ChunkWriter, LinkDialer, LinkHandler, LocalPeer, PeerEvent, PeerNetwork,
 };
-use crate::engine::decide::OnEvicted;
 use crate::engine::slots::{Installation, SlotSource};
-use crate::engine::slots_tests::options;
-use crate::engine::startup::NodeRole;
-use crate::engine::{Engine, clock};
+use crate::engine::test_util::options;
+use crate::engine::{CheckMode, CommitBarrier, Engine, NodeRole, OnEvicted, clock};
 use crate::policy::{Durability, Limit, Policy, PolicySet};
 use crate::protocol::client::CheckRequest;
 use crate::protocol::snapshot::SnapshotRequest;
-use crate::server::{CheckMode, CommitBarrier, FakeBackend, Server, ServerLimits};
+use crate::server::{FakeBackend, Server, ServerLimits};
 use crate::table::staging::Row;
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
@@ -67,11 +65,13 @@ fn policies() -> PolicySet {
 fn open(dir: Option<&Path>, node: u128) -> Arc<Engine> {
     let birth = NodeRole::Join {
         node: NodeId(node),
-        cluster: CLUSTER,
+        cluster: CLUSTER.cluster,
+        key_secret: CLUSTER.key_secret,
+        slot_count: CLUSTER.slot_count,
     };
     let mut options = options(dir, birth);
     options.max_keys = 100_000;
-    Engine::open(&options, &policies()).unwrap()
+    crate::engine::test_util::open_engine(&options, &policies()).unwrap()
 }
 
 impl TestNode {
@@ -90,7 +90,7 @@ impl TestNode {
         engine: Arc<Engine>,
         links_to: Option<Arc<dyn LinkHandler>>,
     ) -> Self {
-        let node = engine.info.node;
+        let node = engine.info().node;
         let credentials = credentials(authority, Role::Node, &name(node.0));
         let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
         let address = Address::new(&socket.local_addr().unwrap().to_string()).unwrap();
@@ -106,7 +106,12 @@ impl TestNode {
             handle: Handle::current(),
             dialer: net.link_dialer(&credentials).unwrap(),
         };
-        let links = ReplicationStreams::start(&engine, vec![runtime]).unwrap();
+        let links = ReplicationStreams::start(
+            &engine,
+            &crate::engine::test_util::replicator(&engine),
+            vec![runtime],
+        )
+        .unwrap();
         let server = Server::new(
             Arc::new(FakeBackend::default()),
             ServerLimits::default(),
@@ -174,10 +179,10 @@ impl TestNode {
             slot,
             n,
             acceptor_state: vec![1],
-            clock: self.engine.table.slot_now(slot, self.engine.now()),
+            clock: self.engine.table().slot_now(slot, self.engine.now()),
             state: rows.map_or(SlotSource::Local, SlotSource::Rows),
         });
-        self.engine.install(epoch, slots.collect()).unwrap();
+        self.engine.slots().install(epoch, slots.collect()).unwrap();
     }
 
     /// Owns all slots from here on, with these nodes as replicas.
@@ -190,8 +195,8 @@ impl TestNode {
             replicas: Replicas::from_nodes(replicas),
         };
         for slot in Slot::all() {
-            self.engine.replication.start_serving(slot, &chosen, &[]);
-            self.engine.serve(&[(slot, epoch)]).unwrap();
+            crate::engine::test_util::replicator(&self.engine).start_serving(slot, &chosen, &[]);
+            self.engine.slots().serve(&[(slot, epoch)]).unwrap();
         }
     }
 
@@ -209,7 +214,7 @@ impl TestNode {
             // The link is known at this end first.
             tokio::task::yield_now().await;
         }
-        let table = &owner.engine.table;
+        let table = owner.engine.table();
         let noted = Slot::all().map(|slot| (slot, table.position(slot)));
         let noted: Vec<_> = noted.collect();
         let mut rows = rows_of(&owner.engine);
@@ -259,7 +264,7 @@ impl TestNode {
         let asks: Vec<_> = asks.collect();
         let mut answers = Vec::new();
         self.engine
-            .check_batch(&asks, (CheckMode::Consume, OnEvicted::Load), &mut answers);
+            .check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut answers);
         let waits = answers.into_iter().zip(keys).filter_map(|(answer, key)| {
             // Without a majority for long, nothing is granted.
             let granted = answer.decision.unwrap().allowed;
@@ -282,16 +287,20 @@ impl TestNode {
         if let Some(wait) = waits.last() {
             let kept = self
                 .engine
-                .committer
+                .committer()
                 .wait_durable(wait.commit, wait.durability);
             kept.await.unwrap();
-            self.engine.replication.wait_replicated(*wait).await;
+            crate::engine::test_util::replicator(&self.engine)
+                .wait_replicated(*wait)
+                .await;
         }
         if waits.len() < keys.len() {
             return Vec::new();
         }
         let kept = keys.iter().zip(waits);
-        let kept = kept.filter(|(_, wait)| !self.engine.replication.is_in_doubt(*wait));
+        let kept = kept.filter(|(_, wait)| {
+            !crate::engine::test_util::replicator(&self.engine).is_in_doubt(*wait)
+        });
         kept.map(|(key, _)| key.clone()).collect()
     }
 

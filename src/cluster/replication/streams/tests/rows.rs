@@ -11,10 +11,10 @@ use crate::types::Slot;
 pub(crate) fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
     let mut copy = FuzzySnapshot::new(Slot::all().collect());
     let mut rows = Vec::new();
-    let stored = engine.stored_rows();
+    let stored = engine.slots().stored_rows();
     while engine
-        .table
-        .export_fuzzy(&mut copy, &stored, &mut rows)
+        .table()
+        .export_fuzzy(&mut copy, stored, &mut rows)
         .unwrap()
     {}
     let mut staged = BTreeMap::new();
@@ -24,7 +24,7 @@ pub(crate) fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
         staging.insert(id, row).unwrap();
     }
     let finish = |(slot, staging): (Slot, StagedSnapshot)| {
-        let clock = engine.table.slot_now(slot, engine.now());
+        let clock = engine.table().slot_now(slot, engine.now());
         (
             slot,
             staging.finish_fuzzy(clock, copy.row_count(slot)).unwrap(),
@@ -36,7 +36,7 @@ pub(crate) fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
 /// Both hold the same of all slots, up to the same commits.
 pub(crate) fn assert_same(owner: &Engine, replica: &Engine) {
     for slot in Slot::all() {
-        assert_eq!(owner.table.position(slot), replica.table.position(slot));
+        assert_eq!(owner.table().position(slot), replica.table().position(slot));
     }
     assert_eq!(rows_of(owner), rows_of(replica));
 }

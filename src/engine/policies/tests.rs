@@ -2,11 +2,11 @@ use proptest::collection::btree_map;
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::decide::OnEvicted;
+use crate::engine::OnEvicted;
 use crate::engine::metrics::CounterBatch;
-use crate::engine::slots_tests::open_with;
-use crate::protocol::client::{CheckRequest, PolicyKey};
-use crate::server::CheckMode;
+use crate::engine::response::CheckMode;
+use crate::engine::test_util::open_with;
+use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -103,7 +103,7 @@ fn windows_that_were_in_use_make_room_for_new_ones_and_those_that_are_keep_their
         for policy in set.all() {
             let plan = policy.limits_for("key");
             assert_eq!(
-                shapes.get(plan.shape),
+                shapes.get(plan.layout),
                 WindowLayout::from_limits(&plan.limits)
             );
         }
@@ -199,13 +199,9 @@ async fn however_many_names_requests_bring_the_metrics_tell_one_sum_of_them() {
         };
         let target = PolicyKey { policy, key: "key" };
         let asks = [CheckRequest { target, cost: 1 }];
-        engine.check_batch(
-            &asks,
-            (CheckMode::Consume, OnEvicted::Load),
-            &mut Vec::new(),
-        );
+        engine.check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut Vec::new());
     }
-    let figures = engine.policies.metrics();
+    let figures = engine.policies().metrics();
     let told: Vec<_> = figures.iter().map(|it| (&*it.policy, it.allowed)).collect();
     assert_eq!(told, [(INLINE_POLICIES_LABEL, 20), ("api", 0)]);
     assert!(!is_policy_name(INLINE_POLICIES_LABEL));
@@ -218,13 +214,13 @@ async fn a_batch_of_many_names_that_requests_bring_is_told_to_the_metrics_at_onc
     let decision = engine.check_one("api", "key", 1).decision;
     let bring = |name| engine.inline_policy(name, &[(1, MINUTE_MS)]).unwrap();
     let brought = ["one", "two", "three"].map(bring);
-    let told = || engine.policies.metrics()[0].allowed;
+    let told = || engine.policies().metrics()[0].allowed;
     let mut run = CounterBatch::default();
     for policy in &brought {
-        run.add(policy, &decision);
+        run.record(&policy.counters, &decision);
         assert_eq!(told(), 0);
     }
-    run.tell();
+    drop(run);
     assert_eq!(told(), 3);
 }
 

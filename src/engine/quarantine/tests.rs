@@ -3,22 +3,28 @@ use std::time::Duration;
 
 use super::*;
 use crate::config::AfterPowerLoss;
-use crate::engine::decide::OnEvicted;
-use crate::engine::follow::ApplyRejection;
-use crate::engine::follow::tests::{ReplicaPair, apply_frames, open};
-use crate::engine::incomplete::quarantine_slot;
 use crate::engine::policies::INLINE_POLICIES_LABEL;
-use crate::engine::slots_tests::{lose_power, open_after, open_with, policies};
-use crate::engine::startup::NodeRole;
+use crate::engine::slots::ApplyRejection;
+use crate::engine::test_util::{
+    ReplicaPair, apply_frames, lose_power, open, open_after, open_with, policies, replicator,
+};
+use crate::engine::{CheckMode, DegradedReason, Engine, NodeRole, OnEvicted};
 use crate::policy::{Durability, OnFailure, PolicySet};
 use crate::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
 };
-use crate::server::{CheckMode, DegradedReason};
+use crate::storage::store::StateRow;
+use crate::table::Table;
 use crate::table::codec::quarantine_row;
-use crate::types::Slot;
 
-/// A set in which only the window of a second is configured.
+fn quarantine_slot(table: &Table, slot: Slot, now: SlotTime) -> StateRow {
+    let since = table.slot_now(slot, now);
+    table.quarantine_slot(slot, since);
+    let id = StateId::first_in_slot(slot);
+    (id, quarantine_row(id, since))
+}
+
+/// Policies whose longest configured window is one second.
 fn short_windows() -> PolicySet {
     let mut set = PolicySet::default();
     let policy = crate::policy::Policy::new("1/s".parse::<crate::policy::Limit>().unwrap());
@@ -27,136 +33,141 @@ fn short_windows() -> PolicySet {
     set
 }
 
-/// Asks under an hourly limit that the request brings along.
+/// Checks `key` under an inline limit of one per hour.
 fn check_hourly(engine: &Engine, key: &str) -> WireDecision {
     let policy = PolicyRef::Inline {
         name: "hourly",
         limits: vec![(1, 3_600_000)],
     };
     let target = PolicyKey { policy, key };
-    let mut answers = Vec::new();
-    let asks = [CheckRequest { target, cost: 1 }];
-    engine.check_batch(&asks, (CheckMode::Consume, OnEvicted::Load), &mut answers);
-    answers.pop().unwrap().decision.unwrap()
+    let mut decisions = Vec::new();
+    let requests = [CheckRequest { target, cost: 1 }];
+    engine.check_batch(
+        &requests,
+        CheckMode::Consume,
+        OnEvicted::Load,
+        &mut decisions,
+    );
+    decisions.pop().unwrap().decision.unwrap()
 }
 
 #[tokio::test]
-async fn it_outlasts_a_window_that_nobody_knows_of_after_a_restart() {
+async fn the_quarantine_outlasts_an_inline_window_that_is_forgotten_on_restart() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     assert!(check_hourly(&engine, "one").allowed);
-    let begun = engine.now();
-    engine.quarantine.begin(&*engine.store, begun).unwrap();
+    let started = engine.now();
+    engine.quarantine().begin(started);
     drop(engine);
     let engine = open_with(dir.path(), &short_windows());
     let later = engine.now().plus_ms(60_000);
-    assert_eq!(engine.quarantined_since(later), Some(begun));
+    assert_eq!(engine.quarantine().since(later), Some(started));
     let denied = check_hourly(&engine, "two");
     assert!(!denied.allowed && denied.source == WireSource::Degraded);
     assert!(denied.retry_after_ms > 3_000_000, "{denied:?}");
-    let mut policies = engine.policies.metrics().into_iter();
+    let mut policies = engine.policies().metrics().into_iter();
     let hourly = policies
-        .find(|it| it.policy == INLINE_POLICIES_LABEL)
+        .find(|metrics| metrics.policy == INLINE_POLICIES_LABEL)
         .unwrap();
     assert_eq!((hourly.denied, hourly.degraded), (0, 1));
-    for (lack, count) in DegradedReason::ALL.iter().zip(hourly.degraded_by_reason) {
-        let expected = u64::from(*lack == DegradedReason::Quarantine);
-        assert_eq!((count.allowed, count.denied), (0, expected), "{lack:?}");
+    for (reason, count) in DegradedReason::ALL.iter().zip(hourly.degraded_by_reason) {
+        let expected = u64::from(*reason == DegradedReason::Quarantine);
+        assert_eq!((count.allowed, count.denied), (0, expected), "{reason:?}");
     }
     let longest_ms = 3_600_000_u64.next_power_of_two();
     assert_eq!(
-        engine.quarantined_since(begun.plus_ms(longest_ms)),
-        Some(begun)
+        engine.quarantine().since(started.plus_ms(longest_ms)),
+        Some(started)
     );
     assert_eq!(
-        engine.quarantined_since(begun.plus_ms(longest_ms + 1)),
+        engine.quarantine().since(started.plus_ms(longest_ms + 1)),
         None
     );
 }
 
 #[tokio::test]
-async fn ever_longer_windows_of_requests_are_stored_a_few_times_only() {
+async fn growing_inline_windows_cause_only_a_few_writes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
-    let bring = |minutes: u64| {
+    let use_inline = |minutes: u64| {
         let limits = [(1, minutes * 60_000)];
         engine.inline_policy("own", &limits).unwrap();
-        engine.quarantine.longest_ms()
+        engine.quarantine().longest_window_ms()
     };
-    let mut stored: Vec<u64> = (1..=1000).map(bring).collect();
+    let mut stored: Vec<u64> = (1..=1000).map(use_inline).collect();
     stored.dedup();
     // From 2^16 ms, a minute, to 2^26.
     assert_eq!(stored.len(), 11, "{stored:?}");
 }
 
 #[test]
-fn a_request_whose_window_is_being_stored_waits_for_a_sync() {
+fn a_request_that_persists_a_longer_window_counts_as_a_sync_waiter() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
-    let storing = engine.quarantine.storing.lock();
-    let is_awaited = thread::scope(|scope| {
+    let write_guard = engine.quarantine().write_lock.lock();
+    let has_waiter = thread::scope(|scope| {
         scope.spawn(|| check_hourly(&engine, "one"));
-        let is_awaited = (0..1000).any(|_| {
+        let has_waiter = (0..1000).any(|_| {
             thread::sleep(Duration::from_millis(5));
-            engine.replication.has_sync_waiters()
+            replicator(&engine).has_sync_waiters()
         });
-        drop(storing);
-        is_awaited
+        drop(write_guard);
+        has_waiter
     });
-    assert!(is_awaited && !engine.replication.has_sync_waiters());
+    assert!(has_waiter && !replicator(&engine).has_sync_waiters());
 }
 
 #[tokio::test]
-async fn once_it_has_ended_no_longer_window_brings_it_back() {
+async fn a_longer_window_does_not_revive_an_expired_quarantine() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
-    engine
-        .quarantine
-        .begin(&*engine.store, SlotTime::ZERO)
-        .unwrap();
-    assert_eq!(engine.quarantined_since(SlotTime::from_ms(1001)), None);
-    engine.forget_ended_quarantines().unwrap();
+    engine.quarantine().begin(SlotTime::ZERO);
+    assert_eq!(engine.quarantine().since(SlotTime::from_ms(1001)), None);
+    engine.quarantine().purge_expired().unwrap();
     assert!(check_hourly(&engine, "one").allowed);
     drop(engine);
     let engine = open_with(dir.path(), &short_windows());
-    assert_eq!(engine.quarantined_since(engine.now()), None);
+    assert_eq!(engine.quarantine().since(engine.now()), None);
     assert!(check_hourly(&engine, "two").allowed);
 }
 
 #[tokio::test]
-async fn that_of_a_lost_slot_ends_for_later_windows_on_an_operators_word() {
+async fn an_operator_can_end_the_quarantine_of_a_lost_slot() {
     const LONGEST_MS: u64 = 600_000;
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     let lost_at = engine.now();
-    let rows = Slot::all().map(|slot| quarantine_slot(&engine.table, slot, lost_at));
+    let rows = Slot::all().map(|slot| quarantine_slot(engine.table(), slot, lost_at));
     let rows: Vec<_> = rows.collect();
-    engine.store.put_states(&rows).unwrap();
-    // The hourly window is new since then, but no node can know that.
+    engine.store().put_states(&rows).unwrap();
+    // The hourly window was introduced after the loss, but no node can know that.
     for (after_ms, allowed) in [(LONGEST_MS, false), (LONGEST_MS + 1, true)] {
         let now = lost_at.plus_ms(after_ms);
-        engine.end_quarantines(LONGEST_MS, now).unwrap();
+        engine.quarantine().end_older_than(LONGEST_MS, now).unwrap();
         assert_eq!(check_hourly(&engine, "one").allowed, allowed, "{after_ms}");
     }
     drop(engine);
     let engine = open_with(dir.path(), &short_windows());
-    assert!(check_hourly(&engine, "two").allowed, "it is over for good");
+    assert!(
+        check_hourly(&engine, "the quarantine stays ended").allowed,
+        "it is over for good"
+    );
 }
 
 #[tokio::test]
-async fn that_of_a_slot_which_a_longer_window_brings_back_is_told() {
+async fn a_slot_quarantine_that_a_longer_window_revives_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     let lost_at = engine.now();
-    quarantine_slot(&engine.table, engine.slot_of("key"), lost_at);
+    quarantine_slot(engine.table(), engine.slot_of("key"), lost_at);
     let later = lost_at.plus_ms(60_000);
-    let told = |window_ms| engine.table.quarantined_slots(later, window_ms);
-    assert_eq!(told(1000), (0, 0));
-    assert_eq!(told(3_600_000), (1, 3_540_001));
+    let quarantined = |window_ms| engine.table().quarantined_slots(later, window_ms);
+    assert_eq!(quarantined(1000), (0, 0));
+    assert_eq!(quarantined(3_600_000), (1, 3_540_001));
 }
 
 #[tokio::test]
-async fn after_a_power_loss_the_counts_are_used_or_every_key_is_denied_as_the_operator_says() {
+async fn after_power_loss_selects_between_using_the_counts_and_denying_all_keys() {
     let set = policies(Durability::Process);
     for (after, expected) in [
         (AfterPowerLoss::Accept, (true, WireSource::Owner)),
@@ -165,7 +176,7 @@ async fn after_a_power_loss_the_counts_are_used_or_every_key_is_denied_as_the_op
         let dir = tempfile::tempdir().unwrap();
         let engine = open_with(dir.path(), &set);
         engine.check_one("api", "key", 1).decision.unwrap();
-        engine.committer.flush().await.unwrap();
+        engine.committer().flush().await.unwrap();
         drop(engine);
         lose_power(dir.path());
         let engine = open_after(after, dir.path(), &set);
@@ -175,13 +186,12 @@ async fn after_a_power_loss_the_counts_are_used_or_every_key_is_denied_as_the_op
     }
 }
 
-/// The name of a key's state.
 fn id_of(engine: &Engine, key: &str) -> StateId {
-    engine.state_id(engine.policies.current().named("api").unwrap(), key)
+    engine.state_id(engine.policies().current().named("api").unwrap(), key)
 }
 
 #[tokio::test]
-async fn a_reset_serves_its_key_again_or_says_how_long_it_stays_denied() {
+async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = policies(Durability::Process);
     let mut open = set.policies["api"].clone();
@@ -191,55 +201,54 @@ async fn a_reset_serves_its_key_again_or_says_how_long_it_stays_denied() {
     let reset = |policy, key| {
         let target = PolicyKey::named(policy, key);
         let body = RequestBody::Reset { target };
-        engine.command(&body, OnEvicted::Load).unwrap().0
+        engine.execute(&body, OnEvicted::Load).unwrap().0
     };
-    let stays_denied = |answer: ResponseBody| {
-        let ResponseBody::Failed(WireError::CommandRefused { reason }) = answer else {
+    let stays_denied = |response: ResponseBody| {
+        let ResponseBody::Failed(WireError::CommandRefused { reason }) = response else {
             return false;
         };
-        // Of an hour and some seconds, or a little less.
+        // About 3,600 s.
         reason.contains("denied for 3")
     };
-    engine.table.quarantine(id_of(&engine, "key"), engine.now());
+    engine
+        .table()
+        .quarantine(id_of(&engine, "key"), engine.now());
     assert_eq!(reset("api", "key"), ResponseBody::Done);
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
-    quarantine_slot(&engine.table, engine.slot_of("key"), engine.now());
+    quarantine_slot(engine.table(), engine.slot_of("key"), engine.now());
     assert!(stays_denied(reset("api", "key")));
     assert!(!engine.check_one("api", "key", 1).decision.unwrap().allowed);
-    engine
-        .quarantine
-        .begin(&*engine.store, engine.now())
-        .unwrap();
+    engine.quarantine().begin(engine.now());
     assert!(stays_denied(reset("api", "of another slot")));
     assert_eq!(reset("open", "key"), ResponseBody::Done);
 }
 
 #[tokio::test]
-async fn a_commit_on_top_of_lost_counts_is_refused() {
+async fn a_replicated_commit_for_a_quarantined_key_is_rejected() {
     let pair = ReplicaPair::new();
     let frames = [(); 2].map(|()| pair.grant(0..1));
     let (owner, replica) = (pair.epoch.node, &pair.replica);
     let (_, appended) = apply_frames(replica, owner, &[&frames[0]]);
     appended.await.unwrap();
     let id = id_of(replica, "key-0");
-    replica.table.quarantine(id, replica.now());
-    let (refused, _) = apply_frames(replica, owner, &[&frames[1]]);
+    replica.table().quarantine(id, replica.now());
+    let (rejected, _) = apply_frames(replica, owner, &[&frames[1]]);
     assert!(
-        matches!(refused[..], [(_, _, ApplyRejection::Unusable)]),
-        "{refused:?}"
+        matches!(rejected[..], [(_, _, ApplyRejection::Unusable)]),
+        "{rejected:?}"
     );
 }
 
 #[tokio::test]
-async fn the_journal_brings_back_no_part_of_lost_counts() {
+async fn wal_replay_does_not_restore_part_of_a_quarantined_key() {
     let ReplicaPair { dirs, owner, .. } = ReplicaPair::new();
     owner.check_one("api", "key", 1).decision.unwrap();
-    owner.committer.flush().await.unwrap();
+    owner.committer().flush().await.unwrap();
     let id = id_of(&owner, "key");
-    let since = owner.table.quarantine(id, owner.now());
+    let since = owner.table().quarantine(id, owner.now());
     let row = (id, quarantine_row(id, since));
-    owner.store.put_states(&[row]).unwrap();
+    owner.store().put_states(&[row]).unwrap();
     drop(owner);
     let owner = open(dirs[0].path(), NodeRole::Bootstrap);
-    assert_eq!(owner.table.counters().keys, 0);
+    assert_eq!(owner.table().counters().keys, 0);
 }

@@ -1,106 +1,23 @@
 //! Slots that move between two engines with real directories, and what a start makes of them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::Engine;
-use super::decide::OnEvicted;
-use super::slots::{Installation, SlotSource};
-use super::startup::{EngineOptions, NodeRole};
 use crate::cluster::consensus::state::AcceptorState;
 use crate::config::AfterPowerLoss;
-use crate::node::StartError;
-use crate::policy::{Durability, Limit, Policy, PolicySet};
-use crate::protocol::client::{CheckRequest, WireSource};
+use crate::engine::Engine;
+use crate::engine::slots::{Installation, SlotSource};
+use crate::engine::test_util::{
+    KEYS, check, check_all, lose_power, open_after, open_with, policies,
+};
+use crate::policy::Durability;
 use crate::protocol::error::WireError;
-use crate::server::CheckMode;
-use crate::storage::watermark::{BootId, Watermark, WatermarkFile};
 use crate::table::staging::{Row, StagedSnapshot};
 use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime, StateId};
 
-const KEYS: usize = 40;
-
-pub(crate) fn policies(durability: Durability) -> PolicySet {
-    let limit: Limit = "3/hour".parse().unwrap();
-    let mut policy = Policy::new(limit);
-    policy.durability = durability;
-    let mut set = PolicySet::default();
-    set.policies.insert("api".to_owned(), policy);
-    set
-}
-
-/// What an engine of at most a thousand keys is opened with; it keeps its counts in `data_dir`, if any.
-pub(crate) fn options(data_dir: Option<&Path>, birth: NodeRole) -> EngineOptions {
-    EngineOptions {
-        data_dir: data_dir.map(Path::to_owned),
-        create: true,
-        max_keys: 1000,
-        max_bytes: u64::MAX,
-        sync_interval: Duration::from_secs(1),
-        max_clock_error: None,
-        after_power_loss: AfterPowerLoss::Accept,
-        max_in_flight: 0,
-        role: birth,
-    }
-}
-
 fn open(dir: &Path, durability: Durability) -> Arc<Engine> {
     open_with(dir, &policies(durability))
-}
-
-/// An engine on `dir` with these policies in force.
-pub(crate) fn open_with(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
-    open_after(AfterPowerLoss::Accept, dir, policies)
-}
-
-/// The same, if the machine may have lost power.
-pub(crate) fn open_after(
-    after_power_loss: AfterPowerLoss,
-    dir: &Path,
-    policies: &PolicySet,
-) -> Arc<Engine> {
-    let mut options = options(Some(dir), NodeRole::Standalone);
-    options.after_power_loss = after_power_loss;
-    match Engine::open(&options, policies) {
-        // It was moved from or to, so it is a cluster's: nothing is served until that is decided.
-        Err(StartError::ClusterDataDirectory) => {
-            options.role = NodeRole::Bootstrap;
-            Engine::open(&options, policies).unwrap()
-        }
-        opened => opened.unwrap(),
-    }
-}
-
-/// As if all in `dir` had been written in an earlier boot of the machine, which then lost power.
-pub(crate) fn lose_power(dir: &Path) {
-    let (mut file, mark) = WatermarkFile::open(&dir.join("watermark")).unwrap();
-    let mark = mark.unwrap();
-    let boot = BootId(!mark.boot.0);
-    file.put(Watermark { boot, ..mark }).unwrap();
-}
-
-/// What each key is answered: allowed or not, or the error.
-pub(crate) fn check_all(engine: &Engine) -> Vec<Result<bool, WireError>> {
-    check(engine, 0..KEYS)
-}
-
-/// The same of some keys.
-fn check(engine: &Engine, keys: Range<usize>) -> Vec<Result<bool, WireError>> {
-    let keys: Vec<String> = keys.map(|n| format!("key-{n}")).collect();
-    let asks: Vec<_> = keys
-        .iter()
-        .map(|key| CheckRequest::named("api", key, 1))
-        .collect();
-    let mut answers = Vec::new();
-    engine.check_batch(&asks, (CheckMode::Consume, OnEvicted::Load), &mut answers);
-    let allowed = answers.into_iter().map(|answer| {
-        let decision = answer.decision?;
-        Ok(decision.allowed && decision.source == WireSource::Owner)
-    });
-    allowed.collect()
 }
 
 fn all() -> SlotSet {
@@ -121,7 +38,7 @@ async fn take_from(
     engine: &Engine,
     copied: impl FnOnce(&mut BTreeMap<Slot, StagedSnapshot>),
 ) -> BTreeMap<Slot, Taken> {
-    let stored = engine.stored_rows();
+    let stored = engine.slots().stored_rows();
     let staging = Slot::all().map(|slot| (slot, StagedSnapshot::new(slot, 1 << 20)));
     let mut staging: BTreeMap<_, _> = staging.collect();
     let stage = |staging: &mut BTreeMap<Slot, StagedSnapshot>, rows: &mut Vec<Row>| {
@@ -133,23 +50,23 @@ async fn take_from(
                 .unwrap();
         }
     };
-    let mut export = engine.table.begin_export(all());
+    let mut export = engine.table().begin_export(all());
     let mut rows = Vec::new();
     let half = KEYS / 2;
     assert!(check(engine, 0..half).iter().all(|it| *it == Ok(true)));
     while engine
-        .table
-        .export_snapshot(&mut export, &stored, &mut rows)
+        .table()
+        .export_snapshot(&mut export, stored, &mut rows)
         .unwrap()
     {}
     stage(&mut staging, &mut rows);
     copied(&mut staging);
     assert!(check(engine, half..KEYS).iter().all(|it| *it == Ok(true)));
-    let frozen = engine.freeze(&all()).await.unwrap();
+    let frozen = engine.slots().freeze(&all()).await.unwrap();
     assert_eq!(frozen.len(), Slot::all().len());
     while engine
-        .table
-        .export_delta(&mut export, &stored, &mut rows)
+        .table()
+        .export_delta(&mut export, stored, &mut rows)
         .unwrap()
     {}
     stage(&mut staging, &mut rows);
@@ -170,7 +87,7 @@ async fn take_from(
 fn epoch_of(engine: &Engine, counter: u64) -> Epoch {
     Epoch {
         counter,
-        node: engine.info.node,
+        node: engine.info().node,
     }
 }
 
@@ -190,9 +107,12 @@ fn install_and_serve(
         }
     });
     let epoch = epoch_of(engine, counter);
-    engine.install(epoch, installations.collect()).unwrap();
+    engine
+        .slots()
+        .install(epoch, installations.collect())
+        .unwrap();
     let slots: Vec<_> = Slot::all().map(|slot| (slot, epoch)).collect();
-    engine.serve(&slots).unwrap();
+    engine.slots().serve(&slots).unwrap();
 }
 
 /// Two directories of one cluster: the keys have the same hashes in both.
@@ -227,12 +147,12 @@ async fn slots_take_their_counts_along_and_over_restarts() {
         );
 
         let new = open(new_dir.path(), durability);
-        new.drop_slots(&all()).unwrap();
+        new.slots().drop_slots(&all()).unwrap();
         install_and_serve(&new, 10, |slot| {
             let taken = &taken[&slot];
             (SlotSource::Rows(taken.rows.clone()), taken.clock)
         });
-        old.drop_slots(&all()).unwrap();
+        old.slots().drop_slots(&all()).unwrap();
         for expected in [true, false] {
             assert!(check_all(&new).iter().all(|it| *it == Ok(expected)));
         }
@@ -246,7 +166,7 @@ async fn slots_take_their_counts_along_and_over_restarts() {
                 .iter()
                 .all(|it| *it == Err(WireError::Unavailable))
         );
-        let frozen = new.freeze(&all()).await.unwrap();
+        let frozen = new.slots().freeze(&all()).await.unwrap();
         assert!(
             frozen
                 .iter()
@@ -259,14 +179,14 @@ async fn slots_take_their_counts_along_and_over_restarts() {
         drop(new);
         let new = open(new_dir.path(), durability);
         install_and_serve(&new, 12, |slot| {
-            (SlotSource::Local, new.table.slot_now(slot, new.now()))
+            (SlotSource::Local, new.table().slot_now(slot, new.now()))
         });
         assert!(check_all(&new).iter().all(|it| *it == Ok(false)));
 
         old.close().await.unwrap();
         drop(old);
         let old = open(old_dir.path(), durability);
-        assert!(old.table.local_slots().is_empty());
+        assert!(old.table().local_slots().is_empty());
         assert!(
             check_all(&old)
                 .iter()
@@ -285,11 +205,11 @@ async fn what_is_stored_ahead_counts_once_it_is_installed_and_not_before() {
         for _ in 0..2 {
             let new = open(new_dir.path(), Durability::Process);
             let rows = staging.values_mut().flat_map(StagedSnapshot::rows_to_store);
-            new.store_ahead(&all(), rows).unwrap();
+            new.slots().store_ahead(&all(), rows).unwrap();
             drop(new);
             let new = open(new_dir.path(), Durability::Process);
-            assert!(new.table.local_slots().is_empty());
-            assert_eq!(new.table.counters().keys, 0);
+            assert!(new.table().local_slots().is_empty());
+            assert_eq!(new.table().counters().keys, 0);
         }
     };
     let taken = take_from(&old, store).await;
@@ -309,7 +229,7 @@ async fn what_is_stored_ahead_counts_once_it_is_installed_and_not_before() {
     drop(new);
     let new = open(new_dir.path(), Durability::Process);
     install_and_serve(&new, 11, |slot| {
-        (SlotSource::Local, new.table.slot_now(slot, new.now()))
+        (SlotSource::Local, new.table().slot_now(slot, new.now()))
     });
     for expected in [true, false] {
         assert!(check_all(&new).iter().all(|it| *it == Ok(expected)));
@@ -320,14 +240,17 @@ async fn what_is_stored_ahead_counts_once_it_is_installed_and_not_before() {
 async fn a_slot_that_nobody_has_denies_its_keys() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::Process);
-    engine.freeze(&all()).await.unwrap();
+    engine.slots().freeze(&all()).await.unwrap();
     install_and_serve(&engine, 7, |_| (SlotSource::Lost, SlotTime::from_ms(5)));
     assert!(check_all(&engine).iter().all(|it| *it == Ok(false)));
     // A crash: the quarantine goes on.
     drop(engine);
     let engine = open(dir.path(), Durability::Process);
     install_and_serve(&engine, 8, |slot| {
-        (SlotSource::Local, engine.table.slot_now(slot, engine.now()))
+        (
+            SlotSource::Local,
+            engine.table().slot_now(slot, engine.now()),
+        )
     });
     assert!(check_all(&engine).iter().all(|it| *it == Ok(false)));
 }
@@ -336,15 +259,14 @@ async fn a_slot_that_nobody_has_denies_its_keys() {
 async fn a_nodes_quarantine_goes_with_its_slots() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::Process);
-    let (store, now) = (&*engine.store, engine.now());
-    engine.quarantine.begin(store, now).unwrap();
+    engine.quarantine().begin(engine.now());
     let slot = Slot::new(9).unwrap();
-    let mut export = engine.table.begin_export([slot].into_iter().collect());
-    engine.freeze(export.slots()).await.unwrap();
-    let (mut rows, stored) = (Vec::new(), engine.stored_rows());
+    let mut export = engine.table().begin_export([slot].into_iter().collect());
+    engine.slots().freeze(export.slots()).await.unwrap();
+    let (mut rows, stored) = (Vec::new(), engine.slots().stored_rows());
     while engine
-        .table
-        .export_delta(&mut export, &stored, &mut rows)
+        .table()
+        .export_delta(&mut export, stored, &mut rows)
         .unwrap()
     {}
     let ids: Vec<StateId> = rows.iter().map(|(id, _)| *id).collect();
@@ -359,7 +281,7 @@ async fn slots_that_come_whole_to_a_node_that_has_lost_counts_are_served() {
     let new = open(new_dir.path(), Durability::Process);
     let comes = |slot: Slot| slot.number().is_multiple_of(2);
     let registers = Slot::all().map(|slot| {
-        let mut register = AcceptorState::bootstrap(new.info.node);
+        let mut register = AcceptorState::bootstrap(new.info().node);
         if comes(slot) {
             register = AcceptorState::bootstrap(NodeId(2));
             register.mark_data_loss(true);
@@ -367,7 +289,7 @@ async fn slots_that_come_whole_to_a_node_that_has_lost_counts_are_served() {
         (slot, register.encode())
     });
     let registers: Vec<_> = registers.collect();
-    new.store.put_acceptor_states(&registers).unwrap();
+    new.store().put_acceptor_states(&registers).unwrap();
     drop(new);
     lose_power(new_dir.path());
     let policies = policies(Durability::Process);
@@ -393,14 +315,38 @@ async fn a_node_alone_serves_all_slots_at_epochs_that_only_rise() {
     let mut before = 0;
     for start in 0..4 {
         let engine = open(dir.path(), Durability::Process);
-        assert!(Slot::all().all(|slot| engine.table.is_served(slot)));
+        assert!(Slot::all().all(|slot| engine.table().is_served(slot)));
         assert_eq!(engine.stored_acceptor_states, []);
-        let counter = engine.table.position(Slot::new(3).unwrap()).epoch.counter;
+        let counter = engine.table().position(Slot::new(3).unwrap()).epoch.counter;
         assert!(counter > before);
         before = counter;
         assert_eq!(check_all(&engine)[0], Ok(start < 3));
-        engine.committer.flush().await.unwrap();
+        engine.committer().flush().await.unwrap();
         // A log that was damaged may have lost how often the node was started.
-        engine.store.put_meta("boots", &[0; 8]).unwrap();
+        engine.store().put_meta("boots", &[0; 8]).unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_node_that_cannot_install_a_state_stores_nothing_more() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open_with(dir.path(), &policies(Durability::Process));
+    let slot = Slot::new(9).unwrap();
+    let installation = Installation {
+        slot,
+        n: 0,
+        acceptor_state: b"register".to_vec(),
+        clock: SlotTime::ZERO,
+        state: SlotSource::Rows(vec![(StateId::first_in_slot(slot), b"no row".to_vec())]),
+    };
+    let epoch = Epoch {
+        counter: 10,
+        node: engine.info().node,
+    };
+    engine
+        .slots()
+        .install(epoch, vec![installation])
+        .unwrap_err();
+    assert!(engine.fail_stop().is_tripped());
+    assert_eq!(engine.store().acceptor_states().unwrap(), []);
 }

@@ -1,10 +1,10 @@
-use super::{CheckMode, OnEvicted};
-use crate::cluster::proxy::LocalLimiter as _;
-use crate::engine::slots_tests::{open_with, policies};
+use crate::engine::decide::OnEvicted;
+use crate::engine::metrics::DegradedReason;
+use crate::engine::response::CheckMode;
+use crate::engine::test_util::{open_with, policies};
 use crate::policy::{Durability, Limit, OnFailure, Policy, PolicySet};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::DegradedReason;
 use crate::storage::store::{StoreError, StoreOp};
 
 #[tokio::test]
@@ -18,7 +18,7 @@ async fn when_the_storage_has_failed_a_policy_in_shadow_mode_lets_pass_and_other
         set.policies.insert(name.to_owned(), policy);
     }
     let engine = open_with(dir.path(), &set);
-    engine.fail_stop.trip(StoreError::Failed {
+    engine.fail_stop().trip(StoreError::Failed {
         operation: StoreOp::Append,
         source: "injected".into(),
     });
@@ -30,7 +30,7 @@ async fn when_the_storage_has_failed_a_policy_in_shadow_mode_lets_pass_and_other
         .iter()
         .position(|it| *it == DegradedReason::StorageFailed)
         .unwrap();
-    for policy in engine.policies.metrics() {
+    for policy in engine.policies().metrics() {
         let told = policy.degraded_by_reason[place];
         let expected = (u64::from(policy.policy == "trial"), 0);
         assert_eq!((told.allowed, told.denied), expected);
@@ -50,7 +50,7 @@ async fn without_the_counts_shadow_mode_tells_a_denial_only_where_the_policy_den
         set.policies.insert(name.to_owned(), policy);
     }
     let engine = open_with(dir.path(), &set);
-    engine.fail_stop.trip(StoreError::Failed {
+    engine.fail_stop().trip(StoreError::Failed {
         operation: StoreOp::Append,
         source: "injected".into(),
     });
@@ -86,10 +86,10 @@ async fn a_cost_above_the_limit_counts_as_denied_and_not_as_an_error() {
     set.policies.insert("api".to_owned(), Policy::new(limit));
     let engine = open_with(dir.path(), &set);
     let (asks, mut answers) = ([CheckRequest::named("api", "key", 4)], Vec::new());
-    engine.decide(&asks, CheckMode::Consume, OnEvicted::Load, &mut answers);
+    engine.check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut answers);
     let above = WireError::CostAboveLimit { cost: 4, limit: 3 };
     assert_eq!(answers[0].decision, Err(above));
-    assert_eq!(engine.policies.metrics()[0].denied, 1);
+    assert_eq!(engine.policies().metrics()[0].denied, 1);
     let status = engine.status();
     assert_eq!((status.denials, status.errors), (1, 0));
 }
@@ -105,7 +105,7 @@ async fn without_its_counts_a_key_is_told_the_limit_that_holds_for_it() {
     set.policies.insert("api".to_owned(), policy);
     let engine = open_with(dir.path(), &set);
     let now = engine.now();
-    engine.quarantine.begin(&*engine.store, now).unwrap();
+    engine.quarantine().begin(now);
     for (key, expected) in [("own", 9), ("other", 5)] {
         let denied = engine.check_one("api", key, 1).decision.unwrap();
         assert_eq!((denied.allowed, denied.limit), (false, expected));
@@ -126,14 +126,14 @@ async fn a_reservation_refused_for_its_cost_is_a_denial_and_one_that_has_ended_n
         check: ask,
         ttl_ms: 1000,
     };
-    let (refused, _) = engine.command(&reserve, OnEvicted::Load).unwrap();
+    let (refused, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
     let expected = WireError::CostAboveLimit { cost: 4, limit: 3 };
     assert_eq!(refused, ResponseBody::Failed(expected));
     let cancel = RequestBody::Cancel {
         target,
         reservation: 7,
     };
-    let (unknown, _) = engine.command(&cancel, OnEvicted::Load).unwrap();
+    let (unknown, _) = engine.execute(&cancel, OnEvicted::Load).unwrap();
     assert_eq!(unknown, ResponseBody::Failed(WireError::UnknownReservation));
     let status = engine.status();
     assert_eq!((status.denials, status.errors), (1, 0));
@@ -150,7 +150,7 @@ async fn a_key_with_many_open_reservations_is_refused_another() {
     };
     let mut answers = Vec::new();
     for _ in 0..=64 {
-        answers.push(engine.command(&reserve, OnEvicted::Defer).unwrap().0);
+        answers.push(engine.execute(&reserve, OnEvicted::Defer).unwrap().0);
     }
     let refused = ResponseBody::Failed(WireError::TooManyReservations { max: 64 });
     let at = answers.iter().position(|answer| *answer == refused);

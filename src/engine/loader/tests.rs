@@ -6,8 +6,7 @@ use crate::algorithm::KeyState;
 use crate::algorithm::layout::WindowLayout;
 use crate::algorithm::reservation::Reservations;
 use crate::engine::Engine;
-use crate::engine::maintenance::write_checkpoint;
-use crate::engine::slots_tests::{check_all, open_with, policies};
+use crate::engine::test_util::{check_all, open_on, open_with, policies};
 use crate::policy::{Durability, Limit, Limits};
 use crate::storage::memory::MemoryStore;
 use crate::storage::recovery::{RecoveryReport, recover};
@@ -18,7 +17,7 @@ use crate::types::NodeId;
 
 /// What so many threads recover of an engine's store, and what the table then holds.
 fn recovered(engine: &Engine, threads: usize) -> (RecoveryReport, BTreeMap<StateId, Vec<u8>>) {
-    recovered_into(engine.table.capacity(), engine, threads)
+    recovered_into(engine.table().capacity(), engine, threads)
 }
 
 /// The same, into a table of this capacity.
@@ -38,12 +37,12 @@ fn recovered_if_read(
 ) -> Option<(RecoveryReport, BTreeMap<StateId, Vec<u8>>)> {
     let table = Table::new(capacity, 1, NodeId(1), Arc::default());
     Slot::all().for_each(|slot| table.load_without_manifest(slot));
-    let mut sink = TableLoader::new(&table, &*engine.store, SlotTime::ZERO);
+    let mut sink = TableLoader::new(&table, &**engine.store(), SlotTime::ZERO);
     sink.threads = threads;
-    let recovery = recover(&*engine.store, &mut sink).ok()?;
+    let recovery = recover(&**engine.store(), &mut sink).ok()?;
     let mut copy = FuzzySnapshot::new(Slot::all().collect());
-    let (stored, mut rows) = (engine.stored_rows(), Vec::new());
-    while table.export_fuzzy(&mut copy, &stored, &mut rows).ok()? {}
+    let (stored, mut rows) = (engine.slots().stored_rows(), Vec::new());
+    while table.export_fuzzy(&mut copy, stored, &mut rows).ok()? {}
     Some((recovery, rows.into_iter().collect()))
 }
 
@@ -52,11 +51,11 @@ async fn however_many_threads_load_them_the_same_rows_are_there_and_the_same_are
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
     assert!(check_all(&engine).iter().all(|it| *it == Ok(true)));
-    engine.committer.flush().await.unwrap();
-    write_checkpoint(&engine).unwrap();
+    engine.committer().flush().await.unwrap();
+    engine.states().checkpoint().unwrap();
     let mut rows: Vec<StateRow> = Vec::new();
     let mut note = |id, row: &[u8]| rows.push((id, row.to_vec()));
-    engine.store.scan_states(ALL_IDS, &mut note).unwrap();
+    engine.store().scan_states(ALL_IDS, &mut note).unwrap();
     let lost = rows[1].0;
     rows[1].1 = quarantine_row(lost, engine.now());
     let damaged = rows.iter_mut().step_by(5).map(|(id, row)| {
@@ -64,7 +63,7 @@ async fn however_many_threads_load_them_the_same_rows_are_there_and_the_same_are
         *id
     });
     let damaged: Vec<StateId> = damaged.collect();
-    engine.store.put_states(&rows).unwrap();
+    engine.store().put_states(&rows).unwrap();
 
     let first = recovered(&engine, 1);
     let (recovery, held) = &first;
@@ -87,19 +86,19 @@ async fn a_commit_on_top_of_a_damaged_row_denies_no_other_key() {
     for policy in ["api", "other"] {
         assert!(engine.check_one(policy, "key", 1).decision.unwrap().allowed);
     }
-    engine.committer.flush().await.unwrap();
-    write_checkpoint(&engine).unwrap();
-    let id = engine.state_id(engine.policies.current().named("api").unwrap(), "key");
-    let mut row = engine.store.state(id).unwrap().unwrap();
+    engine.committer().flush().await.unwrap();
+    engine.states().checkpoint().unwrap();
+    let id = engine.state_id(engine.policies().current().named("api").unwrap(), "key");
+    let mut row = engine.store().state(id).unwrap().unwrap();
     row[0] ^= 1;
-    engine.store.put_states(&[(id, row)]).unwrap();
+    engine.store().put_states(&[(id, row)]).unwrap();
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
-    engine.committer.flush().await.unwrap();
+    engine.committer().flush().await.unwrap();
 
     // Rows stay in the store, and are fetched when a commit changes their states.
     let capacity = TableCapacity {
         max_keys: 0,
-        ..engine.table.capacity()
+        ..engine.table().capacity()
     };
     let (recovery, _) = recovered_into(capacity, &engine, 1);
     assert_eq!(recovery.records, 1);
@@ -108,25 +107,19 @@ async fn a_commit_on_top_of_a_damaged_row_denies_no_other_key() {
 
 #[tokio::test]
 async fn reads_that_fail_cost_a_start_or_deny_a_key_but_cost_no_counts() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut engine = open_with(dir.path(), &policies(Durability::Process));
     let store = Arc::new(MemoryStore::new());
-    let journal = std::mem::replace(&mut Arc::get_mut(&mut engine).unwrap().store, store.clone());
+    let engine = open_on(&store, &policies(Durability::Process));
     for _ in 0..2 {
         assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     }
-    engine.committer.flush().await.unwrap();
-    write_checkpoint(&engine).unwrap();
+    engine.committer().flush().await.unwrap();
+    engine.states().checkpoint().unwrap();
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
-    engine.committer.flush().await.unwrap();
-    // The last commit alone does not tell what was counted before.
-    let mut last = (0, Vec::new());
-    let mut note = |number, record: &[u8]| last = (number, record.to_vec());
-    journal.scan_journal(&mut note).unwrap();
-    store.append_commit(last.0, &last.1).unwrap();
+    engine.committer().flush().await.unwrap();
+    // The last commit does not include the counts that were checkpointed before it.
     let capacity = TableCapacity {
         max_keys: 0,
-        ..engine.table.capacity()
+        ..engine.table().capacity()
     };
     let (_, whole) = recovered_into(capacity, &engine, 1);
     assert_eq!(whole.len(), 1);
@@ -169,13 +162,13 @@ async fn more_windows_than_there_are_numbers_for_harm_no_start_once_they_have_ex
         (id, row)
     };
     let rows: Vec<StateRow> = (5_000..75_000).map(counted).collect();
-    engine.store.put_states(&rows).unwrap();
+    engine.store().put_states(&rows).unwrap();
     // The slot clock has come this far.
     let stamp = [100_000_u64, 0, 0].map(u64::to_le_bytes).concat();
-    engine.store.put_meta("clock", &stamp).unwrap();
+    engine.store().put_meta("clock", &stamp).unwrap();
     drop(engine);
 
     let engine = open_with(dir.path(), &policies(Durability::Process));
-    assert_eq!(engine.quarantined_since(engine.now()), None);
+    assert_eq!(engine.quarantine().since(engine.now()), None);
     assert!(check_all(&engine).iter().all(|it| *it == Ok(true)));
 }

@@ -1,0 +1,94 @@
+//! The types through which the server hands requests to the proxy and collects their results.
+
+use std::fmt;
+use std::pin::Pin;
+use std::time::Duration;
+
+use crate::engine::{CheckMode, CheckResult, CommitBarrier, CommitOutcome};
+use crate::protocol::client::{CheckRequest, ResponseBody};
+use crate::protocol::error::WireError;
+
+/// A future that the requesting stream polls, and cancels by dropping it.
+pub(crate) type BoxedTask<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// How a request reached this node, which limits where it may be forwarded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Hop {
+    /// Directly from a client. It may be forwarded or relayed.
+    Client,
+    /// From a node that cannot reach the owner. It may be forwarded to the owner only.
+    Relayed,
+    /// From a node that believes this node is the owner. It is never forwarded again.
+    Forwarded,
+}
+
+/// A check that could not be decided immediately.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeferredCheck<'a> {
+    pub(crate) request: &'a CheckRequest<'a>,
+    pub(crate) mode: CheckMode,
+    /// Time left until the caller's deadline.
+    pub(crate) timeout: Duration,
+}
+
+/// The output of a task that decides deferred checks.
+#[derive(Default)]
+pub(crate) struct DeferredResults {
+    /// Results by index into the list of deferred checks. Grants are already durable.
+    pub(crate) results: Vec<(usize, CheckResult)>,
+    /// Follow-up tasks for the checks that this task did not decide.
+    pub(crate) remaining: Vec<BoxedTask<Self>>,
+}
+
+impl From<Vec<(usize, CheckResult)>> for DeferredResults {
+    fn from(results: Vec<(usize, CheckResult)>) -> Self {
+        Self {
+            results,
+            remaining: Vec::new(),
+        }
+    }
+}
+
+impl fmt::Debug for DeferredResults {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DeferredResults")
+            .field("results", &self.results)
+            .field("remaining", &self.remaining.len())
+            .finish()
+    }
+}
+
+/// The response to a command.
+pub(crate) enum CommandResponse {
+    /// Executed locally. The response may be sent once the barrier is reached.
+    Ready(ResponseBody, Option<CommitBarrier>),
+    /// Executed later or on another node. The response may be sent as soon as the task yields it.
+    Deferred(BoxedTask<ResponseBody>),
+    /// May take the request's entire timeout, so shutdown does not wait for it.
+    LongPoll(BoxedTask<ResponseBody>),
+}
+
+impl fmt::Debug for CommandResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ready(body, barrier) => {
+                f.debug_tuple("Ready").field(body).field(barrier).finish()
+            }
+            Self::Deferred(_) => f.write_str("Deferred"),
+            Self::LongPoll(_) => f.write_str("LongPoll"),
+        }
+    }
+}
+
+/// Runs a durability wait in its own task.
+///
+/// A stream does not poll its [`BoxedTask`]s while it waits for something else. The wait must make
+/// progress regardless, because it may be the one that leads the group commit.
+pub(crate) async fn spawn_durability_wait(
+    wait: impl Future<Output = Result<CommitOutcome, WireError>> + Send + 'static,
+) -> Result<CommitOutcome, WireError> {
+    // The task fails only if it panics or the runtime shuts down.
+    tokio::spawn(wait)
+        .await
+        .unwrap_or(Err(WireError::StorageFailed))
+}

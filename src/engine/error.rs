@@ -1,0 +1,54 @@
+//! Errors from opening or reconfiguring the engine.
+
+use std::error::Error;
+
+use crate::algorithm::layout::TooManyLayouts;
+use crate::storage::fail_stop::StorageFailed;
+use crate::storage::open::OpenError;
+use crate::storage::store::StoreError;
+
+/// Why a limiter could not be opened, or could not activate new policies. No count has changed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum EngineError {
+    /// The data directory cannot be opened.
+    #[error(transparent)]
+    DataDirectory(Box<dyn Error + Send + Sync>),
+    /// The data directory was opened, but a read or write failed.
+    #[error("cannot read or write the data directory")]
+    Storage(#[source] Box<dyn Error + Send + Sync>),
+    /// The policies use more distinct combinations of windows than a node supports.
+    #[error("cannot activate the policies")]
+    Policies(#[source] Box<dyn Error + Send + Sync>),
+    /// An embedded limiter was given the data directory of a cluster node, whose slots may have moved
+    /// to other nodes since.
+    #[error("the data directory belongs to a cluster node; give the limiter its own directory")]
+    ClusterDataDirectory,
+    /// A background thread could not be started.
+    #[error("cannot start a thread; check the process's resource limits")]
+    Thread(#[source] std::io::Error),
+}
+
+impl From<OpenError> for EngineError {
+    fn from(error: OpenError) -> Self {
+        Self::DataDirectory(Box::new(error))
+    }
+}
+
+impl From<StoreError> for EngineError {
+    fn from(error: StoreError) -> Self {
+        Self::Storage(Box::new(error))
+    }
+}
+
+impl From<StorageFailed> for EngineError {
+    fn from(error: StorageFailed) -> Self {
+        Self::Storage(Box::new(error))
+    }
+}
+
+impl From<TooManyLayouts> for EngineError {
+    fn from(error: TooManyLayouts) -> Self {
+        Self::Policies(Box::new(error))
+    }
+}

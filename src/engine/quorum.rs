@@ -1,0 +1,95 @@
+//! The engine's view of replication: which other nodes must have a commit before it is acknowledged.
+
+use std::any::Any;
+use std::fmt::Debug;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures_util::future::BoxFuture;
+
+use super::response::{CommitBarrier, CommitOutcome};
+use crate::types::Slot;
+
+/// Ships commits to the other replicas and tracks when a quorum has them.
+pub(crate) trait CommitQuorum: Any + Debug + Send + Sync {
+    /// Called with every commit, in sequence order, before it is written to the local WAL. Must not
+    /// block.
+    fn on_commit(&self, seq: u64, record: &[u8], empty: bool);
+
+    /// Whether any slot has ever had another replica. Until then there is nothing to wait for.
+    fn is_active(&self) -> bool;
+
+    /// Whether [`CommitQuorum::lacks_quorum`] may be true for some slot. Checked once per batch.
+    fn any_slot_without_quorum(&self) -> bool;
+
+    /// Whether `slot` has been without a quorum for longer than the grace period. Nothing may be
+    /// granted in such a slot.
+    fn lacks_quorum(&self, slot: Slot) -> bool;
+
+    /// The tasks that wait for an fsync. While there are any, replicas are asked to sync each commit.
+    fn sync_waiters(&self) -> &SyncWaiters;
+
+    /// Resolves when every commit up to the barrier is on a quorum or in doubt. Cancel safe.
+    fn wait_replicated(&self, barrier: CommitBarrier) -> BoxFuture<'_, CommitOutcome>;
+
+    /// Whether the change behind `barrier` failed to reach a quorum, so that its grant must not be
+    /// sent.
+    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool;
+}
+
+/// Counts the tasks that are waiting for an fsync.
+#[derive(Debug, Default)]
+pub(crate) struct SyncWaiters(AtomicUsize);
+
+impl SyncWaiters {
+    /// Counts the caller until the guard is dropped.
+    pub(crate) fn register(&self) -> SyncWaiterGuard<'_> {
+        self.0.fetch_add(1, Ordering::AcqRel);
+        SyncWaiterGuard(&self.0)
+    }
+
+    pub(crate) fn any(&self) -> bool {
+        self.0.load(Ordering::Acquire) > 0
+    }
+}
+
+/// Returned by [`SyncWaiters::register`].
+#[derive(Debug)]
+pub(crate) struct SyncWaiterGuard<'a>(&'a AtomicUsize);
+
+impl Drop for SyncWaiterGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// The quorum of the embedded limiter, which is its own only replica.
+#[derive(Debug, Default)]
+pub(super) struct NoReplicas(SyncWaiters);
+
+impl CommitQuorum for NoReplicas {
+    fn on_commit(&self, _seq: u64, _record: &[u8], _empty: bool) {}
+
+    fn is_active(&self) -> bool {
+        false
+    }
+
+    fn any_slot_without_quorum(&self) -> bool {
+        false
+    }
+
+    fn lacks_quorum(&self, _slot: Slot) -> bool {
+        false
+    }
+
+    fn sync_waiters(&self) -> &SyncWaiters {
+        &self.0
+    }
+
+    fn wait_replicated(&self, _barrier: CommitBarrier) -> BoxFuture<'_, CommitOutcome> {
+        Box::pin(std::future::ready(CommitOutcome::Durable))
+    }
+
+    fn is_in_doubt(&self, _barrier: CommitBarrier) -> bool {
+        false
+    }
+}

@@ -1,0 +1,118 @@
+//! Converts the engine's state into the messages of the admin protocol.
+
+use super::clock;
+use super::metrics::EngineCounters;
+use super::policies::{ActivePolicy, PolicySnapshot};
+use super::quarantine::NodeQuarantine;
+use super::startup::NodeInfo;
+use super::state_store::StateStore;
+use crate::policy::Durability;
+use crate::protocol::admin::{
+    KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
+};
+use crate::table::{self, KeyQuery};
+use crate::transport::error_chain;
+
+pub(super) fn key_inspection(query: &KeyQuery<'_>, state: table::KeyDetails) -> KeyInspection {
+    let now = state.at;
+    let limits = query.limits.as_slice().iter().zip(state.buckets);
+    let limits = limits.map(|(limit, buckets)| LimitInspection {
+        permits: limit.permits(),
+        window_ms: limit.window_ms(),
+        bucket_ms: limit.bucket_ms(),
+        buckets: buckets
+            .iter()
+            .map(|bucket| (bucket.start.as_ms(), bucket.permits))
+            .collect(),
+    });
+    KeyInspection {
+        slot: query.id.slot().number(),
+        now_ms: now.as_ms(),
+        limits: limits.collect(),
+        reservations: state
+            .reservations
+            .iter()
+            .map(|open| (open.id.0, open.grant.cost, open.expires_at.ms_since(now)))
+            .collect(),
+        quarantine_ms: state.quarantine_ms,
+    }
+}
+
+pub(super) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
+    let policy = &active.policy;
+    let limits = policy.limits.as_slice().iter();
+    let overrides = policy.exact.len() + policy.prefixes.len();
+    PolicySummary {
+        name: active.name.clone(),
+        limits: limits.map(ToString::to_string).collect(),
+        on_failure: policy.on_failure.as_str().to_owned(),
+        durability: policy.durability.as_str().to_owned(),
+        shadow: policy.shadow,
+        overrides: u32::try_from(overrides).unwrap_or(u32::MAX),
+        inline: active.is_inline,
+    }
+}
+
+pub(super) fn node_status(
+    info: &NodeInfo,
+    states: &StateStore,
+    policies: &PolicySnapshot,
+    quarantine: &NodeQuarantine,
+    counters: &EngineCounters,
+) -> NodeStatus {
+    let (table, committer, now) = (states.table(), states.committer(), states.now());
+    let table_counters = table.counters();
+    let policies_with = |durability| {
+        let all = policies.all();
+        all.filter(|p| p.policy.durability == durability).count() as u64
+    };
+    let uptime = clock::mono_now().since(info.started);
+    NodeStatus {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        node: info.node.to_string(),
+        boot_counter: info.boot_counter,
+        uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
+        keys: table_counters.keys,
+        keys_max: table.capacity().max_keys,
+        table_bytes: table_counters.bytes,
+        table_bytes_max: table.capacity().max_bytes,
+        resident_bytes: resident_bytes(),
+        checks: table_counters.grants + table_counters.denials,
+        grants: table_counters.grants,
+        denials: table_counters.denials,
+        degraded: counters.degraded(),
+        errors: counters.errors(),
+        overloaded: counters.overloaded(),
+        evictions: table_counters.evictions,
+        commits: committer.commits(),
+        committed: committer.committed(),
+        synced: committer.synced(),
+        quarantined_keys: table.quarantined_count(now, quarantine.longest_window_ms()),
+        quarantine_ms: quarantine.remaining_ms(now),
+        storage: storage_health(states),
+        data_dir: info.data_dir.clone(),
+        policies: policies.all().len() as u64,
+        policies_max: policies.max_policies() as u64,
+        durability: [Durability::None, Durability::Process, Durability::Fsync].map(policies_with),
+        disk_is_slow: !states.fail_stop().is_tripped() && committer.disk_is_slow(),
+        ..NodeStatus::default()
+    }
+}
+
+fn storage_health(states: &StateStore) -> StorageHealth {
+    match states.fail_stop().cause() {
+        Some(cause) => StorageHealth::Failed(error_chain(cause)),
+        None if states.committer().disk_blocks_grants() => {
+            StorageHealth::Failed("the disk is not responding".to_owned())
+        }
+        None => StorageHealth::Ok,
+    }
+}
+
+/// Resident memory of this process, or 0 if it cannot be read.
+fn resident_bytes() -> u64 {
+    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    let pages = statm.split_ascii_whitespace().nth(1);
+    let pages: u64 = pages.and_then(|pages| pages.parse().ok()).unwrap_or(0);
+    pages * rustix::param::page_size() as u64
+}

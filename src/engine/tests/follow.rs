@@ -1,0 +1,216 @@
+use crate::engine::slots::{ApplyRejection, Installation, SlotSource};
+use crate::engine::test_util::{ReplicaPair, all, apply_frames, open};
+use crate::engine::{CheckMode, Engine, NodeRole, OnEvicted};
+use crate::policy::Durability;
+use crate::protocol::client::CheckRequest;
+use crate::table::FuzzySnapshot;
+use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotTime};
+
+#[tokio::test]
+async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts() {
+    for (checkpoints, clean) in [(false, false), (true, false), (false, true), (true, true)] {
+        let mut pair = ReplicaPair::new();
+        for _ in 0..3 {
+            let frame = pair.grant(0..40);
+            let (refused, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
+            assert!(refused.is_empty());
+            appended.await.unwrap();
+            if checkpoints {
+                pair.replica.committer().flush().await.unwrap();
+                pair.replica.states().checkpoint().unwrap();
+            }
+        }
+        // In a slot with keys these would have expired.
+        let table = &pair.replica.table();
+        let bare = all().find(|slot| table.position(*slot).index == 0).unwrap();
+        table.advance_replica_clock(bare, pair.epoch, SlotTime::from_ms(99_000_000));
+        let before = pair.positions();
+        assert!(before.iter().any(|(at, _)| at.index == 3));
+        assert!(before.iter().map(|it| it.0).eq(pair.owner_positions()));
+        pair.restart(clean).await;
+        let after = pair.positions();
+        for slot in all() {
+            let (before, after) = (before[slot.index()], after[slot.index()]);
+            assert_eq!(after.0, before.0, "{checkpoints} {clean} {slot}");
+            if clean || slot != bare {
+                assert_eq!(after.1, before.1, "{checkpoints} {clean} {slot}");
+            }
+            assert!(!pair.replica.table().is_followed(slot));
+        }
+        let counts = pair.replica.table().counters().keys;
+        assert_eq!(counts, 40);
+        let slots: Vec<_> = all().map(|slot| (slot, pair.epoch)).collect();
+        pair.replica.slots().follow(&slots).unwrap();
+        let frame = pair.grant(40..50);
+        let (refused, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
+        assert!(refused.is_empty());
+        appended.await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_owners_own_position_survives_a_checkpoint() {
+    let pair = ReplicaPair::new();
+    for _ in 0..3 {
+        let asks = [CheckRequest::named("api", "one", 1)];
+        pair.owner
+            .check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut Vec::new());
+        pair.owner.committer().flush().await.unwrap();
+    }
+    let slot = pair.owner.slot_of("one");
+    assert_eq!(pair.owner.table().position(slot).index, 3);
+    pair.owner.states().checkpoint().unwrap();
+    pair.owner.close().await.unwrap();
+    let ReplicaPair { dirs, owner, .. } = pair;
+    drop(owner);
+    let owner = open(dirs[0].path(), NodeRole::Bootstrap);
+    let at = owner.table().position(slot);
+    assert_eq!((at.epoch, at.index), (pair_epoch(&owner), 3));
+}
+
+fn pair_epoch(owner: &Engine) -> Epoch {
+    Epoch {
+        counter: 5,
+        node: owner.info().node,
+    }
+}
+
+#[tokio::test]
+async fn groups_come_again_with_gaps_or_as_nonsense_and_only_the_next_is_taken_in() {
+    let pair = ReplicaPair::new();
+    let frames = [(); 3].map(|()| pair.grant(0..1));
+    let slot = pair.owner.slot_of("key-0");
+    let owner = pair.epoch.node;
+    let replica = &pair.replica;
+    let (refused, appended) = apply_frames(replica, owner, &[&frames[0], &frames[0], &frames[2]]);
+    let at = |n| Position {
+        epoch: pair.epoch,
+        index: n,
+    };
+    let gap = ApplyRejection::Gap;
+    assert_eq!(refused, [(slot, at(3), gap)]);
+    let number = appended.await.unwrap();
+    assert_eq!(
+        replica.table().durable_positions(u64::MAX)[slot.index()].position,
+        at(1)
+    );
+    let (refused, appended) = apply_frames(replica, owner, &[&frames[0]]);
+    assert!(refused.is_empty());
+    assert!(appended.await.unwrap() >= number, "acknowledged again");
+    let (refused, _) = apply_frames(replica, NodeId(3), &[&frames[1]]);
+    assert!(matches!(refused[..], [(_, _, ApplyRejection::Closed)]));
+    let (refused, appended) = apply_frames(replica, owner, &[&frames[1]]);
+    assert!(refused.is_empty());
+    let number = appended.await.unwrap();
+    replica
+        .committer()
+        .wait_durable(number, Durability::Fsync)
+        .await
+        .unwrap();
+    assert!(replica.committer().synced() >= number);
+    assert_eq!(replica.table().position(slot), at(2));
+}
+
+#[tokio::test]
+async fn a_known_group_is_acknowledged_only_once_it_is_appended() {
+    let pair = ReplicaPair::new();
+    let frame = pair.grant(0..1);
+    let slot = pair.owner.slot_of("key-0");
+    let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
+    drop(appended);
+    let written = || {
+        pair.replica.table().durable_positions(u64::MAX)[slot.index()]
+            .position
+            .index
+    };
+    assert_eq!(written(), 0);
+    let (refused, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
+    assert!(refused.is_empty());
+    appended.await.unwrap();
+    assert_eq!(written(), 1);
+}
+
+#[tokio::test]
+async fn a_replica_that_has_it_all_becomes_the_new_reigns_durably_and_others_do_not() {
+    let mut pair = ReplicaPair::new();
+    let frame = pair.grant(0..40);
+    let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
+    appended.await.unwrap();
+    let (first, second) = (pair.owner.slot_of("key-0"), Slot::new(4000).unwrap());
+    let next = Epoch {
+        counter: 9,
+        node: NodeId(123),
+    };
+    let clock = SlotTime::from_ms(4_000_000);
+    let at = pair.replica.table().position(first);
+    let wrong = Position {
+        index: at.index + 7,
+        ..at
+    };
+    let told = [(first, at), (second, wrong)].map(|(slot, at)| SlotPosition {
+        slot,
+        position: at,
+        clock,
+    });
+    let became = pair.replica.slots().adopt_epoch(next, &told).unwrap();
+    assert!(became.contains(first) && became.len() == 1);
+    let begun = Position {
+        epoch: next,
+        index: 0,
+    };
+    let keys = pair.replica.table().counters().keys;
+    let registers = pair.replica.store().acceptor_states().unwrap();
+    pair.restart(false).await;
+    let table = &pair.replica.table();
+    assert_eq!(table.position(first), begun);
+    assert_eq!(table.slot_now(first, pair.replica.now()), clock);
+    assert_ne!(table.position(second).epoch, next);
+    assert_eq!(table.counters().keys, keys, "with all of its counts");
+    assert_eq!(pair.replica.store().acceptor_states().unwrap(), registers);
+    pair.replica.slots().follow(&[(first, next)]).unwrap();
+}
+
+#[tokio::test]
+async fn a_copy_at_a_position_goes_on_from_there_after_a_restart() {
+    let mut pair = ReplicaPair::new();
+    let frames = [(); 2].map(|()| pair.grant(0..1));
+    let slot = pair.owner.slot_of("key-0");
+    let owner = pair.epoch.node;
+    let (_, appended) = apply_frames(&pair.replica, owner, &[&frames[0]]);
+    appended.await.unwrap();
+    // A copy of all that the owner has at its second commit, and a little more.
+    let mut copy = FuzzySnapshot::new([slot].into_iter().collect());
+    let (mut rows, stored) = (Vec::new(), pair.owner.slots().stored_rows());
+    while pair
+        .owner
+        .table()
+        .export_fuzzy(&mut copy, stored, &mut rows)
+        .unwrap()
+    {}
+    let installation = Installation {
+        slot,
+        n: 2,
+        acceptor_state: Vec::new(),
+        clock: SlotTime::from_ms(1234),
+        state: SlotSource::Rows(rows),
+    };
+    pair.replica
+        .slots()
+        .install(pair.epoch, vec![installation])
+        .unwrap();
+    pair.restart(false).await;
+    // The first commit is in the journal still, and part of the copy.
+    let at = pair.replica.table().position(slot);
+    assert_eq!((at.epoch, at.index), (pair.epoch, 2));
+    assert_eq!(
+        pair.replica
+            .table()
+            .slot_now(slot, pair.replica.now())
+            .as_ms(),
+        1234
+    );
+    pair.replica.slots().follow(&[(slot, pair.epoch)]).unwrap();
+    let (refused, _) = apply_frames(&pair.replica, owner, &[&frames[1], &pair.grant(0..1)]);
+    assert!(refused.is_empty());
+    assert_eq!(pair.replica.table().position(slot).index, 3);
+}

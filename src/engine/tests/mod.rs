@@ -1,0 +1,5 @@
+mod decide;
+mod eviction;
+mod follow;
+mod limiter;
+mod slots;

@@ -1,0 +1,123 @@
+//! Connects the server's frontends to the engine, the proxy and the admin API.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::cluster::admin::AdminApi;
+use crate::cluster::proxy::{
+    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, Router,
+};
+use crate::engine::{
+    CheckMode, CommitBarrier, CommitOutcome, Engine, GrantTracker, PendingDecision,
+};
+use crate::policy::Limits;
+use crate::policy::descriptors::DescriptorRules;
+use crate::protocol::admin::{AdminRequest, AdminResponse};
+use crate::protocol::client::{CheckRequest, RequestBody};
+use crate::protocol::error::WireError;
+use crate::protocol::hello::Welcome;
+use crate::server::{Backend, Host};
+use crate::types::SLOT_COUNT;
+
+/// The production [`Backend`].
+#[derive(Debug)]
+pub(crate) struct NodeBackend {
+    engine: Arc<Engine>,
+    router: Router,
+    admin: Arc<AdminApi>,
+}
+
+impl NodeBackend {
+    pub(super) fn new(engine: Arc<Engine>, router: Router, admin: AdminApi) -> Self {
+        Self {
+            engine,
+            router,
+            admin: Arc::new(admin),
+        }
+    }
+
+    pub(super) fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
+    pub(super) const fn router(&self) -> &Router {
+        &self.router
+    }
+}
+
+impl Backend for NodeBackend {
+    fn decide(
+        &self,
+        requests: &[CheckRequest<'_>],
+        mode: CheckMode,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        self.router.decide(requests, mode, decisions)
+    }
+
+    fn defer(
+        self: &Arc<Self>,
+        checks: &[DeferredCheck<'_>],
+        hop: Hop,
+    ) -> Vec<BoxedTask<DeferredResults>> {
+        self.router.defer(checks, hop)
+    }
+
+    fn command(
+        self: &Arc<Self>,
+        body: &RequestBody<'_>,
+        timeout: Duration,
+        hop: Hop,
+    ) -> CommandResponse {
+        self.router.command(body, timeout, hop)
+    }
+}
+
+impl Host for NodeBackend {
+    fn welcome(&self, version: u16) -> Welcome {
+        let info = self.engine.info();
+        Welcome {
+            version,
+            node: info.node.0,
+            cluster: info.cluster,
+            slot_count: SLOT_COUNT,
+            key_secret: info.key_secret,
+            max_in_flight: info.max_in_flight,
+        }
+    }
+
+    fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError> {
+        self.engine.limits(policy, key)
+    }
+
+    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
+        Arc::clone(self.engine.policies().current().descriptors())
+    }
+
+    async fn admin(self: &Arc<Self>, request: &AdminRequest<'_>) -> AdminResponse {
+        let response = self.admin.handle(request).await;
+        response.unwrap_or_else(AdminResponse::Failed)
+    }
+
+    async fn wait_durable(&self, barrier: CommitBarrier) -> Result<CommitOutcome, WireError> {
+        self.engine.wait_durable(barrier).await
+    }
+
+    fn set_open_connections(&self, open: usize) {
+        self.admin.set_open_connections(open);
+    }
+
+    fn record_overload(&self) {
+        self.engine.counters().record_overload();
+    }
+}
+
+impl GrantTracker for NodeBackend {
+    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
+        self.engine.is_in_doubt(barrier)
+    }
+
+    fn record_late_errors(&self, count: usize) {
+        self.engine.record_late_errors(count);
+    }
+}
