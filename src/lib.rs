@@ -113,6 +113,7 @@
 )]
 
 pub mod algorithm;
+mod api;
 pub mod client;
 #[cfg(feature = "server")]
 mod cluster;
@@ -143,10 +144,21 @@ pub mod testing;
 pub mod transport;
 mod types;
 
-pub use protocol::error::WireError;
-pub use types::{
-    Decision, Grant, KeyError, MAX_KEY_BYTES, MonoTime, ReservationId, SlotTime, Source,
+pub use api::{
+    AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, ConnectError,
+    DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error, MAX_ATOMIC_CHECKS, RateLimiter, Reservation,
+    ReserveCall, Reserved, SettleError, WaitCall,
 };
+pub use client::{Client, ClientBuilder, OnUnavailable, RetryPolicy};
+#[cfg(feature = "server")]
+pub use node::{Limiter, LimiterOptions};
+pub use policy::{Limit, Limits, Policy, PolicySet};
+pub use protocol::error::WireError;
+pub use transport::Role;
+pub use transport::tls::Credentials;
+pub use types::{Allowed, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, ReservationId, Source};
+#[doc(hidden)]
+pub use types::{MonoTime, SlotTime};
 
 /// The programs that the README shows, compiled by the documentation tests.
 #[cfg(all(doctest, feature = "server"))]

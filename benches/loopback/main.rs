@@ -100,7 +100,7 @@ fn rows() -> Vec<Row> {
         let check = move || {
             let _alive = (&directory, &server);
             let check = async { client.check("api", "user-42").await };
-            asking.block_on(check).expect("a decision");
+            let _decision = asking.block_on(check).expect("a decision");
         };
         rows.push(Row::new(format!("check, {}", durability.as_str()), check));
     }

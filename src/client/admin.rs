@@ -1,263 +1,224 @@
-//! The command line's door to a node: one connection, a stream a request.
+//! The administration client: one connection to one node, with a stream per request.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::client::target;
-use super::dial::Session;
-use super::error::Error;
+use super::conn::Session;
+use crate::api::{Check, Error};
 use crate::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, KeyInspection, KeyOwner, NodeCommand,
     NodeStatus, PolicySummary, RingStatus,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{
-    FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode, encode_within,
+    self, FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES,
 };
 use crate::protocol::replicas::SlotView;
 use crate::types::validate_key;
 
-/// Bytes of an answer's length before its body.
-const LENGTH_BYTES: usize = 4;
+/// The size of a frame's length prefix.
+const PREFIX_BYTES: usize = size_of::<u32>();
 
-/// Looks into one node, with an admin's certificate; see
-/// [`Builder::connect_admin`](super::Builder::connect_admin).
+/// Inspects and controls one node. Create it with
+/// [`ClientBuilder::connect_admin`](super::ClientBuilder::connect_admin).
 ///
-/// Made for tools: it does not connect again, and each request is sent once. Each ends by the
-/// builder's deadline.
+/// It is meant for tools: it does not reconnect, and sends each request once. Every method fails if
+/// the connection is lost, if the builder's timeout passes, or if the node refuses the request.
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use distributed_rate_limiter::client::{Client, Credentials, Role};
+/// use distributed_rate_limiter::{Client, Credentials, Role};
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let admin = Client::builder()
 ///     .seeds(["limits-1.example:7400"])
-///     .tls(Credentials::load("/etc/limits".as_ref(), Role::Admin)?)
-///     .deadline(Duration::from_secs(5))
+///     .tls(Credentials::load("/etc/limits", Role::Admin)?)
+///     .timeout(Duration::from_secs(5))
 ///     .connect_admin()
 ///     .await?;
 /// println!("{} checks", admin.status().await?.checks);
 /// for limit in admin.inspect("api", "user-7").await?.limits {
-///     println!("{} buckets count", limit.buckets.len());
+///     println!("{} buckets in the window", limit.buckets.len());
 /// }
+/// admin.close().await;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
 pub struct Admin {
     session: Session,
-    deadline: Duration,
+    timeout: Duration,
 }
 
+#[expect(clippy::missing_errors_doc, reason = "documented on the type")]
 impl Admin {
-    pub(super) const fn new(session: Session, deadline: Duration) -> Self {
-        Self { session, deadline }
+    pub(super) const fn new(session: Session, timeout: Duration) -> Self {
+        Self { session, timeout }
     }
 
-    /// The address of the node that answered.
-    pub const fn address(&self) -> std::net::SocketAddr {
-        self.session.address
+    /// Returns the address of the connected node.
+    pub const fn address(&self) -> SocketAddr {
+        self.session.connection.address
     }
 
-    /// What is counted of `key` under `policy`.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Returns the counts of `key` under `policy`.
     pub async fn inspect(&self, policy: &str, key: &str) -> Result<KeyInspection, Error> {
-        let request = AdminRequest::Inspect(target(policy, key)?);
-        match self.ask(&request).await? {
-            AdminResponse::KeyInspection(inspected) => Ok(inspected),
-            other => Err(unexpected(other)),
+        let request = AdminRequest::Inspect(Check::new(policy, key).target()?);
+        match self.call(&request).await? {
+            AdminResponse::KeyInspection(inspection) => Ok(inspection),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// The node's policies, by name, those that requests brought along included.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Lists the node's policies by name, including inline policies.
     pub async fn policies(&self) -> Result<Vec<PolicySummary>, Error> {
-        match self.ask(&AdminRequest::Policies).await? {
-            AdminResponse::Policies(lines) => Ok(lines),
-            other => Err(unexpected(other)),
+        match self.call(&AdminRequest::Policies).await? {
+            AdminResponse::Policies(policies) => Ok(policies),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// How the node is.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Returns the node's status and counters.
     pub async fn status(&self) -> Result<NodeStatus, Error> {
-        match self.ask(&AdminRequest::NodeStatus).await? {
+        match self.call(&AdminRequest::NodeStatus).await? {
             AdminResponse::NodeStatus(status) => Ok(*status),
-            other => Err(unexpected(other)),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// The keys that are asked for most at the node, of those that it decides for.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Returns the most frequently checked of the keys that the node owns.
     pub async fn hot_keys(&self) -> Result<HotKeys, Error> {
-        match self.ask(&AdminRequest::Hot).await? {
-            AdminResponse::Hot(hot) => Ok(*hot),
-            other => Err(unexpected(other)),
+        match self.call(&AdminRequest::Hot).await? {
+            AdminResponse::Hot(keys) => Ok(*keys),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// The cluster as the node sees it.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Returns the node's view of the cluster.
     pub async fn ring(&self) -> Result<RingStatus, Error> {
-        match self.ask(&AdminRequest::RingStatus).await? {
+        match self.call(&AdminRequest::RingStatus).await? {
             AdminResponse::RingStatus(ring) => Ok(*ring),
-            other => Err(unexpected(other)),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// Who owns `key`, as the node knows it.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Returns the owner of `key` according to the node.
     pub async fn owner(&self, key: &str) -> Result<KeyOwner, Error> {
         validate_key(key)?;
-        match self.ask(&AdminRequest::KeyOwner(key)).await? {
+        match self.call(&AdminRequest::KeyOwner(key)).await? {
             AdminResponse::KeyOwner(owner) => Ok(owner),
-            other => Err(unexpected(other)),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// What the node knows and holds of a slot, 0 to 4095.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Returns the node's state for a slot, numbered from 0 to 4095.
     pub async fn slot(&self, slot: u16) -> Result<SlotView, Error> {
-        match self.ask(&AdminRequest::Slot(slot)).await? {
+        match self.call(&AdminRequest::Slot(slot)).await? {
             AdminResponse::Slot(view) => Ok(*view),
-            other => Err(unexpected(other)),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// Changes a node's part in the cluster; returns when the node has accepted the command, which
-    /// it then goes on to carry out (see [`Admin::ring`]).
-    ///
-    /// # Errors
-    /// [`Error`]: [`CommandRefused`](WireError::CommandRefused) if it does not fit how things stand,
-    /// and then nothing has changed. After [`Error::maybe_counted`] it may have been accepted or
-    /// not; asking again does no harm.
+    /// Submits a cluster command. It returns once the node has accepted the command; use
+    /// [`Admin::ring`] to follow its progress.
     ///
     /// ```no_run
     /// use distributed_rate_limiter::client::{Admin, NodeCommand};
     /// # async fn example(admin: Admin) -> Result<(), Box<dyn std::error::Error>> {
-    /// admin.node(NodeCommand::Drain).await?;
+    /// admin.node_command(NodeCommand::Drain).await?;
     /// while admin.ring().await?.owned() > 0 {
     ///     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     /// }
     /// # Ok(()) }
     /// ```
+    ///
+    /// # Errors
+    /// Fails with [`WireError::CommandRefused`], and changes nothing, if the command is not valid in
+    /// the cluster's current state. Commands are idempotent, so it is safe to retry after any error.
     pub async fn node_command(&self, command: NodeCommand) -> Result<(), Error> {
-        match self.ask(&AdminRequest::Node(command)).await? {
+        match self.call(&AdminRequest::Node(command)).await? {
             AdminResponse::Done => Ok(()),
-            other => Err(unexpected(other)),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// The policy set in force on the node, as text.
-    ///
-    /// # Errors
-    /// [`Error`].
+    /// Returns the node's active policy set as `limits.toml` text.
     pub async fn policy_file(&self) -> Result<ActivePolicies, Error> {
-        match self.ask(&AdminRequest::ActivePolicies).await? {
-            AdminResponse::ActivePolicies(file) => Ok(file),
-            other => Err(unexpected(other)),
+        match self.call(&AdminRequest::ActivePolicies).await? {
+            AdminResponse::ActivePolicies(policies) => Ok(policies),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// Puts the policies of this `limits.toml`, at most 1 MiB, in force on the whole cluster;
-    /// returns the set when the node has it, and the other nodes follow.
+    /// Activates the policies of a `limits.toml` of at most 1 MiB on the whole cluster. It returns
+    /// once this node has them; the others follow. Applying the same text twice is harmless.
     ///
     /// # Errors
-    /// [`Error`]: [`Malformed`](WireError::Malformed) with all that is wrong in the text, or
-    /// [`CommandRefused`](WireError::CommandRefused) if it does not fit how things stand, and then nothing
-    /// has changed. Applying the same text again does no harm.
+    /// Fails with [`WireError::Malformed`], listing every problem, if the text is invalid, and with
+    /// [`WireError::CommandRefused`] if the cluster's state does not allow the change. In both cases
+    /// nothing changes.
     pub async fn apply_policies(&self, text: &str) -> Result<ActivePolicies, Error> {
-        match self.ask(&AdminRequest::PolicyApply(text)).await? {
-            AdminResponse::Applied(file) => Ok(file),
-            other => Err(unexpected(other)),
+        match self.call(&AdminRequest::PolicyApply(text)).await? {
+            AdminResponse::Applied(policies) => Ok(policies),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// As [`Admin::policy_apply`], but only in the place of `shown`, so that nothing is undone that somebody
-    /// else has applied since.
+    /// Like [`Admin::apply_policies`], but only if `expected` is still the active set, so that a
+    /// concurrent change is not overwritten.
     ///
     /// # Errors
-    /// The same; [`CommandRefused`](WireError::CommandRefused) also if another set is in force by now.
+    /// Also fails with [`WireError::CommandRefused`] if a different set is active.
     pub async fn replace_policies(
         &self,
-        shown: &ActivePolicies,
+        expected: &ActivePolicies,
         text: &str,
     ) -> Result<ActivePolicies, Error> {
-        let request = AdminRequest::PolicyReplace((shown.version, shown.hash), text);
-        match self.ask(&request).await? {
-            AdminResponse::Applied(file) => Ok(file),
-            other => Err(unexpected(other)),
+        let request = AdminRequest::PolicyReplace((expected.version, expected.hash), text);
+        match self.call(&request).await? {
+            AdminResponse::Applied(policies) => Ok(policies),
+            _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    async fn ask(&self, request: &AdminRequest<'_>) -> Result<AdminResponse, Error> {
-        let mut frame = Vec::new();
-        encode_within(MAX_ADMIN_REQUEST_BYTES, request, &mut frame).map_err(|error| {
-            WireError::Malformed {
-                reason: error.to_string(),
-            }
+    /// Closes the connection, and returns once the node has been notified.
+    pub async fn close(self) {
+        self.session.connection.close_and_flush().await;
+    }
+
+    /// Sends a request, and converts an error response into `Err`.
+    async fn call(&self, request: &AdminRequest<'_>) -> Result<AdminResponse, Error> {
+        let mut encoded = Vec::new();
+        frame::encode_within(MAX_ADMIN_REQUEST_BYTES, request, &mut encoded).map_err(|error| {
+            let reason = error.to_string();
+            WireError::Malformed { reason }
         })?;
-        match tokio::time::timeout(self.deadline, self.exchange(&frame)).await {
-            Ok(answer) => answer,
-            Err(_) => Err(Error::Timeout {
-                after: self.deadline,
-                maybe_counted: true,
-            }),
-        }
-    }
-
-    async fn exchange(&self, frame: &[u8]) -> Result<AdminResponse, Error> {
-        let lost = |error: &dyn std::error::Error| {
-            tracing::debug!(error = %error, address = %self.session.address, "request failed");
+        let result = tokio::time::timeout(self.timeout, self.round_trip(&encoded)).await;
+        let result = result.map_err(|_| Error::Timeout {
+            after: self.timeout,
+            maybe_counted: true,
+        })?;
+        let bytes = result.map_err(|error| {
+            tracing::debug!(%error, address = %self.address(), "admin request failed");
             Error::ConnectionLost
-        };
-        let (mut send, mut recv) = self
-            .session
-            .connection
-            .open_bi()
-            .await
-            .map_err(|error| lost(&error))?;
-        send.write_all(frame).await.map_err(|error| lost(&error))?;
-        if let Err(error) = send.finish() {
-            return Err(lost(&error));
-        }
-        let answer = recv
-            .read_to_end(MAX_ADMIN_RESPONSE_BYTES + LENGTH_BYTES)
-            .await
-            .map_err(|error| lost(&error))?;
+        })?;
         let mut frames = FrameBuffer::with_max(MAX_ADMIN_RESPONSE_BYTES);
-        frames.push(&answer);
+        frames.push(&bytes);
         let body = frames.take().ok().flatten();
-        body.and_then(|body| decode(body).ok())
-            .ok_or(Error::UnexpectedResponse)
+        match body.and_then(|body| frame::decode(body).ok()) {
+            Some(AdminResponse::Failed(error)) => Err(error.into()),
+            Some(response) => Ok(response),
+            None => Err(Error::UnexpectedResponse),
+        }
     }
-}
 
-fn unexpected(response: AdminResponse) -> Error {
-    match response {
-        AdminResponse::Failed(error) => error.into(),
-        AdminResponse::KeyInspection(_)
-        | AdminResponse::Policies(_)
-        | AdminResponse::NodeStatus(_)
-        | AdminResponse::RingStatus(_)
-        | AdminResponse::KeyOwner(_)
-        | AdminResponse::Done
-        | AdminResponse::ActivePolicies(_)
-        | AdminResponse::Applied(_)
-        | AdminResponse::Hot(_)
-        | AdminResponse::Slot(_) => Error::UnexpectedResponse,
+    async fn round_trip(
+        &self,
+        request: &[u8],
+    ) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+        let (mut send, mut recv) = self.session.connection.quic.open_bi().await?;
+        send.write_all(request).await?;
+        send.finish()?;
+        let max_bytes = PREFIX_BYTES + MAX_ADMIN_RESPONSE_BYTES;
+        Ok(recv.read_to_end(max_bytes).await?)
     }
 }

@@ -1,238 +1,436 @@
-//! Denials that are still true: who was denied with a time to come back is not asked about again
-//! before that.
+//! A cache of denials, so that a key that is over its limit does not reach the server.
 //!
-//! Pure. A denial of cost `c` stays true until enough buckets have left, and it holds for every cost
-//! of at least `c`; so within its `retry_after` it answers those. It is counted from when the check
-//! was asked, which is before the node decided, so never longer than the node said. What this client
-//! does to give permits back (a reset, a refund, a settlement) drops the key's denial, and so does
-//! any change of the policy set. What others give back is felt after [`TOLD_MAX`]: it errs on the side
-//! of denying.
+//! A denial of cost `c` holds for every cost of at least `c` until its `retry_after` has passed.
+//! That time is measured from the start of the call, which precedes the node's decision, so a
+//! cached denial never outlives the real one.
 //!
-//! Bounded: at the bound, a denial that answered nothing since it was last looked at goes (second
-//! chance). Keys are kept as hashes under the cluster's secret.
+//! A denial can end early if permits are refunded or the policies change. This client's own
+//! refunds, settlements and resets invalidate the key, and a policy change clears the cache.
+//! Refunds by other clients are noticed after at most [`MAX_TTL`].
 
-use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
 
 use crate::types::{Decision, Source};
 
-/// Dropped keys that are remembered, so that an answer that was on its way does not bring back what
-/// was dropped. Of an answer older than all of them nothing is kept.
-const DROPPED_MAX: usize = 64;
+/// The longest time for which a denial is served without contacting the node.
+const MAX_TTL: Duration = Duration::from_secs(10);
 
-/// How long a denial is told without asking again: an operator's reset, or what another client gives back,
-/// is felt after that. Of those who ask all the time, hardly any check gets through to the node.
-const TOLD_MAX: Duration = Duration::from_secs(10);
+/// How long after one node has activated new policies another may still use the old ones. A busy
+/// node can take seconds to fetch them.
+const POLICY_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 
-/// Denials that are looked at to find one that may go: a bound on the time under a lock.
-const LOOKS_MAX: usize = 16;
+/// The size of [`Validity::invalidated_at`].
+const INVALIDATION_BUCKETS: usize = 1024;
 
-/// Names a key under a policy: their hash.
+/// The hash of a policy name and key under the cluster's secret.
 pub(super) type DenialId = u128;
 
-/// When a check was asked, and under which state of the cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Asked {
-    pub(super) at: Duration,
-    pub(super) generation: u64,
-}
-
-/// See the module.
-#[derive(Debug)]
-pub(super) struct DenialCache {
-    entries_max: usize,
-    /// Hash of the policy set that the denials are of; nothing is kept or told without it.
-    policies: Option<u64>,
-    /// Whether the policy set could have changed without notice.
-    suspended: bool,
-    /// Changes whenever what was asked before must not be kept.
-    generation: u64,
-    places: HashMap<DenialId, usize>,
-    entries: Vec<Entry>,
-    hand: usize,
-    /// The keys dropped last, with when.
-    dropped: VecDeque<(DenialId, Duration)>,
-    /// Until when keys were dropped that are not remembered any more.
-    dropped_before: Option<Duration>,
-    /// Of what was asked before, nothing is kept: it may have been decided by the last policy set.
-    settled_at: Duration,
-}
-
-#[derive(Debug)]
-struct Entry {
-    id: DenialId,
+#[derive(Debug, Clone, Copy)]
+struct CachedDenial {
     cost: u64,
-    /// Until when it is told.
-    until: Duration,
+    expires_at: Duration,
     retry_at: Duration,
     reset_at: Duration,
     limit: u64,
     remaining: u64,
-    used: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct DenialCache {
+    /// `None` if the cache is disabled.
+    entries: Option<Cache<DenialId, CachedDenial>>,
+    /// Whether the client is being notified of policy changes. If not, the cache is bypassed.
+    /// Written only while `validity` is locked.
+    active: AtomicBool,
+    /// Locked across every insertion and invalidation, but not for lookups.
+    validity: Mutex<Validity>,
+}
+
+/// Determines whether a response that was in flight is still valid when it arrives.
+#[derive(Debug)]
+struct Validity {
+    /// The hash of the policy set to which the entries belong.
+    policy_hash: Option<u64>,
+    /// Denials of calls that started at or before this time are not cached.
+    cutoff: Duration,
+    /// The same for individual keys, by hash bucket. A collision only costs a cache miss.
+    invalidated_at: Vec<Duration>,
 }
 
 impl DenialCache {
-    /// Room for so many denials.
-    pub(super) fn new(entries_max: usize) -> Self {
+    /// Creates a cache for about `capacity` denials; 0 disables it. It is inactive until
+    /// [`DenialCache::set_policy_hash`] is called.
+    pub(super) fn new(capacity: usize) -> Self {
         Self {
-            entries_max,
-            policies: None,
-            suspended: true,
-            generation: 0,
-            places: HashMap::new(),
-            entries: Vec::new(),
-            hand: 0,
-            dropped: VecDeque::new(),
-            dropped_before: None,
-            settled_at: Duration::ZERO,
+            entries: (capacity > 0).then(|| Cache::new(capacity)),
+            active: AtomicBool::new(false),
+            validity: Mutex::new(Validity {
+                policy_hash: None,
+                cutoff: Duration::ZERO,
+                invalidated_at: vec![Duration::ZERO; INVALIDATION_BUCKETS],
+            }),
         }
     }
 
-    /// The policy set in force has this hash. If it is another one than before, everything is forgotten,
-    /// and by `settled_at` all nodes are taken to have it.
-    pub(super) fn set_policies(&mut self, hash: u64, settled_at: Duration) {
-        if self.policies != Some(hash) {
-            if self.policies.is_some() {
-                self.settled_at = settled_at;
-            }
-            self.forget();
-            self.policies = Some(hash);
-        }
-        self.suspended = false;
-    }
-
-    /// It is not known at present whether the policy set changes: tells and keeps nothing until
-    /// [`Self::set_policies`].
-    pub(super) fn suspend(&mut self) {
-        self.suspended = true;
-        self.generation = self.generation.wrapping_add(1);
-    }
-
-    /// Forgets everything, the policy set too.
-    pub(super) fn forget(&mut self) {
-        self.places.clear();
-        self.entries.clear();
-        self.hand = 0;
-        self.policies = None;
-        self.suspend();
-    }
-
-    /// What is asked now is asked under this generation.
-    pub(super) const fn generation(&self) -> u64 {
-        self.generation
-    }
-
-    /// Denials that are kept.
-    pub(super) const fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// The denial that answers a check of `cost`, if there is one.
-    pub(super) fn find(&mut self, id: DenialId, cost: u64, now: Duration) -> Option<Decision> {
-        let place = *self.places.get(&id)?;
-        let entry = self.entries.get_mut(place)?;
-        if entry.until <= now {
-            self.remove(place);
+    /// Returns the cached denial that applies to a check of `cost`.
+    pub(super) fn get(&self, id: DenialId, cost: u64, now: Duration) -> Option<Decision> {
+        let entries = self.entries.as_ref()?;
+        let denial = entries.get(&id)?;
+        if denial.expires_at <= now {
+            entries.remove(&id);
             return None;
         }
-        if self.suspended || cost < entry.cost {
-            return None;
-        }
-        entry.used = true;
-        Some(Decision {
-            reset_after: entry.reset_at.saturating_sub(now),
-            retry_after: entry.retry_at.saturating_sub(now),
-            ..Decision::new(false, entry.limit, entry.remaining, Source::Cached)
+        (self.active.load(Ordering::SeqCst) && cost >= denial.cost).then(|| Decision {
+            reset_after: denial.reset_at.saturating_sub(now),
+            retry_after: denial.retry_at.saturating_sub(now),
+            ..Decision::new(false, denial.limit, denial.remaining, Source::Cached)
         })
     }
 
-    /// Keeps the denial of a check of `cost`; anything else is left alone.
-    pub(super) fn keep(&mut self, id: DenialId, cost: u64, asked: Asked, decision: &Decision) {
-        let by_counts = match decision.source {
-            Source::Owner | Source::Proxied => true,
-            Source::Cached | Source::Degraded => false,
+    /// Caches the decision on a check of `cost` that started at `started_at`, if it is a denial
+    /// based on the key's counts and nothing has invalidated it since.
+    pub(super) fn insert(
+        &self,
+        id: DenialId,
+        cost: u64,
+        started_at: Duration,
+        decision: &Decision,
+    ) {
+        let is_cacheable = !decision.allowed
+            && !decision.retry_after.is_zero()
+            && cost > 0
+            && matches!(decision.source, Source::Owner | Source::Proxied);
+        let (Some(entries), true) = (&self.entries, is_cacheable) else {
+            return;
         };
-        let denies = !decision.allowed && !decision.retry_after.is_zero() && cost > 0;
-        let current =
-            !self.suspended && asked.generation == self.generation && asked.at >= self.settled_at;
-        if !by_counts || !denies || !current || self.was_dropped(id, asked.at) {
+        let validity = self.validity.lock();
+        let cutoff = validity.cutoff.max(validity.invalidated_at[bucket(id)]);
+        if started_at <= cutoff || !self.active.load(Ordering::SeqCst) {
             return;
         }
-        let entry = Entry {
-            id,
+        let denial = CachedDenial {
             cost,
-            until: asked.at.saturating_add(decision.retry_after.min(TOLD_MAX)),
-            retry_at: asked.at.saturating_add(decision.retry_after),
-            reset_at: asked.at.saturating_add(decision.reset_after),
+            expires_at: started_at + decision.retry_after.min(MAX_TTL),
+            retry_at: started_at.saturating_add(decision.retry_after),
+            reset_at: started_at.saturating_add(decision.reset_after),
             limit: decision.limit,
             remaining: decision.remaining,
-            used: false,
         };
-        if let Some(&place) = self.places.get(&id) {
-            if let Some(known) = self.entries.get_mut(place) {
-                *known = entry;
+        entries.insert(id, denial);
+    }
+
+    /// Drops the key's denial, including any that is still in flight.
+    pub(super) fn invalidate(&self, id: DenialId, now: Duration) {
+        if let Some(entries) = &self.entries {
+            let mut validity = self.validity.lock();
+            let invalidated_at = &mut validity.invalidated_at[bucket(id)];
+            *invalidated_at = now.max(*invalidated_at);
+            entries.remove(&id);
+        }
+    }
+
+    /// Records the hash of the active policy set and activates the cache. A changed hash clears it.
+    pub(super) fn set_policy_hash(&self, hash: u64, now: Duration) {
+        let mut validity = self.validity.lock();
+        let previous = validity.policy_hash.replace(hash);
+        if previous != Some(hash) {
+            let propagation = previous.map_or(Duration::ZERO, |_| POLICY_PROPAGATION_TIME);
+            validity.cutoff = validity.cutoff.max(now + propagation);
+            if let Some(entries) = &self.entries {
+                entries.clear();
             }
-        } else if self.entries.len() < self.entries_max {
-            self.places.insert(id, self.entries.len());
-            self.entries.push(entry);
-        } else {
-            self.replace_one(entry);
+        }
+        self.active.store(true, Ordering::SeqCst);
+    }
+
+    /// Bypasses the cache until the next [`DenialCache::set_policy_hash`], because the policies
+    /// could change unnoticed.
+    pub(super) fn suspend(&self, now: Duration) {
+        let mut validity = self.validity.lock();
+        validity.cutoff = validity.cutoff.max(now);
+        self.active.store(false, Ordering::SeqCst);
+    }
+
+    /// Suspends the cache and discards it on reactivation, because it belongs to another cluster.
+    pub(super) fn reset(&self, now: Duration) {
+        self.suspend(now);
+        self.validity.lock().policy_hash = None;
+    }
+}
+
+/// Uses the low bits of the id, because the high ones select the slot.
+const fn bucket(id: DenialId) -> usize {
+    (id % INVALIDATION_BUCKETS as u128) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn denial(retry_ms: u32) -> Decision {
+        Decision {
+            retry_after: MS * retry_ms,
+            reset_after: MS * (retry_ms + 5),
+            ..Decision::new(false, 100, 3, Source::Owner)
         }
     }
 
-    /// Permits of the key may have been given back: forgets its denial, and those that are still on
-    /// their way.
-    pub(super) fn drop_denial(&mut self, id: DenialId, now: Duration) {
-        if let Some(&place) = self.places.get(&id) {
-            self.remove(place);
-        }
-        self.dropped.push_back((id, now));
-        if self.dropped.len() > DROPPED_MAX
-            && let Some((_, at)) = self.dropped.pop_front()
-        {
-            self.dropped_before = self.dropped_before.max(Some(at));
-        }
+    /// Returns a cache that was activated at time 0.
+    fn active_cache(capacity: usize) -> DenialCache {
+        let cache = DenialCache::new(capacity);
+        cache.set_policy_hash(1, Duration::ZERO);
+        cache
     }
 
-    fn was_dropped(&self, id: DenialId, asked_at: Duration) -> bool {
-        self.dropped_before.is_some_and(|at| at >= asked_at)
-            || self
-                .dropped
-                .iter()
-                .any(|&(dropped, at)| dropped == id && at >= asked_at)
+    fn len(cache: &DenialCache) -> usize {
+        cache.entries.as_ref().map_or(0, Cache::len)
     }
 
-    /// Puts `entry` in the place of the next one that was not used since the hand last passed, or
-    /// of the last one looked at.
-    fn replace_one(&mut self, entry: Entry) {
-        for looks_left in (0..LOOKS_MAX).rev() {
-            if self.hand >= self.entries.len() {
-                self.hand = 0;
+    fn retry_ms(cache: &DenialCache, id: DenialId, cost: u64, now_ms: u32) -> Option<u128> {
+        Some(cache.get(id, cost, MS * now_ms)?.retry_after.as_millis())
+    }
+
+    #[test]
+    fn a_denial_is_served_with_its_remaining_time_until_it_expires() {
+        let cache = active_cache(10);
+        cache.insert(7, 5, MS * 100, &denial(50));
+        let expected = Decision {
+            source: Source::Cached,
+            ..denial(30)
+        };
+        assert_eq!(cache.get(7, 5, MS * 120), Some(expected));
+        for (id, cost, now_ms, expected) in [
+            (7, 4, 120, None),
+            (7, 6, 120, Some(30)),
+            (8, 5, 120, None),
+            (7, 5, 149, Some(1)),
+            (7, 5, 150, None),
+        ] {
+            assert_eq!(retry_ms(&cache, id, cost, now_ms), expected);
+        }
+        assert_eq!(len(&cache), 0, "the expired entry is removed");
+    }
+
+    #[test]
+    fn a_long_denial_expires_after_the_maximum_ttl() {
+        let cache = active_cache(10);
+        cache.insert(7, 1, MS, &denial(86_400_000));
+        assert_eq!(retry_ms(&cache, 7, 1, 10_000), Some(86_390_001));
+        assert_eq!(retry_ms(&cache, 7, 1, 10_001), None);
+    }
+
+    #[test]
+    fn only_denials_based_on_counts_and_with_a_retry_time_are_cached() {
+        let cache = active_cache(10);
+        let from = |source| Decision {
+            source,
+            ..denial(9)
+        };
+        for (cost, decision) in [
+            (1, Decision::allow(100, 3)),
+            (1, denial(0)),
+            (1, from(Source::Degraded)),
+            (1, from(Source::Cached)),
+            (0, denial(9)),
+        ] {
+            cache.insert(7, cost, MS, &decision);
+            assert_eq!(len(&cache), 0, "cost {cost}: {decision:?}");
+        }
+        cache.insert(7, 1, MS, &from(Source::Proxied));
+        assert_eq!(len(&cache), 1);
+    }
+
+    #[test]
+    fn a_policy_change_clears_the_cache_until_all_nodes_have_the_new_policies() {
+        let cache = active_cache(10);
+        cache.insert(7, 1, MS, &denial(100));
+        cache.set_policy_hash(1, MS * 2);
+        assert_eq!(retry_ms(&cache, 7, 1, 2), Some(99), "unchanged policies");
+        cache.set_policy_hash(2, MS * 3);
+        assert_eq!(retry_ms(&cache, 7, 1, 3), None);
+        for started_ms in [1, 4, 10_003] {
+            cache.insert(7, 1, MS * started_ms, &denial(100));
+            assert_eq!(len(&cache), 0, "the node may have used the old policies");
+        }
+        cache.insert(7, 1, MS * 10_004, &denial(100));
+        assert_eq!(retry_ms(&cache, 7, 1, 10_005), Some(99));
+    }
+
+    #[test]
+    fn an_inactive_cache_neither_serves_nor_stores_denials() {
+        let never_activated = DenialCache::new(10);
+        never_activated.insert(7, 1, MS, &denial(100));
+        assert_eq!(len(&never_activated), 0);
+
+        let cache = active_cache(10);
+        cache.insert(7, 1, MS, &denial(100));
+        cache.suspend(MS);
+        assert_eq!(retry_ms(&cache, 7, 1, 2), None);
+        cache.insert(8, 1, MS * 2, &denial(100));
+        cache.set_policy_hash(1, MS * 2);
+        assert_eq!(retry_ms(&cache, 7, 1, 2), Some(99), "unchanged policies");
+        assert_eq!(retry_ms(&cache, 8, 1, 2), None);
+
+        cache.reset(MS * 2);
+        cache.set_policy_hash(1, MS * 2);
+        assert_eq!(retry_ms(&cache, 7, 1, 2), None, "another cluster");
+    }
+
+    #[test]
+    fn a_response_in_flight_does_not_restore_an_invalidated_denial() {
+        let cache = active_cache(1000);
+        cache.insert(7, 1, MS, &denial(100));
+        cache.invalidate(7, MS * 10);
+        assert_eq!(retry_ms(&cache, 7, 1, 11), None);
+        for id in 100..5000 {
+            cache.invalidate(id * 1024 + 100, MS * 10);
+        }
+        cache.insert(7, 1, MS * 9, &denial(100));
+        assert_eq!(retry_ms(&cache, 7, 1, 11), None);
+        cache.insert(8, 1, MS * 9, &denial(100));
+        assert_eq!(retry_ms(&cache, 8, 1, 11), Some(98), "another key");
+        cache.insert(7, 1, MS * 11, &denial(100));
+        assert_eq!(retry_ms(&cache, 7, 1, 12), Some(99), "a later call");
+    }
+
+    #[test]
+    fn a_full_cache_evicts_unused_denials_first() {
+        let cache = active_cache(20);
+        for id in 0..200 {
+            cache.insert(id, 1, MS, &denial(100));
+            assert!(retry_ms(&cache, 0, 1, 2).is_some());
+            assert!(len(&cache) <= 20);
+        }
+        let disabled = active_cache(0);
+        disabled.insert(1, 1, MS, &denial(100));
+        assert_eq!(retry_ms(&disabled, 1, 1, 2), None);
+    }
+
+    #[derive(Debug, Clone)]
+    enum Step {
+        /// Starts a call whose denial arrives `latency` steps later.
+        Deny {
+            id: DenialId,
+            cost: u64,
+            retry_ms: u32,
+            latency: usize,
+        },
+        Get {
+            id: DenialId,
+            cost: u64,
+        },
+        Advance(u32),
+        Invalidate(DenialId),
+        SetPolicyHash(u64),
+        Suspend,
+    }
+
+    fn steps() -> impl Strategy<Value = Vec<Step>> {
+        let deny = (0..6_u128, 1..5_u64, 0..40_u32, 0..4_usize);
+        let step = prop_oneof![
+            6 => deny.prop_map(|(id, cost, retry_ms, latency)| {
+                Step::Deny { id, cost, retry_ms, latency }
+            }),
+            8 => (0..6_u128, 1..5_u64).prop_map(|(id, cost)| Step::Get { id, cost }),
+            4 => (1..20_u32).prop_map(Step::Advance),
+            1 => Just(Step::Advance(10_001)),
+            1 => (0..6_u128).prop_map(Step::Invalidate),
+            1 => (1..3_u64).prop_map(Step::SetPolicyHash),
+            1 => Just(Step::Suspend),
+        ];
+        prop::collection::vec(step, 0..120)
+    }
+
+    /// A denial in the model, which never evicts and drops a denial only when it is invalidated.
+    #[derive(Debug)]
+    struct ModelDenial {
+        id: DenialId,
+        cost: u64,
+        started_at: Duration,
+        retry_ms: u32,
+        arrival_step: usize,
+        invalidated: bool,
+    }
+
+    proptest! {
+        #[test]
+        fn every_cached_denial_was_received_and_is_still_valid(
+            capacity in 0..5_usize,
+            steps in steps(),
+        ) {
+            let cache = active_cache(capacity);
+            let (mut now, mut policy_hash, mut suspended) = (MS * 1000, 1, false);
+            let mut model: Vec<ModelDenial> = Vec::new();
+            for (n, step) in steps.into_iter().enumerate() {
+                match step {
+                    Step::Deny { id, cost, retry_ms, latency } => model.push(ModelDenial {
+                        id, cost, retry_ms,
+                        started_at: now,
+                        arrival_step: n + latency,
+                        invalidated: false,
+                    }),
+                    Step::Get { id, cost } => if let Some(cached) = cache.get(id, cost, now) {
+                        prop_assert!(!suspended && !cached.retry_after.is_zero());
+                        prop_assert!(!cached.allowed && cached.source == Source::Cached);
+                        let is_justified = model.iter().any(|real| {
+                            real.id == id
+                                && real.cost <= cost
+                                && real.arrival_step <= n
+                                && !real.invalidated
+                                && real.started_at + MS * real.retry_ms == now + cached.retry_after
+                        });
+                        prop_assert!(is_justified, "{:?} at {:?}", cached, now);
+                    },
+                    Step::Advance(ms) => now += MS * ms,
+                    Step::Invalidate(id) => {
+                        cache.invalidate(id, now);
+                        for real in &mut model {
+                            real.invalidated |= real.id == id;
+                        }
+                    }
+                    Step::SetPolicyHash(hash) => {
+                        cache.set_policy_hash(hash, now);
+                        for real in &mut model {
+                            real.invalidated |= hash != policy_hash;
+                        }
+                        (policy_hash, suspended) = (hash, false);
+                    }
+                    Step::Suspend => {
+                        cache.suspend(now);
+                        suspended = true;
+                    }
+                }
+                for real in model.iter().filter(|real| real.arrival_step == n) {
+                    cache.insert(real.id, real.cost, real.started_at, &denial(real.retry_ms));
+                }
+                prop_assert!(len(&cache) <= capacity);
             }
-            let place = self.hand;
-            let Some(old) = self.entries.get_mut(place) else {
-                return;
-            };
-            self.hand = place.saturating_add(1);
-            if std::mem::take(&mut old.used) && looks_left > 0 {
-                continue;
-            }
-            let new = entry.id;
-            let old = std::mem::replace(old, entry);
-            self.places.remove(&old.id);
-            self.places.insert(new, place);
-            return;
         }
-    }
 
-    fn remove(&mut self, place: usize) {
-        if place >= self.entries.len() {
-            return;
-        }
-        let removed = self.entries.swap_remove(place);
-        self.places.remove(&removed.id);
-        if let Some(moved) = self.entries.get(place) {
-            self.places.insert(moved.id, place);
+        #[test]
+        fn the_latest_denial_of_each_key_is_served_while_there_is_capacity(
+            denials in prop::collection::vec((0..8_u128, 1..5_u64, 1..40_u32), 1..40),
+        ) {
+            let cache = active_cache(8);
+            for &(id, cost, retry_ms) in &denials {
+                cache.insert(id, cost, MS, &denial(retry_ms));
+            }
+            for id in 0..8 {
+                let latest = denials.iter().rev().find(|denial| denial.0 == id);
+                for cost in 1..5 {
+                    let expected = latest.filter(|denial| denial.1 <= cost);
+                    let expected = expected.map(|denial| u128::from(denial.2));
+                    prop_assert_eq!(retry_ms(&cache, id, cost, 1), expected);
+                }
+            }
         }
     }
 }

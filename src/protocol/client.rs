@@ -15,9 +15,8 @@ use crate::types::{Decision, Grant, SlotTime, Source};
 /// The maximum number of checks in one request.
 pub(crate) const MAX_BATCH_SIZE: usize = 1024;
 
-/// The definition of a request frame. For speed, both ends encode and decode it field by field (see
-/// [`super::batch`]), and tests compare their bytes with this struct's.
-#[cfg_attr(not(test), expect(dead_code, reason = "defines the wire format"))]
+/// A request frame. For speed, checks are encoded and decoded field by field instead (see
+/// [`super::batch`]), and tests compare those bytes with this struct's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Request<'a> {
     /// Chosen by the client; unique among its pending requests on the stream.

@@ -51,7 +51,6 @@ impl ConnectionLog {
 
     /// Logs an orderly close, such as a node's shutdown. The node may be restarting, so failed
     /// attempts produce no warning for one interval.
-    #[cfg(feature = "server")]
     pub(crate) fn closed_by_peer(&mut self, now: Duration, address: SocketAddr) {
         self.throttle.restart(now);
         tracing::debug!(%address, "connection closed by peer");

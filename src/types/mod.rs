@@ -39,7 +39,7 @@ mod wire;
 pub(crate) use address::parse_host_port;
 #[cfg(feature = "server")]
 pub(crate) use byte_reader::{ByteReader, MalformedBytes, put_varint};
-pub use decision::{Decision, Grant, ReservationId, Source};
+pub use decision::{Allowed, Decision, Denied, Grant, ReservationId, Source};
 #[cfg(feature = "server")]
 pub(crate) use durability::DurabilityLevel;
 pub(crate) use hash::KeyHash;

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{Client, Error};
-use distributed_rate_limiter::{Decision, WireError};
+use distributed_rate_limiter::Decision;
+use distributed_rate_limiter::client::Client;
 
 use crate::support::{Home, Node, Power, free_address, now_ns, run_by};
 
@@ -240,14 +240,9 @@ async fn a_reservation_that_could_not_be_settled_is_settled_when_the_node_is_bac
     let reserved = connected.reserve("process", "user-7", 4).await.unwrap();
     let reservation = reserved.reservation.unwrap();
     node.kill();
-    reservation.settle(1).await.unwrap_err();
+    let error = reservation.settle(1).await.unwrap_err();
     kill_and_restart(&home, &mut node, &connected).await;
-    reservation.settle(1).await.unwrap();
-    let again = reservation.settle(1).await;
-    assert!(
-        matches!(again, Err(Error::Refused(WireError::UnknownReservation))),
-        "{again:?}"
-    );
+    error.into_reservation().unwrap().settle(1).await.unwrap();
     let left = connected.peek("process", "user-7").await.unwrap();
     assert_eq!(left.remaining, 4);
 }

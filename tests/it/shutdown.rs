@@ -99,7 +99,7 @@ fn a_client_that_hangs_does_not_hold_a_stop_up() {
         .unwrap();
     let connect = home.client(&node).timeout(PATIENCE).connect();
     let client = frozen.block_on(connect).unwrap();
-    frozen
+    let _decision = frozen
         .block_on(async { client.check("process", "user-7").await })
         .unwrap();
     node.stop();

@@ -1,326 +1,444 @@
-//! A layer for tower services over HTTP: asks before a request is served, and answers 429 itself if it
-//! may not pass.
-//!
-//! It decides nothing and remembers nothing: what the [`Client`] is answered is what is done.
+//! Tower middleware that checks each HTTP request before it is served.
 
-#[cfg(test)]
+#[cfg(all(test, feature = "server"))]
 mod tests;
 
-use std::fmt::{self, Write as _};
-use std::future::Future;
+use std::borrow::Cow;
+use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use http::header::{HeaderName, HeaderValue, RETRY_AFTER};
+use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::client::Client;
-use super::error::Error;
+use crate::api::{BoxFuture, Clock, Error, RateLimiter};
 use crate::telemetry::LogThrottle;
-use crate::types::Decision;
+use crate::types::{Decision, HeaderStyle, KeyError, Quota, QuotaUsage, RateLimitHeaders};
 
-const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
-const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
+/// The shortest `Retry-After`, which is also used when no retry time is known.
+const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The key of all requests where no other is told.
-const ONE_KEY: &str = "all";
+/// Finds the rate limit key of a request.
+///
+/// It is implemented by [`HeaderKey`], [`GlobalKey`] and closures of the form
+/// `|request: &Parts| -> Option<String>`. Implement it yourself to borrow the key from the request.
+pub trait KeyExtractor: Send + Sync + 'static {
+    /// Returns the key, or `None` to reject the request with 400. To exempt requests from the
+    /// limit, use [`RateLimitLayer::skip_if`].
+    fn extract<'r>(&self, request: &'r Parts) -> Option<Cow<'r, str>>;
+}
 
-/// When to come back where nothing is known of it, in seconds.
-const RETRY_AFTER_S: u64 = 1;
+impl<F: Fn(&Parts) -> Option<String> + Send + Sync + 'static> KeyExtractor for F {
+    fn extract<'r>(&self, request: &'r Parts) -> Option<Cow<'r, str>> {
+        self(request).map(Cow::Owned)
+    }
+}
 
-/// Limits the requests of a tower service (axum, tonic, hyper) by a policy.
+/// Uses the value of a request header as the key.
+#[derive(Debug, Clone)]
+pub struct HeaderKey(HeaderName);
+
+impl HeaderKey {
+    /// Creates an extractor for the header `name`.
+    pub const fn new(name: HeaderName) -> Self {
+        Self(name)
+    }
+}
+
+impl KeyExtractor for HeaderKey {
+    fn extract<'r>(&self, request: &'r Parts) -> Option<Cow<'r, str>> {
+        Some(request.headers.get(&self.0)?.to_str().ok()?.into())
+    }
+}
+
+/// Uses the key `all` for every request, so that they share one limit.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct GlobalKey;
+
+impl KeyExtractor for GlobalKey {
+    fn extract<'r>(&self, _request: &'r Parts) -> Option<Cow<'r, str>> {
+        Some("all".into())
+    }
+}
+
+/// Builds the response to a denied request, with body type `B`. It is implemented by closures of
+/// the form `|decision: &Decision| -> Response<B>`. See [`RateLimitLayer::on_denied`].
+pub trait DenialResponse<B>: Send + Sync + 'static {
+    /// Returns the response, or `None` for the default one.
+    fn respond(&self, decision: &Decision) -> Option<Response<B>>;
+}
+
+impl<B, F: Fn(&Decision) -> Response<B> + Send + Sync + 'static> DenialResponse<B> for F {
+    fn respond(&self, decision: &Decision) -> Option<Response<B>> {
+        Some(self(decision))
+    }
+}
+
+/// The [`DenialResponse`] that keeps the default: 429 with an empty body.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DefaultDenial;
+
+impl<B> DenialResponse<B> for DefaultDenial {
+    fn respond(&self, _decision: &Decision) -> Option<Response<B>> {
+        None
+    }
+}
+
+/// A tower layer that rate limits the requests of an HTTP or gRPC service (axum, tonic, hyper).
 ///
-/// A request that may pass goes on to the service; its answer gets the headers `RateLimit` and
-/// `RateLimit-Policy` (IETF draft 10), behind those of other layers if there are any. One that may not is
-/// answered here, with an empty body:
+/// An allowed request is passed to the inner service, and its response gets the headers `RateLimit`
+/// and `RateLimit-Policy` (IETF draft 10), in addition to those of other layers. Other requests get
+/// an empty response:
 ///
-/// | the check | the answer |
-/// |---|---|
-/// | denied | 429 with the same headers, and `Retry-After` in whole seconds, rounded up |
-/// | no decision: no node answers, the policy is unknown, … | 503 with `Retry-After: 1` |
-/// | the key is empty or longer than 256 bytes | 400 |
+/// | result | HTTP | gRPC |
+/// |---|---|---|
+/// | denied | 429, with the same headers and `Retry-After` | `RESOURCE_EXHAUSTED` |
+/// | the key is missing, empty or longer than 256 bytes | 400 | `INVALID_ARGUMENT` |
+/// | any other error, such as an outage or an unknown policy | 503, `Retry-After: 1` | `UNAVAILABLE` |
 ///
-/// Where a node answers without the key's counts, since their owner is down, the policy's `on_failure` decides,
-/// which is to deny unless told. Where no node answers, the client's
-/// [`on_unavailable`](super::Builder::on_unavailable) does: `Error`, the default, is answered 503, `Allow` lets
-/// the request pass, and `Deny` answers 429. **To fail open, set both to allow.** Neither gets `RateLimit`
-/// headers. The log says why requests are refused without their key's counts: one in ten seconds as a warning,
-/// the others at debug level.
+/// **To fail open**, set both the policy's `on_failure` and the client's
+/// [`on_unavailable`](crate::ClientBuilder::on_unavailable) to allow. Degraded decisions get no
+/// `RateLimit` headers. Rejections caused by an outage are logged, as a warning at most every ten
+/// seconds.
 ///
-/// Back-pressure: a request is taken when the service behind is ready, and is held for as long as the
-/// check takes, at most the client's deadline. The service's readiness is kept for it meanwhile, and
-/// given up if it is denied. Checks are bounded by the client
-/// ([`Builder::waiting_max`](super::Builder::waiting_max)), and what is above is answered 503 at once.
-/// A request that is dropped while it waits may have been counted.
+/// The layer is ready when the inner service is, and holds that readiness during the check. A
+/// request that is dropped during the check may have been counted.
 ///
 /// ```no_run
-/// use distributed_rate_limiter::client::{Client, RateLimitLayer};
+/// use distributed_rate_limiter::client::{Client, HeaderKey, RateLimitLayer};
+/// use http::{HeaderName, Method};
 ///
 /// # fn example(client: Client) {
-/// let by_api_key = RateLimitLayer::new(client, "api").key(|request| {
-///     let key = request.headers.get("x-api-key").and_then(|key| key.to_str().ok());
-///     // All who show none share one key: `None` would let them pass without a limit.
-///     Some(key.unwrap_or("no key").to_owned())
-/// });
+/// let api_key = HeaderKey::new(HeaderName::from_static("x-api-key"));
+/// let layer = RateLimitLayer::new(client, "api", api_key)
+///     .cost(|request| if request.method == Method::POST { 5 } else { 1 })
+///     .skip_if(|request| request.uri.path() == "/health");
 /// # }
 /// ```
 ///
-/// By the client's address, with axum. Of IPv6 the first 64 bits count, since a client usually has all
-/// addresses that share them:
+/// This example limits by client address in axum. It uses the /64 prefix of an IPv6 address,
+/// because a client usually controls that whole network:
 ///
 /// ```no_run
 /// use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 ///
 /// use axum::extract::ConnectInfo;
 /// use distributed_rate_limiter::client::{Client, RateLimitLayer};
+/// use http::request::Parts;
+///
+/// fn client_address(request: &Parts) -> Option<String> {
+///     let peer = request.extensions.get::<ConnectInfo<SocketAddr>>()?;
+///     Some(match peer.0.ip().to_canonical() {
+///         IpAddr::V4(address) => address.to_string(),
+///         IpAddr::V6(address) => {
+///             format!("{}/64", Ipv6Addr::from_bits(address.to_bits() >> 64 << 64))
+///         }
+///     })
+/// }
 ///
 /// # async fn example(client: Client, app: axum::Router, listener: tokio::net::TcpListener)
 /// # -> std::io::Result<()> {
-/// let by_address = RateLimitLayer::new(client, "per-address").key(|request| {
-///     let from = request.extensions.get::<ConnectInfo<SocketAddr>>();
-///     Some(match from.map(|from| from.0.ip().to_canonical()) {
-///         Some(IpAddr::V4(address)) => address.to_string(),
-///         Some(IpAddr::V6(address)) => {
-///             let network = Ipv6Addr::from_bits(address.to_bits() >> 64 << 64);
-///             format!("{network}/64")
-///         }
-///         // Nobody's address is known if the service is made otherwise than below.
-///         None => "no address".to_owned(),
-///     })
-/// });
-/// let app = app.layer(by_address);
+/// let app = app.layer(RateLimitLayer::new(client, "per-address", client_address));
 /// axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()).await
 /// # }
 /// ```
 ///
-/// Behind a proxy that is the proxy's own address, and so one key for all. Take the client's from the entry
-/// that the proxy adds to `X-Forwarded-For`, the last one: anybody may claim what stands before it.
-pub struct RateLimitLayer<K = fn(&Parts) -> Option<String>> {
-    limit: Arc<Limit<K>>,
+/// Behind a reverse proxy, that address is the proxy's. Use the last entry of `X-Forwarded-For`
+/// instead, which the proxy has added; the earlier ones can be forged.
+pub struct RateLimitLayer<D = DefaultDenial> {
+    config: Arc<LayerConfig>,
+    on_denied: Arc<D>,
 }
 
-/// What all services of a layer share.
-struct Limit<K> {
-    client: Client,
-    policy: String,
-    key: K,
-    /// Holds warnings back: while nothing can be decided, every request is refused.
-    log_pace: Mutex<LogThrottle>,
-}
+type RequestFn<T> = Arc<dyn Fn(&Parts) -> T + Send + Sync>;
 
-impl<K> Limit<K> {
-    /// Logs why a request is refused, if not by its key's counts.
-    fn log(&self, decided: &Result<Decision, Error>) {
-        let cause: &dyn fmt::Display = match decided {
-            Ok(decision) if decision.allowed || !decision.is_degraded() => return,
-            Ok(_) => &"on_failure of the policy, or on_unavailable of the client, says so",
-            Err(error @ Error::InvalidKey(_)) => {
-                tracing::debug!(%error, "request refused: its key cannot be one");
-                return;
-            }
-            Err(error) => error,
-        };
-        let policy = self.policy.as_str();
-        let line = self.log_pace.lock().check(self.client.core().now());
-        if let Some(held_back) = line {
-            tracing::warn!(policy, %cause, held_back, "request refused without its key's counts");
-        } else {
-            tracing::debug!(policy, %cause, "request refused without its key's counts");
-        }
-    }
+#[derive(Clone)]
+struct LayerConfig {
+    limiter: Arc<dyn RateLimiter>,
+    key: Arc<dyn KeyExtractor>,
+    default_policy: String,
+    policy: RequestFn<Option<&'static str>>,
+    cost: RequestFn<u64>,
+    skip: RequestFn<bool>,
+    /// During an outage, every request is rejected.
+    log_throttle: Arc<Mutex<LogThrottle>>,
+    clock: Clock,
 }
 
 impl RateLimitLayer {
-    /// Limits all requests together by `policy`, until [`RateLimitLayer::key`] tells them apart.
-    pub fn new(client: Client, policy: impl Into<String>) -> Self {
+    /// Creates a layer that checks each request's key under `policy`, with a cost of 1.
+    pub fn new(
+        limiter: impl RateLimiter + 'static,
+        policy: impl Into<String>,
+        key: impl KeyExtractor,
+    ) -> Self {
         Self {
-            limit: Arc::new(Limit {
-                client,
-                policy: policy.into(),
-                key: |_| Some(ONE_KEY.to_owned()),
-                log_pace: Mutex::default(),
+            config: Arc::new(LayerConfig {
+                limiter: Arc::new(limiter),
+                key: Arc::new(key),
+                default_policy: policy.into(),
+                policy: Arc::new(|_| None),
+                cost: Arc::new(|_| 1),
+                skip: Arc::new(|_| false),
+                log_throttle: Arc::default(),
+                clock: Clock::start(),
             }),
+            on_denied: Arc::new(DefaultDenial),
         }
     }
 }
 
-impl<K> RateLimitLayer<K> {
-    /// Limits each request by the key that `key` finds in its head. `None` lets it pass unasked and
-    /// uncounted; answer some key for whoever shows none, unless that is what you want.
+impl<D> RateLimitLayer<D> {
+    /// Computes the cost of each request.
     #[must_use]
-    pub fn key<F>(self, key: F) -> RateLimitLayer<F>
+    pub fn cost(mut self, cost: impl Fn(&Parts) -> u64 + Send + Sync + 'static) -> Self {
+        Arc::make_mut(&mut self.config).cost = Arc::new(cost);
+        self
+    }
+
+    /// Chooses the policy of each request. `None` selects the one given to [`RateLimitLayer::new`].
+    #[must_use]
+    pub fn policy(
+        mut self,
+        policy: impl Fn(&Parts) -> Option<&'static str> + Send + Sync + 'static,
+    ) -> Self {
+        Arc::make_mut(&mut self.config).policy = Arc::new(policy);
+        self
+    }
+
+    /// Lets the matching requests through without checking or counting them.
+    #[must_use]
+    pub fn skip_if(mut self, skip: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
+        Arc::make_mut(&mut self.config).skip = Arc::new(skip);
+        self
+    }
+
+    /// Builds the response to a denied request, including its status. The layer adds the
+    /// `RateLimit` headers, and `Retry-After` unless the response has one.
+    #[must_use]
+    pub fn on_denied<B, F>(self, respond: F) -> RateLimitLayer<F>
     where
-        F: Fn(&Parts) -> Option<String>,
+        F: Fn(&Decision) -> Response<B> + Send + Sync + 'static,
     {
         RateLimitLayer {
-            limit: Arc::new(Limit {
-                client: self.limit.client.clone(),
-                policy: self.limit.policy.clone(),
-                key,
-                log_pace: Mutex::default(),
-            }),
+            config: self.config,
+            on_denied: Arc::new(respond),
         }
     }
 }
 
-impl<K> Clone for RateLimitLayer<K> {
+impl<D> Clone for RateLimitLayer<D> {
     fn clone(&self) -> Self {
         Self {
-            limit: Arc::clone(&self.limit),
+            config: Arc::clone(&self.config),
+            on_denied: Arc::clone(&self.on_denied),
         }
     }
 }
 
-impl<K> fmt::Debug for RateLimitLayer<K> {
+impl<D> fmt::Debug for RateLimitLayer<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RateLimitLayer")
-            .field("policy", &self.limit.policy)
+            .field("policy", &self.config.default_policy)
             .finish_non_exhaustive()
     }
 }
 
-impl<S, K> Layer<S> for RateLimitLayer<K> {
-    type Service = RateLimit<S, K>;
+impl<S, D> Layer<S> for RateLimitLayer<D> {
+    type Service = RateLimit<S, D>;
 
     fn layer(&self, inner: S) -> Self::Service {
-        RateLimit {
-            inner,
-            limit: Arc::clone(&self.limit),
+        let layer = self.clone();
+        RateLimit { inner, layer }
+    }
+}
+
+impl LayerConfig {
+    async fn check(&self, policy: &str, request: &Parts) -> Result<Decision, Error> {
+        let key = self.key.extract(request).ok_or(KeyError::Empty)?;
+        let cost = (self.cost)(request);
+        self.limiter.check(policy, &key).cost(cost).await
+    }
+
+    /// Logs a rejection that was not caused by the key's counts.
+    fn log_rejection(&self, policy: &str, result: &Result<Decision, Error>) {
+        let cause: &dyn fmt::Display = match result {
+            Ok(decision) if decision.allowed || !decision.is_degraded() => return,
+            Ok(_) => &"denied by the policy's on_failure or the client's on_unavailable",
+            Err(error @ Error::InvalidKey(_)) => {
+                tracing::debug!(%error, "request rejected: missing or invalid key");
+                return;
+            }
+            Err(error) => error,
+        };
+        let suppressed = self.log_throttle.lock().check(self.clock.now());
+        if let Some(suppressed) = suppressed {
+            tracing::warn!(policy, %cause, suppressed, "request rejected: rate limiter unavailable");
+        } else {
+            tracing::debug!(policy, %cause, "request rejected: rate limiter unavailable");
         }
     }
 }
 
-/// A service whose requests are limited; see [`RateLimitLayer`].
-pub struct RateLimit<S, K = fn(&Parts) -> Option<String>> {
+/// A rate limited service, created by [`RateLimitLayer`].
+pub struct RateLimit<S, D = DefaultDenial> {
     inner: S,
-    limit: Arc<Limit<K>>,
+    layer: RateLimitLayer<D>,
 }
 
-impl<S: Clone, K> Clone for RateLimit<S, K> {
+impl<S: Clone, D> Clone for RateLimit<S, D> {
     fn clone(&self) -> Self {
-        Self {
-            inner: self.inner.clone(),
-            limit: Arc::clone(&self.limit),
-        }
+        self.layer.layer(self.inner.clone())
     }
 }
 
-impl<S: fmt::Debug, K> fmt::Debug for RateLimit<S, K> {
+impl<S: fmt::Debug, D> fmt::Debug for RateLimit<S, D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RateLimit")
-            .field("policy", &self.limit.policy)
             .field("inner", &self.inner)
+            .field("layer", &self.layer)
             .finish()
     }
 }
 
-/// The answer of a [`RateLimit`] to come.
-pub type RateLimitFuture<R, E> = Pin<Box<dyn Future<Output = Result<R, E>> + Send>>;
-
-impl<S, K, B, R> Service<Request<B>> for RateLimit<S, K>
+impl<S, D, ReqBody, ResBody> Service<Request<ReqBody>> for RateLimit<S, D>
 where
-    S: Service<Request<B>, Response = Response<R>> + Clone + Send + 'static,
+    S: Service<Request<ReqBody>, Response = Response<ResBody>> + Clone + Send + 'static,
     S::Future: Send,
-    K: Fn(&Parts) -> Option<String> + Send + Sync + 'static,
-    B: Send + 'static,
-    R: Default,
+    D: DenialResponse<ResBody>,
+    ReqBody: Send + 'static,
+    ResBody: Default,
 {
-    type Response = Response<R>;
+    type Response = Response<ResBody>;
     type Error = S::Error;
-    type Future = RateLimitFuture<Response<R>, S::Error>;
+    type Future = RateLimitFuture<Response<ResBody>, S::Error>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<B>) -> Self::Future {
-        let limit = Arc::clone(&self.limit);
-        // The one that said it is ready is the one to call.
-        let fresh = self.inner.clone();
-        let mut ready = std::mem::replace(&mut self.inner, fresh);
-        Box::pin(async move {
+    fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
+        let RateLimitLayer { config, on_denied } = self.layer.clone();
+        // Take the instance that reported readiness, and leave a clone in its place.
+        let clone = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, clone);
+        RateLimitFuture(Box::pin(async move {
             let (head, body) = request.into_parts();
-            let Some(key) = (limit.key)(&head) else {
-                return ready.call(Request::from_parts(head, body)).await;
-            };
-            let decided = limit.client.check(&limit.policy, &key).await;
-            limit.log(&decided);
-            match decided {
-                Ok(decision) if decision.allowed => {
-                    let request = Request::from_parts(head, body);
-                    let mut response = ready.call(request).await?;
-                    tell(&decision, &limit.policy, response.headers_mut());
-                    Ok(response)
-                }
-                Ok(decision) => Ok(denied(&decision, &limit.policy)),
-                Err(error) => Ok(refused(&error)),
+            if (config.skip)(&head) {
+                return inner.call(Request::from_parts(head, body)).await;
             }
-        })
+            let policy = (config.policy)(&head).unwrap_or(&config.default_policy);
+            let result = config.check(policy, &head).await;
+            config.log_rejection(policy, &result);
+            let decision = match result {
+                Ok(decision) => decision,
+                Err(Error::InvalidKey(_)) => return Ok(Rejection::InvalidKey.respond(&head)),
+                Err(_) => {
+                    let mut response = Rejection::Unavailable.respond(&head);
+                    add_retry_after(response.headers_mut(), MIN_RETRY_AFTER);
+                    return Ok(response);
+                }
+            };
+            let mut response = if decision.allowed {
+                inner.call(Request::from_parts(head, body)).await?
+            } else {
+                let custom = on_denied.respond(&decision);
+                custom.unwrap_or_else(|| Rejection::Denied.respond(&head))
+            };
+            add_decision_headers(response.headers_mut(), policy, &decision);
+            Ok(response)
+        }))
     }
 }
 
-/// The answer to a request that may not pass.
-fn denied<R: Default>(decision: &Decision, policy: &str) -> Response<R> {
-    let mut response = Response::new(R::default());
-    *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
-    let headers = response.headers_mut();
-    tell(decision, policy, headers);
-    headers.insert(RETRY_AFTER, HeaderValue::from(retry_after_s(decision)));
-    response
-}
+/// The response future of [`RateLimit`].
+#[must_use = "futures do nothing unless polled"]
+pub struct RateLimitFuture<T, E>(BoxFuture<'static, Result<T, E>>);
 
-/// The answer where there is no decision.
-fn refused<R: Default>(error: &Error) -> Response<R> {
-    let mut response = Response::new(R::default());
-    if let Error::InvalidKey(_) = error {
-        *response.status_mut() = StatusCode::BAD_REQUEST;
-        return response;
+impl<T, E> Future for RateLimitFuture<T, E> {
+    type Output = Result<T, E>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.as_mut().poll(cx)
     }
-    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-    let headers = response.headers_mut();
-    headers.insert(RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S));
-    response
 }
 
-/// When to come back after a denial.
-fn retry_after_s(decision: &Decision) -> u64 {
-    seconds(decision.retry_after).max(RETRY_AFTER_S)
+impl<T, E> fmt::Debug for RateLimitFuture<T, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RateLimitFuture").finish_non_exhaustive()
+    }
 }
 
-/// Adds what is known of the limit.
-fn tell(decision: &Decision, policy: &str, headers: &mut HeaderMap) {
+#[derive(Debug, Clone, Copy)]
+enum Rejection {
+    Denied,
+    InvalidKey,
+    Unavailable,
+}
+
+impl Rejection {
+    /// Builds an empty response in the protocol of `request`.
+    fn respond<B: Default>(self, request: &Parts) -> Response<B> {
+        let (http_status, grpc_status) = match self {
+            Self::Denied => (StatusCode::TOO_MANY_REQUESTS, 8), // RESOURCE_EXHAUSTED
+            Self::InvalidKey => (StatusCode::BAD_REQUEST, 3),   // INVALID_ARGUMENT
+            Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, 14), // UNAVAILABLE
+        };
+        let mut response = Response::new(B::default());
+        let content_type = request.headers.get(CONTENT_TYPE);
+        match content_type.filter(|value| value.as_bytes().starts_with(b"application/grpc")) {
+            // A trailers-only response. gRPC clients would report a plain 429 as UNAVAILABLE.
+            Some(content_type) => {
+                let headers = response.headers_mut();
+                headers.insert(CONTENT_TYPE, content_type.clone());
+                headers.insert("grpc-status", HeaderValue::from(grpc_status));
+            }
+            None => *response.status_mut() = http_status,
+        }
+        response
+    }
+}
+
+/// Adds `Retry-After` for a denial, and the `RateLimit` headers unless the decision is degraded.
+fn add_decision_headers(headers: &mut HeaderMap, policy: &str, decision: &Decision) {
+    let retry_after = (!decision.allowed).then(|| decision.retry_after.max(MIN_RETRY_AFTER));
+    if let Some(retry_after) = retry_after {
+        add_retry_after(headers, retry_after);
+    }
     if decision.is_degraded() {
         return;
     }
-    let (limit, left) = (decision.limit, decision.remaining);
-    // By draft 10 `Retry-After` should not be earlier than `t`.
-    let time = if decision.allowed {
-        seconds(decision.reset_after)
-    } else {
-        retry_after_s(decision)
+    let rate_limit = RateLimitHeaders {
+        quota: Quota {
+            name: policy,
+            permits: decision.limit,
+            window_ms: None,
+        },
+        usage: Some(QuotaUsage {
+            remaining: decision.remaining,
+            reset_after_ms: ceil_millis(decision.reset_after),
+            retry_after_ms: retry_after.map(ceil_millis),
+        }),
     };
-    let mut text = String::new();
-    let mut append = |name: HeaderName, parts: fmt::Arguments<'_>| {
-        text.clear();
-        // Names of policies hold no quote, so that they need no escape.
-        if write!(text, "\"{policy}\"{parts}").is_ok()
-            && let Ok(value) = HeaderValue::from_str(&text)
-        {
-            // Both are lists, and a layer behind this one may have told of its own limit.
+    rate_limit.render(HeaderStyle::Ietf, |name, value| {
+        // Both headers are lists, to which an inner layer may already have added its own limit.
+        if let Ok(value) = HeaderValue::try_from(value) {
             headers.append(name, value);
         }
-    };
-    append(RATE_LIMIT_POLICY, format_args!(";q={limit}"));
-    append(RATE_LIMIT, format_args!(";r={left};t={time}"));
+    });
 }
 
-/// Whole seconds, rounded up: nobody who waits them comes too early.
-fn seconds(time: std::time::Duration) -> u64 {
-    let part = u64::from(time.subsec_nanos() > 0);
-    time.as_secs().saturating_add(part)
+fn add_retry_after(headers: &mut HeaderMap, retry_after: Duration) {
+    let seconds = ceil_millis(retry_after).div_ceil(1000);
+    headers.entry(RETRY_AFTER).or_insert_with(|| seconds.into());
+}
+
+fn ceil_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

@@ -1,33 +1,33 @@
-//! The layer in front of a service that counts its calls, against a real server.
+//! Tests of the layer in front of a counting service, against a real server.
 
 use std::convert::Infallible;
 use std::future::{Ready, poll_fn, ready};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
 use super::*;
-use crate::client::OnUnavailable;
-use crate::policy::{Limit as PolicyLimit, Policy};
+use crate::client::{Client, OnUnavailable};
+use crate::policy::{Limit, Policy};
 use crate::testing::Server;
-use crate::types::Source;
 
-/// Answers 200 and counts; says it is busy as often as it is told, and panics if it is called then.
+const API_KEY: HeaderKey = HeaderKey::new(HeaderName::from_static("x-api-key"));
+
+/// Counts its calls and responds with 200. It panics if it is called before it is ready.
 #[derive(Debug, Clone, Default)]
-struct Counting {
+struct CountingService {
     calls: Arc<AtomicU32>,
-    busy: u32,
+    /// How many times `poll_ready` returns `Pending` first.
+    pending_polls: u32,
     is_ready: bool,
 }
 
-impl Service<Request<()>> for Counting {
+impl Service<Request<()>> for CountingService {
     type Response = Response<String>;
     type Error = Infallible;
     type Future = Ready<Result<Self::Response, Infallible>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        if self.busy > 0 {
-            self.busy -= 1;
+        if self.pending_polls > 0 {
+            self.pending_polls -= 1;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -36,225 +36,253 @@ impl Service<Request<()>> for Counting {
     }
 
     fn call(&mut self, _request: Request<()>) -> Self::Future {
-        assert!(self.is_ready, "it is called before it is ready");
+        assert!(self.is_ready, "called before it was ready");
         self.is_ready = false;
         self.calls.fetch_add(1, Ordering::Relaxed);
         ready(Ok(Response::new("served".to_owned())))
     }
 }
 
-fn server() -> Server {
-    let policy = |text: &str| Policy::new(text.parse::<PolicyLimit>().unwrap());
-    Server::start([("api", policy("2/min")), ("other", policy("1/min"))]).unwrap()
+trait TestService: Service<Request<()>, Response = Response<String>, Error = Infallible> {}
+impl<S: Service<Request<()>, Response = Response<String>, Error = Infallible>> TestService for S {}
+
+async fn start() -> (Server, Client) {
+    let policy = |limit: &str| Policy::new(limit.parse::<Limit>().unwrap());
+    let server = Server::start([("api", policy("2/min")), ("other", policy("1/min"))]).unwrap();
+    let builder = server.client().timeout(Duration::from_secs(60));
+    let client = builder.connect().await.unwrap();
+    (server, client)
 }
 
-fn api_key(head: &Parts) -> Option<String> {
-    Some(head.headers.get("x-api-key")?.to_str().ok()?.to_owned())
+/// Returns a client whose server has stopped.
+async fn disconnected_client() -> Client {
+    let (_, client) = start().await;
+    client.with_timeout(Duration::from_millis(200))
 }
 
-async fn send<S>(service: &mut S, key: Option<&str>) -> Response<String>
-where
-    S: Service<Request<()>, Response = Response<String>, Error = Infallible>,
-{
-    let mut request = Request::new(());
-    if let Some(key) = key {
-        let key = HeaderValue::from_str(key).unwrap();
-        request.headers_mut().insert("x-api-key", key);
+async fn send(service: &mut impl TestService, headers: &[(&str, &str)]) -> Response<String> {
+    let mut request = Request::builder();
+    for (name, value) in headers {
+        request = request.header(*name, *value);
     }
     poll_fn(|cx| service.poll_ready(cx)).await.unwrap();
-    service.call(request).await.unwrap()
+    service.call(request.body(()).unwrap()).await.unwrap()
 }
 
-/// Status, `RateLimit`, `RateLimit-Policy` and `Retry-After` of the answer; times as `_`.
-async fn ask<S>(service: &mut S, key: Option<&str>) -> [String; 4]
-where
-    S: Service<Request<()>, Response = Response<String>, Error = Infallible>,
-{
-    let response = send(service, key).await;
+/// Sends a request and returns its status, `RateLimit`, `RateLimit-Policy` and `Retry-After`. Times
+/// that depend on the clock are checked and replaced with `_`.
+async fn summary(service: &mut impl TestService, key: Option<&str>) -> [String; 4] {
+    let response = send(service, key.map(|key| ("x-api-key", key)).as_slice()).await;
     let header = |name: &str| {
         let value = response.headers().get(name);
         let text = value.map_or("", |value| value.to_str().unwrap());
-        let (start, time) = text.rsplit_once("t=").unwrap_or((text, ""));
-        if time.is_empty() {
+        let Some((prefix, seconds)) = text.rsplit_once("t=") else {
             return text.to_owned();
-        }
-        assert!((59..=62).contains(&time.parse::<u64>().unwrap()), "{text}");
-        format!("{start}t=_")
+        };
+        assert!((59..=62).contains(&seconds.parse().unwrap()), "{text}");
+        format!("{prefix}t=_")
     };
     let status = response.status().as_str().to_owned();
-    let mut retry = header("retry-after");
+    let mut retry_after = header("retry-after");
     if status == "429" {
-        assert!(retry.parse::<u64>().unwrap() > 0, "{retry}");
-        retry = "_".to_owned();
+        assert!(retry_after.parse::<u64>().unwrap() > 0, "{retry_after}");
+        retry_after = "_".to_owned();
     }
     assert_eq!(response.body() == "served", status == "200");
     [
         status,
         header("ratelimit"),
         header("ratelimit-policy"),
-        retry,
+        retry_after,
     ]
 }
 
 #[tokio::test]
-async fn a_request_passes_or_is_told_when_to_come_back() {
-    let server = server();
-    let client = server.client().connect().await.unwrap();
-    let inner = Counting {
-        busy: 2,
-        ..Counting::default()
+async fn requests_are_limited_by_key_and_rejected_without_a_valid_one() {
+    let (_server, client) = start().await;
+    let inner = CountingService {
+        pending_polls: 2,
+        ..CountingService::default()
     };
-    let mut service = RateLimitLayer::new(client, "api")
-        .key(api_key)
-        .layer(inner.clone());
+    let mut service = RateLimitLayer::new(client, "api", API_KEY).layer(inner.clone());
     let policy = "\"api\";q=2";
-    let long = "k".repeat(300);
-    let cases = [
+    let too_long = "k".repeat(300);
+    for (key, expected) in [
         (Some("a"), ["200", "\"api\";r=1;t=_", policy, ""]),
         (Some("a"), ["200", "\"api\";r=0;t=_", policy, ""]),
         (Some("a"), ["429", "\"api\";r=0;t=_", policy, "_"]),
         (Some("b"), ["200", "\"api\";r=1;t=_", policy, ""]),
-        (None, ["200", "", "", ""]),
+        (None, ["400", "", "", ""]),
         (Some(""), ["400", "", "", ""]),
-        (Some(&long), ["400", "", "", ""]),
-    ];
-    for (key, expected) in cases {
-        assert_eq!(ask(&mut service, key).await, expected, "{key:?}");
+        (Some(&too_long), ["400", "", "", ""]),
+    ] {
+        assert_eq!(summary(&mut service, key).await, expected, "{key:?}");
     }
-    assert_eq!(inner.calls.load(Ordering::Relaxed), 4);
+    assert_eq!(inner.calls.load(Ordering::Relaxed), 3);
 }
 
 #[tokio::test]
-async fn whoever_shows_no_key_is_limited_as_the_example_has_it() {
-    let server = server();
-    let client = server.client().connect().await.unwrap();
-    let layer = RateLimitLayer::new(client, "api").key(|request| {
-        let key = request.headers.get("x-api-key");
-        let key = key.and_then(|key| key.to_str().ok());
-        Some(key.unwrap_or("no key").to_owned())
-    });
-    let mut service = layer.layer(Counting::default());
+async fn a_closure_can_give_anonymous_requests_a_shared_key() {
+    let (_server, client) = start().await;
+    let key = |request: &Parts| Some(API_KEY.extract(request).unwrap_or("anon".into()).into());
+    let mut service = RateLimitLayer::new(client, "api", key).layer(CountingService::default());
     for expected in ["200", "200", "429"] {
-        assert_eq!(ask(&mut service, None).await[0], expected);
+        assert_eq!(summary(&mut service, None).await[0], expected);
     }
 }
 
 #[tokio::test]
-async fn of_two_layers_each_tells_its_own_limit() {
-    let server = server();
-    let client = server.client().connect().await.unwrap();
-    let inner = RateLimitLayer::new(client.clone(), "other").layer(Counting::default());
-    let mut service = RateLimitLayer::new(client, "api").layer(inner);
-    for (status, api, retries) in [(200, "\"api\";r=1", 0), (429, "\"api\";r=0", 1)] {
-        let response = send(&mut service, None).await;
+async fn cost_policy_and_exemption_can_depend_on_the_request() {
+    let (_server, client) = start().await;
+    let has_key = |request: &Parts, key: &str| API_KEY.extract(request).as_deref() == Some(key);
+    let mut service = RateLimitLayer::new(client, "api", API_KEY)
+        .cost(move |request| if has_key(request, "heavy") { 2 } else { 1 })
+        .policy(move |request| has_key(request, "trial").then_some("other"))
+        .skip_if(move |request| has_key(request, "staff"))
+        .layer(CountingService::default());
+    for (key, expected) in [
+        ("heavy", ["200", "\"api\";r=0;t=_", "\"api\";q=2", ""]),
+        ("trial", ["200", "\"other\";r=0;t=_", "\"other\";q=1", ""]),
+        ("staff", ["200", "", "", ""]),
+    ] {
+        assert_eq!(summary(&mut service, Some(key)).await, expected, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn on_denied_replaces_the_response_but_keeps_the_headers() {
+    let (_server, client) = start().await;
+    let mut service = RateLimitLayer::new(client, "other", GlobalKey)
+        .on_denied(|decision| {
+            let body = format!("limit is {}", decision.limit);
+            Response::builder().status(403).body(body).unwrap()
+        })
+        .layer(CountingService::default());
+    assert_eq!(send(&mut service, &[]).await.status(), 200);
+    let response = send(&mut service, &[]).await;
+    assert_eq!(response.status(), 403);
+    assert_eq!(response.body(), "limit is 1");
+    assert!(response.headers().contains_key("ratelimit"));
+    assert!(response.headers().contains_key("retry-after"));
+}
+
+#[tokio::test]
+async fn grpc_requests_are_rejected_with_a_grpc_status() {
+    let (_server, client) = start().await;
+    let grpc = ("content-type", "application/grpc+proto");
+    for (policy, key, expected) in [
+        ("other", "a", None),
+        ("other", "a", Some("8")),
+        ("other", "", Some("3")),
+        ("unknown", "a", Some("14")),
+    ] {
+        let layer = RateLimitLayer::new(client.clone(), policy, API_KEY);
+        let mut service = layer.layer(CountingService::default());
+        let response = send(&mut service, &[grpc, ("x-api-key", key)]).await;
+        assert_eq!(response.status(), 200);
+        let status = response.headers().get("grpc-status");
+        assert_eq!(status.map(|value| value.to_str().unwrap()), expected);
+    }
+}
+
+#[tokio::test]
+async fn nested_layers_each_report_their_own_limit() {
+    let (_server, client) = start().await;
+    let inner = RateLimitLayer::new(client.clone(), "other", GlobalKey);
+    let inner = inner.layer(CountingService::default());
+    let mut service = RateLimitLayer::new(client, "api", GlobalKey).layer(inner);
+    for (status, outer, retry_headers) in [(200, "\"api\";r=1", 0), (429, "\"api\";r=0", 1)] {
+        let response = send(&mut service, &[]).await;
         assert_eq!(response.status(), status);
-        let all = |name: &str| {
+        let values = |name: &str| {
             let values = response.headers().get_all(name).iter();
             let texts = values.map(|value| value.to_str().unwrap());
-            let texts = texts.map(|text| text.split(";t=").next().unwrap());
-            texts.collect::<Vec<_>>()
+            let without_times = texts.map(|text| text.split(";t=").next().unwrap());
+            without_times.collect::<Vec<_>>()
         };
-        assert_eq!(all("ratelimit"), ["\"other\";r=0", api]);
-        assert_eq!(all("ratelimit-policy"), ["\"other\";q=1", "\"api\";q=2"]);
-        assert_eq!(all("retry-after").len(), retries);
+        assert_eq!(values("ratelimit"), ["\"other\";r=0", outer]);
+        assert_eq!(values("ratelimit-policy"), ["\"other\";q=1", "\"api\";q=2"]);
+        assert_eq!(values("retry-after").len(), retry_headers);
     }
 }
 
 #[test]
-fn a_denial_tells_one_time_to_come_back() {
-    let mut decision = Decision::new(false, 100, 0, Source::Owner);
-    decision.reset_after = Duration::from_secs(60);
-    for (retry_after_ms, expected) in [(0, "1"), (13_500, "14")] {
-        decision.retry_after = Duration::from_millis(retry_after_ms);
-        let response = denied::<()>(&decision, "api");
-        let headers = response.headers();
+fn both_headers_of_a_denial_give_the_same_retry_time_rounded_up() {
+    for (retry_after_ms, expected) in [(0, "1"), (1000, "1"), (1001, "2"), (13_500, "14")] {
+        let mut decision = Decision::deny(100, Duration::from_millis(retry_after_ms));
+        decision.reset_after = Duration::from_secs(60);
+        let mut headers = HeaderMap::new();
+        add_decision_headers(&mut headers, "api", &decision);
         assert_eq!(headers["ratelimit"], format!("\"api\";r=0;t={expected}"));
         assert_eq!(headers["retry-after"], expected);
     }
 }
 
 #[tokio::test]
-async fn without_a_key_all_are_one_and_an_unknown_policy_is_an_error() {
-    let server = server();
-    let client = server.client().connect().await.unwrap();
-    let inner = Counting::default();
-    let mut together = RateLimitLayer::new(client.clone(), "other").layer(inner.clone());
-    assert_eq!(ask(&mut together, Some("a")).await[0], "200");
-    assert_eq!(ask(&mut together.clone(), Some("b")).await[0], "429");
-    let mut unknown = RateLimitLayer::new(client, "none").layer(inner.clone());
-    assert_eq!(ask(&mut unknown, None).await, ["503", "", "", "1"]);
-    assert_eq!(inner.calls.load(Ordering::Relaxed), 1);
+async fn the_global_key_makes_all_requests_share_one_limit() {
+    let (_server, client) = start().await;
+    let layer = RateLimitLayer::new(client, "other", GlobalKey);
+    let mut service = layer.layer(CountingService::default());
+    assert_eq!(summary(&mut service, Some("a")).await[0], "200");
+    assert_eq!(summary(&mut service.clone(), Some("b")).await[0], "429");
+}
+
+/// Returns the number of suppressed warnings that the next warning would report.
+fn suppressed_warnings(layer: &RateLimitLayer) -> Option<u64> {
+    layer.config.log_throttle.lock().check(Duration::MAX)
 }
 
 #[tokio::test]
-async fn of_many_refused_requests_one_is_a_warning() {
-    let server = server();
-    let client = server.client().connect().await.unwrap();
-    let mut unknown = RateLimitLayer::new(client, "none").layer(Counting::default());
+async fn an_unknown_policy_gives_503_and_one_warning() {
+    let (_server, client) = start().await;
+    let (layer, inner) = (
+        RateLimitLayer::new(client, "unknown", GlobalKey),
+        CountingService::default(),
+    );
+    let mut service = layer.layer(inner.clone());
     for _ in 0..3 {
-        assert_eq!(ask(&mut unknown, None).await[0], "503");
+        assert_eq!(summary(&mut service, None).await, ["503", "", "", "1"]);
     }
-    // The next warning tells of the others.
-    let held_back = unknown.limit.log_pace.lock().check(Duration::MAX);
-    assert_eq!(held_back, Some(2));
+    assert_eq!(inner.calls.load(Ordering::Relaxed), 0);
+    assert_eq!(suppressed_warnings(&layer), Some(2));
 }
 
 #[tokio::test]
-async fn a_denial_without_the_counts_is_a_warning_too() {
-    let server = server();
-    let client = server.client().timeout(Duration::from_millis(200));
-    let client = client.on_unavailable(OnUnavailable::Deny);
-    let client = client.connect().await.unwrap();
-    drop(server);
-    let mut denying = RateLimitLayer::new(client, "api").layer(Counting::default());
+async fn degraded_denials_also_give_one_warning() {
+    let client = disconnected_client().await;
+    let client = client.with_on_unavailable(OnUnavailable::Deny);
+    let layer = RateLimitLayer::new(client, "api", GlobalKey);
+    let mut service = layer.layer(CountingService::default());
     for _ in 0..3 {
-        assert_eq!(ask(&mut denying, None).await[0], "429");
+        assert_eq!(summary(&mut service, None).await[0], "429");
     }
-    let held_back = denying.limit.log_pace.lock().check(Duration::MAX);
-    assert_eq!(held_back, Some(2));
+    assert_eq!(suppressed_warnings(&layer), Some(2));
 }
 
 #[tokio::test]
-async fn the_client_says_what_is_done_when_nobody_can_be_asked() {
-    let server = server();
-    let client = server.client().timeout(Duration::from_millis(200));
-    let client = client.connect().await.unwrap();
-    drop(server);
-    let inner = Counting::default();
-    for (on_unavailable, expected) in [
+async fn on_unavailable_determines_the_response_during_an_outage() {
+    let client = disconnected_client().await;
+    let inner = CountingService::default();
+    for (fallback, expected) in [
         (OnUnavailable::Error, ["503", "", "", "1"]),
         (OnUnavailable::Allow, ["200", "", "", ""]),
         (OnUnavailable::Deny, ["429", "", "", "_"]),
     ] {
-        let client = client.with_on_unavailable(on_unavailable);
-        let mut service = RateLimitLayer::new(client, "api").layer(inner.clone());
-        assert_eq!(
-            ask(&mut service, None).await,
-            expected,
-            "{on_unavailable:?}"
-        );
+        let client = client.with_on_unavailable(fallback);
+        let mut service = RateLimitLayer::new(client, "api", GlobalKey).layer(inner.clone());
+        assert_eq!(summary(&mut service, None).await, expected, "{fallback:?}");
     }
     assert_eq!(inner.calls.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn a_service_that_is_not_ready_takes_nothing() {
-    let server = server();
-    let client = server.client().connect().await.unwrap();
-    let inner = Counting {
-        busy: u32::MAX,
-        ..Counting::default()
+async fn the_layer_is_not_ready_until_the_inner_service_is() {
+    let (_server, client) = start().await;
+    let inner = CountingService {
+        pending_polls: u32::MAX,
+        ..CountingService::default()
     };
-    let mut service = RateLimitLayer::new(client, "api").layer(inner);
-    let is_pending = poll_fn(|cx| {
-        Poll::Ready(Service::<Request<()>>::poll_ready(&mut service, cx).is_pending())
-    });
-    assert!(is_pending.await);
-}
-
-#[test]
-fn seconds_are_rounded_up() {
-    for (ms, expected) in [(0, 0), (1, 1), (1000, 1), (1001, 2)] {
-        assert_eq!(seconds(Duration::from_millis(ms)), expected);
-    }
+    let mut service = RateLimitLayer::new(client, "api", GlobalKey).layer(inner);
+    let readiness = poll_fn(|cx| Poll::Ready(Service::<Request<()>>::poll_ready(&mut service, cx)));
+    assert!(readiness.await.is_pending());
 }

@@ -1,6 +1,6 @@
 //! What the command line's door says and understands.
 
-use super::toy::{Toy, credentials};
+use super::fake_node::{Toy, credentials};
 use crate::client::{
     ActivePolicies, Error, KeyOwner, NodeCommand, NodeStatus, PolicySummary, RingStatus,
 };

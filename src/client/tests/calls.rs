@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::toy::{Toy, granted, welcome};
-use crate::client::seats::SEEDS;
+use super::fake_node::{Toy, granted, welcome};
 use crate::client::{Check, Client, Error, Limits, OnUnavailable};
 use crate::protocol::client::{MAX_BATCH_SIZE, PolicyRef, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
@@ -24,7 +23,7 @@ async fn a_check_carries_what_was_asked_and_gets_what_was_answered() {
     let limits: Limits = "20/min".parse::<crate::client::Limit>().unwrap().into();
     let calls = async {
         let named = client.check("api", "user").cost(3).await.unwrap();
-        let carried = client.check_with("login", limits, "user").await.unwrap();
+        let carried = client.check("login", "user").limits(limits).await.unwrap();
         (named, carried)
     };
     let script = async {
@@ -204,7 +203,7 @@ async fn who_finds_no_connection_is_not_told_that_the_client_has_ended() {
     let toy = Toy::start();
     let (client, _peer) = toy.connected(toy.client()).await;
     // As a call may find it that looks while connections come and go.
-    client.core().place(SEEDS).vacate();
+    client.driver.router().topology().pools()[0].retire();
     let error = client.check("api", "user").await.unwrap_err();
     assert!(matches!(error, Error::Overloaded), "{error:?}");
 }
@@ -314,10 +313,11 @@ async fn a_reservation_is_settled_or_cancelled_under_its_id() {
         settled.reservation.unwrap().settle(3).await.unwrap();
         let cancelled = client.reserve("api", "user", 10).await.unwrap();
         let error = cancelled.reservation.unwrap().cancel().await.unwrap_err();
-        assert!(matches!(
-            error,
-            Error::Refused(WireError::UnknownReservation)
-        ));
+        assert_eq!(
+            error.error().refusal(),
+            Some(&WireError::UnknownReservation)
+        );
+        assert!(error.into_reservation().is_none());
         let denied = client.reserve("api", "user", 10).await.unwrap();
         assert!(!denied.decision.allowed && denied.reservation.is_none());
     };

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::fake_node::{Peer, Toy, credentials, granted, routes, welcome};
 use super::routing::Two;
-use super::toy::{Peer, Toy, credentials, granted, routes, welcome};
 use crate::client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
-use crate::client::peer_request::EncodedChecks;
-use crate::client::{Client, ClientBuilder, ConnectError, Handshake, OnUnavailable, Seed};
+use crate::client::{Client, ClientBuilder, ConnectError, EncodedChecks, Handshake, OnUnavailable};
 use crate::protocol::error::WireError;
 use crate::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
 use crate::transport::certs::CertificateAuthority;
@@ -80,9 +79,9 @@ async fn a_node_that_turns_clients_away_says_why() {
     ));
     for (code, told) in [
         (CloseCode::RoleRefused, "role"),
-        (CloseCode::ShuttingDown, "turned this client away"),
-        (CloseCode::Full, "turned this client away"),
-        (CloseCode::NoHello, "broke while it was made"),
+        (CloseCode::ShuttingDown, "refused the connection"),
+        (CloseCode::Full, "refused the connection"),
+        (CloseCode::NoHello, "failed during the handshake"),
     ] {
         let (error, ()) = tokio::join!(toy.client().connect(), async {
             toy.accept().await.close(code.number(), b"");
@@ -186,7 +185,7 @@ async fn a_seed_that_fails_does_not_keep_the_next_one_from_answering() {
         toy.endpoint.local_addr().unwrap(),
     ];
     let dialer = toy.client().seeds(seeds).dialer(ALPN_CLIENT).unwrap();
-    let (session, _peer) = tokio::join!(dialer.connect(Vec::new()), toy.greet());
+    let (session, _peer) = tokio::join!(dialer.connect(), toy.greet());
     session.unwrap();
 }
 
@@ -213,26 +212,6 @@ async fn clients_with_the_same_seeds_do_not_all_begin_with_the_same_one() {
 }
 
 #[test]
-fn clients_do_not_all_begin_with_the_same_node_behind_a_name() {
-    let tls = credentials(&CertificateAuthority::create("test").unwrap(), Role::Client);
-    let builder = Client::builder().seeds(["nodes:1"]).tls(tls);
-    let found = ["[::2]:1", "[::1]:1", "127.0.0.2:1", "127.0.0.1:1"];
-    let found = found.map(|address| (address.parse().unwrap(), "nodes".into()));
-    let mut begun_with = BTreeSet::new();
-    // Once in two thousand million runs they do.
-    for _ in 0..32 {
-        let dialer = builder.client_dialer().unwrap();
-        let tried = dialer.in_order(found.to_vec());
-        assert_eq!(dialer.in_order(tried.clone()), tried);
-        begun_with.insert(tried[0].0);
-    }
-    // The resolver prefers these.
-    assert_eq!(begun_with, BTreeSet::from([found[0].0, found[1].0]));
-    let admin = builder.dialer(ALPN_CLIENT).unwrap();
-    assert_eq!(admin.in_order(found.to_vec()), found);
-}
-
-#[test]
 fn a_name_that_is_not_resolved_does_not_keep_the_next_seed_from_answering() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -247,10 +226,10 @@ fn a_name_that_is_not_resolved_does_not_keep_the_next_seed_from_answering() {
         let name = "localhost:1";
         let builder = toy.client().seeds([name, &toy.address()]);
         let dialer = builder.dialer(ALPN_CLIENT).unwrap();
-        let connected = async { tokio::join!(dialer.connect(Vec::new()), toy.greet()).0 };
+        let connected = async { tokio::join!(dialer.connect(), toy.greet()).0 };
         tokio::select! {
             session = connected => assert!(session.is_ok()),
-            _ = Seed::from(name).resolve() => panic!("the client waited for the name"),
+            _ = tokio::net::lookup_host(name) => panic!("the client waited for the name"),
         }
     });
 }
@@ -343,7 +322,9 @@ async fn a_connection_to_a_node_that_has_left_the_routes_is_not_logged_as_lost()
     let line = loop {
         tokio::task::yield_now().await;
         let text = std::fs::read_to_string(log.path()).unwrap();
-        let mut told = text.lines().filter(|line| line.contains("owns nothing"));
+        let mut told = text
+            .lines()
+            .filter(|line| line.contains("no longer needed"));
         if let Some(line) = told.next() {
             break line.to_owned();
         }

@@ -1,33 +1,15 @@
-//! Tests of the client that are longer than a page; most of them against a scripted node.
+//! End-to-end tests of the client, mostly against scripted nodes.
 
-#[cfg(feature = "server")]
 mod admin;
-#[cfg(feature = "server")]
-mod all;
-mod batch;
-#[cfg(feature = "server")]
+mod atomic;
+mod backoff;
+mod cached_denials;
 mod calls;
-#[cfg(feature = "server")]
+mod cluster_restart;
+mod clusters;
 mod connecting;
-mod denial_cache;
-#[cfg(feature = "server")]
-mod denying;
-#[cfg(feature = "server")]
-mod hedging;
-#[cfg(feature = "server")]
-mod losing;
-#[cfg(feature = "server")]
-mod reserving;
-#[cfg(feature = "server")]
-mod restarting;
-#[cfg(feature = "server")]
-mod resting;
-#[cfg(feature = "server")]
+mod connection_loss;
+mod failover;
+pub(super) mod fake_node;
+mod reservations;
 mod routing;
-#[cfg(feature = "server")]
-mod silent;
-#[cfg(feature = "server")]
-mod toy;
-#[cfg(feature = "server")]
-mod trio;
-mod waiters;

@@ -1,6 +1,6 @@
 //! Who is asked: owners directly, others while there is no connection to an owner.
 
-use super::toy::{Peer, Toy, Watch, granted, key_in, routes, slot_of};
+use super::fake_node::{Peer, Toy, Watch, granted, key_in, routes, slot_of};
 use crate::client::{Check, Client, Error, OnUnavailable, RetryPolicy};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
@@ -376,7 +376,7 @@ async fn routes_of_another_cluster_are_forgotten() {
         node: 9,
         cluster: 2,
         key_secret: [9; 16],
-        ..super::toy::welcome()
+        ..super::fake_node::welcome()
     };
     let mut peer = two.first.greet_with(Ok(elsewhere)).await;
     for key in &two.keys {

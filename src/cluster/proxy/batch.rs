@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use crate::client::deadline_slack;
-use crate::client::peer_request::{EncodedChecks, EncodedRequest};
+use crate::client::{EncodedChecks, EncodedRequest, deadline_slack};
 use crate::engine::{CheckMode, CheckResult, clock};
 use crate::protocol::client::CheckRequest;
 use crate::protocol::error::WireError;

@@ -13,7 +13,7 @@ use super::forwarder::{ForwardRequest, Forwarder, QUEUE_FULL, mark_proxied};
 use super::local::{LocalExecutor, LocalLimiter};
 use super::peers::ForwardError;
 use super::retry::RetryState;
-use crate::client::peer_request::EncodedRequest;
+use crate::client::EncodedRequest;
 use crate::engine::{GrantFilter, OnEvicted, clock, release_command_response};
 use crate::protocol::client::{RequestBody, ResponseBody};
 use crate::protocol::error::WireError;

@@ -9,8 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
-use crate::client::peer_request::EncodedRequest;
-use crate::client::{self, Handshake};
+use crate::client::{self, EncodedRequest, Handshake};
 use crate::cluster::peer::{LocalPeer, decode_requests_welcome};
 use crate::protocol::client::ResponseBody;
 use crate::protocol::hello::{ALPN_CLIENT, ALPN_PEER};

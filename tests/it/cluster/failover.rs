@@ -133,7 +133,7 @@ async fn who_asks_a_node_that_is_cut_off_is_led_to_those_that_serve() {
     let client = client.connect().await.unwrap();
     let keys: Vec<String> = (0..60).map(|n| format!("key-{n}")).collect();
     for key in &keys {
-        client.check("long", key).await.unwrap();
+        let _decision = client.check("long", key).await.unwrap();
     }
     cluster.cut_off(2);
     decided_by_owners(&client, &keys).await;

@@ -39,7 +39,7 @@ async fn a_key_can_be_looked_into_whichever_node_is_asked() {
     let client = cluster.client().connect().await.unwrap();
     for n in 0..10 {
         let key = format!("key-{n}");
-        client.check("long", &key).await.unwrap();
+        let _decision = client.check("long", &key).await.unwrap();
         let (code, said) = cluster.ctl(n % 3, &["inspect", "long", &key, "-o", "json"]);
         assert_eq!(code, Some(0), "{said}");
         let seen: serde_json::Value = serde_json::from_str(&said).unwrap();

@@ -62,7 +62,11 @@ async fn decide(args: &Args, nodes: &Nodes) -> Result<Decision, Failure> {
         check = check.limits(limits(&args.limit)?);
     }
     if args.peek {
-        return Ok(client.peek_one(check).await?);
+        let mut peek = client.peek(&args.policy, &args.key).cost(args.cost);
+        if let Some(limits) = check.inline_limits() {
+            peek = peek.limits(limits.clone());
+        }
+        return Ok(peek.await?);
     }
     let answer = client.check_batch([check]).await.pop();
     let answer = answer.ok_or_else(|| Failure::internal(anyhow::anyhow!("no answer came")))?;

@@ -2,8 +2,7 @@ use futures_util::future::join_all;
 use tokio::runtime::Builder;
 
 use super::*;
-use crate::client::peer_request::EncodedChecks;
-use crate::client::{Check, Client};
+use crate::client::{Check, Client, EncodedChecks};
 use crate::cluster::proxy::forwarder::ForwardRequest;
 use crate::cluster::proxy::peers::ForwardError;
 use crate::protocol::routes::ReplicaRoutes;

@@ -126,7 +126,7 @@ async fn metrics_count_what_was_decided() {
         ask(address, "GET /v1/check/api?key=secret-k", &[]).await;
     }
     let client = server.client().connect().await.unwrap();
-    client.check("two", "k").await.unwrap();
+    let _decision = client.check("two", "k").await.unwrap();
     server
         .node()
         .set_policies(&PolicySet {

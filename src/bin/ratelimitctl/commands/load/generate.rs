@@ -7,7 +7,7 @@ use std::sync::{Arc, Barrier};
 use std::time::Duration;
 use std::{io, thread};
 
-use distributed_rate_limiter::client::{Check, Client};
+use distributed_rate_limiter::client::Client;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -58,8 +58,7 @@ pub(super) fn generate(args: &Args, nodes: &Nodes) -> Result<Report, Failure> {
 /// Looks at one key, so that a wrong policy, cost or address is told before the load begins.
 async fn probe(args: &Args, nodes: &Nodes) -> Result<(), Failure> {
     let client = nodes.client(args.deadline).await?;
-    let check = Check::new(&args.policy, "key-0").cost(args.cost);
-    client.peek_one(check).await?;
+    let _decision = client.peek(&args.policy, "key-0").cost(args.cost).await?;
     Ok(())
 }
 

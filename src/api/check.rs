@@ -1,0 +1,197 @@
+//! The description of a single check, and its validation.
+
+use std::fmt;
+
+use super::error::Error;
+use crate::policy::{Limits, MAX_POLICY_NAME_BYTES, is_policy_name};
+use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
+use crate::protocol::error::WireError;
+use crate::types::validate_key;
+
+/// A request for permits: a policy, a key and a cost.
+///
+/// `(policy, key)` and `(policy, key, cost)` tuples convert into a `Check`. The `Debug` output
+/// omits the key, which may be personal data.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Check<'a> {
+    policy: &'a str,
+    key: &'a str,
+    cost: u64,
+    limits: Option<Limits>,
+}
+
+impl<'a> Check<'a> {
+    /// Creates a check of `key` under `policy` with a cost of 1.
+    pub const fn new(policy: &'a str, key: &'a str) -> Self {
+        Self {
+            policy,
+            key,
+            cost: 1,
+            limits: None,
+        }
+    }
+
+    /// Sets the number of permits requested. A cost of 0 counts nothing.
+    #[must_use]
+    pub const fn cost(mut self, cost: u64) -> Self {
+        self.cost = cost;
+        self
+    }
+
+    /// Uses an inline policy: these limits, counted under the check's policy name. This requires
+    /// `allow_request_limits` in the policy set.
+    #[must_use]
+    pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
+        self.limits = Some(limits.into());
+        self
+    }
+
+    /// Returns the policy name.
+    pub const fn policy(&self) -> &'a str {
+        self.policy
+    }
+
+    /// Returns the key.
+    pub const fn key(&self) -> &'a str {
+        self.key
+    }
+
+    /// Returns the number of permits requested.
+    pub const fn permits(&self) -> u64 {
+        self.cost
+    }
+
+    /// Returns the limits of the inline policy, if the check has one.
+    pub const fn inline_limits(&self) -> Option<&Limits> {
+        self.limits.as_ref()
+    }
+
+    /// Returns whether both checks count against the same key under the same policy.
+    pub(super) fn has_same_target(&self, other: &Self) -> bool {
+        self.policy == other.policy && self.key == other.key && self.limits == other.limits
+    }
+
+    /// Validates the policy name and the key, and returns them in wire form.
+    pub(crate) fn target(&self) -> Result<PolicyKey<'a>, Error> {
+        validate_key(self.key)?;
+        if !is_policy_name(self.policy) {
+            return Err(self.invalid_name_error().into());
+        }
+        let policy = match &self.limits {
+            None => PolicyRef::Named(self.policy),
+            Some(limits) => PolicyRef::Inline {
+                name: self.policy,
+                limits: limits
+                    .as_slice()
+                    .iter()
+                    .map(|limit| (limit.permits(), limit.window_ms()))
+                    .collect(),
+            },
+        };
+        Ok(PolicyKey {
+            policy,
+            key: self.key,
+        })
+    }
+
+    /// Validates the check and returns it in wire form.
+    pub(crate) fn to_request(&self) -> Result<CheckRequest<'a>, Error> {
+        Ok(CheckRequest {
+            target: self.target()?,
+            cost: self.cost,
+        })
+    }
+
+    /// Returns the error with which a node would reject the policy name.
+    fn invalid_name_error(&self) -> WireError {
+        let name = self.policy.chars().take(MAX_POLICY_NAME_BYTES).collect();
+        match self.limits {
+            None => WireError::UnknownPolicy { name },
+            Some(_) => WireError::InvalidInlineLimit {
+                name,
+                reason: "the name must be 1 to 64 ASCII letters, digits, `-`, `_`, `.` or `:`"
+                    .to_owned(),
+            },
+        }
+    }
+}
+
+impl fmt::Debug for Check<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Check")
+            .field("policy", &self.policy)
+            .field("cost", &self.cost)
+            .field("limits", &self.limits)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<'a> From<(&'a str, &'a str)> for Check<'a> {
+    fn from((policy, key): (&'a str, &'a str)) -> Self {
+        Self::new(policy, key)
+    }
+}
+
+impl<'a> From<(&'a str, &'a str, u64)> for Check<'a> {
+    fn from((policy, key, cost): (&'a str, &'a str, u64)) -> Self {
+        Self::new(policy, key).cost(cost)
+    }
+}
+
+/// A [`Check`] that owns its strings, for work that outlives the caller's borrow.
+#[derive(Clone)]
+pub(super) struct OwnedCheck {
+    policy: String,
+    key: String,
+    cost: u64,
+    limits: Option<Limits>,
+}
+
+impl OwnedCheck {
+    pub(super) fn new(check: &Check<'_>) -> Self {
+        Self {
+            policy: check.policy.to_owned(),
+            key: check.key.to_owned(),
+            cost: check.cost,
+            limits: check.limits.clone(),
+        }
+    }
+
+    pub(super) fn as_check(&self) -> Check<'_> {
+        Check {
+            policy: &self.policy,
+            key: &self.key,
+            cost: self.cost,
+            limits: self.limits.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::KeyError;
+
+    fn rejection(policy: &str, key: &str) -> Error {
+        let error = Check::new(policy, key).to_request().unwrap_err();
+        assert!(!error.maybe_counted() && !error.is_unavailable());
+        error
+    }
+
+    #[test]
+    fn invalid_keys_and_policy_names_are_rejected_locally() {
+        assert!(Check::new("api", "user").to_request().is_ok());
+        let long = "k".repeat(257);
+        for (key, expected) in [
+            ("", KeyError::Empty),
+            (&long, KeyError::TooLong { bytes: 257 }),
+        ] {
+            assert!(matches!(rejection("api", key), Error::InvalidKey(error) if error == expected));
+        }
+        for (policy, reported) in [("", ""), ("a b", "a b"), (&long, &long[..64])] {
+            let name = reported.to_owned();
+            let expected = WireError::UnknownPolicy { name };
+            assert_eq!(rejection(policy, "user").refusal(), Some(&expected));
+        }
+    }
+}

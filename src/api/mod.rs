@@ -1,0 +1,99 @@
+//! The public API that the network [`Client`](crate::Client) and the embedded `Limiter` share:
+//! the [`RateLimiter`] trait, call builders, reservations, atomic checks and errors.
+//!
+//! Everything public here is re-exported from the crate root.
+
+mod atomic;
+mod check;
+mod error;
+mod rate_limiter;
+mod reservation;
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::Poll;
+use std::time::Duration;
+
+pub(crate) use atomic::check_atomic;
+pub use atomic::{AtomicDecision, MAX_ATOMIC_CHECKS};
+pub use check::Check;
+pub use error::{ConnectError, Error};
+pub use rate_limiter::{CheckCall, CheckOptions, RateLimiter, WaitCall};
+pub(crate) use reservation::ReservationBackend;
+pub use reservation::{DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved, SettleError};
+use tokio::time::Instant;
+
+/// The default timeout of a call. It is far more than a healthy node needs, yet short enough that
+/// callers do not pile up behind an unhealthy one.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The future type of the [`RateLimiter`] methods. Create one with `Box::pin(async { .. })`.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// A monotonic clock that reports the time elapsed since it was started.
+///
+/// The client represents instants as such offsets, so that its state machines can be tested
+/// without a clock and a timeout of `Duration::MAX` saturates instead of overflowing.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Clock {
+    started: Instant,
+}
+
+impl Clock {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the node's clock is not part of a client-only build"
+    )]
+    pub(crate) fn start() -> Self {
+        Self {
+            started: Instant::now(),
+        }
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+}
+
+/// Yields to the scheduler if the task has exhausted its cooperative budget.
+///
+/// Calls that complete without I/O, such as cached denials, await this so that a loop around them
+/// cannot starve a single-threaded runtime. It yields at most once: an executor nested in the task,
+/// such as `futures::executor::block_on`, never renews the budget, so waiting for that would hang.
+pub(crate) async fn coop_yield() {
+    let mut yielded = false;
+    poll_fn(|cx| {
+        if yielded
+            || pin!(tokio::task::coop::consume_budget())
+                .poll(cx)
+                .is_ready()
+        {
+            return Poll::Ready(());
+        }
+        yielded = true;
+        // Tokio defers its own wake-up until the whole task yields.
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn coop_yield_yields_once_even_if_the_task_never_does() {
+        let mut yields = 0;
+        for _ in 0..300 {
+            let mut future = pin!(coop_yield());
+            if future.as_mut().now_or_never().is_none() {
+                yields += 1;
+                assert_eq!(future.now_or_never(), Some(()));
+            }
+        }
+        assert!(yields > 0);
+    }
+}

@@ -1,0 +1,399 @@
+//! Keeps a connection alive: the reconnect loop and the liveness probe.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::dial::{NodeConnection, Session};
+use super::multiplexer::{
+    EnqueueError, Health, Multiplexer, Payload, PendingResponse, StaleFilter,
+};
+use super::send_queue::Envelope;
+use super::stream::{FanOut, StreamError, read_responses, write_requests};
+use crate::api::{Clock, ConnectError};
+use crate::client::tasks::Latch;
+use crate::protocol::error::WireError;
+use crate::transport::endpoint::send_probe;
+use crate::transport::{Backoff, ConnectionLog, error_chain};
+
+/// The longest delay between connection attempts, and so the time to notice a restarted node.
+pub(crate) const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
+
+/// How long a retired connection waits for its pending calls. It exceeds most timeouts.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The interval of the liveness probe.
+const PROBE_TICK: Duration = Duration::from_millis(100);
+
+/// After this many silent ticks (500 ms), callers prefer other nodes. No slot fails over sooner
+/// than that, and waiting out a brief pause is cheaper than going through a proxy.
+const SUSPECT_AFTER_TICKS: u32 = 5;
+
+/// After this many silent ticks (1 s), the connection is considered dead.
+pub(crate) const DEAD_AFTER_TICKS: u32 = 10;
+
+/// What differs between connections to seeds, to slot owners and to peer nodes.
+pub(crate) trait Connector: Send + Sync + 'static {
+    /// The longest delay between attempts while the node is at its connection limit. Every attempt
+    /// costs it a handshake, and thousands of clients may be waiting.
+    const MAX_DELAY_WHEN_FULL: Duration = Duration::from_secs(10);
+
+    /// Whether it is routine, rather than worth a warning, that the node closes the stream.
+    const EXPECTS_CLOSE: bool = false;
+
+    /// Makes one connection attempt. Must be cancel safe.
+    fn connect(&self) -> impl Future<Output = Result<Session, ConnectError>> + Send;
+
+    /// Called before a new session carries its first request.
+    fn on_connected(&self, _session: &Session) {}
+
+    fn on_disconnected(&self) {}
+
+    fn fan_out(&self) -> FanOut {
+        FanOut::ManyNodes
+    }
+}
+
+/// The reason why a session ended.
+#[derive(Debug, thiserror::Error)]
+enum SessionEnd {
+    #[error(transparent)]
+    Stream(StreamError),
+    #[error("the node stopped acknowledging packets")]
+    NodeDead,
+    #[error("an I/O task failed")]
+    TaskFailed(#[source] tokio::task::JoinError),
+    #[error("the connection is no longer needed")]
+    Retired,
+}
+
+/// A [`Multiplexer`] and the succession of QUIC connections that carry its requests.
+#[derive(Debug)]
+pub(crate) struct ManagedConnection {
+    multiplexer: Arc<Multiplexer>,
+    current: Mutex<Option<NodeConnection>>,
+    /// Cuts the reconnect backoff short.
+    reconnect_hint: Notify,
+    retired: Latch,
+    stopped: Latch,
+}
+
+impl ManagedConnection {
+    /// Creates a connection that queues requests until [`ManagedConnection::run`] connects it.
+    pub(crate) fn new(max_pending: usize, clock: Clock) -> Arc<Self> {
+        Arc::new(Self {
+            multiplexer: Arc::new(Multiplexer::new(max_pending, clock)),
+            current: Mutex::new(None),
+            reconnect_hint: Notify::new(),
+            retired: Latch::default(),
+            stopped: Latch::default(),
+        })
+    }
+
+    pub(crate) fn health(&self) -> Health {
+        self.multiplexer.health()
+    }
+
+    /// Returns the QUIC connection, if one is established.
+    pub(crate) fn current(&self) -> Option<NodeConnection> {
+        self.current.lock().clone()
+    }
+
+    pub(crate) fn enqueue(
+        &self,
+        payload: Payload<'_>,
+        envelope: Envelope,
+        filter: Option<StaleFilter>,
+    ) -> Result<PendingResponse, EnqueueError> {
+        self.multiplexer.enqueue(payload, envelope, filter)
+    }
+
+    /// Skips the backoff if the connection is not up, and makes requests wait for the next attempt.
+    #[cfg(feature = "server")]
+    pub(crate) fn reconnect_now(&self) {
+        if self.health() != Health::Up {
+            self.multiplexer.clear_down();
+            self.reconnect_hint.notify_one();
+        }
+    }
+
+    /// Resolves at the next call of [`ManagedConnection::reconnect_now`].
+    #[cfg(feature = "server")]
+    pub(crate) async fn reconnect_requested(&self) {
+        self.reconnect_hint.notified().await;
+    }
+
+    /// Rejects new requests, and closes the connection once the pending ones have completed.
+    pub(crate) fn retire(&self) {
+        self.multiplexer.start_draining();
+        self.retired.set();
+    }
+
+    /// Resolves when the future of [`ManagedConnection::run`] has completed or been dropped.
+    pub(crate) async fn stopped(&self) {
+        self.stopped.wait().await;
+    }
+
+    /// Returns the task that keeps the connection up until it is retired, starting with `session`
+    /// if there is one. If the task is dropped, even unpolled, the connection is closed for good.
+    pub(crate) fn run<C: Connector>(
+        self: &Arc<Self>,
+        connector: C,
+        session: Option<Session>,
+    ) -> impl Future<Output = ()> + Send + use<C> {
+        if let Some(session) = &session {
+            // Report the connection as up before the task first runs.
+            self.set_connected(session);
+        }
+        let guard = CloseOnDrop(Arc::clone(self));
+        async move {
+            let this = &guard.0;
+            tokio::select! {
+                () = this.reconnect_loop(Arc::new(connector), session) => {}
+                () = this.multiplexer.run_deadline_timer() => {}
+            }
+            // Hand unsent requests back, so that they are routed elsewhere instead of failing.
+            this.multiplexer.set_disconnected();
+        }
+    }
+
+    async fn reconnect_loop<C: Connector>(&self, connector: Arc<C>, mut first: Option<Session>) {
+        let mut backoff = Backoff::up_to(MAX_RECONNECT_DELAY);
+        let mut backoff_when_full = Backoff::up_to(C::MAX_DELAY_WHEN_FULL);
+        let mut log = ConnectionLog::default();
+        let now = || self.multiplexer.now();
+        loop {
+            let attempt = match first.take() {
+                Some(session) => Ok(session),
+                None => tokio::select! {
+                    biased;
+                    () = self.retired.wait() => return,
+                    attempt = connector.connect() => attempt,
+                },
+            };
+            let delay = match attempt {
+                Ok(session) => {
+                    let address = session.connection.address;
+                    log.restored(now(), address);
+                    let end = self.serve(&connector, session).await;
+                    let cause = error_chain(&end);
+                    if self.retired.is_set() {
+                        tracing::debug!(%address, cause, "connection closed");
+                        return;
+                    }
+                    if C::EXPECTS_CLOSE && matches!(end, SessionEnd::Stream(StreamError::Finished))
+                    {
+                        log.closed_by_peer(now(), address);
+                    } else {
+                        log.lost(now(), address, &cause);
+                    }
+                    if self.multiplexer.has_responded() {
+                        backoff.reset();
+                        backoff_when_full.reset();
+                    }
+                    backoff.next_delay()
+                }
+                Err(error) => {
+                    log.failed(now(), &error);
+                    let delay = if is_node_full(&error) {
+                        backoff_when_full.next_delay()
+                    } else {
+                        backoff.next_delay()
+                    };
+                    self.multiplexer.set_down(error);
+                    delay
+                }
+            };
+            tokio::select! {
+                () = sleep(delay) => {}
+                () = self.reconnect_hint.notified() => {}
+                () = self.retired.wait() => return,
+            }
+        }
+    }
+
+    /// Carries requests over `session` until it fails or the connection is retired.
+    async fn serve<C: Connector>(&self, connector: &Arc<C>, session: Session) -> SessionEnd {
+        let connection = session.connection.clone();
+        // Publish the connection first: `on_connected` may prompt other tasks to look for it.
+        *self.current.lock() = Some(connection.clone());
+        connector.on_connected(&session);
+        self.set_connected(&session);
+
+        let mut tasks = JoinSet::new();
+        let (multiplexer, hooks) = (Arc::clone(&self.multiplexer), Arc::clone(connector));
+        let Session {
+            send, recv, frames, ..
+        } = session;
+        tasks.spawn(async move { write_requests(&multiplexer, send, || hooks.fan_out()).await });
+        let multiplexer = Arc::clone(&self.multiplexer);
+        tasks.spawn(async move {
+            let error = read_responses(&multiplexer, recv, frames).await;
+            // Stop the writer at once, since no further request could get a response.
+            multiplexer.set_disconnected();
+            error
+        });
+        let end = tokio::select! {
+            Some(result) = tasks.join_next() => {
+                result.map_or_else(SessionEnd::TaskFailed, SessionEnd::Stream)
+            }
+            () = self.wait_until_dead(&connection.quic) => SessionEnd::NodeDead,
+            () = self.drain_when_retired() => {
+                connection.close_and_flush().await;
+                SessionEnd::Retired
+            }
+        };
+
+        *self.current.lock() = None;
+        connection.close();
+        // The old tasks must not touch the multiplexer once it has a new stream.
+        tasks.shutdown().await;
+        connector.on_disconnected();
+        self.multiplexer.set_disconnected();
+        end
+    }
+
+    fn set_connected(&self, session: &Session) {
+        let max_in_flight = usize::try_from(session.welcome.max_in_flight).unwrap_or(usize::MAX);
+        self.multiplexer
+            .set_connected(session.connection.node, max_in_flight);
+    }
+
+    /// Marks the connection as up without connecting it.
+    #[cfg(all(test, feature = "server"))]
+    pub(crate) fn simulate_connected(&self, node: crate::types::NodeId) {
+        self.multiplexer.set_connected(node, 1);
+    }
+
+    /// Undoes [`ManagedConnection::simulate_connected`].
+    #[cfg(all(test, feature = "server"))]
+    pub(crate) fn simulate_disconnected(&self) {
+        self.multiplexer.set_disconnected();
+    }
+
+    async fn drain_when_retired(&self) {
+        self.retired.wait().await;
+        let drained = async {
+            while !self.multiplexer.is_idle() {
+                sleep(DRAIN_POLL_INTERVAL).await;
+            }
+        };
+        timeout(DRAIN_TIMEOUT, drained).await.ok();
+    }
+
+    /// Resolves when the node is considered dead, and reports it as unresponsive before that.
+    ///
+    /// QUIC takes up to 30 s to notice a killed peer. A live node acknowledges packets at once,
+    /// however long its responses take, so this probes it while a response is outstanding.
+    async fn wait_until_dead(&self, quic: &quinn::Connection) {
+        let mut detector = SilenceDetector::default();
+        while detector.silent_ticks < DEAD_AFTER_TICKS {
+            sleep(PROBE_TICK).await;
+            let stats = quic.stats();
+            let (received, sent) = (stats.udp_rx.datagrams, stats.udp_tx.datagrams);
+            let was_suspect = detector.is_suspect();
+            if detector.tick(received, sent, || self.multiplexer.awaits_response()) {
+                send_probe(quic);
+            }
+            if detector.is_suspect() != was_suspect {
+                self.multiplexer.set_unresponsive(detector.is_suspect());
+            }
+        }
+    }
+}
+
+/// Closes the connection when its task ends, is aborted, or is dropped with its runtime.
+struct CloseOnDrop(Arc<ManagedConnection>);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.0.multiplexer.close();
+        if let Some(connection) = self.0.current.lock().take() {
+            connection.close();
+        }
+        self.0.stopped.set();
+    }
+}
+
+/// Returns whether the node refused the connection because it is at its connection limit.
+const fn is_node_full(error: &ConnectError) -> bool {
+    matches!(
+        error,
+        ConnectError::Refused {
+            source: WireError::Overloaded { .. },
+            ..
+        }
+    )
+}
+
+/// Counts the consecutive ticks in which a node sent nothing, although it owes a response and has
+/// packets to acknowledge.
+#[derive(Debug, Default)]
+struct SilenceDetector {
+    /// The datagram counts at the last tick at which the node was not silent.
+    received: u64,
+    sent: u64,
+    silent_ticks: u32,
+}
+
+impl SilenceDetector {
+    /// Takes the connection's cumulative datagram counts. Returns whether to send a probe.
+    fn tick(&mut self, received: u64, sent: u64, awaits_response: impl Fn() -> bool) -> bool {
+        if received != self.received || !awaits_response() {
+            *self = Self {
+                received,
+                sent,
+                silent_ticks: 0,
+            };
+            return false;
+        }
+        // A single packet may be our last acknowledgement, which is not itself acknowledged.
+        if sent > self.sent + 1 {
+            self.silent_ticks += 1;
+        }
+        true
+    }
+
+    const fn is_suspect(&self) -> bool {
+        self.silent_ticks >= SUSPECT_AFTER_TICKS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_silent_only_if_it_owes_a_response_and_ignores_packets() {
+        let mut detector = SilenceDetector::default();
+        for (received, sent, awaits_response, silent_ticks) in [
+            (5, 5, true, 0),
+            // Slow, but everything is acknowledged.
+            (6, 7, true, 0),
+            (6, 8, true, 0),
+            (6, 8, true, 0),
+            // Dead: the probes are not acknowledged.
+            (6, 9, true, 1),
+            (6, 9, true, 2),
+            (6, 11, true, 3),
+            (6, 11, true, 4),
+            (6, 11, true, 5),
+            (6, 12, true, 6),
+            (7, 12, true, 0),
+            // Idle: no response is outstanding.
+            (7, 20, false, 0),
+            (7, 21, true, 0),
+            (7, 22, true, 1),
+        ] {
+            detector.tick(received, sent, || awaits_response);
+            assert_eq!(detector.silent_ticks, silent_ticks, "{received} {sent}");
+            assert_eq!(detector.is_suspect(), silent_ticks >= 5);
+        }
+    }
+}

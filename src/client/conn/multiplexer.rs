@@ -1,0 +1,613 @@
+//! The state that a connection's callers and I/O tasks share, under one lock.
+//!
+//! A [`Multiplexer`] outlives its QUIC stream. When the stream is lost, sent requests fail as lost
+//! and queued ones are handed back to their callers, who may try another connection. Nothing blocks
+//! or wakes a task while holding the lock.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use crossbeam::atomic::AtomicCell;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use super::in_flight::{FlushPolicy, InFlight};
+use super::request::EncodedRequest;
+use super::send_queue::{Envelope, SendQueue};
+use super::waiters::{CallFailure, Outcome, WaiterId, Waiters};
+use crate::api::{Clock, ConnectError, Error};
+use crate::protocol::client::Response;
+use crate::types::NodeId;
+
+/// The size at which the writer stops adding frames to a write.
+const MAX_WRITE_BYTES: usize = 64 * 1024;
+
+/// The minimum interval between deadline scans, which hold the lock that callers need. A call may
+/// time out this much late.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Whether a connection can carry requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Health {
+    /// A connection attempt is under way. Requests are queued until it ends.
+    Connecting,
+    Up,
+    /// Connected, but the node has not acknowledged any packet for a while.
+    Unresponsive,
+    /// The last connection attempt failed. Requests are rejected.
+    Down,
+    /// Closed for good.
+    Closed,
+}
+
+/// [`Health`] with the data that belongs to each state.
+enum LinkState {
+    Connecting,
+    Up {
+        max_in_flight: usize,
+        unresponsive: bool,
+    },
+    Down(Arc<ConnectError>),
+    Closed,
+}
+
+impl LinkState {
+    const fn health(&self) -> Health {
+        match self {
+            Self::Connecting => Health::Connecting,
+            Self::Up { unresponsive, .. } if *unresponsive => Health::Unresponsive,
+            Self::Up { .. } => Health::Up,
+            Self::Down(_) => Health::Down,
+            Self::Closed => Health::Closed,
+        }
+    }
+}
+
+/// Excludes connections that may be dead without the client having noticed yet.
+///
+/// When one connection to a node is lost, the node has often restarted and its other connections
+/// are dead too. A connection passes the filter if it has received data at or after `since`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StaleFilter {
+    /// The suspected node, or `None` if the whole cluster may have restarted.
+    pub(crate) node: Option<NodeId>,
+    pub(crate) since: Duration,
+}
+
+/// The reason why a connection did not accept a request.
+#[derive(Debug, Clone)]
+pub(crate) enum EnqueueError {
+    /// The maximum number of calls is already pending.
+    Full,
+    Down(Arc<ConnectError>),
+    /// The connection did not pass the request's [`StaleFilter`].
+    Stale,
+    /// The connection is draining or closed.
+    Closed,
+}
+
+/// A request to enqueue.
+#[derive(Clone, Copy)]
+pub(crate) enum Payload<'a> {
+    /// One encoded check, which may share a frame with others. It gets a `Reply::Decision`.
+    Check(&'a [u8]),
+    /// A request with its own frame. It gets a `Reply::Body`.
+    Request(&'a EncodedRequest),
+}
+
+/// Multiplexes the requests of many callers onto one stream.
+pub(crate) struct Multiplexer {
+    state: Mutex<State>,
+    /// A copy of `state.link.health()`, for choosing a connection without taking its lock.
+    health: AtomicCell<Health>,
+    /// Wakes the deadline timer when a request has a deadline before `state.next_scan`.
+    earlier_deadline: Notify,
+    clock: Clock,
+}
+
+struct State {
+    link: LinkState,
+    /// New requests are rejected, while accepted ones run to completion.
+    draining: bool,
+    /// The node at the other end of the current or most recent stream.
+    node: NodeId,
+    /// When data last arrived from the node.
+    last_heard: Duration,
+    /// Whether the node has responded to any request on the current stream.
+    has_responded: bool,
+    waiters: Waiters,
+    queue: SendQueue,
+    in_flight: InFlight,
+    /// The number of calls cancelled since the queue was last purged.
+    cancelled: usize,
+    writer: Option<Waker>,
+    /// The policy with which the writer last polled.
+    flush_policy: FlushPolicy,
+    /// When the deadline timer runs next, or `Duration::MAX` if it is idle.
+    next_scan: Duration,
+}
+
+impl Multiplexer {
+    pub(super) fn new(max_pending: usize, clock: Clock) -> Self {
+        Self {
+            state: Mutex::new(State {
+                link: LinkState::Connecting,
+                draining: false,
+                node: NodeId::default(),
+                last_heard: Duration::ZERO,
+                has_responded: false,
+                waiters: Waiters::new(max_pending),
+                queue: SendQueue::default(),
+                in_flight: InFlight::default(),
+                cancelled: 0,
+                writer: None,
+                flush_policy: FlushPolicy::Immediate,
+                next_scan: Duration::MAX,
+            }),
+            health: AtomicCell::new(Health::Connecting),
+            earlier_deadline: Notify::new(),
+            clock,
+        }
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.clock.now()
+    }
+
+    /// Returns the health without locking. It may be out of date by the time it is used.
+    pub(super) fn health(&self) -> Health {
+        self.health.load()
+    }
+
+    /// Returns whether no caller is waiting.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.state.lock().waiters.any_waiting()
+    }
+
+    /// Returns whether any request is unanswered, even if its caller has given up.
+    pub(super) fn awaits_response(&self) -> bool {
+        let state = self.state.lock();
+        !state.in_flight.is_empty() || state.waiters.any_waiting()
+    }
+
+    /// Queues a request for the writer.
+    pub(super) fn enqueue(
+        self: &Arc<Self>,
+        payload: Payload<'_>,
+        envelope: Envelope,
+        filter: Option<StaleFilter>,
+    ) -> Result<PendingResponse, EnqueueError> {
+        let deadline = envelope.deadline;
+        let mut state = self.state.lock();
+        state.check_accepting(filter)?;
+        let waiter = state.waiters.insert(deadline).ok_or(EnqueueError::Full)?;
+        match payload {
+            Payload::Check(check) => state.queue.push_check(check, waiter, envelope),
+            Payload::Request(request) => {
+                state.queue.push_request(request.clone(), waiter, deadline);
+            }
+        }
+        let is_earliest = deadline < state.next_scan;
+        if is_earliest {
+            state.next_scan = deadline;
+        }
+        let writer = state.take_ready_writer();
+        drop(state);
+
+        wake_all(writer);
+        if is_earliest {
+            self.earlier_deadline.notify_one();
+        }
+        Ok(PendingResponse {
+            multiplexer: Arc::clone(self),
+            waiter: Some(waiter),
+        })
+    }
+
+    fn cancel(&self, waiter: WaiterId) {
+        let mut state = self.state.lock();
+        state.waiters.remove(waiter);
+        // Purging only once cancelled calls outnumber live ones bounds the queue's memory at an
+        // amortized constant cost.
+        state.cancelled += 1;
+        if state.cancelled > state.waiters.len() {
+            state.purge_queue();
+        }
+    }
+
+    /// Resolves when the writer has something to send under `policy`.
+    pub(super) fn poll_writable(&self, policy: FlushPolicy, cx: &Context<'_>) -> Poll<()> {
+        let mut state = self.state.lock();
+        state.flush_policy = policy;
+        if state.should_flush() {
+            return Poll::Ready(());
+        }
+        state.writer = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    /// Appends the frames that can be sent to `out` and marks them as sent. Returns the policy for
+    /// the next write.
+    pub(super) fn take_frames(&self, now: Duration, out: &mut Vec<u8>) -> FlushPolicy {
+        let state = &mut *self.state.lock();
+        while out.len() < MAX_WRITE_BYTES && state.can_send() {
+            let id = state.in_flight.next_id();
+            let mark_sent = |waiter| state.waiters.mark_sent(waiter);
+            if let Some(sent) = state.queue.pop_frame(now, id, out, mark_sent) {
+                state.in_flight.insert(sent);
+            }
+        }
+        state.in_flight.flush_policy()
+    }
+
+    /// Drains `responses` and completes their waiters. `wakers` is an empty scratch buffer.
+    pub(super) fn deliver(
+        &self,
+        now: Duration,
+        responses: &mut Vec<Response>,
+        wakers: &mut Vec<Waker>,
+    ) {
+        let mut state = self.state.lock();
+        state.last_heard = now;
+        state.has_responded |= !responses.is_empty();
+        for response in responses.drain(..) {
+            if let Some(sent) = state.in_flight.remove(response.id, now) {
+                sent.deliver(response.body, &mut state.waiters, wakers);
+            }
+        }
+        wakers.extend(state.take_ready_writer());
+        drop(state);
+        wake_all(wakers.drain(..));
+    }
+
+    /// Records a new stream to `node`, which accepts `max_in_flight` outstanding checks.
+    pub(super) fn set_connected(&self, node: NodeId, max_in_flight: usize) {
+        self.update(|state, _| {
+            state.link = LinkState::Up {
+                max_in_flight,
+                unresponsive: false,
+            };
+            state.node = node;
+            state.last_heard = self.now();
+            state.has_responded = false;
+        });
+    }
+
+    /// Marks the node as unresponsive or responsive again. While it is unresponsive, callers prefer
+    /// other connections, so unsent requests are handed back.
+    pub(super) fn set_unresponsive(&self, value: bool) {
+        self.update(|state, wakers| {
+            if let LinkState::Up { unresponsive, .. } = &mut state.link {
+                *unresponsive = value;
+                if value {
+                    state.fail_queued(&CallFailure::NotSent, wakers);
+                }
+            }
+        });
+    }
+
+    /// Records the end of the stream. New requests wait for the next one.
+    pub(super) fn set_disconnected(&self) {
+        self.fail_all(LinkState::Connecting, &CallFailure::NotSent);
+    }
+
+    /// Returns whether the node responded to any request on the current or most recent stream.
+    pub(super) fn has_responded(&self) -> bool {
+        self.state.lock().has_responded
+    }
+
+    /// Records a failed connection attempt. Requests are rejected until the next success.
+    pub(super) fn set_down(&self, error: ConnectError) {
+        let error = Arc::new(error);
+        let failure = CallFailure::Unreachable(Arc::clone(&error));
+        self.fail_all(LinkState::Down(error), &failure);
+    }
+
+    /// Makes requests wait for the next connection attempt instead of being rejected.
+    #[cfg(feature = "server")]
+    pub(super) fn clear_down(&self) {
+        self.update(|state, _| {
+            if let LinkState::Down(_) = state.link {
+                state.link = LinkState::Connecting;
+            }
+        });
+    }
+
+    /// Rejects new requests from now on.
+    pub(super) fn start_draining(&self) {
+        self.state.lock().draining = true;
+    }
+
+    /// Fails all requests, and rejects new ones for good.
+    pub(super) fn close(&self) {
+        self.fail_all(LinkState::Closed, &CallFailure::Fatal(Error::Closed));
+    }
+
+    /// Switches to `link`. Sent requests fail as lost, and queued ones with `queued_failure`.
+    fn fail_all(&self, link: LinkState, queued_failure: &CallFailure) {
+        self.update(|state, wakers| {
+            state.link = link;
+            state.writer = None;
+            state.in_flight.clear();
+            let lost = CallFailure::ConnectionLost {
+                node: state.node,
+                last_heard: state.last_heard,
+            };
+            state.waiters.fail_sent(&lost, wakers);
+            state.fail_queued(queued_failure, wakers);
+        });
+    }
+
+    /// Applies `change` unless the multiplexer is closed, then publishes the health and wakes the
+    /// affected tasks.
+    fn update(&self, change: impl FnOnce(&mut State, &mut Vec<Waker>)) {
+        let mut wakers = Vec::new();
+        let mut state = self.state.lock();
+        if let LinkState::Closed = state.link {
+            return;
+        }
+        change(&mut state, &mut wakers);
+        self.health.store(state.link.health());
+        wakers.extend(state.take_ready_writer());
+        drop(state);
+        wake_all(wakers);
+    }
+
+    /// Times out requests at their deadlines. Never returns.
+    ///
+    /// One timer serves all callers, which is cheaper than a timer per call and lets calls be
+    /// awaited on any executor.
+    pub(super) async fn run_deadline_timer(&self) {
+        loop {
+            let Some(next_scan) = self.expire(self.now()) else {
+                self.earlier_deadline.notified().await;
+                continue;
+            };
+            sleep(MIN_SCAN_INTERVAL).await;
+            tokio::select! {
+                () = sleep(next_scan.saturating_sub(self.now())) => {}
+                () = self.earlier_deadline.notified() => {}
+            }
+        }
+    }
+
+    /// Times out overdue requests, and returns when the next scan is due.
+    fn expire(&self, now: Duration) -> Option<Duration> {
+        let mut next_scan = None;
+        self.update(|state, wakers| {
+            let next = [
+                state.waiters.expire(now, wakers),
+                state.in_flight.expire(now),
+            ];
+            state.purge_queue();
+            next_scan = next.into_iter().flatten().min();
+            state.next_scan = next_scan.unwrap_or(Duration::MAX);
+        });
+        next_scan
+    }
+}
+
+impl fmt::Debug for Multiplexer {
+    /// Omits the queue, which contains keys.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Multiplexer").field(&self.health()).finish()
+    }
+}
+
+impl State {
+    fn check_accepting(&self, filter: Option<StaleFilter>) -> Result<(), EnqueueError> {
+        let is_stale = |filter: StaleFilter| {
+            filter.node.is_none_or(|node| node == self.node) && self.last_heard < filter.since
+        };
+        match &self.link {
+            _ if self.draining => Err(EnqueueError::Closed),
+            LinkState::Up { .. } if filter.is_some_and(is_stale) => Err(EnqueueError::Stale),
+            LinkState::Up { .. } | LinkState::Connecting => Ok(()),
+            LinkState::Down(error) => Err(EnqueueError::Down(Arc::clone(error))),
+            LinkState::Closed => Err(EnqueueError::Closed),
+        }
+    }
+
+    /// Returns whether the next frame fits the node's in-flight limit. A frame that exceeds the
+    /// limit by itself is sent once nothing else is in flight.
+    fn can_send(&self) -> bool {
+        let LinkState::Up { max_in_flight, .. } = self.link else {
+            return false;
+        };
+        self.queue.next_frame_checks().is_some_and(|checks| {
+            self.in_flight.is_empty() || self.in_flight.checks() + checks <= max_in_flight
+        })
+    }
+
+    fn should_flush(&self) -> bool {
+        let is_worthwhile = self.flush_policy != FlushPolicy::FullFrame
+            || self.in_flight.is_empty()
+            || self.queue.has_full_frame();
+        is_worthwhile && self.can_send()
+    }
+
+    fn take_ready_writer(&mut self) -> Option<Waker> {
+        if self.writer.is_some() && self.should_flush() {
+            self.writer.take()
+        } else {
+            None
+        }
+    }
+
+    /// Drops the queued frames that no caller is waiting for.
+    fn purge_queue(&mut self) {
+        self.cancelled = 0;
+        self.queue.retain(|waiter| self.waiters.is_queued(waiter));
+    }
+
+    fn fail_queued(&mut self, failure: &CallFailure, wakers: &mut Vec<Waker>) {
+        self.waiters.fail_queued(failure, wakers);
+        self.queue.clear();
+    }
+}
+
+fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
+    wakers.into_iter().for_each(Waker::wake);
+}
+
+/// Resolves to the outcome of an enqueued request. Dropping it cancels the request if it has not
+/// been sent yet, and discards the response otherwise.
+#[derive(Debug)]
+pub(crate) struct PendingResponse {
+    multiplexer: Arc<Multiplexer>,
+    /// `None` once resolved or detached.
+    waiter: Option<WaiterId>,
+}
+
+impl PendingResponse {
+    /// Lets the request be sent even though nobody waits for the response.
+    pub(crate) fn detach(mut self) {
+        if let Some(waiter) = self.waiter.take() {
+            self.multiplexer.state.lock().waiters.detach(waiter);
+        }
+    }
+
+    /// Returns the node of the connection on which the request is queued.
+    #[cfg(all(test, feature = "server"))]
+    pub(crate) fn node(&self) -> NodeId {
+        self.multiplexer.state.lock().node
+    }
+}
+
+impl Future for PendingResponse {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+        let Some(waiter) = self.waiter else {
+            unreachable!("polled after completion");
+        };
+        let polled = self
+            .multiplexer
+            .state
+            .lock()
+            .waiters
+            .poll(waiter, cx.waker());
+        let outcome = ready!(polled);
+        self.waiter = None;
+        Poll::Ready(outcome)
+    }
+}
+
+impl Drop for PendingResponse {
+    fn drop(&mut self) {
+        if let Some(waiter) = self.waiter {
+            self.multiplexer.cancel(waiter);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::super::send_queue::{Destination, MAX_COALESCED_CHECKS};
+    use super::*;
+    use crate::protocol::client::ResponseBody;
+    use crate::protocol::error::WireError;
+
+    const NOW: Duration = Duration::from_millis(100);
+    const DEADLINE: Duration = Duration::from_millis(600);
+    const CHECK: Payload<'static> = Payload::Check(&[0; 3]);
+
+    fn multiplexer(max_pending: usize) -> Arc<Multiplexer> {
+        Arc::new(Multiplexer::new(max_pending, Clock::start()))
+    }
+
+    fn enqueue(mux: &Arc<Multiplexer>, payload: Payload<'_>) -> PendingResponse {
+        let envelope = Envelope {
+            destination: Destination::Owner,
+            queued_at: NOW,
+            deadline: DEADLINE,
+        };
+        mux.enqueue(payload, envelope, None).unwrap()
+    }
+
+    fn is_writable(mux: &Multiplexer, policy: FlushPolicy) -> bool {
+        let cx = Context::from_waker(Waker::noop());
+        mux.poll_writable(policy, &cx).is_ready()
+    }
+
+    #[test]
+    fn cancelled_and_expired_checks_are_dropped_while_disconnected() {
+        let mux = multiplexer(2);
+        drop(enqueue(&mux, CHECK));
+        let _live = enqueue(&mux, CHECK);
+        mux.expire(NOW);
+        mux.set_connected(NodeId(1), 100);
+        assert!(is_writable(&mux, FlushPolicy::Immediate));
+        let mut out = Vec::new();
+        assert_eq!(mux.take_frames(NOW, &mut out), FlushPolicy::Immediate);
+        assert!(!out.is_empty());
+
+        mux.set_disconnected();
+        let _expired = enqueue(&mux, CHECK);
+        mux.expire(DEADLINE);
+        mux.set_connected(NodeId(1), 100);
+        assert!(!is_writable(&mux, FlushPolicy::Immediate));
+    }
+
+    #[test]
+    fn the_queue_is_purged_once_cancelled_calls_outnumber_live_ones() {
+        let mux = multiplexer(2);
+        let _live = enqueue(&mux, CHECK);
+        let body = Bytes::from(vec![0_u8; 3]);
+        for _ in 0..2 {
+            let request = EncodedRequest::from_parts(body.clone(), 1);
+            drop(enqueue(&mux, Payload::Request(&request)));
+        }
+        assert!(body.is_unique(), "the queue still holds the request");
+        mux.set_connected(NodeId(1), 100);
+        assert!(is_writable(&mux, FlushPolicy::Immediate));
+    }
+
+    #[test]
+    fn a_closed_multiplexer_stays_closed() {
+        let mux = multiplexer(1);
+        mux.close();
+        mux.set_disconnected();
+        mux.set_connected(NodeId(1), 100);
+        assert_eq!(mux.health(), Health::Closed);
+    }
+
+    #[test]
+    fn checks_for_a_busy_node_accumulate_until_a_frame_is_full() {
+        let mux = multiplexer(1000);
+        mux.set_connected(NodeId(1), 1000);
+        let add_checks = |count| (0..count).for_each(|_| enqueue(&mux, CHECK).detach());
+        let mut id = 0;
+        let mut round_trip = |latency_us| {
+            add_checks(2);
+            let policy = mux.take_frames(NOW, &mut Vec::new());
+            id += 1;
+            let body = ResponseBody::Decisions(vec![Err(WireError::Unavailable); 2]);
+            let now = NOW + Duration::from_micros(latency_us);
+            mux.deliver(now, &mut vec![Response { id, body }], &mut Vec::new());
+            policy
+        };
+        assert!((0..50).all(|_| round_trip(300) == FlushPolicy::AfterYield));
+        assert!((0..50).any(|_| round_trip(3000) == FlushPolicy::FullFrame));
+
+        let nagle = FlushPolicy::FullFrame;
+        add_checks(2);
+        assert!(is_writable(&mux, nagle), "nothing is in flight");
+        assert_eq!(mux.take_frames(NOW, &mut Vec::new()), nagle);
+        add_checks(MAX_COALESCED_CHECKS - 1);
+        assert!(!is_writable(&mux, nagle));
+        assert!(is_writable(&mux, FlushPolicy::Immediate));
+        add_checks(1);
+        assert!(is_writable(&mux, nagle), "the frame is full");
+        mux.take_frames(NOW, &mut Vec::new());
+        let request = EncodedRequest::from_parts(Bytes::new(), 2);
+        let _pending = enqueue(&mux, Payload::Request(&request));
+        assert!(is_writable(&mux, nagle), "a single request cannot grow");
+    }
+}

@@ -1,0 +1,442 @@
+//! Executes calls: consults the denial cache, sends the request, and retries as its [`RetryState`]
+//! directs.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::conn::{
+    CallFailure, EncodedChecks, EncodedRequest, MAX_CHECK_BYTES, Outcome, Payload, PendingResponse,
+    Reply, encode_check,
+};
+use super::denial_cache::{DenialCache, DenialId};
+use super::options::{CallOptions, RetryPolicy};
+use super::retry::{RequestClass, RetryState};
+use super::router::Router;
+use super::topology::{KeyRoute, SendParams};
+use crate::api::{Check, Error, coop_yield};
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
+use crate::types::{Decision, ReservationId};
+
+/// The number of frames of one batch that may be outstanding at one node. It keeps the node busy
+/// while bounding the memory of a very long batch.
+const MAX_BATCH_FRAMES_IN_FLIGHT: usize = 8;
+
+/// The state that all clones of a client share. Dropping it stops the background tasks.
+#[derive(Debug)]
+pub(super) struct CallDriver {
+    router: Arc<Router>,
+    denials: Arc<DenialCache>,
+    logged_closed: AtomicBool,
+}
+
+/// A check of a batch that has no result yet.
+struct BatchEntry<'a> {
+    /// The position in the caller's list.
+    index: usize,
+    request: CheckRequest<'a>,
+    retry: RetryState,
+}
+
+impl CallDriver {
+    pub(super) const fn new(router: Arc<Router>, denials: Arc<DenialCache>) -> Self {
+        Self {
+            router,
+            denials,
+            logged_closed: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn router(&self) -> &Router {
+        &self.router
+    }
+
+    fn now(&self) -> Duration {
+        self.router.context().clock.now()
+    }
+
+    fn route(&self, check: &Check<'_>) -> Option<KeyRoute> {
+        self.router.topology().route(check.policy(), check.key())
+    }
+
+    /// Decides a single check, which may share its frame with those of other callers.
+    pub(super) async fn check(
+        &self,
+        check: &Check<'_>,
+        options: CallOptions,
+    ) -> Result<Decision, Error> {
+        let (route, now) = (self.route(check), self.now());
+        if let Some(denial) = self.lookup_denial(check, route, now) {
+            coop_yield().await;
+            return Ok(denial);
+        }
+        let slot = route.map(|route| route.slot);
+        let retry = RetryState::new(check_class(options), slot, now, options.timeout);
+        let reply = self.send(retry, |params| {
+            let mut buffer = [0; MAX_CHECK_BYTES];
+            let encoded = encode_check(&check.to_request()?, &mut buffer)?;
+            self.enqueue(Payload::Check(encoded), params)
+        });
+        match reply.await? {
+            Reply::Decision(decision) => Ok(self.record_decision(check, route, now, decision)),
+            Reply::Body(_) => Err(Error::UnexpectedResponse),
+        }
+    }
+
+    /// Reserves the cost of `check`, unless a cached denial applies.
+    pub(super) async fn reserve(
+        &self,
+        check: &Check<'_>,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<(Decision, Option<ReservationId>), Error> {
+        let (route, now) = (self.route(check), self.now());
+        if let Some(denial) = self.lookup_denial(check, route, now) {
+            coop_yield().await;
+            return Ok((denial, None));
+        }
+        let body = RequestBody::Reserve {
+            check: check.to_request()?,
+            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+        };
+        let response = self.command(RequestClass::AtMostOnce, route, &body, timeout);
+        let ResponseBody::Reserved {
+            decision,
+            reservation,
+        } = response.await?
+        else {
+            return Err(Error::UnexpectedResponse);
+        };
+        let decision = self.record_decision(check, route, now, decision);
+        Ok((decision, reservation.map(ReservationId)))
+    }
+
+    /// Sends a request that may return permits to the key of `check`: a refund, reset, settlement
+    /// or cancellation.
+    pub(super) async fn return_permits(
+        &self,
+        check: &Check<'_>,
+        body: &RequestBody<'_>,
+        timeout: Duration,
+    ) -> Result<ResponseBody, Error> {
+        let route = self.route(check);
+        let _invalidation = route.map(|route| DenialInvalidation::begin(self, route.denial_id));
+        self.command(RequestClass::Refund, route, body, timeout)
+            .await
+    }
+
+    /// Queues a request for the key of `check` once, without waiting for the response.
+    pub(super) fn send_detached(
+        &self,
+        check: &Check<'_>,
+        body: &RequestBody<'_>,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let slot = self.route(check).map(|route| route.slot);
+        let retry = RetryState::new(RequestClass::Refund, slot, self.now(), timeout);
+        let request = EncodedRequest::command(body)?;
+        self.enqueue(Payload::Request(&request), retry.params())
+            .map(PendingResponse::detach)
+    }
+
+    async fn command(
+        &self,
+        class: RequestClass,
+        route: Option<KeyRoute>,
+        body: &RequestBody<'_>,
+        timeout: Duration,
+    ) -> Result<ResponseBody, Error> {
+        let request = EncodedRequest::command(body)?;
+        let retry = RetryState::new(class, route.map(|route| route.slot), self.now(), timeout);
+        let enqueue = |params: &SendParams| self.enqueue(Payload::Request(&request), params);
+        match self.send(retry, enqueue).await? {
+            Reply::Body(body) => Ok(body),
+            Reply::Decision(_) => Err(Error::UnexpectedResponse),
+        }
+    }
+
+    /// Enqueues a request until it succeeds or `retry` gives up.
+    async fn send(
+        &self,
+        mut retry: RetryState,
+        enqueue: impl Fn(&SendParams) -> Result<PendingResponse, Error>,
+    ) -> Result<Reply, Error> {
+        loop {
+            let failure = match outcome_of(enqueue(retry.params())).await {
+                Ok(reply) => return Ok(reply),
+                Err(failure) => failure,
+            };
+            let delay = self.on_failure(&mut retry, failure, rand::random())?;
+            if !delay.is_zero() {
+                self.router.context().tasks.sleep(delay).await;
+            }
+        }
+    }
+
+    fn enqueue(&self, payload: Payload<'_>, params: &SendParams) -> Result<PendingResponse, Error> {
+        let result = self.router.enqueue(payload, params);
+        // `OnUnavailable::Allow` would hide this error and allow everything from now on. Refunds
+        // are exempt, because reservations are often dropped while the program exits.
+        if matches!(result, Err(Error::Closed))
+            && !params.is_refund
+            && !self.logged_closed.swap(true, Ordering::Relaxed)
+        {
+            tracing::error!(
+                "the rate limiter client is closed or its runtime has shut down; no request will \
+                 be checked until a new client is created"
+            );
+        }
+        result
+    }
+
+    #[cfg(all(test, feature = "server"))]
+    pub(super) fn has_logged_closed(&self) -> bool {
+        self.logged_closed.load(Ordering::Relaxed)
+    }
+
+    /// Learns from a redirect, whether or not the call follows it, and consults `retry`.
+    fn on_failure(
+        &self,
+        retry: &mut RetryState,
+        failure: CallFailure,
+        jitter: f64,
+    ) -> Result<Duration, Error> {
+        if let CallFailure::Refused(error) = &failure {
+            self.router.apply_redirect(error);
+        }
+        retry.on_failure(failure, self.now(), jitter)
+    }
+
+    /// Decides independent checks, or peeks at them, and returns the results in the same order.
+    pub(super) async fn batch(
+        &self,
+        checks: &[Check<'_>],
+        peek: bool,
+        options: CallOptions,
+    ) -> Vec<Result<Decision, Error>> {
+        let now = self.now();
+        coop_yield().await;
+        let routes: Vec<_> = checks.iter().map(|check| self.route(check)).collect();
+        let mut results = vec![None; checks.len()];
+        let mut entries = Vec::with_capacity(checks.len());
+        for (index, (check, &route)) in checks.iter().zip(&routes).enumerate() {
+            if !peek && let Some(denial) = self.lookup_denial(check, route, now) {
+                results[index] = Some(Ok(denial));
+                continue;
+            }
+            let slot = route.map(|route| route.slot);
+            match check.to_request() {
+                Ok(request) => entries.push(BatchEntry {
+                    index,
+                    request,
+                    retry: RetryState::new(check_class(options), slot, now, options.timeout),
+                }),
+                Err(error) => results[index] = Some(Err(error)),
+            }
+        }
+
+        // Each node's share is retried separately, so that a slow node does not delay the others.
+        let shares = self.group_by_node(entries);
+        let shares = join_all(shares.map(|share| self.run_batch_share(share, peek))).await;
+        for (index, result) in shares.into_iter().flatten() {
+            let check = &checks[index];
+            results[index] = Some(result.map(|decision| match peek {
+                true => decision.decision(check.permits()),
+                false => self.record_decision(check, routes[index], now, decision),
+            }));
+        }
+        let results = results.into_iter();
+        results
+            .map(|result| result.expect("every check has a result"))
+            .collect()
+    }
+
+    /// Splits `entries` into groups that can be sent to the same connection.
+    fn group_by_node<'a>(
+        &self,
+        entries: Vec<BatchEntry<'a>>,
+    ) -> impl Iterator<Item = Vec<BatchEntry<'a>>> + use<'a> {
+        let topology = self.router.topology();
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for entry in entries {
+            let params = entry.retry.params();
+            let pool = topology.likely_pool(params.slot);
+            let key = (pool, params.prefer_owner, params.stale_filter.is_some());
+            groups.entry(key).or_default().push(entry);
+        }
+        groups.into_values()
+    }
+
+    /// Sends `entries` in rounds until each has a result. Returns the results with their indices.
+    async fn run_batch_share(
+        &self,
+        mut entries: Vec<BatchEntry<'_>>,
+        peek: bool,
+    ) -> Vec<(usize, Result<WireDecision, Error>)> {
+        let mut results = Vec::with_capacity(entries.len());
+        let mut backing_off = Vec::new();
+        let mut resume_at = Duration::ZERO;
+        while !entries.is_empty() {
+            let groups = self.group_by_node(std::mem::take(&mut entries));
+            let round = join_all(groups.map(|group| self.send_frames(group, peek))).await;
+            let jitter = rand::random();
+            for (mut entry, outcome) in round.into_iter().flatten() {
+                let failure = match outcome {
+                    Ok(decision) => {
+                        results.push((entry.index, Ok(decision)));
+                        continue;
+                    }
+                    Err(failure) => failure,
+                };
+                match self.on_failure(&mut entry.retry, failure, jitter) {
+                    Ok(Duration::ZERO) => entries.push(entry),
+                    Ok(delay) => {
+                        resume_at = resume_at.max(self.now() + delay);
+                        backing_off.push(entry);
+                    }
+                    Err(error) => results.push((entry.index, Err(error))),
+                }
+            }
+            // Immediate retries go first. The others back off together, to stay in few frames.
+            if entries.is_empty() && !backing_off.is_empty() {
+                let delay = resume_at.saturating_sub(self.now());
+                self.router.context().tasks.sleep(delay).await;
+                entries = std::mem::take(&mut backing_off);
+            }
+        }
+        results
+    }
+
+    /// Sends a group of checks once, in as few frames as possible, and pairs each with its outcome.
+    async fn send_frames<'a>(
+        &self,
+        entries: Vec<BatchEntry<'a>>,
+        peek: bool,
+    ) -> impl Iterator<Item = (BatchEntry<'a>, Result<WireDecision, CallFailure>)> + use<'a> {
+        let mut outcomes = Vec::with_capacity(entries.len());
+        let mut unsent = entries.as_slice();
+        let mut in_flight = VecDeque::new();
+        loop {
+            while in_flight.len() < MAX_BATCH_FRAMES_IN_FLIGHT
+                && let Some(first) = unsent.first()
+            {
+                let mut checks = EncodedChecks::default();
+                let fitting = unsent
+                    .iter()
+                    .take_while(|entry| checks.push(&entry.request));
+                let count = fitting.count();
+                assert!(count > 0, "a validated check fits an empty frame");
+                unsent = &unsent[count..];
+                // A frame sent after the deadline would be counted with nobody waiting for it.
+                let params = first.retry.params();
+                let enqueued = (self.now() < params.deadline)
+                    .then(|| self.enqueue(Payload::Request(&checks.to_request(peek)), params));
+                in_flight.push_back((count, enqueued));
+            }
+            let Some((count, enqueued)) = in_flight.pop_front() else {
+                break;
+            };
+            let outcome = match enqueued {
+                Some(enqueued) => outcome_of(enqueued).await,
+                None => Err(CallFailure::TimedOut { sent: false }),
+            };
+            match outcome {
+                Ok(Reply::Body(ResponseBody::Decisions(results))) if results.len() == count => {
+                    let results = results.into_iter();
+                    outcomes.extend(results.map(|result| result.map_err(CallFailure::Refused)));
+                }
+                other => {
+                    let unexpected = CallFailure::Fatal(Error::UnexpectedResponse);
+                    let failure = other.err().unwrap_or(unexpected);
+                    outcomes.extend(std::iter::repeat_n(Err(failure), count));
+                }
+            }
+        }
+        entries.into_iter().zip(outcomes)
+    }
+
+    /// Returns the cached denial that applies to `check`.
+    pub(super) fn cached_denial(&self, check: &Check<'_>) -> Option<Decision> {
+        self.lookup_denial(check, self.route(check), self.now())
+    }
+
+    fn lookup_denial(
+        &self,
+        check: &Check<'_>,
+        route: Option<KeyRoute>,
+        now: Duration,
+    ) -> Option<Decision> {
+        self.denials
+            .get(cacheable_id(check, route)?, check.permits(), now)
+    }
+
+    /// Converts a node's decision, and caches it if it is a denial.
+    fn record_decision(
+        &self,
+        check: &Check<'_>,
+        route: Option<KeyRoute>,
+        started_at: Duration,
+        decision: WireDecision,
+    ) -> Decision {
+        let decision = decision.decision(check.permits());
+        if let Some(id) = cacheable_id(check, route) {
+            self.denials
+                .insert(id, check.permits(), started_at, &decision);
+        }
+        decision
+    }
+}
+
+impl Drop for CallDriver {
+    fn drop(&mut self) {
+        self.router.context().tasks.stop();
+    }
+}
+
+/// Waits for the outcome of an attempt to enqueue a request.
+async fn outcome_of(enqueued: Result<PendingResponse, Error>) -> Outcome {
+    match enqueued {
+        Ok(pending) => pending.await,
+        Err(error) => {
+            coop_yield().await;
+            Err(CallFailure::Fatal(error))
+        }
+    }
+}
+
+const fn check_class(options: CallOptions) -> RequestClass {
+    match options.retry_policy {
+        RetryPolicy::AtLeastOnce => RequestClass::Repeatable,
+        RetryPolicy::AtMostOnce => RequestClass::AtMostOnce,
+    }
+}
+
+/// Returns the check's key in the denial cache. Checks with inline limits have none, because the
+/// limits can differ from one call to the next.
+fn cacheable_id(check: &Check<'_>, route: Option<KeyRoute>) -> Option<DenialId> {
+    let route = route.filter(|_| check.inline_limits().is_none())?;
+    Some(route.denial_id)
+}
+
+/// Invalidates a key's cached denial when a refund starts, and again when it ends or is cancelled,
+/// since a concurrent check may have been denied in between.
+struct DenialInvalidation<'a> {
+    driver: &'a CallDriver,
+    id: DenialId,
+}
+
+impl<'a> DenialInvalidation<'a> {
+    fn begin(driver: &'a CallDriver, id: DenialId) -> Self {
+        driver.denials.invalidate(id, driver.now());
+        Self { driver, id }
+    }
+}
+
+impl Drop for DenialInvalidation<'_> {
+    fn drop(&mut self) {
+        self.driver.denials.invalidate(self.id, self.driver.now());
+    }
+}

@@ -1,0 +1,126 @@
+//! The options that control routing, retries and fallbacks.
+
+use std::time::Duration;
+
+use super::conn::MAX_RECONNECT_DELAY;
+use crate::api::{DEFAULT_TIMEOUT, Error};
+use crate::types::{Decision, Source};
+
+/// The fallback used when no node can decide a request, that is, for every error for which
+/// [`Error::is_unavailable`] is true.
+///
+/// It does not apply when a node is reachable but the key's counts are not, for example because
+/// their owner is down. That node decides by the policy's `on_failure`, which denies by default.
+/// **To fail open**, set both `on_failure = "allow"` and [`OnUnavailable::Allow`].
+///
+/// Invalid requests, such as those for an unknown policy, are always errors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub enum OnUnavailable {
+    /// Return the error. This is the default.
+    #[default]
+    Error,
+    /// Allow the request without counting it. The decision is marked [`Source::Degraded`].
+    Allow,
+    /// Deny the request. The decision is marked [`Source::Degraded`].
+    Deny,
+}
+
+impl OnUnavailable {
+    /// Replaces `error` with a degraded decision, if this fallback applies to it.
+    pub(super) fn apply(self, error: Error) -> Result<Decision, Error> {
+        match self {
+            Self::Allow if error.is_unavailable() => {
+                Ok(Decision::new(true, 0, 0, Source::Degraded))
+            }
+            Self::Deny if error.is_unavailable() => Ok(Decision {
+                // By then the client will have tried to reconnect.
+                retry_after: MAX_RECONNECT_DELAY,
+                ..Decision::new(false, 0, 0, Source::Degraded)
+            }),
+            _ => Err(error),
+        }
+    }
+}
+
+/// Whether a check or peek is resent when it may already have been counted.
+///
+/// Resending can charge a key more than once, but never lets it exceed its limit. Refunds, resets
+/// and reservation requests are always sent at most once.
+///
+/// Under either policy, a request that certainly had no effect is retried within its timeout: one
+/// that was never sent, was redirected to another owner, or was rejected by an overloaded node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub enum RetryPolicy {
+    /// Resend, so that in the worst case a check is counted five times. This is the default.
+    ///
+    /// A check is resent once after a lost connection, once more if the second connection turns
+    /// out to have been dead already (as after a cluster restart), and up to twice if a node reports
+    /// [`ResponseLost`](crate::WireError::ResponseLost) while the key's slot is moving.
+    #[default]
+    AtLeastOnce,
+    /// Never resend. The call fails, for example with [`Error::ConnectionLost`].
+    AtMostOnce,
+}
+
+/// Which node of a cluster a request is sent to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[non_exhaustive]
+pub enum Routing {
+    /// The key's owner. This is the default.
+    #[default]
+    Owners,
+    /// A seed, which forwards the request to the owner. This also disables the denial cache,
+    /// because the client learns of policy changes together with the routes.
+    Seeds,
+    /// A node other than the owner. Used by tests and the load generator to exercise forwarding.
+    #[doc(hidden)]
+    NonOwners,
+}
+
+/// The options that each clone of a client can override.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CallOptions {
+    pub(super) timeout: Duration,
+    pub(super) on_unavailable: OnUnavailable,
+    pub(super) retry_policy: RetryPolicy,
+}
+
+impl Default for CallOptions {
+    fn default() -> Self {
+        Self {
+            timeout: DEFAULT_TIMEOUT,
+            on_unavailable: OnUnavailable::default(),
+            retry_policy: RetryPolicy::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::error::WireError;
+
+    #[test]
+    fn on_unavailable_replaces_outages_but_not_invalid_requests() {
+        let outages = [
+            Error::Overloaded,
+            Error::ConnectionLost,
+            Error::Refused(WireError::Unavailable),
+            Error::Refused(WireError::StorageFailed),
+            Error::Refused(WireError::Overloaded { retry_ms: 5 }),
+        ];
+        for (fallback, allowed) in [
+            (OnUnavailable::Error, None),
+            (OnUnavailable::Allow, Some(true)),
+            (OnUnavailable::Deny, Some(false)),
+        ] {
+            for error in outages.clone() {
+                let decision = fallback.apply(error).ok();
+                assert_eq!(decision.map(|decision| decision.allowed), allowed);
+                assert!(decision.is_none_or(|decision| decision.is_degraded()));
+            }
+            let invalid = Error::Refused(WireError::InlineLimitsDisabled);
+            assert!(fallback.apply(invalid).is_err());
+        }
+    }
+}

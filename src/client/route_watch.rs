@@ -1,0 +1,166 @@
+//! Keeps the routes up to date by long-polling one node, on a dedicated stream.
+//!
+//! If that fails, the next connected node is polled, and calls use the last known routes in the
+//! meantime. If every connected node is partitioned from its cluster, the client connects to
+//! another node just to learn the routes.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::error::Elapsed;
+use tokio::time::{sleep, timeout};
+
+use super::conn::{MAX_RECONNECT_DELAY, NodeConnection, StreamError, read_frame};
+use super::route_table::InvalidRoutes;
+use super::router::Router;
+use crate::protocol::client::{Request, RequestBody, Response, ResponseBody};
+use crate::protocol::error::WireError;
+use crate::protocol::frame::{self, FrameBuffer};
+use crate::protocol::routes::ReplicaRoutes;
+use crate::transport::Backoff;
+
+/// How long the node may hold a poll before it responds with unchanged routes.
+const POLL_DEADLINE_MS: u32 = 20_000;
+
+/// The poll deadline plus a generous round trip. After this, the node is considered dead.
+const POLL_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// If unchanged routes come back faster than this, the client backs off before the next poll.
+const MIN_UNCHANGED_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+enum WatchError {
+    #[error("cannot open a stream: {0}")]
+    Open(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    #[error("the poll timed out")]
+    Timeout(#[from] Elapsed),
+    #[error("the node refused the poll: {0}")]
+    Refused(#[from] WireError),
+    #[error(transparent)]
+    InvalidRoutes(#[from] InvalidRoutes),
+}
+
+/// Watches the routes until the client stops.
+pub(super) async fn watch_routes(router: Arc<Router>) {
+    let mut backoff = Backoff::up_to(MAX_RECONNECT_DELAY);
+    let mut failures = 0;
+    // The nodes that recently reported being partitioned from their cluster.
+    let mut partitioned = BTreeSet::new();
+    // A connection that was made only for the next poll.
+    let mut dedicated = None;
+    loop {
+        let pooled = router.established_connections();
+        let next_pooled = || pooled.get(failures % pooled.len().max(1)).cloned();
+        let Some(connection) = dedicated.take().or_else(next_pooled) else {
+            router.context().connected.notified().await;
+            continue;
+        };
+        drop(pooled);
+
+        let Err(error) = poll_routes(&router, &connection, &mut backoff).await;
+        router.on_routes_lost();
+        tracing::debug!(%error, address = %connection.address, "route watch failed");
+        if let WatchError::Refused(WireError::Unavailable) = error {
+            partitioned.insert(connection.address);
+            dedicated = connect_outside_partition(&router, &mut partitioned).await;
+        } else {
+            partitioned.clear();
+        }
+        failures += 1;
+        sleep(backoff.next_delay()).await;
+    }
+}
+
+/// Connects to another node if all connected ones are `partitioned`. When no node is left to try,
+/// the set is cleared so that the search starts over.
+async fn connect_outside_partition(
+    router: &Router,
+    partitioned: &mut BTreeSet<SocketAddr>,
+) -> Option<NodeConnection> {
+    let is_partitioned = |connection: &NodeConnection| partitioned.contains(&connection.address);
+    if !router.established_connections().iter().all(is_partitioned) {
+        return None;
+    }
+    let dialer = &router.context().dialer;
+    let attempt = dialer.connect_excluding(partitioned, router.known_addresses());
+    match attempt.await.map(|session| session.connection) {
+        Ok(connection) if Some(connection.cluster) == router.cluster_id() => {
+            return Some(connection);
+        }
+        Ok(other_cluster) => {
+            partitioned.insert(other_cluster.address);
+        }
+        Err(error) => {
+            tracing::debug!(%error, "no other node is available to provide routes");
+            partitioned.clear();
+        }
+    }
+    None
+}
+
+/// Polls one node for routes until that fails.
+async fn poll_routes(
+    router: &Router,
+    connection: &NodeConnection,
+    backoff: &mut Backoff,
+) -> Result<Infallible, WatchError> {
+    let (send, recv) = connection.quic.open_bi().await?;
+    let mut stream = RouteStream {
+        send,
+        recv,
+        frames: FrameBuffer::default(),
+        last_id: 0,
+    };
+    let clock = router.context().clock;
+    let mut known_tag = 0;
+    loop {
+        let started_at = clock.now();
+        let routes = timeout(POLL_TIMEOUT, stream.poll(known_tag)).await??;
+        router.apply_routes(connection.cluster, &routes)?;
+        if routes.tag == known_tag && clock.now() < started_at + MIN_UNCHANGED_INTERVAL {
+            sleep(backoff.next_delay()).await;
+        } else {
+            backoff.reset();
+        }
+        known_tag = routes.tag;
+    }
+}
+
+struct RouteStream {
+    send: quinn::SendStream,
+    recv: quinn::RecvStream,
+    frames: FrameBuffer,
+    last_id: u64,
+}
+
+impl RouteStream {
+    /// Requests the routes. The node responds when their tag differs from `known_tag`, or at the
+    /// deadline.
+    async fn poll(&mut self, known_tag: u64) -> Result<ReplicaRoutes, WatchError> {
+        self.last_id += 1;
+        let request = Request {
+            id: self.last_id,
+            deadline_ms: POLL_DEADLINE_MS,
+            body: RequestBody::ReplicaRoutes { known: known_tag },
+        };
+        let mut bytes = Vec::new();
+        frame::encode(&request, &mut bytes).expect("the request fits a frame");
+        let written = self.send.write_all(&bytes).await;
+        written.map_err(StreamError::Write)?;
+        loop {
+            let decode = |body: &[u8]| frame::decode::<Response>(body).ok();
+            let response = read_frame(&mut self.recv, &mut self.frames, decode).await?;
+            match response.body {
+                _ if response.id != self.last_id => {}
+                ResponseBody::ReplicaRoutes(routes) => return Ok(*routes),
+                ResponseBody::Failed(error) => return Err(error.into()),
+                _ => return Err(StreamError::InvalidFrame.into()),
+            }
+        }
+    }
+}

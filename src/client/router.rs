@@ -1,0 +1,425 @@
+//! Maintains the [`Topology`]: keeps a pool for every slot owner as the routes change.
+//!
+//! Updates are rare and serialized by a lock. Each one publishes a new snapshot, which calls read
+//! without locking.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use arc_swap::{ArcSwap, Guard};
+use parking_lot::Mutex;
+
+use super::conn::{
+    Connector, EnqueueError, FanOut, Health, NodeConnection, Payload, PendingResponse, Seed,
+    Session,
+};
+use super::denial_cache::DenialCache;
+use super::options::Routing;
+use super::pool::{NodePool, PoolContext};
+use super::route_table::{InvalidRoutes, RouteTable};
+use super::topology::{SEED_POOL, SendParams, Topology};
+use crate::api::{ConnectError, Error};
+use crate::protocol::error::WireError;
+use crate::protocol::routes::ReplicaRoutes;
+use crate::routing::KeyHasher;
+use crate::types::{NodeId, Slot};
+
+pub(super) struct Router {
+    context: Arc<PoolContext>,
+    routing: Routing,
+    seeds: Arc<NodePool>,
+    topology: ArcSwap<Topology>,
+    state: Mutex<RouterState>,
+    /// Informed of changes to the cluster and its policies.
+    denials: Arc<DenialCache>,
+    rotation: AtomicUsize,
+    /// Set under the `state` lock, so that no pool is created afterwards.
+    closing: AtomicBool,
+}
+
+#[derive(Default)]
+struct RouterState {
+    /// The id and key hasher of the cluster, once a seed has responded.
+    cluster: Option<(u128, KeyHasher)>,
+    routes: RouteTable,
+    pools: BTreeMap<NodeId, Arc<NodePool>>,
+    /// The node at the other end of each established seed connection, by connection index.
+    seed_connections: BTreeMap<usize, NodeId>,
+    /// The node that all seed connections lead to, if they agree. The seed pool then doubles as
+    /// that node's pool, so that a single-node deployment needs no further connections.
+    seed_node: Option<NodeId>,
+}
+
+impl Router {
+    pub(super) fn new(
+        context: Arc<PoolContext>,
+        routing: Routing,
+        denials: Arc<DenialCache>,
+    ) -> Arc<Self> {
+        let seeds = NodePool::for_seeds(&context);
+        Arc::new(Self {
+            context,
+            routing,
+            topology: ArcSwap::from_pointee(Topology::seeds_only(Arc::clone(&seeds))),
+            seeds,
+            state: Mutex::default(),
+            denials,
+            rotation: AtomicUsize::new(0),
+            closing: AtomicBool::new(false),
+        })
+    }
+
+    /// Starts the seed connections. The first one takes over `session`, if there is one.
+    pub(super) fn start(self: &Arc<Self>, mut session: Option<Session>) {
+        for (index, connection) in self.seeds.connections().iter().enumerate() {
+            let router = Arc::clone(self);
+            let task = connection.run(SeedConnector { router, index }, session.take());
+            self.context.tasks.spawn(task);
+        }
+    }
+
+    pub(super) fn context(&self) -> &PoolContext {
+        &self.context
+    }
+
+    /// Returns the current snapshot. Do not hold it across an `await`.
+    pub(super) fn topology(&self) -> Guard<Arc<Topology>> {
+        self.topology.load()
+    }
+
+    /// Queues a request on the best available connection.
+    pub(super) fn enqueue(
+        &self,
+        payload: Payload<'_>,
+        params: &SendParams,
+    ) -> Result<PendingResponse, Error> {
+        if self.is_closed() {
+            return Err(Error::Closed);
+        }
+        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
+        let result = self.topology().enqueue(payload, params, rotation);
+        result.map_err(|error| match error {
+            EnqueueError::Down(error) => Error::Unreachable(error),
+            EnqueueError::Closed if self.is_closed() => Error::Closed,
+            // Unless they are full, the connections changed during the search, and the next call
+            // will find one.
+            EnqueueError::Full | EnqueueError::Stale | EnqueueError::Closed => Error::Overloaded,
+        })
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.topology().pools().iter().any(|pool| {
+            pool.has_connection(Health::Up) || pool.has_connection(Health::Unresponsive)
+        })
+    }
+
+    fn is_closed(&self) -> bool {
+        self.closing.load(Ordering::Relaxed) || self.context.tasks.is_stopped()
+    }
+
+    /// Rejects new requests, waits for pending ones, closes the connections and stops all tasks.
+    pub(super) async fn close(&self) {
+        let topology = {
+            let _state = self.state.lock();
+            self.closing.store(true, Ordering::Relaxed);
+            self.topology.load_full()
+        };
+        topology.pools().iter().for_each(|pool| pool.retire());
+        for pool in topology.pools() {
+            for connection in pool.connections() {
+                connection.stopped().await;
+            }
+        }
+        self.context.tasks.stop();
+    }
+
+    /// Returns one established connection to each node, starting with a seed.
+    pub(super) fn established_connections(&self) -> Vec<NodeConnection> {
+        let mut seen = BTreeSet::new();
+        let topology = self.topology();
+        let all = topology.pools().iter().flat_map(|pool| pool.connections());
+        all.filter_map(|connection| connection.current())
+            .filter(|connection| seen.insert(connection.node))
+            .collect()
+    }
+
+    pub(super) fn cluster_id(&self) -> Option<u128> {
+        self.state.lock().cluster_id()
+    }
+
+    /// Returns the addresses of all known nodes, which serve as additional seeds.
+    pub(super) fn known_addresses(&self) -> Vec<Seed> {
+        let state = self.state.lock();
+        let nodes = state.routes.nodes().iter();
+        nodes.filter_map(|node| node.address.clone()).collect()
+    }
+
+    /// Applies complete routes that were received from a node of `cluster`.
+    pub(super) fn apply_routes(
+        &self,
+        cluster: u128,
+        routes: &ReplicaRoutes,
+    ) -> Result<(), InvalidRoutes> {
+        let mut state = self.state.lock();
+        if state.cluster_id() != Some(cluster) {
+            return Err(InvalidRoutes::WrongCluster);
+        }
+        if state.routes.replace(routes)? {
+            self.publish(&mut state);
+        }
+        self.denials
+            .set_policy_hash(routes.policies, self.context.clock.now());
+        Ok(())
+    }
+
+    /// Records that no node is sending routes, so that a policy change would go unnoticed.
+    pub(super) fn on_routes_lost(&self) {
+        self.denials.suspend(self.context.clock.now());
+    }
+
+    /// Updates the routes if `error` is a redirect.
+    pub(super) fn apply_redirect(&self, error: &WireError) {
+        if let WireError::NotOwner { slot, epoch, owner } = *error
+            && let Some(slot) = Slot::new(slot)
+        {
+            let mut state = self.state.lock();
+            let has_routes = !state.routes.nodes().is_empty();
+            if has_routes && state.routes.redirect(slot, epoch, NodeId(owner)) {
+                self.publish(&mut state);
+            }
+        }
+    }
+
+    fn on_seed_connected(&self, index: usize, session: &Session) {
+        let NodeConnection { node, cluster, .. } = session.connection;
+        let mut state = self.state.lock();
+        let cluster_changed = state.cluster_id() != Some(cluster);
+        if cluster_changed {
+            if state.cluster.is_some() {
+                tracing::warn!("the seeds now belong to a different cluster");
+            }
+            // Requests on the remaining connections would be counted in the old cluster.
+            let seeds = self.seeds.connections().iter();
+            seeds
+                .filter_map(|connection| connection.current())
+                .filter(|connection| connection.cluster != cluster)
+                .for_each(|connection| connection.close());
+            state.cluster = Some((cluster, KeyHasher::new(&session.welcome.key_secret)));
+            state.routes = RouteTable::default();
+            self.denials.reset(self.context.clock.now());
+        }
+        state.seed_connections.insert(index, node);
+        if state.update_seed_node() || cluster_changed {
+            self.publish(&mut state);
+        }
+    }
+
+    fn on_seed_disconnected(&self, index: usize) {
+        let mut state = self.state.lock();
+        state.seed_connections.remove(&index);
+        if state.update_seed_node() {
+            self.publish(&mut state);
+        }
+    }
+
+    /// Brings the pools in line with the routes, and publishes a new snapshot.
+    fn publish(&self, state: &mut RouterState) {
+        let (Some((cluster, hasher)), false) = (&state.cluster, self.is_closed()) else {
+            return;
+        };
+        let mut obsolete = std::mem::take(&mut state.pools);
+        let mut pools = vec![Arc::clone(&self.seeds)];
+        let mut pool_indices: BTreeMap<NodeId, usize> = BTreeMap::new();
+        pool_indices.extend(state.seed_node.map(|node| (node, SEED_POOL)));
+        for node in state.routes.owners() {
+            let (Some(address), false) = (&node.address, pool_indices.contains_key(&node.id))
+            else {
+                continue;
+            };
+            let pool = match obsolete.get(&node.id) {
+                Some(pool) if pool.address() == Some(address) => obsolete.remove(&node.id),
+                _ => None,
+            };
+            let pool = pool
+                .unwrap_or_else(|| NodePool::for_node(&self.context, address.clone(), *cluster));
+            pool_indices.insert(node.id, pools.len());
+            pools.push(Arc::clone(&pool));
+            state.pools.insert(node.id, pool);
+        }
+
+        let nodes = state.routes.nodes();
+        let mut node_pools: Vec<_> = nodes
+            .iter()
+            .map(|node| pool_indices.get(&node.id).copied())
+            .collect();
+        if self.routing == Routing::NonOwners && !node_pools.is_empty() {
+            node_pools.rotate_left(1);
+        }
+        let hasher = (!nodes.is_empty()).then(|| hasher.clone());
+        let topology = Topology::new(hasher, pools, node_pools, state.routes.slots());
+        self.topology.store(Arc::new(topology));
+        // Retired last, so that a call which they hand back finds their replacements.
+        obsolete.values().for_each(|pool| pool.retire());
+    }
+}
+
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router")
+            .field("routing", &self.routing)
+            .field("topology", &self.topology)
+            .finish_non_exhaustive()
+    }
+}
+
+impl RouterState {
+    fn cluster_id(&self) -> Option<u128> {
+        self.cluster.as_ref().map(|(id, _)| *id)
+    }
+
+    /// Recomputes `seed_node` and returns whether it changed. While all seed connections are down
+    /// it keeps its value, since they will probably return to the same node.
+    fn update_seed_node(&mut self) -> bool {
+        let mut nodes = self.seed_connections.values();
+        let Some(&first) = nodes.next() else {
+            return false;
+        };
+        let common = nodes.all(|&node| node == first).then_some(first);
+        std::mem::replace(&mut self.seed_node, common) != common
+    }
+}
+
+/// Connects to any seed, or failing that to any known node.
+struct SeedConnector {
+    router: Arc<Router>,
+    /// The connection's index in the seed pool.
+    index: usize,
+}
+
+impl Connector for SeedConnector {
+    async fn connect(&self) -> Result<Session, ConnectError> {
+        let known = self.router.known_addresses();
+        let dialer = &self.router.context.dialer;
+        dialer.connect_excluding(&BTreeSet::new(), known).await
+    }
+
+    fn on_connected(&self, session: &Session) {
+        self.router.on_seed_connected(self.index, session);
+        self.router.context.connected.notify_one();
+    }
+
+    fn on_disconnected(&self) {
+        self.router.on_seed_disconnected(self.index);
+    }
+
+    fn fan_out(&self) -> FanOut {
+        self.router.topology().fan_out()
+    }
+}
+
+#[cfg(all(test, feature = "server"))]
+mod tests {
+    use super::*;
+    use crate::client::tests::fake_node::pool_context;
+    use crate::protocol::routes::{NO_INDEX, RouteNode};
+    use crate::types::SLOT_COUNT;
+
+    /// Returns a router for cluster 1 that has not started connecting.
+    fn router() -> Arc<Router> {
+        let denials = Arc::new(DenialCache::new(0));
+        let router = Router::new(pool_context(2, 1), Routing::Owners, denials);
+        router.state.lock().cluster = Some((1, KeyHasher::new(&[0; 16])));
+        router
+    }
+
+    /// Gives one slot to each of `owners`, and the remaining slots to the first.
+    fn set_owners(router: &Router, owners: &[(u128, &str)]) {
+        let count = u16::try_from(owners.len()).unwrap();
+        let nodes = owners.iter().map(|&(node, address)| RouteNode {
+            node,
+            address: address.to_owned(),
+        });
+        let runs = (0..count).map(|set| (1, set));
+        let routes = ReplicaRoutes {
+            tag: rand::random(),
+            policies: 1,
+            nodes: nodes.collect(),
+            sets: (0..count).map(|n| [n, NO_INDEX, NO_INDEX]).collect(),
+            runs: runs.chain([(SLOT_COUNT - count, 0)]).collect(),
+        };
+        router.apply_routes(1, &routes).unwrap();
+    }
+
+    fn pool_of_slot(router: &Router, slot: u16) -> Arc<NodePool> {
+        let topology = router.topology();
+        Arc::clone(&topology.pools()[topology.likely_pool(Slot::new(slot))])
+    }
+
+    async fn assert_retired(pool: &NodePool) {
+        pool.connections()[0].stopped().await;
+        assert!(pool.has_connection(Health::Closed));
+    }
+
+    #[tokio::test]
+    async fn a_node_keeps_its_pool_while_it_owns_slots() {
+        let router = router();
+        set_owners(&router, &[(7, "a:1"), (8, "b:1")]);
+        let [pool_7, pool_8] = [0, 1].map(|slot| pool_of_slot(&router, slot));
+        assert!(!pool_7.is_started());
+        set_owners(&router, &[(8, "b:1")]);
+        assert!(Arc::ptr_eq(&pool_of_slot(&router, 0), &pool_8));
+        assert_retired(&pool_7).await;
+        set_owners(&router, &[(7, "a:1"), (8, "b:1")]);
+        assert!(pool_of_slot(&router, 0).has_connection(Health::Connecting));
+    }
+
+    #[tokio::test]
+    async fn a_node_that_changes_its_address_gets_a_new_pool() {
+        let router = router();
+        set_owners(&router, &[(7, "a:1")]);
+        let old = pool_of_slot(&router, 0);
+        set_owners(&router, &[(7, "b:1")]);
+        assert_retired(&old).await;
+        assert_eq!(pool_of_slot(&router, 0).address(), Some(&"b:1".into()));
+        set_owners(&router, &[(7, "invalid")]);
+        assert!(Arc::ptr_eq(&pool_of_slot(&router, 0), &router.seeds));
+    }
+
+    #[tokio::test]
+    async fn every_owner_of_a_large_cluster_gets_a_pool() {
+        let router = router();
+        let owners: Vec<_> = (0..256).map(|node| (node, "a:1")).collect();
+        set_owners(&router, &owners);
+        assert_eq!(router.topology().pools().len(), 1 + 256);
+        assert_eq!(router.topology().likely_pool(Slot::new(255)), 256);
+    }
+
+    #[tokio::test]
+    async fn the_seed_pool_serves_a_node_only_while_all_its_connections_lead_there() {
+        let router = router();
+        set_owners(&router, &[(7, "a:1"), (8, "b:1")]);
+        for (index, node, uses_seed_pool) in [
+            (0, Some(7), [true, false]),
+            (1, Some(7), [true, false]),
+            (0, None, [true, false]),
+            // All seed connections are down.
+            (1, None, [true, false]),
+            (0, Some(8), [false, true]),
+            (1, Some(7), [false, false]),
+        ] {
+            if let Some(node) = node {
+                let mut state = router.state.lock();
+                state.seed_connections.insert(index, NodeId(node));
+                if state.update_seed_node() {
+                    router.publish(&mut state);
+                }
+            } else {
+                router.on_seed_disconnected(index);
+            }
+            let actual = [0, 1].map(|slot| pool_of_slot(&router, slot).address().is_none());
+            assert_eq!(actual, uses_seed_pool, "connection {index}: {node:?}");
+        }
+    }
+}

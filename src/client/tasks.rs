@@ -1,0 +1,103 @@
+//! The client's background tasks, which all stop together.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// A flag that is set once and can be awaited.
+#[derive(Debug, Default)]
+pub(super) struct Latch {
+    is_set: AtomicBool,
+    notify: Notify,
+}
+
+impl Latch {
+    pub(super) fn set(&self) {
+        self.is_set.store(true, Ordering::SeqCst);
+        self.notify.notify_waiters();
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::SeqCst)
+    }
+
+    /// Resolves once the flag is set. Cancel safe.
+    pub(super) async fn wait(&self) {
+        // Created before the test, so that a concurrent `set` is not missed.
+        let notified = self.notify.notified();
+        if !self.is_set() {
+            notified.await;
+        }
+    }
+}
+
+/// Spawns tasks on the runtime in which the client was created. A caller's own thread may have no
+/// runtime, or one that ends too early.
+#[derive(Debug, Clone)]
+pub(super) struct Tasks {
+    runtime: Handle,
+    stopped: Arc<Latch>,
+}
+
+impl Tasks {
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub(super) fn on_current_runtime() -> Self {
+        Self {
+            runtime: Handle::current(),
+            stopped: Arc::default(),
+        }
+    }
+
+    /// Runs `task` until it completes or the client stops. If it panics or the runtime shuts down,
+    /// the whole client stops, so that calls fail instead of hanging.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let stopped = Arc::clone(&self.stopped);
+        let mut guard = StopOnDrop(Some(Arc::clone(&stopped)));
+        self.runtime.spawn(async move {
+            tokio::select! {
+                () = task => guard.disarm(),
+                () = stopped.wait() => {}
+            }
+        });
+    }
+
+    /// Sleeps for `duration` or until the client stops. Can be awaited on any executor.
+    pub(super) async fn sleep(&self, duration: Duration) {
+        let stopped = Arc::clone(&self.stopped);
+        // A task, because polling a timer whose runtime has shut down would panic.
+        let mut task = JoinSet::new();
+        let sleep = async move { timeout(duration, stopped.wait()).await };
+        task.spawn_on(sleep, &self.runtime);
+        task.join_next().await;
+    }
+
+    pub(super) fn stop(&self) {
+        self.stopped.set();
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.stopped.is_set()
+    }
+}
+
+struct StopOnDrop(Option<Arc<Latch>>);
+
+impl StopOnDrop {
+    fn disarm(&mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        if let Some(stopped) = &self.0 {
+            stopped.set();
+        }
+    }
+}
