@@ -1,5 +1,4 @@
-//! Rows of states to bytes and back. `cargo bench --features internals --bench codec`.
-#![expect(clippy::expect_used, reason = "a failed set-up fails the benchmark")]
+//! Encoding and decoding of rows: `cargo bench --features internals --bench codec`.
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use distributed_rate_limiter::SlotTime;
@@ -17,7 +16,7 @@ fn codec(criterion: &mut Criterion) {
             let now = SlotTime::from_ms(n * 500);
             state
                 .check(&limits, 1, now)
-                .expect("no more than the limit");
+                .expect("the cost is within the limit");
         }
         let row = encode(&state, &limits);
         group.bench_function(format!("encode, {buckets} buckets"), |bench| {

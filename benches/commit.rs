@@ -1,6 +1,5 @@
-//! Packing what has changed into one commit record, without writing it.
+//! Collecting changes into a commit record, without writing it:
 //! `cargo bench --features internals --bench commit`.
-#![expect(clippy::expect_used, reason = "a failed set-up fails the benchmark")]
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use distributed_rate_limiter::SlotTime;

@@ -1,5 +1,4 @@
-//! Decisions on one key's state, by how full it is. `cargo bench --bench window`.
-#![expect(clippy::expect_used, reason = "a failed set-up fails the benchmark")]
+//! Decisions on one key with a full window: `cargo bench --bench window`.
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use distributed_rate_limiter::SlotTime;
@@ -14,7 +13,7 @@ fn window(criterion: &mut Criterion) {
     ] {
         let limits = texts.iter().map(|text| text.parse().expect("a limit"));
         let limits = Limits::new(limits.collect()).expect("one or two limits");
-        // Time goes on by a fifth of a bucket a check, so the window is full of buckets.
+        // Each check advances time by a fifth of a bucket, so every bucket of the window is in use.
         let (mut state, mut now) = (KeyState::new(), SlotTime::ZERO);
         group.bench_function(format!("{name}, granted"), |bench| {
             bench.iter(|| {
@@ -24,7 +23,7 @@ fn window(criterion: &mut Criterion) {
         });
         state
             .check(&limits, 90_000, now)
-            .expect("no more than the limit");
+            .expect("the cost is within the limit");
         group.bench_function(format!("{name}, denied"), |bench| {
             bench.iter(|| state.check(&limits, 20_000, now));
         });

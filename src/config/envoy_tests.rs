@@ -108,7 +108,7 @@ fn every_mistake_is_told_at_its_place() {
             ("f:10:11: error: `match` has no entry `remote_adress`", "did you mean `remote_address`?"),
         ]),
         ("[[envoy]]\ndomain = \"a\"\n[[envoy.rule]]\nmatch = [{ key = \"a\" }]\npolicy = \"login\"\nkey = \"{a\"", &[
-            ("f:10:7: error: a brace stands alone", ""),
+            ("f:10:7: error: unmatched brace", ""),
         ]),
         ("[[envoy]]\ndomain = \"a\"\n[[envoy.rule]]\nmatch = [{ key = \"a\" }]\nblocked = true\nkey = \"{a}\"", &[
             ("f:10:7: error: `key` means nothing", ""),

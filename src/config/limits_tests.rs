@@ -165,10 +165,10 @@ fn bad_limits_are_told() {
     check(&[
         // Limits.
         ("policy.a.limit = \"100/mim\"", &[
-            ("1:23: error: `100/mim` is not a limit: `mim` is not a unit of time; known are ms, s, min, hour, day", "did you mean `min`?"),
+            ("1:23: error: `100/mim` is not a limit: `mim` is not a unit of time; expected ms, s, min, hour or day", "did you mean `min`?"),
         ]),
         ("policy.a.limit = \"0/min\"", &[
-            ("1:19: error: `0/min` is not a limit: `0` is not a number of permits; write a whole number from 1 up", ""),
+            ("1:19: error: `0/min` is not a limit: `0` is not a number of permits; expected a whole number of at least 1", ""),
         ]),
         ("policy.a.limit = \"1/400d\"", &[
             ("1:21: error: `1/400d` is not a limit: the window `400d` is out of bounds; it must be from 1 ms to 366 days", ""),
@@ -182,7 +182,7 @@ fn bad_limits_are_told() {
         ]),
         ("[policy.a]\nlimit = \"1/s\"\nlimits = [\"2/x\"]", &[
             ("3:10: error: [policy.a] has both `limit` and `limits`", "put all limits into `limits`"),
-            ("3:14: error: `2/x` is not a limit: `x` is not a unit of time; known are ms, s, min, hour, day", ""),
+            ("3:14: error: `2/x` is not a limit: `x` is not a unit of time; expected ms, s, min, hour or day", ""),
         ]),
         ("policy.a.limits = []", &[("1:19: error: `limits` has 0 limits; it must have 1 to 4", "")]),
         ("policy.a.limits = [\"1/s\", \"2/min\", \"3/hour\", \"4/day\", \"5/30d\"]", &[
@@ -216,7 +216,7 @@ fn bad_names_and_overrides_are_told() {
             ("4:1: error: this cannot be overridden: the key is empty", ""),
             ("5:1: error: this cannot be overridden: `*` would replace the policy's own limits for every key", ""),
             ("6:5: error: `override` must be a limit or an array of limits, not a whole number", "write it in quotes"),
-            ("7:8: error: `1/sek` is not a limit: `sek` is not a unit of time; known are ms, s, min, hour, day", "did you mean `sec`?"),
+            ("7:8: error: `1/sek` is not a limit: `sek` is not a unit of time; expected ms, s, min, hour or day", "did you mean `sec`?"),
         ]),
         ("[policy.a]\nlimit = \"1/s\"\n[policy.a.override]\n10.0.0.1 = \"1/s\"\nmax_policies = 9", &[
             ("4:1: error: `override` must be a limit or an array of limits, not a table", "write a key with dots in quotes: \"10.0.0.1\""),
@@ -244,8 +244,8 @@ fn an_error_shows_its_line_and_a_hint() {
     let error = parse("[policy.api]\nlimit = \"100/mim\"\nshadow = 1\n").unwrap_err();
     assert_eq!(
         error.to_string(),
-        "f:2:14: error: `100/mim` is not a limit: `mim` is not a unit of time; known are ms, s, \
-         min, hour, day\n  \
+        "f:2:14: error: `100/mim` is not a limit: `mim` is not a unit of time; expected ms, s, \
+         min, hour or day\n  \
            2 | limit = \"100/mim\"\n    \
              |              ^^^\n  \
            hint: did you mean `min`?\n\

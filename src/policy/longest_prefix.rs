@@ -1,13 +1,14 @@
-//! The longest of many prefixes that a key begins with. Every check asks for it, and a policy may have a
-//! hundred thousand, so they are not tried one by one.
+//! Longest-prefix matching. It runs for every check, and a policy may have 100,000 prefixes, so a
+//! linear scan is too slow.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// What `by_prefix` has for the longest prefix of `key` in it.
+/// Returns the value of the longest prefix of `key` in `by_prefix`.
 ///
-/// All that sorts between a prefix of `key` and `key` itself begins with that prefix. So does the last
-/// entry up to `key`: if the two differ somewhere, every prefix of `key` ends before that place.
+/// Everything that sorts between a prefix of `key` and `key` itself starts with that prefix. So if
+/// the last entry up to `key` differs from it at some position, every matching prefix ends before
+/// that position, and the search can continue with `key` truncated there.
 pub(crate) fn longest_prefix<'a, T>(
     by_prefix: &'a BTreeMap<String, T>,
     key: &str,
@@ -17,10 +18,10 @@ pub(crate) fn longest_prefix<'a, T>(
         let up_to_rest = (Bound::Unbounded, Bound::Included(rest));
         let (last, value) = by_prefix.range::<str, _>(up_to_rest).next_back()?;
         let mut pairs = rest.char_indices().zip(last.chars());
-        let Some(((at, _), _)) = pairs.find(|((_, own), other)| own != other) else {
+        let Some(((mismatch, _), _)) = pairs.find(|((_, own), other)| own != other) else {
             return Some(value);
         };
-        rest = rest.split_at(at).0;
+        rest = rest.split_at(mismatch).0;
     }
 }
 
@@ -32,9 +33,9 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// `è` and `é` begin with the same byte.
+        /// `è` and `é` start with the same UTF-8 byte.
         #[test]
-        fn it_is_the_one_that_is_found_by_trying_all(
+        fn matches_a_linear_scan(
             by_prefix in btree_map("[aèé]{0,4}", any::<u32>(), 0..12),
             key in "[aèé]{0,6}",
         ) {

@@ -1,7 +1,8 @@
-//! Policies: named sets of limits, and which limits hold for a key.
+//! Limits and policies.
 //!
-//! A [`Policy`] is what `limits.toml` says, already valid; [`crate::config`] reads the file and
-//! reports its mistakes. A [`PolicySet`] is the whole file.
+//! A [`Limit`] is a number of permits per window. A [`Policy`] combines up to four of them with
+//! per-key overrides and failure behaviour, and a [`PolicySet`] is the validated content of
+//! `limits.toml`.
 
 pub mod descriptors;
 pub(crate) mod longest_prefix;
@@ -17,63 +18,77 @@ use longest_prefix::longest_prefix;
 #[cfg(feature = "server")]
 use crate::types::DurabilityLevel;
 
-/// Most limits that one policy may hold.
+/// Maximum number of limits in one policy.
 pub const MAX_LIMITS: usize = 4;
 
-/// Parts that the window of a limit above 64 permits is cut into. The oldest counts in full, which
-/// costs at most 1 in 120; with the odd permit, 98 of 100 are still granted of any limit. A key's
-/// buckets take 8 bytes each, so a kilobyte.
+/// The number of buckets per window, for limits above 64 permits.
+///
+/// The oldest bucket counts in full, which wastes at most 1/120 of the limit. A key that uses every
+/// bucket takes about 2 kB.
 pub const BUCKETS_PER_WINDOW: u64 = 120;
 
-/// Default of `max_policies`: enough for any hand-written file, and about a megabyte at most.
+/// The default for [`PolicySet::max_policies`]: enough for any hand-written file, and about 1 MB of
+/// memory.
 pub const DEFAULT_MAX_POLICIES: usize = 1024;
 
-/// Longest name of a policy, in bytes.
+/// Maximum length of a policy name, in bytes.
 pub const MAX_POLICY_NAME_BYTES: usize = 64;
 
-/// Longest window: 366 days.
+/// Maximum length of a window, in milliseconds: 366 days.
 pub const MAX_WINDOW_MS: u64 = 366 * 24 * 3_600_000;
 
-/// `permits` in any interval of `window_ms`.
+/// Limits up to this many permits use 1 ms buckets, and so are exact to a millisecond.
+const MAX_EXACT_PERMITS: u64 = 64;
+
+/// The maximum number of permits granted in any interval of a given length.
+///
+/// ```
+/// use std::time::Duration;
+/// use distributed_rate_limiter::policy::Limit;
+///
+/// assert_eq!(Limit::per_minute(100), "100/min".parse()?);
+/// assert_eq!(Limit::new(5, Duration::from_secs(30))?, "5/30s".parse()?);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Limit {
     permits: NonZeroU64,
     window_ms: NonZeroU64,
-    /// Follows from the others.
+    /// Derived from the other fields.
     bucket_ms: NonZeroU64,
 }
 
-/// Why a text is not a limit.
+/// Why a [`Limit`] could not be created or parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LimitError {
-    /// Not of the form `PERMITS/WINDOW`.
+    /// The text is not of the form `PERMITS/WINDOW`.
     #[error("`{text}` is not a limit; write permits/window, such as \"100/min\" or \"5/30s\"")]
     Syntax {
-        /// The text as given.
+        /// The whole input.
         text: String,
     },
-    /// The part before the slash is not a whole number from 1 to 2^64-1.
-    #[error("`{text}` is not a number of permits; write a whole number from 1 up")]
+    /// The number of permits is not a whole number from 1 to 2^64 - 1.
+    #[error("`{text}` is not a number of permits; expected a whole number of at least 1")]
     Permits {
-        /// The part before the slash.
+        /// The invalid number.
         text: String,
     },
-    /// The unit is not known.
-    #[error("`{text}` is not a unit of time; known are ms, s, min, hour, day")]
+    /// The window's unit is unknown.
+    #[error("`{text}` is not a unit of time; expected ms, s, min, hour or day")]
     Unit {
-        /// The unit as given.
+        /// The invalid unit.
         text: String,
     },
     /// The window is zero or longer than [`MAX_WINDOW_MS`].
     #[error("the window `{text}` is out of bounds; it must be from 1 ms to 366 days")]
     Window {
-        /// The part after the slash.
+        /// The invalid window.
         text: String,
     },
 }
 
-/// Words for units of time and their milliseconds; the first of each length is used in output.
+/// Time units and their lengths in milliseconds. The first name of each unit is used for display.
 pub(crate) const UNITS: &[(&str, u64)] = &[
     ("day", 86_400_000),
     ("hour", 3_600_000),
@@ -146,9 +161,10 @@ impl Limit {
         Self::from_millis(permits, 86_400_000).expect("a limit needs at least one permit")
     }
 
-    /// Returns `None` if either argument is zero or the window exceeds [`MAX_WINDOW_MS`].
+    /// Like [`Limit::new`], with the window in milliseconds. Returns `None` if the limit is
+    /// invalid.
     pub const fn from_millis(permits: u64, window_ms: u64) -> Option<Self> {
-        let bucket_ms = if permits <= 64 {
+        let bucket_ms = if permits <= MAX_EXACT_PERMITS {
             1
         } else {
             window_ms.div_ceil(BUCKETS_PER_WINDOW)
@@ -171,7 +187,7 @@ impl Limit {
         }
     }
 
-    /// Permits that may be granted in any window; at least 1.
+    /// The number of permits per window. At least 1.
     pub const fn permits(self) -> u64 {
         self.permits.get()
     }
@@ -181,13 +197,13 @@ impl Limit {
         Duration::from_millis(self.window_ms())
     }
 
-    /// The window's length in milliseconds; at least 1.
+    /// The length of the window in milliseconds. At least 1.
     pub const fn window_ms(self) -> u64 {
         self.window_ms.get()
     }
 
-    /// Width of this limit's buckets in milliseconds: 1 for a limit of at most 64 permits, else one
-    /// of [`BUCKETS_PER_WINDOW`] parts of the window, rounded up.
+    /// The bucket width in milliseconds: 1 for up to 64 permits, otherwise the window divided by
+    /// [`BUCKETS_PER_WINDOW`], rounded up.
     pub const fn bucket_ms(self) -> u64 {
         self.bucket_ms.get()
     }
@@ -197,10 +213,10 @@ impl FromStr for Limit {
     type Err = LimitError;
 
     fn from_str(text: &str) -> Result<Self, LimitError> {
-        let form = || LimitError::Syntax {
+        let syntax_error = || LimitError::Syntax {
             text: text.to_owned(),
         };
-        let (permits, window) = text.split_once('/').ok_or_else(form)?;
+        let (permits, window) = text.split_once('/').ok_or_else(syntax_error)?;
         let (permits, window) = (permits.trim(), window.trim());
         let permits: u64 = permits
             .replace('_', "")
@@ -212,23 +228,23 @@ impl FromStr for Limit {
             })?;
         let digits = window.bytes().take_while(u8::is_ascii_digit).count();
         let (count, unit) = window.split_at(digits);
-        let bounds = || LimitError::Window {
+        let window_error = || LimitError::Window {
             text: window.to_owned(),
         };
         let count: u64 = if digits == 0 {
             1
         } else {
-            count.parse().map_err(|_| bounds())?
+            count.parse().map_err(|_| window_error())?
         };
         let unit = unit.trim();
         let (_, unit_ms) = UNITS
             .iter()
-            .find(|(word, _)| *word == unit)
+            .find(|(name, _)| *name == unit)
             .ok_or_else(|| LimitError::Unit {
                 text: unit.to_owned(),
             })?;
-        let window_ms = count.checked_mul(*unit_ms).ok_or_else(bounds)?;
-        Self::from_millis(permits, window_ms).ok_or_else(bounds)
+        let window_ms = count.checked_mul(*unit_ms).ok_or_else(window_error)?;
+        Self::from_millis(permits, window_ms).ok_or_else(window_error)
     }
 }
 
@@ -237,8 +253,8 @@ impl fmt::Display for Limit {
         let (unit, unit_ms) = UNITS
             .iter()
             .find(|(_, ms)| self.window_ms().is_multiple_of(*ms))
-            .unwrap_or(&("ms", 1));
-        match self.window_ms().checked_div(*unit_ms).unwrap_or(0) {
+            .expect("every window is a whole number of milliseconds");
+        match self.window_ms() / unit_ms {
             1 => write!(f, "{}/{unit}", self.permits()),
             count => write!(f, "{}/{count}{unit}", self.permits()),
         }
@@ -248,34 +264,34 @@ impl fmt::Display for Limit {
 /// One to four limits, all of which a request must pass.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Limits {
-    /// The first again behind the last.
+    /// Padded with copies of the first limit.
     all: [Limit; MAX_LIMITS],
     len: usize,
-    /// Follows from the others.
+    /// Cached, because every check needs it.
     min_permits: u64,
 }
 
 impl Limits {
-    /// A set of the given limits, or `None` if there are none or more than [`MAX_LIMITS`].
+    /// Returns `None` if `limits` is empty or has more than [`MAX_LIMITS`] entries.
     pub fn new(limits: Vec<Limit>) -> Option<Self> {
         if limits.len() > MAX_LIMITS {
             return None;
         }
         let mut set = Self::from(*limits.first()?);
         set.len = limits.len();
-        for (place, limit) in set.all.iter_mut().zip(limits) {
-            *place = limit;
+        for (entry, limit) in set.all.iter_mut().zip(limits) {
+            *entry = limit;
             set.min_permits = set.min_permits.min(limit.permits());
         }
         Some(set)
     }
 
-    /// The limits, in the order in which they were written.
+    /// The limits, in their original order.
     pub fn as_slice(&self) -> &[Limit] {
-        self.all.get(..self.len).unwrap_or(&self.all)
+        &self.all[..self.len]
     }
 
-    /// The permits of the smallest limit: a higher cost can never pass.
+    /// The permits of the smallest limit. A higher cost can never be granted.
     pub fn min_permits(&self) -> u64 {
         self.min_permits
     }
@@ -299,8 +315,8 @@ impl From<Limit> for Limits {
 
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (n, limit) in self.as_slice().iter().enumerate() {
-            if n > 0 {
+        for (index, limit) in self.as_slice().iter().enumerate() {
+            if index > 0 {
                 f.write_str(", ")?;
             }
             limit.fmt(f)?;
@@ -309,31 +325,32 @@ impl fmt::Display for Limits {
     }
 }
 
-/// What to answer when nobody who knows the counts can be asked.
+/// How a node responds when it cannot reach a key's counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum OnFailure {
-    /// Deny, or give the error: nothing passes uncounted. The default.
+    /// Deny the request or return an error, so that nothing passes uncounted. This is the default.
     #[default]
     Deny,
-    /// Let it pass, marked degraded and not counted.
+    /// Allow the request without counting it, and mark the decision as degraded.
     Allow,
 }
 
-/// What a granted permit survives, before its answer leaves.
+/// Which failures a grant survives once it has been acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Durability {
-    /// Nothing: the counts are in memory only. Where a key is kept on several nodes it is as
-    /// [`Durability::Process`], since it is what is written that the others get.
+    /// Counts are kept only in memory. In a replicated cluster this behaves like
+    /// [`Durability::Process`], because replicas are fed from the WAL.
     None,
-    /// `kill -9` of the process; a power loss costs at most the last second's grants. The default.
+    /// Survives a crash of the process. A power loss can lose up to the last second. This is the
+    /// default.
     #[default]
     Process,
-    /// Power loss.
+    /// Survives a power loss.
     Fsync,
 }
 
 impl Durability {
-    /// The word used in `limits.toml` and output.
+    /// The name used in `limits.toml` and in output.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -342,7 +359,7 @@ impl Durability {
         }
     }
 
-    /// How a commit must be kept that an answer waits for; where one does, `none` is as `process`.
+    /// The level to wait for, if a response waits for a commit at all.
     #[cfg(feature = "server")]
     pub(crate) const fn level(self) -> DurabilityLevel {
         match self {
@@ -353,7 +370,7 @@ impl Durability {
 }
 
 impl OnFailure {
-    /// The word used in `limits.toml` and output.
+    /// The name used in `limits.toml` and in output.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Deny => "deny",
@@ -362,8 +379,8 @@ impl OnFailure {
     }
 }
 
-/// Whether `name` can name a policy: 1 to [`MAX_POLICY_NAME_BYTES`] ASCII letters, digits, and
-/// `-`, `_`, `.`, `:`.
+/// Returns `true` if `name` consists of 1 to [`MAX_POLICY_NAME_BYTES`] ASCII letters, digits, `-`,
+/// `_`, `.` or `:`.
 pub fn is_policy_name(name: &str) -> bool {
     (1..=MAX_POLICY_NAME_BYTES).contains(&name.len())
         && name
@@ -371,25 +388,26 @@ pub fn is_policy_name(name: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b))
 }
 
-/// A named set of limits and how they are kept. The fields are valid together by themselves.
+/// The limits for a class of requests, and how they are enforced. Any combination of field values
+/// is valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
-    /// The limits of every key that no override names.
+    /// The limits for keys without an override.
     pub limits: Limits,
-    /// What to answer when nobody who knows the counts can be asked.
+    /// How to respond when a key's counts are unavailable.
     pub on_failure: OnFailure,
-    /// What a granted permit survives.
+    /// Which failures a grant survives.
     pub durability: Durability,
-    /// Count and report, but never deny.
+    /// Count and report as usual, but allow requests that are over the limit.
     pub shadow: bool,
-    /// Limits of single keys, by the whole key.
+    /// Overrides for individual keys.
     pub exact: BTreeMap<String, Limits>,
-    /// Limits of the keys that begin so; the longest matching prefix holds, after `exact`.
+    /// Overrides by key prefix. The longest matching prefix applies, unless `exact` has the key.
     pub prefixes: BTreeMap<String, Limits>,
 }
 
 impl Policy {
-    /// A policy of these limits with every other setting at its default.
+    /// Creates a policy with these limits and default settings.
     pub fn new(limits: impl Into<Limits>) -> Self {
         Self {
             limits: limits.into(),
@@ -401,14 +419,14 @@ impl Policy {
         }
     }
 
-    /// Whether requests pass when the counts cannot be used.
+    /// Whether requests are allowed when the counts are unavailable.
     #[cfg(feature = "server")]
     pub(crate) fn fails_open(&self) -> bool {
         self.shadow || self.on_failure == OnFailure::Allow
     }
 
-    /// The limits that hold for `key`: its own, else those of the longest prefix, else the
-    /// policy's.
+    /// Returns the limits for `key`: its exact override, else that of its longest prefix, else the
+    /// policy's own.
     pub fn limits_for(&self, key: &str) -> &Limits {
         self.exact
             .get(key)
@@ -417,21 +435,22 @@ impl Policy {
     }
 }
 
-/// Everything that `limits.toml` says.
+/// All policies and related settings of a node: the content of `limits.toml`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicySet {
     /// The policies by name; at most `max_policies`.
     pub policies: BTreeMap<String, Policy>,
-    /// Most policies at once, those that requests bring along included.
+    /// Maximum number of policies at any time, including inline policies.
     pub max_policies: usize,
-    /// Whether a request may carry its own limit under a name of its own.
+    /// Whether a request may define an inline policy by specifying its own limits.
     pub allow_request_limits: bool,
-    /// Which policies Envoy's descriptors are held to.
+    /// The rules that map Envoy's descriptors to policies.
     pub descriptors: DescriptorRules,
 }
 
 impl PolicySet {
-    /// Whether no check can be answered by it.
+    /// Returns `true` if it has no policies and no Envoy domains, and does not allow inline
+    /// policies.
     pub fn is_empty(&self) -> bool {
         let has_domains = self.descriptors.domains().len() > 0;
         self.policies.is_empty() && !has_domains && !self.allow_request_limits

@@ -1,9 +1,7 @@
-//! Limits as people write them, and which of them hold.
-
 use super::*;
 
 #[test]
-fn limits_read_as_people_write_them() {
+fn limits_parse_and_display() {
     let cases = [
         ("100/min", 100, 60_000, "100/min"),
         ("1000/hour", 1000, 3_600_000, "1000/hour"),
@@ -19,20 +17,20 @@ fn limits_read_as_people_write_them() {
             "18446744073709551615/day",
         ),
     ];
-    for (text, permits, window_ms, shown) in cases {
+    for (text, permits, window_ms, displayed) in cases {
         let limit: Limit = text.parse().unwrap();
         assert_eq!(
             (limit.permits(), limit.window_ms()),
             (permits, window_ms),
             "{text}"
         );
-        assert_eq!(limit.to_string(), shown);
-        assert_eq!(shown.parse::<Limit>().unwrap(), limit);
+        assert_eq!(limit.to_string(), displayed);
+        assert_eq!(displayed.parse::<Limit>().unwrap(), limit);
     }
 }
 
 #[test]
-fn what_is_no_limit_says_why() {
+fn invalid_limits_report_the_reason() {
     type Expected = fn(&LimitError) -> bool;
     let cases: &[(&str, Expected)] = &[
         ("100", |e| matches!(e, LimitError::Syntax { .. })),
@@ -56,7 +54,7 @@ fn what_is_no_limit_says_why() {
 }
 
 #[test]
-fn the_whole_key_beats_the_longest_prefix_beats_the_policy() {
+fn exact_overrides_take_precedence_over_prefixes_and_the_default() {
     let limits = |text: &str| Limits::from(text.parse::<Limit>().unwrap());
     let mut policy = Policy::new(limits("1/s"));
     policy.prefixes.insert("ip:".into(), limits("2/s"));

@@ -1,39 +1,36 @@
-//! Hashes keys and policy names under the cluster's secret: SipHash-1-3 (Aumasson and Bernstein,
-//! 2012), to 128 and 64 bits. Keyed, so that nobody outside can choose keys that collide, and so
-//! that a disk tells nothing about the keys that were limited.
+//! Hashes keys (to 128 bits) and policy names (to 64 bits) with SipHash-1-3 (Aumasson and
+//! Bernstein, 2012).
+//!
+//! The hash is keyed with the cluster secret, so that outsiders cannot craft collisions and a disk
+//! reveals nothing about the keys.
 
 use std::hash::Hasher;
 
 use siphasher::sip128::{Hasher128, SipHasher13};
 
-use super::sip13::Sip13;
 use crate::types::KeyHash;
 
-/// Hashes under one secret.
 #[derive(Clone)]
 pub(crate) struct KeyHasher {
-    keys: Sip13,
+    keys: SipHasher13,
     policies: SipHasher13,
 }
 
 impl KeyHasher {
-    /// A hasher under `secret`.
     pub(crate) fn new(secret: &[u8; 16]) -> Self {
         let mut policies = SipHasher13::new_with_key(secret);
         policies.write(b"policy\0");
         Self {
-            keys: Sip13::new(secret),
+            keys: SipHasher13::new_with_key(secret),
             policies,
         }
     }
 
-    /// The hash of a key.
     #[inline]
     pub(crate) fn key(&self, key: &str) -> KeyHash {
-        KeyHash(self.keys.hash(key.as_bytes()))
+        KeyHash(self.keys.hash(key.as_bytes()).as_u128())
     }
 
-    /// The hash of a policy's name.
     pub(crate) fn policy(&self, name: &str) -> u64 {
         let mut hasher = self.policies;
         hasher.write(name.as_bytes());
@@ -51,9 +48,9 @@ impl std::fmt::Debug for KeyHasher {
 mod tests {
     use super::*;
 
-    /// Stored rows are named by these: they may never change.
+    /// These hashes identify stored rows, so they must never change.
     #[test]
-    fn hashes_keep_their_values() {
+    fn hashes_are_stable() {
         let hasher = KeyHasher::new(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
         assert_eq!(
             format!("{:?}", hasher.key("")),

@@ -1,15 +1,14 @@
-//! WHOSE IS IT: the hash and slot of a key, who owns each slot, and who should.
+//! Maps keys to slots, and slots to nodes.
 //!
-//! - [`placement`], [`ring`]: who should hold each slot, by the members alone.
-//! - [`slot_map`]: who does own it, by the newest records known, and so where a check goes.
-#![warn(clippy::wildcard_enum_match_arm)]
+//! - [`KeyHasher`]: from a key to its hash, and so to its slot.
+//! - [`placement`], [`ring`]: which nodes *should* have each slot, given the cluster's members.
+//! - [`slot_map`]: which node *does* own each slot, as far as this node knows.
 
 mod key_hash;
 #[cfg(feature = "server")]
 pub(crate) mod placement;
 #[cfg(feature = "server")]
 mod ring;
-mod sip13;
 #[cfg(feature = "server")]
 pub(crate) mod slot_map;
 

@@ -1,31 +1,29 @@
-//! Where the replicas of each slot should be: the first different nodes along the ring from the
-//! slot's point, in different zones where there are enough, the first of them its owner.
+//! Chooses the target replica set of each slot: the first distinct nodes that follow it on the
+//! ring, in different zones where possible. The first of them is the target owner.
 //!
-//! Worked out from the members alone, so that all nodes with the same members name the same targets.
+//! The result depends only on the members, so all nodes with the same roster agree on it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::ring::PlacementRing;
 use crate::types::{NodeId, Replicas, Slot};
 
-/// Fewest nodes among which slots can have more than one replica. Two would gain nothing: the loss
-/// of either would stop grants.
+/// The smallest cluster that replicates slots. With two nodes, losing either would lose the quorum.
 pub(crate) const MIN_NODES_FOR_REPLICATION: usize = 3;
 
-/// A node that slots may be on.
+/// A node that slots can be placed on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PlacementNode {
-    /// Which one.
     pub(crate) node: NodeId,
-    /// Its share, relative to the others'.
+    /// Its relative share of the slots.
     pub(crate) weight: u32,
-    /// Where it stands; empty: somewhere of its own.
+    /// Its failure domain. A node with an empty zone counts as a zone of its own.
     pub(crate) zone: String,
-    /// It is about to stop, or down, and may be back: it should own nothing, but keeps its replicas.
+    /// It is stopping or down, but may return. It keeps its replicas but should own no slots.
     pub(crate) unavailable: bool,
 }
 
-/// How many replicas a slot can have among so many nodes, where `wanted` are wanted.
+/// The replication factor that a cluster of `nodes` actually uses when `wanted` is configured.
 pub(crate) const fn effective_replicas(nodes: usize, wanted: usize) -> usize {
     if nodes < MIN_NODES_FOR_REPLICATION {
         1
@@ -34,17 +32,22 @@ pub(crate) const fn effective_replicas(nodes: usize, wanted: usize) -> usize {
     }
 }
 
-/// Who should hold each slot, the owner first; `None` if no node can take any.
+/// Returns each slot's target replicas, owner first, or `None` if no node can take slots.
 pub(crate) fn targets(members: &[PlacementNode], wanted: usize) -> Option<Vec<Replicas>> {
     let replicas = effective_replicas(members.len(), wanted);
-    let of_ring = members.iter().filter(|it| replicas > 1 || !it.unavailable);
-    let of_ring: Vec<&PlacementNode> = of_ring.collect();
-    if of_ring.is_empty() {
+    let eligible: Vec<&PlacementNode> = members
+        .iter()
+        .filter(|member| replicas > 1 || !member.unavailable)
+        .collect();
+    if eligible.is_empty() {
         return None;
     }
-    let weights: Vec<(NodeId, u32)> = of_ring.iter().map(|it| (it.node, it.weight)).collect();
+    let weights: Vec<_> = eligible
+        .iter()
+        .map(|member| (member.node, member.weight))
+        .collect();
     let ring = PlacementRing::new(&weights);
-    let zones = Zones::of(&of_ring);
+    let zones = ZoneMap::new(&eligible);
     Some(
         Slot::all()
             .map(|slot| zones.choose(&ring, slot, replicas))
@@ -52,54 +55,52 @@ pub(crate) fn targets(members: &[PlacementNode], wanted: usize) -> Option<Vec<Re
     )
 }
 
-/// Of each node its zone, by node, and who is away.
-struct Zones<'a> {
-    of_nodes: Vec<(NodeId, Option<&'a str>)>,
-    /// How many there are, each node without one for itself.
-    count: usize,
+struct ZoneMap<'a> {
+    /// Omits the nodes without a zone.
+    zone_of: BTreeMap<NodeId, &'a str>,
+    /// The number of zones, counting one for each node without a zone.
+    zone_count: usize,
     unavailable: BTreeSet<NodeId>,
 }
 
-impl<'a> Zones<'a> {
-    fn of(members: &[&'a PlacementNode]) -> Self {
-        let zone =
-            |it: &&'a PlacementNode| (it.node, Some(it.zone.as_str()).filter(|it| !it.is_empty()));
-        let mut zones: Vec<(NodeId, Option<&str>)> = members.iter().map(zone).collect();
-        zones.sort_unstable();
-        let named: BTreeSet<&str> = zones.iter().filter_map(|it| it.1).collect();
-        let alone = zones.iter().filter(|it| it.1.is_none()).count();
-        let away = members.iter().filter(|it| it.unavailable).map(|it| it.node);
+impl<'a> ZoneMap<'a> {
+    fn new(members: &[&'a PlacementNode]) -> Self {
+        let zone_of: BTreeMap<NodeId, &str> = members
+            .iter()
+            .filter(|member| !member.zone.is_empty())
+            .map(|member| (member.node, member.zone.as_str()))
+            .collect();
+        let named_zones: BTreeSet<&str> = zone_of.values().copied().collect();
+        let without_zone = members.iter().filter(|member| member.zone.is_empty());
+        let unavailable = members.iter().filter(|member| member.unavailable);
         Self {
-            count: named.len().saturating_add(alone),
-            of_nodes: zones,
-            unavailable: away.collect(),
+            zone_count: named_zones.len() + without_zone.count(),
+            zone_of,
+            unavailable: unavailable.map(|member| member.node).collect(),
         }
     }
 
-    fn zone(&self, node: NodeId) -> Option<&'a str> {
-        let place = self.of_nodes.binary_search_by_key(&node, |it| it.0).ok()?;
-        self.of_nodes.get(place)?.1
-    }
-
-    /// Those of `walked` that are the first of their zone.
-    fn apart(&self, walked: &[NodeId]) -> Vec<NodeId> {
+    /// Keeps the first of `nodes` from each zone.
+    fn one_per_zone(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         let mut seen = BTreeSet::new();
-        let first = |node: &&NodeId| self.zone(**node).is_none_or(|zone| seen.insert(zone));
-        walked.iter().filter(first).copied().collect()
+        let is_first = |node: &NodeId| self.zone_of.get(node).is_none_or(|zone| seen.insert(zone));
+        nodes.iter().copied().filter(is_first).collect()
     }
 
     fn choose(&self, ring: &PlacementRing, slot: Slot, replicas: usize) -> Replicas {
-        let apart = replicas.min(self.count);
-        let walked = ring.walk(slot, |found| {
-            found.len() >= replicas && self.apart(found).len() >= apart
+        let zones_needed = replicas.min(self.zone_count);
+        let candidates = ring.walk(slot, |nodes| {
+            nodes.len() >= replicas && self.one_per_zone(nodes).len() >= zones_needed
         });
-        let mut chosen = self.apart(&walked);
+        let mut chosen = self.one_per_zone(&candidates);
+        // If there are too few zones, fill up with the next nodes on the ring.
+        for node in candidates {
+            if !chosen.contains(&node) {
+                chosen.push(node);
+            }
+        }
         chosen.truncate(replicas);
-        // Too few zones: the next nodes along the ring, whatever their zone.
-        let rest = walked.iter().filter(|node| !chosen.contains(node)).copied();
-        let rest: Vec<NodeId> = rest.take(replicas.saturating_sub(chosen.len())).collect();
-        chosen.extend(rest);
-        // Who is away should not own, if another can.
+        // Prefer an available owner.
         chosen.sort_by_key(|node| self.unavailable.contains(node));
         Replicas::from_nodes(&chosen)
     }
@@ -107,8 +108,6 @@ impl<'a> Zones<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
 
     fn members(zones: &[&str]) -> Vec<PlacementNode> {
@@ -123,28 +122,35 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_has_so_many_different_nodes_as_are_wanted_or_one_if_there_are_too_few() {
+    fn slots_get_the_wanted_replicas_or_one_in_small_clusters() {
         for (nodes, wanted, expected) in [(5, 3, 3), (3, 3, 3), (2, 3, 1), (1, 3, 1), (5, 1, 1)] {
             let targets = targets(&members(&vec![""; nodes]), wanted).unwrap();
-            assert!(targets.iter().all(|it| it.as_slice().len() == expected));
+            assert!(
+                targets
+                    .iter()
+                    .all(|target| target.as_slice().len() == expected)
+            );
         }
         assert_eq!(targets(&[], 3), None);
     }
 
     #[test]
-    fn the_owner_is_the_one_that_the_ring_names() {
+    fn the_owner_is_the_first_node_on_the_ring() {
         let members = members(&["", "", "", "", ""]);
-        let weights: Vec<_> = members.iter().map(|it| (it.node, it.weight)).collect();
+        let weights: Vec<_> = members
+            .iter()
+            .map(|member| (member.node, member.weight))
+            .collect();
         let owners = PlacementRing::new(&weights).owners().unwrap();
         for wanted in [1, 3] {
             let targets = targets(&members, wanted).unwrap();
-            let first: Vec<_> = targets.iter().map(|it| it.as_slice()[0]).collect();
+            let first: Vec<_> = targets.iter().map(|target| target.as_slice()[0]).collect();
             assert_eq!(first, owners, "{wanted} replicas");
         }
     }
 
     #[test]
-    fn replicas_stand_in_different_zones_where_there_are_enough() {
+    fn replicas_are_in_different_zones_where_possible() {
         for zones in [
             ["a", "a", "b", "b", "c", "c"],
             ["a", "a", "a", "a", "b", "c"],
@@ -154,32 +160,46 @@ mod tests {
             let members = members(&zones);
             let zone_of: BTreeMap<NodeId, &str> = members
                 .iter()
-                .map(|it| (it.node, it.zone.as_str()))
+                .map(|member| (member.node, member.zone.as_str()))
                 .collect();
-            let possible = Zones::of(&members.iter().collect::<Vec<_>>()).count.min(3);
-            for it in targets(&members, 3).unwrap() {
-                let named: BTreeSet<_> = it.as_slice().iter().map(|node| zone_of[node]).collect();
-                let alone = it.as_slice().iter().filter(|node| zone_of[node].is_empty());
-                let alone = alone.count().saturating_sub(1);
-                assert_eq!((it.as_slice().len(), named.len() + alone), (3, possible));
+            let possible = ZoneMap::new(&members.iter().collect::<Vec<_>>())
+                .zone_count
+                .min(3);
+            for target in targets(&members, 3).unwrap() {
+                let named: BTreeSet<_> =
+                    target.as_slice().iter().map(|node| zone_of[node]).collect();
+                let without_zone = target
+                    .as_slice()
+                    .iter()
+                    .filter(|node| zone_of[node].is_empty());
+                let without_zone = without_zone.count().saturating_sub(1);
+                assert_eq!(
+                    (target.as_slice().len(), named.len() + without_zone),
+                    (3, possible)
+                );
             }
         }
     }
 
     #[test]
-    fn a_node_that_is_away_owns_nothing_and_keeps_its_replicas() {
+    fn an_unavailable_node_owns_nothing_but_keeps_its_replicas() {
         let mut members = members(&["", "", "", ""]);
         let before = targets(&members, 3).unwrap();
         members[1].unavailable = true;
-        let away = members[1].node;
+        let unavailable = members[1].node;
         let after = targets(&members, 3).unwrap();
         for (before, after) in before.iter().zip(&after) {
-            let set = |it: &Replicas| it.as_slice().iter().copied().collect::<BTreeSet<_>>();
-            assert_eq!(set(before), set(after), "the replicas stay");
-            assert_ne!(after.as_slice().first(), Some(&away));
+            let set =
+                |target: &Replicas| target.as_slice().iter().copied().collect::<BTreeSet<_>>();
+            assert_eq!(set(before), set(after), "the replica set must not change");
+            assert_ne!(after.as_slice().first(), Some(&unavailable));
         }
-        // With one replica all of it is its ownership.
-        let alone = targets(&members, 1).unwrap();
-        assert!(alone.iter().all(|it| !it.contains(away)));
+        // Without replication, it gets no slots at all.
+        let unreplicated = targets(&members, 1).unwrap();
+        assert!(
+            unreplicated
+                .iter()
+                .all(|target| !target.contains(unavailable))
+        );
     }
 }

@@ -1,7 +1,7 @@
-//! Where a node is reached.
+//! Parsing of node addresses.
 
-/// The host and the port that `text` spells as `host:port`, with a DNS name or an IP address. A v6
-/// address stands in brackets, which are left out.
+/// Splits `host:port`, where the host is a DNS name or an IP address. An IPv6 address must be in
+/// brackets, which are stripped.
 pub(crate) fn parse_host_port(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse().ok().filter(|&port| port > 0)?;
@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_a_host_and_a_port() {
+    fn parses_host_and_port() {
         let cases = [
             ("limits.example:7400", Some(("limits.example", 7400))),
             ("127.0.0.1:1", Some(("127.0.0.1", 1))),

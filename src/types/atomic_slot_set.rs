@@ -1,10 +1,10 @@
-//! Sets of slots that are read without a lock, and changed under one.
+//! A set of slots that can be read and updated without a lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::types::{SLOT_COUNT, Slot};
+use super::{SLOT_COUNT, Slot};
 
-/// A set of slots.
+/// A bitmap of slots. Each update is atomic on its own; [`len`](Self::len) is not a snapshot.
 #[derive(Debug)]
 pub(crate) struct AtomicSlotSet([AtomicU64; SLOT_COUNT as usize / 64]);
 
@@ -15,25 +15,22 @@ impl Default for AtomicSlotSet {
 }
 
 impl AtomicSlotSet {
-    /// Whether the slot is in it.
+    #[inline]
     pub(crate) fn contains(&self, slot: Slot) -> bool {
-        let word = self.0.get(slot.index() / 64);
-        word.is_some_and(|word| word.load(Ordering::Acquire) & bit(slot) != 0)
+        self.0[slot.index() / 64].load(Ordering::Acquire) & bit(slot) != 0
     }
 
-    /// How many slots are in it.
     pub(crate) fn len(&self) -> u64 {
-        let words = self.0.iter();
-        let counts = words.map(|word| u64::from(word.load(Ordering::Acquire).count_ones()));
-        counts.sum()
+        self.0
+            .iter()
+            .map(|word| u64::from(word.load(Ordering::Acquire).count_ones()))
+            .sum()
     }
 
-    /// Puts the slot in or takes it out.
-    pub(crate) fn set(&self, slot: Slot, is_in: bool) {
-        let Some(word) = self.0.get(slot.index() / 64) else {
-            return;
-        };
-        if is_in {
+    /// Inserts `slot` if `present` is true, and removes it otherwise.
+    pub(crate) fn set(&self, slot: Slot, present: bool) {
+        let word = &self.0[slot.index() / 64];
+        if present {
             word.fetch_or(bit(slot), Ordering::AcqRel);
         } else {
             word.fetch_and(!bit(slot), Ordering::AcqRel);

@@ -1,10 +1,10 @@
-//! The two ways to keep a commit, for those who write it and those who wait for it.
+//! The durability levels that a commit can be awaited at.
 
-/// How a commit is to be kept.
+/// How far a commit must have progressed, on every node that needs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DurabilityLevel {
-    /// It is appended to the journals that it must be in.
+    /// Appended to the WAL, so that it survives a process crash.
     Appended,
-    /// It is synced there.
+    /// Synced to disk, so that it survives a power loss.
     Synced,
 }

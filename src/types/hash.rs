@@ -1,48 +1,45 @@
-//! The hashes that stand for keys everywhere below the wire.
+//! Key hashes. Keys themselves are never stored.
 
 use std::fmt;
 
 use super::Slot;
 
-/// SipHash-1-3 of a key to 128 bits under the cluster's secret.
+/// The 128-bit SipHash-1-3 of a key, keyed with the cluster secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct KeyHash(pub(crate) u128);
 
 impl KeyHash {
-    /// The name of the key's state under a policy: the policy's hash mixed into the low 64 bits,
-    /// so that all states of a key stay in one slot.
+    /// The id of this key's state under a policy. The policy hash affects only the low 64 bits, so
+    /// all states of a key share a slot.
     pub(crate) const fn state_id(self, policy_hash: u64) -> StateId {
         StateId(self.0 ^ policy_hash as u128)
     }
 
-    /// The slot that all states of the key live in.
     pub(crate) const fn slot(self) -> Slot {
         Slot::from_hash(self.0)
     }
 }
 
-/// Names the state of one key under one policy; also its key on disk (big-endian).
+/// Identifies the state of one key under one policy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct StateId(pub(crate) u128);
 
 impl StateId {
-    /// The slot that the state lives in: the top 12 bits.
     pub(crate) const fn slot(self) -> Slot {
         Slot::from_hash(self.0)
     }
 
-    /// The lowest id of a slot, which stands for the slot as a whole where no state can be meant: no
-    /// key's hash ever comes out at it.
+    /// The lowest id in `slot`. No real key hashes to it, so it also serves as a marker for the
+    /// whole slot.
     pub(crate) const fn first_in_slot(slot: Slot) -> Self {
         Self((slot.number() as u128) << 116)
     }
 
-    /// The 16 bytes under which the state is stored.
+    /// The state's key in the store. Big-endian, so that each slot's rows are contiguous.
     pub(crate) const fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }
 
-    /// The reverse of [`StateId::to_bytes`].
     pub(crate) const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(u128::from_be_bytes(bytes))
     }
@@ -71,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_policy_of_a_key_lives_in_the_keys_slot() {
+    fn all_policies_of_a_key_share_its_slot() {
         let hash = KeyHash(0xabc0_0000_0000_0000_0123_4567_89ab_cdef);
         assert_eq!(hash.state_id(0).slot(), Slot::new(0xabc).unwrap());
         assert_eq!(hash.state_id(u64::MAX).slot(), Slot::new(0xabc).unwrap());

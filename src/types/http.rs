@@ -1,25 +1,26 @@
-//! How the HTTP edge is to answer: words that the configuration and the edge share.
+//! Settings of the HTTP frontend that are shared with the configuration.
 
 use std::fmt;
 
-/// Where the key of a check comes from that names none.
+/// Where to take the key from when an HTTP request does not specify one.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum KeyFrom {
-    /// Nowhere: every check names its key. The default.
+    /// Every request must specify its key. This is the default.
     #[default]
     Request,
-    /// The value of this header, in small letters.
+    /// The value of the header with this lowercase name.
     Header(String),
-    /// The client's address; of IPv6 the first 64 bits, which one customer has to itself.
+    /// The client's IP address. For IPv6 this is the /64 prefix, which usually identifies one
+    /// customer.
     ClientAddress,
 }
 
-/// What whoever changes counts over HTTP must show. It is never shown in logs or messages.
+/// The secret that authorizes HTTP requests which modify counts. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BearerToken(String);
 
-/// Why a text is not a token.
+/// The text is not a valid [`BearerToken`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a token has {} to {} letters, digits or any of `-._~+/=`",
@@ -29,27 +30,27 @@ pub struct BearerToken(String);
 pub struct InvalidToken;
 
 impl BearerToken {
-    /// Fewest bytes of a token: shorter ones can be guessed.
+    /// Minimum length. Shorter tokens could be guessed.
     pub const MIN_BYTES: usize = 16;
-    /// Most bytes of a token.
+    /// Maximum length.
     pub const MAX_BYTES: usize = 512;
 
-    /// Reads a token; space around it is left out, as an editor leaves some at the end of a file.
+    /// Parses a token, ignoring surrounding whitespace such as a file's trailing newline.
     ///
     /// # Errors
-    /// [`InvalidToken`].
+    /// [`InvalidToken`] if its length is out of range or it contains other characters than letters,
+    /// digits and `-._~+/=`.
     pub fn parse(text: &str) -> Result<Self, InvalidToken> {
         let text = text.trim();
-        let long_enough = (Self::MIN_BYTES..=Self::MAX_BYTES).contains(&text.len());
-        let fit = |b: u8| b.is_ascii_alphanumeric() || b"-._~+/=".contains(&b);
-        if long_enough && text.bytes().all(fit) {
+        let valid_length = (Self::MIN_BYTES..=Self::MAX_BYTES).contains(&text.len());
+        let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-._~+/=".contains(&b);
+        if valid_length && text.bytes().all(is_allowed) {
             Ok(Self(text.to_owned()))
         } else {
             Err(InvalidToken)
         }
     }
 
-    /// Its bytes.
     pub(crate) const fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_long_plain_and_never_shown() {
+    fn tokens_are_validated_and_redacted() {
         let secret = "0123456789abcdef";
         let token = BearerToken::parse(&format!(" {secret}\n")).unwrap();
         assert_eq!(token.as_bytes(), secret.as_bytes());

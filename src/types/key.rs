@@ -1,28 +1,25 @@
-//! Which strings can be keys.
+//! Key validation.
 
-/// Longest key, in bytes of UTF-8.
+/// Maximum length of a key, in UTF-8 bytes.
 pub const MAX_KEY_BYTES: usize = 256;
 
-/// Why a string cannot be a key.
+/// Why a string is not a valid key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// Nearly always a header or field that was not there; limiting all such requests together
-    /// would be a surprise, so it is refused.
+    /// The key is empty. This usually means that a header or field was missing, and silently
+    /// putting all such requests under one limit would be surprising.
     #[error("the key is empty; send the user, address or API key that is limited")]
     Empty,
-    /// Longer than [`MAX_KEY_BYTES`].
+    /// The key is longer than [`MAX_KEY_BYTES`].
     #[error("the key has {bytes} bytes, at most {MAX_KEY_BYTES} are allowed; send a hash of it")]
     TooLong {
-        /// Its length in bytes.
+        /// The key's length in bytes.
         bytes: usize,
     },
 }
 
 /// Checks that `key` has 1 to [`MAX_KEY_BYTES`] bytes.
-///
-/// # Errors
-/// [`KeyError`], naming what is wrong. Nothing was counted.
 pub(crate) const fn validate_key(key: &str) -> Result<(), KeyError> {
     match key.len() {
         0 => Err(KeyError::Empty),

@@ -1,7 +1,5 @@
-//! Words shared by three or more rooms: parse, format, compare, nothing else.
-//!
-//! Nothing here decides anything, and nothing here uses another room. The one lock is here since those who
-//! wait by it are in rooms that may not use each other.
+//! Basic types shared across the crate: ids, slots, times and decisions. This module depends on no
+//! other.
 
 mod address;
 #[cfg(feature = "server")]
@@ -13,7 +11,7 @@ mod decision;
 mod durability;
 #[cfg_attr(
     not(feature = "server"),
-    expect(dead_code, reason = "a client alone needs a key's slot and no more")
+    expect(dead_code, reason = "a client needs only a key's slot")
 )]
 mod hash;
 mod header_style;
@@ -29,14 +27,17 @@ mod random;
 mod rate_limit_headers;
 #[cfg_attr(
     not(feature = "server"),
-    expect(dead_code, reason = "a client alone knows owners and no records")
+    expect(dead_code, reason = "a client needs slots but not their records")
 )]
 mod slot;
+#[cfg(feature = "server")]
 mod slot_array;
 mod time;
 mod wire;
 
 pub(crate) use address::parse_host_port;
+#[cfg(feature = "server")]
+pub(crate) use atomic_slot_set::AtomicSlotSet;
 #[cfg(feature = "server")]
 pub(crate) use byte_reader::{ByteReader, MalformedBytes, put_varint};
 pub use decision::{Allowed, Decision, Denied, Grant, ReservationId, Source};
@@ -68,5 +69,6 @@ pub(crate) use slot::{
     Epoch, MAX_REPLICAS, Position, Replicas, SlotConfig, SlotPosition, SlotRecord, SlotSet,
 };
 pub(crate) use slot::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT, Slot};
+#[cfg(feature = "server")]
 pub(crate) use slot_array::SlotArray;
 pub use time::{MonoTime, SlotTime};

@@ -1,8 +1,7 @@
-//! A lock that is a parameter, so that `shuttle` can run every line of what waits under it.
+//! A mutex trait, so that tests can run production code under `shuttle`'s scheduler.
 
-/// A lock around a value; real ones and `shuttle`'s.
+/// Implemented by `parking_lot`'s mutex and, in tests, by `shuttle`'s.
 pub(crate) trait GenericMutex<T>: Send + Sync {
-    /// A lock around `value`.
     fn new(value: T) -> Self;
     /// Runs `f` under the lock.
     fn with<R>(&self, f: impl FnOnce(&mut T) -> R) -> R;
@@ -18,7 +17,6 @@ impl<T: Send> GenericMutex<T> for parking_lot::Mutex<T> {
     }
 }
 
-/// The lock of `shuttle`.
 #[cfg(test)]
 pub(crate) struct ShuttleMutex<T>(shuttle::sync::Mutex<T>);
 

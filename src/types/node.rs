@@ -1,35 +1,36 @@
-//! What a node is called: an id born with its data directory, and how often it has started.
+//! Node identity.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Most nodes that a cluster remembers, those that have gone among them: who was removed must be known for
-/// ever. Each machine that is replaced is one more.
+/// Maximum number of nodes in a cluster's roster. Removed nodes are remembered forever, so every
+/// replaced machine adds one.
 pub(crate) const MAX_KNOWN_NODES: usize = 4096;
 
-/// Greatest weight of a node. The ring has 1024 points for each unit; with 16 that of a hundred such nodes
-/// has 1.6 million, and more would be slow to make.
+/// Maximum weight of a node. Each unit adds 1024 virtual nodes to the ring, so 100 nodes of this
+/// weight make 1.6 million; more would be slow to build.
 #[cfg(feature = "server")]
 pub(crate) const MAX_WEIGHT: u32 = 16;
 
-/// 128 random bits, born with the data directory; printed like a UUID. Aligned like its neighbours, so
-/// that an epoch takes 24 bytes and not 32: they lie in tables for each slot.
+/// A node's identity: 128 random bits, generated with its data directory and displayed like a UUID.
+///
+/// Aligned to 8 bytes so that an `Epoch`, which is stored per slot, takes 24 bytes instead of 32.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[repr(Rust, packed(8))]
 pub(crate) struct NodeId(pub(crate) u128);
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let n = self.0;
+        let bits = self.0;
         write!(
             f,
             "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
-            n >> 96,
-            (n >> 80) & 0xffff,
-            (n >> 64) & 0xffff,
-            (n >> 48) & 0xffff,
-            n & 0xffff_ffff_ffff
+            bits >> 96,
+            (bits >> 80) & 0xffff,
+            (bits >> 64) & 0xffff,
+            (bits >> 48) & 0xffff,
+            bits & 0xffff_ffff_ffff
         )
     }
 }
@@ -40,7 +41,8 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// How often the node has started on its data directory; stored before the node serves.
+/// The number of times a node has started from its data directory. Persisted before the node
+/// serves.
 #[cfg(feature = "server")]
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,

@@ -1,24 +1,21 @@
-//! `SplitMix64` (Steele, Lea and Flood, 2014): a seed tells all that follows, on every machine and with
-//! every version of every crate. Its numbers are even and keep no secret.
+//! A small pseudo-random generator whose output never changes with the platform or a dependency.
 
-/// See the module.
+/// `SplitMix64` (Steele, Lea and Flood, 2014). Not cryptographically secure.
 #[derive(Debug, Clone)]
 pub(crate) struct SplitMix64(u64);
 
 impl SplitMix64 {
-    /// The numbers of this seed.
     pub(crate) const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next 64 bits.
     pub(crate) const fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.0)
     }
 }
 
-/// Spreads the bits of a number.
+/// The `SplitMix64` finalizer, usable as an integer hash.
 pub(crate) const fn mix(bits: u64) -> u64 {
     let bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -30,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_numbers_are_those_of_the_reference() {
+    fn matches_the_reference_implementation() {
         let mut random = SplitMix64::new(1_234_567);
         let numbers = [(); 3].map(|()| random.next());
         assert_eq!(

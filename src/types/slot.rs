@@ -1,4 +1,4 @@
-//! Slots, the fixed parts of the key space, and who owns them.
+//! Slots, the fixed partitions of the key space, and the types that describe their ownership.
 
 use std::fmt;
 use std::iter::successors;
@@ -7,21 +7,22 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeId, SlotTime};
 
-/// Number of slots; fixed when a cluster is created.
+/// The number of slots. It never changes.
 pub(crate) const SLOT_COUNT: u16 = 4096;
 
-/// Most replicas that a slot may have.
+/// Maximum number of replicas of a slot, including its owner.
 pub(crate) const MAX_REPLICAS: usize = 5;
 
-/// Of how many holders of a slot clients are told: its owner, and the two that would take over first.
+/// The number of a slot's replicas that clients learn about: the owner and its first two
+/// successors.
 pub(crate) const MAX_ADVERTISED_REPLICAS: usize = 3;
 
-/// One of [`SLOT_COUNT`] fixed parts of the key space.
+/// One of the [`SLOT_COUNT`] partitions of the key space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Slot(u16);
 
 impl Slot {
-    /// The slot numbered `number`, or `None` if there is no such slot.
+    /// Returns `None` if `number` is out of range.
     pub(crate) const fn new(number: u16) -> Option<Self> {
         if number < SLOT_COUNT {
             Some(Self(number))
@@ -30,17 +31,15 @@ impl Slot {
         }
     }
 
-    /// The slot of a 128-bit hash: its top 12 bits.
+    /// Takes the top 12 bits of a hash.
     pub(super) const fn from_hash(hash: u128) -> Self {
         Self((hash >> 116) as u16)
     }
 
-    /// The slot's number, below [`SLOT_COUNT`].
     pub(crate) const fn number(self) -> u16 {
         self.0
     }
 
-    /// The slot's number as a place in a list of all slots.
     pub(crate) const fn index(self) -> usize {
         self.0 as usize
     }
@@ -57,20 +56,21 @@ impl fmt::Display for Slot {
     }
 }
 
-/// A reign over a slot, and the ballot that it was won with: a counter above all seen, and the node
-/// that reigns. No node uses one twice, so no two reigns share one.
+/// A period of ownership of a slot, like a Raft term. It is also the Paxos ballot with which the
+/// owner was elected.
+///
+/// Ordered by counter, then by node. A node never reuses a counter, so epochs are unique.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub(crate) struct Epoch {
-    /// Compared first.
     pub(crate) counter: u64,
-    /// Tells apart who chose the same counter.
+    /// The proposer, which owns the slot during this epoch.
     pub(crate) node: NodeId,
 }
 
 impl Epoch {
-    /// Below every epoch of a node.
+    /// Lower than every real epoch.
     pub(crate) const ZERO: Self = Self {
         counter: 0,
         node: NodeId(0),
@@ -83,7 +83,7 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// The nodes that hold a slot, at most [`MAX_REPLICAS`], each once, in the order of their rank.
+/// A slot's replica set: up to [`MAX_REPLICAS`] distinct nodes, in order of failover priority.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) struct Replicas {
     nodes: [NodeId; MAX_REPLICAS],
@@ -91,38 +91,32 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    /// Just `node`.
     pub(crate) fn single(node: NodeId) -> Self {
         Self::from_nodes(&[node])
     }
 
-    /// The first [`MAX_REPLICAS`] of `nodes`, each once.
+    /// Takes the first [`MAX_REPLICAS`] distinct nodes.
     pub(crate) fn from_nodes(nodes: &[NodeId]) -> Self {
         let mut replicas = Self::default();
         for &node in nodes {
-            if replicas.contains(node) {
-                continue;
+            let len = usize::from(replicas.len);
+            if len < MAX_REPLICAS && !replicas.contains(node) {
+                replicas.nodes[len] = node;
+                replicas.len += 1;
             }
-            let Some(place) = replicas.nodes.get_mut(usize::from(replicas.len)) else {
-                break;
-            };
-            *place = node;
-            replicas.len = replicas.len.saturating_add(1);
         }
         replicas
     }
 
-    /// The nodes, by rank.
     pub(crate) fn as_slice(&self) -> &[NodeId] {
-        self.nodes.get(..usize::from(self.len)).unwrap_or(&[])
+        &self.nodes[..usize::from(self.len)]
     }
 
-    /// Whether `node` is one of them.
     pub(crate) fn contains(&self, node: NodeId) -> bool {
         self.as_slice().contains(&node)
     }
 
-    /// How many make a majority.
+    /// The size of a majority.
     pub(crate) fn quorum(&self) -> usize {
         self.as_slice().len() / 2 + 1
     }
@@ -134,47 +128,42 @@ impl fmt::Debug for Replicas {
     }
 }
 
-/// What was chosen about a slot: who owns it since which epoch, and who holds it.
+/// A slot's configuration: the value that consensus chooses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct SlotConfig {
-    /// Counts the configurations of the slot; one is chosen for each version.
+    /// Increases with every reconfiguration. Exactly one configuration is chosen per version.
     pub(crate) version: u64,
-    /// The owner's reign.
+    /// The owner's epoch.
     pub(crate) epoch: Epoch,
-    /// Who decides.
+    /// The node that decides the slot's checks.
     pub(crate) owner: NodeId,
-    /// Who holds the state, the owner among them.
+    /// The nodes that store the slot, including the owner.
     pub(crate) replicas: Replicas,
 }
 
-/// A slot and what was chosen about it: the durable slot record.
+/// A slot's chosen configuration, as stored and exchanged between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct SlotRecord {
-    /// Which slot.
     pub(crate) slot: Slot,
-    /// What was chosen.
     pub(crate) chosen: SlotConfig,
 }
 
-/// How far the state of a slot is: so many commits within a reign.
+/// A position in a slot's replicated log. Ordered by epoch, then by index.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub(crate) struct Position {
-    /// The reign.
     pub(crate) epoch: Epoch,
-    /// The slot's commits in it.
+    /// The number of commits to the slot within the epoch.
     pub(crate) index: u64,
 }
 
-/// How far the state of a slot is, and what its clock shows.
+/// A slot's log position and clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotPosition {
-    /// Which slot.
     pub(crate) slot: Slot,
-    /// How far its state is.
     pub(crate) position: Position,
-    /// The highest slot time that it has seen.
+    /// The latest slot time that the slot has reached.
     pub(crate) clock: SlotTime,
 }
 
@@ -183,73 +172,64 @@ pub(crate) struct SlotPosition {
 pub(crate) struct SlotSet([u64; SLOT_COUNT as usize / 64]);
 
 impl SlotSet {
-    /// No slot.
     pub(crate) const EMPTY: Self = Self([0; SLOT_COUNT as usize / 64]);
 
-    /// Adds a slot.
-    pub(crate) fn insert(&mut self, slot: Slot) {
-        if let Some(word) = self.0.get_mut(slot.index() / 64) {
-            *word |= 1 << (slot.index() % 64);
-        }
+    pub(crate) const fn insert(&mut self, slot: Slot) {
+        self.0[slot.index() / 64] |= 1 << (slot.index() % 64);
     }
 
-    /// Removes a slot.
-    pub(crate) fn remove(&mut self, slot: Slot) {
-        if let Some(word) = self.0.get_mut(slot.index() / 64) {
-            *word &= !(1 << (slot.index() % 64));
-        }
+    pub(crate) const fn remove(&mut self, slot: Slot) {
+        self.0[slot.index() / 64] &= !(1 << (slot.index() % 64));
     }
 
-    /// Adds or removes a slot.
-    pub(crate) fn set(&mut self, slot: Slot, is_in: bool) {
-        if is_in {
+    /// Inserts `slot` if `present` is true, and removes it otherwise.
+    pub(crate) const fn set(&mut self, slot: Slot, present: bool) {
+        if present {
             self.insert(slot);
         } else {
             self.remove(slot);
         }
     }
 
-    /// Removes the slots that are in another set.
     pub(crate) fn remove_all(&mut self, slots: &Self) {
         for (word, removed) in self.0.iter_mut().zip(&slots.0) {
             *word &= !removed;
         }
     }
 
-    /// Whether the slot is in it.
-    pub(crate) fn contains(&self, slot: Slot) -> bool {
-        let word = self.0.get(slot.index() / 64).copied().unwrap_or(0);
-        word & (1 << (slot.index() % 64)) != 0
+    pub(crate) const fn contains(&self, slot: Slot) -> bool {
+        self.0[slot.index() / 64] & (1 << (slot.index() % 64)) != 0
     }
-
-    /// Whether no slot is in it.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.iter().all(|&word| word == 0)
     }
 
-    /// How many slots are in it.
     pub(crate) fn len(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// The slots in it, in order.
+    /// Iterates over the slots in ascending order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
         let words = self.0.iter().zip((0..SLOT_COUNT).step_by(64));
         words.flat_map(|(&word, first)| {
-            // Each without the lowest bit of the one before.
-            let rests = successors(Some(word), |rest| Some(rest & rest.wrapping_sub(1)));
-            let rests = rests.take_while(|&rest| rest != 0);
-            #[expect(clippy::cast_possible_truncation, reason = "a bit's place is below 64")]
-            rests.map(move |rest| Slot(first | rest.trailing_zeros() as u16))
+            // Clear the lowest set bit until none is left.
+            let remaining = successors(Some(word), |bits| Some(bits & bits.wrapping_sub(1)));
+            let remaining = remaining.take_while(|&bits| bits != 0);
+            #[expect(clippy::cast_possible_truncation, reason = "a bit index is below 64")]
+            remaining.map(move |bits| Slot(first | bits.trailing_zeros() as u16))
         })
     }
 
-    /// The words of the bitmap, for the wire.
+    /// The first slot in the set whose index is at least `index`.
+    pub(crate) fn first_from(&self, index: usize) -> Option<Slot> {
+        self.iter().find(|slot| slot.index() >= index)
+    }
+
+    /// The raw bitmap, for serialization.
     pub(crate) const fn words(&self) -> &[u64; SLOT_COUNT as usize / 64] {
         &self.0
     }
 
-    /// A set from the words of its bitmap.
     #[expect(
         clippy::large_types_passed_by_value,
         reason = "the words become the set"
@@ -303,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_are_each_there_once_and_have_a_majority() {
+    fn replicas_are_deduplicated_and_quorum_is_a_majority() {
         let nodes: Vec<NodeId> = [3, 1, 3, 2].map(NodeId).to_vec();
         let replicas = Replicas::from_nodes(&nodes);
         assert_eq!(replicas.as_slice(), [3, 1, 2].map(NodeId));
@@ -312,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_holds_what_was_put_in() {
+    fn slot_set_supports_insertion_removal_and_iteration() {
         let slots = [0, 63, 64, 4095].map(|n| Slot::new(n).unwrap());
         let mut set: SlotSet = slots.into_iter().collect();
         assert_eq!(set.iter().collect::<Vec<_>>(), slots);

@@ -1,47 +1,47 @@
-//! The two times of the limiter. Neither is wall time.
+//! The limiter's two notions of time. Neither is wall-clock time.
 
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Milliseconds of a slot clock: it only moves while the slot is owned, never faster than real
-/// time, and never backwards (see `limiter::slot_clock`).
+/// A reading of a slot clock, in milliseconds. A slot clock advances only while its slot has an
+/// owner, never faster than real time, and never backwards.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct SlotTime(u64);
 
 impl SlotTime {
-    /// The clock's beginning.
+    /// The clock's origin.
     pub const ZERO: Self = Self(0);
 
-    /// The last time that can be told.
+    /// The latest representable time.
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The time `ms` milliseconds after the clock's beginning.
+    /// The time `ms` milliseconds after the origin.
     pub const fn from_ms(ms: u64) -> Self {
         Self(ms)
     }
 
-    /// Milliseconds since the clock's beginning.
+    /// Milliseconds since the origin.
     pub const fn as_ms(self) -> u64 {
         self.0
     }
 
-    /// This time plus `ms`, or the last representable one.
+    /// Adds `ms`, saturating at [`Self::MAX`].
     #[must_use]
     pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 
-    /// This time less `ms`, or the clock's beginning.
+    /// Subtracts `ms`, saturating at [`Self::ZERO`].
     #[must_use]
     pub const fn minus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_sub(ms))
     }
 
-    /// This time moved by `ms`, within the clock's range.
+    /// Adds a signed offset, saturating at both ends.
     #[cfg(feature = "server")]
     pub(crate) const fn shifted(self, ms: i64) -> Self {
         Self(self.0.saturating_add_signed(ms))
@@ -59,8 +59,8 @@ impl fmt::Display for SlotTime {
     }
 }
 
-/// Nanoseconds of the machine's monotonic clock, as `node::clock` reads it; comparable between processes of
-/// one boot and time namespace, meaningless across them.
+/// A reading of the machine's monotonic clock, in nanoseconds. Comparable between processes only
+/// within one boot and time namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct MonoTime(u64);
 
@@ -75,12 +75,12 @@ impl MonoTime {
         self.0
     }
 
-    /// This time plus `wait`, or the last representable one.
+    /// Adds `duration`, saturating.
     #[must_use]
-    pub fn plus(self, wait: Duration) -> Self {
+    pub fn plus(self, duration: Duration) -> Self {
         Self(
             self.0
-                .saturating_add(u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX)),
+                .saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
         )
     }
 

@@ -1,20 +1,18 @@
-//! Descriptors: which policy and key a list of `(key, value)` entries stands for, as Envoy sends
-//! them.
+//! Maps Envoy's rate limit descriptors, which are lists of `(key, value)` entries, to a policy and
+//! a key.
 //!
-//! - [`rule`]: one rule: what it matches, and what then holds.
-//! - [`template`]: the key under which a descriptor is counted.
-//! - [`rules`]: all rules of a domain, and which one a descriptor is held to.
-//!
-//! Pure: nothing is decided here but names.
+//! [`DomainRules::find`] selects the rule for a descriptor, and [`DescriptorRule::key`] builds the
+//! key
+//! under which it is counted.
 
 mod rule;
-mod rules;
 mod template;
 #[cfg(test)]
 mod tests;
+mod tree;
 
 pub use rule::{DescriptorRule, EntryMatch, RuleAction, ValueMatch};
-pub use rules::{DescriptorRules, DomainRules, MAX_ENTRIES};
 pub use template::{KeyTemplate, TemplateError, join_values};
+pub use tree::{DescriptorRules, DomainRules, MAX_ENTRIES};
 
 pub use crate::types::HeaderStyle;

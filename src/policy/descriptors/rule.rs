@@ -1,48 +1,64 @@
-//! One rule for descriptors: the entries it matches, and what then holds.
+//! A single descriptor rule: what it matches, and the action it takes.
 
-use super::template::KeyTemplate;
+use super::template::{KeyTemplate, join_values};
 
-/// What the value of an entry must be.
+/// A condition on the value of a descriptor entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ValueMatch {
-    /// This.
+    /// Matches exactly this value.
     Exact(String),
-    /// Anything that begins so.
+    /// Matches every value with this prefix.
     Prefix(String),
-    /// Anything.
+    /// Matches every value.
     Any,
 }
 
-/// What an entry must be.
+/// A condition on one descriptor entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryMatch {
-    /// Its key, in full.
+    /// The entry's key, which must match exactly.
     pub key: String,
-    /// Its value.
+    /// The condition on the entry's value.
     pub value: ValueMatch,
 }
 
-/// What holds for a descriptor.
+/// What to do with a descriptor that matches a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuleAction {
-    /// A policy, under a key that is made of the descriptor's values.
+    /// Check it against a policy.
     Limit {
-        /// Its name.
+        /// The policy's name.
         policy: String,
-        /// How the key is made; `None`: of all values, see [`super::joined`].
+        /// How to build the key. If `None`, all values are combined by [`join_values`].
         key: Option<KeyTemplate>,
     },
-    /// It always passes, and nothing is counted.
+    /// Always allow it, without counting.
     Unlimited,
-    /// It never passes, and nothing is counted.
+    /// Always deny it, without counting.
     Blocked,
 }
 
-/// A rule: a descriptor of just these entries, in this order, is held to this.
+/// A rule for the descriptors that have exactly these entries, in this order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DescriptorRule {
-    /// One for each entry of the descriptor; at least one.
+    /// One condition per entry. Never empty.
     pub entries: Vec<EntryMatch>,
-    /// What then holds.
+    /// What to do with a matching descriptor.
     pub action: RuleAction,
+}
+
+impl DescriptorRule {
+    /// Builds the key for a matching descriptor. Returns `None` if the action counts nothing.
+    pub fn key(&self, entries: &[(&str, &str)]) -> Option<String> {
+        match &self.action {
+            RuleAction::Limit {
+                key: Some(template),
+                ..
+            } => Some(template.render(entries)),
+            RuleAction::Limit { key: None, .. } => {
+                Some(join_values(entries.iter().map(|(_, value)| *value)))
+            }
+            RuleAction::Unlimited | RuleAction::Blocked => None,
+        }
+    }
 }

@@ -1,20 +1,18 @@
-//! The key under which a descriptor is counted, made of its values.
-//!
-//! A template is text with names of entries in braces: `"{remote_address}"`, `"{path}|{user#2}"`.
-//! `{name}` stands for the value of the first entry of this key, `{name#2}` for that of the second.
-//! A brace that is meant as such is written twice. Values are put in as they are: a separator that
-//! values can hold lets two descriptors have one key. Without a template that cannot be, see
-//! [`joined`].
+//! Builds the key under which a descriptor is counted.
 
 use std::fmt;
 
-/// What separates values in [`joined`].
+/// Separates the values in [`join_values`].
 const SEPARATOR: char = '|';
 
-/// What an empty key is written as, since no key is empty.
-const EMPTY: &str = "\"\"";
+/// Replaces an empty key, which would be invalid.
+const EMPTY_KEY: &str = "\"\"";
 
-/// How a key is made of a descriptor's values.
+/// A pattern that builds a key from a descriptor's values, such as `"{path}|{user#2}"`.
+///
+/// `{name}` is the value of the first entry with that key, and `{name#2}` that of the second. A
+/// literal brace is doubled. Values are not escaped, so two descriptors can share a key if their
+/// values contain the template's separator. [`join_values`] does not have that problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyTemplate {
     text: String,
@@ -24,45 +22,45 @@ pub struct KeyTemplate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Segment {
     Text(String),
-    /// The value of the `nth` entry, from 0, with this key.
+    /// The value of the `nth` (zero-based) entry with this key.
     Value {
         key: String,
         nth: usize,
     },
 }
 
-/// Why a text is no template.
+/// Why a text is not a valid [`KeyTemplate`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TemplateError {
-    /// It is empty.
+    /// The template is empty.
     #[error("the key is empty; leave it out to count by all values")]
     Empty,
-    /// A brace stands alone.
-    #[error("a brace stands alone; write {{entry}} for a value, and a brace itself twice")]
+    /// A brace is unmatched, or a placeholder is empty or nested.
+    #[error("unmatched brace; write {{entry}} for a value, and double a brace to use it literally")]
     UnmatchedBrace,
 }
 
 impl KeyTemplate {
-    /// The template that `text` says.
+    /// Parses a template.
     ///
     /// # Errors
-    /// [`TemplateError`].
+    /// [`TemplateError`] if it is empty or its braces are malformed.
     pub fn parse(text: &str) -> Result<Self, TemplateError> {
         if text.is_empty() {
             return Err(TemplateError::Empty);
         }
-        let mut pieces = Vec::new();
-        let mut plain = String::new();
+        let mut segments = Vec::new();
+        let mut literal = String::new();
         let mut rest = text;
-        while let Some(at) = rest.find(['{', '}']) {
-            let (before, after) = rest.split_at(at);
-            plain.push_str(before);
+        while let Some(brace) = rest.find(['{', '}']) {
+            let (before, after) = rest.split_at(brace);
+            literal.push_str(before);
             if let Some(after) = after.strip_prefix("{{") {
-                plain.push('{');
+                literal.push('{');
                 rest = after;
             } else if let Some(after) = after.strip_prefix("}}") {
-                plain.push('}');
+                literal.push('}');
                 rest = after;
             } else {
                 let inner = after
@@ -72,49 +70,46 @@ impl KeyTemplate {
                 if name.is_empty() || name.contains('{') {
                     return Err(TemplateError::UnmatchedBrace);
                 }
-                if !plain.is_empty() {
-                    pieces.push(Segment::Text(std::mem::take(&mut plain)));
+                if !literal.is_empty() {
+                    segments.push(Segment::Text(std::mem::take(&mut literal)));
                 }
-                pieces.push(Segment::named(name));
+                segments.push(Segment::placeholder(name));
                 rest = after;
             }
         }
-        plain.push_str(rest);
-        if !plain.is_empty() {
-            pieces.push(Segment::Text(plain));
+        literal.push_str(rest);
+        if !literal.is_empty() {
+            segments.push(Segment::Text(literal));
         }
         let text = text.to_owned();
-        Ok(Self {
-            text,
-            segments: pieces,
-        })
+        Ok(Self { text, segments })
     }
 
-    /// The text that reads as this template.
+    /// The template's source text.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// The first value that it asks for and a descriptor of entries with these keys does not have;
-    /// as it is written in braces.
+    /// Returns the first placeholder, without its braces, that has no value in a descriptor whose
+    /// entries have these `keys`.
     pub fn first_missing_entry<'k>(
         &self,
         keys: &(impl Iterator<Item = &'k str> + Clone),
     ) -> Option<String> {
-        self.segments.iter().find_map(|piece| match piece {
+        self.segments.iter().find_map(|segment| match segment {
             Segment::Text(_) => None,
             Segment::Value { key, nth } => {
-                let found = keys.clone().filter(|it| it == key).nth(*nth).is_some();
-                (!found).then(|| piece.to_string())
+                let found = keys.clone().filter(|name| name == key).nth(*nth).is_some();
+                (!found).then(|| segment.to_string())
             }
         })
     }
 
-    /// The key of a descriptor. Never empty; it may be longer than a key may be.
+    /// Builds the key for a descriptor. It is never empty, but may exceed the maximum key length.
     pub fn render(&self, entries: &[(&str, &str)]) -> String {
         let mut out = String::new();
-        for piece in &self.segments {
-            out.push_str(match piece {
+        for segment in &self.segments {
+            out.push_str(match segment {
                 Segment::Text(text) => text,
                 Segment::Value { key, nth } => entries
                     .iter()
@@ -128,7 +123,7 @@ impl KeyTemplate {
 }
 
 impl Segment {
-    fn named(name: &str) -> Self {
+    fn placeholder(name: &str) -> Self {
         let numbered = name.rsplit_once('#').and_then(|(key, number)| {
             let nth = number.parse::<usize>().ok()?.checked_sub(1)?;
             (!key.is_empty()).then(|| Self::Value {
@@ -148,17 +143,17 @@ impl fmt::Display for Segment {
         match self {
             Self::Text(text) => f.write_str(text),
             Self::Value { key, nth: 0 } => f.write_str(key),
-            Self::Value { key, nth } => write!(f, "{key}#{}", nth.saturating_add(1)),
+            Self::Value { key, nth } => write!(f, "{key}#{}", nth + 1),
         }
     }
 }
 
-/// The key of a descriptor without a template: its values with `|` between them, where a `|` or `\`
-/// of a value has a `\` before it, so that different values make different keys.
+/// Builds the default key of a descriptor: its values joined by `|`. Any `|` or `\` in a value is
+/// escaped with `\`, so different values always give different keys.
 pub fn join_values<'v>(values: impl Iterator<Item = &'v str>) -> String {
     let mut out = String::new();
-    for (n, value) in values.enumerate() {
-        if n > 0 {
+    for (index, value) in values.enumerate() {
+        if index > 0 {
             out.push(SEPARATOR);
         }
         for c in value.chars() {
@@ -173,7 +168,7 @@ pub fn join_values<'v>(values: impl Iterator<Item = &'v str>) -> String {
 
 fn non_empty(key: String) -> String {
     if key.is_empty() {
-        EMPTY.to_owned()
+        EMPTY_KEY.to_owned()
     } else {
         key
     }

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// `key`, `key=value` or `key=prefix*`, with blanks between the entries.
+/// Parses space-separated conditions of the form `key`, `key=value` or `key=prefix*`.
 fn entries(text: &str) -> Vec<EntryMatch> {
     let entry = |text: &str| {
         let (key, value) = text.split_once('=').unwrap_or((text, "*"));
@@ -19,10 +19,10 @@ fn entries(text: &str) -> Vec<EntryMatch> {
 }
 
 fn rules(texts: &[&str]) -> DomainRules {
-    let rule = |(n, text): (usize, &&str)| DescriptorRule {
+    let rule = |(index, text): (usize, &&str)| DescriptorRule {
         entries: entries(text),
         action: RuleAction::Limit {
-            policy: n.to_string(),
+            policy: index.to_string(),
             key: None,
         },
     };
@@ -31,12 +31,14 @@ fn rules(texts: &[&str]) -> DomainRules {
 }
 
 fn descriptor(text: &str) -> Vec<(&str, &str)> {
-    let entries = text.split(' ').filter(|it| !it.is_empty());
-    entries.map(|it| it.split_once('=').unwrap()).collect()
+    let entries = text.split(' ').filter(|entry| !entry.is_empty());
+    entries
+        .map(|entry| entry.split_once('=').unwrap())
+        .collect()
 }
 
 #[test]
-fn the_most_exact_child_is_taken_at_each_level_and_there_is_no_way_back() {
+fn the_most_specific_child_is_taken_at_each_level_without_backtracking() {
     let domain = rules(&[
         "a", "a=1", "a=1 b", "a b=2", "p=x*", "p=xy*", "p=xyz", "c d e",
     ]);
@@ -45,7 +47,7 @@ fn the_most_exact_child_is_taken_at_each_level_and_there_is_no_way_back() {
         ("a=1", Some(1)),
         ("a=1 b=7", Some(2)),
         ("a=9 b=2", Some(3)),
-        // The first entry leads to `a=1`, which has no `b=2` but any `b`.
+        // The first entry selects `a=1`, which has a wildcard `b` but no `b=2`.
         ("a=1 b=2", Some(2)),
         ("a=9 b=3", None),
         ("p=xa", Some(4)),
@@ -61,13 +63,19 @@ fn the_most_exact_child_is_taken_at_each_level_and_there_is_no_way_back() {
     ];
     for (text, expected) in cases {
         let found = domain.find(&descriptor(text));
-        let found = found.map(|it| domain.rules().iter().position(|rule| rule == it).unwrap());
+        let found = found.map(|found| {
+            domain
+                .rules()
+                .iter()
+                .position(|rule| rule == found)
+                .unwrap()
+        });
         assert_eq!(found, expected, "{text}");
     }
 }
 
 #[test]
-fn keys_are_made_of_values() {
+fn templates_substitute_values() {
     let cases = [
         ("{ip}", "ip=10.0.0.1 path=/a", "10.0.0.1"),
         ("{path}@{ip}", "ip=1 path=/a", "/a@1"),
@@ -87,14 +95,14 @@ fn keys_are_made_of_values() {
 }
 
 #[test]
-fn a_template_tells_what_it_lacks() {
-    let lacking = |text: &str| {
+fn templates_report_missing_entries() {
+    let first_missing = |text: &str| {
         let template = KeyTemplate::parse(text).unwrap();
         template.first_missing_entry(&["a", "b", "a"].into_iter())
     };
-    assert_eq!(lacking("{a}{a#2}{b}x"), None);
-    assert_eq!(lacking("{a}{b#2}{c}"), Some("b#2".to_owned()));
-    assert_eq!(lacking("{c}"), Some("c".to_owned()));
+    assert_eq!(first_missing("{a}{a#2}{b}x"), None);
+    assert_eq!(first_missing("{a}{b#2}{c}"), Some("b#2".to_owned()));
+    assert_eq!(first_missing("{c}"), Some("c".to_owned()));
 }
 
 proptest! {
@@ -107,9 +115,10 @@ proptest! {
         prop_assert_eq!(key(&one) == key(&other), one == other);
     }
 
-    /// As envoyproxy/ratelimit does it: a map a level, looked up by `key_value`, by prefix, by key.
+    /// The model is envoyproxy/ratelimit's lookup: per level, by exact value, then prefix, then
+    /// key.
     #[test]
-    fn rules_are_found_as_level_by_level_lookups_find_them(
+    fn lookup_matches_a_level_by_level_model(
         texts in vec("[ab](=[12]?[*1])?( [ab](=[12]?[*1])?){0,2}", 1..12),
         text in "[ab]=[12]{1,2}( [ab]=[12]{1,2}){0,2}",
     ) {
@@ -121,8 +130,8 @@ proptest! {
         for (key, value) in &descriptor {
             let rank = |entry: &EntryMatch| match &entry.value {
                 _ if entry.key != *key => None,
-                ValueMatch::Exact(it) if it == value => Some(100),
-                ValueMatch::Prefix(it) if value.starts_with(it.as_str()) => Some(1 + it.len()),
+                ValueMatch::Exact(pattern) if pattern == value => Some(100),
+                ValueMatch::Prefix(pattern) if value.starts_with(pattern.as_str()) => Some(1 + pattern.len()),
                 ValueMatch::Any => Some(0),
                 ValueMatch::Exact(_) | ValueMatch::Prefix(_) => None,
             };
@@ -134,7 +143,7 @@ proptest! {
             });
         }
         let ends = level.into_iter().filter(|(_, rest)| rest.is_empty());
-        let expected = ends.map(|(n, _)| n).next_back();
+        let expected = ends.map(|(index, _)| index).next_back();
         let found = domain.find(&descriptor).map(|rule| match &rule.action {
             RuleAction::Limit { policy, .. } => policy.parse().unwrap(),
             RuleAction::Unlimited | RuleAction::Blocked => usize::MAX,

@@ -1,17 +1,14 @@
-//! The ring: which nodes *should* hold each slot, worked out from the members and their weights
-//! alone, so that all nodes with the same members name the same targets.
+//! The consistent-hash ring (Karger et al., 1997), built on the `hashring` crate.
 //!
-//! Consistent hashing (Karger et al., 1997) with the `hashring` crate: each node stands on the ring
-//! at [`VIRTUAL_NODES`] points (its virtual nodes) times its weight, and a slot goes to the nodes that follow
-//! its own point. Points are seeded xxh3 hashes of these bytes:
+//! Each node has [`VIRTUAL_NODES`] points on the ring per unit of weight, and a slot belongs to the
+//! nodes that follow its own point. A point's position is the seeded xxh3 hash of:
 //!
-//! | bytes | what |
+//! | point | bytes, little-endian |
 //! |---|---|
-//! | 16, 4 | a node's point: its id and the number of the point, little-endian |
-//! | 2 | a slot's point: its number, little-endian |
+//! | virtual node | node id (16), virtual node number (4) |
+//! | slot | slot number (2) |
 //!
-//! Nothing is decided here: a node that should own a slot does so once a slot record says it. How
-//! even the shares are is told, with figures, by the tests.
+//! The ring only proposes owners; consensus decides them. The tests record how balanced it is.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hash, Hasher};
@@ -21,41 +18,42 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::types::{MAX_WEIGHT, NodeId, Slot};
 
-/// Points on the ring for each unit of a node's weight. With 256, in three nodes of random ids the
-/// largest share was above 1.12 times the mean in one of twenty clusters; with 1024 in one of two
-/// hundred. What is left comes from the slots, which are 4096 and no more.
+/// Virtual nodes per unit of weight. In random three-node clusters, the largest share exceeded 1.12
+/// times the mean in 1 of 20 cases with 256, and in 1 of 200 with 1024. The remaining imbalance
+/// comes from having only 4096 slots.
 pub(crate) const VIRTUAL_NODES: u32 = 1024;
 
-/// Makes the ring's hashes others than those of any other use of xxh3. Never changes: all nodes of
-/// a cluster must agree.
+/// Separates the ring's hashes from other uses of xxh3. All nodes must agree, so it can never
+/// change.
 const SEED: u64 = 0x6472_6c2d_7269_6e67;
 
-/// Who should hold each slot.
 #[derive(Debug, Clone)]
 pub(crate) struct PlacementRing {
     points: HashRing<VirtualNode, Xxh3>,
-    /// The same points in their order, to walk on from the first: the crate copies the whole ring to
-    /// name the next ones.
+    /// The same points, sorted by position. `hashring` copies the whole ring to list a key's
+    /// successors, so [`Self::walk`] uses this instead.
     order: Vec<(u64, NodeId)>,
-    /// How many different nodes have a point.
+    /// The number of nodes with a non-zero weight.
     nodes: usize,
 }
 
 impl PlacementRing {
-    /// The ring of these nodes; one of weight 0 gets nothing, and one that is named twice has the
-    /// weight that is named last. Their order does not matter.
+    /// Builds the ring from `(node, weight)` pairs in any order. A node with weight 0 gets no
+    /// slots. If a node is listed twice, the last weight applies.
     pub(crate) fn new(members: &[(NodeId, u32)]) -> Self {
         let members: BTreeMap<NodeId, u32> = members.iter().copied().collect();
         let mut points = Vec::new();
         for (&node, &weight) in &members {
-            let numbers = 0..VIRTUAL_NODES.saturating_mul(weight.min(MAX_WEIGHT));
+            let numbers = 0..VIRTUAL_NODES * weight.min(MAX_WEIGHT);
             points.extend(numbers.map(|number| VirtualNode { node, number }));
         }
-        let place = |point: &VirtualNode| (point.place(), point.node);
-        let mut order: Vec<_> = points.iter().map(place).collect();
-        // Both sorts are stable and begin with the points by node and number, so that the order of
-        // points in one place does not depend on who was named first.
-        order.sort_by_key(|&(at, _)| at);
+        let mut order: Vec<_> = points
+            .iter()
+            .map(|point| (point.position(), point.node))
+            .collect();
+        // This sort and `hashring`'s are stable and start from the same order, so hash collisions
+        // resolve identically on all nodes.
+        order.sort_by_key(|&(position, _)| position);
         let mut ring = HashRing::with_hasher(Xxh3);
         ring.batch_add(points);
         let nodes = members.values().filter(|&&weight| weight > 0).count();
@@ -66,8 +64,8 @@ impl PlacementRing {
         }
     }
 
-    /// All nodes in the order in which they follow the slot on the ring, as far as it takes until
-    /// `enough` of those so far.
+    /// Returns the distinct nodes that follow `slot` on the ring, stopping as soon as `enough`
+    /// accepts the nodes found so far.
     pub(crate) fn walk(&self, slot: Slot, enough: impl Fn(&[NodeId]) -> bool) -> Vec<NodeId> {
         let mut found = Vec::new();
         let Some(owner) = self.owner(slot) else {
@@ -76,7 +74,7 @@ impl PlacementRing {
         found.push(owner);
         let start = self
             .order
-            .partition_point(|&(at, _)| at < SlotPoint(slot).place());
+            .partition_point(|&(position, _)| position < SlotPoint(slot).position());
         let (before, from_start) = self.order.split_at(start);
         for &(_, node) in from_start.iter().chain(before) {
             if found.len() >= self.nodes || enough(&found) {
@@ -89,7 +87,7 @@ impl PlacementRing {
         found
     }
 
-    /// Who should own each slot, in the order of the slots; `None` if no node takes any.
+    /// The target owner of each slot, or `None` if the ring is empty.
     #[cfg(test)]
     pub(crate) fn owners(&self) -> Option<Vec<NodeId>> {
         Slot::all().map(|slot| self.owner(slot)).collect()
@@ -100,7 +98,6 @@ impl PlacementRing {
     }
 }
 
-/// One of a node's points.
 #[derive(Debug, Clone, Copy)]
 struct VirtualNode {
     node: NodeId,
@@ -116,17 +113,17 @@ impl VirtualNode {
         bytes
     }
 
-    fn place(self) -> u64 {
+    fn position(self) -> u64 {
         Xxh3.hash_one(self)
     }
 }
 
-/// A slot's point.
+/// A slot's point on the ring.
 #[derive(Debug, Clone, Copy)]
 struct SlotPoint(Slot);
 
 impl SlotPoint {
-    fn place(self) -> u64 {
+    fn position(self) -> u64 {
         Xxh3.hash_one(self)
     }
 }
@@ -138,13 +135,13 @@ impl Hash for SlotPoint {
 }
 
 impl Hash for VirtualNode {
-    /// One write of exactly its bytes, so that nothing depends on how the standard library hashes.
+    /// Makes exactly one write, so the result does not depend on how `std` hashes integers.
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write(&self.bytes());
     }
 }
 
-/// Hashes what is written in one piece, as it is.
+/// Builds [`SingleWriteHasher`]s.
 #[derive(Debug, Clone, Copy)]
 struct Xxh3;
 
@@ -156,7 +153,7 @@ impl BuildHasher for Xxh3 {
     }
 }
 
-/// The hash of the last piece written.
+/// Hashes only the bytes of the last write.
 #[derive(Debug)]
 struct SingleWriteHasher(u64);
 

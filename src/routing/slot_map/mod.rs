@@ -1,14 +1,9 @@
-//! The slot map: who owns each slot, by the newest records that this node knows, and where the nodes
-//! are found.
+//! The slot map: this node's view of each slot's owner and of each node's address.
 //!
-//! Advice only: a node serves a slot because its register says so, never because of this map. One
-//! that is behind costs a check a way round, and the answer of the node that was asked in vain
-//! brings what was missing.
+//! The map is only used for routing. A node serves a slot because consensus has chosen it, never
+//! because of this map. A stale map costs a request an extra hop, and the redirect updates it.
 //!
-//! Of two pieces of news about a slot the one of the higher epoch stands, and of the same epoch the
-//! one of the higher version: chosen configurations rise in both.
-//!
-//! Whether a slot is this node's own is read without a lock; all else is under one.
+//! An update applies if it has a higher epoch, or the same epoch and a higher version.
 
 mod snapshot;
 
@@ -19,63 +14,60 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::RwLock;
 pub(crate) use snapshot::SlotMapSnapshot;
 
-use crate::types::{Epoch, NodeId, Replicas, SLOT_COUNT, Slot, SlotRecord};
+use crate::types::{Epoch, NodeId, Replicas, Slot, SlotArray, SlotRecord};
 
-/// See the module.
+/// The mutating methods return `true` if they changed anything.
 #[derive(Debug)]
 pub(crate) struct SlotMap {
     me: NodeId,
-    /// Of each slot whether this node is its owner in `state`.
-    mine: Box<[AtomicBool]>,
+    /// Mirrors `state`, so that routing to a local slot needs no lock.
+    is_local: SlotArray<AtomicBool>,
     state: RwLock<SlotMapState>,
 }
 
 #[derive(Debug)]
 struct SlotMapState {
-    owners: Vec<Option<SlotOwner>>,
-    /// Where the nodes of the roster are found.
+    owners: SlotArray<Option<SlotOwner>>,
     addresses: BTreeMap<NodeId, Arc<str>>,
-    policies: u64,
-    /// Made when asked for, dropped when anything changes.
-    directory: Option<Arc<SlotMapSnapshot>>,
+    policy_hash: u64,
+    /// Built on demand, and discarded on every change that affects it.
+    snapshot: Option<Arc<SlotMapSnapshot>>,
 }
 
-/// Who owns a slot, as far as is known.
+/// The latest known owner of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SlotOwner {
-    /// Its reign.
     pub(crate) epoch: Epoch,
-    /// Version of the newest record; of an earlier reign if the owner is known by a node's answer.
+    /// The version of the latest record. It predates `epoch` if the owner was learned from a
+    /// redirect.
     pub(crate) version: u64,
-    /// Who decides.
     pub(crate) node: NodeId,
-    /// Who holds the slot by the newest record.
+    /// The replicas in the latest record.
     pub(crate) replicas: Replicas,
 }
 
-/// Where a check goes, from this node's point of view.
+/// Where this node sends a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SlotRoute {
     /// This node owns the slot.
     Local,
-    /// Another node does.
+    /// Forward it to this owner.
     Proxy(NodeId),
-    /// No owner is known (yet).
+    /// No owner is known yet.
     Unknown,
 }
 
 impl SlotMap {
-    /// The map of node `me`, which knows of no owner yet.
+    /// Creates an empty map for the node `me`.
     pub(crate) fn new(me: NodeId) -> Self {
-        let slots = usize::from(SLOT_COUNT);
         Self {
             me,
-            mine: (0..slots).map(|_| AtomicBool::new(false)).collect(),
+            is_local: SlotArray::default(),
             state: RwLock::new(SlotMapState {
-                owners: vec![None; slots],
+                owners: SlotArray::filled(None),
                 addresses: BTreeMap::new(),
-                policies: 0,
-                directory: None,
+                policy_hash: 0,
+                snapshot: None,
             }),
         }
     }
@@ -83,35 +75,32 @@ impl SlotMap {
     /// Whether this node owns the slot. Takes no lock.
     #[inline]
     pub(crate) fn is_local(&self, slot: Slot) -> bool {
-        let mine = self.mine.get(slot.index());
-        mine.is_some_and(|mine| mine.load(Ordering::Acquire))
+        self.is_local[slot].load(Ordering::Acquire)
     }
 
-    /// Who owns the slot.
     pub(crate) fn owner(&self, slot: Slot) -> Option<NodeId> {
         self.owner_info(slot).map(|owner| owner.node)
     }
 
-    /// Where a check of the slot goes. Takes no lock if the slot is the node's own.
+    /// Takes no lock if the slot is local.
     #[inline]
     pub(crate) fn route(&self, slot: Slot) -> SlotRoute {
         if self.is_local(slot) {
             return SlotRoute::Local;
         }
         match self.owner(slot) {
-            // It became this node's own just now.
+            // It became local after the check above.
             Some(node) if node == self.me => SlotRoute::Local,
             Some(node) => SlotRoute::Proxy(node),
             None => SlotRoute::Unknown,
         }
     }
 
-    /// All that is known of the slot's owner.
     pub(crate) fn owner_info(&self, slot: Slot) -> Option<SlotOwner> {
-        self.state.read().owners.get(slot.index()).copied()?
+        self.state.read().owners[slot]
     }
 
-    /// Takes in chosen configurations; those that are not newer change nothing. Whether any was.
+    /// Applies chosen configurations, ignoring those that are not newer.
     pub(crate) fn apply(&self, records: &[SlotRecord]) -> bool {
         let mut state = self.state.write();
         let mut changed = false;
@@ -122,27 +111,26 @@ impl SlotMap {
                 node: record.chosen.owner,
                 replicas: record.chosen.replicas,
             };
-            changed |= self.learn(&mut state, record.slot, owner);
+            changed |= self.update_owner(&mut state, record.slot, owner);
         }
         changed
     }
 
-    /// Takes in what another node answered: the slot belongs to the node of this epoch. Whether that
-    /// is news.
+    /// Applies a redirect from another node, which says that `slot` belongs to the node of `epoch`.
     pub(crate) fn apply_hint(&self, slot: Slot, epoch: Epoch) -> bool {
         let mut state = self.state.write();
-        let known = state.owners.get(slot.index()).copied().flatten();
+        let current = state.owners[slot];
         let owner = SlotOwner {
             epoch,
-            version: known.map_or(0, |known| known.version),
+            version: current.map_or(0, |current| current.version),
             node: epoch.node,
-            replicas: known.map_or_else(|| Replicas::single(epoch.node), |known| known.replicas),
+            replicas: current
+                .map_or_else(|| Replicas::single(epoch.node), |current| current.replicas),
         };
-        self.learn(&mut state, slot, owner)
+        self.update_owner(&mut state, slot, owner)
     }
 
-    /// Says where nodes are found; of those that are not named nothing is known any more. Whether
-    /// that is news.
+    /// Replaces all node addresses.
     pub(crate) fn set_nodes(&self, nodes: &[(NodeId, String)]) -> bool {
         let addresses = nodes.iter();
         let addresses: BTreeMap<NodeId, Arc<str>> = addresses
@@ -152,58 +140,62 @@ impl SlotMap {
         let changed = state.addresses != addresses;
         if changed {
             state.addresses = addresses;
-            state.directory = None;
+            state.snapshot = None;
         }
         changed
     }
 
-    /// Where the node is found.
     pub(crate) fn address(&self, node: NodeId) -> Option<Arc<str>> {
         self.state.read().addresses.get(&node).cloned()
     }
 
-    /// Sets the hash of the policy set, which goes into the tag. Whether it is another one.
-    pub(crate) fn set_policy_hash(&self, policies: u64) -> bool {
+    /// Sets the hash of the policy set, which is part of the snapshot and its tag.
+    pub(crate) fn set_policy_hash(&self, policy_hash: u64) -> bool {
         let mut state = self.state.write();
-        let changed = state.policies != policies;
+        let changed = state.policy_hash != policy_hash;
         if changed {
-            state.policies = policies;
-            state.directory = None;
+            state.policy_hash = policy_hash;
+            state.snapshot = None;
         }
         changed
     }
 
-    /// The hash of all that is known; never 0.
+    /// A non-zero hash of the map's contents.
     pub(crate) fn tag(&self) -> u64 {
         self.snapshot().tag
     }
 
-    /// All that is known.
     pub(crate) fn snapshot(&self) -> Arc<SlotMapSnapshot> {
-        if let Some(directory) = &self.state.read().directory {
-            return Arc::clone(directory);
+        if let Some(snapshot) = &self.state.read().snapshot {
+            return Arc::clone(snapshot);
         }
         let mut state = self.state.write();
-        let directory = Arc::new(SlotMapSnapshot::of(&state));
-        Arc::clone(state.directory.insert(directory))
+        let owners = state
+            .owners
+            .values()
+            .map(|owner| owner.map(|owner| (owner.node, owner.replicas)));
+        let snapshot = SlotMapSnapshot::new(
+            &owners.collect::<Vec<_>>(),
+            &state.addresses,
+            state.policy_hash,
+        );
+        Arc::clone(state.snapshot.insert(Arc::new(snapshot)))
     }
 
-    fn learn(&self, state: &mut SlotMapState, slot: Slot, owner: SlotOwner) -> bool {
-        let known = state.owners.get(slot.index()).copied().flatten();
-        let is_news =
-            known.is_none_or(|known| (known.epoch, known.version) < (owner.epoch, owner.version));
-        if !is_news {
+    fn update_owner(&self, state: &mut SlotMapState, slot: Slot, owner: SlotOwner) -> bool {
+        let current = state.owners[slot];
+        let is_newer = current
+            .is_none_or(|current| (current.epoch, current.version) < (owner.epoch, owner.version));
+        if !is_newer {
             return false;
         }
-        if known.is_none_or(|known| (known.node, known.replicas) != (owner.node, owner.replicas)) {
-            state.directory = None;
+        if current
+            .is_none_or(|current| (current.node, current.replicas) != (owner.node, owner.replicas))
+        {
+            state.snapshot = None;
         }
-        if let Some(place) = state.owners.get_mut(slot.index()) {
-            *place = Some(owner);
-        }
-        if let Some(mine) = self.mine.get(slot.index()) {
-            mine.store(owner.node == self.me, Ordering::Release);
-        }
+        state.owners[slot] = Some(owner);
+        self.is_local[slot].store(owner.node == self.me, Ordering::Release);
         true
     }
 }

@@ -1,23 +1,22 @@
-//! All rules of a domain, found as envoyproxy/ratelimit finds them, but for one thing: of several
-//! prefixes that match, the longest is taken here, and there the first in the file.
+//! Finds the rule for a descriptor.
 //!
-//! The rules make a tree, a level for each entry. Of the children of a level the one with the
-//! entry's value is taken, else the one with the longest prefix of it, else the one that takes any
-//! value; and there is no way back: what is decided at one level is not tried otherwise because a
-//! later one does not fit. A descriptor is held to the rule of the place where its entries end, if
-//! there is one; one that is shorter or longer than a rule is not held to it.
+//! A domain's rules form a tree with one level per entry. At each level, the lookup takes the child
+//! with the entry's exact value, else the one with the longest matching prefix, else the wildcard.
+//! It never backtracks. A descriptor matches only a rule that ends where its own entries end.
+//!
+//! This is how envoyproxy/ratelimit matches, except that it takes the first matching prefix in the
+//! file instead of the longest.
 
 use std::collections::BTreeMap;
 
-use super::rule::{DescriptorRule, EntryMatch, RuleAction, ValueMatch};
-use super::template::join_values;
+use super::rule::{DescriptorRule, EntryMatch, ValueMatch};
 use crate::policy::longest_prefix::longest_prefix;
 use crate::types::HeaderStyle;
 
-/// Most entries of a rule, so also most that a descriptor can have and be held to one.
+/// Maximum number of entries in a rule. A longer descriptor matches nothing.
 pub const MAX_ENTRIES: usize = 32;
 
-/// The rules of all domains: what `[[envoy]]` of `limits.toml` says.
+/// The rules of all domains, from the `[[envoy]]` sections of `limits.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DescriptorRules {
     domains: BTreeMap<String, DomainRules>,
@@ -28,37 +27,37 @@ pub struct DescriptorRules {
 pub struct DomainRules {
     headers: HeaderStyle,
     rules: Vec<DescriptorRule>,
-    /// Follows from the rules.
+    /// An index over `rules`.
     tree: RuleNode,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct RuleNode {
-    /// Which rule ends here.
+    /// The index of the rule that ends here.
     rule: Option<usize>,
-    /// By the next entry's key.
-    next: BTreeMap<String, Children>,
+    /// Keyed by the next entry's key.
+    next: BTreeMap<String, RuleBranches>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Children {
+struct RuleBranches {
     exact: BTreeMap<String, RuleNode>,
     prefixes: BTreeMap<String, RuleNode>,
     any: Option<Box<RuleNode>>,
 }
 
 impl DescriptorRules {
-    /// Puts in the rules of a domain, in place of those that it had.
+    /// Sets the rules of a domain, replacing any previous ones.
     pub fn insert(&mut self, domain: String, rules: DomainRules) {
         self.domains.insert(domain, rules);
     }
 
-    /// The rules of a domain.
+    /// Looks up a domain by name.
     pub fn domain(&self, name: &str) -> Option<&DomainRules> {
         self.domains.get(name)
     }
 
-    /// All domains, by name.
+    /// Iterates over all domains, sorted by name.
     pub fn domains(&self) -> impl ExactSizeIterator<Item = (&str, &DomainRules)> {
         self.domains
             .iter()
@@ -67,15 +66,15 @@ impl DescriptorRules {
 }
 
 impl DomainRules {
-    /// Rules; of two that match the same entries the later one holds.
+    /// Indexes `rules`. If two have the same conditions, the later one wins.
     pub fn new(headers: HeaderStyle, rules: Vec<DescriptorRule>) -> Self {
         let mut tree = RuleNode::default();
-        for (n, rule) in rules.iter().enumerate() {
+        for (index, rule) in rules.iter().enumerate() {
             let mut node = &mut tree;
             for entry in &rule.entries {
                 node = node.child(entry);
             }
-            node.rule = Some(n);
+            node.rule = Some(index);
         }
         Self {
             headers,
@@ -84,17 +83,17 @@ impl DomainRules {
         }
     }
 
-    /// Which headers tell clients of their limit.
+    /// The rate limit headers that Envoy should add to responses.
     pub const fn headers(&self) -> HeaderStyle {
         self.headers
     }
 
-    /// The rules, as they were written.
+    /// The rules, in their original order.
     pub fn rules(&self) -> &[DescriptorRule] {
         &self.rules
     }
 
-    /// The rule that a descriptor is held to.
+    /// Returns the rule that matches a descriptor, if any.
     pub fn find(&self, entries: &[(&str, &str)]) -> Option<&DescriptorRule> {
         let mut node = &self.tree;
         for (key, value) in entries {
@@ -104,21 +103,8 @@ impl DomainRules {
     }
 }
 
-impl DescriptorRule {
-    /// The key under which its policy counts a descriptor that it matches; `None` if it has none.
-    pub fn key(&self, entries: &[(&str, &str)]) -> Option<String> {
-        match &self.action {
-            RuleAction::Limit { key: Some(key), .. } => Some(key.render(entries)),
-            RuleAction::Limit { key: None, .. } => {
-                Some(join_values(entries.iter().map(|(_, value)| *value)))
-            }
-            RuleAction::Unlimited | RuleAction::Blocked => None,
-        }
-    }
-}
-
 impl RuleNode {
-    /// The node behind an entry, made if it is not there.
+    /// Returns the child for `entry`, creating it if necessary.
     fn child(&mut self, entry: &EntryMatch) -> &mut Self {
         let children = self.next.entry(entry.key.clone()).or_default();
         match &entry.value {
@@ -129,7 +115,7 @@ impl RuleNode {
     }
 }
 
-impl Children {
+impl RuleBranches {
     fn matching(&self, value: &str) -> Option<&RuleNode> {
         self.exact
             .get(value)
