@@ -1,4 +1,4 @@
-//! Doors for benches and the simulator to what users never see. Not stable, and not documented.
+//! Exposes internals to the benchmarks and the simulator binary. Not a stable API.
 
 use std::sync::Arc;
 
@@ -7,16 +7,15 @@ use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::Reservations;
 use crate::policy::{Limit, Limits};
 pub use crate::sim::{Coverage, Outcome, Plan, Violation, mutations};
-use crate::table;
 use crate::table::codec::{decode_row, encode_row};
 use crate::table::slot_clocks::SlotClocks;
-use crate::table::{KeyQuery, Table, TableCapacity};
+use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity};
 use crate::types::{Epoch, NodeId, Slot, SlotTime, StateId};
 
-/// The name under which the rows of [`encode`] are written.
+/// An arbitrary state id for the benchmark rows.
 const ID: StateId = StateId(7);
 
-/// The row of a state that was counted under `limits`.
+/// Encodes the row of a state that was counted under `limits`.
 pub fn encode(state: &KeyState, limits: &Limits) -> Vec<u8> {
     encode_row(
         ID,
@@ -26,22 +25,26 @@ pub fn encode(state: &KeyState, limits: &Limits) -> Vec<u8> {
     )
 }
 
-/// Number of buckets in a row of [`encode`]; 0 if it cannot be read.
+/// Decodes a row from [`encode`] and returns the number of buckets of its first limit.
 pub fn decode(row: &[u8]) -> usize {
-    decode_row(ID, row).map_or(0, |decoded| decoded.buckets.all().len())
+    decode_row(ID, row)
+        .expect("a valid row")
+        .buckets
+        .list(0)
+        .len()
 }
 
-/// A table with a journal behind it that forgets everything.
+/// A table whose commit records are discarded.
 #[derive(Debug)]
 pub struct CommitBench {
     table: Table,
     limits: Limits,
-    shape: LayoutId,
+    layout: LayoutId,
     record: Vec<u8>,
 }
 
 impl CommitBench {
-    /// An empty table in which every key has this limit.
+    /// Creates an empty table in which every key has `limit`.
     pub fn new(limit: Limit) -> Self {
         let capacity = TableCapacity {
             max_keys: u64::MAX,
@@ -55,33 +58,32 @@ impl CommitBench {
             table.load_without_manifest(slot);
             table.serve_standalone(slot, Epoch::ZERO);
         }
-        // The first shape of a table is always named.
-        let shape = table
+        let layout = table
             .layouts
             .intern(WindowLayout::from_limits(&limits))
-            .unwrap_or(LayoutId::FIRST);
+            .expect("the registry is empty");
         Self {
             table,
             limits,
-            shape,
+            layout,
             record: Vec::new(),
         }
     }
 
-    /// Checks the key of this hash at `now`; whether it was granted.
+    /// Checks the key with this hash. Returns whether it was granted.
     pub fn check(&self, hash: u128, now: SlotTime) -> bool {
-        let asked = KeyQuery {
+        let query = KeyQuery {
             id: StateId(hash),
             limits: &self.limits,
-            layout: self.shape,
+            layout: self.layout,
             cost: 1,
             journaled: true,
             absent_at: None,
         };
-        matches!(self.table.check(now, &asked), table::CheckOutcome::Decided { verdict, .. } if verdict.granted)
+        matches!(self.table.check(now, &query), CheckOutcome::Decided { verdict, .. } if verdict.granted)
     }
 
-    /// Commits all that has changed; bytes of the commit record.
+    /// Takes a commit and returns the size of its record in bytes.
     pub fn commit(&mut self, now: SlotTime) -> usize {
         self.record.clear();
         self.table.take_commit(now, &mut self.record);

@@ -112,6 +112,7 @@
     )
 )]
 
+#[cfg(feature = "server")]
 pub mod algorithm;
 mod api;
 pub mod client;

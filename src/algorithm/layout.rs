@@ -1,11 +1,9 @@
-//! Shapes: the windows and bucket widths that a state's buckets were counted under.
+//! Window layouts: the windows and bucket widths under which a key was counted.
 //!
-//! A state must be readable without its policy (the file may have changed meanwhile), and must
-//! say so in two bytes. So shapes are numbered as they are first seen; policies of equal windows
-//! and widths share one.
-//!
-//! A number is given to another shape only when nothing goes by it any more: no state in memory, and nobody
-//! who holds [`LayoutPins`]. Rows and commits tell shapes in full.
+//! A key's state must be interpretable without its policy, which may have changed since, but a table
+//! record has only two bytes to spare. Layouts are therefore interned in a [`LayoutRegistry`] and
+//! referenced by [`LayoutId`]. Ids are local to the process; rows and commit records contain the full
+//! layout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +14,11 @@ use parking_lot::RwLock;
 use crate::policy::{Limit, Limits, MAX_LIMITS};
 use crate::types::SlotTime;
 
-/// Window and bucket width of each limit of a policy, in milliseconds; zeros behind the last.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(crate) struct WindowLayout {
-    windows: [WindowSpec; MAX_LIMITS],
-}
+/// Inline policies cannot register a new layout once this many exist. The remaining ids are reserved
+/// for configured policies and for states received from other nodes.
+const MAX_INLINE_LAYOUTS: usize = 4096;
 
-/// One limit's window and bucket width, in milliseconds.
+/// One limit's window and bucket width.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) struct WindowSpec {
     pub(crate) window_ms: u64,
@@ -30,18 +26,17 @@ pub(crate) struct WindowSpec {
 }
 
 impl WindowSpec {
-    /// The first time at which the bucket that starts at `start` no longer counts.
+    /// Returns the first time at which the bucket that starts at `start` is no longer live.
     #[inline]
     pub(crate) const fn bucket_expiry(self, start: SlotTime) -> SlotTime {
-        start.plus_ms(self.window_ms).plus_ms(self.bucket_ms)
+        start.plus_ms(self.window_ms + self.bucket_ms)
     }
 
-    /// The earliest start that still counts at `now`. It need not be a multiple of the bucket's width: no
-    /// bucket starts between it and the oldest one that counts, so that to compare with it needs no division.
+    /// Returns a time such that exactly the buckets that start at or after it are live at `now`. It is
+    /// not rounded to a bucket boundary, which saves a division.
     #[inline]
     pub(crate) const fn oldest_live_start(self, now: SlotTime) -> SlotTime {
-        now.minus_ms(self.window_ms)
-            .minus_ms(self.bucket_ms.saturating_sub(1))
+        now.minus_ms(self.window_ms + self.bucket_ms - 1)
     }
 }
 
@@ -55,207 +50,208 @@ impl From<Limit> for WindowSpec {
     }
 }
 
+/// The [`WindowSpec`] of each limit of a policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub(crate) struct WindowLayout {
+    /// Unused entries are zero.
+    specs: [WindowSpec; MAX_LIMITS],
+}
+
 impl WindowLayout {
-    /// The shape of states counted under `limits`.
     pub(crate) fn from_limits(limits: &Limits) -> Self {
         Self::from_specs(limits.as_slice().iter().map(|&limit| limit.into()))
     }
 
-    /// A shape of at most [`MAX_LIMITS`] spans; more are left out.
-    pub(crate) fn from_specs(spans: impl Iterator<Item = WindowSpec>) -> Self {
-        let mut shape = Self::default();
-        for (place, span) in shape.windows.iter_mut().zip(spans) {
-            *place = span;
+    /// Builds a layout from at most [`MAX_LIMITS`] specs.
+    pub(crate) fn from_specs(specs: impl IntoIterator<Item = WindowSpec>) -> Self {
+        let mut layout = Self::default();
+        for (index, spec) in specs.into_iter().enumerate() {
+            layout.specs[index] = spec;
         }
-        shape
+        layout
     }
 
-    /// The longest of the windows.
     pub(crate) fn longest_window_ms(&self) -> u64 {
-        let windows = self.windows.iter().map(|span| span.window_ms);
+        let windows = self.specs.iter().map(|spec| spec.window_ms);
         windows.max().unwrap_or(0)
     }
 
-    /// The spans, one a limit.
     pub(crate) fn specs(&self) -> &[WindowSpec] {
-        let len = self
-            .windows
-            .iter()
-            .take_while(|span| span.window_ms > 0)
-            .count();
-        self.windows.get(..len).unwrap_or(&[])
+        let len = self.specs.iter().take_while(|s| s.window_ms > 0).count();
+        &self.specs[..len]
     }
 }
 
-/// Number of a shape in this process.
+/// Identifies a layout in a [`LayoutRegistry`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) struct LayoutId(u16);
 
 impl LayoutId {
-    /// Whatever shape was seen first; a placeholder in a state that has counted nothing.
-    pub(crate) const FIRST: Self = Self(0);
+    fn index(self) -> usize {
+        self.0.into()
+    }
 }
 
-/// The shapes that this process goes by, at most 65,536.
-#[derive(Debug, Default)]
-pub(crate) struct LayoutRegistry {
-    known: RwLock<Known>,
-}
+/// The registry is out of ids. Only a flood of distinct inline policies can cause this.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "too many distinct combinations of windows are in use; use fewer, or retry later: a combination \
+     is released a few minutes after its last count expires"
+)]
+pub(crate) struct TooManyLayouts;
 
-#[derive(Debug, Default)]
-struct Known {
-    by_id: Vec<Numbered>,
-    ids: BTreeMap<WindowLayout, LayoutId>,
-    /// Numbers that no shape has any more.
-    free: Vec<LayoutId>,
-}
-
-#[derive(Debug)]
-struct Numbered {
-    shape: WindowLayout,
-    /// Whoever holds [`LayoutPins`] has a clone.
-    pin: Arc<()>,
-    /// Whether the number was asked for, or seen in a state, since [`LayoutRegistry::release`] last began.
-    in_use: AtomicBool,
-}
-
-/// Keeps the numbers that were asked for with it from being given to other shapes, until it is dropped.
+/// Prevents the ids interned through it from being reused until it is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct LayoutPins {
+    /// Consecutive lookups are usually for the same layout, which then needs no lock or allocation.
     last: Option<(WindowLayout, LayoutId, Arc<()>)>,
     earlier: BTreeMap<LayoutId, Arc<()>>,
 }
 
 impl LayoutPins {
-    /// The shape that was asked for last, and its number.
+    /// The most recently pinned layout.
     pub(crate) fn last(&self) -> Option<(&WindowLayout, LayoutId)> {
-        self.last.as_ref().map(|(shape, id, _)| (shape, *id))
+        self.last.as_ref().map(|(layout, id, _)| (layout, *id))
     }
 }
 
-/// How many shapes there may be before limits that requests bring along get no new ones. The rest is
-/// for configured policies, and for what other nodes have counted under limits of their clients.
-const MAX_INLINE_LAYOUTS: usize = 4096;
+/// Interns up to 65,536 layouts. An id is reused only when no key state and no [`LayoutPins`] refers
+/// to it; see [`Self::release`].
+#[derive(Debug, Default)]
+pub(crate) struct LayoutRegistry {
+    inner: RwLock<RegistryInner>,
+}
 
-/// More different shapes than there are numbers for; only a flood of carried limits can cause it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "too many different combinations of windows are in use; use fewer, or try again later: one is free \
-     some minutes after the last count under it has expired"
-)]
-pub(crate) struct TooManyLayouts;
+#[derive(Debug, Default)]
+struct RegistryInner {
+    /// Indexed by id. Entries of freed ids stay until the id is reused.
+    entries: Vec<LayoutEntry>,
+    ids: BTreeMap<WindowLayout, LayoutId>,
+    free_ids: Vec<LayoutId>,
+}
+
+#[derive(Debug)]
+struct LayoutEntry {
+    layout: WindowLayout,
+    /// Cloned by every [`LayoutPins`] that pins this entry.
+    pin: Arc<()>,
+    /// The mark bit of [`LayoutRegistry::release`].
+    in_use: AtomicBool,
+}
 
 impl LayoutRegistry {
-    /// The number of `shape`, given out now if it is new. It is for who has locked the stripe of the state
-    /// that gets it; all others need [`LayoutRegistry::pinned`].
-    pub(crate) fn intern(&self, shape: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
-        self.intern_below(usize::MAX, shape, |id, _| id)
+    /// Returns the id of `layout`, registering it if necessary.
+    ///
+    /// The caller must hold the stripe lock of the state that receives the id, or the id may be
+    /// released in between. Otherwise use [`Self::intern_pinned`].
+    pub(crate) fn intern(&self, layout: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
+        self.intern_with(layout, usize::MAX, |id, _| id)
     }
 
-    /// The same, and the number stays the shape's as long as there are these `pins`.
+    /// Like [`Self::intern`], but the id stays valid for as long as `pins` exists.
     pub(crate) fn intern_pinned(
         &self,
-        shape: WindowLayout,
+        layout: WindowLayout,
         pins: &mut LayoutPins,
     ) -> Result<LayoutId, TooManyLayouts> {
         if let Some((last, id)) = pins.last()
-            && *last == shape
+            && *last == layout
         {
             return Ok(id);
         }
-        let pinned = |id, pin: &Arc<()>| (shape, id, Arc::clone(pin));
-        let pinned = self.intern_below(usize::MAX, shape, pinned)?;
-        let id = pinned.1;
-        let before = pins.last.replace(pinned);
-        pins.earlier.extend(before.map(|(_, id, pin)| (id, pin)));
-        Ok(id)
+        self.intern_with(layout, usize::MAX, |id, pin| {
+            let previous = pins.last.replace((layout, id, Arc::clone(pin)));
+            pins.earlier.extend(previous.map(|(_, id, pin)| (id, pin)));
+            id
+        })
     }
 
-    /// As [`LayoutRegistry::intern`], for limits that a request brings along: whoever sends ever new ones uses up
-    /// their share only.
-    pub(crate) fn intern_inline(&self, shape: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
-        self.intern_below(MAX_INLINE_LAYOUTS, shape, |id, _| id)
+    /// Like [`Self::intern`], for inline policies, which must not be able to use up all ids.
+    pub(crate) fn intern_inline(&self, layout: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
+        self.intern_with(layout, MAX_INLINE_LAYOUTS, |id, _| id)
     }
 
-    fn intern_below<T>(
+    /// Calls `under_lock` with the id and its pin before [`Self::release`] can free it.
+    fn intern_with(
         &self,
-        max: usize,
-        shape: WindowLayout,
-        take: impl FnOnce(LayoutId, &Arc<()>) -> T,
-    ) -> Result<T, TooManyLayouts> {
-        if let Some((id, pin)) = self.known.read().find(&shape) {
-            return Ok(take(id, pin));
+        layout: WindowLayout,
+        max_layouts: usize,
+        under_lock: impl FnOnce(LayoutId, &Arc<()>) -> LayoutId,
+    ) -> Result<LayoutId, TooManyLayouts> {
+        let inner = self.inner.read();
+        if let Some(id) = inner.find_and_mark(&layout) {
+            return Ok(under_lock(id, &inner.entries[id.index()].pin));
         }
-        let mut known = self.known.write();
-        if let Some((id, pin)) = known.find(&shape) {
-            return Ok(take(id, pin));
-        }
-        if known.ids.len() >= max {
-            return Err(TooManyLayouts);
-        }
-        let id = match known.free.pop() {
+        drop(inner);
+        let mut inner = self.inner.write();
+        let id = match inner.find_and_mark(&layout) {
             Some(id) => id,
-            None => LayoutId(u16::try_from(known.by_id.len()).map_err(|_| TooManyLayouts)?),
+            None if inner.ids.len() >= max_layouts => return Err(TooManyLayouts),
+            None => inner.insert(layout)?,
         };
-        let numbered = Numbered {
-            shape,
-            pin: Arc::default(),
-            in_use: AtomicBool::new(true),
-        };
-        let taken = take(id, &numbered.pin);
-        match known.by_id.get_mut(usize::from(id.0)) {
-            Some(free) => *free = numbered,
-            None => known.by_id.push(numbered),
-        }
-        known.ids.insert(shape, id);
-        Ok(taken)
+        Ok(under_lock(id, &inner.entries[id.index()].pin))
     }
 
-    /// Frees the numbers that nothing goes by any more, if requests may soon find none left. `states` tells
-    /// the numbers of all states, stripe by stripe, each when it is asked for and under the stripe's lock: a
-    /// state that gets one later has asked for it since this began, or somebody had it pinned.
-    pub(crate) fn release(&self, states: impl Iterator<Item = Vec<LayoutId>>) {
-        let mut known = self.known.write();
-        if known.ids.len() < MAX_INLINE_LAYOUTS / 2 {
+    /// Frees unused ids by mark and sweep, if the registry is getting full.
+    ///
+    /// `ids_per_stripe` must lazily yield the ids of all key states, reading each stripe under its
+    /// lock. A state that receives an id after its stripe was scanned is safe, because that id was
+    /// either pinned or interned (and so marked) after this call began.
+    pub(crate) fn release(&self, ids_per_stripe: impl Iterator<Item = Vec<LayoutId>>) {
+        let mut inner = self.inner.write();
+        if inner.ids.len() < MAX_INLINE_LAYOUTS / 2 {
             return;
         }
-        for numbered in &mut known.by_id {
-            *numbered.in_use.get_mut() = Arc::strong_count(&numbered.pin) > 1;
+        for entry in &mut inner.entries {
+            *entry.in_use.get_mut() = Arc::strong_count(&entry.pin) > 1;
         }
-        drop(known);
-        for of_stripe in states {
-            let known = self.known.read();
-            for id in of_stripe {
-                if let Some(numbered) = known.by_id.get(usize::from(id.0)) {
-                    numbered.in_use.store(true, Ordering::Relaxed);
-                }
+        drop(inner);
+
+        for ids in ids_per_stripe {
+            let inner = self.inner.read();
+            ids.into_iter().for_each(|id| inner.mark(id));
+        }
+
+        let inner = &mut *self.inner.write();
+        inner.ids.retain(|_, id| {
+            let in_use = *inner.entries[id.index()].in_use.get_mut();
+            if !in_use {
+                inner.free_ids.push(*id);
             }
-        }
-        let mut known = self.known.write();
-        let Known { by_id, ids, free } = &mut *known;
-        for (id, numbered) in (0..=u16::MAX).map(LayoutId).zip(by_id) {
-            // One that is free still tells the shape that it had, which may have another number by now.
-            if !*numbered.in_use.get_mut() && ids.get(&numbered.shape) == Some(&id) {
-                ids.remove(&numbered.shape);
-                free.push(id);
-            }
-        }
+            in_use
+        });
     }
 
-    /// The shape numbered `id`.
     pub(crate) fn get(&self, id: LayoutId) -> WindowLayout {
-        let known = self.known.read();
-        let numbered = known.by_id.get(usize::from(id.0));
-        numbered.map(|it| it.shape).unwrap_or_default()
+        self.inner.read().entries[id.index()].layout
     }
 }
 
-impl Known {
-    /// The number of a shape that has one, and its pin; it is in use from now on.
-    fn find(&self, shape: &WindowLayout) -> Option<(LayoutId, &Arc<()>)> {
-        let id = *self.ids.get(shape)?;
-        let numbered = self.by_id.get(usize::from(id.0))?;
-        numbered.in_use.store(true, Ordering::Relaxed);
-        Some((id, &numbered.pin))
+impl RegistryInner {
+    fn find_and_mark(&self, layout: &WindowLayout) -> Option<LayoutId> {
+        self.ids.get(layout).copied().inspect(|&id| self.mark(id))
+    }
+
+    fn mark(&self, id: LayoutId) {
+        let entry = &self.entries[id.index()];
+        entry.in_use.store(true, Ordering::Relaxed);
+    }
+
+    fn insert(&mut self, layout: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
+        let entry = LayoutEntry {
+            layout,
+            pin: Arc::default(),
+            in_use: AtomicBool::new(true),
+        };
+        let id = if let Some(id) = self.free_ids.pop() {
+            self.entries[id.index()] = entry;
+            id
+        } else {
+            let id = u16::try_from(self.entries.len()).map_err(|_| TooManyLayouts)?;
+            self.entries.push(entry);
+            LayoutId(id)
+        };
+        self.ids.insert(layout, id);
+        Ok(id)
     }
 }

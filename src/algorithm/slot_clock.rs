@@ -1,19 +1,21 @@
 //! The slot clock: milliseconds that never run faster than real time, and never backwards.
 //!
-//! It advances with the machine's monotonic clock, slowed by 500 ppm so that a monotonic clock
-//! that drifts fast still never outruns real time. NTP speeds clocks up by far more, so `node::clock`
-//! reads one that NTP leaves alone. Two grants are then never further apart on the slot clock than in
-//! real time, and a window enforced on it is enforced in real time. Across a restart it resumes from
-//! the highest stamp on disk plus what the time away is known to have been at least.
+//! It follows the machine's monotonic clock, slowed by 500 ppm so that it stays behind real time
+//! even if the hardware runs fast. (NTP adjusts clocks by far more, so the node reads one that NTP
+//! does not slew.) Two grants are therefore never further apart on the slot clock than in real
+//! time, and a window enforced on the slot clock also holds in real time.
+//!
+//! After a restart, the clock resumes from its last stored reading plus a lower bound on the
+//! downtime.
 
 use std::time::Duration;
 
 use crate::types::{MonoTime, SlotTime};
 
-/// One part in this many is taken off the monotonic clock: 500 ppm.
-const SLOWED_BY: u64 = 2000;
+/// The monotonic clock is slowed by one part in this many: 500 ppm.
+const SLOWDOWN_DIVISOR: u64 = 2000;
 
-/// A running slot clock.
+/// Converts monotonic time to slot time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SlotClock {
     start: SlotTime,
@@ -21,7 +23,7 @@ pub(crate) struct SlotClock {
 }
 
 impl SlotClock {
-    /// A clock that shows `start` at the monotonic time `now`.
+    /// Creates a clock that shows `start` at the monotonic time `now`.
     pub(crate) const fn new(start: SlotTime, now: MonoTime) -> Self {
         Self {
             start,
@@ -29,43 +31,37 @@ impl SlotClock {
         }
     }
 
-    /// What the clock shows at the monotonic time `now`.
     pub(crate) fn read(&self, now: MonoTime) -> SlotTime {
         self.start.plus_ms(slowed_ms(now.since(self.started)))
     }
 }
 
-/// A reading of all clocks at once, stored about once a second.
+/// A simultaneous reading of all clocks. The node stores one about every second.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClockStamp {
-    /// What the slot clock showed.
     pub(crate) slot: SlotTime,
-    /// What the monotonic clock showed.
     pub(crate) mono: MonoTime,
-    /// What the wall clock showed, in milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub(crate) wall_ms: u64,
-    /// The machine's boot id, within which monotonic times compare, with the offset of their clock if a
-    /// time namespace has its own.
+    /// Identifies the boot, and the time namespace if there is one. Monotonic times are comparable
+    /// only if this is equal.
     pub(crate) boot_id: String,
 }
 
-/// The clocks at a start: a [`ClockStamp`] without a slot time.
+/// The clocks at startup: a [`ClockStamp`] whose slot time is not known yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartupClocks {
-    /// What the monotonic clock shows.
     pub(crate) mono: MonoTime,
-    /// What the wall clock shows, in milliseconds since 1970.
     pub(crate) wall_ms: u64,
-    /// The machine's boot id.
     pub(crate) boot_id: String,
 }
 
-/// The slot clock of a node that starts: from the stored `stamp` plus the time away, never below
-/// `highest_seen` (the newest stamp of a commit record).
+/// Resumes the slot clock from the stored `stamp` plus the downtime, but not below `highest_seen`,
+/// the time of the newest commit record.
 ///
-/// Within one boot the monotonic clock tells the time away. After a reboot it is the wall clocks'
-/// difference less twice `max_error`: it bounds how wrong one reading may be, and the first may be behind,
-/// the second ahead. `None` credits nothing. A negative time is never credited.
+/// Within one boot, the monotonic clock gives the downtime. After a reboot, it is the wall-clock
+/// difference minus twice `max_error`, since the first reading may have been behind and the second
+/// ahead by that much. If `max_error` is `None`, no downtime is credited across a reboot.
 pub(crate) fn resume_slot_clock(
     stamp: Option<&ClockStamp>,
     highest_seen: SlotTime,
@@ -73,34 +69,30 @@ pub(crate) fn resume_slot_clock(
     max_error: Option<Duration>,
 ) -> SlotClock {
     let resumed = stamp.map_or(SlotTime::ZERO, |stamp| {
-        stamp.slot.plus_ms(time_away_ms(stamp, now, max_error))
+        stamp.slot.plus_ms(downtime_ms(stamp, now, max_error))
     });
     SlotClock::new(resumed.max(highest_seen), now.mono)
 }
 
-fn time_away_ms(stamp: &ClockStamp, now: &StartupClocks, max_error: Option<Duration>) -> u64 {
+fn downtime_ms(stamp: &ClockStamp, now: &StartupClocks, max_error: Option<Duration>) -> u64 {
     if stamp.boot_id == now.boot_id && !now.boot_id.is_empty() {
         return slowed_ms(now.mono.since(stamp.mono));
     }
     let Some(max_error) = max_error else { return 0 };
-    let away = Duration::from_millis(now.wall_ms.saturating_sub(stamp.wall_ms));
-    slowed_ms(away.saturating_sub(max_error.saturating_mul(2)))
+    let downtime = Duration::from_millis(now.wall_ms.saturating_sub(stamp.wall_ms));
+    slowed_ms(downtime.saturating_sub(max_error.saturating_mul(2)))
 }
 
-/// The time on the machine's monotonic clock within which a slot clock surely advances by `slot_ms`, in
-/// milliseconds: what a caller must wait. One whose own clock is faster comes a little early, and waits again.
+/// Returns how many milliseconds a caller must wait for the slot clock to advance by `slot_ms`. A
+/// caller whose own clock runs fast may retry slightly early, and is then asked to wait again.
 #[inline]
 pub(crate) const fn slot_to_real_ms(slot_ms: u64) -> u64 {
-    if slot_ms == 0 {
-        return 0;
-    }
-    let extra = slot_ms.div_ceil(SLOWED_BY.saturating_sub(1));
-    slot_ms.saturating_add(extra)
+    slot_ms.saturating_add(slot_ms.div_ceil(SLOWDOWN_DIVISOR - 1))
 }
 
 fn slowed_ms(real: Duration) -> u64 {
     let ns = u64::try_from(real.as_nanos()).unwrap_or(u64::MAX);
-    ns.saturating_sub(ns.div_ceil(SLOWED_BY)) / 1_000_000
+    (ns - ns.div_ceil(SLOWDOWN_DIVISOR)) / 1_000_000
 }
 
 #[cfg(test)]
@@ -135,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_credits_what_is_known_to_have_passed_and_no_more() {
+    fn a_restart_credits_only_the_downtime_that_is_certain() {
         let error = Some(5000);
         let cases = [
             (
@@ -181,13 +173,13 @@ mod tests {
                 19_995,
             ),
         ];
-        for (what, now, error, expected) in cases {
-            assert_eq!(resumed_ms(&now, error), expected, "{what}");
+        for (case, now, error, expected) in cases {
+            assert_eq!(resumed_ms(&now, error), expected, "{case}");
         }
     }
 
     #[test]
-    fn it_resumes_above_the_newest_commit() {
+    fn resumes_no_earlier_than_the_newest_commit() {
         let now = start(60, 0, "b");
         let clock = resume_slot_clock(Some(&stamp()), SlotTime::from_ms(99_000), &now, None);
         assert_eq!(clock.read(now.mono).as_ms(), 99_000);
@@ -197,17 +189,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn after_a_reboot_it_never_outruns_real_time_however_wrong_the_wall_clock_was_and_is(
-            away_ms in 0..100_000u64, was_wrong_ms in -5000..=5000i64, is_wrong_ms in -5000..=5000i64,
+        fn wall_clock_errors_across_a_reboot_never_let_it_outrun_real_time(
+            real_downtime_ms in 0..100_000u64, old_error_ms in -5000..=5000i64, new_error_ms in -5000..=5000i64,
         ) {
-            let shown_ms = stamp().wall_ms + away_ms;
-            let now = start(1, shown_ms.saturating_add_signed(is_wrong_ms - was_wrong_ms), "b");
+            let shown_ms = stamp().wall_ms + real_downtime_ms;
+            let now = start(1, shown_ms.saturating_add_signed(new_error_ms - old_error_ms), "b");
             let credited = resumed_ms(&now, Some(5000)) - stamp().slot.as_ms();
-            prop_assert!(credited <= away_ms, "credited {credited} ms");
+            prop_assert!(credited <= real_downtime_ms, "credited {credited} ms");
         }
 
         #[test]
-        fn a_caller_who_waits_the_real_time_has_waited_long_enough(
+        fn waiting_the_converted_time_is_long_enough(
             start in 0..10_000_000_000_000u64, slot_ms in 0..40_000_000_000u64,
         ) {
             let clock = SlotClock::new(SlotTime::from_ms(7), MonoTime::from_ns(0));
@@ -218,7 +210,7 @@ mod tests {
         }
 
         #[test]
-        fn it_never_outruns_a_clock_that_drifts_by_500_ppm(
+        fn never_outruns_real_time_with_500_ppm_of_drift(
             readings in prop::collection::vec(0..10_000_000_000_000u64, 2..20)
         ) {
             let clock = SlotClock::new(SlotTime::from_ms(7), MonoTime::from_ns(0));
@@ -227,7 +219,8 @@ mod tests {
             for pair in readings.windows(2) {
                 let [a, b] = [pair[0], pair[1]].map(|ns| clock.read(MonoTime::from_ns(ns)).as_ms());
                 prop_assert!(a <= b);
-                // a monotonic clock 500 ppm fast shows `mono` when `mono / 1.0005` has passed
+                // A monotonic clock that is 500 ppm fast shows `mono` when `mono / 1.0005` has
+                // passed.
                 let real_ms = (u128::from(pair[1] - pair[0]) * 10_000 / 10_005).div_ceil(1_000_000);
                 prop_assert!(u128::from(b - a) <= real_ms + 1);
             }

@@ -73,7 +73,6 @@ fn run(engine: &Engine, config: &StorageConfig) {
         if tick % TICKS_PER_LAYOUT_RELEASE == TICKS_PER_SWEEP {
             table.release_unused_layouts();
         }
-        table.settle_pages(sweep);
         if !states.is_persistent() || states.fail_stop().is_tripped() {
             if room_requested {
                 std::thread::sleep(TABLE_FULL_PAUSE);
@@ -93,7 +92,7 @@ fn run(engine: &Engine, config: &StorageConfig) {
             next_checkpoint = tick.saturating_add(ticks_per_checkpoint);
             states.checkpoint().ok();
             if needs_room {
-                table.make_room(states.now());
+                table.evict_to_target(states.now());
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotInstall, StoreError, StoreOp};
 use crate::table::codec::quarantine_row;
-use crate::table::commit_record::{SlotGroup, write_groups};
+use crate::table::commit_record::{CommitHeader, SlotGroup, write_groups};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::staging::Row;
 use crate::table::{GroupOutcome, NotInstalled, PreparedSlot, Table};
@@ -179,7 +179,7 @@ impl SlotManager {
             (Some(prepared), manifest)
         } else {
             let committed = self.states.committer().committed();
-            let manifest = table.manifest_for_local_state((slot, position), committed, clock, now);
+            let manifest = table.manifest_for_local_state(slot, position, committed, clock, now);
             (None, manifest)
         };
         let rows_to_write = match rows {
@@ -396,7 +396,12 @@ impl ReplicatedRecord for AppliedGroups {
     fn encode(&self, seq: u64, merged: &[QueuedRecord], record: &mut Vec<u8>) {
         let merged = merged.iter().map(|(queued, _)| queued.groups());
         let groups = std::iter::once(self.groups()).chain(merged);
-        write_groups(record, (seq, self.stamp, self.owner), groups);
+        let header = CommitHeader {
+            seq,
+            stamp: self.stamp,
+            owner: self.owner,
+        };
+        write_groups(record, header, groups);
     }
 
     fn on_appended(&self) {

@@ -181,7 +181,7 @@ impl StateStore {
         let saved = writer.save(source, nearby)?;
         if saved == 0 && !self.table.can_evict_near(id) {
             writer.save_all(source)?;
-            self.table.make_room(self.now());
+            self.table.evict_to_target(self.now());
         }
         Ok(())
     }
@@ -236,7 +236,7 @@ impl RowStore for StateStore {
         self.store.slot_rows(slot, after, MAX_CHUNK_BYTES)
     }
 
-    fn make_room_for(&self, id: StateId) {
+    fn free_capacity_for(&self, id: StateId) {
         // On failure the table stays full, which it reports to its own caller.
         Self::make_room_for(self, id).ok();
     }

@@ -1,107 +1,106 @@
-//! What a commit takes: every state that changed since the last one, packed into one record.
+//! Group commit: assigns changes to commits, and collects each commit's changes into one record.
+//!
+//! A writer, under its stripe's lock, first sets the stripe's bit in the dirty bitmap and then reads
+//! the sequence number of the open commit. The committer first increments that number and then reads
+//! the bitmap. So a change that read number `n` is included in commit `n` or an earlier one, and its
+//! response can be sent once commit `n` is durable. The storage tests check this under `shuttle`.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+use crossbeam::utils::CachePadded;
 
 use super::commit_record::CommitWriter;
-use super::stripe::Dirty;
-use super::striped::{STRIPES, Table};
-use crate::algorithm::StateFlags;
-use crate::algorithm::layout::WindowLayout;
-use crate::algorithm::reservation::Reservations;
-use crate::types::SlotTime;
+use super::stripe::DirtyKey;
+use super::stripes::{STRIPE_COUNT, Stripes};
+use super::sync::{AtomicU64, Mutex};
+use crate::types::{AtomicSlotSet, NodeId, Slot, SlotTime};
 
-/// What only the committing task touches.
-#[derive(Debug, Default)]
-pub(super) struct CommitSide {
-    /// A dirty list to swap for a stripe's.
-    dirty: Vec<Dirty>,
-}
-
-/// A commit that was taken.
+/// The result of closing a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TakenCommit {
-    /// Its number.
     pub(crate) seq: u64,
-    /// Nothing had changed: there is no record to write.
+    /// Nothing had changed, so the record does not need to be written.
     pub(crate) empty: bool,
 }
 
-impl Table {
-    /// Marks the `n`th stripe as having changes, and returns the ticket of a change just made
-    /// under its lock. The order matters; see [`super`].
-    pub(super) fn ticket(&self, n: usize) -> u64 {
-        if let Some(word) = self.dirty_stripes.get(n / 64) {
-            let bit = 1 << (n % 64);
-            if word.load(Ordering::SeqCst) & bit == 0 {
-                word.fetch_or(bit, Ordering::SeqCst);
-            }
+#[derive(Debug)]
+pub(super) struct CommitSequencer {
+    node: NodeId,
+    /// The sequence number of the commit that will include changes made now.
+    open_seq: CachePadded<AtomicU64>,
+    /// One bit per stripe, set if its dirty list may be non-empty.
+    dirty_stripes: [CachePadded<AtomicU64>; STRIPE_COUNT / 64],
+    /// A spare dirty list. Its lock also serializes commits.
+    scratch: Mutex<Vec<DirtyKey>>,
+    replicated_slots: Arc<AtomicSlotSet>,
+}
+
+impl CommitSequencer {
+    pub(super) fn new(node: NodeId, first_seq: u64, replicated_slots: Arc<AtomicSlotSet>) -> Self {
+        Self {
+            node,
+            open_seq: AtomicU64::new(first_seq).into(),
+            dirty_stripes: Default::default(),
+            scratch: Mutex::default(),
+            replicated_slots,
         }
-        self.open_commit.load(Ordering::SeqCst)
     }
 
-    /// Closes the open commit, opens the next, and packs what changed into `record`.
-    pub(crate) fn take_commit(&self, stamp: SlotTime, record: &mut Vec<u8>) -> TakenCommit {
-        let mut side = self.commit_side.lock();
-        let number = self.open_commit.fetch_add(1, Ordering::SeqCst);
-        let mut writer = CommitWriter::new(record, number, stamp, self.node);
-        for (word_no, word) in self.dirty_stripes.iter().enumerate() {
-            let mut marked = word.swap(0, Ordering::SeqCst);
-            while marked != 0 {
-                let bit = marked.trailing_zeros();
-                marked &= marked.wrapping_sub(1);
-                let n = word_no.saturating_mul(64).saturating_add(bit as usize);
-                self.take_stripe(&mut side, (n, number), &mut writer);
+    pub(super) fn set_open_seq(&mut self, seq: u64) {
+        *self.open_seq = AtomicU64::new(seq);
+    }
+
+    #[cfg(test)]
+    pub(super) fn open_seq(&self) -> u64 {
+        self.open_seq.load(SeqCst)
+    }
+
+    /// Whether the slot's changes must be committed regardless of the policy's durability.
+    #[inline]
+    pub(super) fn is_replicated(&self, slot: Slot) -> bool {
+        self.replicated_slots.contains(slot)
+    }
+
+    /// Registers a change in a stripe whose lock the caller holds. Returns the commit to wait for.
+    #[inline]
+    pub(super) fn register_change(&self, stripe: usize) -> u64 {
+        let (word, bit) = (&self.dirty_stripes[stripe / 64], 1 << (stripe % 64));
+        if word.load(SeqCst) & bit == 0 {
+            word.fetch_or(bit, SeqCst);
+        }
+        self.open_seq.load(SeqCst)
+    }
+
+    /// Opens the next commit, and returns the sequence number of the one that was open.
+    pub(super) fn allocate_seq(&self) -> u64 {
+        self.open_seq.fetch_add(1, SeqCst)
+    }
+
+    /// Closes the open commit and appends its record to `out`.
+    pub(super) fn take(
+        &self,
+        stripes: &Stripes,
+        stamp: SlotTime,
+        out: &mut Vec<u8>,
+    ) -> TakenCommit {
+        let mut scratch = self.scratch.lock();
+        let seq = self.allocate_seq();
+        let mut writer = CommitWriter::new(out, seq, stamp, self.node);
+        for (word_index, word) in self.dirty_stripes.iter().enumerate() {
+            let mut bits = word.swap(0, SeqCst);
+            while bits != 0 {
+                let mut stripe =
+                    stripes.lock_index(word_index * 64 + bits.trailing_zeros() as usize);
+                stripe.write_dirty(seq, &mut writer, &mut scratch, |id| {
+                    stripes.prefetch_slot(id.slot());
+                    stripes.prefetch_record(id);
+                });
+                bits &= bits - 1;
             }
         }
         let empty = writer.is_empty();
         writer.finish();
-        TakenCommit { seq: number, empty }
-    }
-
-    /// The number of a record that is no commit of the table's own. Whoever takes it takes the open
-    /// commit next, before either is told to be there: a change may hold it as its ticket.
-    pub(crate) fn allocate_commit_seq(&self) -> u64 {
-        self.open_commit.fetch_add(1, Ordering::SeqCst)
-    }
-
-    /// Packs what changed in the `n`th stripe as a part of the commit `number`.
-    fn take_stripe(
-        &self,
-        side: &mut CommitSide,
-        (n, number): (usize, u64),
-        writer: &mut CommitWriter<'_>,
-    ) {
-        debug_assert!(n < STRIPES);
-        let mut stripe = self.lock_nth(n);
-        let stripe = &mut *stripe;
-        std::mem::swap(&mut stripe.dirty, &mut side.dirty);
-        // In order of id, the states of a slot follow each other.
-        side.dirty.sort_unstable_by_key(|dirty| dirty.id);
-        for dirty in &side.dirty {
-            self.prefetch_slot(dirty.id.slot());
-            self.prefetch(dirty.id);
-        }
-        let mut shape_of = (None, WindowLayout::default());
-        for dirty in side.dirty.drain(..) {
-            let Some(state) = stripe.records.get_mut(dirty.id) else {
-                continue;
-            };
-            let slot = dirty.id.slot();
-            if writer.open_slot() != Some(slot) {
-                let clock = stripe.slots.time(slot, stripe.latest);
-                writer.begin_slot(slot, stripe.slots.next_commit(slot, number), clock);
-            }
-            if shape_of.0 != Some(state.layout) {
-                shape_of = (Some(state.layout), self.layouts.get(state.layout));
-            }
-            if state.flags.has(StateFlags::WHOLE) {
-                let none = Reservations::default();
-                let reservations = stripe.reservations.get(&dirty.id).unwrap_or(&none);
-                writer.write_full(dirty.id, state, &shape_of.1, reservations);
-            } else {
-                writer.write_delta(dirty.id, state, &shape_of.1, dirty.since);
-            }
-            state.flags.clear(StateFlags::DIRTY | StateFlags::WHOLE);
-        }
+        TakenCommit { seq, empty }
     }
 }

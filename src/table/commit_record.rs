@@ -1,364 +1,359 @@
-//! Commit records: everything that changed since the last commit, slot by slot, in absolute counts.
+//! Commit records: the WAL's unit of writing. A record holds everything that changed since the previous
+//! commit, in one *group* per slot.
 //!
 //! ```text
-//! record = crc32 (4; over the rest) version (1) number (8) stamp_ms (8: the node's clock)
-//!          owner (16, little-endian: the node whose reigns the epochs below are)
-//!          then a group for each slot that changed, to the end
-//! group  = slot (2) epoch's counter (varint) n (varint: this slot's commits in this epoch)
-//!          clock_ms (varint: what the slot's clock showed) length (4) length bytes of entries
-//! entry  = state id (16, big-endian) kind (1) body [reservations, if kind is `WHOLE`]
+//! record = crc32 (4; of the rest) version (1) seq (8) stamp_ms (8) owner (16), then groups to the end
+//! group  = slot (2) epoch counter (varint) index (varint) clock_ms (varint) length (4),
+//!          then `length` bytes of entries
+//! entry  = state id (16, big-endian) kind (1) body [reservations, if kind is FULL]
 //! ```
 //!
-//! A [`CHANGED`] entry sets the buckets it lists, a [`WHOLE`] one replaces the state. Since counts
-//! are absolute, a record that is replayed twice does no harm. A group whose position is not above the
-//! one that its slot was installed at is part of that state, or of one that was replaced since. See
-//! [`super::codec`] for `body`.
+//! See [`super::codec`] for `body` and `reservations`. A group's epoch is its counter plus the record's
+//! `owner`.
 //!
-//! Groups are also what goes to replicas: cut out of the record as they are, and put into a record of
-//! the replica's own.
+//! Counts are absolute, so replaying a record twice is harmless. Groups are also the unit of
+//! replication: the owner sends their bytes unchanged, and the replica wraps them in a record of its
+//! own.
 
-use super::codec::{CodecError, DecodedState, Reader, put_body, put_reservations, put_varint};
+use super::codec::{
+    CodecError, DecodedBuckets, DecodedState, put_body, put_reservations, read_body, read_bucket,
+    read_reservations, read_spec,
+};
 use crate::algorithm::KeyState;
-use crate::algorithm::layout::WindowLayout;
+use crate::algorithm::layout::{WindowLayout, WindowSpec};
 use crate::algorithm::reservation::Reservations;
-use crate::types::{Epoch, NodeId, Position, Slot, SlotTime, StateId};
+use crate::algorithm::window::Bucket;
+use crate::types::{
+    ByteReader, Epoch, MalformedBytes, NodeId, Position, Slot, SlotTime, StateId, put_varint,
+};
 
 const VERSION: u8 = 3;
-
-/// The listed buckets have these counts now; all others are as they were.
-pub(crate) const CHANGED: u8 = 0;
-/// The state is just this.
-const WHOLE: u8 = 1;
-
 const HEADER_BYTES: usize = 37;
 
-/// Packs one commit record.
+/// Entry kind: sets the listed buckets and leaves the others unchanged.
+const DELTA: u8 = 0;
+/// Entry kind: replaces the whole state.
+const FULL: u8 = 1;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CommitHeader {
+    /// The commit's sequence number on the node that wrote the record.
+    pub(crate) seq: u64,
+    /// That node's clock when the commit was taken.
+    pub(crate) stamp: SlotTime,
+    /// The node that owns the slots of all groups.
+    pub(crate) owner: NodeId,
+}
+
+/// Encodes one commit record.
 #[derive(Debug)]
 pub(crate) struct CommitWriter<'a> {
     out: &'a mut Vec<u8>,
-    /// Where the record begins in `out`.
-    from: usize,
-    /// Where the length of the open slot group stands.
-    write_raw_group: Option<(Slot, usize)>,
+    /// The offset of the record in `out`.
+    start: usize,
+    /// The slot of the open group, and the offset of its first entry.
+    open_group: Option<(Slot, usize)>,
 }
 
 impl<'a> CommitWriter<'a> {
-    /// Begins a record of `owner` at the end of `out`.
-    pub(crate) fn new(out: &'a mut Vec<u8>, number: u64, stamp: SlotTime, owner: NodeId) -> Self {
-        let from = out.len();
+    /// Starts a record at the end of `out`. See [`CommitHeader`] for the arguments.
+    pub(crate) fn new(out: &'a mut Vec<u8>, seq: u64, stamp: SlotTime, owner: NodeId) -> Self {
+        let start = out.len();
         out.extend_from_slice(&[0; 4]);
         out.push(VERSION);
-        out.extend_from_slice(&number.to_le_bytes());
+        out.extend_from_slice(&seq.to_le_bytes());
         out.extend_from_slice(&stamp.as_ms().to_le_bytes());
         out.extend_from_slice(&owner.0.to_le_bytes());
         Self {
             out,
-            from,
-            write_raw_group: None,
+            start,
+            open_group: None,
         }
     }
 
-    /// Whether no entry was added yet.
+    /// Returns `true` if no group has been written.
     pub(crate) const fn is_empty(&self) -> bool {
-        self.out.len().saturating_sub(self.from) == HEADER_BYTES
+        self.out.len() == self.start + HEADER_BYTES
     }
 
-    /// The slot whose group is open.
     pub(crate) fn open_slot(&self) -> Option<Slot> {
-        self.write_raw_group.map(|(slot, _)| slot)
+        self.open_group.map(|(slot, _)| slot)
     }
 
-    /// Closes the open group and begins that of `slot`, whose state it brings to `at`, in a reign of
-    /// the record's owner, and whose clock shows `clock`.
-    pub(crate) fn begin_slot(&mut self, slot: Slot, at: Position, clock: SlotTime) {
-        self.end_slot();
+    /// Starts the group that advances `slot` to `position`, at slot time `clock`.
+    pub(crate) fn begin_slot(&mut self, slot: Slot, position: Position, clock: SlotTime) {
+        self.close_group();
         self.out.extend_from_slice(&slot.number().to_le_bytes());
-        put_varint(self.out, at.epoch.counter);
-        put_varint(self.out, at.index);
+        put_varint(self.out, position.epoch.counter);
+        put_varint(self.out, position.index);
         put_varint(self.out, clock.as_ms());
-        self.write_raw_group = Some((slot, self.out.len()));
         self.out.extend_from_slice(&[0; 4]);
+        self.open_group = Some((slot, self.out.len()));
     }
 
-    /// Adds the buckets of a state that may have changed since `since`.
+    /// Writes the buckets of a state that may have changed at or after `since`.
     pub(crate) fn write_delta(
         &mut self,
         id: StateId,
         state: &KeyState,
-        shape: &WindowLayout,
+        layout: &WindowLayout,
         since: SlotTime,
     ) {
         self.out.extend_from_slice(&id.to_bytes());
-        self.out.push(CHANGED);
-        put_body(self.out, state, shape, since);
+        self.out.push(DELTA);
+        put_body(self.out, state, layout, since);
     }
 
-    /// Adds a whole state.
     pub(crate) fn write_full(
         &mut self,
         id: StateId,
         state: &KeyState,
-        shape: &WindowLayout,
+        layout: &WindowLayout,
         reservations: &Reservations,
     ) {
         self.out.extend_from_slice(&id.to_bytes());
-        self.out.push(WHOLE);
-        put_body(self.out, state, shape, SlotTime::ZERO);
+        self.out.push(FULL);
+        put_body(self.out, state, layout, SlotTime::ZERO);
         put_reservations(self.out, reservations);
     }
 
-    /// Closes the open group and adds a whole one, as [`SlotGroup::raw`] gave it, of a reign of the
-    /// record's owner.
+    /// Writes a complete group, as returned by [`SlotGroup::raw`]. It must have the record's owner.
     pub(crate) fn write_raw_group(&mut self, raw: &[u8]) {
-        self.end_slot();
+        self.close_group();
         self.out.extend_from_slice(raw);
     }
 
-    /// Closes the record and puts its checksum in.
+    /// Completes the record by filling in its checksum.
     pub(crate) fn finish(mut self) {
-        self.end_slot();
-        let Some(record) = self.out.get_mut(self.from..) else {
-            return;
-        };
-        if let Some((place, rest)) = record.split_first_chunk_mut() {
-            *place = crc32fast::hash(rest).to_le_bytes();
-        }
+        self.close_group();
+        let (checksum, rest) = self.out[self.start..].split_at_mut(4);
+        checksum.copy_from_slice(&crc32fast::hash(rest).to_le_bytes());
     }
 
-    fn end_slot(&mut self) {
-        let Some((_, at)) = self.write_raw_group.take() else {
-            return;
-        };
-        let entries_from = at.saturating_add(4);
-        let length = self.out.len().saturating_sub(entries_from);
-        let length = u32::try_from(length).unwrap_or(u32::MAX);
-        if let Some(place) = self.out.get_mut(at..entries_from) {
-            place.copy_from_slice(&length.to_le_bytes());
+    fn close_group(&mut self) {
+        if let Some((_, entries)) = self.open_group.take() {
+            let length = u32::try_from(self.out.len() - entries).expect("a group is under 4 GiB");
+            self.out[entries - 4..entries].copy_from_slice(&length.to_le_bytes());
         }
     }
 }
 
-/// A record's head.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CommitHeader {
-    /// The commit's number.
-    pub(crate) seq: u64,
-    /// What the node's clock showed when it was taken.
-    pub(crate) stamp: SlotTime,
-    /// Whose record it is.
-    pub(crate) owner: NodeId,
+/// Appends a record made of complete groups, as returned by [`SlotGroup::raw`].
+pub(crate) fn write_groups<'g>(
+    out: &mut Vec<u8>,
+    header: CommitHeader,
+    groups: impl Iterator<Item = &'g [u8]>,
+) {
+    let mut writer = CommitWriter::new(out, header.seq, header.stamp, header.owner);
+    groups.for_each(|group| writer.write_raw_group(group));
+    writer.finish();
 }
 
-/// One entry of a record.
+/// The change to one key.
 #[derive(Debug)]
 pub(crate) struct CommitEntry {
-    /// Whose.
     pub(crate) id: StateId,
-    /// Whether it replaces the state, or only sets the buckets it lists.
+    /// Whether it replaces the state. Otherwise it sets only the buckets that it lists.
     pub(crate) is_full: bool,
-    /// What it says.
     pub(crate) state: DecodedState,
 }
 
-/// What happened in one slot between two commits: the bytes of a group, and where they belong.
+/// The most common group: one bucket of one key with a single limit. It is much cheaper to decode and
+/// to move than a [`CommitEntry`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SingleBucketUpdate {
+    pub(super) id: StateId,
+    pub(super) spec: WindowSpec,
+    pub(super) bucket: Bucket,
+}
+
+impl From<SingleBucketUpdate> for CommitEntry {
+    fn from(update: SingleBucketUpdate) -> Self {
+        let mut buckets = DecodedBuckets::default();
+        buckets.push(0, update.bucket);
+        Self {
+            id: update.id,
+            is_full: false,
+            state: DecodedState {
+                layout: WindowLayout::from_specs([update.spec]),
+                buckets,
+                ..DecodedState::default()
+            },
+        }
+    }
+}
+
+/// One slot's changes in one commit. Its entries are decoded on demand.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SlotGroup<'a> {
-    /// Which slot.
     pub(crate) slot: Slot,
-    /// What it brings the slot's state to.
+    /// The slot's log position after this group.
     pub(crate) position: Position,
-    /// What the slot's clock showed.
+    /// The slot's time when the commit was taken.
     pub(crate) clock: SlotTime,
     raw: &'a [u8],
     entries: &'a [u8],
 }
 
 impl<'a> SlotGroup<'a> {
-    /// The whole group, for another record or a frame.
+    /// The encoded group, to be copied into another record or a replication frame.
     pub(crate) const fn raw(&self) -> &'a [u8] {
         self.raw
     }
 
-    /// Its entries, as they are.
-    pub(crate) const fn entry_bytes(&self) -> &'a [u8] {
-        self.entries
+    /// Decodes the entries. Ends after the first error, which invalidates the whole group.
+    pub(crate) fn entries(
+        &self,
+    ) -> impl Iterator<Item = Result<CommitEntry, CodecError>> + use<'a> {
+        let (slot, mut reader) = (self.slot, ByteReader::new(self.entries));
+        std::iter::from_fn(move || read_next(&mut reader, |reader| read_entry(reader, slot)))
     }
 
-    /// Its entries, in order. Nothing of the group may be used if one of them is an error.
-    pub(crate) fn entries(&self) -> impl Iterator<Item = Result<CommitEntry, CodecError>> + 'a {
-        let slot = self.slot;
-        let mut bytes = Reader(self.entries);
-        std::iter::from_fn(move || {
-            if bytes.is_empty() {
-                return None;
-            }
-            let entry = read_entry(&mut bytes).and_then(|entry| {
-                let fits = entry.id.slot() == slot;
-                fits.then_some(entry).ok_or(CodecError::Malformed)
-            });
-            if entry.is_err() {
-                bytes = Reader(&[]);
-            }
-            Some(entry)
-        })
+    /// Decodes the group if it consists of exactly one valid single-bucket delta.
+    pub(super) fn as_single_bucket(&self) -> Option<SingleBucketUpdate> {
+        let mut reader = ByteReader::new(self.entries);
+        let id = StateId::from_bytes(reader.array().ok()?);
+        let [kind, limit_count] = reader.array().ok()?;
+        if id.slot() != self.slot || kind != DELTA || limit_count != 1 {
+            return None;
+        }
+        let spec = read_spec(&mut reader).ok()?;
+        let bucket_count = reader.u8().ok()?;
+        let bucket = read_bucket(&mut reader, spec).ok()?;
+        (bucket_count == 1 && reader.is_empty()).then_some(SingleBucketUpdate { id, spec, bucket })
     }
 }
 
-/// The groups of a record, in order; ends behind the first that is damaged.
+/// An iterator over encoded groups. Ends after the first error.
 #[derive(Debug)]
 pub(crate) struct SlotGroups<'a> {
-    bytes: Reader<'a>,
+    reader: ByteReader<'a>,
     owner: NodeId,
-}
-
-impl<'a> SlotGroups<'a> {
-    fn for_each_entry(&mut self) -> Result<SlotGroup<'a>, CodecError> {
-        let from = self.bytes.0;
-        let bytes = &mut self.bytes;
-        let slot = Slot::new(u16::from_le_bytes(bytes.take()?)).ok_or(CodecError::Malformed)?;
-        let (counter, n) = (bytes.varint()?, bytes.varint()?);
-        let clock = SlotTime::from_ms(bytes.varint()?);
-        let length = usize::try_from(u32::from_le_bytes(bytes.take()?));
-        let (entries, rest) = length
-            .ok()
-            .and_then(|length| bytes.0.split_at_checked(length))
-            .ok_or(CodecError::Malformed)?;
-        self.bytes = Reader(rest);
-        let length = from.len().saturating_sub(rest.len());
-        let epoch = Epoch {
-            counter,
-            node: self.owner,
-        };
-        Ok(SlotGroup {
-            slot,
-            position: Position { epoch, index: n },
-            clock,
-            raw: from.get(..length).unwrap_or(&[]),
-            entries,
-        })
-    }
 }
 
 impl<'a> Iterator for SlotGroups<'a> {
     type Item = Result<SlotGroup<'a>, CodecError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.bytes.is_empty() {
-            return None;
-        }
-        let group = self.for_each_entry();
-        if group.is_err() {
-            self.bytes = Reader(&[]);
-        }
-        Some(group)
+        read_next(&mut self.reader, |reader| read_group(reader, self.owner))
     }
 }
 
-/// Cuts a record into groups, without looking at their entries. The checksum covers all of it, so
-/// groups are only seen of a record that is as it was written.
+/// Verifies a record's checksum and splits it into groups.
 pub(crate) fn parse(record: &[u8]) -> Result<(CommitHeader, SlotGroups<'_>), CodecError> {
-    let (crc, rest) = record
-        .split_first_chunk::<4>()
-        .ok_or(CodecError::Malformed)?;
-    if u32::from_le_bytes(*crc) != crc32fast::hash(rest) {
+    let mut reader = ByteReader::new(record);
+    if reader.u32()? != crc32fast::hash(reader.remaining()) {
         return Err(CodecError::Checksum);
     }
-    groups_behind(rest)
+    parse_unchecked(record)
 }
 
-/// As [`groups`], of a record that this process has just packed: its checksum is not looked at.
+/// Like [`parse`], but skips the checksum, for a record that this process has just encoded.
 pub(crate) fn parse_unchecked(record: &[u8]) -> Result<(CommitHeader, SlotGroups<'_>), CodecError> {
-    let (_crc, rest) = record
-        .split_first_chunk::<4>()
-        .ok_or(CodecError::Malformed)?;
-    groups_behind(rest)
-}
-
-/// Cuts what stands behind the checksum.
-fn groups_behind(bytes: &[u8]) -> Result<(CommitHeader, SlotGroups<'_>), CodecError> {
-    let mut bytes = Reader(bytes);
-    let version = bytes.byte()?;
+    let mut reader = ByteReader::new(record);
+    let _checksum = reader.u32()?;
+    let version = reader.u8()?;
     if version != VERSION {
         return Err(CodecError::Version(version));
     }
-    let head = CommitHeader {
-        seq: u64::from_le_bytes(bytes.take()?),
-        stamp: SlotTime::from_ms(u64::from_le_bytes(bytes.take()?)),
-        owner: NodeId(u128::from_le_bytes(bytes.take()?)),
+    let header = CommitHeader {
+        seq: reader.u64()?,
+        stamp: SlotTime::from_ms(reader.u64()?),
+        owner: reader.node_id()?,
     };
-    let groups = SlotGroups {
-        bytes,
-        owner: head.owner,
-    };
-    Ok((head, groups))
+    Ok((header, split_groups(header.owner, reader.remaining())))
 }
 
-/// Cuts groups of the reigns of `owner` that stand back to back, as [`SlotGroup::raw`] gave them. There is
-/// no checksum over them: whoever carried them answers for that.
+/// Splits concatenated [`SlotGroup::raw`] bytes from `owner`. They have no checksum, so the transport
+/// must guarantee their integrity.
 pub(crate) const fn split_groups(owner: NodeId, groups: &[u8]) -> SlotGroups<'_> {
     SlotGroups {
-        bytes: Reader(groups),
+        reader: ByteReader::new(groups),
         owner,
     }
 }
 
-/// All of these groups, unless one is damaged.
+/// Collects all groups, or fails if any is malformed.
 pub(crate) fn collect_groups(groups: SlotGroups<'_>) -> Result<Vec<SlotGroup<'_>>, CodecError> {
-    // Most groups are of one entry that changes one bucket, which is little less than this.
-    const GROUP_BYTES: usize = 48;
-    let mut all = Vec::with_capacity(groups.bytes.0.len() / GROUP_BYTES);
+    /// Slightly more than the size of a single-bucket group.
+    const TYPICAL_GROUP_BYTES: usize = 48;
+    let mut collected = Vec::with_capacity(groups.reader.remaining().len() / TYPICAL_GROUP_BYTES);
     for group in groups {
-        all.push(group?);
+        collected.push(group?);
     }
-    Ok(all)
+    Ok(collected)
 }
 
-/// Appends a record of whole groups of the reigns of `owner`, as [`SlotGroup::raw`] gave them.
-pub(crate) fn write_groups<'g>(
-    out: &mut Vec<u8>,
-    (number, stamp, owner): (u64, SlotTime, NodeId),
-    groups: impl Iterator<Item = &'g [u8]>,
-) {
-    let mut writer = CommitWriter::new(out, number, stamp, owner);
-    groups.for_each(|group| writer.write_raw_group(group));
-    writer.finish();
-}
-
-/// Reads a record and hands its entries to `visit`, in order.
+/// Parses a record and calls `visit` for each of its entries, in order.
 pub(crate) fn for_each_entry(
     record: &[u8],
     mut visit: impl FnMut(CommitEntry),
 ) -> Result<CommitHeader, CodecError> {
-    let (head, groups) = parse(record)?;
+    let (header, groups) = parse(record)?;
     for group in groups {
         for entry in group?.entries() {
             visit(entry?);
         }
     }
-    Ok(head)
+    Ok(header)
 }
 
-fn read_entry(bytes: &mut Reader<'_>) -> Result<CommitEntry, CodecError> {
-    let id = StateId::from_bytes(bytes.take()?);
-    let whole = match bytes.byte()? {
-        CHANGED => false,
-        WHOLE => true,
-        _ => return Err(CodecError::Malformed),
+/// Reads the next item of a sequence that runs to the end of the input. An error ends the sequence.
+fn read_next<'a, T>(
+    reader: &mut ByteReader<'a>,
+    read: impl FnOnce(&mut ByteReader<'a>) -> Result<T, MalformedBytes>,
+) -> Option<Result<T, CodecError>> {
+    if reader.is_empty() {
+        return None;
+    }
+    let item = read(reader);
+    if item.is_err() {
+        *reader = ByteReader::new(&[]);
+    }
+    Some(item.map_err(CodecError::from))
+}
+
+fn read_group<'a>(
+    reader: &mut ByteReader<'a>,
+    owner: NodeId,
+) -> Result<SlotGroup<'a>, MalformedBytes> {
+    let start = reader.remaining();
+    let slot = reader.slot()?;
+    let epoch = Epoch {
+        counter: reader.varint()?,
+        node: owner,
     };
-    let (shape, buckets) = bytes.body()?;
-    let reservations = if whole {
-        bytes.reservations()?
-    } else {
-        Reservations::default()
-    };
-    Ok(CommitEntry {
-        id,
-        is_full: whole,
-        state: DecodedState {
-            layout: shape,
-            buckets,
-            reservations,
-            quarantined_since: None,
-        },
+    let index = reader.varint()?;
+    let clock = SlotTime::from_ms(reader.varint()?);
+    let length = reader.u32()?;
+    let entries = reader.bytes(length as usize)?;
+    Ok(SlotGroup {
+        slot,
+        position: Position { epoch, index },
+        clock,
+        raw: &start[..start.len() - reader.remaining().len()],
+        entries,
     })
+}
+
+fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, MalformedBytes> {
+    let id = StateId::from_bytes(reader.array()?);
+    let kind = reader.u8()?;
+    if id.slot() != slot || (kind != DELTA && kind != FULL) {
+        return Err(MalformedBytes);
+    }
+    let (layout, buckets) = read_body(reader)?;
+    let is_full = kind == FULL;
+    let reservations = if is_full {
+        read_reservations(reader)?
+    } else {
+        Reservations::new()
+    };
+    let state = DecodedState {
+        layout,
+        buckets,
+        reservations,
+        quarantined_since: None,
+    };
+    Ok(CommitEntry { id, is_full, state })
 }

@@ -1,362 +1,408 @@
-//! Decisions on the states of the table: checks and peeks, one at a time (batches: `node/batch.rs`).
+//! Operations on one key: checks, peeks, reservations, refunds, resets and inspection.
 
+use super::commit::CommitSequencer;
+use super::evictor::Evictor;
 use super::prefetch::prefetch;
-use super::record_map::RecordIndex;
-use super::stripe::{Dirty, Stripe, mark_unsaved};
-use super::striped::{Size, Table, stripe_of};
+use super::record_map::{RecordIndex, StateFlags, StateRecord};
+use super::stripes::{StripeGuard, Stripes};
 use crate::algorithm::layout::LayoutId;
-use crate::algorithm::{CostAboveLimit, KeyState, StateFlags, Verdict};
+use crate::algorithm::reservation::{ReservationEntry, Reservations, UnknownReservation};
+use crate::algorithm::window::{Bucket, live_buckets};
+use crate::algorithm::{CostAboveLimit, KeyState, Verdict};
 use crate::policy::Limits;
-use crate::types::{SlotTime, StateId};
+use crate::types::{Grant, ReservationId, SlotTime, StateId};
 
-/// One question to the table.
+static EMPTY_STATE: KeyState = KeyState::new();
+
+/// Identifies a key's state and the limits that apply to it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeyQuery<'a> {
-    /// Whose state.
     pub(crate) id: StateId,
-    /// The limits that hold for the key.
     pub(crate) limits: &'a Limits,
-    /// The shape of these limits.
+    /// The layout of `limits`.
     pub(crate) layout: LayoutId,
-    /// Permits asked for.
+    /// The number of permits requested.
     pub(crate) cost: u64,
-    /// Whether what is granted goes into the journal; see also [`Table::shared`].
+    /// Whether the policy needs its changes in the WAL. Changes in replicated slots always go there.
     pub(crate) journaled: bool,
-    /// The store was found to have nothing of the state when its stripe had had so many evictions.
+    /// The eviction generation at which the store was found to have no live row for the key.
     pub(crate) absent_at: Option<u64>,
 }
 
-/// What the table answers.
+/// The result of a check, peek or reservation. Only `Decided` can have counted anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckOutcome {
-    /// The limits decided.
     Decided {
-        /// How.
         verdict: Verdict,
-        /// Slot time of the decision.
+        /// The slot time of the decision.
         at: SlotTime,
-        /// The commit that holds the grant; `None` if nothing was counted or nothing is journaled.
+        /// The commit that must be durable before a grant is acknowledged. `None` if nothing was
+        /// counted or the change is not journaled.
         commit_seq: Option<u64>,
     },
-    /// It can never pass.
     CostAboveLimit(CostAboveLimit),
-    /// The key's counts were damaged; it is denied until a window has passed.
+    /// The key's counts were lost, so it is denied until a window has passed.
     Quarantined {
-        /// Time until then.
         retry_after_ms: u64,
     },
-    /// The state is not in memory and may be in the store: read its row and ask again.
+    /// The state may have been evicted. Pass its row to [`super::Table::reload_state`] and retry.
     NotLoaded {
-        /// Evictions of the stripe so far; see [`Table::reload_state`].
+        /// The stripe's eviction generation.
         evictions: u64,
     },
-    /// The key is new, the table is full and nothing can be evicted now.
+    /// The key is new, the table is full, and nothing can be evicted right now.
     Full,
-    /// The key has [`RESERVATIONS_MAX`](crate::algorithm::RESERVATIONS_MAX) open ones. Nothing was counted.
+    /// The key has [`MAX_RESERVATIONS`](crate::algorithm::reservation::MAX_RESERVATIONS) open reservations.
     TooManyReservations,
-    /// The key's slot is not served here. Nothing was counted.
+    /// The key's slot is not served by this node.
     NotServed,
 }
 
-/// What a check may touch.
-#[derive(Debug, Clone, Copy)]
-enum Reach {
-    /// Only the state's record, if it lies where it is looked for first.
-    Home,
-    /// Whatever it takes.
-    All,
+/// The parameters of a new reservation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReservationRequest {
+    /// Must be unique for the key.
+    pub(crate) id: ReservationId,
+    /// How long it can be settled.
+    pub(crate) ttl_ms: u64,
 }
 
-impl Table {
-    /// Decides one check.
-    pub(crate) fn check(&self, now: SlotTime, asked: &KeyQuery<'_>) -> CheckOutcome {
-        self.check_within(Reach::All, now, asked)
-            .unwrap_or(CheckOutcome::NotServed)
-    }
+/// A change to a key other than a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyUpdate {
+    /// Refunds a grant, unless the key has been reset since.
+    Refund(Grant),
+    /// Replaces a reservation's estimate with the actual cost. Zero cancels it.
+    Settle(ReservationId, u64),
+    /// Clears the key's counts, reservations and quarantine.
+    Reset,
+}
 
-    /// Decides one check if no more than its record is needed, and this is at its home; if not, starts to
-    /// load the rest and leaves it to [`Table::check`]. A batch is decided in three goes:
-    /// [`Table::prefetch_home`] for all, this for all, and what is left.
-    #[inline]
-    pub(crate) fn check_fast_path(
-        &self,
-        now: SlotTime,
-        asked: &KeyQuery<'_>,
-    ) -> Option<CheckOutcome> {
-        self.check_within(Reach::Home, now, asked)
-    }
+/// Why a [`KeyUpdate`] was not applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum UpdateError {
+    /// See [`CheckOutcome::NotLoaded`].
+    #[error("the state must be read from the store first")]
+    NotLoaded { evictions: u64 },
+    #[error("the key's slot is not served by this node")]
+    NotServed,
+    #[error(transparent)]
+    UnknownReservation(#[from] UnknownReservation),
+}
 
-    /// `None` if the slot is not served, or more is needed than may be reached.
+/// A key's state, as shown to operators.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KeyDetails {
+    /// The slot time of the inspection.
+    pub(crate) at: SlotTime,
+    /// The live buckets of each limit.
+    pub(crate) buckets: Vec<Vec<Bucket>>,
+    pub(crate) reservations: Vec<ReservationEntry>,
+    /// The time left in quarantine, or 0.
+    pub(crate) quarantine_ms: u64,
+}
+
+/// The state is not in memory, but may be in the store.
+struct NotLoaded {
+    evictions: u64,
+}
+
+impl From<NotLoaded> for CheckOutcome {
+    fn from(NotLoaded { evictions }: NotLoaded) -> Self {
+        Self::NotLoaded { evictions }
+    }
+}
+
+impl From<NotLoaded> for UpdateError {
+    fn from(NotLoaded { evictions }: NotLoaded) -> Self {
+        Self::NotLoaded { evictions }
+    }
+}
+
+/// Exclusive access to one key in a served slot. The slot cannot be frozen while this exists.
+pub(super) struct LockedKey<'a> {
+    stripe: StripeGuard<'a>,
+    query: &'a KeyQuery<'a>,
+    /// The slot's time.
+    now: SlotTime,
+    evictor: &'a Evictor,
+    commits: &'a CommitSequencer,
+}
+
+impl<'a> LockedKey<'a> {
+    /// Locks the key's stripe. Returns `None` if its slot is not served.
     #[inline]
-    fn check_within(
-        &self,
-        reach: Reach,
-        now: SlotTime,
-        asked: &KeyQuery<'_>,
-    ) -> Option<CheckOutcome> {
-        let mut stripe = self.lock(asked.id);
-        let stripe = &mut *stripe;
-        let now = stripe.decide_at(asked.id, now)?;
-        let found = match reach {
-            Reach::Home => stripe.home_plain(asked.id, asked.layout),
-            Reach::All => stripe.find_plain(asked.id, asked.layout),
-        };
-        let place = match found {
-            Some(place) => place,
-            None if matches!(reach, Reach::Home) => {
-                self.prefetch_behind(asked.id);
-                return None;
-            }
-            None => match self.open(stripe, asked, now) {
-                Ok(place) => place,
-                Err(outcome) => return Some(outcome),
-            },
-        };
-        let state = stripe.records.at(place)?;
-        let verdict = match state.grant_fast_path(asked.limits, asked.cost, now) {
-            Some(verdict) => verdict,
-            None => match self.check_far(reach, state, asked, now)? {
-                Ok(verdict) => verdict,
-                Err(error) => {
-                    stripe.tally.deny();
-                    return Some(CheckOutcome::CostAboveLimit(error));
-                }
-            },
-        };
-        state.flags.set(StateFlags::RECENT);
-        let mut ticket = None;
-        if verdict.granted {
-            stripe.tally.grants = stripe.tally.grants.wrapping_add(1);
-            if asked.cost > 0 {
-                ticket = self.changed(stripe, place, asked, now, 0);
-            }
-        } else {
-            stripe.tally.deny();
-        }
-        Some(CheckOutcome::Decided {
-            verdict,
-            at: now,
-            commit_seq: ticket,
+    pub(super) fn acquire(
+        stripes: &'a Stripes,
+        evictor: &'a Evictor,
+        commits: &'a CommitSequencer,
+        query: &'a KeyQuery<'a>,
+        node_now: SlotTime,
+    ) -> Option<Self> {
+        let mut stripe = stripes.lock(query.id.slot());
+        let now = stripe.served_time(query.id.slot(), node_now)?;
+        Some(Self {
+            stripe,
+            query,
+            now,
+            evictor,
+            commits,
         })
     }
 
-    /// Decides what takes more than a look at the buckets in the record; `None` if it takes more than
-    /// may be reached, which then is on its way.
-    #[inline(never)]
-    fn check_far(
-        &self,
-        reach: Reach,
-        state: &mut KeyState,
-        asked: &KeyQuery<'_>,
-        now: SlotTime,
-    ) -> Option<Result<Verdict, CostAboveLimit>> {
-        if let Reach::Home = reach
-            && let Some(far) = state.far(asked.limits, now)
-        {
-            far.into_iter().for_each(prefetch);
-            return None;
+    pub(super) fn check(&mut self) -> CheckOutcome {
+        match self.find_or_insert() {
+            Ok(index) => self.check_record(index),
+            Err(outcome) => outcome,
         }
-        let heap = state.heap_bytes();
-        let verdict = state.check(asked.limits, asked.cost, now);
-        self.account_heap(heap, state.heap_bytes());
-        Some(verdict)
     }
 
-    /// What a check would be answered, counting nothing and keeping nothing.
-    pub(crate) fn peek(&self, now: SlotTime, asked: &KeyQuery<'_>) -> CheckOutcome {
-        let mut stripe = self.lock(asked.id);
-        let stripe = &mut *stripe;
-        let Some(now) = stripe.decide_at(asked.id, now) else {
-            return CheckOutcome::NotServed;
+    /// Decides the check if that touches only the key's home cell. Otherwise prefetches what
+    /// [`Self::check`] will need, and returns `None`.
+    #[inline]
+    pub(super) fn check_fast_path(&mut self, stripes: &Stripes) -> Option<CheckOutcome> {
+        let records = self.stripe.records();
+        let Some(index) = records.find_at_home(self.query.id) else {
+            stripes.prefetch_probes(self.query.id);
+            return None;
         };
-        if let Some(outcome) = quarantine_outcome(stripe, asked, now) {
+        let record = &records[index];
+        if let Some(addresses) = record.state.prefetch_addresses() {
+            addresses.into_iter().for_each(prefetch);
+            return None;
+        }
+        if record.layout != self.query.layout || !self.stripe.quarantine().is_empty() {
+            return None;
+        }
+        Some(self.check_record(index))
+    }
+
+    pub(super) fn peek(&mut self) -> CheckOutcome {
+        if let Err(outcome) = self.reject_if_quarantined() {
             return outcome;
         }
-        let place = match self.look(stripe, asked, now) {
-            Ok(place) => place,
-            Err(evictions) => return CheckOutcome::NotLoaded { evictions },
+        let index = match self.find() {
+            Ok(index) => index,
+            Err(not_loaded) => return not_loaded.into(),
         };
-        let nothing = &mut KeyState::new();
-        let state = place.and_then(|place| self.reshaped(stripe, place, asked));
-        let state = state.unwrap_or(nothing);
-        match state.peek(asked.limits, asked.cost, now) {
-            Ok(verdict) => CheckOutcome::Decided {
-                verdict,
-                at: now,
-                commit_seq: None,
-            },
+        match self
+            .state(index)
+            .peek(self.query.limits, self.query.cost, self.now)
+        {
+            Ok(verdict) => self.decided(verdict, None),
             Err(error) => CheckOutcome::CostAboveLimit(error),
         }
     }
 
-    /// Time left of the quarantine of the key's whole slot, when the node's clock shows `now`; 0 if it is in
-    /// none.
-    pub(crate) fn slot_quarantine_left_ms(&self, now: SlotTime, asked: &KeyQuery<'_>) -> u64 {
-        let stripe = self.lock(asked.id);
-        let now = stripe.slots.time_of(asked.id, now);
-        of_slot_left_ms(&stripe, asked, now)
-    }
-
-    /// Makes sure that the state of `asked` is there, in the shape of its limits, and not in
-    /// quarantine; where it is.
-    #[inline(never)]
-    pub(super) fn open(
-        &self,
-        stripe: &mut Stripe,
-        asked: &KeyQuery<'_>,
-        now: SlotTime,
-    ) -> Result<RecordIndex, CheckOutcome> {
-        if let Some(outcome) = quarantine_outcome(stripe, asked, now) {
-            return Err(outcome);
+    pub(super) fn reserve(&mut self, request: ReservationRequest) -> CheckOutcome {
+        let index = match self.find_or_insert() {
+            Ok(index) => index,
+            Err(outcome) => return outcome,
+        };
+        let (now, cost) = (self.now, self.query.cost);
+        if self.stripe.reservations(self.query.id).is_full(now) {
+            return CheckOutcome::TooManyReservations;
         }
-        match self.look(stripe, asked, now) {
-            Err(evictions) => Err(CheckOutcome::NotLoaded { evictions }),
-            Ok(Some(place)) => {
-                self.reshaped(stripe, place, asked);
-                Ok(place)
+        match self.count_if_allowed(index) {
+            Ok(verdict) if verdict.granted => {
+                let entry = ReservationEntry {
+                    id: request.id,
+                    grant: Grant { at: now, cost },
+                    expires_at: now.plus_ms(request.ttl_ms),
+                };
+                self.stripe
+                    .modify_with_reservations(index, |_, open| open.insert(entry, now));
+                let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
+                self.decided(verdict, commit_seq)
             }
-            Ok(None) => self.open_new(stripe, asked, now),
+            Ok(verdict) => self.decided(verdict, None),
+            Err(error) => CheckOutcome::CostAboveLimit(error),
         }
     }
 
-    /// Adds the state of `asked`, unless its cost can never pass.
-    #[cold]
-    fn open_new(
-        &self,
-        stripe: &mut Stripe,
-        asked: &KeyQuery<'_>,
-        now: SlotTime,
-    ) -> Result<RecordIndex, CheckOutcome> {
-        let mut state = KeyState::new();
-        if let Err(error) = state.peek(asked.limits, asked.cost, now) {
-            stripe.tally.deny();
-            return Err(CheckOutcome::CostAboveLimit(error));
+    /// Returns the number of permits refunded, and the commit to wait for, if any.
+    pub(super) fn update(&mut self, update: KeyUpdate) -> Result<(u64, Option<u64>), UpdateError> {
+        let (limits, now) = (self.query.limits, self.now);
+        let mut index = self.find()?;
+        if update == KeyUpdate::Reset && self.stripe.quarantine_mut().remove(self.query.id) {
+            index = index.or_else(|| Some(self.insert_placeholder()));
         }
-        state.layout = asked.layout;
-        if self.lacks_room(stripe) && !self.evict_one(stripe, asked.id) {
-            return Err(CheckOutcome::Full);
+        let Some(index) = index else {
+            return match update {
+                KeyUpdate::Refund(_) | KeyUpdate::Reset => Ok((0, None)),
+                KeyUpdate::Settle(..) => Err(UnknownReservation.into()),
+            };
+        };
+        let mut refunded = 0;
+        match update {
+            KeyUpdate::Refund(grant) => {
+                let reservations = self.stripe.reservations(self.query.id);
+                if !reservations.was_reset_after(grant.at, now) {
+                    refunded = self
+                        .stripe
+                        .modify(index, |state| state.refund(limits, grant, now));
+                }
+                if refunded == 0 {
+                    return Ok((0, None));
+                }
+            }
+            KeyUpdate::Settle(id, actual) => {
+                self.stripe.modify_with_reservations(index, |state, open| {
+                    open.settle(state, limits, id, actual, now)
+                })?;
+            }
+            KeyUpdate::Reset => {
+                let layout = self.stripe.layouts().get(self.query.layout);
+                self.stripe
+                    .modify_with_reservations(index, |state, open| open.reset(state, &layout, now));
+            }
         }
-        let before = Size::of(stripe);
-        let place = stripe.records.insert(asked.id, state);
-        self.account(asked.id, stripe, &before);
-        Ok(place)
+        let flags = StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK;
+        Ok((refunded, self.record_change(index, flags)))
     }
 
-    /// Where the state is in memory, if it counts anything; the stripe's evictions if only the
-    /// store can tell.
+    pub(super) fn inspect(&mut self) -> Result<KeyDetails, UpdateError> {
+        let index = self.find()?;
+        let quarantine_ms = self.quarantine_left_ms();
+        let state = self.state(index);
+        let buckets = (self.query.limits.as_slice().iter().enumerate())
+            .map(|(list, &limit)| live_buckets(limit, state.buckets(list), self.now).collect())
+            .collect();
+        let reservations = self.stripe.reservations(self.query.id);
+        Ok(KeyDetails {
+            at: self.now,
+            buckets,
+            reservations: reservations.open_at(self.now).copied().collect(),
+            quarantine_ms,
+        })
+    }
+
     #[inline]
-    pub(super) fn look(
-        &self,
-        stripe: &Stripe,
-        asked: &KeyQuery<'_>,
-        now: SlotTime,
-    ) -> Result<Option<RecordIndex>, u64> {
-        let place = stripe.records.find(asked.id);
-        if place.is_some() {
-            return Ok(place);
+    fn check_record(&mut self, index: RecordIndex) -> CheckOutcome {
+        match self.count_if_allowed(index) {
+            Ok(verdict) if verdict.granted && self.query.cost > 0 => {
+                let commit_seq = self.record_change(index, StateFlags::NONE);
+                self.decided(verdict, commit_seq)
+            }
+            Ok(verdict) => self.decided(verdict, None),
+            Err(error) => CheckOutcome::CostAboveLimit(error),
         }
-        let evicted = self.evicted_until(asked.id.slot()) > now;
-        if evicted && asked.absent_at != Some(stripe.evictions) {
-            return Err(stripe.evictions);
+    }
+
+    #[inline]
+    fn count_if_allowed(&mut self, index: RecordIndex) -> Result<Verdict, CostAboveLimit> {
+        let (query, now) = (self.query, self.now);
+        let result = self
+            .stripe
+            .modify(index, |state| state.check(query.limits, query.cost, now));
+        let granted = result.is_ok_and(|verdict| verdict.granted);
+        self.stripe.count_decision(granted);
+        let verdict = result?;
+        self.stripe.mark_recent(index);
+        Ok(verdict)
+    }
+
+    /// Marks the state as changed. Returns the commit that will contain it, if it is journaled.
+    #[inline]
+    fn record_change(&mut self, index: RecordIndex, flags: StateFlags) -> Option<u64> {
+        self.stripe.mark_unsaved(index, flags);
+        if !self.query.journaled && !self.commits.is_replicated(self.query.id.slot()) {
+            return None;
+        }
+        self.stripe.mark_dirty(index, self.now);
+        Some(self.commits.register_change(self.stripe.index()))
+    }
+
+    #[inline]
+    const fn decided(&self, verdict: Verdict, commit_seq: Option<u64>) -> CheckOutcome {
+        CheckOutcome::Decided {
+            verdict,
+            at: self.now,
+            commit_seq,
+        }
+    }
+
+    fn state(&self, index: Option<RecordIndex>) -> &KeyState {
+        index.map_or(&EMPTY_STATE, |index| &self.stripe.records()[index].state)
+    }
+
+    /// Finds the key's record, and converts it to the query's layout if the policy has changed.
+    /// `Ok(None)` means that the key has no live counts anywhere.
+    #[inline]
+    fn find(&mut self) -> Result<Option<RecordIndex>, NotLoaded> {
+        if let Some(index) = self.stripe.records().find(self.query.id) {
+            if self.stripe.records()[index].layout != self.query.layout {
+                self.change_layout(index);
+            }
+            return Ok(Some(index));
+        }
+        let evictions = self.stripe.eviction_generation();
+        let known_absent = self.query.absent_at == Some(evictions);
+        if self.stripe.has_evicted(self.query.id.slot()) && !known_absent {
+            return Err(NotLoaded { evictions });
         }
         Ok(None)
     }
 
-    /// The state at `place`, in the shape of the limits that hold now.
+    /// Like [`Self::find`], but creates a missing record. Fails with the outcome to return instead.
     #[inline]
-    pub(super) fn reshaped<'s>(
-        &self,
-        stripe: &'s mut Stripe,
-        place: RecordIndex,
-        asked: &KeyQuery<'_>,
-    ) -> Option<&'s mut KeyState> {
-        let now = stripe.time_of(asked.id);
-        let state = stripe.records.at(place)?;
-        if state.layout != asked.layout {
-            let heap = state.heap_bytes();
-            let (from, to) = (
-                self.layouts.get(state.layout),
-                self.layouts.get(asked.layout),
-            );
-            state.change_layout(&from, &to, now);
-            state.layout = asked.layout;
-            self.account_heap(heap, state.heap_bytes());
-            if state.flags.has(StateFlags::RESERVED)
-                && let Some(reservations) = stripe.reservations.get_mut(&asked.id)
-            {
-                reservations.extend_reset_marker(&to);
-            }
-            // The journal must hold it whole before it holds buckets of the new width; and also if nothing is
-            // granted, as from now on the counts may matter for longer. Nobody waits for that. The store's row
-            // is of the old window, and must not outlast it.
-            self.changed(
-                stripe,
-                place,
-                asked,
-                now,
-                StateFlags::WHOLE | StateFlags::SHRUNK,
-            );
+    fn find_or_insert(&mut self) -> Result<RecordIndex, CheckOutcome> {
+        self.reject_if_quarantined()?;
+        if let Some(index) = self.find()? {
+            return Ok(index);
         }
-        stripe.records.at(place)
+        let query = self.query;
+        // Do not allocate a record for a request that can never be granted.
+        if let Err(error) = EMPTY_STATE.peek(query.limits, query.cost, self.now) {
+            self.stripe.count_decision(false);
+            return Err(CheckOutcome::CostAboveLimit(error));
+        }
+        if !self.evictor.ensure_capacity(&mut self.stripe, query.id) {
+            return Err(CheckOutcome::Full);
+        }
+        let record = StateRecord::empty(query.id, query.layout);
+        Ok(self.stripe.insert(record, Reservations::new()))
     }
 
-    /// Marks the state at `place` as changed and returns the ticket of the change.
+    #[cold]
+    fn change_layout(&mut self, index: RecordIndex) {
+        let Some(layout) = self
+            .stripe
+            .change_layout(index, self.query.layout, self.now)
+        else {
+            return;
+        };
+        self.stripe
+            .modify_with_reservations(index, |_, open| open.extend_reset_marker(&layout));
+        // The WAL needs the full state before any delta with the new bucket width. It needs it even if
+        // nothing is granted, because the counts may now be live for longer; no response waits for
+        // that commit. SHRUNK keeps the stored row, with its old window, from outliving the state.
+        self.record_change(index, StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK);
+    }
+
+    /// Inserts a non-empty state for a quarantined key, so that its reset is journaled and replicated
+    /// and overwrites the quarantine row. Ignores the table's capacity, since such keys are rare.
+    fn insert_placeholder(&mut self) -> RecordIndex {
+        let mut record = StateRecord::empty(self.query.id, self.query.layout);
+        record.state.count(self.query.limits, 1, self.now);
+        self.stripe.insert(record, Reservations::new())
+    }
+
     #[inline]
-    pub(super) fn changed(
-        &self,
-        stripe: &mut Stripe,
-        place: RecordIndex,
-        asked: &KeyQuery<'_>,
-        now: SlotTime,
-        marks: u8,
-    ) -> Option<u64> {
-        let state = stripe.records.at(place)?;
-        mark_unsaved(&mut state.flags, marks, &mut stripe.unsaved);
-        state.flags.clear(StateFlags::COPIED);
-        if !asked.journaled && !self.replicated_slots.contains(asked.id.slot()) {
-            return None;
+    fn reject_if_quarantined(&mut self) -> Result<(), CheckOutcome> {
+        match self.quarantine_left_ms() {
+            0 => Ok(()),
+            retry_after_ms => Err(CheckOutcome::Quarantined { retry_after_ms }),
         }
-        if !state.flags.has(StateFlags::DIRTY) {
-            state.flags.set(StateFlags::DIRTY);
-            stripe.dirty.push(Dirty {
-                id: asked.id,
-                since: now,
-            });
+    }
+
+    #[inline]
+    fn quarantine_left_ms(&mut self) -> u64 {
+        let quarantine = self.stripe.quarantine_mut();
+        if quarantine.is_empty() {
+            return 0;
         }
-        Some(self.ticket(stripe_of(asked.id)))
+        let window_ms = self.query.limits.longest_window_ms();
+        quarantine.key_left_ms(self.query.id, window_ms, self.now)
     }
-}
-
-pub(super) fn quarantine_outcome(
-    stripe: &mut Stripe,
-    asked: &KeyQuery<'_>,
-    now: SlotTime,
-) -> Option<CheckOutcome> {
-    if stripe.quarantine.is_empty() {
-        return None;
-    }
-    let of_slot_ms = of_slot_left_ms(stripe, asked, now);
-    let own = stripe.quarantine.get(&asked.id);
-    let own_ms = own.map(|&since| quarantine_left_ms(since, asked.limits.longest_window_ms(), now));
-    if own_ms == Some(0) {
-        stripe.quarantine.remove(&asked.id);
-    }
-    let retry_after_ms = own_ms.unwrap_or(0).max(of_slot_ms);
-    (retry_after_ms > 0).then_some(CheckOutcome::Quarantined { retry_after_ms })
-}
-
-/// Time left of the quarantine of the key's whole slot.
-fn of_slot_left_ms(stripe: &Stripe, asked: &KeyQuery<'_>, now: SlotTime) -> u64 {
-    let whole_slot = stripe
-        .quarantine
-        .get(&StateId::first_in_slot(asked.id.slot()));
-    whole_slot.map_or(0, |&since| {
-        quarantine_left_ms(since, asked.limits.longest_window_ms(), now)
-    })
-}
-
-/// Time left of a quarantine that began at `since` and lasts for a window of `window_ms`: of a key's limits, the
-/// longest.
-pub(crate) fn quarantine_left_ms(since: SlotTime, window_ms: u64, now: SlotTime) -> u64 {
-    since.plus_ms(window_ms).plus_ms(1).ms_since(now)
 }

@@ -1,77 +1,94 @@
-//! The durable mark of a slot: at which epoch its state was installed here, and what its clock is.
+//! Slot manifests: the stored record of the position and clock at which a slot was installed.
 //!
-//! It is written in one batch with the state's rows, so it says whose rows they are. A slot without
-//! a mark was never installed nor dropped: all that the store has of it is the node's own.
+//! A manifest is written atomically with the slot's rows. A slot without one has never been
+//! installed or dropped, so everything stored for it originated on this node.
 //!
 //! ```text
-//! mark     = version 2 (1) kind (1) [if kind is 1, installed:
-//!            at: position, replay_after: position, clock_ms (8), offset_ms (8, signed)]
-//! position = counter (8) node (16) n (8)         all little-endian
+//! manifest = version 2 (1) kind (1), and if kind is 1 (installed):
+//!            position, replay_after: position, clock_ms (8), offset_ms (8, signed)
+//! position = epoch counter (8) node (16) index (8)
 //! ```
+//!
+//! Integers are little-endian, and sizes are in bytes.
 
-use super::codec::{CodecError, Reader};
-use crate::types::{Epoch, NodeId, Position, SlotTime};
+use super::codec::CodecError;
+use crate::types::{ByteReader, Epoch, MalformedBytes, Position, SlotTime};
 
 const VERSION: u8 = 2;
 const DROPPED: u8 = 0;
 const INSTALLED: u8 = 1;
 
-/// What the store says about a slot.
+/// The stored status of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SlotManifest {
-    /// The state went to another node: what the journal still has of it is not the slot's.
+    /// The slot has moved away. Its commits in the WAL must not be replayed.
     Dropped,
-    /// The state is here.
     Installed(InstalledSlot),
 }
 
-/// A state as it was installed.
+/// The state of a slot at the time it was installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct InstalledSlot {
-    /// How far it is.
     pub(crate) position: Position,
-    /// Commits up to here are part of the rows, or of a state that was replaced.
+    /// WAL groups up to this position are not replayed: they are either included in the rows or
+    /// belong to data that was replaced.
     pub(crate) replay_after: Position,
-    /// What the slot's clock showed.
+    /// The slot's time. Its clock never shows less.
     pub(crate) clock: SlotTime,
-    /// The slot's clock less the node's; until that makes more of it, the slot's shows `clock`.
+    /// The slot's clock minus the node's, or [`CLOCK_STOPPED`].
     pub(crate) offset_ms: i64,
 }
 
-/// In the place of an offset: the slot's clock does not run here, and shows what was told of it.
-pub(crate) const CLOCK_STOPPED: i64 = i64::MIN;
+/// The offset of a slot clock that does not advance with the node's.
+pub(super) const CLOCK_STOPPED: i64 = i64::MIN;
 
 impl InstalledSlot {
-    /// A state that is installed at `at` when the node's clock shows `node_now`, and runs on from
-    /// `clock`, the highest that the state has seen. `node_now` is read after whoever owned the slot
-    /// before has stopped, so that the slot's clock never outruns real time.
+    /// The implicit state of a slot that has no manifest: its clock is the node's.
+    pub(super) const INITIAL: Self = {
+        let position = Position {
+            epoch: Epoch::ZERO,
+            index: 0,
+        };
+        Self {
+            position,
+            replay_after: position,
+            clock: SlotTime::ZERO,
+            offset_ms: 0,
+        }
+    };
+    /// A slot in an epoch of this node, whose clock resumes from `clock` when the node's shows
+    /// `node_now`. Read `node_now` after the previous owner has stopped, so that the slot's clock
+    /// never outruns real time.
     ///
-    /// The clock runs from here on, served or not, and over restarts: `offset_ms` is stored, and a
-    /// clock that stood still until it is served would jump ahead when it is read back.
+    /// The clock runs from now on, even while the slot is not served. The offset is stored, so a
+    /// clock that waited for serving to begin would jump ahead after a restart.
     pub(crate) fn owned(
-        at: Position,
+        position: Position,
         replay_after: Position,
         clock: SlotTime,
         node_now: SlotTime,
     ) -> Self {
         let ms = |time: SlotTime| i64::try_from(time.as_ms()).unwrap_or(i64::MAX);
         Self {
-            position: at,
+            position,
             replay_after,
             clock,
-            // The node's clock may show a millisecond that is nearly over. Were it taken for one that
-            // has just begun, each hand-off would make the slot's clock gain a part of one.
+            // Subtract 1 because `node_now` is rounded down. Otherwise the slot's clock could gain
+            // a fraction of a millisecond with every hand-off.
             offset_ms: ms(clock).saturating_sub(ms(node_now)).saturating_sub(1),
         }
     }
 
-    /// A state in whose reign another node decides. Its clock shows what that node tells and does not
-    /// run by itself, not even slowly: this node's may drift ahead of the owner's, and a clock that
-    /// counts among those of the reign, and is later than the owner ever granted at, would let windows
-    /// end too early.
-    pub(crate) const fn replica(at: Position, replay_after: Position, clock: SlotTime) -> Self {
+    /// A slot in an epoch of another node. Its clock advances only with the owner's reports: this
+    /// node's clock may drift ahead of the owner's, which would make windows end early after a
+    /// failover.
+    pub(crate) const fn replica(
+        position: Position,
+        replay_after: Position,
+        clock: SlotTime,
+    ) -> Self {
         Self {
-            position: at,
+            position,
             replay_after,
             clock,
             offset_ms: CLOCK_STOPPED,
@@ -80,62 +97,59 @@ impl InstalledSlot {
 }
 
 impl SlotManifest {
-    /// The mark's bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let installed = match self {
             Self::Dropped => return vec![VERSION, DROPPED],
             Self::Installed(installed) => installed,
         };
         let mut bytes = vec![VERSION, INSTALLED];
-        for Position { epoch, index: n } in [installed.position, installed.replay_after] {
+        for Position { epoch, index } in [installed.position, installed.replay_after] {
             bytes.extend_from_slice(&epoch.counter.to_le_bytes());
             bytes.extend_from_slice(&epoch.node.0.to_le_bytes());
-            bytes.extend_from_slice(&n.to_le_bytes());
+            bytes.extend_from_slice(&index.to_le_bytes());
         }
         bytes.extend_from_slice(&installed.clock.as_ms().to_le_bytes());
         bytes.extend_from_slice(&installed.offset_ms.to_le_bytes());
         bytes
     }
 
-    /// The reverse of [`SlotManifest::encode`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let mut bytes = Reader(bytes);
-        let version = bytes.byte()?;
+        let mut reader = ByteReader::new(bytes);
+        let version = reader.u8()?;
         if version != VERSION {
             return Err(CodecError::Version(version));
         }
-        let mark = match bytes.byte()? {
+        let manifest = match reader.u8()? {
             DROPPED => Self::Dropped,
             INSTALLED => Self::Installed(InstalledSlot {
-                position: position(&mut bytes)?,
-                replay_after: position(&mut bytes)?,
-                clock: SlotTime::from_ms(u64::from_le_bytes(bytes.take()?)),
-                offset_ms: i64::from_le_bytes(bytes.take()?),
+                position: read_position(&mut reader)?,
+                replay_after: read_position(&mut reader)?,
+                clock: SlotTime::from_ms(reader.u64()?),
+                offset_ms: i64::from_le_bytes(reader.array()?),
             }),
             _ => return Err(CodecError::Malformed),
         };
-        bytes.end()?;
-        Ok(mark)
+        reader.finish()?;
+        Ok(manifest)
     }
 }
 
-fn position(bytes: &mut Reader<'_>) -> Result<Position, CodecError> {
-    let epoch = Epoch {
-        counter: u64::from_le_bytes(bytes.take()?),
-        node: NodeId(u128::from_le_bytes(bytes.take()?)),
-    };
-    let n = u64::from_le_bytes(bytes.take()?);
-    Ok(Position { epoch, index: n })
+fn read_position(reader: &mut ByteReader<'_>) -> Result<Position, MalformedBytes> {
+    Ok(Position {
+        epoch: reader.epoch()?,
+        index: reader.u64()?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::NodeId;
 
-    fn at(counter: u64, node: u128, n: u64) -> Position {
+    fn at(counter: u64, node: u128, index: u64) -> Position {
         let node = NodeId(node);
         let epoch = Epoch { counter, node };
-        Position { epoch, index: n }
+        Position { epoch, index }
     }
 
     fn installed() -> InstalledSlot {
@@ -143,7 +157,7 @@ mod tests {
         InstalledSlot::owned(at(3, 0x0a, 7), at(2, 0x0b, 9), clock, now)
     }
 
-    fn followed() -> InstalledSlot {
+    fn replica() -> InstalledSlot {
         InstalledSlot::replica(at(3, 0x0a, 7), at(3, 0x0a, 7), SlotTime::from_ms(500))
     }
 
@@ -153,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_keep_their_format() {
+    fn format_is_stable() {
         assert_eq!(
             hex(&SlotManifest::Installed(installed()).encode()),
             "0201\
@@ -165,19 +179,19 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_reads_back_whole_or_not_at_all() {
-        let installed = [installed(), followed()].map(SlotManifest::Installed);
-        for mark in [SlotManifest::Dropped].into_iter().chain(installed) {
-            let bytes = mark.encode();
-            assert_eq!(SlotManifest::decode(&bytes), Ok(mark));
+    fn round_trips_and_rejects_malformed_input() {
+        let installed = [installed(), replica()].map(SlotManifest::Installed);
+        for manifest in [SlotManifest::Dropped].into_iter().chain(installed) {
+            let bytes = manifest.encode();
+            assert_eq!(SlotManifest::decode(&bytes), Ok(manifest));
             for len in 0..bytes.len() {
                 assert!(SlotManifest::decode(&bytes[..len]).is_err(), "{len} bytes");
             }
             assert!(SlotManifest::decode(&[bytes, vec![0]].concat()).is_err());
         }
         for version in [1, 3] {
-            let read = SlotManifest::decode(&[version, 0]);
-            assert_eq!(read, Err(CodecError::Version(version)));
+            let decoded = SlotManifest::decode(&[version, 0]);
+            assert_eq!(decoded, Err(CodecError::Version(version)));
         }
         assert_eq!(SlotManifest::decode(&[2, 9]), Err(CodecError::Malformed));
     }

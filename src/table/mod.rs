@@ -1,77 +1,74 @@
-//! The table of all key states of a node: striped by the top bits of their names.
+//! The in-memory table of all key states on a node, and the formats in which they leave it.
 //!
-//! A stripe is a lock, a flat table of one-line records, and the list of those that changed since
-//! the last commit. One stripe is locked at a time and nothing waits under its lock, so there is
-//! no lock order to keep but one: a stripe's lock comes before that of [`crate::algorithm::layout::Shapes`].
+//! [`Table`] is the entry point. Keys are spread over 256 lock stripes by the top bits of their hash,
+//! so each slot lies within one stripe.
 //!
-//! - [`striped`]: the table; [`stripe`], [`records`]: one stripe, and the states in it.
-//! - [`stripe_slots`], [`slots`]: what is known of slots, and which are held and served.
-//! - [`decide`]: checks; [`change`]: refunds, reservations and resets; [`commit`]: what a commit takes.
-//! - [`load`], [`replay`]: what comes back from the store, and from the journal.
-//! - [`export`], [`copying`], [`install`]: slots on their way to and from other nodes; [`follow`]: what
-//!   other owners commit; [`stored_rows`]: the store, as these need it.
-//! - [`upkeep`]: expiry, eviction, and what a checkpoint takes; [`pages`], [`prefetch`]: memory that is
-//!   there sooner; [`sync`]: the locks and numbers of the ticket.
+//! | module | responsibility |
+//! |---|---|
+//! | [`decide`] | checks, peeks, reservations, refunds and resets of one key |
+//! | [`commit`] | commit sequence numbers; collects changed keys into a commit record |
+//! | [`stripes`], [`stripe`], [`record_map`] | the locks, one stripe's data, and its hash table |
+//! | [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
+//! | [`quarantine`] | keys and slots that are denied because their counts were lost |
+//! | [`evictor`], [`memory`] | expiry, eviction to the store, and memory accounting |
+//! | [`checkpoint`], [`load`] | rows written to and read from the store |
+//! | [`apply`] | commit records replayed from the WAL or received from a slot's owner |
+//! | [`export`], [`fuzzy_snapshot`], [`staging`] | slot snapshots for hand-off and replica catch-up |
+//! | [`codec`], [`commit_record`], [`manifest`], [`positions`] | binary formats |
 //!
-//! **The ticket.** A change is made under its stripe's lock, which then marks the stripe in a
-//! bitmap and only then reads the number of the open commit. A commit first raises that number
-//! and only then reads the bitmap. So a change that read the number of a commit is swept by it or
-//! by an earlier one. `storage/tests/schedules.rs` runs this very code under `shuttle`.
+//! # Invariants
 //!
-//! **Time.** Each stripe remembers the latest time it was used at and never decides at an earlier
-//! one. So time may be read before the lock is taken, once for a whole batch. Callers tell the
-//! node's time; a state is judged by its slot's, which is the node's moved by the slot's offset.
+//! **Locking.** At most one stripe is locked at a time, and nothing blocks under its lock once the
+//! node has started. The layout registry's lock may be taken under a stripe lock, never the reverse.
 //!
-//! **The gate.** Whether a slot is served is decided under its stripe's lock. So once
-//! [`Table::freeze`] has had that lock, nothing more is granted in the slot.
+//! **Serving.** Whether a slot is served is checked under its stripe's lock, so nothing is granted in
+//! a slot after [`Table::freeze`] returns. A slot is served at most once per installation: it must be
+//! installed again after a freeze or a restart.
+//!
+//! **Time.** Callers pass the node's clock, and the table converts it to the slot's. Each stripe
+//! remembers the latest time it has seen and never uses an earlier one, so a caller may read the clock
+//! once for a whole batch, before taking any lock.
 
-mod change;
-#[cfg(feature = "server")]
+mod apply;
+mod checkpoint;
 pub(crate) mod codec;
 mod commit;
-#[cfg(feature = "server")]
 pub(crate) mod commit_record;
-mod copying;
 mod decide;
+mod evictor;
 mod export;
-mod follow;
-mod install;
+mod fuzzy_snapshot;
+mod key_table;
 mod load;
-#[cfg(feature = "server")]
 pub(crate) mod manifest;
-#[cfg(feature = "server")]
-pub(crate) mod one_bucket;
-mod pages;
-#[cfg(feature = "server")]
+mod memory;
 pub(crate) mod positions;
 mod prefetch;
+mod quarantine;
 mod record_map;
-mod replay;
 mod row_store;
-#[cfg(feature = "server")]
 pub(crate) mod slot_clocks;
 mod slot_states;
-mod slots;
-#[cfg(feature = "server")]
 pub(crate) mod staging;
 mod stripe;
-mod striped;
+mod stripes;
 mod sync;
 #[cfg(test)]
 mod tests;
-#[cfg(feature = "server")]
 pub(crate) mod top_keys;
-mod upkeep;
 
-pub(crate) use change::{KeyDetails, KeyUpdate, ReservationRequest, UpdateError};
+pub(crate) use apply::GroupOutcome;
+pub(crate) use checkpoint::CheckpointCursor;
 pub(crate) use commit::TakenCommit;
-pub(crate) use decide::{CheckOutcome, KeyQuery, quarantine_left_ms};
-pub(crate) use export::{ExportError, FuzzySnapshot, SlotExport};
-pub(crate) use follow::GroupOutcome;
-pub(crate) use install::PreparedSlot;
-pub(crate) use load::{ReloadOutcome, TableLoadError};
+pub(crate) use decide::{
+    CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, ReservationRequest, UpdateError,
+};
+pub(crate) use evictor::TableCapacity;
+pub(crate) use export::{ExportError, SlotExport};
+pub(crate) use fuzzy_snapshot::FuzzySnapshot;
+pub(crate) use key_table::Table;
+pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
+pub(crate) use quarantine::quarantine_left_ms;
 pub(crate) use row_store::RowStore;
-pub(crate) use slots::NotInstalled;
-pub(crate) use striped::{Table, TableCapacity};
-pub(crate) use upkeep::CheckpointCursor;
+pub(crate) use slot_states::NotInstalled;

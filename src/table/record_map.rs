@@ -1,32 +1,99 @@
-//! A flat hash table of one-line records, named by hash: open addressing, linear probing, removal
-//! by shifting back, so that there are no tombstones (Knuth, volume 3, 6.4, algorithm R).
+//! One stripe's hash table: open addressing with linear probing and backward-shift deletion (Knuth,
+//! *TAOCP* vol. 3, 6.4, algorithm R).
+//!
+//! It is hand-written because batched checks prefetch a key's record before taking the stripe's lock,
+//! which needs the record's address to be computable from the hash alone.
+
+use std::ops::{BitOr, Index, IndexMut};
 
 use crate::algorithm::KeyState;
+use crate::algorithm::layout::LayoutId;
 use crate::types::StateId;
 
-/// A state and its name, in one cache line.
+pub(super) const RECORD_BYTES: usize = size_of::<Option<StateRecord>>();
+
+const _: () = assert!(RECORD_BYTES == 64, "a record must fill one cache line");
+
+const INITIAL_CAPACITY: usize = 16;
+
+/// Shrinking never goes below this capacity.
+const MIN_SHRUNK_CAPACITY: usize = 32;
+
+/// What has happened to a state since it was last committed, saved or exported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct StateFlags(u8);
+
+impl StateFlags {
+    pub(super) const NONE: Self = Self(0);
+    /// Changed since the last commit, and on the stripe's dirty list.
+    pub(super) const DIRTY: Self = Self(1);
+    /// The next commit must contain the full state, because a delta cannot express the change.
+    pub(super) const NEEDS_FULL_COMMIT: Self = Self(1 << 1);
+    /// Changed since a checkpoint last collected it, so the stored row is stale.
+    pub(super) const UNSAVED: Self = Self(1 << 2);
+    /// Collected by a checkpoint that has not written it yet.
+    pub(super) const SAVING: Self = Self(1 << 3);
+    /// May count less than the stored row. Dropping it before it is saved would resurrect the row.
+    pub(super) const SHRUNK: Self = Self(1 << 4);
+    /// Used since the evictor last looked at it (the second-chance bit).
+    pub(super) const RECENT: Self = Self(1 << 5);
+    /// Sent by the slot's running export, and unchanged since.
+    pub(super) const EXPORTED: Self = Self(1 << 6);
+
+    /// Returns `true` if any of `flags` is set.
+    pub(super) const fn intersects(self, flags: Self) -> bool {
+        self.0 & flags.0 != 0
+    }
+
+    pub(super) const fn insert(&mut self, flags: Self) {
+        self.0 |= flags.0;
+    }
+
+    pub(super) const fn remove(&mut self, flags: Self) {
+        self.0 &= !flags.0;
+    }
+}
+
+impl BitOr for StateFlags {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+}
+
+/// A key's state and its bookkeeping, in one cache line.
 #[derive(Debug, Clone)]
 #[repr(align(64))]
 pub(super) struct StateRecord {
     pub(super) id: StateId,
     pub(super) state: KeyState,
+    /// The layout under which `state` was counted.
+    pub(super) layout: LayoutId,
+    pub(super) flags: StateFlags,
 }
 
-pub(super) const RECORD_BYTES: usize = size_of::<Option<StateRecord>>();
+impl StateRecord {
+    pub(super) const fn empty(id: StateId, layout: LayoutId) -> Self {
+        Self {
+            id,
+            state: KeyState::new(),
+            layout,
+            flags: StateFlags::NONE,
+        }
+    }
+}
 
-const _: () = assert!(RECORD_BYTES == 64, "a record is one cache line");
-
-/// So many places are left at least where memory is given back.
-const SHRUNK_MIN: usize = 32;
-
-/// Where a record is, until records are added or removed.
+/// The position of a record. Invalidated by any insertion or removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordIndex(usize);
 
-/// The records of one stripe. At most 3 of 4 places are taken; it grows by a third.
+/// Maps [`StateId`]s to records. Grows by a third when it is three quarters full.
+///
+/// A record's *home* is the first cell that a lookup probes.
 #[derive(Debug, Default)]
 pub(super) struct RecordMap {
-    places: Vec<Option<StateRecord>>,
+    cells: Vec<Option<StateRecord>>,
     len: usize,
 }
 
@@ -35,217 +102,215 @@ impl RecordMap {
         self.len
     }
 
-    pub(super) const fn bytes(&self) -> usize {
-        self.places.len().saturating_mul(RECORD_BYTES)
+    pub(super) const fn capacity(&self) -> usize {
+        self.cells.len()
     }
 
-    /// Bytes by which the next insertion grows the table.
-    pub(super) const fn growth_bytes(&self) -> usize {
+    /// The address of the first cell, for prefetching.
+    pub(super) fn base_address(&self) -> usize {
+        self.cells.as_ptr().addr()
+    }
+
+    /// The number of bytes by which the next insertion will grow the map.
+    pub(super) fn growth_bytes(&self) -> usize {
         if self.is_full() {
-            self.grown_len()
-                .saturating_sub(self.places.len())
-                .saturating_mul(RECORD_BYTES)
+            (self.grown_capacity() - self.capacity()) * RECORD_BYTES
         } else {
             0
         }
     }
 
-    /// Where the places begin and how many there are, for prefetching.
-    pub(super) fn place_hint(&self) -> (usize, usize) {
-        (self.places.as_ptr().addr(), self.places.len())
-    }
-
-    pub(super) fn get(&self, id: StateId) -> Option<&KeyState> {
-        let place = self.find(id)?;
-        self.state(place)
-    }
-
-    /// The state at a place that was found.
     #[inline]
-    pub(super) fn state(&self, RecordIndex(at): RecordIndex) -> Option<&KeyState> {
-        self.places.get(at)?.as_ref().map(|record| &record.state)
+    pub(super) fn find(&self, id: StateId) -> Option<RecordIndex> {
+        if self.cells.is_empty() {
+            return None;
+        }
+        let mut cell = self.home(id);
+        while self.id_at(cell)? != id {
+            cell = self.next(cell);
+        }
+        Some(RecordIndex(cell))
     }
 
-    pub(super) fn get_mut(&mut self, id: StateId) -> Option<&mut KeyState> {
-        let place = self.find(id)?;
-        self.at(place)
-    }
-
-    /// The state at a place that was found; `None` if it has been removed since.
+    /// Like [`Self::find`], but probes only the home cell.
     #[inline]
-    pub(super) fn at(&mut self, RecordIndex(at): RecordIndex) -> Option<&mut KeyState> {
-        self.places
-            .get_mut(at)?
-            .as_mut()
-            .map(|record| &mut record.state)
+    pub(super) fn find_at_home(&self, id: StateId) -> Option<RecordIndex> {
+        let home = self.home(id);
+        let record = self.cells.get(home)?.as_ref()?;
+        (record.id == id).then_some(RecordIndex(home))
+    }
+
+    pub(super) fn contains(&self, id: StateId) -> bool {
+        self.find(id).is_some()
+    }
+
+    pub(super) fn get(&self, id: StateId) -> Option<&StateRecord> {
+        self.find(id).map(|index| &self[index])
+    }
+
+    pub(super) fn get_mut(&mut self, id: StateId) -> Option<&mut StateRecord> {
+        self.find(id).map(|index| &mut self[index])
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &StateRecord> {
-        self.places.iter().flatten()
-    }
-
-    /// The records at the `n`th thousand of places; `None` behind the last.
-    pub(super) fn piece(&self, n: usize) -> Option<impl Iterator<Item = &StateRecord>> {
-        const PLACES: usize = 1000;
-        let piece = self.places.get(n.saturating_mul(PLACES)..)?;
-        let piece = piece.get(..PLACES).unwrap_or(piece);
-        (!piece.is_empty()).then(|| piece.iter().flatten())
+        self.cells.iter().flatten()
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut StateRecord> {
-        self.places.iter_mut().flatten()
+        self.cells.iter_mut().flatten()
     }
 
-    /// The records from the home of `id` on, as many as `most`, wrapping around.
-    pub(super) fn near(
+    /// Iterates over the records in the `index`-th chunk of `chunk_size` cells, if there is one.
+    pub(super) fn chunk(
+        &self,
+        index: usize,
+        chunk_size: usize,
+    ) -> Option<impl Iterator<Item = &StateRecord>> {
+        Some(self.cells.chunks(chunk_size).nth(index)?.iter().flatten())
+    }
+
+    /// Iterates over the records in the `cells` cells from the home of `id` on, wrapping around.
+    pub(super) fn near(&self, id: StateId, cells: usize) -> impl Iterator<Item = &StateRecord> {
+        let (before, after) = self.cells.split_at(self.home(id));
+        after.iter().chain(before).take(cells).flatten()
+    }
+
+    pub(super) fn near_mut(
         &mut self,
         id: StateId,
-        most: usize,
+        cells: usize,
     ) -> impl Iterator<Item = &mut StateRecord> {
         let home = self.home(id);
-        let (before, after) = self.places.split_at_mut(home);
-        after.iter_mut().chain(before).take(most).flatten()
+        let (before, after) = self.cells.split_at_mut(home);
+        after.iter_mut().chain(before).take(cells).flatten()
     }
 
-    /// Adds a state under a name that is not there yet.
-    pub(super) fn insert(&mut self, id: StateId, state: KeyState) -> RecordIndex {
+    /// Inserts a record whose id is not in the map.
+    pub(super) fn insert(&mut self, record: StateRecord) -> RecordIndex {
         if self.is_full() {
-            self.resize(self.grown_len());
+            self.resize(self.grown_capacity());
         }
-        self.len = self.len.saturating_add(1);
-        self.put(StateRecord { id, state })
+        self.len += 1;
+        self.store(record)
     }
 
-    /// Puts a record at its home if one of another home is there, which then goes to the next free place.
-    /// So 70 of 100 or more are where they are looked for first. If the first to come stayed, it would be 50
-    /// in a table that has just grown.
-    fn put(&mut self, mut record: StateRecord) -> RecordIndex {
-        let home = self.home(record.id);
-        let there = self.places.get(home).and_then(Option::as_ref);
-        let makes_room = there.is_some_and(|there| self.home(there.id) != home);
-        if makes_room && let Some(Some(there)) = self.places.get_mut(home) {
-            std::mem::swap(there, &mut record);
-        }
-        let free = self.first_free(record.id);
-        if let Some(place) = self.places.get_mut(free) {
-            *place = Some(record);
-        }
-        RecordIndex(if makes_room { home } else { free })
-    }
-
-    pub(super) fn remove(&mut self, id: StateId) -> Option<KeyState> {
+    pub(super) fn remove(&mut self, id: StateId) -> Option<StateRecord> {
         let RecordIndex(mut hole) = self.find(id)?;
-        let removed = self.places.get_mut(hole)?.take();
-        self.len = self.len.saturating_sub(1);
-        let mut at = self.next(hole);
-        while let Some(next_id) = self.id_at(at) {
-            // Move it into the hole unless its home lies behind the hole.
-            if self.distance(self.home(next_id), at) >= self.distance(hole, at) {
-                self.places.swap(hole, at);
-                hole = at;
+        let removed = self.cells[hole].take();
+        self.len -= 1;
+        let mut cell = self.next(hole);
+        while let Some(id) = self.id_at(cell) {
+            // Shift the record back into the hole, unless that would put it before its home.
+            if self.distance(self.home(id), cell) >= self.distance(hole, cell) {
+                self.cells.swap(hole, cell);
+                hole = cell;
             }
-            at = self.next(at);
+            cell = self.next(cell);
         }
-        removed.map(|record| record.state)
+        removed
     }
 
-    /// Gives memory back when less than a quarter of the places is taken.
-    pub(super) fn shrink(&mut self) {
-        if self.places.len() > 2 * SHRUNK_MIN && self.len < self.places.len() / 4 {
-            self.resize(self.len.saturating_mul(2).max(SHRUNK_MIN));
+    /// Releases memory if the map is less than a quarter full.
+    pub(super) fn shrink_if_sparse(&mut self) {
+        if self.capacity() > 2 * MIN_SHRUNK_CAPACITY && self.len < self.capacity() / 4 {
+            self.resize((self.len * 2).max(MIN_SHRUNK_CAPACITY));
         }
     }
 
-    /// Gives all memory back but for what is there and an eighth more, so that it does not grow again at
-    /// once.
+    /// Releases as much memory as possible while leaving space for an eighth more records.
     pub(super) fn shrink_to_fit(&mut self) {
-        let places = self.len.saturating_add(self.len / 2).max(SHRUNK_MIN);
-        if places < self.places.len() {
-            self.resize(places);
+        let capacity = (self.len + self.len / 2).max(MIN_SHRUNK_CAPACITY);
+        if capacity < self.capacity() {
+            self.resize(capacity);
         }
     }
 
-    /// Where the state of `id` is.
-    #[inline]
-    pub(super) fn find(&self, id: StateId) -> Option<RecordIndex> {
-        if self.places.is_empty() {
-            return None;
+    /// Stores a record, displacing the occupant of its home if that is not at home itself. This keeps
+    /// about 70 % of the records at home, against 50 % without it, and so on the check's fast path.
+    fn store(&mut self, record: StateRecord) -> RecordIndex {
+        let home = self.home(record.id);
+        let mut free = home;
+        while self.cells[free].is_some() {
+            free = self.next(free);
         }
-        let mut at = self.home(id);
-        loop {
-            if self.id_at(at)? == id {
-                return Some(RecordIndex(at));
-            }
-            at = self.next(at);
+        self.cells[free] = Some(record);
+        if self.id_at(home).is_some_and(|id| self.home(id) != home) {
+            self.cells.swap(home, free);
+            return RecordIndex(home);
         }
-    }
-
-    /// The state of `id`, if it is where it is looked for first.
-    #[inline]
-    pub(super) fn at_home(&self, id: StateId) -> Option<(RecordIndex, &KeyState)> {
-        let home = self.home(id);
-        let record = self.places.get(home)?.as_ref()?;
-        (record.id == id).then_some((RecordIndex(home), &record.state))
-    }
-
-    fn first_free(&self, id: StateId) -> usize {
-        let mut at = self.home(id);
-        while self.id_at(at).is_some() {
-            at = self.next(at);
-        }
-        at
+        RecordIndex(free)
     }
 
     const fn is_full(&self) -> bool {
-        self.len.saturating_mul(4) >= self.places.len().saturating_mul(3)
+        self.len * 4 >= self.capacity() * 3
     }
 
-    const fn grown_len(&self) -> usize {
-        let len = self.places.len();
-        let grown = len.saturating_add(len / 3);
-        if grown < 16 { 16 } else { grown }
+    fn grown_capacity(&self) -> usize {
+        (self.capacity() + self.capacity() / 3).max(INITIAL_CAPACITY)
     }
 
-    fn resize(&mut self, places: usize) {
-        let mut old = std::mem::take(&mut self.places);
-        self.places.resize_with(places, || None);
-        for record in old.drain(..).flatten() {
-            self.put(record);
+    fn resize(&mut self, capacity: usize) {
+        let old = std::mem::take(&mut self.cells);
+        self.cells.resize_with(capacity, || None);
+        for record in old.into_iter().flatten() {
+            self.store(record);
         }
     }
 
-    fn id_at(&self, at: usize) -> Option<StateId> {
-        self.places.get(at)?.as_ref().map(|record| record.id)
+    #[inline]
+    fn id_at(&self, cell: usize) -> Option<StateId> {
+        self.cells[cell].as_ref().map(|record| record.id)
     }
 
-    fn home(&self, id: StateId) -> usize {
-        home(id, self.places.len())
+    #[inline]
+    const fn home(&self, id: StateId) -> usize {
+        home_cell(id, self.capacity())
     }
 
-    const fn next(&self, at: usize) -> usize {
-        let next = at.saturating_add(1);
-        if next < self.places.len() { next } else { 0 }
+    #[inline]
+    const fn next(&self, cell: usize) -> usize {
+        if cell + 1 < self.capacity() {
+            cell + 1
+        } else {
+            0
+        }
     }
 
-    /// Steps from `from` forward to `to`.
+    /// The number of probes from `from` to `to`, wrapping around.
     const fn distance(&self, from: usize, to: usize) -> usize {
         if to >= from {
-            to.saturating_sub(from)
+            to - from
         } else {
-            to.saturating_add(self.places.len()).saturating_sub(from)
+            to + self.capacity() - from
         }
     }
 }
 
-/// The first place to look for `id` among `places`: its low 64 bits as a fraction (the high ones
-/// choose the stripe), by Lemire's multiplication instead of a division.
-pub(super) const fn home(id: StateId, places: usize) -> usize {
-    let fraction = id.0 & (u64::MAX as u128);
-    let place = fraction.wrapping_mul(places as u128) >> 64;
-    #[expect(clippy::cast_possible_truncation, reason = "it is below `places`")]
-    {
-        place as usize
+impl Index<RecordIndex> for RecordMap {
+    type Output = StateRecord;
+
+    #[inline]
+    fn index(&self, index: RecordIndex) -> &StateRecord {
+        self.cells[index.0].as_ref().expect("stale record index")
     }
+}
+
+impl IndexMut<RecordIndex> for RecordMap {
+    #[inline]
+    fn index_mut(&mut self, index: RecordIndex) -> &mut StateRecord {
+        self.cells[index.0].as_mut().expect("stale record index")
+    }
+}
+
+/// Maps the low 64 bits of `id` to `0..capacity` with Lemire's multiply-shift reduction. (The high
+/// bits select the stripe.)
+#[inline]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "the result is below `capacity`"
+)]
+pub(super) const fn home_cell(id: StateId, capacity: usize) -> usize {
+    ((id.0 as u64 as u128 * capacity as u128) >> 64) as usize
 }
 
 #[cfg(test)]
@@ -258,24 +323,28 @@ mod tests {
     use crate::policy::{Limit, Limits};
     use crate::types::{SlotTime, SplitMix64};
 
+    fn permits(record: &StateRecord) -> u64 {
+        record.state.buckets(0).next().unwrap().permits
+    }
+
     proptest! {
         #[test]
-        fn it_holds_what_a_map_holds(steps in prop::collection::vec((any::<bool>(), 0..40u64), 1..400)) {
-            let limits = Limits::from(Limit::from_millis(1000, 1000).unwrap());
+        fn behaves_like_a_btree_map(steps in prop::collection::vec((any::<bool>(), 0..40u64), 1..400)) {
+            let limits = Limits::from(Limit::per_second(1000));
             let (mut records, mut model) = (RecordMap::default(), BTreeMap::new());
-            for (n, (insert, name)) in steps.into_iter().enumerate() {
-                // Few homes, so that probes are long and wrap around.
-                let id = StateId(u128::from(name) | u128::from(name % 5) << 61);
+            for (cost, (insert, key)) in (1u64..).zip(steps) {
+                // Few distinct homes, so that probe sequences are long and wrap around.
+                let id = StateId(u128::from(key) | u128::from(key % 5) << 61);
                 if insert && !model.contains_key(&id) {
-                    let mut state = KeyState::new();
-                    state.check(&limits, n as u64 + 1, SlotTime::ZERO).unwrap();
-                    records.insert(id, state);
-                    model.insert(id, n as u64 + 1);
+                    let mut record = StateRecord::empty(id, LayoutId::default());
+                    record.state.check(&limits, cost, SlotTime::ZERO).unwrap();
+                    let index = records.insert(record);
+                    prop_assert_eq!(records[index].id, id);
+                    model.insert(id, cost);
                 } else if !insert {
-                    let removed = records.remove(id).map(|state| state.buckets(0).next().unwrap().permits);
-                    prop_assert_eq!(removed, model.remove(&id));
-                    if n.is_multiple_of(2) {
-                        records.shrink();
+                    prop_assert_eq!(records.remove(id).as_ref().map(permits), model.remove(&id));
+                    if cost.is_multiple_of(2) {
+                        records.shrink_if_sparse();
                     } else {
                         let before = records.growth_bytes();
                         records.shrink_to_fit();
@@ -283,9 +352,8 @@ mod tests {
                     }
                 }
                 prop_assert_eq!(records.len(), model.len());
-                for (id, permits) in &model {
-                    let found = records.get(*id).and_then(|state| state.buckets(0).next());
-                    prop_assert_eq!(found.map(|bucket| bucket.permits), Some(*permits));
+                for (id, cost) in &model {
+                    prop_assert_eq!(records.get(*id).map(permits), Some(*cost));
                 }
                 prop_assert_eq!(records.iter().count(), model.len());
             }
@@ -293,16 +361,16 @@ mod tests {
     }
 
     #[test]
-    fn seven_of_ten_are_where_they_are_looked_for_first() {
+    fn about_70_percent_of_records_are_in_their_home_cell() {
         let mut records = RecordMap::default();
-        for n in 1..=5000 {
-            let id = StateId(SplitMix64::new(n).next().into());
-            records.insert(id, KeyState::new());
-            // When it is as full as it gets, which is worst.
-            if n > 500 && records.growth_bytes() > 0 {
-                let at_home = |record: &&StateRecord| records.at_home(record.id).is_some();
-                let share = records.iter().filter(at_home).count() * 100 / records.len();
-                assert!(share >= 68, "{share} of 100 when there are {n}");
+        for count in 1..=5000 {
+            let id = StateId(SplitMix64::new(count).next().into());
+            records.insert(StateRecord::empty(id, LayoutId::default()));
+            // Measure at the maximum load factor, which is the worst case.
+            if count > 500 && records.growth_bytes() > 0 {
+                let at_home = records.iter().filter_map(|r| records.find_at_home(r.id));
+                let percent = at_home.count() * 100 / records.len();
+                assert!(percent >= 68, "{percent} % of {count} records");
             }
         }
     }

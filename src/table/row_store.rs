@@ -1,30 +1,23 @@
-//! What the table needs of the store behind it, where states that it does not have in memory are copied
-//! to another node, or changed by what another node has committed.
+//! The table's view of the store, which holds the states that were evicted from memory.
 
-use super::staging::Row;
+use super::codec::Row;
 use crate::types::{Slot, StateId};
 
-/// The rows of the store behind the table.
+/// Access to stored rows, for exporting slots and applying replicated commits.
 pub(crate) trait RowStore {
-    /// Why rows cannot be read.
     type Error;
 
-    /// The row of a state.
-    ///
-    /// # Errors
-    /// If it may be there but cannot be read.
+    /// Reads one row. Returns `Ok(None)` only if it definitely does not exist.
     fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, Self::Error>;
 
-    /// Whether [`RowStore::row`] has failed since the row is damaged. Else it may be read later.
+    /// Returns `true` if an error from [`Self::row`] means that the row is corrupt, and `false` if a
+    /// retry may succeed.
     fn is_corruption(error: &Self::Error) -> bool;
 
-    /// Rows of a slot in order of their ids, behind `after`; few enough for one chunk, none at the
-    /// end.
-    ///
-    /// # Errors
-    /// If some cannot be read; the copy has then failed.
+    /// Reads the next page of a slot's rows with ids greater than `after`, in id order. A page fits in
+    /// one snapshot chunk. An empty page marks the end.
     fn rows(&self, slot: Slot, after: Option<StateId>) -> Result<Vec<Row>, Self::Error>;
 
-    /// Has states saved, so that one may be evicted for that of `id`, if it can.
-    fn make_room_for(&self, id: StateId);
+    /// Tries to save changed states near `id`, so that one of them can be evicted in its favour.
+    fn free_capacity_for(&self, id: StateId);
 }

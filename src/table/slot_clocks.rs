@@ -1,89 +1,75 @@
-//! The gates and clocks of all slots, for those who hold no stripe's lock: routing, which must know
-//! whether a slot is served, and the store's compactions, which drop rows that have expired.
+//! A lock-free view of which slots are served and what their clocks show.
 //!
-//! The table decides under its stripes' locks by values of its own; what is read here may be older,
-//! but never shows a later time than the slot's clock has reached.
+//! Routing uses it to find out whether a slot is served, and the store's compaction filter to drop
+//! expired rows. Decisions never rely on it: it may lag behind the state under the stripe locks,
+//! although it never shows a time that a slot has not reached.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use crate::types::{SLOT_COUNT, Slot, SlotTime};
+use crate::types::{Slot, SlotArray, SlotTime};
 
-/// In the place of an offset: the slot is not served.
-const CLOSED: i64 = i64::MIN;
+/// The offset of a slot that is not served.
+const NOT_SERVED: i64 = i64::MIN;
 
-/// See the module's head. A slot's clock is the node's clock moved by the slot's offset.
 #[derive(Debug)]
 pub(crate) struct SlotClocks {
-    /// The node's clock as last published; 0 until the node has recovered.
+    /// The node's clock as last published, or 0 until recovery is complete.
     node_ms: AtomicU64,
-    offsets: Vec<AtomicI64>,
-    /// Of each slot that is followed, what its clock stands at; else 0.
-    stands_at: Vec<AtomicU64>,
+    /// Each served slot's clock minus the node's.
+    offsets: SlotArray<AtomicI64>,
+    /// The time last reported by the owner of each followed slot, or 0.
+    replica_ms: SlotArray<AtomicU64>,
 }
 
 impl Default for SlotClocks {
     fn default() -> Self {
-        let slots = usize::from(SLOT_COUNT);
         Self {
             node_ms: AtomicU64::new(0),
-            offsets: (0..slots).map(|_| AtomicI64::new(CLOSED)).collect(),
-            stands_at: (0..slots).map(|_| AtomicU64::new(0)).collect(),
+            offsets: SlotArray::from_fn(|_| AtomicI64::new(NOT_SERVED)),
+            replica_ms: SlotArray::default(),
         }
     }
 }
 
 impl SlotClocks {
-    /// Lets the store know what time it is on the node's clock.
+    /// Publishes the node's current time.
     pub(crate) fn publish(&self, node_now: SlotTime) {
         self.node_ms.store(node_now.as_ms(), Ordering::Release);
     }
 
-    /// Whether the slot is served now.
     pub(crate) fn is_served(&self, slot: Slot) -> bool {
-        self.offset(slot) != CLOSED
+        self.offsets[slot].load(Ordering::Acquire) != NOT_SERVED
     }
 
-    /// A time that the slot's clock has reached; `None` while the slot is neither served nor followed,
-    /// or no time was published yet.
+    /// Returns a time that the slot's clock has reached, or `None` if the slot is neither served nor
+    /// followed, or no time has been published yet.
     pub(crate) fn lower_bound(&self, slot: Slot) -> Option<SlotTime> {
-        // In this order: a slot that is served anew meanwhile has an offset that makes an older
-        // time of the node a lower one of the slot.
+        // Read the node's time first. If the slot is reinstalled in between, an old time plus the
+        // new offset is still a lower bound.
         let node_ms = self.node_ms.load(Ordering::Acquire);
-        let offset = self.offset(slot);
-        if offset == CLOSED {
-            let stands_at = self.stands_at.get(slot.index())?;
-            let stands_at = stands_at.load(Ordering::Acquire);
-            return (stands_at > 0).then(|| SlotTime::from_ms(stands_at));
+        let offset = self.offsets[slot].load(Ordering::Acquire);
+        if offset == NOT_SERVED {
+            let replica_ms = self.replica_ms[slot].load(Ordering::Acquire);
+            return (replica_ms > 0).then(|| SlotTime::from_ms(replica_ms));
         }
         (node_ms > 0).then(|| SlotTime::from_ms(node_ms).shifted(offset))
     }
 
-    /// The slot is not served, but follows an owner elsewhere, whose clock of it has reached this.
-    pub(crate) fn set_replica_time(&self, slot: Slot, reached: SlotTime) {
-        if let Some(stands_at) = self.stands_at.get(slot.index()) {
-            stands_at.store(reached.as_ms(), Ordering::Release);
-        }
+    /// Publishes the time reported by the owner of a followed slot.
+    pub(crate) fn set_replica_time(&self, slot: Slot, time: SlotTime) {
+        self.replica_ms[slot].store(time.as_ms(), Ordering::Release);
     }
 
-    /// The slot is served from now on.
+    /// Marks the slot as served.
     pub(crate) fn open(&self, slot: Slot, offset_ms: i64) {
         self.set_replica_time(slot, SlotTime::ZERO);
-        if let Some(offset) = self.offsets.get(slot.index()) {
-            offset.store(offset_ms.max(CLOSED.saturating_add(1)), Ordering::Release);
-        }
+        self.offsets[slot].store(offset_ms.max(NOT_SERVED + 1), Ordering::Release);
     }
 
-    /// The slot is neither served nor followed any more.
+    /// Marks the slot as neither served nor followed.
     pub(crate) fn close(&self, slot: Slot) {
         self.set_replica_time(slot, SlotTime::ZERO);
-        if let Some(offset) = self.offsets.get(slot.index()) {
-            offset.store(CLOSED, Ordering::Release);
-        }
-    }
-
-    fn offset(&self, slot: Slot) -> i64 {
-        let offset = self.offsets.get(slot.index());
-        offset.map_or(CLOSED, |offset| offset.load(Ordering::Acquire))
+        self.offsets[slot].store(NOT_SERVED, Ordering::Release);
     }
 }
 
@@ -110,14 +96,14 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_of_a_followed_slot_stands_at_what_its_owner_told() {
+    fn a_followed_slot_shows_the_time_reported_by_its_owner() {
         let (clocks, slot) = (SlotClocks::default(), Slot::new(7).unwrap());
         clocks.set_replica_time(slot, SlotTime::from_ms(50));
         clocks.publish(SlotTime::from_ms(100));
-        let told = Some(SlotTime::from_ms(50));
+        let reported = Some(SlotTime::from_ms(50));
         assert_eq!(
             (clocks.is_served(slot), clocks.lower_bound(slot)),
-            (false, told)
+            (false, reported)
         );
         clocks.close(slot);
         assert_eq!(clocks.lower_bound(slot), None);

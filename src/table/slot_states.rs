@@ -1,363 +1,448 @@
-//! What a stripe keeps of each of its slots: whether it is served, its clock, how far its state is,
-//! and whether a copy of it runs.
+//! Per-slot state within a stripe: whether the slot is served, its clock, and its log position.
+//!
+//! ```text
+//!            install             serve            freeze
+//! (absent) ----------> Installed ------> (served) -------> Frozen <-- restart
+//!                          |                               |  ^
+//!                          +--- follow --> Following <-----+  | freeze, unfollow
+//!                                              +--------------+
+//! ```
+//!
+//! Only a new installation leads back to `Installed`, so a node that has frozen a slot (to promise a
+//! higher ballot) never serves that epoch again.
 
-use super::copying::Copying;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use super::manifest::{CLOCK_STOPPED, InstalledSlot};
-use super::prefetch::prefetch;
-use super::striped::STRIPES;
-use crate::types::{Epoch, Position, SLOT_COUNT, Slot, SlotTime, StateId};
+use super::slot_clocks::SlotClocks;
+use crate::types::{Epoch, Position, Slot, SlotTime, StateId};
 
-/// Slots of a stripe.
-pub(super) const SLOTS: usize = SLOT_COUNT as usize / STRIPES;
+pub(super) const SLOTS_PER_STRIPE: usize = 16;
 
-/// The slots of a stripe.
+/// Maximum number of removed states tracked per export. Small in tests, to exercise the overflow.
+const MAX_TRACKED_REMOVALS: usize = if cfg!(test) { 3 } else { 1 << 16 };
+
+/// The slot is not in the state that serving or following `epoch` requires.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("slot {slot} is not freshly installed at epoch {epoch}; its position is {position:?}")]
+pub(crate) struct NotInstalled {
+    pub(crate) slot: Slot,
+    /// The requested epoch.
+    pub(crate) epoch: Epoch,
+    /// The slot's actual position.
+    pub(crate) position: Position,
+}
+
+/// The states of one stripe's slots, split into three arrays by how often they are accessed.
+///
+/// Every change that matters to lock-free readers is also published to [`SlotClocks`].
 #[derive(Debug)]
 pub(super) struct SlotStates {
-    /// All that a check reads: four slots to a cache line.
-    clocks: [Clock; SLOTS],
-    held: Box<[SlotLine; SLOTS]>,
-    cold: Box<[Cold; SLOTS]>,
+    /// Read by every check.
+    gates: [Gate; SLOTS_PER_STRIPE],
+    /// Updated by every commit.
+    logs: Box<[LogCacheLine; SLOTS_PER_STRIPE]>,
+    cold: Box<[ColdState; SLOTS_PER_STRIPE]>,
+    published: Arc<SlotClocks>,
+    max_epoch_counter: u64,
 }
 
-/// A slot's clock, as a part of the node's, and its gate.
+/// Whether a slot is served, and its clock: `max(node time + offset_ms, floor)`.
 #[derive(Debug, Clone, Copy)]
-struct Clock {
+struct Gate {
+    served: bool,
     offset_ms: i64,
-    /// It shows no earlier time than this; the highest bit says that the slot is not served.
-    floor_ms: u64,
+    floor: SlotTime,
 }
 
-const CLOSED: u64 = 1 << 63;
+impl Gate {
+    const fn stopped_at(time: SlotTime) -> Self {
+        Self {
+            served: false,
+            offset_ms: CLOCK_STOPPED,
+            floor: time,
+        }
+    }
 
-/// What a commit reads of a slot, in one cache line.
-#[derive(Debug, Default)]
-#[repr(align(64))]
-struct SlotLine {
-    held: Option<Held>,
-}
-
-const _: () = assert!(size_of::<SlotLine>() == 64, "a slot is one cache line");
-
-/// What only moves and upkeep read.
-#[derive(Debug, Default)]
-pub(super) struct Cold {
-    /// Of a slot that is held.
-    replay_after: Position,
-    pub(super) copy: Option<Copying>,
-}
-
-/// Where lies what a stripe's commits read; it stays there.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct StripeSlotsHint(usize);
-
-impl StripeSlotsHint {
-    /// Starts to load what commits read of a slot.
     #[inline]
-    pub(super) fn prefetch(self, slot: Slot) {
-        let offset = place(slot).wrapping_mul(size_of::<SlotLine>());
-        prefetch(self.0.wrapping_add(offset));
+    fn time(self, node_now: SlotTime) -> SlotTime {
+        node_now.shifted(self.offset_ms).max(self.floor)
     }
 }
 
-/// A slot's state is here.
+/// `None` if this node does not have the slot.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct LogCacheLine(Option<SlotLog>);
+
+const _: () = assert!(size_of::<LogCacheLine>() == 64);
+
 #[derive(Debug, Clone, Copy)]
-struct Held {
-    at: Position,
-    stage: Stage,
-    written: Written,
+struct SlotLog {
+    /// Includes commits that have not reached the WAL yet.
+    position: Position,
+    wal: WalProgress,
+    phase: SlotPhase,
+    /// The slot time of the last local commit since the slot was installed.
+    last_commit_time: SlotTime,
 }
 
-/// What may be done with a state that is held.
+impl SlotLog {
+    const fn installed_at(position: Position) -> Self {
+        Self {
+            position,
+            wal: WalProgress::UpTo(position.index),
+            phase: SlotPhase::Installed,
+            last_commit_time: SlotTime::ZERO,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// It is served, or may be: it was installed in this life.
+enum SlotPhase {
+    /// Installed since the process started. It is served or may be served.
     Installed,
-    /// It takes in what another node commits in its reign. It is not served before it is installed
-    /// anew.
-    Followed,
-    /// Neither before it is followed or installed anew.
+    /// Applies the commits of an owner on another node.
+    Following,
+    /// Neither served nor following.
     Frozen,
 }
 
-/// How far the journal is.
+/// How much of a slot's log is known to be in the WAL or in stored rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Written {
-    /// It has all but the last commit, which has this number, if that was not appended.
-    Own { number: u64 },
-    /// Of a reign of another node, up to this one for certain.
-    Followed { n: u64 },
+enum WalProgress {
+    /// Everything, once the local commit with this sequence number has been appended.
+    AwaitingCommit(u64),
+    /// Everything up to this log index.
+    UpTo(u64),
 }
 
-impl Default for SlotStates {
-    fn default() -> Self {
-        Self {
-            clocks: [Clock::closed(CLOCK_STOPPED, SlotTime::ZERO); SLOTS],
-            held: Box::default(),
-            cold: Box::default(),
-        }
-    }
+#[derive(Debug, Default)]
+struct ColdState {
+    /// See [`InstalledSlot::replay_after`].
+    replay_after: Position,
+    /// When the last evicted state expires. Until then, a miss must consult the store.
+    evicted_until: SlotTime,
+    export: Option<RunningExport>,
 }
 
-impl Clock {
-    fn closed(offset_ms: i64, floor: SlotTime) -> Self {
-        Self {
-            offset_ms,
-            floor_ms: floor.as_ms().min(CLOSED.saturating_sub(1)) | CLOSED,
-        }
-    }
+#[derive(Debug)]
+struct RunningExport {
+    id: u64,
+    removed: RemovedStates,
+}
 
-    #[inline]
-    const fn is_open(self) -> bool {
-        self.floor_ms & CLOSED == 0
-    }
-
-    #[inline]
-    fn show(self, node_now: SlotTime) -> SlotTime {
-        node_now.shifted(self.offset_ms).max(self.floor())
-    }
-
-    #[inline]
-    const fn floor(self) -> SlotTime {
-        SlotTime::from_ms(self.floor_ms & !CLOSED)
-    }
+/// States that left memory during an export without their latest version having been sent.
+#[derive(Debug, Default)]
+pub(super) struct RemovedStates {
+    pub(super) ids: BTreeSet<StateId>,
+    /// `ids` is incomplete.
+    pub(super) overflowed: bool,
 }
 
 impl SlotStates {
-    /// Where lies what commits read.
-    pub(super) fn hint(&self) -> StripeSlotsHint {
-        StripeSlotsHint(self.held.as_ptr().addr())
+    pub(super) fn new(published: Arc<SlotClocks>) -> Self {
+        Self {
+            gates: [Gate::stopped_at(SlotTime::ZERO); SLOTS_PER_STRIPE],
+            logs: Box::default(),
+            cold: Box::default(),
+            published,
+            max_epoch_counter: 0,
+        }
     }
 
-    /// Whether the slot of a state is served, and what its clock shows at `node_now`.
+    /// The addresses of the slots' log states, for prefetching. They never move.
+    pub(super) fn log_address(&self, slot: Slot) -> usize {
+        std::ptr::from_ref(&self.logs[index(slot)]).addr()
+    }
+
+    /// The slot's time when the node's clock shows `node_now`.
     #[inline]
-    pub(super) fn served_at(&self, id: StateId, node_now: SlotTime) -> Option<SlotTime> {
-        let clock = self.clock(place_of_id(id));
-        clock.is_open().then(|| clock.show(node_now))
-    }
-
-    /// What the clock of a state's slot shows at `node_now`.
-    #[inline]
-    pub(super) fn time_of(&self, id: StateId, node_now: SlotTime) -> SlotTime {
-        self.clock(place_of_id(id)).show(node_now)
-    }
-
-    /// What a slot's clock shows at `node_now`.
     pub(super) fn time(&self, slot: Slot, node_now: SlotTime) -> SlotTime {
-        self.clock(place(slot)).show(node_now)
-    }
-
-    pub(super) fn is_served(&self, slot: Slot) -> bool {
-        self.clock(place(slot)).is_open()
-    }
-
-    /// Whether the slot's state is here.
-    pub(super) fn holds(&self, slot: Slot) -> bool {
-        self.held(slot).is_some()
-    }
-
-    /// How far the slot's state is; of nothing, at no epoch.
-    pub(super) fn position(&self, slot: Slot) -> Position {
-        self.held(slot)
-            .map_or_else(Position::default, |held| held.at)
-    }
-
-    /// Behind which position commits are part of the state; `None` if it is not here.
-    pub(super) fn replay_after(&self, slot: Slot) -> Option<Position> {
-        self.held(slot).map(|_| self.cold(slot).replay_after)
-    }
-
-    /// The slot's next commit, which is part of the node's commit `number`.
-    pub(super) fn next_commit(&mut self, slot: Slot, number: u64) -> Position {
-        let Some(held) = self.held_mut(slot) else {
-            return Position::default();
-        };
-        held.at.index = held.at.index.saturating_add(1);
-        held.written = Written::Own { number };
-        held.at
-    }
-
-    /// A commit of the slot that was read from the journal is part of its state.
-    pub(super) fn replayed(&mut self, slot: Slot, at: Position, clock: SlotTime) {
-        let Some(held) = self.held_mut(slot) else {
-            return;
-        };
-        // A clock of a lower reign says nothing about that of a higher one.
-        if at < held.at {
-            return;
-        }
-        held.at = at;
-        held.written = Written::Followed { n: at.index };
-        self.raise(slot, clock);
-    }
-
-    /// How far the slot's state is for certain in the journal or in rows, when the node's commits up
-    /// to `committed` are appended; `None` if it is not here.
-    pub(super) fn written(&self, slot: Slot, committed: u64) -> Option<Position> {
-        let held = self.held(slot)?;
-        let n = match held.written {
-            Written::Own { number } if number <= committed => held.at.index,
-            // Commits are appended one after the other: the one before it was.
-            Written::Own { .. } => held.at.index.saturating_sub(1),
-            Written::Followed { n } => n,
-        };
-        let epoch = held.at.epoch;
-        Some(Position { epoch, index: n })
-    }
-
-    /// The slot's state is what was installed; its gate is closed and any copy is void.
-    pub(super) fn install(&mut self, slot: Slot, installed: &InstalledSlot) {
-        *self.clock_mut(slot) = Clock::closed(installed.offset_ms, installed.clock);
-        *self.held_mut(slot) = Some(Held {
-            at: installed.position,
-            stage: Stage::Installed,
-            written: Written::Followed {
-                n: installed.position.index,
-            },
-        });
-        *self.cold_mut(slot) = Cold {
-            replay_after: installed.replay_after,
-            copy: None,
-        };
-    }
-
-    /// The slot's state, as it is here, is what was installed. Of the same reign it may have more, of
-    /// which the store is told later.
-    pub(super) fn install_own(&mut self, slot: Slot, installed: &InstalledSlot) {
-        let before = self.position(slot);
-        self.install(slot, installed);
-        if let Some(held) = self.held_mut(slot)
-            && held.at.epoch == before.epoch
-        {
-            held.at = held.at.max(before);
-        }
-    }
-
-    /// The slot's state was installed in an earlier life: it is not served before it is installed
-    /// anew, but its clock runs if it did.
-    pub(super) fn hold(&mut self, slot: Slot, installed: &InstalledSlot) {
-        self.install(slot, installed);
-        if let Some(held) = self.held_mut(slot) {
-            held.stage = Stage::Frozen;
-        }
-    }
-
-    /// The slot's state is not here any more.
-    pub(super) fn forget(&mut self, slot: Slot) {
-        *self.clock_mut(slot) = Clock::closed(CLOCK_STOPPED, SlotTime::ZERO);
-        *self.held_mut(slot) = None;
-        *self.cold_mut(slot) = Cold::default();
-    }
-
-    /// Opens the gate of a slot that was installed at `epoch` and not frozen since; returns its
-    /// clock's offset.
-    pub(super) fn serve(&mut self, slot: Slot, epoch: Epoch) -> Option<i64> {
-        let held = self.held(slot)?;
-        if held.at.epoch != epoch || held.stage != Stage::Installed {
-            return None;
-        }
-        let clock = self.clock_mut(slot);
-        clock.floor_ms &= !CLOSED;
-        Some(clock.offset_ms)
-    }
-
-    /// Opens the gate of a slot that is held, at another epoch; returns its clock's offset.
-    pub(super) fn serve_own(&mut self, slot: Slot, epoch: Epoch) -> Option<i64> {
-        let held = self.held_mut(slot).as_mut()?;
-        held.at = Position { epoch, index: 0 };
-        held.stage = Stage::Installed;
-        held.written = Written::Followed { n: 0 };
-        self.serve(slot, epoch)
-    }
-
-    /// Closes the gate and stops the clock at what it shows at `node_now`.
-    pub(super) fn freeze(&mut self, slot: Slot, node_now: SlotTime) {
-        let floor = self.time(slot, node_now);
-        *self.clock_mut(slot) = Clock::closed(CLOCK_STOPPED, floor);
-        if let Some(held) = self.held_mut(slot) {
-            held.stage = Stage::Frozen;
-        }
-    }
-
-    /// Lets a slot that is held at `epoch` and not served take in commits of others; what its clock
-    /// stands at, or `None` if that may not be.
-    pub(super) fn follow(&mut self, slot: Slot, epoch: Epoch) -> Option<SlotTime> {
-        let clock = self.clock(place(slot));
-        let held = self.held_mut(slot).as_mut()?;
-        if held.at.epoch != epoch || clock.is_open() {
-            return None;
-        }
-        held.stage = Stage::Followed;
-        // Whatever it ran by: from here on it shows what the owner tells.
-        let floor = clock.floor();
-        *self.clock_mut(slot) = Clock::closed(CLOCK_STOPPED, floor);
-        Some(floor)
-    }
-
-    /// Whether the slot takes in what another node commits.
-    pub(super) fn is_followed(&self, slot: Slot) -> bool {
-        let held = self.held(slot);
-        held.is_some_and(|held| held.stage == Stage::Followed)
-    }
-
-    /// A followed slot's next commit was taken in; what its clock stands at.
-    pub(super) fn applied(&mut self, slot: Slot, at: Position, clock: SlotTime) -> SlotTime {
-        if let Some(held) = self.held_mut(slot) {
-            held.at = held.at.max(at);
-        }
-        self.raise(slot, clock)
-    }
-
-    /// The commits of the slot's reign up to `at` are in the journal.
-    pub(super) fn journaled(&mut self, slot: Slot, at: Position) {
-        if let Some(held) = self.held_mut(slot)
-            && held.at.epoch == at.epoch
-            && let Written::Followed { n } = &mut held.written
-        {
-            *n = at.index.min(held.at.index).max(*n);
-        }
-    }
-
-    /// The slot's clock shows no earlier time than `clock` any more; what it shows at least.
-    pub(super) fn raise(&mut self, slot: Slot, clock: SlotTime) -> SlotTime {
-        let place = self.clock_mut(slot);
-        let floor = place.floor().max(clock);
-        place.floor_ms = floor.as_ms().min(CLOSED.saturating_sub(1)) | place.floor_ms & CLOSED;
-        floor
+        self.gates[index(slot)].time(node_now)
     }
 
     #[inline]
-    const fn clock(&self, n: usize) -> Clock {
-        self.clocks[n % SLOTS]
+    pub(super) const fn is_served(&self, slot: Slot) -> bool {
+        self.gates[index(slot)].served
     }
 
-    const fn clock_mut(&mut self, slot: Slot) -> &mut Clock {
-        &mut self.clocks[place(slot)]
+    pub(super) fn is_followed(&self, slot: Slot) -> bool {
+        self.log(slot)
+            .is_some_and(|log| log.phase == SlotPhase::Following)
     }
 
-    const fn held(&self, slot: Slot) -> Option<Held> {
-        self.held[place(slot)].held
+    /// Whether this node has the slot's data.
+    pub(super) fn contains(&self, slot: Slot) -> bool {
+        self.log(slot).is_some()
     }
 
-    const fn held_mut(&mut self, slot: Slot) -> &mut Option<Held> {
-        &mut self.held[place(slot)].held
+    /// The slot's log position, or the default if it is absent.
+    pub(super) fn position(&self, slot: Slot) -> Position {
+        self.log(slot).map(|log| log.position).unwrap_or_default()
     }
 
-    pub(super) fn cold(&self, slot: Slot) -> &Cold {
-        &self.cold[place(slot)]
+    /// The position that would survive a crash, given that the local commits up to `appended_seq` are
+    /// in the WAL.
+    pub(super) fn durable_position(&self, slot: Slot, appended_seq: u64) -> Option<Position> {
+        let log = self.log(slot)?;
+        let index = match log.wal {
+            WalProgress::AwaitingCommit(seq) if seq <= appended_seq => log.position.index,
+            // Commits are appended one at a time, so only the last can be missing.
+            WalProgress::AwaitingCommit(_) => log.position.index - 1,
+            WalProgress::UpTo(index) => index,
+        };
+        let epoch = log.position.epoch;
+        Some(Position { epoch, index })
     }
 
-    pub(super) fn cold_mut(&mut self, slot: Slot) -> &mut Cold {
-        &mut self.cold[place(slot)]
+    /// See [`InstalledSlot::replay_after`]. `None` if the slot is absent.
+    pub(super) fn replay_after(&self, slot: Slot) -> Option<Position> {
+        self.log(slot).map(|_| self.cold[index(slot)].replay_after)
+    }
+
+    pub(super) const fn max_epoch_counter(&self) -> u64 {
+        self.max_epoch_counter
+    }
+
+    pub(super) fn observe_epoch(&mut self, epoch: Epoch) {
+        self.max_epoch_counter = self.max_epoch_counter.max(epoch.counter);
+    }
+
+    // Life cycle
+
+    /// Resets the slot to `installed`, not yet served. Supersedes any running export.
+    pub(super) fn install(&mut self, slot: Slot, installed: &InstalledSlot) {
+        self.observe_epoch(installed.position.epoch);
+        self.published.close(slot);
+        self.gates[index(slot)] = Gate {
+            served: false,
+            offset_ms: installed.offset_ms,
+            floor: installed.clock,
+        };
+        self.logs[index(slot)].0 = Some(SlotLog::installed_at(installed.position));
+        let cold = &mut self.cold[index(slot)];
+        cold.replay_after = installed.replay_after;
+        cold.export = None;
+    }
+
+    /// Like [`Self::install`], for the data already in the table. Within the same epoch, the table may
+    /// be ahead of the manifest, and keeps its position.
+    pub(super) fn install_local_state(&mut self, slot: Slot, installed: &InstalledSlot) {
+        let previous = self.position(slot);
+        self.install(slot, installed);
+        if let Some(log) = self.log_mut(slot)
+            && log.position.epoch == previous.epoch
+        {
+            log.position = log.position.max(previous);
+        }
+    }
+
+    /// Like [`Self::install`], for a manifest from before a restart. The slot cannot be served until
+    /// it is installed again, but its clock keeps running.
+    pub(super) fn load_manifest(&mut self, slot: Slot, installed: &InstalledSlot) {
+        self.install(slot, installed);
+        self.set_phase(slot, SlotPhase::Frozen);
+    }
+
+    pub(super) fn remove(&mut self, slot: Slot) {
+        self.published.close(slot);
+        self.gates[index(slot)] = Gate::stopped_at(SlotTime::ZERO);
+        self.logs[index(slot)].0 = None;
+        self.cold[index(slot)] = ColdState::default();
+    }
+
+    /// Starts serving a slot that was installed at `epoch` and has not been frozen since.
+    pub(super) fn serve(&mut self, slot: Slot, epoch: Epoch) -> Result<(), NotInstalled> {
+        let is_ready =
+            |log: &SlotLog| log.position.epoch == epoch && log.phase == SlotPhase::Installed;
+        if !self.log(slot).is_some_and(is_ready) {
+            return Err(self.not_installed(slot, epoch));
+        }
+        self.open_gate(slot);
+        Ok(())
+    }
+
+    /// Starts serving a present slot at the beginning of `epoch`, without an installation.
+    pub(super) fn serve_standalone(&mut self, slot: Slot, epoch: Epoch) {
+        self.observe_epoch(epoch);
+        if let Some(log) = self.log_mut(slot) {
+            *log = SlotLog::installed_at(Position { epoch, index: 0 });
+            self.open_gate(slot);
+        }
+    }
+
+    /// Stops serving or following the slot, and stops its clock.
+    pub(super) fn freeze(&mut self, slot: Slot, node_now: SlotTime) {
+        self.published.close(slot);
+        self.gates[index(slot)] = Gate::stopped_at(self.time(slot, node_now));
+        self.set_phase(slot, SlotPhase::Frozen);
+    }
+
+    /// Starts following the owner of `epoch`. The slot must be at that epoch, and not served.
+    pub(super) fn follow(&mut self, slot: Slot, epoch: Epoch) -> Result<(), NotInstalled> {
+        if self.is_served(slot) || self.log(slot).is_none_or(|log| log.position.epoch != epoch) {
+            return Err(self.not_installed(slot, epoch));
+        }
+        self.set_phase(slot, SlotPhase::Following);
+        // From now on, only the owner advances the clock.
+        let floor = self.gates[index(slot)].floor;
+        self.gates[index(slot)] = Gate::stopped_at(floor);
+        self.published.set_replica_time(slot, floor);
+        Ok(())
+    }
+
+    /// Freezes the slot if it is following.
+    pub(super) fn unfollow(&mut self, slot: Slot) {
+        if self.is_followed(slot) {
+            // The clock is already stopped, so the node's time is irrelevant.
+            self.freeze(slot, SlotTime::ZERO);
+        }
+    }
+
+    pub(super) fn not_installed(&self, slot: Slot, epoch: Epoch) -> NotInstalled {
+        NotInstalled {
+            slot,
+            epoch,
+            position: self.position(slot),
+        }
+    }
+
+    // Log
+
+    /// Allocates the slot's next log position for the local commit `seq`, taken at slot time `time`.
+    pub(super) fn append_local(&mut self, slot: Slot, seq: u64, time: SlotTime) -> Position {
+        let log = self
+            .log_mut(slot)
+            .expect("only a present slot has dirty keys");
+        assert!(
+            time >= log.last_commit_time,
+            "the clock of slot {slot} went backwards"
+        );
+        log.last_commit_time = time;
+        log.position.index = log.position.index.saturating_add(1);
+        log.wal = WalProgress::AwaitingCommit(seq);
+        log.position
+    }
+
+    /// Advances the slot to a position and time found in the WAL or a checkpoint.
+    pub(super) fn record_recovered(&mut self, slot: Slot, position: Position, time: SlotTime) {
+        self.observe_epoch(position.epoch);
+        // A time from an older epoch says nothing about the clock of the current one.
+        if let Some(log) = self.log_mut(slot).filter(|log| position >= log.position) {
+            log.position = position;
+            log.wal = WalProgress::UpTo(position.index);
+            self.raise_floor(slot, time);
+        }
+    }
+
+    /// Advances a followed slot past a replicated commit.
+    pub(super) fn record_applied(&mut self, slot: Slot, position: Position, time: SlotTime) {
+        let log = self.log_mut(slot).expect("a followed slot is present");
+        assert!(position > log.position, "slot {slot} applied an old commit");
+        log.position = position;
+        self.advance_replica_clock(slot, position.epoch, time);
+    }
+
+    /// Records that the replicated commits up to `position` are in the local WAL.
+    pub(super) fn mark_journaled(&mut self, slot: Slot, position: Position) {
+        if let Some(log) = self.log_mut(slot)
+            && log.position.epoch == position.epoch
+            && let WalProgress::UpTo(index) = &mut log.wal
+        {
+            *index = position.index.min(log.position.index).max(*index);
+        }
+    }
+
+    /// Advances the clock to the owner's `time`, if the slot is following `epoch`.
+    pub(super) fn advance_replica_clock(&mut self, slot: Slot, epoch: Epoch, time: SlotTime) {
+        if self.is_followed(slot) && self.position(slot).epoch == epoch {
+            let floor = self.raise_floor(slot, time);
+            self.published.set_replica_time(slot, floor);
+        }
+    }
+
+    // Eviction
+
+    /// Whether the store may have live states of the slot that are not in memory, at slot time `now`.
+    pub(super) fn has_evicted(&self, slot: Slot, now: SlotTime) -> bool {
+        self.cold[index(slot)].evicted_until > now
+    }
+
+    /// Records that a state that is live until `expires_at` exists only in the store.
+    pub(super) fn record_evicted(&mut self, slot: Slot, expires_at: SlotTime) {
+        let until = &mut self.cold[index(slot)].evicted_until;
+        *until = expires_at.max(*until);
+    }
+
+    // Export tracking
+
+    /// Starts tracking removals for export `id`, superseding any other export of the slot.
+    pub(super) fn begin_export(&mut self, slot: Slot, id: u64) {
+        let removed = RemovedStates::default();
+        self.cold[index(slot)].export = Some(RunningExport { id, removed });
+    }
+
+    pub(super) fn is_current_export(&self, slot: Slot, id: u64) -> bool {
+        let export = self.cold[index(slot)].export.as_ref();
+        export.is_some_and(|export| export.id == id)
+    }
+
+    pub(super) fn end_export(&mut self, slot: Slot, id: u64) {
+        if self.is_current_export(slot, id) {
+            self.cold[index(slot)].export = None;
+        }
+    }
+
+    /// Records that a state left memory before the running export, if any, sent its latest version.
+    pub(super) fn record_removed(&mut self, id: StateId) {
+        let Some(export) = &mut self.cold[index(id.slot())].export else {
+            return;
+        };
+        if export.removed.ids.len() < MAX_TRACKED_REMOVALS {
+            export.removed.ids.insert(id);
+        } else {
+            export.removed.overflowed = true;
+        }
+    }
+
+    pub(super) fn take_removed(&mut self, slot: Slot) -> RemovedStates {
+        let export = self.cold[index(slot)].export.as_mut();
+        export
+            .map(|export| std::mem::take(&mut export.removed))
+            .unwrap_or_default()
+    }
+
+    fn open_gate(&mut self, slot: Slot) {
+        let gate = &mut self.gates[index(slot)];
+        gate.served = true;
+        self.published.open(slot, gate.offset_ms);
+    }
+
+    fn raise_floor(&mut self, slot: Slot, time: SlotTime) -> SlotTime {
+        let floor = &mut self.gates[index(slot)].floor;
+        *floor = time.max(*floor);
+        *floor
+    }
+
+    fn set_phase(&mut self, slot: Slot, phase: SlotPhase) {
+        if let Some(log) = self.log_mut(slot) {
+            log.phase = phase;
+        }
+    }
+
+    fn log(&self, slot: Slot) -> Option<&SlotLog> {
+        self.logs[index(slot)].0.as_ref()
+    }
+
+    fn log_mut(&mut self, slot: Slot) -> Option<&mut SlotLog> {
+        self.logs[index(slot)].0.as_mut()
     }
 }
 
-/// The place of a slot among those of its stripe.
-const fn place(slot: Slot) -> usize {
-    slot.index() % SLOTS
-}
-
-/// The same of a state's slot.
+/// The index of a slot within its stripe.
 #[inline]
-const fn place_of_id(id: StateId) -> usize {
-    (id.0 >> 116) as usize % SLOTS
+const fn index(slot: Slot) -> usize {
+    slot.index() % SLOTS_PER_STRIPE
 }

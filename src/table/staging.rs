@@ -1,48 +1,44 @@
-//! Moving a slot's state to another node: what is sent, how it is put together, and how both sides
-//! know that it is all there.
+//! The receiving side of a slot snapshot: collects its rows and verifies that they are complete.
 //!
-//! A row is sent as it is stored; an empty one says that the state is gone since it was last sent.
-//! A later row replaces an earlier one of the same state. The *digest* is taken over the last row of
-//! each state that still counts at the frozen slot's clock, so both sides may leave out what has
-//! expired, and the order and number of times that rows were sent do not matter.
+//! Rows are sent in their stored format. A later row replaces an earlier one of the same state, and
+//! an empty row is a tombstone. The *digest* covers the last row of each state that is live at the
+//! frozen slot's time. So either side may omit expired states, and it does not matter how often or
+//! in what order rows were sent.
 //!
-//! The sender's half is in [`crate::table`].
+//! The senders are [`super::SlotExport`] and [`super::FuzzySnapshot`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
+pub(crate) use super::codec::Row;
 use super::codec::{CodecError, decode_row, is_live_at};
 use crate::types::{Slot, SlotTime, StateId};
 
-/// A state's id and its row.
-pub(crate) type Row = (StateId, Vec<u8>);
-
-/// Rows are handed out in chunks of about so many bytes at most.
+/// The approximate maximum size of a chunk of rows.
 pub(crate) const MAX_CHUNK_BYTES: usize = 256 << 10;
 
-/// Most bytes of a row: [`crate::algorithm::RESERVATIONS_MAX`] reservations and four times 255 buckets, all of
-/// the widest integers.
+/// An upper bound on the size of a row: 64 reservations and 4 × 255 buckets, with the widest
+/// integers.
 const MAX_ROW_BYTES: usize = 32 << 10;
 
-/// How many states a slot has that count, and the xor of the hashes of their rows.
+/// An order-independent checksum of a slot's live rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct SlotDigest {
-    /// States.
+    /// The number of rows.
     pub(crate) count: u64,
-    /// Of a 128-bit hash of each id and row.
+    /// The XOR of their [`row_hash`]es.
     pub(crate) xor: u128,
 }
 
 impl SlotDigest {
-    /// Takes a row in whose hash is `hash`.
     pub(crate) const fn add(&mut self, hash: u128) {
-        self.count = self.count.saturating_add(1);
+        self.count += 1;
         self.xor ^= hash;
     }
 }
 
-/// The hash of a row under its id.
+/// Hashes a row together with its id.
 pub(crate) fn row_hash(id: StateId, row: &[u8]) -> u128 {
     #[expect(
         clippy::cast_possible_truncation,
@@ -52,117 +48,72 @@ pub(crate) fn row_hash(id: StateId, row: &[u8]) -> u128 {
     xxh3_128_with_seed(row, seed)
 }
 
-/// Why what came does not make a slot's state. Nothing of it may be used.
+/// Why a received snapshot is unusable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum StagingError {
-    /// A state of another slot.
-    #[error("state {id} is not of slot {slot}")]
-    WrongSlot {
-        /// The slot that is being received.
-        slot: Slot,
-        /// The state.
-        id: StateId,
-    },
-    /// A row was damaged on its way.
-    #[error("the row of state {id} is damaged")]
-    Corrupt {
-        /// The state.
-        id: StateId,
-        /// What is wrong with it.
-        #[source]
-        source: CodecError,
-    },
-    /// The slot is larger than this node takes.
-    #[error("slot {slot} has more than {max_bytes} bytes of states; raise max_memory on this node")]
-    TooLarge {
-        /// The slot.
-        slot: Slot,
-        /// The bound.
-        max_bytes: usize,
-    },
-    /// What came is not what the sender has.
-    #[error("slot {slot} came as {} states, but the sender has {}, or some differ", got.count, expected.count)]
+    #[error("state {id} does not belong to slot {slot}")]
+    WrongSlot { slot: Slot, id: StateId },
+    #[error("the row of state {id} is corrupt")]
+    Corrupt { id: StateId, source: CodecError },
+    #[error("the snapshot of slot {slot} exceeds {max_bytes} bytes; raise max_memory on this node")]
+    TooLarge { slot: Slot, max_bytes: usize },
+    #[error("digest mismatch for slot {slot}: received {} states, the sender has {}", got.count, expected.count)]
     DigestMismatch {
-        /// The slot.
         slot: Slot,
-        /// The sender's digest.
         expected: SlotDigest,
-        /// The digest of what came.
         got: SlotDigest,
     },
-    /// Not as many rows came of a slot that is served as the sender has told.
-    #[error("{got} rows came of slot {slot}, but the sender has told {expected}")]
-    RowCountMismatch {
-        /// The slot.
-        slot: Slot,
-        /// The sender's count.
-        expected: u64,
-        /// Rows that came.
-        got: u64,
-    },
+    #[error("received {got} rows of slot {slot}, but the sender reported {expected}")]
+    RowCountMismatch { slot: Slot, expected: u64, got: u64 },
 }
 
-/// A slot's state as far as it has come.
+/// The rows of one slot received so far.
 #[derive(Debug)]
 pub(crate) struct StagedSnapshot {
     slot: Slot,
     rows: BTreeMap<StateId, Vec<u8>>,
-    /// States whose rows have come, or gone, since all others were stored; `None` if none were.
+    /// The states received since [`Self::rows_to_store`], if that was called.
     changed_since_stored: Option<BTreeSet<StateId>>,
-    /// Rows that came, each time.
+    /// The number of rows received, including replaced ones.
     received: u64,
     bytes: usize,
     max_bytes: usize,
 }
 
 impl StagedSnapshot {
-    /// Nothing yet of `slot`, and room for `bytes_max`.
-    pub(crate) const fn new(slot: Slot, bytes_max: usize) -> Self {
+    pub(crate) const fn new(slot: Slot, max_bytes: usize) -> Self {
         Self {
             slot,
             rows: BTreeMap::new(),
             changed_since_stored: None,
             received: 0,
             bytes: 0,
-            max_bytes: bytes_max,
+            max_bytes,
         }
     }
 
-    /// Bytes of rows that it holds.
-    #[cfg(test)]
-    pub(crate) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Takes a row in, in the place of an earlier one of the same state.
-    ///
-    /// # Errors
-    /// [`StagingError`]; what is staged is as before.
+    /// Adds a row, replacing any earlier row of the same state. Changes nothing on error.
     pub(crate) fn insert(&mut self, id: StateId, row: Vec<u8>) -> Result<(), StagingError> {
         let slot = self.slot;
         if id.slot() != slot {
             return Err(StagingError::WrongSlot { slot, id });
         }
-        let damaged = |source| StagingError::Corrupt { id, source };
+        let corrupt = |source| StagingError::Corrupt { id, source };
         if row.len() > MAX_ROW_BYTES {
-            return Err(damaged(CodecError::Malformed));
+            return Err(corrupt(CodecError::Malformed));
         }
         if !row.is_empty() {
-            decode_row(id, &row).map_err(damaged)?;
+            decode_row(id, &row).map_err(corrupt)?;
         }
-        let old = self.rows.get(&id).map_or(0, Vec::len);
-        let bytes = self.bytes.saturating_sub(old).saturating_add(row.len());
-        if bytes > self.max_bytes {
-            let bytes_max = self.max_bytes;
-            return Err(StagingError::TooLarge {
-                slot,
-                max_bytes: bytes_max,
-            });
+        let replaced_bytes = self.rows.get(&id).map_or(0, Vec::len);
+        let (bytes, max_bytes) = (self.bytes - replaced_bytes + row.len(), self.max_bytes);
+        if bytes > max_bytes {
+            return Err(StagingError::TooLarge { slot, max_bytes });
         }
         self.bytes = bytes;
-        self.received = self.received.saturating_add(1);
-        if let Some(since_stored) = &mut self.changed_since_stored {
-            since_stored.insert(id);
+        self.received += 1;
+        if let Some(changed) = &mut self.changed_since_stored {
+            changed.insert(id);
         }
         if row.is_empty() {
             self.rows.remove(&id);
@@ -172,32 +123,35 @@ impl StagedSnapshot {
         Ok(())
     }
 
-    /// The rows that have come so far, for the caller to store. From now on it is remembered which of them
-    /// are outdated.
+    /// Returns the rows received so far, for the caller to store ahead of the installation. Later
+    /// changes are tracked by [`Self::changed_since_stored`].
     pub(crate) fn rows_to_store(&mut self) -> impl Iterator<Item = Row> + '_ {
         self.changed_since_stored = Some(BTreeSet::new());
         self.rows.iter().map(|(id, row)| (*id, row.clone()))
     }
 
-    /// The states that must still be stored after [`StagedSnapshot::rows_to_store`]: their rows have come since. `None`
-    /// if all must be, since none was, or one that was is gone.
+    /// The states that must be stored again after [`Self::rows_to_store`]. Returns `None` if the
+    /// whole slot must be, because nothing was stored or a state has been deleted since.
     pub(crate) fn changed_since_stored(&self) -> Option<BTreeSet<StateId>> {
-        let since_stored = self.changed_since_stored.as_ref()?;
-        let are_here = since_stored.iter().all(|id| self.rows.contains_key(id));
-        are_here.then(|| since_stored.clone())
+        let changed = self.changed_since_stored.as_ref()?;
+        let none_deleted = changed.iter().all(|id| self.rows.contains_key(id));
+        none_deleted.then(|| changed.clone())
     }
 
-    /// The rows of a slot that is still served and whose clock shows `clock`, if as many came as the
-    /// sender has told. Each row has a checksum of its own; what it lacks is in the commits behind.
+    /// Completes a fuzzy snapshot of `expected` rows, and returns those that are live at `clock`.
     ///
-    /// # Errors
-    /// [`StagingError::RowCountMismatch`].
-    pub(crate) fn finish_fuzzy(self, clock: SlotTime, told: u64) -> Result<Vec<Row>, StagingError> {
+    /// A count suffices here: each row has its own checksum, and the commits that follow supply any
+    /// newer changes.
+    pub(crate) fn finish_fuzzy(
+        self,
+        clock: SlotTime,
+        expected: u64,
+    ) -> Result<Vec<Row>, StagingError> {
         let (slot, got) = (self.slot, self.received);
-        if got != told {
+        if got != expected {
             return Err(StagingError::RowCountMismatch {
                 slot,
-                expected: told,
+                expected,
                 got,
             });
         }
@@ -206,10 +160,8 @@ impl StagedSnapshot {
         Ok(rows.collect())
     }
 
-    /// The rows that count at `clock`, the frozen slot's, if they are what the sender has.
-    ///
-    /// # Errors
-    /// [`StagingError::DigestMismatch`].
+    /// Completes the snapshot of a slot frozen at `clock`. Returns its live rows if they match the
+    /// sender's digest.
     pub(crate) fn finish(
         self,
         clock: SlotTime,
@@ -264,12 +216,12 @@ mod tests {
     }
 
     #[test]
-    fn the_last_row_of_each_state_is_what_counts() {
+    fn later_rows_and_tombstones_replace_earlier_rows() {
         let expected = [row(1, 20), row(3, 5)];
-        let gone = (row(2, 0).0, Vec::new());
-        let staging = staged(&[row(1, 10), row(2, 10), row(3, 5), row(1, 20), gone]);
+        let tombstone = (row(2, 0).0, Vec::new());
+        let staging = staged(&[row(1, 10), row(2, 10), row(3, 5), row(1, 20), tombstone]);
         assert_eq!(
-            staging.bytes(),
+            staging.bytes,
             expected.iter().map(|(_, row)| row.len()).sum::<usize>()
         );
         let rows = staging.finish(SlotTime::ZERO, digest(&expected));
@@ -277,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn of_rows_that_were_stored_only_those_that_came_since_are_stored_again() {
+    fn only_rows_received_after_storing_are_stored_again() {
         let mut staging = staged(&[row(1, 10), row(2, 10)]);
         assert_eq!(staging.changed_since_stored(), None);
         assert_eq!(
@@ -290,13 +242,13 @@ mod tests {
         }
         let since = [2, 3].map(|n| row(n, 0).0);
         assert_eq!(staging.changed_since_stored(), Some(since.into()));
-        // The store has a row of what is gone.
+        // The store now has a row that must be deleted.
         staging.insert(row(1, 0).0, Vec::new()).unwrap();
         assert_eq!(staging.changed_since_stored(), None);
     }
 
     #[test]
-    fn what_has_expired_at_the_frozen_clock_is_left_out() {
+    fn rows_expired_at_the_frozen_clock_are_omitted() {
         let rows = [row(1, 0), row(2, 100)];
         let clock = expires_at(&rows[0].1).unwrap();
         let finished = staged(&rows).finish(clock, digest(&rows[1..]));
@@ -304,11 +256,11 @@ mod tests {
     }
 
     #[test]
-    fn anything_that_is_missing_too_much_or_different_is_noticed() {
+    fn missing_extra_or_altered_rows_fail_the_digest() {
         let rows = [row(1, 10), row(2, 20)];
         let expected = digest(&rows);
         let [a, b] = rows;
-        // Each under the other's name, with a checksum that fits.
+        // The contents are swapped, with valid checksums.
         let swapped = [row(1, 20), row(2, 10)];
         let cases: [&[Row]; 5] = [
             &[],
@@ -325,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_are_damaged_of_another_slot_or_too_many_are_refused() {
+    fn corrupt_foreign_or_oversized_rows_are_rejected() {
         let (id, good) = row(1, 10);
         let mut staging = StagedSnapshot::new(slot(), good.len());
         let other = StateId(1);
@@ -336,8 +288,8 @@ mod tests {
         let mut bad = good.clone();
         bad[9] ^= 1;
         for bad in [bad, vec![0; MAX_ROW_BYTES + 1]] {
-            let refused = staging.insert(id, bad);
-            assert!(matches!(refused, Err(StagingError::Corrupt { .. })));
+            let result = staging.insert(id, bad);
+            assert!(matches!(result, Err(StagingError::Corrupt { .. })));
         }
         staging.insert(id, good.clone()).unwrap();
         staging.insert(id, good).unwrap();

@@ -1,176 +1,479 @@
-//! One stripe: the records of one in 256 of the keys, and what is to be done with them.
+//! The data behind one stripe lock.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use super::record_map::{RecordIndex, RecordMap};
+use super::codec::{Row, decode_row, encode_row, is_live_at};
+use super::commit_record::{CommitEntry, CommitWriter, SingleBucketUpdate};
+use super::memory::TableMemory;
+use super::quarantine::{QuarantineMap, quarantine_left_ms};
+use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
+use super::slot_clocks::SlotClocks;
 use super::slot_states::SlotStates;
-use crate::algorithm::layout::{LayoutId, LayoutRegistry};
+use crate::algorithm::KeyState;
+use crate::algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
 use crate::algorithm::reservation::Reservations;
-use crate::algorithm::{KeyState, StateFlags};
-use crate::types::{SlotTime, StateId};
+use crate::policy::MAX_WINDOW_MS;
+use crate::types::{Slot, SlotTime, StateId};
 
-/// A stripe, under its lock.
-#[derive(Debug, Default)]
+/// Maximum number of rows processed per lock acquisition, which bounds how long checks can be blocked.
+/// Small in tests, to provoke interleavings.
+pub(super) const MAX_ROWS_PER_LOCK: usize = if cfg!(test) { 3 } else { 256 };
+
+static NO_RESERVATIONS: Reservations = Reservations::new();
+
+/// The key states of 16 consecutive slots.
+///
+/// All changes to records go through its methods, which keep the flags, the dirty list and the memory
+/// accounting consistent.
+#[derive(Debug)]
 pub(super) struct Stripe {
-    pub(super) records: RecordMap,
-    /// States that changed since the last commit, each once.
-    pub(super) dirty: Vec<Dirty>,
-    /// Of the states marked [`StateFlags::RESERVED`].
-    pub(super) reservations: BTreeMap<StateId, Reservations>,
-    /// Keys whose counts were damaged, and since when they are denied; a slot's first id stands for
-    /// all its keys.
-    pub(super) quarantine: BTreeMap<StateId, SlotTime>,
-    /// What is known of its slots.
-    pub(super) slots: SlotStates,
-    /// The latest time of the node that the stripe was used at; it never goes back.
-    pub(super) latest: SlotTime,
-    /// How often a state was evicted; a row read from the store before the last eviction may be
-    /// older than the one that was evicted.
-    pub(super) evictions: u64,
-    /// How many states are marked [`StateFlags::UNSAVED`].
-    pub(super) unsaved: u64,
-    /// Checks decided here, by outcome.
-    pub(super) tally: Tally,
+    index: usize,
+    records: RecordMap,
+    /// Has no empty entries.
+    reservations: BTreeMap<StateId, Reservations>,
+    /// The keys flagged [`StateFlags::DIRTY`] since the last commit.
+    dirty: Vec<DirtyKey>,
+    /// The number of records flagged [`StateFlags::UNSAVED`].
+    unsaved: u64,
+    quarantine: QuarantineMap,
+    slots: SlotStates,
+    /// The latest node time seen. It never decreases.
+    node_time: SlotTime,
+    /// Incremented whenever the store's rows may have changed in a way that memory does not reflect.
+    /// A row read under an earlier generation may be stale.
+    eviction_generation: u64,
+    grants: u64,
+    denials: u64,
+    layouts: Arc<LayoutRegistry>,
+    memory: Arc<TableMemory>,
 }
 
-/// Checks decided by a stripe since the start.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Tally {
-    pub(super) grants: u64,
-    pub(super) denials: u64,
-}
-
-impl Tally {
-    /// Counts a check that was denied.
-    #[inline]
-    pub(super) const fn deny(&mut self) {
-        self.denials = self.denials.wrapping_add(1);
-    }
-}
-
-/// An entry of the dirty list.
+/// A key that has changed since the last commit.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Dirty {
-    pub(super) id: StateId,
-    /// The time of the first change since the last commit: no earlier bucket has changed.
-    pub(super) since: SlotTime,
-}
-
-/// Marks a state as changed since it was last handed to a checkpoint, and with `more`; `unsaved` counts
-/// such states, each once.
-#[inline]
-pub(super) const fn mark_unsaved(marks: &mut StateFlags, more: u8, unsaved: &mut u64) {
-    if !marks.has(StateFlags::UNSAVED) {
-        *unsaved = unsaved.saturating_add(1);
-    }
-    marks.set(more | StateFlags::UNSAVED);
+pub(super) struct DirtyKey {
+    id: StateId,
+    /// The slot time of the first such change. No earlier bucket needs to be committed.
+    since: SlotTime,
 }
 
 impl Stripe {
-    /// The later of `now` and the latest time the stripe was used at.
-    pub(super) fn advance(&mut self, now: SlotTime) -> SlotTime {
-        self.latest = self.latest.max(now);
-        self.latest
-    }
-
-    /// The time of a state's slot when the node's is `node_now`; `None` if it is not served.
-    #[inline]
-    pub(super) fn decide_at(&mut self, id: StateId, node_now: SlotTime) -> Option<SlotTime> {
-        let node_now = self.advance(node_now);
-        self.slots.served_at(id, node_now)
-    }
-
-    /// Where the state is, if it is there in that shape and nothing is in quarantine: so it is for
-    /// most checks.
-    #[inline]
-    pub(super) fn find_plain(&self, id: StateId, shape: LayoutId) -> Option<RecordIndex> {
-        let place = self.records.find(id)?;
-        let state = self.records.state(place)?;
-        (state.layout == shape && self.quarantine.is_empty()).then_some(place)
-    }
-
-    /// As [`Stripe::find_plain`], but looks only where the state is looked for first.
-    #[inline]
-    pub(super) fn home_plain(&self, id: StateId, shape: LayoutId) -> Option<RecordIndex> {
-        let (place, state) = self.records.at_home(id)?;
-        (state.layout == shape && self.quarantine.is_empty()).then_some(place)
-    }
-
-    /// The time of a state's slot when the stripe was used last.
-    pub(super) fn time_of(&self, id: StateId) -> SlotTime {
-        self.slots.time_of(id, self.latest)
-    }
-
-    /// Removes a state's open reservations; returns the bytes they had.
-    pub(super) fn remove_reservations(&mut self, id: StateId) -> usize {
-        let removed = self.reservations.remove(&id);
-        removed.as_ref().map_or(0, Reservations::bytes)
-    }
-
-    /// Removes a state and what belongs to it; returns the bytes it had on the heap.
-    pub(super) fn remove(&mut self, id: StateId) -> usize {
-        let reserved = self.remove_reservations(id);
-        let Some(state) = self.records.remove(id) else {
-            return reserved;
-        };
-        if state.flags.has(StateFlags::UNSAVED) {
-            self.unsaved = self.unsaved.saturating_sub(1);
+    pub(super) fn new(
+        index: usize,
+        layouts: Arc<LayoutRegistry>,
+        memory: Arc<TableMemory>,
+        clocks: Arc<SlotClocks>,
+    ) -> Self {
+        Self {
+            index,
+            records: RecordMap::default(),
+            reservations: BTreeMap::new(),
+            dirty: Vec::new(),
+            unsaved: 0,
+            quarantine: QuarantineMap::default(),
+            slots: SlotStates::new(clocks),
+            node_time: SlotTime::ZERO,
+            eviction_generation: 0,
+            grants: 0,
+            denials: 0,
+            layouts,
+            memory,
         }
-        if !state.flags.has(StateFlags::COPIED) {
-            self.slots.note_removed(id);
-        }
-        state.heap_bytes().saturating_add(reserved)
     }
 
-    /// Removes the state's counts and reservations; returns the bytes they had on the heap.
-    pub(super) fn clear(&mut self, id: StateId) -> usize {
-        let Some(state) = self.records.get_mut(id) else {
-            return 0;
-        };
-        let heap = state.heap_bytes();
-        state.reset();
-        state.flags.clear(StateFlags::RESERVED);
-        heap.saturating_add(self.remove_reservations(id))
+    pub(super) const fn index(&self) -> usize {
+        self.index
     }
 
-    /// When nothing of the state counts any more.
-    pub(super) fn expires_at(&self, id: StateId, shapes: &LayoutRegistry) -> Option<SlotTime> {
-        let state = self.records.get(id)?;
-        Some(self.expiry_of((id, state), shapes))
+    pub(super) const fn records(&self) -> &RecordMap {
+        &self.records
     }
 
-    fn expiry_of(&self, (id, state): (StateId, &KeyState), shapes: &LayoutRegistry) -> SlotTime {
-        let reserved = self
-            .reservations
-            .get(&id)
-            .map_or(SlotTime::ZERO, Reservations::expires_at);
-        state.expires_at(&shapes.get(state.layout)).max(reserved)
+    pub(super) fn reservations(&self, id: StateId) -> &Reservations {
+        self.reservations.get(&id).unwrap_or(&NO_RESERVATIONS)
     }
 
-    /// Whether the state may be forgotten now, by its slot's clock, without the store: it counts nothing
-    /// any more, the journal has all of it, and no older row would bring more of it back, of which there
-    /// is none if nothing is `stored`.
-    pub(super) fn may_drop(
-        &self,
-        (id, state): (StateId, &KeyState),
-        shapes: &LayoutRegistry,
-        stored: bool,
-    ) -> bool {
-        let needed = if stored {
-            StateFlags::DIRTY | StateFlags::SHRUNK
+    pub(super) const fn slots(&self) -> &SlotStates {
+        &self.slots
+    }
+
+    pub(super) const fn slots_mut(&mut self) -> &mut SlotStates {
+        &mut self.slots
+    }
+
+    pub(super) const fn quarantine(&self) -> &QuarantineMap {
+        &self.quarantine
+    }
+
+    pub(super) const fn quarantine_mut(&mut self) -> &mut QuarantineMap {
+        &mut self.quarantine
+    }
+
+    pub(super) fn layouts(&self) -> &LayoutRegistry {
+        &self.layouts
+    }
+
+    pub(super) const fn eviction_generation(&self) -> u64 {
+        self.eviction_generation
+    }
+
+    pub(super) const fn unsaved_count(&self) -> u64 {
+        self.unsaved
+    }
+
+    /// The numbers of granted and denied checks since the start.
+    pub(super) const fn decision_counts(&self) -> (u64, u64) {
+        (self.grants, self.denials)
+    }
+
+    #[inline]
+    pub(super) const fn count_decision(&mut self, granted: bool) {
+        if granted {
+            self.grants += 1;
         } else {
-            StateFlags::DIRTY
-        };
-        !state.flags.has(needed) && self.expiry_of((id, state), shapes) <= self.time_of(id)
+            self.denials += 1;
+        }
     }
 
-    /// Whether the state may be evicted: the store has all of it. That it is yet to be committed whole may be
-    /// forgotten: so is all that comes from a row.
-    pub(super) fn may_evict(&self, id: StateId) -> bool {
-        const NEEDED: u8 =
-            StateFlags::DIRTY | StateFlags::UNSAVED | StateFlags::SAVING | StateFlags::SHRUNK;
-        self.records
-            .get(id)
-            .is_some_and(|state| !state.flags.has(NEEDED))
+    // Time
+
+    /// Advances the stripe's view of the node's clock, and returns it.
+    #[inline]
+    pub(super) fn advance(&mut self, node_now: SlotTime) -> SlotTime {
+        self.node_time = self.node_time.max(node_now);
+        self.node_time
+    }
+
+    /// The slot's time as of the last [`Self::advance`].
+    #[inline]
+    pub(super) fn slot_time(&self, slot: Slot) -> SlotTime {
+        self.slots.time(slot, self.node_time)
+    }
+
+    /// Advances the clock and returns the slot's time, or `None` if the slot is not served.
+    #[inline]
+    pub(super) fn served_time(&mut self, slot: Slot, node_now: SlotTime) -> Option<SlotTime> {
+        self.advance(node_now);
+        self.slots.is_served(slot).then(|| self.slot_time(slot))
+    }
+
+    // Changing records
+
+    /// Inserts a record whose id is not in the stripe, regardless of the table's capacity.
+    pub(super) fn insert(
+        &mut self,
+        record: StateRecord,
+        reservations: Reservations,
+    ) -> RecordIndex {
+        self.memory.track_heap(0, record.state.heap_bytes());
+        self.put_reservations(record.id, reservations);
+        self.change_map(|records| records.insert(record))
+    }
+
+    pub(super) fn remove(&mut self, id: StateId) {
+        let Some(record) = self.change_map(|records| records.remove(id)) else {
+            return;
+        };
+        self.take_reservations(id);
+        self.memory.track_heap(record.state.heap_bytes(), 0);
+        if record.flags.intersects(StateFlags::UNSAVED) {
+            self.unsaved -= 1;
+        }
+        if !record.flags.intersects(StateFlags::EXPORTED) {
+            self.slots.record_removed(id);
+        }
+    }
+
+    /// Runs `change` on a state and accounts for its memory. The caller marks the state as changed.
+    #[inline]
+    pub(super) fn modify<R>(
+        &mut self,
+        index: RecordIndex,
+        change: impl FnOnce(&mut KeyState) -> R,
+    ) -> R {
+        let state = &mut self.records[index].state;
+        let heap_bytes = state.heap_bytes();
+        let result = change(state);
+        self.memory.track_heap(heap_bytes, state.heap_bytes());
+        result
+    }
+
+    /// Like [`Self::modify`], with access to the key's reservations.
+    pub(super) fn modify_with_reservations<R>(
+        &mut self,
+        index: RecordIndex,
+        change: impl FnOnce(&mut KeyState, &mut Reservations) -> R,
+    ) -> R {
+        let id = self.records[index].id;
+        let mut reservations = self.take_reservations(id);
+        let result = self.modify(index, |state| change(state, &mut reservations));
+        self.put_reservations(id, reservations);
+        result
+    }
+
+    /// Re-buckets a state for `layout`. Returns the new layout, or `None` if it already had it.
+    pub(super) fn change_layout(
+        &mut self,
+        index: RecordIndex,
+        layout: LayoutId,
+        now: SlotTime,
+    ) -> Option<WindowLayout> {
+        let previous = std::mem::replace(&mut self.records[index].layout, layout);
+        if previous == layout {
+            return None;
+        }
+        let (from, to) = (self.layouts.get(previous), self.layouts.get(layout));
+        self.modify(index, |state| state.change_layout(&from, &to, now));
+        Some(to)
+    }
+
+    /// Marks a state as changed for checkpoints and exports, and sets `extra_flags`.
+    #[inline]
+    pub(super) fn mark_unsaved(&mut self, index: RecordIndex, extra_flags: StateFlags) {
+        let flags = &mut self.records[index].flags;
+        if !flags.intersects(StateFlags::UNSAVED) {
+            self.unsaved += 1;
+        }
+        flags.insert(StateFlags::UNSAVED | extra_flags);
+        flags.remove(StateFlags::EXPORTED);
+    }
+
+    /// Adds a state that changed at slot time `now` to the next commit.
+    #[inline]
+    pub(super) fn mark_dirty(&mut self, index: RecordIndex, now: SlotTime) {
+        let StateRecord { id, flags, .. } = &mut self.records[index];
+        if !flags.intersects(StateFlags::DIRTY) {
+            flags.insert(StateFlags::DIRTY);
+            self.dirty.push(DirtyKey {
+                id: *id,
+                since: now,
+            });
+        }
+    }
+
+    #[inline]
+    pub(super) fn mark_recent(&mut self, index: RecordIndex) {
+        self.records[index].flags.insert(StateFlags::RECENT);
+    }
+
+    // Commits
+
+    /// Writes all dirty states as part of commit `seq`, one group per slot.
+    ///
+    /// `scratch` is an empty list that is swapped with the stripe's, to reuse allocations.
+    /// `prefetch` is called for every key before the first is read.
+    pub(super) fn write_dirty(
+        &mut self,
+        seq: u64,
+        writer: &mut CommitWriter<'_>,
+        scratch: &mut Vec<DirtyKey>,
+        prefetch: impl Fn(StateId),
+    ) {
+        std::mem::swap(&mut self.dirty, scratch);
+        // Sorting by id makes each slot's keys adjacent.
+        scratch.sort_unstable_by_key(|dirty| dirty.id);
+        scratch.iter().for_each(|dirty| prefetch(dirty.id));
+
+        let (mut layout_id, mut layout) = (None, WindowLayout::default());
+        for DirtyKey { id, since } in scratch.drain(..) {
+            // A key that was quarantined after it changed is gone.
+            let Some(record) = self.records.get_mut(id) else {
+                continue;
+            };
+            let slot = id.slot();
+            if writer.open_slot() != Some(slot) {
+                let time = self.slots.time(slot, self.node_time);
+                writer.begin_slot(slot, self.slots.append_local(slot, seq, time), time);
+            }
+            if layout_id != Some(record.layout) {
+                (layout_id, layout) = (Some(record.layout), self.layouts.get(record.layout));
+            }
+            if record.flags.intersects(StateFlags::NEEDS_FULL_COMMIT) {
+                let reservations = self.reservations.get(&id).unwrap_or(&NO_RESERVATIONS);
+                writer.write_full(id, &record.state, &layout, reservations);
+            } else {
+                writer.write_delta(id, &record.state, &layout, since);
+            }
+            let committed = StateFlags::DIRTY | StateFlags::NEEDS_FULL_COMMIT;
+            record.flags.remove(committed);
+        }
+    }
+
+    /// Applies an entry from the WAL or from the slot's owner. For a delta, the key's previous state
+    /// must be in memory if it has one. `layout` is the id of the entry's layout.
+    pub(super) fn apply_entry(&mut self, entry: &mut CommitEntry, layout: LayoutId) {
+        let now = self.slot_time(entry.id.slot());
+        let index = self.records.find(entry.id).unwrap_or_else(|| {
+            self.insert(StateRecord::empty(entry.id, layout), Reservations::new())
+        });
+        if entry.is_full {
+            self.modify_with_reservations(index, |state, reservations| {
+                state.reset();
+                *reservations = std::mem::take(&mut entry.state.reservations);
+            });
+        }
+        // During recovery, the state may come from a row that is newer than this commit, so the
+        // slot's time does not bound when its permits were granted.
+        self.change_layout(index, layout, SlotTime::MAX);
+        self.modify(index, |state| {
+            for (list, &spec) in entry.state.layout.specs().iter().enumerate() {
+                state.merge(list, spec, entry.state.buckets.list(list), now);
+            }
+        });
+        self.mark_applied(index);
+    }
+
+    /// A faster [`Self::apply_entry`] for the common case, given the key's record.
+    pub(super) fn apply_single_bucket(
+        &mut self,
+        index: RecordIndex,
+        update: SingleBucketUpdate,
+        layout: LayoutId,
+    ) {
+        let now = self.slot_time(update.id.slot());
+        self.change_layout(index, layout, SlotTime::MAX);
+        self.modify(index, |state| {
+            state.merge(0, update.spec, &[update.bucket], now);
+        });
+        self.mark_applied(index);
+    }
+
+    fn mark_applied(&mut self, index: RecordIndex) {
+        // Without RECENT, the busiest keys of other owners would be evicted before any local key.
+        self.mark_unsaved(index, StateFlags::SHRUNK | StateFlags::RECENT);
+    }
+
+    // Checkpoints and exports
+
+    pub(super) fn encode_row(&self, record: &StateRecord) -> Vec<u8> {
+        let layout = self.layouts.get(record.layout);
+        encode_row(
+            record.id,
+            &record.state,
+            &layout,
+            self.reservations(record.id),
+        )
+    }
+
+    /// Encodes a state for a checkpoint. It cannot be evicted until [`Self::finish_saving`].
+    pub(super) fn begin_saving(&mut self, id: StateId) -> Option<Row> {
+        let index = self.records.find(id)?;
+        let flags = &mut self.records[index].flags;
+        if flags.intersects(StateFlags::UNSAVED) {
+            self.unsaved -= 1;
+        }
+        flags.remove(StateFlags::UNSAVED);
+        flags.insert(StateFlags::SAVING);
+        Some((id, self.encode_row(&self.records[index])))
+    }
+
+    /// Records that the row from [`Self::begin_saving`] is in the store.
+    pub(super) fn finish_saving(&mut self, id: StateId) {
+        if let Some(StateRecord { flags, .. }) = self.records.get_mut(id) {
+            flags.remove(StateFlags::SAVING);
+            if !flags.intersects(StateFlags::UNSAVED) {
+                flags.remove(StateFlags::SHRUNK);
+            }
+        }
+    }
+
+    pub(super) fn mark_exported(&mut self, index: RecordIndex) {
+        self.records[index].flags.insert(StateFlags::EXPORTED);
+    }
+
+    /// Clears [`StateFlags::EXPORTED`] in the slots that `in_export` selects.
+    pub(super) fn clear_exported(&mut self, in_export: impl Fn(Slot) -> bool) {
+        for record in self.records.iter_mut().filter(|r| in_export(r.id.slot())) {
+            record.flags.remove(StateFlags::EXPORTED);
+        }
+    }
+
+    /// Returns `true` if a stored row belongs in a snapshot. Quarantines its key if it is corrupt.
+    /// Quarantined keys are excluded here, because snapshots send them last.
+    pub(super) fn validate_for_export(&mut self, id: StateId, row: &[u8]) -> bool {
+        if self.quarantine.contains(id) {
+            return false;
+        }
+        let now = self.slot_time(id.slot());
+        let Ok(decoded) = decode_row(id, row) else {
+            self.quarantine.insert(id, now);
+            return false;
+        };
+        decoded.quarantined_since.is_none() && is_live_at(row, now)
+    }
+
+    // Expiry and eviction
+
+    /// When the state's last bucket and last reservation expire.
+    pub(super) fn expires_at(&self, record: &StateRecord) -> SlotTime {
+        let buckets = record.state.expires_at(&self.layouts.get(record.layout));
+        buckets.max(self.reservations(record.id).expires_at())
+    }
+
+    /// Whether the store may have live states of the slot that are not in memory.
+    pub(super) fn has_evicted(&self, slot: Slot) -> bool {
+        self.slots.has_evicted(slot, self.slot_time(slot))
+    }
+
+    /// Invalidates the rows that have been read from the store but not loaded yet.
+    pub(super) const fn invalidate_pending_loads(&mut self) {
+        self.eviction_generation += 1;
+    }
+
+    /// Clears [`StateFlags::RECENT`] in the range of [`RecordMap::near`].
+    pub(super) fn clear_recent_near(&mut self, id: StateId, cells: usize) {
+        for record in self.records.near_mut(id, cells) {
+            record.flags.remove(StateFlags::RECENT);
+        }
+    }
+
+    pub(super) fn clear_all_recent(&mut self) {
+        for record in self.records.iter_mut() {
+            record.flags.remove(StateFlags::RECENT);
+        }
+    }
+
+    pub(super) fn shrink_if_sparse(&mut self) {
+        self.change_map(RecordMap::shrink_if_sparse);
+    }
+
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.change_map(RecordMap::shrink_to_fit);
+    }
+
+    /// Removes the quarantines that have ended for even the longest possible window.
+    pub(super) fn purge_expired_quarantines(&mut self, node_now: SlotTime) {
+        let node_now = self.advance(node_now);
+        self.quarantine.retain(|id, since| {
+            quarantine_left_ms(since, MAX_WINDOW_MS, self.slots.time(id.slot(), node_now)) > 0
+        });
+    }
+
+    /// Removes everything about a slot except its records, and returns their ids so that the caller
+    /// can remove them in batches.
+    pub(super) fn detach_slot(&mut self, slot: Slot) -> Vec<StateId> {
+        self.slots.remove(slot);
+        self.dirty.retain(|dirty| dirty.id.slot() != slot);
+        self.quarantine.retain(|id, _| id.slot() != slot);
+        self.invalidate_pending_loads();
+        let ids = self.records.iter().map(|record| record.id);
+        ids.filter(|id| id.slot() == slot).collect()
+    }
+
+    fn change_map<R>(&mut self, change: impl FnOnce(&mut RecordMap) -> R) -> R {
+        self.memory.track_map(self.index, &mut self.records, change)
+    }
+
+    fn take_reservations(&mut self, id: StateId) -> Reservations {
+        let reservations = self.reservations.remove(&id).unwrap_or_default();
+        self.memory.track_heap(reservations.heap_bytes(), 0);
+        reservations
+    }
+
+    fn put_reservations(&mut self, id: StateId, reservations: Reservations) {
+        if !reservations.is_empty() {
+            self.memory.track_heap(0, reservations.heap_bytes());
+            self.reservations.insert(id, reservations);
+        }
     }
 }

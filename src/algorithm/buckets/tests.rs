@@ -1,4 +1,4 @@
-//! Bucket lists against maps.
+//! Compares bucket lists with `BTreeMap`s.
 
 use std::collections::BTreeMap;
 
@@ -9,134 +9,147 @@ use crate::algorithm::window::Bucket;
 use crate::policy::MAX_LIMITS;
 use crate::types::SlotTime;
 
+/// Maps start times to permits.
+type ModelList = BTreeMap<u64, u64>;
+
 #[derive(Debug, Clone)]
 enum Step {
-    Add(usize, u64, u64),
-    Set(usize, u64, u64),
-    Subtract(usize, u64, u64),
-    DropBefore(usize, u64),
+    Add { start: u64, permits: u64 },
+    Set { start: u64, permits: u64 },
+    Subtract { start: u64, permits: u64 },
+    DropBefore { start: u64 },
 }
 
-fn step(lists: usize) -> impl Strategy<Value = Step> {
-    // Near each other, weeks apart, and further than a cell can say.
+fn any_step() -> impl Strategy<Value = Step> {
+    // Close together, weeks apart, and too far apart for a 32-bit offset.
     let start =
         || prop_oneof![20 => 0..30u64, 5 => 0..300u64, 2 => 0..5_000_000_000u64, 1 => any::<u64>()];
-    let permits = || prop_oneof![20 => 0..9u64, 1 => any::<u64>()];
-    let list = move || 0..lists;
+    let bucket = move || (start(), prop_oneof![20 => 0..9u64, 1 => any::<u64>()]);
     prop_oneof![
-        6 => (list(), start(), permits()).prop_map(|(n, s, p)| Step::Add(n, s, p.max(1))),
-        2 => (list(), start(), permits()).prop_map(|(n, s, p)| Step::Set(n, s, p)),
-        2 => (list(), start(), permits()).prop_map(|(n, s, p)| Step::Subtract(n, s, p)),
-        1 => (list(), start()).prop_map(|(n, s)| Step::DropBefore(n, s)),
+        6 => bucket().prop_map(|(start, permits)| Step::Add { start, permits: permits.max(1) }),
+        2 => bucket().prop_map(|(start, permits)| Step::Set { start, permits }),
+        2 => bucket().prop_map(|(start, permits)| Step::Subtract { start, permits }),
+        1 => start().prop_map(|start| Step::DropBefore { start }),
     ]
 }
 
-proptest! {
-    #[test]
-    fn they_hold_what_maps_hold(
-        // Of one list they may become a run, of several not.
-        steps in (1..=MAX_LIMITS).prop_flat_map(|lists| prop::collection::vec(step(lists), 1..200)),
-    ) {
-        let mut lists = BucketLists::new();
-        let mut model: [BTreeMap<u64, u64>; MAX_LIMITS] = Default::default();
-        for step in steps {
-            match step {
-                Step::Add(n, start, permits) => {
-                    lists.add(n, SlotTime::from_ms(start), permits);
-                    let sum = model[n].entry(start).or_default();
-                    *sum = sum.saturating_add(permits);
-                }
-                Step::Set(n, start, permits) => {
-                    lists.set(n, Bucket { start: SlotTime::from_ms(start), permits });
-                    model[n].insert(start, permits);
-                }
-                Step::Subtract(n, start, permits) => {
-                    let taken = lists.subtract(n, SlotTime::from_ms(start), permits);
-                    let sum = model[n].entry(start).or_default();
-                    prop_assert_eq!(taken, permits.min(*sum));
-                    *sum = sum.saturating_sub(permits);
-                }
-                Step::DropBefore(n, start) => {
-                    lists.drop_before(n, SlotTime::from_ms(start));
-                    model[n].retain(|at, _| *at >= start);
-                }
-            }
-            for (n, map) in model.iter_mut().enumerate() {
-                map.retain(|_, permits| *permits > 0);
-                let held: Vec<_> = lists.list(n).map(|b| (b.start.as_ms(), b.permits)).collect();
-                prop_assert_eq!(held, map.iter().map(|(s, p)| (*s, *p)).collect::<Vec<_>>());
-                let oldest = map.keys().nth(map.len() / 2).copied().unwrap_or(0);
-                let sum = map.range(oldest..).map(|(_, p)| *p).fold(0, u64::saturating_add);
-                let newest = map.keys().last().map(|start| SlotTime::from_ms(*start));
-                prop_assert_eq!(lists.sum_since(n, SlotTime::from_ms(oldest)), (sum, newest));
-            }
+fn apply(lists: &mut BucketLists, list: usize, model: &mut ModelList, step: &Step) {
+    match *step {
+        Step::Add { start, permits } => {
+            lists.add(list, SlotTime::from_ms(start), permits);
+            let count = model.entry(start).or_default();
+            *count = count.saturating_add(permits);
         }
+        Step::Set { start, permits } => {
+            model.insert(start, permits);
+            let start = SlotTime::from_ms(start);
+            lists.set(list, Bucket { start, permits });
+        }
+        Step::Subtract { start, permits } => {
+            let removed = lists.subtract(list, SlotTime::from_ms(start), permits);
+            let count = model.entry(start).or_default();
+            assert_eq!(removed, permits.min(*count));
+            *count -= removed;
+        }
+        Step::DropBefore { start } => {
+            lists.drop_before(list, SlotTime::from_ms(start));
+            model.retain(|&bucket_start, _| bucket_start >= start);
+        }
+    }
+    model.retain(|_, permits| *permits > 0);
+}
+
+fn assert_matches(lists: &BucketLists, list: usize, model: &ModelList) {
+    let expected: Vec<Bucket> = (model.iter())
+        .map(|(&start, &permits)| Bucket {
+            start: SlotTime::from_ms(start),
+            permits,
+        })
+        .collect();
+    assert_eq!(lists.iter(list).collect::<Vec<_>>(), expected);
+    assert!(lists.iter(list).rev().eq(expected.iter().rev().copied()));
+    for newer in [&expected[..], &expected[expected.len() / 2..]] {
+        let first = newer.first().map_or(SlotTime::ZERO, |bucket| bucket.start);
+        assert_eq!(lists.iter_since(list, first).collect::<Vec<_>>(), newer);
+        let sum = newer
+            .iter()
+            .map(|bucket| bucket.permits)
+            .fold(0, u64::saturating_add);
+        assert_eq!(lists.sum_since(list, first), sum);
     }
 }
 
 proptest! {
     #[test]
-    fn buckets_that_follow_one_another_stay_as_they_are_while_their_room_grows(
+    fn random_updates_match_the_model(
+        steps in (1..=MAX_LIMITS).prop_flat_map(|lists| prop::collection::vec((0..lists, any_step()), 1..200)),
+    ) {
+        let mut lists = BucketLists::new();
+        let mut models: [ModelList; MAX_LIMITS] = Default::default();
+        for (list, step) in steps {
+            apply(&mut lists, list, &mut models[list], &step);
+            for (list, model) in models.iter().enumerate() {
+                assert_matches(&lists, list, model);
+            }
+        }
+    }
+
+    #[test]
+    fn a_growing_list_matches_the_model(
         steps in prop::collection::vec((1..4u64, 1..9u64, 0..150u64), 1..150),
     ) {
-        let (mut lists, mut model, mut now) = (BucketLists::new(), BTreeMap::new(), 0);
-        for (gap, permits, reach) in steps {
+        let (mut lists, mut model, mut now) = (BucketLists::new(), ModelList::new(), 0);
+        for (gap, permits, window) in steps {
             now += gap * 1000;
-            lists.add(0, SlotTime::from_ms(now), permits);
-            model.insert(now, permits);
-            if reach > 140 {
-                let oldest = now.saturating_sub(reach * 100);
-                lists.drop_before(0, SlotTime::from_ms(oldest));
-                model.retain(|at, _| *at >= oldest);
+            apply(&mut lists, 0, &mut model, &Step::Add { start: now, permits });
+            if window > 140 {
+                let start = now.saturating_sub(window * 100);
+                apply(&mut lists, 0, &mut model, &Step::DropBefore { start });
             }
-            let held: Vec<_> = lists.list(0).map(|b| (b.start.as_ms(), b.permits)).collect();
-            prop_assert_eq!(held, model.iter().map(|(s, p)| (*s, *p)).collect::<Vec<_>>());
+            assert_matches(&lists, 0, &model);
+        }
+    }
+
+    #[test]
+    fn a_sliding_window_matches_the_model(
+        steps in prop::collection::vec((1..4u64, 1..9u64, 0..200u64, prop::option::of(0..9u64)), 1..600),
+        width in prop_oneof![Just(1), Just(500)],
+    ) {
+        let (mut lists, mut model, mut now) = (BucketLists::new(), ModelList::new(), 0);
+        for (gap, permits, window, replicated_age) in steps {
+            now += gap * width;
+            let oldest = now.saturating_sub(window * width);
+            apply(&mut lists, 0, &mut model, &Step::DropBefore { start: oldest });
+            // An owner adds to the newest bucket; a replica sets a recent one.
+            let step = match replicated_age {
+                None => Step::Add { start: now, permits },
+                Some(age) => Step::Set { start: now.saturating_sub(age * width).max(oldest), permits },
+            };
+            apply(&mut lists, 0, &mut model, &step);
+            assert_matches(&lists, 0, &model);
         }
     }
 }
 
 #[test]
-fn a_dozen_buckets_of_one_limit_need_no_memory_of_their_own() {
+fn twelve_buckets_of_one_limit_need_no_allocation() {
     let mut lists = BucketLists::new();
-    // Some of them far apart, as those of a key that is seldom asked for.
-    for n in 1..=12 {
-        lists.add(0, SlotTime::from_ms(500 * (n + 9 * (n / 4))), 1);
-        assert_eq!(lists.heap_bytes(), 0, "{n}");
+    // With some large gaps, as for a rarely used key.
+    for count in 1..=12 {
+        lists.add(0, SlotTime::from_ms(500 * (count + 9 * (count / 4))), 1);
+        assert_eq!(lists.heap_bytes(), 0, "{count} buckets");
     }
     lists.add(0, SlotTime::from_ms(60_000), 1);
     assert!(lists.heap_bytes() > 0);
 }
 
-proptest! {
-    #[test]
-    fn a_run_holds_what_a_map_holds(
-        steps in prop::collection::vec((1..4u64, 1..9u64, 0..200u64, prop::option::of(0..9u64)), 1..600),
-        width in prop_oneof![Just(1), Just(500)],
-    ) {
-        let (mut lists, mut model, mut now) = (BucketLists::new(), BTreeMap::new(), 0);
-        for (wait, permits, window, told) in steps {
-            let (window, told) = (window * width, told.map(|ago| ago * width));
-            now += wait * width;
-            let oldest = now.saturating_sub(window);
-            lists.drop_before(0, SlotTime::from_ms(oldest));
-            model.retain(|at, _| *at >= oldest);
-            // As at its owner, or as at a replica, which is told of a bucket anew.
-            let start = told.map_or(now, |ago| now.saturating_sub(ago).max(oldest));
-            let bucket = Bucket { start: SlotTime::from_ms(start), permits };
-            match told {
-                None => lists.add(0, bucket.start, permits),
-                Some(_) => lists.set(0, bucket),
-            }
-            model.insert(start, permits);
-            let held = |bucket: Bucket| (bucket.start.as_ms(), bucket.permits);
-            prop_assert!(lists.list(0).map(held).eq(model.iter().map(|(s, p)| (*s, *p))));
-            prop_assert!(lists.list(0).rev().map(held).eq(model.iter().rev().map(|(s, p)| (*s, *p))));
-            let (since, all) = (now.saturating_sub(window / 2), lists.sum_since(0, SlotTime::ZERO).0);
-            let changed = lists.list_since(0, SlotTime::from_ms(since)).map(held);
-            prop_assert!(changed.eq(model.range(since..).map(|(s, p)| (*s, *p))));
-            let sum: u64 = model.range(since..).map(|(_, permits)| *permits).sum();
-            prop_assert_eq!(lists.sum_since(0, SlotTime::from_ms(since)).0, sum);
-            prop_assert_eq!(all, model.values().sum::<u64>());
-        }
+#[test]
+fn a_full_list_moves_permits_to_later_buckets_and_loses_none() {
+    let mut lists = BucketLists::new();
+    for start in 0..300 {
+        lists.add(0, SlotTime::from_ms(start), 1);
     }
+    assert_eq!(lists.iter(0).count(), 255);
+    assert_eq!(lists.sum_since(0, SlotTime::ZERO), 300);
+    assert_eq!(lists.get(0, SlotTime::from_ms(299)), 46);
 }

@@ -1,66 +1,47 @@
-//! One key's state under one policy: the buckets of each of its limits, in 48 bytes while they
-//! are few.
-//!
-//! The state decides, counts, gives back and changes shape; it does not know its own name, its
-//! policy, or where it lives. Denied requests change nothing; a request that one limit denies
-//! costs the others nothing.
+//! The counts of one key under one policy, and the decisions made from them.
 
-mod decide;
+use std::cmp::Reverse;
 
-pub use decide::{CostAboveLimit, Verdict};
-
-use super::buckets::BucketLists;
-use super::layout::{LayoutId, WindowLayout, WindowSpec};
+use super::buckets::{BucketLists, CompactBuckets};
+use super::layout::{WindowLayout, WindowSpec};
 use super::window::{self, Bucket};
-use crate::policy::{Limits, MAX_LIMITS};
+use crate::policy::{Limit, Limits, MAX_LIMITS};
 use crate::types::{Grant, SlotTime};
 
-/// What happened to a state since a commit or a checkpoint last took it; kept for the table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct StateFlags {
-    bits: u8,
+/// The result of a check or peek on a [`KeyState`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Verdict {
+    /// Whether every limit has enough permits left for the cost.
+    pub granted: bool,
+    /// The permits of the deciding limit: the one with the longest wait if the request was denied,
+    /// otherwise the one with the fewest permits left.
+    pub limit: u64,
+    /// Permits left under the deciding limit, after the cost if it was counted.
+    pub remaining: u64,
+    /// Milliseconds until everything counted under the deciding limit has expired.
+    pub reset_after_ms: u64,
+    /// Milliseconds until the same request would be granted, assuming no other grants. Zero if it
+    /// was granted.
+    pub retry_after_ms: u64,
 }
 
-impl StateFlags {
-    /// On its stripe's dirty list: changed since the last commit.
-    pub(crate) const DIRTY: u8 = 1;
-    /// Changed since the last commit otherwise than by grants, or came from a row: the next commit takes it
-    /// whole.
-    pub(crate) const WHOLE: u8 = 2;
-    /// Changed since the last checkpoint: the row in the store is older.
-    pub(crate) const UNSAVED: u8 = 4;
-    /// Counts less than the row in the store, so it must be saved before it is dropped.
-    pub(crate) const SHRUNK: u8 = 8;
-    /// Used since the last look for states to evict.
-    pub(crate) const RECENT: u8 = 16;
-    /// Has open reservations, which the stripe keeps.
-    pub(crate) const RESERVED: u8 = 32;
-    /// Handed to the checkpoint, which has not written it yet.
-    pub(crate) const SAVING: u8 = 64;
-    /// Handed to a copy of its slot and not changed since.
-    pub(crate) const COPIED: u8 = 128;
-
-    pub(crate) const fn has(self, mark: u8) -> bool {
-        self.bits & mark != 0
-    }
-
-    pub(crate) const fn set(&mut self, marks: u8) {
-        self.bits |= marks;
-    }
-
-    pub(crate) const fn clear(&mut self, marks: u8) {
-        self.bits &= !marks;
-    }
+/// The cost exceeds one of the limits, so the request can never be granted. Nothing was counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("cost {cost} exceeds the limit of {limit} and can never be granted; use a smaller cost")]
+pub struct CostAboveLimit {
+    /// The requested cost.
+    pub cost: u64,
+    /// The smallest of the policy's limits.
+    pub limit: u64,
 }
 
-/// The buckets of a key's limits. See the module's head.
+/// The sliding-window buckets of one key, with one list per limit.
+///
+/// The state does not store its limits; callers pass them to every operation. A request is counted
+/// under all limits or under none, and denied requests are never counted.
 #[derive(Debug, Clone)]
 pub struct KeyState {
     lists: BucketLists,
-    /// Of the limits that the buckets were counted under; kept for the table.
-    pub(crate) layout: LayoutId,
-    /// Kept for the table.
-    pub(crate) flags: StateFlags,
 }
 
 impl Default for KeyState {
@@ -70,214 +51,327 @@ impl Default for KeyState {
 }
 
 impl KeyState {
-    /// A state that has counted nothing.
+    /// Creates an empty state.
     pub const fn new() -> Self {
         Self {
             lists: BucketLists::new(),
-            layout: LayoutId::FIRST,
-            flags: StateFlags { bits: 0 },
         }
     }
 
-    /// Counts `cost` at `now` whatever the limits say, and drops what no longer counts.
-    pub(crate) fn count(&mut self, limits: &Limits, cost: u64, now: SlotTime) {
-        for (n, &limit) in limits.as_slice().iter().enumerate() {
-            self.lists
-                .drop_before(n, window::oldest_live_start(limit, now));
-            self.lists.add(n, window::bucket_start(limit, now), cost);
+    /// Decides a request for `cost` permits at `now`, and counts it if every limit allows it.
+    ///
+    /// `now` must not be earlier than any previous update, and `limits` must have the windows and
+    /// bucket widths that the state was counted under.
+    ///
+    /// # Errors
+    /// [`CostAboveLimit`] if the request can never be granted.
+    pub fn check(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        now: SlotTime,
+    ) -> Result<Verdict, CostAboveLimit> {
+        match self.grant_fast_path(limits, cost, now) {
+            Some(verdict) => Ok(verdict),
+            None => self.check_slow_path(limits, cost, now),
         }
     }
 
-    /// Where on the heap a check at `now` will read or write, if it will: for prefetching.
+    /// Handles the common case of [`Self::check`]: a grant under a single limit whose buckets are in
+    /// the compact representation. Returns `None`, counting nothing, in every other case.
     #[inline]
-    pub(crate) fn far(&self, limits: &Limits, now: SlotTime) -> Option<[usize; 2]> {
-        let limit = *limits.as_slice().first()?;
-        let opens_at = now.minus_ms(limit.bucket_ms().saturating_sub(1));
-        self.lists
-            .far(window::oldest_live_start(limit, now), opens_at)
+    pub(crate) fn grant_fast_path(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        now: SlotTime,
+    ) -> Option<Verdict> {
+        let (&[limit], Some(buckets)) = (limits.as_slice(), self.lists.as_compact_mut()) else {
+            return None;
+        };
+        if cost == 0 {
+            return None;
+        }
+        let oldest = window::oldest_live_start(limit, now);
+        let used = buckets.sum_since(oldest);
+        let remaining = limit.permits().checked_sub(used)?.checked_sub(cost)?;
+
+        let widths = window::widths_between(limit, buckets.newest_start(), now);
+        let start = buckets.newest_start().plus_ms(widths * limit.bucket_ms());
+        if !buckets.try_drop_before(oldest) {
+            *buckets = CompactBuckets::new(Bucket {
+                start,
+                permits: cost,
+            })?;
+        } else if !buckets.try_add(widths, limit.bucket_ms(), cost) {
+            return None;
+        }
+        Some(Verdict {
+            granted: true,
+            limit: limit.permits(),
+            remaining,
+            reset_after_ms: window::bucket_expiry(limit, start).ms_since(now),
+            retry_after_ms: 0,
+        })
     }
 
-    /// Gives back at most `grant.cost` permits from the buckets of the grant, where they still
-    /// count; returns the most that was given back under any limit. A grant of unknown time, that of
-    /// [`SlotTime::MAX`], is given back from the oldest buckets on: if it still counts under any limit,
-    /// what stays counted leaves no earlier than what was really granted.
+    /// The general case of [`Self::check`].
+    pub(crate) fn check_slow_path(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        now: SlotTime,
+    ) -> Result<Verdict, CostAboveLimit> {
+        let mut verdict = self.peek(limits, cost, now)?;
+        if !verdict.granted || cost == 0 {
+            return Ok(verdict);
+        }
+        self.count(limits, cost, now);
+        verdict.remaining -= cost;
+        for (list, &limit) in limits.as_slice().iter().enumerate() {
+            assert!(
+                self.used(list, limit, now) <= limit.permits(),
+                "a grant exceeded the limit {limit}"
+            );
+            if limit.permits() == verdict.limit {
+                let expiry = window::bucket_expiry(limit, window::bucket_start(limit, now));
+                verdict.reset_after_ms = verdict.reset_after_ms.max(expiry.ms_since(now));
+            }
+        }
+        Ok(verdict)
+    }
+
+    /// Returns what [`Self::check`] would decide, without counting anything.
+    ///
+    /// # Errors
+    /// [`CostAboveLimit`] if the request can never be granted.
+    pub fn peek(
+        &self,
+        limits: &Limits,
+        cost: u64,
+        now: SlotTime,
+    ) -> Result<Verdict, CostAboveLimit> {
+        let limit = limits.min_permits();
+        if cost > limit {
+            return Err(CostAboveLimit { cost, limit });
+        }
+        let strictest = (limits.as_slice().iter().enumerate())
+            .map(|(list, &limit)| self.peek_limit(list, limit, cost, now))
+            .min_by_key(|v| (v.granted, Reverse(v.retry_after_ms), v.remaining));
+        Ok(strictest.expect("there is at least one limit"))
+    }
+
+    fn peek_limit(&self, list: usize, limit: Limit, cost: u64, now: SlotTime) -> Verdict {
+        // `used` exceeds the limit if the limit was lowered or a reservation was settled above its
+        // estimate.
+        let used = self.used(list, limit, now);
+        let remaining = limit.permits().saturating_sub(used);
+        let granted = cost <= remaining;
+        let retry_after_ms = if granted {
+            0
+        } else {
+            let excess = used - (limit.permits() - cost);
+            window::retry_after_ms(limit, self.buckets(list), excess, now)
+        };
+        let newest = self.buckets(list).next_back();
+        let reset_at = newest.map_or(now, |newest| window::bucket_expiry(limit, newest.start));
+        Verdict {
+            granted,
+            limit: limit.permits(),
+            remaining,
+            reset_after_ms: reset_at.ms_since(now),
+            retry_after_ms,
+        }
+    }
+
+    /// The sum of one limit's live buckets.
+    fn used(&self, list: usize, limit: Limit, now: SlotTime) -> u64 {
+        let oldest = window::oldest_live_start(limit, now);
+        self.lists.sum_since(list, oldest)
+    }
+
+    /// Counts `cost` at `now` unconditionally, and drops expired buckets.
+    pub(crate) fn count(&mut self, limits: &Limits, cost: u64, now: SlotTime) {
+        for (list, &limit) in limits.as_slice().iter().enumerate() {
+            let oldest = window::oldest_live_start(limit, now);
+            self.lists.drop_before(list, oldest);
+            self.lists.add(list, window::bucket_start(limit, now), cost);
+        }
+    }
+
+    /// Refunds up to `grant.cost` permits from the buckets that the grant was counted in, if they are
+    /// still live. Returns the largest number refunded under any limit.
+    ///
+    /// A grant time of [`SlotTime::MAX`] means "unknown". Such a grant is refunded from the oldest
+    /// buckets, so that the permits that stay counted expire no earlier than the real ones.
     pub fn refund(&mut self, limits: &Limits, grant: Grant, now: SlotTime) -> u64 {
         if grant.at == SlotTime::MAX {
             return self.refund_oldest(limits, grant.cost, now);
         }
-        let mut given_back = 0;
-        for (n, &limit) in limits.as_slice().iter().enumerate() {
+        let mut refunded = 0;
+        for (list, &limit) in limits.as_slice().iter().enumerate() {
             let start = window::bucket_start(limit, grant.at);
             if start >= window::oldest_live_start(limit, now) {
-                given_back = given_back.max(self.lists.subtract(n, start, grant.cost));
+                refunded = refunded.max(self.lists.subtract(list, start, grant.cost));
             }
         }
-        given_back
+        refunded
     }
 
-    /// All limits count the same grants. So of `permits` that still count under one of them, those that
-    /// another counts no more may be older than its window, and just the rest is given back there.
     fn refund_oldest(&mut self, limits: &Limits, permits: u64, now: SlotTime) -> u64 {
-        let mut counted = [0_u64; MAX_LIMITS];
-        for ((n, &limit), counted) in limits.as_slice().iter().enumerate().zip(&mut counted) {
-            let counting = self.buckets_since(n, window::oldest_live_start(limit, now));
-            *counted = counting.fold(0, |sum, bucket| sum.saturating_add(bucket.permits));
-        }
-        let all = counted.into_iter().max().unwrap_or(0);
-        let mut most = 0;
-        for ((n, &limit), counted) in limits.as_slice().iter().enumerate().zip(counted) {
-            let surely = permits.saturating_sub(all.saturating_sub(counted));
-            let mut left = surely;
-            let counting = self.buckets_since(n, window::oldest_live_start(limit, now));
-            let starts: Vec<SlotTime> = counting.map(|bucket| bucket.start).collect();
-            for start in starts {
-                if left == 0 {
+        let limits = limits.as_slice().iter().copied().enumerate();
+        let usage = limits
+            .clone()
+            .map(|(list, limit)| self.used(list, limit, now));
+        let max_used = usage.max().unwrap_or(0);
+        let mut max_refunded = 0;
+        for (list, limit) in limits {
+            // All limits count the same grants, so what a longer window counts and this one does not
+            // has already expired here. The refunded grant may be part of that; refund only the rest.
+            let already_expired = max_used - self.used(list, limit, now);
+            let refundable = permits.saturating_sub(already_expired);
+            let live: Vec<_> = window::live_buckets(limit, self.buckets(list), now).collect();
+            let mut refunded = 0;
+            for bucket in live {
+                if refunded == refundable {
                     break;
                 }
-                left = left.saturating_sub(self.lists.subtract(n, start, left));
+                refunded += self
+                    .lists
+                    .subtract(list, bucket.start, refundable - refunded);
             }
-            most = most.max(surely.saturating_sub(left));
+            max_refunded = max_refunded.max(refunded);
         }
-        most
+        max_refunded
     }
 
-    /// Forgets all counts.
+    /// Clears all counts.
     pub fn reset(&mut self) {
         self.lists = BucketLists::new();
     }
 
-    /// Whether nothing is counted.
+    /// Returns `true` if the state has no buckets, not even expired ones.
     pub fn is_empty(&self) -> bool {
         self.lists.is_empty()
     }
 
-    /// The buckets of the `n`th limit, in order of start.
-    pub(crate) fn buckets(&self, n: usize) -> impl DoubleEndedIterator<Item = Bucket> + Clone + '_ {
-        self.lists.list(n)
+    /// The buckets of the limit with index `list`, oldest first.
+    pub(crate) fn buckets(&self, list: usize) -> impl DoubleEndedIterator<Item = Bucket> + Clone {
+        self.lists.iter(list)
     }
 
-    /// The buckets of the `n`th limit that start at `first` or later, in order of start.
+    /// Like [`Self::buckets`], but only those that start at or after `first`.
     pub(crate) fn buckets_since(
         &self,
-        n: usize,
+        list: usize,
         first: SlotTime,
-    ) -> impl Iterator<Item = Bucket> + Clone + '_ {
-        self.lists.list_since(n, first)
+    ) -> impl ExactSizeIterator<Item = Bucket> + Clone {
+        self.lists.iter_since(list, first)
     }
 
-    /// When nothing in the state counts any more under `shape`, its own.
-    pub(crate) fn expires_at(&self, shape: &WindowLayout) -> SlotTime {
-        let newest_of = |n| self.buckets(n).next_back();
-        let spans = shape.specs().iter().enumerate();
-        let expiries = spans
-            .filter_map(|(n, span)| newest_of(n).map(|newest| span.bucket_expiry(newest.start)));
+    /// Returns the time at which the last bucket expires. `layout` must be the state's own.
+    pub(crate) fn expires_at(&self, layout: &WindowLayout) -> SlotTime {
+        let expiries = layout
+            .specs()
+            .iter()
+            .enumerate()
+            .filter_map(|(list, spec)| {
+                let newest = self.buckets(list).next_back()?;
+                Some(spec.bucket_expiry(newest.start))
+            });
         expiries.max().unwrap_or_default()
     }
 
-    /// Re-buckets the counts from one shape to another, each to the later edge of its old bucket, but not
-    /// beyond `now`, when all of it was granted: so it leaves the window no earlier than it must. Counts
-    /// beyond the old window are unknown to a longer new one.
+    /// Moves the counts into the buckets of a new layout after a policy change.
     ///
-    /// All limits of a policy count the same grants, so each new one takes its history from the old
-    /// one that knows it best: the same window and width, else of those that reach as far back the
-    /// finest, else the one that reaches furthest.
+    /// Permits are assumed to have been granted as late as possible, so they never expire early. A
+    /// longer window cannot recover counts that had already expired under the old one.
     pub(crate) fn change_layout(&mut self, from: &WindowLayout, to: &WindowLayout, now: SlotTime) {
-        let mut changed: [Vec<Bucket>; MAX_LIMITS] = Default::default();
-        for (list, span) in changed.iter_mut().zip(to.specs()) {
-            let Some((n, old)) = best_history(from.specs(), *span) else {
+        let mut lists: [Vec<Bucket>; MAX_LIMITS] = Default::default();
+        for (buckets, &new_spec) in lists.iter_mut().zip(to.specs()) {
+            let Some((source, old_spec)) = best_source(from.specs(), new_spec) else {
                 continue;
             };
-            for bucket in self.buckets(n) {
-                let start = if old == *span {
+            for bucket in self.buckets(source) {
+                let start = if old_spec == new_spec {
                     bucket.start
                 } else {
-                    rebucket(bucket, (old, *span), now)
+                    rebucket(bucket.start, old_spec, new_spec, now)
                 };
-                match list.last_mut() {
+                match buckets.last_mut() {
                     Some(last) if last.start == start => {
                         last.permits = last.permits.saturating_add(bucket.permits);
                     }
-                    _ => list.push(Bucket { start, ..bucket }),
+                    _ => buckets.push(Bucket { start, ..bucket }),
                 }
             }
         }
-        self.set_all(changed.each_ref().map(Vec::as_slice));
+        self.set_all(lists.each_ref().map(Vec::as_slice));
     }
 
-    /// Replaces the buckets of every limit by `buckets`, each in order of start.
-    pub(crate) fn set_all(&mut self, buckets: [&[Bucket]; MAX_LIMITS]) {
-        self.lists = BucketLists::from_lists(buckets);
+    /// Replaces all buckets. Each list must be sorted by start time.
+    pub(crate) fn set_all(&mut self, lists: [&[Bucket]; MAX_LIMITS]) {
+        self.lists = BucketLists::from_lists(lists);
     }
 
-    /// Has one bucket of the `n`th limit count at least as much as a commit record says, which tells the
-    /// whole state where a count was lowered. The state may come from a later row and have been reshaped
-    /// since: then one of its buckets holds what several of the commit's did.
-    pub(crate) fn raise(&mut self, n: usize, bucket: Bucket) {
-        let known = self.buckets(n).find(|it| it.start == bucket.start);
-        if known.is_none_or(|known| known.permits < bucket.permits) {
-            self.lists.set(n, bucket);
+    /// Raises one bucket to at least the absolute count from a commit record.
+    ///
+    /// The count is never lowered: the state may come from a newer row, in which a layout change has
+    /// merged several of the commit's buckets. Commits that lower a count contain the full state.
+    pub(crate) fn raise(&mut self, list: usize, bucket: Bucket) {
+        if self.lists.get(list, bucket.start) < bucket.permits {
+            self.lists.set(list, bucket);
         }
     }
 
-    /// Raises the count of one bucket of a single limit and drops what no longer counts at `now`, as
-    /// [`KeyState::raise`] and [`KeyState::forget_before`], if the state then takes as much room as
-    /// before; false, and nothing that counts has changed, if not.
-    pub(crate) fn raise_in_place(
+    /// Applies one limit's buckets from a commit record, and drops those that have expired at `now`.
+    /// Replicas never call [`Self::count`], so this is what keeps their states from growing.
+    pub(crate) fn merge(
         &mut self,
-        bucket: Bucket,
-        span: WindowSpec,
+        list: usize,
+        spec: WindowSpec,
+        buckets: &[Bucket],
         now: SlotTime,
-    ) -> bool {
-        let oldest = span.oldest_live_start(now);
-        let Some(steps) = self.lists.steps_mut().filter(|_| bucket.start >= oldest) else {
-            return false;
-        };
-        if steps.drop_before(oldest) {
-            return steps.raise(bucket);
-        }
-        // None counts any more. Those in the state itself are written over; those on the heap are to be
-        // given back, which is not done here.
-        let few = self.lists.few().filter(|_| bucket.permits > 0);
-        few.is_some_and(|steps| steps.restart(bucket))
-    }
-
-    /// Drops what no longer counts at `now` under `shape`, the state's own.
-    pub(crate) fn drop_expired(&mut self, shape: &WindowLayout, now: SlotTime) {
-        for (n, span) in shape.specs().iter().enumerate() {
-            self.lists.drop_before(n, span.oldest_live_start(now));
+    ) {
+        let oldest = spec.oldest_live_start(now);
+        self.lists.drop_before(list, oldest);
+        for &bucket in buckets.iter().filter(|bucket| bucket.start >= oldest) {
+            self.raise(list, bucket);
         }
     }
 
-    /// Where on the heap the buckets begin that are not in the state itself: two lines of the cache.
-    pub(crate) fn heap_hint(&self) -> Option<[usize; 2]> {
-        self.lists.far(SlotTime::MAX, SlotTime::MAX)
+    /// Heap addresses that the next check is likely to read, or `None` if nothing is on the heap.
+    #[inline]
+    pub(crate) fn prefetch_addresses(&self) -> Option<[usize; 2]> {
+        self.lists.prefetch_addresses()
     }
 
-    /// Bytes on the heap.
+    #[inline]
     pub(crate) fn heap_bytes(&self) -> usize {
         self.lists.heap_bytes()
     }
 }
 
-/// Of the old spans, the one whose buckets tell most about what `span` has to count.
-fn best_history(old: &[WindowSpec], span: WindowSpec) -> Option<(usize, WindowSpec)> {
-    let reach = |old: &WindowSpec| old.window_ms.min(span.window_ms);
-    let rank = |(_, old): &(usize, WindowSpec)| {
-        (*old == span, reach(old), std::cmp::Reverse(old.bucket_ms))
-    };
-    old.iter().copied().enumerate().max_by_key(rank)
+/// Picks the old limit from which a new limit takes its history; all limits count the same grants.
+///
+/// Prefers an identical spec, then the one that covers most of the new window, then the finest.
+fn best_source(old_specs: &[WindowSpec], new: WindowSpec) -> Option<(usize, WindowSpec)> {
+    old_specs
+        .iter()
+        .copied()
+        .enumerate()
+        .max_by_key(|&(_, old)| {
+            let coverage_ms = old.window_ms.min(new.window_ms);
+            (old == new, coverage_ms, Reverse(old.bucket_ms))
+        })
 }
 
-/// The start of the new bucket of an old bucket's count: that of the last millisecond until `now` in which
-/// it may have been granted.
-fn rebucket(bucket: Bucket, (old, new): (WindowSpec, WindowSpec), now: SlotTime) -> SlotTime {
-    let end = bucket.start.plus_ms(old.bucket_ms.saturating_sub(1));
-    let last = end.min(now.max(bucket.start)).as_ms();
-    let into = last.checked_rem(new.bucket_ms).unwrap_or(0);
-    SlotTime::from_ms(last.saturating_sub(into))
+/// Returns the start of the new bucket that contains the last millisecond, up to `now`, of the old
+/// bucket at `start`.
+fn rebucket(start: SlotTime, old: WindowSpec, new: WindowSpec, now: SlotTime) -> SlotTime {
+    let last = now.clamp(start, start.plus_ms(old.bucket_ms - 1));
+    last.minus_ms(last.as_ms() % new.bucket_ms)
 }
 
-#[cfg(test)]
-mod raise_tests;
 #[cfg(test)]
 mod tests;

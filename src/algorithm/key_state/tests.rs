@@ -1,16 +1,14 @@
-//! The window against an obviously right model: a plain log of all grants.
+//! Compares the sliding window with an exact model: a log of all grants.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::policy::Limit;
 
-/// One step of a history.
 #[derive(Debug, Clone)]
 enum Step {
     Wait(u64),
     Check(u64),
-    /// Give back the grant with this index, modulo the number of grants so far.
+    /// Refunds the grant with this index, modulo the number of grants so far.
     Refund(usize),
 }
 
@@ -39,7 +37,7 @@ fn any_limits() -> impl Strategy<Value = Limits> {
     ))
 }
 
-/// Every permit ever granted and not given back.
+/// Every grant that has not been refunded.
 #[derive(Default)]
 struct Log {
     grants: Vec<Grant>,
@@ -56,8 +54,9 @@ impl Log {
             .sum()
     }
 
-    /// The most permits in any window of this length: windows that end at a grant suffice.
-    fn most_in_any(&self, window_ms: u64) -> u64 {
+    /// The maximum permits in any window of this length. It suffices to check windows that end at a
+    /// grant.
+    fn max_in_any_window(&self, window_ms: u64) -> u64 {
         let ends = self.grants.iter().map(|grant| grant.at.as_ms());
         ends.map(|to| self.within(to.checked_sub(window_ms), to))
             .max()
@@ -65,7 +64,8 @@ impl Log {
     }
 }
 
-/// Runs a history; `observe` sees each check before it is counted: the verdict, its cost and time.
+/// Runs `steps`. `observe` receives the log before each check, and the check's verdict, cost and
+/// time.
 fn run(limits: &Limits, steps: &[Step], mut observe: impl FnMut(&Log, &Verdict, u64, u64)) -> Log {
     let (mut state, mut log, mut now) = (KeyState::new(), Log::default(), SlotTime::ZERO);
     for step in steps {
@@ -92,24 +92,25 @@ fn run(limits: &Limits, steps: &[Step], mut observe: impl FnMut(&Log, &Verdict, 
 
 proptest! {
     #[test]
-    fn no_true_window_is_ever_above_the_limit(limits in any_limits(), steps in steps()) {
-        // A refund takes its grant out of the log, so later windows count what is really out.
+    fn no_real_window_ever_exceeds_the_limit(limits in any_limits(), steps in steps()) {
+        // Refunds rewrite the log, so histories with them are checked at each grant instead of at
+        // the end.
         let without_refunds: Vec<_> =
             steps.iter().filter(|step| !matches!(step, Step::Refund(_))).cloned().collect();
         let log = run(&limits, &without_refunds, |_, _, _, _| {});
         for limit in limits.as_slice() {
-            prop_assert!(log.most_in_any(limit.window_ms()) <= limit.permits());
+            prop_assert!(log.max_in_any_window(limit.window_ms()) <= limit.permits());
         }
-        let mut over = None;
+        let mut violation = None;
         run(&limits, &steps, |log, verdict, cost, now| {
             for limit in limits.as_slice() {
-                let out = log.within(now.checked_sub(limit.window_ms()), now);
-                if verdict.granted && out + cost > limit.permits() {
-                    over = Some((limit.to_string(), out, cost, now));
+                let outstanding = log.within(now.checked_sub(limit.window_ms()), now);
+                if verdict.granted && outstanding + cost > limit.permits() {
+                    violation = Some((limit.to_string(), outstanding, cost, now));
                 }
             }
         });
-        prop_assert_eq!(over, None);
+        prop_assert_eq!(violation, None);
     }
 
     #[test]
@@ -117,23 +118,24 @@ proptest! {
         limits in limits((1..=64u64, prop_oneof![1..100u64, 1000..20_000u64])),
         steps in steps(),
     ) {
-        let mut wrong = None;
+        let mut mismatch = None;
         run(&limits, &steps, |log, verdict, cost, now| {
-            // What lies exactly one window back still counts: its fraction of a ms is not known.
+            // A grant exactly one window ago still counts, because its sub-millisecond time is
+            // unknown.
             let fits = |limit: &Limit| {
                 let from = now.checked_sub(limit.window_ms()).and_then(|from| from.checked_sub(1));
                 log.within(from, now) + cost <= limit.permits()
             };
             if verdict.granted != limits.as_slice().iter().all(fits) {
-                wrong = Some((*verdict, cost, now));
+                mismatch = Some((*verdict, cost, now));
             }
         });
-        prop_assert_eq!(wrong, None);
+        prop_assert_eq!(mismatch, None);
     }
 
     #[test]
-    fn waiting_retry_after_then_grants_and_a_millisecond_less_does_not(
-        limits in any_limits(), steps in steps(), cost in 1..100u64, beyond in 0..100u64,
+    fn retry_after_is_exact_to_a_millisecond(
+        limits in any_limits(), steps in steps(), cost in 1..100u64, overshoot in 0..100u64,
     ) {
         let (mut state, mut now) = (KeyState::new(), SlotTime::ZERO);
         for step in steps {
@@ -145,16 +147,16 @@ proptest! {
                 Step::Refund(_) => {}
             }
         }
-        // As after a limit was lowered.
-        if beyond > 50 {
-            state.count(&limits, beyond, now);
+        // Exceed the limit, as happens when it is lowered.
+        if overshoot > 50 {
+            state.count(&limits, overshoot, now);
         }
         let Ok(verdict) = state.peek(&limits, cost, now) else { return Ok(()) };
-        let then = now.plus_ms(verdict.retry_after_ms);
-        prop_assert!(state.peek(&limits, cost, then).unwrap().granted);
+        let retry_at = now.plus_ms(verdict.retry_after_ms);
+        prop_assert!(state.peek(&limits, cost, retry_at).unwrap().granted);
         if !verdict.granted {
             prop_assert!(verdict.retry_after_ms > 0);
-            prop_assert!(!state.peek(&limits, cost, then.minus_ms(1)).unwrap().granted);
+            prop_assert!(!state.peek(&limits, cost, retry_at.minus_ms(1)).unwrap().granted);
         }
         let reset_at = now.plus_ms(verdict.reset_after_ms);
         let is_empty = |(n, limit): (usize, &Limit)| {
@@ -165,7 +167,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_policy_forgets_no_grant_that_it_knew(
+    fn a_layout_change_loses_no_live_grant(
         before in any_limits(), after in any_limits(), steps in steps(),
         wait in 0..20_000u64, more in steps(),
     ) {
@@ -190,8 +192,8 @@ proptest! {
         let changed = now;
         state.change_layout(&WindowLayout::from_limits(&before), &WindowLayout::from_limits(&after), now);
         play(&mut state, &after, &mut log, &mut now, &more);
-        // From the change on, a window that the old limits could see whole is never above the new
-        // limit, but for what was granted under a higher one before.
+        // After the change, no grant may exceed a new limit whose window the old limits fully
+        // covered.
         let known_ms = before.longest_window_ms();
         for limit in after.as_slice().iter().filter(|limit| limit.window_ms() <= known_ms) {
             for grant in log.grants.iter().filter(|grant| grant.at > changed) {
@@ -203,8 +205,8 @@ proptest! {
     }
 }
 
-/// Permits granted in 16 windows after the first four to who asks at so many thousandths of the
-/// limit's rate: by a state, and by a log of all grants, to a millisecond.
+/// Sends checks at `per_mille` thousandths of the limit's rate. Returns the permits granted in 16
+/// windows, after a warm-up of four, by a [`KeyState`] and by an exact log.
 fn granted_at_a_steady_rate(limit: Limit, per_mille: u64) -> (u64, u64) {
     let limits = Limits::from(limit);
     let (mut state, mut log) = (KeyState::new(), std::collections::VecDeque::new());
@@ -213,9 +215,9 @@ fn granted_at_a_steady_rate(limit: Limit, per_mille: u64) -> (u64, u64) {
     let every_us = window_us * 1000 / (limit.permits() * per_mille);
     for n in 0..20 * window_us / every_us {
         let now_ms = n * every_us / 1000;
-        let counts = u64::from(now_ms >= 4 * limit.window_ms());
+        let is_measured = u64::from(now_ms >= 4 * limit.window_ms());
         let verdict = state.check(&limits, 1, SlotTime::from_ms(now_ms)).unwrap();
-        by_state += u64::from(verdict.granted) * counts;
+        by_state += u64::from(verdict.granted) * is_measured;
         while log
             .front()
             .is_some_and(|at| at + limit.window_ms() < now_ms)
@@ -224,27 +226,27 @@ fn granted_at_a_steady_rate(limit: Limit, per_mille: u64) -> (u64, u64) {
         }
         if (log.len() as u64) < limit.permits() {
             log.push_back(now_ms);
-            by_log += counts;
+            by_log += is_measured;
         }
     }
     (by_state, by_log)
 }
 
 #[test]
-fn a_steady_rate_above_the_limit_is_granted_98_percent_of_what_a_log_grants() {
+fn sustained_overload_gets_98_percent_of_what_an_exact_log_grants() {
     let small = (1..=300).zip([1000, 10_000, 60_000].into_iter().cycle());
-    let known_bad_with_60 = [65, 69, 80, 100, 110].map(|permits| (permits, 1000));
+    let below_98_with_60_buckets = [65, 69, 80, 100, 110].map(|permits| (permits, 1000));
     let large = [(1000, 3_600_000), (5000, 60_000), (10_000, 1000)];
-    for (permits, window_ms) in small.chain(known_bad_with_60).chain(large) {
+    for (permits, window_ms) in small.chain(below_98_with_60_buckets).chain(large) {
         for per_mille in [1001, 1010, 1050, 1100, 1500] {
             let limit = Limit::from_millis(permits, window_ms).unwrap();
-            let (granted, of) = granted_at_a_steady_rate(limit, per_mille);
+            let (granted, exact) = granted_at_a_steady_rate(limit, per_mille);
             assert!(
-                granted * 100 >= of * 98,
-                "{limit} at {per_mille}: {granted} of {of}"
+                granted * 100 >= exact * 98,
+                "{limit} at {per_mille}: {granted} of {exact}"
             );
             assert!(
-                permits > 64 || granted == of,
+                permits > 64 || granted == exact,
                 "{limit} at {per_mille} is exact"
             );
         }
@@ -297,10 +299,10 @@ fn the_largest_limits_do_not_overflow() {
             .unwrap()
             .granted
     );
-    let denied = state
+    let second = state
         .check(&limits, u64::MAX, SlotTime::from_ms(u64::MAX / 2))
         .unwrap();
-    assert!(denied.granted, "the first has long left");
+    assert!(second.granted, "the first grant has expired");
     assert!(
         !state
             .check(&limits, 1, SlotTime::from_ms(u64::MAX / 2))
@@ -310,7 +312,7 @@ fn the_largest_limits_do_not_overflow() {
 }
 
 #[test]
-fn a_grant_of_unknown_time_is_given_back_from_the_oldest_bucket_on() {
+fn a_grant_of_unknown_time_is_refunded_from_the_oldest_buckets() {
     let limits = Limits::new(vec![
         Limit::from_millis(10, 1000).unwrap(),
         Limit::from_millis(100, 6000).unwrap(),
@@ -333,7 +335,7 @@ fn a_grant_of_unknown_time_is_given_back_from_the_oldest_bucket_on() {
             .map(|bucket| bucket.permits)
             .collect()
     };
-    // The short limit counts three of ten; all five may be among the other seven.
+    // The short limit counts three of the ten permits, and all five may be among the other seven.
     assert_eq!(permits(0, &state), [2, 1]);
     assert_eq!(permits(1, &state), [2, 2, 1]);
     assert_eq!(state.refund(&limits, grant(u64::MAX), now), 5);
@@ -342,10 +344,8 @@ fn a_grant_of_unknown_time_is_given_back_from_the_oldest_bucket_on() {
 }
 
 proptest! {
-    /// What still counts under one limit and is given back without its time leaves no window of any above
-    /// its limit.
     #[test]
-    fn giving_back_what_still_counts_never_over_admits(limits in any_limits(), steps in steps()) {
+    fn refunding_a_live_grant_without_its_time_never_over_admits(limits in any_limits(), steps in steps()) {
         let longest_ms = limits.as_slice().iter().map(|limit| limit.window_ms()).max().unwrap();
         let (mut state, mut log, mut now) = (KeyState::new(), Log::default(), SlotTime::ZERO);
         for step in steps {
@@ -365,8 +365,8 @@ proptest! {
                     let n = n % log.grants.len();
                     if now.ms_since(log.grants[n].at) < longest_ms {
                         let cost = log.grants.remove(n).cost;
-                        let given = state.refund(&limits, Grant { at: SlotTime::MAX, cost }, now);
-                        prop_assert_eq!(given, cost);
+                        let refunded = state.refund(&limits, Grant { at: SlotTime::MAX, cost }, now);
+                        prop_assert_eq!(refunded, cost);
                     }
                 }
                 Step::Refund(_) => {}
@@ -376,7 +376,7 @@ proptest! {
 }
 
 #[test]
-fn a_refund_counts_only_while_its_bucket_does() {
+fn a_refund_applies_only_while_its_bucket_is_live() {
     let limits = Limits::from(Limit::from_millis(10, 1000).unwrap());
     let mut state = KeyState::new();
     state.check(&limits, 4, SlotTime::ZERO).unwrap();
@@ -392,7 +392,55 @@ fn a_refund_counts_only_while_its_bucket_does() {
     assert_eq!(
         state.refund(&limits, grant, SlotTime::from_ms(1000)),
         1,
-        "never below nothing"
+        "a refund is capped at the bucket's count"
     );
     assert!(state.is_empty());
+}
+
+proptest! {
+    #[test]
+    fn the_fast_path_agrees_with_the_slow_path(
+        permits in 65..3000u64,
+        steps in prop::collection::vec((prop_oneof![0..40u64, 0..4000u64], 0..40u64), 1..200),
+    ) {
+        let limit = Limit::from_millis(permits, 10_000).unwrap();
+        let limits = Limits::from(limit);
+        let (mut now, mut state, mut fast_grants) = (SlotTime::ZERO, KeyState::new(), 0);
+        for (wait, cost) in steps {
+            now = now.plus_ms(wait);
+            let mut slow = state.clone();
+            let expected = slow.check_slow_path(&limits, cost, now);
+            if let Some(verdict) = state.grant_fast_path(&limits, cost, now) {
+                prop_assert_eq!(Ok(verdict), expected);
+                fast_grants += 1;
+            } else {
+                prop_assert_eq!(state.check(&limits, cost, now), expected);
+            }
+            let live = |state: &KeyState| -> Vec<_> {
+                window::live_buckets(limit, state.buckets(0), now).collect()
+            };
+            prop_assert_eq!(live(&state), live(&slow));
+        }
+        prop_assume!(fast_grants > 0);
+    }
+
+    #[test]
+    fn merging_keeps_the_highest_count_of_each_live_bucket(
+        updates in prop::collection::vec((0..3u64, 0..4u64, 0..9u64), 1..200),
+        long_pause_at in 0..200usize,
+    ) {
+        let spec = WindowSpec { window_ms: 60_000, bucket_ms: 1000 };
+        let (mut state, mut now) = (KeyState::new(), SlotTime::from_ms(100_000));
+        let mut model = std::collections::BTreeMap::new();
+        for (index, (gap, age, permits)) in updates.into_iter().enumerate() {
+            now = now.plus_ms(gap * 1000 + if index == long_pause_at { 100_000 } else { 0 });
+            let start = now.minus_ms(age * 1000);
+            state.merge(0, spec, &[Bucket { start, permits }], now);
+            let highest = model.entry(start).or_insert(0);
+            *highest = permits.max(*highest);
+            model.retain(|&start, &mut permits| permits > 0 && start >= spec.oldest_live_start(now));
+            let actual = state.buckets(0).map(|bucket| (bucket.start, bucket.permits));
+            prop_assert!(actual.eq(model.clone()), "{:?}", state);
+        }
+    }
 }

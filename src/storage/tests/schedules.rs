@@ -141,7 +141,7 @@ impl World {
         }
         let mut journal = self.journal.lock().unwrap();
         let read = commit_record::for_each_entry(&record, |entry| {
-            let permits = entry.state.buckets.all().iter();
+            let permits = entry.state.buckets.list(0).iter();
             journal.push((entry.id, permits.map(|bucket| bucket.permits).sum()));
         });
         drop(journal);

@@ -1,15 +1,17 @@
-//! Golden vectors, round trips, and bytes that nobody wrote.
+//! Golden vectors, round trips and corrupt input, for rows and commit records.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::policy::{Limit, Limits};
 use crate::table::commit_record;
-use crate::table::commit_record::{CommitWriter, SlotGroup, parse, split_groups, write_groups};
+use crate::table::commit_record::{
+    CommitHeader, CommitWriter, SlotGroup, parse, split_groups, write_groups,
+};
 use crate::types::{Epoch, NodeId, Position, Slot};
 
 const OWNER: NodeId = NodeId(0x0102);
-const AT: Position = Position {
+const POSITION: Position = Position {
     epoch: Epoch {
         counter: 4,
         node: OWNER,
@@ -23,7 +25,7 @@ fn sample() -> (KeyState, WindowLayout, Reservations) {
     let mut state = KeyState::new();
     state.check(&limits, 2, SlotTime::from_ms(1999)).unwrap();
     state.check(&limits, 3, SlotTime::from_ms(2000)).unwrap();
-    let open = ReservationEntry {
+    let reservation = ReservationEntry {
         id: ReservationId(7),
         grant: Grant {
             at: SlotTime::from_ms(2000),
@@ -34,7 +36,7 @@ fn sample() -> (KeyState, WindowLayout, Reservations) {
     (
         state,
         WindowLayout::from_limits(&limits),
-        [open].into_iter().collect(),
+        [reservation].into_iter().collect(),
     )
 }
 
@@ -45,9 +47,9 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn rows_keep_their_format() {
-    let (state, shape, reservations) = sample();
-    let row = encode_row(ID, &state, &shape, &reservations);
+fn row_format_is_stable() {
+    let (state, layout, reservations) = sample();
+    let row = encode_row(ID, &state, &layout, &reservations);
     assert_eq!(
         hex(&row),
         "566b17e8017011010000000000\
@@ -58,7 +60,7 @@ fn rows_keep_their_format() {
 }
 
 #[test]
-fn quarantine_rows_keep_their_format() {
+fn quarantine_row_format_is_stable() {
     let row = quarantine_row(ID, SlotTime::from_ms(2000));
     assert_eq!(hex(&row), "55ddc08502d18fd75c07000000d007000000000000");
     let decoded = decode_row(ID, &row).unwrap();
@@ -69,14 +71,14 @@ fn quarantine_rows_keep_their_format() {
 }
 
 #[test]
-fn commit_records_keep_their_format() {
-    let (state, shape, reservations) = sample();
+fn commit_record_format_is_stable() {
+    let (state, layout, reservations) = sample();
     let mut out = Vec::new();
     let mut writer = CommitWriter::new(&mut out, 9, SlotTime::from_ms(2000), OWNER);
     assert!(writer.is_empty());
-    writer.begin_slot(ID.slot(), AT, SlotTime::from_ms(300));
-    writer.write_delta(ID, &state, &shape, SlotTime::from_ms(2000));
-    writer.write_full(ID, &state, &shape, &reservations);
+    writer.begin_slot(ID.slot(), POSITION, SlotTime::from_ms(300));
+    writer.write_delta(ID, &state, &layout, SlotTime::from_ms(2000));
+    writer.write_full(ID, &state, &layout, &reservations);
     writer.finish();
     assert_eq!(
         hex(&out),
@@ -86,9 +88,9 @@ fn commit_records_keep_their_format() {
          0700000000000000d00f03f0a204"
     );
     let mut entries = Vec::new();
-    let head = commit_record::for_each_entry(&out, |entry| entries.push(entry)).unwrap();
-    assert_eq!((head.seq, head.stamp), (9, SlotTime::from_ms(2000)));
-    assert_eq!(head.owner, OWNER);
+    let header = commit_record::for_each_entry(&out, |entry| entries.push(entry)).unwrap();
+    assert_eq!((header.seq, header.stamp), (9, SlotTime::from_ms(2000)));
+    assert_eq!(header.owner, OWNER);
     assert_eq!(
         entries
             .iter()
@@ -100,23 +102,23 @@ fn commit_records_keep_their_format() {
 }
 
 #[test]
-fn groups_are_cut_out_and_put_into_another_record_as_they_are() {
-    let (state, shape, reservations) = sample();
+fn groups_can_be_split_out_and_copied_into_another_record() {
+    let (state, layout, reservations) = sample();
     let mut record = Vec::new();
     let mut writer = CommitWriter::new(&mut record, 9, SlotTime::from_ms(2000), OWNER);
     for number in [ID.slot().number(), ID.slot().number() + 1] {
         let slot = Slot::new(number).unwrap();
         let id = StateId(StateId::first_in_slot(slot).0 | 5);
         let clock = SlotTime::from_ms(u64::from(number));
-        writer.begin_slot(slot, AT, clock);
-        writer.write_delta(id, &state, &shape, SlotTime::from_ms(2000));
-        writer.write_full(id, &state, &shape, &reservations);
+        writer.begin_slot(slot, POSITION, clock);
+        writer.write_delta(id, &state, &layout, SlotTime::from_ms(2000));
+        writer.write_full(id, &state, &layout, &reservations);
     }
     writer.finish();
-    let (_, read) = parse(&record).unwrap();
-    let read: Vec<_> = read.map(Result::unwrap).collect();
-    let raw: Vec<&[u8]> = read.iter().map(SlotGroup::raw).collect();
-    let clocks: Vec<_> = read.iter().map(|group| group.clock.as_ms()).collect();
+    let (_, parsed) = parse(&record).unwrap();
+    let parsed: Vec<_> = parsed.map(Result::unwrap).collect();
+    let raw: Vec<&[u8]> = parsed.iter().map(SlotGroup::raw).collect();
+    let clocks: Vec<_> = parsed.iter().map(|group| group.clock.as_ms()).collect();
     assert_eq!(clocks, [0xabc, 0xabd]);
 
     let frame = raw.concat();
@@ -128,22 +130,30 @@ fn groups_are_cut_out_and_put_into_another_record_as_they_are() {
     assert_eq!(
         other[0].position.epoch.node,
         NodeId(7),
-        "reigns are those of who sent them"
+        "the epoch's node is the sender"
     );
 
     let mut copied = Vec::new();
     write_groups(
         &mut copied,
-        (9, SlotTime::from_ms(2000), OWNER),
+        CommitHeader {
+            seq: 9,
+            stamp: SlotTime::from_ms(2000),
+            owner: OWNER,
+        },
         raw.iter().copied(),
     );
     assert_eq!(copied, record);
     for length in 0..frame.len() {
-        let whole = split_groups(OWNER, &frame[..length]).flatten().count();
-        let is_cut = split_groups(OWNER, &frame[..length]).any(|group| group.is_err());
-        assert_eq!(whole, usize::from(length >= raw[0].len()), "{length} bytes");
+        let complete = split_groups(OWNER, &frame[..length]).flatten().count();
+        let is_truncated = split_groups(OWNER, &frame[..length]).any(|group| group.is_err());
         assert_eq!(
-            is_cut,
+            complete,
+            usize::from(length >= raw[0].len()),
+            "{length} bytes"
+        );
+        assert_eq!(
+            is_truncated,
             length != 0 && length != raw[0].len(),
             "{length} bytes"
         );
@@ -151,13 +161,13 @@ fn groups_are_cut_out_and_put_into_another_record_as_they_are() {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_is_noticed() {
-    let (state, shape, reservations) = sample();
-    let row = encode_row(ID, &state, &shape, &reservations);
+fn any_flipped_bit_fails_the_checksum() {
+    let (state, layout, reservations) = sample();
+    let row = encode_row(ID, &state, &layout, &reservations);
     let mut record = Vec::new();
     let mut writer = CommitWriter::new(&mut record, 9, SlotTime::ZERO, OWNER);
-    writer.begin_slot(ID.slot(), AT, SlotTime::from_ms(300));
-    writer.write_full(ID, &state, &shape, &reservations);
+    writer.begin_slot(ID.slot(), POSITION, SlotTime::from_ms(300));
+    writer.write_full(ID, &state, &layout, &reservations);
     writer.finish();
     for bit in 0..row.len() * 8 {
         let mut bad = row.clone();
@@ -171,10 +181,10 @@ fn a_flipped_bit_anywhere_is_noticed() {
     for bit in 0..record.len() * 8 {
         let mut bad = record.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
-        let read = commit_record::for_each_entry(&bad, |_| {
-            panic!("an entry of a damaged record was used")
+        let parsed = commit_record::for_each_entry(&bad, |_| {
+            panic!("an entry of a corrupt record was used")
         });
-        assert_eq!(read.unwrap_err(), CodecError::Checksum, "bit {bit}");
+        assert_eq!(parsed.unwrap_err(), CodecError::Checksum, "bit {bit}");
     }
     assert_eq!(
         decode_row(StateId(ID.0 ^ 1), &row).unwrap_err(),
@@ -184,9 +194,9 @@ fn a_flipped_bit_anywhere_is_noticed() {
 }
 
 #[test]
-fn a_newer_format_is_named() {
-    let (state, shape, reservations) = sample();
-    let mut row = encode_row(ID, &state, &shape, &reservations);
+fn an_unknown_version_is_reported() {
+    let (state, layout, reservations) = sample();
+    let mut row = encode_row(ID, &state, &layout, &reservations);
     row[4] = 3;
     let crc = row_checksum(ID, &row[4..]);
     row[..4].copy_from_slice(&crc.to_le_bytes());
@@ -195,7 +205,7 @@ fn a_newer_format_is_named() {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read(
+    fn rows_round_trip(
         checks in prop::collection::vec((0..500u64, 1..40u64), 0..80),
         permits in 1..200u64,
         window_ms in 1..100_000u64,
@@ -206,17 +216,17 @@ proptest! {
             now = now.plus_ms(wait);
             state.check(&limits, cost, now).ok();
         }
-        let shape = WindowLayout::from_limits(&limits);
-        let row = encode_row(ID, &state, &shape, &Reservations::default());
+        let layout = WindowLayout::from_limits(&limits);
+        let row = encode_row(ID, &state, &layout, &Reservations::default());
         let decoded = decode_row(ID, &row).unwrap();
-        prop_assert_eq!(decoded.layout, shape);
+        prop_assert_eq!(decoded.layout, layout);
         let buckets: Vec<_> = state.buckets(0).collect();
         prop_assert_eq!(decoded.buckets.list(0), &buckets[..]);
-        prop_assert_eq!(expires_at(&row).unwrap(), state.expires_at(&shape));
+        prop_assert_eq!(expires_at(&row).unwrap(), state.expires_at(&layout));
     }
 
     #[test]
-    fn bytes_that_nobody_wrote_are_an_error_and_never_a_panic(
+    fn arbitrary_bytes_never_panic(
         bytes in prop::collection::vec(any::<u8>(), 0..300),
         valid_checksum in any::<bool>(),
     ) {

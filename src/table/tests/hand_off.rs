@@ -1,198 +1,331 @@
-//! Slots that move between two tables, at any point of a copy and between all else that happens:
-//! no answer changes, no count is lost, and the slot's clock never outruns real time.
+//! Slots move between two nodes, interleaved with all other operations. No decision may change, and no
+//! slot clock may outrun real time.
 
 use std::collections::BTreeMap;
 
-use super::cluster::{Cluster, Node, slots};
-use super::*;
-use crate::algorithm::reservation::ReservationEntry;
-use crate::table::manifest::InstalledSlot;
-use crate::types::SlotSet;
+use proptest::prelude::*;
 
-#[derive(Debug, Clone)]
-enum Do {
-    Same(Step),
-    BeginCopy(usize),
-    CopyChunk,
+use super::harness::{
+    SLOTS, Step, TestNode, any_step, capacity, limits, ms, one_or_two_limits, slot_set, start_of,
+    state_id,
+};
+use super::model::Model;
+use crate::policy::Limits;
+use crate::table::codec::{Row, is_live_at};
+use crate::table::manifest::SlotManifest;
+use crate::table::staging::{SlotDigest, StagedSnapshot, row_hash};
+use crate::table::{ExportError, SlotExport};
+use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime};
+
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    Step(Step),
+    BeginExport {
+        node: usize,
+    },
+    ExportChunk,
     HandOff,
-    TakeBack,
-    Restart(usize),
+    /// Freezes the slots as for a hand-off, after which their owner re-elects itself.
+    AbortHandOff,
+    Restart {
+        node: usize,
+    },
 }
 
-fn act() -> impl Strategy<Value = Do> {
+fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        20 => step().prop_map(Do::Same),
-        3 => (0..2usize).prop_map(Do::BeginCopy),
-        4 => Just(Do::CopyChunk),
-        2 => Just(Do::HandOff),
-        1 => Just(Do::TakeBack),
-        1 => (0..2usize).prop_map(Do::Restart),
+        20 => any_step().prop_map(Action::Step),
+        3 => (0..2usize).prop_map(|node| Action::BeginExport { node }),
+        4 => Just(Action::ExportChunk),
+        2 => Just(Action::HandOff),
+        1 => Just(Action::AbortHandOff),
+        1 => (0..2usize).prop_map(|node| Action::Restart { node }),
     ]
 }
 
-type Model = BTreeMap<u8, (KeyState, Reservations, Option<Grant>)>;
+/// What the nodes' clocks show at real time zero.
+const CLOCK_OFFSETS_US: [u64; 2] = [5_000_700, 300];
 
-impl Cluster {
-    fn act(&mut self, model: &mut Model, act: Do) {
-        match act {
-            Do::BeginCopy(n) => self.begin_copy(n),
-            Do::CopyChunk => self.copy_chunk(),
-            Do::HandOff => self.hand_off(false),
-            Do::TakeBack => self.hand_off(true),
-            Do::Restart(n) => self.restart(n),
-            Do::Same(step) => self.step(model, &step),
-        }
-    }
+struct Transfer {
+    source: usize,
+    export: SlotExport,
+    staged: BTreeMap<Slot, StagedSnapshot>,
+}
 
-    fn step(&mut self, model: &mut Model, step: &Step) {
-        let real_us = self.real_us;
-        match *step {
-            Step::Wait(ms) => self.real_us += ms * 997,
-            Step::Commit => self
-                .nodes
-                .iter_mut()
-                .for_each(|n| n.commit(n.clock(real_us))),
-            Step::Checkpoint => self.nodes.iter_mut().for_each(Node::checkpoint),
-            Step::Sweep | Step::Restart => {
-                for node in &self.nodes {
-                    node.table.sweep(node.clock(real_us));
-                    node.table.make_room(node.clock(real_us));
-                }
-            }
-            Step::Check { key, cost } => self.check(model, key, cost),
-            Step::Refund { key, cost } => {
-                let now = self.slot_now(state_id(key).slot());
-                let (state, open, last) = model.entry(key).or_default();
-                let Some(grant) = last.take() else { return };
-                let cost = cost.min(grant.cost);
-                let grant = Grant { cost, ..grant };
-                let expected = if open.was_reset_after(grant.at, now) {
-                    0
-                } else {
-                    state.refund(&self.limits, grant, now)
-                };
-                let refund = KeyUpdate::Refund(grant);
-                let got = self.ask(key, 0, |t, now, asked| change(t, now, asked, refund));
-                assert_eq!(got, Ok(expected));
-            }
-            Step::Reserve { key, cost } => self.reserve(model, key, cost),
-            Step::Settle { key, actual } => {
-                let now = self.slot_now(state_id(key).slot());
-                let id = ReservationId(u64::from(key));
-                let (state, open, _) = model.entry(key).or_default();
-                let expected = open.settle(state, &self.limits, id, actual, now);
-                let settle = KeyUpdate::Settle(id, actual);
-                let got = self.ask(key, 0, |t, now, asked| change(t, now, asked, settle));
-                assert_eq!(got.is_ok(), expected.is_ok());
-            }
-            Step::Reset { key } => {
-                let now = self.slot_now(state_id(key).slot());
-                let (state, open, _) = model.entry(key).or_default();
-                open.reset(state, &WindowLayout::from_limits(&self.limits), now);
-                let got = self.ask(key, 0, |t, now, asked| {
-                    change(t, now, asked, KeyUpdate::Reset)
-                });
-                assert!(got.is_ok());
-            }
+impl Transfer {
+    fn receive(&mut self, rows: Vec<Row>) {
+        for (id, row) in rows {
+            let staged = self.staged.get_mut(&id.slot()).unwrap();
+            staged.insert(id, row).unwrap();
         }
-    }
-
-    fn check(&mut self, model: &mut Model, key: u8, cost: u64) {
-        let now = self.slot_now(state_id(key).slot());
-        let (state, _, last) = model.entry(key).or_default();
-        let expected = state.check(&self.limits, cost, now).unwrap();
-        let got = self.ask(key, cost, |t, now, asked| outcome(t.check(now, asked)));
-        let CheckOutcome::Decided { verdict, at, .. } = got else {
-            panic!("{got:?}")
-        };
-        assert_eq!((verdict, at), (expected, now));
-        if verdict.granted && cost > 0 {
-            *last = Some(Grant { at: now, cost });
-        }
-    }
-
-    fn reserve(&mut self, model: &mut Model, key: u8, cost: u64) {
-        let now = self.slot_now(state_id(key).slot());
-        let reserve = ReservationRequest {
-            id: ReservationId(u64::from(key)),
-            ttl_ms: 300,
-        };
-        let (state, open, _) = model.entry(key).or_default();
-        if open.open_at(now).count() > 0 {
-            return;
-        }
-        let expected = state.check(&self.limits, cost, now).unwrap();
-        if expected.granted {
-            let entry = ReservationEntry {
-                id: reserve.id,
-                grant: Grant { at: now, cost },
-                expires_at: now.plus_ms(300),
-            };
-            open.insert(entry, now);
-        }
-        let got = self.ask(key, cost, |t, now, asked| {
-            outcome(t.reserve(now, asked, reserve))
-        });
-        let CheckOutcome::Decided { verdict, .. } = got else {
-            panic!("{got:?}")
-        };
-        assert_eq!(verdict, expected);
     }
 }
 
+struct TwoNodes {
+    nodes: [TestNode; 2],
+    /// How slow each node's clock is, in thousandths.
+    slowness: [u64; 2],
+    real_us: u64,
+    /// The owner of each of [`SLOTS`].
+    owners: [usize; 2],
+    epoch_counter: u64,
+    transfer: Option<Transfer>,
+    /// The real time and the slot time at which each slot's clock was first read.
+    first_readings: [Option<(u64, SlotTime)>; 2],
+    model: Model,
+}
+
+impl TwoNodes {
+    fn new(limits: &Limits, max_keys: u64, slowness: [u64; 2]) -> Self {
+        let mut cluster = Self {
+            nodes: [1, 2].map(|id| TestNode::new(NodeId(id), limits.clone(), capacity(max_keys))),
+            slowness,
+            real_us: 0,
+            owners: [0, 0],
+            epoch_counter: 0,
+            transfer: None,
+            first_readings: [None; 2],
+            model: Model::default(),
+        };
+        cluster.advance(0);
+        for slot in SLOTS {
+            let epoch = cluster.next_epoch(0);
+            cluster.nodes[0].take_over(slot, epoch, &[], SlotTime::ZERO);
+        }
+        cluster
+    }
+
+    fn advance(&mut self, elapsed_us: u64) {
+        self.real_us += elapsed_us;
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            let local_us = self.real_us - self.real_us * self.slowness[index] / 1000;
+            node.now = ms((CLOCK_OFFSETS_US[index] + local_us) / 1000);
+        }
+    }
+
+    fn next_epoch(&mut self, node: usize) -> Epoch {
+        self.epoch_counter += 1;
+        Epoch {
+            counter: self.epoch_counter,
+            node: self.nodes[node].id,
+        }
+    }
+
+    /// Returns the owner of `key`, after asserting that its slot's clock has not outrun real time.
+    fn owner_of(&mut self, key: u8) -> usize {
+        let slot = state_id(key).slot();
+        let owner = self.owners[slot.index()];
+        let now = self.nodes[owner]
+            .table
+            .slot_now(slot, self.nodes[owner].now);
+        let (first_us, first) =
+            *self.first_readings[slot.index()].get_or_insert((self.real_us, now));
+        assert!(now >= first, "the slot clock went backwards");
+        // Readings are truncated to milliseconds.
+        assert!(
+            now.ms_since(first) * 1000 < self.real_us - first_us + 1000,
+            "the slot clock outran real time"
+        );
+        owner
+    }
+
+    fn apply(&mut self, action: Action) {
+        match action {
+            Action::BeginExport { node } => self.begin_export(node),
+            Action::ExportChunk => self.export_chunk(),
+            Action::HandOff => self.hand_off(false),
+            Action::AbortHandOff => self.hand_off(true),
+            Action::Restart { node } => self.restart(node),
+            Action::Step(Step::Wait(ms)) => self.advance(ms * 997),
+            Action::Step(Step::Commit) => self.nodes.iter_mut().for_each(TestNode::commit),
+            Action::Step(Step::Checkpoint) => self.nodes.iter_mut().for_each(TestNode::checkpoint),
+            Action::Step(Step::Sweep | Step::Restart) => {
+                self.nodes.iter().for_each(TestNode::sweep_and_evict);
+            }
+            Action::Step(
+                step @ (Step::Check { key, .. }
+                | Step::Refund { key, .. }
+                | Step::Reserve { key, .. }
+                | Step::Settle { key, .. }
+                | Step::Reset { key }),
+            ) => {
+                let owner = self.owner_of(key);
+                self.model.apply(&mut self.nodes[owner], key, step);
+            }
+        }
+    }
+
+    fn begin_export(&mut self, source: usize) {
+        if let Some(transfer) = self.transfer.take() {
+            self.nodes[transfer.source]
+                .table
+                .end_export(&transfer.export);
+        }
+        let owned = SLOTS
+            .into_iter()
+            .filter(|slot| self.owners[slot.index()] == source);
+        let owned: SlotSet = owned.collect();
+        self.transfer = (!owned.is_empty()).then(|| Transfer {
+            source,
+            staged: (owned.iter())
+                .map(|slot| (slot, StagedSnapshot::new(slot, 1 << 20)))
+                .collect(),
+            export: self.nodes[source].table.begin_export(owned),
+        });
+    }
+
+    fn export_chunk(&mut self) {
+        let Some(transfer) = &mut self.transfer else {
+            return;
+        };
+        let source = &self.nodes[transfer.source];
+        let mut rows = Vec::new();
+        match source
+            .table
+            .export_snapshot(&mut transfer.export, &source.disk, &mut rows)
+        {
+            Ok(has_more) => {
+                assert_eq!(has_more, !rows.is_empty());
+                transfer.receive(rows);
+            }
+            Err(ExportError::Superseded(_)) => self.transfer = None,
+            Err(error) => panic!("{error:?}"),
+        }
+    }
+
+    fn hand_off(&mut self, abort: bool) {
+        let Some(mut transfer) = self.transfer.take() else {
+            return;
+        };
+        let from = transfer.source;
+        let to = if abort { from } else { 1 - from };
+        let source = &mut self.nodes[from];
+        let mut rows = Vec::new();
+        match source
+            .table
+            .export_delta(&mut transfer.export, &source.disk, &mut rows)
+        {
+            Err(ExportError::StillServed(_)) => {}
+            Err(ExportError::Superseded(_)) => return,
+            result => panic!("{result:?}"),
+        }
+        source.table.freeze(transfer.export.slots(), source.now);
+        source.commit();
+        while source
+            .table
+            .export_delta(&mut transfer.export, &source.disk, &mut rows)
+            .unwrap()
+        {
+            transfer.receive(std::mem::take(&mut rows));
+            source.table.sweep(source.now);
+        }
+        self.advance(333);
+        for (slot, digest, clock) in transfer.export.digests().unwrap() {
+            assert_eq!(clock, self.nodes[from].table.slot_now(slot, SlotTime::ZERO));
+            assert_eq!(digest, digest_of(&self.nodes[from], slot, clock));
+            let staged = transfer.staged.remove(&slot).unwrap();
+            let rows = staged.finish(clock, digest).unwrap();
+            if abort {
+                self.reelect(from, slot, clock);
+            } else {
+                let epoch = self.next_epoch(to);
+                self.nodes[to].take_over(slot, epoch, &rows, clock);
+                self.nodes[from].drop_slot(slot);
+            }
+            self.owners[slot.index()] = to;
+        }
+    }
+
+    fn restart(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        let epochs = SLOTS.map(|slot| node.table.position(slot).epoch);
+        node.commit();
+        node.restart_from_manifests();
+        for (slot, epoch) in SLOTS.into_iter().zip(epochs) {
+            let node = &self.nodes[index];
+            assert_eq!(
+                node.table.has_slot(slot),
+                self.owners[slot.index()] == index
+            );
+            if node.table.has_slot(slot) {
+                assert_eq!(node.table.position(slot).epoch, epoch);
+                assert!(
+                    node.table.serve(slot, epoch).is_err(),
+                    "served an epoch from before the restart"
+                );
+                let clock = node.table.slot_now(slot, node.now);
+                self.reelect(index, slot, clock);
+            }
+        }
+    }
+
+    /// Serves a node's own copy of `slot` in a new epoch.
+    fn reelect(&mut self, index: usize, slot: Slot, clock: SlotTime) {
+        let epoch = self.next_epoch(index);
+        let node = &mut self.nodes[index];
+        let installed =
+            node.table
+                .manifest_for_local_state(slot, start_of(epoch), 0, clock, node.now);
+        node.disk
+            .manifests
+            .insert(slot, SlotManifest::Installed(installed));
+        node.table.install_local_state(slot, &installed);
+        node.table.serve(slot, epoch).unwrap();
+    }
+}
+
+fn digest_of(node: &TestNode, slot: Slot, clock: SlotTime) -> SlotDigest {
+    let mut digest = SlotDigest::default();
+    for (id, row) in node.current_rows(slot) {
+        if is_live_at(&row, clock) {
+            digest.add(row_hash(id, &row));
+        }
+    }
+    digest
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn no_hand_off_changes_an_answer_or_lets_a_clock_gain_on_real_time(
-        acts in prop::collection::vec(act(), 1..200),
-        two_limits in any::<bool>(),
-        keys_max in 2..14u64,
-        slow in prop::array::uniform2(0..50u64),
+    fn hand_offs_never_change_a_decision_or_speed_up_a_clock(
+        actions in prop::collection::vec(any_action(), 1..200),
+        limits in one_or_two_limits(),
+        max_keys in 2..14u64,
+        slowness in prop::array::uniform2(0..50u64),
     ) {
-        let mut all = vec![Limit::from_millis(70, 600).unwrap()];
-        if two_limits {
-            all.push(Limit::from_millis(20, 150).unwrap());
+        let mut cluster = TwoNodes::new(&limits, max_keys, slowness);
+        for action in actions {
+            cluster.apply(action);
         }
-        let limits = Limits::new(all).unwrap();
-        let mut cluster = Cluster::new(&limits, keys_max, slow);
-        let mut model = Model::new();
-        for act in acts {
-            cluster.act(&mut model, act);
-        }
-        for (key, (state, ..)) in model {
-            let now = cluster.slot_now(state_id(key).slot());
-            let got = cluster.ask(key, 0, |t, now, asked| outcome(t.peek(now, asked)));
-            let CheckOutcome::Decided { verdict, .. } = got else { panic!("{got:?}") };
-            prop_assert_eq!(verdict, state.peek(&limits, 0, now).unwrap());
+        for key in cluster.model.keys() {
+            let owner = cluster.owner_of(key);
+            cluster.model.assert_same_peek(&mut cluster.nodes[owner], key);
         }
     }
 
     #[test]
-    fn a_clock_that_is_handed_on_again_and_again_gains_nothing(
+    fn repeated_hand_offs_do_not_accumulate_rounding_gains_in_the_clock(
         moves in prop::collection::vec((0..3usize, 0..2500u64), 1..60),
-        starts_at_us in prop::array::uniform3(0..10_000_000u64),
+        offsets_us in prop::array::uniform3(0..10_000_000u64),
     ) {
-        let show = |n: usize, real_us: u64| SlotTime::from_ms((starts_at_us[n] + real_us) / 1000);
-        let [slot, _] = slots();
-        let capacity = TableCapacity { max_keys: 1, max_bytes: 1, can_evict: true };
-        let tables = [1, 2, 3].map(|n| Table::new(capacity, 1, NodeId(n), Arc::default()));
+        let node_time = |node: usize, real_us: u64| ms((offsets_us[node] + real_us) / 1000);
+        let slot = SLOTS[0];
+        let mut nodes = [1, 2, 3].map(|id| TestNode::new(NodeId(id), limits("1/s"), capacity(1)));
         let (mut real_us, mut clock, mut owner) = (0, SlotTime::ZERO, None::<usize>);
-        for (counter, (to, waits_us)) in moves.into_iter().enumerate() {
+        for (counter, (to, wait_us)) in (0..).zip(moves) {
             if let Some(from) = owner {
-                let frozen: SlotSet = [slot].into_iter().collect();
-                tables[from].freeze(&frozen, show(from, real_us));
-                let before = clock;
-                clock = tables[from].slot_now(slot, show(from, real_us));
-                prop_assert!(clock >= before);
+                let (table, now) = (&nodes[from].table, node_time(from, real_us));
+                table.freeze(&slot_set(&[slot]), now);
+                let previous = std::mem::replace(&mut clock, table.slot_now(slot, now));
+                prop_assert!(clock >= previous);
                 prop_assert!(clock.as_ms() * 1000 <= real_us, "{clock} after {real_us} us");
             }
-            let epoch = Epoch { counter: counter as u64, node: NodeId(to as u128 + 1) };
-            let installed = InstalledSlot::owned(start_of(epoch), start_of(epoch), clock, show(to, real_us));
-            tables[to].install(tables[to].prepare_install(slot, &[]).unwrap(), &installed);
-            tables[to].serve(slot, epoch).unwrap();
+            let node = &mut nodes[to];
+            node.now = node_time(to, real_us);
+            node.take_over(slot, Epoch { counter, node: node.id }, &[], clock);
             owner = Some(to);
-            real_us += waits_us;
+            real_us += wait_us;
         }
     }
 }

@@ -1,124 +1,137 @@
-//! One slot of a table: frozen, dropped, in quarantine, copied.
+//! Freezing, dropping, quarantining and exporting a single slot.
 
-use super::cluster::slots;
-use super::*;
-use crate::algorithm::StateFlags;
+use super::harness::{
+    SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, slot_set, state_id,
+};
+use crate::algorithm::KeyState;
+use crate::algorithm::layout::WindowLayout;
+use crate::algorithm::reservation::Reservations;
 use crate::policy::MAX_WINDOW_MS;
-use crate::table::codec::{decode_row, encode_row};
-use crate::table::manifest::InstalledSlot;
+use crate::table::codec::{Row, encode_row, quarantine_row};
+use crate::table::record_map::StateFlags;
 use crate::table::staging::{StagedSnapshot, StagingError};
+use crate::table::{
+    CheckOutcome, KeyUpdate, ReloadOutcome, ReservationRequest, SlotExport, UpdateError,
+    commit_record,
+};
+use crate::types::{Position, ReservationId, Slot, SlotTime, StateId};
 
-fn alone() -> (Table, Limits) {
-    let capacity = TableCapacity {
-        max_keys: 100,
-        max_bytes: u64::MAX,
-        can_evict: true,
-    };
-    (
-        open_table(capacity, 1, 1),
-        Limits::from(Limit::from_millis(5, 1000).unwrap()),
-    )
+/// The slot of the even keys.
+const SLOT: Slot = SLOTS[0];
+const START: SlotTime = ms(400);
+
+fn new_node() -> TestNode {
+    let mut node = TestNode::standalone(limits("5/s"), capacity(100));
+    node.now = START;
+    node
 }
 
-fn asked<'a>(table: &Table, limits: &'a Limits, key: u8) -> KeyQuery<'a> {
-    KeyQuery {
-        id: state_id(key),
-        limits,
-        layout: table
-            .layouts
-            .intern(WindowLayout::from_limits(limits))
-            .unwrap(),
-        cost: 1,
-        journaled: true,
-        absent_at: None,
+/// Starts an export of [`SLOT`] and takes its snapshot.
+fn export_snapshot(node: &TestNode) -> (SlotExport, Vec<Row>) {
+    let (mut export, mut rows) = (node.table.begin_export(slot_set(&[SLOT])), Vec::new());
+    while node
+        .table
+        .export_snapshot(&mut export, &node.disk, &mut rows)
+        .unwrap()
+    {}
+    (export, rows)
+}
+
+fn freeze_and_export_delta(node: &TestNode, export: &mut SlotExport, rows: &mut Vec<Row>) {
+    node.table.freeze(export.slots(), node.now);
+    while node.table.export_delta(export, &node.disk, rows).unwrap() {}
+}
+
+fn stage(rows: impl IntoIterator<Item = Row>) -> StagedSnapshot {
+    let mut staged = StagedSnapshot::new(SLOT, 1 << 20);
+    for (id, row) in rows {
+        staged.insert(id, row).unwrap();
     }
+    staged
+}
+
+fn has_quarantines(node: &TestNode) -> bool {
+    !node.table.stripes().lock(SLOT).quarantine().is_empty()
 }
 
 #[test]
-fn a_frozen_slot_answers_nothing_and_its_neighbours_go_on() {
-    let (table, limits) = alone();
-    let [slot, other] = slots();
-    let now = SlotTime::from_ms(50);
-    table.freeze(&[slot].into_iter().collect(), now);
-    assert!(!table.is_served(slot) && table.is_served(other));
-    let asked_of = |key| asked(&table, &limits, key);
-    assert_eq!(table.check(now, &asked_of(2)), CheckOutcome::NotServed);
-    assert_eq!(table.peek(now, &asked_of(2)), CheckOutcome::NotServed);
-    let reserve = ReservationRequest {
+fn a_frozen_slot_rejects_everything_and_does_not_affect_its_neighbours() {
+    let mut node = new_node();
+    node.table.freeze(&slot_set(&[SLOT]), START);
+    assert_eq!(SLOTS.map(|slot| node.table.is_served(slot)), [false, true]);
+
+    let request = ReservationRequest {
         id: ReservationId(1),
         ttl_ms: 5,
     };
+    assert_eq!(node.check(2, 1), CheckOutcome::NotServed);
+    assert_eq!(node.peek(2), CheckOutcome::NotServed);
+    assert_eq!(node.reserve(2, 1, request), CheckOutcome::NotServed);
     assert_eq!(
-        table.reserve(now, &asked_of(2), reserve),
-        CheckOutcome::NotServed
-    );
-    assert_eq!(
-        table.update(now, &asked_of(2), KeyUpdate::Reset),
+        node.update(2, KeyUpdate::Reset),
         Err(UpdateError::NotServed)
     );
+    let query = query(&node.table, &node.limits, state_id(2));
     assert_eq!(
-        table.inspect(now, &asked_of(2)),
+        node.table.inspect(START, &query),
         Err(UpdateError::NotServed)
     );
-    let later = now.plus_ms(1000);
-    assert_eq!(table.slot_now(slot, later), now, "its clock stands");
-    assert!(matches!(
-        table.check(later, &asked_of(1)),
-        CheckOutcome::Decided { .. }
-    ));
-    let at = table.position(slot).epoch;
-    assert!(table.serve(slot, at).is_err(), "a sealed reign is over");
+
+    node.now = START.plus_ms(1000);
+    assert_eq!(
+        node.table.slot_now(SLOT, node.now),
+        START,
+        "the clock must stop"
+    );
+    assert!(is_granted(node.check(1, 1)));
+    assert!(
+        node.table.serve(SLOT, epoch(1)).is_err(),
+        "a frozen epoch must not resume"
+    );
 }
 
 #[test]
 fn a_dropped_slot_leaves_nothing_behind() {
-    let (table, limits) = alone();
-    let now = SlotTime::from_ms(50);
+    let mut node = new_node();
     for key in 0..20 {
-        table.check(now, &asked(&table, &limits, key));
+        node.check(key, 1);
     }
-    table.quarantine(state_id(22), now);
-    let kept: Vec<StateId> = (0..20).filter(|key| key % 2 == 1).map(state_id).collect();
-    table.drop_slot(slots()[0]);
-    let stripe = table.lock(state_id(0));
-    let mut ids: Vec<StateId> = stripe.records.iter().map(|record| record.id).collect();
-    ids.sort_unstable();
-    assert_eq!(ids, kept);
-    assert!(stripe.quarantine.is_empty());
-    drop(stripe);
-    assert_eq!(table.counters().keys, 10);
-    let mut record = Vec::new();
-    table.take_commit(now, &mut record);
-    let mut committed = Vec::new();
+    node.table.quarantine(state_id(22), START);
+    node.table.drop_slot(SLOT);
+
+    let odd_keys: Vec<StateId> = (1..20).step_by(2).map(state_id).collect();
+    assert!(odd_keys.iter().all(|&id| node.is_in_memory(id)));
+    assert_eq!(node.table.counters().keys, 10);
+    assert!(!has_quarantines(&node));
+    let (mut record, mut committed) = (Vec::new(), Vec::new());
+    node.table.take_commit(START, &mut record);
     commit_record::for_each_entry(&record, |entry| committed.push(entry.id)).unwrap();
-    assert_eq!(committed, kept);
-    assert_eq!(table.position(slots()[0]), Position::default());
+    assert_eq!(committed, odd_keys);
+    assert_eq!(node.table.position(SLOT), Position::default());
 }
 
 #[test]
-fn a_quarantine_is_forgotten_only_when_no_window_can_be_left() {
-    let (table, _) = alone();
-    let began = SlotTime::from_ms(400);
-    table.quarantine_slot(slots()[0], began);
-    table.quarantine(state_id(1), began);
-    let hour_ms = 3_600_000;
-    let hour_later = began.plus_ms(hour_ms);
-    assert_eq!(table.quarantined_count(hour_later, hour_ms), 2);
-    assert_eq!(table.quarantined_count(hour_later.plus_ms(1), hour_ms), 0);
-    table.purge_expired_quarantines(began.plus_ms(MAX_WINDOW_MS));
+fn a_quarantine_is_purged_only_after_the_longest_possible_window() {
+    const HOUR_MS: u64 = 3_600_000;
+    let node = new_node();
+    let (table, hour_later) = (&node.table, START.plus_ms(HOUR_MS));
+    table.quarantine_slot(SLOT, START);
+    table.quarantine(state_id(1), START);
+    assert_eq!(table.quarantined_count(hour_later, HOUR_MS), 2);
+    assert_eq!(table.quarantined_count(hour_later.plus_ms(1), HOUR_MS), 0);
+    table.purge_expired_quarantines(START.plus_ms(MAX_WINDOW_MS));
     assert_eq!(table.quarantined_count(hour_later, MAX_WINDOW_MS), 2);
-    table.purge_expired_quarantines(began.plus_ms(MAX_WINDOW_MS).plus_ms(1));
-    assert!(table.lock(state_id(0)).quarantine.is_empty());
+    table.purge_expired_quarantines(START.plus_ms(MAX_WINDOW_MS + 1));
+    assert!(!has_quarantines(&node));
 }
 
 #[test]
 fn an_earlier_quarantine_does_not_shorten_a_later_one() {
-    let (table, limits) = alone();
-    let (later, earlier) = (SlotTime::from_ms(1000), SlotTime::from_ms(10));
-    table.quarantine_slot(slots()[0], later);
-    table.quarantine_slot(slots()[0], earlier);
-    let at = earlier.plus_ms(limits.longest_window_ms()).plus_ms(2);
-    let outcome = table.check(at, &asked(&table, &limits, 0));
+    let mut node = new_node();
+    node.table.quarantine_slot(SLOT, ms(1000));
+    node.table.quarantine_slot(SLOT, ms(10));
+    node.now = ms(1012);
+    let outcome = node.check(0, 1);
     assert!(
         matches!(outcome, CheckOutcome::Quarantined { .. }),
         "{outcome:?}"
@@ -126,184 +139,131 @@ fn an_earlier_quarantine_does_not_shorten_a_later_one() {
 }
 
 #[test]
-fn what_is_known_of_a_damaged_key_is_never_written_over_its_damage() {
-    let (table, limits) = alone();
-    let now = SlotTime::from_ms(400);
-    table.check(now, &asked(&table, &limits, 4));
-    table.quarantine(state_id(4), now);
-    let (mut cursor, mut rows) = (CheckpointCursor::default(), Vec::new());
-    while table.collect_unsaved(&mut cursor, &mut rows) {}
-    assert_eq!(rows, []);
-    assert_eq!(table.counters().keys, 0);
+fn partial_counts_of_a_quarantined_key_are_never_saved() {
+    let mut node = new_node();
+    node.check(4, 1);
+    node.table.quarantine(state_id(4), START);
+    node.checkpoint();
+    assert!(node.disk.rows.is_empty());
+    assert_eq!(node.table.counters().keys, 0);
 }
 
 #[test]
-fn quarantine_moves_with_the_slot_and_ends_by_its_clock() {
-    let (table, limits) = alone();
-    let [slot, _] = slots();
-    let now = SlotTime::from_ms(400);
-    for key in [2, 4] {
-        table.check(now, &asked(&table, &limits, key));
-    }
-    table.quarantine(state_id(4), now);
-    let mut export = table.begin_export([slot].into_iter().collect());
-    let (mut rows, disk) = (Vec::new(), Disk::default());
-    while table
-        .export_snapshot(&mut export, &disk, &mut rows)
-        .unwrap()
-    {}
-    table.freeze(export.slots(), now);
-    while table.export_delta(&mut export, &disk, &mut rows).unwrap() {}
+fn a_quarantine_moves_with_its_slot_and_ends_by_the_slot_clock() {
+    let mut source = new_node();
+    source.check(2, 1);
+    source.check(4, 1);
+    source.table.quarantine(state_id(4), START);
+    let (mut export, mut rows) = export_snapshot(&source);
+    freeze_and_export_delta(&source, &mut export, &mut rows);
     let (_, digest, clock) = export.digests().unwrap()[0];
-    assert_eq!((digest.count, clock), (2, now));
-    let mut staging = StagedSnapshot::new(slot, 1 << 20);
-    for (id, row) in rows {
-        staging.insert(id, row).unwrap();
-    }
-    let rows = staging.finish(clock, digest).unwrap();
+    assert_eq!((digest.count, clock), (2, START));
+    let rows = stage(rows).finish(clock, digest).unwrap();
 
-    let (other, _) = alone();
-    let (epoch, install_at) = (epoch(9), SlotTime::from_ms(90_000));
-    let installed = InstalledSlot::owned(start_of(epoch), start_of(epoch), clock, install_at);
-    other.install(other.prepare_install(slot, &rows).unwrap(), &installed);
-    other.serve(slot, epoch).unwrap();
-    let check = |key, after_ms| {
-        let now = install_at.plus_ms(after_ms);
-        other.check(now, &asked(&other, &limits, key))
-    };
-    let granted =
-        |outcome| matches!(outcome, CheckOutcome::Decided { verdict, .. } if verdict.granted);
-    assert!(granted(check(2, 0)));
+    let mut target = new_node();
+    target.now = ms(90_000);
+    target.take_over(SLOT, epoch(9), &rows, clock);
+    assert!(is_granted(target.check(2, 1)));
+    target.now = ms(90_001);
     assert_eq!(
-        check(4, 1),
+        target.check(4, 1),
         CheckOutcome::Quarantined {
             retry_after_ms: 1001
         }
     );
-    assert!(granted(check(4, 1003)));
+    target.now = ms(91_003);
+    assert!(is_granted(target.check(4, 1)));
 }
 
 #[test]
-fn a_slot_whose_state_is_lost_denies_all_its_keys_for_one_window() {
-    let (table, limits) = alone();
-    let [slot, _] = slots();
-    let (epoch, now) = (epoch(9), SlotTime::from_ms(400));
-    let id = StateId::first_in_slot(slot);
-    let row = crate::table::codec::quarantine_row(id, SlotTime::ZERO);
-    assert!(decode_row(id, &row).is_ok());
-    let installed = InstalledSlot::owned(start_of(epoch), start_of(epoch), SlotTime::ZERO, now);
-    table.install(
-        table.prepare_install(slot, &[(id, row)]).unwrap(),
-        &installed,
-    );
-    table.serve(slot, epoch).unwrap();
-    let check = |key, at_ms| {
-        let at = SlotTime::from_ms(at_ms);
-        table.check(at, &asked(&table, &limits, key))
-    };
+fn a_quarantined_slot_denies_all_its_keys_for_one_window() {
+    let mut node = new_node();
+    let id = StateId::first_in_slot(SLOT);
+    let rows = [(id, quarantine_row(id, SlotTime::ZERO))];
+    node.take_over(SLOT, epoch(9), &rows, SlotTime::ZERO);
+    node.now = ms(1401);
     for key in [2, 4] {
-        let outcome = check(key, 1401);
-        assert_eq!(outcome, CheckOutcome::Quarantined { retry_after_ms: 1 });
+        assert_eq!(
+            node.check(key, 1),
+            CheckOutcome::Quarantined { retry_after_ms: 1 }
+        );
     }
-    assert!(matches!(check(1, 1401), CheckOutcome::Decided { .. }));
-    assert!(matches!(check(2, 1402), CheckOutcome::Decided { .. }));
+    assert!(is_granted(node.check(1, 1)));
+    node.now = ms(1402);
+    assert!(is_granted(node.check(2, 1)));
 }
 
 #[test]
-fn a_lost_or_altered_row_is_noticed_by_the_receiver() {
-    let (table, limits) = alone();
-    let [slot, _] = slots();
-    let now = SlotTime::from_ms(400);
+fn the_receiver_detects_a_missing_row() {
+    let mut node = new_node();
     for key in [2, 4, 6] {
-        table.check(now, &asked(&table, &limits, key));
+        node.check(key, 1);
     }
-    table.freeze(&[slot].into_iter().collect(), now);
-    let mut export = table.begin_export([slot].into_iter().collect());
-    let (mut rows, disk) = (Vec::new(), Disk::default());
-    while table.export_delta(&mut export, &disk, &mut rows).unwrap() {}
+    let (mut export, mut rows) = (node.table.begin_export(slot_set(&[SLOT])), Vec::new());
+    freeze_and_export_delta(&node, &mut export, &mut rows);
     let (_, digest, clock) = export.digests().unwrap()[0];
-    for skipped in 0..=rows.len() {
-        let mut staging = StagedSnapshot::new(slot, 1 << 20);
-        for (n, (id, row)) in rows.iter().enumerate() {
-            if n != skipped {
-                staging.insert(*id, row.clone()).unwrap();
-            }
-        }
-        let finished = staging.finish(clock, digest);
-        let whole = skipped == rows.len();
-        assert_eq!(finished.is_ok(), whole);
-        assert!(whole || matches!(finished, Err(StagingError::DigestMismatch { .. })));
+    for missing in 0..rows.len() {
+        let mut received = rows.clone();
+        received.remove(missing);
+        let result = stage(received).finish(clock, digest);
+        assert!(matches!(result, Err(StagingError::DigestMismatch { .. })));
     }
+    assert_eq!(stage(rows).finish(clock, digest).unwrap().len(), 3);
 }
 
 #[test]
-fn a_copy_has_all_states_however_many_were_evicted_while_it_ran() {
-    let mut world = World::new(Limits::from(Limit::from_millis(5, 1000).unwrap()), 100);
-    world.now = SlotTime::from_ms(400);
-    let mut export = world.table.begin_export([slots()[0]].into_iter().collect());
-    let mut rows = Vec::new();
-    while world
-        .table
-        .export_snapshot(&mut export, &world.disk, &mut rows)
-        .unwrap()
-    {}
+fn an_export_includes_states_evicted_after_its_snapshot() {
+    let mut node = new_node();
+    let (mut export, mut rows) = export_snapshot(&node);
     for key in 0..20 {
-        world.ask(key * 2, 1, |t, now, asked| outcome(t.check(now, asked)));
+        node.check(key * 2, 1);
     }
-    world.commit();
-    world.checkpoint();
-    assert_eq!(world.table.evict_all(world.now), 20);
-    world.table.freeze(export.slots(), world.now);
-    while world
-        .table
-        .export_delta(&mut export, &world.disk, &mut rows)
-        .unwrap()
-    {}
+    node.commit();
+    node.checkpoint();
+    assert_eq!(node.table.evict_all(node.now), 20);
+    freeze_and_export_delta(&node, &mut export, &mut rows);
     let (_, digest, _) = export.digests().unwrap()[0];
     assert_eq!((digest.count, rows.len()), (20, 20));
 }
 
 #[test]
-fn a_change_takes_the_mark_of_a_copy_off() {
-    let (table, limits) = alone();
-    let now = SlotTime::from_ms(400);
-    table.check(now, &asked(&table, &limits, 2));
-    let mut export = table.begin_export([slots()[0]].into_iter().collect());
-    let disk = Disk::default();
-    while table
-        .export_snapshot(&mut export, &disk, &mut Vec::new())
-        .unwrap()
-    {}
-    let is_copied = || {
-        let stripe = table.lock(state_id(2));
-        let state = stripe.records.get(state_id(2)).unwrap();
-        state.flags.has(StateFlags::COPIED)
+fn a_change_clears_the_exported_flag() {
+    let is_exported = |node: &TestNode| {
+        let stripe = node.table.stripes().lock(SLOT);
+        let record = stripe.records().get(state_id(2)).unwrap();
+        record.flags.intersects(StateFlags::EXPORTED)
     };
-    assert!(is_copied());
-    table.peek(now, &asked(&table, &limits, 2));
-    assert!(is_copied());
-    table.check(now, &asked(&table, &limits, 2));
-    assert!(!is_copied());
+    let mut node = new_node();
+    node.check(2, 1);
+    export_snapshot(&node);
+    assert!(is_exported(&node));
+    node.peek(2);
+    assert!(is_exported(&node));
+    node.check(2, 1);
+    assert!(!is_exported(&node));
 }
 
 #[test]
-fn a_row_that_was_read_before_its_slot_was_replaced_is_not_taken_in() {
-    let (table, limits) = alone();
-    let (slot, now) = (slots()[0], SlotTime::from_ms(400));
-    let mut full = KeyState::new();
-    full.check(&limits, 5, now).unwrap();
-    let shape = WindowLayout::from_limits(&limits);
-    let row = encode_row(state_id(2), &full, &shape, &Reservations::default());
-    table.note_evicted(slot, now.plus_ms(9000));
-    let cold = table.check(now, &asked(&table, &limits, 2));
-    let CheckOutcome::NotLoaded { evictions } = cold else {
-        panic!("{cold:?}")
+fn a_row_read_before_its_slot_was_reinstalled_is_not_loaded() {
+    let mut node = new_node();
+    let (id, limits) = (state_id(2), node.limits.clone());
+    let mut exhausted = KeyState::new();
+    exhausted.check(&limits, 5, START).unwrap();
+    let layout = WindowLayout::from_limits(&limits);
+    let stale_row = encode_row(id, &exhausted, &layout, &Reservations::new());
+    let mut stripe = node.table.stripes().lock(SLOT);
+    stripe.slots_mut().record_evicted(SLOT, START.plus_ms(9000));
+    drop(stripe);
+    let outcome = node.table.check(START, &query(&node.table, &limits, id));
+    let CheckOutcome::NotLoaded { evictions } = outcome else {
+        panic!("{outcome:?}")
     };
-    let installed = InstalledSlot::owned(start_of(epoch(9)), start_of(epoch(9)), now, now);
-    table.install(table.prepare_install(slot, &[]).unwrap(), &installed);
-    table.serve(slot, epoch(9)).unwrap();
-    let reloaded = table.reload_state(state_id(2), Some(&row), evictions, now);
+
+    node.take_over(SLOT, epoch(9), &[], START);
+    let reloaded = node
+        .table
+        .reload_state(id, Some(&stale_row), evictions, START);
     assert_eq!(reloaded, Ok(ReloadOutcome::Retry));
-    let verdict = table.check(now, &asked(&table, &limits, 2));
-    assert!(matches!(verdict, CheckOutcome::Decided { verdict, .. } if verdict.remaining == 4));
+    let outcome = node.table.check(START, &query(&node.table, &limits, id));
+    assert!(matches!(outcome, CheckOutcome::Decided { verdict, .. } if verdict.remaining == 4));
 }

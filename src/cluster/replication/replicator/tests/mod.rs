@@ -15,7 +15,7 @@ use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody
 use crate::protocol::error::WireError;
 use crate::protocol::frame::FrameBuffer;
 use crate::protocol::replication::{MAX_GROUPS_BYTES, MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
-use crate::table::commit_record::write_groups;
+use crate::table::commit_record::{CommitHeader, write_groups};
 use crate::table::{CheckOutcome, commit_record};
 use crate::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotSet, SlotTime,
@@ -97,7 +97,11 @@ fn record(number: u64, groups: &[(u16, u64, usize)]) -> Vec<u8> {
     });
     let groups: Vec<Vec<u8>> = groups.collect();
     let mut record = Vec::new();
-    let head = (number, SlotTime::from_ms(55), ME);
+    let head = CommitHeader {
+        seq: number,
+        stamp: SlotTime::from_ms(55),
+        owner: ME,
+    };
     write_groups(&mut record, head, groups.iter().map(Vec::as_slice));
     record
 }
