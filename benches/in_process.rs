@@ -1,6 +1,7 @@
-//! The limiter in process against the `governor` crate: a million keys, one thread, singly and in
-//! batches of 64, by keys that have just come in and by keys that no cache holds.
-//! `cargo bench --bench in_process`.
+//! Compares the embedded limiter with the `governor` crate: a million keys on one thread, singly
+//! and in batches of 64, with key strings inside and outside the CPU cache.
+//!
+//! Run with `cargo bench --bench in_process`.
 #![expect(clippy::expect_used, reason = "a failed set-up fails the benchmark")]
 
 use std::borrow::Borrow;
@@ -21,7 +22,7 @@ fn keys() -> Vec<String> {
     (0..KEYS).map(|n| format!("user-{n}")).collect()
 }
 
-/// A limiter that has seen each key once, as each group begins with.
+/// A limiter that has seen each key once.
 fn limiter(runtime: &Runtime, keys: &[String]) -> Limiter {
     let mut set = PolicySet::default();
     let limit: Limit = "100/min".parse().expect("a limit");
@@ -38,13 +39,12 @@ fn in_process(criterion: &mut Criterion) {
     let keys = keys();
     let mut random = StdRng::seed_from_u64(1);
     let mut pick = || &keys[random.random_range(0..KEYS)];
-    // As keys are that have just come in: in the processor's cache. They are freed outside of the
-    // measurement, for all alike.
-    let fresh = || (0..BATCH).map(|_| pick().clone()).collect::<Vec<_>>();
-    measure(criterion, "1M keys, one thread", &keys, fresh);
-    // As keys are that the program has had for a while: no cache holds them.
-    let held = || (0..BATCH).map(|_| pick()).collect::<Vec<_>>();
-    measure(criterion, "1M keys, one thread, held", &keys, held);
+    // Like keys that were just read from a socket: in the CPU cache. Freeing them is not measured.
+    let cached = || (0..BATCH).map(|_| pick().clone()).collect::<Vec<_>>();
+    measure(criterion, "1M keys, one thread", &keys, cached);
+    // Like keys that the application has stored for a while: not in the CPU cache.
+    let uncached = || (0..BATCH).map(|_| pick()).collect::<Vec<_>>();
+    measure(criterion, "1M keys, one thread, uncached", &keys, uncached);
 }
 
 fn measure<K: Borrow<String>>(
@@ -58,8 +58,8 @@ fn measure<K: Borrow<String>>(
         .expect("a runtime");
     let mut group = criterion.benchmark_group(name);
     group.throughput(Throughput::Elements(BATCH as u64));
-    // Each key is asked for several times a second here: for longer, and all would have become busy keys,
-    // whose buckets do not lie in their records.
+    // Keep it short. Each key is checked several times per second, and would soon have more buckets
+    // than fit in its table record.
     group
         .warm_up_time(Duration::from_secs(1))
         .measurement_time(Duration::from_secs(3));
@@ -92,7 +92,7 @@ fn measure<K: Borrow<String>>(
                     let mut allowed = 0;
                     for key in batch.iter() {
                         let decision = seen_once.check("api", key.borrow(), 1).await;
-                        allowed += usize::from(decision.is_ok_and(|it| it.allowed));
+                        allowed += usize::from(decision.is_ok_and(|decision| decision.allowed));
                     }
                     allowed
                 })

@@ -1,4 +1,4 @@
-//! The only reader of time: the monotonic clock, the wall clock, and the machine's boot id.
+//! The only place that reads the system's clocks and boot ID.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,41 +7,42 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::algorithm::StartupClocks;
 use crate::types::MonoTime;
 
-/// The machine's monotonic clock now, which all processes of one boot and time namespace share. It is the one
-/// that NTP leaves alone: chrony has others run up to 8 % faster.
+/// Reads `CLOCK_MONOTONIC_RAW`, which all processes of one boot and time namespace share. NTP does
+/// not slew it, whereas chrony can make the other clocks run up to 8 % fast.
 ///
-/// While the machine is suspended it stands still, which only denies for longer. `CLOCK_BOOTTIME` does not, but
-/// follows NTP, and to add the difference of the two later would make what was granted meanwhile look old.
+/// It stops during suspend, which only prolongs denials. `CLOCK_BOOTTIME` keeps running but is
+/// slewed, and adding the difference between the two afterwards would make recent grants look old.
 pub fn mono_now() -> MonoTime {
     let now = clock_gettime(ClockId::MonotonicRaw);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
     let ns = u64::try_from(now.tv_nsec).unwrap_or(0);
-    MonoTime::from_ns(seconds.saturating_mul(1_000_000_000).saturating_add(ns))
+    MonoTime::from_ns(seconds * 1_000_000_000 + ns)
 }
 
-/// The wall clock in milliseconds since 1970. It may step; nothing is decided on it but how much
-/// of the time away is credited after a reboot, and which of two policy sets is the later one.
+/// Unix time in milliseconds. It can jump, so it is used only to estimate the downtime of a reboot
+/// and to order policy sets.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one place that reads the wall clock"
 )]
 pub(crate) fn wall_now_ms() -> u64 {
-    let since_1970 = SystemTime::now()
+    let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The machine's boot id; empty where it cannot be read, which is taken for a reboot.
+/// The kernel's boot ID. Empty if it is unreadable, which is treated as a reboot.
 pub(crate) fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .map(|id| id.trim().to_owned())
         .unwrap_or_default()
 }
 
-/// `boot_id`, and how far the monotonic clock is from the machine's, if `offsets` say that it is. CRIU restores
-/// containers in time namespaces with such clocks: their times compare with none outside, as after a reboot.
-fn boot_of_clock(boot_id: String, offsets: &str) -> String {
+/// Appends the time namespace's monotonic offset, if there is one, to `boot_id`. CRIU restores
+/// containers in such namespaces, and their timestamps cannot be compared with outside ones, just
+/// as after a reboot.
+fn qualify_boot_id(boot_id: String, offsets: &str) -> String {
     let offset = offsets
         .lines()
         .find_map(|line| line.strip_prefix("monotonic"))
@@ -52,15 +53,15 @@ fn boot_of_clock(boot_id: String, offsets: &str) -> String {
     boot_id + offset.unwrap_or_default()
 }
 
-/// All clocks, as a start needs them.
+/// Reads all clocks.
 pub(crate) fn start_clocks() -> StartupClocks {
     let (mono, wall_ms) = (mono_now(), wall_now_ms());
-    // Missing where the kernel has no time namespaces.
+    // The file is missing if the kernel has no time namespaces.
     let offsets = std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
     StartupClocks {
         mono,
         wall_ms,
-        boot_id: boot_of_clock(boot_id(), &offsets),
+        boot_id: qualify_boot_id(boot_id(), &offsets),
     }
 }
 
@@ -69,20 +70,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_monotonic_clock_is_taken_for_another_boot() {
-        let machines = "monotonic           0         0\nboottime            0         0\n";
+    fn a_different_monotonic_offset_counts_as_a_different_boot() {
+        let no_offsets = "monotonic           0         0\nboottime            0         0\n";
         let cases = [
             ("a", "", "a"),
-            ("a", machines, "a"),
+            ("a", no_offsets, "a"),
             ("a", "monotonic 0 0\nboottime 36000 0\n", "a"),
             ("a", "monotonic 36000 0\nboottime 0 0\n", "a 36000 0"),
             ("a", "monotonic -1 999\nboottime 0 0\n", "a -1 999"),
-            // Not known: no two of these may be taken for one boot.
+            // An unknown boot ID stays empty, so that it never matches.
             ("", "monotonic 36000 0\nboottime 0 0\n", ""),
         ];
         for (boot_id, offsets, expected) in cases {
-            let found = boot_of_clock(boot_id.to_owned(), offsets);
-            assert_eq!(found, expected, "{boot_id:?} {offsets:?}");
+            let actual = qualify_boot_id(boot_id.to_owned(), offsets);
+            assert_eq!(actual, expected, "{boot_id:?} {offsets:?}");
         }
     }
 }

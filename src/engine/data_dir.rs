@@ -1,5 +1,4 @@
-//! What a data directory holds, for the command line: storage reads it without changing anything,
-//! the limiter checks each row and commit record.
+//! Read-only verification of a data directory, for `ratelimitctl wal`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -12,74 +11,75 @@ use crate::storage::recovery::{BadRecord, RecoveryReport, RecoverySink};
 use crate::table::{codec, commit_record};
 use crate::types::{SlotTime, StateId};
 
-/// Damaged records that are told one by one.
+/// Further corrupt rows are only counted.
 const MAX_LISTED_ERRORS: usize = 20;
 
-/// A data directory, as far as it can be read. What cannot be read is `None`.
-/// `ratelimitctl wal -o json` shows it to scripts, which rely on the names of its fields.
+/// The contents and health of a data directory. Fields that cannot be read are `None`.
+///
+/// Scripts rely on the field names, through `ratelimitctl wal -o json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct DataReport {
-    /// What is damaged or missing, in sentences; empty if all is in order.
+    /// One sentence per problem. Empty if the directory is intact.
     pub damage: Vec<String>,
-    /// Files in it.
+    /// Number of files.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the files.
     pub bytes: u64,
-    /// Version of its format.
+    /// Version of the storage format.
     pub format: Option<u32>,
-    /// Id of the node whose it is.
+    /// ID of the node that owns the directory.
     pub node: Option<String>,
-    /// How often a node was started on it.
+    /// Number of times a node has started on it.
     pub boot_counter: Option<u64>,
-    /// Whether the last process closed it in order; false also while a node uses it.
+    /// Whether it was closed cleanly. Also false while a node is using it.
     pub closed: bool,
-    /// State rows that were read and are in order.
+    /// Number of valid state rows.
     pub rows: u64,
-    /// Commit records behind the rows that were read and are in order.
+    /// Number of valid commit records since the last checkpoint.
     pub records: u64,
-    /// Changed states in those records.
+    /// Number of state changes in those records.
     pub changes: u64,
-    /// What the slot clock showed at the newest of those records, in milliseconds.
+    /// Slot time of the newest record, in milliseconds.
     pub newest_stamp_ms: Option<u64>,
-    /// Number of the last commit.
+    /// Sequence number of the last commit.
     pub last_commit: Option<u64>,
-    /// Number of the last commit that is known to be synced.
+    /// Sequence number of the last commit that is known to be synced.
     pub synced: Option<u64>,
 }
 
-/// Why nothing can be told of a directory.
+/// Why a data directory cannot be inspected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DirectoryError {
-    /// It is not there, or it or a file in it may not be read.
+    /// The directory does not exist, or it or one of its files is not readable.
     #[error("cannot read data directory {}", path.display())]
     Unreadable {
         /// The directory.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// It holds neither a database that opens nor a watermark.
-    #[error("{} is not a data directory, or nothing of it is left", path.display())]
+    /// The directory contains neither a usable database nor a watermark file.
+    #[error("{} is not a data directory, or is damaged beyond recognition", path.display())]
     NotADataDirectory {
         /// The directory.
         path: PathBuf,
-        /// What RocksDB says.
+        /// The error from RocksDB.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
 }
 
-/// Whether a node has begun to keep anything in a directory.
+/// Whether a node has initialized `dir`.
 pub fn is_initialized(dir: &Path) -> bool {
     !is_new(dir)
 }
 
-/// Reads and checks all that the data directory `dir` holds, without changing anything in it. A
-/// node may use it meanwhile.
+/// Reads and verifies everything in `dir` without modifying it. A node may be using it at the same
+/// time.
 ///
 /// # Errors
-/// [`DirectoryError`] if it is no data directory at all; all else is told in the report.
+/// If `dir` is unreadable or not a data directory. Damage is listed in the report instead.
 pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
     let path = || dir.to_owned();
     let unreadable = |source| DirectoryError::Unreadable {
@@ -87,24 +87,24 @@ pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
         source,
     };
     fs::read_dir(dir).map_err(unreadable)?;
-    let mut checked = RecordVerifier::default();
-    let found =
-        inspect::verify(dir, &mut checked).map_err(|error| unreadable(io::Error::other(error)))?;
+    let mut verifier = RecordVerifier::default();
+    let directory =
+        inspect::verify(dir, &mut verifier).map_err(|error| unreadable(io::Error::other(error)))?;
     let mut report = DataReport {
-        files: found.files,
-        bytes: found.bytes,
-        closed: found.watermark.is_some_and(|mark| mark.clean),
-        rows: checked.rows,
-        records: checked.records,
-        changes: checked.changes,
-        newest_stamp_ms: checked.newest_stamp.map(SlotTime::as_ms),
-        synced: found.watermark.map(|mark| mark.synced),
+        files: directory.files,
+        bytes: directory.bytes,
+        closed: directory.watermark.is_some_and(|watermark| watermark.clean),
+        rows: verifier.rows,
+        records: verifier.records,
+        changes: verifier.changes,
+        newest_stamp_ms: verifier.newest_stamp.map(SlotTime::as_ms),
+        synced: directory.watermark.map(|watermark| watermark.synced),
         ..DataReport::default()
     };
-    let whole = found.is_intact();
-    match found.database {
-        Ok(inside) => report.add(inside),
-        Err(source) if found.watermark.is_none() => {
+    let intact = directory.is_intact();
+    match directory.database {
+        Ok(database) => report.add_database(database),
+        Err(source) if directory.watermark.is_none() => {
             return Err(DirectoryError::NotADataDirectory {
                 path: path(),
                 source,
@@ -115,50 +115,51 @@ pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
             .push(format!("the database cannot be opened: {cause}")),
     }
     if report.closed {
-        // All was synced, also empty commits, which the watermark leaves out.
+        // A clean close also syncs empty commits, which the watermark does not record.
         report.synced = report.synced.max(report.last_commit);
     }
-    report.damage.extend(checked.shown());
-    if !whole && report.damage.is_empty() {
+    report.damage.extend(verifier.into_errors());
+    if !intact && report.damage.is_empty() {
         report
             .damage
-            .push("something that was acknowledged cannot be read".to_owned());
+            .push("some acknowledged data cannot be read".to_owned());
     }
     Ok(report)
 }
 
 impl DataReport {
-    fn add(&mut self, inside: DatabaseReport) {
-        self.format = inside.format;
-        self.node = inside
+    fn add_database(&mut self, database: DatabaseReport) {
+        self.format = database.format;
+        self.node = database
             .identity
             .as_ref()
             .map(|identity| identity.node.to_string());
-        self.boot_counter = inside.boots;
-        if let Some(cause) = inside.damage {
-            self.damage
-                .push(format!("the database opens only in part: {cause}"));
+        self.boot_counter = database.boots;
+        if let Some(cause) = database.damage {
+            self.damage.push(format!(
+                "the database can be opened only partially: {cause}"
+            ));
         }
-        let bad_meta = inside.bad_meta.iter();
+        let bad_meta = database.bad_meta.iter();
         self.damage
-            .extend(bad_meta.map(|name| format!("the meta value `{name}` is damaged")));
-        if inside.meta_is_broken {
+            .extend(bad_meta.map(|name| format!("the metadata value `{name}` is corrupt")));
+        if database.meta_is_broken {
             self.damage
-                .push("not all meta values can be listed".to_owned());
+                .push("some metadata values cannot be listed".to_owned());
         }
-        if inside.identity.is_none() {
+        if database.identity.is_none() {
             self.damage
-                .push("it cannot be read whose it is: a node will not start".to_owned());
+                .push("the node identity is unreadable, so a node cannot start".to_owned());
         }
-        match inside.recovery {
-            Ok(recovery) => self.judge(&recovery),
+        match database.recovery {
+            Ok(recovery) => self.add_recovery(&recovery),
             Err(cause) => self
                 .damage
-                .push(format!("its rows cannot be read: {cause}")),
+                .push(format!("the rows cannot be read: {cause}")),
         }
     }
 
-    fn judge(&mut self, recovery: &RecoveryReport) {
+    fn add_recovery(&mut self, recovery: &RecoveryReport) {
         self.last_commit = recovery.next_commit.checked_sub(1);
         if let Some((from, to)) = recovery.unreadable {
             let end = |id: Option<StateId>, open: &str| {
@@ -174,30 +175,31 @@ impl DataReport {
     }
 }
 
-/// Checks rows and records, and counts them.
+/// A [`RecoverySink`] that only decodes and counts rows and records.
 #[derive(Debug, Default)]
 struct RecordVerifier {
     rows: u64,
     records: u64,
     changes: u64,
     newest_stamp: Option<SlotTime>,
-    bad: Vec<String>,
-    /// Bad ones that are not in `bad`.
-    more_bad: u64,
+    errors: Vec<String>,
+    /// Errors beyond [`MAX_LISTED_ERRORS`].
+    unlisted_errors: u64,
 }
 
 impl RecordVerifier {
-    fn note(&mut self, what: String) {
-        if self.bad.len() < MAX_LISTED_ERRORS {
-            self.bad.push(what);
+    fn record_error(&mut self, error: String) {
+        if self.errors.len() < MAX_LISTED_ERRORS {
+            self.errors.push(error);
         } else {
-            self.more_bad = self.more_bad.saturating_add(1);
+            self.unlisted_errors += 1;
         }
     }
 
-    fn shown(self) -> impl Iterator<Item = String> {
-        let more = (self.more_bad > 0).then(|| format!("{} more like these", self.more_bad));
-        self.bad.into_iter().chain(more)
+    fn into_errors(self) -> impl Iterator<Item = String> {
+        let more = (self.unlisted_errors > 0)
+            .then(|| format!("{} more errors like these", self.unlisted_errors));
+        self.errors.into_iter().chain(more)
     }
 }
 
@@ -205,12 +207,12 @@ impl RecoverySink for RecordVerifier {
     fn load_row(&mut self, id: StateId, row: &[u8]) -> Result<(), BadRecord> {
         match codec::decode_row(id, row) {
             Ok(_) => {
-                self.rows = self.rows.saturating_add(1);
+                self.rows += 1;
                 Ok(())
             }
             Err(error) => {
-                self.note(format!(
-                    "the row of state {:032x} is damaged: {error}",
+                self.record_error(format!(
+                    "the row of state {:032x} is corrupt: {error}",
                     id.0
                 ));
                 Err(BadRecord {
@@ -220,16 +222,16 @@ impl RecoverySink for RecordVerifier {
         }
     }
 
-    fn replay(&mut self, _number: u64, record: &[u8]) -> Result<(), BadRecord> {
+    fn replay(&mut self, _seq: u64, record: &[u8]) -> Result<(), BadRecord> {
         let mut changes = 0_u64;
-        // A record that is damaged is told by `RecoveryReport::lost_commits`.
-        let head = commit_record::for_each_entry(record, |_| changes = changes.saturating_add(1))
-            .map_err(|error| BadRecord {
-            reason: error.to_string(),
-        })?;
-        self.records = self.records.saturating_add(1);
-        self.changes = self.changes.saturating_add(changes);
-        self.newest_stamp = self.newest_stamp.max(Some(head.stamp));
+        // A corrupt record is reported through `RecoveryReport::lost_commits`.
+        let header =
+            commit_record::for_each_entry(record, |_| changes += 1).map_err(|error| BadRecord {
+                reason: error.to_string(),
+            })?;
+        self.records += 1;
+        self.changes += changes;
+        self.newest_stamp = self.newest_stamp.max(Some(header.stamp));
         Ok(())
     }
 }

@@ -1,9 +1,10 @@
-//! Which keys are asked for most: a sample of all checks that this node decides.
+//! Finds the most requested and most denied keys by sampling checks.
 //!
-//! Each thread samples one check in [`SAMPLE_INTERVAL`] on average, at random distances: at equal ones, a client
-//! that always sends its keys in the same order would be seen wrong. What is sampled is counted in the
-//! sketches of the time that runs; a sample that finds them locked is left out, so that nobody waits.
-//! Only here are texts of keys kept: those of the sketches' few entries, in memory.
+//! Each thread samples one check in [`SAMPLE_INTERVAL`] on average. The gaps are random, because a
+//! fixed stride would be biased for clients that cycle through their keys. A sample is dropped if
+//! the sketches are locked, so no check ever waits.
+//!
+//! This is the only place that retains plaintext keys: a few dozen, in memory.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -15,168 +16,169 @@ use crate::protocol::admin::{HotKey, HotKeys};
 use crate::table::top_keys::{KeySample, TopKeys};
 use crate::types::SlotTime;
 
-/// One check in so many is sampled.
 const SAMPLE_INTERVAL: u64 = 128;
 
-/// How long a set of sketches is counted in, on the node's clock. Two are shown: the one that runs and
-/// the one before, so 10 to 20 seconds.
+/// A report covers the current and the previous period, so 10 to 20 seconds.
 const PERIOD_MS: u64 = 10_000;
 
-/// Most keys of each list that are told.
 const MAX_REPORTED_KEYS: usize = 64;
 
-/// Samples that a key needs to be told. One stands for 12 checks a second, and may be the only check of a
-/// key that was ever made.
+/// Keys with fewer samples are not reported. A single sample extrapolates to 12 checks per second,
+/// but may be the key's only check.
 const MIN_SAMPLES: u64 = 4;
 
 thread_local! {
-    /// Checks until the next sample, and the state of the distances. The first is as far as others are on
-    /// average: else the first check of each thread would always count for [`SAMPLE_INTERVAL`].
-    static NEXT: Cell<(usize, u64)> = const { Cell::new((127, 0x9e37_79b9_7f4a_7c15)) };
+/// Starts with an average gap, or the first check of every thread would always be sampled.
+static CURSOR: Cell<SampleCursor> = const { Cell::new(SampleCursor { skip: 127, rng: 0x9e37_79b9_7f4a_7c15 }) };
 }
 
-/// The keys that are asked for, and those that are denied, most.
-#[derive(Debug, Default)]
-pub(crate) struct HotKeySampler {
-    turns: Mutex<Turns>,
+/// A thread's position in its sampling sequence.
+#[derive(Clone, Copy)]
+struct SampleCursor {
+    /// Checks to skip before the next sample.
+    skip: usize,
+    rng: u64,
 }
 
-#[derive(Debug, Default)]
-struct Turns {
-    /// When the one that runs began.
-    began: SlotTime,
-    /// Whether the one before ran for its whole time.
-    has_last: bool,
-    now: Turn,
-    last: Turn,
+impl SampleCursor {
+    /// Moves past the current sample by a random gap, using xorshift64 (Marsaglia 2003).
+    fn advance(&mut self) {
+        self.rng ^= self.rng << 13;
+        self.rng ^= self.rng >> 7;
+        self.rng ^= self.rng << 17;
+        let gap = (self.rng >> 32) % (2 * SAMPLE_INTERVAL - 1);
+        self.skip += 1 + usize::try_from(gap).expect("a gap is below 256");
+    }
 }
 
+/// Samples checks and reports the hottest keys.
 #[derive(Debug, Default)]
-struct Turn {
-    asked: TopKeys,
-    denied: TopKeys,
+pub(super) struct HotKeySampler {
+    periods: Mutex<Periods>,
 }
 
 impl HotKeySampler {
-    /// Samples a batch of `checks`, decided at `now`: has `look` tell of one in [`SAMPLE_INTERVAL`] by its place.
-    /// What it does not tell of was not decided here.
+    /// Samples a batch of `len` checks. `describe` is called with the index of each sampled check, and
+    /// returns `None` if that check was not decided here.
     #[inline]
-    pub(crate) fn sample<'a>(
+    pub(super) fn sample<'a>(
         &self,
-        checks: usize,
+        len: usize,
         now: SlotTime,
-        look: impl Fn(usize) -> Option<KeySample<'a>>,
+        describe: impl Fn(usize) -> Option<KeySample<'a>>,
     ) {
-        NEXT.with(|next| {
-            let (left, state) = next.get();
-            match left.checked_sub(checks) {
-                Some(left) => next.set((left, state)),
-                None => next.set(self.take((left, checks), state, now, look)),
-            }
-        });
-    }
-
-    /// Takes the samples at `first` and after it; returns the checks to leave out, and the new state.
-    #[inline(never)]
-    fn take<'a>(
-        &self,
-        (first, checks): (usize, usize),
-        mut state: u64,
-        now: SlotTime,
-        look: impl Fn(usize) -> Option<KeySample<'a>>,
-    ) -> (usize, u64) {
-        let mut turns = self.turns.try_lock();
-        let mut place = first;
-        while place < checks {
-            if let Some(turns) = &mut turns
-                && let Some(counted) = look(place)
-            {
-                turns.count(&counted, now);
-            }
-            // Xorshift64 (Marsaglia 2003).
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            let gap = (state >> 32) % (2 * SAMPLE_INTERVAL - 1);
-            place = place
-                .saturating_add(1)
-                .saturating_add(usize::try_from(gap).unwrap_or(0));
+        let mut cursor = CURSOR.get();
+        if cursor.skip < len {
+            self.take_samples(&mut cursor, len, now, describe);
         }
-        (place - checks, state)
+        cursor.skip -= len;
+        CURSOR.set(cursor);
     }
 
-    /// What was sampled in the last 10 to 20 seconds, as if every check had been.
-    pub(crate) fn report(&self, now: SlotTime) -> HotKeys {
-        let mut turns = self.turns.lock();
-        turns.turn(now);
-        let span_ms =
-            now.ms_since(turns.began)
-                .saturating_add(if turns.has_last { PERIOD_MS } else { 0 });
+    #[inline(never)]
+    fn take_samples<'a>(
+        &self,
+        cursor: &mut SampleCursor,
+        len: usize,
+        now: SlotTime,
+        describe: impl Fn(usize) -> Option<KeySample<'a>>,
+    ) {
+        let mut periods = self.periods.try_lock();
+        while cursor.skip < len {
+            if let Some(periods) = &mut periods
+                && let Some(sample) = describe(cursor.skip)
+            {
+                periods.record(&sample, now);
+            }
+            cursor.advance();
+        }
+    }
+
+    /// The hottest keys of the last 10 to 20 seconds, with counts extrapolated from the samples.
+    pub(super) fn report(&self, now: SlotTime) -> HotKeys {
+        let mut periods = self.periods.lock();
+        periods.rotate(now);
+        let previous_ms = if periods.has_previous { PERIOD_MS } else { 0 };
         HotKeys {
-            span_ms,
+            span_ms: now.ms_since(periods.started) + previous_ms,
             sampled: SAMPLE_INTERVAL,
-            requested: merged(&turns.last.asked, &turns.now.asked),
-            denied: merged(&turns.last.denied, &turns.now.denied),
+            requested: merge(&periods.previous.requested, &periods.current.requested),
+            denied: merge(&periods.previous.denied, &periods.current.denied),
         }
     }
 }
 
-impl Turns {
-    fn count(&mut self, counted: &KeySample<'_>, now: SlotTime) {
-        self.turn(now);
-        self.now.asked.record(counted);
-        if counted.denied {
-            self.now.denied.record(counted);
+#[derive(Debug, Default)]
+struct Periods {
+    /// Start of the current period.
+    started: SlotTime,
+    has_previous: bool,
+    current: Sketches,
+    previous: Sketches,
+}
+
+impl Periods {
+    fn record(&mut self, sample: &KeySample<'_>, now: SlotTime) {
+        self.rotate(now);
+        self.current.requested.record(sample);
+        if sample.denied {
+            self.current.denied.record(sample);
         }
     }
 
-    /// Begins a new turn if the one that runs is over.
-    fn turn(&mut self, now: SlotTime) {
-        let passed = now.ms_since(self.began);
-        if passed < PERIOD_MS {
+    /// Starts a new period if the current one is over.
+    fn rotate(&mut self, now: SlotTime) {
+        let elapsed_ms = now.ms_since(self.started);
+        if elapsed_ms < PERIOD_MS {
             return;
         }
-        std::mem::swap(&mut self.now, &mut self.last);
-        self.now.asked.clear();
-        self.now.denied.clear();
-        // Nothing was sampled for a whole turn, or it is the first.
-        self.has_last = passed < 2 * PERIOD_MS;
-        if self.has_last {
-            self.began = self.began.plus_ms(PERIOD_MS);
+        std::mem::swap(&mut self.current, &mut self.previous);
+        self.current.clear();
+        // After a whole period without samples, the old ones are too stale to report.
+        self.has_previous = elapsed_ms < 2 * PERIOD_MS;
+        if self.has_previous {
+            self.started = self.started.plus_ms(PERIOD_MS);
         } else {
-            self.last.asked.clear();
-            self.last.denied.clear();
-            self.began = now;
+            self.previous.clear();
+            self.started = now;
         }
     }
 }
 
-/// The keys of two sketches that were counted most, the first first, without those met by chance.
-fn merged(last: &TopKeys, now: &TopKeys) -> Vec<HotKey> {
-    let mut all: BTreeMap<(&str, &str), HotKey> = BTreeMap::new();
-    for entry in last.entries().chain(now.entries()) {
+#[derive(Debug, Default)]
+struct Sketches {
+    requested: TopKeys,
+    denied: TopKeys,
+}
+
+impl Sketches {
+    fn clear(&mut self) {
+        self.requested.clear();
+        self.denied.clear();
+    }
+}
+
+/// Merges two sketches into a list sorted by guaranteed count, without keys that were sampled by
+/// chance.
+fn merge(previous: &TopKeys, current: &TopKeys) -> Vec<HotKey> {
+    let mut by_key: BTreeMap<(&str, &str), HotKey> = BTreeMap::new();
+    for entry in previous.entries().chain(current.entries()) {
         let (policy, key) = (entry.policy.as_str(), entry.key.as_str());
-        let line = all.entry((policy, key)).or_insert_with(|| HotKey {
+        let hot = by_key.entry((policy, key)).or_insert_with(|| HotKey {
             policy: policy.to_owned(),
             key: key.to_owned(),
             ..HotKey::default()
         });
-        line.checks = line
-            .checks
-            .saturating_add(entry.count.saturating_mul(SAMPLE_INTERVAL));
-        line.error = line
-            .error
-            .saturating_add(entry.error.saturating_mul(SAMPLE_INTERVAL));
-        line.denied = line
-            .denied
-            .saturating_add(entry.denials.saturating_mul(SAMPLE_INTERVAL));
+        hot.checks += entry.count * SAMPLE_INTERVAL;
+        hot.error += entry.error * SAMPLE_INTERVAL;
+        hot.denied += entry.denials * SAMPLE_INTERVAL;
     }
-    let certain = |line: &HotKey| line.checks.saturating_sub(line.error);
-    let mut all: Vec<HotKey> = all.into_values().collect();
-    all.retain(|line| certain(line) >= MIN_SAMPLES * SAMPLE_INTERVAL);
-    all.sort_by_key(|line| Reverse(certain(line)));
-    all.truncate(MAX_REPORTED_KEYS);
-    all
+    let guaranteed = |hot: &HotKey| hot.checks - hot.error;
+    let mut keys: Vec<HotKey> = by_key.into_values().collect();
+    keys.retain(|hot| guaranteed(hot) >= MIN_SAMPLES * SAMPLE_INTERVAL);
+    keys.sort_by_key(|hot| Reverse(guaranteed(hot)));
+    keys.truncate(MAX_REPORTED_KEYS);
+    keys
 }
 
 #[cfg(test)]
@@ -188,10 +190,10 @@ mod tests {
         SlotTime::from_ms(ms)
     }
 
-    /// Samples batches of these keys, of which those that begin with `d` are denied.
-    fn batches(hot: &HotKeySampler, keys: &[&str], times: usize, now: SlotTime) {
+    /// Samples `times` batches of `keys`. Keys that start with `d` are denied.
+    fn sample_batches(sampler: &HotKeySampler, keys: &[&str], times: usize, now: SlotTime) {
         for _ in 0..times {
-            hot.sample(keys.len(), now, |n| {
+            sampler.sample(keys.len(), now, |n| {
                 let key = keys[n];
                 let id = key.bytes().fold(0, |id, byte| id * 251 + u128::from(byte));
                 (key != "elsewhere").then_some(KeySample {
@@ -204,78 +206,88 @@ mod tests {
         }
     }
 
-    fn lines(lines: &[HotKey]) -> BTreeMap<&str, (u64, u64)> {
-        let lines = lines.iter();
-        lines
-            .map(|it| (it.key.as_str(), (it.checks, it.denied)))
+    fn counts(counts: &[HotKey]) -> BTreeMap<&str, (u64, u64)> {
+        let counts = counts.iter();
+        counts
+            .map(|entry| (entry.key.as_str(), (entry.checks, entry.denied)))
             .collect()
     }
 
     #[test]
-    fn shares_are_as_asked_whatever_the_length_of_a_batch() {
+    fn estimates_are_accurate_for_any_batch_size() {
         let mut keys = vec!["a"; 64];
         (keys[3], keys[9], keys[10]) = ("b", "d1", "elsewhere");
         for length in [1, 7, 64] {
-            let hot = HotKeySampler::default();
+            let sampler = HotKeySampler::default();
             let keys: Vec<&str> = (0..length).map(|n| keys[n * 64 / length]).collect();
-            batches(&hot, &keys, 640_000 / length, at(1));
-            let told = hot.report(at(1));
-            let share = |key: &str| keys.iter().filter(|it| **it == key).count() * 640_000 / length;
+            sample_batches(&sampler, &keys, 640_000 / length, at(1));
+            let report = sampler.report(at(1));
+            let share =
+                |key: &str| keys.iter().filter(|entry| **entry == key).count() * 640_000 / length;
             let expected = share("a") as u64;
-            let a = lines(&told.requested)["a"].0;
+            let a = counts(&report.requested)["a"].0;
             assert!(
                 a.abs_diff(expected) < expected / 20,
                 "{length}: {a} for {expected}"
             );
-            assert_eq!(told.requested[0].key, "a");
-            assert!(told.requested.iter().all(|line| line.key != "elsewhere"));
+            assert_eq!(report.requested[0].key, "a");
+            assert!(
+                report
+                    .requested
+                    .iter()
+                    .all(|entry| entry.key != "elsewhere")
+            );
             assert_eq!(
-                lines(&told.requested).get("d1"),
-                lines(&told.denied).get("d1")
+                counts(&report.requested).get("d1"),
+                counts(&report.denied).get("d1")
             );
         }
     }
 
     #[test]
-    fn a_first_check_is_no_sample() {
-        let hot = HotKeySampler::default();
-        batches(&hot, &["a"], 1, at(1));
-        assert!(hot.report(at(1)).requested.is_empty());
+    fn the_first_check_is_not_sampled() {
+        let sampler = HotKeySampler::default();
+        sample_batches(&sampler, &["a"], 1, at(1));
+        assert!(sampler.report(at(1)).requested.is_empty());
     }
 
     #[test]
-    fn keys_that_are_asked_for_once_are_not_told() {
-        let hot = HotKeySampler::default();
+    fn keys_that_are_requested_once_are_not_reported() {
+        let sampler = HotKeySampler::default();
         let once: Vec<String> = (0..10_000).map(|n| format!("d{n}")).collect();
         let once: Vec<&str> = once.iter().map(String::as_str).collect();
-        batches(&hot, &["a"], 10_000, at(1));
-        batches(&hot, &once, 1, at(1));
-        let told = hot.report(at(1));
-        let asked: Vec<&str> = told
+        sample_batches(&sampler, &["a"], 10_000, at(1));
+        sample_batches(&sampler, &once, 1, at(1));
+        let report = sampler.report(at(1));
+        let requested: Vec<&str> = report
             .requested
             .iter()
-            .map(|line| line.key.as_str())
+            .map(|entry| entry.key.as_str())
             .collect();
-        assert_eq!((asked, told.denied), (vec!["a"], Vec::new()));
+        assert_eq!((requested, report.denied), (vec!["a"], Vec::new()));
     }
 
     #[test]
-    fn what_is_told_is_10_to_20_seconds_old_at_most() {
-        let hot = HotKeySampler::default();
-        let named = |ms: u64| {
-            let told = hot.report(at(ms));
-            let keys: Vec<String> = told.requested.into_iter().map(|line| line.key).collect();
-            (keys, told.span_ms)
+    fn a_report_covers_the_last_10_to_20_seconds() {
+        let sampler = HotKeySampler::default();
+        let reported = |ms: u64| {
+            let report = sampler.report(at(ms));
+            let keys: Vec<String> = report
+                .requested
+                .into_iter()
+                .map(|entry| entry.key)
+                .collect();
+            (keys, report.span_ms)
         };
         let start = 1_000_000;
-        batches(&hot, &["a"], 3000, at(start));
-        assert_eq!(named(start + 5000), (vec!["a".to_owned()], 5000));
-        batches(&hot, &["d"], 1000, at(start + 12_000));
+        sample_batches(&sampler, &["a"], 3000, at(start));
+        assert_eq!(reported(start + 5000), (vec!["a".to_owned()], 5000));
+        sample_batches(&sampler, &["d"], 1000, at(start + 12_000));
         assert_eq!(
-            named(start + 13_000),
+            reported(start + 13_000),
             (vec!["a".to_owned(), "d".to_owned()], 13_000)
         );
-        assert_eq!(named(start + 21_000), (vec!["d".to_owned()], 11_000));
-        assert_eq!(named(start + 60_000), (Vec::new(), 0));
+        assert_eq!(reported(start + 21_000), (vec!["d".to_owned()], 11_000));
+        assert_eq!(reported(start + 60_000), (Vec::new(), 0));
     }
 }

@@ -44,8 +44,10 @@ pub(crate) fn replicator(engine: &Engine) -> Arc<Replicator> {
     quorum.downcast().unwrap()
 }
 
+/// The number of keys that [`check_all`] checks.
 pub(crate) const KEYS: usize = 40;
 
+/// One policy, `api`, that allows 3 per hour.
 pub(crate) fn policies(durability: Durability) -> PolicySet {
     let limit: Limit = "3/hour".parse().unwrap();
     let mut policy = Policy::new(limit);
@@ -55,8 +57,8 @@ pub(crate) fn policies(durability: Durability) -> PolicySet {
     set
 }
 
-/// What an engine of at most a thousand keys is opened with; it keeps its counts in `data_dir`, if any.
-pub(crate) fn options(data_dir: Option<&Path>, birth: NodeRole) -> EngineOptions {
+/// Options for an engine that holds at most 1,000 keys in memory.
+pub(crate) fn options(data_dir: Option<&Path>, role: NodeRole) -> EngineOptions {
     EngineOptions {
         data_dir: data_dir.map(Path::to_owned),
         create: true,
@@ -66,16 +68,16 @@ pub(crate) fn options(data_dir: Option<&Path>, birth: NodeRole) -> EngineOptions
         max_clock_error: None,
         after_power_loss: AfterPowerLoss::Accept,
         max_in_flight: 0,
-        role: birth,
+        role,
     }
 }
 
-/// An engine on `dir` with these policies in force.
+/// Opens a standalone engine, or a cluster node's if `dir` belongs to one.
 pub(crate) fn open_with(dir: &Path, policies: &PolicySet) -> Arc<Engine> {
     open_after(AfterPowerLoss::Accept, dir, policies)
 }
 
-/// The same, if the machine may have lost power.
+/// Like [`open_with`], with the given reaction to a power loss.
 pub(crate) fn open_after(
     after_power_loss: AfterPowerLoss,
     dir: &Path,
@@ -84,7 +86,7 @@ pub(crate) fn open_after(
     let mut options = options(Some(dir), NodeRole::Standalone);
     options.after_power_loss = after_power_loss;
     match open_engine(&options, policies) {
-        // It was moved from or to, so it is a cluster's: nothing is served until that is decided.
+        // A slot transfer has written acceptor states, so nothing is served until the test says so.
         Err(EngineError::ClusterDataDirectory) => {
             options.role = NodeRole::Bootstrap;
             open_engine(&options, policies).unwrap()
@@ -93,43 +95,49 @@ pub(crate) fn open_after(
     }
 }
 
-/// As if all in `dir` had been written in an earlier boot of the machine, which then lost power.
+/// Makes `dir` look as if it was written before a power loss and reboot.
 pub(crate) fn lose_power(dir: &Path) {
-    let (mut file, mark) = WatermarkFile::open(&dir.join("watermark")).unwrap();
-    let mark = mark.unwrap();
-    let boot = BootId(!mark.boot.0);
-    file.put(Watermark { boot, ..mark }).unwrap();
+    let (mut file, watermark) = WatermarkFile::open(&dir.join("watermark")).unwrap();
+    let watermark = watermark.unwrap();
+    let boot = BootId(!watermark.boot.0);
+    file.put(Watermark { boot, ..watermark }).unwrap();
 }
 
-/// What each key is answered: allowed or not, or the error.
+/// Checks each of [`KEYS`] keys once and returns whether its counts allowed it.
 pub(crate) fn check_all(engine: &Engine) -> Vec<Result<bool, WireError>> {
     check(engine, 0..KEYS)
 }
 
-/// The same of some keys.
+/// Like [`check_all`], for a range of keys.
 pub(crate) fn check(engine: &Engine, keys: Range<usize>) -> Vec<Result<bool, WireError>> {
     let keys: Vec<String> = keys.map(|n| format!("key-{n}")).collect();
-    let asks: Vec<_> = keys
+    let requests: Vec<_> = keys
         .iter()
         .map(|key| CheckRequest::named("api", key, 1))
         .collect();
-    let mut answers = Vec::new();
-    engine.check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut answers);
-    let allowed = answers.into_iter().map(|answer| {
-        let decision = answer.decision?;
+    let mut decisions = Vec::new();
+    engine.check_batch(
+        &requests,
+        CheckMode::Consume,
+        OnEvicted::Load,
+        &mut decisions,
+    );
+    let allowed = decisions.into_iter().map(|pending| {
+        let decision = pending.decision?;
         Ok(decision.allowed && decision.source == WireSource::Owner)
     });
     allowed.collect()
 }
 
-pub(crate) fn open(dir: &Path, birth: NodeRole) -> Arc<Engine> {
-    open_engine(&options(Some(dir), birth), &policies(Durability::Process)).unwrap()
+pub(crate) fn open(dir: &Path, role: NodeRole) -> Arc<Engine> {
+    open_engine(&options(Some(dir), role), &policies(Durability::Process)).unwrap()
 }
 
-/// Has a replica take in whole frames; what was refused, of which slot and position.
+/// Applies replication frames. Returns the slot and position of each rejected group, and the
+/// pending append.
 #[expect(
     clippy::type_complexity,
-    reason = "what `Engine::take_in` returns, told by slots"
+    reason = "mirrors `SlotManager::apply_replicated`"
 )]
 pub(crate) fn apply_frames<'e>(
     replica: &'e Engine,
@@ -141,13 +149,15 @@ pub(crate) fn apply_frames<'e>(
 ) {
     let groups = frames.iter().flat_map(|frame| split_groups(owner, frame));
     let groups: Vec<_> = groups.map(Result::unwrap).collect();
-    let (refused, appended) = replica.slots().apply_replicated(owner, &groups);
-    let refused = refused.into_iter();
-    let told = refused.map(|(place, why)| (groups[place].slot, groups[place].position, why));
-    (told.collect(), appended)
+    let (rejected, appended) = replica.slots().apply_replicated(owner, &groups);
+    let rejected = rejected.into_iter();
+    let located =
+        rejected.map(|(index, rejection)| (groups[index].slot, groups[index].position, rejection));
+    (located.collect(), appended)
 }
 
-/// An owner of all slots and a replica that follows, of one cluster, with what the one commits.
+/// An owner of all slots and a replica that follows them. Tests pass commits between the two by
+/// hand.
 pub(crate) struct ReplicaPair {
     pub(crate) dirs: [tempfile::TempDir; 2],
     pub(crate) owner: Arc<Engine>,
@@ -159,10 +169,10 @@ pub(crate) fn all() -> impl Iterator<Item = Slot> {
     Slot::all()
 }
 
+/// The role of a second node in the cluster of `owner`.
 pub(crate) fn joins(owner: &Engine) -> NodeRole {
     NodeRole::Join {
         node: NodeId(77),
-
         cluster: owner.info().cluster,
         key_secret: owner.info().key_secret,
         slot_count: crate::types::SLOT_COUNT,
@@ -205,20 +215,24 @@ impl ReplicaPair {
         }
     }
 
-    /// Grants a permit of each key; the groups of the commit.
+    /// Grants one permit per key on the owner, and returns the slot groups of the resulting commit.
     pub(crate) fn grant(&self, keys: Range<usize>) -> Vec<u8> {
         let keys: Vec<String> = keys.map(|n| format!("key-{n}")).collect();
-        let asks: Vec<_> = keys
+        let requests: Vec<_> = keys
             .iter()
             .map(|key| CheckRequest::named("api", key, 1))
             .collect();
-        let mut answers = Vec::new();
-        self.owner
-            .check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut answers);
+        let mut decisions = Vec::new();
+        self.owner.check_batch(
+            &requests,
+            CheckMode::Consume,
+            OnEvicted::Load,
+            &mut decisions,
+        );
         assert!(
-            answers
+            decisions
                 .iter()
-                .all(|it| it.decision.as_ref().unwrap().allowed)
+                .all(|pending| pending.decision.as_ref().unwrap().allowed)
         );
         let mut record = Vec::new();
         self.owner
@@ -229,16 +243,16 @@ impl ReplicaPair {
         raw.collect::<Vec<_>>().concat()
     }
 
-    /// Restarts the replica: after a crash, or cleanly.
+    /// Restarts the replica, after a clean close or a crash.
     pub(crate) async fn restart(&mut self, clean: bool) {
         if clean {
             self.replica.close().await.unwrap();
         }
-        let birth = joins(&self.owner);
-        // The directory is free once the old engine is gone.
+        let role = joins(&self.owner);
+        // Drop the old engine first, to release the directory lock.
         let spare = tempfile::tempdir().unwrap();
-        self.replica = open(spare.path(), birth);
-        self.replica = open(self.dirs[1].path(), birth);
+        self.replica = open(spare.path(), role);
+        self.replica = open(self.dirs[1].path(), role);
     }
 
     pub(crate) fn positions(&self) -> Vec<(Position, SlotTime)> {

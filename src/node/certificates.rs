@@ -158,25 +158,25 @@ mod tests {
     use crate::transport::endpoint::bind;
     use crate::transport::tls::ClientAuth;
 
-    /// By what clients know a reset of a node with a new certificate and this store: the last 16 bytes of
-    /// its answer to a packet (of a short header, so 0x40) whose connection it does not know.
+    /// The stateless reset token of a node with a fresh certificate and this store: the last 16
+    /// bytes of its reply to a short-header packet (0x40) for an unknown connection.
     async fn reset_token(authority: &CertificateAuthority, store: &dyn Store) -> Vec<u8> {
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
-        let own = Credentials::issued(authority, &issued).unwrap();
-        let mut setup = ServerEndpointConfig::new(&own, ClientAuth::Required).unwrap();
-        persist_reset_secret(&mut setup, &own, store).unwrap();
+        let credentials = Credentials::issued(authority, &issued).unwrap();
+        let mut config = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
+        persist_reset_secret(&mut config, &credentials, store).unwrap();
         let mut sockets = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap();
-        let endpoint = setup.endpoint(sockets.pop().unwrap()).unwrap();
+        let endpoint = config.endpoint(sockets.pop().unwrap()).unwrap();
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = endpoint.local_addr().unwrap();
         client.send_to(&[0x40; 100], address).await.unwrap();
-        let mut answer = [0; 100];
-        let (length, _) = client.recv_from(&mut answer).await.unwrap();
-        answer[length - 16..length].to_vec()
+        let mut reply = [0; 100];
+        let (length, _) = client.recv_from(&mut reply).await.unwrap();
+        reply[length - 16..length].to_vec()
     }
 
     #[tokio::test]
-    async fn clients_believe_the_resets_of_a_node_whose_certificate_was_renewed() {
+    async fn the_reset_token_survives_a_certificate_renewal() {
         let authority = CertificateAuthority::create("test").unwrap();
         let store = MemoryStore::new();
         let token = reset_token(&authority, &store).await;

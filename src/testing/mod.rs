@@ -1,4 +1,4 @@
-//! Helpers for users' tests: a whole server in this process, on a free port.
+//! Test support for applications: a real server that runs inside the test process.
 
 mod server;
 

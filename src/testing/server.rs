@@ -1,4 +1,4 @@
-//! A node for tests: real QUIC on loopback, counts in memory, certificates made on the spot.
+//! A test node that serves QUIC on loopback, counts in memory and generates its own certificates.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::Credentials;
 use crate::transport::{CertError, Role};
 
-/// A running server; it stops when dropped.
+/// A running test server. It stops when dropped.
 ///
 /// ```
-/// use crate::policy::{Limit, Policy};
+/// use distributed_rate_limiter::policy::{Limit, Policy};
 /// use distributed_rate_limiter::testing::Server;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
@@ -30,23 +30,23 @@ pub struct Server {
     client: Credentials,
 }
 
-/// Why a test server does not start.
+/// Why a test server could not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerError {
-    /// No certificates could be made.
-    #[error("cannot make certificates for a test server")]
+    /// Certificate generation failed.
+    #[error("cannot generate certificates for a test server")]
     Certificates(#[from] CertError),
-    /// The node did not start.
+    /// The node failed to start.
     #[error("cannot start a test server")]
     Start(#[from] StartError),
 }
 
 impl Server {
-    /// Starts a server with these policies on a free port.
+    /// Starts a server with the given named policies on a free port.
     ///
     /// # Errors
-    /// [`ServerError`].
+    /// If certificates cannot be generated or the node fails to start.
     pub fn start<N: Into<String>>(
         policies: impl IntoIterator<Item = (N, Policy)>,
     ) -> Result<Self, ServerError> {
@@ -63,13 +63,14 @@ impl Server {
         )
     }
 
-    /// Starts a server with a whole set of policies, and whatever `change` makes of the options.
+    /// Like [`Server::start`], but takes a complete policy set and lets `configure` adjust the
+    /// node's options.
     ///
     /// # Errors
-    /// [`ServerError`].
+    /// As [`Server::start`].
     pub fn start_with(
         policies: &PolicySet,
-        change: impl FnOnce(&mut NodeOptions),
+        configure: impl FnOnce(&mut NodeOptions),
     ) -> Result<Self, ServerError> {
         let authority = CertificateAuthority::create("test")?;
         let issue = |role: Role| {
@@ -77,7 +78,7 @@ impl Server {
         };
         let mut options = NodeOptions::new(issue(Role::Node)?);
         options.workers = 1;
-        change(&mut options);
+        configure(&mut options);
         let node = Node::start(&options, policies)?;
         let client = issue(Role::Client)?;
         Ok(Self {
@@ -87,17 +88,17 @@ impl Server {
         })
     }
 
-    /// A builder of clients that are allowed in and know the address.
+    /// A client builder that is preconfigured with this server's address and a client certificate.
     pub fn client(&self) -> ClientBuilder {
         Client::builder()
             .seeds([self.node.address().to_string()])
             .tls(self.client.clone())
     }
 
-    /// Credentials of any role that the server believes.
+    /// Issues credentials that this server accepts for `role`.
     ///
     /// # Errors
-    /// [`CertError`].
+    /// If the certificate cannot be generated.
     pub fn credentials(&self, role: Role) -> Result<Credentials, CertError> {
         Credentials::issued(
             &self.authority,
@@ -105,15 +106,15 @@ impl Server {
         )
     }
 
-    /// The node.
+    /// The underlying node.
     pub const fn node(&self) -> &Node {
         &self.node
     }
 
-    /// Stops the server in order: what was asked is answered.
+    /// Stops the server gracefully, finishing requests in flight.
     ///
     /// # Errors
-    /// [`crate::WireError::StorageFailed`].
+    /// As [`Node::stop`].
     pub fn stop(self) -> Result<(), crate::WireError> {
         self.node.stop(Duration::from_secs(5))
     }

@@ -58,7 +58,7 @@ fn a_certificate_that_ends_soon_is_told_and_renewed_without_a_restart() {
     let line = node.log().line("serving HTTP").unwrap();
     let http = field(&line, "address").parse().unwrap();
 
-    let line = node.log().line("ends soon").unwrap();
+    let line = node.log().line("expires soon").unwrap();
     let file = home.certs().join("node.pem").display().to_string();
     for said in ["WARN", &file, "ratelimitctl certs node", "SIGHUP"] {
         assert!(line.contains(said), "{said}: {line}");
@@ -72,7 +72,7 @@ fn a_certificate_that_ends_soon_is_told_and_renewed_without_a_restart() {
     line.expect("the node says so");
     assert!(end(http) > before + 800.0 * 86_400.0);
     node.signal("HUP");
-    let line = node.log().line("certificate is the same as before");
+    let line = node.log().line("certificate is unchanged");
     line.expect("the node tells that there is no new one");
     node.stop();
 }
@@ -95,7 +95,7 @@ fn a_node_whose_certificate_has_ended_starts_and_answers_over_http() {
 
     // What is read while it runs must be good.
     node.signal("HUP");
-    let line = node.log().line("the node's certificate stays the old one");
+    let line = node.log().line("cannot reload the node certificate");
     assert!(line.unwrap().contains("has expired"));
     let renewed = authority.issue(Role::Node, "n", &[]).unwrap();
     renewed.save(&home.certs(), IfExists::Replace).unwrap();
@@ -128,7 +128,7 @@ fn a_node_warns_that_others_will_not_believe_its_certificate() {
     let mut command = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--advertise", "limits-1.example:7400"]);
     let mut node = Node::start(command);
-    let line = node.log().line("other machines will refuse this node");
+    let line = node.log().line("other machines will reject this node");
     let line = line.unwrap();
     assert!(line.contains("--host limits-1.example"), "{line}");
     node.stop();

@@ -126,12 +126,12 @@ fn refuses(home: &Home, words: &[&str]) {
     }
 }
 
-/// Starts the node, which denies everything until the window has passed, since counts may be missing; but
+/// Starts the node, which denies everything until the window has passed, since counts may have been lost; but
 /// for what `on_failure` lets pass.
 async fn quarantines(home: &Home) {
     let began_ns = now_ns();
     let node = &home.start();
-    let line = node.log().line("counts may be missing").unwrap();
+    let line = node.log().line("counts may have been lost").unwrap();
     assert!(
         line.contains("\"ERROR\"") && line.contains("\"why\""),
         "{line}"
@@ -252,7 +252,7 @@ async fn a_quarantine_goes_on_after_another_kill() {
     let mut node = home.start();
     assert!(
         node.log()
-            .line("counts may be missing")
+            .line("counts may have been lost")
             .unwrap()
             .contains("watermark")
     );

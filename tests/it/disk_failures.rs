@@ -164,10 +164,7 @@ fn a_link_to_a_disk_that_is_not_mounted_is_refused_as_such() {
     for data in [link.clone(), link.join("limits")] {
         let (code, said) = Home::with_data(POLICIES, &data).refused();
         assert_eq!(code, Some(1), "{said}");
-        assert!(
-            said.contains("is a link to a place that does not exist"),
-            "{said}"
-        );
+        assert!(said.contains("is a dangling symlink"), "{said}");
     }
 }
 
@@ -236,11 +233,11 @@ fn a_node_whose_disk_hangs_says_so_over_http() {
     // The worker that answers it writes, and stands still.
     let check = std::thread::spawn(move || get(http, "/v1/check/api?key=k", &[]));
     // Whom it has let in before stands still with it; whoever comes from now on is answered.
-    let line = node.log().line("the disk takes very long");
+    let line = node.log().line("disk writes or syncs are very slow");
     assert!(line.is_some());
     eventually("it says why it is not ready", || {
         let ready = get(http, "/readyz", &[]);
-        ready.status == 503 && ready.body.contains("the disk hangs")
+        ready.status == 503 && ready.body.contains("the disk is not responding")
     });
     // Some come to the same worker.
     for _ in 0..10 {

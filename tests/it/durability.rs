@@ -306,7 +306,7 @@ async fn a_power_loss_costs_no_grant_of_durability_fsync_nor_what_was_kept_befor
         drop(before);
         power.fail(&mut node, home.data());
         node = power.start(&home, listen);
-        assert!(node.log().says("the machine restarted"), "it says so");
+        assert!(node.log().says("possible power loss"), "it says so");
         let after = client(&home, &node).await;
         for earlier in 0..=n {
             for (policy, key) in [("process", "early"), ("fsync", "synced")] {

@@ -158,10 +158,10 @@ fn a_hangup_reads_the_bearer_token_again_and_a_bad_file_keeps_the_old_one() {
     assert_eq!((status(first), status(second)), (401, 200));
 
     std::fs::write(&file, "short").unwrap();
-    let line = said_after_hangup("the bearer token stays the old one");
+    let line = said_after_hangup("cannot reload the bearer token");
     assert!(line.contains("there is no token in"), "{line}");
     std::fs::remove_file(&file).unwrap();
-    let line = said_after_hangup("the bearer token stays the old one");
+    let line = said_after_hangup("cannot reload the bearer token");
     assert!(line.contains("cannot read the token in"), "{line}");
     assert_eq!((status(first), status(second)), (401, 200));
     node.stop();

@@ -105,7 +105,7 @@ fn checks_over_tls_are_decided_and_a_hangup_reads_the_certificate_again() {
     let second = put_certificate(dir.path(), "second");
     let mut said = node.log().len();
     node.signal("HUP");
-    let line = node.log().line_after(said, "was read again");
+    let line = node.log().line_after(said, "reloaded the");
     line.expect("the certificate is read again");
     let told = ask(address, &first, "/healthz").unwrap_err();
     assert!(told.contains("UnknownIssuer"), "{told}");
@@ -114,7 +114,7 @@ fn checks_over_tls_are_decided_and_a_hangup_reads_the_certificate_again() {
     std::fs::write(dir.path().join("own.key"), "none").unwrap();
     said = node.log().len();
     node.signal("HUP");
-    let line = node.log().line_after(said, "stays the old one").unwrap();
+    let line = node.log().line_after(said, "keeping the old one").unwrap();
     assert!(line.contains("there is no private key in"), "{line}");
     assert!(line.contains("own.key"), "{line}");
     assert!(ask(address, &second, "/healthz").unwrap().contains(" 200 "));

@@ -35,12 +35,12 @@ fn a_hangup_reads_the_password_again_and_a_bad_file_keeps_the_old_one() {
     let mut earlier = connect();
     assert_eq!(ask(&mut earlier, "AUTH first"), "+OK");
     std::fs::write(&file, "second\n").unwrap();
-    said_after_hangup("the password of [resp] was read again");
+    said_after_hangup("reloaded the [resp] password");
     assert!(!is_let_in("first") && is_let_in("second"));
     assert_eq!(ask(&mut earlier, "PING"), "+PONG", "it stays logged in");
 
     std::fs::write(&file, "").unwrap();
-    let line = said_after_hangup("the password of [resp] stays the old one");
+    let line = said_after_hangup("cannot reload the [resp] password");
     assert!(line.contains("must have 1 to 512 bytes"), "{line}");
     assert!(!is_let_in("first") && is_let_in("second"));
     node.stop();

@@ -140,7 +140,7 @@ fn waits_to_join(options: &[&str]) -> (Home, Node) {
 fn a_node_that_waits_for_others_to_join_says_for_whom_and_can_be_stopped() {
     let (_home, mut node) = waits_to_join(&[]);
     node.stop();
-    assert!(node.log().line("stopped before it served").is_some());
+    assert!(node.log().line("startup interrupted").is_some());
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn nodes_to_try_out_can_be_stopped_while_they_start() {
     let joins = node.log().line("waiting for one of these nodes");
     assert!(joins.is_some());
     node.stop();
-    assert!(node.log().line("stopped before it served").is_some());
+    assert!(node.log().line("startup interrupted").is_some());
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn nodes_to_try_out_end_with_their_terminal_unless_they_are_to_ignore_it() {
     };
     // As `nohup` does.
     let mut kept = hung_up("--ignore-signal=HUP");
-    assert!(kept.log().line("the same as before").is_some());
+    assert!(kept.log().line("is unchanged").is_some());
     kept.stop();
     let mut ended = hung_up("--default-signal=HUP");
     assert_eq!(ended.wait(), Some(0), "{}", ended.log().so_far());
@@ -201,13 +201,13 @@ fn a_second_signal_stops_at_once() {
     node.signal("TERM");
     assert!(
         node.log()
-            .line("stopping: answering what was asked")
+            .line("stopping: finishing requests in flight")
             .is_some()
     );
     node.signal("TERM");
     assert_eq!(node.wait(), Some(1));
     assert!(
-        node.log().whole().contains("stopping at once"),
+        node.log().whole().contains("exiting immediately"),
         "{}",
         node.log().whole()
     );

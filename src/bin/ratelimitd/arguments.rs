@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -19,27 +19,30 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Serve, keeping counts in a data directory
+    /// Run a node that stores its counts in a data directory
     #[command(after_help = SERVE_HELP)]
     Serve(Box<NodeOverrides>),
-    /// Try it out: certificates, policies and counts in a temporary directory
+    /// Run a throwaway node or cluster for development
     #[command(after_help = DEV_HELP)]
     Dev(Dev),
-    /// Print the completions of a shell
+    /// Print a shell completion script
     Completions(Completions),
     /// Write a man page for each command
     Man(Man),
 }
 
 const SERVE_HELP: &str = "\
-Each option but --config is also a key of node.toml (config/node.toml has them all); the command line wins.
-SIGHUP reads the files of policies, certificates, token and password again; a change of the policies' file is
-noticed without it. SIGTERM and SIGINT stop the node: its slots go to other nodes for at most `drain_timeout`
-(30 s), what was asked is answered, all counts are synced, and it exits with 0. A second one stops at once.
+Every option except --config is also a key in node.toml (see config/node.toml). The command line
+takes precedence.
 
-A cluster begins with one node that is started with --create; every other one is started with --join
-and the address of any node that serves. A data directory that is in use knows its cluster: there
---create does nothing, and the nodes of --join are asked only while not all others can be reached.
+SIGHUP reloads the policy file, certificates, token and password. Changes to the policy file are
+also picked up automatically. SIGTERM or SIGINT shuts the node down gracefully: it hands its slots
+off (for at most `drain_timeout`, 30 s by default), finishes requests in flight, syncs all counts
+and exits with status 0. A second signal makes it exit immediately.
+
+Start the first node of a cluster with --create, and each further node with --join and the address
+of any running node. An initialized data directory remembers its cluster: --create then has no
+effect, and the --join addresses are only contacted while some nodes are unreachable.
 
 Examples:
   ratelimitd serve --create --data-dir /var/lib/ratelimit --policies limits.toml
@@ -50,9 +53,9 @@ Examples:
       --advertise limits-2.example:7400 --data-dir /var/lib/ratelimit --certs /etc/ratelimit/certs";
 
 const DEV_HELP: &str = "\
-Everything is gone when it stops. It prints lines to copy for another terminal.
-With --nodes 3 it is a whole cluster: three nodes with a data directory each, which talk over QUIC on
-this machine as they would over a network.
+Certificates, policies and counts live in a temporary directory that is deleted on exit. After
+startup it prints example commands to paste into another terminal. With --nodes 3 it runs a real
+cluster: three nodes with separate data directories that communicate over QUIC.
 
 Examples:
   ratelimitd dev --policies my-limits.toml
@@ -61,7 +64,7 @@ Examples:
 /// Options of `dev`.
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// Nodes to start, 1 to 9
+    /// Number of nodes, 1 to 9
     #[arg(
         long,
         value_name = "N",
@@ -70,30 +73,29 @@ pub(crate) struct Dev {
         overrides_with = "nodes"
     )]
     pub(crate) nodes: u16,
-    /// Have each slot on this many of them, 1 or 3
+    /// Replicas per slot, 1 or 3
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) replicas: u8,
-    /// Listen on this address; further nodes take the ports after it
+    /// Listen address of the first node; further nodes use the following ports
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7400")]
     pub(crate) listen: SocketAddr,
     /// Read policies from this file instead of the sample policies
     #[arg(long, value_name = "FILE")]
     pub(crate) policies: Option<PathBuf>,
-    /// Threads of each node that serve [default: one for each core but one, or 1 if
-    /// there are several nodes]
+    /// Worker threads per node [default: number of cores minus one, or 1 with several nodes]
     #[arg(long, value_name = "N")]
     pub(crate) workers: Option<usize>,
-    /// Serve the Redis protocol on this address; further nodes take the ports after it
+    /// Serve the Redis protocol on this address; further nodes use the following ports
     #[arg(long, value_name = "ADDR")]
     pub(crate) resp: Option<SocketAddr>,
-    /// Form of the log lines on stderr: human or json
-    #[arg(long, value_name = "FORM")]
+    /// Log format: human or json
+    #[arg(long, value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
-    /// What to log, such as info or debug; `RUST_LOG` wins
+    /// Log level, such as info or debug; `RUST_LOG` takes precedence
     #[arg(long, value_name = "LEVEL")]
     pub(crate) log_level: Option<String>,
-    /// Have the first node answer HTTP on this address [default: 127.0.0.1, the port of --listen
-    /// plus 80, or the next one behind those of --resp]
+    /// HTTP address of the first node [default: 127.0.0.1 on the --listen port plus 80, skipping
+    /// the --resp ports]
     #[arg(long, value_name = "ADDR")]
     pub(crate) http: Option<SocketAddr>,
 }

@@ -1,5 +1,5 @@
-//! The node's certificate: loaded, or with `--create` made where there is none. A node that joins
-//! makes none: the others would not know its authority.
+//! Loads the node's certificate, or generates one with `--create`. A joining node never generates
+//! one, because the other nodes would not trust its CA.
 
 use std::path::Path;
 
@@ -10,86 +10,92 @@ use distributed_rate_limiter::transport::certs::{CertificateAuthority, IfExists}
 use distributed_rate_limiter::transport::tls::Credentials;
 use distributed_rate_limiter::transport::{CertError, Role};
 
-/// Makes an authority and a certificate of each role in `dir`, for `hosts` as well as loopback.
+/// Generates a CA and one certificate per role in `dir`, valid for `hosts` and loopback.
 pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
-    let making = || format!("cannot make certificates in {}", dir.display());
-    let authority = CertificateAuthority::create("ratelimit").with_context(making)?;
-    authority.save(dir, IfExists::Refuse).with_context(making)?;
+    let context = || format!("cannot generate certificates in {}", dir.display());
+    let authority = CertificateAuthority::create("ratelimit").with_context(context)?;
+    authority
+        .save(dir, IfExists::Refuse)
+        .with_context(context)?;
     for role in Role::ALL {
         let issued = authority
             .issue(role, role.as_str(), hosts)
-            .with_context(making)?;
-        issued.save(dir, IfExists::Refuse).with_context(making)?;
+            .with_context(context)?;
+        issued.save(dir, IfExists::Refuse).with_context(context)?;
     }
     Ok(())
 }
 
-/// Makes the certificate of one more node by the authority in `dir`, for `host` as well as loopback,
-/// and gives its credentials; they are kept in `own`.
+/// Issues a node certificate for `host` and loopback from the CA in `ca_dir`, and saves it in
+/// `node_dir`.
 pub(crate) fn generate_for_node(
-    dir: &Path,
-    own: &Path,
+    ca_dir: &Path,
+    node_dir: &Path,
     name: &str,
     host: &str,
 ) -> anyhow::Result<Credentials> {
-    let making = || format!("cannot make a certificate in {}", own.display());
-    let authority = CertificateAuthority::load(dir).with_context(making)?;
+    let context = || format!("cannot generate a certificate in {}", node_dir.display());
+    let authority = CertificateAuthority::load(ca_dir).with_context(context)?;
     let issued = authority.issue(Role::Node, name, &[host.to_owned()]);
-    let issued = issued.with_context(making)?;
-    issued.save(own, IfExists::Refuse).with_context(making)?;
+    let issued = issued.with_context(context)?;
+    issued
+        .save(node_dir, IfExists::Refuse)
+        .with_context(context)?;
     authority
-        .save_cert(own, IfExists::Refuse)
-        .with_context(making)?;
-    Credentials::load(own, Role::Node).with_context(making)
+        .save_cert(node_dir, IfExists::Refuse)
+        .with_context(context)?;
+    Credentials::load(node_dir, Role::Node).with_context(context)
 }
 
-/// The node's credentials; a node that makes a cluster makes them too, if there are none at all. Expired ones
-/// are told of, and used: nodes that were made on one day would else all stay down after a restart.
+/// Loads the node's credentials, generating them first if it creates a cluster and has none.
+///
+/// An expired certificate is logged but still used. Otherwise nodes whose certificates were issued
+/// on the same day would all stay down after a restart.
 pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credentials> {
-    // Nothing can be made there: the system would only say that the link exists.
-    let mut places = config.data_dir.ancestors();
-    if let Some(link) = places.find(|it| it.is_symlink() && !it.try_exists().unwrap_or(true)) {
+    // Creating the directory would fail with a misleading "file exists".
+    let mut ancestors = config.data_dir.ancestors();
+    if let Some(link) =
+        ancestors.find(|path| path.is_symlink() && !path.try_exists().unwrap_or(true))
+    {
         anyhow::bail!(
-            "data directory {}: {} is a link to a place that does not exist; mount the disk that belongs \
-             there, or correct the link",
+            "data directory {}: {} is a dangling symlink; mount the missing disk or fix the link",
             config.data_dir.display(),
             link.display()
         );
     }
     let dir = config.certs_dir();
     let joins = !config.cluster.join.is_empty();
-    let absent = !dir.join("ca.pem").exists() && !dir.join("node.pem").exists();
-    if config.create && !joins && absent {
+    let no_certificates = !dir.join("ca.pem").exists() && !dir.join("node.pem").exists();
+    if config.create && !joins && no_certificates {
         generate(&dir, &[])?;
-        tracing::info!(dir = %dir.display(), "made certificates for node, client and admin");
+        tracing::info!(dir = %dir.display(), "generated node, client and admin certificates");
     }
-    // Who makes an authority anew because a disk is not mounted shuts all clients out.
+    // Generating a new CA just because the disk is not mounted would lock out all clients.
     anyhow::ensure!(
         config.create
             || joins
-            || !absent
+            || !no_certificates
             || config.certs.is_some()
             || is_initialized(&config.data_dir),
-        "data directory {} holds nothing, not even certificates; mount the disk that belongs there, or \
-         pass --create if this is the only node, --join ADDR if there are others",
+        "data directory {} is empty; mount its disk, or pass --create to start a new cluster or \
+                 --join ADDR to join one",
         config.data_dir.display()
     );
-    let shown = dir.display();
+    let dir_name = dir.display();
     anyhow::ensure!(
-        !(joins && absent),
-        "a node that joins needs a certificate that the others know, and there is none in {shown}: \
-         where their ca.key is, run `ratelimitctl certs node NAME --host HOST --dir DIR`, and copy \
-         ca.pem, node.pem and node.key here"
+        !(joins && no_certificates),
+        "a joining node needs a certificate from the cluster's CA, and there is none in {dir_name}; \
+                 on the machine that has ca.key, run `ratelimitctl certs node NAME --host HOST --dir DIR`, \
+                 then copy ca.pem, node.pem and node.key here"
     );
     let loaded = match Credentials::load(&dir, Role::Node) {
         Err(error @ CertError::Expired { .. }) => {
             tracing::error!(
-                "{error}, and send SIGHUP; until then this node is refused by all others, and by all clients \
-                 but those of HTTP and the Redis protocol"
+                "{error}, and send SIGHUP; until then other nodes and QUIC clients reject this node"
             );
             Credentials::load_allow_expired(&dir, Role::Node)
         }
         loaded => loaded,
     };
-    loaded.with_context(|| format!("cannot use the certificates in {shown}"))
+    loaded.with_context(|| format!("cannot use the certificates in {dir_name}"))
 }

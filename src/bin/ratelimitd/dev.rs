@@ -1,4 +1,4 @@
-//! `ratelimitd dev`: a node or a few to try things out, which leave nothing behind.
+//! `ratelimitd dev`: runs throwaway nodes in a temporary directory.
 
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,22 +15,21 @@ use distributed_rate_limiter::transport::Role;
 use distributed_rate_limiter::transport::tls::Credentials;
 
 use crate::arguments::Dev;
+use crate::serve::Startup;
 use crate::signals::{self, SignalListener};
 use crate::{certificates, files, serve};
 
-/// The sample policies of the repository.
 const SAMPLE: &str = include_str!("../../../config/limits.toml");
 
-/// Nodes without which no slot has more than one replica.
 const MIN_NODES_FOR_REPLICATION: usize = 3;
 
-/// How far the port for HTTP is from the one for QUIC.
+/// The default HTTP port is the QUIC port plus this.
 const HTTP_PORT_OFFSET: u16 = 80;
 
-/// How long the nodes may take to stop: nothing of theirs is kept.
+/// Short, because the nodes' data is discarded anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The sample policies, but requests may bring limits along too, so that all can be tried.
+/// The sample policies with inline limits enabled, so that every feature can be tried.
 fn sample() -> String {
     SAMPLE.replace(
         "\nallow_request_limits = false\n",
@@ -42,32 +41,35 @@ fn sample() -> String {
 pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
     let level = arguments.log_level.as_deref().unwrap_or("info");
     telemetry::init(arguments.log_format.unwrap_or_default(), level)?;
-    let home = tempfile::Builder::new()
+    let temp_dir = tempfile::Builder::new()
         .prefix("ratelimit-dev-")
         .tempdir()?;
-    let certs = home.path().join("certs");
+    let certs = temp_dir.path().join("certs");
     certificates::generate(&certs, &[arguments.listen.ip().to_string()])?;
     let file = if let Some(file) = &arguments.policies {
         file.clone()
     } else {
-        let file = home.path().join("limits.toml");
+        let file = temp_dir.path().join("limits.toml");
         std::fs::write(&file, sample()).context("cannot write the sample policies")?;
         file
     };
-    let mut watch = PolicyFileWatcher::start(PolicyFile::new(&file));
-    let mut policies = watch.load()?;
-    let mut hearing = SignalListener::start(signals::on_closed_terminal())?;
+    let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&file));
+    let mut policies = watcher.load()?;
+    let mut listener = SignalListener::start(signals::on_closed_terminal())?;
     let mut nodes: Vec<Node> = Vec::new();
-    for n in 0..arguments.nodes {
+    for index in 0..arguments.nodes {
         let first = nodes.first().map(|node| connect_address(node.address()));
-        let options = options(arguments, home.path(), n, first)?;
-        let (node, is_to_stop) = serve::start_or_stop(options, Ok(policies.clone()), &mut hearing)
-            .with_context(|| format!("cannot start node {} of {}", n + 1, arguments.nodes))?;
-        nodes.extend(node);
-        if is_to_stop {
-            return serve::stop(nodes, STOP_TIMEOUT, hearing);
+        let options = options(arguments, temp_dir.path(), index, first)?;
+        let startup = serve::start_interruptible(options, Ok(policies.clone()), &mut listener)
+            .with_context(|| format!("cannot start node {} of {}", index + 1, arguments.nodes))?;
+        match startup {
+            Startup::Serving(node) => nodes.push(node),
+            Startup::Interrupted(node) => {
+                nodes.extend(node);
+                return serve::stop(nodes, STOP_TIMEOUT, listener);
+            }
         }
-        // The first node has told them.
+        // The first node has logged them.
         policies.warnings.clear();
     }
     print_banner(&Banner {
@@ -88,61 +90,65 @@ pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
             .and_then(Node::resp_address)
             .map(connect_address),
     });
-    serve::run_until_stopped(&nodes, &mut watch, &mut hearing);
-    serve::stop(nodes, STOP_TIMEOUT, hearing)
+    serve::run_until_stopped(&nodes, &mut watcher, &mut listener);
+    serve::stop(nodes, STOP_TIMEOUT, listener)
 }
 
-/// How the node numbered `n`, from 0, runs: the first makes the cluster, all others join it.
+/// Options for the node with the given zero-based index. Node 0 creates the cluster and the others
+/// join it at `first`.
 fn options(
     arguments: &Dev,
-    home: &Path,
-    n: u16,
+    temp_dir: &Path,
+    index: u16,
     first: Option<SocketAddr>,
 ) -> anyhow::Result<NodeOptions> {
-    let certs = home.join("certs");
-    let own = home.join(format!("node-{}", n + 1));
+    let certs = temp_dir.join("certs");
+    let node_dir = temp_dir.join(format!("node-{}", index + 1));
     let credentials = match first {
         None => Credentials::load(&certs, Role::Node)?,
         Some(_) => certificates::generate_for_node(
             &certs,
-            &own.join("certs"),
-            &format!("node-{}", n + 1),
+            &node_dir.join("certs"),
+            &format!("node-{}", index + 1),
             &arguments.listen.ip().to_string(),
         )?,
     };
     let mut options = NodeOptions::new(credentials);
-    options.listen = listen(arguments.listen, n)?;
+    options.listen = nth_address(arguments.listen, index)?;
     options.cluster.advertise = Some(connect_address(options.listen).to_string());
     options.workers = match (arguments.workers, arguments.nodes) {
         (Some(workers), _) => workers,
         (None, 1) => 0,
         (None, _) => 1,
     };
-    options.data_dir = Some(own.join("data"));
+    options.data_dir = Some(node_dir.join("data"));
     options.create = first.is_none();
     options.cluster.replicas = arguments.replicas;
     options.cluster.join = first.iter().map(ToString::to_string).collect();
     options.drain_timeout = STOP_TIMEOUT;
-    let room = files::max_tcp_connections(arguments.nodes);
-    options.max_tcp_connections = options.max_tcp_connections.min(room);
-    options.http.listen = first.is_none().then(|| http(arguments));
-    options.resp.listen = arguments.resp.map(|first| listen(first, n)).transpose()?;
+    let fd_limit = files::max_tcp_connections(arguments.nodes);
+    options.max_tcp_connections = options.max_tcp_connections.min(fd_limit);
+    options.http.listen = first.is_none().then(|| http_address(arguments));
+    options.resp.listen = arguments
+        .resp
+        .map(|first| nth_address(first, index))
+        .transpose()?;
     Ok(options)
 }
 
-/// Where the first node answers HTTP.
-fn http(arguments: &Dev) -> SocketAddr {
+/// The HTTP address of the first node.
+fn http_address(arguments: &Dev) -> SocketAddr {
     let first = arguments.resp.map_or(0, |resp| resp.port());
     let resp = first..first.saturating_add(arguments.nodes);
-    let nearby = SocketAddr::from((
+    let default = SocketAddr::from((
         Ipv4Addr::LOCALHOST,
         http_port(arguments.listen.port(), &resp),
     ));
-    arguments.http.unwrap_or(nearby)
+    arguments.http.unwrap_or(default)
 }
 
-/// The port for HTTP that belongs to one for QUIC, or the next that is not among `resp`, those for the
-/// Redis protocol; 0, any free one, if there is none.
+/// The default HTTP port for a QUIC port, skipping the Redis ports in `resp`. Returns 0 (any free
+/// port) if there is none.
 fn http_port(listen: u16, resp: &Range<u16>) -> u16 {
     match listen.checked_add(HTTP_PORT_OFFSET) {
         Some(port) if listen > 0 && resp.contains(&port) => resp.end,
@@ -151,17 +157,17 @@ fn http_port(listen: u16, resp: &Range<u16>) -> u16 {
     }
 }
 
-/// The address of the node numbered `n`: each has the port after the last one's, or a free one.
-fn listen(first: SocketAddr, n: u16) -> anyhow::Result<SocketAddr> {
+/// Nodes use consecutive ports starting at `first`, or any free port if that is 0.
+fn nth_address(first: SocketAddr, index: u16) -> anyhow::Result<SocketAddr> {
     let port = match first.port() {
         0 => Some(0),
-        port => port.checked_add(n),
+        port => port.checked_add(index),
     };
-    let port = port.context("there are not that many ports after the one of --listen")?;
+    let port = port.context("not enough ports above the --listen port")?;
     Ok(SocketAddr::new(first.ip(), port))
 }
 
-/// Where this machine reaches what listens on `address`: an unspecified one leads nowhere.
+/// Replaces a wildcard listen address with loopback.
 fn connect_address(address: SocketAddr) -> SocketAddr {
     if !address.ip().is_unspecified() {
         return address;
@@ -178,7 +184,7 @@ fn first_policy(set: &PolicySet) -> String {
     first.map_or("api", String::as_str).to_owned()
 }
 
-/// What a person has to know to try it.
+/// The usage hints that are printed after startup.
 struct Banner {
     addresses: Vec<SocketAddr>,
     certs: PathBuf,
@@ -189,31 +195,32 @@ struct Banner {
     resp: Option<SocketAddr>,
 }
 
-fn print_banner(hello: &Banner) {
-    let beside = std::env::current_exe()
+fn print_banner(banner: &Banner) {
+    let exe_dir = std::env::current_exe()
         .ok()
         .and_then(|exe| Some(exe.parent()?.to_owned()));
-    let ctl = beside
+    let ctl = exe_dir
         .map(|dir| dir.join("ratelimitctl"))
         .filter(|ctl| ctl.exists());
     let ctl = ctl.map_or_else(
         || "ratelimitctl".to_owned(),
         |ctl| ctl.display().to_string(),
     );
-    // Whoever reads the first lines only, as `| head` does, has a cluster all the same.
-    writeln!(io::stdout(), "{}", hello.text(&ctl)).ok();
+    // A closed pipe, as with `| head`, must not stop the nodes.
+    writeln!(io::stdout(), "{}", banner.text(&ctl)).ok();
 }
 
 impl Banner {
     fn text(&self, ctl: &str) -> String {
         let addresses: Vec<_> = self.addresses.iter().map(ToString::to_string).collect();
         let several = addresses.len() > 1;
-        let what = if several {
-            format!("A cluster of {} nodes to try out", addresses.len())
+        let subject = if several {
+            format!("A development cluster of {} nodes", addresses.len())
         } else {
-            "A limiter to try out".to_owned()
+            "A development node".to_owned()
         };
         let policy = &self.policy;
+        let policies = self.policies.display();
         let mut lines = vec![
             format!("{ctl} check {policy} user-42"),
             format!("{ctl} inspect {policy} user-42"),
@@ -231,11 +238,11 @@ impl Banner {
                 "redis-cli -h {ip} -p {port} RATELIMIT {policy} user-42"
             ));
         }
-        let changed = if several {
+        let policy_hint = if several {
             lines.push(format!("{ctl} ring"));
             lines.push(format!("{ctl} owner user-42"));
             lines.push(format!("{ctl} top"));
-            // Where a node can be spared.
+            // Draining needs a node to spare.
             if let Some(last) = addresses.last()
                 && (self.replicas == 1 || addresses.len() > MIN_NODES_FOR_REPLICATION)
             {
@@ -249,17 +256,16 @@ impl Banner {
             } else if addresses.len() >= MIN_NODES_FOR_REPLICATION {
                 lines.push(format!("{ctl} cluster set replicas 3"));
             }
-            format!("in force; after a change: {ctl} policy apply")
+            format!("Policies: {policies} (after editing, run: {ctl} policy apply {policies})")
         } else {
-            "read again when the file changes:".to_owned()
+            format!("Policies: {policies} (reloaded when the file changes)")
         };
         format!(
-            "{what} is serving; everything is gone when it stops (Ctrl-C).\n\
-             Policies {changed} {policies}\n\
-             \n\
-             Copy into another terminal:\n\
+            "{subject} is running. Its data is deleted when it stops (Ctrl-C).\n\
+                         {policy_hint}\n\
+                         \n\
+                         Try it from another terminal:\n\
              \n  export RATELIMIT_ENDPOINT={endpoint} RATELIMIT_CERTS={certs}\n  {lines}\n",
-            policies = self.policies.display(),
             endpoint = addresses.join(","),
             certs = self.certs.display(),
             lines = lines.join("\n  "),
@@ -272,33 +278,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_has_a_port_of_its_own() {
+    fn nodes_use_consecutive_ports() {
         let address = |text: &str| text.parse::<SocketAddr>().unwrap();
-        for (first, n, expected) in [
+        for (first, index, expected) in [
             ("127.0.0.1:7400", 0, Some("127.0.0.1:7400")),
             ("[::1]:7400", 2, Some("[::1]:7402")),
             ("127.0.0.1:0", 2, Some("127.0.0.1:0")),
             ("127.0.0.1:65535", 1, None),
         ] {
-            let given = listen(address(first), n).ok();
-            assert_eq!(given, expected.map(address), "{first} {n}");
+            let actual = nth_address(address(first), index).ok();
+            assert_eq!(actual, expected.map(address), "{first} {index}");
         }
     }
 
     #[test]
-    fn what_listens_on_all_addresses_is_reached_at_loopback() {
-        for (listens, expected) in [
+    fn wildcard_addresses_are_replaced_with_loopback() {
+        for (bound, expected) in [
             ("0.0.0.0:7400", "127.0.0.1:7400"),
             ("[::]:7400", "[::1]:7400"),
             ("10.0.0.1:7400", "10.0.0.1:7400"),
         ] {
-            let reached = connect_address(listens.parse().unwrap());
-            assert_eq!(reached.to_string(), expected);
+            let actual = connect_address(bound.parse().unwrap());
+            assert_eq!(actual.to_string(), expected);
         }
     }
 
     #[test]
-    fn http_has_a_port_that_no_node_has_for_the_redis_protocol() {
+    fn the_http_port_skips_the_redis_ports() {
         for (listen, resp, expected) in [
             (7400, 0..3, 7480),
             (7400, 7479..7482, 7482),
@@ -311,16 +317,16 @@ mod tests {
     }
 
     #[test]
-    fn requests_may_bring_limits_along() {
+    fn the_sample_allows_inline_limits() {
         assert!(!SAMPLE.contains("\nallow_request_limits = true\n"));
         assert!(sample().contains("\nallow_request_limits = true\n"));
     }
 
     #[test]
-    fn the_lines_name_every_node_and_what_a_cluster_can_do() {
-        let hello = |count: u16, replicas: u8| Banner {
+    fn the_banner_lists_all_nodes_and_the_applicable_commands() {
+        let banner = |count: u16, replicas: u8| Banner {
             addresses: (0..count)
-                .map(|n| listen(SocketAddr::from(([127, 0, 0, 1], 7400)), n).unwrap())
+                .map(|index| nth_address(SocketAddr::from(([127, 0, 0, 1], 7400)), index).unwrap())
                 .collect(),
             certs: "/c".into(),
             policies: "/p".into(),
@@ -329,12 +335,12 @@ mod tests {
             http: Some(SocketAddr::from(([127, 0, 0, 1], 7480))),
             resp: None,
         };
-        let one = hello(1, 1).text("ctl");
+        let one = banner(1, 1).text("ctl");
         assert!(!one.contains("ctl ring"), "{one}");
         assert!(one.contains("RATELIMIT_ENDPOINT=127.0.0.1:7400 "), "{one}");
-        let three = hello(3, 1).text("ctl");
-        for said in [
-            "A cluster of 3 nodes",
+        let three = banner(3, 1).text("ctl");
+        for expected in [
+            "cluster of 3 nodes",
             "curl -i 'http://127.0.0.1:7480/v1/check/api?key=user-42'",
             "RATELIMIT_ENDPOINT=127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402 ",
             "\n  ctl ring\n",
@@ -342,16 +348,19 @@ mod tests {
             "ctl policy apply /p",
             "\n  ctl cluster set replicas 3\n",
         ] {
-            assert!(three.contains(said), "{said} in {three}");
+            assert!(three.contains(expected), "{expected} in {three}");
         }
-        let held = hello(3, 3).text("ctl");
-        for said in [
+        let replicated = banner(3, 3).text("ctl");
+        for expected in [
             "cluster status",
             "slot --key user-42",
             "cluster set replicas 1",
         ] {
-            assert!(held.contains(&format!("\n  ctl {said}\n")), "{held}");
+            assert!(
+                replicated.contains(&format!("\n  ctl {expected}\n")),
+                "{replicated}"
+            );
         }
-        assert!(!hello(2, 1).text("ctl").contains("replicas"));
+        assert!(!banner(2, 1).text("ctl").contains("replicas"));
     }
 }

@@ -1,25 +1,25 @@
-//! How many files the process may have open: a connection over TCP is one, and what the storage cannot
-//! open stops the node.
+//! The file descriptor budget. Every TCP connection takes one, and a node stops if storage cannot
+//! open a file.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Kept by each node for all else: at most 256 tables that the storage reads, what it writes, sockets of QUIC, and
-/// what the system's libraries open.
+/// Descriptors per node for everything else: up to 256 SST files, files being written, QUIC sockets
+/// and system libraries.
 const RESERVED: u64 = 448;
 
-/// Has the system allow the process as many open files as it ever may, and returns for how many
-/// connections over TCP that leaves room in each of its `nodes`.
+/// Raises the open-file limit to its hard limit, and returns how many TCP connections that allows
+/// for each of `nodes`.
 pub(crate) fn max_tcp_connections(nodes: u16) -> usize {
-    let found = getrlimit(Resource::Nofile);
-    let most = Rlimit {
-        current: found.maximum,
-        maximum: found.maximum,
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
     };
-    let files = match setrlimit(Resource::Nofile, most) {
-        Ok(()) => found.maximum,
-        Err(_) => found.current,
+    let files = match setrlimit(Resource::Nofile, raised) {
+        Ok(()) => limit.maximum,
+        Err(_) => limit.current,
     };
-    let each = files.unwrap_or(u64::MAX) / u64::from(nodes.max(1));
-    let room = each.saturating_sub(RESERVED).max(1);
-    usize::try_from(room).unwrap_or(usize::MAX)
+    let per_node = files.unwrap_or(u64::MAX) / u64::from(nodes.max(1));
+    let connections = per_node.saturating_sub(RESERVED).max(1);
+    usize::try_from(connections).unwrap_or(usize::MAX)
 }

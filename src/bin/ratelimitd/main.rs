@@ -1,4 +1,4 @@
-//! The node: the life of the process, from its arguments to its exit code.
+//! `ratelimitd`, the rate limiter's server process.
 
 mod arguments;
 mod certificates;
@@ -21,13 +21,13 @@ use clap::{CommandFactory as _, Parser as _};
 use distributed_rate_limiter::telemetry::{self, LogFormat};
 use toml::de::{DeTable, DeValue};
 
-/// How much of a settings file is read to see which form the log has.
+/// How much of the config file is searched for the log format.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 
 fn main() -> ExitCode {
     memory::configure_allocator();
     let arguments = Arguments::parse();
-    let ended = match &arguments.command {
+    let result = match &arguments.command {
         Command::Serve(arguments) => serve::run(arguments),
         Command::Dev(arguments) => dev::run(arguments),
         Command::Completions(arguments) => arguments
@@ -37,7 +37,7 @@ fn main() -> ExitCode {
             .write(Arguments::command())
             .with_context(|| format!("cannot write to {}", arguments.dir().display())),
     };
-    let code = match ended {
+    let code = match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             report_error(&error, &arguments.command);
@@ -48,12 +48,12 @@ fn main() -> ExitCode {
     code
 }
 
-/// The form of the log that was asked for, also if the log could not be set up.
+/// The configured log format, for when logging could not be initialized.
 fn log_format(command: &Command) -> LogFormat {
     let format = match command {
         Command::Serve(serve) => {
-            let of_file = || log_format_in_file(serve.config.as_deref()?);
-            serve.log_format.or_else(of_file)
+            let from_file = || log_format_in_file(serve.config.as_deref()?);
+            serve.log_format.or_else(from_file)
         }
         Command::Dev(dev) => dev.log_format,
         Command::Completions(_) | Command::Man(_) => None,
@@ -61,27 +61,27 @@ fn log_format(command: &Command) -> LogFormat {
     format.unwrap_or_default()
 }
 
-/// What a settings file says of it, whatever is wrong with the rest. Nothing if it is a pipe: that was read
-/// already, and to open it again may wait for ever.
-fn log_format_in_file(settings: &Path) -> Option<LogFormat> {
-    if !settings.is_file() {
+/// Reads `log.format` from a config file, ignoring any other errors in it. A pipe is skipped: it
+/// has been consumed, and reopening it could block forever.
+fn log_format_in_file(path: &Path) -> Option<LogFormat> {
+    if !path.is_file() {
         return None;
     }
     let mut bytes = Vec::new();
-    let file = File::open(settings).ok()?;
+    let file = File::open(path).ok()?;
     file.take(MAX_CONFIG_BYTES).read_to_end(&mut bytes).ok()?;
     let text = String::from_utf8_lossy(&bytes);
-    let (top, _mistakes) = DeTable::parse_recoverable(&text);
-    let DeValue::Table(log) = top.get_ref().get("log")?.get_ref() else {
+    let (root, _errors) = DeTable::parse_recoverable(&text);
+    let DeValue::Table(log) = root.get_ref().get("log")?.get_ref() else {
         return None;
     };
     log.get("format")?.get_ref().as_str()?.parse().ok()
 }
 
-/// Says what went wrong, and why: as one line of the log, or on stderr, a line a cause, if there is no log.
+/// Logs a fatal error, or prints it and its causes to stderr if logging is not initialized.
 #[expect(
     clippy::print_stderr,
-    reason = "the last words of the process, also without a log"
+    reason = "a fatal error must be visible even without a logger"
 )]
 fn report_error(error: &anyhow::Error, command: &Command) {
     let log = || tracing::error!("{error:#}");
@@ -90,10 +90,10 @@ fn report_error(error: &anyhow::Error, command: &Command) {
         return;
     }
     if log_format(command) == LogFormat::Json {
-        // As all lines of a log in this form are.
-        let lines = tracing_subscriber::fmt().json().flatten_event(true);
-        let lines = lines.with_writer(io::stderr).finish();
-        tracing::subscriber::with_default(lines, log);
+        // Whatever parses the log expects every line to be JSON.
+        let subscriber = tracing_subscriber::fmt().json().flatten_event(true);
+        let subscriber = subscriber.with_writer(io::stderr).finish();
+        tracing::subscriber::with_default(subscriber, log);
         return;
     }
     eprintln!("ratelimitd: {error}");

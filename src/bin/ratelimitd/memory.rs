@@ -1,66 +1,66 @@
-//! How much memory keys may take. A full table evicts them to disk; a process that uses more than it may is
-//! killed or slowed down by the kernel.
+//! Sizes the key table to fit the memory that the process may use. A full table merely evicts keys
+//! to disk, whereas a process over its limit is throttled or killed.
 
 use std::path::{Path, PathBuf};
 
 use distributed_rate_limiter::config::NodeConfig;
 
-/// What a node needs beside its keys and commits: 45 MB when it does nothing, and room for connections.
+/// Memory for everything but keys and commits: 45 MB when idle, plus headroom for connections.
 const BASE_BYTES: u64 = 64 << 20;
 
-/// Commits since the last checkpoint that are in memory; what is above is in a file, unless the disk is slow.
+/// Commits since the last checkpoint stay in memory up to this size. The rest is flushed to disk,
+/// unless the disk is slow.
 const MAX_WAL_BUFFER_BYTES: u64 = 96 << 20;
 
-/// Keys get as much in any case: with less, a node would do nothing but read them back.
+/// With a smaller table, a node would do nothing but reload evicted keys.
 const MIN_TABLE_BYTES: u64 = 16 << 20;
 
-/// Has memory that is freed in pieces of a megabyte, as commits are after a checkpoint, go back to the system at
-/// once. By default glibc keeps what was freed once for later: 90 MB of 220 after a million new keys.
+/// Makes glibc return large freed blocks, such as the commits after a checkpoint, to the OS
+/// immediately. By default it retains them: 90 MB out of 220 MB after a million new keys.
 pub(crate) fn configure_allocator() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
-        const PIECE_BYTES: i32 = 512 << 10;
-        #[expect(
-            unsafe_code,
-            reason = "the allocator is told only where to take memory from"
-        )]
-        // SAFETY: it reads two numbers, and no other thread runs yet.
-        let taken = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, PIECE_BYTES) };
-        debug_assert_eq!(taken, 1, "glibc takes any size up to 32 MB");
+        const MMAP_THRESHOLD_BYTES: i32 = 512 << 10;
+        #[expect(unsafe_code, reason = "mallopt only sets an allocator parameter")]
+        // SAFETY: the arguments are plain integers, and no other thread is running yet.
+        let accepted = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES) };
+        debug_assert_eq!(accepted, 1, "glibc accepts any threshold up to 32 MB");
     }
 }
 
-/// Bytes for keys: `max_memory`, or else `usual`, or less if the process may not use so much.
-pub(crate) fn table_budget(config: &NodeConfig, usual: u64) -> u64 {
-    let limit = limit(Path::new("/"));
-    let room = room(limit, config.storage.checkpoint_bytes);
-    let by_default = usual.min(room).max(MIN_TABLE_BYTES);
-    let bytes = config.table.max_memory_bytes.unwrap_or(by_default);
-    if bytes > room {
+/// The table's memory limit: `max_memory` if it is configured, otherwise `default` capped to what
+/// is available.
+pub(crate) fn table_budget(config: &NodeConfig, default: u64) -> u64 {
+    let limit = process_memory_limit(Path::new("/"));
+    let available = available_for_table(limit, config.storage.checkpoint_bytes);
+    let capped_default = default.min(available).max(MIN_TABLE_BYTES);
+    let bytes = config.table.max_memory_bytes.unwrap_or(capped_default);
+    if bytes > available {
         tracing::warn!(
             limit_bytes = limit,
             max_memory_bytes = bytes,
-            fits = format!("{}MiB", room >> 20),
-            "the kernel may kill this node, or slow it down: max_memory, and what it needs besides, are more than the memory that it may use; give it more, or lower max_memory or checkpoint_bytes"
+            fits = format!("{}MiB", available >> 20),
+            "max_memory plus the node's overhead exceeds the available memory, so the kernel \
+             may throttle or kill this node; add memory, or lower max_memory or \
+             checkpoint_bytes"
         );
     }
     bytes
 }
 
-/// What is left for keys of `limit`.
-fn room(limit: u64, checkpoint_bytes: u64) -> u64 {
+fn available_for_table(limit: u64, checkpoint_bytes: u64) -> u64 {
     let commits = checkpoint_bytes.min(MAX_WAL_BUFFER_BYTES);
-    let left = limit.saturating_sub(BASE_BYTES).saturating_sub(commits);
-    // The table may be an eighth above its bound for a while.
-    left / 9 * 8
+    let remaining = limit.saturating_sub(BASE_BYTES).saturating_sub(commits);
+    // The table can temporarily exceed its limit by an eighth.
+    remaining / 9 * 8
 }
 
-/// Bytes that the process may use: all of the machine, or less if its control group, or one above that, says
-/// so. The files are below `root`.
-fn limit(root: &Path) -> u64 {
+/// The smallest of the machine's memory and the limits of the process's cgroup and its ancestors.
+/// `root` is the filesystem root.
+fn process_memory_limit(root: &Path) -> u64 {
     let read = |file: PathBuf| std::fs::read_to_string(file).unwrap_or_default();
-    let machine = read(root.join("proc/meminfo"));
-    let kib = machine
+    let meminfo = read(root.join("proc/meminfo"));
+    let kib = meminfo
         .lines()
         .find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix(" kB"))
         .and_then(|kib| kib.trim().parse::<u64>().ok());
@@ -72,16 +72,17 @@ fn limit(root: &Path) -> u64 {
             continue;
         };
         let (groups, files) = match controllers {
-            // Above the second one the kernel slows a process down.
+            // The kernel throttles a process above `memory.high`.
             "" => ("sys/fs/cgroup", &["memory.max", "memory.high"][..]),
             "memory" => ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..]),
             _ => continue,
         };
-        // In a container its own group may be the top, whatever its path.
+        // Inside a container the process's cgroup may be mounted as the root, whatever its path
+        // says.
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
             for file in files {
                 let bytes = read(root.join(groups).join(group).join(file));
-                // Without a limit it says `max`.
+                // An unlimited cgroup contains `max`.
                 limit = limit.min(bytes.trim().parse().unwrap_or(u64::MAX));
             }
         }
@@ -95,37 +96,37 @@ mod tests {
 
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[test]
-    fn what_is_freed_goes_back_also_from_between_what_stays() {
+    fn freed_blocks_are_returned_even_between_live_allocations() {
         let used_kib = || {
             let status = std::fs::read_to_string("/proc/self/status").unwrap();
             let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
             let kib = line.unwrap().trim().strip_suffix(" kB").unwrap();
             kib.parse::<u64>().unwrap()
         };
-        let piece = || vec![1_u8; 1 << 20];
+        let block = || vec![1_u8; 1 << 20];
         configure_allocator();
-        // Freed once, pieces of this size would be kept from now on.
-        drop(std::hint::black_box(piece()));
-        let pieces: Vec<_> = (0..64).map(|_| (piece(), vec![1_u8; 100_000])).collect();
+        // By default, freeing one block of this size makes glibc retain all later ones.
+        drop(std::hint::black_box(block()));
+        let blocks: Vec<_> = (0..64).map(|_| (block(), vec![1_u8; 100_000])).collect();
         let before = used_kib();
-        let stays: Vec<_> = pieces.into_iter().map(|(_, stays)| stays).collect();
+        let live: Vec<_> = blocks.into_iter().map(|(_, live)| live).collect();
         let freed = before.saturating_sub(used_kib());
-        assert!(freed > 60 << 10, "{freed} KiB of 64 MiB went back");
-        drop(stays);
+        assert!(freed > 60 << 10, "only {freed} KiB of 64 MiB were returned");
+        drop(live);
     }
 
     #[test]
-    fn the_lowest_limit_of_machine_and_groups_counts() {
-        let machine = ("proc/meminfo", "MemTotal:        2048 kB\nMemFree: 1 kB\n");
+    fn the_lowest_of_the_machine_and_cgroup_limits_applies() {
+        let meminfo = ("proc/meminfo", "MemTotal:        2048 kB\nMemFree: 1 kB\n");
         let nested = ("proc/self/cgroup", "0::/a/b\n");
         let container = ("proc/self/cgroup", "0::/\n");
-        let old = ("proc/self/cgroup", "9:cpu,cpuacct:/a\n5:memory:/docker/x\n");
+        let cgroup_v1 = ("proc/self/cgroup", "9:cpu,cpuacct:/a\n5:memory:/docker/x\n");
         for (files, expected) in [
-            (&[machine, nested][..], 2 << 20),
+            (&[meminfo, nested][..], 2 << 20),
             (&[], u64::MAX),
             (
                 &[
-                    machine,
+                    meminfo,
                     nested,
                     ("sys/fs/cgroup/a/memory.max", "4096\n"),
                     ("sys/fs/cgroup/a/b/memory.max", "max\n"),
@@ -134,7 +135,7 @@ mod tests {
             ),
             (
                 &[
-                    machine,
+                    meminfo,
                     nested,
                     ("sys/fs/cgroup/a/b/memory.max", "8192\n"),
                     ("sys/fs/cgroup/a/b/memory.high", "4096\n"),
@@ -142,12 +143,12 @@ mod tests {
                 4096,
             ),
             (
-                &[machine, container, ("sys/fs/cgroup/memory.max", "4096\n")],
+                &[meminfo, container, ("sys/fs/cgroup/memory.max", "4096\n")],
                 4096,
             ),
             (
                 &[
-                    old,
+                    cgroup_v1,
                     ("sys/fs/cgroup/memory/memory.limit_in_bytes", "4096\n"),
                 ],
                 4096,
@@ -159,14 +160,17 @@ mod tests {
                 std::fs::create_dir_all(file.parent().unwrap()).unwrap();
                 std::fs::write(file, text).unwrap();
             }
-            assert_eq!(limit(root.path()), expected, "{files:?}");
+            assert_eq!(process_memory_limit(root.path()), expected, "{files:?}");
         }
     }
 
     #[test]
-    fn keys_get_what_is_left_unless_max_memory_is_set() {
-        assert_eq!(room(256 << 20, 64 << 20), (128 << 20) / 9 * 8);
-        assert_eq!(room(100 << 20, 64 << 20), 0);
+    fn the_table_gets_the_available_memory_unless_max_memory_is_set() {
+        assert_eq!(
+            available_for_table(256 << 20, 64 << 20),
+            (128 << 20) / 9 * 8
+        );
+        assert_eq!(available_for_table(100 << 20, 64 << 20), 0);
         let mut config = NodeConfig::default();
         assert_eq!(table_budget(&config, 20 << 20), 20 << 20);
         config.table.max_memory_bytes = Some(1 << 50);

@@ -1,4 +1,4 @@
-//! `ratelimitd serve`: a node on its data directory, until it is told to stop.
+//! `ratelimitd serve`: runs a node until it receives a signal to stop.
 
 use std::time::Duration;
 
@@ -15,12 +15,11 @@ use tokio::time::timeout;
 use crate::signals::{SignalAction, SignalListener};
 use crate::{certificates, files, memory};
 
-/// A node that has counts in hand closes its storage if it serves within so long of a signal to stop: else the
-/// next start could take a reboot for a loss of power.
+/// After a stop signal during startup, the node gets this long to finish starting so that it can
+/// close its storage cleanly. Otherwise the next start could mistake a reboot for a power loss.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
-/// How often it is said that certificates end soon.
-const DAY: Duration = Duration::from_secs(86_400);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Runs the node until it is stopped.
 pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
@@ -30,21 +29,21 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
         ..
     } = NodeConfig::load(arguments.clone())?;
     let log = &config.log;
-    // Sends what waits at the end.
+    // Flushes pending traces when dropped.
     let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
     warn(&warnings);
-    let mut watch = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
-    let policies = match watch.load() {
-        // Nothing is made, no certificates either, where there is nothing to start with.
+    let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
+    let policies = match watcher.load() {
+        // With no stored policies to fall back on, fail before creating any files.
         Err(error) if !is_initialized(&config.data_dir) => return Err(error.into()),
         loaded => loaded,
     };
-    let mut hearing = SignalListener::start(SignalAction::Reload)?;
-    let (node, is_to_stop) = start_or_stop(options(&config)?, policies, &mut hearing)?;
-    let Some(node) = node else { return Ok(()) };
-    if is_to_stop {
-        return stop(vec![node], Duration::ZERO, hearing);
-    }
+    let mut listener = SignalListener::start(SignalAction::Reload)?;
+    let node = match start_interruptible(options(&config)?, policies, &mut listener)? {
+        Startup::Serving(node) => node,
+        Startup::Interrupted(Some(node)) => return stop(vec![node], Duration::ZERO, listener),
+        Startup::Interrupted(None) => return Ok(()),
+    };
     tracing::info!(
         address = %node.address(),
         policies = node.policy_count(),
@@ -60,44 +59,52 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
     if config.advertised_address().is_none() {
         tracing::info!(
             listen = %config.listen,
-            "other nodes cannot join this one: nothing is known that leads them here; set --advertise HOST:PORT"
+            "other nodes cannot join this one because it has no routable address; set \
+             --advertise HOST:PORT"
         );
     }
     let nodes = vec![node];
-    run_until_stopped(&nodes, &mut watch, &mut hearing);
-    stop(nodes, config.server.drain_timeout, hearing)
+    run_until_stopped(&nodes, &mut watcher, &mut listener);
+    stop(nodes, config.server.drain_timeout, listener)
 }
 
-/// Starts the node, which takes long where it waits for others or has much to recover; and whether a signal
-/// has said to stop before it served. One that was about to is returned all the same; what else has begun
-/// ends with the process: nothing was granted.
-pub(crate) fn start_or_stop(
+/// The outcome of [`start_interruptible`].
+pub(crate) enum Startup {
+    Serving(Node),
+    /// A stop signal arrived first. If the node did not finish starting either, it has granted nothing
+    /// and
+    /// can simply end with the process.
+    Interrupted(Option<Node>),
+}
+
+/// Starts a node while listening for stop signals, since joining or recovery can take a long time.
+pub(crate) fn start_interruptible(
     options: NodeOptions,
     policies: Result<Validated<PolicySet>, ConfigError>,
-    hearing: &mut SignalListener,
-) -> anyhow::Result<(Option<Node>, bool)> {
-    let (started, mut starts) = oneshot::channel();
+    listener: &mut SignalListener,
+) -> anyhow::Result<Startup> {
+    let (sender, mut receiver) = oneshot::channel();
     std::thread::Builder::new()
         .name("start".to_owned())
-        .spawn(move || drop(started.send(start(&options, policies))))?;
-    let SignalListener { runtime, signals } = hearing;
+        .spawn(move || drop(sender.send(start(&options, policies))))?;
+    let SignalListener { runtime, signals } = listener;
     runtime.block_on(async {
         tokio::select! {
             biased;
-            started = &mut starts => {
-                let node = started.context("the start has panicked")??;
-                Ok((Some(node), false))
-            }
-            signal = signals.stop() => {
-                tracing::info!(signal, "stopped before it served");
-                let started = timeout(STARTUP_GRACE, starts).await;
-                Ok((started.ok().and_then(|it| it.ok()?.ok()), true))
+            started = &mut receiver => {
+                            let node = started.context("the startup thread panicked")??;
+                            Ok(Startup::Serving(node))
+                        }
+                        signal = signals.next_stop() => {
+                            tracing::info!(signal, "startup interrupted");
+                            let started = timeout(STARTUP_GRACE, receiver).await;
+                            Ok(Startup::Interrupted(started.ok().and_then(|result| result.ok()?.ok())))
             }
         }
     })
 }
 
-/// Starts the node; if its policy file cannot be used, with the policies that it has stored.
+/// Starts the node, falling back to its stored policies if the policy file is unusable.
 fn start(
     options: &NodeOptions,
     policies: Result<Validated<PolicySet>, ConfigError>,
@@ -138,19 +145,20 @@ fn options(config: &NodeConfig) -> anyhow::Result<NodeOptions> {
     Ok(options)
 }
 
-/// Most connections over TCP: `max_connections`, if so many files may be open.
+/// `max_connections`, capped by the open-file limit.
 fn tcp_connections(config: &NodeConfig) -> usize {
-    let wanted = config.server.max_connections;
-    let room = files::max_tcp_connections(1);
+    let configured = config.server.max_connections;
+    let fd_limit = files::max_tcp_connections(1);
     let has_tcp = config.http.listen.is_some() || config.resp.listen.is_some();
-    if room < wanted && has_tcp {
+    if fd_limit < configured && has_tcp {
         tracing::warn!(
-            wanted,
-            connections = room,
-            "fewer connections over TCP are let in than max_connections says, since this process may not open so many files; raise its hard limit (ulimit -Hn, LimitNOFILE)"
+            configured,
+            connections = fd_limit,
+            "the open-file limit allows fewer TCP connections than max_connections; raise the \
+             hard limit (ulimit -Hn, LimitNOFILE)"
         );
     }
-    wanted.min(room)
+    configured.min(fd_limit)
 }
 
 fn warn(warnings: &[Diagnostic]) {
@@ -159,32 +167,32 @@ fn warn(warnings: &[Diagnostic]) {
     }
 }
 
-/// Serves until a signal says to stop, or until the storage failed and other nodes take over; takes
-/// changed policies in meanwhile, and warns of certificates that end.
+/// Blocks until a stop signal arrives or a node steps down. Meanwhile reloads policies and secrets,
+/// and warns about expiring certificates.
 pub(crate) fn run_until_stopped(
     nodes: &[Node],
-    watch: &mut PolicyFileWatcher,
-    hearing: &mut SignalListener,
+    watcher: &mut PolicyFileWatcher,
+    listener: &mut SignalListener,
 ) {
-    let SignalListener { runtime, signals } = hearing;
+    let SignalListener { runtime, signals } = listener;
     runtime.block_on(async {
-        // Its first tick is now.
-        let mut days = tokio::time::interval(DAY);
+        // The first tick fires immediately.
+        let mut certificate_checks = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
         loop {
             let loaded = tokio::select! {
-                asked = signals.next() => match asked {
+                action = signals.next() => match action {
                     SignalAction::Reload => {
                         reload_secrets(nodes);
-                        watch.load()
+                        watcher.load()
                     }
                     SignalAction::Stop(signal) => {
-                        tracing::info!(signal, "stopping: answering what was asked, then syncing");
+                        tracing::info!(signal, "stopping: finishing requests in flight, then syncing");
                         return;
                     }
                 },
-                loaded = watch.changed() => loaded,
+                loaded = watcher.changed() => loaded,
                 () = any_stepped_down(nodes) => return,
-                _now = days.tick() => {
+                _now = certificate_checks.tick() => {
                     nodes.iter().for_each(Node::log_certificate_warnings);
                     continue;
                 }
@@ -194,85 +202,85 @@ pub(crate) fn run_until_stopped(
     });
 }
 
-/// Resolves when one of the nodes has given up; it has said why.
+/// Resolves when any node steps down. The node logs the reason.
 async fn any_stepped_down(nodes: &[Node]) {
     let all = nodes.iter().map(|node| Box::pin(node.stepped_down()));
     futures_util::future::select_all(all).await;
 }
 
-/// Reads certificates, token and password again, and warns of what is there now; mistakes change nothing.
+/// Reloads certificates, token and password. Whatever fails to load keeps its old value.
 fn reload_secrets(nodes: &[Node]) {
-    let read = nodes.iter().flat_map(|node| {
+    let results = nodes.iter().flat_map(|node| {
         [
-            ("the node's certificate", node.reload_certificate()),
-            ("the certificate of HTTPS", node.reload_http_certificate()),
+            ("the node certificate", node.reload_certificate()),
+            ("the HTTPS certificate", node.reload_http_certificate()),
             ("the bearer token", node.reload_token()),
-            ("the password of [resp]", node.reload_password()),
+            ("the [resp] password", node.reload_password()),
         ]
     });
-    for (what, read) in read {
-        match read {
-            Ok(true) => tracing::info!("{what} was read again"),
-            // There is none, or the node has said that it is the same.
+    for (secret, result) in results {
+        match result {
+            Ok(true) => tracing::info!("reloaded {secret}"),
+            // Not configured, or unchanged.
             Ok(false) => {}
             Err(error) => {
                 let error = anyhow::Error::new(error);
-                tracing::error!("{what} stays the old one: {error:#}");
+                tracing::error!("cannot reload {secret}, keeping the old one: {error:#}");
             }
         }
     }
     nodes.iter().for_each(Node::log_certificate_warnings);
 }
 
-/// Has the nodes take newly read policies in; mistakes change nothing.
+/// Passes a reloaded policy file to the nodes. If it is invalid, the old policies stay active.
 fn apply_policies(nodes: &[Node], loaded: Result<Validated<PolicySet>, ConfigError>) {
     let policies = match loaded {
         Ok(policies) => policies,
         Err(error) => {
-            // The nodes log it.
-            let why = error.to_string();
+            // The nodes log the error.
+            let message = error.to_string();
             for node in nodes {
-                node.report_policy_file_error(&why);
+                node.report_policy_file_error(&message);
             }
             return;
         }
     };
     warn(&policies.warnings);
-    let put = |all, node: &Node| Ok(node.set_policies(&policies.value)? && all);
-    let in_force: Result<bool, StartError> = nodes.iter().try_fold(true, put);
-    match in_force {
+    let apply = |all, node: &Node| Ok(node.set_policies(&policies.value)? && all);
+    let all_active: Result<bool, StartError> = nodes.iter().try_fold(true, apply);
+    match all_active {
         Ok(true) => tracing::info!(
             policies = policies.value.policies.len(),
             "policies reloaded"
         ),
-        // The node has said why.
+        // The node has logged why.
         Ok(false) => {}
         Err(error) => {
-            tracing::error!(%error, "policies not reloaded; the old ones stay in force");
+            tracing::error!(%error, "cannot reload the policies; the old ones stay active");
         }
     }
 }
 
-/// Stops the nodes, the last one first; a second signal ends the process at once.
+/// Stops the nodes in reverse order. A second signal exits the process immediately.
 pub(crate) fn stop(
     nodes: Vec<Node>,
     drain: Duration,
-    hearing: SignalListener,
+    listener: SignalListener,
 ) -> anyhow::Result<()> {
     let SignalListener {
         runtime,
         mut signals,
-    } = hearing;
-    let _impatient = std::thread::Builder::new()
+    } = listener;
+    let _second_signal = std::thread::Builder::new()
         .name("second-signal".to_owned())
         .spawn(move || {
-            let signal = runtime.block_on(signals.stop());
+            let signal = runtime.block_on(signals.next_stop());
             tracing::warn!(
                 signal,
-                "stopping at once; counts are recovered at the next start"
+                "exiting immediately; counts will be recovered at the next start"
             );
             telemetry::flush();
-            #[expect(clippy::exit, reason = "a second signal means: now")]
+            #[expect(clippy::exit, reason = "a second signal must not wait for shutdown")]
             std::process::exit(1);
         });
     for node in nodes.into_iter().rev() {

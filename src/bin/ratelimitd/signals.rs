@@ -1,20 +1,20 @@
-//! Signals: when to read the policies again, and when to stop.
+//! Unix signal handling.
 
 use anyhow::Context as _;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// What a signal asks for.
+/// What the process does on a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SignalAction {
-    /// Read the policies again.
+    /// Reload the policies and secrets.
     Reload,
-    /// Stop; the name of the signal.
+    /// Shut down. Carries the signal's name.
     Stop(&'static str),
 }
 
-/// What SIGHUP asks of nodes to try out: to stop, since their terminal was closed. Started by `nohup`, they
-/// stay. To be called before the signals are taken over.
+/// What SIGHUP means for `ratelimitd dev`: the terminal was closed, so stop, unless the process
+/// runs under `nohup`. Must be called before the signal handlers are installed.
 pub(crate) fn on_closed_terminal() -> SignalAction {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status
@@ -28,18 +28,16 @@ pub(crate) fn on_closed_terminal() -> SignalAction {
     }
 }
 
-/// The signals that the node understands.
+/// The signal streams of the process.
 #[derive(Debug)]
 pub(crate) struct Signals {
     hangup: Signal,
-    /// What SIGHUP asks for.
     on_hangup: SignalAction,
     interrupt: Signal,
     terminate: Signal,
 }
 
-/// Hears signals from its creation on, and keeps each until it is asked for: none that comes while
-/// the node starts, or between two waits, is lost.
+/// Buffers signals from its creation on, so that none is lost during startup or between two waits.
 #[derive(Debug)]
 pub(crate) struct SignalListener {
     pub(crate) runtime: Runtime,
@@ -47,7 +45,7 @@ pub(crate) struct SignalListener {
 }
 
 impl SignalListener {
-    /// Takes the signals over; SIGHUP asks for `on_hangup`.
+    /// Installs the signal handlers.
     pub(crate) fn start(on_hangup: SignalAction) -> anyhow::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let signals = runtime.block_on(async { Signals::listen(on_hangup) })?;
@@ -56,9 +54,9 @@ impl SignalListener {
 }
 
 impl Signals {
-    /// Takes the signals over; must be called inside a runtime.
+    /// Must be called inside a runtime.
     fn listen(on_hangup: SignalAction) -> anyhow::Result<Self> {
-        let listen = |kind| signal(kind).context("cannot listen to signals");
+        let listen = |kind| signal(kind).context("cannot install a signal handler");
         Ok(Self {
             hangup: listen(SignalKind::hangup())?,
             on_hangup,
@@ -67,7 +65,7 @@ impl Signals {
         })
     }
 
-    /// The next one. Cancel safe.
+    /// Waits for the next signal. Cancel safe.
     pub(crate) async fn next(&mut self) -> SignalAction {
         tokio::select! {
             _ = self.hangup.recv() => self.on_hangup,
@@ -76,8 +74,8 @@ impl Signals {
         }
     }
 
-    /// The next SIGINT or SIGTERM, by its name; a SIGHUP is kept. Cancel safe.
-    pub(crate) async fn stop(&mut self) -> &'static str {
+    /// Waits for SIGINT or SIGTERM and returns its name. A SIGHUP stays buffered. Cancel safe.
+    pub(crate) async fn next_stop(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "SIGINT",
             _ = self.terminate.recv() => "SIGTERM",

@@ -15,47 +15,48 @@ use crate::table::codec::{encode_row, quarantine_row};
 use crate::table::{FuzzySnapshot, TableCapacity};
 use crate::types::NodeId;
 
-/// What so many threads recover of an engine's store, and what the table then holds.
+/// Recovers the engine's store with `threads` threads, and returns the report and the resulting
+/// rows.
 fn recovered(engine: &Engine, threads: usize) -> (RecoveryReport, BTreeMap<StateId, Vec<u8>>) {
     recovered_into(engine.table().capacity(), engine, threads)
 }
 
-/// The same, into a table of this capacity.
+/// Like [`recovered`], into a table of the given capacity.
 fn recovered_into(
     capacity: TableCapacity,
     engine: &Engine,
     threads: usize,
 ) -> (RecoveryReport, BTreeMap<StateId, Vec<u8>>) {
-    recovered_if_read(capacity, engine, threads).unwrap()
+    try_recover_into(capacity, engine, threads).unwrap()
 }
 
-/// The same, if the store can be read.
-fn recovered_if_read(
+/// Like [`recovered_into`], but returns `None` if a read fails.
+fn try_recover_into(
     capacity: TableCapacity,
     engine: &Engine,
     threads: usize,
 ) -> Option<(RecoveryReport, BTreeMap<StateId, Vec<u8>>)> {
     let table = Table::new(capacity, 1, NodeId(1), Arc::default());
     Slot::all().for_each(|slot| table.load_without_manifest(slot));
-    let mut sink = TableLoader::new(&table, &**engine.store(), SlotTime::ZERO);
-    sink.threads = threads;
-    let recovery = recover(&**engine.store(), &mut sink).ok()?;
-    let mut copy = FuzzySnapshot::new(Slot::all().collect());
+    let mut loader = TableLoader::new(&table, &**engine.store(), SlotTime::ZERO);
+    loader.threads = threads;
+    let report = recover(&**engine.store(), &mut loader).ok()?;
+    let mut snapshot = FuzzySnapshot::new(Slot::all().collect());
     let (stored, mut rows) = (engine.slots().stored_rows(), Vec::new());
-    while table.export_fuzzy(&mut copy, stored, &mut rows).ok()? {}
-    Some((recovery, rows.into_iter().collect()))
+    while table.export_fuzzy(&mut snapshot, stored, &mut rows).ok()? {}
+    Some((report, rows.into_iter().collect()))
 }
 
 #[tokio::test]
-async fn however_many_threads_load_them_the_same_rows_are_there_and_the_same_are_damaged() {
+async fn the_thread_count_does_not_affect_which_rows_are_loaded_or_reported_corrupt() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
-    assert!(check_all(&engine).iter().all(|it| *it == Ok(true)));
+    assert!(check_all(&engine).iter().all(|result| *result == Ok(true)));
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
     let mut rows: Vec<StateRow> = Vec::new();
-    let mut note = |id, row: &[u8]| rows.push((id, row.to_vec()));
-    engine.store().scan_states(ALL_IDS, &mut note).unwrap();
+    let mut collect = |id, row: &[u8]| rows.push((id, row.to_vec()));
+    engine.store().scan_states(ALL_IDS, &mut collect).unwrap();
     let lost = rows[1].0;
     rows[1].1 = quarantine_row(lost, engine.now());
     let damaged = rows.iter_mut().step_by(5).map(|(id, row)| {
@@ -66,18 +67,18 @@ async fn however_many_threads_load_them_the_same_rows_are_there_and_the_same_are
     engine.store().put_states(&rows).unwrap();
 
     let first = recovered(&engine, 1);
-    let (recovery, held) = &first;
-    assert_eq!(recovery.bad_rows, damaged);
-    assert_eq!(recovery.rows, (rows.len() - damaged.len()) as u64);
+    let (report, loaded) = &first;
+    assert_eq!(report.bad_rows, damaged);
+    assert_eq!(report.rows, (rows.len() - damaged.len()) as u64);
     rows.retain(|(id, _)| !damaged.contains(id));
-    assert!(held.keys().eq(rows.iter().map(|(id, _)| id)));
+    assert!(loaded.keys().eq(rows.iter().map(|(id, _)| id)));
     for threads in 2..=MAX_THREADS {
         assert_eq!(recovered(&engine, threads), first, "{threads} threads");
     }
 }
 
 #[tokio::test]
-async fn a_commit_on_top_of_a_damaged_row_denies_no_other_key() {
+async fn a_commit_on_top_of_a_corrupt_row_quarantines_no_other_key() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = policies(Durability::Process);
     let other = set.policies["api"].clone();
@@ -95,18 +96,18 @@ async fn a_commit_on_top_of_a_damaged_row_denies_no_other_key() {
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.committer().flush().await.unwrap();
 
-    // Rows stay in the store, and are fetched when a commit changes their states.
+    // With no capacity, rows stay in the store and are read when a commit changes them.
     let capacity = TableCapacity {
         max_keys: 0,
         ..engine.table().capacity()
     };
-    let (recovery, _) = recovered_into(capacity, &engine, 1);
-    assert_eq!(recovery.records, 1);
-    assert_eq!((recovery.lost_commits, recovery.bad_rows), (None, vec![id]));
+    let (report, _) = recovered_into(capacity, &engine, 1);
+    assert_eq!(report.records, 1);
+    assert_eq!((report.lost_commits, report.bad_rows), (None, vec![id]));
 }
 
 #[tokio::test]
-async fn reads_that_fail_cost_a_start_or_deny_a_key_but_cost_no_counts() {
+async fn failed_reads_abort_recovery_or_quarantine_the_key_but_lose_no_counts() {
     let store = Arc::new(MemoryStore::new());
     let engine = open_on(&store, &policies(Durability::Process));
     for _ in 0..2 {
@@ -121,23 +122,23 @@ async fn reads_that_fail_cost_a_start_or_deny_a_key_but_cost_no_counts() {
         max_keys: 0,
         ..engine.table().capacity()
     };
-    let (_, whole) = recovered_into(capacity, &engine, 1);
-    assert_eq!(whole.len(), 1);
-    let key: Vec<StateId> = whole.keys().copied().collect();
+    let (_, intact) = recovered_into(capacity, &engine, 1);
+    assert_eq!(intact.len(), 1);
+    let key: Vec<StateId> = intact.keys().copied().collect();
     let mut denied = 0;
     for nth in 1..20 {
         store.fail_read(nth);
-        if let Some((recovery, rows)) = recovered_if_read(capacity, &engine, 1) {
+        if let Some((report, rows)) = try_recover_into(capacity, &engine, 1) {
             assert_eq!(
-                (recovery.bad_rows, rows),
-                (vec![], whole.clone()),
+                (report.bad_rows, rows),
+                (vec![], intact.clone()),
                 "read {nth} failed"
             );
         }
         store.fail_reads(nth, MAX_READ_ATTEMPTS as u64);
-        if let Some((recovery, rows)) = recovered_if_read(capacity, &engine, 1) {
-            let is_denied = recovery.bad_rows == key;
-            assert!(is_denied || rows == whole, "reads from {nth} on failed");
+        if let Some((report, rows)) = try_recover_into(capacity, &engine, 1) {
+            let is_denied = report.bad_rows == key;
+            assert!(is_denied || rows == intact, "reads from {nth} on failed");
             denied += u64::from(is_denied);
         }
     }
@@ -145,7 +146,7 @@ async fn reads_that_fail_cost_a_start_or_deny_a_key_but_cost_no_counts() {
 }
 
 #[tokio::test]
-async fn more_windows_than_there_are_numbers_for_harm_no_start_once_they_have_expired() {
+async fn expired_rows_with_more_layouts_than_the_registry_holds_do_not_affect_startup() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
     let counted = |window_ms: u64| {
@@ -163,12 +164,12 @@ async fn more_windows_than_there_are_numbers_for_harm_no_start_once_they_have_ex
     };
     let rows: Vec<StateRow> = (5_000..75_000).map(counted).collect();
     engine.store().put_states(&rows).unwrap();
-    // The slot clock has come this far.
+    // Advance the stored slot clock past all of the windows.
     let stamp = [100_000_u64, 0, 0].map(u64::to_le_bytes).concat();
     engine.store().put_meta("clock", &stamp).unwrap();
     drop(engine);
 
     let engine = open_with(dir.path(), &policies(Durability::Process));
     assert_eq!(engine.quarantine().since(engine.now()), None);
-    assert!(check_all(&engine).iter().all(|it| *it == Ok(true)));
+    assert!(check_all(&engine).iter().all(|result| *result == Ok(true)));
 }

@@ -2,15 +2,15 @@ use proptest::collection::btree_map;
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::OnEvicted;
 use crate::engine::metrics::CounterBatch;
-use crate::engine::response::CheckMode;
 use crate::engine::test_util::open_with;
+use crate::engine::{CheckMode, OnEvicted};
 use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
 
 const MINUTE_MS: u64 = 60_000;
 
-/// The set that holds `api` to 100 a minute, if it is configured, and lets requests bring limits.
+/// A set that allows inline limits. If `configured`, it also has the policy `api` at 100 per
+/// minute.
 fn set(configured: bool) -> PolicySet {
     let mut set = PolicySet {
         allow_request_limits: true,
@@ -23,15 +23,15 @@ fn set(configured: bool) -> PolicySet {
     set
 }
 
-/// Brings this many permits a minute along under `name`.
-fn bring(
+/// Uses an inline policy of `permits` per minute.
+fn use_inline(
     policies: &PolicyRegistry,
-    shapes: &LayoutRegistry,
+    layouts: &LayoutRegistry,
     name: &str,
     permits: u64,
 ) -> Arc<ActivePolicy> {
-    let brought = policies.get_or_insert_inline(name, &[(permits, MINUTE_MS)], shapes, |_| Ok(()));
-    brought.unwrap()
+    let inline = policies.get_or_insert_inline(name, &[(permits, MINUTE_MS)], layouts, |_| Ok(()));
+    inline.unwrap()
 }
 
 fn names(policies: &PolicyRegistry) -> Vec<String> {
@@ -40,153 +40,153 @@ fn names(policies: &PolicyRegistry) -> Vec<String> {
 }
 
 #[test]
-fn who_reads_the_policies_in_force_writes_to_no_memory_that_others_read() {
+fn readers_do_not_touch_the_snapshots_reference_count() {
     let policies = PolicyRegistry::new(KeyHasher::new(&[7; 16]));
     let (one, _other) = (policies.current(), policies.current());
-    assert_eq!(Arc::strong_count(&one), 1, "readers are counted");
+    assert_eq!(Arc::strong_count(&one), 1, "readers must not be counted");
 }
 
 #[test]
-fn limits_that_a_request_brings_never_replace_a_policy_that_was_configured_meanwhile() {
-    let (policies, shapes) = (
+fn an_inline_policy_never_replaces_a_concurrently_configured_one() {
+    let (policies, layouts) = (
         PolicyRegistry::new(KeyHasher::new(&[7; 16])),
         LayoutRegistry::default(),
     );
-    policies.replace(&set(false), &shapes).unwrap();
+    policies.replace(&set(false), &layouts).unwrap();
     let configure = |_| {
-        policies.replace(&set(true), &shapes).unwrap();
+        policies.replace(&set(true), &layouts).unwrap();
         Ok(())
     };
     let limits = [(1_000_000, MINUTE_MS)];
-    let brought = policies.get_or_insert_inline("api", &limits, &shapes, configure);
-    assert!(matches!(brought, Err(WireError::InvalidInlineLimit { .. })));
+    let inline = policies.get_or_insert_inline("api", &limits, &layouts, configure);
+    assert!(matches!(inline, Err(WireError::InvalidInlineLimit { .. })));
     assert!(!policies.current().named("api").unwrap().is_inline);
 }
 
 #[test]
-fn ever_new_windows_of_requests_leave_room_for_those_that_are_configured() {
-    let (policies, shapes) = (
+fn inline_layouts_leave_room_for_configured_policies() {
+    let (policies, layouts) = (
         PolicyRegistry::new(KeyHasher::new(&[7; 16])),
         LayoutRegistry::default(),
     );
-    policies.replace(&set(false), &shapes).unwrap();
-    let refused = (MINUTE_MS + 1..)
+    policies.replace(&set(false), &layouts).unwrap();
+    let rejected = (MINUTE_MS + 1..)
         .map(|window_ms| {
-            policies.get_or_insert_inline("own", &[(1, window_ms)], &shapes, |_| Ok(()))
+            policies.get_or_insert_inline("own", &[(1, window_ms)], &layouts, |_| Ok(()))
         })
         .find_map(Result::err);
     assert!(matches!(
-        refused,
+        rejected,
         Some(WireError::InvalidInlineLimit { .. })
     ));
-    policies.replace(&set(true), &shapes).unwrap();
+    policies.replace(&set(true), &layouts).unwrap();
 }
 
 #[test]
-fn windows_that_were_in_use_make_room_for_new_ones_and_those_that_are_keep_their_shapes() {
-    let (policies, shapes) = (
+fn unused_layouts_are_released_and_used_ones_are_kept() {
+    let (policies, layouts) = (
         PolicyRegistry::new(KeyHasher::new(&[7; 16])),
         LayoutRegistry::default(),
     );
-    policies.replace(&set(true), &shapes).unwrap();
-    let bring =
-        |window_ms| policies.get_or_insert_inline("own", &[(1, window_ms)], &shapes, |_| Ok(()));
-    let refused = (2 * MINUTE_MS..3 * MINUTE_MS).find(|window_ms| bring(*window_ms).is_err());
-    let refused = refused.unwrap();
-    // A request that is being decided may go by a set that was replaced.
+    policies.replace(&set(true), &layouts).unwrap();
+    let use_inline =
+        |window_ms| policies.get_or_insert_inline("own", &[(1, window_ms)], &layouts, |_| Ok(()));
+    let rejected = (2 * MINUTE_MS..3 * MINUTE_MS).find(|window_ms| use_inline(*window_ms).is_err());
+    let rejected = rejected.unwrap();
+    // A request in flight may still use a replaced snapshot.
     let before = policies.current();
-    shapes.release(std::iter::empty());
-    for window_ms in (refused..).take(100) {
-        bring(window_ms).unwrap();
+    layouts.release(std::iter::empty());
+    for window_ms in (rejected..).take(100) {
+        use_inline(window_ms).unwrap();
     }
     for set in [before, policies.current()] {
         for policy in set.all() {
-            let plan = policy.limits_for("key");
+            let resolved = policy.limits_for("key");
             assert_eq!(
-                shapes.get(plan.layout),
-                WindowLayout::from_limits(&plan.limits)
+                layouts.get(resolved.layout),
+                WindowLayout::from_limits(&resolved.limits)
             );
         }
     }
 }
 
 #[test]
-fn names_that_hold_all_windows_there_can_be_give_way_to_new_ones() {
-    let (policies, shapes) = (
+fn inline_policies_are_evicted_when_the_layouts_run_out() {
+    let (policies, layouts) = (
         PolicyRegistry::new(KeyHasher::new(&[7; 16])),
         LayoutRegistry::default(),
     );
     let mut set = set(false);
     set.max_policies = 10_000;
-    policies.replace(&set, &shapes).unwrap();
-    let bring = |window_ms: u64| {
+    policies.replace(&set, &layouts).unwrap();
+    let use_inline = |window_ms: u64| {
         let name = format!("own-{window_ms}");
-        let brought = policies.get_or_insert_inline(&name, &[(1, window_ms)], &shapes, |_| Ok(()));
-        brought.is_ok()
+        let inline = policies.get_or_insert_inline(&name, &[(1, window_ms)], &layouts, |_| Ok(()));
+        inline.is_ok()
     };
-    let refused = (MINUTE_MS..2 * MINUTE_MS).find(|window_ms| !bring(*window_ms));
-    let refused = refused.unwrap();
-    shapes.release(std::iter::empty());
-    assert!(bring(refused), "one name has given way");
-    assert!(!bring(refused + 1));
+    let rejected = (MINUTE_MS..2 * MINUTE_MS).find(|window_ms| !use_inline(*window_ms));
+    let rejected = rejected.unwrap();
+    layouts.release(std::iter::empty());
+    assert!(use_inline(rejected), "one policy was evicted");
+    assert!(!use_inline(rejected + 1));
 }
 
 #[test]
-fn where_no_room_is_left_the_name_that_a_request_brought_first_gives_way_and_no_configured_one() {
-    let (policies, shapes) = (
+fn at_max_policies_the_oldest_inline_policy_is_evicted_and_never_a_configured_one() {
+    let (policies, layouts) = (
         PolicyRegistry::new(KeyHasher::new(&[7; 16])),
         LayoutRegistry::default(),
     );
     let mut set = set(true);
     set.max_policies = 3;
-    policies.replace(&set, &shapes).unwrap();
-    for (name, in_force) in [
+    policies.replace(&set, &layouts).unwrap();
+    for (name, active) in [
         ("b", &["api", "b"][..]),
         ("a", &["a", "api", "b"]),
         ("c", &["a", "api", "c"]),
         ("a", &["a", "api", "c"]),
         ("b", &["api", "b", "c"]),
     ] {
-        bring(&policies, &shapes, name, 5);
-        assert_eq!(names(&policies), in_force, "after {name}");
+        use_inline(&policies, &layouts, name, 5);
+        assert_eq!(names(&policies), active, "after {name}");
     }
     set.max_policies = 2;
-    policies.replace(&set, &shapes).unwrap();
+    policies.replace(&set, &layouts).unwrap();
     assert_eq!(names(&policies), ["api", "b"]);
-    bring(&policies, &shapes, "a", 5);
+    use_inline(&policies, &layouts, "a", 5);
     assert_eq!(names(&policies), ["a", "api"]);
     set.max_policies = 1;
-    policies.replace(&set, &shapes).unwrap();
-    let refused = policies.get_or_insert_inline("a", &[(5, MINUTE_MS)], &shapes, |_| Ok(()));
-    assert_eq!(refused.unwrap_err(), WireError::TooManyPolicies { max: 1 });
+    policies.replace(&set, &layouts).unwrap();
+    let rejected = policies.get_or_insert_inline("a", &[(5, MINUTE_MS)], &layouts, |_| Ok(()));
+    assert_eq!(rejected.unwrap_err(), WireError::TooManyPolicies { max: 1 });
     assert_eq!(names(&policies), ["api"]);
 }
 
 #[test]
-fn limits_that_alternate_under_one_name_each_hold_at_once_and_copy_no_other_policy() {
-    let (policies, shapes) = (
+fn changing_an_inline_limit_applies_immediately_and_copies_no_other_policy() {
+    let (policies, layouts) = (
         PolicyRegistry::new(KeyHasher::new(&[7; 16])),
         LayoutRegistry::default(),
     );
-    policies.replace(&set(true), &shapes).unwrap();
+    policies.replace(&set(true), &layouts).unwrap();
     for n in 0..100 {
-        bring(&policies, &shapes, &format!("own-{n}"), 5);
+        use_inline(&policies, &layouts, &format!("own-{n}"), 5);
     }
     let before = policies.current();
     for permits in [7, 9, 7] {
-        let brought = bring(&policies, &shapes, "own-50", permits);
-        assert_eq!(brought.policy.limits.min_permits(), permits);
+        let inline = use_inline(&policies, &layouts, "own-50", permits);
+        assert_eq!(inline.policy.limits.min_permits(), permits);
         let now = policies.current();
-        assert!(Arc::ptr_eq(now.named("own-50").unwrap(), &brought));
+        assert!(Arc::ptr_eq(now.named("own-50").unwrap(), &inline));
         let earlier = before.named("own-50").unwrap();
-        assert!(Arc::ptr_eq(&earlier.counters, &brought.counters));
-        // A copy of the set would hold each of them a second time.
+        assert!(Arc::ptr_eq(&earlier.counters, &inline.counters));
+        // A deep copy of the map would hold a second reference to each policy.
         assert!(before.all().all(|policy| Arc::strong_count(policy) == 1));
     }
 }
 
 #[tokio::test]
-async fn however_many_names_requests_bring_the_metrics_tell_one_sum_of_them() {
+async fn all_inline_policies_share_one_metric_label() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = set(true);
     set.max_policies = 3;
@@ -198,53 +198,61 @@ async fn however_many_names_requests_bring_the_metrics_tell_one_sum_of_them() {
             limits: vec![(1, MINUTE_MS)],
         };
         let target = PolicyKey { policy, key: "key" };
-        let asks = [CheckRequest { target, cost: 1 }];
-        engine.check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut Vec::new());
+        let requests = [CheckRequest { target, cost: 1 }];
+        engine.check_batch(
+            &requests,
+            CheckMode::Consume,
+            OnEvicted::Load,
+            &mut Vec::new(),
+        );
     }
-    let figures = engine.policies().metrics();
-    let told: Vec<_> = figures.iter().map(|it| (&*it.policy, it.allowed)).collect();
-    assert_eq!(told, [(INLINE_POLICIES_LABEL, 20), ("api", 0)]);
+    let metrics = engine.policies().metrics();
+    let allowed: Vec<_> = metrics
+        .iter()
+        .map(|metrics| (&*metrics.policy, metrics.allowed))
+        .collect();
+    assert_eq!(allowed, [(INLINE_POLICIES_LABEL, 20), ("api", 0)]);
     assert!(!is_policy_name(INLINE_POLICIES_LABEL));
 }
 
 #[tokio::test]
-async fn a_batch_of_many_names_that_requests_bring_is_told_to_the_metrics_at_once() {
+async fn a_batch_of_different_inline_policies_updates_the_counters_once() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &set(true));
     let decision = engine.check_one("api", "key", 1).decision;
-    let bring = |name| engine.inline_policy(name, &[(1, MINUTE_MS)]).unwrap();
-    let brought = ["one", "two", "three"].map(bring);
-    let told = || engine.policies().metrics()[0].allowed;
-    let mut run = CounterBatch::default();
-    for policy in &brought {
-        run.record(&policy.counters, &decision);
-        assert_eq!(told(), 0);
+    let use_inline = |name| engine.inline_policy(name, &[(1, MINUTE_MS)]).unwrap();
+    let inline = ["one", "two", "three"].map(use_inline);
+    let allowed = || engine.policies().metrics()[0].allowed;
+    let mut batch = CounterBatch::default();
+    for policy in &inline {
+        batch.record(&policy.counters, &decision);
+        assert_eq!(allowed(), 0);
     }
-    drop(run);
-    assert_eq!(told(), 3);
+    drop(batch);
+    assert_eq!(allowed(), 3);
 }
 
 #[tokio::test]
-async fn the_counts_of_a_name_that_gave_way_hold_when_a_request_brings_it_again() {
+async fn the_counts_of_an_evicted_inline_policy_apply_when_it_returns() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = set(true);
     set.max_policies = 2;
     let engine = open_with(dir.path(), &set);
-    let bring = |name| engine.inline_policy(name, &[(1, 60 * MINUTE_MS)]).unwrap();
+    let use_inline = |name| engine.inline_policy(name, &[(1, 60 * MINUTE_MS)]).unwrap();
     let check = |name| {
         engine
             .check_one(name, "key", 1)
             .decision
-            .map(|it| it.allowed)
+            .map(|decision| decision.allowed)
     };
-    bring("first");
+    use_inline("first");
     assert_eq!(check("first"), Ok(true));
-    bring("second");
+    use_inline("second");
     assert!(matches!(
         check("first"),
         Err(WireError::UnknownPolicy { .. })
     ));
-    bring("first");
+    use_inline("first");
     assert_eq!(check("first"), Ok(false));
 }
 
@@ -254,15 +262,15 @@ fn any_limits() -> impl Strategy<Value = Limits> {
 
 proptest! {
     #[test]
-    fn a_check_is_held_to_the_limits_that_its_policy_has_for_the_key(
+    fn resolved_limits_match_the_policys_limits_for_the_key(
         limits in any_limits(),
         exact in btree_map("[aé]{1,3}", any_limits(), 0..4),
         prefixes in btree_map("[aé]{1,3}", any_limits(), 0..4),
         key in "[aé]{1,4}",
     ) {
         let policy = Policy { exact, prefixes, ..Policy::new(limits) };
-        let (hasher, shapes) = (KeyHasher::new(&[7; 16]), LayoutRegistry::default());
-        let active = ActivePolicy::new("api", policy, false, &hasher, &shapes).unwrap();
+        let (hasher, layouts) = (KeyHasher::new(&[7; 16]), LayoutRegistry::default());
+        let active = ActivePolicy::new("api", policy, false, &hasher, &layouts).unwrap();
         prop_assert_eq!(&active.limits_for(&key).limits, active.policy.limits_for(&key));
     }
 }

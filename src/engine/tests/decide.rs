@@ -1,14 +1,14 @@
-use crate::engine::decide::OnEvicted;
-use crate::engine::metrics::DegradedReason;
-use crate::engine::response::CheckMode;
+//! Degraded decisions, shadow mode, and what the counters record.
+
 use crate::engine::test_util::{open_with, policies};
+use crate::engine::{CheckMode, DegradedReason, OnEvicted};
 use crate::policy::{Durability, Limit, OnFailure, Policy, PolicySet};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireSource};
 use crate::protocol::error::WireError;
 use crate::storage::store::{StoreError, StoreOp};
 
 #[tokio::test]
-async fn when_the_storage_has_failed_a_policy_in_shadow_mode_lets_pass_and_others_refuse() {
+async fn after_a_storage_failure_shadow_policies_allow_and_others_fail() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = PolicySet::default();
     for (name, shadow) in [("plain", false), ("trial", true)] {
@@ -22,25 +22,21 @@ async fn when_the_storage_has_failed_a_policy_in_shadow_mode_lets_pass_and_other
         operation: StoreOp::Append,
         source: "injected".into(),
     });
-    let passed = engine.check_one("trial", "key", 1).decision.unwrap();
-    assert!(passed.allowed && passed.source == WireSource::Degraded);
-    let refused = engine.check_one("plain", "key", 1).decision;
-    assert_eq!(refused, Err(WireError::StorageFailed));
-    let place = DegradedReason::ALL
-        .iter()
-        .position(|it| *it == DegradedReason::StorageFailed)
-        .unwrap();
+    let decision = engine.check_one("trial", "key", 1).decision.unwrap();
+    assert!(decision.allowed && decision.source == WireSource::Degraded);
+    let rejected = engine.check_one("plain", "key", 1).decision;
+    assert_eq!(rejected, Err(WireError::StorageFailed));
     for policy in engine.policies().metrics() {
-        let told = policy.degraded_by_reason[place];
+        let counts = policy.degraded_by_reason[DegradedReason::StorageFailed as usize];
         let expected = (u64::from(policy.policy == "trial"), 0);
-        assert_eq!((told.allowed, told.denied), expected);
+        assert_eq!((counts.allowed, counts.denied), expected);
     }
     let status = engine.status();
     assert_eq!((status.degraded, status.errors), (1, 1));
 }
 
 #[tokio::test]
-async fn without_the_counts_shadow_mode_tells_a_denial_only_where_the_policy_denies() {
+async fn degraded_shadow_mode_reports_a_denial_only_if_on_failure_is_deny() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = PolicySet::default();
     let cases = [("closed", OnFailure::Deny), ("open", OnFailure::Allow)];
@@ -55,14 +51,14 @@ async fn without_the_counts_shadow_mode_tells_a_denial_only_where_the_policy_den
         source: "injected".into(),
     });
     for (name, on_failure) in cases {
-        let passed = engine.check_one(name, "key", 1).decision.unwrap();
-        let told = (passed.allowed, passed.shadow_denied);
-        assert_eq!(told, (true, on_failure == OnFailure::Deny), "{name}");
+        let decision = engine.check_one(name, "key", 1).decision.unwrap();
+        let actual = (decision.allowed, decision.shadow_denied);
+        assert_eq!(actual, (true, on_failure == OnFailure::Deny), "{name}");
     }
 }
 
 #[tokio::test]
-async fn a_policy_in_shadow_mode_lets_a_cost_above_its_limit_pass() {
+async fn shadow_mode_allows_a_cost_above_the_limit() {
     let dir = tempfile::tempdir().unwrap();
     let mut policy = Policy::new("3/hour".parse::<Limit>().unwrap());
     policy.shadow = true;
@@ -70,11 +66,11 @@ async fn a_policy_in_shadow_mode_lets_a_cost_above_its_limit_pass() {
     set.policies.insert("trial".to_owned(), policy);
     let engine = open_with(dir.path(), &set);
     for (cost, shadow_denied, remaining) in [(4, true, 3), (1, false, 2), (4, true, 2)] {
-        let passed = engine.check_one("trial", "key", cost).decision.unwrap();
-        assert!(passed.allowed, "{passed:?}");
-        let told = (passed.shadow_denied, passed.remaining);
-        assert_eq!(told, (shadow_denied, remaining), "a cost of {cost}");
-        assert_eq!((passed.limit, passed.retry_after_ms), (3, 0));
+        let decision = engine.check_one("trial", "key", cost).decision.unwrap();
+        assert!(decision.allowed, "{decision:?}");
+        let actual = (decision.shadow_denied, decision.remaining);
+        assert_eq!(actual, (shadow_denied, remaining), "a cost of {cost}");
+        assert_eq!((decision.limit, decision.retry_after_ms), (3, 0));
     }
 }
 
@@ -85,22 +81,27 @@ async fn a_cost_above_the_limit_counts_as_denied_and_not_as_an_error() {
     let limit: Limit = "3/hour".parse().unwrap();
     set.policies.insert("api".to_owned(), Policy::new(limit));
     let engine = open_with(dir.path(), &set);
-    let (asks, mut answers) = ([CheckRequest::named("api", "key", 4)], Vec::new());
-    engine.check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut answers);
+    let (requests, mut decisions) = ([CheckRequest::named("api", "key", 4)], Vec::new());
+    engine.check_batch(
+        &requests,
+        CheckMode::Consume,
+        OnEvicted::Load,
+        &mut decisions,
+    );
     let above = WireError::CostAboveLimit { cost: 4, limit: 3 };
-    assert_eq!(answers[0].decision, Err(above));
+    assert_eq!(decisions[0].decision, Err(above));
     assert_eq!(engine.policies().metrics()[0].denied, 1);
     let status = engine.status();
     assert_eq!((status.denials, status.errors), (1, 0));
 }
 
 #[tokio::test]
-async fn without_its_counts_a_key_is_told_the_limit_that_holds_for_it() {
+async fn a_degraded_decision_reports_the_keys_override() {
     let dir = tempfile::tempdir().unwrap();
     let limit = |text: &str| text.parse::<Limit>().unwrap();
     let mut policy = Policy::new(limit("5/hour"));
-    let own = limit("9/hour").into();
-    policy.exact.insert("own".to_owned(), own);
+    let override_limits = limit("9/hour").into();
+    policy.exact.insert("own".to_owned(), override_limits);
     let mut set = PolicySet::default();
     set.policies.insert("api".to_owned(), policy);
     let engine = open_with(dir.path(), &set);
@@ -109,26 +110,26 @@ async fn without_its_counts_a_key_is_told_the_limit_that_holds_for_it() {
     for (key, expected) in [("own", 9), ("other", 5)] {
         let denied = engine.check_one("api", key, 1).decision.unwrap();
         assert_eq!((denied.allowed, denied.limit), (false, expected));
-        let unowned = engine
+        let unreachable = engine
             .owner_unreachable(&CheckRequest::named("api", key, 1))
             .unwrap();
-        assert_eq!((unowned.allowed, unowned.limit), (false, expected));
+        assert_eq!((unreachable.allowed, unreachable.limit), (false, expected));
     }
 }
 
 #[tokio::test]
-async fn a_reservation_refused_for_its_cost_is_a_denial_and_one_that_has_ended_no_error() {
+async fn an_oversized_reservation_and_an_unknown_cancel_do_not_count_as_errors() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
-    let ask = CheckRequest::named("api", "key", 4);
-    let target = ask.target.clone();
+    let check = CheckRequest::named("api", "key", 4);
+    let target = check.target.clone();
     let reserve = RequestBody::Reserve {
-        check: ask,
+        check,
         ttl_ms: 1000,
     };
-    let (refused, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
+    let (rejected, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
     let expected = WireError::CostAboveLimit { cost: 4, limit: 3 };
-    assert_eq!(refused, ResponseBody::Failed(expected));
+    assert_eq!(rejected, ResponseBody::Failed(expected));
     let cancel = RequestBody::Cancel {
         target,
         reservation: 7,
@@ -140,19 +141,18 @@ async fn a_reservation_refused_for_its_cost_is_a_denial_and_one_that_has_ended_n
 }
 
 #[tokio::test]
-async fn a_key_with_many_open_reservations_is_refused_another() {
+async fn a_key_has_at_most_64_open_reservations() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
-    let ask = CheckRequest::named("api", "key", 0);
     let reserve = RequestBody::Reserve {
-        check: ask,
+        check: CheckRequest::named("api", "key", 0),
         ttl_ms: 60_000,
     };
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for _ in 0..=64 {
-        answers.push(engine.execute(&reserve, OnEvicted::Defer).unwrap().0);
+        responses.push(engine.execute(&reserve, OnEvicted::Defer).unwrap().0);
     }
-    let refused = ResponseBody::Failed(WireError::TooManyReservations { max: 64 });
-    let at = answers.iter().position(|answer| *answer == refused);
-    assert_eq!((at, engine.status().errors), (Some(64), 1));
+    let rejected = ResponseBody::Failed(WireError::TooManyReservations { max: 64 });
+    let first_rejected = responses.iter().position(|response| *response == rejected);
+    assert_eq!((first_rejected, engine.status().errors), (Some(64), 1));
 }

@@ -1,11 +1,10 @@
-//! Keys that were evicted: left over by who must not wait, and never forgotten.
+//! Evicted keys are deferred or reloaded, and never lose their counts.
 
 use std::iter;
 use std::sync::Arc;
 
-use crate::engine::response::CheckMode;
 use crate::engine::test_util::{check_all, open_on, open_with, policies};
-use crate::engine::{Engine, OnEvicted};
+use crate::engine::{CheckMode, Engine, OnEvicted};
 use crate::policy::{Durability, OnFailure};
 use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource};
 use crate::protocol::error::WireError;
@@ -14,32 +13,37 @@ use crate::storage::store::Store as _;
 use crate::table::ExportError;
 use crate::types::SlotSet;
 
-fn ask(key: &str) -> CheckRequest<'_> {
+fn request(key: &str) -> CheckRequest<'_> {
     CheckRequest::named("api", key, 1)
 }
 
-/// How many of these checks are left over by who must not wait.
-fn left_over(engine: &Engine, keys: &[String]) -> usize {
-    let asks: Vec<_> = keys.iter().map(|key| ask(key)).collect();
-    let mut answers = Vec::new();
-    let late = engine.check_batch(&asks, CheckMode::Consume, OnEvicted::Defer, &mut answers);
-    assert_eq!(answers.len(), keys.len());
-    late.len()
+/// Checks `keys` with [`OnEvicted::Defer`] and returns how many were deferred.
+fn count_deferred(engine: &Engine, keys: &[String]) -> usize {
+    let requests: Vec<_> = keys.iter().map(|key| request(key)).collect();
+    let mut decisions = Vec::new();
+    let deferred = engine.check_batch(
+        &requests,
+        CheckMode::Consume,
+        OnEvicted::Defer,
+        &mut decisions,
+    );
+    assert_eq!(decisions.len(), keys.len());
+    deferred.len()
 }
 
 #[tokio::test]
-async fn what_only_the_store_can_tell_is_left_over_and_then_read() {
+async fn evicted_keys_are_deferred_and_then_loaded() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
     for _ in 0..3 {
-        assert!(check_all(&engine).iter().all(|it| *it == Ok(true)));
+        assert!(check_all(&engine).iter().all(|result| *result == Ok(true)));
     }
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();
     assert!(engine.table().evict_all(engine.now()) > 0);
     let keys: Vec<String> = (0..40).map(|n| format!("key-{n}")).collect();
     let grants = engine.table().counters().grants;
-    assert_eq!(left_over(&engine, &keys), keys.len());
+    assert_eq!(count_deferred(&engine, &keys), keys.len());
     assert_eq!(
         engine.table().counters().grants,
         grants,
@@ -49,18 +53,22 @@ async fn what_only_the_store_can_tell_is_left_over_and_then_read() {
         target: PolicyKey::named("api", "key-7"),
     };
     assert!(engine.execute(&reset, OnEvicted::Defer).is_none());
-    assert!(check_all(&engine).iter().all(|it| *it == Ok(false)));
-    assert_eq!(left_over(&engine, &keys), 0, "they are here again");
+    assert!(check_all(&engine).iter().all(|result| *result == Ok(false)));
+    assert_eq!(
+        count_deferred(&engine, &keys),
+        0,
+        "the keys are back in memory"
+    );
     assert!(engine.table().evict_all(engine.now()) > 0);
     let (done, _) = engine.execute(&reset, OnEvicted::Load).unwrap();
     assert_eq!(done, ResponseBody::Done);
-    // Of keys that it certainly never had, the store is not asked.
+    // Most new keys are known to be absent without a read.
     let fresh: Vec<String> = (0..400).map(|n| format!("fresh-{n}")).collect();
-    assert!(left_over(&engine, &fresh) < fresh.len() / 10);
+    assert!(count_deferred(&engine, &fresh) < fresh.len() / 10);
 }
 
 #[tokio::test]
-async fn a_read_that_fails_costs_no_counts() {
+async fn a_failed_read_loses_no_counts() {
     let mut set = policies(Durability::Process);
     let mut open = set.policies["api"].clone();
     open.on_failure = OnFailure::Allow;
@@ -83,19 +91,18 @@ async fn a_read_that_fails_costs_no_counts() {
     let before = rows();
 
     store.fail_read(1);
-    let refused = engine.check_one("api", "key", 1).decision;
-    assert_eq!(refused, Err(WireError::StorageFailed));
+    let rejected = engine.check_one("api", "key", 1).decision;
+    assert_eq!(rejected, Err(WireError::StorageFailed));
     store.fail_read(1);
-    let passed = engine.check_one("open", "key", 1).decision.unwrap();
-    assert!(passed.allowed && passed.source == WireSource::Degraded);
+    let decision = engine.check_one("open", "key", 1).decision.unwrap();
+    assert!(decision.allowed && decision.source == WireSource::Degraded);
     store.fail_read(1);
-    let ask = ask("key");
     let reserve = RequestBody::Reserve {
-        check: ask,
+        check: request("key"),
         ttl_ms: 1000,
     };
-    let (refused, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
-    assert_eq!(refused, ResponseBody::Failed(WireError::StorageFailed));
+    let (rejected, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
+    assert_eq!(rejected, ResponseBody::Failed(WireError::StorageFailed));
     assert_eq!(rows(), before);
     for policy in ["api", "open"] {
         let denied = engine.check_one(policy, "key", 1).decision.unwrap();
@@ -104,7 +111,7 @@ async fn a_read_that_fails_costs_no_counts() {
 }
 
 #[tokio::test]
-async fn a_read_that_fails_in_a_hand_off_denies_no_key() {
+async fn a_failed_read_during_a_hand_off_quarantines_no_key() {
     let store = Arc::new(MemoryStore::new());
     let engine = open_on(&store, &policies(Durability::Process));
     let (table, stored) = (engine.table(), engine.slots().stored_rows());
@@ -122,9 +129,12 @@ async fn a_read_that_fails_in_a_hand_off_denies_no_key() {
     engine.slots().freeze(&slots).await.unwrap();
 
     store.fail_read(1);
-    let refused = table.export_delta(&mut export, stored, &mut rows);
-    assert!(matches!(refused, Err(ExportError::Store(_))), "{refused:?}");
-    // It is tried again from the start.
+    let rejected = table.export_delta(&mut export, stored, &mut rows);
+    assert!(
+        matches!(rejected, Err(ExportError::Store(_))),
+        "{rejected:?}"
+    );
+    // The hand-off starts over.
     let mut export = table.begin_export(slots);
     while table.export_delta(&mut export, stored, &mut rows).unwrap() {}
     assert_eq!(rows.len(), 1);
@@ -132,44 +142,51 @@ async fn a_read_that_fails_in_a_hand_off_denies_no_key() {
 }
 
 #[tokio::test]
-async fn a_full_table_whose_states_all_changed_turns_no_key_away() {
+async fn a_full_table_of_dirty_states_rejects_no_key() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
     let keys: Vec<String> = (0..3000).map(|n| format!("key-{n}")).collect();
-    let mut late = 0;
+    let mut deferred = 0;
     for keys in keys.chunks(50) {
-        let asks: Vec<_> = keys.iter().map(|key| ask(key)).collect();
-        let mut answers = Vec::new();
-        let places = engine.check_batch(&asks, CheckMode::Consume, OnEvicted::Defer, &mut answers);
-        late += places.len();
-        let asks: Vec<_> = places.iter().map(|place| asks[*place].clone()).collect();
+        let requests: Vec<_> = keys.iter().map(|key| request(key)).collect();
+        let mut decisions = Vec::new();
+        let indices = engine.check_batch(
+            &requests,
+            CheckMode::Consume,
+            OnEvicted::Defer,
+            &mut decisions,
+        );
+        deferred += indices.len();
+        let requests: Vec<_> = indices
+            .iter()
+            .map(|index| requests[*index].clone())
+            .collect();
         engine.committer().flush().await.unwrap();
-        let mut read = Vec::new();
+        let mut loaded = Vec::new();
         assert!(
             engine
-                .check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut read)
+                .check_batch(&requests, CheckMode::Consume, OnEvicted::Load, &mut loaded)
                 .is_empty()
         );
-        for (place, answer) in places.into_iter().zip(read) {
-            answers[place] = answer;
+        for (index, pending) in indices.into_iter().zip(loaded) {
+            decisions[index] = pending;
         }
-        for answer in answers {
-            assert!(answer.decision.unwrap().allowed);
+        for pending in decisions {
+            assert!(pending.decision.unwrap().allowed);
         }
         engine.committer().flush().await.unwrap();
     }
-    assert!(late > 0, "who must not wait leaves some over");
+    assert!(deferred > 0, "some checks needed disk I/O");
 }
 
 #[tokio::test]
-async fn a_full_table_takes_reservations_of_new_keys() {
+async fn a_full_table_accepts_reservations_for_new_keys() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
     for n in 0..3000 {
         let key = format!("key-{n}");
-        let ask = ask(&key);
         let reserve = RequestBody::Reserve {
-            check: ask,
+            check: request(&key),
             ttl_ms: 1000,
         };
         let (reserved, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();

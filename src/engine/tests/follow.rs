@@ -1,3 +1,4 @@
+//! A replica applies its owner's commits and adopts new epochs.
 use crate::engine::slots::{ApplyRejection, Installation, SlotSource};
 use crate::engine::test_util::{ReplicaPair, all, apply_frames, open};
 use crate::engine::{CheckMode, Engine, NodeRole, OnEvicted};
@@ -12,44 +13,49 @@ async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts
         let mut pair = ReplicaPair::new();
         for _ in 0..3 {
             let frame = pair.grant(0..40);
-            let (refused, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
-            assert!(refused.is_empty());
+            let (rejected, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
+            assert!(rejected.is_empty());
             appended.await.unwrap();
             if checkpoints {
                 pair.replica.committer().flush().await.unwrap();
                 pair.replica.states().checkpoint().unwrap();
             }
         }
-        // In a slot with keys these would have expired.
+        // Use an empty slot, because advancing the clock would expire its keys.
         let table = &pair.replica.table();
-        let bare = all().find(|slot| table.position(*slot).index == 0).unwrap();
-        table.advance_replica_clock(bare, pair.epoch, SlotTime::from_ms(99_000_000));
+        let empty_slot = all().find(|slot| table.position(*slot).index == 0).unwrap();
+        table.advance_replica_clock(empty_slot, pair.epoch, SlotTime::from_ms(99_000_000));
         let before = pair.positions();
         assert!(before.iter().any(|(at, _)| at.index == 3));
-        assert!(before.iter().map(|it| it.0).eq(pair.owner_positions()));
+        assert!(
+            before
+                .iter()
+                .map(|state| state.0)
+                .eq(pair.owner_positions())
+        );
         pair.restart(clean).await;
         let after = pair.positions();
         for slot in all() {
             let (before, after) = (before[slot.index()], after[slot.index()]);
             assert_eq!(after.0, before.0, "{checkpoints} {clean} {slot}");
-            if clean || slot != bare {
+            if clean || slot != empty_slot {
                 assert_eq!(after.1, before.1, "{checkpoints} {clean} {slot}");
             }
             assert!(!pair.replica.table().is_followed(slot));
         }
-        let counts = pair.replica.table().counters().keys;
-        assert_eq!(counts, 40);
+        let keys = pair.replica.table().counters().keys;
+        assert_eq!(keys, 40);
         let slots: Vec<_> = all().map(|slot| (slot, pair.epoch)).collect();
         pair.replica.slots().follow(&slots).unwrap();
         let frame = pair.grant(40..50);
-        let (refused, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
-        assert!(refused.is_empty());
+        let (rejected, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
+        assert!(rejected.is_empty());
         appended.await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn an_owners_own_position_survives_a_checkpoint() {
+async fn the_owners_position_survives_a_checkpoint() {
     let pair = ReplicaPair::new();
     for _ in 0..3 {
         let asks = [CheckRequest::named("api", "one", 1)];
@@ -76,43 +82,43 @@ fn pair_epoch(owner: &Engine) -> Epoch {
 }
 
 #[tokio::test]
-async fn groups_come_again_with_gaps_or_as_nonsense_and_only_the_next_is_taken_in() {
+async fn only_the_next_group_is_applied_despite_duplicates_gaps_and_wrong_owners() {
     let pair = ReplicaPair::new();
     let frames = [(); 3].map(|()| pair.grant(0..1));
     let slot = pair.owner.slot_of("key-0");
     let owner = pair.epoch.node;
     let replica = &pair.replica;
-    let (refused, appended) = apply_frames(replica, owner, &[&frames[0], &frames[0], &frames[2]]);
+    let (rejected, appended) = apply_frames(replica, owner, &[&frames[0], &frames[0], &frames[2]]);
     let at = |n| Position {
         epoch: pair.epoch,
         index: n,
     };
     let gap = ApplyRejection::Gap;
-    assert_eq!(refused, [(slot, at(3), gap)]);
-    let number = appended.await.unwrap();
+    assert_eq!(rejected, [(slot, at(3), gap)]);
+    let seq = appended.await.unwrap();
     assert_eq!(
         replica.table().durable_positions(u64::MAX)[slot.index()].position,
         at(1)
     );
-    let (refused, appended) = apply_frames(replica, owner, &[&frames[0]]);
-    assert!(refused.is_empty());
-    assert!(appended.await.unwrap() >= number, "acknowledged again");
-    let (refused, _) = apply_frames(replica, NodeId(3), &[&frames[1]]);
-    assert!(matches!(refused[..], [(_, _, ApplyRejection::Closed)]));
-    let (refused, appended) = apply_frames(replica, owner, &[&frames[1]]);
-    assert!(refused.is_empty());
-    let number = appended.await.unwrap();
+    let (rejected, appended) = apply_frames(replica, owner, &[&frames[0]]);
+    assert!(rejected.is_empty());
+    assert!(appended.await.unwrap() >= seq, "acknowledged again");
+    let (rejected, _) = apply_frames(replica, NodeId(3), &[&frames[1]]);
+    assert!(matches!(rejected[..], [(_, _, ApplyRejection::Closed)]));
+    let (rejected, appended) = apply_frames(replica, owner, &[&frames[1]]);
+    assert!(rejected.is_empty());
+    let seq = appended.await.unwrap();
     replica
         .committer()
-        .wait_durable(number, Durability::Fsync)
+        .wait_durable(seq, Durability::Fsync)
         .await
         .unwrap();
-    assert!(replica.committer().synced() >= number);
+    assert!(replica.committer().synced() >= seq);
     assert_eq!(replica.table().position(slot), at(2));
 }
 
 #[tokio::test]
-async fn a_known_group_is_acknowledged_only_once_it_is_appended() {
+async fn a_duplicate_group_is_acknowledged_only_once_the_original_is_appended() {
     let pair = ReplicaPair::new();
     let frame = pair.grant(0..1);
     let slot = pair.owner.slot_of("key-0");
@@ -124,14 +130,14 @@ async fn a_known_group_is_acknowledged_only_once_it_is_appended() {
             .index
     };
     assert_eq!(written(), 0);
-    let (refused, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
-    assert!(refused.is_empty());
+    let (rejected, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
+    assert!(rejected.is_empty());
     appended.await.unwrap();
     assert_eq!(written(), 1);
 }
 
 #[tokio::test]
-async fn a_replica_that_has_it_all_becomes_the_new_reigns_durably_and_others_do_not() {
+async fn only_up_to_date_slots_adopt_a_new_epoch_and_do_so_durably() {
     let mut pair = ReplicaPair::new();
     let frame = pair.grant(0..40);
     let (_, appended) = apply_frames(&pair.replica, pair.epoch.node, &[&frame]);
@@ -147,44 +153,47 @@ async fn a_replica_that_has_it_all_becomes_the_new_reigns_durably_and_others_do_
         index: at.index + 7,
         ..at
     };
-    let told = [(first, at), (second, wrong)].map(|(slot, at)| SlotPosition {
+    let expected = [(first, at), (second, wrong)].map(|(slot, position)| SlotPosition {
         slot,
-        position: at,
+        position,
         clock,
     });
-    let became = pair.replica.slots().adopt_epoch(next, &told).unwrap();
-    assert!(became.contains(first) && became.len() == 1);
-    let begun = Position {
+    let adopted = pair.replica.slots().adopt_epoch(next, &expected).unwrap();
+    assert!(adopted.contains(first) && adopted.len() == 1);
+    let start = Position {
         epoch: next,
         index: 0,
     };
     let keys = pair.replica.table().counters().keys;
-    let registers = pair.replica.store().acceptor_states().unwrap();
+    let acceptor_states = pair.replica.store().acceptor_states().unwrap();
     pair.restart(false).await;
     let table = &pair.replica.table();
-    assert_eq!(table.position(first), begun);
+    assert_eq!(table.position(first), start);
     assert_eq!(table.slot_now(first, pair.replica.now()), clock);
     assert_ne!(table.position(second).epoch, next);
-    assert_eq!(table.counters().keys, keys, "with all of its counts");
-    assert_eq!(pair.replica.store().acceptor_states().unwrap(), registers);
+    assert_eq!(table.counters().keys, keys, "no counts were lost");
+    assert_eq!(
+        pair.replica.store().acceptor_states().unwrap(),
+        acceptor_states
+    );
     pair.replica.slots().follow(&[(first, next)]).unwrap();
 }
 
 #[tokio::test]
-async fn a_copy_at_a_position_goes_on_from_there_after_a_restart() {
+async fn an_installed_snapshot_continues_from_its_position_after_a_restart() {
     let mut pair = ReplicaPair::new();
     let frames = [(); 2].map(|()| pair.grant(0..1));
     let slot = pair.owner.slot_of("key-0");
     let owner = pair.epoch.node;
     let (_, appended) = apply_frames(&pair.replica, owner, &[&frames[0]]);
     appended.await.unwrap();
-    // A copy of all that the owner has at its second commit, and a little more.
-    let mut copy = FuzzySnapshot::new([slot].into_iter().collect());
+    // A snapshot of the owner's state as of its second commit.
+    let mut snapshot = FuzzySnapshot::new([slot].into_iter().collect());
     let (mut rows, stored) = (Vec::new(), pair.owner.slots().stored_rows());
     while pair
         .owner
         .table()
-        .export_fuzzy(&mut copy, stored, &mut rows)
+        .export_fuzzy(&mut snapshot, stored, &mut rows)
         .unwrap()
     {}
     let installation = Installation {
@@ -199,7 +208,7 @@ async fn a_copy_at_a_position_goes_on_from_there_after_a_restart() {
         .install(pair.epoch, vec![installation])
         .unwrap();
     pair.restart(false).await;
-    // The first commit is in the journal still, and part of the copy.
+    // The first commit is both in the WAL and in the snapshot.
     let at = pair.replica.table().position(slot);
     assert_eq!((at.epoch, at.index), (pair.epoch, 2));
     assert_eq!(
@@ -210,7 +219,7 @@ async fn a_copy_at_a_position_goes_on_from_there_after_a_restart() {
         1234
     );
     pair.replica.slots().follow(&[(slot, pair.epoch)]).unwrap();
-    let (refused, _) = apply_frames(&pair.replica, owner, &[&frames[1], &pair.grant(0..1)]);
-    assert!(refused.is_empty());
+    let (rejected, _) = apply_frames(&pair.replica, owner, &[&frames[1], &pair.grant(0..1)]);
+    assert!(rejected.is_empty());
     assert_eq!(pair.replica.table().position(slot).index, 3);
 }

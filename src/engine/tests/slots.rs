@@ -1,4 +1,4 @@
-//! Slots that move between two engines with real directories, and what a start makes of them.
+//! Moves slots between two engines with real data directories, and restarts them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -24,20 +24,20 @@ fn all() -> SlotSet {
     Slot::all().collect()
 }
 
-/// A slot as another node takes it.
-struct Taken {
+/// A slot as the new owner receives it.
+struct ReceivedSlot {
     rows: Vec<Row>,
-    /// See [`StagedSnapshot::since_stored`].
-    since_stored: Option<BTreeSet<StateId>>,
+    /// The states that changed after the snapshot was stored ahead.
+    changed: Option<BTreeSet<StateId>>,
     clock: SlotTime,
 }
 
-/// Copies and freezes all slots, each key of which is granted once more; of half of them after the copy,
-/// with which `copied` may do something.
-async fn take_from(
+/// Hands all slots off. Every key gets one more grant: half of them before the snapshot, and half
+/// between the snapshot and the freeze. `after_snapshot` runs in between.
+async fn hand_off(
     engine: &Engine,
-    copied: impl FnOnce(&mut BTreeMap<Slot, StagedSnapshot>),
-) -> BTreeMap<Slot, Taken> {
+    after_snapshot: impl FnOnce(&mut BTreeMap<Slot, StagedSnapshot>),
+) -> BTreeMap<Slot, ReceivedSlot> {
     let stored = engine.slots().stored_rows();
     let staging = Slot::all().map(|slot| (slot, StagedSnapshot::new(slot, 1 << 20)));
     let mut staging: BTreeMap<_, _> = staging.collect();
@@ -53,15 +53,23 @@ async fn take_from(
     let mut export = engine.table().begin_export(all());
     let mut rows = Vec::new();
     let half = KEYS / 2;
-    assert!(check(engine, 0..half).iter().all(|it| *it == Ok(true)));
+    assert!(
+        check(engine, 0..half)
+            .iter()
+            .all(|result| *result == Ok(true))
+    );
     while engine
         .table()
         .export_snapshot(&mut export, stored, &mut rows)
         .unwrap()
     {}
     stage(&mut staging, &mut rows);
-    copied(&mut staging);
-    assert!(check(engine, half..KEYS).iter().all(|it| *it == Ok(true)));
+    after_snapshot(&mut staging);
+    assert!(
+        check(engine, half..KEYS)
+            .iter()
+            .all(|result| *result == Ok(true))
+    );
     let frozen = engine.slots().freeze(&all()).await.unwrap();
     assert_eq!(frozen.len(), Slot::all().len());
     while engine
@@ -71,17 +79,17 @@ async fn take_from(
     {}
     stage(&mut staging, &mut rows);
     let digests = export.digests().unwrap().into_iter();
-    let taken = digests.zip(frozen).map(|((slot, digest, clock), frozen)| {
+    let received = digests.zip(frozen).map(|((slot, digest, clock), frozen)| {
         assert_eq!((frozen.slot, frozen.clock), (slot, clock));
         let staging = staging.remove(&slot).unwrap();
-        let taken = Taken {
-            since_stored: staging.changed_since_stored(),
+        let received = ReceivedSlot {
+            changed: staging.changed_since_stored(),
             rows: staging.finish(clock, digest).unwrap(),
             clock,
         };
-        (slot, taken)
+        (slot, received)
     });
-    taken.collect()
+    received.collect()
 }
 
 fn epoch_of(engine: &Engine, counter: u64) -> Epoch {
@@ -115,17 +123,17 @@ fn install_and_serve(
     engine.slots().serve(&slots).unwrap();
 }
 
-/// Two directories of one cluster: the keys have the same hashes in both.
-async fn twins() -> [tempfile::TempDir; 2] {
+/// Two data directories with the same identity, so that keys hash the same in both.
+async fn twin_dirs() -> [tempfile::TempDir; 2] {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let engine = open(dirs[0].path(), Durability::Process);
     engine.close().await.unwrap();
     std::fs::create_dir(dirs[1].path().join("db")).unwrap();
-    for place in ["", "db"] {
-        for file in std::fs::read_dir(dirs[0].path().join(place)).unwrap() {
+    for subdir in ["", "db"] {
+        for file in std::fs::read_dir(dirs[0].path().join(subdir)).unwrap() {
             let path = file.unwrap().path();
             if path.is_file() {
-                let to = dirs[1].path().join(place).join(path.file_name().unwrap());
+                let to = dirs[1].path().join(subdir).join(path.file_name().unwrap());
                 std::fs::copy(&path, to).unwrap();
             }
         }
@@ -134,27 +142,27 @@ async fn twins() -> [tempfile::TempDir; 2] {
 }
 
 #[tokio::test]
-async fn slots_take_their_counts_along_and_over_restarts() {
+async fn counts_move_with_their_slots_and_survive_restarts() {
     for durability in [Durability::Process, Durability::None] {
-        let [old_dir, new_dir] = twins().await;
+        let [old_dir, new_dir] = twin_dirs().await;
         let old = open(old_dir.path(), durability);
-        assert!(check_all(&old).iter().all(|it| *it == Ok(true)));
-        let taken = take_from(&old, |_| {}).await;
+        assert!(check_all(&old).iter().all(|result| *result == Ok(true)));
+        let received = hand_off(&old, |_| {}).await;
         assert!(
             check_all(&old)
                 .iter()
-                .all(|it| *it == Err(WireError::Unavailable))
+                .all(|result| *result == Err(WireError::Unavailable))
         );
 
         let new = open(new_dir.path(), durability);
         new.slots().drop_slots(&all()).unwrap();
         install_and_serve(&new, 10, |slot| {
-            let taken = &taken[&slot];
-            (SlotSource::Rows(taken.rows.clone()), taken.clock)
+            let received = &received[&slot];
+            (SlotSource::Rows(received.rows.clone()), received.clock)
         });
         old.slots().drop_slots(&all()).unwrap();
         for expected in [true, false] {
-            assert!(check_all(&new).iter().all(|it| *it == Ok(expected)));
+            assert!(check_all(&new).iter().all(|result| *result == Ok(expected)));
         }
         new.close().await.unwrap();
         drop(new);
@@ -164,24 +172,27 @@ async fn slots_take_their_counts_along_and_over_restarts() {
         assert!(
             check_all(&new)
                 .iter()
-                .all(|it| *it == Err(WireError::Unavailable))
+                .all(|result| *result == Err(WireError::Unavailable))
         );
         let frozen = new.slots().freeze(&all()).await.unwrap();
         assert!(
             frozen
                 .iter()
-                .all(|it| it.position.epoch == epoch_of(&new, 10))
+                .all(|frozen| frozen.position.epoch == epoch_of(&new, 10))
         );
-        let clocks: BTreeMap<_, _> = frozen.into_iter().map(|it| (it.slot, it.clock)).collect();
+        let clocks: BTreeMap<_, _> = frozen
+            .into_iter()
+            .map(|frozen| (frozen.slot, frozen.clock))
+            .collect();
         install_and_serve(&new, 11, |slot| (SlotSource::Local, clocks[&slot]));
-        assert!(check_all(&new).iter().all(|it| *it == Ok(false)));
-        // A crash, with all that was installed as the node's own.
+        assert!(check_all(&new).iter().all(|result| *result == Ok(false)));
+        // Crash after installing the local state.
         drop(new);
         let new = open(new_dir.path(), durability);
         install_and_serve(&new, 12, |slot| {
             (SlotSource::Local, new.table().slot_now(slot, new.now()))
         });
-        assert!(check_all(&new).iter().all(|it| *it == Ok(false)));
+        assert!(check_all(&new).iter().all(|result| *result == Ok(false)));
 
         old.close().await.unwrap();
         drop(old);
@@ -190,18 +201,18 @@ async fn slots_take_their_counts_along_and_over_restarts() {
         assert!(
             check_all(&old)
                 .iter()
-                .all(|it| *it == Err(WireError::Unavailable))
+                .all(|result| *result == Err(WireError::Unavailable))
         );
     }
 }
 
 #[tokio::test]
-async fn what_is_stored_ahead_counts_once_it_is_installed_and_not_before() {
-    let [old_dir, new_dir] = twins().await;
+async fn rows_that_are_stored_ahead_take_effect_only_when_installed() {
+    let [old_dir, new_dir] = twin_dirs().await;
     let old = open(old_dir.path(), Durability::Process);
-    assert!(check_all(&old).iter().all(|it| *it == Ok(true)));
+    assert!(check_all(&old).iter().all(|result| *result == Ok(true)));
     let store = |staging: &mut BTreeMap<Slot, StagedSnapshot>| {
-        // The first is cut short by a crash.
+        // The first attempt ends in a crash.
         for _ in 0..2 {
             let new = open(new_dir.path(), Durability::Process);
             let rows = staging.values_mut().flat_map(StagedSnapshot::rows_to_store);
@@ -212,38 +223,38 @@ async fn what_is_stored_ahead_counts_once_it_is_installed_and_not_before() {
             assert_eq!(new.table().counters().keys, 0);
         }
     };
-    let taken = take_from(&old, store).await;
-    let since = taken.values().map(|it| it.since_stored.as_ref().unwrap());
-    assert_eq!(since.map(BTreeSet::len).sum::<usize>(), KEYS / 2);
+    let received = hand_off(&old, store).await;
+    let changed = received.values().map(|slot| slot.changed.as_ref().unwrap());
+    assert_eq!(changed.map(BTreeSet::len).sum::<usize>(), KEYS / 2);
 
     let new = open(new_dir.path(), Durability::Process);
     install_and_serve(&new, 10, |slot| {
-        let taken = &taken[&slot];
-        let since = taken.since_stored.clone().unwrap();
+        let received = &received[&slot];
+        let changed = received.changed.clone().unwrap();
         (
-            SlotSource::Prestored(taken.rows.clone(), since),
-            taken.clock,
+            SlotSource::Prestored(received.rows.clone(), changed),
+            received.clock,
         )
     });
-    // Now from what the store has.
+    // Restart, so that the state comes from the store.
     drop(new);
     let new = open(new_dir.path(), Durability::Process);
     install_and_serve(&new, 11, |slot| {
         (SlotSource::Local, new.table().slot_now(slot, new.now()))
     });
     for expected in [true, false] {
-        assert!(check_all(&new).iter().all(|it| *it == Ok(expected)));
+        assert!(check_all(&new).iter().all(|result| *result == Ok(expected)));
     }
 }
 
 #[tokio::test]
-async fn a_slot_that_nobody_has_denies_its_keys() {
+async fn a_lost_slot_denies_its_keys() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::Process);
     engine.slots().freeze(&all()).await.unwrap();
     install_and_serve(&engine, 7, |_| (SlotSource::Lost, SlotTime::from_ms(5)));
-    assert!(check_all(&engine).iter().all(|it| *it == Ok(false)));
-    // A crash: the quarantine goes on.
+    assert!(check_all(&engine).iter().all(|result| *result == Ok(false)));
+    // The quarantine survives a crash.
     drop(engine);
     let engine = open(dir.path(), Durability::Process);
     install_and_serve(&engine, 8, |slot| {
@@ -252,11 +263,11 @@ async fn a_slot_that_nobody_has_denies_its_keys() {
             engine.table().slot_now(slot, engine.now()),
         )
     });
-    assert!(check_all(&engine).iter().all(|it| *it == Ok(false)));
+    assert!(check_all(&engine).iter().all(|result| *result == Ok(false)));
 }
 
 #[tokio::test]
-async fn a_nodes_quarantine_goes_with_its_slots() {
+async fn a_node_wide_quarantine_moves_with_the_slots() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), Durability::Process);
     engine.quarantine().begin(engine.now());
@@ -274,43 +285,43 @@ async fn a_nodes_quarantine_goes_with_its_slots() {
 }
 
 #[tokio::test]
-async fn slots_that_come_whole_to_a_node_that_has_lost_counts_are_served() {
-    let [old_dir, new_dir] = twins().await;
+async fn complete_slots_are_served_by_a_node_that_lost_its_own_counts() {
+    let [old_dir, new_dir] = twin_dirs().await;
     let old = open(old_dir.path(), Durability::Process);
-    let taken = take_from(&old, |_| {}).await;
+    let received = hand_off(&old, |_| {}).await;
     let new = open(new_dir.path(), Durability::Process);
-    let comes = |slot: Slot| slot.number().is_multiple_of(2);
-    let registers = Slot::all().map(|slot| {
-        let mut register = AcceptorState::bootstrap(new.info().node);
-        if comes(slot) {
-            register = AcceptorState::bootstrap(NodeId(2));
-            register.mark_data_loss(true);
+    let is_moved = |slot: Slot| slot.number().is_multiple_of(2);
+    let states = Slot::all().map(|slot| {
+        let mut state = AcceptorState::bootstrap(new.info().node);
+        if is_moved(slot) {
+            state = AcceptorState::bootstrap(NodeId(2));
+            state.mark_data_loss(true);
         }
-        (slot, register.encode())
+        (slot, state.encode())
     });
-    let registers: Vec<_> = registers.collect();
-    new.store().put_acceptor_states(&registers).unwrap();
+    let states: Vec<_> = states.collect();
+    new.store().put_acceptor_states(&states).unwrap();
     drop(new);
     lose_power(new_dir.path());
     let policies = policies(Durability::Process);
     let new = open_after(AfterPowerLoss::Quarantine, new_dir.path(), &policies);
     install_and_serve(&new, 10, |slot| {
-        let taken = &taken[&slot];
-        let state = if comes(slot) {
-            SlotSource::Rows(taken.rows.clone())
+        let received = &received[&slot];
+        let state = if is_moved(slot) {
+            SlotSource::Rows(received.rows.clone())
         } else {
             SlotSource::Local
         };
-        (state, taken.clock)
+        (state, received.clock)
     });
     for (n, allowed) in check_all(&new).into_iter().enumerate() {
         let slot = new.slot_of(&format!("key-{n}"));
-        assert_eq!(allowed, Ok(comes(slot)), "slot {slot}");
+        assert_eq!(allowed, Ok(is_moved(slot)), "slot {slot}");
     }
 }
 
 #[tokio::test]
-async fn a_node_alone_serves_all_slots_at_epochs_that_only_rise() {
+async fn a_standalone_engine_serves_all_slots_under_increasing_epochs() {
     let dir = tempfile::tempdir().unwrap();
     let mut before = 0;
     for start in 0..4 {
@@ -322,13 +333,13 @@ async fn a_node_alone_serves_all_slots_at_epochs_that_only_rise() {
         before = counter;
         assert_eq!(check_all(&engine)[0], Ok(start < 3));
         engine.committer().flush().await.unwrap();
-        // A log that was damaged may have lost how often the node was started.
+        // Simulate a damaged log that lost the boot counter.
         engine.store().put_meta("boots", &[0; 8]).unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_install_a_state_stores_nothing_more() {
+async fn a_failed_install_trips_the_fail_stop_latch_and_stores_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &policies(Durability::Process));
     let slot = Slot::new(9).unwrap();

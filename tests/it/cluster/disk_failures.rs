@@ -47,14 +47,14 @@ async fn an_owner_whose_disk_hangs_is_replaced_until_it_goes_on() {
     let metrics = get(cluster.http(1), "/metrics", &[]);
     assert!(metrics.body.contains("\nratelimit_storage_up 0"));
     let log = cluster.node(1).log();
-    assert!(log.line("the disk takes very long").is_some());
+    assert!(log.line("disk writes or syncs are very slow").is_some());
     answered(&load, 1_000).await;
     let since_ns = now_ns();
     machine.go_on();
     cluster.settled().await;
     let settled = Duration::from_nanos(now_ns() - since_ns);
     assert!(settled >= WELL_AFTER, "it took its slots back too soon");
-    assert!(log.line("takes slots from others again").is_some());
+    assert!(log.line("can take over slots again").is_some());
     cluster.in_sync().await;
     answered(&load, 1_500).await;
     let seen = judge(load).await;

@@ -58,7 +58,7 @@ async fn after_a_power_cut_at_all_nodes_what_was_synced_still_counts() {
     }
     for (place, machine) in machines.iter().enumerate() {
         cluster.restart_on(place, machine);
-        assert!(cluster.node(place).log().says("the machine restarted"));
+        assert!(cluster.node(place).log().says("possible power loss"));
     }
     cluster.in_sync().await;
     let client = cluster.client().connect().await.unwrap();

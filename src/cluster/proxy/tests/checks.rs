@@ -1,3 +1,4 @@
+//! Forwarding checks to their owners, and publishing routes to clients.
 use futures_util::future::join_all;
 use tokio::runtime::Builder;
 
@@ -21,7 +22,7 @@ async fn client(cluster: &Cluster, node: u128) -> Client {
 }
 
 #[tokio::test]
-async fn a_batch_of_several_owners_is_answered_in_order_and_says_who_decided() {
+async fn a_batch_that_spans_owners_keeps_its_order_and_reports_each_source() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let client = client(&cluster, 1).await;
     let keys = [
@@ -34,8 +35,8 @@ async fn a_batch_of_several_owners_is_answered_in_order_and_says_who_decided() {
     ];
     for _ in 0..3 {
         let checks = keys.map(|key| Check::new("free", key));
-        let answers = client.check_batch(checks).await;
-        for (key, answer) in keys.iter().zip(answers) {
+        let results = client.check_batch(checks).await;
+        for (key, answer) in keys.iter().zip(results) {
             let decision = answer.unwrap();
             let source = if key.starts_with('1') {
                 Source::Owner
@@ -51,102 +52,107 @@ async fn a_batch_of_several_owners_is_answered_in_order_and_says_who_decided() {
         let owner = u128::from(key.as_bytes()[0] - b'0');
         for node in 1..=3 {
             let expected = if node == owner { 3 } else { 0 };
-            assert_eq!(cluster.node(node).toy.counted(key), expected);
+            assert_eq!(cluster.node(node).limiter.counted(key), expected);
         }
     }
     assert_eq!(cluster.node(1).forwarder.counts().proxied, 12);
 }
 
 #[tokio::test]
-async fn a_slow_owner_holds_up_its_own_keys_only() {
+async fn a_slow_owner_delays_only_its_own_keys() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let client = client(&cluster, 1).await;
     let slow = tokio::spawn({
         let client = client.clone();
         async move { client.check("held", "20:slow").await }
     });
-    while cluster.node(2).toy.counted("20:slow") == 0 {
+    while cluster.node(2).limiter.counted("20:slow") == 0 {
         tokio::task::yield_now().await;
     }
     for key in ["30:x", "10:y", "31:z"] {
         assert!(client.check("free", key).await.unwrap().allowed);
     }
     assert!(!slow.is_finished());
-    cluster.node(2).toy.release();
+    cluster.node(2).limiter.release();
     assert!(slow.await.unwrap().unwrap().allowed);
 }
 
 #[tokio::test]
-async fn peeks_are_passed_on_as_peeks() {
+async fn peeks_are_forwarded_as_peeks() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
-    let asks = [ask("free", "20:a"), ask("free", "21:b")];
+    let requests = [request("free", "20:a"), request("free", "21:b")];
     let node = cluster.node(1);
-    let answers = node
-        .decide_all(&asks, CheckMode::Peek, LONG, Hop::Client)
+    let results = node
+        .decide_all(&requests, CheckMode::Peek, LONG, Hop::Client)
         .await;
-    assert_eq!(answers[1], granted("21:b", WireSource::Proxied));
-    assert_eq!(cluster.node(2).toy.counted_in_all(), 0);
+    assert_eq!(results[1], granted("21:b", WireSource::Proxied));
+    assert_eq!(cluster.node(2).limiter.total_counted(), 0);
 }
 
 #[tokio::test]
-async fn large_batches_travel_in_several_requests() {
+async fn large_batches_are_split_into_several_requests() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let keys: Vec<String> = (0..3000).map(|n| format!("20:{n:0200}")).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    let answers = cluster.node(1).decide(&keys, LONG, Hop::Client).await;
+    let results = cluster.node(1).decide(&keys, LONG, Hop::Client).await;
     assert!(
-        answers
+        results
             .iter()
             .all(|answer| answer.as_ref().unwrap().allowed)
     );
-    assert_eq!(cluster.node(2).toy.counted_in_all(), 3000);
+    assert_eq!(cluster.node(2).limiter.total_counted(), 3000);
 }
 
 #[tokio::test]
-async fn what_the_named_owner_gave_away_is_asked_of_the_new_one_once() {
+async fn a_not_owner_redirect_is_followed_once_and_remembered() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
-    two.toy.seal(20);
-    two.knows(20, 9, 3);
-    three.knows(20, 9, 3);
-    three.toy.serve(20);
+    two.limiter.freeze(20);
+    two.set_owner(20, 9, 3);
+    three.set_owner(20, 9, 3);
+    three.limiter.serve(20);
     let keys = ["20:moved", "21:stays", "20:too"];
-    let answers = one.decide(&keys, LONG, Hop::Client).await;
-    for (key, answer) in keys.iter().zip(answers) {
+    let results = one.decide(&keys, LONG, Hop::Client).await;
+    for (key, answer) in keys.iter().zip(results) {
         assert_eq!(answer, granted(key, WireSource::Proxied));
     }
-    let counted = [&two.toy, &three.toy].map(|toy| keys.map(|key| toy.counted(key)));
+    let counted =
+        [&two.limiter, &three.limiter].map(|limiter| keys.map(|key| limiter.counted(key)));
     assert_eq!(counted, [[0, 1, 0], [1, 0, 1]]);
-    assert_eq!(two.forwarder.counts().proxied, 0, "never passed on again");
+    assert_eq!(
+        two.forwarder.counts().proxied,
+        0,
+        "a forwarded check is never forwarded again"
+    );
     assert_eq!(two.forwarder.counts().not_owner, 2);
-    // It has learned, and goes straight there.
+    // The next check goes directly to the new owner.
     one.decide(&["20:moved"], LONG, Hop::Client).await;
     assert_eq!(two.forwarder.counts().not_owner, 2);
-    assert_eq!(three.toy.counted("20:moved"), 2);
+    assert_eq!(three.limiter.counted("20:moved"), 2);
 }
 
 #[tokio::test]
-async fn nodes_that_name_each_other_cost_a_bounded_number_of_questions() {
-    let waits = ProxyOptions {
+async fn nodes_that_redirect_to_each_other_cause_a_bounded_number_of_requests() {
+    let options = ProxyOptions {
         route_update_wait: Duration::from_millis(1),
         ..ProxyOptions::default()
     };
-    let cluster = Cluster::with_owners(3, waits);
+    let cluster = Cluster::with_owners(3, options);
     let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
-    two.toy.seal(20);
-    two.knows(20, 9, 3);
-    let answers = one.decide(&["20:lost", "21:fine"], LONG, Hop::Client).await;
-    assert!(is_overloaded(&answers[0]), "{answers:?}");
-    assert_eq!(answers[1], granted("21:fine", WireSource::Proxied));
+    two.limiter.freeze(20);
+    two.set_owner(20, 9, 3);
+    let results = one.decide(&["20:lost", "21:fine"], LONG, Hop::Client).await;
+    assert!(is_overloaded(&results[0]), "{results:?}");
+    assert_eq!(results[1], granted("21:fine", WireSource::Proxied));
     let asked = [two, three].map(|node| node.forwarder.counts());
     assert_eq!(asked.map(|counts| counts.not_owner), [1, 2]);
     assert_eq!(asked.map(|counts| counts.proxied), [0, 0]);
 }
 
 #[tokio::test]
-async fn what_a_peer_passed_on_is_decided_here_or_turned_away() {
+async fn a_forwarded_check_is_never_forwarded_again() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
-    let answers = cluster
+    let results = cluster
         .node(1)
         .decide(&["20:a"], LONG, Hop::Forwarded)
         .await;
@@ -155,75 +161,75 @@ async fn what_a_peer_passed_on_is_decided_here_or_turned_away() {
         epoch: 1,
         owner: 2,
     };
-    assert_eq!(answers, [Err(expected)]);
-    assert_eq!(cluster.node(2).toy.counted_in_all(), 0);
+    assert_eq!(results, [Err(expected)]);
+    assert_eq!(cluster.node(2).limiter.total_counted(), 0);
 }
 
 #[tokio::test]
-async fn a_full_queue_turns_away_its_own_keys_at_once() {
+async fn a_full_queue_immediately_rejects_only_that_owners_keys() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let one = cluster.node(1);
     let keys: Vec<String> = (0..9 * 1024).map(|n| format!("20:{n}")).collect();
-    let asks: Vec<_> = keys.iter().map(|key| ask("held", key)).collect();
-    let all = one.decide_all(&asks, CheckMode::Consume, LONG, Hop::Client);
+    let requests: Vec<_> = keys.iter().map(|key| request("held", key)).collect();
+    let all = one.decide_all(&requests, CheckMode::Consume, LONG, Hop::Client);
     let release = async {
-        while cluster.node(2).toy.counted_in_all() == 0 {
+        while cluster.node(2).limiter.total_counted() == 0 {
             tokio::task::yield_now().await;
         }
         let other = one.decide(&["30:x"], LONG, Hop::Client).await;
         assert_eq!(other, [granted("30:x", WireSource::Proxied)]);
-        cluster.node(2).toy.release();
+        cluster.node(2).limiter.release();
     };
-    let (answers, ()) = tokio::join!(all, release);
-    let turned_away = answers
+    let (results, ()) = tokio::join!(all, release);
+    let rejected = results
         .iter()
         .filter(|answer| is_overloaded(answer))
         .count();
-    assert_eq!(turned_away, 1024);
-    assert_eq!(cluster.node(2).toy.counted_in_all(), 8 * 1024);
+    assert_eq!(rejected, 1024);
+    assert_eq!(cluster.node(2).limiter.total_counted(), 8 * 1024);
 }
 
 #[tokio::test]
-async fn a_silent_owner_leaves_room_for_checks_of_the_others() {
+async fn an_unresponsive_owner_leaves_capacity_for_the_others() {
     let bounds = ServerLimits {
         max_total_in_flight: 32,
         ..ServerLimits::default()
     };
-    let waits = ProxyOptions {
+    let options = ProxyOptions {
         max_checks_per_owner: bounds.max_deferred_per_owner(),
         ..ProxyOptions::default()
     };
-    let cluster = Cluster::with_owners(3, waits);
+    let cluster = Cluster::with_owners(3, options);
     let one = cluster.node(1);
-    let server = Server::new(Arc::clone(&one.clustered), bounds, clock::mono_now);
+    let server = Server::new(Arc::clone(&one.backend), bounds, clock::mono_now);
     let desk = Dispatcher::new(server);
-    let asks = [ask("held", "20:silent"), ask("free", "10:own")];
-    let silent = join_all((0..20).map(|_| desk.decide(&asks, CheckMode::Consume, LONG)));
+    let requests = [request("held", "20:silent"), request("free", "10:own")];
+    let silent = join_all((0..20).map(|_| desk.decide(&requests, CheckMode::Consume, LONG)));
     let other = async {
-        let asks = [ask("free", "30:x")];
-        let answers = desk.decide(&asks, CheckMode::Consume, LONG).await;
-        cluster.node(2).toy.release();
-        answers
+        let requests = [request("free", "30:x")];
+        let results = desk.decide(&requests, CheckMode::Consume, LONG).await;
+        cluster.node(2).limiter.release();
+        results
     };
     let (silent, other) = tokio::join!(silent, other);
     assert_eq!(other, [granted("30:x", WireSource::Proxied)]);
-    let waited = silent.iter().filter(|answers| answers[0].is_ok());
-    assert_eq!(waited.count(), 4, "an eighth of all");
+    let waited = silent.iter().filter(|results| results[0].is_ok());
+    assert_eq!(waited.count(), 4, "an eighth of the in-flight limit");
 }
 
 #[tokio::test]
-async fn all_workers_together_have_one_bound_for_what_waits_for_an_owner() {
-    let waits = ProxyOptions {
+async fn all_workers_share_one_queue_limit_per_owner() {
+    let options = ProxyOptions {
         max_checks_per_owner: 1,
         ..ProxyOptions::default()
     };
-    let cluster = Cluster::with_owners(2, waits);
+    let cluster = Cluster::with_owners(2, options);
     let one = cluster.node(1);
-    let asks = [ask("held", "20:a")];
-    let first = one.decide_all(&asks, CheckMode::Consume, LONG, Hop::Client);
+    let requests = [request("held", "20:a")];
+    let first = one.decide_all(&requests, CheckMode::Consume, LONG, Hop::Client);
     let forwarder = Arc::clone(&one.forwarder);
     let other_worker = async {
-        let ask_too = move || {
+        let send_another = move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             let request = ForwardRequest {
                 encoded: EncodedChecks::default().to_request(true),
@@ -234,15 +240,15 @@ async fn all_workers_together_have_one_bound_for_what_waits_for_an_owner() {
             let answer = runtime.block_on(forwarder.forward(NodeId(2), &request, Hop::Client));
             matches!(answer, Err(ForwardError::Overloaded))
         };
-        assert!(std::thread::spawn(ask_too).join().unwrap());
-        cluster.node(2).toy.release();
+        assert!(std::thread::spawn(send_another).join().unwrap());
+        cluster.node(2).limiter.release();
     };
-    let (answers, ()) = tokio::join!(first, other_worker);
-    assert_eq!(answers, [granted("20:a", WireSource::Proxied)]);
+    let (results, ()) = tokio::join!(first, other_worker);
+    assert_eq!(results, [granted("20:a", WireSource::Proxied)]);
 }
 
 #[tokio::test]
-async fn changes_of_the_routes_are_told_less_often_where_many_clients_wait_for_them() {
+async fn route_updates_are_debounced_longer_with_more_clients() {
     let cluster = Cluster::start(1, ProxyOptions::default());
     let forwarder = &cluster.node(1).forwarder;
     for (clients, pause_ms) in [(0, 20), (100, 20), (1000, 200), (10_000, 500)] {
@@ -253,16 +259,16 @@ async fn changes_of_the_routes_are_told_less_often_where_many_clients_wait_for_t
 }
 
 #[tokio::test]
-async fn routes_are_told_when_they_change_or_the_time_is_nearly_over() {
-    let waits = ProxyOptions {
+async fn a_routes_long_poll_returns_on_a_change_or_just_before_its_timeout() {
+    let options = ProxyOptions {
         routes_debounce: Duration::ZERO,
         ..ProxyOptions::default()
     };
-    let cluster = Cluster::with_owners(2, waits);
+    let cluster = Cluster::with_owners(2, options);
     let forwarder = &cluster.node(1).forwarder;
     let first = forwarder.watch_routes(0, LONG).await.unwrap();
     assert_eq!(first.nodes.len(), 2);
-    // How many slots are in the second run, and the place of their owner.
+    // The length of the second run of slots, and the index of its owner.
     let second = |routes: &ReplicaRoutes| {
         let (slots, set) = routes.runs[1];
         (slots, routes.sets[usize::from(set)][0])
@@ -275,14 +281,14 @@ async fn routes_are_told_when_they_change_or_the_time_is_nearly_over() {
     assert_eq!(same, first);
     let waiting = tokio::spawn(forwarder.watch_routes(first.tag, LONG));
     tokio::task::yield_now().await;
-    cluster.node(1).knows(10, 2, 2);
+    cluster.node(1).set_owner(10, 2, 2);
     let other = waiting.await.unwrap().unwrap();
     assert_ne!(other.tag, first.tag);
     assert_eq!(second(&other), (1, 1));
     forwarder.set_policies(5);
     let third = forwarder.watch_routes(other.tag, LONG).await.unwrap();
     assert_eq!(third.policies, 5);
-    // Who waits is told at once that this node does not know them any more.
+    // A waiting client learns immediately that the node is partitioned.
     let waiting = tokio::spawn(forwarder.watch_routes(third.tag, LONG));
     tokio::task::yield_now().await;
     forwarder.set_partitioned(true);

@@ -12,19 +12,19 @@ pub(super) fn refund(key: &str) -> RequestBody<'_> {
 
 pub(super) fn reserve(key: &str) -> RequestBody<'_> {
     RequestBody::Reserve {
-        check: ask("free", key),
+        check: request("free", key),
         ttl_ms: 1000,
     }
 }
 
 impl Node {
-    pub(super) async fn carry_out(
+    pub(super) async fn execute(
         &self,
         body: RequestBody<'_>,
-        left: Duration,
-        via: Hop,
+        timeout: Duration,
+        hop: Hop,
     ) -> ResponseBody {
-        match Backend::command(&self.clustered, &body, left, via) {
+        match Backend::command(&self.backend, &body, timeout, hop) {
             CommandResponse::Ready(body, None) => body,
             CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => task.await,
             answer @ CommandResponse::Ready(_, Some(_)) => panic!("{answer:?}"),
@@ -33,12 +33,12 @@ impl Node {
 }
 
 #[tokio::test]
-async fn commands_are_carried_out_by_the_owner() {
+async fn commands_are_executed_by_the_owner() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);
-    let done = one.carry_out(refund("20:a"), LONG, Hop::Client).await;
+    let done = one.execute(refund("20:a"), LONG, Hop::Client).await;
     assert_eq!(done, ResponseBody::Refunded { permits: 3 });
-    let reserved = one.carry_out(reserve("20:a"), LONG, Hop::Client).await;
+    let reserved = one.execute(reserve("20:a"), LONG, Hop::Client).await;
     let decision = granted("20:a", WireSource::Proxied).unwrap();
     let reservation = Some(7);
     let expected = ResponseBody::Reserved {
@@ -48,25 +48,25 @@ async fn commands_are_carried_out_by_the_owner() {
     assert_eq!(reserved, expected);
     let target = PolicyKey::named("free", "10:own");
     let done = one
-        .carry_out(RequestBody::Reset { target }, LONG, Hop::Client)
+        .execute(RequestBody::Reset { target }, LONG, Hop::Client)
         .await;
     assert_eq!(done, ResponseBody::Done);
-    let counted = ["refund", "reserve", "reset"].map(|what| cluster.node(2).toy.counted(what));
+    let counted = ["refund", "reserve", "reset"].map(|name| cluster.node(2).limiter.counted(name));
     assert_eq!(counted, [1, 1, 0]);
 }
 
 #[tokio::test]
-async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_sealed() {
-    let waits = ProxyOptions {
+async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_frozen() {
+    let options = ProxyOptions {
         owner_wait: LONG,
         ..ProxyOptions::default()
     };
-    let cluster = Cluster::with_owners(3, waits);
+    let cluster = Cluster::with_owners(3, options);
     let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
-    two.toy.seal(20);
-    two.knows(20, 9, 3);
-    three.knows(20, 9, 3);
-    let command = one.carry_out(refund("20:a"), LONG, Hop::Client);
+    two.limiter.freeze(20);
+    two.set_owner(20, 9, 3);
+    three.set_owner(20, 9, 3);
+    let command = one.execute(refund("20:a"), LONG, Hop::Client);
     let serve = async {
         while two.forwarder.counts().not_owner == 0 {
             tokio::task::yield_now().await;
@@ -75,8 +75,8 @@ async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_sealed() {
     };
     let (done, ()) = tokio::join!(command, serve);
     assert_eq!(done, ResponseBody::Refunded { permits: 3 });
-    assert_eq!(three.toy.counted("refund"), 1);
-    let elsewhere = two.carry_out(refund("20:a"), LONG, Hop::Forwarded).await;
+    assert_eq!(three.limiter.counted("refund"), 1);
+    let elsewhere = two.execute(refund("20:a"), LONG, Hop::Forwarded).await;
     let error = WireError::NotOwner {
         slot: 20,
         epoch: 9,
@@ -86,18 +86,18 @@ async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_sealed() {
 }
 
 #[tokio::test]
-async fn without_its_owner_a_reservation_goes_by_on_failure_and_a_refund_fails() {
+async fn with_an_unreachable_owner_a_reservation_uses_on_failure_and_a_refund_fails() {
     let cluster = Cluster::with_owners(1, ProxyOptions::default());
     let one = cluster.node(1);
-    // An owner that nobody knows the address of.
-    one.knows(50, 1, 77);
-    let reserved = one.carry_out(reserve("50:a"), LONG, Hop::Client).await;
+    // An owner with no known address.
+    one.set_owner(50, 1, 77);
+    let reserved = one.execute(reserve("50:a"), LONG, Hop::Client).await;
     let expected = ResponseBody::Reserved {
         decision: degraded("50:a").unwrap(),
         reservation: None,
     };
     assert_eq!(reserved, expected);
-    let failed = one.carry_out(refund("50:a"), LONG, Hop::Client).await;
+    let failed = one.execute(refund("50:a"), LONG, Hop::Client).await;
     assert_eq!(failed, ResponseBody::Failed(WireError::Unavailable));
 }
 

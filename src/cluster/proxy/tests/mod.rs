@@ -1,11 +1,11 @@
-//! Several nodes with toys for limiters, and real connections between them.
+//! Several nodes with fake limiters, connected over real QUIC.
 
 mod checks;
 mod commands;
-mod losing;
-mod reading;
-mod sealed;
-mod toy;
+mod evicted;
+mod fake;
+mod frozen;
+mod unreachable;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use futures_util::stream::FuturesUnordered;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use tokio::task::JoinHandle;
 
-use self::toy::{RouterBackend, Toy};
+use self::fake::{FakeLimiter, RouterBackend};
 use super::deferred::{DeferredCheck, Hop};
 use super::{Forwarder, ProxyOptions, Router};
 use crate::client::Handshake;
@@ -33,14 +33,14 @@ use crate::transport::endpoint::{ServerEndpointConfig, bind, client_config};
 use crate::transport::tls::{ClientAuth, Credentials};
 use crate::types::{Epoch, NodeId, Replicas, Slot, SlotConfig, SlotRecord};
 
-/// Far more than anything takes here.
+/// A timeout that no test reaches.
 const LONG: Duration = Duration::from_secs(60);
 
-/// A node: its client port, and its port for peers.
+/// A node with one port for clients and one for peers.
 struct Node {
-    toy: Arc<Toy>,
+    limiter: Arc<FakeLimiter>,
     forwarder: Arc<Forwarder>,
-    clustered: Arc<RouterBackend>,
+    backend: Arc<RouterBackend>,
     clients: SocketAddr,
     peers: SocketAddr,
     running: Vec<JoinHandle<()>>,
@@ -52,7 +52,7 @@ impl Drop for Node {
     }
 }
 
-/// The nodes 1, 2, ...; none serves any slot yet, and none knows of an owner.
+/// Nodes numbered from 1. Initially none serves a slot or knows an owner.
 struct Cluster {
     authority: CertificateAuthority,
     nodes: Vec<Node>,
@@ -64,9 +64,9 @@ fn credentials(authority: &CertificateAuthority, role: Role) -> Credentials {
 }
 
 impl Cluster {
-    fn start(count: u128, waits: ProxyOptions) -> Self {
+    fn start(count: u128, options: ProxyOptions) -> Self {
         let authority = CertificateAuthority::create("test").unwrap();
-        let node = |id| Node::start(NodeId(id), &authority, waits);
+        let node = |id| Node::start(NodeId(id), &authority, options);
         let nodes: Vec<Node> = (1..=count).map(node).collect();
         let addresses: Vec<_> = (1..)
             .map(NodeId)
@@ -79,14 +79,14 @@ impl Cluster {
     }
 
     /// A cluster in which node 1 owns slots 10 to 19, node 2 those from 20 on, and so forth.
-    fn with_owners(count: u16, waits: ProxyOptions) -> Self {
-        let cluster = Self::start(count.into(), waits);
+    fn with_owners(count: u16, options: ProxyOptions) -> Self {
+        let cluster = Self::start(count.into(), options);
         for slot in 10..10 * (count + 1) {
             let owner = u128::from(slot / 10);
             for node in &cluster.nodes {
-                node.knows(slot, 1, owner);
+                node.set_owner(slot, 1, owner);
             }
-            cluster.node(owner).toy.serve(slot);
+            cluster.node(owner).limiter.serve(slot);
         }
         cluster
     }
@@ -97,22 +97,22 @@ impl Cluster {
 }
 
 impl Node {
-    fn start(id: NodeId, authority: &CertificateAuthority, waits: ProxyOptions) -> Self {
+    fn start(id: NodeId, authority: &CertificateAuthority, options: ProxyOptions) -> Self {
         let credentials = credentials(authority, Role::Node);
-        let toy = Arc::new(Toy::default());
-        // As a client: the hello of a peer is the business of its own room.
+        let limiter = Arc::new(FakeLimiter::default());
+        // Use the client handshake; the peer handshake has its own tests.
         let peer_setup = PeerClientConfig {
             config: client_config(&credentials, ALPN_CLIENT).unwrap(),
             handshake: Handshake::client(),
             bind_ip: None,
         };
-        let forwarder = Arc::new(Forwarder::new(id, peer_setup.clone(), peer_setup, waits));
-        let clustered = Arc::new(RouterBackend {
-            router: Router::new(Arc::<Toy>::clone(&toy), Arc::clone(&forwarder)),
-            limiter: Arc::clone(&toy),
+        let forwarder = Arc::new(Forwarder::new(id, peer_setup.clone(), peer_setup, options));
+        let backend = Arc::new(RouterBackend {
+            router: Router::new(Arc::<FakeLimiter>::clone(&limiter), Arc::clone(&forwarder)),
+            limiter: Arc::clone(&limiter),
         });
         let server = Server::new(
-            Arc::clone(&clustered),
+            Arc::clone(&backend),
             ServerLimits::default(),
             clock::mono_now,
         );
@@ -129,22 +129,22 @@ impl Node {
             tokio::spawn(serve_peers(server, for_peers)),
         ];
         Self {
-            toy,
+            limiter,
             forwarder,
-            clustered,
+            backend,
             clients,
             peers,
             running,
         }
     }
 
-    /// Tells the node that `owner` owns a slot since an epoch.
-    fn knows(&self, slot: u16, epoch: u64, owner: u128) {
-        self.knows_replicas(slot, epoch, &[NodeId(owner)]);
+    /// Tells the node that `owner` owns `slot` as of `epoch`.
+    fn set_owner(&self, slot: u16, epoch: u64, owner: u128) {
+        self.set_replicas(slot, epoch, &[NodeId(owner)]);
     }
 
-    /// Tells the node who holds a slot since an epoch; the first owns it.
-    fn knows_replicas(&self, slot: u16, epoch: u64, replicas: &[NodeId]) {
+    /// Tells the node the replicas of `slot` as of `epoch`. The first is the owner.
+    fn set_replicas(&self, slot: u16, epoch: u64, replicas: &[NodeId]) {
         let node = replicas[0];
         self.forwarder.apply(&[SlotRecord {
             slot: Slot::new(slot).unwrap(),
@@ -160,47 +160,48 @@ impl Node {
         }]);
     }
 
-    /// Serves a slot, and tells who waits for it.
+    /// Serves a slot and wakes the requests that wait for it.
     fn serve(&self, slot: u16) {
-        self.toy.serve(slot);
+        self.limiter.serve(slot);
         self.forwarder.notify_changed();
     }
 
-    /// Has the node decide checks that it does not serve itself.
-    async fn decide(&self, keys: &[&str], left: Duration, via: Hop) -> Vec<CheckResult> {
-        let asks: Vec<_> = keys.iter().map(|key| ask("free", key)).collect();
-        self.decide_all(&asks, CheckMode::Consume, left, via).await
+    /// Decides checks through the deferred path.
+    async fn decide(&self, keys: &[&str], timeout: Duration, hop: Hop) -> Vec<CheckResult> {
+        let requests: Vec<_> = keys.iter().map(|key| request("free", key)).collect();
+        self.decide_all(&requests, CheckMode::Consume, timeout, hop)
+            .await
     }
 
     async fn decide_all(
         &self,
-        asks: &[CheckRequest<'_>],
+        requests: &[CheckRequest<'_>],
         mode: CheckMode,
-        left: Duration,
-        via: Hop,
+        timeout: Duration,
+        hop: Hop,
     ) -> Vec<CheckResult> {
-        let deferred_checks: Vec<_> = asks
+        let deferred_checks: Vec<_> = requests
             .iter()
-            .map(|ask| DeferredCheck {
-                request: ask,
+            .map(|request| DeferredCheck {
+                request,
                 mode,
-                timeout: left,
+                timeout,
             })
             .collect();
-        let tasks = Backend::defer(&self.clustered, &deferred_checks, via);
+        let tasks = Backend::defer(&self.backend, &deferred_checks, hop);
         let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();
-        let mut answers: Vec<Option<CheckResult>> = vec![None; asks.len()];
+        let mut results: Vec<Option<CheckResult>> = vec![None; requests.len()];
         while let Some(resolved) = tasks.next().await {
             tasks.extend(resolved.remaining);
             for (n, decided) in resolved.results {
-                assert!(answers[n].replace(decided).is_none(), "decided once");
+                assert!(results[n].replace(decided).is_none(), "decided once");
             }
         }
-        answers.into_iter().map(Option::unwrap).collect()
+        results.into_iter().map(Option::unwrap).collect()
     }
 }
 
-/// Accepts peers as the node's peer port does: a hello, then requests that are not passed on.
+/// Accepts peers like a real node: a handshake, then requests that are not forwarded again.
 async fn serve_peers(server: Arc<Server<RouterBackend>>, endpoint: Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         let server = Arc::clone(&server);
@@ -220,10 +221,10 @@ async fn greet(connection: &Connection) -> (SendStream, RecvStream, FrameBuffer)
             decode::<Hello>(frame).unwrap();
             break;
         }
-        let piece = receive.read_chunk(1 << 16, true).await.unwrap().unwrap();
-        buffer.push(&piece.bytes);
+        let chunk = receive.read_chunk(1 << 16, true).await.unwrap().unwrap();
+        buffer.push(&chunk.bytes);
     }
-    let welcome: HelloResponse = Ok(toy::welcome());
+    let welcome: HelloResponse = Ok(fake::welcome());
     let mut frame = Vec::new();
     encode(&welcome, &mut frame).unwrap();
     send.write_all(&frame).await.unwrap();
@@ -231,30 +232,24 @@ async fn greet(connection: &Connection) -> (SendStream, RecvStream, FrameBuffer)
 }
 
 /// A check of `key`, whose slot is the number before its colon.
-fn ask<'a>(policy: &'a str, key: &'a str) -> CheckRequest<'a> {
+fn request<'a>(policy: &'a str, key: &'a str) -> CheckRequest<'a> {
     CheckRequest::named(policy, key, 1)
 }
 
-/// What the toys grant.
-#[expect(
-    clippy::unnecessary_wraps,
-    reason = "to be compared with what was decided"
-)]
+/// The grant that a fake limiter returns for `key`.
+#[expect(clippy::unnecessary_wraps, reason = "compared with a `CheckResult`")]
 fn granted(key: &str, source: WireSource) -> CheckResult {
     Ok(WireDecision {
         source,
-        ..toy::decision(true, key)
+        ..limiter::decision(true, key)
     })
 }
 
-#[expect(
-    clippy::unnecessary_wraps,
-    reason = "to be compared with what was decided"
-)]
+#[expect(clippy::unnecessary_wraps, reason = "compared with a `CheckResult`")]
 fn degraded(key: &str) -> CheckResult {
     Ok(WireDecision {
         source: WireSource::Degraded,
-        ..toy::decision(false, key)
+        ..limiter::decision(false, key)
     })
 }
 

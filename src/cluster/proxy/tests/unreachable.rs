@@ -1,28 +1,29 @@
+//! Owners that are unreachable, slow, or drop their connections.
 use super::commands::{refund, reserve};
 use super::*;
 use crate::client::RetryPolicy;
 use crate::protocol::client::{Request, RequestBody, Response, ResponseBody};
 
-/// A node that loses its first connection as soon as it was asked something, and then behaves;
-/// it says how often each kind of request came.
-struct Fickle {
+/// A node that closes its first connection on the first request and then behaves. It records the
+/// kind of each request.
+struct FlakyNode {
     address: SocketAddr,
     seen: Arc<parking_lot::Mutex<Vec<&'static str>>>,
     serving: JoinHandle<()>,
 }
 
-impl Drop for Fickle {
+impl Drop for FlakyNode {
     fn drop(&mut self) {
         self.serving.abort();
     }
 }
 
-impl Fickle {
-    fn start(authority: &CertificateAuthority, answer: Words) -> Self {
+impl FlakyNode {
+    fn start(authority: &CertificateAuthority, answer: Responder) -> Self {
         Self::start_at("127.0.0.1:0".parse().unwrap(), authority, answer)
     }
 
-    fn start_at(address: SocketAddr, authority: &CertificateAuthority, answer: Words) -> Self {
+    fn start_at(address: SocketAddr, authority: &CertificateAuthority, answer: Responder) -> Self {
         let credentials = credentials(authority, Role::Node);
         let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
         let socket = bind(address, 1).unwrap().remove(0);
@@ -39,14 +40,14 @@ impl Fickle {
 
     async fn serve(
         endpoint: Endpoint,
-        answer: Words,
+        answer: Responder,
         seen: Arc<parking_lot::Mutex<Vec<&'static str>>>,
     ) {
         for n in 0.. {
             let connection = endpoint.accept().await.unwrap().await.unwrap();
             let (mut send, mut receive, mut buffer) = greet(&connection).await;
-            while let Ok(Some(piece)) = receive.read_chunk(1 << 16, true).await {
-                buffer.push(&piece.bytes);
+            while let Ok(Some(chunk)) = receive.read_chunk(1 << 16, true).await {
+                buffer.push(&chunk.bytes);
                 let mut out = Vec::new();
                 while let Some(frame) = buffer.take().unwrap() {
                     let request: Request<'_> = decode(frame).unwrap();
@@ -65,10 +66,9 @@ impl Fickle {
     }
 }
 
-/// What a request is, and what it is answered.
-type Words = fn(&RequestBody<'_>) -> (&'static str, ResponseBody);
+/// Returns the kind of a request and the response to it.
+type Responder = fn(&RequestBody<'_>) -> (&'static str, ResponseBody);
 
-/// Has no time for anything.
 fn overloaded(_: &RequestBody<'_>) -> (&'static str, ResponseBody) {
     let error = WireError::Overloaded { retry_ms: 1 };
     ("check", ResponseBody::Failed(error))
@@ -76,33 +76,33 @@ fn overloaded(_: &RequestBody<'_>) -> (&'static str, ResponseBody) {
 
 fn answer(body: &RequestBody<'_>) -> (&'static str, ResponseBody) {
     match body {
-        RequestBody::Check(asks) => {
-            let each = asks
+        RequestBody::Check(requests) => {
+            let each = requests
                 .iter()
-                .map(|ask| Ok(toy::decision(true, ask.target.key)));
+                .map(|request| Ok(fake::decision(true, request.target.key)));
             ("check", ResponseBody::Decisions(each.collect()))
         }
         _command => ("command", ResponseBody::Done),
     }
 }
 
-/// Node 1 of a cluster whose slot 50 belongs to a fickle node.
-fn with_fickle(resend_lost: RetryPolicy, answer: Words) -> (Cluster, Fickle) {
-    let waits = ProxyOptions {
+/// A one-node cluster whose slot 50 belongs to a [`FlakyNode`].
+fn with_flaky_owner(resend_lost: RetryPolicy, answer: Responder) -> (Cluster, FlakyNode) {
+    let options = ProxyOptions {
         resend_lost,
         ..ProxyOptions::default()
     };
-    let cluster = Cluster::start(1, waits);
-    let fickle = Fickle::start(&cluster.authority, answer);
+    let cluster = Cluster::start(1, options);
+    let flaky = FlakyNode::start(&cluster.authority, answer);
     let one = cluster.node(1);
-    let address = fickle.address.to_string();
+    let address = flaky.address.to_string();
     one.forwarder.set_nodes(&[(NodeId(9), address)]);
-    one.knows(50, 1, 9);
-    (cluster, fickle)
+    one.set_owner(50, 1, 9);
+    (cluster, flaky)
 }
 
 #[tokio::test]
-async fn a_lost_check_is_sent_once_more_at_most() {
+async fn a_lost_check_is_resent_at_most_once() {
     for (resend, expected, sent) in [
         (
             RetryPolicy::AtLeastOnce,
@@ -111,70 +111,74 @@ async fn a_lost_check_is_sent_once_more_at_most() {
         ),
         (RetryPolicy::AtMostOnce, degraded("50:a"), 1),
     ] {
-        let (cluster, fickle) = with_fickle(resend, answer);
-        let answers = cluster.node(1).decide(&["50:a"], LONG, Hop::Client).await;
-        assert_eq!(answers, [expected]);
-        assert_eq!(*fickle.seen.lock(), vec!["check"; sent]);
+        let (cluster, flaky) = with_flaky_owner(resend, answer);
+        let results = cluster.node(1).decide(&["50:a"], LONG, Hop::Client).await;
+        assert_eq!(results, [expected]);
+        assert_eq!(*flaky.seen.lock(), vec!["check"; sent]);
     }
 }
 
 #[tokio::test]
-async fn an_owner_that_comes_back_is_waited_for_as_soon_as_it_is_known_to_live() {
-    for owner_is_news in [false, true] {
+async fn reconnect_backoff_is_skipped_once_the_owner_is_known_to_be_alive() {
+    for via_new_epoch in [false, true] {
         let cluster = Cluster::start(1, ProxyOptions::default());
         let one = cluster.node(1);
         let away = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = away.local_addr().unwrap();
         one.forwarder.set_nodes(&[(NodeId(9), address.to_string())]);
-        one.knows(50, 1, 9);
-        let answers = one.decide(&["50:a"], LONG, Hop::Client).await;
-        assert_eq!(answers, [degraded("50:a")], "nobody answers there");
+        one.set_owner(50, 1, 9);
+        let results = one.decide(&["50:a"], LONG, Hop::Client).await;
+        assert_eq!(
+            results,
+            [degraded("the owner is down")],
+            "nobody results there"
+        );
         drop(away);
-        let _back = Fickle::start_at(address, &cluster.authority, answer);
-        if owner_is_news {
-            one.knows(50, 2, 9);
+        let _back = FlakyNode::start_at(address, &cluster.authority, answer);
+        if via_new_epoch {
+            one.set_owner(50, 2, 9);
         } else {
             one.forwarder.mark_reachable(NodeId(9));
         }
-        let answers = one.decide(&["50:a"], LONG, Hop::Client).await;
-        assert_eq!(answers, [granted("50:a", WireSource::Proxied)]);
+        let results = one.decide(&["50:a"], LONG, Hop::Client).await;
+        assert_eq!(results, [granted("50:a", WireSource::Proxied)]);
     }
 }
 
 #[tokio::test]
-async fn after_a_loss_nobody_is_told_that_nothing_was_counted() {
-    let (cluster, fickle) = with_fickle(RetryPolicy::AtLeastOnce, overloaded);
+async fn errors_after_a_lost_attempt_say_that_it_may_have_been_counted() {
+    let (cluster, flaky) = with_flaky_owner(RetryPolicy::AtLeastOnce, overloaded);
     let one = cluster.node(1);
-    let answers = one.decide(&["50:a"], LONG, Hop::Client).await;
-    assert_eq!(answers, [Err(WireError::ResponseLost)]);
-    assert_eq!(fickle.seen.lock().len(), 2);
-    // From then on nothing is lost, and the truth is told.
-    let answers = one.decide(&["50:a"], LONG, Hop::Client).await;
-    assert!(is_overloaded(&answers[0]), "{answers:?}");
+    let results = one.decide(&["50:a"], LONG, Hop::Client).await;
+    assert_eq!(results, [Err(WireError::ResponseLost)]);
+    assert_eq!(flaky.seen.lock().len(), 2);
+    // Without a lost attempt, the owner's error is passed through.
+    let results = one.decide(&["50:a"], LONG, Hop::Client).await;
+    assert!(is_overloaded(&results[0]), "{results:?}");
 }
 
 #[tokio::test]
-async fn a_lost_command_is_never_sent_again_and_its_caller_is_told() {
-    let (cluster, fickle) = with_fickle(RetryPolicy::AtLeastOnce, answer);
+async fn a_lost_command_is_reported_and_never_resent() {
+    let (cluster, flaky) = with_flaky_owner(RetryPolicy::AtLeastOnce, answer);
     let one = cluster.node(1);
-    let lost = one.carry_out(refund("50:a"), LONG, Hop::Client).await;
+    let lost = one.execute(refund("50:a"), LONG, Hop::Client).await;
     assert_eq!(lost, ResponseBody::Failed(WireError::ResponseLost));
-    assert_eq!(*fickle.seen.lock(), ["command"]);
-    let done = one.carry_out(refund("50:a"), LONG, Hop::Client).await;
-    assert_eq!(done, ResponseBody::Done, "the connection is made again");
+    assert_eq!(*flaky.seen.lock(), ["command"]);
+    let done = one.execute(refund("50:a"), LONG, Hop::Client).await;
+    assert_eq!(done, ResponseBody::Done, "the proxy reconnects");
 }
 
 #[tokio::test]
-async fn a_dead_owner_costs_its_own_keys_until_their_deadline() {
+async fn a_dead_owner_affects_only_its_own_keys() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);
-    // Nobody answers at this address.
+    // Nothing responds at this address.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
     let two = cluster.node(2).peers.to_string();
     one.forwarder
         .set_nodes(&[(NodeId(9), address), (NodeId(2), two)]);
-    one.knows(50, 1, 9);
+    one.set_owner(50, 1, 9);
     let short = Duration::from_millis(20);
     let dead = one.decide(&["50:a", "50:bb"], short, Hop::Client);
     let (dead, alive) = tokio::join!(dead, one.decide(&["20:c"], LONG, Hop::Client));
@@ -183,37 +187,37 @@ async fn a_dead_owner_costs_its_own_keys_until_their_deadline() {
 }
 
 #[tokio::test]
-async fn an_owner_that_answers_too_late_is_as_good_as_dead() {
+async fn an_owner_that_responds_too_late_counts_as_unreachable() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);
-    // The connection is there, the answer is not.
+    // Establish the connection first.
     one.decide(&["20:a"], LONG, Hop::Client).await;
-    let asks = [ask("held", "20:b")];
+    let requests = [request("held", "20:b")];
     let short = Duration::from_millis(20);
-    let late = one
-        .decide_all(&asks, CheckMode::Consume, short, Hop::Client)
+    let deferred = one
+        .decide_all(&requests, CheckMode::Consume, short, Hop::Client)
         .await;
-    assert_eq!(late, [degraded("20:b")]);
+    assert_eq!(deferred, [degraded("20:b")]);
     let command = RequestBody::Reset {
-        target: ask("free", "20:b").target,
+        target: request("free", "20:b").target,
     };
-    // Behind the check, whose commit the owner's stream waits for.
-    let answer = one.carry_out(command, short, Hop::Client).await;
+    // The owner's stream is still waiting for the check's commit.
+    let answer = one.execute(command, short, Hop::Client).await;
     assert_eq!(answer, ResponseBody::Failed(WireError::ResponseLost));
-    cluster.node(2).toy.release();
+    cluster.node(2).limiter.release();
 }
 
-/// Three nodes that hold slot 20. Node 2 owns it, and node 1 does not reach that one.
-fn with_cut(third_reaches_it: bool) -> Cluster {
+/// Three replicas of slot 20. Node 2 owns it, and node 1 cannot reach node 2.
+fn with_broken_link(relay_reaches_owner: bool) -> Cluster {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let (one, three) = (cluster.node(1), cluster.node(3));
     let replicas = [2, 1, 3].map(NodeId);
-    one.knows_replicas(20, 2, &replicas);
-    three.knows_replicas(20, 2, &replicas);
-    // Where others are asked as clients ask them.
+    one.set_replicas(20, 2, &replicas);
+    three.set_replicas(20, 2, &replicas);
+    // Relays are contacted on their client port.
     one.forwarder
         .set_nodes(&[(NodeId(3), three.clients.to_string())]);
-    if !third_reaches_it {
+    if !relay_reaches_owner {
         three
             .forwarder
             .set_nodes(&[(NodeId(1), one.clients.to_string())]);
@@ -222,31 +226,31 @@ fn with_cut(third_reaches_it: bool) -> Cluster {
 }
 
 #[tokio::test]
-async fn an_owner_out_of_reach_is_asked_through_another_replica_and_never_further() {
-    for third_reaches_it in [true, false] {
-        let cluster = with_cut(third_reaches_it);
+async fn checks_for_an_unreachable_owner_are_relayed_through_one_other_replica() {
+    for relay_reaches_owner in [true, false] {
+        let cluster = with_broken_link(relay_reaches_owner);
         let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
-        let answers = one.decide(&["20:a"], LONG, Hop::Client).await;
-        let expected = if third_reaches_it {
+        let results = one.decide(&["20:a"], LONG, Hop::Client).await;
+        let expected = if relay_reaches_owner {
             granted("20:a", WireSource::Proxied)
         } else {
             degraded("20:a")
         };
-        assert_eq!(answers, [expected]);
-        assert_eq!(two.toy.counted("20:a"), u32::from(third_reaches_it));
+        assert_eq!(results, [expected]);
+        assert_eq!(two.limiter.counted("20:a"), u32::from(relay_reaches_owner));
         let proxied = [one, three].map(|node| node.forwarder.counts().proxied);
-        assert_eq!(proxied, [1, u64::from(third_reaches_it)]);
+        assert_eq!(proxied, [1, u64::from(relay_reaches_owner)]);
     }
 }
 
 #[tokio::test]
-async fn commands_reach_an_owner_through_another_replica_too() {
-    for third_reaches_it in [true, false] {
-        let cluster = with_cut(third_reaches_it);
+async fn commands_are_relayed_too() {
+    for relay_reaches_owner in [true, false] {
+        let cluster = with_broken_link(relay_reaches_owner);
         let one = cluster.node(1);
-        let refunded = one.carry_out(refund("20:a"), LONG, Hop::Client).await;
-        let reserved = one.carry_out(reserve("20:a"), LONG, Hop::Client).await;
-        let (expected, decision) = if third_reaches_it {
+        let refunded = one.execute(refund("20:a"), LONG, Hop::Client).await;
+        let reserved = one.execute(reserve("20:a"), LONG, Hop::Client).await;
+        let (expected, decision) = if relay_reaches_owner {
             let refunded = ResponseBody::Refunded { permits: 3 };
             (refunded, granted("20:a", WireSource::Proxied))
         } else {
@@ -256,34 +260,34 @@ async fn commands_reach_an_owner_through_another_replica_too() {
         assert_eq!(refunded, expected);
         let expected = ResponseBody::Reserved {
             decision: decision.unwrap(),
-            reservation: third_reaches_it.then_some(7),
+            reservation: relay_reaches_owner.then_some(7),
         };
         assert_eq!(reserved, expected);
-        let counted = ["refund", "reserve"].map(|what| cluster.node(2).toy.counted(what));
-        assert_eq!(counted, [u32::from(third_reaches_it); 2]);
+        let counted = ["refund", "reserve"].map(|name| cluster.node(2).limiter.counted(name));
+        assert_eq!(counted, [u32::from(relay_reaches_owner); 2]);
     }
 }
 
 #[tokio::test]
-async fn what_another_replica_may_have_passed_on_is_never_sent_again() {
+async fn a_request_that_a_relay_may_have_forwarded_is_never_resent() {
     for is_command in [true, false] {
-        let (cluster, fickle) = with_fickle(RetryPolicy::AtLeastOnce, answer);
+        let (cluster, flaky) = with_flaky_owner(RetryPolicy::AtLeastOnce, answer);
         let one = cluster.node(1);
-        // Nobody knows where the owner is; the other replica loses its first connection.
-        one.knows_replicas(50, 2, &[7, 9].map(NodeId));
+        // The owner's address is unknown, and the other replica drops its first connection.
+        one.set_replicas(50, 2, &[7, 9].map(NodeId));
         if is_command {
-            let lost = one.carry_out(refund("50:a"), LONG, Hop::Client).await;
+            let lost = one.execute(refund("50:a"), LONG, Hop::Client).await;
             assert_eq!(lost, ResponseBody::Failed(WireError::ResponseLost));
         } else {
-            let answers = one.decide(&["50:a"], LONG, Hop::Client).await;
-            assert_eq!(answers, [degraded("50:a")]);
+            let results = one.decide(&["50:a"], LONG, Hop::Client).await;
+            assert_eq!(results, [degraded("50:a")]);
         }
-        assert_eq!(fickle.seen.lock().len(), 1);
+        assert_eq!(flaky.seen.lock().len(), 1);
     }
 }
 
 #[tokio::test]
-async fn what_a_gone_owner_gave_away_meanwhile_is_asked_of_the_new_one() {
+async fn a_check_follows_a_slot_that_a_stopped_owner_handed_off() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);
     let credentials = credentials(&cluster.authority, Role::Node);
@@ -293,47 +297,47 @@ async fn what_a_gone_owner_gave_away_meanwhile_is_asked_of_the_new_one() {
     let endpoint = setup.endpoint(socket).unwrap();
     let two = (NodeId(2), cluster.node(2).peers.to_string());
     one.forwarder.set_nodes(&[gone, two]);
-    one.knows(22, 2, 9);
+    one.set_owner(22, 2, 9);
     let check = one.decide(&["22:a"], LONG, Hop::Client);
-    let give_away = async {
-        let newcomer = endpoint.accept().await.unwrap();
-        one.knows(22, 3, 2);
-        newcomer.refuse();
+    let hand_off = async {
+        let incoming = endpoint.accept().await.unwrap();
+        one.set_owner(22, 3, 2);
+        incoming.refuse();
     };
-    let (answers, ()) = tokio::join!(check, give_away);
-    assert_eq!(answers, [granted("22:a", WireSource::Proxied)]);
-    assert_eq!(cluster.node(2).toy.counted("22:a"), 1);
+    let (results, ()) = tokio::join!(check, hand_off);
+    assert_eq!(results, [granted("22:a", WireSource::Proxied)]);
+    assert_eq!(cluster.node(2).limiter.counted("22:a"), 1);
 }
 
 #[tokio::test]
-async fn what_only_looks_does_not_wait_for_an_owner_whose_slot_was_taken_over() {
+async fn a_peek_stops_waiting_for_the_old_owner_after_a_failover() {
     for (mode, source, counted) in [
         (CheckMode::Peek, WireSource::Owner, 0),
         (CheckMode::Consume, WireSource::Proxied, 1),
     ] {
         let cluster = Cluster::with_owners(2, ProxyOptions::default());
         let (one, two) = (cluster.node(1), cluster.node(2));
-        // It answers when it may.
-        two.toy.chill("20:a");
-        let asks = [ask("free", "20:a")];
-        let asked = one.decide_all(&asks, mode, LONG, Hop::Client);
-        let taken_over = async {
-            one.knows(20, 2, 1);
+        // The owner blocks until the read is allowed.
+        two.limiter.evict("20:a");
+        let requests = [request("free", "20:a")];
+        let asked = one.decide_all(&requests, mode, LONG, Hop::Client);
+        let failover = async {
+            one.set_owner(20, 2, 1);
             one.serve(20);
             if mode == CheckMode::Consume {
-                two.toy.let_read();
+                two.limiter.allow_read();
             }
         };
-        let (answers, ()) = tokio::join!(asked, taken_over);
-        assert_eq!(answers, [granted("20:a", source)]);
-        let counts = [&one.toy, &two.toy].map(|toy| toy.counted("20:a"));
+        let (results, ()) = tokio::join!(asked, failover);
+        assert_eq!(results, [granted("20:a", source)]);
+        let counts = [&one.limiter, &two.limiter].map(|limiter| limiter.counted("20:a"));
         assert_eq!(
             counts,
             [0, counted],
             "counted where it was sent, or nowhere"
         );
         if mode == CheckMode::Peek {
-            two.toy.let_read();
+            two.limiter.allow_read();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A limiter that grants everything in the slots that it serves, and remembers what it counted.
+//! A fake limiter that grants everything in the slots that it serves, and records what it counted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,24 +26,25 @@ use crate::protocol::hello::{VERSIONS, Welcome};
 use crate::server::{Backend, Host};
 use crate::types::Slot;
 
-/// Under the policy `held` a change is kept once [`Toy::release`] was called; under `free` at once.
+/// Changes under the policy `free` are durable immediately; under `held`, only after
+/// [`FakeLimiter::release`].
 #[derive(Debug, Default)]
-pub(super) struct Toy {
+pub(super) struct FakeLimiter {
     served: Mutex<BTreeSet<u16>>,
-    /// How often each key was counted, or a command carried out.
+    /// How often each key was counted, or each kind of command executed.
     counted: Mutex<BTreeMap<String, u32>>,
     released: watch::Sender<bool>,
-    /// Slots of which everything is lost.
-    pub(super) lost: Mutex<BTreeSet<u16>>,
-    /// Keys whose states must be read first.
-    cold: Mutex<BTreeSet<String>>,
-    /// How many checks were decided together each time that something was read for them; one for a command.
-    pub(super) read_for: Mutex<Vec<usize>>,
-    pub(super) failed_later: Mutex<usize>,
+    /// Slots whose commits are all in doubt.
+    in_doubt: Mutex<BTreeSet<u16>>,
+    /// Keys that need a disk read.
+    evicted: Mutex<BTreeSet<String>>,
+    /// The number of checks in each blocking read; 1 for a command.
+    pub(super) read_sizes: Mutex<Vec<usize>>,
+    pub(super) late_errors: Mutex<usize>,
     gate: Gate,
 }
 
-/// What reading waits for.
+/// Blocks reads until the test lets them proceed.
 #[derive(Debug)]
 struct Gate(Sender<()>, Receiver<()>);
 
@@ -65,7 +66,7 @@ pub(super) fn welcome() -> Welcome {
     }
 }
 
-/// The limit in a decision is the key's length, so that answers can be told apart.
+/// The limit is the key's length, so that tests can tell decisions apart.
 pub(super) fn decision(allowed: bool, key: &str) -> WireDecision {
     WireDecision {
         allowed,
@@ -79,30 +80,30 @@ pub(super) fn decision(allowed: bool, key: &str) -> WireDecision {
     }
 }
 
-impl Toy {
+impl FakeLimiter {
     pub(super) fn serve(&self, slot: u16) {
         self.served.lock().insert(slot);
     }
 
-    pub(super) fn seal(&self, slot: u16) {
+    pub(super) fn freeze(&self, slot: u16) {
         self.served.lock().remove(&slot);
     }
 
-    /// From now on the state of `key` must be read first, which [`Toy::let_read`] lets happen.
-    pub(super) fn chill(&self, key: &str) {
-        self.cold.lock().insert(key.to_owned());
+    /// Makes `key` need a disk read, which blocks until [`FakeLimiter::allow_read`].
+    pub(super) fn evict(&self, key: &str) {
+        self.evicted.lock().insert(key.to_owned());
     }
 
-    pub(super) fn let_read(&self) {
+    pub(super) fn allow_read(&self) {
         self.gate.0.send(()).unwrap();
     }
 
-    /// Reads all states; blocks until it may.
+    /// Loads all evicted keys, once the gate opens.
     fn read(&self) {
-        if !self.cold.lock().is_empty() {
+        if !self.evicted.lock().is_empty() {
             let opened = self.gate.1.recv_timeout(Duration::from_secs(30));
-            opened.expect("the thread that would open the gate reads itself");
-            self.cold.lock().clear();
+            opened.expect("the read is blocking the thread that should open the gate");
+            self.evicted.lock().clear();
         }
     }
 
@@ -110,29 +111,29 @@ impl Toy {
         self.released.send_replace(true);
     }
 
-    pub(super) fn counted(&self, what: &str) -> u32 {
-        self.counted.lock().get(what).copied().unwrap_or(0)
+    pub(super) fn counted(&self, name: &str) -> u32 {
+        self.counted.lock().get(name).copied().unwrap_or(0)
     }
 
-    pub(super) fn counted_in_all(&self) -> u32 {
+    pub(super) fn total_counted(&self) -> u32 {
         self.counted.lock().values().sum()
     }
 
-    fn count(&self, what: &str) {
-        *self.counted.lock().entry(what.to_owned()).or_default() += 1;
+    fn count(&self, name: &str) {
+        *self.counted.lock().entry(name.to_owned()).or_default() += 1;
     }
 
-    fn knows(&self, key: &str) -> bool {
-        self.serves(self.slot_of(key)) && !self.cold.lock().contains(key)
+    fn can_decide(&self, key: &str) -> bool {
+        self.serves(self.slot_of(key)) && !self.evicted.lock().contains(key)
     }
 
-    fn answer(&self, ask: &CheckRequest<'_>, mode: CheckMode) -> PendingDecision {
+    fn answer(&self, request: &CheckRequest<'_>, mode: CheckMode) -> PendingDecision {
         if mode == CheckMode::Consume {
-            self.count(ask.target.key);
+            self.count(request.target.key);
         }
         PendingDecision {
-            decision: Ok(decision(true, ask.target.key)),
-            barrier: self.wait(&ask.target),
+            decision: Ok(decision(true, request.target.key)),
+            barrier: self.wait(&request.target),
         }
     }
 
@@ -146,7 +147,7 @@ impl Toy {
     }
 }
 
-impl LocalLimiter for Toy {
+impl LocalLimiter for FakeLimiter {
     fn slot_of(&self, key: &str) -> Slot {
         let number = key.split(':').next().unwrap().parse().unwrap();
         Slot::new(number).unwrap()
@@ -158,50 +159,50 @@ impl LocalLimiter for Toy {
 
     fn check_batch(
         &self,
-        asks: &[CheckRequest<'_>],
+        requests: &[CheckRequest<'_>],
         mode: CheckMode,
-        on_cold: OnEvicted,
-        answers: &mut Vec<PendingDecision>,
+        on_evicted: OnEvicted,
+        results: &mut Vec<PendingDecision>,
     ) -> Vec<usize> {
-        if on_cold == OnEvicted::Load {
-            self.read_for.lock().push(asks.len());
+        if on_evicted == OnEvicted::Load {
+            self.read_sizes.lock().push(requests.len());
             self.read();
         }
-        let mut late = Vec::new();
-        for (n, ask) in asks.iter().enumerate() {
-            if self.knows(ask.target.key) {
-                answers.push(self.answer(ask, mode));
+        let mut deferred = Vec::new();
+        for (n, request) in requests.iter().enumerate() {
+            if self.can_decide(request.target.key) {
+                results.push(self.answer(request, mode));
             } else {
-                late.push(n);
-                answers.push(PendingDecision {
+                deferred.push(n);
+                results.push(PendingDecision {
                     decision: Err(WireError::StorageFailed),
                     barrier: None,
                 });
             }
         }
-        late
+        deferred
     }
 
     fn execute(
         &self,
         body: &RequestBody<'_>,
-        on_cold: OnEvicted,
+        on_evicted: OnEvicted,
     ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
-        if on_cold == OnEvicted::Load {
-            self.read_for.lock().push(1);
+        if on_evicted == OnEvicted::Load {
+            self.read_sizes.lock().push(1);
             self.read();
         }
-        let (target, what) = match body {
+        let (target, name) = match body {
             RequestBody::Refund { target, .. } => (target, "refund"),
-            RequestBody::Reserve { check: ask, .. } => (&ask.target, "reserve"),
+            RequestBody::Reserve { check: request, .. } => (&request.target, "reserve"),
             RequestBody::Reset { target } => (target, "reset"),
             other => panic!("{other:?}"),
         };
-        if !self.knows(target.key) {
+        if !self.can_decide(target.key) {
             return None;
         }
-        self.count(what);
-        let body = match what {
+        self.count(name);
+        let body = match name {
             "refund" => ResponseBody::Refunded { permits: 3 },
             "reserve" => ResponseBody::Reserved {
                 decision: decision(true, target.key),
@@ -212,10 +213,10 @@ impl LocalLimiter for Toy {
         Some((body, self.wait(target)))
     }
 
-    fn owner_unreachable(&self, ask: &CheckRequest<'_>) -> CheckResult {
+    fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
         Ok(WireDecision {
             source: WireSource::Degraded,
-            ..decision(false, ask.target.key)
+            ..decision(false, request.target.key)
         })
     }
 
@@ -226,7 +227,7 @@ impl LocalLimiter for Toy {
         Box::pin(async {
             let mut released = self.released.subscribe();
             let kept = released.wait_for(|released| *released).await;
-            // What is lost is said by `is_lost` alone.
+            // Leave the verdict to `is_in_doubt`.
             kept.map(|_| CommitOutcome::PartlyInDoubt)
                 .map_err(|_| WireError::StorageFailed)
         })
@@ -237,7 +238,7 @@ impl LocalLimiter for Toy {
 #[derive(Debug)]
 pub(super) struct RouterBackend {
     pub(super) router: Router,
-    pub(super) limiter: Arc<Toy>,
+    pub(super) limiter: Arc<FakeLimiter>,
 }
 
 impl Backend for RouterBackend {
@@ -305,12 +306,12 @@ impl GrantTracker for RouterBackend {
     }
 }
 
-impl GrantTracker for Toy {
+impl GrantTracker for FakeLimiter {
     fn is_in_doubt(&self, wait: CommitBarrier) -> bool {
-        self.lost.lock().contains(&wait.slot.number())
+        self.in_doubt.lock().contains(&wait.slot.number())
     }
 
-    fn record_late_errors(&self, answers: usize) {
-        *self.failed_later.lock() += answers;
+    fn record_late_errors(&self, results: usize) {
+        *self.late_errors.lock() += results;
     }
 }

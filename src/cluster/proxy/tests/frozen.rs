@@ -1,0 +1,115 @@
+//! Requests for slots that are frozen or have no owner.
+use super::*;
+use crate::protocol::client::{RequestBody, ResponseBody};
+
+#[tokio::test]
+async fn checks_wait_until_a_frozen_slot_is_served_again() {
+    for hop in [Hop::Client, Hop::Forwarded] {
+        let options = ProxyOptions {
+            owner_wait: LONG,
+            ..ProxyOptions::default()
+        };
+        let cluster = Cluster::with_owners(2, options);
+        let one = cluster.node(1);
+        one.limiter.freeze(10);
+        let checks = one.decide(&["10:a", "10:b"], LONG, hop);
+        let serve = async {
+            tokio::task::yield_now().await;
+            one.forwarder.notify_changed();
+            tokio::task::yield_now().await;
+            one.serve(10);
+        };
+        let (results, ()) = tokio::join!(checks, serve);
+        let expected = ["10:a", "10:b"].map(|key| granted(key, WireSource::Owner));
+        assert_eq!(results, expected);
+        assert_eq!(one.limiter.total_counted(), 2);
+        assert!(one.limiter.read_sizes.lock().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn checks_follow_a_frozen_slot_to_its_new_owner() {
+    let options = ProxyOptions {
+        owner_wait: LONG,
+        ..ProxyOptions::default()
+    };
+    let cluster = Cluster::with_owners(2, options);
+    let (one, two) = (cluster.node(1), cluster.node(2));
+    one.limiter.freeze(10);
+    let checks = one.decide(&["10:a"], LONG, Hop::Client);
+    let hand_off = async {
+        tokio::task::yield_now().await;
+        two.set_owner(10, 5, 2);
+        two.serve(10);
+        one.set_owner(10, 5, 2);
+    };
+    let (results, ()) = tokio::join!(checks, hand_off);
+    assert_eq!(results, [granted("10:a", WireSource::Proxied)]);
+}
+
+#[tokio::test]
+async fn waiting_for_a_slot_times_out() {
+    let options = ProxyOptions {
+        owner_wait: Duration::from_millis(1),
+        ..ProxyOptions::default()
+    };
+    let cluster = Cluster::with_owners(2, options);
+    let one = cluster.node(1);
+    one.limiter.freeze(10);
+    // Slot 90 has no known owner.
+    for key in ["10:a", "90:b"] {
+        for hop in [Hop::Client, Hop::Forwarded] {
+            let results = one.decide(&[key], LONG, hop).await;
+            assert!(is_overloaded(&results[0]), "{results:?}");
+        }
+    }
+    assert_eq!(one.forwarder.counts().owner_wait_timeouts, 4);
+    assert_eq!(one.limiter.total_counted(), 0);
+}
+
+#[tokio::test]
+async fn requests_do_not_wait_for_a_slot_marked_ownerless() {
+    let options = ProxyOptions {
+        owner_wait: LONG,
+        ..ProxyOptions::default()
+    };
+    let cluster = Cluster::with_owners(2, options);
+    let one = cluster.node(1);
+    one.limiter.freeze(10);
+    // Slot 11 is served again, but the controller has not noticed yet.
+    let ownerless = [10, 11].into_iter().filter_map(Slot::new);
+    one.forwarder.set_ownerless(ownerless.collect());
+    for hop in [Hop::Client, Hop::Forwarded] {
+        let results = one.decide(&["10:a", "11:b"], LONG, hop).await;
+        let expected = [degraded("10:a"), granted("11:b", WireSource::Owner)];
+        assert_eq!(results, expected);
+        let target = request("free", "10:a").target;
+        let reset = one.execute(RequestBody::Reset { target }, LONG, hop);
+        assert_eq!(reset.await, ResponseBody::Failed(WireError::Unavailable));
+    }
+    assert!(one.limiter.read_sizes.lock().is_empty());
+}
+
+#[tokio::test]
+async fn a_frozen_slot_delays_no_other_key() {
+    let options = ProxyOptions {
+        owner_wait: LONG,
+        ..ProxyOptions::default()
+    };
+    let cluster = Cluster::with_owners(2, options);
+    let one = cluster.node(1);
+    one.limiter.freeze(10);
+    let requests = [request("free", "10:a"), request("free", "20:b")];
+    let deferred_checks = requests.each_ref().map(|request| DeferredCheck {
+        request,
+        mode: CheckMode::Consume,
+        timeout: LONG,
+    });
+    let tasks = Backend::defer(&one.backend, &deferred_checks, Hop::Client);
+    let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();
+    let first = tasks.next().await.unwrap();
+    let expected = (1, granted("20:b", WireSource::Proxied));
+    assert_eq!(first.results, [expected]);
+    one.serve(10);
+    assert_eq!(tasks.next().await.unwrap().results[0].0, 0);
+}
