@@ -8,8 +8,8 @@ use std::borrow::Borrow;
 use std::time::Duration;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use distributed_rate_limiter::node::{Limiter, LimiterOptions};
 use distributed_rate_limiter::policy::{Limit, Policy, PolicySet};
+use distributed_rate_limiter::{Limiter, LimiterOptions};
 use governor::{DefaultKeyedRateLimiter, Quota};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -30,7 +30,7 @@ fn limiter(runtime: &Runtime, keys: &[String]) -> Limiter {
     let limiter = Limiter::open(LimiterOptions::in_memory(set));
     let limiter = limiter.expect("an in-memory limiter opens");
     for key in keys {
-        drop(runtime.block_on(limiter.check("api", key, 1)));
+        drop(runtime.block_on(limiter.check("api", key).into_future()));
     }
     limiter
 }
@@ -91,7 +91,7 @@ fn measure<K: Borrow<String>>(
                 runtime.block_on(async {
                     let mut allowed = 0;
                     for key in batch.iter() {
-                        let decision = seen_once.check("api", key.borrow(), 1).await;
+                        let decision = seen_once.check("api", key.borrow()).await;
                         allowed += usize::from(decision.is_ok_and(|decision| decision.allowed));
                     }
                     allowed
@@ -108,8 +108,7 @@ fn measure<K: Borrow<String>>(
             &mut pick,
             |keys| {
                 let batch = keys.iter().map(|key| ("api", key.borrow().as_str(), 1));
-                let batch: Vec<_> = batch.collect();
-                runtime.block_on(seen_once.check_many(&batch))
+                runtime.block_on(seen_once.check_batch(batch))
             },
             BatchSize::NumIterations(8),
         );

@@ -152,7 +152,7 @@ pub use api::{
 };
 pub use client::{Client, ClientBuilder, OnUnavailable, RetryPolicy};
 #[cfg(feature = "server")]
-pub use node::{Limiter, LimiterOptions};
+pub use engine::{EngineError, Limiter, LimiterOptions};
 pub use policy::{Limit, Limits, Policy, PolicySet};
 pub use protocol::error::WireError;
 pub use transport::Role;

@@ -1,43 +1,49 @@
-//! The limiter in process, without a network: the same engine, called directly.
+//! The embedded limiter: the engine, called directly instead of over the network.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::decide::OnEvicted;
 use super::maintenance::MaintenanceThread;
-use super::startup::{EngineOptions, NodeRole};
-use super::{CheckMode, CommitBarrier, Engine, EngineError};
+use super::{CheckMode, CommitBarrier, Engine, EngineError, EngineOptions, NodeRole, OnEvicted};
+use crate::api::{
+    self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Error, RateLimiter,
+    ReservationBackend, ReserveCall, WaitCall,
+};
 use crate::config::{AfterPowerLoss, StorageConfig};
 use crate::policy::PolicySet;
-use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
-use crate::types::{Decision, Grant};
+use crate::table::{KeyUpdate, prefetch_str};
+use crate::types::{Decision, Grant, ReservationId};
 
-/// How a [`Limiter`] is to run.
+/// Options for [`Limiter::open`].
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct LimiterOptions {
-    /// The policies.
+    /// The initial policies.
     pub policies: PolicySet,
-    /// Where to keep counts; `None` (the default): in memory only, whatever the policies say.
+    /// Where counts are stored. With `None` they are kept in memory only, whatever durability the
+    /// policies ask for.
     pub data_dir: Option<PathBuf>,
-    /// Most keys in memory; default 10 million. Beyond it, keys that are on disk are evicted, and read
-    /// again by the thread that next asks for them, which waits for the disk. Without a data directory
-    /// new keys are answered [`WireError::Overloaded`].
+    /// Maximum number of keys in memory. Default: 10 million.
+    ///
+    /// Beyond it, keys are evicted to disk, and the next check of such a key blocks its thread while the
+    /// key is read back. Without a data directory, new keys are rejected with
+    /// [`WireError::Overloaded`].
     pub max_keys: u64,
-    /// Most bytes of key states in memory; default 2 GiB.
+    /// Maximum memory for key states, in bytes. Default: 2 GiB.
     pub max_memory_bytes: u64,
-    /// When counts are synced and checkpointed.
+    /// Sync and checkpoint intervals.
     pub storage: StorageConfig,
-    /// What to do after a start that follows a possible power loss.
+    /// What to do when the limiter is opened after a possible power loss.
     pub after_power_loss: AfterPowerLoss,
 }
 
 impl LimiterOptions {
-    /// A limiter of these policies that counts in memory.
+    /// Options for a limiter that counts in memory only.
     pub const fn in_memory(policies: PolicySet) -> Self {
         Self {
             policies,
@@ -49,7 +55,7 @@ impl LimiterOptions {
         }
     }
 
-    /// A limiter of these policies that keeps its counts in `data_dir`, which is made if it is
+    /// Options for a limiter that stores its counts in `data_dir`. The directory is initialized if it is
     /// missing or empty.
     pub fn at(data_dir: impl Into<PathBuf>, policies: PolicySet) -> Self {
         Self {
@@ -59,28 +65,26 @@ impl LimiterOptions {
     }
 }
 
-/// Why the limiter did not decide. Unless the error says otherwise, nothing was counted.
-pub type CheckError = WireError;
-
-/// A limiter in this process: for tests, and for programs that are one process.
+/// A rate limiter that runs inside this process, for tests and single-process applications.
 ///
-/// Cheap to clone; all clones are one limiter. Counts that are kept survive as the policy's
-/// durability says. Call [`Limiter::close`] at the end; a limiter that is just dropped recovers
-/// like after a crash.
+/// It has the same methods and error type as [`Client`](crate::Client); code that should work with both
+/// can use [`RateLimiter`]. Timeouts set on a call are ignored, because there is no network.
+///
+/// Clones are cheap and share their counts. Call [`Limiter::close`] at shutdown: a limiter that is only
+/// dropped recovers as if it had crashed.
 ///
 /// ```
-/// use crate::policy::{Limit, Policy, PolicySet};
-/// use distributed_rate_limiter::node::{Limiter, LimiterOptions};
+/// use distributed_rate_limiter::{Limit, Limiter, LimiterOptions, Policy, PolicySet};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let mut policies = PolicySet::default();
-/// policies.policies.insert("api".into(), Policy::new("2/min".parse::<Limit>()?));
+/// policies.policies.insert("api".into(), Policy::new("3/min".parse::<Limit>()?));
 /// let limiter = Limiter::open(LimiterOptions::in_memory(policies))?;
 ///
-/// assert!(limiter.check("api", "user-42", 1).await?.allowed);
-/// assert!(limiter.check("api", "user-42", 1).await?.allowed);
-/// let denied = limiter.check("api", "user-42", 1).await?;
+/// assert!(limiter.check("api", "user-42").await?.allowed);
+/// assert!(limiter.check("api", "user-42").cost(2).await?.allowed);
+/// let denied = limiter.check("api", "user-42").await?;
 /// assert!(!denied.allowed && denied.retry_after.as_secs() >= 59);
 /// # Ok(())
 /// # }
@@ -88,68 +92,76 @@ pub type CheckError = WireError;
 #[derive(Debug, Clone)]
 pub struct Limiter {
     engine: Arc<Engine>,
-    upkeep: Arc<parking_lot::Mutex<MaintenanceThread>>,
-    /// How closing went: a store is closed once, whoever of the clones asks.
-    closed: Arc<OnceCell<Result<(), CheckError>>>,
+    maintenance: Arc<Mutex<MaintenanceThread>>,
+    /// The result of the first call to `close`.
+    closed: Arc<OnceCell<Result<(), WireError>>>,
 }
 
 impl Limiter {
-    /// Opens a limiter, with the counts that its data directory holds.
+    /// Opens a limiter and recovers the counts in its data directory, if it has one. Blocks.
     ///
     /// # Errors
-    /// [`EngineError`], for example if another process uses the directory.
+    /// If the data directory cannot be used, for example because another process has it open.
     pub fn open(options: LimiterOptions) -> Result<Self, EngineError> {
-        let engine = Engine::open(
-            &EngineOptions {
-                data_dir: options.data_dir,
-                create: true,
-                max_keys: options.max_keys,
-                max_bytes: options.max_memory_bytes,
-                sync_interval: options.storage.sync_interval,
-                max_clock_error: Some(Duration::from_secs(5)),
-                after_power_loss: options.after_power_loss,
-                max_in_flight: 0,
-                role: NodeRole::Standalone,
-            },
-            &options.policies,
-        )?;
-        let upkeep = MaintenanceThread::start(Arc::clone(&engine), options.storage);
-        let upkeep = upkeep.map_err(EngineError::Thread)?;
+        let engine_options = EngineOptions {
+            data_dir: options.data_dir,
+            create: true,
+            max_keys: options.max_keys,
+            max_bytes: options.max_memory_bytes,
+            sync_interval: options.storage.sync_interval,
+            max_clock_error: Some(Duration::from_secs(5)),
+            after_power_loss: options.after_power_loss,
+            max_in_flight: 0,
+            role: NodeRole::Standalone,
+        };
+        let engine = Engine::open(&engine_options, &options.policies)?;
+        let maintenance = MaintenanceThread::start(Arc::clone(&engine), options.storage)
+            .map_err(EngineError::Thread)?;
         Ok(Self {
             engine,
-            upkeep: Arc::new(parking_lot::Mutex::new(upkeep)),
+            maintenance: Arc::new(Mutex::new(maintenance)),
             closed: Arc::default(),
         })
     }
 
-    /// Decides a request of `cost` permits of `key` under `policy`, and counts it if it is granted.
+    /// Checks `key` against `policy`, and counts the request if it is allowed. The cost defaults to 1.
     ///
-    /// Resolves once the grant is kept as the policy's durability says. Dropped before that, the
-    /// grant may stay counted. Where more keys are in use than [`LimiterOptions::max_keys`], it may block
-    /// the thread that polls it while it reads one from disk.
-    ///
-    /// # Errors
-    /// [`CheckError`]; after `StorageFailed` the grant may have been counted.
-    pub async fn check(&self, policy: &str, key: &str, cost: u64) -> Result<Decision, CheckError> {
-        let answer = self
-            .engine
-            .check_single(&CheckRequest::named(policy, key, cost), CheckMode::Consume);
-        if let Some(wait) = answer.barrier {
-            self.kept(wait).await?;
-        }
-        Ok(answer.decision?.decision(cost))
+    /// The call resolves once the grant is as durable as the policy requires. If it is dropped earlier, or
+    /// fails with [`Error::maybe_counted`], the permits may stay counted.
+    pub fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
+        RateLimiter::check(self, policy, key)
     }
 
-    /// Decides several requests, each by itself, as one batch: several times as fast as one by
-    /// one. The answers are in the order of the requests.
-    pub async fn check_many(
+    /// Returns the decision that [`Limiter::check`] would, without counting anything.
+    pub fn peek<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
+        RateLimiter::peek(self, policy, key)
+    }
+
+    /// Like [`Limiter::check`], but sleeps and retries until the request is allowed.
+    pub fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a> {
+        RateLimiter::wait(self, policy, key)
+    }
+
+    /// Decides several checks independently, and returns their results in order. This is several times
+    /// faster than one call per check.
+    pub async fn check_batch<'a>(
         &self,
-        requests: &[(&str, &str, u64)],
-    ) -> Vec<Result<Decision, CheckError>> {
-        let requests: Vec<_> = requests
-            .iter()
-            .map(|&(policy, key, cost)| CheckRequest::named(policy, key, cost))
-            .collect();
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> Vec<Result<Decision, Error>> {
+        let checks: Vec<Check<'a>> = checks.into_iter().map(Into::into).collect();
+        // Keys that the application has held for a while are probably not in the CPU cache.
+        for check in &checks {
+            prefetch_str(check.key());
+        }
+        let mut requests = Vec::with_capacity(checks.len());
+        let mut invalid = Vec::new();
+        for (index, check) in checks.iter().enumerate() {
+            match check.to_request() {
+                Ok(request) => requests.push(request),
+                Err(error) => invalid.push((index, error)),
+            }
+        }
+
         let mut decisions = Vec::new();
         self.engine.check_batch(
             &requests,
@@ -157,105 +169,177 @@ impl Limiter {
             OnEvicted::Load,
             &mut decisions,
         );
-        let durable = match decisions
-            .iter()
-            .filter_map(|pending| pending.barrier)
-            .reduce(CommitBarrier::join)
-        {
-            Some(barrier) => self.kept(barrier).await,
-            None => Ok(()),
-        };
-        decisions
+        let barriers = decisions.iter().filter_map(|pending| pending.barrier);
+        let durable = self
+            .wait_durable(barriers.reduce(CommitBarrier::join))
+            .await;
+
+        let mut results: Vec<_> = decisions
             .into_iter()
             .zip(&requests)
             .map(|(pending, request)| match &durable {
                 Err(error) if pending.barrier.is_some() => Err(error.clone()),
                 _ => Ok(pending.decision?.decision(request.cost)),
             })
-            .collect()
-    }
-
-    /// What a check would be answered, counting nothing.
-    ///
-    /// # Errors
-    /// [`CheckError`].
-    pub fn peek(&self, policy: &str, key: &str, cost: u64) -> Result<Decision, CheckError> {
-        let mut answers = Vec::with_capacity(1);
-        let asks = [CheckRequest::named(policy, key, cost)];
-        self.engine
-            .check_batch(&asks, CheckMode::Peek, OnEvicted::Load, &mut answers);
-        let answer = answers.pop().ok_or(CheckError::Unavailable)?;
-        answer.decision.map(|decision| decision.decision(cost))
-    }
-
-    /// Gives back what a check counted, while it still counts; returns how many permits.
-    ///
-    /// # Errors
-    /// [`CheckError`]; after `StorageFailed` it may have been given back.
-    pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, CheckError> {
-        let target = PolicyKey::named(policy, key);
-        let body = RequestBody::Refund {
-            target,
-            at_ms: grant.at.as_ms(),
-            cost: grant.cost,
-        };
-        match self.command(body).await? {
-            ResponseBody::Refunded { permits } => Ok(permits),
-            _ => Err(CheckError::Unavailable),
+            .collect();
+        for (index, error) in invalid {
+            results.insert(index, Err(error));
         }
+        results
     }
 
-    /// Forgets all counts of a key under a policy.
+    /// Counts all of `checks` or none of them. See [`Client::check_atomic`](crate::Client::check_atomic).
     ///
     /// # Errors
-    /// [`CheckError`]: [`CommandRefused`](CheckError::CommandRefused), and nothing has changed, if the key
-    /// would stay denied since counts of many may be lost. The reason says for how long.
-    pub async fn reset(&self, policy: &str, key: &str) -> Result<(), CheckError> {
-        self.command(RequestBody::Reset {
-            target: PolicyKey::named(policy, key),
-        })
-        .await
-        .map(drop)
+    /// If a check fails, or there are too many.
+    pub async fn check_atomic<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> Result<AtomicDecision, Error> {
+        let checks = checks.into_iter().map(Into::into).collect();
+        api::check_atomic(Arc::new(self.clone()), checks).await
     }
 
-    /// Puts another set of policies in force. Counts stay with the names of the policies.
+    /// Counts `estimate` now, for work whose cost is known only afterwards. See
+    /// [`Client::reserve`](crate::Client::reserve).
+    pub fn reserve<'a>(&'a self, policy: &'a str, key: &'a str, estimate: u64) -> ReserveCall<'a> {
+        let check = Check::new(policy, key).cost(estimate);
+        ReserveCall::new(Arc::new(self.clone()), check)
+    }
+
+    /// Refunds a [`Decision::grant`] that is still inside its window, and returns the number of permits
+    /// refunded. Not idempotent.
     ///
     /// # Errors
-    /// [`EngineError::Policies`]; the old set stays in force.
+    /// If [`Error::maybe_counted`] is true, the refund may have been applied and must not be repeated.
+    pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, Error> {
+        self.update(&Check::new(policy, key), KeyUpdate::Refund(grant))
+            .await
+    }
+
+    /// Clears all counts of `key` under `policy`.
+    ///
+    /// # Errors
+    /// [`WireError::CommandRefused`] if the limiter is quarantined, so that the key would stay denied.
+    pub async fn reset(&self, policy: &str, key: &str) -> Result<(), Error> {
+        self.update(&Check::new(policy, key), KeyUpdate::Reset)
+            .await
+            .map(drop)
+    }
+
+    /// Replaces the policies. Counts belong to policy names, so they carry over.
+    ///
+    /// # Errors
+    /// If the new policies cannot be activated. The old ones then stay active.
     pub fn set_policies(&self, policies: &PolicySet) -> Result<(), EngineError> {
         self.engine.activate_policies(policies)
     }
 
-    /// Commits and syncs all counts and closes the store. From here on other clones grant
-    /// nothing that has to be kept on disk; what is counted in memory only goes on for the keys that are
-    /// there. One that was evicted is answered as if the storage had failed, and a new one may be, too.
-    /// Closing another clone as well returns the same again.
+    /// Syncs all counts and closes the store. Closing another clone returns the same result.
+    ///
+    /// Afterwards, other clones fail whenever they would need the disk. Policies with durability `none`
+    /// keep working for keys that are in memory.
     ///
     /// # Errors
-    /// [`CheckError::StorageFailed`]: what was granted last may not survive power loss.
-    pub async fn close(self) -> Result<(), CheckError> {
+    /// [`WireError::StorageFailed`]: the latest grants may not survive a power loss.
+    pub async fn close(self) -> Result<(), Error> {
         let close = || async {
-            self.upkeep.lock().stop();
+            self.maintenance.lock().stop();
             self.engine.close().await
         };
-        self.closed.get_or_init(close).await.clone()
+        Ok(self.closed.get_or_init(close).await.clone()?)
     }
 
-    /// Waits until a change is kept. There are no other nodes, so nothing is lost on them.
-    async fn kept(&self, wait: CommitBarrier) -> Result<(), CheckError> {
-        self.engine.wait_durable(wait).await.map(drop)
+    async fn update(&self, check: &Check<'_>, update: KeyUpdate) -> Result<u64, Error> {
+        let updated = self
+            .engine
+            .update(&check.target()?, update, OnEvicted::Load);
+        let (permits, barrier) = updated.map_err(WireError::from)?;
+        self.wait_durable(barrier).await?;
+        Ok(permits)
     }
 
-    async fn command(&self, body: RequestBody<'_>) -> Result<ResponseBody, CheckError> {
-        // In process all slots are served here.
-        let done = self.engine.execute(&body, OnEvicted::Load);
-        let (response, wait) = done.ok_or(CheckError::Unavailable)?;
-        if let Some(wait) = wait {
-            self.kept(wait).await?;
+    async fn wait_durable(&self, barrier: Option<CommitBarrier>) -> Result<(), Error> {
+        if let Some(barrier) = barrier {
+            // There are no replicas, so the outcome is never in doubt.
+            self.engine.wait_durable(barrier).await?;
         }
-        match response {
-            ResponseBody::Failed(error) => Err(error),
-            response => Ok(response),
-        }
+        Ok(())
+    }
+}
+
+impl RateLimiter for Limiter {
+    fn decide<'a>(
+        &'a self,
+        check: Check<'a>,
+        options: CheckOptions,
+    ) -> BoxFuture<'a, Result<Decision, Error>> {
+        let mode = if options.peek {
+            CheckMode::Peek
+        } else {
+            CheckMode::Consume
+        };
+        Box::pin(async move {
+            let pending = self.engine.check_single(&check.to_request()?, mode);
+            self.wait_durable(pending.barrier).await?;
+            Ok(pending.decision?.decision(check.permits()))
+        })
+    }
+
+    fn check_batch<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Vec<Result<Decision, Error>>> {
+        Box::pin(Self::check_batch(self, checks))
+    }
+
+    fn refund<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+        grant: Grant,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
+        Box::pin(Self::refund(self, policy, key, grant))
+    }
+
+    fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(Self::reset(self, policy, key))
+    }
+}
+
+impl ReservationBackend for Limiter {
+    fn reserve<'a>(
+        &'a self,
+        check: &'a Check<'a>,
+        ttl: Duration,
+        _timeout: Duration,
+    ) -> BoxFuture<'a, Result<(Decision, Option<ReservationId>), Error>> {
+        Box::pin(async move {
+            let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+            let (pending, reservation) = self
+                .engine
+                .reserve(&check.to_request()?, ttl_ms, OnEvicted::Load)
+                .map_err(WireError::from)?;
+            self.wait_durable(pending.barrier).await?;
+            Ok((pending.decision?.decision(check.permits()), reservation))
+        })
+    }
+
+    fn settle<'a>(
+        &'a self,
+        check: &'a Check<'a>,
+        id: ReservationId,
+        actual: u64,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        let update = KeyUpdate::Settle(id, actual);
+        Box::pin(async move { self.update(check, update).await.map(drop) })
+    }
+
+    fn cancel<'a>(
+        &'a self,
+        check: &'a Check<'a>,
+        id: ReservationId,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        self.settle(check, id, 0)
     }
 }

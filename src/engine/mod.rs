@@ -22,7 +22,7 @@ mod decide;
 mod error;
 mod hot_keys;
 mod incomplete;
-pub(crate) mod limiter;
+mod limiter;
 mod loader;
 pub(crate) mod maintenance;
 mod metrics;
@@ -50,6 +50,7 @@ pub use self::error::EngineError;
 use self::hot_keys::HotKeySampler;
 use self::incomplete::IncompleteSlots;
 pub(crate) use self::incomplete::StoredSlotState;
+pub use self::limiter::{Limiter, LimiterOptions};
 use self::metrics::CounterBatch;
 pub(crate) use self::metrics::{
     CommitLatencies, DegradedCounts, DegradedReason, EngineCounters, PolicyMetrics,

@@ -25,11 +25,9 @@ pub use self::error::StartError;
 pub use self::http::check_http_files;
 pub use self::options::NodeOptions;
 pub use self::run::Node;
-pub use crate::engine::EngineError;
 #[doc(hidden)]
 pub use crate::engine::clock;
 #[doc(hidden)]
 pub use crate::engine::data_dir::{DataReport, DirectoryError, is_initialized, read_data_dir};
-pub use crate::engine::limiter::{CheckError, Limiter, LimiterOptions};
 #[doc(hidden)]
 pub use crate::server::address_key;

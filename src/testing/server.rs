@@ -12,7 +12,7 @@ use crate::transport::{CertError, Role};
 /// A running test server. It stops when dropped.
 ///
 /// ```
-/// use distributed_rate_limiter::policy::{Limit, Policy};
+/// use distributed_rate_limiter::{Limit, Policy};
 /// use distributed_rate_limiter::testing::Server;
 ///
 /// # #[tokio::main(flavor = "current_thread")]

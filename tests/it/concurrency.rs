@@ -1,8 +1,8 @@
 //! Many ask for the last permit at once, and one gets it.
 
 use distributed_rate_limiter::client::Client;
-use distributed_rate_limiter::node::{Limiter, LimiterOptions};
 use distributed_rate_limiter::policy::{Limit, Policy, PolicySet};
+use distributed_rate_limiter::{Limiter, LimiterOptions};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
@@ -97,8 +97,8 @@ fn granted_here(limiter: &Limiter) -> usize {
     runtime.block_on(async {
         let mut granted = 0;
         for _ in 0..TASKS {
-            granted += usize::from(limiter.check("api", "user-7", 1).await.unwrap().allowed);
-            let answers = limiter.check_many(&[("api", "user-7", 1); 3]).await;
+            granted += usize::from(limiter.check("api", "user-7").await.unwrap().allowed);
+            let answers = limiter.check_batch([("api", "user-7", 1); 3]).await;
             granted += answers
                 .into_iter()
                 .filter(|answer| answer.as_ref().unwrap().allowed)

@@ -1,10 +1,14 @@
-//! The limiter in process, over a real data directory and over none.
+//! The embedded limiter, with and without a data directory.
+
+use std::time::Duration;
 
 use proptest::prelude::*;
 
-use crate::WireError;
-use crate::node::{Limiter, LimiterOptions};
-use crate::policy::{Durability, Limit, Policy, PolicySet};
+use crate::policy::Durability;
+use crate::{
+    Check, Decision, Error, Limit, Limiter, LimiterOptions, Policy, PolicySet, RateLimiter,
+    WireError,
+};
 
 fn policies(limit: &str, durability: Durability) -> PolicySet {
     let mut set = PolicySet::default();
@@ -16,12 +20,137 @@ fn policies(limit: &str, durability: Durability) -> PolicySet {
     set
 }
 
+fn in_memory(limit: &str) -> Limiter {
+    Limiter::open(LimiterOptions::in_memory(policies(limit, Durability::None))).unwrap()
+}
+
 async fn allowed(limiter: &Limiter, key: &str) -> bool {
-    limiter.check("api", key, 1).await.unwrap().allowed
+    limiter.check("api", key).await.unwrap().allowed
+}
+
+async fn remaining(limiter: &Limiter, key: &str) -> u64 {
+    limiter.peek("api", key).cost(0).await.unwrap().remaining
+}
+
+fn refusal(result: Result<Decision, Error>) -> WireError {
+    result.unwrap_err().refusal().unwrap().clone()
 }
 
 #[tokio::test]
-async fn keys_beyond_max_keys_are_evicted_and_none_of_their_counts_is_lost() {
+async fn a_check_counts_its_cost_and_a_peek_counts_nothing() {
+    let limiter = in_memory("5/hour");
+    assert!(limiter.peek("api", "user").cost(5).await.unwrap().allowed);
+    let decision = limiter.check("api", "user").cost(3).await.unwrap();
+    assert_eq!((decision.allowed, decision.remaining), (true, 2));
+    assert!(!limiter.peek("api", "user").cost(3).await.unwrap().allowed);
+    assert_eq!(remaining(&limiter, "user").await, 2);
+}
+
+#[tokio::test]
+async fn errors_are_the_same_as_the_clients() {
+    let limiter = in_memory("5/hour");
+    let empty_key = limiter.check("api", "").await;
+    assert!(matches!(empty_key, Err(Error::InvalidKey(_))));
+    let unknown = refusal(limiter.check("other", "user").await);
+    assert!(matches!(unknown, WireError::UnknownPolicy { .. }));
+    let too_costly = refusal(limiter.check("api", "user").cost(6).await);
+    assert_eq!(too_costly, WireError::CostAboveLimit { cost: 6, limit: 5 });
+}
+
+#[tokio::test]
+async fn inline_limits_require_allow_request_limits() {
+    let limiter = in_memory("5/hour");
+    let limit: Limit = "1/hour".parse().unwrap();
+    let check = || limiter.check("login", "user").limits(limit);
+    assert_eq!(refusal(check().await), WireError::InlineLimitsDisabled);
+    let mut set = policies("5/hour", Durability::None);
+    set.allow_request_limits = true;
+    limiter.set_policies(&set).unwrap();
+    assert!(check().await.unwrap().allowed);
+    assert!(!check().await.unwrap().allowed);
+}
+
+#[tokio::test]
+async fn a_batch_returns_decisions_and_errors_in_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = LimiterOptions::at(dir.path(), policies("3/hour", Durability::Process));
+    let limiter = Limiter::open(options).unwrap();
+    let checks = [
+        ("api", "", 1),
+        ("api", "a", 2),
+        ("api", "", 1),
+        ("other", "a", 1),
+        ("api", "a", 2),
+        ("api", "b", 1),
+    ];
+    let results = limiter.check_batch(checks).await.into_iter();
+    let allowed: Vec<_> = results.map(|result| Some(result.ok()?.allowed)).collect();
+    assert_eq!(
+        allowed,
+        [None, Some(true), None, None, Some(false), Some(true)]
+    );
+}
+
+#[tokio::test]
+async fn an_atomic_check_counts_all_of_its_parts_or_none() {
+    let limiter = in_memory("3/hour");
+    let checks = || [Check::new("api", "a"), Check::new("api", "b").cost(2)];
+    assert!(limiter.check_atomic(checks()).await.unwrap().allowed);
+    assert!(!limiter.check_atomic(checks()).await.unwrap().allowed);
+    assert_eq!(remaining(&limiter, "a").await, 2);
+    assert_eq!(remaining(&limiter, "b").await, 1);
+}
+
+#[tokio::test]
+async fn a_reservation_can_be_settled_or_cancelled() {
+    let limiter = in_memory("10/hour");
+    let reserve = async |estimate| {
+        let reserved = limiter.reserve("api", "user", estimate).await.unwrap();
+        reserved.reservation
+    };
+    let reservation = reserve(8).await.unwrap();
+    assert!(reserve(8).await.is_none());
+    reservation.settle(3).await.unwrap();
+    assert_eq!(remaining(&limiter, "user").await, 7);
+    reserve(7).await.unwrap().cancel().await.unwrap();
+    assert_eq!(remaining(&limiter, "user").await, 7);
+}
+
+#[tokio::test]
+async fn refund_and_reset_return_permits() {
+    let limiter = in_memory("10/hour");
+    assert!(allowed(&limiter, "user").await);
+    let grant = limiter.check("api", "user").cost(4).await.unwrap().grant;
+    let refunded = limiter.refund("api", "user", grant.unwrap()).await;
+    assert_eq!(refunded.unwrap(), 4);
+    assert_eq!(remaining(&limiter, "user").await, 9);
+    limiter.reset("api", "user").await.unwrap();
+    assert_eq!(remaining(&limiter, "user").await, 10);
+}
+
+#[tokio::test]
+async fn wait_sleeps_until_the_request_is_allowed() {
+    let limiter = in_memory("1/50ms");
+    for _ in 0..3 {
+        let call = limiter
+            .wait("api", "user")
+            .max_wait(Duration::from_secs(30));
+        assert!(call.await.unwrap().allowed);
+    }
+}
+
+#[tokio::test]
+async fn a_limiter_can_be_used_as_a_trait_object() {
+    let limiter: Box<dyn RateLimiter> = Box::new(in_memory("1/hour"));
+    for _ in 0..2 {
+        let results = limiter.check_batch(vec![Check::new("api", "user")]).await;
+        assert!(results[0].as_ref().unwrap().allowed);
+        limiter.reset("api", "user").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn keys_beyond_max_keys_are_evicted_without_losing_counts() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = LimiterOptions::at(dir.path(), policies("3/hour", Durability::Process));
     options.max_keys = 500;
@@ -59,7 +188,7 @@ async fn each_clone_can_be_closed() {
 }
 
 #[tokio::test]
-async fn what_is_counted_in_memory_only_goes_on_once_a_clone_is_closed() {
+async fn in_memory_keys_keep_working_after_a_clone_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = LimiterOptions::at(dir.path(), policies("3/hour", Durability::None));
     options.max_keys = 10;
@@ -69,110 +198,92 @@ async fn what_is_counted_in_memory_only_goes_on_once_a_clone_is_closed() {
         assert!(allowed(&limiter, key).await);
     }
     limiter.clone().close().await.unwrap();
-    let (here, evicted): (Vec<&String>, Vec<&String>) = keys
-        .iter()
-        .partition(|key| limiter.peek("api", key, 1).is_ok());
-    assert!(!here.is_empty() && !evicted.is_empty());
-    for key in &here {
+    let (mut in_memory, mut evicted) = (Vec::new(), Vec::new());
+    for key in &keys {
+        match limiter.peek("api", key).await {
+            Ok(_) => in_memory.push(key),
+            Err(_) => evicted.push(key),
+        }
+    }
+    assert!(!in_memory.is_empty() && !evicted.is_empty());
+    for key in &in_memory {
         assert!(allowed(&limiter, key).await);
     }
     for key in evicted {
-        let refused = limiter.check("api", key, 1).await;
-        assert_eq!(refused, Err(WireError::StorageFailed), "{key}");
+        let error = refusal(limiter.check("api", key).await);
+        assert_eq!(error, WireError::StorageFailed, "{key}");
     }
-    // Room for new keys would take a write, since all that are here have changed.
+    // All keys in memory are dirty, so making room for a new one would need a write.
     for n in 0..10 {
         let new = format!("new-{n}");
-        assert!(limiter.check("api", &new, 1).await.is_err(), "{new}");
+        assert!(limiter.check("api", &new).await.is_err(), "{new}");
     }
     let longer = policies("3/day", Durability::None);
     assert!(limiter.set_policies(&longer).is_err());
     for expected in [true, false] {
-        for key in &here {
+        for key in &in_memory {
             assert_eq!(allowed(&limiter, key).await, expected, "{key}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_limiter_whose_directory_was_deleted_does_not_close_as_if_all_was_kept() {
+async fn close_fails_if_the_data_directory_was_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
     let options = LimiterOptions::at(&path, policies("3/hour", Durability::Process));
     let limiter = Limiter::open(options).unwrap();
     assert!(allowed(&limiter, "user").await);
     std::fs::remove_dir_all(&path).unwrap();
-    assert_eq!(limiter.close().await, Err(WireError::StorageFailed));
+    let error = limiter.close().await.unwrap_err();
+    assert_eq!(error.refusal(), Some(&WireError::StorageFailed));
 }
 
 #[tokio::test]
-async fn a_full_table_that_cannot_evict_turns_new_keys_away_and_keeps_the_old() {
+async fn a_full_table_that_cannot_evict_rejects_new_keys_and_keeps_the_old() {
     let mut options = LimiterOptions::in_memory(policies("1/hour", Durability::None));
     options.max_keys = 10;
     let limiter = Limiter::open(options).unwrap();
     for n in 0..10 {
-        assert!(
-            limiter
-                .check("api", &format!("user-{n}"), 1)
-                .await
-                .unwrap()
-                .allowed
-        );
+        assert!(allowed(&limiter, &format!("user-{n}")).await);
     }
-    let new = limiter.check("api", "user-10", 1).await;
-    assert!(matches!(new, Err(WireError::Overloaded { .. })), "{new:?}");
+    let error = refusal(limiter.check("api", "user-10").await);
+    assert!(matches!(error, WireError::Overloaded { .. }), "{error:?}");
     for n in 0..10 {
-        assert!(
-            !limiter
-                .check("api", &format!("user-{n}"), 1)
-                .await
-                .unwrap()
-                .allowed
-        );
+        assert!(!allowed(&limiter, &format!("user-{n}")).await);
     }
 }
 
 #[tokio::test]
-async fn a_changed_limit_holds_at_once_and_keeps_the_counts() {
-    let limiter = Limiter::open(LimiterOptions::in_memory(policies(
-        "5/hour",
-        Durability::None,
-    )))
-    .unwrap();
+async fn a_changed_limit_applies_immediately_and_keeps_the_counts() {
+    let limiter = in_memory("5/hour");
     for _ in 0..5 {
-        assert!(limiter.check("api", "user", 1).await.unwrap().allowed);
+        assert!(allowed(&limiter, "user").await);
     }
-    limiter
-        .set_policies(&policies("7/hour", Durability::None))
-        .unwrap();
-    let raised = limiter.check("api", "user", 1).await.unwrap();
-    assert_eq!(
-        (raised.allowed, raised.limit, raised.remaining),
-        (true, 7, 1)
-    );
-    limiter
-        .set_policies(&policies("2/hour", Durability::None))
-        .unwrap();
-    let lowered = limiter.check("api", "user", 1).await.unwrap();
-    assert_eq!(
-        (lowered.allowed, lowered.limit, lowered.remaining),
-        (false, 2, 0)
-    );
+    for (limit, expected) in [("7/hour", (true, 7, 1)), ("2/hour", (false, 2, 0))] {
+        let set = policies(limit, Durability::None);
+        limiter.set_policies(&set).unwrap();
+        let decision = limiter.check("api", "user").await.unwrap();
+        assert_eq!(
+            (decision.allowed, decision.limit, decision.remaining),
+            expected
+        );
+    }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_text_of_1_to_256_bytes_is_a_key_of_its_own(keys in prop::collection::btree_set("\\PC{1,64}", 1..20)) {
+    fn any_string_of_1_to_256_bytes_is_a_distinct_key(
+        keys in prop::collection::btree_set("\\PC{1,64}", 1..20),
+    ) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
-            let limiter =
-                Limiter::open(LimiterOptions::in_memory(policies("1/hour", Durability::None))).unwrap();
+            let limiter = in_memory("1/hour");
             for expected in [true, false] {
                 for key in &keys {
-                    let decision = limiter.check("api", key, 1).await.unwrap();
-                    assert_eq!(decision.allowed, expected, "{key:?}");
+                    assert_eq!(allowed(&limiter, key).await, expected, "{key:?}");
                 }
             }
         });

@@ -241,7 +241,7 @@ fn request<'a>(policy: &'a str, key: &'a str) -> CheckRequest<'a> {
 fn granted(key: &str, source: WireSource) -> CheckResult {
     Ok(WireDecision {
         source,
-        ..limiter::decision(true, key)
+        ..fake::decision(true, key)
     })
 }
 
@@ -249,7 +249,7 @@ fn granted(key: &str, source: WireSource) -> CheckResult {
 fn degraded(key: &str) -> CheckResult {
     Ok(WireDecision {
         source: WireSource::Degraded,
-        ..limiter::decision(false, key)
+        ..fake::decision(false, key)
     })
 }
 
