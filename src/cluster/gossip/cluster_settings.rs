@@ -1,24 +1,25 @@
-//! What the operator wants of the whole cluster: how many replicas a slot has. Every node keeps a
-//! copy; of two the later one wins, so that all end with the same whatever they hear.
+//! Cluster-wide settings: currently only the replica count.
+//!
+//! Every node stores the settings, and the higher version wins (a last-writer-wins register).
 //!
 //! ```text
-//! settings = format (1; now 1) version (8, little-endian) replicas (1)
+//! settings = format (1; currently 1) version (8, little-endian) replicas (1)
 //! ```
 
 const FORMAT: u8 = 1;
 
-/// See the module.
+/// The settings that an operator has chosen for the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ClusterSettings {
-    /// Counts the changes; 0 is what a node starts with that has heard of none.
+    /// Incremented by each change. 0 means that the defaults apply.
     version: u64,
-    /// Nodes that hold each slot, if there are as many: 1 or 3.
+    /// The desired replicas per slot: 1 or 3. A smaller cluster has fewer.
     replicas: u8,
 }
 
-/// A number of replicas that no cluster has.
+/// A replica count other than 1 or 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a slot has 1 or 3 replicas, not {0}: with 2, the loss of either stops grants")]
+#[error("the replica count must be 1 or 3, not {0}: with 2, losing either replica stops all grants")]
 pub(crate) struct InvalidReplicaCount(pub(crate) u8);
 
 impl Default for ClusterSettings {
@@ -31,10 +32,8 @@ impl Default for ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// Those of another node, or a cluster's first ones.
-    ///
     /// # Errors
-    /// [`InvalidReplicaCount`].
+    /// Fails unless `replicas` is 1 or 3.
     pub(crate) fn new(version: u64, replicas: u8) -> Result<Self, InvalidReplicaCount> {
         match replicas {
             1 | 3 => Ok(Self { version, replicas }),
@@ -42,34 +41,31 @@ impl ClusterSettings {
         }
     }
 
-    /// Counts the changes.
     pub(crate) const fn version(self) -> u64 {
         self.version
     }
 
-    /// Nodes that hold each slot, if there are as many.
     pub(crate) const fn replicas(self) -> u8 {
         self.replicas
     }
 
-    /// What holds after an operator has asked for `replicas`.
+    /// The next version of the settings, with a new replica count.
     ///
     /// # Errors
-    /// [`InvalidReplicaCount`].
+    /// Fails unless `replicas` is 1 or 3.
     pub(crate) fn with_replicas(self, replicas: u8) -> Result<Self, InvalidReplicaCount> {
         Self::new(self.version.saturating_add(1), replicas)
     }
 
-    /// Takes over those of another node if they are later; whether they were.
+    /// Adopts `other` if it is newer, and returns whether it was.
     pub(crate) fn merge(&mut self, other: Self) -> bool {
-        let later = other > *self;
-        if later {
+        let is_newer = other > *self;
+        if is_newer {
             *self = other;
         }
-        later
+        is_newer
     }
 
-    /// The bytes to store.
     pub(crate) fn to_bytes(self) -> Vec<u8> {
         let mut bytes = vec![FORMAT];
         bytes.extend_from_slice(&self.version.to_le_bytes());
@@ -77,7 +73,7 @@ impl ClusterSettings {
         bytes
     }
 
-    /// The reverse of [`ClusterSettings::to_bytes`]; `None` for anything else.
+    /// Decodes the output of [`ClusterSettings::to_bytes`], or returns `None` if it is malformed.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (&[FORMAT], rest) = bytes.split_first_chunk()? else {
             return None;
@@ -94,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_later_one_wins_on_every_node() {
+    fn the_newest_settings_win_in_any_merge_order() {
         let first = ClusterSettings::default();
         let three = first.with_replicas(3).unwrap();
         let one = three.with_replicas(1).unwrap();
@@ -104,12 +100,12 @@ mod tests {
             [three, one, first],
         ] {
             let mut known = ClusterSettings::default();
-            for it in order {
-                known.merge(it);
+            for settings in order {
+                known.merge(settings);
             }
             assert_eq!(known, one);
         }
-        // Two operators at once, at two nodes: one of both, the same everywhere.
+        // Concurrent changes on two nodes converge.
         let (mut a, mut b) = (
             first.with_replicas(3).unwrap(),
             first.with_replicas(1).unwrap(),
@@ -120,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_read_back_whole_or_not_at_all() {
+    fn settings_round_trip_and_malformed_bytes_are_rejected() {
         let settings = ClusterSettings::new(300, 3).unwrap();
         let bytes = settings.to_bytes();
         assert_eq!(bytes, [1, 44, 1, 0, 0, 0, 0, 0, 0, 3]);

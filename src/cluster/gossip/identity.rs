@@ -1,11 +1,9 @@
-//! What a node is called among members, and where it is reached.
+//! Member identities and advertised addresses.
 //!
-//! A member is its node id: a node that comes back, at whatever address, replaces its earlier self
-//! by a higher boot counter, and one that was taken for dead by a higher renewal. Two nodes at one
-//! address are two members, of which the one that is gone is found dead like any other, since what
-//! is sent to a node goes over connections that are bound to its id.
-//!
-//! Sent inside gossip as `postcard` writes `(node, address, boot, renewal)`; a golden vector pins it.
+//! Members are keyed by node id, not by address. A restarted node supersedes its earlier identity
+//! with a higher boot counter, even at a new address. If a new node takes over an address, the old
+//! one is still detected as down, because packets travel over connections that are bound to a node
+//! id.
 
 use std::fmt;
 
@@ -14,31 +12,30 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::types::{BootCounter, NodeId, parse_host_port};
 
-/// Longest address: a DNS name of 253 bytes, a colon and a port.
+/// A DNS name of 253 bytes, a colon and a port.
 pub(crate) const MAX_ADDRESS_BYTES: usize = 259;
 
-/// Where a node is reached: `host:port`, with a DNS name or an IP address (`[v6]:port`).
+/// A node's advertised address: `host:port`, where the host is a DNS name, an IPv4 address or a
+/// bracketed IPv6 address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub(crate) struct Address(Box<str>);
 
 impl Address {
-    /// The address that `text` spells, or `None` if it is not of the form `host:port`.
+    /// Returns `None` unless `text` is of the form `host:port`.
     pub(crate) fn new(text: &str) -> Option<Self> {
-        let sound = text.len() <= MAX_ADDRESS_BYTES
+        let is_valid = text.len() <= MAX_ADDRESS_BYTES
             && text.bytes().all(|byte| byte.is_ascii_graphic())
             && parse_host_port(text).is_some();
-        sound.then(|| Self(text.into()))
+        is_valid.then(|| Self(text.into()))
     }
 
-    /// As it was spelt.
     pub(crate) fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The name or IP address, without brackets, and the port.
+    /// The host, without brackets, and the port.
     pub(crate) fn host_and_port(&self) -> (&str, u16) {
-        // `new` has made sure that there are both.
-        parse_host_port(&self.0).unwrap_or((&self.0, 0))
+        parse_host_port(&self.0).expect("validated by `Address::new`")
     }
 }
 
@@ -55,21 +52,18 @@ impl fmt::Display for Address {
     }
 }
 
-/// A member: one life of a node, between two times that it was taken for dead.
+/// A node's identity in SWIM. The field order is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct MemberId {
-    /// Which node.
     pub(crate) node: NodeId,
-    /// Where the others reach it.
     pub(crate) address: Address,
-    /// Which start of it.
     pub(crate) boot: BootCounter,
-    /// How often it was taken for dead since then, and came back.
+    /// How often the node has rejoined after being declared down, since it started.
     pub(crate) renewal: u32,
 }
 
 impl MemberId {
-    /// A node that has just started.
+    /// The identity of a node that has just started.
     pub(crate) const fn new(node: NodeId, address: Address, boot: BootCounter) -> Self {
         Self {
             node,
@@ -100,7 +94,7 @@ impl foca::Identity for MemberId {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        // Of two that claim the same life all nodes must keep the same one, whichever.
+        // The address breaks ties, so that all nodes pick the same winner.
         (self.incarnation(), &self.address) > (adversary.incarnation(), &adversary.address)
     }
 }
@@ -142,33 +136,33 @@ mod tests {
     }
 
     #[test]
-    fn the_later_life_of_a_node_wins() {
-        let lives = [
+    fn the_later_incarnation_wins() {
+        let ascending = [
             identity("a:1", 1, 0),
             identity("b:1", 1, 0),
             identity("a:1", 1, 1),
             identity("z:1", 1, 2),
             identity("a:1", 2, 0),
         ];
-        for (n, earlier) in lives.iter().enumerate() {
+        for (n, earlier) in ascending.iter().enumerate() {
             assert!(!earlier.win_addr_conflict(earlier));
-            for later in &lives[n + 1..] {
+            for later in &ascending[n + 1..] {
                 assert!(later.win_addr_conflict(earlier), "{later:?} {earlier:?}");
                 assert!(!earlier.win_addr_conflict(later), "{earlier:?} {later:?}");
             }
         }
-        let renewed = lives[4].renew().unwrap();
-        assert!(renewed.win_addr_conflict(&lives[4]));
+        let renewed = ascending[4].renew().unwrap();
+        assert!(renewed.win_addr_conflict(&ascending[4]));
         assert_eq!(identity("a:1", 1, u32::MAX).renew(), None);
     }
 
     #[test]
-    fn identities_keep_their_bytes_and_bad_addresses_are_refused() {
+    fn identities_match_the_golden_vector_and_invalid_addresses_are_rejected() {
         let bytes = postcard::to_stdvec(&identity("a:1", 2, 3)).unwrap();
         assert_eq!(bytes, [0xac, 0x02, 3, b'a', b':', b'1', 2, 3]);
-        let back: MemberId = postcard::from_bytes(&bytes).unwrap();
-        assert_eq!(back, identity("a:1", 2, 3));
-        let bad = [0xac, 0x02, 3, b'a', b':', b'0', 2, 3];
-        assert!(postcard::from_bytes::<MemberId>(&bad).is_err());
+        let decoded: MemberId = postcard::from_bytes(&bytes).unwrap();
+        assert_eq!(decoded, identity("a:1", 2, 3));
+        let invalid = [0xac, 0x02, 3, b'a', b':', b'0', 2, 3];
+        assert!(postcard::from_bytes::<MemberId>(&invalid).is_err());
     }
 }

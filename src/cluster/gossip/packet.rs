@@ -1,33 +1,33 @@
-//! Looks into a packet of gossip before `foca` gets it: who sent it, and whom it speaks of.
+//! Inspects a SWIM packet before it is passed to `foca`.
 //!
 //! ```text
 //! packet = header (sender, its incarnation, receiver, message)
-//!          [count of updates (u16, big-endian), updates (identity, incarnation, state)]
+//!          [update count (u16, big-endian), updates (identity, incarnation, state)]
 //! ```
 //!
-//! Announcements and notices of death have no updates; nothing else may follow.
+//! `Announce` and `TurnUndead` carry no updates. Trailing bytes are an error.
 
 use foca::{Header, Member, Message};
 
 use super::identity::MemberId;
 use crate::types::NodeId;
 
-/// Who speaks in a packet, and of whom.
+/// The nodes that appear in a packet.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PacketSummary {
-    /// The identity that the sender claims.
+    /// The claimed sender.
     pub(super) sender: MemberId,
-    /// The nodes of which it tells something; some may be there twice.
+    /// The subjects of the updates. May contain duplicates.
     pub(super) mentioned: Vec<NodeId>,
 }
 
-/// Reads a packet; `None` if it is not exactly one.
+/// Returns `None` unless `bytes` is exactly one valid packet.
 pub(super) fn inspect(bytes: &[u8]) -> Option<PacketSummary> {
     let (header, mut rest) = postcard::take_from_bytes::<Header<MemberId>>(bytes).ok()?;
     let mut mentioned = Vec::new();
-    let bare = match header.message {
+    let header_only = match header.message {
         Message::Announce | Message::TurnUndead => true,
-        // We send none.
+        // We never send custom broadcasts.
         Message::Broadcast => return None,
         Message::Ping(_)
         | Message::Ack(_)
@@ -38,13 +38,13 @@ pub(super) fn inspect(bytes: &[u8]) -> Option<PacketSummary> {
         | Message::Feed
         | Message::Gossip => rest.is_empty(),
     };
-    if !bare {
+    if !header_only {
         let (count, members) = rest.split_first_chunk::<2>()?;
         rest = members;
         for _ in 0..u16::from_be_bytes(*count) {
-            let (member, behind) = postcard::take_from_bytes::<Member<MemberId>>(rest).ok()?;
+            let (member, remaining) = postcard::take_from_bytes::<Member<MemberId>>(rest).ok()?;
             mentioned.push(member.id().node);
-            rest = behind;
+            rest = remaining;
         }
     }
     rest.is_empty().then_some(PacketSummary {
@@ -53,7 +53,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Option<PacketSummary> {
     })
 }
 
-/// Whether a packet tells its receiver that it is taken for dead.
+/// Whether the packet notifies its receiver that it was declared down.
 pub(super) fn is_down_notice(bytes: &[u8]) -> bool {
     let header = postcard::take_from_bytes::<Header<MemberId>>(bytes);
     header.is_ok_and(|(header, _)| header.message == Message::TurnUndead)

@@ -1,97 +1,104 @@
-//! The nodes of the cluster, as every node keeps them: who belongs, with which weight, and who has
-//! gone for good. Alive or not is another question (see [`super::swim`]).
+//! The durable list of the cluster's nodes, including those that have left or were removed.
 //!
-//! Each entry is written by its own node, and its standing also by whoever removes it. Copies are
-//! merged by taking the greater one in one total order, so that all nodes end with the same list
-//! whatever they hear, in whatever order and however often: removed for ever before all else, then
-//! the later boot, then one that has left, then the later revision.
+//! The roster is a state-based CRDT. Each node writes its own entry; an operator's removal is the
+//! only write by another node. Merging keeps the greater of two entries in a total order, so all
+//! nodes converge regardless of message order or duplication.
 //!
-//! The ring is made of the entries, never of who answers: losing sight of a node moves nothing.
+//! The ring is built from the roster and not from [SWIM](super::swim) liveness, so an unreachable
+//! node keeps its place.
+//!
+//! Stored format, with little-endian integers (storage adds a checksum):
+//!
+//! ```text
+//! roster = format (1) count (2) entries, ordered by node id
+//! entry  = node (16) boot (8) revision (8) status (1) weight (4) policy_hash (8)
+//!          address count (1) addresses (text each) certificate (text) zone (text)
+//! text   = length (2) UTF-8
+//! status = 0 active | 1 draining | 2 left | 3 removed | 4 stopping
+//! ```
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry as Place;
+use std::collections::btree_map::Entry;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::identity::Address;
-use super::roster_bytes;
 use crate::protocol::bounded;
-use crate::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
+use crate::types::{BootCounter, ByteReader, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 
-/// Most nodes that are part of the cluster.
+/// Maximum current members.
 pub(crate) const MAX_NODES: usize = 256;
 
-/// With room for fewer new nodes than this, the log says so.
+/// A warning is logged when fewer unused node ids than this remain.
 const LOW_CAPACITY_THRESHOLD: usize = MAX_KNOWN_NODES / 4;
 
-/// It says so again each time this many more have joined.
+/// The warning is repeated each time this many more nodes have joined.
 const CAPACITY_WARNING_STEP: usize = LOW_CAPACITY_THRESHOLD / 8;
 
-/// Most addresses of a node.
+/// Maximum addresses per node.
 pub(crate) const MAX_ADDRESSES: usize = 4;
 
-/// Longest name of a certificate or zone.
+/// Maximum length of a certificate name or zone.
 pub(crate) const MAX_NAME_BYTES: usize = 64;
 
-/// Seed of the digest, so that it is no other hash by accident.
+/// Separates the digest from other uses of the hash function.
 const DIGEST_SEED: u64 = 0x726f_7374_6572_0001;
 
-/// How a node begins anew. Its certificates are in `certs`, and maybe the cluster's only `ca.key`.
-const REJOIN_HINT: &str = "start it with --join and a data directory that is empty but for `certs`";
+/// `certs` must be kept: it holds the node's certificates, and possibly the only `ca.key`.
+const REJOIN_HINT: &str = "start it with --join and a data directory that contains only `certs`";
 
-/// What a node is to the cluster.
+const FORMAT: u8 = 1;
+
+/// A node's membership status. The variant order is part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) enum MemberStatus {
-    /// It takes slots.
+    /// It is assigned slots.
     Active,
-    /// It gives its slots to others.
+    /// It is handing its slots to other nodes.
     Draining,
-    /// It has given them away and gone; it may come back with a higher boot counter.
+    /// It has drained and stopped. It may rejoin with a higher boot counter.
     Left,
-    /// An operator has vouched that it is gone. It never comes back under this id.
+    /// An operator has removed it. Its id can never rejoin.
     Removed,
-    /// It is about to stop and hands over what it owns, but keeps what it replicates: it will be
-    /// back.
+    /// It is about to restart. It hands off the slots that it owns, but remains a replica.
     Stopping,
 }
 
-/// A node of the cluster.
+/// One node in the roster. The field order is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct RosterEntry {
-    /// Which one.
     pub(crate) node: NodeId,
-    /// Which start of the node wrote this.
+    /// The incarnation that wrote this entry.
     pub(crate) boot: BootCounter,
-    /// Counts the changes within that start.
+    /// Incremented by each change within that incarnation.
     pub(crate) revision: u64,
-    /// What it is to the cluster.
     pub(crate) status: MemberStatus,
-    /// Its share of the slots, relative to the others'; 1 to [`MAX_WEIGHT`].
+    /// The node's relative share of the slots, from 1 to [`MAX_WEIGHT`].
     pub(crate) weight: u32,
-    /// Hash of the policy set that it has in force.
+    /// The hash of its active policy set.
     pub(crate) policy_hash: u64,
-    /// Where it is reached; at least one, at most [`MAX_ADDRESSES`].
+    /// Its advertised addresses: 1 to [`MAX_ADDRESSES`].
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_ADDRESSES>")]
     pub(crate) addresses: Vec<Address>,
-    /// The name in its certificate; empty if none is known.
+    /// The name in its certificate, or empty if unknown.
     pub(crate) certificate: String,
-    /// Where it stands, in the operator's words; may be empty.
+    /// Its failure domain. May be empty.
     pub(crate) zone: String,
 }
 
 impl RosterEntry {
-    /// Whether every field is within its bounds; one that is not is never taken into a roster.
+    /// Whether all fields are within bounds. A roster only contains valid entries.
     pub(crate) fn is_valid(&self) -> bool {
-        let name_is_sound =
+        let is_valid_name =
             |name: &str| name.len() <= MAX_NAME_BYTES && !name.chars().any(char::is_control);
         (1..=MAX_ADDRESSES).contains(&self.addresses.len())
             && (1..=MAX_WEIGHT).contains(&self.weight)
-            && name_is_sound(&self.certificate)
-            && name_is_sound(&self.zone)
+            && is_valid_name(&self.certificate)
+            && is_valid_name(&self.zone)
     }
 
-    /// Whether the node is part of the cluster, and has not gone for good.
+    /// Whether the node has neither left nor been removed.
     pub(crate) const fn is_member(&self) -> bool {
         match self.status {
             MemberStatus::Active | MemberStatus::Draining | MemberStatus::Stopping => true,
@@ -99,7 +106,7 @@ impl RosterEntry {
         }
     }
 
-    /// The order in which copies win; of two equal ranks the rest decides, alike everywhere.
+    /// The greater entry wins a merge. The remaining fields break ties deterministically.
     fn merge_order(&self) -> (bool, BootCounter, bool, u64, &Self) {
         let removed = self.status == MemberStatus::Removed;
         let left = self.status == MemberStatus::Left;
@@ -107,106 +114,84 @@ impl RosterEntry {
     }
 }
 
-/// What a node claims to be when it connects.
+/// The identity that a connecting node presents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IdentityClaim<'a> {
-    /// Its id.
     pub(crate) node: NodeId,
-    /// Its boot counter.
     pub(crate) boot: BootCounter,
-    /// Where it says that it is reached.
     pub(crate) address: &'a Address,
-    /// The name in the certificate that it has shown.
+    /// The name in its certificate.
     pub(crate) certificate: &'a str,
 }
 
-/// Why a node is not let in, or an entry not taken.
+/// Why a node is not admitted, or an entry is not merged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RosterError {
-    /// An operator has removed the node.
     #[error("node {node} was removed from the cluster; {REJOIN_HINT}")]
-    Removed {
-        /// Which.
-        node: NodeId,
-    },
-    /// The node has been seen with a higher boot counter: its data directory is an old copy, or was
-    /// copied and started elsewhere.
+    Removed { node: NodeId },
+    /// The node was already seen with a higher boot counter.
     #[error(
-        "node {node} has started {claimed} times, but was seen with {known}: its data directory is \
-         an old copy or runs elsewhere too; {REJOIN_HINT}, but go on with the one that has started {known} \
-         times, if there is one"
-    )]
+            "node {node} has boot counter {claimed}, but was already seen with {known}: its data \
+             directory is a stale copy or is also in use elsewhere; keep the node with boot counter \
+             {known}, if there is one; to reuse this one, {REJOIN_HINT}"
+        )]
     StaleBoot {
-        /// Which.
         node: NodeId,
-        /// Its boot counter.
         claimed: BootCounter,
-        /// The one it was seen with.
         known: BootCounter,
     },
-    /// The same id at two addresses, with one boot counter or at once with two certificates: a copied data
-    /// directory. The one that was let in has the newer counts, also if it has stopped since.
+    /// Two processes use the same node id. The one that was admitted first has the newer counts,
+    /// even if it has stopped since.
     #[error(
-        "node {node} was started at {known} already, on a copy of the same data directory: go on \
-         with that one; stop the one at {claimed}, then {REJOIN_HINT}"
-    )]
+            "node {node} was already started at {known} from a copy of the same data directory: keep \
+             that one; stop the one at {claimed}, then {REJOIN_HINT}"
+        )]
     Cloned {
-        /// Which.
         node: NodeId,
-        /// Where the one runs that is refused.
+        /// The address of the rejected process.
         claimed: Address,
-        /// Where the other one was started.
+        /// The address of the admitted one.
         known: Address,
     },
-    /// The certificate is another node's.
     #[error(
-        "node {node} belongs to the certificate `{known}` but has shown `{claimed}`; give it its \
-         own certificate, or remove the node and let it join anew"
-    )]
+            "node {node} is bound to the certificate `{known}` but presented `{claimed}`; give it its \
+             own certificate, or remove the node and let it join again"
+        )]
     WrongCertificate {
-        /// Which node.
         node: NodeId,
-        /// The name in the certificate that it has shown.
         claimed: String,
-        /// The name in the certificate that it had.
         known: String,
     },
-    /// There are no more nodes.
     #[error(
-        "the cluster has {MAX_NODES} nodes already (remove those that are gone), or has had \
-         {MAX_KNOWN_NODES} (start this one on the data directory of one that has left)"
-    )]
+            "the cluster is full: it has {MAX_NODES} members (remove nodes that are gone), or has used \
+             {MAX_KNOWN_NODES} node ids (reuse the data directory of a node that has left)"
+        )]
     Full,
-    /// A field of the entry is out of bounds.
-    #[error("the entry of node {node} is out of bounds")]
-    InvalidEntry {
-        /// Whose.
-        node: NodeId,
-    },
+    #[error("the roster entry of node {node} has a field out of bounds")]
+    InvalidEntry { node: NodeId },
 }
 
-/// All nodes of the cluster.
+/// All nodes that are, or ever were, members of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Roster {
     entries: BTreeMap<NodeId, RosterEntry>,
 }
 
 impl Roster {
-    /// All entries, by node id.
+    /// All entries, ordered by node id.
     pub(crate) fn entries(&self) -> impl ExactSizeIterator<Item = &RosterEntry> {
         self.entries.values()
     }
 
-    /// The entry of a node.
     #[cfg(test)]
     pub(crate) fn get(&self, node: NodeId) -> Option<&RosterEntry> {
         self.entries.get(&node)
     }
 
-    /// Takes a copy of an entry; whether anything has changed.
+    /// Merges an entry, and returns whether the roster changed.
     ///
     /// # Errors
-    /// [`RosterError::InvalidEntry`], [`RosterError::Full`]; nothing has changed then.
+    /// [`RosterError::InvalidEntry`] or [`RosterError::Full`]. The roster is unchanged.
     pub(crate) fn merge(&mut self, entry: RosterEntry) -> Result<bool, RosterError> {
         let node = entry.node;
         if !entry.is_valid() {
@@ -214,25 +199,24 @@ impl Roster {
         }
         let full = !self.entries.contains_key(&node) && self.is_full(entry.is_member());
         match self.entries.entry(node) {
-            Place::Vacant(_) if full => Err(RosterError::Full),
-            Place::Vacant(place) => {
-                place.insert(entry);
-                Ok(true)
+            Entry::Vacant(_) if full => Err(RosterError::Full),
+            Entry::Vacant(vacant) => {
+            vacant.insert(entry);
+            Ok(true)
             }
-            Place::Occupied(mut place) if entry.merge_order() > place.get().merge_order() => {
-                place.insert(entry);
-                Ok(true)
+            Entry::Occupied(mut known) if entry.merge_order() > known.get().merge_order() => {
+            known.insert(entry);
+            Ok(true)
             }
-            Place::Occupied(_) => Ok(false),
+            Entry::Occupied(_) => Ok(false),
         }
     }
 
-    /// Puts in what a node says of itself, as its next revision; whether that changed anything. What
-    /// another node has made of its standing is seen in the entry before, and goes on only if the
-    /// node says so.
+    /// Stores the local node's own entry as its next revision, and returns whether the roster
+    /// changed. This overwrites any status other than `Removed`.
     ///
     /// # Errors
-    /// [`RosterError::Removed`], [`RosterError::InvalidEntry`], [`RosterError::Full`].
+    /// [`RosterError::Removed`], [`RosterError::InvalidEntry`] or [`RosterError::Full`].
     pub(crate) fn publish(&mut self, mut own: RosterEntry) -> Result<bool, RosterError> {
         let node = own.node;
         if let Some(known) = self.entries.get(&node) {
@@ -250,30 +234,28 @@ impl Roster {
         self.merge(own)
     }
 
-    /// Removes a node for ever, on the word of an operator; whether it was not removed before.
-    /// `false` too if the node is not known.
+    /// Marks a node as permanently removed. Returns `false` if it is unknown or already removed.
     pub(crate) fn remove(&mut self, node: NodeId) -> bool {
         self.set_status(node, MemberStatus::Removed)
     }
 
-    /// Changes what a node is to the cluster, as its next revision; whether that changed anything.
-    /// A node that was removed stays so.
-    pub(crate) fn set_status(&mut self, node: NodeId, standing: MemberStatus) -> bool {
+    /// Sets a node's status in a new revision, and returns whether it changed. `Removed` is final.
+    pub(crate) fn set_status(&mut self, node: NodeId, status: MemberStatus) -> bool {
         let Some(entry) = self.entries.get_mut(&node) else {
             return false;
         };
-        if entry.status == MemberStatus::Removed || entry.status == standing {
+        if entry.status == MemberStatus::Removed || entry.status == status {
             return false;
         }
-        entry.status = standing;
+        entry.status = status;
         entry.revision = entry.revision.saturating_add(1);
         true
     }
 
-    /// Whether a node that connects is the one it claims to be.
+    /// Checks the identity of a connecting node against its entry.
     ///
     /// # Errors
-    /// [`RosterError`], with what to do about it.
+    /// Returns why the node must not be admitted, and how to fix that.
     pub(crate) fn admit(&self, claim: IdentityClaim<'_>) -> Result<(), RosterError> {
         let node = claim.node;
         let Some(known) = self.entries.get(&node) else {
@@ -286,7 +268,8 @@ impl Roster {
         if known.status == MemberStatus::Removed {
             return Err(RosterError::Removed { node });
         }
-        // First, since an old copy must stop, whatever certificate it was given.
+        // Checked before the certificate, because a stale copy must stop whichever certificate it
+        // has.
         if claim.boot < known.boot {
             return Err(RosterError::StaleBoot {
                 node,
@@ -302,8 +285,8 @@ impl Roster {
             });
         }
         match known.addresses.first() {
-            // One start has one address. That the other one may have stopped does not matter: as this node it
-            // has promised and granted what the one that claims does not know (R7).
+            // An incarnation has one address. Even if the other process has stopped, it has made
+            // promises and grants under this id that the claimant does not know about (R7).
             Some(first) if claim.boot == known.boot && !known.addresses.contains(claim.address) => {
                 Err(RosterError::Cloned {
                     node,
@@ -315,21 +298,19 @@ impl Roster {
         }
     }
 
-    /// Whether there is no room for a node that is not known; `is_part` if it is one of the cluster, and
-    /// not only to be remembered.
-    fn is_full(&self, is_part: bool) -> bool {
-        let parts = || self.entries.values().filter(|it| it.is_member()).count();
-        self.entries.len() >= MAX_KNOWN_NODES || is_part && parts() >= MAX_NODES
+    /// Whether an entry for an unknown node would exceed a limit.
+    fn is_full(&self, is_member: bool) -> bool {
+    let members = || self.entries().filter(|entry| entry.is_member()).count();
+    self.entries.len() >= MAX_KNOWN_NODES || is_member && members() >= MAX_NODES
     }
 
-    /// How many nodes can join that were never part of the cluster, if it is to be said now: they are few,
-    /// and nodes have joined since `before` were known.
-    pub(crate) fn capacity_warning(&self, before: usize) -> Option<usize> {
-        let room = |known: usize| MAX_KNOWN_NODES.saturating_sub(known);
-        let now = room(self.entries.len());
-        (now < LOW_CAPACITY_THRESHOLD
-            && now / CAPACITY_WARNING_STEP != room(before) / CAPACITY_WARNING_STEP)
-            .then_some(now)
+    /// The number of unused node ids, if the growth since the roster had `previous_len` entries
+    /// calls for a warning.
+    pub(crate) fn capacity_warning(&self, previous_len: usize) -> Option<usize> {
+    let before = MAX_KNOWN_NODES.saturating_sub(previous_len);
+    let remaining = MAX_KNOWN_NODES.saturating_sub(self.entries.len());
+    let crossed_step = remaining / CAPACITY_WARNING_STEP != before / CAPACITY_WARNING_STEP;
+    (remaining < LOW_CAPACITY_THRESHOLD && crossed_step).then_some(remaining)
     }
 
     /// The nodes that an operator has removed.
@@ -339,33 +320,98 @@ impl Roster {
         removed.map(|entry| entry.node)
     }
 
-    /// The nodes that slots should be on, by node id: those that take slots, and those that will be
-    /// back. One that does not answer stays among them.
+    /// The nodes that slots are placed on, ordered by id. Includes unreachable and restarting ones.
     pub(crate) fn ring_members(&self) -> impl Iterator<Item = &RosterEntry> {
-        let of_ring = [MemberStatus::Active, MemberStatus::Stopping];
+        let on_ring = [MemberStatus::Active, MemberStatus::Stopping];
         let entries = self.entries.values();
-        entries.filter(move |entry| of_ring.contains(&entry.status))
+        entries.filter(move |entry| on_ring.contains(&entry.status))
     }
 
-    /// A hash of the whole list: two nodes with the same one know the same.
+    /// A hash of all entries, for anti-entropy.
     pub(crate) fn digest(&self) -> u64 {
         xxh3_64_with_seed(&self.to_bytes(), DIGEST_SEED)
     }
 
-    /// The bytes to store; see [`roster_bytes`].
+    /// Encodes the roster in the format described in the module documentation.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        roster_bytes::encode(self.entries.values())
+    let count = u16::try_from(self.entries.len()).expect("at most MAX_KNOWN_NODES entries");
+    let mut out = vec![FORMAT];
+    out.extend(count.to_le_bytes());
+    for entry in self.entries() {
+    write_entry(&mut out, entry);
+    }
+    out
     }
 
-    /// A roster from its bytes; `None` if they are not ones of [`Roster::to_bytes`].
+    /// Decodes the output of [`Roster::to_bytes`], or returns `None` if it is malformed.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut roster = Self::default();
-        for entry in roster_bytes::decode(bytes)? {
-            // Nodes that had left may be back, and be more than would be let in anew.
-            if !entry.is_valid() || roster.entries.insert(entry.node, entry).is_some() {
-                return None;
-            }
-        }
-        Some(roster)
+    let mut reader = ByteReader::new(bytes);
+    let format = reader.u8().ok()?;
+    let count = usize::from(reader.u16().ok()?);
+    if format != FORMAT || count > MAX_KNOWN_NODES {
+    return None;
     }
-}
+    let mut roster = Self::default();
+    for _ in 0..count {
+    let entry = read_entry(&mut reader).filter(RosterEntry::is_valid)?;
+    // Bypasses `merge`: nodes that rejoin after leaving can exceed `MAX_NODES`.
+    if roster.entries.insert(entry.node, entry).is_some() {
+    return None;
+    }
+    }
+    reader.is_empty().then_some(roster)
+    }
+    }
+
+    fn write_entry(out: &mut Vec<u8>, entry: &RosterEntry) {
+    out.extend(entry.node.0.to_le_bytes());
+    out.extend(entry.boot.0.to_le_bytes());
+    out.extend(entry.revision.to_le_bytes());
+    out.push(match entry.status {
+    MemberStatus::Active => 0,
+    MemberStatus::Draining => 1,
+    MemberStatus::Left => 2,
+    MemberStatus::Removed => 3,
+    MemberStatus::Stopping => 4,
+    });
+    out.extend(entry.weight.to_le_bytes());
+    out.extend(entry.policy_hash.to_le_bytes());
+    out.push(u8::try_from(entry.addresses.len()).expect("at most MAX_ADDRESSES addresses"));
+    for address in &entry.addresses {
+    write_text(out, address.as_str());
+    }
+    write_text(out, &entry.certificate);
+    write_text(out, &entry.zone);
+    }
+
+    fn write_text(out: &mut Vec<u8>, text: &str) {
+    let len = u16::try_from(text.len()).expect("valid entries have short strings");
+    out.extend(len.to_le_bytes());
+    out.extend(text.as_bytes());
+    }
+
+    fn read_entry(reader: &mut ByteReader<'_>) -> Option<RosterEntry> {
+    Some(RosterEntry {
+    node: reader.node_id().ok()?,
+    boot: BootCounter(reader.u64().ok()?),
+    revision: reader.u64().ok()?,
+    status: match reader.u8().ok()? {
+    0 => MemberStatus::Active,
+    1 => MemberStatus::Draining,
+    2 => MemberStatus::Left,
+    3 => MemberStatus::Removed,
+    4 => MemberStatus::Stopping,
+    _ => return None,
+    },
+    weight: reader.u32().ok()?,
+    policy_hash: reader.u64().ok()?,
+    addresses: (0..reader.u8().ok()?).map(|_| Address::new(read_text(reader)?)).collect::<Option<_>>()?,
+    certificate: read_text(reader)?.to_owned(),
+    zone: read_text(reader)?.to_owned(),
+    })
+    }
+
+    fn read_text<'a>(reader: &mut ByteReader<'a>) -> Option<&'a str> {
+    let len = reader.u16().ok()?;
+    std::str::from_utf8(reader.bytes(usize::from(len)).ok()?).ok()
+    }

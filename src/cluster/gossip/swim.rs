@@ -1,52 +1,55 @@
-//! Who answers: SWIM by the `foca` library, driven as `step(now, event) -> effects`.
+//! Failure detection with SWIM (Das, Gupta and Motivala, DSN 2002), as a sans-IO wrapper around
+//! `foca`.
 //!
-//! Every probe period a node probes one other, directly and then through others. Who does not
-//! answer is suspected, and down unless it says otherwise within the suspicion time. What a node
-//! learns it passes on with whatever it sends. (Das, Gupta, Motivala: SWIM, DSN 2002; `foca` adds
-//! regular gossip and renewed identities.)
+//! In each probe period a node probes one member, first directly and then through others. A member
+//! that does not reply is suspected, and is declared down unless it refutes the suspicion in time.
+//! Updates are piggybacked on all packets.
 //!
-//! What is added here: a packet must come from the node that it names as its sender; no more than
-//! [`MAX_MEMBERS`] nodes are remembered; announcements are repeated until answered; a node that finds
-//! itself alone announces to all that it knew; a lost connection is a reason to suspect; time in which
-//! the process did not run does not count (see [`super::timers`]).
+//! This wrapper adds to `foca`:
+//! - A packet must come from the connection of its claimed sender.
+//! - At most [`MAX_MEMBERS`] nodes are tracked.
+//! - Announcements are repeated until they get a reply, and an isolated node announces to all known
+//!   members.
+//! - A lost connection raises a suspicion immediately.
+//! - Time during which the process was paused does not count (see [`super::timers`]).
 //!
-//! Nothing is decided about slots: a member that is down keeps what it owns.
+//! SWIM does not move slots: a member that is down keeps what it owns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
-
 use foca::{Foca, Member, Notification, PostcardCodec, State, Timer};
-
-pub(crate) use super::config::SwimConfig;
-pub(crate) use super::event::{DroppedPackets, Liveness, SwimEffect, SwimEvent};
 use super::identity::MemberId;
 use super::packet;
 use super::timers::{SwimTimer, SwimTimers};
 use crate::types::{MAX_KNOWN_NODES, MonoTime, NodeId, SplitMix64};
+use std::num::{NonZeroU8, NonZeroUsize};
+use foca::{Config, PeriodicParams};
+use std::convert::Infallible;
+use rand_core::TryRng;
 
-/// Longest packet of gossip: fits into a datagram of a QUIC connection whose packets have 1200
-/// bytes, which every path must carry.
+/// Fits in a QUIC datagram at the minimum path MTU of 1200 bytes.
 pub(crate) const MAX_PACKET_BYTES: usize = 1100;
 
-/// Most nodes of which anything is remembered. Those that are down count for as long as they are
-/// remembered, and there may be many more of them than of those that live. All take some megabytes at most.
+/// Maximum tracked members, which bounds memory to a few megabytes. Members that are down count
+/// until they are forgotten, and may far outnumber the live ones.
 pub(crate) const MAX_MEMBERS: usize = MAX_KNOWN_NODES;
 
-/// How long to wait for an answer to an announcement before it is repeated.
 const REANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often an announcement is repeated before the node waits to be told again, unless it is alone.
+/// Maximum announcements to one member. An isolated node keeps announcing.
 const MAX_ANNOUNCEMENTS: u32 = 30;
 
-/// A node's view of who is alive.
+type MemberFoca = Foca<MemberId, PostcardCodec, SplitMix64, foca::NoCustomBroadcast>;
+
+/// One node's view of which members are alive.
 pub(crate) struct Swim {
-    foca: Foca<MemberId, PostcardCodec, SplitMix64, foca::NoCustomBroadcast>,
+    foca: MemberFoca,
     config: SwimConfig,
-    alarms: SwimTimers,
-    /// What was told about each member last.
+    timers: SwimTimers,
+    /// The last state that was reported for each member.
     reported: BTreeMap<NodeId, (MemberId, Liveness)>,
-    /// Announcements that were not answered, and how often each was made.
+    /// Announcements without a reply, and how often each was sent.
     announced: BTreeMap<NodeId, (MemberId, u32)>,
     dropped: DroppedPackets,
     left: bool,
@@ -61,7 +64,7 @@ impl fmt::Debug for Swim {
     }
 }
 
-/// What the library wants done.
+/// Collects the outputs of `foca` during one step.
 #[derive(Debug, Default)]
 struct FocaOutput {
     sends: Vec<(MemberId, Vec<u8>)>,
@@ -77,7 +80,8 @@ impl foca::Runtime<MemberId> for &mut FocaOutput {
             Notification::Rejoin(identity) => SwimEffect::Renewed {
                 identity: identity.clone(),
             },
-            // Members are compared after each step instead, since suspicion is not notified.
+            // `foca` does not report suspicions, so member changes are found by comparing states
+            // after each step.
             Notification::MemberUp(_)
             | Notification::MemberDown(_)
             | Notification::Rename(..)
@@ -96,13 +100,13 @@ impl foca::Runtime<MemberId> for &mut FocaOutput {
 }
 
 impl Swim {
-    /// A node that is alone. The same seed and events give the same effects.
+    /// Creates an isolated member. It is deterministic for a given seed and sequence of events.
     pub(crate) fn new(identity: MemberId, config: SwimConfig, seed: u64) -> Self {
         let random = SplitMix64::new(seed);
         Self {
             foca: Foca::new(identity, config.to_foca(), random, PostcardCodec),
             config,
-            alarms: SwimTimers::default(),
+            timers: SwimTimers::default(),
             reported: BTreeMap::new(),
             announced: BTreeMap::new(),
             dropped: DroppedPackets::default(),
@@ -110,34 +114,33 @@ impl Swim {
         }
     }
 
-    /// Under which identity the node is known now.
+    /// This node's current identity.
     pub(crate) fn identity(&self) -> &MemberId {
         self.foca.identity()
     }
 
-    /// All other members that are remembered, and what is thought of each.
+    /// All other known members.
     #[cfg(test)]
     pub(crate) fn members(&self) -> impl Iterator<Item = (&MemberId, Liveness)> {
-        self.reported.values().map(|(identity, it)| (identity, *it))
+        self.reported.values().map(|(identity, liveness)| (identity, *liveness))
     }
 
-    /// What is thought of a node; `None` if it is not remembered.
+    /// Returns `None` if the node is unknown.
     pub(crate) fn liveness(&self, node: NodeId) -> Option<Liveness> {
         self.reported.get(&node).map(|(_, liveness)| *liveness)
     }
 
-    /// Datagrams that were refused.
     pub(crate) const fn dropped(&self) -> DroppedPackets {
         self.dropped
     }
 
-    /// Takes notice of an event and of the time. See the module.
+    /// Handles one event, fires the timers that are due, and returns the effects.
     pub(crate) fn step(&mut self, now: MonoTime, event: SwimEvent) -> Vec<SwimEffect> {
         if self.left {
             return Vec::new();
         }
         let mut out = FocaOutput::default();
-        self.alarms.compensate_for_pause(now);
+        self.timers.compensate_for_pause(now);
         match event {
             SwimEvent::Tick => {}
             SwimEvent::Datagram { from, bytes } => self.receive(from, &bytes, &mut out),
@@ -146,8 +149,8 @@ impl Swim {
             SwimEvent::Leave => self.leave(&mut out),
         }
         self.set_timers(now, &mut out);
-        while let Some(alarm) = self.alarms.take_due(now) {
-            self.on_timer(now, alarm, &mut out);
+        while let Some(timer) = self.timers.take_due(now) {
+            self.on_timer(now, timer, &mut out);
             self.set_timers(now, &mut out);
         }
         if out.notifications.contains(&SwimEffect::Alone) {
@@ -157,33 +160,33 @@ impl Swim {
     }
 
     fn receive(&mut self, from: NodeId, bytes: &[u8], out: &mut FocaOutput) {
-        let short = bytes.len() <= MAX_PACKET_BYTES;
-        let packet = short.then(|| packet::inspect(bytes)).flatten();
+        let fits = bytes.len() <= MAX_PACKET_BYTES;
+        let packet = fits.then(|| packet::inspect(bytes)).flatten();
         let Some(packet) = packet else {
-            count(&mut self.dropped.malformed);
+            self.dropped.malformed += 1;
             return;
         };
         if packet.sender.node != from {
-            count(&mut self.dropped.forged);
+            self.dropped.forged += 1;
             return;
         }
         if !self.has_capacity_for(packet) {
-            count(&mut self.dropped.over_capacity);
+            self.dropped.over_capacity += 1;
             return;
         }
         if self.foca.handle_data(bytes, out).is_err() {
-            count(&mut self.dropped.invalid);
+            self.dropped.invalid += 1;
         }
     }
 
-    /// Whether all nodes that a packet speaks of can be remembered.
+    /// Whether all nodes in the packet can be tracked.
     fn has_capacity_for(&self, packet: packet::PacketSummary) -> bool {
-        let mut strangers = packet.mentioned;
-        strangers.push(packet.sender.node);
-        strangers.retain(|node| !self.reported.contains_key(node));
-        strangers.sort_unstable();
-        strangers.dedup();
-        self.reported.len().saturating_add(strangers.len()) <= MAX_MEMBERS
+        let mut unknown = packet.mentioned;
+        unknown.push(packet.sender.node);
+        unknown.retain(|node| !self.reported.contains_key(node));
+        unknown.sort_unstable();
+        unknown.dedup();
+        self.reported.len() + unknown.len() <= MAX_MEMBERS
     }
 
     fn announce(&mut self, now: MonoTime, to: MemberId, out: &mut FocaOutput) {
@@ -192,7 +195,7 @@ impl Swim {
         }
         self.clear_suspicion(&to, out);
         if self.announced.is_empty() {
-            self.alarms
+            self.timers
                 .set(now.plus(REANNOUNCE_INTERVAL), SwimTimer::Reannounce);
         } else if self.announced.len() >= MAX_MEMBERS && !self.announced.contains_key(&to.node) {
             return;
@@ -201,31 +204,27 @@ impl Swim {
         self.run_foca(|foca, out| foca.announce(to, out), out);
     }
 
-    /// A node that has just introduced itself lives, whatever was suspected. It may not have heard of
-    /// the suspicion while its connections were cut, so it is cleared in its stead.
-    fn clear_suspicion(&mut self, who: &MemberId, out: &mut FocaOutput) {
-        let suspect = self.foca.iter_members().find(|it| {
-            let id = it.id();
-            id.node == who.node && id.boot == who.boot && it.state() == State::Suspect
+    /// Refutes a suspicion on behalf of a member that has just connected. It may not have heard of
+    /// the suspicion while it was disconnected.
+    fn clear_suspicion(&mut self, peer: &MemberId, out: &mut FocaOutput) {
+        let suspect = self.foca.iter_members().find(|member| {
+            let id = member.id();
+            id.node == peer.node && id.boot == peer.boot && member.state() == State::Suspect
         });
-        let Some((id, incarnation)) = suspect.map(|it| (it.id().clone(), it.incarnation())) else {
+        let Some((id, incarnation)) = suspect.map(|member| (member.id().clone(), member.incarnation())) else {
             return;
         };
         if let Some(next) = incarnation.checked_add(1) {
-            let alive = Member::new(id, next, State::Alive);
-            self.run_foca(
-                |foca, out| foca.apply_many(std::iter::once(alive), true, out),
-                out,
-            );
+            self.apply_update(Member::new(id, next, State::Alive), out);
         }
     }
 
     fn reannounce(&mut self, now: MonoTime, out: &mut FocaOutput) {
         let mut announced = std::mem::take(&mut self.announced);
         let is_alone = self.foca.num_members() == 0;
-        announced.retain(|node, (_, times)| {
-            *times = times.saturating_add(1);
-            (is_alone || *times <= MAX_ANNOUNCEMENTS) && !self.is_up(*node)
+        announced.retain(|node, (_, attempts)| {
+            *attempts = attempts.saturating_add(1);
+            (is_alone || *attempts <= MAX_ANNOUNCEMENTS) && !self.is_up(*node)
         });
         for (to, _) in announced.values() {
             let to = to.clone();
@@ -233,108 +232,104 @@ impl Swim {
         }
         self.announced = announced;
         if !self.announced.is_empty() {
-            self.alarms
+            self.timers
                 .set(now.plus(REANNOUNCE_INTERVAL), SwimTimer::Reannounce);
         }
     }
 
-    /// Begins to announce to all that were known, since the library says nothing more once nobody answers.
-    /// Else two nodes that take each other for down would do so for as long as their connection lasts.
+    /// Starts announcing to all known members, because `foca` goes silent once it is isolated.
+    /// Otherwise two nodes that consider each other down would stay that way until they reconnect.
     fn announce_to_all(&mut self, now: MonoTime) {
         if self.announced.is_empty() {
-            self.alarms
+            self.timers
                 .set(now.plus(REANNOUNCE_INTERVAL), SwimTimer::Reannounce);
         }
         let me = self.identity().node;
-        // An earlier life of this node may be among them.
+        // The known members may include an earlier incarnation of this node.
         let known = self.reported.values().filter(|(id, _)| id.node != me);
         let known = known.map(|(id, _)| (id.node, (id.clone(), 0)));
         self.announced.extend(known);
     }
 
     fn is_up(&self, node: NodeId) -> bool {
-        self.foca.iter_members().any(|it| it.id().node == node)
+        self.foca.iter_members().any(|member| member.id().node == node)
     }
 
     fn suspect(&mut self, now: MonoTime, node: NodeId, out: &mut FocaOutput) {
         let mut members = self.foca.iter_members();
-        let alive = members.find(|it| it.id().node == node && it.state() == State::Alive);
-        let Some((id, incarnation)) = alive.map(|it| (it.id().clone(), it.incarnation())) else {
+        let alive = members.find(|member| member.id().node == node && member.state() == State::Alive);
+        let Some((id, incarnation)) = alive.map(|member| (member.id().clone(), member.incarnation())) else {
             return;
         };
         drop(members);
-        let suspect = Member::new(id.clone(), incarnation, State::Suspect);
-        self.run_foca(
-            |foca, out| foca.apply_many(std::iter::once(suspect), true, out),
-            out,
-        );
+        self.apply_update(Member::new(id.clone(), incarnation, State::Suspect), out);
         let at = now.plus(self.config.suspicion_timeout);
-        self.alarms
+        self.timers
             .set(at, SwimTimer::SuspicionTimeout(id, incarnation));
     }
 
     fn leave(&mut self, out: &mut FocaOutput) {
         self.run_foca(|foca, out| foca.leave_cluster(out), out);
-        self.alarms.clear();
+        self.timers.clear();
         self.announced.clear();
         out.timers.clear();
         self.left = true;
     }
 
-    fn on_timer(&mut self, now: MonoTime, alarm: SwimTimer, out: &mut FocaOutput) {
-        match alarm {
+    fn on_timer(&mut self, now: MonoTime, timer: SwimTimer, out: &mut FocaOutput) {
+        match timer {
             SwimTimer::Foca(timer) => self.run_foca(|foca, out| foca.handle_timer(timer, out), out),
             SwimTimer::Reannounce => self.reannounce(now, out),
             SwimTimer::SuspicionTimeout(id, incarnation) => {
-                let accused = Member::new(id, incarnation, State::Suspect);
-                if self.foca.iter_members().any(|it| *it == accused) {
-                    let down = Member::new(accused.id().clone(), incarnation, State::Down);
-                    self.run_foca(
-                        |foca, out| foca.apply_many(std::iter::once(down), true, out),
-                        out,
-                    );
+                let suspect = Member::new(id, incarnation, State::Suspect);
+                if self.foca.iter_members().any(|member| *member == suspect) {
+                    let down = Member::new(suspect.id().clone(), incarnation, State::Down);
+                    self.apply_update(down, out);
                 }
             }
         }
     }
 
-    /// Has the library do something that our own input cannot make fail: it fails if an identity
-    /// does not fit into a packet, or a probe was cut off, which it then starts anew by itself.
+    /// Applies a member update locally and gossips it.
+    fn apply_update(&mut self, update: Member<MemberId>, out: &mut FocaOutput) {
+    self.run_foca(|foca, out| foca.apply_many(std::iter::once(update), true, out), out);
+    }
+
+    /// Calls `foca` and only counts errors. It fails if an identity does not fit in a packet, or if
+    /// a probe was interrupted, in which case it restarts the probe itself.
     fn run_foca(
-        &mut self,
-        act: impl FnOnce(
-            &mut Foca<MemberId, PostcardCodec, SplitMix64, foca::NoCustomBroadcast>,
-            &mut FocaOutput,
-        ) -> Result<(), foca::Error>,
-        out: &mut FocaOutput,
+    &mut self,
+    call: impl FnOnce(&mut MemberFoca, &mut FocaOutput) -> Result<(), foca::Error>,
+    out: &mut FocaOutput,
     ) {
-        if act(&mut self.foca, out).is_err() {
-            count(&mut self.dropped.invalid);
-        }
+    if call(&mut self.foca, out).is_err() {
+    self.dropped.invalid += 1;
+    }
     }
 
     fn set_timers(&mut self, now: MonoTime, out: &mut FocaOutput) {
         for (after, timer) in out.timers.drain(..) {
-            self.alarms.set(now.plus(after), SwimTimer::Foca(timer));
+            self.timers.set(now.plus(after), SwimTimer::Foca(timer));
         }
     }
 
-    /// All that came of a step, and how the members have changed.
+    /// Converts the outputs of `foca` and the changes in member state to effects.
     fn effects(&mut self, out: FocaOutput) -> Vec<SwimEffect> {
-        // When the time of a suspect that has answered is over, the library leaves it alive and yet
-        // tells it that it is dead, upon which it would come back under a new identity.
-        let is_lively = |to: &MemberId| self.foca.iter_members().any(|it| it.id() == to);
+        // When the timer of a refuted suspicion expires, `foca` keeps the member alive but still
+        // sends it a down notice. Drop that notice, or the member would needlessly renew its
+        // identity.
+        let is_alive = |to: &MemberId| self.foca.iter_members().any(|member| member.id() == to);
         let mut sends = out.sends;
-        sends.retain(|(to, bytes)| !(packet::is_down_notice(bytes) && is_lively(to)));
+        sends.retain(|(to, bytes)| !(packet::is_down_notice(bytes) && is_alive(to)));
         let sends = sends.into_iter();
         let mut effects: Vec<_> = sends
             .map(|(to, bytes)| SwimEffect::Send { to, bytes })
             .collect();
         for member in self.foca.iter_membership_state() {
             let liveness = liveness(member.state());
-            let told = self.reported.get(&member.id().node);
-            let before = told.map(|(_, liveness)| *liveness);
-            if told.is_some_and(|(id, it)| id == member.id() && *it == liveness) {
+            let reported = self.reported.get(&member.id().node);
+            let before = reported.map(|(_, liveness)| *liveness);
+            if reported.is_some_and(|(id, state)| id == member.id() && *state == liveness) {
                 continue;
             }
             let identity = member.id().clone();
@@ -342,19 +337,19 @@ impl Swim {
                 .insert(identity.node, (identity.clone(), liveness));
             effects.extend(transition_effects(before, liveness, identity));
         }
-        // What the library has forgotten is forgotten here too.
+        // Forget the members that `foca` has forgotten.
         if self.reported.len() > self.foca.iter_membership_state().len() {
             let known = self.foca.iter_membership_state();
             let known: BTreeSet<NodeId> = known.map(|member| member.id().node).collect();
             self.reported.retain(|node, _| known.contains(node));
         }
         effects.extend(out.notifications);
-        effects.extend(self.alarms.next_at().map(SwimEffect::WakeAt));
+        effects.extend(self.timers.next_at().map(SwimEffect::WakeAt));
         effects
     }
 }
 
-/// What to tell of a member that was `before` and is `after`, perhaps under another identity.
+/// The effects for a change of a member's liveness or identity.
 fn transition_effects(
     before: Option<Liveness>,
     after: Liveness,
@@ -383,6 +378,146 @@ const fn liveness(state: State) -> Liveness {
     }
 }
 
-const fn count(counter: &mut u64) {
-    *counter = counter.saturating_add(1);
+
+/// SWIM timing parameters. They must be the same on all nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SwimConfig {
+    /// Interval between probes. Default: 1 s.
+    pub(crate) probe_period: Duration,
+    /// Timeout of a direct probe, after which indirect probes are sent. Default: 300 ms, which
+    /// leaves twice as long for the indirect ones.
+    pub(crate) probe_timeout: Duration,
+    /// How long a suspect has to refute the suspicion. Default: 3 s, or 15 gossip rounds, which is
+    /// ample even with 10 % packet loss.
+    pub(crate) suspicion_timeout: Duration,
+    /// Interval between gossip rounds. Default: 200 ms.
+    pub(crate) gossip_period: Duration,
+    /// How long a member that is down is remembered. Default: 1 h, long after the last packet that
+    /// could report it as alive.
+    pub(crate) down_retention: Duration,
+}
+
+impl Default for SwimConfig {
+    fn default() -> Self {
+        Self {
+            probe_period: Duration::from_secs(1),
+            probe_timeout: Duration::from_millis(300),
+            suspicion_timeout: Duration::from_secs(3),
+            gossip_period: Duration::from_millis(200),
+            down_retention: Duration::from_secs(3600),
+        }
+    }
+}
+
+const fn at_least_one(count: usize) -> NonZeroUsize {
+    NonZeroUsize::MIN.saturating_add(count.saturating_sub(1))
+}
+
+impl SwimConfig {
+    pub(super) fn to_foca(self) -> Config {
+        let every = |frequency, members| {
+            Some(PeriodicParams {
+                frequency,
+                num_members: at_least_one(members),
+            })
+        };
+        Config {
+            probe_period: self.probe_period,
+            probe_rtt: self.probe_timeout,
+            num_indirect_probes: at_least_one(3),
+            // Each node retransmits each update 10 times. For 30 nodes, 5 would be enough.
+            max_transmissions: NonZeroU8::MIN.saturating_add(9),
+            suspect_to_down_after: self.suspicion_timeout,
+            remove_down_after: Some(self.down_retention),
+            max_packet_size: at_least_one(MAX_PACKET_BYTES),
+            notify_down_members: true,
+            // Repairs updates that gossip has missed.
+            periodic_announce: every(Duration::from_secs(10), 1),
+            // Detects that a partition has healed.
+            periodic_announce_to_down_members: every(Duration::from_secs(5), 2),
+            periodic_gossip: every(self.gossip_period, 3),
+        }
+    }
+}
+
+
+/// An input to [`Swim::step`].
+#[derive(Debug, Clone)]
+pub(crate) enum SwimEvent {
+/// Sent when requested by [`SwimEffect::WakeAt`].
+Tick,
+/// A datagram arrived on the authenticated connection from `from`.
+Datagram { from: NodeId, bytes: Vec<u8> },
+/// A peer has connected, so it is alive. Announce this node to it until it replies.
+Announce { to: MemberId },
+/// The connection to `node` was lost. Suspect it now instead of at the next probe.
+Suspect { node: NodeId },
+/// This node is stopping. Notify the other members.
+Leave,
+}
+
+/// An output of [`Swim::step`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum SwimEffect {
+/// Send a datagram of at most [`MAX_PACKET_BYTES`], or drop it if there is no connection.
+Send { to: MemberId, bytes: Vec<u8> },
+/// A member is new, has returned, or has refuted a suspicion.
+MemberUp { member: MemberId },
+/// A member is suspected. It counts as up until it is declared down.
+MemberSuspect { member: MemberId },
+/// A member was declared down, or has left.
+MemberDown { member: MemberId },
+/// At least one other member is up.
+Joined,
+/// No other member is up.
+Alone,
+/// This node was declared down, and has rejoined under a new identity.
+Renewed { identity: MemberId },
+/// Send [`SwimEvent::Tick`] no later than this.
+WakeAt(MonoTime),
+}
+
+/// The SWIM state of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Liveness {
+Up,
+/// It has missed a probe, but can still refute the suspicion.
+Suspect,
+/// It was declared down, or has left.
+Down,
+}
+
+/// Counts of dropped datagrams, by reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct DroppedPackets {
+/// The claimed sender is not the peer of the connection.
+pub(crate) forged: u64,
+/// The packet is too long or cannot be decoded.
+pub(crate) malformed: u64,
+/// The packet would raise the number of known members above [`MAX_MEMBERS`].
+pub(crate) over_capacity: u64,
+/// `foca` rejected the packet, for example because it claims to come from this node.
+pub(crate) invalid: u64,
+}
+
+
+/// Lets `foca` use our deterministic generator.
+impl TryRng for SplitMix64 {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok((self.next() >> 32) as u32)
+    }
+
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(self.next())
+    }
+
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Infallible> {
+        for chunk in out.chunks_mut(8) {
+            let bytes = self.next().to_le_bytes();
+            chunk.copy_from_slice(&bytes[..chunk.len()]);
+        }
+        Ok(())
+    }
 }

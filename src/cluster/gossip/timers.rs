@@ -1,8 +1,8 @@
-//! What is to be done later: the timers of `foca` and our own, in the order of their time.
+//! The timer queue of SWIM.
 //!
-//! Time in which the process did not run (it was stopped, or its machine was) does not count: when
-//! the first alarm is found far too late, all are put off by as much. Else a node that wakes up
-//! would at once declare down whomever it was about to hear from.
+//! Time during which the process was paused does not count: if the first timer is far overdue, all
+//! timers are postponed by that much. Otherwise a resumed node would immediately declare down the
+//! members whose replies it has not read yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,57 +12,53 @@ use foca::{Incarnation, Timer};
 use super::identity::MemberId;
 use crate::types::MonoTime;
 
-/// How late an alarm may be before its lateness is taken for a pause: half a probe period.
+/// A timer that is later than this indicates a pause. Half a probe period.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// What happens at some time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SwimTimer {
-    /// The library asked for it.
     Foca(Timer<MemberId>),
-    /// Announce again to those who did not answer.
+    /// Repeat the announcements that got no reply.
     Reannounce,
-    /// The member was doubted at this incarnation; if it still is, it is down.
+    /// Declare the member down if it is still suspected at this incarnation.
     SuspicionTimeout(MemberId, Incarnation),
 }
 
-/// All alarms that are set.
 #[derive(Debug, Default)]
 pub(super) struct SwimTimers {
-    /// By time, then rank, then the order in which they were set.
+    /// Ordered by time, then [`priority`], then insertion.
     queue: BTreeMap<(MonoTime, u8, u64), SwimTimer>,
-    set: u64,
+    next_sequence: u64,
 }
 
 impl SwimTimers {
-    pub(super) fn set(&mut self, at: MonoTime, alarm: SwimTimer) {
-        self.set = self.set.wrapping_add(1);
-        self.queue.insert((at, rank(&alarm), self.set), alarm);
+    pub(super) fn set(&mut self, at: MonoTime, timer: SwimTimer) {
+        self.next_sequence += 1;
+        self.queue.insert((at, priority(&timer), self.next_sequence), timer);
     }
 
-    /// When the next one is due.
+    /// When the next timer is due.
     pub(super) fn next_at(&self) -> Option<MonoTime> {
         self.queue.keys().next().map(|&(at, ..)| at)
     }
 
-    /// Takes the next one that is due.
+    /// Removes the next timer if it is due.
     pub(super) fn take_due(&mut self, now: MonoTime) -> Option<SwimTimer> {
         let first = self.queue.first_entry()?;
         (first.key().0 <= now).then(|| first.remove())
     }
 
-    /// Puts all off if the process has been paused.
+    /// Postpones all timers if the process was paused.
     pub(super) fn compensate_for_pause(&mut self, now: MonoTime) {
         let Some(first) = self.next_at() else {
             return;
         };
         let late = now.since(first);
         if late > PAUSE_THRESHOLD {
-            let queue = std::mem::take(&mut self.queue);
-            let put_off = |((at, rank, n), alarm): ((MonoTime, u8, u64), SwimTimer)| {
-                ((at.plus(late), rank, n), alarm)
-            };
-            self.queue = queue.into_iter().map(put_off).collect();
+            self.queue = std::mem::take(&mut self.queue)
+            .into_iter()
+            .map(|((at, priority, sequence), timer)| ((at.plus(late), priority, sequence), timer))
+            .collect();
         }
     }
 
@@ -71,10 +67,10 @@ impl SwimTimers {
     }
 }
 
-/// The order among alarms of one time that the library wants: a probe's second stage comes before
-/// the next probe.
-const fn rank(alarm: &SwimTimer) -> u8 {
-    match alarm {
+/// The order that `foca` requires for simultaneous timers: an indirect probe precedes the next
+/// probe.
+const fn priority(timer: &SwimTimer) -> u8 {
+    match timer {
         SwimTimer::Foca(Timer::SendIndirectProbe { .. }) => 0,
         SwimTimer::Foca(Timer::ProbeRandomMember(_)) => 1,
         SwimTimer::Foca(Timer::ChangeSuspectToDown { .. }) | SwimTimer::SuspicionTimeout(..) => 2,
@@ -94,29 +90,29 @@ mod tests {
     }
 
     #[test]
-    fn alarms_come_in_the_order_of_their_time_and_rank() {
-        let mut alarms = SwimTimers::default();
+    fn timers_fire_by_time_then_priority() {
+        let mut timers = SwimTimers::default();
         let gossip = SwimTimer::Foca(Timer::PeriodicGossip(1));
         let probe = SwimTimer::Foca(Timer::ProbeRandomMember(1));
-        alarms.set(at(20), gossip.clone());
-        alarms.set(at(20), probe.clone());
-        alarms.set(at(10), SwimTimer::Reannounce);
-        assert_eq!(alarms.take_due(at(9)), None);
-        assert_eq!(alarms.take_due(at(20)), Some(SwimTimer::Reannounce));
-        assert_eq!(alarms.take_due(at(20)), Some(probe));
-        assert_eq!(alarms.take_due(at(20)), Some(gossip));
-        assert_eq!(alarms.next_at(), None);
+        timers.set(at(20), gossip.clone());
+        timers.set(at(20), probe.clone());
+        timers.set(at(10), SwimTimer::Reannounce);
+        assert_eq!(timers.take_due(at(9)), None);
+        assert_eq!(timers.take_due(at(20)), Some(SwimTimer::Reannounce));
+        assert_eq!(timers.take_due(at(20)), Some(probe));
+        assert_eq!(timers.take_due(at(20)), Some(gossip));
+        assert_eq!(timers.next_at(), None);
     }
 
     #[test]
-    fn a_pause_puts_all_off_and_lateness_does_not() {
-        let mut alarms = SwimTimers::default();
-        alarms.set(at(1000), SwimTimer::Reannounce);
-        alarms.set(at(3000), SwimTimer::Reannounce);
-        alarms.compensate_for_pause(at(1500));
-        assert_eq!(alarms.next_at(), Some(at(1000)));
-        alarms.compensate_for_pause(at(21_000));
-        assert!(alarms.take_due(at(21_000)).is_some());
-        assert_eq!(alarms.next_at(), Some(at(23_000)));
+    fn a_pause_postpones_all_timers_but_a_short_delay_does_not() {
+        let mut timers = SwimTimers::default();
+        timers.set(at(1000), SwimTimer::Reannounce);
+        timers.set(at(3000), SwimTimer::Reannounce);
+        timers.compensate_for_pause(at(1500));
+        assert_eq!(timers.next_at(), Some(at(1000)));
+        timers.compensate_for_pause(at(21_000));
+        assert!(timers.take_due(at(21_000)).is_some());
+        assert_eq!(timers.next_at(), Some(at(23_000)));
     }
 }

@@ -1,50 +1,48 @@
-//! A set that comes into force, as the log tells it: where it is from, and what it has replaced.
+//! Describes the activation of a policy set, for the log.
 
 use std::fmt;
 
 use super::versioned::VersionedPolicies;
 use crate::types::NodeId;
 
-/// Most names that are told of policies that are gone; the rest is counted.
+/// Maximum removed policies to list by name. The rest are counted.
 const MAX_LOGGED_NAMES: usize = 5;
 
-/// Where a set is from.
+/// Where a policy set came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PolicyOrigin {
-    /// It was in force when the node stopped.
+    /// It was active when the node last stopped.
     Stored,
-    /// The node's own file.
+    /// The node's policy file.
     File,
-    /// An admin has applied it at this node.
+    /// An operator applied it on this node.
     Operator,
-    /// This node has told of it.
+    /// It was fetched from this peer.
     Node(NodeId),
 }
 
-/// See the module.
+/// The activation of a policy set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PolicyChange {
-    /// The set that comes into force.
     pub(crate) set: VersionedPolicies,
-    /// Where it is from.
     pub(crate) origin: PolicyOrigin,
-    /// The set that was in force; none at the start, and where only a joining node's own file was.
+    /// The previously active set. `None` at startup, or if a joining node only had its own file.
     pub(crate) replaced: Option<VersionedPolicies>,
 }
 
 impl PolicyChange {
-    /// The names of the policies that are no longer there, if any.
+    /// Lists the policies that this change removes, if any.
     pub(crate) fn removed_policies(&self) -> Option<String> {
         let before = self.replaced.as_ref()?.set.policies.keys();
-        let stay = &self.set.set.policies;
-        let gone = before.filter(|name| !stay.contains_key(*name));
-        let gone: Vec<&str> = gone.map(String::as_str).collect();
-        let (told, more) = gone.split_at(gone.len().min(MAX_LOGGED_NAMES));
-        let told = told.join(", ");
-        match (told.is_empty(), more.len()) {
+        let after = &self.set.set.policies;
+        let removed = before.filter(|name| !after.contains_key(*name));
+        let removed: Vec<&str> = removed.map(String::as_str).collect();
+        let (listed, more) = removed.split_at(removed.len().min(MAX_LOGGED_NAMES));
+        let listed = listed.join(", ");
+        match (listed.is_empty(), more.len()) {
             (true, _) => None,
-            (false, 0) => Some(told),
-            (false, more) => Some(format!("{told} and {more} more")),
+            (false, 0) => Some(listed),
+            (false, more) => Some(format!("{listed} and {more} more")),
         }
     }
 }
@@ -65,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policies_that_are_gone_are_named_up_to_a_bound() {
+    fn removed_policies_are_listed_up_to_a_limit() {
         let set = |names: &[&str]| {
             let lines = names
                 .iter()
@@ -73,7 +71,7 @@ mod tests {
             VersionedPolicies::parse(1, "f", &lines.collect::<String>()).unwrap()
         };
         let all = ["a", "b", "c", "d", "e", "f", "g"];
-        for (before, after, gone) in [
+        for (before, after, removed) in [
             (None, &all[..1], None),
             (Some(&all[..2]), &all[..], None),
             (Some(&all[..3]), &all[1..2], Some("a, c")),
@@ -86,7 +84,7 @@ mod tests {
             };
             assert_eq!(
                 change.removed_policies().as_deref(),
-                gone,
+                removed,
                 "{before:?} {after:?}"
             );
         }

@@ -1,25 +1,23 @@
-//! Which set was asked for last, so that one that cannot be had, or not be read by this version, is not
-//! asked for at each word of it: the others tell of theirs every second.
+//! Backoff for fetching a policy set from a peer.
 
 use std::time::Duration;
 
 use crate::transport::Backoff;
 use crate::types::MonoTime;
 
-/// The longest pause.
 const MAX_BACKOFF: Duration = Duration::from_secs(64);
 
-/// See the module.
+/// Peers advertise their policy set every second. This keeps a set that cannot be fetched or parsed
+/// from being requested each time.
 #[derive(Debug)]
 pub(crate) struct FetchBackoff {
-    /// Its version and hash.
+    /// The version and hash of the set that was requested last.
     set: (u64, u64),
     backoff: Backoff,
     not_before: MonoTime,
 }
 
 impl FetchBackoff {
-    /// A set of this version and hash, which was not asked for yet.
     const fn new(set: (u64, u64)) -> Self {
         Self {
             set,
@@ -28,7 +26,7 @@ impl FetchBackoff {
         }
     }
 
-    /// Whether to ask for the set of this version and hash now: at once, then ever less often.
+    /// Whether to fetch the set with this version and hash now. If so, starts the next backoff.
     pub(crate) fn try_fetch(&mut self, set: (u64, u64), now: MonoTime) -> bool {
         if self.set != set {
             *self = Self::new(set);
@@ -52,14 +50,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_had_is_asked_for_ever_less_often_and_another_set_at_once() {
-        let mut sought = FetchBackoff::default();
+    fn repeated_fetches_back_off_and_a_new_set_is_fetched_immediately() {
+        let mut backoff = FetchBackoff::default();
         let at = |seconds: u64| MonoTime::from_ns(seconds * 1_000_000_000);
-        assert!(sought.try_fetch((1, 7), at(10)));
-        let asked = (11..1011).filter(|second| sought.try_fetch((1, 7), at(*second)));
-        // Ten shorter pauses, then at least a tenth of the longest.
-        let asked = asked.count();
-        assert!((10..=160).contains(&asked), "{asked}");
-        assert!(sought.try_fetch((2, 7), at(1011)));
+        assert!(backoff.try_fetch((1, 7), at(10)));
+        let fetches = (11..1011).filter(|second| backoff.try_fetch((1, 7), at(*second)));
+        // After about ten shorter delays, each is at least a tenth of the maximum.
+        let fetches = fetches.count();
+        assert!((10..=160).contains(&fetches), "{fetches}");
+        assert!(backoff.try_fetch((2, 7), at(1011)));
     }
 }

@@ -1,11 +1,12 @@
-//! Which policy set is in force: the one that the whole cluster agrees on, or the node's own file.
+//! Decides which policy set is active: the cluster's, or the one in the node's own file.
 //!
-//! Pure: inputs in, effects out. The edge stores, enforces and spreads.
+//! The module is sans-IO. The controller stores, activates and broadcasts sets as the effects
+//! request.
 //!
-//! - [`versioned`]: a set with its version, and its bytes in `meta` and on the wire.
-//! - [`rule`]: which of two sets wins, and what a changed file or an applied text does.
-//! - [`change`]: what the log tells of a set that comes into force.
-//! - [`sought`]: how often another node's set is asked for.
+//! - [`selector`]: the rules.
+//! - [`versioned`]: a policy set with its version, and its encoding.
+//! - [`change`]: describes an activation for the log.
+//! - [`fetch_backoff`]: limits how often a peer's set is fetched.
 
 pub(crate) mod change;
 pub(crate) mod fetch_backoff;

@@ -1,22 +1,21 @@
-//! Which set is in force.
+//! The rules that select the active policy set.
 //!
-//! - A node that is **alone** follows its file: what the file says when the node starts, and each
-//!   time that changes, is the next version. Between, what was applied is in force.
-//! - In a cluster of **several** nodes the stored set is in force on all of them. A file that says
-//!   something else is reported and changes nothing, until it is applied.
-//! - A file that **cannot be used** changes nothing: the set in force stays, at a start the stored one.
-//!   One without any policy is such a file while there are policies in force: so looks a file that is
-//!   about to be written, or was not synced before a power loss. Nor can it be applied then.
-//! - A node that **joins** has no stored set. Its file holds as version 0 until the cluster has told
-//!   its own, which any other version beats.
-//! - Of two sets the one of higher [`VersionedPolicies::rank`] wins. It is an order on sets alone, so all
-//!   nodes come to the same one, in whatever order they hear of them.
-//! - The **version** of a new set is the time in seconds since 1970, or one more than that of the set in
-//!   force if that is later: a hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014). So
-//!   if two sets were applied on nodes that did not reach each other, the one applied last wins, whoever
-//!   comes back. After a clock that was ahead, versions count on from what it said.
-//! - That others came or left changes no policy: only a start, a file, an applied or a received set
-//!   does.
+//! - A **single node** follows its file. The contents at startup, and each later change, become the
+//!   next version. A set that an operator applies stays active until the file changes.
+//! - In a **multi-node** cluster the stored set is active on all nodes. A file that differs is
+//!   reported, and has no effect until it is applied.
+//! - An **invalid file** changes nothing. A file without policies is invalid while policies are
+//!   active, because that is what a half-written or unsynced file looks like. It cannot be applied
+//!   either.
+//! - A **joining node** has no stored set. It uses its file as version 0 until it receives the
+//!   cluster's set.
+//! - Of two sets, the one with the higher [`VersionedPolicies::precedence`] wins. This is a total
+//!   order, so all nodes converge.
+//! - A new set's **version** is the Unix time in seconds, or the active version plus one if that is
+//!   higher: a hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014). If sets
+//!   were
+//!   applied on both sides of a partition, the later one wins.
+//! - Nodes joining or leaving never change the policies.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -26,176 +25,158 @@ use super::versioned::{MAX_POLICY_TEXT_BYTES, VersionedPolicies};
 use crate::config::ConfigError;
 use crate::types::NodeId;
 
-/// Why a text without any policy is not used.
-const NO_POLICIES_MESSAGE: &str = "the file has no policy, and all checks would fail; if the policies in force are to go, \
-                     leave one that no check names";
+const NO_POLICIES_MESSAGE: &str = "the file has no policies, so all checks would fail; to remove \
+    the active policies, keep one unused policy in the file";
 
-/// Whether the cluster has other nodes; those that are down count, those that have left do not.
+/// Whether the cluster has other members. Members that are down count; those that have left do not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClusterSize {
-    /// None.
     SingleNode,
-    /// One or more.
     MultiNode,
 }
 
-/// What is to be done, in the order given.
+/// An action for the controller. Effects must be executed in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PolicyEffect {
-    /// Write it to `meta` and sync, before what follows.
+    /// Write the set to `meta` and sync before executing later effects.
     Store(VersionedPolicies),
-    /// Let it decide.
+    /// Use the set for checks.
     Activate(PolicyChange),
-    /// Tell all other nodes this version and hash; who lacks it asks for it.
+    /// Advertise the set's version and hash to all peers, which fetch it if they need it.
     Broadcast(VersionedPolicies),
-    /// What the file is to the set in force, where that is news: for the log.
+    /// Log how the file now relates to the active set.
     LogFileState(PolicyFileState),
-    /// The file has replaced another set, which may have been applied: for the log.
-    LogReplaced {
-        /// The version that was in force.
-        old: u64,
-        /// The version that the file is.
-        new: u64,
-    },
+    /// Log that the file, as version `new`, has replaced version `old`, which an operator may have
+    /// applied.
+    LogReplaced { old: u64, new: u64 },
 }
 
-/// What the node's file is to the set in force.
+/// How the policy file relates to the active set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PolicyFileState {
-    /// It says the same.
     Same,
-    /// It says something else, and does not hold.
+    /// The file has different policies, which are not active.
     Differs,
-    /// It cannot be used, for this reason.
+    /// The file cannot be used, for the given reason.
     Invalid(Arc<str>),
 }
 
-/// Why a text is not applied. Nothing has changed.
+/// Why policies were not applied. The active set is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PolicyApplyError {
-    /// It has mistakes.
     #[error(transparent)]
     Invalid(#[from] ConfigError),
-    /// It is too long to be sent to other nodes.
-    #[error("the policies have {bytes} bytes; a cluster takes {MAX_POLICY_TEXT_BYTES} at most")]
-    TooLong {
-        /// How long it is.
-        bytes: usize,
-    },
-    /// The cluster's set was not heard of yet.
-    #[error("this node has just joined and does not know the cluster's policies; ask again soon")]
+    #[error("the policy file has {bytes} bytes, but a cluster accepts at most {MAX_POLICY_TEXT_BYTES}")]
+    TooLong { bytes: usize },
+    #[error("this node has just joined and does not have the cluster's policies yet; retry shortly")]
     NotJoined,
-    /// It has no policy, and there are some in force.
+    /// The new set has no policies, but the active one does.
     #[error("nothing was applied: {NO_POLICIES_MESSAGE}")]
     Empty,
-    /// The set in force is not the one that the admin has seen.
+    /// The active set is not the one that the operator reviewed.
     #[error(
-        "another policy set, version {version}, was put in force meanwhile; look again at what yours \
-         would change"
-    )]
-    Conflict {
-        /// The version in force.
-        version: u64,
-    },
+            "another policy set (version {version}) was applied in the meantime; review your changes \
+             against it and retry"
+        )]
+    Conflict { version: u64 },
 }
 
-/// The set in force, and what the file says.
+/// Tracks the active policy set and the contents of the policy file.
 #[derive(Debug, Clone)]
 pub(crate) struct PolicySelector {
-    peers: ClusterSize,
+    cluster_size: ClusterSize,
     active: VersionedPolicies,
-    /// Or why it cannot be read.
+    /// The contents of the file, or why it cannot be read.
     file: Result<VersionedPolicies, Arc<str>>,
-    /// What the file said when it could be used last; none if it never could in this life.
+    /// The last usable contents of the file since the node started.
     last_valid_file: Option<VersionedPolicies>,
     logged_state: PolicyFileState,
 }
 
 impl PolicySelector {
-    /// A node starts with what it has stored, if anything, and its file; the effects come first of
-    /// all. The version of `file` is when it was read, in seconds since 1970.
+    /// Creates the selector at startup. The returned effects must be executed first.
+    ///
+    /// The version of `file` is the Unix time in seconds at which it was read.
     pub(crate) fn start(
-        peers: ClusterSize,
+        cluster_size: ClusterSize,
         stored: Option<VersionedPolicies>,
         file: VersionedPolicies,
     ) -> (Self, Vec<PolicyEffect>) {
-        let mut sets = Self {
-            peers,
+        let mut selector = Self {
+            cluster_size,
             active: stored.unwrap_or_else(|| file.with_version(0)),
             file: Ok(file),
             last_valid_file: None,
             logged_state: PolicyFileState::Same,
         };
-        let mut effects = sets.follow_file();
+        let mut effects = selector.follow_file();
         if effects.is_empty() {
-            effects.push(sets.activate_initial());
+            effects.push(selector.activate_initial());
         }
-        effects.extend(sets.log_file_state());
-        (sets, effects)
+        effects.extend(selector.log_file_state());
+        (selector, effects)
     }
 
-    /// The same with a file that cannot be used for the reason `why`.
+    /// Like [`PolicySelector::start`], with a file that is invalid for `reason`.
     pub(crate) fn start_without_file(
-        peers: ClusterSize,
+        cluster_size: ClusterSize,
         stored: VersionedPolicies,
-        why: Arc<str>,
+        reason: Arc<str>,
     ) -> (Self, Vec<PolicyEffect>) {
-        let mut sets = Self {
-            peers,
+        let mut selector = Self {
+            cluster_size,
             active: stored,
-            file: Err(why),
+            file: Err(reason),
             last_valid_file: None,
             logged_state: PolicyFileState::Same,
         };
-        let mut effects = vec![sets.activate_initial()];
-        effects.extend(sets.log_file_state());
-        (sets, effects)
+        let mut effects = vec![selector.activate_initial()];
+        effects.extend(selector.log_file_state());
+        (selector, effects)
     }
 
-    /// Lets the set decide with which the node starts.
     fn activate_initial(&self) -> PolicyEffect {
-        let from = match self.active.version {
+        let origin = match self.active.version {
             0 => PolicyOrigin::File,
             _ => PolicyOrigin::Stored,
         };
         PolicyEffect::Activate(PolicyChange {
             set: self.active.clone(),
-            origin: from,
+            origin: origin,
             replaced: None,
         })
     }
 
-    /// The set in force.
     pub(crate) const fn active(&self) -> &VersionedPolicies {
         &self.active
     }
 
-    /// What the file is to it.
     pub(crate) fn file_state(&self) -> PolicyFileState {
         match self.usable_file() {
             Ok(file) if file.set == self.active.set => PolicyFileState::Same,
             Ok(_) => PolicyFileState::Differs,
-            Err(why) => PolicyFileState::Invalid(why),
+            Err(reason) => PolicyFileState::Invalid(reason),
         }
     }
 
-    /// What the file says, or why it cannot be used.
+    /// The contents of the file, or why they cannot be used.
     fn usable_file(&self) -> Result<&VersionedPolicies, Arc<str>> {
         match &self.file {
             Ok(file) if file.set.is_empty() && !self.active.set.is_empty() => {
                 Err(NO_POLICIES_MESSAGE.into())
             }
             Ok(file) => Ok(file),
-            Err(why) => Err(Arc::clone(why)),
+            Err(reason) => Err(Arc::clone(reason)),
         }
     }
 
-    /// Other nodes came, or all have left. A node that never heard of a cluster's set then begins
-    /// with its file.
-    pub(crate) fn peers(&mut self, peers: ClusterSize) -> Vec<PolicyEffect> {
-        self.peers = peers;
-        if peers == ClusterSize::SingleNode && self.active.version == 0 {
-            // Not the time: it may have heard only of those that left so far, and must not overrule the rest.
+    /// Updates the cluster size. A node that is left alone before it has received the cluster's set
+    /// activates its file.
+    pub(crate) fn peers(&mut self, cluster_size: ClusterSize) -> Vec<PolicyEffect> {
+        self.cluster_size = cluster_size;
+        if cluster_size == ClusterSize::SingleNode && self.active.version == 0 {
+            // Use version 1 instead of the time. There may be members that this node has not heard
+            // of yet, and it must not override their set.
             let first = self
                 .last_valid_file
                 .as_ref()
@@ -206,8 +187,9 @@ impl PolicySelector {
         Vec::new()
     }
 
-    /// The file was read, and says this now; its version is as in [`PolicySelector::start`]. If that does not
-    /// hold it is told each time, or whoever has changed the file would take it for done.
+    /// Handles a reload of the file, versioned as in [`PolicySelector::start`].
+    ///
+    /// A file that does not become active is logged on every reload, so that its editor notices.
     pub(crate) fn on_file_loaded(&mut self, file: VersionedPolicies) -> Vec<PolicyEffect> {
         self.file = Ok(file);
         let mut effects = self.follow_file();
@@ -216,18 +198,18 @@ impl PolicySelector {
         effects
     }
 
-    /// The file was read, and cannot be used for this reason; told each time too.
-    pub(crate) fn on_file_invalid(&mut self, why: Arc<str>) -> Vec<PolicyEffect> {
-        self.file = Err(why);
+    /// Handles a failed reload of the file. It is logged every time.
+    pub(crate) fn on_file_invalid(&mut self, reason: Arc<str>) -> Vec<PolicyEffect> {
+        self.file = Err(reason);
         self.logged_state = PolicyFileState::Same;
         self.log_file_state().into_iter().collect()
     }
 
-    /// An admin wants the set of this text in force, at this time in seconds since 1970. What says the same
-    /// as the set in force changes nothing, not even the version.
+    /// Applies an operator's policy text at Unix time `now_s`. If it is equivalent to the active
+    /// set, nothing changes, not even the version.
     ///
     /// # Errors
-    /// [`PolicyApplyError`].
+    /// See [`PolicyApplyError`].
     pub(crate) fn apply(
         &mut self,
         text: &str,
@@ -251,24 +233,25 @@ impl PolicySelector {
         Ok(effects)
     }
 
-    /// The same for an admin who has seen what the text changes in the set of this version and hash.
+    /// Like [`PolicySelector::apply`], but only if the active set has the `expected` version and
+    /// hash.
     ///
     /// # Errors
-    /// [`PolicyApplyError`].
+    /// See [`PolicyApplyError`].
     pub(crate) fn replace(
         &mut self,
-        seen: (u64, u64),
+        expected: (u64, u64),
         text: &str,
         now_s: u64,
     ) -> Result<Vec<PolicyEffect>, PolicyApplyError> {
         let (version, hash) = (self.active.version, self.active.hash);
-        if (version, hash) != seen {
+        if (version, hash) != expected {
             return Err(PolicyApplyError::Conflict { version });
         }
         self.apply(text, now_s)
     }
 
-    /// The node `from` has this set.
+    /// Activates a peer's set if it takes precedence.
     pub(crate) fn on_received(
         &mut self,
         other: VersionedPolicies,
@@ -282,12 +265,12 @@ impl PolicySelector {
         effects
     }
 
-    /// Whether a set of this version and hash, which another node has told of, should be asked for.
+    /// Whether a set that a peer advertises should be fetched.
     pub(crate) fn should_fetch(&self, version: u64, hash: u64) -> bool {
         (version, hash) > (self.active.version, self.active.hash)
     }
 
-    /// Puts in force what the file says, if the node is alone and the file said something else before.
+    /// On a single node, activates the file if its contents have changed.
     fn follow_file(&mut self) -> Vec<PolicyEffect> {
         let Ok(file) = self.usable_file() else {
             return Vec::new();
@@ -297,8 +280,8 @@ impl PolicySelector {
         let next = file.with_version(new);
         let last = self.last_valid_file.replace(next.clone());
         let changed = last.as_ref().is_none_or(|last| last.set != next.set);
-        let holds = old > 0 && next.set == self.active.set;
-        if self.peers != ClusterSize::SingleNode || !changed || holds {
+        let is_active = old > 0 && next.set == self.active.set;
+        if self.cluster_size != ClusterSize::SingleNode || !changed || is_active {
             return Vec::new();
         }
         let mut effects = self.activate(next, PolicyOrigin::File);
@@ -308,22 +291,21 @@ impl PolicySelector {
         effects
     }
 
-    /// The version of a set that is made at this time; see the module.
     fn next_version(&self, now_s: u64) -> u64 {
         self.active.version.saturating_add(1).max(now_s)
     }
 
-    /// Durable first: what was enforced or told of must not be forgotten by a restart.
-    fn activate(&mut self, next: VersionedPolicies, from: PolicyOrigin) -> Vec<PolicyEffect> {
+    /// The set is stored first, so that a restart cannot forget one that was used or advertised.
+    fn activate(&mut self, next: VersionedPolicies, origin: PolicyOrigin) -> Vec<PolicyEffect> {
         assert!(
             next.precedence(&self.active) == Ordering::Greater,
-            "the set in force only rises"
+            "the active policy set must only advance"
         );
         let before = std::mem::replace(&mut self.active, next.clone());
         let change = PolicyChange {
             set: next.clone(),
-            origin: from,
-            replaced: Some(before).filter(|it| it.version > 0),
+            origin: origin,
+            replaced: Some(before).filter(|before| before.version > 0),
         };
         vec![
             PolicyEffect::Store(next.clone()),
@@ -332,7 +314,7 @@ impl PolicySelector {
         ]
     }
 
-    /// The file's state, if it is another one than was told last.
+    /// Logs the file's state if it has changed since it was last logged.
     fn log_file_state(&mut self) -> Option<PolicyEffect> {
         let state = self.file_state();
         let changed = state != self.logged_state;

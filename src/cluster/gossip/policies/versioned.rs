@@ -1,20 +1,19 @@
-//! A policy set with its version, and its bytes.
+//! A policy set with its version, and its encoding.
 //!
-//! The same bytes are kept in `meta` under [`META_NAME`] and sent to other nodes:
+//! The same bytes are stored in `meta` under [`META_NAME`] and sent to peers:
 //!
 //! | bytes | meaning |
 //! |---|---|
-//! | 4 | crc32 of all that follows (u32 LE) |
+//! | 4 | CRC-32 of the rest (u32 LE) |
 //! | 1 | format, 1 |
 //! | 8 | version (u64 LE) |
 //! | 8 | hash of the set (u64 LE) |
 //! | 4 | length of the text in bytes (u32 LE) |
 //! | rest | the `limits.toml`, UTF-8 |
 //!
-//! The hash is xxh3 of the set written anew, every key shown, and not of the text: what a comment,
-//! blanks or the order of keys say does not matter to a check. It is made once, by the node that made
-//! the version, and never made again by others: a later version of the software may write a set in
-//! other words, and nodes of both must go on to agree.
+//! The hash is xxh3 of the set's canonical rendering, so comments, whitespace and key order do not
+//! affect it. Only the node that creates a version computes it. A later release may render the set
+//! differently, and nodes of both releases must still agree.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -24,59 +23,54 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::config::{ConfigError, PolicyFile, render_policies};
 use crate::policy::PolicySet;
 use crate::protocol::admin;
+use crate::types::{ByteReader, MalformedBytes};
 
-/// Name of the set in `meta`.
+/// The set's key in `meta`.
 pub(crate) const META_NAME: &str = "policy_set";
 
-/// Longest text that can be spread: with its head it fits one frame of a megabyte. A node that is
-/// alone may have a longer file.
+/// The longest text that fits in a 1 MiB frame with its header. A single node may use a longer
+/// file.
 pub(crate) const MAX_POLICY_TEXT_BYTES: usize = 1024 * 1024 - 1024;
 
-/// The only format there is.
 const FORMAT: u8 = 1;
 
-/// Bytes before the text.
 const HEADER_BYTES: usize = 25;
 
-/// A policy set that was, or may be, in force in the cluster.
+/// A policy set with the version and hash that identify it in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VersionedPolicies {
-    /// Rises with each set of the cluster, as [`super::selector`] says; 0 is a node's own file before the cluster
-    /// has told its set.
+    /// A hybrid logical clock (see [`super::selector`]). 0 marks a joining node's own file.
     pub(crate) version: u64,
-    /// See the module.
+    /// Never 0.
     pub(crate) hash: u64,
-    /// The `limits.toml`.
+    /// The source text of the `limits.toml`.
     pub(crate) text: Arc<str>,
-    /// What the text says.
+    /// The parsed text.
     pub(crate) set: Arc<PolicySet>,
 }
 
-/// Bytes are no policy set.
+/// Why stored or received bytes could not be decoded as a policy set.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PolicyDecodeError {
-    /// They are damaged, or were never one.
-    #[error("the stored or received policy set is damaged: {what}")]
-    Corrupt {
-        /// What does not fit.
-        what: &'static str,
-    },
-    /// They are of a later version of the software.
-    #[error("the policy set has format {found}, and this version reads {FORMAT}; update this node")]
-    Format {
-        /// The format.
-        found: u8,
-    },
-    /// The text cannot be read: a later version of the software knows keys that this one does not.
-    #[error("the policy set of the cluster cannot be read; does a later version know more?")]
+    #[error("the stored or received policy set is corrupt: {reason}")]
+    Corrupt { reason: &'static str },
+    #[error("the policy set has format {found}, but this version reads {FORMAT}; upgrade this node")]
+    Format { found: u8 },
+    #[error("cannot parse the cluster's policy set; it may use settings from a newer version")]
     Text(#[source] ConfigError),
 }
 
+impl From<MalformedBytes> for PolicyDecodeError {
+fn from(_: MalformedBytes) -> Self {
+Self::Corrupt { reason: "truncated" }
+}
+}
+
 impl VersionedPolicies {
-    /// The set that `text` says, as `version`; `file` is the name for messages.
+    /// Parses `text`. `file` is the name to use in diagnostics.
     ///
     /// # Errors
-    /// [`ConfigError`] with every mistake of the text.
+    /// Returns all errors in the text.
     pub(crate) fn parse(version: u64, file: &str, text: &str) -> Result<Self, ConfigError> {
         let set = PolicyFile::parse(file, text)?.value;
         Ok(Self {
@@ -87,7 +81,6 @@ impl VersionedPolicies {
         })
     }
 
-    /// The same set as another version.
     pub(super) fn with_version(&self, version: u64) -> Self {
         Self {
             version,
@@ -95,7 +88,7 @@ impl VersionedPolicies {
         }
     }
 
-    /// The bytes for `meta` and the wire.
+    /// Encodes the set in the format described in the module documentation.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + self.text.len());
         bytes.extend_from_slice(&[0; 4]);
@@ -110,43 +103,38 @@ impl VersionedPolicies {
         bytes
     }
 
-    /// The reverse of [`VersionedPolicies::encode`].
+    /// Decodes the output of [`VersionedPolicies::encode`].
     ///
     /// # Errors
-    /// [`PolicyDecodeError`]; nothing of the bytes may be used then.
+    /// Fails if the bytes are corrupt, or were written by an incompatible version.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, PolicyDecodeError> {
-        let damaged = |what| PolicyDecodeError::Corrupt { what };
-        let (crc, rest) = bytes
-            .split_first_chunk()
-            .ok_or_else(|| damaged("too short"))?;
-        if u32::from_le_bytes(*crc) != crc32fast::hash(rest) {
-            return Err(damaged("its checksum does not fit"));
-        }
-        let (&format, rest) = rest.split_first().ok_or_else(|| damaged("too short"))?;
-        if format != FORMAT {
-            return Err(PolicyDecodeError::Format { found: format });
-        }
-        let (version, rest) = word(rest).ok_or_else(|| damaged("too short"))?;
-        let (hash, rest) = word(rest).ok_or_else(|| damaged("too short"))?;
-        let (length, text) = rest
-            .split_first_chunk()
-            .ok_or_else(|| damaged("too short"))?;
-        if u32::try_from(text.len()) != Ok(u32::from_le_bytes(*length)) {
-            return Err(damaged("its length does not fit"));
-        }
-        let text = std::str::from_utf8(text).map_err(|_| damaged("it is not UTF-8"))?;
-        let read = PolicyFile::parse("policy set of the cluster", text);
-        // Whoever cannot use it logs why.
-        let read = read.map_err(|error| PolicyDecodeError::Text(error.without_excerpts()));
-        Ok(Self {
-            version,
-            hash,
-            text: text.into(),
-            set: Arc::new(read?.value),
-        })
+    let corrupt = |reason| PolicyDecodeError::Corrupt { reason };
+    let mut reader = ByteReader::new(bytes);
+    if reader.u32()? != crc32fast::hash(&bytes[4..]) {
+    return Err(corrupt("checksum mismatch"));
+    }
+    let format = reader.u8()?;
+    if format != FORMAT {
+    return Err(PolicyDecodeError::Format { found: format });
+    }
+    let version = reader.u64()?;
+    let hash = reader.u64()?;
+    let length = reader.u32()?;
+    let text = reader.bytes(length as usize)?;
+    reader.finish().map_err(|_| corrupt("length mismatch"))?;
+    let text = std::str::from_utf8(text).map_err(|_| corrupt("invalid UTF-8"))?;
+    // The error is logged, so it must not quote the text.
+    let parsed = PolicyFile::parse("the cluster's policy set", text)
+    .map_err(|error| PolicyDecodeError::Text(error.without_excerpts()))?;
+    Ok(Self {
+    version,
+    hash,
+    text: text.into(),
+    set: Arc::new(parsed.value),
+    })
     }
 
-    /// The set as admins see it.
+    /// Converts the set for the admin API.
     pub(crate) fn to_admin(&self) -> admin::ActivePolicies {
         admin::ActivePolicies {
             version: self.version,
@@ -155,23 +143,16 @@ impl VersionedPolicies {
         }
     }
 
-    /// The order in which sets win: the higher version, and of two that were made at the same time
-    /// the higher hash, then the higher text, so that all nodes choose the same.
+    /// A total order in which the greater set wins: by version, then hash, then text.
     pub(crate) fn precedence(&self, other: &Self) -> Ordering {
-        let key = |it: &Self| (it.version, it.hash);
+        let key = |set: &Self| (set.version, set.hash);
         key(self)
             .cmp(&key(other))
             .then_with(|| self.text.cmp(&other.text))
     }
 }
 
-/// See the module.
 fn hash_of(set: &PolicySet) -> u64 {
-    // 0 stands for "not known" where nodes tell each other their hashes.
+    // In the roster, 0 means "unknown".
     xxh3_64(render_policies(set).as_bytes()).max(1)
-}
-
-fn word(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (word, rest) = bytes.split_first_chunk()?;
-    Some((u64::from_le_bytes(*word), rest))
 }

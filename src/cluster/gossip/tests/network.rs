@@ -1,4 +1,4 @@
-//! Nodes in one process, with a network between them that delays and loses; and what they find out.
+//! A simulated network of SWIM members, with packet delay and loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,8 @@ pub(super) fn identity(node: u128, boot: u64) -> MemberId {
     MemberId::new(NodeId(node), address, BootCounter(boot))
 }
 
-/// What the network carries, or a node's wish to be woken.
-enum Coming {
+/// A scheduled datagram or timer.
+enum Scheduled {
     Datagram {
         from: NodeId,
         to: NodeId,
@@ -23,39 +23,39 @@ enum Coming {
     Wake(NodeId),
 }
 
-/// The whole of it. All choices come from one seed.
+/// Deterministic for a given seed.
 pub(super) struct Network {
     pub(super) now_ns: u64,
     nodes: BTreeMap<NodeId, Swim>,
-    coming: BTreeMap<(u64, u64), Coming>,
+    scheduled: BTreeMap<(u64, u64), Scheduled>,
     wake_at: BTreeMap<NodeId, u64>,
     count: u64,
     random: u64,
-    /// Of 1000 datagrams, how many are lost.
+    /// Datagrams lost per 1,000.
     loss: u64,
-    /// Nodes that do nothing and get nothing until they are resumed.
+    /// Nodes that handle no events until they are resumed.
     paused: BTreeSet<NodeId>,
-    /// Pairs between which nothing passes.
-    pub(super) cut: BTreeSet<(NodeId, NodeId)>,
-    /// When each node declared which other down.
+    /// Directed pairs between which all packets are dropped.
+    pub(super) partitioned: BTreeSet<(NodeId, NodeId)>,
+    /// Each down declaration as `(time, observer, member)`.
     pub(super) downs: Vec<(u64, NodeId, NodeId)>,
-    /// How often a node began to suspect another.
+    /// The number of suspicions raised.
     pub(super) suspicions: u64,
 }
 
 impl Network {
-    /// `count` nodes, numbered from 1, of which all but the first announce to the first.
+    /// Starts nodes 1 to `count`. All announce themselves to node 1.
     pub(super) fn new(count: u128, loss: u64, seed: u64) -> Self {
         let mut network = Self {
             now_ns: SECOND,
             nodes: BTreeMap::new(),
-            coming: BTreeMap::new(),
+            scheduled: BTreeMap::new(),
             wake_at: BTreeMap::new(),
             count: 0,
             random: seed | 1,
             loss,
             paused: BTreeSet::new(),
-            cut: BTreeSet::new(),
+            partitioned: BTreeSet::new(),
             downs: Vec::new(),
             suspicions: 0,
         };
@@ -68,7 +68,7 @@ impl Network {
         network
     }
 
-    /// Starts a node, or starts it again.
+    /// Starts or restarts a node.
     pub(super) fn start(&mut self, node: u128, boot: u64) {
         let seed = self.random_below(u64::MAX);
         let swim = Swim::new(identity(node, boot), SwimConfig::default(), seed);
@@ -93,34 +93,34 @@ impl Network {
         &self.nodes[&NodeId(node)]
     }
 
-    /// Whom `node` takes for living.
-    pub(super) fn living(&self, node: u128) -> Vec<u128> {
+    /// The members that `node` does not consider down.
+    pub(super) fn live_members(&self, node: u128) -> Vec<u128> {
         let members = self.node(node).members();
-        let living = members.filter(|(_, it)| *it != Liveness::Down);
-        living.map(|(id, _)| id.node.0).collect()
+        let live_members = members.filter(|(_, liveness)| *liveness != Liveness::Down);
+        live_members.map(|(id, _)| id.node.0).collect()
     }
 
-    /// Whether all nodes take just each other for living.
-    pub(super) fn agrees(&self) -> bool {
+    /// Whether each running node considers exactly the other running nodes alive.
+    pub(super) fn has_converged(&self) -> bool {
         self.nodes.keys().all(|node| {
-            let others = self.nodes.keys().filter(|it| *it != node).map(|it| it.0);
-            self.living(node.0) == others.collect::<Vec<_>>()
+            let others = self.nodes.keys().filter(|other| *other != node).map(|other| other.0);
+            self.live_members(node.0) == others.collect::<Vec<_>>()
         })
     }
 
-    /// Lets time pass until `stop` says so or so many seconds are over; whether it said so.
+    /// Runs for `seconds`, or until `stop` returns `true`. Returns whether it did.
     pub(super) fn run(&mut self, seconds: u64, stop: impl Fn(&Self) -> bool) -> bool {
         let end = self.now_ns + seconds * SECOND;
         while !stop(self) {
-            let Some((&(at, n), _)) = self.coming.first_key_value() else {
+            let Some((&(at, n), _)) = self.scheduled.first_key_value() else {
                 break;
             };
             if at > end {
                 break;
             }
-            let coming = self.coming.remove(&(at, n)).unwrap();
+            let scheduled = self.scheduled.remove(&(at, n)).unwrap();
             self.now_ns = self.now_ns.max(at);
-            self.deliver(at, coming);
+            self.deliver(at, scheduled);
         }
         let stopped = stop(self);
         if !stopped {
@@ -129,18 +129,18 @@ impl Network {
         stopped
     }
 
-    fn deliver(&mut self, at: u64, coming: Coming) {
-        match coming {
-            Coming::Wake(node) => {
+    fn deliver(&mut self, at: u64, scheduled: Scheduled) {
+        match scheduled {
+            Scheduled::Wake(node) => {
                 if self.wake_at.get(&node) == Some(&at) && !self.paused.contains(&node) {
                     self.step(node, SwimEvent::Tick);
                 }
             }
-            Coming::Datagram { from, to, bytes } => {
+            Scheduled::Datagram { from, to, bytes } => {
                 if self.paused.contains(&to) {
-                    // It waits in the socket.
-                    self.push(at + SECOND / 10, Coming::Datagram { from, to, bytes });
-                } else if !self.cut.contains(&(from, to)) {
+                    // The datagram stays in the socket buffer.
+                    self.push(at + SECOND / 10, Scheduled::Datagram { from, to, bytes });
+                } else if !self.partitioned.contains(&(from, to)) {
                     self.step(to, SwimEvent::Datagram { from, bytes });
                 }
             }
@@ -159,7 +159,7 @@ impl Network {
                 }
                 SwimEffect::WakeAt(at) => {
                     self.wake_at.insert(node, at.as_ns());
-                    self.push(at.as_ns(), Coming::Wake(node));
+                    self.push(at.as_ns(), Scheduled::Wake(node));
                 }
                 SwimEffect::MemberSuspect { .. } => self.suspicions += 1,
                 SwimEffect::MemberUp { .. }
@@ -174,13 +174,13 @@ impl Network {
         assert!(bytes.len() <= crate::cluster::gossip::swim::MAX_PACKET_BYTES);
         let delay = SECOND / 1000 + self.random_below(SECOND / 50);
         if self.random_below(1000) >= self.loss {
-            self.push(self.now_ns + delay, Coming::Datagram { from, to, bytes });
+            self.push(self.now_ns + delay, Scheduled::Datagram { from, to, bytes });
         }
     }
 
-    fn push(&mut self, at: u64, coming: Coming) {
+    fn push(&mut self, at: u64, scheduled: Scheduled) {
         self.count += 1;
-        self.coming.insert((at, self.count), coming);
+        self.scheduled.insert((at, self.count), scheduled);
     }
 
     fn random_below(&mut self, bound: u64) -> u64 {

@@ -1,4 +1,4 @@
-//! SWIM over a simulated network: who is found dead, who is not, and what bad packets do.
+//! SWIM over a simulated network: detection time, false positives and invalid packets.
 
 use foca::{Header, Member, Message};
 use proptest::prelude::*;
@@ -11,23 +11,23 @@ use crate::cluster::gossip::swim::{
 use crate::types::{BootCounter, MonoTime, NodeId};
 
 #[test]
-fn nodes_that_announce_to_one_soon_know_each_other() {
+fn nodes_that_announce_to_one_seed_converge() {
     for (count, loss) in [(2, 0), (3, 300), (10, 50), (30, 50)] {
         let mut network = Network::new(count, loss, 7);
-        assert!(network.run(15, Network::agrees), "{count} nodes");
+        assert!(network.run(15, Network::has_converged), "{count} nodes");
     }
 }
 
 #[test]
-fn a_killed_node_is_known_to_all_within_ten_seconds() {
+fn a_killed_node_is_detected_by_all_within_ten_seconds() {
     for (count, seeds) in [(2, 20), (3, 20), (5, 20), (10, 20), (30, 5)] {
         for seed in 1..=seeds {
             let mut network = Network::new(count, 50, seed);
-            assert!(network.run(60, Network::agrees));
+            assert!(network.run(60, Network::has_converged));
             network.run(2, |_| false);
             network.kill(count);
             assert!(
-                network.run(10, Network::agrees),
+                network.run(10, Network::has_converged),
                 "{count} nodes, seed {seed}"
             );
         }
@@ -35,37 +35,37 @@ fn a_killed_node_is_known_to_all_within_ten_seconds() {
 }
 
 #[test]
-fn a_lost_connection_shortens_the_wait_and_accuses_nobody_wrongly() {
+fn a_lost_connection_speeds_up_detection_without_false_positives() {
     let mut network = Network::new(3, 0, 5);
-    assert!(network.run(15, Network::agrees));
-    // The node lives: it hears of the suspicion, and says so.
+    assert!(network.run(15, Network::has_converged));
+    // The node is alive and refutes the suspicion.
     network.step(NodeId(1), SwimEvent::Suspect { node: NodeId(3) });
     assert_eq!(network.node(1).liveness(NodeId(3)), Some(Liveness::Suspect));
-    assert!(network.run(3, |it| {
-        it.node(1).liveness(NodeId(3)) == Some(Liveness::Up)
+    assert!(network.run(3, |network| {
+        network.node(1).liveness(NodeId(3)) == Some(Liveness::Up)
     }));
     network.run(20, |_| false);
     assert_eq!(network.downs, []);
-    // It does not.
+    // The node is dead.
     network.kill(3);
     network.step(NodeId(1), SwimEvent::Suspect { node: NodeId(3) });
-    let told = |it: &Network| it.node(2).liveness(NodeId(3)) == Some(Liveness::Down);
-    assert!(network.run(4, told));
+    let is_down = |network: &Network| network.node(2).liveness(NodeId(3)) == Some(Liveness::Down);
+    assert!(network.run(4, is_down));
 }
 
 #[test]
-fn a_node_that_connects_again_in_time_is_not_declared_down() {
+fn a_node_that_reconnects_in_time_is_not_declared_down() {
     let pairs = [(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))];
     for seed in 1..=10 {
         let mut network = Network::new(2, 0, seed);
-        assert!(network.run(15, Network::agrees));
-        network.cut.extend(pairs);
+        assert!(network.run(15, Network::has_converged));
+        network.partitioned.extend(pairs);
         for (node, lost) in pairs {
             network.step(node, SwimEvent::Suspect { node: lost });
         }
-        // Longer than news are passed on, so that neither hears what the other thinks.
-        assert!(!network.run(2, |it| !it.downs.is_empty()));
-        network.cut.clear();
+        // Outlast the retransmissions, so that neither node hears that it is suspected.
+        assert!(!network.run(2, |network| !network.downs.is_empty()));
+        network.partitioned.clear();
         for (node, to) in pairs {
             let to = identity(to.0, 1);
             network.step(node, SwimEvent::Announce { to });
@@ -81,14 +81,14 @@ fn a_node_that_connects_again_in_time_is_not_declared_down() {
 }
 
 #[test]
-fn no_healthy_node_is_declared_down_while_one_message_in_twenty_is_lost() {
+fn no_healthy_node_is_declared_down_at_five_percent_packet_loss() {
     for seed in 1..=3 {
         let mut network = Network::new(10, 50, seed);
-        assert!(network.run(30, Network::agrees));
+        assert!(network.run(30, Network::has_converged));
         network.run(600, |_| false);
         assert_eq!(network.downs, [], "seed {seed}");
-        assert!(network.agrees());
-        // It was close: some were suspected, and said in time that they live.
+        assert!(network.has_converged());
+        // The loss was high enough to cause suspicions, which were refuted in time.
         assert!(network.suspicions > 0, "seed {seed}");
         for node in 1..=10 {
             assert_eq!(network.node(node).identity().renewal, 0);
@@ -97,118 +97,118 @@ fn no_healthy_node_is_declared_down_while_one_message_in_twenty_is_lost() {
 }
 
 #[test]
-fn a_node_that_stood_still_accuses_nobody_and_comes_back() {
+fn a_paused_node_suspects_nobody_and_rejoins() {
     for seed in 1..=10 {
         let mut network = Network::new(5, 0, seed);
-        assert!(network.run(15, Network::agrees));
+        assert!(network.run(15, Network::has_converged));
         network.run(5, |_| false);
         network.pause(5);
         network.run(20, |_| false);
-        assert_eq!(network.living(1), [2, 3, 4]);
+        assert_eq!(network.live_members(1), [2, 3, 4]);
         let before = network.downs.len();
         network.resume(5);
-        assert!(network.run(20, Network::agrees), "seed {seed}");
-        let accused: Vec<_> = network.downs[before..].iter().map(|it| it.2).collect();
+        assert!(network.run(20, Network::has_converged), "seed {seed}");
+        let declared_down: Vec<_> = network.downs[before..].iter().map(|&(_, _, node)| node).collect();
         assert!(
-            accused.iter().all(|it| *it == NodeId(5)),
-            "seed {seed}: {accused:?}"
+            declared_down.iter().all(|node| *node == NodeId(5)),
+            "seed {seed}: {declared_down:?}"
         );
         assert!(network.node(5).identity().renewal > 0);
     }
 }
 
 #[test]
-fn a_network_that_was_cut_in_two_is_whole_again() {
+fn membership_converges_after_a_partition_heals() {
     let mut network = Network::new(6, 20, 11);
-    assert!(network.run(15, Network::agrees));
+    assert!(network.run(15, Network::has_converged));
     for a in 1..=3 {
         for b in 4..=6 {
             network
-                .cut
+                .partitioned
                 .extend([(NodeId(a), NodeId(b)), (NodeId(b), NodeId(a))]);
         }
     }
     network.run(60, |_| false);
-    assert_eq!(network.living(1), [2, 3]);
-    assert_eq!(network.living(6), [4, 5]);
-    network.cut.clear();
-    assert!(network.run(30, Network::agrees));
+    assert_eq!(network.live_members(1), [2, 3]);
+    assert_eq!(network.live_members(6), [4, 5]);
+    network.partitioned.clear();
+    assert!(network.run(30, Network::has_converged));
 }
 
 #[test]
-fn two_nodes_that_took_each_other_for_down_meet_again_without_a_new_connection() {
+fn two_nodes_that_declared_each_other_down_recover_without_reconnecting() {
     let pairs = [(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))];
-    for (seed, longer) in (1..=10).flat_map(|seed| [(seed, 1), (seed, 60)]) {
+    for (seed, extra_seconds) in (1..=10).flat_map(|seed| [(seed, 1), (seed, 60)]) {
         let mut network = Network::new(2, 0, seed);
-        assert!(network.run(15, Network::agrees));
-        network.cut.extend(pairs);
-        let alone = |it: &Network| (1..=2).all(|node| it.living(node).is_empty());
+        assert!(network.run(15, Network::has_converged));
+        network.partitioned.extend(pairs);
+        let alone = |network: &Network| (1..=2).all(|node| network.live_members(node).is_empty());
         assert!(network.run(15, alone), "seed {seed}");
-        // The notices of death are lost too.
-        network.run(longer, |_| false);
-        network.cut.clear();
-        let met = network.run(10, Network::agrees);
-        assert!(met, "seed {seed}, cut for {longer} s more");
+        // The down notices are lost too.
+        network.run(extra_seconds, |_| false);
+        network.partitioned.clear();
+        let recovered = network.run(10, Network::has_converged);
+        assert!(recovered, "seed {seed}, partitioned for another {extra_seconds} s");
     }
 }
 
 #[test]
-fn a_restarted_node_replaces_itself_and_one_that_leaves_is_down_at_once() {
+fn a_restart_replaces_the_old_identity_and_leaving_is_detected_immediately() {
     let mut network = Network::new(4, 0, 3);
-    assert!(network.run(15, Network::agrees));
+    assert!(network.run(15, Network::has_converged));
     network.kill(4);
     network.start(4, 2);
     network.step(NodeId(4), SwimEvent::Announce { to: identity(2, 1) });
-    let fresh = |it: &Network| {
-        let known = |n| it.node(n).members().any(|(id, _)| *id == identity(4, 2));
-        (1..=3).all(known) && it.agrees()
+    let knows_new_identity = |network: &Network| {
+        let known = |n| network.node(n).members().any(|(id, _)| *id == identity(4, 2));
+        (1..=3).all(known) && network.has_converged()
     };
-    assert!(network.run(5, fresh));
+    assert!(network.run(5, knows_new_identity));
     network.step(NodeId(4), SwimEvent::Leave);
     network.kill(4);
-    assert!(network.run(2, Network::agrees));
+    assert!(network.run(2, Network::has_converged));
 }
 
 #[test]
-fn a_node_says_when_it_is_alone() {
+fn a_node_reports_when_it_is_isolated() {
     let mut one = Swim::new(identity(1, 1), SwimConfig::default(), 1);
     let mut two = Swim::new(identity(2, 1), SwimConfig::default(), 2);
     let now = MonoTime::from_ns(SECOND);
-    let hello = two.step(now, SwimEvent::Announce { to: identity(1, 1) });
-    let [SwimEffect::Send { to, bytes }, SwimEffect::WakeAt(_)] = &hello[..] else {
-        panic!("{hello:?}");
+    let announcement = two.step(now, SwimEvent::Announce { to: identity(1, 1) });
+    let [SwimEffect::Send { to, bytes }, SwimEffect::WakeAt(_)] = &announcement[..] else {
+        panic!("{announcement:?}");
     };
     assert_eq!(*to, identity(1, 1));
     let from = NodeId(2);
     let bytes = bytes.clone();
-    let answer = one.step(now, SwimEvent::Datagram { from, bytes });
-    assert!(answer.contains(&SwimEffect::MemberUp {
+    let reply = one.step(now, SwimEvent::Datagram { from, bytes });
+    assert!(reply.contains(&SwimEffect::MemberUp {
         member: identity(2, 1)
     }));
-    assert!(answer.contains(&SwimEffect::Joined));
+    assert!(reply.contains(&SwimEffect::Joined));
     let gone = one.step(now, SwimEvent::Suspect { node: from });
     assert!(gone.contains(&SwimEffect::MemberSuspect {
         member: identity(2, 1)
     }));
-    let mut told = Vec::new();
+    let mut effects = Vec::new();
     let mut now = now;
     for _ in 0..200 {
         now = now.plus(std::time::Duration::from_millis(100));
-        told.extend(one.step(now, SwimEvent::Tick));
+        effects.extend(one.step(now, SwimEvent::Tick));
     }
-    assert!(told.contains(&SwimEffect::Alone));
-    assert!(told.contains(&SwimEffect::MemberDown {
+    assert!(effects.contains(&SwimEffect::Alone));
+    assert!(effects.contains(&SwimEffect::MemberDown {
         member: identity(2, 1)
     }));
 }
 
-/// A node that knows of one other, and a packet of that other one to it.
-fn acquainted() -> (Swim, Vec<u8>) {
+/// Returns node 1, which knows node 2, and a packet from node 2 to it.
+fn connected_pair() -> (Swim, Vec<u8>) {
     let mut one = Swim::new(identity(1, 1), SwimConfig::default(), 1);
     let mut two = Swim::new(identity(2, 1), SwimConfig::default(), 2);
     let now = MonoTime::from_ns(SECOND);
-    let hello = two.step(now, SwimEvent::Announce { to: identity(1, 1) });
-    let bytes = sent(&hello);
+    let announcement = two.step(now, SwimEvent::Announce { to: identity(1, 1) });
+    let bytes = sent(&announcement);
     let from = NodeId(2);
     let feed = one.step(now, SwimEvent::Datagram { from, bytes });
     let bytes = sent(&feed);
@@ -224,7 +224,7 @@ fn acquainted() -> (Swim, Vec<u8>) {
         let effects = two.step(later, SwimEvent::Tick);
         if effects
             .iter()
-            .any(|it| matches!(it, SwimEffect::Send { .. }))
+            .any(|effect| matches!(effect, SwimEffect::Send { .. }))
         {
             return (one, sent(&effects));
         }
@@ -243,12 +243,12 @@ fn sent(effects: &[SwimEffect]) -> Vec<u8> {
 }
 
 fn members(swim: &Swim) -> Vec<(MemberId, Liveness)> {
-    swim.members().map(|(id, it)| (id.clone(), it)).collect()
+    swim.members().map(|(id, liveness)| (id.clone(), liveness)).collect()
 }
 
 #[test]
-fn a_forged_sender_is_refused_and_counted() {
-    let (mut swim, bytes) = acquainted();
+fn a_packet_with_a_forged_sender_is_dropped_and_counted() {
+    let (mut swim, bytes) = connected_pair();
     let before = members(&swim);
     let now = MonoTime::from_ns(2 * SECOND);
     let from = NodeId(3);
@@ -256,35 +256,35 @@ fn a_forged_sender_is_refused_and_counted() {
     assert!(
         !effects
             .iter()
-            .any(|it| matches!(it, SwimEffect::MemberUp { .. }))
+            .any(|effect| matches!(effect, SwimEffect::MemberUp { .. }))
     );
     assert_eq!(members(&swim), before);
-    let refused = DroppedPackets {
+    let dropped = DroppedPackets {
         forged: 1,
         ..DroppedPackets::default()
     };
-    assert_eq!(swim.dropped(), refused);
+    assert_eq!(swim.dropped(), dropped);
 }
 
-fn stranger(node: u128) -> MemberId {
+fn other_member(node: u128) -> MemberId {
     let address = Address::new("10.0.0.9:1").unwrap();
     MemberId::new(NodeId(node), address, BootCounter(1))
 }
 
-/// Has node 1 hear from node 2 that these are down.
-fn hear_of_dead(swim: &mut Swim, nodes: &[u128]) {
+/// Delivers gossip from node 2 that `nodes` are down.
+fn receive_down_updates(swim: &mut Swim, nodes: &[u128]) {
     let header = Header {
         src: identity(2, 1),
         src_incarnation: 0,
         dst: identity(1, 1),
         message: Message::Gossip,
     };
-    // Few enough for a packet.
+    // Each chunk fits in a packet.
     for nodes in nodes.chunks(40) {
         let mut bytes = postcard::to_stdvec(&header).unwrap();
         bytes.extend(u16::try_from(nodes.len()).unwrap().to_be_bytes());
         for node in nodes {
-            let down = Member::down(stranger(*node));
+            let down = Member::down(other_member(*node));
             bytes.extend(postcard::to_stdvec(&down).unwrap());
         }
         let from = NodeId(2);
@@ -293,43 +293,43 @@ fn hear_of_dead(swim: &mut Swim, nodes: &[u128]) {
     }
 }
 
-/// Has node 1 hear from a node that has just started.
-fn hear_from_new(swim: &mut Swim, node: u128) {
+/// Delivers an announcement from a new node.
+fn receive_announcement(swim: &mut Swim, node: u128) {
     let now = MonoTime::from_ns(2 * SECOND);
-    let mut new = Swim::new(stranger(node), SwimConfig::default(), 1);
-    let hello = new.step(now, SwimEvent::Announce { to: identity(1, 1) });
-    let (from, bytes) = (NodeId(node), sent(&hello));
+    let mut new = Swim::new(other_member(node), SwimConfig::default(), 1);
+    let announcement = new.step(now, SwimEvent::Announce { to: identity(1, 1) });
+    let (from, bytes) = (NodeId(node), sent(&announcement));
     swim.step(now, SwimEvent::Datagram { from, bytes });
 }
 
 #[test]
-fn a_new_node_is_heard_however_many_have_just_gone() {
-    let (mut swim, _) = acquainted();
+fn a_new_node_is_accepted_after_many_have_gone_down() {
+    let (mut swim, _) = connected_pair();
     let gone: Vec<u128> = (1000..1255).collect();
-    hear_of_dead(&mut swim, &gone);
+    receive_down_updates(&mut swim, &gone);
     assert_eq!(swim.liveness(NodeId(1254)), Some(Liveness::Down));
-    hear_from_new(&mut swim, 3);
+    receive_announcement(&mut swim, 3);
     assert_eq!(swim.liveness(NodeId(3)), Some(Liveness::Up));
 }
 
 #[test]
-fn who_speaks_of_too_many_nodes_is_refused() {
-    let (mut swim, _) = acquainted();
-    // Node 2 is remembered too.
+fn packets_that_exceed_the_member_limit_are_dropped() {
+    let (mut swim, _) = connected_pair();
+    // Node 2 counts towards the limit too.
     let gone: Vec<u128> = (1000..).take(MAX_MEMBERS - 1).collect();
-    hear_of_dead(&mut swim, &gone);
+    receive_down_updates(&mut swim, &gone);
     assert_eq!(swim.members().count(), MAX_MEMBERS);
     assert_eq!(swim.dropped(), DroppedPackets::default());
-    hear_from_new(&mut swim, 3);
-    hear_of_dead(&mut swim, &[4]);
+    receive_announcement(&mut swim, 3);
+    receive_down_updates(&mut swim, &[4]);
     assert_eq!(swim.members().count(), MAX_MEMBERS);
     assert_eq!(swim.dropped().over_capacity, 2);
 }
 
 #[test]
-fn a_packet_keeps_its_bytes() {
+fn an_announcement_matches_the_golden_vector() {
     let mut two = Swim::new(identity(2, 1), SwimConfig::default(), 2);
-    let hello = two.step(
+    let announcement = two.step(
         MonoTime::from_ns(SECOND),
         SwimEvent::Announce { to: identity(1, 3) },
     );
@@ -338,31 +338,31 @@ fn a_packet_keeps_its_bytes() {
     expected.extend_from_slice(&[1, 0, 0, 1, 13]);
     expected.extend_from_slice(b"10.0.0.1:7400");
     expected.extend_from_slice(&[3, 0, 6]);
-    assert_eq!(sent(&hello), expected);
+    assert_eq!(sent(&announcement), expected);
 }
 
 proptest! {
     #[test]
     fn random_bytes_change_no_member(bytes in proptest::collection::vec(any::<u8>(), 0..1300)) {
-        let (mut swim, _) = acquainted();
+        let (mut swim, _) = connected_pair();
         let before = members(&swim);
         let now = MonoTime::from_ns(2 * SECOND);
         swim.step(now, SwimEvent::Datagram { from: NodeId(2), bytes });
         prop_assert_eq!(members(&swim), before);
-        let refused = swim.dropped();
-        prop_assert_eq!(refused.malformed + refused.forged + refused.invalid, 1);
+        let dropped = swim.dropped();
+        prop_assert_eq!(dropped.malformed + dropped.forged + dropped.invalid, 1);
     }
 
     #[test]
-    fn a_damaged_packet_is_no_panic(
+    fn a_corrupted_packet_does_not_panic(
         at in any::<prop::sample::Index>(),
-        with in any::<u8>(),
-        cut in any::<prop::sample::Index>(),
+        byte in any::<u8>(),
+        length in any::<prop::sample::Index>(),
     ) {
-        let (mut swim, mut bytes) = acquainted();
+        let (mut swim, mut bytes) = connected_pair();
         let at = at.index(bytes.len());
-        bytes[at] = with;
-        bytes.truncate(cut.index(bytes.len()) + 1);
+        bytes[at] = byte;
+        bytes.truncate(length.index(bytes.len()) + 1);
         let now = MonoTime::from_ns(2 * SECOND);
         swim.step(now, SwimEvent::Datagram { from: NodeId(2), bytes });
         for n in 0..100 {
