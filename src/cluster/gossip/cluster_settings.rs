@@ -19,7 +19,9 @@ pub(crate) struct ClusterSettings {
 
 /// A replica count other than 1 or 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the replica count must be 1 or 3, not {0}: with 2, losing either replica stops all grants")]
+#[error(
+    "the replica count must be 1 or 3, not {0}: with 2, losing either replica stops all grants"
+)]
 pub(crate) struct InvalidReplicaCount(pub(crate) u8);
 
 impl Default for ClusterSettings {

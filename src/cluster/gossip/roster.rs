@@ -131,10 +131,10 @@ pub(crate) enum RosterError {
     Removed { node: NodeId },
     /// The node was already seen with a higher boot counter.
     #[error(
-            "node {node} has boot counter {claimed}, but was already seen with {known}: its data \
+        "node {node} has boot counter {claimed}, but was already seen with {known}: its data \
              directory is a stale copy or is also in use elsewhere; keep the node with boot counter \
              {known}, if there is one; to reuse this one, {REJOIN_HINT}"
-        )]
+    )]
     StaleBoot {
         node: NodeId,
         claimed: BootCounter,
@@ -143,9 +143,9 @@ pub(crate) enum RosterError {
     /// Two processes use the same node id. The one that was admitted first has the newer counts,
     /// even if it has stopped since.
     #[error(
-            "node {node} was already started at {known} from a copy of the same data directory: keep \
+        "node {node} was already started at {known} from a copy of the same data directory: keep \
              that one; stop the one at {claimed}, then {REJOIN_HINT}"
-        )]
+    )]
     Cloned {
         node: NodeId,
         /// The address of the rejected process.
@@ -154,18 +154,18 @@ pub(crate) enum RosterError {
         known: Address,
     },
     #[error(
-            "node {node} is bound to the certificate `{known}` but presented `{claimed}`; give it its \
+        "node {node} is bound to the certificate `{known}` but presented `{claimed}`; give it its \
              own certificate, or remove the node and let it join again"
-        )]
+    )]
     WrongCertificate {
         node: NodeId,
         claimed: String,
         known: String,
     },
     #[error(
-            "the cluster is full: it has {MAX_NODES} members (remove nodes that are gone), or has used \
+        "the cluster is full: it has {MAX_NODES} members (remove nodes that are gone), or has used \
              {MAX_KNOWN_NODES} node ids (reuse the data directory of a node that has left)"
-        )]
+    )]
     Full,
     #[error("the roster entry of node {node} has a field out of bounds")]
     InvalidEntry { node: NodeId },
@@ -201,12 +201,12 @@ impl Roster {
         match self.entries.entry(node) {
             Entry::Vacant(_) if full => Err(RosterError::Full),
             Entry::Vacant(vacant) => {
-            vacant.insert(entry);
-            Ok(true)
+                vacant.insert(entry);
+                Ok(true)
             }
             Entry::Occupied(mut known) if entry.merge_order() > known.get().merge_order() => {
-            known.insert(entry);
-            Ok(true)
+                known.insert(entry);
+                Ok(true)
             }
             Entry::Occupied(_) => Ok(false),
         }
@@ -300,17 +300,17 @@ impl Roster {
 
     /// Whether an entry for an unknown node would exceed a limit.
     fn is_full(&self, is_member: bool) -> bool {
-    let members = || self.entries().filter(|entry| entry.is_member()).count();
-    self.entries.len() >= MAX_KNOWN_NODES || is_member && members() >= MAX_NODES
+        let members = || self.entries().filter(|entry| entry.is_member()).count();
+        self.entries.len() >= MAX_KNOWN_NODES || is_member && members() >= MAX_NODES
     }
 
     /// The number of unused node ids, if the growth since the roster had `previous_len` entries
     /// calls for a warning.
     pub(crate) fn capacity_warning(&self, previous_len: usize) -> Option<usize> {
-    let before = MAX_KNOWN_NODES.saturating_sub(previous_len);
-    let remaining = MAX_KNOWN_NODES.saturating_sub(self.entries.len());
-    let crossed_step = remaining / CAPACITY_WARNING_STEP != before / CAPACITY_WARNING_STEP;
-    (remaining < LOW_CAPACITY_THRESHOLD && crossed_step).then_some(remaining)
+        let before = MAX_KNOWN_NODES.saturating_sub(previous_len);
+        let remaining = MAX_KNOWN_NODES.saturating_sub(self.entries.len());
+        let crossed_step = remaining / CAPACITY_WARNING_STEP != before / CAPACITY_WARNING_STEP;
+        (remaining < LOW_CAPACITY_THRESHOLD && crossed_step).then_some(remaining)
     }
 
     /// The nodes that an operator has removed.
@@ -334,84 +334,86 @@ impl Roster {
 
     /// Encodes the roster in the format described in the module documentation.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-    let count = u16::try_from(self.entries.len()).expect("at most MAX_KNOWN_NODES entries");
-    let mut out = vec![FORMAT];
-    out.extend(count.to_le_bytes());
-    for entry in self.entries() {
-    write_entry(&mut out, entry);
-    }
-    out
+        let count = u16::try_from(self.entries.len()).expect("at most MAX_KNOWN_NODES entries");
+        let mut out = vec![FORMAT];
+        out.extend(count.to_le_bytes());
+        for entry in self.entries() {
+            write_entry(&mut out, entry);
+        }
+        out
     }
 
     /// Decodes the output of [`Roster::to_bytes`], or returns `None` if it is malformed.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-    let mut reader = ByteReader::new(bytes);
-    let format = reader.u8().ok()?;
-    let count = usize::from(reader.u16().ok()?);
-    if format != FORMAT || count > MAX_KNOWN_NODES {
-    return None;
+        let mut reader = ByteReader::new(bytes);
+        let format = reader.u8().ok()?;
+        let count = usize::from(reader.u16().ok()?);
+        if format != FORMAT || count > MAX_KNOWN_NODES {
+            return None;
+        }
+        let mut roster = Self::default();
+        for _ in 0..count {
+            let entry = read_entry(&mut reader).filter(RosterEntry::is_valid)?;
+            // Bypasses `merge`: nodes that rejoin after leaving can exceed `MAX_NODES`.
+            if roster.entries.insert(entry.node, entry).is_some() {
+                return None;
+            }
+        }
+        reader.is_empty().then_some(roster)
     }
-    let mut roster = Self::default();
-    for _ in 0..count {
-    let entry = read_entry(&mut reader).filter(RosterEntry::is_valid)?;
-    // Bypasses `merge`: nodes that rejoin after leaving can exceed `MAX_NODES`.
-    if roster.entries.insert(entry.node, entry).is_some() {
-    return None;
-    }
-    }
-    reader.is_empty().then_some(roster)
-    }
-    }
+}
 
-    fn write_entry(out: &mut Vec<u8>, entry: &RosterEntry) {
+fn write_entry(out: &mut Vec<u8>, entry: &RosterEntry) {
     out.extend(entry.node.0.to_le_bytes());
     out.extend(entry.boot.0.to_le_bytes());
     out.extend(entry.revision.to_le_bytes());
     out.push(match entry.status {
-    MemberStatus::Active => 0,
-    MemberStatus::Draining => 1,
-    MemberStatus::Left => 2,
-    MemberStatus::Removed => 3,
-    MemberStatus::Stopping => 4,
+        MemberStatus::Active => 0,
+        MemberStatus::Draining => 1,
+        MemberStatus::Left => 2,
+        MemberStatus::Removed => 3,
+        MemberStatus::Stopping => 4,
     });
     out.extend(entry.weight.to_le_bytes());
     out.extend(entry.policy_hash.to_le_bytes());
     out.push(u8::try_from(entry.addresses.len()).expect("at most MAX_ADDRESSES addresses"));
     for address in &entry.addresses {
-    write_text(out, address.as_str());
+        write_text(out, address.as_str());
     }
     write_text(out, &entry.certificate);
     write_text(out, &entry.zone);
-    }
+}
 
-    fn write_text(out: &mut Vec<u8>, text: &str) {
+fn write_text(out: &mut Vec<u8>, text: &str) {
     let len = u16::try_from(text.len()).expect("valid entries have short strings");
     out.extend(len.to_le_bytes());
     out.extend(text.as_bytes());
-    }
+}
 
-    fn read_entry(reader: &mut ByteReader<'_>) -> Option<RosterEntry> {
+fn read_entry(reader: &mut ByteReader<'_>) -> Option<RosterEntry> {
     Some(RosterEntry {
-    node: reader.node_id().ok()?,
-    boot: BootCounter(reader.u64().ok()?),
-    revision: reader.u64().ok()?,
-    status: match reader.u8().ok()? {
-    0 => MemberStatus::Active,
-    1 => MemberStatus::Draining,
-    2 => MemberStatus::Left,
-    3 => MemberStatus::Removed,
-    4 => MemberStatus::Stopping,
-    _ => return None,
-    },
-    weight: reader.u32().ok()?,
-    policy_hash: reader.u64().ok()?,
-    addresses: (0..reader.u8().ok()?).map(|_| Address::new(read_text(reader)?)).collect::<Option<_>>()?,
-    certificate: read_text(reader)?.to_owned(),
-    zone: read_text(reader)?.to_owned(),
+        node: reader.node_id().ok()?,
+        boot: BootCounter(reader.u64().ok()?),
+        revision: reader.u64().ok()?,
+        status: match reader.u8().ok()? {
+            0 => MemberStatus::Active,
+            1 => MemberStatus::Draining,
+            2 => MemberStatus::Left,
+            3 => MemberStatus::Removed,
+            4 => MemberStatus::Stopping,
+            _ => return None,
+        },
+        weight: reader.u32().ok()?,
+        policy_hash: reader.u64().ok()?,
+        addresses: (0..reader.u8().ok()?)
+            .map(|_| Address::new(read_text(reader)?))
+            .collect::<Option<_>>()?,
+        certificate: read_text(reader)?.to_owned(),
+        zone: read_text(reader)?.to_owned(),
     })
-    }
+}
 
-    fn read_text<'a>(reader: &mut ByteReader<'a>) -> Option<&'a str> {
+fn read_text<'a>(reader: &mut ByteReader<'a>) -> Option<&'a str> {
     let len = reader.u16().ok()?;
     std::str::from_utf8(reader.bytes(usize::from(len)).ok()?).ok()
-    }
+}

@@ -16,17 +16,18 @@
 //! SWIM does not move slots: a member that is down keeps what it owns.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::fmt;
+use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
-use foca::{Foca, Member, Notification, PostcardCodec, State, Timer};
+
+use foca::{Config, Foca, Member, Notification, PeriodicParams, PostcardCodec, State, Timer};
+use rand_core::TryRng;
+
 use super::identity::MemberId;
 use super::packet;
 use super::timers::{SwimTimer, SwimTimers};
 use crate::types::{MAX_KNOWN_NODES, MonoTime, NodeId, SplitMix64};
-use std::num::{NonZeroU8, NonZeroUsize};
-use foca::{Config, PeriodicParams};
-use std::convert::Infallible;
-use rand_core::TryRng;
 
 /// Fits in a QUIC datagram at the minimum path MTU of 1200 bytes.
 pub(crate) const MAX_PACKET_BYTES: usize = 1100;
@@ -41,6 +42,126 @@ const REANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ANNOUNCEMENTS: u32 = 30;
 
 type MemberFoca = Foca<MemberId, PostcardCodec, SplitMix64, foca::NoCustomBroadcast>;
+
+/// SWIM timing parameters. They must be the same on all nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SwimConfig {
+    /// Interval between probes. Default: 1 s.
+    pub(crate) probe_period: Duration,
+    /// Timeout of a direct probe, after which indirect probes are sent. Default: 300 ms, which
+    /// leaves twice as long for the indirect ones.
+    pub(crate) probe_timeout: Duration,
+    /// How long a suspect has to refute the suspicion. Default: 3 s, or 15 gossip rounds, which is
+    /// ample even with 10 % packet loss.
+    pub(crate) suspicion_timeout: Duration,
+    /// Interval between gossip rounds. Default: 200 ms.
+    pub(crate) gossip_period: Duration,
+    /// How long a member that is down is remembered. Default: 1 h, long after the last packet that
+    /// could report it as alive.
+    pub(crate) down_retention: Duration,
+}
+
+impl Default for SwimConfig {
+    fn default() -> Self {
+        Self {
+            probe_period: Duration::from_secs(1),
+            probe_timeout: Duration::from_millis(300),
+            suspicion_timeout: Duration::from_secs(3),
+            gossip_period: Duration::from_millis(200),
+            down_retention: Duration::from_secs(3600),
+        }
+    }
+}
+
+const fn at_least_one(count: usize) -> NonZeroUsize {
+    NonZeroUsize::MIN.saturating_add(count.saturating_sub(1))
+}
+
+impl SwimConfig {
+    pub(super) fn to_foca(self) -> Config {
+        let every = |frequency, members| {
+            Some(PeriodicParams {
+                frequency,
+                num_members: at_least_one(members),
+            })
+        };
+        Config {
+            probe_period: self.probe_period,
+            probe_rtt: self.probe_timeout,
+            num_indirect_probes: at_least_one(3),
+            // Each node retransmits each update 10 times. For 30 nodes, 5 would be enough.
+            max_transmissions: NonZeroU8::MIN.saturating_add(9),
+            suspect_to_down_after: self.suspicion_timeout,
+            remove_down_after: Some(self.down_retention),
+            max_packet_size: at_least_one(MAX_PACKET_BYTES),
+            notify_down_members: true,
+            // Repairs updates that gossip has missed.
+            periodic_announce: every(Duration::from_secs(10), 1),
+            // Detects that a partition has healed.
+            periodic_announce_to_down_members: every(Duration::from_secs(5), 2),
+            periodic_gossip: every(self.gossip_period, 3),
+        }
+    }
+}
+
+/// An input to [`Swim::step`].
+#[derive(Debug, Clone)]
+pub(crate) enum SwimEvent {
+    /// Sent when requested by [`SwimEffect::WakeAt`].
+    Tick,
+    /// A datagram arrived on the authenticated connection from `from`.
+    Datagram { from: NodeId, bytes: Vec<u8> },
+    /// A peer has connected, so it is alive. Announce this node to it until it replies.
+    Announce { to: MemberId },
+    /// The connection to `node` was lost. Suspect it now instead of at the next probe.
+    Suspect { node: NodeId },
+    /// This node is stopping. Notify the other members.
+    Leave,
+}
+
+/// An output of [`Swim::step`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum SwimEffect {
+    /// Send a datagram of at most [`MAX_PACKET_BYTES`], or drop it if there is no connection.
+    Send { to: MemberId, bytes: Vec<u8> },
+    /// A member is new, has returned, or has refuted a suspicion.
+    MemberUp { member: MemberId },
+    /// A member is suspected. It counts as up until it is declared down.
+    MemberSuspect { member: MemberId },
+    /// A member was declared down, or has left.
+    MemberDown { member: MemberId },
+    /// At least one other member is up.
+    Joined,
+    /// No other member is up.
+    Alone,
+    /// This node was declared down, and has rejoined under a new identity.
+    Renewed { identity: MemberId },
+    /// Send [`SwimEvent::Tick`] no later than this.
+    WakeAt(MonoTime),
+}
+
+/// The SWIM state of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Liveness {
+    Up,
+    /// It has missed a probe, but can still refute the suspicion.
+    Suspect,
+    /// It was declared down, or has left.
+    Down,
+}
+
+/// Counts of dropped datagrams, by reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct DroppedPackets {
+    /// The claimed sender is not the peer of the connection.
+    pub(crate) forged: u64,
+    /// The packet is too long or cannot be decoded.
+    pub(crate) malformed: u64,
+    /// The packet would raise the number of known members above [`MAX_MEMBERS`].
+    pub(crate) over_capacity: u64,
+    /// `foca` rejected the packet, for example because it claims to come from this node.
+    pub(crate) invalid: u64,
+}
 
 /// One node's view of which members are alive.
 pub(crate) struct Swim {
@@ -122,7 +243,9 @@ impl Swim {
     /// All other known members.
     #[cfg(test)]
     pub(crate) fn members(&self) -> impl Iterator<Item = (&MemberId, Liveness)> {
-        self.reported.values().map(|(identity, liveness)| (identity, *liveness))
+        self.reported
+            .values()
+            .map(|(identity, liveness)| (identity, *liveness))
     }
 
     /// Returns `None` if the node is unknown.
@@ -211,7 +334,9 @@ impl Swim {
             let id = member.id();
             id.node == peer.node && id.boot == peer.boot && member.state() == State::Suspect
         });
-        let Some((id, incarnation)) = suspect.map(|member| (member.id().clone(), member.incarnation())) else {
+        let Some((id, incarnation)) =
+            suspect.map(|member| (member.id().clone(), member.incarnation()))
+        else {
             return;
         };
         if let Some(next) = incarnation.checked_add(1) {
@@ -252,13 +377,18 @@ impl Swim {
     }
 
     fn is_up(&self, node: NodeId) -> bool {
-        self.foca.iter_members().any(|member| member.id().node == node)
+        self.foca
+            .iter_members()
+            .any(|member| member.id().node == node)
     }
 
     fn suspect(&mut self, now: MonoTime, node: NodeId, out: &mut FocaOutput) {
         let mut members = self.foca.iter_members();
-        let alive = members.find(|member| member.id().node == node && member.state() == State::Alive);
-        let Some((id, incarnation)) = alive.map(|member| (member.id().clone(), member.incarnation())) else {
+        let alive =
+            members.find(|member| member.id().node == node && member.state() == State::Alive);
+        let Some((id, incarnation)) =
+            alive.map(|member| (member.id().clone(), member.incarnation()))
+        else {
             return;
         };
         drop(members);
@@ -292,19 +422,22 @@ impl Swim {
 
     /// Applies a member update locally and gossips it.
     fn apply_update(&mut self, update: Member<MemberId>, out: &mut FocaOutput) {
-    self.run_foca(|foca, out| foca.apply_many(std::iter::once(update), true, out), out);
+        self.run_foca(
+            |foca, out| foca.apply_many(std::iter::once(update), true, out),
+            out,
+        );
     }
 
     /// Calls `foca` and only counts errors. It fails if an identity does not fit in a packet, or if
     /// a probe was interrupted, in which case it restarts the probe itself.
     fn run_foca(
-    &mut self,
-    call: impl FnOnce(&mut MemberFoca, &mut FocaOutput) -> Result<(), foca::Error>,
-    out: &mut FocaOutput,
+        &mut self,
+        call: impl FnOnce(&mut MemberFoca, &mut FocaOutput) -> Result<(), foca::Error>,
+        out: &mut FocaOutput,
     ) {
-    if call(&mut self.foca, out).is_err() {
-    self.dropped.invalid += 1;
-    }
+        if call(&mut self.foca, out).is_err() {
+            self.dropped.invalid += 1;
+        }
     }
 
     fn set_timers(&mut self, now: MonoTime, out: &mut FocaOutput) {
@@ -377,129 +510,6 @@ const fn liveness(state: State) -> Liveness {
         State::Down => Liveness::Down,
     }
 }
-
-
-/// SWIM timing parameters. They must be the same on all nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SwimConfig {
-    /// Interval between probes. Default: 1 s.
-    pub(crate) probe_period: Duration,
-    /// Timeout of a direct probe, after which indirect probes are sent. Default: 300 ms, which
-    /// leaves twice as long for the indirect ones.
-    pub(crate) probe_timeout: Duration,
-    /// How long a suspect has to refute the suspicion. Default: 3 s, or 15 gossip rounds, which is
-    /// ample even with 10 % packet loss.
-    pub(crate) suspicion_timeout: Duration,
-    /// Interval between gossip rounds. Default: 200 ms.
-    pub(crate) gossip_period: Duration,
-    /// How long a member that is down is remembered. Default: 1 h, long after the last packet that
-    /// could report it as alive.
-    pub(crate) down_retention: Duration,
-}
-
-impl Default for SwimConfig {
-    fn default() -> Self {
-        Self {
-            probe_period: Duration::from_secs(1),
-            probe_timeout: Duration::from_millis(300),
-            suspicion_timeout: Duration::from_secs(3),
-            gossip_period: Duration::from_millis(200),
-            down_retention: Duration::from_secs(3600),
-        }
-    }
-}
-
-const fn at_least_one(count: usize) -> NonZeroUsize {
-    NonZeroUsize::MIN.saturating_add(count.saturating_sub(1))
-}
-
-impl SwimConfig {
-    pub(super) fn to_foca(self) -> Config {
-        let every = |frequency, members| {
-            Some(PeriodicParams {
-                frequency,
-                num_members: at_least_one(members),
-            })
-        };
-        Config {
-            probe_period: self.probe_period,
-            probe_rtt: self.probe_timeout,
-            num_indirect_probes: at_least_one(3),
-            // Each node retransmits each update 10 times. For 30 nodes, 5 would be enough.
-            max_transmissions: NonZeroU8::MIN.saturating_add(9),
-            suspect_to_down_after: self.suspicion_timeout,
-            remove_down_after: Some(self.down_retention),
-            max_packet_size: at_least_one(MAX_PACKET_BYTES),
-            notify_down_members: true,
-            // Repairs updates that gossip has missed.
-            periodic_announce: every(Duration::from_secs(10), 1),
-            // Detects that a partition has healed.
-            periodic_announce_to_down_members: every(Duration::from_secs(5), 2),
-            periodic_gossip: every(self.gossip_period, 3),
-        }
-    }
-}
-
-
-/// An input to [`Swim::step`].
-#[derive(Debug, Clone)]
-pub(crate) enum SwimEvent {
-/// Sent when requested by [`SwimEffect::WakeAt`].
-Tick,
-/// A datagram arrived on the authenticated connection from `from`.
-Datagram { from: NodeId, bytes: Vec<u8> },
-/// A peer has connected, so it is alive. Announce this node to it until it replies.
-Announce { to: MemberId },
-/// The connection to `node` was lost. Suspect it now instead of at the next probe.
-Suspect { node: NodeId },
-/// This node is stopping. Notify the other members.
-Leave,
-}
-
-/// An output of [`Swim::step`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum SwimEffect {
-/// Send a datagram of at most [`MAX_PACKET_BYTES`], or drop it if there is no connection.
-Send { to: MemberId, bytes: Vec<u8> },
-/// A member is new, has returned, or has refuted a suspicion.
-MemberUp { member: MemberId },
-/// A member is suspected. It counts as up until it is declared down.
-MemberSuspect { member: MemberId },
-/// A member was declared down, or has left.
-MemberDown { member: MemberId },
-/// At least one other member is up.
-Joined,
-/// No other member is up.
-Alone,
-/// This node was declared down, and has rejoined under a new identity.
-Renewed { identity: MemberId },
-/// Send [`SwimEvent::Tick`] no later than this.
-WakeAt(MonoTime),
-}
-
-/// The SWIM state of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Liveness {
-Up,
-/// It has missed a probe, but can still refute the suspicion.
-Suspect,
-/// It was declared down, or has left.
-Down,
-}
-
-/// Counts of dropped datagrams, by reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct DroppedPackets {
-/// The claimed sender is not the peer of the connection.
-pub(crate) forged: u64,
-/// The packet is too long or cannot be decoded.
-pub(crate) malformed: u64,
-/// The packet would raise the number of known members above [`MAX_MEMBERS`].
-pub(crate) over_capacity: u64,
-/// `foca` rejected the packet, for example because it claims to come from this node.
-pub(crate) invalid: u64,
-}
-
 
 /// Lets `foca` use our deterministic generator.
 impl TryRng for SplitMix64 {

@@ -34,7 +34,8 @@ pub(super) struct SwimTimers {
 impl SwimTimers {
     pub(super) fn set(&mut self, at: MonoTime, timer: SwimTimer) {
         self.next_sequence += 1;
-        self.queue.insert((at, priority(&timer), self.next_sequence), timer);
+        self.queue
+            .insert((at, priority(&timer), self.next_sequence), timer);
     }
 
     /// When the next timer is due.
@@ -56,9 +57,11 @@ impl SwimTimers {
         let late = now.since(first);
         if late > PAUSE_THRESHOLD {
             self.queue = std::mem::take(&mut self.queue)
-            .into_iter()
-            .map(|((at, priority, sequence), timer)| ((at.plus(late), priority, sequence), timer))
-            .collect();
+                .into_iter()
+                .map(|((at, priority, sequence), timer)| {
+                    ((at.plus(late), priority, sequence), timer)
+                })
+                .collect();
         }
     }
 

@@ -1,5 +1,7 @@
-//! Who is let in, and who is believed to be whom: the part of [`super::Door`] and [`super::PeerNet`]
-//! that both ends of a connection share.
+//! Verifies the identity of peers, on both inbound and outbound connections.
+//!
+//! A *clone* is a second process with the same node id, started from a copy of the data directory.
+//! Both would own the same slots, so exactly one of them must be evicted.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,51 +20,53 @@ use crate::protocol::hello::{VERSIONS, negotiate_version};
 use crate::protocol::peer::{ConnectionKind, PeerHello, PeerRejection, PeerWelcome};
 use crate::types::{BootCounter, MonoTime, NodeId};
 
-/// How often a copy of this node may ask until it is clear that no other node lets it in. It asks again at
-/// least once a second while it has met nobody, so this takes some seconds.
+/// How often a clone of this node may connect before we conclude that no other node admits it. An
+/// isolated node retries at least once per second.
 pub(super) const MAX_CLONE_ATTEMPTS: u64 = 16;
 
-/// Of how many copies it is known how often they have asked.
+/// Maximum clones whose attempts are counted.
 const MAX_TRACKED_CLONES: usize = 64;
 
-/// A node that stays connected for so long while another one claims to be it lives: to one that has died, a
-/// connection is open for half as long.
+/// A peer that stays connected this long is certainly alive. A connection to a dead peer times out
+/// in half this time.
 const LIVENESS_PROOF_PERIOD: Duration = Duration::from_secs(10);
 
-/// What the two sides of a node's connections share.
+/// The identity checks and counters that all peer connections of a node share.
 #[derive(Debug)]
 pub(super) struct PeerAdmission {
-    pub(super) local: LocalPeer,
-    pub(super) counters: RejectionCounters,
+    local: LocalPeer,
+    counters: RejectionCounters,
     roster: RwLock<Roster>,
-    /// The latest life of each node that a control connection has shown, in this process.
+    /// The newest incarnation of each node that has had a control connection with this process.
     seen: Mutex<BTreeMap<NodeId, SeenPeer>>,
     next_connection_id: AtomicU64,
-    pub(super) eviction_inhibitor: EvictionInhibitor,
-    /// How often each copy of this node was left to the other nodes, by where it asks from: each start of one
-    /// has a port of its own, while its id, address and boot counter may be those of an earlier copy.
+    eviction_inhibitor: EvictionInhibitor,
+    /// Connection attempts per clone. Keyed by source address, because each process has its own port
+    /// but may share its id, advertised address and boot counter with an earlier clone.
     clone_attempts: Mutex<BTreeMap<SocketAddr, u64>>,
 }
 
-/// Counts why this node must not tell a copy of it to give way: once it was shut out itself, and while it
-/// waits for the answer to a hello, which may say so. Thus of two that ask each other not both are told to:
-/// each would have to answer the other one's hello before it sends its own.
+/// Keeps two clones from evicting each other.
+///
+/// A node must not evict a clone once it has been evicted itself, or while one of its hellos is
+/// pending, because the response may evict it. For a mutual eviction, each would have to respond to
+/// the other's hello before sending its own.
 #[derive(Debug, Clone, Default)]
 pub(super) struct EvictionInhibitor(Arc<AtomicU64>);
 
-/// A hello without an answer, until dropped.
+/// Inhibits evictions until it is dropped.
 #[derive(Debug)]
 pub(super) struct PendingHello(EvictionInhibitor);
 
 impl EvictionInhibitor {
-    /// To be called before a hello is sent.
+    /// Must be called before a hello is sent.
     pub(super) fn begin_hello(&self) -> PendingHello {
         self.0.fetch_add(1, Ordering::AcqRel);
         PendingHello(self.clone())
     }
 
-    /// This node was shut out, for good. After an answer that says so, to be called before [`PendingHello`] is
-    /// dropped.
+    /// Inhibits evictions permanently. After a response that evicts this node, call this before
+    /// dropping the [`PendingHello`].
     pub(super) fn mark_evicted(&self) {
         self.0.fetch_add(1, Ordering::AcqRel);
     }
@@ -82,20 +86,21 @@ impl Drop for PendingHello {
 struct SeenPeer {
     identity: MemberId,
     certificate: String,
-    /// Control connections of this life that are open, in either direction.
+    /// Open control connections with this incarnation, in either direction.
     open: usize,
-    /// When a node with another certificate claimed to be this one while it is connected: first and last.
+    /// The first and last time that this id was claimed with another certificate while it was
+    /// connected.
     conflict: Option<(MonoTime, MonoTime)>,
 }
 
-/// A node that was let in.
+/// A peer whose identity has been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VerifiedPeer {
     pub(super) identity: MemberId,
     pub(super) certificate: String,
 }
 
-/// Counts a control connection as open until dropped.
+/// Counts a control connection as open until it is dropped.
 #[derive(Debug)]
 pub(super) struct ConnectionGuard {
     admission: Arc<PeerAdmission>,
@@ -105,18 +110,18 @@ pub(super) struct ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut seen = self.admission.seen.lock();
-        if let Some(it) = seen.get_mut(&self.identity.node)
-            && it.identity == self.identity
+        if let Some(seen_peer) = seen.get_mut(&self.identity.node)
+            && seen_peer.identity == self.identity
         {
-            it.open = it.open.saturating_sub(1);
+            seen_peer.open = seen_peer.open.saturating_sub(1);
         }
     }
 }
 
 impl PeerAdmission {
-    pub(super) fn new(own: LocalPeer, roster: Roster) -> Arc<Self> {
+    pub(super) fn new(local: LocalPeer, roster: Roster) -> Arc<Self> {
         Arc::new(Self {
-            local: own,
+            local,
             counters: RejectionCounters::default(),
             roster: RwLock::new(roster),
             seen: Mutex::default(),
@@ -126,16 +131,27 @@ impl PeerAdmission {
         })
     }
 
+    pub(super) const fn local(&self) -> &LocalPeer {
+        &self.local
+    }
+
+    pub(super) const fn counters(&self) -> &RejectionCounters {
+        &self.counters
+    }
+
+    pub(super) const fn eviction_inhibitor(&self) -> &EvictionInhibitor {
+        &self.eviction_inhibitor
+    }
     pub(super) fn set_roster(&self, roster: Roster) {
         *self.roster.write() = roster;
     }
 
-    /// A number that no other connection of this process has; later ones have higher numbers.
+    /// Returns an id that is higher than all earlier ones in this process.
     pub(super) fn next_id(&self) -> u64 {
         self.next_connection_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Whether a node that says `hello` is let in, and the version to speak with it.
+    /// Verifies an inbound hello. Returns the peer and the negotiated protocol version.
     pub(super) fn admit(
         &self,
         hello: &PeerHello,
@@ -146,88 +162,89 @@ impl PeerAdmission {
             let (oldest, newest) = VERSIONS;
             return Err(PeerRejection::VersionMismatch { oldest, newest });
         };
-        let identity = identity(hello.node, &hello.address, hello.boot)?;
-        let own = &self.local;
-        let newborn = hello.kind == ConnectionKind::Join && hello.cluster == 0;
-        if !newborn && hello.cluster != own.cluster.cluster {
-            let cluster = own.cluster.cluster;
+        let identity = parse_identity(hello.node, &hello.address, hello.boot)?;
+        let local = &self.local;
+        let is_new_node = hello.kind == ConnectionKind::Join && hello.cluster == 0;
+        if !is_new_node && hello.cluster != local.cluster.cluster {
+            let cluster = local.cluster.cluster;
             return Err(PeerRejection::ClusterMismatch { cluster });
         }
-        if !newborn && hello.slot_count != own.cluster.slot_count {
-            let slot_count = own.cluster.slot_count;
+        if !is_new_node && hello.slot_count != local.cluster.slot_count {
+            let slot_count = local.cluster.slot_count;
             return Err(PeerRejection::SlotCountMismatch { slot_count });
         }
-        if identity.node == own.identity.node {
+        if identity.node == local.identity.node {
             return Err(self.reject_duplicate_id(identity, from));
         }
-        let known = self.verify_identity(identity, certificate)?;
-        Ok((known, version))
+        let peer = self.verify_identity(identity, certificate)?;
+        Ok((peer, version))
     }
 
-    /// What to tell a node of this one's id. Where this one is can only be itself, maybe in another life.
-    /// Elsewhere runs a copy, and both would own the same slots. One of the two must give way, and not both:
-    /// the one that the other nodes refuse, or without any the one that is told first.
+    /// Rejects a peer that has this node's id.
+    ///
+    /// If it also has this node's address, it is this node. Otherwise it is a clone. The cluster
+    /// decides which of the two is evicted; without other members, the first to get a response is.
     fn reject_duplicate_id(&self, identity: MemberId, from: SocketAddr) -> PeerRejection {
-        let own = &self.local.identity;
-        if identity.address == own.address {
-            return PeerRejection::SameNode { node: own.node.0 };
+        let local = &self.local.identity;
+        if identity.address == local.address {
+            return PeerRejection::SameNode { node: local.node.0 };
         }
         if self.eviction_inhibitor.is_inhibited() || self.defer_to_cluster(&identity, from) {
             return PeerRejection::DuplicateNodeId;
         }
         let cloned = RosterError::Cloned {
-            node: own.node,
+            node: local.node,
             claimed: identity.address,
-            known: own.address.clone(),
+            known: local.address.clone(),
         };
         PeerRejection::StaleDataDir {
             reason: cloned.to_string(),
         }
     }
 
-    /// Whether the other nodes are to say which goes on, this one or a copy of it. They let in whichever has
-    /// started more often, and refuse the other one. But a copy may be so old that it knows none of them: it
-    /// then goes on asking here.
-    fn defer_to_cluster(&self, copy: &MemberId, from: SocketAddr) -> bool {
-        let own = &self.local.identity;
-        let is_other = |it: &RosterEntry| it.node != own.node && it.is_member();
-        if copy.boot <= own.boot || !self.roster.read().entries().any(is_other) {
+    /// Whether to leave the decision to the other members, which admit the higher boot counter. A
+    /// clone that is too old to know any of them keeps connecting here, and eventually exhausts its
+    /// attempts.
+    fn defer_to_cluster(&self, clone: &MemberId, from: SocketAddr) -> bool {
+        let local = &self.local.identity;
+        let is_other = |entry: &RosterEntry| entry.node != local.node && entry.is_member();
+        if clone.boot <= local.boot || !self.roster.read().entries().any(is_other) {
             return false;
         }
-        let mut copies = self.clone_attempts.lock();
-        if copies.len() >= MAX_TRACKED_CLONES && !copies.contains_key(&from) {
-            copies.clear();
+        let mut clones = self.clone_attempts.lock();
+        if clones.len() >= MAX_TRACKED_CLONES && !clones.contains_key(&from) {
+            clones.clear();
         }
-        let asks = copies.entry(from).or_default();
-        *asks = asks.saturating_add(1);
-        *asks <= MAX_CLONE_ATTEMPTS
+        let attempts = clones.entry(from).or_default();
+        *attempts = attempts.saturating_add(1);
+        *attempts <= MAX_CLONE_ATTEMPTS
     }
 
-    /// Whether this node itself has come to its own door, as it does if it is among its seeds.
+    /// Whether this node has dialled itself, which happens when it is one of its own seeds.
     pub(super) fn is_self_dial(&self, hello: &PeerHello) -> bool {
         hello.kind == ConnectionKind::Join && *hello == self.local.hello(ConnectionKind::Join)
     }
 
-    /// Whether a node that answers with `welcome` is what it says.
+    /// Verifies the peer that responded to an outbound hello.
     pub(super) fn verify_welcome(
         &self,
         welcome: &PeerWelcome,
         certificate: Option<String>,
     ) -> Result<VerifiedPeer, PeerRejection> {
-        let own = &self.local.cluster;
-        if welcome.cluster != own.cluster {
+        let local = &self.local.cluster;
+        if welcome.cluster != local.cluster {
             let cluster = welcome.cluster;
             return Err(PeerRejection::ClusterMismatch { cluster });
         }
-        if welcome.slot_count != own.slot_count {
+        if welcome.slot_count != local.slot_count {
             let slot_count = welcome.slot_count;
             return Err(PeerRejection::SlotCountMismatch { slot_count });
         }
-        let identity = identity(welcome.node, &welcome.address, welcome.boot)?;
+        let identity = parse_identity(welcome.node, &welcome.address, welcome.boot)?;
         self.verify_identity(identity, certificate)
     }
 
-    /// Checks an identity against the roster and against what was seen.
+    /// Checks an identity against the roster and against earlier connections.
     fn verify_identity(
         &self,
         identity: MemberId,
@@ -235,10 +252,10 @@ impl PeerAdmission {
     ) -> Result<VerifiedPeer, PeerRejection> {
         let not_admitted = |reason: String| PeerRejection::NotAdmitted { reason };
         let certificate = certificate.filter(|name| !name.is_empty()).ok_or_else(|| {
-            not_admitted("the certificate has no name; make a new one".to_owned())
+            not_admitted("the certificate has no name; issue a new one".to_owned())
         })?;
         let seen = self.seen.lock().get(&identity.node).cloned();
-        let refused = |error: RosterError| match error {
+        let to_rejection = |error: RosterError| match error {
             RosterError::Removed { node } => PeerRejection::Removed { node: node.0 },
             RosterError::StaleBoot { .. } | RosterError::Cloned { .. } => {
                 PeerRejection::StaleDataDir {
@@ -259,11 +276,11 @@ impl PeerAdmission {
         if let Err(RosterError::WrongCertificate { known, .. }) = &admitted
             && let Some(cloned) = self.confirm_clone(&identity, known, clock::mono_now())
         {
-            return Err(refused(cloned));
+            return Err(to_rejection(cloned));
         }
-        admitted.map_err(refused)?;
+        admitted.map_err(to_rejection)?;
         if let Some(seen) = &seen {
-            check_consistent(seen, &identity, &certificate).map_err(refused)?;
+            check_consistent(seen, &identity, &certificate).map_err(to_rejection)?;
         }
         Ok(VerifiedPeer {
             identity,
@@ -271,9 +288,11 @@ impl PeerAdmission {
         })
     }
 
-    /// Why a node whose certificate is not the one that is `known` for its id is a copy, if that is sure: the
-    /// node with that certificate lives, and elsewhere. Else it may be the same node, which was given a wrong
-    /// certificate when it started again: it must not be shut out, since nobody else has its counts.
+    /// Returns an error if a peer with the wrong certificate is certainly a clone: the holder of
+    /// the `known` certificate is provably alive at another address.
+    ///
+    /// Otherwise the peer may be the real node, restarted with the wrong certificate. It must not
+    /// be evicted, because no other node may have its counts.
     pub(super) fn confirm_clone(
         &self,
         claimed: &MemberId,
@@ -281,44 +300,45 @@ impl PeerAdmission {
         now: MonoTime,
     ) -> Option<RosterError> {
         let mut seen = self.seen.lock();
-        let first = seen.get_mut(&claimed.node)?;
-        let is_elsewhere = first.certificate == known && first.identity.address != claimed.address;
-        if !is_elsewhere || first.open == 0 {
-            first.conflict = None;
+        let original = seen.get_mut(&claimed.node)?;
+        let is_elsewhere =
+            original.certificate == known && original.identity.address != claimed.address;
+        if !is_elsewhere || original.open == 0 {
+            original.conflict = None;
             return None;
         }
-        // One from long ago proves nothing: the first node may have died a moment ago.
+        // An old conflict proves nothing, because the original may have died since.
         let is_recent = |last| now.since(last) < LIVENESS_PROOF_PERIOD.saturating_mul(2);
-        let recent = first.conflict.filter(|(_, last)| is_recent(*last));
+        let recent = original.conflict.filter(|(_, last)| is_recent(*last));
         let since = recent.map_or(now, |(since, _)| since);
-        first.conflict = Some((since, now));
+        original.conflict = Some((since, now));
         (now.since(since) >= LIVENESS_PROOF_PERIOD).then(|| RosterError::Cloned {
             node: claimed.node,
             claimed: claimed.address.clone(),
-            known: first.identity.address.clone(),
+            known: original.identity.address.clone(),
         })
     }
 
-    /// Takes note of a control connection with a node that was let in.
-    pub(super) fn track_connection(self: &Arc<Self>, known: &VerifiedPeer) -> ConnectionGuard {
-        let identity = &known.identity;
+    /// Records an open control connection with a verified peer.
+    pub(super) fn track_connection(self: &Arc<Self>, peer: &VerifiedPeer) -> ConnectionGuard {
+        let identity = &peer.identity;
         let mut seen = self.seen.lock();
         if seen.len() >= MAX_NODES && !seen.contains_key(&identity.node) {
-            // So many are of no cluster: they have come and gone.
-            seen.retain(|_, it| it.open > 0);
+            // Some of these nodes have left the cluster. Keep only the connected ones.
+            seen.retain(|_, seen_peer| seen_peer.open > 0);
         }
         let fresh = || SeenPeer {
             identity: identity.clone(),
-            certificate: known.certificate.clone(),
+            certificate: peer.certificate.clone(),
             open: 0,
             conflict: None,
         };
-        let it = seen.entry(identity.node).or_insert_with(fresh);
-        if it.identity != *identity && it.identity.boot <= identity.boot {
-            *it = fresh();
+        let seen_peer = seen.entry(identity.node).or_insert_with(fresh);
+        if seen_peer.identity != *identity && seen_peer.identity.boot <= identity.boot {
+            *seen_peer = fresh();
         }
-        if it.identity == *identity {
-            it.open = it.open.saturating_add(1);
+        if seen_peer.identity == *identity {
+            seen_peer.open = seen_peer.open.saturating_add(1);
         }
         drop(seen);
         ConnectionGuard {
@@ -327,9 +347,9 @@ impl PeerAdmission {
         }
     }
 
-    /// Counts and logs a refusal.
-    pub(super) fn record_rejection(&self, peer: &dyn std::fmt::Display, refusal: &PeerRejection) {
-        let why = match refusal {
+    /// Counts and logs a rejected handshake.
+    pub(super) fn record_rejection(&self, peer: &dyn std::fmt::Display, rejection: &PeerRejection) {
+        let kind = match rejection {
             PeerRejection::VersionMismatch { .. } => RejectionKind::Version,
             PeerRejection::Malformed { .. } => RejectionKind::Malformed,
             PeerRejection::ClusterMismatch { .. } | PeerRejection::SlotCountMismatch { .. } => {
@@ -341,11 +361,11 @@ impl PeerAdmission {
             | PeerRejection::StaleDataDir { .. } => RejectionKind::Identity,
             PeerRejection::DuplicateNodeId => return,
         };
-        self.counters.record(why, peer, &refusal.to_string());
+        self.counters.record(kind, peer, &rejection.to_string());
     }
 }
 
-/// What of an identity cannot be, given what was seen.
+/// Checks an identity against the one seen on an earlier connection.
 fn check_consistent(
     seen: &SeenPeer,
     identity: &MemberId,
@@ -379,9 +399,9 @@ fn check_consistent(
     Ok(())
 }
 
-fn identity(node: u128, address: &str, boot: u64) -> Result<MemberId, PeerRejection> {
+fn parse_identity(node: u128, address: &str, boot: u64) -> Result<MemberId, PeerRejection> {
     let address = Address::new(address).ok_or_else(|| PeerRejection::Malformed {
-        reason: "an advertised address is of the form host:port".to_owned(),
+        reason: "the advertised address is not of the form host:port".to_owned(),
     })?;
     Ok(MemberId::new(NodeId(node), address, BootCounter(boot)))
 }

@@ -1,5 +1,4 @@
-//! Connects to another node: resolves its address, shakes hands, says hello, and makes sure of who
-//! answers.
+//! Dials a peer: resolves its address, connects, exchanges hellos and verifies its identity.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -21,141 +20,106 @@ use crate::transport::tls::{Credentials, certificate_name};
 use crate::transport::{CertError, CloseCode, TransportError};
 use crate::types::NodeId;
 
-/// Longest wait for one socket address: three packets lost in a row on a slow path.
+/// Timeout per socket address. Allows for three consecutive lost packets on a slow path.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longest wait between two attempts: who comes back is found within a second.
+/// Ensures that a restarted peer is found within a second.
 pub(crate) const MAX_REDIAL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A connection that has lasted so long was a good one: the next is made at once.
+/// A connection that lasts this long resets the redial backoff.
 pub(crate) const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(2);
 
-/// Longest wait for a name to be resolved.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Most socket addresses of a name that are tried.
+/// Maximum socket addresses to try per name.
 const MAX_RESOLVED_ADDRESSES: usize = 32;
 
-/// Why a node was not reached. Nothing was sent to it but a hello.
+/// Why dialling a peer failed. At most a hello was sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerDialError {
-    /// The name has no address now.
-    #[error(
-        "cannot resolve `{address}`; correct the node's advertised address or the name service"
-    )]
+    #[error("cannot resolve `{address}`; check the node's advertised address and DNS")]
     Resolve {
-        /// The node's address.
         address: Address,
-        /// What the resolver said.
-        #[source]
         source: std::io::Error,
     },
-    /// No answer in time.
-    #[error("`{address}` does not answer at {at}")]
-    Timeout {
-        /// The node's address.
-        address: Address,
-        /// What it was resolved to.
-        at: IpAddr,
-    },
-    /// No socket.
+    #[error("no response from `{address}` at {ip}")]
+    Timeout { address: Address, ip: IpAddr },
+    /// The local socket could not be created.
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// The address cannot be connected to.
     #[error("cannot connect to `{address}`")]
     Connect {
-        /// The node's address.
         address: Address,
-        /// Why.
-        #[source]
         source: quinn::ConnectError,
     },
-    /// The connection failed, or was lost before the other node had answered: it has other
-    /// certificates, or closed.
-    #[error("the connection to `{address}` at {at} failed")]
+    /// The TLS handshake failed, or the connection closed before the peer responded.
+    #[error("the connection to `{address}` at {ip} failed")]
     ConnectionFailed {
-        /// The node's address.
         address: Address,
-        /// What it was resolved to.
-        at: IpAddr,
-        /// Why; in a box, since it is large.
-        #[source]
+        ip: IpAddr,
         source: Box<quinn::ConnectionError>,
     },
-    /// What answers is no node of ours.
-    #[error("what answers at `{address}` does not speak this protocol")]
-    Protocol {
-        /// The node's address.
-        address: Address,
-    },
-    /// The other node does not let this one in.
-    #[error("`{address}` refuses this node")]
+    #[error("the server at `{address}` does not speak the peer protocol")]
+    Protocol { address: Address },
+    /// The peer rejected this node.
+    #[error("`{address}` rejected this node")]
     RejectedByPeer {
-        /// The node's address.
         address: Address,
-        /// Why, and what to do here.
         #[source]
-        refusal: PeerRejection,
+        reason: PeerRejection,
     },
-    /// The other node is not what it says, or of another cluster; it was not believed.
-    #[error("the node at `{address}` is not accepted")]
+    /// This node rejected the peer.
+    #[error("rejected the node at `{address}`")]
     PeerRejected {
-        /// The node's address.
         address: Address,
-        /// Why, and what to do there.
         #[source]
-        refusal: PeerRejection,
+        reason: PeerRejection,
     },
-    /// Another node lives there now.
-    #[error("at `{address}` lives node {found} now")]
-    WrongNode {
-        /// The address.
-        address: Address,
-        /// Which node.
-        found: NodeId,
-    },
+    #[error("`{address}` now belongs to node {found}")]
+    WrongNode { address: Address, found: NodeId },
 }
 
-/// A connection on which both sides have said hello.
+/// An outbound connection that has exchanged hellos.
 #[derive(Debug)]
-pub(super) struct Handshake {
+pub(super) struct PeerHandshake {
     pub(super) connection: Connection,
-    /// The stream of the hello.
+    /// The stream that carried the hellos.
     pub(super) send: SendStream,
     pub(super) receive: RecvStream,
-    /// What came behind the welcome.
+    /// Bytes received after the welcome.
     pub(super) buffer: FrameBuffer,
     pub(super) welcome: PeerWelcome,
 }
 
-impl Handshake {
-    /// Tells the node that it is the one that was looked for, and that the connection takes the place of
-    /// an earlier one. If it is lost, who uses it notices.
+impl PeerHandshake {
+    /// Confirms to the peer that it is the intended node, so that this connection replaces any
+    /// earlier one. A write error surfaces on the next use of the connection.
     pub(super) async fn confirm(&mut self) {
         let node = self.welcome.node;
         let mut frame = Vec::new();
         if encode(&PeerConfirm { node }, &mut frame).is_ok()
             && let Err(error) = self.send.write_all(&frame).await
         {
-            tracing::debug!(%error, "a connection was lost as soon as it was made");
+            tracing::debug!(%error, "peer connection lost right after the handshake");
         }
     }
 }
 
-/// The same, with a node that was recognised.
+/// A [`PeerHandshake`] with a verified peer.
 #[derive(Debug)]
 pub(super) struct VerifiedConnection {
-    pub(super) handshake: Handshake,
+    pub(super) handshake: PeerHandshake,
     pub(super) peer: VerifiedPeer,
 }
 
-/// Dials without a cluster: who answers is any node of the authority.
+/// Connects and exchanges hellos with any node that has a certificate from the cluster's CA. It
+/// needs no cluster identity, so joining nodes use it too.
 #[derive(Debug)]
 pub(super) struct Handshaker {
     config: ClientConfig,
-    /// The address that packets come from; any unless told.
-    from: Option<IpAddr>,
-    /// One for each address family, made when needed.
+    /// The local address to bind, or `None` for any.
+    source_ip: Option<IpAddr>,
+    /// One per address family, created on first use.
     endpoints: Mutex<[Option<Endpoint>; 2]>,
     eviction_inhibitor: EvictionInhibitor,
 }
@@ -164,46 +128,47 @@ impl Handshaker {
     pub(super) fn new(credentials: &Credentials) -> Result<Self, CertError> {
         Ok(Self {
             config: peer_config(credentials)?,
-            from: None,
+            source_ip: None,
             endpoints: Mutex::default(),
             eviction_inhibitor: EvictionInhibitor::default(),
         })
     }
 
-    /// The same, from this address.
-    pub(super) fn from(mut self, from: Option<IpAddr>) -> Self {
-        self.from = from;
+    pub(super) const fn with_source_ip(mut self, source_ip: Option<IpAddr>) -> Self {
+        self.source_ip = source_ip;
         self
     }
 
-    /// The same, for a node whose door heeds what it is asking and was told.
-    pub(super) fn with_inhibitor(mut self, restraint: &EvictionInhibitor) -> Self {
-        self.eviction_inhibitor = restraint.clone();
+    /// Shares the listener's inhibitor, so that pending hellos inhibit evictions.
+    pub(super) fn with_inhibitor(mut self, inhibitor: &EvictionInhibitor) -> Self {
+        self.eviction_inhibitor = inhibitor.clone();
         self
     }
 
     fn endpoint(&self, to: SocketAddr) -> Result<Endpoint, TransportError> {
         let mut endpoints = self.endpoints.lock();
         let [v4, v6] = &mut *endpoints;
-        let place = if to.is_ipv6() { v6 } else { v4 };
-        match place {
+        let cached = if to.is_ipv6() { v6 } else { v4 };
+        match cached {
             Some(endpoint) => Ok(endpoint.clone()),
-            None => Ok(place.insert(client_endpoint_from(self.from, to)?).clone()),
+            None => Ok(cached
+                .insert(client_endpoint_from(self.source_ip, to)?)
+                .clone()),
         }
     }
 
-    /// Calls the node at one socket address of `address`.
+    /// Connects to `to`, one of the socket addresses of `address`, and exchanges hellos.
     pub(super) async fn connect(
         &self,
         address: &Address,
         to: SocketAddr,
         hello: &PeerHello,
-    ) -> Result<Handshake, PeerDialError> {
-        let called = timeout(CONNECT_TIMEOUT, self.exchange_hello(address, to, hello)).await;
-        called.unwrap_or_else(|_late| {
+    ) -> Result<PeerHandshake, PeerDialError> {
+        let result = timeout(CONNECT_TIMEOUT, self.exchange_hello(address, to, hello)).await;
+        result.unwrap_or_else(|_elapsed| {
             Err(PeerDialError::Timeout {
                 address: address.clone(),
-                at: to.ip(),
+                ip: to.ip(),
             })
         })
     }
@@ -213,13 +178,13 @@ impl Handshaker {
         address: &Address,
         to: SocketAddr,
         hello: &PeerHello,
-    ) -> Result<Handshake, PeerDialError> {
-        let broken = |source| PeerDialError::ConnectionFailed {
+    ) -> Result<PeerHandshake, PeerDialError> {
+        let connection_failed = |source| PeerDialError::ConnectionFailed {
             address: address.clone(),
-            at: to.ip(),
+            ip: to.ip(),
             source: Box::new(source),
         };
-        let garbled = || PeerDialError::Protocol {
+        let protocol_error = || PeerDialError::Protocol {
             address: address.clone(),
         };
         let (host, _) = address.host_and_port();
@@ -229,31 +194,34 @@ impl Handshaker {
             address: address.clone(),
             source,
         })?;
-        let connection = connecting.await.map_err(broken)?;
-        let (mut send, mut receive) = connection.open_bi().await.map_err(broken)?;
+        let connection = connecting.await.map_err(connection_failed)?;
+        let (mut send, mut receive) = connection.open_bi().await.map_err(connection_failed)?;
         let mut frame = Vec::new();
-        encode(hello, &mut frame).map_err(|_too_long| garbled())?;
-        let _unanswered = self.eviction_inhibitor.begin_hello();
-        // If the node has refused us already, reading says why.
+        encode(hello, &mut frame).map_err(|_too_long| protocol_error())?;
+        let _pending = self.eviction_inhibitor.begin_hello();
+        // If the peer has already rejected us, the read below returns the reason.
         if let Err(error) = send.write_all(&frame).await {
-            tracing::debug!(%error, %address, "the hello could not be sent");
+            tracing::debug!(%error, %address, "failed to send the hello");
         }
         let mut buffer = FrameBuffer::default();
-        let answer = read_hello_response(&mut receive, &mut buffer).await;
-        let answer =
-            answer.ok_or_else(|| connection.close_reason().map_or_else(garbled, broken))?;
-        if matches!(answer, Err(PeerRejection::StaleDataDir { .. })) {
-            // Not left to the control loop: a copy may ask before that hears of it.
+        let response = read_hello_response(&mut receive, &mut buffer).await;
+        let response = response.ok_or_else(|| {
+            connection
+                .close_reason()
+                .map_or_else(protocol_error, connection_failed)
+        })?;
+        if matches!(response, Err(PeerRejection::StaleDataDir { .. })) {
+            // Do not wait for the controller to do this: a clone may connect in the meantime.
             self.eviction_inhibitor.mark_evicted();
         }
-        let welcome = answer.map_err(|refusal| PeerDialError::RejectedByPeer {
+        let welcome = response.map_err(|reason| PeerDialError::RejectedByPeer {
             address: address.clone(),
-            refusal,
+            reason,
         })?;
         if !(VERSIONS.0..=VERSIONS.1).contains(&welcome.version) {
-            return Err(garbled());
+            return Err(protocol_error());
         }
-        Ok(Handshake {
+        Ok(PeerHandshake {
             connection,
             send,
             receive,
@@ -271,17 +239,17 @@ async fn read_hello_response(
         if let Some(body) = buffer.take().ok()? {
             return decode(body).ok();
         }
-        let piece = receive.read_chunk(MAX_FRAME_BYTES, true).await.ok()??;
-        buffer.push(&piece.bytes);
+        let chunk = receive.read_chunk(MAX_FRAME_BYTES, true).await.ok()??;
+        buffer.push(&chunk.bytes);
     }
 }
 
-/// All socket addresses of an address now.
+/// Resolves `address`, without caching.
 pub(super) async fn resolve(address: &Address) -> Result<Vec<SocketAddr>, PeerDialError> {
-    let found = tokio::net::lookup_host(address.host_and_port());
-    let found = timeout(RESOLVE_TIMEOUT, found).await;
-    match found.unwrap_or_else(|late| Err(late.into())) {
-        Ok(found) => Ok(found.take(MAX_RESOLVED_ADDRESSES).collect()),
+    let resolved = tokio::net::lookup_host(address.host_and_port());
+    let resolved = timeout(RESOLVE_TIMEOUT, resolved).await;
+    match resolved.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok(resolved) => Ok(resolved.take(MAX_RESOLVED_ADDRESSES).collect()),
         Err(source) => Err(PeerDialError::Resolve {
             address: address.clone(),
             source,
@@ -289,25 +257,35 @@ pub(super) async fn resolve(address: &Address) -> Result<Vec<SocketAddr>, PeerDi
     }
 }
 
-/// Dials nodes of the cluster.
+/// Dials members of this node's cluster and verifies their identity.
 #[derive(Debug)]
 pub(super) struct PeerDialer {
-    pub(super) admission: Arc<PeerAdmission>,
-    pub(super) handshaker: Handshaker,
+    admission: Arc<PeerAdmission>,
+    handshaker: Handshaker,
 }
 
 impl PeerDialer {
-    /// Connects to `node`, trying all socket addresses of `address` until one is its.
+    pub(super) const fn new(admission: Arc<PeerAdmission>, handshaker: Handshaker) -> Self {
+        Self {
+            admission,
+            handshaker,
+        }
+    }
+
+    pub(super) const fn admission(&self) -> &Arc<PeerAdmission> {
+        &self.admission
+    }
+    /// Tries each socket address of `address` until it reaches `node`.
     pub(super) async fn dial(
         &self,
         node: NodeId,
         address: &Address,
-        purpose: ConnectionKind,
+        kind: ConnectionKind,
     ) -> Result<VerifiedConnection, PeerDialError> {
-        let mut told = None;
+        let mut best_error = None;
         for to in resolve(address).await? {
-            let error = match self.dial_one(address, to, purpose).await {
-                Ok(reached) if reached.peer.identity.node == node => return Ok(reached),
+            let error = match self.dial_one(address, to, kind).await {
+                Ok(verified) if verified.peer.identity.node == node => return Ok(verified),
                 Ok(other) => {
                     let found = other.peer.identity.node;
                     close(&other.handshake.connection, CloseCode::Done);
@@ -318,56 +296,53 @@ impl PeerDialer {
                 }
                 Err(error) => error,
             };
-            told = Some(match told {
-                Some(told) => more_informative(told, error),
-                None => error,
-            });
+            best_error = Some(more_informative(best_error, error));
         }
-        Err(told.unwrap_or_else(|| PeerDialError::Resolve {
+        Err(best_error.unwrap_or_else(|| PeerDialError::Resolve {
             address: address.clone(),
             source: std::io::ErrorKind::NotFound.into(),
         }))
     }
 
-    /// Connects to whatever node of the cluster is at one socket address.
+    /// Connects to whichever member is at `to`.
     pub(super) async fn dial_one(
         &self,
         address: &Address,
         to: SocketAddr,
-        purpose: ConnectionKind,
+        kind: ConnectionKind,
     ) -> Result<VerifiedConnection, PeerDialError> {
-        let hello = self.admission.local.hello(purpose);
-        let greeted = self.handshaker.connect(address, to, &hello).await?;
-        let certificate = certificate_name(&greeted.connection);
-        match self.admission.verify_welcome(&greeted.welcome, certificate) {
-            Ok(known) => Ok(VerifiedConnection {
-                handshake: greeted,
-                peer: known,
-            }),
-            Err(refusal) => {
-                self.admission.record_rejection(&to, &refusal);
-                close(&greeted.connection, CloseCode::NotAdmitted);
+        let hello = self.admission.local().hello(kind);
+        let handshake = self.handshaker.connect(address, to, &hello).await?;
+        let certificate = certificate_name(&handshake.connection);
+        match self
+            .admission
+            .verify_welcome(&handshake.welcome, certificate)
+        {
+            Ok(peer) => Ok(VerifiedConnection { handshake, peer }),
+            Err(reason) => {
+                self.admission.record_rejection(&to, &reason);
+                close(&handshake.connection, CloseCode::NotAdmitted);
                 Err(PeerDialError::PeerRejected {
                     address: address.clone(),
-                    refusal,
+                    reason,
                 })
             }
         }
     }
 
-    /// Which node is at one socket address; `None` if it is this one.
+    /// Returns the identity of the node at `to`, or `None` if it is this node.
     pub(super) async fn identify(
         &self,
         address: &Address,
         to: SocketAddr,
     ) -> Result<Option<MemberId>, PeerDialError> {
         match self.dial_one(address, to, ConnectionKind::Join).await {
-            Ok(reached) => {
-                close(&reached.handshake.connection, CloseCode::Done);
-                Ok(Some(reached.peer.identity))
+            Ok(verified) => {
+                close(&verified.handshake.connection, CloseCode::Done);
+                Ok(Some(verified.peer.identity))
             }
             Err(PeerDialError::RejectedByPeer {
-                refusal: PeerRejection::SameNode { .. },
+                reason: PeerRejection::SameNode { .. },
                 ..
             }) => Ok(None),
             Err(error) => Err(error),
@@ -379,9 +354,12 @@ pub(super) fn close(connection: &Connection, code: CloseCode) {
     connection.close(code.number(), code.as_str().as_bytes());
 }
 
-/// Of two reasons the one that says more about what to do: what a node said, before that something answered
-/// but was not understood or trusted, before that nothing did.
-pub(super) fn more_informative(told: PeerDialError, error: PeerDialError) -> PeerDialError {
+/// Picks the error that is more useful to an operator: a rejection or a wrong node, then a failed
+/// handshake, then no response at all.
+pub(super) fn more_informative(
+    previous: Option<PeerDialError>,
+    error: PeerDialError,
+) -> PeerDialError {
     let weight = |error: &PeerDialError| match error {
         PeerDialError::RejectedByPeer { .. }
         | PeerDialError::PeerRejected { .. }
@@ -392,9 +370,8 @@ pub(super) fn more_informative(told: PeerDialError, error: PeerDialError) -> Pee
         | PeerDialError::Transport(_)
         | PeerDialError::Connect { .. } => 0,
     };
-    if weight(&told) > weight(&error) {
-        told
-    } else {
-        error
+    match previous {
+        Some(previous) if weight(&previous) > weight(&error) => previous,
+        _ => error,
     }
 }

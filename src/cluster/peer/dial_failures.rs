@@ -1,28 +1,29 @@
-//! How often a peer was not reached, when that is told, and what to do about it.
+//! Decides when to warn about an unreachable peer, and what to advise.
 
 use quinn::ConnectionError;
 
 use super::dial::PeerDialError;
 use crate::transport::{ALERT_CERT_EXPIRED, CERT_EXPIRED_HINT, tls_alert};
 
-/// After how many attempts in vain it is told that a peer cannot be reached, and after how many more it is
-/// told again: a few seconds, and some minutes.
+/// Warn after a few seconds of failures, and then every few minutes.
 pub(super) const FAILURES_BEFORE_WARNING: u32 = 4;
 const FAILURES_BETWEEN_WARNINGS: u32 = 100;
 
-/// Attempts in vain since a peer was reached last.
+/// The consecutive dial failures of one peer.
 #[derive(Debug, Default)]
 pub(super) struct DialFailures {
-    pub(super) count: u32,
-    /// What there was to do, as told last.
+    count: u32,
     logged_advice: &'static str,
-    /// For how many attempts on end there has been something else to do.
+    /// Consecutive failures whose advice differs from `logged_advice`.
     changed_streak: u32,
 }
 
 impl DialFailures {
-    /// Counts one more. Gives what to do about it if that is to be told now: now and then, and once it has
-    /// been something else than told last for some attempts on end.
+    pub(super) const fn count(&self) -> u32 {
+        self.count
+    }
+    /// Counts a failure, and returns advice if a warning is due: periodically, and when the advice
+    /// has been different for several attempts in a row.
     pub(super) fn record(&mut self, error: &PeerDialError) -> Option<&'static str> {
         let Some(advice) = advice(error) else {
             *self = Self::default();
@@ -44,16 +45,15 @@ impl DialFailures {
     }
 }
 
-/// What to do so that a peer that runs is reached. None for one that refuses this node, or is refused by it:
-/// it is where it says, and why it is refused is told as such.
+/// How to fix a dial error. `None` for rejections, which are reported separately.
 fn advice(error: &PeerDialError) -> Option<&'static str> {
     Some(match error {
         PeerDialError::RejectedByPeer { .. } | PeerDialError::PeerRejected { .. } => return None,
         PeerDialError::Resolve { .. } => {
-            "see that the name in its --advertise is known to the name service here"
+            "check that the name in its --advertise resolves on this machine"
         }
         PeerDialError::Timeout { .. } => {
-            "if it runs, let UDP pass from here to there, or set its --advertise to where it is"
+            "if it is running, allow UDP traffic to it, or correct its --advertise"
         }
         PeerDialError::ConnectionFailed { source, .. }
             if tls_alert(source) == Some(ALERT_CERT_EXPIRED) =>
@@ -62,22 +62,25 @@ fn advice(error: &PeerDialError) -> Option<&'static str> {
         }
         PeerDialError::ConnectionFailed { source, .. } => match **source {
             ConnectionError::TransportError(_) => {
-                "give it a certificate of the cluster's authority for the host in its --advertise"
+                "give it a certificate from the cluster's CA for the host in its --advertise"
             }
             ConnectionError::ConnectionClosed(_) | ConnectionError::ApplicationClosed(_) => {
-                "it does not take the connection: see its log, and the certificate of this node"
+                "it closed the connection; check its log and this node's certificate"
             }
             ConnectionError::VersionMismatch
             | ConnectionError::Reset
             | ConnectionError::TimedOut
             | ConnectionError::LocallyClosed
-            | ConnectionError::CidsExhausted => "see its log, and the network between the two",
+            | ConnectionError::CidsExhausted => {
+                "check its log and the network between the two nodes"
+            }
         },
         PeerDialError::Transport(_) => "the cause is on this machine",
         PeerDialError::Connect { .. }
         | PeerDialError::Protocol { .. }
         | PeerDialError::WrongNode { .. } => {
-            "if it runs, set its --advertise to an address that leads to it from here"
+            "if it is running, set its --advertise to an address that reaches it from this \
+             machine"
         }
     })
 }
@@ -103,34 +106,34 @@ mod tests {
         }
     }
 
-    fn silent() -> PeerDialError {
+    fn timeout() -> PeerDialError {
         PeerDialError::Timeout {
             address: address(),
-            at: Ipv4Addr::LOCALHOST.into(),
+            ip: Ipv4Addr::LOCALHOST.into(),
         }
     }
 
-    /// At which of so many attempts in vain it is told what to do.
-    fn told(misses: &mut DialFailures, error: &PeerDialError, attempts: u32) -> Vec<u32> {
-        let told = (1..=attempts).filter(|_| misses.record(error).is_some());
-        told.collect()
+    /// Records `attempts` failures, and returns the attempts that caused a warning.
+    fn warnings(failures: &mut DialFailures, error: &PeerDialError, attempts: u32) -> Vec<u32> {
+        let warnings = (1..=attempts).filter(|_| failures.record(error).is_some());
+        warnings.collect()
     }
 
     #[test]
-    fn a_certificate_that_is_refused_for_its_time_may_be_a_wrong_clock() {
+    fn an_expired_certificate_gets_the_clock_hint() {
         let error_code = TransportErrorCode::crypto(45);
-        let told = ConnectionClose {
+        let close = ConnectionClose {
             error_code,
             frame_type: None,
             reason: "certificate not valid yet".into(),
         };
         for source in [
             ConnectionError::TransportError(error_code.into()),
-            ConnectionError::ConnectionClosed(told),
+            ConnectionError::ConnectionClosed(close),
         ] {
             let error = PeerDialError::ConnectionFailed {
                 address: address(),
-                at: Ipv4Addr::LOCALHOST.into(),
+                ip: Ipv4Addr::LOCALHOST.into(),
                 source: Box::new(source),
             };
             assert_eq!(advice(&error), Some(CERT_EXPIRED_HINT));
@@ -138,21 +141,21 @@ mod tests {
     }
 
     #[test]
-    fn what_to_do_is_told_again_once_it_is_something_else() {
-        let mut misses = DialFailures::default();
-        assert_eq!(told(&mut misses, &unresolved(), 20), [4]);
-        assert_eq!(told(&mut misses, &silent(), 20), [4]);
-        // A name that is known now and then.
+    fn the_warning_repeats_when_the_advice_changes() {
+        let mut failures = DialFailures::default();
+        assert_eq!(warnings(&mut failures, &unresolved(), 20), [4]);
+        assert_eq!(warnings(&mut failures, &timeout(), 20), [4]);
+        // A name that resolves only intermittently does not count as a change.
         for _ in 0..20 {
-            assert!(misses.record(&unresolved()).is_none());
-            assert!(misses.record(&silent()).is_none());
+            assert!(failures.record(&unresolved()).is_none());
+            assert!(failures.record(&timeout()).is_none());
         }
-        assert_eq!(told(&mut misses, &silent(), 120), [24]);
-        let refused = PeerDialError::RejectedByPeer {
+        assert_eq!(warnings(&mut failures, &timeout(), 120), [24]);
+        let rejected = PeerDialError::RejectedByPeer {
             address: address(),
-            refusal: PeerRejection::DuplicateNodeId,
+            reason: PeerRejection::DuplicateNodeId,
         };
-        assert!(misses.record(&refused).is_none());
-        assert_eq!(misses.count, 0);
+        assert!(failures.record(&rejected).is_none());
+        assert_eq!(failures.count, 0);
     }
 }

@@ -1,5 +1,5 @@
-//! Looks for other nodes at the seeds while there is no session with any, and now and then while some are
-//! missing.
+//! Discovers peers by probing the seeds: continuously while isolated, and occasionally while some
+//! peers are missing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,80 +14,77 @@ use super::session::ConnectionEvent;
 use crate::cluster::gossip::identity::Address;
 use crate::transport::Backoff;
 
-/// Reasons to refuse this node that are remembered, so that each is told once: nodes of one cluster
-/// have the same one.
+/// Maximum distinct rejections remembered, so that each is reported once. Nodes of one cluster give
+/// the same reason.
 const MAX_REMEMBERED_REJECTIONS: usize = 16;
 
-/// How often seeds are asked while only some nodes are missing: most often they are down, and come back
-/// to where they were.
+/// Probe interval while only some peers are missing. Those are usually just down, and return at the
+/// same address.
 const PARTIAL_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Which other nodes of the cluster there is a session with.
+/// Which of the known peers have a session with this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connectivity {
-    /// None.
     Isolated,
-    /// Some; others are missing, and may have moved.
+    /// Some are missing, and may have changed address.
     Partial,
-    /// All that are known.
     Full,
 }
 
-/// Asks every address of every seed which node it is, again and again until all nodes are reached. Tells
-/// also why one refuses this node: no other may be left who could say that this one was removed.
+/// Identifies the node behind every address of every seed, and repeats while peers are missing.
+///
+/// Rejections are reported too: a seed may be the only node left that can tell this node that it
+/// was removed.
 pub(super) async fn discover_peers(
     dialer: Arc<PeerDialer>,
     seeds: Vec<Address>,
-    mut reach: watch::Receiver<Connectivity>,
-    arrivals: mpsc::Sender<ConnectionEvent>,
+    mut connectivity: watch::Receiver<Connectivity>,
+    events: mpsc::Sender<ConnectionEvent>,
 ) {
     let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
-    let mut told = VecDeque::new();
+    let mut reported = VecDeque::new();
     loop {
-        let wanting = reach.wait_for(|it| *it != Connectivity::Full);
-        let Ok(reached) = wanting.await.map(|it| *it) else {
+        let incomplete = connectivity.wait_for(|state| *state != Connectivity::Full);
+        let Ok(current) = incomplete.await.map(|state| *state) else {
             return;
         };
         for seed in &seeds {
-            let found = match resolve(seed).await {
-                Ok(found) => found,
+            let resolved = match resolve(seed).await {
+                Ok(resolved) => resolved,
                 Err(error) => {
-                    tracing::debug!(%seed, %error, "seed not resolved");
+                    tracing::debug!(%seed, %error, "failed to resolve seed");
                     continue;
                 }
             };
-            for to in found {
-                let arrival = match dialer.identify(seed, to).await {
+            for to in resolved {
+                let event = match dialer.identify(seed, to).await {
                     Ok(Some(identity)) => ConnectionEvent::Discovered { identity },
                     Ok(None) => continue,
-                    Err(PeerDialError::RejectedByPeer { refusal, .. })
-                        if !told.contains(&refusal) =>
+                    Err(PeerDialError::RejectedByPeer { reason, .. })
+                        if !reported.contains(&reason) =>
                     {
-                        told.push_back(refusal.clone());
-                        if told.len() > MAX_REMEMBERED_REJECTIONS {
-                            told.pop_front();
+                        reported.push_back(reason.clone());
+                        if reported.len() > MAX_REMEMBERED_REJECTIONS {
+                            reported.pop_front();
                         }
                         let seed = seed.clone();
-                        ConnectionEvent::Event(PeerEvent::RejectedBySeed {
-                            seed,
-                            reason: refusal,
-                        })
+                        ConnectionEvent::Event(PeerEvent::RejectedBySeed { seed, reason })
                     }
                     Err(error) => {
-                        tracing::debug!(%seed, %to, %error, "seed not reached");
+                        tracing::debug!(%seed, %to, %error, "failed to probe seed");
                         continue;
                     }
                 };
-                if arrivals.send(arrival).await.is_err() {
+                if events.send(event).await.is_err() {
                     return;
                 }
             }
         }
-        if reached == Connectivity::Isolated {
+        if current == Connectivity::Isolated {
             tokio::time::sleep(backoff.next_delay()).await;
         } else {
-            let lost = reach.wait_for(|it| *it == Connectivity::Isolated);
-            drop(timeout(PARTIAL_PROBE_INTERVAL, lost).await);
+            let isolated = connectivity.wait_for(|state| *state == Connectivity::Isolated);
+            drop(timeout(PARTIAL_PROBE_INTERVAL, isolated).await);
         }
     }
 }

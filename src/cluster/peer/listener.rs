@@ -1,4 +1,4 @@
-//! Takes in what other nodes dial. Runs on the workers' runtimes, one future for each connection.
+//! Accepts inbound peer connections.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -16,7 +16,7 @@ use super::peer_acceptor::{
     ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason,
 };
 use super::rejections::RejectionKind;
-use super::session::ConnectionEvent;
+use super::session::{ConnectionEvent, InboundControl};
 use super::snapshot::ChunkWriter;
 use crate::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES, decode, encode};
 use crate::protocol::peer::{
@@ -28,51 +28,47 @@ use crate::transport::tls::certificate_name;
 use crate::transport::{CERT_EXPIRED_HINT, CloseCode};
 use crate::types::NodeId;
 
-/// How long a connection may stay without a hello, and a bulk stream without its request.
+/// Timeout for a connection's hello, and for a snapshot stream's request.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the other node may take to read why it is refused.
+/// How long to keep a connection open so that the peer can read its rejection.
 const REJECTION_LINGER: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// Verifies inbound peer connections and serves them according to their [`ConnectionKind`].
+///
+/// Each connection is one future on the runtime of the worker that accepted it.
 #[derive(Debug)]
 pub(crate) struct PeerListener {
     admission: Arc<PeerAdmission>,
     events: mpsc::Sender<ConnectionEvent>,
-    /// Where links go; none until [`PeerListener::open_to_links`].
+    /// Links are closed until [`PeerListener::set_replication_handler`] is called.
     links: OnceLock<Arc<dyn LinkHandler>>,
 }
 
-/// A stream on which frames arrive.
+/// Reads frames from a stream.
 #[derive(Debug)]
-pub(super) struct FrameStream {
-    pub(super) stream: RecvStream,
-    pub(super) buffer: FrameBuffer,
+struct FrameStream {
+    stream: RecvStream,
+    buffer: FrameBuffer,
 }
 
-/// Why no frame came.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReadFrameError {
-    /// The stream or connection ended.
+    /// The stream or connection has closed.
     Closed,
-    /// The bytes are no frame of the protocol.
     Malformed,
 }
 
 impl FrameStream {
-    /// The next frame. Cancel safe.
+    /// Reads the next frame. Cancel safe.
     async fn next<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, ReadFrameError> {
         loop {
-            if let Some(body) = self
-                .buffer
-                .take()
-                .map_err(|_too_large| ReadFrameError::Malformed)?
-            {
-                return decode(body).map_err(|_garbled| ReadFrameError::Malformed);
+            if let Some(body) = self.buffer.take().map_err(|_| ReadFrameError::Malformed)? {
+                return decode(body).map_err(|_| ReadFrameError::Malformed);
             }
-            let piece = self.stream.read_chunk(MAX_FRAME_BYTES, true).await;
-            let piece = piece.ok().flatten().ok_or(ReadFrameError::Closed)?;
-            self.buffer.push(&piece.bytes);
+            let chunk = self.stream.read_chunk(MAX_FRAME_BYTES, true).await;
+            let chunk = chunk.ok().flatten().ok_or(ReadFrameError::Closed)?;
+            self.buffer.push(&chunk.bytes);
         }
     }
 }
@@ -82,75 +78,81 @@ impl PeerAcceptor for PeerListener {
         Box::pin(self.serve(connection))
     }
 
-    fn on_rejected(&self, address: SocketAddr, why: RejectReason) {
-        let (why, reason) = match why {
+    fn on_rejected(&self, address: SocketAddr, cause: RejectReason) {
+        let (kind, reason) = match cause {
             RejectReason::Handshake => (
                 RejectionKind::Handshake,
-                "the handshake failed; is its certificate of the cluster's authority?",
+                "TLS handshake failed; check that its certificate is from the cluster's CA",
             ),
             RejectReason::Expired => {
                 let reason =
                     format!("a certificate has expired or is not valid yet; {CERT_EXPIRED_HINT}");
-                let counters = &self.admission.counters;
+                let counters = self.admission.counters();
                 return counters.record(RejectionKind::Handshake, &address, &reason);
             }
             RejectReason::NodeNotTrusted => (
                 RejectionKind::Handshake,
-                "it does not accept this node's certificate; is that of its authority, and for the host that \
-                 it dials?",
+                "the peer does not trust this node's certificate; check that it is from the same \
+                                 CA and valid for the host that the peer dials",
             ),
             RejectReason::Role => (
                 RejectionKind::Role,
-                "the certificate's role may not speak this protocol",
+                "the certificate's role may not use this protocol",
             ),
         };
-        self.admission.counters.record(why, &address, reason);
+        self.admission.counters().record(kind, &address, reason);
     }
 }
 
 impl PeerListener {
     pub(super) const fn new(
         admission: Arc<PeerAdmission>,
-        arrivals: mpsc::Sender<ConnectionEvent>,
+        events: mpsc::Sender<ConnectionEvent>,
     ) -> Self {
         Self {
             admission,
-            events: arrivals,
+            events,
             links: OnceLock::new(),
         }
     }
 
-    /// Takes links from now on. Only the first call counts.
+    /// Starts accepting links. Only the first call has an effect.
     pub(crate) fn set_replication_handler(&self, links: Arc<dyn LinkHandler>) {
         self.links.get_or_init(|| links);
     }
 
     async fn serve(&self, connection: &Connection) -> PeerSessionOutcome {
-        let greeted = timeout(HELLO_TIMEOUT, self.handshake(connection)).await;
-        let (known, purpose, send, incoming) = match greeted {
-            Ok(Ok(greeted)) => greeted,
+        let handshake = timeout(HELLO_TIMEOUT, self.handshake(connection)).await;
+        let (peer, kind, send, frames) = match handshake {
+            Ok(Ok(handshake)) => handshake,
             Ok(Err(code)) => return PeerSessionOutcome::Closed(Some(code)),
-            Err(_late) => return PeerSessionOutcome::Closed(Some(CloseCode::NoHello)),
+            Err(_elapsed) => return PeerSessionOutcome::Closed(Some(CloseCode::NoHello)),
         };
-        let code = match purpose {
+        let code = match kind {
             ConnectionKind::Requests => {
                 return PeerSessionOutcome::Requests(ForwardingPeer {
-                    node: known.identity.node,
-                    stream: (send, incoming.stream, incoming.buffer),
+                    node: peer.identity.node,
+                    stream: (send, frames.stream, frames.buffer),
                 });
             }
             ConnectionKind::Join => {
-                // The node closes when it has read the welcome.
+                // The peer closes the connection once it has read the welcome.
                 drop(timeout(HELLO_TIMEOUT, connection.closed()).await);
                 Some(CloseCode::Done)
             }
-            ConnectionKind::Control => self.serve_control(connection, known, incoming).await,
-            ConnectionKind::Snapshot => self.serve_snapshots(connection, &known).await,
+            ConnectionKind::Control => self.serve_control(connection, peer, frames).await,
+            ConnectionKind::Snapshot => self.serve_snapshots(connection, &peer).await,
             ConnectionKind::Replicate => match self.links.get() {
                 Some(links) => {
-                    let number = self.admission.next_id();
-                    let peer = known.identity;
-                    let link = InboundLink::new(connection, (number, peer), send, incoming);
+                    use_peer_send_window(connection);
+                    let link = InboundLink {
+                        id: self.admission.next_id(),
+                        peer: peer.identity,
+                        connection: connection.clone(),
+                        send,
+                        stream: frames.stream,
+                        buffer: frames.buffer,
+                    };
                     links.serve(link).await
                 }
                 None => Some(CloseCode::Done),
@@ -159,24 +161,24 @@ impl PeerListener {
         PeerSessionOutcome::Closed(code)
     }
 
-    /// Hears the hello and answers it.
+    /// Reads and verifies the hello, and responds with a welcome or a rejection.
     async fn handshake(
         &self,
         connection: &Connection,
     ) -> Result<(VerifiedPeer, ConnectionKind, SendStream, FrameStream), CloseCode> {
         let accepted = connection.accept_bi().await;
-        let (mut send, stream) = accepted.map_err(|_gone| CloseCode::Done)?;
-        let mut incoming = FrameStream {
+        let (mut send, stream) = accepted.map_err(|_| CloseCode::Done)?;
+        let mut frames = FrameStream {
             stream,
             buffer: FrameBuffer::default(),
         };
-        let mut ours = false;
-        let admitted = match incoming.next::<PeerHello>().await {
+        let mut is_self_dial = false;
+        let admitted = match frames.next::<PeerHello>().await {
             Ok(hello) => {
-                ours = self.admission.is_self_dial(&hello);
+                is_self_dial = self.admission.is_self_dial(&hello);
                 let (name, from) = (certificate_name(connection), connection.remote_address());
                 let admitted = self.admission.admit(&hello, name, from);
-                admitted.map(|(known, version)| (known, hello.kind, version))
+                admitted.map(|(peer, version)| (peer, hello.kind, version))
             }
             Err(ReadFrameError::Malformed) => Err(PeerRejection::Malformed {
                 reason: "the first frame must be a hello".to_owned(),
@@ -184,28 +186,26 @@ impl PeerListener {
             Err(ReadFrameError::Closed) => return Err(CloseCode::NoHello),
         };
         match admitted {
-            // This node is shut out, or stops: nobody may join by it, or take it for a member that lives.
-            // Requests are still answered, by `on_failure`.
-            Ok((_, purpose, _))
-                if purpose != ConnectionKind::Requests && self.events.is_closed() =>
-            {
+            // This node is evicted or stopping, so peers must not join through it or consider it
+            // alive. Forwarded requests are still served, according to `on_failure`.
+            Ok((_, kind, _)) if kind != ConnectionKind::Requests && self.events.is_closed() => {
                 Err(CloseCode::ShuttingDown)
             }
-            Ok((known, purpose, version)) => {
-                let welcome = self.admission.local.welcome(version, purpose);
+            Ok((peer, kind, version)) => {
+                let welcome = self.admission.local().welcome(version, kind);
                 send_hello_response(&mut send, &Ok(welcome)).await?;
-                if purpose.replaces_previous() {
-                    self.await_confirmation(connection, &mut incoming).await?;
+                if kind.replaces_previous() {
+                    self.await_confirmation(connection, &mut frames).await?;
                 }
-                Ok((known, purpose, send, incoming))
+                Ok((peer, kind, send, frames))
             }
-            Err(refusal) => {
-                if !ours {
-                    let peer = connection.remote_address();
-                    self.admission.record_rejection(&peer, &refusal);
+            Err(rejection) => {
+                if !is_self_dial {
+                    self.admission
+                        .record_rejection(&connection.remote_address(), &rejection);
                 }
-                send_hello_response(&mut send, &Err(refusal)).await?;
-                // Closing at once would overtake the answer.
+                send_hello_response(&mut send, &Err(rejection)).await?;
+                // Closing immediately could discard the response.
                 if send.finish().is_ok() {
                     drop(timeout(REJECTION_LINGER, send.stopped()).await);
                 }
@@ -214,95 +214,98 @@ impl PeerListener {
         }
     }
 
-    /// Waits until the node that has dialled says that it has found whom it looked for.
+    /// Waits for the dialler to confirm that this is the node that it intended to reach.
     async fn await_confirmation(
         &self,
         connection: &Connection,
-        incoming: &mut FrameStream,
+        frames: &mut FrameStream,
     ) -> Result<(), CloseCode> {
-        match incoming.next::<PeerConfirm>().await {
-            Ok(found) if found.node == self.admission.local.identity.node.0 => Ok(()),
+        match frames.next::<PeerConfirm>().await {
+            Ok(confirm) if confirm.node == self.admission.local().identity.node.0 => Ok(()),
             Err(ReadFrameError::Closed) => Err(CloseCode::Done),
             Ok(_) | Err(ReadFrameError::Malformed) => {
-                Err(self.malformed(connection, "it does not say whom it has found"))
+                Err(self.malformed(connection, "invalid handshake confirmation"))
             }
         }
     }
 
-    /// Counts bytes that are no frame; the code to close the connection with.
+    /// Records a malformed frame, and returns the close code for it.
     fn malformed(&self, connection: &Connection, reason: &str) -> CloseCode {
-        let peer = connection.remote_address();
-        let counters = &self.admission.counters;
-        counters.record(RejectionKind::Malformed, &peer, reason);
+        self.admission.counters().record(
+            RejectionKind::Malformed,
+            &connection.remote_address(),
+            reason,
+        );
         CloseCode::BadFrame
     }
 
-    /// Passes on all that a node says on its control connection.
+    /// Forwards the frames and datagrams of a control connection to the peer network.
     async fn serve_control(
         &self,
         connection: &Connection,
-        known: VerifiedPeer,
-        mut incoming: FrameStream,
+        peer: VerifiedPeer,
+        mut frames: FrameStream,
     ) -> Option<CloseCode> {
-        let number = self.admission.next_id();
-        let from = known.identity.node;
-        let _open = self.admission.track_connection(&known);
-        let begun = ConnectionEvent::Incoming {
-            number,
-            known,
+        let id = self.admission.next_id();
+        let from = peer.identity.node;
+        let _guard = self.admission.track_connection(&peer);
+        let inbound = InboundControl {
+            id,
+            identity: peer.identity,
             connection: connection.clone(),
         };
-        self.forward(begun).await?;
+        self.forward(ConnectionEvent::InboundConnected(inbound))
+            .await?;
         let code = loop {
             // Both arms are cancel safe.
             tokio::select! {
-                frame = incoming.next::<PeerFrame>() => match frame {
-                    Ok(frame) => self.forward(ConnectionEvent::Frame { number, from, frame }).await?,
+                frame = frames.next::<PeerFrame>() => match frame {
+                    Ok(frame) => self.forward(ConnectionEvent::Frame { id, from, frame }).await?,
                     Err(ReadFrameError::Closed) => break None,
                     Err(ReadFrameError::Malformed) => {
-                        break Some(self.malformed(connection, "a frame that cannot be read"));
+                        break Some(self.malformed(connection, "undecodable control frame"));
                     }
                 },
                 datagram = connection.read_datagram() => match datagram {
                     Ok(bytes) => self.forward_datagram(from, bytes.to_vec()),
-                    Err(_gone) => break None,
+                    Err(_) => break None,
                 },
             }
         };
-        self.forward(ConnectionEvent::InboundClosed { number, from })
+        self.forward(ConnectionEvent::InboundClosed { id, from })
             .await?;
         code
     }
 
-    /// Passes something on; waits while the queue is full. `None` if the node stops.
-    async fn forward(&self, arrival: ConnectionEvent) -> Option<()> {
-        self.events.send(arrival).await.ok()
+    /// Waits for space in the event queue. Returns `None` if the node is stopping.
+    async fn forward(&self, event: ConnectionEvent) -> Option<()> {
+        self.events.send(event).await.ok()
     }
 
-    /// Gossip is dropped rather than waited for.
+    /// Drops the datagram if the queue is full.
     fn forward_datagram(&self, from: NodeId, bytes: Vec<u8>) {
         let event = PeerEvent::Datagram { from, bytes };
         self.events.try_send(ConnectionEvent::Event(event)).ok();
     }
 
-    /// Takes requests for bulk, each on a stream of its own, until the other side has all it wants.
+    /// Accepts one snapshot request per stream until the peer closes the connection.
     async fn serve_snapshots(
         &self,
         connection: &Connection,
-        known: &VerifiedPeer,
+        peer: &VerifiedPeer,
     ) -> Option<CloseCode> {
         use_peer_send_window(connection);
         while let Ok((send, stream)) = connection.accept_bi().await {
-            let mut incoming = FrameStream {
+            let mut frames = FrameStream {
                 stream,
                 buffer: FrameBuffer::with_max(MAX_SNAPSHOT_FRAME_BYTES),
             };
-            let request = timeout(HELLO_TIMEOUT, incoming.next::<SnapshotRequest>()).await;
+            let request = timeout(HELLO_TIMEOUT, frames.next::<SnapshotRequest>()).await;
             let Ok(Ok(request)) = request else {
-                return Some(self.malformed(connection, "a bulk request that cannot be read"));
+                return Some(self.malformed(connection, "undecodable snapshot request"));
             };
             let event = PeerEvent::SnapshotRequested {
-                from: known.identity.node,
+                from: peer.identity.node,
                 request,
                 chunks: ChunkWriter::new(send),
             };
@@ -314,10 +317,10 @@ impl PeerListener {
 
 async fn send_hello_response(
     send: &mut SendStream,
-    answer: &PeerHelloResponse,
+    response: &PeerHelloResponse,
 ) -> Result<(), CloseCode> {
     let mut frame = Vec::new();
-    encode(answer, &mut frame).map_err(|_too_long| CloseCode::Interrupted)?;
+    encode(response, &mut frame).map_err(|_| CloseCode::Interrupted)?;
     let written = send.write_all(&frame).await;
-    written.map_err(|_gone| CloseCode::Done)
+    written.map_err(|_| CloseCode::Done)
 }

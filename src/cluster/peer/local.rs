@@ -1,4 +1,4 @@
-//! What a node says of itself to other nodes.
+//! The identity that this node presents to its peers.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -11,20 +11,19 @@ use crate::protocol::peer::{
     ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
 
-/// What is born with a cluster, the same for all its nodes.
+/// The values that are fixed when a cluster is created.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ClusterIdentity {
-    /// Its id; never 0.
+    /// The cluster id. Never 0.
     pub(crate) cluster: u128,
-    /// Its number of slots.
     pub(crate) slot_count: u16,
-    /// Under which it hashes keys.
+    /// The secret for hashing keys.
     pub(crate) key_secret: [u8; 16],
 }
 
 impl fmt::Debug for ClusterIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The secret stays one.
+        // Omits the secret.
         f.debug_struct("ClusterIdentity")
             .field("cluster", &self.cluster)
             .field("slot_count", &self.slot_count)
@@ -32,41 +31,38 @@ impl fmt::Debug for ClusterIdentity {
     }
 }
 
-/// This node in this life.
+/// This incarnation of this node.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalPeer {
-    /// Its cluster.
     pub(crate) cluster: ClusterIdentity,
-    /// Its id, advertised address and boot counter.
     pub(crate) identity: MemberId,
-    /// The address that it connects to others from; any if it has no address of its own.
+    /// The local address for outbound connections, or `None` for any.
     pub(crate) source_ip: Option<IpAddr>,
-    /// Most checks that it takes in flight on one stream.
+    /// Maximum checks in flight per stream.
     pub(crate) max_in_flight: u32,
 }
 
 impl LocalPeer {
-    /// What it says first on a connection.
-    pub(crate) fn hello(&self, purpose: ConnectionKind) -> PeerHello {
+    pub(crate) fn hello(&self, kind: ConnectionKind) -> PeerHello {
         hello(
             &self.identity,
-            purpose,
+            kind,
             self.cluster.cluster,
             self.cluster.slot_count,
         )
     }
 
-    /// The bytes of its hello on connections for requests; see [`requests_answer`].
+    /// The encoded hello for a connection that forwards requests. See [`decode_requests_welcome`].
     pub(crate) fn requests_hello(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         if let Err(error) = encode(&self.hello(ConnectionKind::Requests), &mut bytes) {
-            tracing::error!(%error, "a hello cannot be written; please report this");
+            tracing::error!(%error, "failed to encode a peer hello; please report this");
         }
         bytes
     }
 
-    /// What it answers a node that it lets in.
-    pub(super) fn welcome(&self, version: u16, purpose: ConnectionKind) -> PeerWelcome {
+    /// The response to an admitted peer. Only a joining node gets the key secret.
+    pub(super) fn welcome(&self, version: u16, kind: ConnectionKind) -> PeerWelcome {
         PeerWelcome {
             version,
             cluster: self.cluster.cluster,
@@ -74,16 +70,16 @@ impl LocalPeer {
             node: self.identity.node.0,
             boot: self.identity.boot.0,
             address: self.identity.address.as_str().to_owned(),
-            key_secret: (purpose == ConnectionKind::Join).then_some(self.cluster.key_secret),
+            key_secret: (kind == ConnectionKind::Join).then_some(self.cluster.key_secret),
             max_in_flight: self.max_in_flight,
         }
     }
 }
 
-/// The hello of a node that may have no cluster yet (`cluster` and `slot_count` are 0 then).
+/// Builds a hello. A joining node has no cluster yet, and passes 0 for `cluster` and `slot_count`.
 pub(super) fn hello(
     identity: &MemberId,
-    purpose: ConnectionKind,
+    kind: ConnectionKind,
     cluster: u128,
     slot_count: u16,
 ) -> PeerHello {
@@ -96,15 +92,15 @@ pub(super) fn hello(
         boot: identity.boot.0,
         address: identity.address.as_str().to_owned(),
         agent: concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION")).to_owned(),
-        kind: purpose,
+        kind,
     }
 }
 
-/// Reads the answer to [`LocalPeer::requests_hello`] in the words of an answer to a client; `None` if it is
-/// none. The cluster's secret is not in it.
+/// Decodes the response to [`LocalPeer::requests_hello`] as if it were the response to a client's
+/// hello, with a zeroed key secret. Returns `None` if it is malformed.
 pub(crate) fn decode_requests_welcome(body: &[u8]) -> Option<HelloResponse> {
-    let answer: PeerHelloResponse = decode(body).ok()?;
-    Some(match answer {
+    let response: PeerHelloResponse = decode(body).ok()?;
+    Some(match response {
         Ok(welcome) => Ok(Welcome {
             version: welcome.version,
             node: welcome.node,
@@ -118,7 +114,7 @@ pub(crate) fn decode_requests_welcome(body: &[u8]) -> Option<HelloResponse> {
         }
         Err(PeerRejection::DuplicateNodeId) => Err(WireError::Unavailable),
         Err(
-            refusal @ (PeerRejection::Malformed { .. }
+            rejection @ (PeerRejection::Malformed { .. }
             | PeerRejection::ClusterMismatch { .. }
             | PeerRejection::SlotCountMismatch { .. }
             | PeerRejection::NotAdmitted { .. }
@@ -126,7 +122,7 @@ pub(crate) fn decode_requests_welcome(body: &[u8]) -> Option<HelloResponse> {
             | PeerRejection::Removed { .. }
             | PeerRejection::StaleDataDir { .. }),
         ) => Err(WireError::Malformed {
-            reason: refusal.to_string(),
+            reason: rejection.to_string(),
         }),
     })
 }

@@ -1,27 +1,27 @@
-//! The connections between the nodes of a cluster.
+//! Connections between the nodes of a cluster.
 //!
-//! Each node keeps one control connection to every other node, over which it talks, and listens on
-//! those that the others keep to it. When both work, the two are in *session*: only then are frames
-//! sent and delivered. When either is lost or made anew, the other is given up too and a new session
-//! begins with empty queues on both sides, so that no message outlives the connection that it
-//! belongs to (R6). Gossip goes in datagrams, session or not.
+//! Each node dials one control connection to every peer, and sends only on that one. The two
+//! control
+//! connections of a pair form a *session*, and frames are delivered only within a session. If
+//! either
+//! connection is lost or replaced, the other is closed too, and the next session starts with empty
+//! queues. So no message outlives its connection (consensus rule R6). SWIM packets travel as
+//! datagrams and need no session.
 //!
-//! - [`PeerNetwork`] lives on the control thread's runtime, dials, and hands out [`PeerEvent`]s.
-//! - [`PeerListener`] is shared with the workers, whose endpoints take in what the others dial: it says who
-//!   is let in, and passes on what they send, by one bounded queue. When that is full, nothing more
-//!   is read.
-//! - A fetcher ([`bulk`]) opens bulk streams from wherever they are needed.
-//! - A [`LinkDialer`] dials the connections that carry commits to replicas, and a [`LinkHandler`] takes
-//!   those that others dial; what is said on them is no business of this room.
-//! - [`join()`] makes a node without a cluster one of a cluster.
+//! - [`PeerNetwork`] runs on the controller's runtime. It dials peers and yields [`PeerEvent`]s.
+//! - [`PeerListener`] runs on the workers. It verifies inbound connections and forwards their
+//!   frames
+//!   through one bounded queue, which applies backpressure to all peers.
+//! - [`snapshot`] transfers use separate connections, so that they never delay control frames.
+//! - [`LinkDialer`] and [`LinkHandler`] establish the connections for replication.
+//! - [`join()`] joins a new node to a cluster.
 //!
-//! Whoever has a node's certificate of the cluster's authority is let in. A node id that is known belongs to
-//! the name in its certificate, as the roster says, to the highest boot counter that was seen, and to the
-//! address of that start. One that is not known is a new node's, whatever the name: removing a node shuts its
-//! id out, and no certificate.
+//! Any holder of a node certificate from the cluster's CA is admitted. A known node id is bound to
+//! its certificate name, its highest boot counter and the address of that incarnation. An unknown
+//! id
+//! is a new node, whatever its certificate: removing a node bans its id, not its certificate.
 
 mod admission;
-mod arrivals;
 mod connector;
 mod dial;
 mod dial_failures;

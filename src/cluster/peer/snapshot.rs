@@ -1,4 +1,4 @@
-//! Bulk streams: one request and the chunks that answer it, apart from all else that nodes say.
+//! Snapshot streams: one request and the chunks of its response, on a dedicated connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,39 +16,30 @@ use crate::protocol::snapshot::{MAX_SNAPSHOT_FRAME_BYTES, SnapshotChunk, Snapsho
 use crate::transport::CloseCode;
 use crate::types::NodeId;
 
-/// Longest time without a byte on a stream from which chunks are awaited, or without a byte taken
-/// on one that they are sent on. The sender may be reading a disk or be held back by its bound on
-/// bytes a second.
+/// A transfer fails if no byte is read or written for this long. The sender may be waiting for its
+/// disk or its bandwidth limit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes that one read takes at most.
 const MAX_READ_BYTES: usize = 256 * 1024;
 
-/// Why a transfer ended early. What came of it counts for nothing.
+/// Why a transfer failed. Any partial data must be discarded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotStreamError {
-    /// Nobody knows where the node is.
     #[error("node {node} has no known address")]
-    UnknownAddress {
-        /// Which.
-        node: NodeId,
-    },
-    /// The node was not reached.
+    UnknownAddress { node: NodeId },
     #[error(transparent)]
     Dial(#[from] PeerDialError),
     /// The connection was lost or the stream was reset.
-    #[error("the transfer was cut off")]
+    #[error("the transfer was interrupted")]
     Interrupted,
-    /// Nothing moved for a while.
-    #[error("the transfer stood still")]
+    #[error("the transfer stalled")]
     Stalled,
-    /// Bytes that are no chunk.
-    #[error("the transfer cannot be read")]
+    #[error("the transfer contains an invalid frame")]
     Frame(#[from] FrameError),
 }
 
-/// Sends the chunks that answer a request. Dropped without [`ChunkWriter::finish`], it cuts the
-/// transfer off, and the other side takes nothing of it.
+/// Writes the response to a snapshot request. Dropping it without [`ChunkWriter::finish`] resets
+/// the stream, and the receiver discards the transfer.
 #[derive(Debug)]
 pub(crate) struct ChunkWriter {
     stream: SendStream,
@@ -67,12 +58,12 @@ impl ChunkWriter {
         }
     }
 
-    /// Sends one chunk; waits until the connection has taken it.
+    /// Sends one chunk, waiting for flow control.
     ///
-    /// Not cancel safe: dropped while it runs, the stream is of no more use.
+    /// Not cancel safe: cancelling leaves the stream unusable.
     ///
     /// # Errors
-    /// [`SnapshotStreamError`]; the transfer is over.
+    /// Any error ends the transfer.
     pub(crate) async fn send(
         &mut self,
         chunk: &SnapshotChunk<'_>,
@@ -82,19 +73,19 @@ impl ChunkWriter {
         let mut rest = self.frame.as_slice();
         while !rest.is_empty() {
             let written = timeout(STALL_TIMEOUT, self.stream.write(rest)).await;
-            let written = written.map_err(|_late| SnapshotStreamError::Stalled)?;
-            let written = written.map_err(|_gone| SnapshotStreamError::Interrupted)?;
-            rest = rest.get(written..).unwrap_or_default();
+            let written = written.map_err(|_elapsed| SnapshotStreamError::Stalled)?;
+            let written = written.map_err(|_| SnapshotStreamError::Interrupted)?;
+            rest = &rest[written..];
         }
-        let bytes = u64::try_from(self.frame.len()).unwrap_or(u64::MAX);
-        self.sent_bytes = self.sent_bytes.saturating_add(bytes);
+        self.sent_bytes += self.frame.len() as u64;
         Ok(())
     }
 
-    /// Sends the last chunk ([`SnapshotChunk::End`] or [`SnapshotChunk::Refused`]) and ends the stream.
+    /// Sends the last chunk ([`SnapshotChunk::End`] or [`SnapshotChunk::Rejected`]) and finishes
+    /// the stream.
     ///
     /// # Errors
-    /// [`SnapshotStreamError`].
+    /// As for [`ChunkWriter::send`].
     pub(crate) async fn finish(
         mut self,
         last: &SnapshotChunk<'_>,
@@ -103,10 +94,9 @@ impl ChunkWriter {
         self.finished = true;
         self.stream
             .finish()
-            .map_err(|_closed| SnapshotStreamError::Interrupted)
+            .map_err(|_| SnapshotStreamError::Interrupted)
     }
 
-    /// Bytes sent so far.
     pub(crate) const fn sent_bytes(&self) -> u64 {
         self.sent_bytes
     }
@@ -114,33 +104,29 @@ impl ChunkWriter {
 
 impl Drop for ChunkWriter {
     fn drop(&mut self) {
-        // By itself, a stream that is dropped ends as if it were whole.
+        // quinn finishes a dropped stream, which would make it look complete.
         if !self.finished {
-            // Fails only if it is gone, which is as good.
+            // This only fails if the stream is already closed.
             drop(self.stream.reset(CloseCode::Interrupted.number()));
         }
     }
 }
 
-/// A connection on which one thing after the other can be asked for. Closed when dropped.
+/// A connection for consecutive snapshot requests. Dropping it closes it.
 #[derive(Debug)]
 pub(crate) struct SnapshotConnection(Connection);
 
 impl SnapshotConnection {
-    /// Asks for something.
-    ///
-    /// # Errors
-    /// [`SnapshotStreamError`]; nothing was transferred.
     async fn request(self, request: &SnapshotRequest) -> Result<ChunkReader, SnapshotStreamError> {
         let opened = self.0.open_bi().await;
-        let (mut send, stream) = opened.map_err(|_gone| SnapshotStreamError::Interrupted)?;
+        let (mut send, stream) = opened.map_err(|_| SnapshotStreamError::Interrupted)?;
         let mut frame = Vec::new();
         encode_within(MAX_SNAPSHOT_FRAME_BYTES, request, &mut frame)?;
         let written = timeout(STALL_TIMEOUT, send.write_all(&frame)).await;
-        let written = written.map_err(|_late| SnapshotStreamError::Stalled)?;
-        written.map_err(|_gone| SnapshotStreamError::Interrupted)?;
+        let written = written.map_err(|_elapsed| SnapshotStreamError::Stalled)?;
+        written.map_err(|_| SnapshotStreamError::Interrupted)?;
         send.finish()
-            .map_err(|_closed| SnapshotStreamError::Interrupted)?;
+            .map_err(|_| SnapshotStreamError::Interrupted)?;
         Ok(ChunkReader {
             connection: self,
             stream,
@@ -156,7 +142,7 @@ impl Drop for SnapshotConnection {
     }
 }
 
-/// Reads the chunks that answer a request. Closes its connection when dropped.
+/// Reads the response to a snapshot request. Dropping it closes the connection.
 #[derive(Debug)]
 pub(crate) struct ChunkReader {
     connection: SnapshotConnection,
@@ -166,22 +152,21 @@ pub(crate) struct ChunkReader {
 }
 
 impl ChunkReader {
-    /// The next chunk; `None` where the stream ends, which is only whole after [`SnapshotChunk::End`],
-    /// [`SnapshotChunk::Refused`] or [`SnapshotChunk::Policies`].
+    /// Reads the next chunk, or `None` at the end of the stream. The response is complete only
+    /// after [`SnapshotChunk::End`], [`SnapshotChunk::Rejected`] or [`SnapshotChunk::Policies`].
     ///
     /// Cancel safe.
     ///
     /// # Errors
-    /// [`SnapshotStreamError`]; the transfer is over.
+    /// Any error ends the transfer.
     pub(crate) async fn next(&mut self) -> Result<Option<SnapshotChunk<'_>>, SnapshotStreamError> {
         while self.buffer.frames().next().transpose()?.is_none() {
-            let piece = timeout(STALL_TIMEOUT, self.stream.read_chunk(MAX_READ_BYTES, true)).await;
-            let piece = piece.map_err(|_late| SnapshotStreamError::Stalled)?;
-            match piece.map_err(|_gone| SnapshotStreamError::Interrupted)? {
-                Some(piece) => {
-                    let bytes = u64::try_from(piece.bytes.len()).unwrap_or(u64::MAX);
-                    self.received_bytes = self.received_bytes.saturating_add(bytes);
-                    self.buffer.push(&piece.bytes);
+            let read = timeout(STALL_TIMEOUT, self.stream.read_chunk(MAX_READ_BYTES, true)).await;
+            let read = read.map_err(|_elapsed| SnapshotStreamError::Stalled)?;
+            match read.map_err(|_| SnapshotStreamError::Interrupted)? {
+                Some(read) => {
+                    self.received_bytes += read.bytes.len() as u64;
+                    self.buffer.push(&read.bytes);
                 }
                 None if self.buffer.is_empty() => return Ok(None),
                 None => return Err(SnapshotStreamError::Interrupted),
@@ -193,30 +178,35 @@ impl ChunkReader {
         }
     }
 
-    /// Bytes received so far.
     pub(crate) const fn received_bytes(&self) -> u64 {
         self.received_bytes
     }
 
-    /// The connection, for the next request, once all that was asked for has come.
+    /// Returns the connection for reuse, once the response is complete.
     pub(crate) fn into_connection(self) -> SnapshotConnection {
         self.connection
     }
 }
 
-/// Opens bulk streams to other nodes, apart from the connections for all else, so that no transfer
-/// holds up anything. Clones share what they know.
+/// Requests snapshots from peers.
 #[derive(Debug, Clone)]
 pub(crate) struct SnapshotClient {
-    pub(super) dialer: Arc<PeerDialer>,
-    pub(super) addresses: Arc<RwLock<BTreeMap<NodeId, Address>>>,
+    dialer: Arc<PeerDialer>,
+    addresses: Arc<RwLock<BTreeMap<NodeId, Address>>>,
 }
 
 impl SnapshotClient {
-    /// Asks a node that [`super::PeerNet`] knows. Must be awaited on the runtime of the `PeerNet`.
+    pub(super) const fn new(
+        dialer: Arc<PeerDialer>,
+        addresses: Arc<RwLock<BTreeMap<NodeId, Address>>>,
+    ) -> Self {
+        Self { dialer, addresses }
+    }
+    /// Dials `from` and sends a request. Must be awaited on the runtime of the
+    /// [`super::PeerNetwork`].
     ///
     /// # Errors
-    /// [`SnapshotStreamError`]; nothing was transferred.
+    /// Fails if the peer is unknown or unreachable. Nothing was transferred.
     pub(crate) async fn fetch(
         &self,
         from: NodeId,
@@ -224,35 +214,35 @@ impl SnapshotClient {
     ) -> Result<ChunkReader, SnapshotStreamError> {
         let address = self.addresses.read().get(&from).cloned();
         let address = address.ok_or(SnapshotStreamError::UnknownAddress { node: from })?;
-        let reached = self
+        let verified = self
             .dialer
             .dial(from, &address, ConnectionKind::Snapshot)
             .await?;
-        SnapshotConnection(reached.handshake.connection)
+        SnapshotConnection(verified.handshake.connection)
             .request(request)
             .await
     }
 
-    /// The same on a connection that is there, if it still works: without a handshake, which may
-    /// take longer than all the rest while slots are sealed.
+    /// Like [`SnapshotClient::fetch`], but reuses `existing` if it still works. While slots are
+    /// frozen, a handshake could take longer than the rest of the transfer.
     ///
     /// # Errors
-    /// As [`SnapshotClient::fetch`].
+    /// As for [`SnapshotClient::fetch`].
     pub(crate) async fn fetch_on(
         &self,
-        line: Option<SnapshotConnection>,
+        existing: Option<SnapshotConnection>,
         from: NodeId,
         request: &SnapshotRequest,
     ) -> Result<ChunkReader, SnapshotStreamError> {
-        if let Some(line) = line
-            && let Ok(reader) = line.request(request).await
+        if let Some(existing) = existing
+            && let Ok(reader) = existing.request(request).await
         {
             return Ok(reader);
         }
         self.fetch(from, request).await
     }
 
-    /// Sends bytes where a request should be, and waits until the connection is closed.
+    /// Sends `bytes` in place of a request, and waits for the peer to close the connection.
     #[cfg(test)]
     pub(crate) async fn send_garbage(
         &self,
@@ -261,11 +251,11 @@ impl SnapshotClient {
     ) -> Result<(), SnapshotStreamError> {
         let address = self.addresses.read().get(&to).cloned();
         let address = address.ok_or(SnapshotStreamError::UnknownAddress { node: to })?;
-        let reached = self
+        let verified = self
             .dialer
             .dial(to, &address, ConnectionKind::Snapshot)
             .await?;
-        let connection = reached.handshake.connection;
+        let connection = verified.handshake.connection;
         let (mut send, _receive) = connection
             .open_bi()
             .await

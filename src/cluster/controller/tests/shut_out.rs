@@ -107,7 +107,7 @@ async fn a_node_on_a_copied_data_directory_grants_nothing_once_the_first_one_ans
     let first = start_in(id.0);
     let copy = start(&authority, dir.path(), &first.address).await.unwrap();
     let reason = shut_out(&authority, &copy).await;
-    let told = "on a copy of the same data directory";
+    let told = "from a copy of the same data directory";
     assert!(reason.contains(told), "{reason}");
     stop(copy).await;
     let again = start(&authority, dir.path(), &first.address).await;

@@ -66,18 +66,22 @@ pub(crate) enum PolicyFileState {
 pub(crate) enum PolicyApplyError {
     #[error(transparent)]
     Invalid(#[from] ConfigError),
-    #[error("the policy file has {bytes} bytes, but a cluster accepts at most {MAX_POLICY_TEXT_BYTES}")]
+    #[error(
+        "the policy file has {bytes} bytes, but a cluster accepts at most {MAX_POLICY_TEXT_BYTES}"
+    )]
     TooLong { bytes: usize },
-    #[error("this node has just joined and does not have the cluster's policies yet; retry shortly")]
+    #[error(
+        "this node has just joined and does not have the cluster's policies yet; retry shortly"
+    )]
     NotJoined,
     /// The new set has no policies, but the active one does.
     #[error("nothing was applied: {NO_POLICIES_MESSAGE}")]
     Empty,
     /// The active set is not the one that the operator reviewed.
     #[error(
-            "another policy set (version {version}) was applied in the meantime; review your changes \
+        "another policy set (version {version}) was applied in the meantime; review your changes \
              against it and retry"
-        )]
+    )]
     Conflict { version: u64 },
 }
 
@@ -142,7 +146,7 @@ impl PolicySelector {
         };
         PolicyEffect::Activate(PolicyChange {
             set: self.active.clone(),
-            origin: origin,
+            origin,
             replaced: None,
         })
     }
@@ -304,7 +308,7 @@ impl PolicySelector {
         let before = std::mem::replace(&mut self.active, next.clone());
         let change = PolicyChange {
             set: next.clone(),
-            origin: origin,
+            origin,
             replaced: Some(before).filter(|before| before.version > 0),
         };
         vec![

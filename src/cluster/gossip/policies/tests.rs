@@ -72,7 +72,12 @@ fn corrupt_bytes_are_rejected() {
     let Err(PolicyDecodeError::Text(error)) = &result else {
         panic!("{result:?}");
     };
-    assert!(!error.to_string().contains("must not quote the text: {error}"), "for the log: {error}");
+    assert!(
+        !error
+            .to_string()
+            .contains("must not quote the text: {error}"),
+        "for the log: {error}"
+    );
 }
 
 #[test]
@@ -124,7 +129,8 @@ fn a_changed_file_is_activated_on_a_single_node_and_only_reported_in_a_cluster()
     assert_eq!(summary(&single.on_file_loaded(set(0, 20))), "");
     assert_eq!(single.file_state(), PolicyFileState::Same);
 
-    let (mut member, _) = PolicySelector::start(ClusterSize::MultiNode, Some(set(2, 10)), set(0, 10));
+    let (mut member, _) =
+        PolicySelector::start(ClusterSize::MultiNode, Some(set(2, 10)), set(0, 10));
     assert_eq!(summary(&member.on_file_loaded(set(0, 20))), "D");
     assert_eq!(
         summary(&member.on_file_loaded(set(0, 30))),
@@ -157,7 +163,10 @@ fn an_invalid_file_changes_nothing_until_it_is_fixed() {
             PolicySelector::start_without_file(cluster_size, set(4, 10), "line 2".into());
         assert_eq!(summary(&actual), "E B");
         assert_eq!(selector.active(), &set(4, 10));
-        assert_eq!(selector.file_state(), PolicyFileState::Invalid("line 2".into()));
+        assert_eq!(
+            selector.file_state(),
+            PolicyFileState::Invalid("line 2".into())
+        );
         assert_eq!(
             summary(&selector.on_file_invalid("line 2".into())),
             "B",
@@ -187,8 +196,15 @@ fn an_empty_file_does_not_replace_active_policies() {
             PolicySelector::start(ClusterSize::SingleNode, Some(set(4, 10)), parse(empty));
         assert_eq!(summary(&actual), "E B", "{empty}");
         // This is the first usable file since the start.
-        assert_eq!(summary(&selector.on_file_loaded(set(0, 20))), "S5 E A5 R4-5");
-        assert_eq!(summary(&selector.on_file_loaded(parse(empty))), "B", "{empty}");
+        assert_eq!(
+            summary(&selector.on_file_loaded(set(0, 20))),
+            "S5 E A5 R4-5"
+        );
+        assert_eq!(
+            summary(&selector.on_file_loaded(parse(empty))),
+            "B",
+            "{empty}"
+        );
         assert_eq!(selector.active(), &set(5, 20));
         let error = selector.apply(empty, 0).unwrap_err();
         assert!(matches!(error, PolicyApplyError::Empty), "{error}");
@@ -199,7 +215,11 @@ fn an_empty_file_does_not_replace_active_policies() {
         "[[envoy]]\ndomain = \"edge\"",
     ] {
         let (mut selector, _) = PolicySelector::start(ClusterSize::SingleNode, None, set(0, 10));
-        assert_eq!(summary(&selector.on_file_loaded(parse(non_empty))), "S2 E A2", "{non_empty}");
+        assert_eq!(
+            summary(&selector.on_file_loaded(parse(non_empty))),
+            "S2 E A2",
+            "{non_empty}"
+        );
     }
     // Without active policies, an empty file is valid.
     let (mut first, actual) = PolicySelector::start(ClusterSize::SingleNode, None, parse(""));
@@ -226,7 +246,8 @@ fn an_applied_set_stays_active_on_a_single_node_until_the_file_changes() {
 
 #[test]
 fn applying_creates_the_next_version_or_changes_nothing() {
-    let (mut selector, _) = PolicySelector::start(ClusterSize::MultiNode, Some(set(4, 10)), set(0, 10));
+    let (mut selector, _) =
+        PolicySelector::start(ClusterSize::MultiNode, Some(set(4, 10)), set(0, 10));
     let error = selector.apply("policy.api.limt = 3", 0).unwrap_err();
     assert!(
         error.to_string().contains("did you mean `limit`?"),
@@ -234,7 +255,10 @@ fn applying_creates_the_next_version_or_changes_nothing() {
     );
     let same = selector.apply("[policy.api] # as it is\nlimit = \"10/min\"", 0);
     let same = same.unwrap();
-    assert_eq!((summary(&same).as_str(), selector.active().version), ("", 4));
+    assert_eq!(
+        (summary(&same).as_str(), selector.active().version),
+        ("", 4)
+    );
     let applied = selector.apply("policy.api.limit = \"20/min\"", 0).unwrap();
     assert_eq!(summary(&applied), "S5 E A5 D");
     assert_eq!(summary(&selector.on_file_loaded(set(0, 20))), "");
@@ -247,7 +271,8 @@ fn applying_creates_the_next_version_or_changes_nothing() {
 
 #[test]
 fn replacing_requires_the_expected_version_and_hash() {
-    let (mut selector, _) = PolicySelector::start(ClusterSize::MultiNode, Some(set(4, 10)), set(0, 10));
+    let (mut selector, _) =
+        PolicySelector::start(ClusterSize::MultiNode, Some(set(4, 10)), set(0, 10));
     let hash = set(4, 10).hash;
     let replaced = selector.replace((4, hash), "policy.api.limit = \"20/min\"", 0);
     assert_eq!(summary(&replaced.unwrap()), "S5 E A5 D");
@@ -268,7 +293,10 @@ fn a_joining_node_adopts_the_clusters_set_and_cannot_apply_its_own() {
     let error = selector.apply("", 0).unwrap_err();
     assert!(matches!(error, PolicyApplyError::NotJoined));
     assert!(selector.should_fetch(1, 1));
-    assert_eq!(summary(&selector.on_received(set(1, 20), PEER)), "S1 E A1 D");
+    assert_eq!(
+        summary(&selector.on_received(set(1, 20), PEER)),
+        "S1 E A1 D"
+    );
     let (mut left, _) = PolicySelector::start(ClusterSize::MultiNode, None, set(0, 10));
     assert_eq!(summary(&left.on_file_loaded(set(2000, 30))), "D");
     assert_eq!(
@@ -290,15 +318,23 @@ fn the_higher_version_wins_and_the_hash_breaks_ties() {
     };
     let mut selector = start(&low);
     assert!(
-        selector.should_fetch(high.version, high.hash) && !selector.should_fetch(low.version, low.hash)
+        selector.should_fetch(high.version, high.hash)
+            && !selector.should_fetch(low.version, low.hash)
     );
-    assert_eq!(summary(&selector.on_received(high.clone(), PEER)), "S3 E A3 D");
+    assert_eq!(
+        summary(&selector.on_received(high.clone(), PEER)),
+        "S3 E A3 D"
+    );
     assert_eq!(
         summary(&selector.on_received(low.clone(), PEER)),
         "",
         "the active set never goes back"
     );
-    assert_eq!(summary(&selector.on_received(high.clone(), PEER)), "", "a duplicate has no effect");
+    assert_eq!(
+        summary(&selector.on_received(high.clone(), PEER)),
+        "",
+        "a duplicate has no effect"
+    );
     assert_eq!(
         summary(&start(&high).on_received(low.with_version(2), PEER)),
         ""
@@ -312,7 +348,10 @@ fn the_higher_version_wins_and_the_hash_breaks_ties() {
         text: format!("{} # z", high.text).into(),
         ..high.clone()
     };
-    assert_eq!(summary(&start(&high).on_received(commented, PEER)), "S3 E A3");
+    assert_eq!(
+        summary(&start(&high).on_received(commented, PEER)),
+        "S3 E A3"
+    );
 }
 
 #[test]
@@ -333,7 +372,10 @@ fn the_last_set_applied_during_a_partition_wins() {
     // A single node's file is versioned with the time at which it was read.
     let (mut single, first) = PolicySelector::start(ClusterSize::SingleNode, None, set(1000, 10));
     assert_eq!(summary(&first), "S1000 E A1000");
-    assert_eq!(summary(&single.on_file_loaded(set(3000, 20))), "S3000 E A3000");
+    assert_eq!(
+        summary(&single.on_file_loaded(set(3000, 20))),
+        "S3000 E A3000"
+    );
 }
 
 #[derive(Debug, Clone)]

@@ -54,16 +54,20 @@ pub(crate) struct VersionedPolicies {
 pub(crate) enum PolicyDecodeError {
     #[error("the stored or received policy set is corrupt: {reason}")]
     Corrupt { reason: &'static str },
-    #[error("the policy set has format {found}, but this version reads {FORMAT}; upgrade this node")]
+    #[error(
+        "the policy set has format {found}, but this version reads {FORMAT}; upgrade this node"
+    )]
     Format { found: u8 },
     #[error("cannot parse the cluster's policy set; it may use settings from a newer version")]
     Text(#[source] ConfigError),
 }
 
 impl From<MalformedBytes> for PolicyDecodeError {
-fn from(_: MalformedBytes) -> Self {
-Self::Corrupt { reason: "truncated" }
-}
+    fn from(_: MalformedBytes) -> Self {
+        Self::Corrupt {
+            reason: "truncated",
+        }
+    }
 }
 
 impl VersionedPolicies {
@@ -108,30 +112,30 @@ impl VersionedPolicies {
     /// # Errors
     /// Fails if the bytes are corrupt, or were written by an incompatible version.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, PolicyDecodeError> {
-    let corrupt = |reason| PolicyDecodeError::Corrupt { reason };
-    let mut reader = ByteReader::new(bytes);
-    if reader.u32()? != crc32fast::hash(&bytes[4..]) {
-    return Err(corrupt("checksum mismatch"));
-    }
-    let format = reader.u8()?;
-    if format != FORMAT {
-    return Err(PolicyDecodeError::Format { found: format });
-    }
-    let version = reader.u64()?;
-    let hash = reader.u64()?;
-    let length = reader.u32()?;
-    let text = reader.bytes(length as usize)?;
-    reader.finish().map_err(|_| corrupt("length mismatch"))?;
-    let text = std::str::from_utf8(text).map_err(|_| corrupt("invalid UTF-8"))?;
-    // The error is logged, so it must not quote the text.
-    let parsed = PolicyFile::parse("the cluster's policy set", text)
-    .map_err(|error| PolicyDecodeError::Text(error.without_excerpts()))?;
-    Ok(Self {
-    version,
-    hash,
-    text: text.into(),
-    set: Arc::new(parsed.value),
-    })
+        let corrupt = |reason| PolicyDecodeError::Corrupt { reason };
+        let mut reader = ByteReader::new(bytes);
+        if reader.u32()? != crc32fast::hash(&bytes[4..]) {
+            return Err(corrupt("checksum mismatch"));
+        }
+        let format = reader.u8()?;
+        if format != FORMAT {
+            return Err(PolicyDecodeError::Format { found: format });
+        }
+        let version = reader.u64()?;
+        let hash = reader.u64()?;
+        let length = reader.u32()?;
+        let text = reader.bytes(length as usize)?;
+        reader.finish().map_err(|_| corrupt("length mismatch"))?;
+        let text = std::str::from_utf8(text).map_err(|_| corrupt("invalid UTF-8"))?;
+        // The error is logged, so it must not quote the text.
+        let parsed = PolicyFile::parse("the cluster's policy set", text)
+            .map_err(|error| PolicyDecodeError::Text(error.without_excerpts()))?;
+        Ok(Self {
+            version,
+            hash,
+            text: text.into(),
+            set: Arc::new(parsed.value),
+        })
     }
 
     /// Converts the set for the admin API.

@@ -103,7 +103,11 @@ impl Network {
     /// Whether each running node considers exactly the other running nodes alive.
     pub(super) fn has_converged(&self) -> bool {
         self.nodes.keys().all(|node| {
-            let others = self.nodes.keys().filter(|other| *other != node).map(|other| other.0);
+            let others = self
+                .nodes
+                .keys()
+                .filter(|other| *other != node)
+                .map(|other| other.0);
             self.live_members(node.0) == others.collect::<Vec<_>>()
         })
     }

@@ -13,7 +13,7 @@ fn entry(node: u128, boot: u64, revision: u64, status: MemberStatus) -> RosterEn
         node: NodeId(node),
         boot: BootCounter(boot),
         revision,
-        status: status,
+        status,
         weight: 1,
         policy_hash: 7,
         addresses: vec![Address::new("a.example:7400").unwrap()],
@@ -68,7 +68,7 @@ fn any_entry() -> impl Strategy<Value = RosterEntry> {
             let address = |n| Address::new(&format!("h{n}:1")).unwrap();
             RosterEntry {
                 weight,
-                policy_hash: policy_hash,
+                policy_hash,
                 addresses: hosts.into_iter().map(address).collect(),
                 certificate,
                 zone,
@@ -250,7 +250,7 @@ fn a_false_identity_is_rejected_with_the_reason() {
         (1, 6, &other, "a", None),
         (3, 1, &other, "x", None),
         (1, 5, &other, "a", Some(CLONED)),
-        (1, 4, &known, "is a stale copy", Some("is an old copy or runs elsewhere")),
+        (1, 4, &known, "is a stale copy", Some("is a stale copy")),
         (1, 4, &known, "b", Some("is a stale copy")),
         (1, 5, &known, "b", Some("its own certificate")),
         (2, 9, &known, "a", Some("contains only `certs`")),

@@ -108,7 +108,10 @@ fn a_paused_node_suspects_nobody_and_rejoins() {
         let before = network.downs.len();
         network.resume(5);
         assert!(network.run(20, Network::has_converged), "seed {seed}");
-        let declared_down: Vec<_> = network.downs[before..].iter().map(|&(_, _, node)| node).collect();
+        let declared_down: Vec<_> = network.downs[before..]
+            .iter()
+            .map(|&(_, _, node)| node)
+            .collect();
         assert!(
             declared_down.iter().all(|node| *node == NodeId(5)),
             "seed {seed}: {declared_down:?}"
@@ -148,7 +151,10 @@ fn two_nodes_that_declared_each_other_down_recover_without_reconnecting() {
         network.run(extra_seconds, |_| false);
         network.partitioned.clear();
         let recovered = network.run(10, Network::has_converged);
-        assert!(recovered, "seed {seed}, partitioned for another {extra_seconds} s");
+        assert!(
+            recovered,
+            "seed {seed}, partitioned for another {extra_seconds} s"
+        );
     }
 }
 
@@ -160,7 +166,12 @@ fn a_restart_replaces_the_old_identity_and_leaving_is_detected_immediately() {
     network.start(4, 2);
     network.step(NodeId(4), SwimEvent::Announce { to: identity(2, 1) });
     let knows_new_identity = |network: &Network| {
-        let known = |n| network.node(n).members().any(|(id, _)| *id == identity(4, 2));
+        let known = |n| {
+            network
+                .node(n)
+                .members()
+                .any(|(id, _)| *id == identity(4, 2))
+        };
         (1..=3).all(known) && network.has_converged()
     };
     assert!(network.run(5, knows_new_identity));
@@ -243,7 +254,9 @@ fn sent(effects: &[SwimEffect]) -> Vec<u8> {
 }
 
 fn members(swim: &Swim) -> Vec<(MemberId, Liveness)> {
-    swim.members().map(|(id, liveness)| (id.clone(), liveness)).collect()
+    swim.members()
+        .map(|(id, liveness)| (id.clone(), liveness))
+        .collect()
 }
 
 #[test]

@@ -1,18 +1,17 @@
-//! What arrives at a node's control thread, and what is made of it for one peer: the session.
+//! Pairs the two control connections with a peer into a session.
 //!
-//! A session is one outgoing and one incoming connection of the same life of the peer. When either
-//! ends or is made anew, the other one is closed as well, so that the peer begins anew too. A frame
-//! that comes before this side has its outgoing connection waits for it.
+//! A session consists of one outbound and one inbound connection with the same incarnation of the
+//! peer. When either closes or is replaced, the other is closed too, so that the peer also starts
+//! over. Frames that arrive before the outbound connection is up are buffered.
 //!
-//! Invariant: whatever was lost, and in whatever order each side hears of it, both sides come to the
-//! same two connections once each has dialled at most once more (`session/tests.rs`).
+//! Invariant: whichever connections are lost, and in whichever order the two sides notice, both
+//! agree on the same pair after each has dialled at most once more.
 
 use std::collections::VecDeque;
 
 use quinn::Connection;
 use tokio::sync::mpsc;
 
-use super::admission::VerifiedPeer;
 use super::dial::{PeerDialError, close};
 use super::event::PeerEvent;
 use super::frame::PeerFrame;
@@ -20,90 +19,88 @@ use crate::cluster::gossip::identity::MemberId;
 use crate::transport::CloseCode;
 use crate::types::NodeId;
 
-/// Frames that wait for the session to begin, at most: the peer has just begun to talk.
+/// Maximum frames buffered before the session is established.
 const MAX_EARLY_FRAMES: usize = 256;
 
-/// What connections bring, in the one queue to the control thread.
+/// An event from a connection task to the [`super::PeerNetwork`].
 #[derive(Debug)]
 pub(super) enum ConnectionEvent {
-    /// A peer has connected to talk.
-    Incoming {
-        number: u64,
-        known: VerifiedPeer,
-        connection: Connection,
+    InboundConnected(InboundControl),
+    InboundClosed {
+        id: u64,
+        from: NodeId,
     },
-    /// That connection is gone.
-    InboundClosed { number: u64, from: NodeId },
-    /// A frame came on it.
+    /// A frame arrived on the inbound connection `id`.
     Frame {
-        number: u64,
+        id: u64,
         from: NodeId,
         frame: PeerFrame,
     },
-    /// A peer was reached.
-    Outgoing {
-        /// The task that dialled.
+    OutboundConnected {
+        /// The id of the connector that dialled.
         connector: u64,
-        number: u64,
-        known: VerifiedPeer,
-        connection: Connection,
-        queue: mpsc::Sender<Vec<u8>>,
+        outbound: OutboundControl,
     },
-    /// That connection is gone.
-    OutboundClosed { number: u64, node: NodeId },
-    /// A peer was not reached; it is dialled again.
-    DialFailed { node: NodeId, error: PeerDialError },
-    /// A seed has said which node it is, and where.
-    Discovered { identity: MemberId },
-    /// Gossip, a request for bulk, or what a seed refuses, which are told as they are.
+    OutboundClosed {
+        id: u64,
+        node: NodeId,
+    },
+    /// The connector will retry.
+    DialFailed {
+        node: NodeId,
+        error: PeerDialError,
+    },
+    /// A seed has identified itself.
+    Discovered {
+        identity: MemberId,
+    },
+    /// Passed on to the controller unchanged.
     Event(PeerEvent),
 }
 
-/// What a session does to a connection.
+/// A connection that a session can close. Tests substitute a fake.
 pub(super) trait Disconnect {
-    /// Ends it; the peer is told that it is to be made anew.
-    fn hang_up(&self);
+    /// Closes the connection with a code that prompts the peer to reconnect.
+    fn disconnect(&self);
 }
 
 impl Disconnect for Connection {
-    fn hang_up(&self) {
+    fn disconnect(&self) {
         close(self, CloseCode::Replaced);
     }
 }
 
-/// A connection that is dialled by this node.
+/// The control connection that this node has dialled.
 #[derive(Debug)]
-pub(super) struct Outgoing<C = Connection> {
-    number: u64,
+pub(super) struct OutboundControl<C = Connection> {
+    pub(super) id: u64,
     pub(super) identity: MemberId,
     pub(super) connection: C,
+    /// Encoded frames to send.
     pub(super) queue: mpsc::Sender<Vec<u8>>,
 }
 
-/// A connection that is dialled by the peer.
+/// The control connection that the peer has dialled.
 #[derive(Debug)]
-struct Incoming<C> {
-    number: u64,
-    identity: MemberId,
-    connection: C,
+pub(super) struct InboundControl<C = Connection> {
+    pub(super) id: u64,
+    pub(super) identity: MemberId,
+    pub(super) connection: C,
 }
 
-/// What has become of the session.
+/// An output of a [`ControlSession`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SessionEvent {
-    /// It has ended, with all that was on its way.
     Ended,
-    /// It has begun, with the peer as it says itself.
     Established(MemberId),
-    /// A frame belongs to it.
     Frame(PeerFrame),
 }
 
-/// Both connections with one peer.
+/// The control connections with one peer.
 #[derive(Debug)]
 pub(super) struct ControlSession<C = Connection> {
-    outgoing: Option<Outgoing<C>>,
-    incoming: Option<Incoming<C>>,
+    outbound: Option<OutboundControl<C>>,
+    inbound: Option<InboundControl<C>>,
     early_frames: VecDeque<PeerFrame>,
     is_established: bool,
 }
@@ -111,8 +108,8 @@ pub(super) struct ControlSession<C = Connection> {
 impl<C> Default for ControlSession<C> {
     fn default() -> Self {
         Self {
-            outgoing: None,
-            incoming: None,
+            outbound: None,
+            inbound: None,
             early_frames: VecDeque::new(),
             is_established: false,
         }
@@ -120,149 +117,131 @@ impl<C> Default for ControlSession<C> {
 }
 
 impl<C: Disconnect> ControlSession<C> {
-    /// The outgoing connection, session or not.
-    pub(super) const fn outgoing(&self) -> Option<&Outgoing<C>> {
-        self.outgoing.as_ref()
+    /// The outbound connection, even if the session is not established.
+    pub(super) const fn outbound(&self) -> Option<&OutboundControl<C>> {
+        self.outbound.as_ref()
     }
 
-    /// Who the peer says it is on its own connection.
+    /// The identity that the peer presented on its inbound connection.
     pub(super) fn inbound_identity(&self) -> Option<&MemberId> {
-        self.incoming.as_ref().map(|it| &it.identity)
+        self.inbound.as_ref().map(|control| &control.identity)
     }
 
-    /// Whether both connections work.
+    /// Whether both connections are up.
     pub(super) const fn is_established(&self) -> bool {
         self.is_established
     }
 
-    /// The peer was reached.
     pub(super) fn on_outbound_connected(
         &mut self,
-        outgoing: Outgoing<C>,
-        turns: &mut Vec<SessionEvent>,
+        outbound: OutboundControl<C>,
+        events: &mut Vec<SessionEvent>,
     ) {
-        self.end(turns);
-        self.hang_up();
-        let stale = |it: &Incoming<C>| it.identity.boot != outgoing.identity.boot;
-        if self.incoming.as_ref().is_some_and(stale) {
+        self.end(events);
+        self.close_outbound();
+        let is_stale =
+            |control: &InboundControl<C>| control.identity.boot != outbound.identity.boot;
+        if self.inbound.as_ref().is_some_and(is_stale) {
             self.close_inbound();
         }
-        self.outgoing = Some(outgoing);
-        self.try_establish(turns);
+        self.outbound = Some(outbound);
+        self.try_establish(events);
     }
 
-    /// The peer has connected.
     pub(super) fn on_inbound_connected(
         &mut self,
-        (number, identity, connection): (u64, MemberId, C),
-        turns: &mut Vec<SessionEvent>,
+        inbound: InboundControl<C>,
+        events: &mut Vec<SessionEvent>,
     ) {
-        self.end(turns);
+        self.end(events);
         self.close_inbound();
-        let stale = |it: &Outgoing<C>| it.identity.boot != identity.boot;
-        if self.outgoing.as_ref().is_some_and(stale) {
-            self.hang_up();
+        let is_stale =
+            |outbound: &OutboundControl<C>| outbound.identity.boot != inbound.identity.boot;
+        if self.outbound.as_ref().is_some_and(is_stale) {
+            self.close_outbound();
         }
-        self.incoming = Some(Incoming {
-            number,
-            identity,
-            connection,
-        });
-        self.try_establish(turns);
+        self.inbound = Some(inbound);
+        self.try_establish(events);
     }
 
-    /// An outgoing connection is gone.
-    pub(super) fn on_outbound_closed(&mut self, number: u64, turns: &mut Vec<SessionEvent>) {
-        if self.outgoing.as_ref().is_some_and(|it| it.number == number) {
-            self.end(turns);
-            self.outgoing = None;
+    pub(super) fn on_outbound_closed(&mut self, id: u64, events: &mut Vec<SessionEvent>) {
+        if self
+            .outbound
+            .as_ref()
+            .is_some_and(|control| control.id == id)
+        {
+            self.end(events);
+            self.outbound = None;
         }
     }
 
-    /// An incoming connection is gone.
-    pub(super) fn on_inbound_closed(&mut self, number: u64, turns: &mut Vec<SessionEvent>) {
-        if self.incoming.as_ref().is_some_and(|it| it.number == number) {
-            self.end(turns);
-            self.incoming = None;
+    pub(super) fn on_inbound_closed(&mut self, id: u64, events: &mut Vec<SessionEvent>) {
+        if self
+            .inbound
+            .as_ref()
+            .is_some_and(|control| control.id == id)
+        {
+            self.end(events);
+            self.inbound = None;
             self.early_frames.clear();
         }
     }
 
-    /// A frame came. It is lost if its connection is an earlier one, or too many wait for the session.
-    pub(super) fn on_frame(
-        &mut self,
-        number: u64,
-        frame: PeerFrame,
-        turns: &mut Vec<SessionEvent>,
-    ) {
-        if self.incoming.as_ref().is_none_or(|it| it.number != number) {
+    /// Delivers or buffers a frame. It is dropped if its connection was replaced or the buffer is
+    /// full.
+    pub(super) fn on_frame(&mut self, id: u64, frame: PeerFrame, events: &mut Vec<SessionEvent>) {
+        if self.inbound.as_ref().is_none_or(|control| control.id != id) {
             return;
         }
         if self.is_established {
-            turns.push(SessionEvent::Frame(frame));
+            events.push(SessionEvent::Frame(frame));
         } else if self.early_frames.len() < MAX_EARLY_FRAMES {
             self.early_frames.push_back(frame);
         }
     }
 
-    /// Gives up both connections.
-    pub(super) fn close(&mut self, turns: &mut Vec<SessionEvent>) {
-        self.end(turns);
-        self.hang_up();
+    /// Closes both connections.
+    pub(super) fn close(&mut self, events: &mut Vec<SessionEvent>) {
+        self.end(events);
+        self.close_outbound();
         self.close_inbound();
     }
 
-    /// Gives up the outgoing connection, since it leads to where the peer is no more.
-    pub(super) fn abandon_outbound(&mut self, turns: &mut Vec<SessionEvent>) {
-        if self.outgoing.is_some() {
-            self.end(turns);
-            self.hang_up();
+    /// Closes the outbound connection, because the peer's address has changed.
+    pub(super) fn abandon_outbound(&mut self, events: &mut Vec<SessionEvent>) {
+        if self.outbound.is_some() {
+            self.end(events);
+            self.close_outbound();
         }
     }
 
-    fn try_establish(&mut self, turns: &mut Vec<SessionEvent>) {
-        if let (Some(_), Some(incoming)) = (&self.outgoing, &self.incoming) {
+    fn try_establish(&mut self, events: &mut Vec<SessionEvent>) {
+        if let (Some(_), Some(inbound)) = (&self.outbound, &self.inbound) {
             self.is_established = true;
-            turns.push(SessionEvent::Established(incoming.identity.clone()));
-            turns.extend(self.early_frames.drain(..).map(SessionEvent::Frame));
+            events.push(SessionEvent::Established(inbound.identity.clone()));
+            events.extend(self.early_frames.drain(..).map(SessionEvent::Frame));
         }
     }
 
-    /// Ends the session, if there is one, so that neither connection is used again.
-    fn end(&mut self, turns: &mut Vec<SessionEvent>) {
+    /// Ends an established session, and closes both connections so that neither is reused.
+    fn end(&mut self, events: &mut Vec<SessionEvent>) {
         if std::mem::take(&mut self.is_established) {
-            self.hang_up();
+            self.close_outbound();
             self.close_inbound();
-            turns.push(SessionEvent::Ended);
+            events.push(SessionEvent::Ended);
         }
     }
 
-    fn hang_up(&mut self) {
-        if let Some(outgoing) = self.outgoing.take() {
-            outgoing.connection.hang_up();
+    fn close_outbound(&mut self) {
+        if let Some(outbound) = self.outbound.take() {
+            outbound.connection.disconnect();
         }
     }
 
     fn close_inbound(&mut self) {
         self.early_frames.clear();
-        if let Some(incoming) = self.incoming.take() {
-            incoming.connection.hang_up();
-        }
-    }
-}
-
-impl<C> Outgoing<C> {
-    pub(super) const fn new(
-        number: u64,
-        identity: MemberId,
-        connection: C,
-        queue: mpsc::Sender<Vec<u8>>,
-    ) -> Self {
-        Self {
-            number,
-            identity,
-            connection,
-            queue,
+        if let Some(inbound) = self.inbound.take() {
+            inbound.connection.disconnect();
         }
     }
 }

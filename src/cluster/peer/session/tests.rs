@@ -1,5 +1,5 @@
-//! Two sessions, one at each end, whose connections are dialled and lost while each end hears of it in
-//! its own time.
+//! Model test: the two ends of a session dial and lose connections, and notice it at different
+//! times.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -9,49 +9,51 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use tokio::sync::mpsc;
 
-use super::{ControlSession, Disconnect, Outgoing};
+use super::{ControlSession, Disconnect, InboundControl, OutboundControl};
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::types::{BootCounter, NodeId};
 
-/// A connection: its number, and whether it was ended.
 #[derive(Debug, Clone)]
-struct Line(u64, Rc<Cell<bool>>);
+struct FakeConnection {
+    id: u64,
+    closed: Rc<Cell<bool>>,
+}
 
-impl Disconnect for Line {
-    fn hang_up(&self) {
-        self.1.set(true);
+impl Disconnect for FakeConnection {
+    fn disconnect(&self) {
+        self.closed.set(true);
     }
 }
 
-/// What waits for the control thread of one end.
+/// An event in the queue of one end.
 #[derive(Debug)]
-enum News {
-    Reached(Line),
-    Visited(Line),
-    Lost(u64),
-    Left(u64),
+enum QueuedEvent {
+    OutboundConnected(FakeConnection),
+    InboundConnected(FakeConnection),
+    OutboundClosed(u64),
+    InboundClosed(u64),
 }
 
-/// What may happen to an end, at any time.
+/// A step of one end.
 #[derive(Debug, Clone, Copy)]
-enum Turn {
-    /// It dials, unless it has a connection that it does not know to be lost.
+enum Action {
+    /// Dial, unless the outbound connection is believed to be open.
     Dial,
-    /// It takes in what came first.
-    Take,
-    /// It notices which connections are gone.
-    Notice,
-    /// The network ends the connection that it has dialled.
+    /// Handle the oldest queued event.
+    HandleEvent,
+    /// Detect closed connections.
+    DetectClosed,
+    /// The network breaks the outbound connection.
     Break,
 }
 
 #[derive(Debug, Default)]
 struct End {
-    session: ControlSession<Line>,
-    news: VecDeque<News>,
-    /// What it has dialled, and what the other end has, as long as it does not know it to be lost.
-    dialled: Option<Line>,
-    let_in: Vec<Line>,
+    session: ControlSession<FakeConnection>,
+    events: VecDeque<QueuedEvent>,
+    /// The connections that this end believes to be open.
+    dialled: Option<FakeConnection>,
+    accepted: Vec<FakeConnection>,
     dials: u32,
 }
 
@@ -61,107 +63,122 @@ fn identity(end: usize) -> MemberId {
 }
 
 impl End {
-    /// Takes in what came first; false if nothing did.
-    fn take(&mut self, other: usize) -> bool {
-        let turns = &mut Vec::new();
-        let Some(news) = self.news.pop_front() else {
+    /// Handles the oldest queued event. Returns `false` if there is none.
+    fn handle_event(&mut self, other: usize) -> bool {
+        let output = &mut Vec::new();
+        let Some(event) = self.events.pop_front() else {
             return false;
         };
-        match news {
-            News::Reached(line) => {
+        match event {
+            QueuedEvent::OutboundConnected(connection) => {
                 let (queue, _) = mpsc::channel(1);
-                let outgoing = Outgoing::new(line.0, identity(other), line, queue);
-                self.session.on_outbound_connected(outgoing, turns);
+                let outbound = OutboundControl {
+                    id: connection.id,
+                    identity: identity(other),
+                    connection,
+                    queue,
+                };
+                self.session.on_outbound_connected(outbound, output);
             }
-            News::Visited(line) => {
-                let visitor = (line.0, identity(other), line);
-                self.session.on_inbound_connected(visitor, turns);
+            QueuedEvent::InboundConnected(connection) => {
+                let inbound = InboundControl {
+                    id: connection.id,
+                    identity: identity(other),
+                    connection,
+                };
+                self.session.on_inbound_connected(inbound, output);
             }
-            News::Lost(number) => self.session.on_outbound_closed(number, turns),
-            News::Left(number) => self.session.on_inbound_closed(number, turns),
+            QueuedEvent::OutboundClosed(id) => self.session.on_outbound_closed(id, output),
+            QueuedEvent::InboundClosed(id) => self.session.on_inbound_closed(id, output),
         }
         true
     }
 
-    /// Notices what is gone; false if nothing is.
-    fn notice(&mut self) -> bool {
-        let before = self.news.len();
-        if let Some(gone) = self.dialled.take_if(|it| it.1.get()) {
-            self.news.push_back(News::Lost(gone.0));
+    /// Queues an event for each closed connection. Returns `false` if there is none.
+    fn detect_closed(&mut self) -> bool {
+        let before = self.events.len();
+        if let Some(closed) = self.dialled.take_if(|connection| connection.closed.get()) {
+            self.events
+                .push_back(QueuedEvent::OutboundClosed(closed.id));
         }
-        let news = &mut self.news;
-        self.let_in.retain(|it| {
-            if it.1.get() {
-                news.push_back(News::Left(it.0));
-            }
-            !it.1.get()
-        });
-        news.len() > before
+        for closed in self
+            .accepted
+            .extract_if(.., |connection| connection.closed.get())
+        {
+            self.events.push_back(QueuedEvent::InboundClosed(closed.id));
+        }
+        self.events.len() > before
     }
 
-    /// The connections of its session: its own, and the other end's.
+    /// The ids of the session's outbound and inbound connections.
     fn pair(&self) -> Option<(u64, u64)> {
-        let session = Some(&self.session).filter(|it| it.is_established())?;
-        let (outgoing, incoming) = (session.outgoing.as_ref()?, session.incoming.as_ref()?);
-        Some((outgoing.number, incoming.number))
+        let session = Some(&self.session).filter(|session| session.is_established())?;
+        let (outbound, inbound) = (session.outbound.as_ref()?, session.inbound.as_ref()?);
+        Some((outbound.id, inbound.id))
     }
 }
 
-fn dial(ends: &mut [End; 2], from: usize, number: u64) {
+fn dial(ends: &mut [End; 2], from: usize, id: u64) {
     if ends[from].dialled.is_some() {
         return;
     }
-    let line = Line(number, Rc::default());
+    let connection = FakeConnection {
+        id,
+        closed: Rc::default(),
+    };
     ends[from].dials += 1;
-    ends[from].dialled = Some(line.clone());
-    ends[from].news.push_back(News::Reached(line.clone()));
-    ends[1 - from].let_in.push(line.clone());
-    ends[1 - from].news.push_back(News::Visited(line));
+    ends[from].dialled = Some(connection.clone());
+    ends[from]
+        .events
+        .push_back(QueuedEvent::OutboundConnected(connection.clone()));
+    ends[1 - from].accepted.push(connection.clone());
+    ends[1 - from]
+        .events
+        .push_back(QueuedEvent::InboundConnected(connection));
 }
 
-fn happen(ends: &mut [End; 2], at: usize, turn: Turn, number: u64) {
-    match turn {
-        Turn::Dial => dial(ends, at, number),
-        Turn::Take => drop(ends[at].take(1 - at)),
-        Turn::Notice => drop(ends[at].notice()),
-        Turn::Break => ends[at].dialled.iter().for_each(Disconnect::hang_up),
+fn perform(ends: &mut [End; 2], at: usize, action: Action, id: u64) {
+    match action {
+        Action::Dial => dial(ends, at, id),
+        Action::HandleEvent => drop(ends[at].handle_event(1 - at)),
+        Action::DetectClosed => drop(ends[at].detect_closed()),
+        Action::Break => ends[at].dialled.iter().for_each(Disconnect::disconnect),
     }
 }
 
-fn turn() -> impl Strategy<Value = (usize, Turn)> {
-    let turns = [
-        Turn::Dial,
-        Turn::Take,
-        Turn::Take,
-        Turn::Notice,
-        Turn::Break,
+fn action() -> impl Strategy<Value = (usize, Action)> {
+    let actions = [
+        Action::Dial,
+        Action::HandleEvent,
+        Action::HandleEvent,
+        Action::DetectClosed,
+        Action::Break,
     ];
-    (0..2_usize, prop::sample::select(turns.to_vec()))
+    (0..2_usize, prop::sample::select(actions.to_vec()))
 }
 
 proptest! {
     #[test]
-    fn both_ends_come_to_the_same_session_whatever_was_lost(before in vec(turn(), 0..80)) {
+    fn both_ends_converge_on_one_session(before in vec(action(), 0..80)) {
         let mut ends = [End::default(), End::default()];
-        let mut numbers = 1..;
-        for (at, turn) in before {
-            happen(&mut ends, at, turn, numbers.next().unwrap());
+        let mut ids = 1..;
+        for (at, action) in before {
+            perform(&mut ends, at, action, ids.next().unwrap());
         }
-        // From here on nothing is lost but by the ends themselves, and who dials anew has waited for
-        // what was on its way.
+        // From here on the network breaks nothing, and each end drains its queue before it redials.
         for end in &mut ends {
             end.dials = 0;
         }
         loop {
-            while (0..2).any(|at| ends[at].take(1 - at) || ends[at].notice()) {}
-            if ends.iter().all(|it| it.dialled.is_some()) {
+            while (0..2).any(|at| ends[at].handle_event(1 - at) || ends[at].detect_closed()) {}
+            if ends.iter().all(|end| end.dialled.is_some()) {
                 break;
             }
-            (0..2).for_each(|from| dial(&mut ends, from, numbers.next().unwrap()));
-            prop_assert!(ends.iter().all(|it| it.dials <= 1), "they go on dialling: {ends:?}");
+            (0..2).for_each(|from| dial(&mut ends, from, ids.next().unwrap()));
+            prop_assert!(ends.iter().all(|end| end.dials <= 1), "the ends keep redialling: {ends:?}");
         }
         let (one, other) = (ends[0].pair(), ends[1].pair());
         prop_assert!(one.is_some(), "no session: {ends:?}");
-        prop_assert_eq!(one, other.map(|(outgoing, incoming)| (incoming, outgoing)));
+        prop_assert_eq!(one, other.map(|(outbound, inbound)| (inbound, outbound)));
     }
 }

@@ -1,4 +1,4 @@
-//! How a node without a cluster learns of one.
+//! Joining a cluster through seeds.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn joiner(id: u128) -> JoiningNode {
 }
 
 #[tokio::test]
-async fn the_first_seed_that_answers_tells_all() {
+async fn the_first_responding_seed_supplies_the_cluster_identity() {
     let authority = CertificateAuthority::create("test").unwrap();
     let one = TestNode::start(&authority, 1);
     let (_, port) = one.address.host_and_port();
@@ -36,12 +36,15 @@ async fn the_first_seed_that_answers_tells_all() {
     let joined = joined.await.unwrap();
     assert_eq!(joined.cluster, CLUSTER);
     assert_eq!(joined.seed, one.identity());
-    let shown = format!("{:?}", joined.cluster);
-    assert!(!shown.contains("48, 49"), "the secret is shown: {shown}");
+    let debug = format!("{:?}", joined.cluster);
+    assert!(
+        !debug.contains("the secret is printed: {debug}"),
+        "the secret is shown: {debug}"
+    );
 }
 
 #[tokio::test]
-async fn who_may_not_join_is_told_why_at_once() {
+async fn a_rejected_join_fails_immediately_with_the_reason() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut roster = Roster::default();
     let removed = RosterEntry {
@@ -58,34 +61,34 @@ async fn who_may_not_join_is_told_why_at_once() {
     roster.merge(removed).unwrap();
     let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
     let seeds = [one.address.clone()];
-    let patience = Duration::from_secs(60);
+    let timeout = Duration::from_secs(60);
     let node = credentials(&authority, Role::Node, &name(2));
-    for (id, told) in [
+    for (id, expected) in [
         (2, "was removed"),
-        (1, "on a copy of the same data directory"),
+        (1, "from a copy of the same data directory"),
     ] {
-        let joined = join(&seeds, &node, &joiner(id), patience).await;
+        let joined = join(&seeds, &node, &joiner(id), timeout).await;
         match joined {
-            Err(JoinError::Rejected { refusal, .. }) => {
-                assert!(refusal.to_string().contains(told), "{refusal}");
+            Err(JoinError::Rejected { reason, .. }) => {
+                assert!(reason.to_string().contains(expected), "{reason}");
             }
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(one.refused(RejectionKind::Identity).await, 2);
-    let none = join(&[], &node, &joiner(3), patience).await;
+    assert_eq!(one.rejections(RejectionKind::Identity).await, 2);
+    let none = join(&[], &node, &joiner(3), timeout).await;
     assert!(matches!(none, Err(JoinError::NoSeeds)), "{none:?}");
-    // A client's certificate opens no door, however often it is shown.
+    // A client certificate is never accepted.
     let client = credentials(&authority, Role::Client, "c");
     let joined = join(&seeds, &client, &joiner(3), Duration::ZERO).await;
     let Err(error @ JoinError::Unreachable { .. }) = joined else {
         panic!("{joined:?}");
     };
-    assert!(error.to_string().contains("are they started and reachable"));
+    assert!(error.to_string().contains("running and reachable"));
 }
 
 #[tokio::test]
-async fn who_has_a_certificate_of_another_authority_is_told_so_whoever_else_is_silent() {
+async fn a_certificate_error_is_reported_in_preference_to_a_timeout() {
     let one = TestNode::start(&CertificateAuthority::create("test").unwrap(), 1);
     let other = CertificateAuthority::create("test").unwrap();
     let seeds = [one.address.clone(), free_address()];
@@ -98,6 +101,6 @@ async fn who_has_a_certificate_of_another_authority_is_told_so_whoever_else_is_s
         matches!(last, PeerDialError::ConnectionFailed { .. }),
         "{last:?}"
     );
-    let told = last.to_string();
-    assert!(told.ends_with("at 127.0.0.1 failed"), "{told}");
+    let message = last.to_string();
+    assert!(message.ends_with("at 127.0.0.1 failed"), "{message}");
 }

@@ -1,9 +1,9 @@
-//! Nodes over real connections on loopback: who finds whom, who is let in, what comes over.
+//! Tests with real QUIC connections on loopback.
 
-mod bulk;
+mod admission;
 mod joining;
-mod refusals;
 mod sessions;
+mod snapshots;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(crate) const CLUSTER: ClusterIdentity = ClusterIdentity {
 
 type Command = Box<dyn FnOnce(&mut PeerNetwork) + Send>;
 
-/// A node whose control thread is a task that passes on what happens.
+/// A peer network with its listener. A task drives it and forwards its events to the test.
 pub(crate) struct TestNode {
     pub(crate) id: NodeId,
     boot: u64,
@@ -47,19 +47,19 @@ pub(crate) fn credentials(authority: &CertificateAuthority, role: Role, name: &s
     Credentials::issued(authority, &issued).unwrap()
 }
 
-/// The name in the certificate of each test node.
+/// The certificate name of test node `id`.
 pub(crate) fn name(id: u128) -> String {
     format!("node-{id}")
 }
 
-/// An address on loopback that was free a moment ago.
+/// A loopback address that was free a moment ago.
 pub(crate) fn free_address() -> Address {
     let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
     Address::new(&socket.local_addr().unwrap().to_string()).unwrap()
 }
 
 impl TestNode {
-    fn start(authority: &CertificateAuthority, id: u128) -> Self {
+    pub(super) fn start(authority: &CertificateAuthority, id: u128) -> Self {
         Self::start_at(authority, (id, 1), &free_address(), Roster::default())
     }
 
@@ -72,7 +72,7 @@ impl TestNode {
         Self::start_in(CLUSTER, authority, (id, boot), address, roster)
     }
 
-    /// A node of some cluster.
+    /// Starts a member of `cluster`.
     pub(crate) fn start_in(
         cluster: ClusterIdentity,
         authority: &CertificateAuthority,
@@ -82,13 +82,13 @@ impl TestNode {
     ) -> Self {
         let credentials = credentials(authority, Role::Node, &name(id));
         let identity = MemberId::new(NodeId(id), address.clone(), BootCounter(boot));
-        let own = LocalPeer {
+        let local = LocalPeer {
             cluster,
             identity,
             source_ip: None,
             max_in_flight: 100,
         };
-        let net = PeerNetwork::new(own, roster, &credentials).unwrap();
+        let net = PeerNetwork::new(local, roster, &credentials).unwrap();
         let server = Server::new(
             Arc::new(FakeBackend::default()),
             ServerLimits::default(),
@@ -102,9 +102,9 @@ impl TestNode {
         let endpoint = setup.endpoint(socket).unwrap();
         let serving = Arc::clone(&server).serve_quic(endpoint);
         let mut running = vec![tokio::spawn(async move { drop(serving.await) })];
-        let (tell, events) = mpsc::channel(1);
-        let (commands, told) = mpsc::channel(1);
-        running.push(tokio::spawn(control(net, tell, told)));
+        let (events_tx, events) = mpsc::channel(1);
+        let (commands, commands_rx) = mpsc::channel(1);
+        running.push(tokio::spawn(drive(net, events_tx, commands_rx)));
         Self {
             id: NodeId(id),
             boot,
@@ -120,30 +120,30 @@ impl TestNode {
         MemberId::new(self.id, self.address.clone(), BootCounter(self.boot))
     }
 
-    /// Has the control task do something.
+    /// Runs `command` on the task that owns the network.
     pub(crate) async fn tell<T: Send + 'static>(
         &mut self,
         command: impl FnOnce(&mut PeerNetwork) -> T + Send + 'static,
     ) -> T {
-        let (answer, mut answered) = mpsc::channel(1);
+        let (result_tx, mut result_rx) = mpsc::channel(1);
         let command: Command = Box::new(move |net| {
-            assert!(answer.try_send(command(net)).is_ok());
+            assert!(result_tx.try_send(command(net)).is_ok());
         });
         self.commands.send(command).await.ok().unwrap();
-        answered.recv().await.unwrap()
+        result_rx.recv().await.unwrap()
     }
 
-    async fn knows(&mut self, others: &[&Self]) {
+    async fn set_targets(&mut self, others: &[&Self]) {
         let targets = others
             .iter()
-            .map(|it| (it.id, it.address.clone()))
+            .map(|other| (other.id, other.address.clone()))
             .collect();
         self.tell(|net| net.set_targets(targets)).await;
     }
 
-    /// How many it has refused for this reason.
-    async fn refused(&mut self, why: RejectionKind) -> u64 {
-        self.tell(move |net| net.admission.counters.count(why))
+    /// The number of rejections of this kind.
+    async fn rejections(&mut self, kind: RejectionKind) -> u64 {
+        self.tell(move |net| net.admission().counters().count(kind))
             .await
     }
 
@@ -151,29 +151,30 @@ impl TestNode {
         self.events.recv().await.unwrap()
     }
 
-    /// The next event that is not gossip's, in words.
-    async fn heard(&mut self) -> String {
+    /// Waits for the next event and describes it.
+    pub(super) async fn describe_next(&mut self) -> String {
         match self.event().await {
             PeerEvent::Connected { peer, .. } => format!("connected {}", { peer.node.0 }),
-            PeerEvent::Disconnected { peer } => format!("lost {}", { peer.0 }),
-            PeerEvent::Frame { from, frame, .. } => format!("{} says {frame:?}", { from.0 }),
-            PeerEvent::Datagram { from, bytes } => format!("{} gossips {bytes:?}", { from.0 }),
+            PeerEvent::Disconnected { peer } => format!("disconnected {}", { peer.0 }),
+            PeerEvent::Frame { from, frame, .. } => format!("{} sent {frame:?}", { from.0 }),
+            PeerEvent::Datagram { from, bytes } => {
+                format!("{} sent datagram {bytes:?}", { from.0 })
+            }
             PeerEvent::SnapshotRequested { from, request, .. } => {
-                format!("{} wants {request:?}", { from.0 })
+                format!("{} requested {request:?}", { from.0 })
             }
             PeerEvent::Rejected {
                 peer,
-                reason: refusal,
+                reason,
                 by_peer,
-            } => format!("refused {} {by_peer} {refusal}", { peer.0 }),
-            PeerEvent::RejectedBySeed {
-                seed,
-                reason: refusal,
-            } => format!("refused at {seed}: {refusal}"),
+            } => format!("rejected {} {by_peer} {reason}", { peer.0 }),
+            PeerEvent::RejectedBySeed { seed, reason } => {
+                format!("rejected by seed {seed}: {reason}")
+            }
         }
     }
 
-    /// Ends the node; its address is free then.
+    /// Stops the node and waits until its address is free.
     async fn stop(mut self) {
         self.server.shutdown(Duration::ZERO);
         drop(self.commands);
@@ -181,50 +182,50 @@ impl TestNode {
         for task in self.running.drain(..) {
             task.await.unwrap();
         }
-        // The endpoint gives its socket back a moment later.
+        // The endpoint releases its socket asynchronously.
         while bind(self.address.as_str().parse().unwrap(), 1).is_err() {
             tokio::task::yield_now().await;
         }
     }
 }
 
-async fn control(
+async fn drive(
     mut net: PeerNetwork,
-    tell: mpsc::Sender<PeerEvent>,
-    mut told: mpsc::Receiver<Command>,
+    events_tx: mpsc::Sender<PeerEvent>,
+    mut commands_rx: mpsc::Receiver<Command>,
 ) {
     loop {
         tokio::select! {
             biased;
-            command = told.recv() => match command {
+            command = commands_rx.recv() => match command {
                 Some(command) => command(&mut net),
                 None => return,
             },
-            // Nothing is read while the test does not listen.
-            place = tell.reserve() => {
-                let Ok(place) = place else {
+            // Read nothing while the test is not consuming events.
+            permit = events_tx.reserve() => {
+                let Ok(permit) = permit else {
                     return;
                 };
                 tokio::select! {
                     biased;
-                    command = told.recv() => match command {
+                    command = commands_rx.recv() => match command {
                         Some(command) => command(&mut net),
                         None => return,
                     },
-                    event = net.next() => place.send(event),
+                    event = net.next() => permit.send(event),
                 }
             }
         }
     }
 }
 
-/// Two nodes in session.
+/// Starts nodes 1 and 2 and waits for their session.
 pub(crate) async fn couple(authority: &CertificateAuthority) -> (TestNode, TestNode) {
     let mut one = TestNode::start(authority, 1);
     let mut two = TestNode::start(authority, 2);
-    one.knows(&[&two]).await;
-    two.knows(&[&one]).await;
-    let heard = tokio::join!(one.heard(), two.heard());
-    assert_eq!(heard, ("connected 2".to_owned(), "connected 1".to_owned()));
+    one.set_targets(&[&two]).await;
+    two.set_targets(&[&one]).await;
+    let events = tokio::join!(one.describe_next(), two.describe_next());
+    assert_eq!(events, ("connected 2".to_owned(), "connected 1".to_owned()));
     (one, two)
 }

@@ -1,4 +1,4 @@
-//! Bulk streams: chunks come over whole and in order, and a transfer that is cut off says so.
+//! Snapshot streams: ordering, and detection of aborted transfers.
 
 use super::{PeerEvent, TestNode, couple};
 use crate::cluster::peer::snapshot::SnapshotClient;
@@ -7,7 +7,7 @@ use crate::protocol::snapshot::{SnapshotChunk, SnapshotRequest, WireRow};
 use crate::transport::certs::CertificateAuthority;
 use crate::types::NodeId;
 
-async fn asked(node: &mut TestNode) -> (SnapshotRequest, ChunkWriter) {
+async fn next_request(node: &mut TestNode) -> (SnapshotRequest, ChunkWriter) {
     match node.event().await {
         PeerEvent::SnapshotRequested {
             from,
@@ -21,19 +21,19 @@ async fn asked(node: &mut TestNode) -> (SnapshotRequest, ChunkWriter) {
     }
 }
 
-async fn fetcher(node: &mut TestNode) -> SnapshotClient {
+async fn snapshot_client(node: &mut TestNode) -> SnapshotClient {
     node.tell(|net| net.snapshot_client()).await
 }
 
 #[tokio::test]
-async fn megabytes_come_over_whole_and_in_order_several_at_once() {
+async fn concurrent_large_transfers_arrive_complete_and_in_order() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = couple(&authority).await;
-    let fetcher = fetcher(&mut two).await;
-    let giving = async {
+    let client = snapshot_client(&mut two).await;
+    let sending = async {
         let mut tasks = Vec::new();
         for _ in 0..3 {
-            let (request, mut chunks) = asked(&mut one).await;
+            let (request, mut chunks) = next_request(&mut one).await;
             assert_eq!(request, SnapshotRequest::Policies);
             tasks.push(tokio::spawn(async move {
                 for slot in 0..8 {
@@ -53,9 +53,9 @@ async fn megabytes_come_over_whole_and_in_order_several_at_once() {
             task.await.unwrap();
         }
     };
-    let take = || async {
+    let receive = || async {
         let request = SnapshotRequest::Policies;
-        let mut reader = fetcher.fetch(NodeId(1), &request).await.unwrap();
+        let mut reader = client.fetch(NodeId(1), &request).await.unwrap();
         for expected in 0..8 {
             match reader.next().await.unwrap() {
                 Some(SnapshotChunk::Rows { slot, rows }) => {
@@ -70,44 +70,44 @@ async fn megabytes_come_over_whole_and_in_order_several_at_once() {
         assert_eq!(reader.next().await.unwrap(), None);
         assert!(reader.received_bytes() > 8_000_000);
     };
-    tokio::join!(giving, take(), take(), take());
+    tokio::join!(sending, receive(), receive(), receive());
 }
 
 #[tokio::test]
-async fn a_transfer_that_is_dropped_is_cut_off() {
+async fn dropping_the_writer_interrupts_the_transfer() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (mut one, mut two) = couple(&authority).await;
-    let fetcher = fetcher(&mut two).await;
-    let giving = async {
-        let (_, mut chunks) = asked(&mut one).await;
+    let client = snapshot_client(&mut two).await;
+    let sending = async {
+        let (_, mut chunks) = next_request(&mut one).await;
         chunks
             .send(&SnapshotChunk::Policies(b"half"))
             .await
             .unwrap();
         drop(chunks);
     };
-    let taking = async {
-        let mut reader = fetcher
+    let receiving = async {
+        let mut reader = client
             .fetch(NodeId(1), &SnapshotRequest::Policies)
             .await
             .unwrap();
         loop {
             match reader.next().await {
                 Ok(Some(chunk)) => assert_eq!(chunk, SnapshotChunk::Policies(b"half")),
-                Ok(None) => panic!("it looks whole"),
+                Ok(None) => panic!("the transfer looks complete"),
                 Err(error) => break error,
             }
         }
     };
-    let (error, ()) = tokio::join!(taking, giving);
+    let (error, ()) = tokio::join!(receiving, sending);
     assert!(
         matches!(error, SnapshotStreamError::Interrupted),
         "{error:?}"
     );
 
-    let nobody = fetcher.fetch(NodeId(9), &SnapshotRequest::Policies).await;
+    let unknown = client.fetch(NodeId(9), &SnapshotRequest::Policies).await;
     assert!(matches!(
-        nobody,
+        unknown,
         Err(SnapshotStreamError::UnknownAddress { .. })
     ));
 }

@@ -1,0 +1,404 @@
+//! Peers that must be rejected: untrusted certificates, wrong roles, other clusters and false
+//! identities.
+
+use std::net::SocketAddr;
+
+use super::{CLUSTER, PeerNetwork, TestNode, couple, credentials, free_address, name};
+use crate::cluster::gossip::identity::{Address, MemberId};
+use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::cluster::peer::ClusterIdentity;
+use crate::cluster::peer::admission::MAX_CLONE_ATTEMPTS;
+use crate::cluster::peer::dial::{Handshaker, PeerDialError, PeerHandshake};
+use crate::cluster::peer::frame::PeerFrame;
+use crate::cluster::peer::rejections::RejectionKind;
+use crate::protocol::frame::encode;
+use crate::protocol::hello::VERSIONS;
+use crate::protocol::peer::{ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection};
+use crate::transport::Role;
+use crate::transport::certs::CertificateAuthority;
+use crate::transport::endpoint::{ServerEndpointConfig, bind};
+use crate::transport::tls::ClientAuth;
+use crate::types::{BootCounter, MonoTime, NodeId, SLOT_COUNT};
+
+fn hello(node: u128, boot: u64, address: &Address) -> PeerHello {
+    PeerHello {
+        oldest: VERSIONS.0,
+        newest: VERSIONS.1,
+        cluster: CLUSTER.cluster,
+        slot_count: SLOT_COUNT,
+        node,
+        boot,
+        address: address.as_str().to_owned(),
+        agent: "test".to_owned(),
+        kind: ConnectionKind::Control,
+    }
+}
+
+fn entry(node: u128, boot: u64, status: MemberStatus) -> RosterEntry {
+    RosterEntry {
+        node: NodeId(node),
+        boot: BootCounter(boot),
+        revision: 1,
+        status,
+        weight: 1,
+        policy_hash: 0,
+        addresses: vec![Address::new("somewhere:7400").unwrap()],
+        certificate: name(node),
+        zone: String::new(),
+    }
+}
+
+fn socket(node: &TestNode) -> SocketAddr {
+    node.address.as_str().parse().unwrap()
+}
+
+async fn connect(
+    dialer: &Handshaker,
+    node: &TestNode,
+    hello: PeerHello,
+) -> Result<PeerHandshake, PeerDialError> {
+    dialer.connect(&node.address, socket(node), &hello).await
+}
+
+async fn expect_rejection(
+    dialer: &Handshaker,
+    node: &TestNode,
+    hello: &PeerHello,
+) -> PeerRejection {
+    match dialer.connect(&node.address, socket(node), hello).await {
+        Err(PeerDialError::RejectedByPeer { reason, .. }) => reason,
+        other => panic!("{hello:?}: {other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let mut roster = Roster::default();
+    for known in [
+        entry(2, 5, MemberStatus::Active),
+        entry(3, 1, MemberStatus::Removed),
+    ] {
+        roster.merge(known).unwrap();
+    }
+    let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
+    let dialer = |id| Handshaker::new(&credentials(&authority, Role::Node, &name(id))).unwrap();
+    let at = free_address();
+    let mut other_cluster = hello(2, 5, &at);
+    other_cluster.cluster = 78;
+    let mut no_cluster = hello(2, 5, &at);
+    no_cluster.cluster = 0;
+    let mut other_slots = hello(2, 5, &at);
+    other_slots.slot_count = 16;
+    let mut too_new = hello(2, 5, &at);
+    too_new.oldest = 9;
+    too_new.newest = 9;
+    let mut nowhere = hello(2, 5, &at);
+    nowhere.address = "nowhere".to_owned();
+    let cases = [
+        (2, other_cluster, "is of cluster 0000"),
+        (2, no_cluster, "is of cluster 0000"),
+        (2, other_slots, "has 4096 slots"),
+        (2, too_new, "upgrade the older one"),
+        (2, nowhere, "host:port"),
+        (2, hello(2, 4, &at), "is a stale copy"),
+        (3, hello(3, 9, &at), "removed from the cluster"),
+        (3, hello(2, 5, &at), "is bound to the certificate `node-2`"),
+        (1, hello(1, 1, &at), "keep that one; stop the one at"),
+        // This node itself, before a restart.
+        (1, hello(1, 0, &one.address), "is this one"),
+    ];
+    for (certificate, hello, expected) in cases {
+        let rejection = expect_rejection(&dialer(certificate), &one, &hello).await;
+        assert!(
+            rejection.to_string().contains(expected),
+            "{expected}: {rejection}"
+        );
+    }
+    for (kind, count) in [
+        (RejectionKind::Cluster, 3),
+        (RejectionKind::Version, 1),
+        (RejectionKind::Malformed, 1),
+        (RejectionKind::Identity, 5),
+    ] {
+        assert_eq!(one.rejections(kind).await, count, "{kind:?}");
+    }
+    assert_eq!(one.tell(|net| net.rejected_count()).await, 10);
+    assert_eq!(one.tell(|net| net.connected().count()).await, 0);
+    // A valid identity is admitted.
+    let handshake = connect(&dialer(2), &one, hello(2, 6, &at)).await;
+    let welcome = handshake.unwrap().welcome;
+    assert_eq!((welcome.node, welcome.key_secret), (1, None));
+}
+
+#[tokio::test]
+async fn a_clone_is_rejected_while_the_original_is_connected() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (one, mut two) = couple(&authority).await;
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(2))).unwrap();
+    let second = hello(2, 1, &free_address());
+    let rejection = expect_rejection(&dialer, &one, &second).await.to_string();
+    assert!(
+        rejection.contains("keep that one; stop the one at"),
+        "{rejection}"
+    );
+    let foreign = Handshaker::new(&credentials(&authority, Role::Node, &name(3))).unwrap();
+    let rejection = expect_rejection(&foreign, &one, &hello(2, 2, &two.address)).await;
+    assert!(
+        rejection.to_string().contains("certificate `node-2`"),
+        "{rejection}"
+    );
+    // The original's session is unaffected.
+    let frame = PeerFrame::RosterDigest(1);
+    assert!(two.tell(move |net| net.send(NodeId(1), &frame)).await);
+}
+
+#[tokio::test]
+async fn a_clone_with_another_certificate_is_evicted_once_the_original_is_provably_alive() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (mut one, two) = couple(&authority).await;
+    let mut roster = Roster::default();
+    roster.merge(entry(2, 1, MemberStatus::Active)).unwrap();
+    one.tell(move |net| net.set_roster(roster)).await;
+    let elsewhere = free_address();
+    let clone = MemberId::new(NodeId(2), elsewhere.clone(), BootCounter(2));
+    // The clone has connected once per second for 40 seconds.
+    let now = crate::engine::clock::mono_now().as_ns();
+    let check_attempts = move |net: &mut PeerNetwork| -> Vec<bool> {
+        let ago = (1..=40).rev();
+        let times = ago.map(|s| MonoTime::from_ns(now.saturating_sub(s * 1_000_000_000)));
+        times
+            .map(|at| {
+                net.admission()
+                    .confirm_clone(&clone, &name(2), at)
+                    .is_some()
+            })
+            .collect()
+    };
+    // During the first 10 seconds the original might be dead.
+    let expected: Vec<bool> = (0..40).map(|s| s >= 10).collect();
+    assert_eq!(one.tell(check_attempts).await, expected);
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(3))).unwrap();
+    let rejection = expect_rejection(&dialer, &one, &hello(2, 2, &elsewhere)).await;
+    assert!(
+        matches!(rejection, PeerRejection::StaleDataDir { .. }),
+        "{rejection}"
+    );
+    // At the original's address it can only be the original, with the wrong certificate.
+    let rejection = expect_rejection(&dialer, &one, &hello(2, 2, &two.address)).await;
+    assert!(
+        matches!(rejection, PeerRejection::NotAdmitted { .. }),
+        "{rejection}"
+    );
+}
+
+#[tokio::test]
+async fn an_evicted_node_does_not_evict_its_clone() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let mut one = TestNode::start(&authority, 1);
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(1))).unwrap();
+    let clone = hello(1, 2, &free_address());
+    let rejection = expect_rejection(&dialer, &one, &clone).await;
+    assert!(
+        matches!(rejection, PeerRejection::StaleDataDir { .. }),
+        "{rejection}"
+    );
+    one.tell(|net| net.mark_evicted()).await;
+    let rejection = expect_rejection(&dialer, &one, &clone).await;
+    assert_eq!(rejection, PeerRejection::DuplicateNodeId);
+}
+
+#[tokio::test]
+async fn two_clones_that_dial_each_other_at_once_do_not_both_get_evicted() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let mut one = TestNode::start(&authority, 1);
+    let same = credentials(&authority, Role::Node, &name(1));
+    let at = free_address();
+    let socket = bind(at.as_str().parse().unwrap(), 1).unwrap().remove(0);
+    let setup = ServerEndpointConfig::new(&same, ClientAuth::Optional).unwrap();
+    let clone = setup.endpoint(socket).unwrap();
+    let dialer = Handshaker::new(&same).unwrap();
+    let clone_hello = hello(1, 2, &at);
+    let seeds = vec![at.clone()];
+    one.tell(|net| net.set_seeds(seeds)).await;
+    let (mut send, _hello, _connection) = loop {
+        let connection = clone.accept().await.unwrap().await.unwrap();
+        let (send, hello) = connection.accept_bi().await.unwrap();
+        // Node 1's hello is pending when the clone dials it.
+        let rejection = expect_rejection(&dialer, &one, &clone_hello).await;
+        // On a very slow machine node 1 may have timed out. It then dials again.
+        if connection.close_reason().is_none() {
+            assert_eq!(rejection, PeerRejection::DuplicateNodeId);
+            break (send, hello, connection);
+        }
+    };
+
+    let response: PeerHelloResponse = Err(PeerRejection::StaleDataDir {
+        reason: "copied".to_owned(),
+    });
+    let mut frame = Vec::new();
+    encode(&response, &mut frame).unwrap();
+    send.write_all(&frame).await.unwrap();
+    assert_eq!(
+        one.describe_next().await,
+        format!("rejected by seed {at}: copied")
+    );
+    // The controller has not handled the eviction yet.
+    let rejection = expect_rejection(&dialer, &one, &clone_hello).await;
+    assert_eq!(rejection, PeerRejection::DuplicateNodeId);
+}
+
+#[tokio::test]
+async fn a_newer_clone_is_evicted_only_if_the_cluster_does_not_admit_it() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let mut roster = Roster::default();
+    roster.merge(entry(2, 1, MemberStatus::Active)).unwrap();
+    let one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(1))).unwrap();
+    let elsewhere = free_address();
+    let rejection = expect_rejection(&dialer, &one, &hello(1, 1, &elsewhere)).await;
+    assert!(
+        matches!(rejection, PeerRejection::StaleDataDir { .. }),
+        "{rejection}"
+    );
+    let later = hello(1, 2, &elsewhere);
+    for _ in 0..MAX_CLONE_ATTEMPTS {
+        let rejection = expect_rejection(&dialer, &one, &later).await;
+        assert_eq!(rejection, PeerRejection::DuplicateNodeId);
+    }
+    // If the cluster had admitted the clone, it would have evicted this node by now.
+    let rejection = expect_rejection(&dialer, &one, &later).await;
+    assert!(
+        matches!(rejection, PeerRejection::StaleDataDir { .. }),
+        "{rejection}"
+    );
+    // Another clone gets its own attempts.
+    let next = Handshaker::new(&credentials(&authority, Role::Node, &name(1))).unwrap();
+    let rejection = expect_rejection(&next, &one, &later).await;
+    assert_eq!(rejection, PeerRejection::DuplicateNodeId);
+}
+
+#[tokio::test]
+async fn a_node_that_has_shut_down_ends_its_sessions_and_admits_nobody() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (mut one, _two) = couple(&authority).await;
+    one.tell(PeerNetwork::shut_down).await;
+    assert_eq!(one.describe_next().await, "disconnected 2");
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(3))).unwrap();
+    let error = connect(&dialer, &one, hello(3, 1, &free_address())).await;
+    assert!(
+        matches!(error, Err(PeerDialError::ConnectionFailed { .. })),
+        "{error:?}"
+    );
+}
+
+#[tokio::test]
+async fn untrusted_certificates_and_other_roles_are_rejected() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let foreign = CertificateAuthority::create("test").unwrap();
+    let mut one = TestNode::start(&authority, 1);
+    let at = free_address();
+    for role in [Role::Client, Role::Admin] {
+        let dialer = Handshaker::new(&credentials(&authority, role, "c")).unwrap();
+        let error = connect(&dialer, &one, hello(2, 1, &at)).await.unwrap_err();
+        assert!(
+            matches!(error, PeerDialError::ConnectionFailed { .. }),
+            "{error:?}"
+        );
+    }
+    let anonymous = crate::transport::tls::Credentials::anonymous(&authority).unwrap();
+    let dialer = Handshaker::new(&anonymous).unwrap();
+    assert!(connect(&dialer, &one, hello(2, 1, &at)).await.is_err());
+    assert_eq!(one.rejections(RejectionKind::Role).await, 3);
+
+    // Neither side trusts the other's CA.
+    let dialer = Handshaker::new(&credentials(&foreign, Role::Node, &name(2))).unwrap();
+    assert!(connect(&dialer, &one, hello(2, 1, &at)).await.is_err());
+    while one.rejections(RejectionKind::Handshake).await == 0 {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(one.tell(|net| net.connected().count()).await, 0);
+}
+
+#[tokio::test]
+async fn the_dialler_verifies_the_responding_node() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    // First node 3 responds at node 2's address, then a stale incarnation of node 2.
+    let three = TestNode::start(&authority, 3);
+    let mut roster = Roster::default();
+    roster.merge(entry(2, 5, MemberStatus::Active)).unwrap();
+    let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
+    let old = TestNode::start(&authority, 2);
+    let targets = vec![(NodeId(2), three.address.clone())];
+    one.tell(|net| net.set_targets(targets)).await;
+    one.set_targets(&[&old]).await;
+    let rejection = one.describe_next().await;
+    assert!(rejection.starts_with("rejected 2 false"), "{rejection}");
+    assert!(rejection.contains("has boot counter 1, but was already seen with 5"));
+    assert_eq!(one.tell(|net| net.connected().count()).await, 0);
+}
+
+#[tokio::test]
+async fn a_seed_of_another_cluster_is_reported_once() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let mut seed = TestNode::start(&authority, 1);
+    let other = ClusterIdentity {
+        cluster: 78,
+        ..CLUSTER
+    };
+    let start = |id| {
+        let at = free_address();
+        TestNode::start_in(other, &authority, (id, 1), &at, Roster::default())
+    };
+    let (mut two, mut three) = (start(2), start(3));
+    let seeds = vec![seed.address.clone()];
+    two.tell(|net| net.set_seeds(seeds)).await;
+    let rejection = two.describe_next().await;
+    assert!(rejection.starts_with(&format!("rejected by seed {}", seed.address)));
+    assert!(rejection.contains("correct the addresses in [cluster] join"));
+    while seed.rejections(RejectionKind::Cluster).await < 3 {
+        tokio::task::yield_now().await;
+    }
+    three.set_targets(&[&two]).await;
+    assert_eq!(two.describe_next().await, "connected 3");
+}
+
+#[tokio::test]
+async fn an_unconfirmed_connection_does_not_disturb_the_session() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (mut one, mut two) = couple(&authority).await;
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(1))).unwrap();
+    // Simulates node 1 dialling a wiped node whose address node 2 has taken over.
+    let handshake = connect(&dialer, &two, hello(1, 1, &one.address)).await;
+    assert_eq!(handshake.unwrap().welcome.node, 2);
+    let frame = PeerFrame::RosterDigest(1);
+    assert!(one.tell(move |net| net.send(NodeId(2), &frame)).await);
+    assert_eq!(two.describe_next().await, "1 sent RosterDigest(1)");
+}
+
+#[tokio::test]
+async fn a_malformed_frame_closes_only_its_connection() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (mut one, two) = couple(&authority).await;
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(3))).unwrap();
+    let at = free_address();
+    let garbage: [&[u8]; 4] = [
+        &[0xff; 4],
+        &[1, 0, 0, 0, 0xff],
+        &[3, 0, 0, 0, 2, 1, 1],
+        &[0, 0, 0, 0],
+    ];
+    for (n, bytes) in (1..).zip(garbage) {
+        let mut handshake = connect(&dialer, &one, hello(3, n, &at)).await.unwrap();
+        // The last case is sent in place of the confirmation.
+        if !bytes.ends_with(&[0; 4]) {
+            handshake.confirm().await;
+        }
+        handshake.send.write_all(bytes).await.unwrap();
+        let reason = handshake.connection.closed().await.to_string();
+        assert!(reason.contains("not a frame of this protocol"), "{reason}");
+        assert_eq!(one.rejections(RejectionKind::Malformed).await, n);
+    }
+    let frame = PeerFrame::RosterDigest(1);
+    assert!(one.tell(move |net| net.send(two.id, &frame)).await);
+}
