@@ -1,4 +1,4 @@
-//! A bare `quinn` echo: a server that sends back whatever comes, and a stream to it.
+//! A bare `quinn` echo server and its client, as a baseline.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
@@ -10,25 +10,28 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
 use crate::runtime;
 
-/// About as many as a check of one key takes, there and back.
-pub(crate) const BYTES: usize = 32;
+/// The message size, roughly that of a check and of its response.
+pub(crate) const MESSAGE_BYTES: usize = 32;
 
-/// Pieces of a stream that are taken in one read.
-const PIECES: usize = 32;
+/// The maximum number of chunks taken from a stream in one read.
+const MAX_CHUNKS: usize = 32;
 
-/// Both ends trust this certificate.
-static TRUST: LazyLock<(CertificateDer<'static>, Vec<u8>)> = LazyLock::new(|| {
+/// The server's self-signed certificate and its key.
+static CERTIFICATE: LazyLock<(CertificateDer<'static>, Vec<u8>)> = LazyLock::new(|| {
     let names = vec!["localhost".to_owned()];
-    let made = rcgen::generate_simple_self_signed(names).expect("a certificate");
-    (made.cert.der().clone(), made.signing_key.serialize_der())
+    let generated = rcgen::generate_simple_self_signed(names).expect("a certificate");
+    (
+        generated.cert.der().clone(),
+        generated.signing_key.serialize_der(),
+    )
 });
 
-/// A stream to an echo server, and what keeps it open.
-pub(crate) struct Line {
+/// A stream to an echo server, with the handles that keep it open.
+pub(crate) struct EchoStream {
     _endpoint: Endpoint,
     _connection: Connection,
     pub(crate) send: SendStream,
-    pub(crate) receive: RecvStream,
+    pub(crate) recv: RecvStream,
 }
 
 fn loopback() -> SocketAddr {
@@ -36,7 +39,7 @@ fn loopback() -> SocketAddr {
 }
 
 fn server_config() -> ServerConfig {
-    let (certificate, key) = &*TRUST;
+    let (certificate, key) = &*CERTIFICATE;
     let key = PrivatePkcs8KeyDer::from(key.clone());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = rustls::ServerConfig::builder_with_provider(provider)
@@ -51,7 +54,7 @@ fn server_config() -> ServerConfig {
 
 fn client_config() -> ClientConfig {
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(TRUST.0.clone()).expect("a root");
+    roots.add(CERTIFICATE.0.clone()).expect("a root");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -62,19 +65,19 @@ fn client_config() -> ClientConfig {
     ClientConfig::new(Arc::new(tls))
 }
 
-/// Starts an echo server in a thread of its own, which lives as long as the process.
+/// Starts an echo server on its own thread, which runs until the process exits.
 pub(crate) fn serve() -> SocketAddr {
     let (sender, address) = std::sync::mpsc::sync_channel(1);
     std::thread::spawn(move || {
         runtime().block_on(async move {
             let endpoint = Endpoint::server(server_config(), loopback()).expect("a socket");
             let address = endpoint.local_addr().expect("an address");
-            sender.send(address).expect("a listener");
+            sender.send(address).expect("the receiver is waiting");
             while let Some(incoming) = endpoint.accept().await {
                 tokio::spawn(async move {
                     let connection = incoming.await.expect("a handshake");
-                    while let Ok((send, receive)) = connection.accept_bi().await {
-                        tokio::spawn(send_back(send, receive));
+                    while let Ok((send, recv)) = connection.accept_bi().await {
+                        tokio::spawn(echo_stream(send, recv));
                     }
                 });
             }
@@ -83,30 +86,30 @@ pub(crate) fn serve() -> SocketAddr {
     address.recv().expect("the server's address")
 }
 
-/// Sends back what comes: all that is there in one write.
-async fn send_back(mut send: SendStream, mut receive: RecvStream) {
-    let mut pieces = [const { Bytes::new() }; PIECES];
-    while let Ok(Some(count)) = receive.read_chunks(&mut pieces).await {
-        let Some(pieces) = pieces.get_mut(..count) else {
+/// Echoes the stream, writing everything from one read at once.
+async fn echo_stream(mut send: SendStream, mut recv: RecvStream) {
+    let mut chunks = [const { Bytes::new() }; MAX_CHUNKS];
+    while let Ok(Some(count)) = recv.read_chunks(&mut chunks).await {
+        let Some(chunks) = chunks.get_mut(..count) else {
             return;
         };
-        if send.write_all_chunks(pieces).await.is_err() {
+        if send.write_all_chunks(chunks).await.is_err() {
             return;
         }
     }
 }
 
-/// Opens a stream to an echo server, on a socket of its own.
-pub(crate) async fn connect(address: SocketAddr) -> Line {
+/// Opens a stream to an echo server from a new socket.
+pub(crate) async fn connect(address: SocketAddr) -> EchoStream {
     let mut endpoint = Endpoint::client(loopback()).expect("a socket");
     endpoint.set_default_client_config(client_config());
     let connecting = endpoint.connect(address, "localhost").expect("a name");
     let connection = connecting.await.expect("a handshake");
-    let (send, receive) = connection.open_bi().await.expect("a stream");
-    Line {
+    let (send, recv) = connection.open_bi().await.expect("a stream");
+    EchoStream {
         _endpoint: endpoint,
         _connection: connection,
         send,
-        receive,
+        recv,
     }
 }

@@ -1,6 +1,6 @@
-//! Many messages in flight to echo servers: each caller sends its next message, to a server at
-//! random, when the last one has come back, as the callers of `ratelimitctl load` do. What is ready
-//! at the same time travels in one write.
+//! A closed-loop load on echo servers, modelled on `ratelimitctl load`: each caller sends its next
+//! message to a random server when the previous one has returned. Messages that are ready together
+//! share a write.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -14,25 +14,25 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::Notify;
 use tokio::task::LocalSet;
 
-use crate::echo::{self, BYTES, Line};
+use crate::echo::{self, EchoStream, MESSAGE_BYTES};
 use crate::{now_ns, runtime};
 
-/// Threads that send; as many as there are servers' threads on the machine that the README tells of.
+/// The number of client threads, equal to that of server threads in the published benchmarks.
 const THREADS: usize = 2;
 
-/// Pieces of a stream that are taken in one read.
-const PIECES: usize = 32;
+/// The maximum number of chunks taken from a stream in one read.
+const MAX_CHUNKS: usize = 32;
 
-/// One thread each.
+/// The echo servers, each on its own thread.
 static SERVERS: LazyLock<[SocketAddr; 3]> = LazyLock::new(|| [(); 3].map(|()| echo::serve()));
 
-/// Who sends to whom.
+/// The shape of the load.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Layout {
     clients: usize,
-    /// Messages in flight of each client.
+    /// The number of messages that each client keeps in flight.
     callers: usize,
-    /// Servers that each client has a connection to.
+    /// The number of servers to which each client is connected.
     servers: usize,
 }
 
@@ -43,16 +43,16 @@ impl fmt::Display for Layout {
     }
 }
 
-/// What the tasks of one client share.
-struct Shared {
-    /// Messages to be sent to each server, and who is to be told of them.
+/// The state that the tasks of one client share.
+struct ClientState {
+    /// For each server, the number of queued messages and the signal that wakes its writer.
     queued: Vec<(Cell<usize>, Notify)>,
     random: Cell<u64>,
     done: Cell<u64>,
 }
 
 impl Layout {
-    /// One server, of two threads: each client is connected to one of them.
+    /// Models one server with two threads, each client being connected to one of them.
     pub(crate) const fn one_server(clients: usize, callers: usize) -> Self {
         Self {
             clients,
@@ -61,7 +61,7 @@ impl Layout {
         }
     }
 
-    /// Three servers of one thread each.
+    /// Models three servers with one thread each.
     pub(crate) const fn three_servers(clients: usize, callers: usize) -> Self {
         Self {
             clients,
@@ -70,7 +70,6 @@ impl Layout {
         }
     }
 
-    /// The servers of a client.
     fn servers_of(&self, client: usize) -> Vec<SocketAddr> {
         let first = if self.servers == 1 {
             client % THREADS
@@ -81,7 +80,7 @@ impl Layout {
         servers.copied().collect()
     }
 
-    /// How many messages come back in a second.
+    /// Runs the load for `time_ms` and returns its throughput.
     pub(crate) fn messages_per_second(&self, time_ms: u64) -> u64 {
         let start = Arc::new(Barrier::new(THREADS));
         let threads: Vec<_> = (0..THREADS)
@@ -90,97 +89,99 @@ impl Layout {
                 thread::spawn(move || layout.send(n, &start, time_ms))
             })
             .collect();
-        let rates = threads.into_iter().map(|it| it.join().expect("a thread"));
+        let rates = threads
+            .into_iter()
+            .map(|handle| handle.join().expect("a thread"));
         rates.sum()
     }
 
-    /// The work of one thread: messages a second of its clients.
+    /// Runs one thread's share of the clients and returns their messages per second.
     fn send(self, thread: usize, start: &Barrier, time_ms: u64) -> u64 {
         let (runtime, local) = (runtime(), LocalSet::new());
         let clients = (thread..self.clients).step_by(THREADS);
         let connected = async {
             let mut connected = Vec::new();
             for client in clients {
-                let mut lines = Vec::new();
+                let mut streams = Vec::new();
                 for server in self.servers_of(client) {
-                    lines.push(echo::connect(server).await);
+                    streams.push(echo::connect(server).await);
                 }
-                connected.push((client, lines));
+                connected.push((client, streams));
             }
             connected
         };
         let connected = runtime.block_on(connected);
         start.wait();
-        let began_ns = now_ns();
-        let shared: Vec<_> = connected
+        let start_ns = now_ns();
+        let state: Vec<_> = connected
             .into_iter()
-            .map(|(client, lines)| self.start(&local, client, lines))
+            .map(|(client, streams)| self.start(&local, client, streams))
             .collect();
-        let over = local.run_until(async {
+        let timer = local.run_until(async {
             tokio::time::sleep(Duration::from_millis(time_ms)).await;
         });
-        runtime.block_on(over);
-        let done: u64 = shared.iter().map(|shared| shared.done.get()).sum();
-        done * 1_000_000_000 / (now_ns() - began_ns).max(1)
+        runtime.block_on(timer);
+        let done: u64 = state.iter().map(|state| state.done.get()).sum();
+        done * 1_000_000_000 / (now_ns() - start_ns).max(1)
     }
 
-    fn start(&self, local: &LocalSet, client: usize, lines: Vec<Line>) -> Rc<Shared> {
-        let queued = lines.iter().map(|_| (Cell::new(0), Notify::new()));
-        let shared = Rc::new(Shared {
+    fn start(&self, local: &LocalSet, client: usize, streams: Vec<EchoStream>) -> Rc<ClientState> {
+        let queued = streams.iter().map(|_| (Cell::new(0), Notify::new()));
+        let state = Rc::new(ClientState {
             queued: queued.collect(),
             random: Cell::new(u64::try_from(client).unwrap_or(0) + 1),
             done: Cell::new(0),
         });
-        for (n, line) in lines.into_iter().enumerate() {
-            let Line { send, receive, .. } = line;
-            local.spawn_local(write(Rc::clone(&shared), n, send));
-            local.spawn_local(read(Rc::clone(&shared), receive));
+        for (n, stream) in streams.into_iter().enumerate() {
+            let EchoStream { send, recv, .. } = stream;
+            local.spawn_local(write(Rc::clone(&state), n, send));
+            local.spawn_local(read(Rc::clone(&state), recv));
         }
-        (0..self.callers).for_each(|_| shared.queue());
-        shared
+        (0..self.callers).for_each(|_| state.queue());
+        state
     }
 }
 
-impl Shared {
-    /// A caller has its next message ready.
+impl ClientState {
+    /// Queues one message for a random server.
     fn queue(&self) {
         let mut random = self.random.get();
         random ^= random << 13;
         random ^= random >> 7;
         random ^= random << 17;
         self.random.set(random);
-        let to = usize::try_from(random >> 33).unwrap_or(0) % self.queued.len();
-        if let Some((count, told)) = self.queued.get(to) {
+        let server_index = usize::try_from(random >> 33).unwrap_or(0) % self.queued.len();
+        if let Some((count, wake)) = self.queued.get(server_index) {
             count.set(count.get() + 1);
-            told.notify_one();
+            wake.notify_one();
         }
     }
 }
 
-async fn write(shared: Rc<Shared>, to: usize, mut send: SendStream) {
-    let Some((count, told)) = shared.queued.get(to) else {
+async fn write(state: Rc<ClientState>, server_index: usize, mut send: SendStream) {
+    let Some((count, wake)) = state.queued.get(server_index) else {
         return;
     };
     loop {
-        told.notified().await;
-        // Callers that are ready now, and would run next, come along.
+        wake.notified().await;
+        // Let the other ready callers join this write.
         tokio::task::yield_now().await;
-        let messages = vec![7; count.take() * BYTES];
+        let messages = vec![7; count.take() * MESSAGE_BYTES];
         if send.write_all(&messages).await.is_err() {
             return;
         }
     }
 }
 
-async fn read(shared: Rc<Shared>, mut receive: RecvStream) {
-    let mut pieces = [const { Bytes::new() }; PIECES];
+async fn read(state: Rc<ClientState>, mut recv: RecvStream) {
+    let mut chunks = [const { Bytes::new() }; MAX_CHUNKS];
     let mut bytes = 0;
-    while let Ok(Some(count)) = receive.read_chunks(&mut pieces).await {
-        bytes += pieces.iter().take(count).map(Bytes::len).sum::<usize>();
-        while bytes >= BYTES {
-            bytes -= BYTES;
-            shared.done.set(shared.done.get() + 1);
-            shared.queue();
+    while let Ok(Some(count)) = recv.read_chunks(&mut chunks).await {
+        bytes += chunks.iter().take(count).map(Bytes::len).sum::<usize>();
+        while bytes >= MESSAGE_BYTES {
+            bytes -= MESSAGE_BYTES;
+            state.done.set(state.done.get() + 1);
+            state.queue();
         }
     }
 }

@@ -1,14 +1,13 @@
-//! What the network costs on loopback, and what the limiter adds to it. `cargo bench --bench
+//! Measures the cost of loopback QUIC, and what the limiter adds to it. `cargo bench --bench
 //! loopback` prints two tables:
 //!
-//! - **one at a time**: the median of a check's round trip beside that of a bare `quinn` echo of as
-//!   many bytes, in turns, so that both have the same machine;
-//! - **echo**: how many messages of that size a bare echo carries when 800 are in flight, to one
-//!   server over 50 connections, and to three, each message to one of them at random. What three
-//!   carry against one is what any limiter of three nodes could reach at best, since a packet holds
-//!   messages of one connection only.
+//! - **latency**: the median round trip of a check and of a bare `quinn` echo of the same size,
+//!   measured in interleaved rounds.
+//! - **echo throughput** with 800 messages in flight, to one server over 50 connections and spread
+//!   at random over three servers. A packet belongs to one connection, so the ratio between them
+//!   bounds how well any three-node limiter can scale.
 #![expect(clippy::expect_used, reason = "a failed set-up fails the benchmark")]
-#![expect(clippy::print_stdout, reason = "the tables are what it is for")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints tables")]
 
 mod echo;
 mod load;
@@ -21,14 +20,14 @@ use load::Layout;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
-/// Turns of the first table; in each, every row is asked [`ASKED`] times.
-const TURNS: usize = 40;
+/// The number of rounds in the latency table.
+const LATENCY_ROUNDS: usize = 40;
 
-/// Round trips of a row in each turn.
-const ASKED: usize = 250;
+/// The number of round trips per row and round.
+const ROUND_TRIPS: usize = 250;
 
-/// Turns of the second table.
-const LOADS: usize = 5;
+/// The number of rounds in the throughput table.
+const THROUGHPUT_ROUNDS: usize = 5;
 
 fn runtime() -> Runtime {
     let mut builder = Builder::new_current_thread();
@@ -39,33 +38,33 @@ fn now_ns() -> u64 {
     mono_now().as_ns()
 }
 
-/// A row of the first table.
+/// A row of the latency table.
 struct Row {
     name: String,
-    ask: Box<dyn FnMut()>,
-    took_ns: Vec<u64>,
+    round_trip: Box<dyn FnMut()>,
+    latencies_ns: Vec<u64>,
 }
 
 impl Row {
-    fn new(name: impl Into<String>, ask: impl FnMut() + 'static) -> Self {
+    fn new(name: impl Into<String>, round_trip: impl FnMut() + 'static) -> Self {
         Self {
             name: name.into(),
-            ask: Box::new(ask),
-            took_ns: Vec::new(),
+            round_trip: Box::new(round_trip),
+            latencies_ns: Vec::new(),
         }
     }
 
-    fn turn(&mut self) {
-        for _ in 0..ASKED {
-            let began_ns = now_ns();
-            (self.ask)();
-            self.took_ns.push(now_ns() - began_ns);
+    fn run_round(&mut self) {
+        for _ in 0..ROUND_TRIPS {
+            let start_ns = now_ns();
+            (self.round_trip)();
+            self.latencies_ns.push(now_ns() - start_ns);
         }
     }
 }
 
-/// A node with one policy of this durability, a directory for it, and a client of one connection.
-fn node(durability: Durability, asking: &Runtime) -> (TempDir, Server, Client) {
+/// Starts a node with one policy of the given durability, and a client with one connection.
+fn node(durability: Durability, client_runtime: &Runtime) -> (TempDir, Server, Client) {
     let limit: Limit = "1000000000/min".parse().expect("a limit");
     let policy = Policy {
         durability,
@@ -79,70 +78,73 @@ fn node(durability: Durability, asking: &Runtime) -> (TempDir, Server, Client) {
         options.create = true;
     });
     let server = server.expect("a server");
-    let connected = asking.block_on(server.client().connections(1).connect());
+    let connected = client_runtime.block_on(server.client().connections(1).connect());
     (directory, server, connected.expect("a connection"))
 }
 
 fn rows() -> Vec<Row> {
     let client = runtime();
     let address = echo::serve();
-    let (mut line, mut bytes) = (client.block_on(echo::connect(address)), [7; echo::BYTES]);
+    let (mut stream, mut bytes) = (
+        client.block_on(echo::connect(address)),
+        [7; echo::MESSAGE_BYTES],
+    );
     let bare = move || {
         client.block_on(async {
-            line.send.write_all(&bytes).await.expect("sent");
-            line.receive.read_exact(&mut bytes).await.expect("echoed");
+            stream.send.write_all(&bytes).await.expect("sent");
+            stream.recv.read_exact(&mut bytes).await.expect("echoed");
         });
     };
     let mut rows = vec![Row::new("bare echo", bare)];
     for durability in [Durability::None, Durability::Process] {
-        let asking = runtime();
-        let (directory, server, client) = node(durability, &asking);
+        let client_runtime = runtime();
+        let (directory, server, client) = node(durability, &client_runtime);
         let check = move || {
             let _alive = (&directory, &server);
             let check = async { client.check("api", "user-42").await };
-            let _decision = asking.block_on(check).expect("a decision");
+            let _decision = client_runtime.block_on(check).expect("a decision");
         };
         rows.push(Row::new(format!("check, {}", durability.as_str()), check));
     }
     rows
 }
 
-fn one_at_a_time(turns: usize) {
+fn print_latency(rounds: usize) {
     let mut rows = rows();
-    for _ in 0..turns {
-        rows.iter_mut().for_each(Row::turn);
+    for _ in 0..rounds {
+        rows.iter_mut().for_each(Row::run_round);
     }
     println!(
-        "one at a time, p50 of {} each   µs   times the echo",
-        turns * ASKED
+        "latency, p50 of {} round trips   µs   ratio to echo",
+        rounds * ROUND_TRIPS
     );
     let mut bare_ns = None;
     for row in &mut rows {
-        let p50_ns = median(&mut row.took_ns);
+        let p50_ns = median(&mut row.latencies_ns);
         let bare_ns = *bare_ns.get_or_insert(p50_ns);
-        let (us, times) = (tenths(p50_ns, 1000), hundredths(p50_ns, bare_ns));
-        println!("{:32} {us:>6} {times:>8}", row.name);
+        let (us, ratio) = (tenths(p50_ns, 1000), hundredths(p50_ns, bare_ns));
+        println!("{:32} {us:>6} {ratio:>8}", row.name);
     }
 }
 
-fn echoes(turns: usize, time_ms: u64) {
+fn print_throughput(rounds: usize, time_ms: u64) {
     let layouts = [
         Layout::one_server(50, 16),
         Layout::three_servers(50, 16),
         Layout::three_servers(17, 47),
     ];
     let mut rates = layouts.map(|_| Vec::new());
-    for _ in 0..turns {
+    for _ in 0..rounds {
         for (layout, rates) in layouts.iter().zip(&mut rates) {
             rates.push(layout.messages_per_second(time_ms));
         }
     }
-    println!("echo, 800 messages in flight     messages/s   times one server");
+    println!("echo, 800 messages in flight     messages/s   ratio to one server");
     let mut one = None;
     for (layout, rates) in layouts.iter().zip(&mut rates) {
         let rate = median(rates);
-        let times = hundredths(rate, *one.get_or_insert(rate));
-        println!("{:32} {rate:>8} {times:>8}", layout.to_string());
+        let ratio = hundredths(rate, *one.get_or_insert(rate));
+        println!("{:32} {rate:>8} {ratio:>8}", layout.to_string());
     }
 }
 
@@ -151,22 +153,26 @@ fn median(numbers: &mut [u64]) -> u64 {
     numbers.get(numbers.len() / 2).copied().unwrap_or(0)
 }
 
-/// `a` by `b` with one digit behind the point.
+/// Formats `a / b` with one decimal place.
 fn tenths(a: u64, b: u64) -> String {
     let tenths = a * 10 / b.max(1);
     format!("{}.{}", tenths / 10, tenths % 10)
 }
 
-/// `a` by `b` with two digits behind the point.
+/// Formats `a / b` with two decimal places.
 fn hundredths(a: u64, b: u64) -> String {
     let hundredths = a * 100 / b.max(1);
     format!("{}.{:02}", hundredths / 100, hundredths % 100)
 }
 
 fn main() {
-    // `cargo test --benches` only wants to see that it runs.
-    let measures = std::env::args().any(|argument| argument == "--bench");
-    one_at_a_time(if measures { TURNS } else { 1 });
-    let (turns, time_ms) = if measures { (LOADS, 1000) } else { (1, 10) };
-    echoes(turns, time_ms);
+    // `cargo test --benches` runs this without `--bench`, as a smoke test.
+    let is_benchmark = std::env::args().any(|argument| argument == "--bench");
+    print_latency(if is_benchmark { LATENCY_ROUNDS } else { 1 });
+    let (rounds, time_ms) = if is_benchmark {
+        (THROUGHPUT_ROUNDS, 1000)
+    } else {
+        (1, 10)
+    };
+    print_throughput(rounds, time_ms);
 }

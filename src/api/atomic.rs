@@ -20,7 +20,7 @@ use futures_util::future::{Either, FutureExt, join_all, select};
 use super::check::{Check, OwnedCheck};
 use super::error::Error;
 use super::reservation::{Completion, Reservation, ReservationBackend};
-use super::{Clock, coop_yield};
+use super::{Stopwatch, coop_yield};
 use crate::protocol::error::WireError;
 use crate::transport::Backoff;
 use crate::types::{Decision, Denied};
@@ -80,7 +80,7 @@ impl AtomicDecision {
         })
     }
 
-    fn record(&mut self, part: &Part<'_>, decision: &Decision) {
+    fn record(&mut self, part: &MergedCheck<'_>, decision: &Decision) {
         self.degraded |= decision.is_degraded();
         if !decision.allowed {
             self.allowed = false;
@@ -111,7 +111,7 @@ pub(crate) async fn check_atomic(
 
     let call = AtomicCall {
         backend,
-        clock: Clock::start(),
+        clock: Stopwatch::start(),
     };
     let mut backoff = Backoff::up_to(MAX_RETRY_DELAY);
     let mut min_time = Duration::ZERO;
@@ -129,19 +129,19 @@ pub(crate) async fn check_atomic(
 }
 
 /// All checks of a call that have the same policy and key, with their costs summed.
-struct Part<'a> {
+struct MergedCheck<'a> {
     check: Check<'a>,
     /// Their positions in the caller's list.
     indices: Vec<usize>,
 }
 
-fn merge_duplicates(checks: Vec<Check<'_>>) -> Result<Vec<Part<'_>>, Error> {
+fn merge_duplicates(checks: Vec<Check<'_>>) -> Result<Vec<MergedCheck<'_>>, Error> {
     if checks.len() > MAX_ATOMIC_CHECKS {
         let [items, max] =
             [checks.len(), MAX_ATOMIC_CHECKS].map(|n| u32::try_from(n).unwrap_or(u32::MAX));
         return Err(WireError::BatchTooLarge { items, max }.into());
     }
-    let mut parts: Vec<Part<'_>> = Vec::new();
+    let mut parts: Vec<MergedCheck<'_>> = Vec::new();
     for (index, check) in checks.into_iter().enumerate() {
         check.target()?;
         let duplicate = parts
@@ -153,7 +153,7 @@ fn merge_duplicates(checks: Vec<Check<'_>>) -> Result<Vec<Part<'_>>, Error> {
             part.indices.push(index);
         } else {
             let indices = vec![index];
-            parts.push(Part { check, indices });
+            parts.push(MergedCheck { check, indices });
         }
     }
     Ok(parts)
@@ -171,7 +171,7 @@ struct PartResult {
 struct AtomicCall {
     backend: Arc<dyn ReservationBackend>,
     /// Started with the call.
-    clock: Clock,
+    clock: Stopwatch,
 }
 
 impl AtomicCall {
@@ -225,7 +225,7 @@ impl AtomicCall {
     /// Confirms the reservations if every part was allowed, and rolls them back otherwise.
     async fn finish(
         &self,
-        parts: &[Part<'_>],
+        parts: &[MergedCheck<'_>],
         results: Vec<PartResult>,
     ) -> Result<AtomicDecision, Error> {
         let mut total = AtomicDecision::ALLOWED;

@@ -35,11 +35,11 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// The client represents instants as such offsets, so that its state machines can be tested
 /// without a clock and a timeout of `Duration::MAX` saturates instead of overflowing.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Clock {
+pub(crate) struct Stopwatch {
     started: Instant,
 }
 
-impl Clock {
+impl Stopwatch {
     #[expect(
         clippy::disallowed_methods,
         reason = "the node's clock is not part of a client-only build"

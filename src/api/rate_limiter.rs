@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::check::Check;
 use super::error::Error;
-use super::{BoxFuture, Clock};
+use super::{BoxFuture, Stopwatch};
 use crate::policy::Limits;
 use crate::types::{Decision, Grant};
 
@@ -246,7 +246,7 @@ impl<'a> IntoFuture for WaitCall<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let clock = Clock::start();
+            let clock = Stopwatch::start();
             loop {
                 let decision = self.call.clone().await?;
                 let delay = decision.retry_after.max(MIN_WAIT);
@@ -323,7 +323,7 @@ mod tests {
     #[tokio::test]
     async fn wait_sleeps_through_denials_until_allowed() {
         let mock = Mock::new(vec![Ok(BRIEFLY_DENIED), Ok(BRIEFLY_DENIED), Ok(ALLOWED)]);
-        let clock = Clock::start();
+        let clock = Stopwatch::start();
         assert_eq!(mock.wait("api", "a").await.unwrap(), ALLOWED);
         assert!(clock.now() >= 2 * BRIEFLY_DENIED.retry_after);
     }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::conn::Session;
+use super::conn::EstablishedSession;
 use crate::api::{Check, Error};
 use crate::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, KeyInspection, KeyOwner, NodeCommand,
@@ -45,13 +45,13 @@ const PREFIX_BYTES: usize = size_of::<u32>();
 /// ```
 #[derive(Debug)]
 pub struct Admin {
-    session: Session,
+    session: EstablishedSession,
     timeout: Duration,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "documented on the type")]
 impl Admin {
-    pub(super) const fn new(session: Session, timeout: Duration) -> Self {
+    pub(super) const fn new(session: EstablishedSession, timeout: Duration) -> Self {
         Self { session, timeout }
     }
 

@@ -8,15 +8,15 @@ use tokio::sync::Notify;
 
 use super::Client;
 use super::admin::Admin;
-use super::conn::{Dialer, Seed, Session};
+use super::conn::{Dialer, EstablishedSession, Seed};
 use super::denial_cache::DenialCache;
 use super::driver::CallDriver;
 use super::options::{CallOptions, OnUnavailable, RetryPolicy, Routing};
 use super::pool::PoolContext;
 use super::route_watch::watch_routes;
-use super::router::Router;
-use super::tasks::Tasks;
-use crate::api::{Clock, ConnectError};
+use super::router::ClientRouter;
+use super::tasks::ClientTasks;
+use crate::api::{ConnectError, Stopwatch};
 use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT};
 use crate::transport::endpoint::client_config;
 use crate::transport::tls::Credentials;
@@ -220,17 +220,17 @@ impl ClientBuilder {
         Ok(Dialer::new(self.seeds.clone(), client_config(tls, alpn)?))
     }
 
-    fn start(self, dialer: Dialer, session: Option<Session>) -> Client {
+    fn start(self, dialer: Dialer, session: Option<EstablishedSession>) -> Client {
         let context = Arc::new(PoolContext {
             connections: self.connections,
             max_pending: self.max_pending,
             dialer,
-            tasks: Tasks::on_current_runtime(),
-            clock: Clock::start(),
+            tasks: ClientTasks::on_current_runtime(),
+            clock: Stopwatch::start(),
             connected: Notify::new(),
         });
         let denials = Arc::new(DenialCache::new(self.denial_cache_size));
-        let router = Router::new(Arc::clone(&context), self.routing, Arc::clone(&denials));
+        let router = ClientRouter::new(Arc::clone(&context), self.routing, Arc::clone(&denials));
         router.start(session);
         if self.routing != Routing::Seeds {
             context.tasks.spawn(watch_routes(Arc::clone(&router)));

@@ -15,7 +15,7 @@ use super::conn::{
 use super::denial_cache::{DenialCache, DenialId};
 use super::options::{CallOptions, RetryPolicy};
 use super::retry::{RequestClass, RetryState};
-use super::router::Router;
+use super::router::ClientRouter;
 use super::topology::{KeyRoute, SendParams};
 use crate::api::{Check, Error, coop_yield};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
@@ -28,7 +28,7 @@ const MAX_BATCH_FRAMES_IN_FLIGHT: usize = 8;
 /// The state that all clones of a client share. Dropping it stops the background tasks.
 #[derive(Debug)]
 pub(super) struct CallDriver {
-    router: Arc<Router>,
+    router: Arc<ClientRouter>,
     denials: Arc<DenialCache>,
     logged_closed: AtomicBool,
 }
@@ -42,7 +42,7 @@ struct BatchEntry<'a> {
 }
 
 impl CallDriver {
-    pub(super) const fn new(router: Arc<Router>, denials: Arc<DenialCache>) -> Self {
+    pub(super) const fn new(router: Arc<ClientRouter>, denials: Arc<DenialCache>) -> Self {
         Self {
             router,
             denials,
@@ -50,7 +50,7 @@ impl CallDriver {
         }
     }
 
-    pub(super) fn router(&self) -> &Router {
+    pub(super) fn router(&self) -> &ClientRouter {
         &self.router
     }
 

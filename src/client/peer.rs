@@ -12,10 +12,10 @@ use quinn::ClientConfig;
 use tokio::task::JoinSet;
 
 use super::conn::{
-    CallFailure, Connector, Destination, Dialer, EncodedRequest, EnqueueError, Envelope, Handshake,
-    Health, MAX_RECONNECT_DELAY, ManagedConnection, Payload, Reply, Session,
+    CallFailure, Connector, Destination, Dialer, EncodedRequest, EnqueueError, Envelope,
+    EstablishedSession, Handshake, Health, MAX_RECONNECT_DELAY, ManagedConnection, Payload, Reply,
 };
-use crate::api::{Clock, ConnectError, Error};
+use crate::api::{ConnectError, Error, Stopwatch};
 use crate::protocol::client::ResponseBody;
 
 /// A connection attempt older than this probably sent its first packet before the peer was
@@ -76,14 +76,14 @@ impl Drop for BacklogPermit {
 pub(crate) struct PeerClient {
     connection: Arc<ManagedConnection>,
     backlog: Arc<PeerBacklog>,
-    clock: Clock,
+    clock: Stopwatch,
     _task: JoinSet<()>,
 }
 
 impl PeerClient {
     /// Starts connecting to `address` (`host:port`) on the current tokio runtime.
     pub(crate) fn new(address: &str, config: PeerClientConfig, backlog: Arc<PeerBacklog>) -> Self {
-        let clock = Clock::start();
+        let clock = Stopwatch::start();
         let connection = ManagedConnection::new(backlog.max_checks, clock);
         let connector = PeerConnector {
             dialer: Dialer::new(vec![address.into()], config.config)
@@ -172,7 +172,7 @@ impl Connector for PeerConnector {
 
     /// Restarts a stale attempt when the peer is reported alive, but only once: a slow peer may be
     /// reported alive again and again.
-    async fn connect(&self) -> Result<Session, ConnectError> {
+    async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
         let should_restart = async {
             tokio::time::sleep(STALE_ATTEMPT_AGE).await;
             self.connection.reconnect_requested().await;

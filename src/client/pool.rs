@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::Notify;
 
-use super::conn::{Connector, Dialer, Health, ManagedConnection, Seed, Session};
-use super::tasks::Tasks;
-use crate::api::{Clock, ConnectError};
+use super::conn::{Connector, Dialer, EstablishedSession, Health, ManagedConnection, Seed};
+use super::tasks::ClientTasks;
+use crate::api::{ConnectError, Stopwatch};
 
 /// What all pools of a client have in common.
 #[derive(Debug)]
@@ -18,8 +18,8 @@ pub(super) struct PoolContext {
     pub(super) max_pending: usize,
     /// Connects to the seeds.
     pub(super) dialer: Dialer,
-    pub(super) tasks: Tasks,
-    pub(super) clock: Clock,
+    pub(super) tasks: ClientTasks,
+    pub(super) clock: Stopwatch,
     /// Notified whenever a connection is established.
     pub(super) connected: Notify,
 }
@@ -110,7 +110,7 @@ struct NodeConnector {
 }
 
 impl Connector for NodeConnector {
-    async fn connect(&self) -> Result<Session, ConnectError> {
+    async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
         let dialer = self.context.dialer.for_node(self.address.clone());
         let session = dialer.connect().await?;
         if session.connection.cluster != self.cluster {
@@ -121,7 +121,7 @@ impl Connector for NodeConnector {
         Ok(session)
     }
 
-    fn on_connected(&self, _session: &Session) {
+    fn on_connected(&self, _session: &EstablishedSession) {
         self.context.connected.notify_one();
     }
 }

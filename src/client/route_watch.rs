@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::conn::{MAX_RECONNECT_DELAY, NodeConnection, StreamError, read_frame};
 use super::route_table::InvalidRoutes;
-use super::router::Router;
+use super::router::ClientRouter;
 use crate::protocol::client::{Request, RequestBody, Response, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{self, FrameBuffer};
@@ -46,7 +46,7 @@ enum WatchError {
 }
 
 /// Watches the routes until the client stops.
-pub(super) async fn watch_routes(router: Arc<Router>) {
+pub(super) async fn watch_routes(router: Arc<ClientRouter>) {
     let mut backoff = Backoff::up_to(MAX_RECONNECT_DELAY);
     let mut failures = 0;
     // The nodes that recently reported being partitioned from their cluster.
@@ -79,7 +79,7 @@ pub(super) async fn watch_routes(router: Arc<Router>) {
 /// Connects to another node if all connected ones are `partitioned`. When no node is left to try,
 /// the set is cleared so that the search starts over.
 async fn connect_outside_partition(
-    router: &Router,
+    router: &ClientRouter,
     partitioned: &mut BTreeSet<SocketAddr>,
 ) -> Option<NodeConnection> {
     let is_partitioned = |connection: &NodeConnection| partitioned.contains(&connection.address);
@@ -105,7 +105,7 @@ async fn connect_outside_partition(
 
 /// Polls one node for routes until that fails.
 async fn poll_routes(
-    router: &Router,
+    router: &ClientRouter,
     connection: &NodeConnection,
     backoff: &mut Backoff,
 ) -> Result<Infallible, WatchError> {

@@ -12,8 +12,8 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 
 use super::conn::{
-    Connector, EnqueueError, FanOut, Health, NodeConnection, Payload, PendingResponse, Seed,
-    Session,
+    Connector, EnqueueError, EstablishedSession, FanOut, Health, NodeConnection, Payload,
+    PendingResponse, Seed,
 };
 use super::denial_cache::DenialCache;
 use super::options::Routing;
@@ -26,7 +26,7 @@ use crate::protocol::routes::ReplicaRoutes;
 use crate::routing::KeyHasher;
 use crate::types::{NodeId, Slot};
 
-pub(super) struct Router {
+pub(super) struct ClientRouter {
     context: Arc<PoolContext>,
     routing: Routing,
     seeds: Arc<NodePool>,
@@ -52,7 +52,7 @@ struct RouterState {
     seed_node: Option<NodeId>,
 }
 
-impl Router {
+impl ClientRouter {
     pub(super) fn new(
         context: Arc<PoolContext>,
         routing: Routing,
@@ -72,7 +72,7 @@ impl Router {
     }
 
     /// Starts the seed connections. The first one takes over `session`, if there is one.
-    pub(super) fn start(self: &Arc<Self>, mut session: Option<Session>) {
+    pub(super) fn start(self: &Arc<Self>, mut session: Option<EstablishedSession>) {
         for (index, connection) in self.seeds.connections().iter().enumerate() {
             let router = Arc::clone(self);
             let task = connection.run(SeedConnector { router, index }, session.take());
@@ -192,7 +192,7 @@ impl Router {
         }
     }
 
-    fn on_seed_connected(&self, index: usize, session: &Session) {
+    fn on_seed_connected(&self, index: usize, session: &EstablishedSession) {
         let NodeConnection { node, cluster, .. } = session.connection;
         let mut state = self.state.lock();
         let cluster_changed = state.cluster_id() != Some(cluster);
@@ -265,9 +265,9 @@ impl Router {
     }
 }
 
-impl fmt::Debug for Router {
+impl fmt::Debug for ClientRouter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Router")
+        f.debug_struct("ClientRouter")
             .field("routing", &self.routing)
             .field("topology", &self.topology)
             .finish_non_exhaustive()
@@ -293,19 +293,19 @@ impl RouterState {
 
 /// Connects to any seed, or failing that to any known node.
 struct SeedConnector {
-    router: Arc<Router>,
+    router: Arc<ClientRouter>,
     /// The connection's index in the seed pool.
     index: usize,
 }
 
 impl Connector for SeedConnector {
-    async fn connect(&self) -> Result<Session, ConnectError> {
+    async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
         let known = self.router.known_addresses();
         let dialer = &self.router.context.dialer;
         dialer.connect_excluding(&BTreeSet::new(), known).await
     }
 
-    fn on_connected(&self, session: &Session) {
+    fn on_connected(&self, session: &EstablishedSession) {
         self.router.on_seed_connected(self.index, session);
         self.router.context.connected.notify_one();
     }
@@ -327,15 +327,15 @@ mod tests {
     use crate::types::SLOT_COUNT;
 
     /// Returns a router for cluster 1 that has not started connecting.
-    fn router() -> Arc<Router> {
+    fn router() -> Arc<ClientRouter> {
         let denials = Arc::new(DenialCache::new(0));
-        let router = Router::new(pool_context(2, 1), Routing::Owners, denials);
+        let router = ClientRouter::new(pool_context(2, 1), Routing::Owners, denials);
         router.state.lock().cluster = Some((1, KeyHasher::new(&[0; 16])));
         router
     }
 
     /// Gives one slot to each of `owners`, and the remaining slots to the first.
-    fn set_owners(router: &Router, owners: &[(u128, &str)]) {
+    fn set_owners(router: &ClientRouter, owners: &[(u128, &str)]) {
         let count = u16::try_from(owners.len()).unwrap();
         let nodes = owners.iter().map(|&(node, address)| RouteNode {
             node,
@@ -352,7 +352,7 @@ mod tests {
         router.apply_routes(1, &routes).unwrap();
     }
 
-    fn pool_of_slot(router: &Router, slot: u16) -> Arc<NodePool> {
+    fn pool_of_slot(router: &ClientRouter, slot: u16) -> Arc<NodePool> {
         let topology = router.topology();
         Arc::clone(&topology.pools()[topology.likely_pool(Slot::new(slot))])
     }

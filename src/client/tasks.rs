@@ -39,12 +39,12 @@ impl Latch {
 /// Spawns tasks on the runtime in which the client was created. A caller's own thread may have no
 /// runtime, or one that ends too early.
 #[derive(Debug, Clone)]
-pub(super) struct Tasks {
+pub(super) struct ClientTasks {
     runtime: Handle,
     stopped: Arc<Latch>,
 }
 
-impl Tasks {
+impl ClientTasks {
     /// # Panics
     /// Outside a tokio runtime.
     pub(super) fn on_current_runtime() -> Self {

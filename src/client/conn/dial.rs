@@ -165,10 +165,10 @@ impl NodeConnection {
 
 /// A connection that has just completed its handshake.
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct EstablishedSession {
     pub(crate) connection: NodeConnection,
     pub(crate) welcome: Welcome,
-    /// The handshake's stream, which goes on to carry requests.
+    /// The handshake's stream, which then carries the requests.
     pub(crate) send: SendStream,
     pub(crate) recv: RecvStream,
     /// Bytes that were read after the handshake response.
@@ -189,7 +189,7 @@ pub(crate) struct Dialer {
 /// The result of one concurrent step of [`Dialer::connect_excluding`].
 enum DialStep {
     Resolved(Vec<ResolvedAddress>),
-    Connected(Box<Session>),
+    Connected(Box<EstablishedSession>),
 }
 
 impl Dialer {
@@ -228,7 +228,7 @@ impl Dialer {
     }
 
     /// Tries every address of every seed once. Cancel safe.
-    pub(crate) async fn connect(&self) -> Result<Session, ConnectError> {
+    pub(crate) async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
         self.connect_excluding(&BTreeSet::new(), Vec::new()).await
     }
 
@@ -238,7 +238,7 @@ impl Dialer {
         &self,
         excluded: &BTreeSet<SocketAddr>,
         extra_seeds: Vec<Seed>,
-    ) -> Result<Session, ConnectError> {
+    ) -> Result<EstablishedSession, ConnectError> {
         let mut seeds = self.seeds.iter().cloned().chain(extra_seeds);
         let mut addresses: Vec<ResolvedAddress> = Vec::new();
         let mut tried = 0;
@@ -296,7 +296,10 @@ impl Dialer {
         resolved
     }
 
-    async fn connect_to(&self, target: &ResolvedAddress) -> Result<Session, ConnectError> {
+    async fn connect_to(
+        &self,
+        target: &ResolvedAddress,
+    ) -> Result<EstablishedSession, ConnectError> {
         let ResolvedAddress { address, ref host } = *target;
         let endpoint =
             client_endpoint_from(self.bind_ip, address).map_err(|error| match error {
@@ -320,7 +323,7 @@ impl Dialer {
         &self,
         quic: Connection,
         address: SocketAddr,
-    ) -> Result<Session, ConnectError> {
+    ) -> Result<EstablishedSession, ConnectError> {
         let stream = quic.open_bi().await;
         let (mut send, mut recv) = stream.map_err(|error| classify(address, error))?;
         // If the node has already refused the connection, the read below reports why.
@@ -348,7 +351,7 @@ impl Dialer {
         if !(VERSIONS.0..=VERSIONS.1).contains(&welcome.version) {
             return Err(version_mismatch((welcome.version, welcome.version)));
         }
-        Ok(Session {
+        Ok(EstablishedSession {
             connection: NodeConnection {
                 quic,
                 address,

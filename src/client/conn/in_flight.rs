@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::waiters::{CallFailure, Reply, WaiterId, Waiters};
+use super::waiters::{CallFailure, Reply, WaiterId, WaiterSlab};
 use crate::api::Error;
 use crate::protocol::client::ResponseBody;
 
@@ -39,7 +39,7 @@ impl SentRequest {
     pub(super) fn deliver(
         self,
         body: ResponseBody,
-        waiters: &mut Waiters,
+        waiters: &mut WaiterSlab,
         wakers: &mut Vec<Waker>,
     ) {
         let mut complete = |id, outcome| wakers.extend(waiters.complete(id, outcome));

@@ -8,13 +8,13 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::dial::{NodeConnection, Session};
+use super::dial::{EstablishedSession, NodeConnection};
 use super::multiplexer::{
     EnqueueError, Health, Multiplexer, Payload, PendingResponse, StaleFilter,
 };
 use super::send_queue::Envelope;
 use super::stream::{FanOut, StreamError, read_responses, write_requests};
-use crate::api::{Clock, ConnectError};
+use crate::api::{ConnectError, Stopwatch};
 use crate::client::tasks::Latch;
 use crate::protocol::error::WireError;
 use crate::transport::endpoint::send_probe;
@@ -48,10 +48,10 @@ pub(crate) trait Connector: Send + Sync + 'static {
     const EXPECTS_CLOSE: bool = false;
 
     /// Makes one connection attempt. Must be cancel safe.
-    fn connect(&self) -> impl Future<Output = Result<Session, ConnectError>> + Send;
+    fn connect(&self) -> impl Future<Output = Result<EstablishedSession, ConnectError>> + Send;
 
     /// Called before a new session carries its first request.
-    fn on_connected(&self, _session: &Session) {}
+    fn on_connected(&self, _session: &EstablishedSession) {}
 
     fn on_disconnected(&self) {}
 
@@ -86,7 +86,7 @@ pub(crate) struct ManagedConnection {
 
 impl ManagedConnection {
     /// Creates a connection that queues requests until [`ManagedConnection::run`] connects it.
-    pub(crate) fn new(max_pending: usize, clock: Clock) -> Arc<Self> {
+    pub(crate) fn new(max_pending: usize, clock: Stopwatch) -> Arc<Self> {
         Arc::new(Self {
             multiplexer: Arc::new(Multiplexer::new(max_pending, clock)),
             current: Mutex::new(None),
@@ -145,7 +145,7 @@ impl ManagedConnection {
     pub(crate) fn run<C: Connector>(
         self: &Arc<Self>,
         connector: C,
-        session: Option<Session>,
+        session: Option<EstablishedSession>,
     ) -> impl Future<Output = ()> + Send + use<C> {
         if let Some(session) = &session {
             // Report the connection as up before the task first runs.
@@ -163,7 +163,11 @@ impl ManagedConnection {
         }
     }
 
-    async fn reconnect_loop<C: Connector>(&self, connector: Arc<C>, mut first: Option<Session>) {
+    async fn reconnect_loop<C: Connector>(
+        &self,
+        connector: Arc<C>,
+        mut first: Option<EstablishedSession>,
+    ) {
         let mut backoff = Backoff::up_to(MAX_RECONNECT_DELAY);
         let mut backoff_when_full = Backoff::up_to(C::MAX_DELAY_WHEN_FULL);
         let mut log = ConnectionLog::default();
@@ -219,7 +223,11 @@ impl ManagedConnection {
     }
 
     /// Carries requests over `session` until it fails or the connection is retired.
-    async fn serve<C: Connector>(&self, connector: &Arc<C>, session: Session) -> SessionEnd {
+    async fn serve<C: Connector>(
+        &self,
+        connector: &Arc<C>,
+        session: EstablishedSession,
+    ) -> SessionEnd {
         let connection = session.connection.clone();
         // Publish the connection first: `on_connected` may prompt other tasks to look for it.
         *self.current.lock() = Some(connection.clone());
@@ -228,7 +236,7 @@ impl ManagedConnection {
 
         let mut tasks = JoinSet::new();
         let (multiplexer, hooks) = (Arc::clone(&self.multiplexer), Arc::clone(connector));
-        let Session {
+        let EstablishedSession {
             send, recv, frames, ..
         } = session;
         tasks.spawn(async move { write_requests(&multiplexer, send, || hooks.fan_out()).await });
@@ -259,7 +267,7 @@ impl ManagedConnection {
         end
     }
 
-    fn set_connected(&self, session: &Session) {
+    fn set_connected(&self, session: &EstablishedSession) {
         let max_in_flight = usize::try_from(session.welcome.max_in_flight).unwrap_or(usize::MAX);
         self.multiplexer
             .set_connected(session.connection.node, max_in_flight);

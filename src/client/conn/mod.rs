@@ -20,7 +20,7 @@ mod waiters;
 #[cfg(feature = "server")]
 pub(crate) use dial::Handshake;
 pub use dial::Seed;
-pub(super) use dial::{Dialer, NodeConnection, Session};
+pub(super) use dial::{Dialer, EstablishedSession, NodeConnection};
 #[cfg(all(test, feature = "server"))]
 pub(super) use managed::DEAD_AFTER_TICKS;
 pub(super) use managed::{Connector, MAX_RECONNECT_DELAY, ManagedConnection};

@@ -18,8 +18,8 @@ use tokio::time::sleep;
 use super::in_flight::{FlushPolicy, InFlight};
 use super::request::EncodedRequest;
 use super::send_queue::{Envelope, SendQueue};
-use super::waiters::{CallFailure, Outcome, WaiterId, Waiters};
-use crate::api::{Clock, ConnectError, Error};
+use super::waiters::{CallFailure, Outcome, WaiterId, WaiterSlab};
+use crate::api::{ConnectError, Error, Stopwatch};
 use crate::protocol::client::Response;
 use crate::types::NodeId;
 
@@ -101,15 +101,15 @@ pub(crate) enum Payload<'a> {
 
 /// Multiplexes the requests of many callers onto one stream.
 pub(crate) struct Multiplexer {
-    state: Mutex<State>,
+    state: Mutex<MultiplexerState>,
     /// A copy of `state.link.health()`, for choosing a connection without taking its lock.
     health: AtomicCell<Health>,
     /// Wakes the deadline timer when a request has a deadline before `state.next_scan`.
     earlier_deadline: Notify,
-    clock: Clock,
+    clock: Stopwatch,
 }
 
-struct State {
+struct MultiplexerState {
     link: LinkState,
     /// New requests are rejected, while accepted ones run to completion.
     draining: bool,
@@ -119,7 +119,7 @@ struct State {
     last_heard: Duration,
     /// Whether the node has responded to any request on the current stream.
     has_responded: bool,
-    waiters: Waiters,
+    waiters: WaiterSlab,
     queue: SendQueue,
     in_flight: InFlight,
     /// The number of calls cancelled since the queue was last purged.
@@ -132,15 +132,15 @@ struct State {
 }
 
 impl Multiplexer {
-    pub(super) fn new(max_pending: usize, clock: Clock) -> Self {
+    pub(super) fn new(max_pending: usize, clock: Stopwatch) -> Self {
         Self {
-            state: Mutex::new(State {
+            state: Mutex::new(MultiplexerState {
                 link: LinkState::Connecting,
                 draining: false,
                 node: NodeId::default(),
                 last_heard: Duration::ZERO,
                 has_responded: false,
-                waiters: Waiters::new(max_pending),
+                waiters: WaiterSlab::new(max_pending),
                 queue: SendQueue::default(),
                 in_flight: InFlight::default(),
                 cancelled: 0,
@@ -344,7 +344,7 @@ impl Multiplexer {
 
     /// Applies `change` unless the multiplexer is closed, then publishes the health and wakes the
     /// affected tasks.
-    fn update(&self, change: impl FnOnce(&mut State, &mut Vec<Waker>)) {
+    fn update(&self, change: impl FnOnce(&mut MultiplexerState, &mut Vec<Waker>)) {
         let mut wakers = Vec::new();
         let mut state = self.state.lock();
         if let LinkState::Closed = state.link {
@@ -398,7 +398,7 @@ impl fmt::Debug for Multiplexer {
     }
 }
 
-impl State {
+impl MultiplexerState {
     fn check_accepting(&self, filter: Option<StaleFilter>) -> Result<(), EnqueueError> {
         let is_stale = |filter: StaleFilter| {
             filter.node.is_none_or(|node| node == self.node) && self.last_heard < filter.since
@@ -519,7 +519,7 @@ mod tests {
     const CHECK: Payload<'static> = Payload::Check(&[0; 3]);
 
     fn multiplexer(max_pending: usize) -> Arc<Multiplexer> {
-        Arc::new(Multiplexer::new(max_pending, Clock::start()))
+        Arc::new(Multiplexer::new(max_pending, Stopwatch::start()))
     }
 
     fn enqueue(mux: &Arc<Multiplexer>, payload: Payload<'_>) -> PendingResponse {

@@ -264,7 +264,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::request::{MAX_CHECK_BYTES, encode_check};
-    use super::super::waiters::Waiters;
+    use super::super::waiters::WaiterSlab;
     use super::*;
     use crate::protocol::client::{CheckRequest, PolicyKey, Request, RequestBody};
     use crate::protocol::frame::{self, FrameBuffer};
@@ -279,14 +279,14 @@ mod tests {
 
     struct Fixture {
         queue: SendQueue,
-        waiters: Waiters,
+        waiters: WaiterSlab,
     }
 
     impl Fixture {
         fn new() -> Self {
             Self {
                 queue: SendQueue::default(),
-                waiters: Waiters::new(usize::MAX),
+                waiters: WaiterSlab::new(usize::MAX),
             }
         }
 

@@ -67,7 +67,7 @@ impl CallFailure {
 }
 
 #[derive(Debug)]
-enum Stage {
+enum WaiterStage {
     Queued,
     Sent,
     Completed(Outcome),
@@ -76,7 +76,7 @@ enum Stage {
 #[derive(Debug)]
 struct Waiter {
     deadline: Duration,
-    stage: Stage,
+    stage: WaiterStage,
     waker: Option<Waker>,
     /// The request is sent, but nobody will collect its outcome.
     detached: bool,
@@ -84,17 +84,17 @@ struct Waiter {
 
 impl Waiter {
     const fn is_waiting(&self) -> bool {
-        matches!(self.stage, Stage::Queued | Stage::Sent)
+        matches!(self.stage, WaiterStage::Queued | WaiterStage::Sent)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Waiters {
+pub(super) struct WaiterSlab {
     slab: SlotMap<WaiterId, Waiter>,
     capacity: usize,
 }
 
-impl Waiters {
+impl WaiterSlab {
     /// Creates a slab for at most `capacity` waiters. Memory is allocated on demand.
     pub(super) fn new(capacity: usize) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl Waiters {
 
     pub(super) fn is_queued(&self, id: WaiterId) -> bool {
         let waiter = self.slab.get(id);
-        waiter.is_some_and(|waiter| matches!(waiter.stage, Stage::Queued))
+        waiter.is_some_and(|waiter| matches!(waiter.stage, WaiterStage::Queued))
     }
 
     /// Registers the caller of a queued request, or returns `None` if the slab is full.
@@ -122,7 +122,7 @@ impl Waiters {
         (self.slab.len() < self.capacity).then(|| {
             self.slab.insert(Waiter {
                 deadline,
-                stage: Stage::Queued,
+                stage: WaiterStage::Queued,
                 waker: None,
                 detached: false,
             })
@@ -146,8 +146,8 @@ impl Waiters {
     /// gone away or has already been given an outcome.
     pub(super) fn mark_sent(&mut self, id: WaiterId) -> bool {
         match self.slab.get_mut(id) {
-            Some(waiter) if matches!(waiter.stage, Stage::Queued) => {
-                waiter.stage = Stage::Sent;
+            Some(waiter) if matches!(waiter.stage, WaiterStage::Queued) => {
+                waiter.stage = WaiterStage::Sent;
                 true
             }
             _ => false,
@@ -161,7 +161,7 @@ impl Waiters {
             self.remove(id);
             return None;
         }
-        waiter.stage = Stage::Completed(outcome);
+        waiter.stage = WaiterStage::Completed(outcome);
         waiter.waker.take()
     }
 
@@ -179,7 +179,7 @@ impl Waiters {
             return Poll::Pending;
         }
         match self.slab.remove(id).map(|waiter| waiter.stage) {
-            Some(Stage::Completed(outcome)) => Poll::Ready(outcome),
+            Some(WaiterStage::Completed(outcome)) => Poll::Ready(outcome),
             _ => unreachable!("the waiter exists and is not waiting"),
         }
     }
@@ -187,7 +187,7 @@ impl Waiters {
     /// Times out the waiters whose deadline has passed, and returns the next deadline.
     pub(super) fn expire(&mut self, now: Duration, wakers: &mut Vec<Waker>) -> Option<Duration> {
         self.fail_where(wakers, |waiter| {
-            let sent = matches!(waiter.stage, Stage::Sent);
+            let sent = matches!(waiter.stage, WaiterStage::Sent);
             (waiter.deadline <= now).then_some(CallFailure::TimedOut { sent })
         });
         let waiting = self.slab.values().filter(|waiter| waiter.is_waiting());
@@ -197,14 +197,14 @@ impl Waiters {
     /// Fails every request that has not been sent yet.
     pub(super) fn fail_queued(&mut self, failure: &CallFailure, wakers: &mut Vec<Waker>) {
         self.fail_where(wakers, |waiter| {
-            matches!(waiter.stage, Stage::Queued).then(|| failure.clone())
+            matches!(waiter.stage, WaiterStage::Queued).then(|| failure.clone())
         });
     }
 
     /// Fails every request that is awaiting its response.
     pub(super) fn fail_sent(&mut self, failure: &CallFailure, wakers: &mut Vec<Waker>) {
         self.fail_where(wakers, |waiter| {
-            matches!(waiter.stage, Stage::Sent).then(|| failure.clone())
+            matches!(waiter.stage, WaiterStage::Sent).then(|| failure.clone())
         });
     }
 
@@ -217,7 +217,7 @@ impl Waiters {
             if waiter.is_waiting()
                 && let Some(failure) = failure_of(waiter)
             {
-                waiter.stage = Stage::Completed(Err(failure));
+                waiter.stage = WaiterStage::Completed(Err(failure));
                 wakers.extend(waiter.waker.take());
                 return !waiter.detached;
             }
@@ -252,21 +252,21 @@ mod tests {
         }
     }
 
-    fn outcome(waiters: &mut Waiters, id: WaiterId) -> Option<Outcome> {
+    fn outcome(waiters: &mut WaiterSlab, id: WaiterId) -> Option<Outcome> {
         match waiters.poll(id, Waker::noop()) {
             Poll::Ready(outcome) => Some(outcome),
             Poll::Pending => None,
         }
     }
 
-    fn failure(waiters: &mut Waiters, id: WaiterId) -> CallFailure {
+    fn failure(waiters: &mut WaiterSlab, id: WaiterId) -> CallFailure {
         outcome(waiters, id).unwrap().unwrap_err()
     }
 
     #[test]
     fn a_response_wakes_the_caller_once_and_frees_the_slot() {
         let counter = Arc::new(WakeCounter::default());
-        let mut waiters = Waiters::new(1);
+        let mut waiters = WaiterSlab::new(1);
         let id = waiters.insert(SOON).unwrap();
         assert!(waiters.poll(id, &Arc::clone(&counter).into()).is_pending());
         assert!(waiters.mark_sent(id));
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn a_full_slab_rejects_callers_until_one_is_removed() {
-        let mut waiters = Waiters::new(2);
+        let mut waiters = WaiterSlab::new(2);
         let first = waiters.insert(SOON).unwrap();
         waiters.insert(SOON).unwrap();
         assert!(waiters.insert(SOON).is_none());
@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn a_late_response_does_not_reach_the_next_user_of_the_slot() {
-        let mut waiters = Waiters::new(1);
+        let mut waiters = WaiterSlab::new(1);
         let removed = waiters.insert(SOON).unwrap();
         waiters.mark_sent(removed);
         waiters.remove(removed);
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn a_timeout_reports_whether_the_request_was_sent() {
-        let mut waiters = Waiters::new(4);
+        let mut waiters = WaiterSlab::new(4);
         let [queued, sent, later] = [SOON, SOON, LATER].map(|at| waiters.insert(at).unwrap());
         waiters.mark_sent(sent);
         assert_eq!(waiters.expire(SOON, &mut Vec::new()), Some(LATER));
@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn sent_and_queued_requests_fail_separately() {
-        let mut waiters = Waiters::new(2);
+        let mut waiters = WaiterSlab::new(2);
         let [queued, sent] = [(); 2].map(|()| waiters.insert(SOON).unwrap());
         waiters.mark_sent(sent);
         waiters.fail_sent(&LOST, &mut Vec::new());
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn a_detached_waiter_is_freed_however_it_completes() {
-        type Complete = fn(&mut Waiters, WaiterId);
+        type Complete = fn(&mut WaiterSlab, WaiterId);
         let cases: [(bool, Complete); 4] = [
             (true, |waiters, id| drop(waiters.complete(id, DONE))),
             (true, |waiters, _| {
@@ -343,7 +343,7 @@ mod tests {
             }),
         ];
         for (send, complete) in cases {
-            let mut waiters = Waiters::new(1);
+            let mut waiters = WaiterSlab::new(1);
             let id = waiters.insert(SOON).unwrap();
             waiters.detach(id);
             assert!(!send || waiters.mark_sent(id), "it must still be sent");
@@ -351,7 +351,7 @@ mod tests {
             complete(&mut waiters, id);
             assert_eq!(waiters.len(), 0);
         }
-        let mut waiters = Waiters::new(1);
+        let mut waiters = WaiterSlab::new(1);
         let id = waiters.insert(SOON).unwrap();
         waiters.complete(id, DONE);
         waiters.detach(id);
@@ -383,7 +383,7 @@ mod tests {
         #[test]
         fn callers_get_their_own_outcome_and_the_capacity_holds(steps in steps()) {
             const CAPACITY: usize = 5;
-            let mut waiters = Waiters::new(CAPACITY);
+            let mut waiters = WaiterSlab::new(CAPACITY);
             let mut model: Vec<(WaiterId, bool, bool)> = Vec::new();
             for step in steps {
                 match step {

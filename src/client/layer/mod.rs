@@ -17,9 +17,11 @@ use parking_lot::Mutex;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use crate::api::{BoxFuture, Clock, Error, RateLimiter};
+use crate::api::{BoxFuture, Error, RateLimiter, Stopwatch};
 use crate::telemetry::LogThrottle;
-use crate::types::{Decision, HeaderStyle, KeyError, Quota, QuotaUsage, RateLimitHeaders};
+use crate::types::{
+    Decision, HeaderStyle, KeyError, Quota, QuotaUsage, RateLimitHeaders, ceil_seconds,
+};
 
 /// The shortest `Retry-After`, which is also used when no retry time is known.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -168,7 +170,7 @@ struct LayerConfig {
     skip: RequestFn<bool>,
     /// During an outage, every request is rejected.
     log_throttle: Arc<Mutex<LogThrottle>>,
-    clock: Clock,
+    clock: Stopwatch,
 }
 
 impl RateLimitLayer {
@@ -187,7 +189,7 @@ impl RateLimitLayer {
                 cost: Arc::new(|_| 1),
                 skip: Arc::new(|_| false),
                 log_throttle: Arc::default(),
-                clock: Clock::start(),
+                clock: Stopwatch::start(),
             }),
             on_denied: Arc::new(DefaultDenial),
         }
@@ -435,7 +437,7 @@ fn add_decision_headers(headers: &mut HeaderMap, policy: &str, decision: &Decisi
 }
 
 fn add_retry_after(headers: &mut HeaderMap, retry_after: Duration) {
-    let seconds = ceil_millis(retry_after).div_ceil(1000);
+    let seconds = ceil_seconds(ceil_millis(retry_after));
     headers.entry(RETRY_AFTER).or_insert_with(|| seconds.into());
 }
 

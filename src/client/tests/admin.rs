@@ -1,6 +1,6 @@
-//! What the command line's door says and understands.
+//! Requests and responses of the admin client.
 
-use super::fake_node::{Toy, credentials};
+use super::fake_node::{FakeNode, credentials};
 use crate::client::{
     ActivePolicies, Error, KeyOwner, NodeCommand, NodeStatus, PolicySummary, RingStatus,
 };
@@ -9,7 +9,7 @@ use crate::protocol::error::WireError;
 use crate::protocol::frame::{self, MAX_ADMIN_RESPONSE_BYTES};
 use crate::transport::Role;
 
-/// What the node answers about the cluster and its policies.
+/// Responds to the requests about the cluster and its policies.
 fn cluster_answer(request: &AdminRequest<'_>) -> AdminResponse {
     match request {
         AdminRequest::RingStatus => AdminResponse::RingStatus(Box::new(RingStatus {
@@ -40,10 +40,10 @@ fn cluster_answer(request: &AdminRequest<'_>) -> AdminResponse {
 }
 
 #[tokio::test]
-async fn an_admin_asks_each_request_on_a_stream_of_its_own() {
-    let toy = Toy::start();
-    let admin = toy.client().tls(credentials(&toy.authority, Role::Admin));
-    let (admin, peer) = tokio::join!(admin.connect_admin(), toy.greet());
+async fn each_admin_request_uses_its_own_stream() {
+    let node = FakeNode::start();
+    let admin = node.client().tls(credentials(&node.authority, Role::Admin));
+    let (admin, stream) = tokio::join!(admin.connect_admin(), node.accept_client());
     let admin = admin.unwrap();
     let lines: Vec<PolicySummary> = (0..5000)
         .map(|n| PolicySummary {
@@ -86,9 +86,9 @@ async fn an_admin_asks_each_request_on_a_stream_of_its_own() {
     };
     let script = async {
         for _ in 0..10 {
-            let (mut send, mut recv) = peer.connection.accept_bi().await.unwrap();
-            let asked = recv.read_to_end(1 << 20).await.unwrap();
-            let answer = match frame::decode(&asked[4..]).unwrap() {
+            let (mut send, mut recv) = stream.connection.accept_bi().await.unwrap();
+            let request = recv.read_to_end(1 << 20).await.unwrap();
+            let response = match frame::decode(&request[4..]).unwrap() {
                 AdminRequest::Policies => AdminResponse::Policies(lines.clone()),
                 AdminRequest::NodeStatus => AdminResponse::NodeStatus(Box::new(NodeStatus {
                     checks: 7,
@@ -99,7 +99,7 @@ async fn an_admin_asks_each_request_on_a_stream_of_its_own() {
                 other => cluster_answer(&other),
             };
             let mut bytes = Vec::new();
-            frame::encode_within(MAX_ADMIN_RESPONSE_BYTES, &answer, &mut bytes).unwrap();
+            frame::encode_within(MAX_ADMIN_RESPONSE_BYTES, &response, &mut bytes).unwrap();
             send.write_all(&bytes).await.unwrap();
             send.finish().unwrap();
         }
@@ -108,11 +108,11 @@ async fn an_admin_asks_each_request_on_a_stream_of_its_own() {
 }
 
 #[tokio::test]
-async fn an_admin_whose_node_is_gone_is_told_so() {
-    let toy = Toy::start();
-    let (admin, peer) = tokio::join!(toy.client().connect_admin(), toy.greet());
+async fn an_admin_request_fails_after_the_connection_is_lost() {
+    let node = FakeNode::start();
+    let (admin, stream) = tokio::join!(node.client().connect_admin(), node.accept_client());
     let admin = admin.unwrap();
-    peer.close();
+    stream.close();
     let error = admin.status().await.unwrap_err();
     assert!(matches!(error, Error::ConnectionLost), "{error:?}");
 }

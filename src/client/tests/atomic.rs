@@ -1,140 +1,88 @@
-//! All or nothing: what is asked, kept and undone, also when answers are lost.
+//! Atomic checks: what is reserved, confirmed and rolled back, including when responses are lost.
 
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, join_all};
 
-use super::fake_node::{Frame, Peer, Toy, denied, granted, key_in, routes};
+use super::clusters::TwoNodes;
+use super::fake_node::{FakeNode, NodeStream, denied, describe, expect_request, granted, reserved};
 use crate::policy::Policy;
-use crate::protocol::client::{RequestBody, ResponseBody, WireDecision};
+use crate::protocol::client::{ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 use crate::testing::Server;
 use crate::{AtomicDecision, Client, Error, Limit, MAX_ATOMIC_CHECKS, OnUnavailable};
 
-/// What came: what is asked of which key, and how much, or of which reservation.
-pub(super) fn told(frame: &Frame) -> (&'static str, String, u64) {
-    match frame.request().body {
-        RequestBody::Reserve { check: ask, .. } => ("reserve", ask.target.key.to_owned(), ask.cost),
-        RequestBody::Cancel {
-            target,
-            reservation,
-        } => ("cancel", target.key.to_owned(), reservation),
-        RequestBody::Settle { target, actual, .. } => ("settle", target.key.to_owned(), actual),
-        other => panic!("{other:?}"),
-    }
-}
-
-/// Waits for this request, and answers it.
-pub(super) async fn expect(peer: &mut Peer, asked: (&str, &str, u64), answer: ResponseBody) {
-    let frame = peer.frame().await;
-    let (what, key, number) = told(&frame);
-    assert_eq!((what, key.as_str(), number), asked);
-    peer.answer(frame.request().id, answer).await;
-}
-
-pub(super) fn reserved(decision: WireDecision, reservation: u64) -> ResponseBody {
-    ResponseBody::Reserved {
-        reservation: decision.allowed.then_some(reservation),
-        decision,
-    }
-}
-
-/// A client of two nodes, and what each may be asked for.
-struct Two {
-    _toys: [Toy; 2],
+/// A client that is connected to two nodes, and a key owned by each.
+struct ConnectedPair {
+    _nodes: [FakeNode; 2],
     client: Client,
-    peers: [Peer; 2],
+    streams: [NodeStream; 2],
     keys: [String; 2],
 }
 
-impl Two {
+impl ConnectedPair {
     async fn start() -> Self {
-        let first = Toy::start();
-        let second = first.sibling();
-        let (client, mut peer) = first.connected(first.client()).await;
-        let mut watch = peer.watch().await;
-        watch.tell(1, &routes(5, &[&first, &second])).await;
-        let keys = [key_in(0, 0..2048), key_in(0, 2048..4096)];
-        // Asks until the link to the second is there.
-        let mut other: Option<Peer> = None;
-        loop {
-            let call = async { client.check("api", &keys[1]).await.unwrap().remaining };
-            let script = async {
-                if let Some(other) = &mut other {
-                    tokio::select! {
-                        frame = peer.frame() => peer.decide(&frame, |_| Ok(granted(1))).await,
-                        frame = other.frame() => other.decide(&frame, |_| Ok(granted(2))).await,
-                    }
-                } else {
-                    let frame = peer.frame().await;
-                    peer.decide(&frame, |_| Ok(granted(1))).await;
-                    other = Some(second.greet().await);
-                }
-            };
-            if tokio::join!(call, script).0 == 2 {
-                break;
-            }
-        }
+        let (cluster, second_stream) = TwoNodes::connected().await;
         Self {
-            _toys: [first, second],
-            client,
-            peers: [peer, other.unwrap()],
-            keys,
+            _nodes: [cluster.first, cluster.second],
+            client: cluster.client,
+            streams: [cluster.stream, second_stream],
+            keys: cluster.keys,
         }
     }
 }
 
 #[tokio::test]
-async fn what_all_owners_grant_stays_counted_after_one_round_trip() {
-    let Two {
+async fn an_allowed_call_takes_one_round_trip() {
+    let ConnectedPair {
         client,
-        peers: [mut first, mut second],
+        streams: [mut first, mut second],
         keys: [a, b],
         ..
-    } = Two::start().await;
+    } = ConnectedPair::start().await;
     let call = async {
-        // The first twice: asked once, for the sum.
+        // The duplicate key is reserved once, for the sum of its costs.
         let parts = [("api", a.as_str(), 2), ("api", &b, 3), ("api", &a, 5)];
         let decision = client.check_atomic(parts).await.unwrap();
         assert!(decision.allowed && !decision.degraded);
         assert_eq!((decision.denied.len(), decision.unrefunded), (0, 0));
     };
     let script = async {
-        // Both are asked before either is answered.
+        // Both requests arrive before either gets a response.
         let frames = (first.frame().await, second.frame().await);
-        assert_eq!(told(&frames.0), ("reserve", a.clone(), 7));
-        assert_eq!(told(&frames.1), ("reserve", b.clone(), 3));
-        let (ours, theirs) = (frames.0.request().id, frames.1.request().id);
-        first.answer(ours, reserved(granted(1), 21)).await;
-        second.answer(theirs, reserved(granted(1), 22)).await;
+        assert_eq!(describe(&frames.0), ("reserve", a.clone(), 7));
+        assert_eq!(describe(&frames.1), ("reserve", b.clone(), 3));
+        let (first_id, second_id) = (frames.0.request().id, frames.1.request().id);
+        first.respond(first_id, reserved(granted(1), 21)).await;
+        second.respond(second_id, reserved(granted(1), 22)).await;
     };
     tokio::join!(call, script);
-    // The caller has gone on; the settlements change nothing and only close the reservations.
-    expect(&mut first, ("settle", &a, 7), ResponseBody::Done).await;
-    expect(&mut second, ("settle", &b, 3), ResponseBody::Done).await;
+    // The reservations are closed after the call has returned.
+    expect_request(&mut first, ("settle", &a, 7), ResponseBody::Done).await;
+    expect_request(&mut second, ("settle", &b, 3), ResponseBody::Done).await;
 }
 
 #[tokio::test]
-async fn if_one_denies_what_others_granted_is_cancelled() {
-    let Two {
+async fn a_denial_cancels_the_other_reservations() {
+    let ConnectedPair {
         client,
-        peers: [mut first, mut second],
+        streams: [mut first, mut second],
         keys: [a, b],
         ..
-    } = Two::start().await;
+    } = ConnectedPair::start().await;
     let call = async {
         let parts = [("api", a.as_str(), 2), ("api", &b, 3), ("login", &b, 4)];
         client.check_atomic(parts).await.unwrap()
     };
     let script = async {
-        let until_soon = WireDecision {
+        let short_denial = WireDecision {
             retry_after_ms: 7,
             ..denied()
         };
-        expect(&mut second, ("reserve", &b, 3), reserved(denied(), 0)).await;
-        expect(&mut second, ("reserve", &b, 4), reserved(until_soon, 0)).await;
-        expect(&mut first, ("reserve", &a, 2), reserved(granted(1), 21)).await;
-        expect(&mut first, ("cancel", &a, 21), ResponseBody::Done).await;
+        expect_request(&mut second, ("reserve", &b, 3), reserved(denied(), 0)).await;
+        expect_request(&mut second, ("reserve", &b, 4), reserved(short_denial, 0)).await;
+        expect_request(&mut first, ("reserve", &a, 2), reserved(granted(1), 21)).await;
+        expect_request(&mut first, ("cancel", &a, 21), ResponseBody::Done).await;
     };
     let (decision, ()) = tokio::join!(call, script);
     assert_eq!(
@@ -150,54 +98,54 @@ async fn if_one_denies_what_others_granted_is_cancelled() {
 }
 
 #[tokio::test]
-async fn after_a_lost_answer_the_rest_is_undone_once_and_the_doubt_is_told() {
-    let Two {
+async fn a_lost_response_rolls_back_the_others_and_reports_the_permits_in_doubt() {
+    let ConnectedPair {
         client,
-        peers: [mut first, mut second],
+        streams: [mut first, mut second],
         keys: [a, b],
         ..
-    } = Two::start().await;
+    } = ConnectedPair::start().await;
     let call = async {
         let parts = [("api", a.as_str(), 2), ("api", &b, 3)];
         client.check_atomic(parts).await.unwrap_err()
     };
     let script = async {
-        assert_eq!(told(&second.frame().await), ("reserve", b.clone(), 3));
+        assert_eq!(describe(&second.frame().await), ("reserve", b.clone(), 3));
         second.close();
-        expect(&mut first, ("reserve", &a, 2), reserved(granted(1), 21)).await;
-        expect(&mut first, ("cancel", &a, 21), ResponseBody::Done).await;
+        expect_request(&mut first, ("reserve", &a, 2), reserved(granted(1), 21)).await;
+        expect_request(&mut first, ("cancel", &a, 21), ResponseBody::Done).await;
     };
     let (error, ()) = tokio::join!(call, script);
     assert!(error.maybe_counted() && error.is_unavailable());
     let Error::RollbackIncomplete { permits, source } = error else {
         panic!("{error:?}")
     };
-    assert_eq!(permits, 3, "of the one whose answer was lost");
+    assert_eq!(permits, 3, "only the check whose response was lost");
     assert!(matches!(*source, Error::ConnectionLost), "{source:?}");
 }
 
 #[tokio::test]
-async fn a_cancellation_whose_answer_is_lost_is_not_sent_again() {
-    let Two {
+async fn a_cancellation_is_not_resent_after_a_lost_response() {
+    let ConnectedPair {
         client,
-        peers: [mut first, mut second],
+        streams: [mut first, mut second],
         keys: [a, b],
-        _toys: [toy, _],
-    } = Two::start().await;
+        _nodes: [node, _],
+    } = ConnectedPair::start().await;
     let call = async {
         let parts = [("api", a.as_str(), 2), ("api", &b, 3)];
         client.check_atomic(parts).await.unwrap()
     };
     let script = async {
-        expect(&mut second, ("reserve", &b, 3), reserved(denied(), 0)).await;
-        expect(&mut first, ("reserve", &a, 2), reserved(granted(1), 21)).await;
-        assert_eq!(told(&first.frame().await).0, "cancel");
+        expect_request(&mut second, ("reserve", &b, 3), reserved(denied(), 0)).await;
+        expect_request(&mut first, ("reserve", &a, 2), reserved(granted(1), 21)).await;
+        assert_eq!(describe(&first.frame().await).0, "cancel");
         first.close();
     };
     let (decision, ()) = tokio::join!(call, script);
     assert_eq!((decision.allowed, decision.unrefunded), (false, 2));
-    // The first thing on the new connection is what is asked now.
-    let mut first = toy.greet().await;
+    // The first request on the new connection is the new check, not the cancellation.
+    let mut first = node.accept_client().await;
     let next = async {
         loop {
             let decision = client.check("api", &a).await.unwrap();
@@ -214,7 +162,7 @@ async fn a_cancellation_whose_answer_is_lost_is_not_sent_again() {
                     first.decide(&frame, |_| Ok(granted(8))).await;
                     break;
                 }
-                // Asked until the first is connected again.
+                // The second node acts as a proxy until the first is connected again.
                 frame = second.frame() => second.decide(&frame, |_| Ok(granted(2))).await,
             }
         }
@@ -223,13 +171,13 @@ async fn a_cancellation_whose_answer_is_lost_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn a_part_that_fails_undoes_the_others_unless_on_unavailable_answers_for_it() {
-    let Two {
+async fn a_failed_check_rolls_back_the_others_unless_the_fallback_allows_it() {
+    let ConnectedPair {
         client,
-        peers: [mut first, mut second],
+        streams: [mut first, mut second],
         keys: [a, b],
         ..
-    } = Two::start().await;
+    } = ConnectedPair::start().await;
     let parts = [("api", a.as_str(), 2), ("api", &b, 3)];
     for (on_unavailable, closing) in [
         (OnUnavailable::Error, "cancel"),
@@ -243,12 +191,12 @@ async fn a_part_that_fails_undoes_the_others_unless_on_unavailable_answers_for_i
         let script = async {
             let frame = second.frame().await;
             let failed = ResponseBody::Failed(WireError::Unavailable);
-            second.answer(frame.request().id, failed).await;
-            expect(&mut first, ("reserve", &a, 2), reserved(granted(1), 2)).await;
-            expect(&mut first, (closing, &a, 2), ResponseBody::Done).await;
+            second.respond(frame.request().id, failed).await;
+            expect_request(&mut first, ("reserve", &a, 2), reserved(granted(1), 2)).await;
+            expect_request(&mut first, (closing, &a, 2), ResponseBody::Done).await;
         };
-        let (answer, ()) = tokio::join!(call, script);
-        match (on_unavailable, answer) {
+        let (result, ()) = tokio::join!(call, script);
+        match (on_unavailable, result) {
             (OnUnavailable::Error, Err(Error::Refused(WireError::Unavailable))) => {}
             (OnUnavailable::Deny, Ok(all)) => assert_eq!(all.denied, [1]),
             (OnUnavailable::Allow, Ok(all)) => assert!(all.allowed && all.degraded),
@@ -258,13 +206,13 @@ async fn a_part_that_fails_undoes_the_others_unless_on_unavailable_answers_for_i
 }
 
 #[tokio::test]
-async fn dropped_midway_what_is_known_to_be_counted_is_undone() {
-    let Two {
+async fn dropping_the_call_rolls_back_the_granted_reservations() {
+    let ConnectedPair {
         client,
-        peers: [mut first, mut second],
+        streams: [mut first, mut second],
         keys: [a, b],
         ..
-    } = Two::start().await;
+    } = ConnectedPair::start().await;
     let call = tokio::spawn({
         let (client, a, b) = (client.clone(), a.clone(), b.clone());
         async move {
@@ -273,56 +221,56 @@ async fn dropped_midway_what_is_known_to_be_counted_is_undone() {
                 .await
         }
     });
-    let asked = second.frame().await;
-    expect(&mut first, ("reserve", &a, 1), reserved(granted(1), 21)).await;
-    // Answered on the same stream: the reservation's answer has arrived before this one.
+    let request = second.frame().await;
+    expect_request(&mut first, ("reserve", &a, 1), reserved(granted(1), 21)).await;
+    // Responses on a stream are ordered, so after this one the reservation's has arrived.
     let (decision, ()) = tokio::join!(async { client.check("api", &a).await }, async {
         let frame = first.frame().await;
         first.decide(&frame, |_| Ok(granted(1))).await;
     });
-    decision.unwrap();
+    assert!(decision.unwrap().allowed);
     tokio::task::yield_now().await;
     call.abort();
     assert!(call.await.unwrap_err().is_cancelled());
-    assert_eq!(told(&first.frame().await), ("cancel", a, 21));
-    drop(asked);
+    assert_eq!(describe(&first.frame().await), ("cancel", a, 21));
+    drop(request);
 }
 
 #[tokio::test]
-async fn dropped_while_it_undoes_what_was_counted_is_undone_all_the_same() {
-    let Two {
+async fn dropping_the_call_during_rollback_completes_the_rollback() {
+    let ConnectedPair {
         client,
-        peers: [mut first, mut second],
+        streams: [mut first, mut second],
         keys: [a, b],
         ..
-    } = Two::start().await;
+    } = ConnectedPair::start().await;
     let mut call = Box::pin(client.check_atomic([("api", a.as_str()), ("api", &b)]));
     assert!((&mut call).now_or_never().is_none());
-    expect(&mut first, ("reserve", &a, 1), reserved(granted(1), 21)).await;
-    expect(&mut second, ("reserve", &b, 1), reserved(denied(), 0)).await;
-    // Answered on the same streams: the reservations' answers have arrived before these.
-    for (peer, key) in [(&mut first, &a), (&mut second, &b)] {
+    expect_request(&mut first, ("reserve", &a, 1), reserved(granted(1), 21)).await;
+    expect_request(&mut second, ("reserve", &b, 1), reserved(denied(), 0)).await;
+    // Responses on a stream are ordered, so after these the reservations' have arrived.
+    for (stream, key) in [(&mut first, &a), (&mut second, &b)] {
         let (decision, ()) = tokio::join!(async { client.check("login", key).await }, async {
-            let frame = peer.frame().await;
-            peer.decide(&frame, |_| Ok(granted(1))).await;
+            let frame = stream.frame().await;
+            stream.decide(&frame, |_| Ok(granted(1))).await;
         });
-        decision.unwrap();
+        assert!(decision.unwrap().allowed);
     }
-    // Now the cancellation is queued, and is not written before somebody waits.
+    // This poll queues the cancellation, which is not written before the call is dropped.
     assert!((&mut call).now_or_never().is_none());
     drop(call);
     let (decision, ()) = tokio::join!(async { client.check("login", &a).await }, async {
-        assert_eq!(told(&first.frame().await), ("cancel", a.clone(), 21));
+        assert_eq!(describe(&first.frame().await), ("cancel", a.clone(), 21));
         let frame = first.frame().await;
         first.decide(&frame, |_| Ok(granted(1))).await;
     });
-    decision.unwrap();
+    assert!(decision.unwrap().allowed);
 }
 
 #[tokio::test]
-async fn too_many_parts_and_bad_ones_are_refused_before_anything_is_asked() {
-    let toy = Toy::start();
-    let (client, _peer) = toy.connected(toy.client()).await;
+async fn too_many_or_invalid_checks_are_rejected_locally() {
+    let node = FakeNode::start();
+    let (client, _stream) = node.connected(node.client()).await;
     let keys: Vec<String> = (0..=MAX_ATOMIC_CHECKS).map(|n| n.to_string()).collect();
     let parts = keys.iter().map(|key| ("api", key.as_str()));
     let error = client.check_atomic(parts).await.unwrap_err();
@@ -335,7 +283,7 @@ async fn too_many_parts_and_bad_ones_are_refused_before_anything_is_asked() {
 }
 
 #[tokio::test]
-async fn hundreds_of_requests_at_the_same_time_may_share_keys() {
+async fn hundreds_of_concurrent_calls_can_share_keys() {
     let limit: Limit = "100000/min".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
     let client = server.client().timeout(Duration::from_secs(60));
@@ -354,7 +302,7 @@ async fn hundreds_of_requests_at_the_same_time_may_share_keys() {
 }
 
 #[tokio::test]
-async fn a_key_whose_reservations_others_hold_is_overloaded() {
+async fn a_key_without_a_free_reservation_is_reported_as_unavailable() {
     let limit: Limit = "1000/min".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
     let client = server.client().timeout(Duration::from_secs(60));
@@ -364,16 +312,16 @@ async fn a_key_whose_reservations_others_hold_is_overloaded() {
         let reserved = client.reserve("api", "busy", 1).await.unwrap();
         open.push(reserved.reservation.unwrap());
     }
-    let ask = async |on_unavailable| {
+    let check = async |on_unavailable| {
         let client = client.with_on_unavailable(on_unavailable);
         client
             .check_atomic([("api", "busy"), ("api", "free")])
             .await
     };
     let (error, denied, allowed) = tokio::join!(
-        ask(OnUnavailable::Error),
-        ask(OnUnavailable::Deny),
-        ask(OnUnavailable::Allow),
+        check(OnUnavailable::Error),
+        check(OnUnavailable::Deny),
+        check(OnUnavailable::Allow),
     );
     assert!(error.unwrap_err().is_unavailable());
     let (denied, allowed) = (denied.unwrap(), allowed.unwrap());

@@ -1,46 +1,49 @@
-//! Clients that were idle while their whole cluster restarted: all connections are dead, and neither
-//! end of the client knows.
+//! A client that was idle while its whole cluster restarted, so that all of its connections are
+//! dead without it knowing.
 
-use super::fake_node::{Peer, granted};
-use super::routing::Two;
+use super::clusters::TwoNodes;
+use super::fake_node::{NodeStream, granted};
 use crate::client::{Error, RetryPolicy};
 
-/// The nodes' new connections, once the client has found both old ones dead.
-async fn restart(two: &mut Two, other: &mut Peer) -> [Peer; 2] {
-    // The owner of the second key first, then who is asked in its stead.
+/// Closes each old connection as soon as a request arrives on it, and returns the new ones.
+async fn restart(cluster: &mut TwoNodes, other: &mut NodeStream) -> [NodeStream; 2] {
+    // The request goes to the key's owner first, and then to the other node as a proxy.
     other.frame().await;
     other.close();
-    two.peer.frame().await;
-    two.peer.close();
-    let (first, second) = tokio::join!(two.first.greet(), two.second.greet());
+    cluster.stream.frame().await;
+    cluster.stream.close();
+    let (first, second) = tokio::join!(
+        cluster.first.accept_client(),
+        cluster.second.accept_client()
+    );
     [first, second]
 }
 
 #[tokio::test]
-async fn the_first_check_after_a_restart_of_all_nodes_is_decided() {
-    let (mut two, mut other) = Two::connected().await;
-    let (client, key) = (two.client.clone(), two.keys[1].clone());
+async fn the_first_check_after_a_cluster_restart_succeeds() {
+    let (mut cluster, mut other) = TwoNodes::connected().await;
+    let (client, key) = (cluster.client.clone(), cluster.keys[1].clone());
     let call = async { client.check("api", &key).await };
     let script = async {
-        let [mut first, mut second] = restart(&mut two, &mut other).await;
-        let (asked, frame) = tokio::select! {
+        let [mut first, mut second] = restart(&mut cluster, &mut other).await;
+        let (used, frame) = tokio::select! {
             frame = first.frame() => (&mut first, frame),
             frame = second.frame() => (&mut second, frame),
         };
-        asked.decide(&frame, |_| Ok(granted(8))).await;
+        used.decide(&frame, |_| Ok(granted(8))).await;
         [first, second]
     };
-    let (decision, _peers) = tokio::join!(call, script);
+    let (decision, _streams) = tokio::join!(call, script);
     assert_eq!(decision.unwrap().remaining, 8);
 }
 
 #[tokio::test]
-async fn what_is_lost_on_a_connection_that_lived_is_not_sent_again_for_ever() {
-    let (mut two, mut other) = Two::connected().await;
-    let (client, key) = (two.client.clone(), two.keys[1].clone());
+async fn a_third_lost_connection_fails_the_check() {
+    let (mut cluster, mut other) = TwoNodes::connected().await;
+    let (client, key) = (cluster.client.clone(), cluster.keys[1].clone());
     let call = async { client.check("api", &key).await };
     let script = async {
-        let [mut first, mut second] = restart(&mut two, &mut other).await;
+        let [mut first, mut second] = restart(&mut cluster, &mut other).await;
         tokio::select! {
             _ = first.frame() => first.close(),
             _ = second.frame() => second.close(),
@@ -51,10 +54,10 @@ async fn what_is_lost_on_a_connection_that_lived_is_not_sent_again_for_ever() {
 }
 
 #[tokio::test]
-async fn who_wants_nothing_sent_twice_is_told_of_the_first_dead_connection() {
-    let (two, mut other) = Two::connected().await;
-    let client = two.client.with_retry_policy(RetryPolicy::AtMostOnce);
-    let call = async { client.check("api", &two.keys[1]).await };
+async fn at_most_once_fails_on_the_first_dead_connection() {
+    let (cluster, mut other) = TwoNodes::connected().await;
+    let client = cluster.client.with_retry_policy(RetryPolicy::AtMostOnce);
+    let call = async { client.check("api", &cluster.keys[1]).await };
     let script = async {
         other.frame().await;
         other.close();

@@ -1,73 +1,151 @@
-//! Three nodes that hold all slots: an owner of nearly all, and two replicas of which the second is the seed.
+//! Fake clusters of two and three nodes, with a connected client.
 
 use std::sync::Arc;
 
-use super::fake_node::{Frame, Peer, Toy, Watch, granted, healthy_pools, routes};
+use super::fake_node::{
+    FakeNode, Frame, NodeStream, RouteWatch, granted, healthy_pools, key_in, routes, slot_of,
+};
 use crate::client::{Client, ClientBuilder};
+use crate::protocol::error::WireError;
 use crate::protocol::routes::ReplicaRoutes;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::ClientAuth;
 
-/// A key whose owner is asked all the time.
+/// Two nodes that own half of the slots each, and a client whose seed is the first.
+pub(super) struct TwoNodes {
+    pub(super) first: FakeNode,
+    pub(super) second: FakeNode,
+    pub(super) client: Client,
+    pub(super) stream: NodeStream,
+    pub(super) watch: RouteWatch,
+    /// A key owned by each node.
+    pub(super) keys: [String; 2],
+}
+
+impl TwoNodes {
+    pub(super) async fn start() -> Self {
+        let first = FakeNode::start();
+        let second = first.sibling();
+        let (client, stream) = first.connected(first.client()).await;
+        let mut watch = stream.watch().await;
+        watch.send_routes(1, &routes(5, &[&first, &second])).await;
+        Self {
+            first,
+            second,
+            client,
+            stream,
+            watch,
+            keys: [key_in(0, 0..2048), key_in(0, 2048..4096)],
+        }
+    }
+
+    /// Like `start`, but also connects the client to the second node.
+    pub(super) async fn connected() -> (Self, NodeStream) {
+        let mut cluster = Self::start().await;
+        let Self {
+            client,
+            second,
+            stream,
+            keys,
+            ..
+        } = &mut cluster;
+        let proxied = client.check("api", &keys[1]);
+        let script = async {
+            let frame = stream.frame().await;
+            stream.decide(&frame, |_| Ok(granted(1))).await;
+            second.accept_client().await
+        };
+        let (decision, mut other) = tokio::join!(async { proxied.await }, script);
+        assert_eq!(
+            decision.unwrap().remaining,
+            1,
+            "the seed acts as a proxy until the new connection is up"
+        );
+        // Send checks until the new connection is in use.
+        loop {
+            let call = async { client.check("api", &keys[1]).await.unwrap().remaining };
+            let script = async {
+                tokio::select! {
+                    frame = stream.frame() => stream.decide(&frame, |_| Ok(granted(1))).await,
+                    frame = other.frame() => other.decide(&frame, |_| Ok(granted(2))).await,
+                }
+            };
+            if tokio::join!(call, script).0 == 2 {
+                return (cluster, other);
+            }
+        }
+    }
+}
+
+pub(super) fn not_owner(owner: &FakeNode, key: &str, epoch: u64) -> WireError {
+    WireError::NotOwner {
+        slot: slot_of(key).number(),
+        epoch,
+        owner: owner.node,
+    }
+}
+
+/// A key owned by the first node.
 pub(super) const KEY: &str = "user-7";
 
-/// See the module.
-pub(super) struct Trio {
+/// Three nodes that replicate every slot. The first owns nearly all slots, and the third is the seed.
+pub(super) struct ThreeNodes {
     pub(super) client: Client,
-    pub(super) owner: Peer,
-    pub(super) next: Peer,
-    pub(super) seed: Peer,
-    /// The owner, the next to take over, the seed.
-    pub(super) toys: [Toy; 3],
-    _watch: Watch,
+    pub(super) owner: NodeStream,
+    pub(super) next: NodeStream,
+    pub(super) seed: NodeStream,
+    /// The owner, the next replica and the seed.
+    pub(super) nodes: [FakeNode; 3],
+    _watch: RouteWatch,
 }
 
-pub(super) fn toys() -> [Toy; 3] {
+pub(super) fn start_three_nodes() -> [FakeNode; 3] {
     let authority = Arc::new(CertificateAuthority::create("test").unwrap());
-    [1, 2, 3].map(|node| Toy::of(node, Arc::clone(&authority), ClientAuth::Required))
+    [1, 2, 3].map(|id| FakeNode::new(id, Arc::clone(&authority), ClientAuth::Required))
 }
 
-/// The routes by which the first of these owns all slots but two, and the others hold them; each of
-/// these owns one of the two.
-pub(super) fn held_by(tag: u64, toys: [&Toy; 3]) -> ReplicaRoutes {
-    let mut routes = routes(tag, &toys);
+/// Returns routes in which the first node owns all slots but two, and the others own one each.
+pub(super) fn replicated_routes(tag: u64, nodes: [&FakeNode; 3]) -> ReplicaRoutes {
+    let mut routes = routes(tag, &nodes);
     routes.sets = vec![[0, 1, 2], [1, 2, 0], [2, 0, 1]];
     routes.runs = vec![(4094, 0), (1, 1), (1, 2)];
     routes
 }
 
-impl Trio {
-    /// The client is connected to all of them.
+impl ThreeNodes {
+    /// Starts the nodes, and a client that is connected to all of them.
     pub(super) async fn start(change: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Self {
-        let toys = toys();
-        let [first, second, third] = &toys;
+        let nodes = start_three_nodes();
+        let [first, second, third] = &nodes;
         let builder = change(third.client());
-        let (client, seed) = tokio::join!(builder.connect(), third.greet());
+        let (client, seed) = tokio::join!(builder.connect(), third.accept_client());
         let client = client.unwrap();
         let mut watch = seed.watch().await;
-        watch.tell(1, &held_by(5, [first, second, third])).await;
+        watch
+            .send_routes(1, &replicated_routes(5, [first, second, third]))
+            .await;
         let mut seed = seed;
-        // Nobody waits for new links; meanwhile the seed is asked.
+        // The check goes through the seed instead of waiting for the new connections.
         let call = async { client.check("api", KEY).await.unwrap() };
         let script = async {
             grant(&mut seed).await;
-            (first.greet().await, second.greet().await)
+            (first.accept_client().await, second.accept_client().await)
         };
         let (_, (owner, next)) = tokio::join!(call, script);
-        let mut trio = Self {
+        let mut cluster = Self {
             client,
             owner,
             next,
             seed,
-            toys,
+            nodes,
             _watch: watch,
         };
-        trio.settle().await;
-        trio
+        cluster.wait_until_connected().await;
+        cluster
     }
 
-    /// Asks until the owner is asked, and the replica's link is up too.
-    async fn settle(&mut self) {
+    /// Sends checks until they reach the owner and all three connections are up.
+    async fn wait_until_connected(&mut self) {
         loop {
             let Self {
                 client,
@@ -93,9 +171,9 @@ impl Trio {
     }
 }
 
-/// Grants the next frame, and says what it was.
-pub(super) async fn grant(peer: &mut Peer) -> Frame {
-    let frame = peer.frame().await;
-    peer.decide(&frame, |_| Ok(granted(1))).await;
+/// Grants the checks of the next frame, and returns that frame.
+pub(super) async fn grant(stream: &mut NodeStream) -> Frame {
+    let frame = stream.frame().await;
+    stream.decide(&frame, |_| Ok(granted(1))).await;
     frame
 }

@@ -1,11 +1,11 @@
-//! Whom a client connects to, and what it is told when it cannot.
+//! Which nodes a client connects to, and the errors when it cannot.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::fake_node::{Peer, Toy, credentials, granted, routes, welcome};
-use super::routing::Two;
+use super::clusters::TwoNodes;
+use super::fake_node::{FakeNode, NodeStream, credentials, granted, routes, welcome};
 use crate::client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
 use crate::client::{Client, ClientBuilder, ConnectError, EncodedChecks, Handshake, OnUnavailable};
 use crate::protocol::error::WireError;
@@ -16,10 +16,10 @@ use crate::transport::tls::{ClientAuth, Credentials};
 use crate::transport::{CloseCode, Role};
 use crate::types::Source;
 
-/// Connects while the node accepts whoever comes.
-async fn connect(toy: &Toy, builder: ClientBuilder) -> ConnectError {
+/// Returns the error of a connection attempt that the node does not refuse by itself.
+async fn connect(node: &FakeNode, builder: ClientBuilder) -> ConnectError {
     let accept = async {
-        let connection = toy.endpoint.accept().await.unwrap().await;
+        let connection = node.endpoint.accept().await.unwrap().await;
         if let Ok(connection) = connection {
             connection.closed().await;
         }
@@ -31,23 +31,26 @@ async fn connect(toy: &Toy, builder: ClientBuilder) -> ConnectError {
     }
 }
 
-async fn answered(toy: &Toy, answer: HelloResponse) -> Result<(Client, Peer), ConnectError> {
-    let (client, peer) = tokio::join!(toy.client().connect(), toy.greet_with(answer));
-    Ok((client?, peer))
+async fn connect_with_response(
+    node: &FakeNode,
+    response: HelloResponse,
+) -> Result<(Client, NodeStream), ConnectError> {
+    let (client, stream) = tokio::join!(node.client().connect(), node.accept_client_with(response));
+    Ok((client?, stream))
 }
 
 #[tokio::test]
-async fn versions_that_do_not_fit_are_named_on_both_sides() {
-    let toy = Toy::start();
+async fn a_version_mismatch_reports_the_versions_of_both_sides() {
+    let node = FakeNode::start();
     let (oldest, newest) = (7, 9);
     let refused = Err(WireError::VersionMismatch { oldest, newest });
     let version = VERSIONS.1 + 1;
-    let imposed = Ok(Welcome {
+    let unsupported = Ok(Welcome {
         version,
         ..welcome()
     });
-    for (answer, expected) in [(refused, (7, 9)), (imposed, (version, version))] {
-        let error = answered(&toy, answer).await.unwrap_err();
+    for (response, expected) in [(refused, (7, 9)), (unsupported, (version, version))] {
+        let error = connect_with_response(&node, response).await.unwrap_err();
         match &error {
             ConnectError::VersionMismatch { node, client, .. } => {
                 assert_eq!((*node, *client), (expected, VERSIONS));
@@ -59,9 +62,9 @@ async fn versions_that_do_not_fit_are_named_on_both_sides() {
 }
 
 #[tokio::test]
-async fn a_node_that_turns_clients_away_says_why() {
-    let toy = Toy::start();
-    let error = answered(&toy, Err(WireError::Unavailable)).await;
+async fn a_refused_connection_reports_the_reason() {
+    let node = FakeNode::start();
+    let error = connect_with_response(&node, Err(WireError::Unavailable)).await;
     assert!(matches!(
         error.unwrap_err(),
         ConnectError::Refused {
@@ -69,7 +72,7 @@ async fn a_node_that_turns_clients_away_says_why() {
             ..
         }
     ));
-    let (error, ()) = tokio::join!(toy.client().connect(), toy.refuse());
+    let (error, ()) = tokio::join!(node.client().connect(), node.refuse());
     assert!(matches!(
         error.unwrap_err(),
         ConnectError::Refused {
@@ -77,31 +80,35 @@ async fn a_node_that_turns_clients_away_says_why() {
             ..
         }
     ));
-    for (code, told) in [
+    for (code, expected_text) in [
         (CloseCode::RoleRefused, "role"),
         (CloseCode::ShuttingDown, "refused the connection"),
         (CloseCode::Full, "refused the connection"),
         (CloseCode::NoHello, "failed during the handshake"),
     ] {
-        let (error, ()) = tokio::join!(toy.client().connect(), async {
-            toy.accept().await.close(code.number(), b"");
+        let (error, ()) = tokio::join!(node.client().connect(), async {
+            node.accept().await.close(code.number(), b"");
         });
         let error = error.unwrap_err().to_string();
-        assert!(error.contains(told), "{code}: {error}");
+        assert!(error.contains(expected_text), "{code}: {error}");
     }
 }
 
 #[tokio::test]
-async fn certificates_of_another_cluster_are_named_as_the_reason() {
-    let toy = Toy::start();
-    let stranger = CertificateAuthority::create("another").unwrap();
-    let error = connect(&toy, toy.client().tls(credentials(&stranger, Role::Client))).await;
+async fn an_untrusted_node_and_a_refused_client_certificate_give_distinct_errors() {
+    let node = FakeNode::start();
+    let other_ca = CertificateAuthority::create("another").unwrap();
+    let error = connect(
+        &node,
+        node.client().tls(credentials(&other_ca, Role::Client)),
+    )
+    .await;
     assert!(
         matches!(error, ConnectError::NodeNotTrusted { .. }),
         "{error:?}"
     );
-    let anonymous = Credentials::anonymous(&toy.authority).unwrap();
-    let error = connect(&toy, toy.client().tls(anonymous)).await;
+    let anonymous = Credentials::anonymous(&node.authority).unwrap();
+    let error = connect(&node, node.client().tls(anonymous)).await;
     assert!(
         matches!(error, ConnectError::CertificateRefused { .. }),
         "{error:?}"
@@ -109,15 +116,15 @@ async fn certificates_of_another_cluster_are_named_as_the_reason() {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_connects_where_that_is_allowed() {
-    let toy = Toy::with_client_auth(ClientAuth::Optional);
-    let anonymous = Credentials::anonymous(&toy.authority).unwrap();
-    let (client, _peer) = toy.connected(toy.client().tls(anonymous)).await;
+async fn a_client_without_a_certificate_connects_if_the_node_allows_it() {
+    let node = FakeNode::with_client_auth(ClientAuth::Optional);
+    let anonymous = Credentials::anonymous(&node.authority).unwrap();
+    let (client, _stream) = node.connected(node.client().tls(anonymous)).await;
     assert!(client.is_connected());
 }
 
 #[tokio::test]
-async fn what_is_missing_or_wrong_in_the_builder_is_told_before_anything_is_sent() {
+async fn missing_or_invalid_seeds_and_missing_credentials_are_rejected() {
     let tls = credentials(&CertificateAuthority::create("test").unwrap(), Role::Client);
     let none: [&str; 0] = [];
     let error = Client::builder().seeds(none).tls(tls.clone());
@@ -138,15 +145,20 @@ async fn what_is_missing_or_wrong_in_the_builder_is_told_before_anything_is_sent
 }
 
 #[tokio::test]
-async fn a_client_that_starts_before_all_nodes_answers_as_told_until_one_is_there() {
-    let toy = Toy::start();
-    let builder = toy.client().on_unavailable(OnUnavailable::Allow);
+async fn a_lazy_client_uses_the_fallback_until_a_node_is_reachable() {
+    let node = FakeNode::start();
+    let builder = node.client().on_unavailable(OnUnavailable::Allow);
     let client = builder.connect_lazy().unwrap();
     let check = async || client.check("api", "user").await.unwrap();
-    let (decision, ()) = tokio::join!(check(), toy.refuse());
+    let (decision, ()) = tokio::join!(check(), node.refuse());
     assert!(decision.allowed && decision.is_degraded());
-    let node = async { toy.greet().await.decide_all(|_| Ok(granted(6))).await };
-    let asked = async {
+    let server = async {
+        node.accept_client()
+            .await
+            .decide_all(|_| Ok(granted(6)))
+            .await
+    };
+    let recovered = async {
         loop {
             let decision = check().await;
             if !decision.is_degraded() {
@@ -155,21 +167,21 @@ async fn a_client_that_starts_before_all_nodes_answers_as_told_until_one_is_ther
         }
     };
     tokio::select! {
-        decision = asked => assert_eq!(decision.source, Source::Owner),
-        () = node => panic!("the client has left"),
+        decision = recovered => assert_eq!(decision.source, Source::Owner),
+        () = server => panic!("the client disconnected"),
     }
 }
 
 #[tokio::test]
-async fn rubbish_instead_of_a_welcome_is_told() {
-    let toy = Toy::start();
-    let rubbish = async {
-        let connection = toy.accept().await;
+async fn an_undecodable_handshake_response_is_reported() {
+    let node = FakeNode::start();
+    let garbage = async {
+        let connection = node.accept().await;
         let (mut send, _recv) = connection.accept_bi().await.unwrap();
         send.write_all(&[4, 0, 0, 0, 9, 9, 9, 9]).await.unwrap();
         connection.closed().await;
     };
-    let (error, ()) = tokio::join!(toy.client().connect(), rubbish);
+    let (error, ()) = tokio::join!(node.client().connect(), garbage);
     let error = error.unwrap_err();
     assert!(
         matches!(error, ConnectError::InvalidResponse { .. }),
@@ -178,105 +190,111 @@ async fn rubbish_instead_of_a_welcome_is_told() {
 }
 
 #[tokio::test]
-async fn a_seed_that_fails_does_not_keep_the_next_one_from_answering() {
-    let (gone, toy) = (Toy::start(), Toy::start());
+async fn an_unresponsive_seed_does_not_block_the_next_one() {
+    let (gone, node) = (FakeNode::start(), FakeNode::start());
     let seeds = [
         gone.endpoint.local_addr().unwrap(),
-        toy.endpoint.local_addr().unwrap(),
+        node.endpoint.local_addr().unwrap(),
     ];
-    let dialer = toy.client().seeds(seeds).dialer(ALPN_CLIENT).unwrap();
-    let (session, _peer) = tokio::join!(dialer.connect(), toy.greet());
+    let dialer = node.client().seeds(seeds).dialer(ALPN_CLIENT).unwrap();
+    let (session, _stream) = tokio::join!(dialer.connect(), node.accept_client());
     session.unwrap();
 }
 
 #[tokio::test]
-async fn clients_with_the_same_seeds_do_not_all_begin_with_the_same_one() {
-    let one = Toy::start();
+async fn clients_with_the_same_seeds_spread_over_them() {
+    let one = FakeNode::start();
     let other = one.sibling();
-    let seeds = [&one, &other].map(Toy::address);
-    let mut begun_with = BTreeSet::new();
-    // Once in two thousand million runs they do.
+    let seeds = [&one, &other].map(FakeNode::address);
+    let mut first_choices = BTreeSet::new();
+    // This fails by chance once in 2^31 runs.
     for _ in 0..32 {
-        let greeted = async {
+        let accepted = async {
             tokio::select! {
-                peer = one.greet() => (one.node, peer),
-                peer = other.greet() => (other.node, peer),
+                stream = one.accept_client() => (one.node, stream),
+                stream = other.accept_client() => (other.node, stream),
             }
         };
         let builder = one.client().seeds(&seeds);
-        let (client, (node, _peer)) = tokio::join!(builder.connect(), greeted);
+        let (client, (id, _stream)) = tokio::join!(builder.connect(), accepted);
         client.unwrap();
-        begun_with.insert(node);
+        first_choices.insert(id);
     }
-    assert_eq!(begun_with.len(), 2);
+    assert_eq!(first_choices.len(), 2);
 }
 
 #[test]
-fn a_name_that_is_not_resolved_does_not_keep_the_next_seed_from_answering() {
+fn a_slow_dns_lookup_does_not_block_the_next_seed() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(1)
         .build()
         .unwrap();
-    // The one thread that resolves names has something else to do until the test ends.
+    // Occupy the only thread that resolves names until the test ends.
     let (_busy, ended) = std::sync::mpsc::sync_channel::<()>(0);
     runtime.spawn_blocking(move || ended.recv().ok());
     runtime.block_on(async {
-        let toy = Toy::start();
+        let node = FakeNode::start();
         let name = "localhost:1";
-        let builder = toy.client().seeds([name, &toy.address()]);
+        let builder = node.client().seeds([name, &node.address()]);
         let dialer = builder.dialer(ALPN_CLIENT).unwrap();
-        let connected = async { tokio::join!(dialer.connect(), toy.greet()).0 };
+        let connected = async { tokio::join!(dialer.connect(), node.accept_client()).0 };
         tokio::select! {
             session = connected => assert!(session.is_ok()),
-            _ = tokio::net::lookup_host(name) => panic!("the client waited for the name"),
+            _ = tokio::net::lookup_host(name) => panic!("the lookup was not blocked"),
         }
     });
 }
 
 #[tokio::test]
-async fn a_client_whose_node_is_cut_off_asks_another_one_whom_to_use() {
-    let toy = Toy::start();
-    let other = toy.sibling();
-    let seeds = [&toy, &other].map(Toy::address);
-    let (client, peer) = toy.connected(toy.client().seeds(seeds)).await;
-    let mut watch = peer.watch().await;
+async fn a_client_of_a_partitioned_node_gets_its_routes_from_another_one() {
+    let node = FakeNode::start();
+    let other = node.sibling();
+    let seeds = [&node, &other].map(FakeNode::address);
+    let (client, stream) = node.connected(node.client().seeds(seeds)).await;
+    let mut watch = stream.watch().await;
     watch.fail(1, WireError::Unavailable).await;
-    let aside = tokio::select! {
-        aside = other.greet() => aside,
-        _ = peer.watch() => panic!("the same one is asked again"),
+    let dedicated = tokio::select! {
+        dedicated = other.accept_client() => dedicated,
+        _ = stream.watch() => panic!("the partitioned node was polled again"),
     };
-    let mut watch = aside.watch().await;
-    watch.tell(1, &routes(5, &[&other])).await;
-    tokio::spawn(peer.decide_all(|_| Ok(granted(1))));
-    tokio::spawn(async move { other.greet().await.decide_all(|_| Ok(granted(2))).await });
-    // Nobody waits for the new link; meanwhile the first is asked.
+    let mut watch = dedicated.watch().await;
+    watch.send_routes(1, &routes(5, &[&other])).await;
+    tokio::spawn(stream.decide_all(|_| Ok(granted(1))));
+    tokio::spawn(async move {
+        other
+            .accept_client()
+            .await
+            .decide_all(|_| Ok(granted(2)))
+            .await
+    });
+    // The first node acts as a proxy until the new connection is up.
     while client.check("api", "user").await.unwrap().remaining != 2 {}
 }
 
 #[tokio::test]
-async fn when_a_seed_leads_to_another_cluster_no_connection_stays_with_the_old_one() {
-    let toy = Toy::start();
-    let (_client, first) = toy.connected(toy.client().connections(2)).await;
-    let mut second = toy.greet().await;
+async fn a_seed_in_another_cluster_closes_the_connections_to_the_old_one() {
+    let node = FakeNode::start();
+    let (_client, first) = node.connected(node.client().connections(2)).await;
+    let mut second = node.accept_client().await;
     first.close();
-    let elsewhere = Welcome {
+    let other_cluster = Welcome {
         node: 9,
         cluster: 2,
         ..welcome()
     };
-    let _moved = toy.greet_with(Ok(elsewhere)).await;
+    let _moved = node.accept_client_with(Ok(other_cluster)).await;
     assert!(second.next().await.is_none());
 }
 
 #[tokio::test]
-async fn several_connections_share_the_calls() {
-    let toy = Toy::start();
-    let (client, first) = toy.connected(toy.client().connections(2)).await;
-    let peers = [first, toy.greet().await];
-    let served = peers.map(|peer| tokio::spawn(peer.grant_all()));
+async fn calls_are_spread_over_the_connections() {
+    let node = FakeNode::start();
+    let (client, first) = node.connected(node.client().connections(2)).await;
+    let streams = [first, node.accept_client().await];
+    let served = streams.map(|stream| tokio::spawn(stream.grant_all()));
     for _ in 0..40 {
-        client.check("api", "user").await.unwrap();
+        assert!(client.check("api", "user").await.unwrap().allowed);
     }
     drop(client);
     let mut checks = Vec::new();
@@ -288,46 +306,66 @@ async fn several_connections_share_the_calls() {
 }
 
 #[tokio::test]
-async fn a_peer_that_is_said_to_live_all_the_time_may_be_slow_to_connect() {
-    let toy = Toy::start();
-    let tls = credentials(&toy.authority, Role::Node);
+async fn reconnect_now_restarts_a_slow_attempt_only_once() {
+    let node = FakeNode::start();
+    let tls = credentials(&node.authority, Role::Node);
     let setup = PeerClientConfig {
         config: client_config(&tls, ALPN_CLIENT).unwrap(),
         handshake: Handshake::client(),
         bind_ip: None,
     };
-    let peer = PeerClient::new(&toy.address(), setup, Arc::new(PeerBacklog::new(1)));
-    let _stale = toy.endpoint.accept().await.unwrap();
-    peer.reconnect_now();
-    let slow = toy.endpoint.accept().await.unwrap();
-    peer.reconnect_now();
-    // Longer than after which the first attempt was given up.
+    let stream = PeerClient::new(&node.address(), setup, Arc::new(PeerBacklog::new(1)));
+    let _stale = node.endpoint.accept().await.unwrap();
+    stream.reconnect_now();
+    let slow = node.endpoint.accept().await.unwrap();
+    stream.reconnect_now();
+    // Wait for longer than it took to abandon the first attempt.
     let soon = Duration::from_millis(500);
-    let late = peer.request(EncodedChecks::default().to_request(true), soon);
+    let late = stream.request(EncodedChecks::default().to_request(true), soon);
     late.unwrap().await.unwrap_err();
-    assert!(slow.await.is_ok(), "this one was given up too");
+    assert!(slow.await.is_ok(), "the second attempt was abandoned too");
 }
 
 #[tokio::test]
-async fn a_connection_to_a_node_that_has_left_the_routes_is_not_logged_as_lost() {
+async fn closing_the_connection_to_a_former_owner_is_logged_at_debug_level() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let lines = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::DEBUG)
         .with_writer(log.reopen().unwrap())
         .finish();
     let _logged = tracing::subscriber::set_default(lines);
-    let (mut two, mut other) = Two::connected().await;
-    two.watch.tell(2, &routes(6, &[&two.first])).await;
+    let (mut cluster, mut other) = TwoNodes::connected().await;
+    cluster
+        .watch
+        .send_routes(2, &routes(6, &[&cluster.first]))
+        .await;
     assert!(other.next().await.is_none());
     let line = loop {
         tokio::task::yield_now().await;
         let text = std::fs::read_to_string(log.path()).unwrap();
-        let mut told = text
+        let mut expected_text = text
             .lines()
             .filter(|line| line.contains("no longer needed"));
-        if let Some(line) = told.next() {
+        if let Some(line) = expected_text.next() {
             break line.to_owned();
         }
     };
     assert!(line.contains("DEBUG"), "{line}");
+}
+
+#[tokio::test]
+async fn options_out_of_range_are_rejected() {
+    let node = FakeNode::start();
+    for (builder, expected) in [
+        (node.client().connections(0), "connections"),
+        (node.client().connections(1025), "connections"),
+        (node.client().max_pending(0), "max_pending"),
+        (node.client().denial_cache(usize::MAX), "denial_cache"),
+    ] {
+        let error = builder.connect_lazy().unwrap_err();
+        assert!(
+            matches!(error, ConnectError::InvalidOption { option, .. } if option == expected),
+            "{error:?}"
+        );
+    }
 }

@@ -1,8 +1,8 @@
-//! Connections that are lost, nodes that go away, runtimes that end.
+//! Lost connections, unreachable nodes, and closing the client or its runtime.
 
 use std::time::Duration;
 
-use super::fake_node::{Toy, granted};
+use super::fake_node::{FakeNode, granted};
 use crate::client::conn::DEAD_AFTER_TICKS;
 use crate::client::{Client, Error, OnUnavailable, RetryPolicy};
 use crate::protocol::client::ResponseBody;
@@ -13,106 +13,106 @@ const GRANT: Grant = Grant {
     cost: 1,
 };
 
-/// A deadline within which a request is sent.
+/// A short timeout that still leaves time to send the request.
 const SOON: Duration = Duration::from_millis(500);
 
 #[tokio::test]
-async fn a_check_that_was_on_its_way_is_sent_once_more_on_a_new_connection() {
-    let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client()).await;
+async fn a_check_in_flight_is_resent_on_the_new_connection() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
     let call = async { client.check("api", "user").await.unwrap() };
-    let list = async { client.check_batch([("api", "list")]).await };
+    let batch = async { client.check_batch([("api", "list")]).await };
     let script = async {
-        assert_eq!(peer.frame().await.keys().len(), 1);
-        assert_eq!(peer.frame().await.keys().len(), 1);
-        peer.close();
-        let mut peer = toy.greet().await;
+        assert_eq!(stream.frame().await.keys().len(), 1);
+        assert_eq!(stream.frame().await.keys().len(), 1);
+        stream.close();
+        let mut stream = node.accept_client().await;
         for _ in 0..2 {
-            let frame = peer.frame().await;
-            peer.decide(&frame, |_| Ok(granted(8))).await;
+            let frame = stream.frame().await;
+            stream.decide(&frame, |_| Ok(granted(8))).await;
         }
-        peer
+        stream
     };
-    let (decision, list, _peer) = tokio::join!(call, list, script);
+    let (decision, batch, _stream) = tokio::join!(call, batch, script);
     assert_eq!(decision.remaining, 8);
-    assert_eq!(list[0].as_ref().unwrap().remaining, 8);
+    assert_eq!(batch[0].as_ref().unwrap().remaining, 8);
 }
 
 #[tokio::test]
-async fn a_node_that_answers_late_and_acknowledges_meanwhile_is_not_taken_for_dead() {
-    let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client()).await;
+async fn a_slow_node_that_acknowledges_packets_is_not_considered_dead() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
     let call = async { client.check("api", "user").await.unwrap() };
     let script = async {
-        let frame = peer.frame().await;
-        // This one is not answered either, and its caller is gone.
+        let frame = stream.frame().await;
+        // This check gets no response either, and times out.
         let late = client.check("api", "late").timeout(SOON);
         late.await.unwrap_err();
-        // The client asks for a sign of life more often than it would bear to hear none.
-        while peer.connection.stats().frame_rx.max_data < u64::from(2 * DEAD_AFTER_TICKS) {
-            let closed = peer.connection.close_reason();
+        // Wait for twice as many probes as it takes to declare a silent node dead.
+        while stream.connection.stats().frame_rx.max_data < u64::from(2 * DEAD_AFTER_TICKS) {
+            let closed = stream.connection.close_reason();
             assert!(closed.is_none(), "{closed:?}");
             tokio::task::yield_now().await;
         }
-        peer.decide(&frame, |_| Ok(granted(8))).await;
-        peer
+        stream.decide(&frame, |_| Ok(granted(8))).await;
+        stream
     };
-    let (decision, _peer) = tokio::join!(call, script);
+    let (decision, _stream) = tokio::join!(call, script);
     assert_eq!(decision.remaining, 8);
 }
 
 #[tokio::test]
-async fn after_a_restart_the_first_check_is_not_sent_to_the_other_dead_connection() {
-    let toy = Toy::start();
-    let (client, first) = toy.connected(toy.client().connections(2)).await;
-    let second = toy.greet().await;
-    let mut peers = [first, second];
-    let mut both = [false; 2];
-    while both != [true; 2] {
+async fn a_resend_avoids_the_other_connection_to_a_restarted_node() {
+    let node = FakeNode::start();
+    let (client, first) = node.connected(node.client().connections(2)).await;
+    let second = node.accept_client().await;
+    let mut streams = [first, second];
+    let mut was_used = [false; 2];
+    while was_used != [true; 2] {
         let call = async { client.check("api", "user").await.unwrap() };
         let script = async {
-            let [first, second] = &mut peers;
-            let (asked, frame) = tokio::select! {
+            let [first, second] = &mut streams;
+            let (used, frame) = tokio::select! {
                 frame = first.frame() => (0, frame),
                 frame = second.frame() => (1, frame),
             };
-            peers[asked].decide(&frame, |_| Ok(granted(8))).await;
-            both[asked] = true;
+            streams[used].decide(&frame, |_| Ok(granted(8))).await;
+            was_used[used] = true;
         };
-        tokio::join!(call, script);
+        assert!(tokio::join!(call, script).0.allowed);
     }
-    // Both are dead, and neither end of the client knows: whoever is asked is found out.
+    // Both connections are dead, but the client only finds out when it uses one.
     for _ in 0..4 {
         let call = async { client.check("api", "user").await.unwrap() };
         let script = async {
-            let [first, second] = &mut peers;
-            let asked = tokio::select! {
+            let [first, second] = &mut streams;
+            let used = tokio::select! {
                 _ = first.frame() => 0,
                 _ = second.frame() => 1,
             };
-            peers[asked].close();
-            let mut again = toy.greet().await;
-            let frame = again.frame().await;
-            again.decide(&frame, |_| Ok(granted(8))).await;
-            peers[asked] = again;
+            streams[used].close();
+            let mut reconnected = node.accept_client().await;
+            let frame = reconnected.frame().await;
+            reconnected.decide(&frame, |_| Ok(granted(8))).await;
+            streams[used] = reconnected;
         };
         assert_eq!(tokio::join!(call, script).0.remaining, 8);
     }
 }
 
 #[tokio::test]
-async fn a_check_that_was_lost_and_then_timed_out_may_have_been_counted() {
-    let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client()).await;
+async fn a_timeout_after_a_lost_connection_reports_that_the_check_may_have_counted() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
     let call = async { client.check("api", "user").timeout(SOON).await };
     let script = async {
-        peer.frame().await;
-        peer.close();
-        // Nobody answers: it is queued again and never sent.
+        stream.frame().await;
+        stream.close();
+        // No new connection is accepted, so the check stays queued.
         std::future::pending::<()>().await;
     };
     let error = tokio::select! {
-        answer = call => answer.unwrap_err(),
+        result = call => result.unwrap_err(),
         () = script => unreachable!(),
     };
     assert!(
@@ -128,16 +128,16 @@ async fn a_check_that_was_lost_and_then_timed_out_may_have_been_counted() {
 }
 
 #[tokio::test]
-async fn what_is_lost_twice_ends_as_lost() {
-    let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client()).await;
+async fn a_second_lost_connection_fails_the_check() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
     let call = async { client.check("api", "user").await.unwrap_err() };
     let script = async {
-        peer.frame().await;
-        peer.close();
-        let mut peer = toy.greet().await;
-        peer.frame().await;
-        peer.close();
+        stream.frame().await;
+        stream.close();
+        let mut stream = node.accept_client().await;
+        stream.frame().await;
+        stream.close();
     };
     let (error, ()) = tokio::join!(call, script);
     assert!(matches!(error, Error::ConnectionLost), "{error:?}");
@@ -145,107 +145,107 @@ async fn what_is_lost_twice_ends_as_lost() {
 }
 
 #[tokio::test]
-async fn what_must_not_be_doubled_is_never_sent_again() {
-    let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client()).await;
-    let careful = client.with_retry_policy(RetryPolicy::AtMostOnce);
+async fn at_most_once_requests_are_never_resent() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let at_most_once = client.with_retry_policy(RetryPolicy::AtMostOnce);
     for n in 0..4 {
         let call = async {
             match n {
-                0 => careful.check("api", "user").await.map(drop),
+                0 => at_most_once.check("api", "user").await.map(drop),
                 1 => client.refund("api", "user", GRANT).await.map(drop),
                 2 => client.reserve("api", "user", 1).await.map(drop),
                 _ => client.reset("api", "user").await,
             }
         };
         let script = async {
-            peer.frame().await;
-            peer.close();
+            stream.frame().await;
+            stream.close();
         };
         let (outcome, ()) = tokio::join!(call, script);
         let error = outcome.unwrap_err();
         assert!(matches!(error, Error::ConnectionLost), "{error:?}");
 
-        // The first thing on the new connection is what is asked now.
+        // The first request on the new connection is the marker, not a resend.
         let marker = async { client.check("api", "marker").await.unwrap() };
         let script = async {
-            let mut peer = toy.greet().await;
-            let frame = peer.frame().await;
+            let mut stream = node.accept_client().await;
+            let frame = stream.frame().await;
             assert_eq!(frame.keys(), ["marker"]);
-            peer.decide(&frame, |_| Ok(granted(1))).await;
-            peer
+            stream.decide(&frame, |_| Ok(granted(1))).await;
+            stream
         };
-        (_, peer) = tokio::join!(marker, script);
+        (_, stream) = tokio::join!(marker, script);
     }
 }
 
 #[tokio::test]
-async fn a_call_that_comes_while_the_client_connects_again_waits_for_it() {
-    let toy = Toy::start();
-    let (client, peer) = toy.connected(toy.client()).await;
-    peer.close();
+async fn a_call_made_while_reconnecting_waits_for_the_connection() {
+    let node = FakeNode::start();
+    let (client, stream) = node.connected(node.client()).await;
+    stream.close();
     while client.is_connected() {
         tokio::task::yield_now().await;
     }
     let reset = async { client.reset("api", "user").await };
     let script = async {
-        let mut peer = toy.greet().await;
-        let frame = peer.frame().await;
-        peer.answer(frame.request().id, ResponseBody::Done).await;
-        peer
+        let mut stream = node.accept_client().await;
+        let frame = stream.frame().await;
+        stream.respond(frame.request().id, ResponseBody::Done).await;
+        stream
     };
-    let (outcome, _peer) = tokio::join!(reset, script);
+    let (outcome, _stream) = tokio::join!(reset, script);
     outcome.unwrap();
 }
 
 #[tokio::test]
-async fn rubbish_from_the_node_costs_the_connection_and_no_more() {
-    let rubbish: [&[u8]; 3] = [
+async fn an_invalid_frame_causes_a_reconnect_and_a_resend() {
+    let invalid_frames: [&[u8]; 3] = [
         &[0xff; 8],
         &[3, 0, 0, 0, 0xff, 0xff, 0xff],
         &[5, 0, 0, 0, 1, 3, 0, 0, 0],
     ];
-    let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client()).await;
-    for bytes in rubbish {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    for bytes in invalid_frames {
         let call = async { client.check("api", "user").await.unwrap() };
         let script = async {
-            peer.frame().await;
-            peer.say_bytes(bytes).await;
-            let mut peer = toy.greet().await;
-            let frame = peer.frame().await;
-            peer.decide(&frame, |_| Ok(granted(4))).await;
-            peer
+            stream.frame().await;
+            stream.send_bytes(bytes).await;
+            let mut stream = node.accept_client().await;
+            let frame = stream.frame().await;
+            stream.decide(&frame, |_| Ok(granted(4))).await;
+            stream
         };
         let decision;
-        (decision, peer) = tokio::join!(call, script);
+        (decision, stream) = tokio::join!(call, script);
         assert_eq!(decision.remaining, 4);
     }
 }
 
 #[tokio::test]
-async fn a_stream_that_the_node_ends_costs_the_connection() {
-    let toy = Toy::start();
-    let (client, peer) = toy.connected(toy.client()).await;
-    let connection = peer.connection.clone();
-    drop(peer);
+async fn a_stream_closed_by_the_node_causes_a_reconnect() {
+    let node = FakeNode::start();
+    let (client, stream) = node.connected(node.client()).await;
+    let connection = stream.connection.clone();
+    drop(stream);
     connection.closed().await;
-    let (decision, _peer) = tokio::join!(async { client.check("api", "user").await }, async {
-        let mut peer = toy.greet().await;
-        let frame = peer.frame().await;
-        peer.decide(&frame, |_| Ok(granted(4))).await;
-        peer
+    let (decision, _stream) = tokio::join!(async { client.check("api", "user").await }, async {
+        let mut stream = node.accept_client().await;
+        let frame = stream.frame().await;
+        stream.decide(&frame, |_| Ok(granted(4))).await;
+        stream
     });
     assert_eq!(decision.unwrap().remaining, 4);
 }
 
 #[tokio::test]
-async fn when_no_node_can_be_reached_calls_end_at_once_until_one_is() {
-    let toy = Toy::start();
-    let (client, peer) = toy.connected(toy.client()).await;
+async fn calls_fail_at_once_while_no_node_is_reachable() {
+    let node = FakeNode::start();
+    let (client, stream) = node.connected(node.client()).await;
     assert!(client.is_connected());
-    peer.close();
-    // The attempt that is refused ends the wait of whoever came after the loss.
+    stream.close();
+    // A call queued after the loss fails when the reconnect is refused.
     let lost = async {
         loop {
             match client.check("api", "user").await.unwrap_err() {
@@ -254,7 +254,7 @@ async fn when_no_node_can_be_reached_calls_end_at_once_until_one_is() {
             }
         }
     };
-    let (error, ()) = tokio::join!(lost, toy.refuse());
+    let (error, ()) = tokio::join!(lost, node.refuse());
     assert!(matches!(error, Error::Unreachable(_)), "{error:?}");
     assert!(error.is_unavailable() && !error.maybe_counted());
     assert!(!client.is_connected());
@@ -268,9 +268,9 @@ async fn when_no_node_can_be_reached_calls_end_at_once_until_one_is() {
     assert!(reserved.decision.allowed && reserved.decision.is_degraded());
     assert!(reserved.reservation.is_none());
 
-    let mut peer = toy.greet().await;
-    let asked = async {
-        // Refused until the client has noticed that it is connected.
+    let mut stream = node.accept_client().await;
+    let used = async {
+        // Calls fail until the client has finished its side of the handshake.
         loop {
             match client.check("api", "user").await {
                 Ok(decision) => return decision,
@@ -279,49 +279,49 @@ async fn when_no_node_can_be_reached_calls_end_at_once_until_one_is() {
             }
         }
     };
-    let (decision, ()) = tokio::join!(asked, async {
-        let frame = peer.frame().await;
-        peer.decide(&frame, |_| Ok(granted(6))).await;
+    let (decision, ()) = tokio::join!(used, async {
+        let frame = stream.frame().await;
+        stream.decide(&frame, |_| Ok(granted(6))).await;
     });
     assert_eq!(decision.remaining, 6);
 }
 
 #[tokio::test]
-async fn the_next_seed_is_used_when_the_first_is_gone() {
-    let first = Toy::start();
+async fn the_next_seed_is_used_when_the_first_is_down() {
+    let first = FakeNode::start();
     let second = first.sibling();
-    let seeds = [&first, &second].map(|toy| toy.endpoint.local_addr().unwrap());
-    let (client, peer) = first.connected(first.client().seeds(seeds)).await;
-    peer.close();
+    let seeds = [&first, &second].map(|node| node.endpoint.local_addr().unwrap());
+    let (client, stream) = first.connected(first.client().seeds(seeds)).await;
+    stream.close();
     let call = async { client.check("api", "user").await.unwrap() };
     let script = async {
         first.refuse().await;
-        let mut peer = second.greet().await;
-        let frame = peer.frame().await;
-        peer.decide(&frame, |_| Ok(granted(3))).await;
-        peer
+        let mut stream = second.accept_client().await;
+        let frame = stream.frame().await;
+        stream.decide(&frame, |_| Ok(granted(3))).await;
+        stream
     };
-    let (decision, _peer) = tokio::join!(call, script);
+    let (decision, _stream) = tokio::join!(call, script);
     assert_eq!(decision.remaining, 3);
 }
 
 #[tokio::test]
-async fn the_last_clone_closes_the_connection() {
-    let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client()).await;
+async fn dropping_the_last_clone_closes_the_connection() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
     let clone = client.clone();
     drop(client);
     let (decision, ()) = tokio::join!(async { clone.check("api", "user").await }, async {
-        let frame = peer.frame().await;
-        peer.decide(&frame, |_| Ok(granted(4))).await;
+        let frame = stream.frame().await;
+        stream.decide(&frame, |_| Ok(granted(4))).await;
     });
-    decision.unwrap();
+    assert!(decision.unwrap().allowed);
     drop(clone);
-    assert!(peer.next().await.is_none());
+    assert!(stream.next().await.is_none());
 }
 
 #[test]
-fn calls_on_a_client_whose_runtime_has_ended_say_so() {
+fn calls_fail_with_closed_after_the_runtime_shuts_down() {
     let runtime = || {
         tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -329,37 +329,78 @@ fn calls_on_a_client_whose_runtime_has_ended_say_so() {
             .build()
             .unwrap()
     };
-    let (nodes, clients) = (runtime(), runtime());
-    let toy = nodes.block_on(async { Toy::start() });
-    let connecting = clients.spawn(toy.client().connect());
-    let _peer = nodes.block_on(toy.greet());
-    let client: Client = nodes.block_on(connecting).unwrap().unwrap();
-    drop(clients);
-    let is_told = || client.driver.has_logged_closed();
-    let refund = nodes.block_on(client.refund("api", "user", GRANT));
+    let (node_runtime, client_runtime) = (runtime(), runtime());
+    let node = node_runtime.block_on(async { FakeNode::start() });
+    let connecting = client_runtime.spawn(node.client().connect());
+    let _stream = node_runtime.block_on(node.accept_client());
+    let client: Client = node_runtime.block_on(connecting).unwrap().unwrap();
+    drop(client_runtime);
+    let has_logged = || client.driver.has_logged_closed();
+    let refund = node_runtime.block_on(client.refund("api", "user", GRANT));
     assert!(matches!(refund, Err(Error::Closed)), "{refund:?}");
-    assert!(!is_told(), "it may be the end of the program");
+    assert!(
+        !has_logged(),
+        "refunds are common during shutdown and are not logged"
+    );
     let allowing = client.with_on_unavailable(OnUnavailable::Allow);
-    let decision = nodes.block_on(async { allowing.check("api", "user").await });
-    assert!(decision.unwrap().is_degraded() && is_told());
-    let error = nodes.block_on(async { client.check("api", "user").await });
+    let decision = node_runtime.block_on(async { allowing.check("api", "user").await });
+    assert!(decision.unwrap().is_degraded() && has_logged());
+    let error = node_runtime.block_on(async { client.check("api", "user").await });
     assert!(matches!(error, Err(Error::Closed)), "{error:?}");
 }
 
 #[tokio::test]
-async fn what_a_node_has_read_before_it_stopped_is_answered_on_the_old_connection() {
-    let toy = Toy::start();
-    let builder = toy.client().retry_policy(RetryPolicy::AtMostOnce);
-    let (client, mut peer) = toy.connected(builder).await;
+async fn a_node_that_stops_reading_can_still_respond_to_earlier_requests() {
+    let node = FakeNode::start();
+    let builder = node.client().retry_policy(RetryPolicy::AtMostOnce);
+    let (client, mut stream) = node.connected(builder).await;
     let first = async { client.check("api", "first").await };
     let later = async {
-        let frame = peer.frame().await;
-        peer.stop_reading();
-        // The client finds that out when it writes.
+        let frame = stream.frame().await;
+        stream.stop_reading();
+        // The client notices the stopped stream on its next write.
         let late = client.check("api", "late").timeout(SOON);
         late.await.unwrap_err();
-        peer.decide(&frame, |_| Ok(granted(3))).await;
+        stream.decide(&frame, |_| Ok(granted(3))).await;
     };
     let (first, ()) = tokio::join!(first, later);
     assert_eq!(first.unwrap().remaining, 3);
+}
+
+#[tokio::test]
+async fn close_completes_pending_calls_and_rejects_new_ones() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let script = async {
+        let frame = stream.frame().await;
+        let (closed, ()) = tokio::join!(client.clone().close(), async {
+            tokio::task::yield_now().await;
+            let late = client.check("api", "late").await;
+            assert!(matches!(late, Err(Error::Closed)), "{late:?}");
+            stream.decide(&frame, |_| Ok(granted(3))).await;
+        });
+        closed.unwrap();
+    };
+    let (pending, ()) = tokio::join!(client.check("api", "user"), script);
+    assert_eq!(pending.unwrap().remaining, 3);
+    assert!(!client.is_connected());
+    assert!(stream.next().await.is_none());
+}
+
+#[test]
+fn close_notifies_the_node_even_if_the_runtime_stops_right_after() {
+    let node_runtime = tokio::runtime::Runtime::new().unwrap();
+    let node = node_runtime.block_on(async { FakeNode::start() });
+    let builder = node.client();
+    let closed = node_runtime.spawn(async move {
+        let stream = node.accept_client().await;
+        stream.connection.closed().await
+    });
+    let mut client_runtime = tokio::runtime::Builder::new_current_thread();
+    let client_runtime = client_runtime.enable_all().build().unwrap();
+    client_runtime.block_on(async { builder.connect().await.unwrap().close().await.unwrap() });
+    drop(client_runtime);
+    let reason = node_runtime.block_on(closed).unwrap();
+    let was_notified = matches!(reason, quinn::ConnectionError::ApplicationClosed(_));
+    assert!(was_notified, "{reason}");
 }

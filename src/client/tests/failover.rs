@@ -1,5 +1,4 @@
-//! An owner that is gone or silent: what was not sent to it goes to the next replica; what was sent is
-//! not sent again, but as lost calls are. One that is only busy is not passed over.
+//! Routing around an owner that is down or unresponsive, but not around one that is merely busy.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -8,157 +7,148 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
-use super::clusters::{KEY, Trio, grant, held_by, toys};
-use super::fake_node::{Toy, granted, wait_for_healthy_pools};
-use super::routing::Two;
+use super::clusters::{KEY, ThreeNodes, TwoNodes, grant, replicated_routes, start_three_nodes};
+use super::fake_node::{FakeNode, granted, wait_for_healthy_pools};
 use crate::client::{Error, RetryPolicy};
 use crate::protocol::client::RequestBody;
 use crate::transport::tls::ClientAuth;
 use crate::types::{Grant, SlotTime};
 
 #[tokio::test]
-async fn while_an_owner_is_down_its_next_replica_is_asked_before_anybody_else() {
-    let mut trio = Trio::start(|builder| builder).await;
-    trio.owner.close();
+async fn requests_go_to_the_next_replica_while_the_owner_is_down() {
+    let mut cluster = ThreeNodes::start(|builder| builder).await;
+    cluster.owner.close();
     let down = async {
         loop {
-            trio.toys[0].refuse().await;
+            cluster.nodes[0].refuse().await;
         }
     };
-    let client = &trio.client;
+    let client = &cluster.client;
     let calls = async {
         let lost = client.check("api", KEY).await;
         assert_eq!(lost.unwrap().remaining, 1);
-        let list = client.check_batch([("api", "a"), ("api", "b")]).await;
-        assert!(list.iter().all(Result::is_ok));
+        let batch = client.check_batch([("api", "a"), ("api", "b")]).await;
+        assert!(batch.iter().all(Result::is_ok));
         let at = SlotTime::from_ms(1);
         let refund = client.refund("api", KEY, Grant { at, cost: 3 });
         assert_eq!(refund.await.unwrap(), 3);
     };
     let script = async {
-        assert_eq!(grant(&mut trio.next).await.keys(), [KEY]);
-        assert_eq!(grant(&mut trio.next).await.keys(), ["a", "b"]);
-        let frame = trio.next.frame().await;
+        assert_eq!(grant(&mut cluster.next).await.keys(), [KEY]);
+        assert_eq!(grant(&mut cluster.next).await.keys(), ["a", "b"]);
+        let frame = cluster.next.frame().await;
         assert!(matches!(frame.request().body, RequestBody::Refund { .. }));
         let refunded = crate::protocol::client::ResponseBody::Refunded { permits: 3 };
-        trio.next.answer(frame.request().id, refunded).await;
+        cluster.next.respond(frame.request().id, refunded).await;
     };
     tokio::select! {
         _ = async { tokio::join!(calls, script) } => {}
         () = down => {}
-        frame = trio.seed.frame() => panic!("the seed was asked {:?}", frame.keys()),
+        frame = cluster.seed.frame() => panic!("the seed received {:?}", frame.keys()),
     }
 }
 
 #[tokio::test]
-async fn when_the_owner_is_full_the_next_call_is_turned_away_and_nobody_else_is_asked() {
-    let mut trio = Trio::start(|builder| builder.max_pending(1)).await;
-    let client = &trio.client;
+async fn a_saturated_owner_sheds_checks_but_not_refunds() {
+    let mut cluster = ThreeNodes::start(|builder| builder.max_pending(1)).await;
+    let client = &cluster.client;
     let first = async { client.check("api", KEY).await };
     let script = async {
-        let frame = trio.owner.frame().await;
+        let frame = cluster.owner.frame().await;
         tokio::select! {
             next = async { client.check("api", KEY).await } => {
                 let error = next.unwrap_err();
                 assert!(matches!(error, Error::Overloaded), "{error:?}");
             }
-            frame = trio.next.frame() => panic!("the replica was asked {:?}", frame.keys()),
-            frame = trio.seed.frame() => panic!("the seed was asked {:?}", frame.keys()),
+            frame = cluster.next.frame() => panic!("the replica received {:?}", frame.keys()),
+            frame = cluster.seed.frame() => panic!("the seed received {:?}", frame.keys()),
         }
-        // What gives permits back is passed on, or they would stay counted.
+        // A refund goes through the replica, or its permits would stay counted.
         let at = SlotTime::from_ms(1);
         tokio::select! {
             refund = client.refund("api", KEY, Grant { at, cost: 3 }) => panic!("{refund:?}"),
-            frame = trio.next.frame() => {
+            frame = cluster.next.frame() => {
                 assert!(matches!(frame.request().body, RequestBody::Refund { .. }));
             }
         }
-        trio.owner.decide(&frame, |_| Ok(granted(1))).await;
+        cluster.owner.decide(&frame, |_| Ok(granted(1))).await;
     };
     let (first, ()) = tokio::join!(first, script);
     assert_eq!(first.unwrap().remaining, 1);
 }
 
 #[tokio::test]
-async fn what_a_node_passes_on_holds_up_no_check_of_its_own_keys() {
-    let (mut two, other) = Two::connected().await;
+async fn proxied_checks_do_not_share_a_frame_with_checks_for_the_owner() {
+    let (mut cluster, other) = TwoNodes::connected().await;
     other.close();
-    wait_for_healthy_pools(&two.client, 1).await;
-    let [own, passed_on] = two.keys.clone().map(|key| {
-        let client = two.client.clone();
+    wait_for_healthy_pools(&cluster.client, 1).await;
+    let [own, proxied] = cluster.keys.clone().map(|key| {
+        let client = cluster.client.clone();
         tokio::spawn(async move { client.check("api", &key).await.unwrap().remaining })
     });
-    let frame = two.peer.frame().await;
-    assert_eq!(frame.keys(), [&two.keys[0]]);
-    let late = two.peer.frame().await;
-    assert_eq!(late.keys(), [&two.keys[1]]);
-    two.peer.decide(&frame, |_| Ok(granted(1))).await;
+    let frame = cluster.stream.frame().await;
+    assert_eq!(frame.keys(), [&cluster.keys[0]]);
+    let late = cluster.stream.frame().await;
+    assert_eq!(late.keys(), [&cluster.keys[1]]);
+    cluster.stream.decide(&frame, |_| Ok(granted(1))).await;
     assert_eq!(own.await.unwrap(), 1);
-    two.peer.decide(&late, |_| Ok(granted(2))).await;
-    assert_eq!(passed_on.await.unwrap(), 2);
+    cluster.stream.decide(&late, |_| Ok(granted(2))).await;
+    assert_eq!(proxied.await.unwrap(), 2);
 }
 
-/// A node on a thread of its own, which can be stopped: then it does not even acknowledge.
-struct Stoppable {
+/// A node on its own thread. Once frozen, it does not even acknowledge packets.
+struct FreezableNode {
     runtime: Option<Runtime>,
-    heard: mpsc::Receiver<Vec<String>>,
-    stop: Option<SyncSender<()>>,
+    received: mpsc::Receiver<Vec<String>>,
+    freeze: Option<SyncSender<()>>,
 }
 
-impl Stoppable {
-    /// `toy` again, under its own address, granting all.
-    async fn start(toy: &Toy) -> (Self, Toy) {
+impl FreezableNode {
+    /// Starts a node that grants everything, with the id and CA of `template` but a new address.
+    async fn start(template: &FakeNode) -> (Self, FakeNode) {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .unwrap();
-        let (node, authority) = (toy.node, Arc::clone(&toy.authority));
-        let (tell, heard) = mpsc::channel(64);
-        let (told, mut toys) = mpsc::channel(1);
+        let (id, authority) = (template.node, Arc::clone(&template.authority));
+        let (keys_sender, received) = mpsc::channel(64);
+        let (handle_sender, handle) = tokio::sync::oneshot::channel();
         runtime.spawn(async move {
-            let toy = Toy::of(node, authority, ClientAuth::Required);
-            let addressed = toy.endpoint.clone();
-            let named = Toy {
-                node,
-                endpoint: addressed,
-                authority: Arc::clone(&toy.authority),
-            };
-            told.send(named).await.ok();
-            let mut peer = toy.greet().await;
-            while let Some(frame) = peer.next().await {
+            let node = FakeNode::new(id, authority, ClientAuth::Required);
+            handle_sender.send(node.clone()).ok();
+            let mut stream = node.accept_client().await;
+            while let Some(frame) = stream.next().await {
                 let keys = frame.keys().into_iter().map(str::to_owned).collect();
-                peer.decide(&frame, |_| Ok(granted(7))).await;
-                tell.send(keys).await.ok();
+                stream.decide(&frame, |_| Ok(granted(7))).await;
+                keys_sender.send(keys).await.ok();
             }
         });
-        let toy = toys.recv().await.unwrap();
-        let runtime = Some(runtime);
-        let node = Self {
-            runtime,
-            heard,
-            stop: None,
+        let freezable = Self {
+            runtime: Some(runtime),
+            received,
+            freeze: None,
         };
-        (node, toy)
+        (freezable, handle.await.unwrap())
     }
 
-    /// From now on it does nothing.
-    async fn stop(&mut self) {
-        let (stop, stopped): (SyncSender<()>, Receiver<()>) = sync_channel(0);
-        let (tell, told) = tokio::sync::oneshot::channel();
+    /// Blocks the node's only thread.
+    async fn freeze(&mut self) {
+        let (freeze, unfrozen): (SyncSender<()>, Receiver<()>) = sync_channel(0);
+        let (frozen_sender, frozen) = tokio::sync::oneshot::channel();
         let runtime = self.runtime.as_ref().unwrap();
         runtime.spawn(async move {
-            tell.send(()).ok();
-            stopped.recv().ok();
+            frozen_sender.send(()).ok();
+            unfrozen.recv().ok();
         });
-        told.await.unwrap();
-        self.stop = Some(stop);
+        frozen.await.unwrap();
+        self.freeze = Some(freeze);
     }
 }
 
-impl Drop for Stoppable {
+impl Drop for FreezableNode {
     fn drop(&mut self) {
-        self.stop = None;
+        self.freeze = None;
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -166,22 +156,22 @@ impl Drop for Stoppable {
 }
 
 #[tokio::test]
-async fn a_silent_owner_is_passed_over_and_what_was_sent_to_it_is_sent_once_more_at_most() {
-    for resend in [RetryPolicy::AtLeastOnce, RetryPolicy::AtMostOnce] {
-        let [first, second, third] = toys();
-        let (mut silent, first) = Stoppable::start(&first).await;
-        let builder = third.client().retry_policy(resend);
-        let (client, seed) = tokio::join!(builder.connect(), third.greet());
+async fn an_unresponsive_owner_is_bypassed_and_its_checks_follow_the_retry_policy() {
+    for retry_policy in [RetryPolicy::AtLeastOnce, RetryPolicy::AtMostOnce] {
+        let [first, second, third] = start_three_nodes();
+        let (mut owner, first) = FreezableNode::start(&first).await;
+        let builder = third.client().retry_policy(retry_policy);
+        let (client, seed) = tokio::join!(builder.connect(), third.accept_client());
         let client = client.unwrap();
         let mut seed = seed;
         let mut watch = seed.watch().await;
-        let routes = held_by(5, [&first, &second, &third]);
-        watch.tell(1, &routes).await;
+        let routes = replicated_routes(5, [&first, &second, &third]);
+        watch.send_routes(1, &routes).await;
         let (_, mut next) = tokio::join!(async { client.check("api", KEY).await }, async {
             grant(&mut seed).await;
-            second.greet().await
+            second.accept_client().await
         });
-        // Asked by whoever gets it, until the owner is.
+        // Serve as proxies until the checks reach the owner.
         let by_owner = async { while client.check("api", KEY).await.unwrap().remaining != 7 {} };
         let others = async {
             loop {
@@ -196,7 +186,7 @@ async fn a_silent_owner_is_passed_over_and_what_was_sent_to_it_is_sent_once_more
             () = others => {}
         }
         wait_for_healthy_pools(&client, 3).await;
-        silent.stop().await;
+        owner.freeze().await;
         let sent = tokio::spawn({
             let client = client.clone();
             async move { client.check("api", KEY).await }
@@ -206,9 +196,13 @@ async fn a_silent_owner_is_passed_over_and_what_was_sent_to_it_is_sent_once_more
             async { client.check("api", "later").await },
             grant(&mut next)
         );
-        assert_eq!(frame.keys(), ["later"], "and not the one that was sent");
+        assert_eq!(
+            frame.keys(),
+            ["the earlier check is still in flight"],
+            "and not the one that was sent"
+        );
         assert_eq!(decision.unwrap().remaining, 1);
-        match resend {
+        match retry_policy {
             RetryPolicy::AtLeastOnce => {
                 assert_eq!(grant(&mut next).await.keys(), [KEY]);
                 assert_eq!(sent.await.unwrap().unwrap().remaining, 1);
@@ -218,26 +212,29 @@ async fn a_silent_owner_is_passed_over_and_what_was_sent_to_it_is_sent_once_more
                 assert!(matches!(error, Error::ConnectionLost), "{error:?}");
             }
         }
-        let heard = std::iter::from_fn(|| silent.heard.try_recv().ok()).count();
-        assert!(heard >= 1, "only what was asked before");
+        let received = std::iter::from_fn(|| owner.received.try_recv().ok()).count();
+        assert!(
+            received >= 1,
+            "the owner served checks before it was frozen"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_node_that_is_dead_is_given_up_though_nobody_waits_for_long() {
-    let (mut silent, toy) = Stoppable::start(&Toy::start()).await;
-    let client = toy.client().connect().await.unwrap();
-    client.check("api", KEY).await.unwrap();
-    let spoken = client.driver.router().established_connections().remove(0);
-    silent.stop().await;
-    // On a busy machine the first may be over before they are sent.
+async fn a_dead_node_is_detected_even_if_all_calls_time_out_sooner() {
+    let (mut owner, node) = FreezableNode::start(&FakeNode::start()).await;
+    let client = node.client().connect().await.unwrap();
+    assert!(client.check("api", KEY).await.unwrap().allowed);
+    let connection = client.driver.router().established_connections().remove(0);
+    owner.freeze().await;
+    // On a busy machine, the first calls may time out before they are sent.
     loop {
         let call = client.check("api", KEY).timeout(Duration::from_millis(10));
         if call.await.unwrap_err().maybe_counted() {
             break;
         }
     }
-    let error = spoken.quic.closed().await;
+    let error = connection.quic.closed().await;
     let by_client = matches!(error, quinn::ConnectionError::LocallyClosed);
     assert!(by_client, "{error}, and not by QUIC after half a minute");
 }

@@ -1,4 +1,4 @@
-//! A node that says what the test tells it to: real QUIC, scripted words.
+//! A fake node: a real QUIC server whose responses are scripted by the test.
 
 use std::sync::Arc;
 
@@ -6,10 +6,10 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use serde::Serialize;
 use tokio::sync::Notify;
 
-use crate::api::Clock;
+use crate::api::Stopwatch;
 use crate::client::conn::{Dialer, Health};
 use crate::client::pool::PoolContext;
-use crate::client::tasks::Tasks;
+use crate::client::tasks::ClientTasks;
 use crate::client::{Client, ClientBuilder};
 use crate::protocol::client::{
     CheckRequest, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
@@ -25,45 +25,46 @@ use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::{ClientAuth, Credentials};
 use crate::types::{SLOT_COUNT, Slot};
 
-pub(super) struct Toy {
-    /// Its id; all are in cluster 1.
+#[derive(Clone)]
+pub(super) struct FakeNode {
+    /// The node id. All fake nodes belong to cluster 1.
     pub(super) node: u128,
     pub(super) endpoint: Endpoint,
     pub(super) authority: Arc<CertificateAuthority>,
 }
 
-/// A client's connection and its first stream.
+/// The node's end of a client connection, and one of its streams.
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct NodeStream {
     pub(super) connection: Connection,
     send: SendStream,
     recv: RecvStream,
     frames: FrameBuffer,
 }
 
-/// A request's frame as it came.
+/// The body of a request frame.
 pub(super) struct Frame(Vec<u8>);
 
-impl Toy {
+impl FakeNode {
     pub(super) fn start() -> Self {
         Self::with_client_auth(ClientAuth::Required)
     }
 
     pub(super) fn with_client_auth(client_auth: ClientAuth) -> Self {
-        Self::of(
+        Self::new(
             1,
             Arc::new(CertificateAuthority::create("test").unwrap()),
             client_auth,
         )
     }
 
-    /// Another node of the same cluster.
+    /// Starts another node of the same cluster.
     pub(super) fn sibling(&self) -> Self {
         let node = self.node + 1;
-        Self::of(node, Arc::clone(&self.authority), ClientAuth::Required)
+        Self::new(node, Arc::clone(&self.authority), ClientAuth::Required)
     }
 
-    pub(super) fn of(
+    pub(super) fn new(
         id: u128,
         authority: Arc<CertificateAuthority>,
         client_auth: ClientAuth,
@@ -78,7 +79,7 @@ impl Toy {
         }
     }
 
-    /// A client of one connection that may connect here.
+    /// Returns a builder for a client with one connection to this node.
     pub(super) fn client(&self) -> ClientBuilder {
         Client::builder()
             .seeds([self.endpoint.local_addr().unwrap()])
@@ -87,7 +88,7 @@ impl Toy {
             .timeout(std::time::Duration::from_secs(60))
     }
 
-    /// The next connection; attempts that the client has given up are passed over.
+    /// Accepts the next connection, skipping attempts that the client has abandoned.
     pub(super) async fn accept(&self) -> Connection {
         loop {
             if let Ok(connection) = self.endpoint.accept().await.unwrap().await {
@@ -96,38 +97,39 @@ impl Toy {
         }
     }
 
-    /// Turns the next client away before its handshake.
+    /// Refuses the next connection before its handshake.
     pub(super) async fn refuse(&self) {
         self.endpoint.accept().await.unwrap().refuse();
     }
 
-    pub(super) async fn greet(&self) -> Peer {
+    pub(super) async fn accept_client(&self) -> NodeStream {
         let node = self.node;
-        self.greet_with(Ok(Welcome { node, ..welcome() })).await
+        self.accept_client_with(Ok(Welcome { node, ..welcome() }))
+            .await
     }
 
     pub(super) fn address(&self) -> String {
         self.endpoint.local_addr().unwrap().to_string()
     }
 
-    pub(super) async fn greet_with(&self, answer: HelloResponse) -> Peer {
+    pub(super) async fn accept_client_with(&self, response: HelloResponse) -> NodeStream {
         let connection = self.accept().await;
-        let stream = connection.accept_bi().await.unwrap();
-        let mut peer = Peer::of(connection, stream);
-        peer.next().await.unwrap();
-        peer.say(&answer).await;
-        peer
+        let halves = connection.accept_bi().await.unwrap();
+        let mut stream = NodeStream::new(connection, halves);
+        stream.next().await.unwrap();
+        stream.send(&response).await;
+        stream
     }
 
-    /// A client that is connected, and this end of its connection.
-    pub(super) async fn connected(&self, builder: ClientBuilder) -> (Client, Peer) {
-        let (client, peer) = tokio::join!(builder.connect(), self.greet());
-        (client.unwrap(), peer)
+    /// Connects a client, and returns it with the node's end of the connection.
+    pub(super) async fn connected(&self, builder: ClientBuilder) -> (Client, NodeStream) {
+        let (client, stream) = tokio::join!(builder.connect(), self.accept_client());
+        (client.unwrap(), stream)
     }
 }
 
-impl Peer {
-    fn of(connection: Connection, (send, recv): (SendStream, RecvStream)) -> Self {
+impl NodeStream {
+    fn new(connection: Connection, (send, recv): (SendStream, RecvStream)) -> Self {
         Self {
             connection,
             send,
@@ -136,15 +138,15 @@ impl Peer {
         }
     }
 
-    /// The stream on which the client asks for routes, with its first request.
-    pub(super) async fn watch(&self) -> Watch {
+    /// Accepts the client's route watch stream and reads its first poll.
+    pub(super) async fn watch(&self) -> RouteWatch {
         let stream = self.connection.accept_bi().await.unwrap();
-        let mut watch = Watch(Self::of(self.connection.clone(), stream));
-        watch.asked().await;
+        let mut watch = RouteWatch(Self::new(self.connection.clone(), stream));
+        watch.next_poll().await;
         watch
     }
 
-    /// The next frame, or `None` once the connection is gone.
+    /// Returns the next frame, or `None` once the connection is closed.
     pub(super) async fn next(&mut self) -> Option<Frame> {
         loop {
             if let Some(body) = self.frames.take().unwrap() {
@@ -155,48 +157,48 @@ impl Peer {
         }
     }
 
-    /// The next frame, which must be there.
+    /// Returns the next frame, and panics if the connection is closed.
     pub(super) async fn frame(&mut self) -> Frame {
         self.next().await.expect("the client is connected")
     }
 
-    pub(super) async fn say(&mut self, message: &impl Serialize) {
+    pub(super) async fn send(&mut self, message: &impl Serialize) {
         let mut bytes = Vec::new();
         frame::encode(message, &mut bytes).unwrap();
-        self.say_bytes(&bytes).await;
+        self.send_bytes(&bytes).await;
     }
 
-    pub(super) async fn say_bytes(&mut self, bytes: &[u8]) {
+    pub(super) async fn send_bytes(&mut self, bytes: &[u8]) {
         self.send.write_all(bytes).await.unwrap();
     }
 
-    pub(super) async fn answer(&mut self, id: u64, body: ResponseBody) {
-        self.say(&Response { id, body }).await;
+    pub(super) async fn respond(&mut self, id: u64, body: ResponseBody) {
+        self.send(&Response { id, body }).await;
     }
 
-    /// Answers every check of `frame` with what `decide` says.
+    /// Responds to every check of `frame` with the result of `decide`.
     pub(super) async fn decide(
         &mut self,
         frame: &Frame,
         decide: impl FnMut(&CheckRequest<'_>) -> Result<WireDecision, WireError>,
     ) {
-        let answers = frame.asks().iter().map(decide).collect();
-        self.answer(frame.request().id, ResponseBody::Decisions(answers))
+        let results = frame.checks().iter().map(decide).collect();
+        self.respond(frame.request().id, ResponseBody::Decisions(results))
             .await;
     }
 
-    /// Grants everything until the client is gone; says how many frames and checks came.
+    /// Grants everything until the client disconnects. Returns the numbers of frames and checks.
     pub(super) async fn grant_all(mut self) -> (usize, usize) {
         let (mut frames, mut checks) = (0, 0);
         while let Some(frame) = self.next().await {
             frames += 1;
-            checks += frame.asks().len();
-            self.decide(&frame, |ask| Ok(granted(ask.cost))).await;
+            checks += frame.checks().len();
+            self.decide(&frame, |check| Ok(granted(check.cost))).await;
         }
         (frames, checks)
     }
 
-    /// Answers every check with what `decide` says until the client is gone.
+    /// Responds to every check with the result of `decide`, until the client disconnects.
     pub(super) async fn decide_all(
         mut self,
         mut decide: impl FnMut(&CheckRequest<'_>) -> Result<WireDecision, WireError>,
@@ -210,18 +212,18 @@ impl Peer {
         self.connection.close(0_u32.into(), b"");
     }
 
-    /// Reads no more, as a node that stops.
+    /// Stops reading, as a node does when it shuts down.
     pub(super) fn stop_reading(&mut self) {
         self.recv.stop(0_u32.into()).unwrap();
     }
 }
 
-/// A stream on which routes are asked for.
-pub(super) struct Watch(Peer);
+/// The stream on which the client polls for routes.
+pub(super) struct RouteWatch(NodeStream);
 
-impl Watch {
-    /// Waits for the next request: its id and the routes that the client has.
-    pub(super) async fn asked(&mut self) -> (u64, u64) {
+impl RouteWatch {
+    /// Waits for the next poll, and returns its id and the tag of the client's routes.
+    pub(super) async fn next_poll(&mut self) -> (u64, u64) {
         let frame = self.0.frame().await;
         let request = frame.request();
         match request.body {
@@ -230,11 +232,11 @@ impl Watch {
         }
     }
 
-    /// Answers the request that is open, the `n`th, and waits for the next.
-    pub(super) async fn tell(&mut self, n: u64, routes: &ReplicaRoutes) {
+    /// Responds to the open poll, whose id is `n`, and waits for the next one.
+    pub(super) async fn send_routes(&mut self, n: u64, routes: &ReplicaRoutes) {
         let body = ResponseBody::ReplicaRoutes(Box::new(routes.clone()));
-        self.0.answer(n, body).await;
-        assert_eq!(self.asked().await, (n + 1, routes.tag));
+        self.0.respond(n, body).await;
+        assert_eq!(self.next_poll().await, (n + 1, routes.tag));
     }
 
     pub(super) async fn refuse(&mut self, n: u64) {
@@ -243,33 +245,33 @@ impl Watch {
     }
 
     pub(super) async fn fail(&mut self, n: u64, error: WireError) {
-        self.0.answer(n, ResponseBody::Failed(error)).await;
+        self.0.respond(n, ResponseBody::Failed(error)).await;
     }
 }
 
-/// Routes by which the slots are shared evenly, in runs, by these nodes, each of which holds its own alone.
-pub(super) fn routes(tag: u64, owners: &[&Toy]) -> ReplicaRoutes {
+/// Returns routes that split the slots evenly among `owners`, without replicas.
+pub(super) fn routes(tag: u64, owners: &[&FakeNode]) -> ReplicaRoutes {
     let share = SLOT_COUNT / u16::try_from(owners.len()).unwrap();
-    let nodes = owners.iter().map(|toy| RouteNode {
-        node: toy.node,
-        address: toy.address(),
+    let nodes = owners.iter().map(|owner| RouteNode {
+        node: owner.node,
+        address: owner.address(),
     });
-    let places = (0..).take(owners.len());
+    let indices = (0..).take(owners.len());
     ReplicaRoutes {
         tag,
         policies: 1,
         nodes: nodes.collect(),
-        sets: places.clone().map(|n| [n, NO_INDEX, NO_INDEX]).collect(),
-        runs: places.map(|n| (share, n)).collect(),
+        sets: indices.clone().map(|n| [n, NO_INDEX, NO_INDEX]).collect(),
+        runs: indices.map(|n| (share, n)).collect(),
     }
 }
 
-/// The slot of a key under the secret of [`welcome`].
+/// Returns the slot of `key` under the secret in [`welcome`].
 pub(super) fn slot_of(key: &str) -> Slot {
     KeyHasher::new(&[0; 16]).key(key).state_id(0).slot()
 }
 
-/// The first key after the `n`th whose slot is one of these.
+/// Returns the first key from `key-{n}` on whose slot is in `slots`.
 pub(super) fn key_in(n: u32, slots: std::ops::Range<u16>) -> String {
     let mut keys = (n..).map(|n| format!("key-{n}"));
     keys.find(|key| slots.contains(&slot_of(key).number()))
@@ -281,16 +283,16 @@ impl Frame {
         frame::decode(&self.0).unwrap()
     }
 
-    /// The checks or peeks in it.
-    pub(super) fn asks(&self) -> Vec<CheckRequest<'_>> {
+    /// Returns the frame's checks or peeks.
+    pub(super) fn checks(&self) -> Vec<CheckRequest<'_>> {
         match self.request().body {
-            RequestBody::Check(asks) | RequestBody::Peek(asks) => asks,
+            RequestBody::Check(checks) | RequestBody::Peek(checks) => checks,
             other => panic!("{other:?}"),
         }
     }
 
     pub(super) fn keys(&self) -> Vec<&str> {
-        self.asks().iter().map(|ask| ask.target.key).collect()
+        self.checks().iter().map(|check| check.target.key).collect()
     }
 }
 
@@ -310,7 +312,7 @@ pub(super) fn welcome() -> Welcome {
     }
 }
 
-/// A denial that holds for a minute.
+/// Returns a denial with a retry time of one minute.
 pub(super) fn denied() -> WireDecision {
     WireDecision {
         allowed: false,
@@ -320,7 +322,7 @@ pub(super) fn denied() -> WireDecision {
     }
 }
 
-/// A grant that says `remaining`, so that tests can tell answers apart.
+/// Returns a grant. Tests use `remaining` to tell responses apart.
 pub(super) fn granted(remaining: u64) -> WireDecision {
     WireDecision {
         allowed: true,
@@ -331,6 +333,38 @@ pub(super) fn granted(remaining: u64) -> WireDecision {
         retry_after_ms: 0,
         source: WireSource::Owner,
         granted_at_ms: Some(5),
+    }
+}
+
+/// Returns a request's operation, its key, and its cost or (for a cancellation) reservation id.
+pub(super) fn describe(frame: &Frame) -> (&'static str, String, u64) {
+    match frame.request().body {
+        RequestBody::Reserve { check, .. } => ("reserve", check.target.key.to_owned(), check.cost),
+        RequestBody::Cancel {
+            target,
+            reservation,
+        } => ("cancel", target.key.to_owned(), reservation),
+        RequestBody::Settle { target, actual, .. } => ("settle", target.key.to_owned(), actual),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Asserts that the next request matches, and responds to it.
+pub(super) async fn expect_request(
+    stream: &mut NodeStream,
+    expected: (&str, &str, u64),
+    response: ResponseBody,
+) {
+    let frame = stream.frame().await;
+    let (operation, key, number) = describe(&frame);
+    assert_eq!((operation, key.as_str(), number), expected);
+    stream.respond(frame.request().id, response).await;
+}
+
+pub(super) fn reserved(decision: WireDecision, reservation: u64) -> ResponseBody {
+    ResponseBody::Reserved {
+        reservation: decision.allowed.then_some(reservation),
+        decision,
     }
 }
 
@@ -346,8 +380,8 @@ pub(in crate::client) fn pool_context(connections: usize, max_pending: usize) ->
         connections,
         max_pending,
         dialer: unconnected_dialer(),
-        tasks: Tasks::on_current_runtime(),
-        clock: Clock::start(),
+        tasks: ClientTasks::on_current_runtime(),
+        clock: Stopwatch::start(),
         connected: Notify::new(),
     })
 }

@@ -1,97 +1,24 @@
-//! Who is asked: owners directly, others while there is no connection to an owner.
+//! Requests go to the key's owner, or through another node while the owner is not connected.
 
-use super::fake_node::{Peer, Toy, Watch, granted, key_in, routes, slot_of};
-use crate::client::{Check, Client, Error, OnUnavailable, RetryPolicy};
+use super::clusters::{TwoNodes, not_owner};
+use super::fake_node::{FakeNode, granted, key_in, routes, slot_of};
+use crate::client::{Check, Error, OnUnavailable, RetryPolicy};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 use crate::protocol::hello::Welcome;
 use crate::types::{Grant, KeyError, SlotTime};
 
-/// Two nodes that own half of the slots each, and a client whose seed is the first.
-pub(super) struct Two {
-    pub(super) first: Toy,
-    pub(super) second: Toy,
-    pub(super) client: Client,
-    pub(super) peer: Peer,
-    pub(super) watch: Watch,
-    /// Keys of the first and of the second.
-    pub(super) keys: [String; 2],
-}
-
-impl Two {
-    async fn start() -> Self {
-        let first = Toy::start();
-        let second = first.sibling();
-        let (client, peer) = first.connected(first.client()).await;
-        let mut watch = peer.watch().await;
-        watch.tell(1, &routes(5, &[&first, &second])).await;
-        Self {
-            first,
-            second,
-            client,
-            peer,
-            watch,
-            keys: [key_in(0, 0..2048), key_in(0, 2048..4096)],
-        }
-    }
-
-    /// The same, once the second is connected too.
-    pub(super) async fn connected() -> (Self, Peer) {
-        let mut two = Self::start().await;
-        let Self {
-            client,
-            second,
-            peer,
-            keys,
-            ..
-        } = &mut two;
-        let proxied = client.check("api", &keys[1]);
-        let script = async {
-            let frame = peer.frame().await;
-            peer.decide(&frame, |_| Ok(granted(1))).await;
-            second.greet().await
-        };
-        let (decision, mut other) = tokio::join!(async { proxied.await }, script);
-        assert_eq!(
-            decision.unwrap().remaining,
-            1,
-            "nobody waits for a new link"
-        );
-        // Asked by whoever gets it, until the new link is used.
-        loop {
-            let call = async { client.check("api", &keys[1]).await.unwrap().remaining };
-            let script = async {
-                tokio::select! {
-                    frame = peer.frame() => peer.decide(&frame, |_| Ok(granted(1))).await,
-                    frame = other.frame() => other.decide(&frame, |_| Ok(granted(2))).await,
-                }
-            };
-            if tokio::join!(call, script).0 == 2 {
-                return (two, other);
-            }
-        }
-    }
-}
-
-pub(super) fn not_owner(owner: &Toy, key: &str, epoch: u64) -> WireError {
-    WireError::NotOwner {
-        slot: slot_of(key).number(),
-        epoch,
-        owner: owner.node,
-    }
-}
-
 #[tokio::test]
-async fn owners_are_asked_directly_and_a_list_is_split_and_put_together_in_order() {
-    let (two, other) = Two::connected().await;
-    let Two { client, peer, .. } = two;
+async fn a_batch_is_split_by_owner_and_reassembled_in_order() {
+    let (cluster, other) = TwoNodes::connected().await;
+    let TwoNodes { client, stream, .. } = cluster;
     let by = |node: u64| {
-        move |ask: &CheckRequest<'_>| -> Result<WireDecision, WireError> {
-            Ok(granted(node * 1_000_000 + ask.cost))
+        move |check: &CheckRequest<'_>| -> Result<WireDecision, WireError> {
+            Ok(granted(node * 1_000_000 + check.cost))
         }
     };
-    let nodes = [
-        tokio::spawn(peer.decide_all(by(1))),
+    let servers = [
+        tokio::spawn(stream.decide_all(by(1))),
         tokio::spawn(other.decide_all(by(2))),
     ];
     let keys: Vec<String> = (0..3000).map(|n| format!("key-{n}")).collect();
@@ -99,11 +26,11 @@ async fn owners_are_asked_directly_and_a_list_is_split_and_put_together_in_order
         9 => Check::new("api", ""),
         _ => Check::new("api", key).cost(n),
     });
-    let answers = client.check_batch(checks).await;
-    assert_eq!(answers.len(), keys.len());
-    for ((n, key), answer) in (0..).zip(&keys).zip(answers) {
+    let results = client.check_batch(checks).await;
+    assert_eq!(results.len(), keys.len());
+    for ((n, key), result) in (0..).zip(&keys).zip(results) {
         let owner = 1 + u64::from(slot_of(key).number() / 2048);
-        match answer {
+        match result {
             Ok(decision) => assert_eq!(decision.remaining, owner * 1_000_000 + n),
             Err(Error::InvalidKey(KeyError::Empty)) => assert_eq!(n % 500, 9),
             Err(error) => panic!("{error:?}"),
@@ -116,56 +43,53 @@ async fn owners_are_asked_directly_and_a_list_is_split_and_put_together_in_order
         }
     }
     drop(client);
-    for node in nodes {
-        node.await.unwrap();
+    for server in servers {
+        server.await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn pushed_routes_are_followed_at_once_and_links_to_nobody_are_closed() {
-    let (two, mut other) = Two::connected().await;
-    let Two {
+async fn new_routes_apply_at_once_and_unneeded_connections_are_drained() {
+    let (cluster, mut other) = TwoNodes::connected().await;
+    let TwoNodes {
         first,
         client,
-        mut peer,
+        mut stream,
         mut watch,
         keys,
         ..
-    } = two;
-    // What is on its way when its node leaves the routes is still answered.
-    let on_its_way = tokio::spawn({
+    } = cluster;
+    // A request in flight to the former owner still gets its response.
+    let in_flight = tokio::spawn({
         let (client, key) = (client.clone(), keys[1].clone());
         async move { client.check("api", &key).await.unwrap().remaining }
     });
     let late = other.frame().await;
-    watch.tell(2, &routes(6, &[&first])).await;
+    watch.send_routes(2, &routes(6, &[&first])).await;
     let (decision, ()) = tokio::join!(async { client.check("api", &keys[1]).await }, async {
-        let frame = peer.frame().await;
-        peer.decide(&frame, |_| Ok(granted(1))).await;
+        let frame = stream.frame().await;
+        stream.decide(&frame, |_| Ok(granted(1))).await;
     });
     assert_eq!(decision.unwrap().remaining, 1);
     other.decide(&late, |_| Ok(granted(2))).await;
-    assert_eq!(on_its_way.await.unwrap(), 2);
-    assert!(
-        other.next().await.is_none(),
-        "nothing is asked there any more"
-    );
+    assert_eq!(in_flight.await.unwrap(), 2);
+    assert!(other.next().await.is_none(), "the connection is closed");
 }
 
 #[tokio::test]
-async fn who_is_not_the_owner_is_believed_and_the_call_sent_once_more() {
-    let (mut two, mut other) = Two::connected().await;
-    let (client, key) = (&two.client, two.keys[1].as_str());
-    let to_first = not_owner(&two.first, key, 7);
-    let to_second = not_owner(&two.second, key, 8);
-    let peer = &mut two.peer;
+async fn a_redirect_updates_the_routes_and_is_followed_once() {
+    let (mut cluster, mut other) = TwoNodes::connected().await;
+    let (client, key) = (&cluster.client, cluster.keys[1].as_str());
+    let to_first = not_owner(&cluster.first, key, 7);
+    let to_second = not_owner(&cluster.second, key, 8);
+    let stream = &mut cluster.stream;
 
     let script = async {
         let frame = other.frame().await;
         other.decide(&frame, |_| Err(to_first.clone())).await;
         for _ in 0..2 {
-            let frame = peer.frame().await;
-            peer.decide(&frame, |_| Ok(granted(1))).await;
+            let frame = stream.frame().await;
+            stream.decide(&frame, |_| Ok(granted(1))).await;
         }
     };
     let calls = async {
@@ -175,16 +99,16 @@ async fn who_is_not_the_owner_is_believed_and_the_call_sent_once_more() {
     };
     assert_eq!(tokio::join!(calls, script).0, (1, 1));
 
-    // A second such answer is an error, and is remembered too.
+    // A second redirect fails the call, but still updates the routes.
     let script = async {
-        let frame = peer.frame().await;
-        peer.decide(&frame, |_| Err(to_second.clone())).await;
+        let frame = stream.frame().await;
+        stream.decide(&frame, |_| Err(to_second.clone())).await;
         let frame = other.frame().await;
         other
-            .decide(&frame, |_| Err(not_owner(&two.first, key, 9)))
+            .decide(&frame, |_| Err(not_owner(&cluster.first, key, 9)))
             .await;
-        let frame = peer.frame().await;
-        peer.decide(&frame, |_| Ok(granted(1))).await;
+        let frame = stream.frame().await;
+        stream.decide(&frame, |_| Ok(granted(1))).await;
     };
     let calls = async {
         let error = client.check("api", key).await.unwrap_err();
@@ -193,25 +117,25 @@ async fn who_is_not_the_owner_is_believed_and_the_call_sent_once_more() {
             "{error:?}"
         );
         assert!(error.is_unavailable() && !error.maybe_counted());
-        client.check("api", key).await.unwrap();
+        assert!(client.check("api", key).await.unwrap().allowed);
     };
     tokio::join!(calls, script);
 }
 
 #[tokio::test]
-async fn lists_and_commands_follow_who_is_not_the_owner_too() {
-    let (mut two, mut other) = Two::connected().await;
-    let client = &two.client;
-    let [mine, moved] = &two.keys;
+async fn batches_and_refunds_follow_redirects_too() {
+    let (mut cluster, mut other) = TwoNodes::connected().await;
+    let client = &cluster.client;
+    let [mine, moved] = &cluster.keys;
     let next = key_in(1 + moved[4..].parse::<u32>().unwrap(), 2048..4096);
-    let peer = &mut two.peer;
+    let stream = &mut cluster.stream;
     let script = async {
         let frame = other.frame().await;
         assert_eq!(frame.keys(), [moved, &next]);
-        let error = not_owner(&two.first, moved, 7);
+        let error = not_owner(&cluster.first, moved, 7);
         other
-            .decide(&frame, |ask| {
-                let is_moved = ask.target.key == moved;
+            .decide(&frame, |check| {
+                let is_moved = check.target.key == moved;
                 if is_moved {
                     Err(error.clone())
                 } else {
@@ -219,25 +143,25 @@ async fn lists_and_commands_follow_who_is_not_the_owner_too() {
                 }
             })
             .await;
-        let frame = peer.frame().await;
+        let frame = stream.frame().await;
         assert_eq!(frame.keys(), [mine]);
-        peer.decide(&frame, |_| Ok(granted(1))).await;
-        let frame = peer.frame().await;
+        stream.decide(&frame, |_| Ok(granted(1))).await;
+        let frame = stream.frame().await;
         assert_eq!(frame.keys(), [moved]);
-        peer.decide(&frame, |_| Ok(granted(11))).await;
+        stream.decide(&frame, |_| Ok(granted(11))).await;
 
         let frame = other.frame().await;
         assert!(matches!(frame.request().body, RequestBody::Refund { .. }));
-        let error = ResponseBody::Failed(not_owner(&two.first, &next, 7));
-        other.answer(frame.request().id, error).await;
-        let frame = peer.frame().await;
+        let error = ResponseBody::Failed(not_owner(&cluster.first, &next, 7));
+        other.respond(frame.request().id, error).await;
+        let frame = stream.frame().await;
         let refunded = ResponseBody::Refunded { permits: 3 };
-        peer.answer(frame.request().id, refunded).await;
+        stream.respond(frame.request().id, refunded).await;
     };
     let calls = async {
-        let list = [("api", moved.as_str()), ("api", mine), ("api", &next)];
-        let answers = client.check_batch(list).await;
-        let remaining = answers.into_iter().map(|answer| answer.unwrap().remaining);
+        let batch = [("api", moved.as_str()), ("api", mine), ("api", &next)];
+        let results = client.check_batch(batch).await;
+        let remaining = results.into_iter().map(|result| result.unwrap().remaining);
         assert_eq!(remaining.collect::<Vec<_>>(), [11, 1, 2]);
         let at = SlotTime::from_ms(1);
         let grant = Grant { at, cost: 3 };
@@ -247,19 +171,19 @@ async fn lists_and_commands_follow_who_is_not_the_owner_too() {
 }
 
 #[tokio::test]
-async fn while_an_owner_is_down_another_node_is_asked() {
-    let (mut two, mut other) = Two::connected().await;
-    let (client, key) = (&two.client, two.keys[1].as_str());
-    let peer = &mut two.peer;
-    // One is on its way when the owner dies, one comes after that.
+async fn another_node_acts_as_a_proxy_while_the_owner_is_down() {
+    let (mut cluster, mut other) = TwoNodes::connected().await;
+    let (client, key) = (&cluster.client, cluster.keys[1].as_str());
+    let stream = &mut cluster.stream;
+    // One check is in flight when the owner dies, and one is made afterwards.
     let script = async {
         other.frame().await;
         other.close();
-        two.second.refuse().await;
+        cluster.second.refuse().await;
         for _ in 0..2 {
-            let frame = peer.frame().await;
+            let frame = stream.frame().await;
             assert_eq!(frame.keys(), [key]);
-            peer.decide(&frame, |_| Ok(granted(1))).await;
+            stream.decide(&frame, |_| Ok(granted(1))).await;
         }
     };
     let calls = async {
@@ -271,30 +195,30 @@ async fn while_an_owner_is_down_another_node_is_asked() {
 }
 
 #[tokio::test]
-async fn when_all_are_down_on_unavailable_answers() {
-    let (two, other) = Two::connected().await;
-    let client = two
+async fn the_fallback_applies_when_all_nodes_are_down() {
+    let (cluster, other) = TwoNodes::connected().await;
+    let client = cluster
         .client
         .with_retry_policy(RetryPolicy::AtMostOnce)
         .with_on_unavailable(OnUnavailable::Allow);
     other.close();
-    two.peer.close();
+    cluster.stream.close();
     let down = async {
         loop {
             tokio::select! {
-                () = two.first.refuse() => {}
-                () = two.second.refuse() => {}
+                () = cluster.first.refuse() => {}
+                () = cluster.second.refuse() => {}
             }
         }
     };
     let calls = async {
-        for key in &two.keys {
+        for key in &cluster.keys {
             let decision = client.check("api", key).await.unwrap();
             assert!(decision.allowed && decision.is_degraded());
         }
-        let answers = client.check_batch(two.keys.iter().map(|key| ("api", key.as_str())));
-        for answer in answers.await {
-            assert!(answer.unwrap().is_degraded());
+        let results = client.check_batch(cluster.keys.iter().map(|key| ("api", key.as_str())));
+        for result in results.await {
+            assert!(result.unwrap().is_degraded());
         }
     };
     tokio::select! {
@@ -304,13 +228,13 @@ async fn when_all_are_down_on_unavailable_answers() {
 }
 
 #[tokio::test]
-async fn routes_are_asked_for_again_elsewhere_when_their_node_is_lost() {
-    let (two, mut other) = Two::connected().await;
-    two.peer.close();
+async fn the_route_watch_moves_to_another_node_when_its_connection_is_lost() {
+    let (cluster, mut other) = TwoNodes::connected().await;
+    cluster.stream.close();
     let mut watch = other.watch().await;
-    watch.tell(1, &routes(7, &[&two.second])).await;
-    let key = &two.keys[0];
-    let (decision, ()) = tokio::join!(async { two.client.check("api", key).await }, async {
+    watch.send_routes(1, &routes(7, &[&cluster.second])).await;
+    let key = &cluster.keys[0];
+    let (decision, ()) = tokio::join!(async { cluster.client.check("api", key).await }, async {
         let frame = other.frame().await;
         other.decide(&frame, |_| Ok(granted(2))).await;
     });
@@ -318,72 +242,73 @@ async fn routes_are_asked_for_again_elsewhere_when_their_node_is_lost() {
 }
 
 #[tokio::test]
-async fn when_the_seed_is_gone_known_nodes_take_its_place() {
-    let mut two = Two::start().await;
-    two.peer.close();
-    drop((two.watch, two.peer));
+async fn known_nodes_replace_a_seed_that_is_down() {
+    let mut cluster = TwoNodes::start().await;
+    cluster.stream.close();
+    drop((cluster.watch, cluster.stream));
     let script = async {
-        two.first.refuse().await;
-        let mut peer = two.second.greet().await;
-        let frame = peer.frame().await;
-        peer.decide(&frame, |_| Ok(granted(2))).await;
-        peer
+        cluster.first.refuse().await;
+        let mut stream = cluster.second.accept_client().await;
+        let frame = stream.frame().await;
+        stream.decide(&frame, |_| Ok(granted(2))).await;
+        stream
     };
-    let key = std::mem::take(&mut two.keys[0]);
-    let (decision, _peer) = tokio::join!(async { two.client.check("api", &key).await }, script);
+    let key = std::mem::take(&mut cluster.keys[0]);
+    let (decision, _stream) =
+        tokio::join!(async { cluster.client.check("api", &key).await }, script);
     assert_eq!(decision.unwrap().remaining, 2);
 }
 
 #[tokio::test]
-async fn a_node_that_does_not_know_routes_is_used_as_before_and_asked_again() {
-    let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client()).await;
-    let mut watch = peer.watch().await;
+async fn a_node_that_refuses_the_route_watch_still_serves_checks_and_is_polled_again() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let mut watch = stream.watch().await;
     watch.refuse(1).await;
-    let mut watch = peer.watch().await;
+    let mut watch = stream.watch().await;
     let (decision, ()) = tokio::join!(async { client.check("api", "user").await }, async {
-        let frame = peer.frame().await;
-        peer.decide(&frame, |_| Ok(granted(1))).await;
+        let frame = stream.frame().await;
+        stream.decide(&frame, |_| Ok(granted(1))).await;
     });
-    decision.unwrap();
-    watch.tell(1, &routes(3, &[&toy])).await;
+    assert!(decision.unwrap().allowed);
+    watch.send_routes(1, &routes(3, &[&node])).await;
 }
 
 #[tokio::test]
 async fn a_single_node_needs_no_second_connection() {
-    let toy = Toy::start();
-    let (client, mut peer) = toy.connected(toy.client()).await;
-    let mut watch = peer.watch().await;
-    watch.tell(1, &routes(3, &[&toy])).await;
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let mut watch = stream.watch().await;
+    watch.send_routes(1, &routes(3, &[&node])).await;
     for key in ["a", "b", "c"] {
         let (decision, ()) = tokio::join!(async { client.check("api", key).await }, async {
             tokio::select! {
-                frame = peer.frame() => peer.decide(&frame, |_| Ok(granted(1))).await,
-                _ = toy.accept() => panic!("a second connection"),
+                frame = stream.frame() => stream.decide(&frame, |_| Ok(granted(1))).await,
+                _ = node.accept() => panic!("a second connection"),
             }
         });
-        decision.unwrap();
+        assert!(decision.unwrap().allowed);
     }
 }
 
 #[tokio::test]
-async fn routes_of_another_cluster_are_forgotten() {
-    let (two, other) = Two::connected().await;
+async fn the_routes_are_discarded_when_the_seed_joins_another_cluster() {
+    let (cluster, other) = TwoNodes::connected().await;
     drop(other);
-    two.peer.close();
-    // The seed is found again, with another secret.
-    let elsewhere = Welcome {
+    cluster.stream.close();
+    // The client reconnects to the seed, which now has a different cluster id and secret.
+    let other_cluster = Welcome {
         node: 9,
         cluster: 2,
         key_secret: [9; 16],
         ..super::fake_node::welcome()
     };
-    let mut peer = two.first.greet_with(Ok(elsewhere)).await;
-    for key in &two.keys {
-        let call = async { two.client.check("api", key).await.unwrap() };
+    let mut stream = cluster.first.accept_client_with(Ok(other_cluster)).await;
+    for key in &cluster.keys {
+        let call = async { cluster.client.check("api", key).await.unwrap() };
         let script = async {
-            let frame = peer.frame().await;
-            peer.decide(&frame, |_| Ok(granted(9))).await;
+            let frame = stream.frame().await;
+            stream.decide(&frame, |_| Ok(granted(9))).await;
         };
         assert_eq!(tokio::join!(call, script).0.remaining, 9);
     }
