@@ -130,6 +130,10 @@ impl RetryState {
                 self.params.queued_at = now;
                 Ok(delay)
             }
+            // A redirect that comes too late to follow is reported as a timeout.
+            Some(_) if self.params.prefer_owner => {
+                Err(self.final_error(CallFailure::TimedOut { sent: false }))
+            }
             _ => Err(self.final_error(failure)),
         }
     }

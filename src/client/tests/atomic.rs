@@ -309,9 +309,11 @@ async fn a_key_without_a_free_reservation_is_reported_as_unavailable() {
     let client = client.connect().await.unwrap();
     let mut open = Vec::new();
     for _ in 0..64 {
-        let reserved = client.reserve("api", "busy", 1).await.unwrap();
+        let ttl = Duration::from_secs(3600);
+        let reserved = client.reserve("api", "busy", 1).ttl(ttl).await.unwrap();
         open.push(reserved.reservation.unwrap());
     }
+    let client = client.with_timeout(Duration::from_secs(2));
     let check = async |on_unavailable| {
         let client = client.with_on_unavailable(on_unavailable);
         client

@@ -108,7 +108,7 @@ async fn a_loop_of_calls_that_complete_immediately_does_not_starve_other_tasks()
     let fixture = DeniedClient::start(100).await;
     let client = &fixture.client;
     // After this, calls that miss the cache complete immediately too.
-    client.clone().close().await.unwrap();
+    client.driver.router().context().tasks.stop();
     for call in 0..6 {
         let other = tokio::spawn(async {});
         while !other.is_finished() {

@@ -233,8 +233,8 @@ async fn the_in_flight_limit_of_the_node_is_respected() {
     let frame = stream.frame().await;
     assert_eq!(
         frame.keys(),
-        ["coalesced while they were held back", "c"],
-        "gathered while they waited"
+        ["b", "c"],
+        "coalesced while they were held back"
     );
     stream.decide(&frame, |_| Ok(granted(1))).await;
     second.await.unwrap().unwrap();

@@ -198,8 +198,8 @@ async fn an_unresponsive_owner_is_bypassed_and_its_checks_follow_the_retry_polic
         );
         assert_eq!(
             frame.keys(),
-            ["the earlier check is still in flight"],
-            "and not the one that was sent"
+            ["later"],
+            "the earlier check is still in flight"
         );
         assert_eq!(decision.unwrap().remaining, 1);
         match retry_policy {
