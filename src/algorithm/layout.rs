@@ -1,9 +1,9 @@
 //! Window layouts: the windows and bucket widths under which a key was counted.
 //!
-//! A key's state must be interpretable without its policy, which may have changed since, but a table
-//! record has only two bytes to spare. Layouts are therefore interned in a [`LayoutRegistry`] and
-//! referenced by [`LayoutId`]. Ids are local to the process; rows and commit records contain the full
-//! layout.
+//! A key's state must be interpretable without its policy, which may have changed since, but a
+//! table record has only two bytes to spare. Layouts are therefore interned in a [`LayoutRegistry`]
+//! and referenced by [`LayoutId`]. Ids are local to the process; rows and commit records contain
+//! the full layout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use parking_lot::RwLock;
 use crate::policy::{Limit, Limits, MAX_LIMITS};
 use crate::types::SlotTime;
 
-/// Inline policies cannot register a new layout once this many exist. The remaining ids are reserved
-/// for configured policies and for states received from other nodes.
+/// Inline policies cannot register a new layout once this many exist. The remaining ids are
+/// reserved for configured policies and for states received from other nodes.
 const MAX_INLINE_LAYOUTS: usize = 4096;
 
 /// One limit's window and bucket width.
@@ -32,8 +32,8 @@ impl WindowSpec {
         start.plus_ms(self.window_ms + self.bucket_ms)
     }
 
-    /// Returns a time such that exactly the buckets that start at or after it are live at `now`. It is
-    /// not rounded to a bucket boundary, which saves a division.
+    /// Returns a time such that exactly the buckets that start at or after it are live at `now`. It
+    /// is not rounded to a bucket boundary, which saves a division.
     #[inline]
     pub(crate) const fn oldest_live_start(self, now: SlotTime) -> SlotTime {
         now.minus_ms(self.window_ms + self.bucket_ms - 1)
@@ -115,8 +115,8 @@ impl LayoutPins {
     }
 }
 
-/// Interns up to 65,536 layouts. An id is reused only when no key state and no [`LayoutPins`] refers
-/// to it; see [`Self::release`].
+/// Interns up to 65,536 layouts. An id is reused only when no key state and no [`LayoutPins`]
+/// refers to it; see [`Self::release`].
 #[derive(Debug, Default)]
 pub(crate) struct LayoutRegistry {
     inner: RwLock<RegistryInner>,

@@ -84,7 +84,7 @@ fn downtime_ms(stamp: &ClockStamp, now: &StartupClocks, max_error: Option<Durati
 }
 
 /// Returns how many milliseconds a caller must wait for the slot clock to advance by `slot_ms`. A
-/// caller whose own clock runs fast may retry slightly early, and is then asked to wait again.
+/// caller whose own clock runs fast may retry slightly early, and then gets another short delay.
 #[inline]
 pub(crate) const fn slot_to_real_ms(slot_ms: u64) -> u64 {
     slot_ms.saturating_add(slot_ms.div_ceil(SLOWDOWN_DIVISOR - 1))

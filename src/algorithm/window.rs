@@ -1,9 +1,9 @@
 //! The conservative sliding window.
 //!
-//! A limit's window is divided into buckets of [`Limit::bucket_ms`]. At time `t`, a bucket is *live*
-//! if it starts at or after `floor((t - window) / bucket) * bucket`. A request is granted if its cost
-//! plus the sum of the live buckets is at most the limit. The oldest live bucket counts in full, even
-//! though part of it may have left the window.
+//! A limit's window is divided into buckets of [`Limit::bucket_ms`]. At time `t`, a bucket is
+//! *live* if it starts at or after `floor((t - window) / bucket) * bucket`. A request is granted if
+//! its cost plus the sum of the live buckets is at most the limit. The oldest live bucket counts in
+//! full, even though part of it may have left the window.
 //!
 //! **Invariant**: the permits granted in any interval `(s, s + window]` are at most the limit.
 //! Proof: let `t` be the time of the last grant in the interval. Every other grant in it happened

@@ -6,6 +6,7 @@
 
 pub mod descriptors;
 pub(crate) mod longest_prefix;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU64;

@@ -2,12 +2,12 @@
 //! the WAL at startup.
 //!
 //! A replica applies a group atomically, under its stripe's lock, and only if it is the next one of
-//! the epoch that the slot follows (rule R1). Applied states are marked unsaved but not dirty, because
-//! the caller appends the group itself to the WAL.
+//! the epoch that the slot follows (rule R1). Applied states are marked unsaved but not dirty,
+//! because the caller appends the group itself to the WAL.
 //!
-//! The caller must apply a group *before* appending it. A checkpoint notes the last appended commit,
-//! saves the table, and then truncates the WAL up to that commit. It would lose a group that had been
-//! appended but not yet applied.
+//! The caller must apply a group *before* appending it. A checkpoint notes the last appended
+//! commit, saves the table, and then truncates the WAL up to that commit. It would lose a group
+//! that had been appended but not yet applied.
 
 use std::collections::BTreeMap;
 
@@ -228,7 +228,8 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
         Ok(GroupOutcome::Applied)
     }
 
-    /// Evicts states in favour of the entries' new keys. Returns the first key for which that fails.
+    /// Evicts states in favour of the entries' new keys. Returns the first key for which that
+    /// fails.
     fn evict_for(&self, stripe: &mut Stripe, entries: &[InternedEntry]) -> Option<StateId> {
         let mut ids = entries.iter().map(|(entry, _)| entry.id);
         ids.find(|&id| !stripe.records().contains(id) && !self.evictor.ensure_capacity(stripe, id))
@@ -330,7 +331,8 @@ pub(super) fn replay_group(
             continue;
         }
         stripe.quarantine_mut().remove(entry.id);
-        // Decoding errors can be ignored: loading the rows already found them, and quarantines the key.
+        // Decoding errors can be ignored: loading the rows already found them, and quarantines the
+        // key.
         if has_evicted
             && !entry.is_full
             && !stripe.records().contains(entry.id)

@@ -7,8 +7,8 @@ use super::stripe::MAX_ROWS_PER_LOCK;
 use super::stripes::{STRIPE_COUNT, Stripes};
 use crate::types::StateId;
 
-/// Cells to save when one key needs capacity. More than an eviction scans, so that the next keys find
-/// a victim too.
+/// Cells to save when one key needs capacity. More than an eviction scans, so that the next keys
+/// find a victim too.
 const SAVE_NEAR_CELLS: usize = 8 * EVICTION_SCAN_CELLS;
 
 /// A checkpoint's progress through the table.

@@ -1,9 +1,10 @@
 //! Group commit: assigns changes to commits, and collects each commit's changes into one record.
 //!
-//! A writer, under its stripe's lock, first sets the stripe's bit in the dirty bitmap and then reads
-//! the sequence number of the open commit. The committer first increments that number and then reads
-//! the bitmap. So a change that read number `n` is included in commit `n` or an earlier one, and its
-//! response can be sent once commit `n` is durable. The storage tests check this under `shuttle`.
+//! A writer, under its stripe's lock, first sets the stripe's bit in the dirty bitmap and then
+//! reads the sequence number of the open commit. The committer first increments that number and
+//! then reads the bitmap. So a change that read number `n` is included in commit `n` or an earlier
+//! one, and its response can be sent once commit `n` is durable. The storage tests check this under
+//! `shuttle`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;

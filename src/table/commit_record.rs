@@ -1,5 +1,5 @@
-//! Commit records: the WAL's unit of writing. A record holds everything that changed since the previous
-//! commit, in one *group* per slot.
+//! Commit records: the WAL's unit of writing. A record holds everything that changed since the
+//! previous commit, in one *group* per slot.
 //!
 //! ```text
 //! record = crc32 (4; of the rest) version (1) seq (8) stamp_ms (8) owner (16), then groups to the end
@@ -8,12 +8,12 @@
 //! entry  = state id (16, big-endian) kind (1) body [reservations, if kind is FULL]
 //! ```
 //!
-//! See [`super::codec`] for `body` and `reservations`. A group's epoch is its counter plus the record's
-//! `owner`.
+//! See [`super::codec`] for `body` and `reservations`. A group's epoch is its counter plus the
+//! record's `owner`.
 //!
 //! Counts are absolute, so replaying a record twice is harmless. Groups are also the unit of
-//! replication: the owner sends their bytes unchanged, and the replica wraps them in a record of its
-//! own.
+//! replication: the owner sends their bytes unchanged, and the replica wraps them in a record of
+//! its own.
 
 use super::codec::{
     CodecError, DecodedBuckets, DecodedState, put_body, put_reservations, read_body, read_bucket,
@@ -158,8 +158,8 @@ pub(crate) struct CommitEntry {
     pub(crate) state: DecodedState,
 }
 
-/// The most common group: one bucket of one key with a single limit. It is much cheaper to decode and
-/// to move than a [`CommitEntry`].
+/// The most common group: one bucket of one key with a single limit. It is much cheaper to decode
+/// and to move than a [`CommitEntry`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SingleBucketUpdate {
     pub(super) id: StateId,
@@ -264,8 +264,8 @@ pub(crate) fn parse_unchecked(record: &[u8]) -> Result<(CommitHeader, SlotGroups
     Ok((header, split_groups(header.owner, reader.remaining())))
 }
 
-/// Splits concatenated [`SlotGroup::raw`] bytes from `owner`. They have no checksum, so the transport
-/// must guarantee their integrity.
+/// Splits concatenated [`SlotGroup::raw`] bytes from `owner`. They have no checksum, so the
+/// transport must guarantee their integrity.
 pub(crate) const fn split_groups(owner: NodeId, groups: &[u8]) -> SlotGroups<'_> {
     SlotGroups {
         reader: ByteReader::new(groups),

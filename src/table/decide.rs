@@ -23,7 +23,8 @@ pub(crate) struct KeyQuery<'a> {
     pub(crate) layout: LayoutId,
     /// The number of permits requested.
     pub(crate) cost: u64,
-    /// Whether the policy needs its changes in the WAL. Changes in replicated slots always go there.
+    /// Whether the policy needs its changes in the WAL. Changes in replicated slots always go
+    /// there.
     pub(crate) journaled: bool,
     /// The eviction generation at which the store was found to have no live row for the key.
     pub(crate) absent_at: Option<u64>,
@@ -52,7 +53,8 @@ pub(crate) enum CheckOutcome {
     },
     /// The key is new, the table is full, and nothing can be evicted right now.
     Full,
-    /// The key has [`MAX_RESERVATIONS`](crate::algorithm::reservation::MAX_RESERVATIONS) open reservations.
+    /// The key has [`MAX_RESERVATIONS`](crate::algorithm::reservation::MAX_RESERVATIONS) open
+    /// reservations.
     TooManyReservations,
     /// The key's slot is not served by this node.
     NotServed,
@@ -374,14 +376,16 @@ impl<'a> LockedKey<'a> {
         };
         self.stripe
             .modify_with_reservations(index, |_, open| open.extend_reset_marker(&layout));
-        // The WAL needs the full state before any delta with the new bucket width. It needs it even if
-        // nothing is granted, because the counts may now be live for longer; no response waits for
-        // that commit. SHRUNK keeps the stored row, with its old window, from outliving the state.
+        // The WAL needs the full state before any delta with the new bucket width. It needs it even
+        // if nothing is granted, because the counts may now be live for longer; no response waits
+        // for that commit. SHRUNK keeps the stored row, with its old window, from outliving the
+        // state.
         self.record_change(index, StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK);
     }
 
-    /// Inserts a non-empty state for a quarantined key, so that its reset is journaled and replicated
-    /// and overwrites the quarantine row. Ignores the table's capacity, since such keys are rare.
+    /// Inserts a non-empty state for a quarantined key, so that its reset is journaled and
+    /// replicated and overwrites the quarantine row. Ignores the table's capacity, since such keys
+    /// are rare.
     fn insert_placeholder(&mut self) -> RecordIndex {
         let mut record = StateRecord::empty(self.query.id, self.query.layout);
         record.state.count(self.query.limits, 1, self.now);

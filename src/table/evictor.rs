@@ -1,7 +1,7 @@
 //! Keeps the table within its capacity, by dropping expired states and evicting live ones.
 //!
-//! A live state is evicted only when the store has an up-to-date row for it, so counts are never lost.
-//! Victims are chosen by the second-chance (CLOCK) algorithm.
+//! A live state is evicted only when the store has an up-to-date row for it, so counts are never
+//! lost. Victims are chosen by the second-chance (CLOCK) algorithm.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -18,8 +18,8 @@ pub(super) const EVICTION_SCAN_CELLS: usize = 32;
 /// The number of cells swept per lock acquisition.
 const SWEEP_CHUNK_CELLS: usize = 1000;
 
-/// The overshoot, in keys or bytes, that replication is always allowed. It exceeds what one group of a
-/// commit can add to a small table.
+/// The overshoot, in keys or bytes, that replication is always allowed. It exceeds what one group
+/// of a commit can add to a small table.
 const MIN_OVERSHOOT: u64 = if cfg!(test) { 16 } else { 4096 };
 
 /// The table's size limits.
@@ -38,7 +38,8 @@ pub(super) struct Evictor {
     /// Whether any evicted state may still be live.
     has_evicted: AtomicBool,
     evictions: AtomicU64,
-    /// The stripe at which the next [`Self::evict_to_target`] starts, so that all stripes take turns.
+    /// The stripe at which the next [`Self::evict_to_target`] starts, so that all stripes take
+    /// turns.
     next_stripe: AtomicUsize,
 }
 
@@ -70,7 +71,8 @@ impl Evictor {
     }
 
     /// Whether `new_keys` more states would exceed the capacity by more than an eighth. Replication
-    /// may overshoot that far, because the states it applies cannot be evicted until they are saved.
+    /// may overshoot that far, because the states it applies cannot be evicted until they are
+    /// saved.
     pub(super) fn would_overshoot(&self, new_keys: u64) -> bool {
         let ceiling = |max: u64| max.saturating_add((max / 8).max(MIN_OVERSHOOT));
         new_keys > 0
@@ -118,8 +120,8 @@ impl Evictor {
 
     /// Drops expired states, and returns how many.
     ///
-    /// Stripes are scanned in chunks to keep lock hold times short. A removal can shift a record into
-    /// a chunk that was already scanned; the next sweep finds it.
+    /// Stripes are scanned in chunks to keep lock hold times short. A removal can shift a record
+    /// into a chunk that was already scanned; the next sweep finds it.
     pub(super) fn sweep(&self, stripes: &Stripes, now: SlotTime) -> u64 {
         let mut dropped = 0;
         for chunk in 0.. {
@@ -164,8 +166,8 @@ impl Evictor {
         }
     }
 
-    /// Evicts until a sixteenth of the capacity is free or nothing more can go. Recently used states
-    /// are spared in the first of two passes.
+    /// Evicts until a sixteenth of the capacity is free or nothing more can go. Recently used
+    /// states are spared in the first of two passes.
     pub(super) fn evict_to_target(&self, stripes: &Stripes, now: SlotTime) {
         let first = self.next_stripe.load(Ordering::Relaxed);
         for spare_recent in [true, false] {
@@ -228,7 +230,8 @@ impl Evictor {
         stripe.remove(victim);
     }
 
-    /// Whether the state has expired, is fully committed, and has no stored row that would outlive it.
+    /// Whether the state has expired, is fully committed, and has no stored row that would outlive
+    /// it.
     fn can_drop(&self, stripe: &Stripe, record: &StateRecord) -> bool {
         let mut blockers = StateFlags::DIRTY;
         if self.capacity.can_evict {

@@ -2,9 +2,9 @@
 //! delta once they are frozen. [`super::staging`] is the receiving side.
 //!
 //! Each exported state is flagged [`StateFlags::EXPORTED`], and any change clears the flag, so the
-//! delta is every state without it. A state that changed and then left memory is tracked by its slot
-//! and read back from the store. If there are too many of those to track, the delta rescans the slot's
-//! stored rows, which terminates because the slot is frozen.
+//! delta is every state without it. A state that changed and then left memory is tracked by its
+//! slot and read back from the store. If there are too many of those to track, the delta rescans
+//! the slot's stored rows, which terminates because the slot is frozen.
 
 use std::collections::BTreeMap;
 
@@ -358,7 +358,8 @@ impl SlotExport {
                 next_slot: slot.index() + 1,
             };
         }
-        // Any sent state may have changed since, and the store may have states that were never sent.
+        // Any sent state may have changed since, and the store may have states that were never
+        // sent.
         let sent = sent_in_slot(&self.sent, slot);
         self.pending.extend(sent.map(|(id, _)| id));
         ExportStage::Rescan { slot, after: None }

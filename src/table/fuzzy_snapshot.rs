@@ -2,12 +2,12 @@
 //! base backup: the replica restores the snapshot, then applies the log on top of it.
 //!
 //! The owner notes each slot's log position before it starts the snapshot, so every row includes at
-//! least the commits up to that position. Anything newer in a row is harmless, because commits contain
-//! absolute counts. The table tracks nothing for a fuzzy snapshot, so any number can run at once,
-//! alongside a hand-off's [`super::SlotExport`].
+//! least the commits up to that position. Anything newer in a row is harmless, because commits
+//! contain absolute counts. The table tracks nothing for a fuzzy snapshot, so any number can run at
+//! once, alongside a hand-off's [`super::SlotExport`].
 //!
-//! **Invariant**: an older row of a state is never sent after a newer one. A state that was in memory
-//! when its stripe was scanned is therefore skipped when the store is scanned.
+//! **Invariant**: an older row of a state is never sent after a newer one. A state that was in
+//! memory when its stripe was scanned is therefore skipped when the store is scanned.
 
 use std::collections::{BTreeMap, BTreeSet};
 

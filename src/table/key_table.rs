@@ -40,7 +40,7 @@ pub(crate) struct TableCounters {
     pub(crate) evictions: u64,
 }
 
-/// All key states of a node. See the [module documentation](super) for the invariants.
+/// All key states of a node. The [parent module](super) documents its invariants.
 ///
 /// Parameters named `now` are readings of the node's clock. Other times are slot times.
 #[derive(Debug)]
@@ -53,9 +53,9 @@ pub(crate) struct Table {
     clocks: Arc<SlotClocks>,
     next_export_id: AtomicU64,
     pub(crate) layouts: Arc<LayoutRegistry>,
-    /// The slots whose commits are sent to other nodes. Every change in them is journaled, regardless
-    /// of its policy's durability. The set is read under the stripe's lock, so a change made before a
-    /// slot was added is in any snapshot taken afterwards.
+    /// The slots whose commits are sent to other nodes. Every change in them is journaled,
+    /// regardless of its policy's durability. The set is read under the stripe's lock, so a change
+    /// made before a slot was added is in any snapshot taken afterwards.
     pub(crate) replicated_slots: Arc<AtomicSlotSet>,
 }
 
@@ -110,11 +110,11 @@ impl Table {
         key.map_or(CheckOutcome::NotServed, |mut key| key.check())
     }
 
-    /// Decides a check if that needs only the cache line loaded by [`Self::prefetch_home`]. Otherwise
-    /// prefetches what [`Self::check`] will need, and returns `None`.
+    /// Decides a check if that needs only the cache line loaded by [`Self::prefetch_home`].
+    /// Otherwise prefetches what [`Self::check`] will need, and returns `None`.
     ///
-    /// A batch overlaps its cache misses by making three passes: `prefetch_home` for every key, this
-    /// method for every key, and `check` for those that remain.
+    /// A batch overlaps its cache misses by making three passes: `prefetch_home` for every key,
+    /// this method for every key, and `check` for those that remain.
     #[inline]
     pub(crate) fn check_fast_path(
         &self,
@@ -153,8 +153,8 @@ impl Table {
         key.map_or(CheckOutcome::NotServed, |mut key| key.reserve(request))
     }
 
-    /// Applies a refund, settlement or reset. Returns the number of permits refunded, and the commit
-    /// to wait for unless nothing changed or the change is not journaled.
+    /// Applies a refund, settlement or reset. Returns the number of permits refunded, and the
+    /// commit to wait for unless nothing changed or the change is not journaled.
     pub(crate) fn update(
         &self,
         now: SlotTime,
@@ -174,7 +174,8 @@ impl Table {
         key.inspect()
     }
 
-    /// Loads an evicted state after [`CheckOutcome::NotLoaded`]. `row` is `None` if the store has none.
+    /// Loads an evicted state after [`CheckOutcome::NotLoaded`]. `row` is `None` if the store has
+    /// none.
     ///
     /// The row is ignored if the state is in memory by now, or if the stripe has evicted anything
     /// since `evictions` was returned, because the row could then be stale.
@@ -208,8 +209,8 @@ impl Table {
         self.commits.allocate_seq()
     }
 
-    /// Appends the next batch of rows that changed since they were last collected. Returns `false` at
-    /// the end of the table. The states cannot be evicted until [`Self::mark_saved`] is called.
+    /// Appends the next batch of rows that changed since they were last collected. Returns `false`
+    /// at the end of the table. The states cannot be evicted until [`Self::mark_saved`] is called.
     pub(crate) fn collect_unsaved(
         &self,
         cursor: &mut CheckpointCursor,
@@ -236,8 +237,8 @@ impl Table {
         stripes.map(|stripe| stripe.unsaved_count()).sum()
     }
 
-    /// The clock of every local slot, and the log position that it would recover after a crash, given
-    /// that the commits up to `appended_seq` are in the WAL.
+    /// The clock of every local slot, and the log position that it would recover after a crash,
+    /// given that the commits up to `appended_seq` are in the WAL.
     pub(crate) fn durable_positions(&self, appended_seq: u64) -> Vec<SlotPosition> {
         let positions = Slot::all().filter_map(|slot| {
             let stripe = self.stripes.lock(slot);
@@ -269,8 +270,8 @@ impl Table {
         stripe.slots_mut().record_recovered(slot, position, clock);
     }
 
-    /// Loads a stored row, unless it has expired or its slot is not local. If the table is full, the
-    /// state stays in the store until its key is used.
+    /// Loads a stored row, unless it has expired or its slot is not local. If the table is full,
+    /// the state stays in the store until its key is used.
     pub(crate) fn load_row(
         &self,
         id: StateId,
@@ -353,7 +354,8 @@ impl Table {
         stripe.slot_time(slot)
     }
 
-    /// The slot's log position, including commits not yet in the WAL. The default if it is not local.
+    /// The slot's log position, including commits not yet in the WAL. The default if it is not
+    /// local.
     pub(crate) fn position(&self, slot: Slot) -> Position {
         self.stripes.lock(slot).slots().position(slot)
     }
@@ -383,8 +385,8 @@ impl Table {
     // Installing and dropping slots. The store must be updated first, and no checkpoint may run
     // concurrently.
 
-    /// Builds the manifest of a slot at `position`. Its clock runs only if the epoch is this node's.
-    /// See [`InstalledSlot::owned`] for `clock` and `now`.
+    /// Builds the manifest of a slot at `position`. Its clock runs only if the epoch is this
+    /// node's. See [`InstalledSlot::owned`] for `clock` and `now`.
     pub(crate) fn manifest(
         &self,
         position: Position,
@@ -465,8 +467,8 @@ impl Table {
         self.stripes.lock(slot).slots_mut().unfollow(slot);
     }
 
-    /// Applies replicated groups in order, and reports each one's outcome. A slot's groups must come
-    /// from one caller at a time. See [`super::apply`] for the ordering with the WAL.
+    /// Applies replicated groups in order, and reports each one's outcome. A slot's groups must
+    /// come from one caller at a time. See [`super::apply`] for the ordering with the WAL.
     ///
     /// A group that fails changes nothing, and its slot needs a new snapshot to continue.
     pub(crate) fn apply_groups<'g, 'b: 'g, S: RowStore>(
@@ -478,7 +480,8 @@ impl Table {
         ReplicaApplier::new(&self.stripes, &self.evictor, store).apply_groups(groups, report);
     }
 
-    /// Whether [`Self::apply_groups`] may block on the store, to read evicted states or to save some.
+    /// Whether [`Self::apply_groups`] may block on the store, to read evicted states or to save
+    /// some.
     pub(crate) fn may_need_store(&self) -> bool {
         self.evictor.may_need_store()
     }
@@ -497,8 +500,8 @@ impl Table {
 
     /// Prepares to move a replica to a new `epoch` without a snapshot (rule R2).
     ///
-    /// Succeeds if the slot is not served, is exactly at `expected`, and all of that is durable given
-    /// `appended_seq`. The slot then stops following, and the manifest for
+    /// Succeeds if the slot is not served, is exactly at `expected`, and all of that is durable
+    /// given `appended_seq`. The slot then stops following, and the manifest for
     /// [`Self::install_local_state`] is returned.
     pub(crate) fn try_adopt_epoch(
         &self,
@@ -623,8 +626,8 @@ impl Table {
         ended.collect()
     }
 
-    /// Removes the quarantines that have ended for every possible window. The windows configured here
-    /// are not enough: a quarantine received from another node may cover windows only it knew.
+    /// Removes the quarantines that have ended for every possible window. The windows configured
+    /// here are not enough: a quarantine received from another node may cover windows only it knew.
     pub(crate) fn purge_expired_quarantines(&self, now: SlotTime) {
         for mut stripe in self.stripes.lock_each() {
             stripe.purge_expired_quarantines(now);

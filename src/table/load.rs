@@ -208,8 +208,8 @@ impl PreparedSlot {
         self.longest_window_ms
     }
 
-    /// Inserts the states into a table that has none of this slot. The store already has the rows, so
-    /// they need neither a commit nor a checkpoint.
+    /// Inserts the states into a table that has none of this slot. The store already has the rows,
+    /// so they need neither a commit nor a checkpoint.
     pub(super) fn install(self, stripes: &Stripes, evictor: &Evictor, installed: &InstalledSlot) {
         let mut stripe = stripes.lock(self.slot);
         stripe.slots_mut().install(self.slot, installed);

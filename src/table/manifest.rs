@@ -56,6 +56,7 @@ impl InstalledSlot {
             offset_ms: 0,
         }
     };
+
     /// A slot in an epoch of this node, whose clock resumes from `clock` when the node's shows
     /// `node_now`. Read `node_now` after the previous owner has stopped, so that the slot's clock
     /// never outruns real time.

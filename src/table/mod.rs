@@ -1,7 +1,7 @@
 //! The in-memory table of all key states on a node, and the formats in which they leave it.
 //!
-//! [`Table`] is the entry point. Keys are spread over 256 lock stripes by the top bits of their hash,
-//! so each slot lies within one stripe.
+//! [`Table`] is the entry point. Keys are spread over 256 lock stripes by the top bits of their
+//! hash, so each slot lies within one stripe.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -19,15 +19,16 @@
 //! # Invariants
 //!
 //! **Locking.** At most one stripe is locked at a time, and nothing blocks under its lock once the
-//! node has started. The layout registry's lock may be taken under a stripe lock, never the reverse.
+//! node has started. The layout registry's lock may be taken under a stripe lock, never the
+//! reverse.
 //!
-//! **Serving.** Whether a slot is served is checked under its stripe's lock, so nothing is granted in
-//! a slot after [`Table::freeze`] returns. A slot is served at most once per installation: it must be
-//! installed again after a freeze or a restart.
+//! **Serving.** Whether a slot is served is checked under its stripe's lock, so nothing is granted
+//! in a slot after [`Table::freeze`] returns. A slot is served at most once per installation: it
+//! must be installed again after a freeze or a restart.
 //!
 //! **Time.** Callers pass the node's clock, and the table converts it to the slot's. Each stripe
-//! remembers the latest time it has seen and never uses an earlier one, so a caller may read the clock
-//! once for a whole batch, before taking any lock.
+//! remembers the latest time it has seen and never uses an earlier one, so a caller may read the
+//! clock once for a whole batch, before taking any lock.
 
 mod apply;
 mod checkpoint;

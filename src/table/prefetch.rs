@@ -11,6 +11,7 @@ pub(super) fn prefetch(address: usize) {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         _mm_prefetch::<_MM_HINT_T0>(std::ptr::without_provenance(address));
     }
+
     #[cfg(not(target_arch = "x86_64"))]
     let _ = address;
 }

@@ -1,15 +1,16 @@
 //! Keys and slots whose counts were lost.
 //!
-//! Such a key may already have used its whole limit, so it is denied until one window has passed since
-//! the loss. Only the time of the loss is stored; the window comes from the key's current policy.
+//! Such a key may already have used its whole limit, so it is denied until one window has passed
+//! since the loss. Only the time of the loss is stored; the window comes from the key's current
+//! policy.
 
 use std::collections::BTreeMap;
 
 use super::codec::{Row, quarantine_row};
 use crate::types::{Slot, SlotSet, SlotTime, StateId};
 
-/// Returns the time left, or 0, of a quarantine that began at `since`, for a key whose longest window
-/// is `window_ms`.
+/// Returns the time left, or 0, of a quarantine that began at `since`, for a key whose longest
+/// window is `window_ms`.
 pub(crate) const fn quarantine_left_ms(since: SlotTime, window_ms: u64, now: SlotTime) -> u64 {
     since.plus_ms(window_ms).plus_ms(1).ms_since(now)
 }
@@ -59,8 +60,8 @@ impl QuarantineMap {
         self.since.retain(|&id, &mut since| keep(id, since));
     }
 
-    /// Returns the time left of the key's or its slot's quarantine, whichever ends later. Removes the
-    /// key's own entry if it has ended.
+    /// Returns the time left of the key's or its slot's quarantine, whichever ends later. Removes
+    /// the key's own entry if it has ended.
     pub(super) fn key_left_ms(&mut self, id: StateId, window_ms: u64, now: SlotTime) -> u64 {
         let since = self.since(id);
         let own_ms = since.map(|since| quarantine_left_ms(since, window_ms, now));

@@ -1,8 +1,8 @@
 //! One stripe's hash table: open addressing with linear probing and backward-shift deletion (Knuth,
 //! *TAOCP* vol. 3, 6.4, algorithm R).
 //!
-//! It is hand-written because batched checks prefetch a key's record before taking the stripe's lock,
-//! which needs the record's address to be computable from the hash alone.
+//! It is hand-written because batched checks prefetch a key's record before taking the stripe's
+//! lock, which needs the record's address to be computable from the hash alone.
 
 use std::ops::{BitOr, Index, IndexMut};
 
@@ -225,8 +225,9 @@ impl RecordMap {
         }
     }
 
-    /// Stores a record, displacing the occupant of its home if that is not at home itself. This keeps
-    /// about 70 % of the records at home, against 50 % without it, and so on the check's fast path.
+    /// Stores a record, displacing the occupant of its home if that is not at home itself. This
+    /// keeps about 70 % of the records at home, against 50 % without it, and so on the check's fast
+    /// path.
     fn store(&mut self, record: StateRecord) -> RecordIndex {
         let home = self.home(record.id);
         let mut free = home;

@@ -10,12 +10,12 @@ pub(crate) trait RowStore {
     /// Reads one row. Returns `Ok(None)` only if it definitely does not exist.
     fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, Self::Error>;
 
-    /// Returns `true` if an error from [`Self::row`] means that the row is corrupt, and `false` if a
-    /// retry may succeed.
+    /// Returns `true` if an error from [`Self::row`] means that the row is corrupt, and `false` if
+    /// a retry may succeed.
     fn is_corruption(error: &Self::Error) -> bool;
 
-    /// Reads the next page of a slot's rows with ids greater than `after`, in id order. A page fits in
-    /// one snapshot chunk. An empty page marks the end.
+    /// Reads the next page of a slot's rows with ids greater than `after`, in id order. A page fits
+    /// in one snapshot chunk. An empty page marks the end.
     fn rows(&self, slot: Slot, after: Option<StateId>) -> Result<Vec<Row>, Self::Error>;
 
     /// Tries to save changed states near `id`, so that one of them can be evicted in its favour.

@@ -41,8 +41,8 @@ impl SlotClocks {
         self.offsets[slot].load(Ordering::Acquire) != NOT_SERVED
     }
 
-    /// Returns a time that the slot's clock has reached, or `None` if the slot is neither served nor
-    /// followed, or no time has been published yet.
+    /// Returns a time that the slot's clock has reached, or `None` if the slot is neither served
+    /// nor followed, or no time has been published yet.
     pub(crate) fn lower_bound(&self, slot: Slot) -> Option<SlotTime> {
         // Read the node's time first. If the slot is reinstalled in between, an old time plus the
         // new offset is still a lower bound.

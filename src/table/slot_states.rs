@@ -8,8 +8,8 @@
 //!                                              +--------------+
 //! ```
 //!
-//! Only a new installation leads back to `Installed`, so a node that has frozen a slot (to promise a
-//! higher ballot) never serves that epoch again.
+//! Only a new installation leads back to `Installed`, so a node that has frozen a slot (to promise
+//! a higher ballot) never serves that epoch again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -152,7 +152,7 @@ impl SlotStates {
         }
     }
 
-    /// The addresses of the slots' log states, for prefetching. They never move.
+    /// The address of a slot's log state, for prefetching. It never changes.
     pub(super) fn log_address(&self, slot: Slot) -> usize {
         std::ptr::from_ref(&self.logs[index(slot)]).addr()
     }
@@ -183,8 +183,8 @@ impl SlotStates {
         self.log(slot).map(|log| log.position).unwrap_or_default()
     }
 
-    /// The position that would survive a crash, given that the local commits up to `appended_seq` are
-    /// in the WAL.
+    /// The position that would survive a crash, given that the local commits up to `appended_seq`
+    /// are in the WAL.
     pub(super) fn durable_position(&self, slot: Slot, appended_seq: u64) -> Option<Position> {
         let log = self.log(slot)?;
         let index = match log.wal {
@@ -227,8 +227,8 @@ impl SlotStates {
         cold.export = None;
     }
 
-    /// Like [`Self::install`], for the data already in the table. Within the same epoch, the table may
-    /// be ahead of the manifest, and keeps its position.
+    /// Like [`Self::install`], for the data already in the table. Within the same epoch, the table
+    /// may be ahead of the manifest, and keeps its position.
     pub(super) fn install_local_state(&mut self, slot: Slot, installed: &InstalledSlot) {
         let previous = self.position(slot);
         self.install(slot, installed);
@@ -239,8 +239,8 @@ impl SlotStates {
         }
     }
 
-    /// Like [`Self::install`], for a manifest from before a restart. The slot cannot be served until
-    /// it is installed again, but its clock keeps running.
+    /// Like [`Self::install`], for a manifest from before a restart. The slot cannot be served
+    /// until it is installed again, but its clock keeps running.
     pub(super) fn load_manifest(&mut self, slot: Slot, installed: &InstalledSlot) {
         self.install(slot, installed);
         self.set_phase(slot, SlotPhase::Frozen);
@@ -311,7 +311,8 @@ impl SlotStates {
 
     // Log
 
-    /// Allocates the slot's next log position for the local commit `seq`, taken at slot time `time`.
+    /// Allocates the slot's next log position for the local commit `seq`, taken at slot time
+    /// `time`.
     pub(super) fn append_local(&mut self, slot: Slot, seq: u64, time: SlotTime) -> Position {
         let log = self
             .log_mut(slot)
@@ -365,7 +366,8 @@ impl SlotStates {
 
     // Eviction
 
-    /// Whether the store may have live states of the slot that are not in memory, at slot time `now`.
+    /// Whether the store may have live states of the slot that are not in memory, at slot time
+    /// `now`.
     pub(super) fn has_evicted(&self, slot: Slot, now: SlotTime) -> bool {
         self.cold[index(slot)].evicted_until > now
     }

@@ -16,16 +16,16 @@ use crate::algorithm::reservation::Reservations;
 use crate::policy::MAX_WINDOW_MS;
 use crate::types::{Slot, SlotTime, StateId};
 
-/// Maximum number of rows processed per lock acquisition, which bounds how long checks can be blocked.
-/// Small in tests, to provoke interleavings.
+/// Maximum number of rows processed per lock acquisition, which bounds how long checks can be
+/// blocked. Small in tests, to provoke interleavings.
 pub(super) const MAX_ROWS_PER_LOCK: usize = if cfg!(test) { 3 } else { 256 };
 
 static NO_RESERVATIONS: Reservations = Reservations::new();
 
 /// The key states of 16 consecutive slots.
 ///
-/// All changes to records go through its methods, which keep the flags, the dirty list and the memory
-/// accounting consistent.
+/// All changes to records go through its methods, which keep the flags, the dirty list and the
+/// memory accounting consistent.
 #[derive(Debug)]
 pub(super) struct Stripe {
     index: usize,
@@ -40,8 +40,8 @@ pub(super) struct Stripe {
     slots: SlotStates,
     /// The latest node time seen. It never decreases.
     node_time: SlotTime,
-    /// Incremented whenever the store's rows may have changed in a way that memory does not reflect.
-    /// A row read under an earlier generation may be stale.
+    /// Incremented whenever the store's rows may have changed in a way that memory does not
+    /// reflect. A row read under an earlier generation may be stale.
     eviction_generation: u64,
     grants: u64,
     denials: u64,
@@ -299,8 +299,8 @@ impl Stripe {
         }
     }
 
-    /// Applies an entry from the WAL or from the slot's owner. For a delta, the key's previous state
-    /// must be in memory if it has one. `layout` is the id of the entry's layout.
+    /// Applies an entry from the WAL or from the slot's owner. For a delta, the key's previous
+    /// state must be in memory if it has one. `layout` is the id of the entry's layout.
     pub(super) fn apply_entry(&mut self, entry: &mut CommitEntry, layout: LayoutId) {
         let now = self.slot_time(entry.id.slot());
         let index = self.records.find(entry.id).unwrap_or_else(|| {

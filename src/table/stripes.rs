@@ -13,8 +13,8 @@ use super::sync::{Mutex, MutexGuard};
 use crate::algorithm::layout::LayoutRegistry;
 use crate::types::{SLOT_COUNT, Slot, SlotArray, SlotSet, StateId};
 
-/// 256: enough that threads rarely contend and that one stripe resizes within a millisecond, and few
-/// enough that all locks stay in cache.
+/// 256: enough that threads rarely contend and that one stripe resizes within a millisecond, and
+/// few enough that all locks stay in cache.
 pub(super) const STRIPE_COUNT: usize = SLOT_COUNT as usize / SLOTS_PER_STRIPE;
 
 pub(super) type StripeGuard<'a> = MutexGuard<'a, Stripe>;

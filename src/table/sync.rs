@@ -1,7 +1,7 @@
 //! The lock and the atomic that the commit protocol ([`super::commit`]) is built from.
 //!
-//! Test builds substitute wrappers that yield to `shuttle`'s scheduler before each operation, so that
-//! it can explore interleavings of the real code.
+//! Test builds substitute wrappers that yield to `shuttle`'s scheduler before each operation, so
+//! that it can explore interleavings of the real code.
 
 #[cfg(not(test))]
 pub(super) use std::sync::atomic::AtomicU64;

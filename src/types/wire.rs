@@ -80,7 +80,8 @@ impl<'de> Deserialize<'de> for SlotConfig {
     }
 }
 
-/// Reads a sequence of at most `N` items into a default-padded array, and returns it with its length.
+/// Reads a sequence of at most `N` items into a default-padded array, and returns it with its
+/// length.
 struct PaddedArray<T, const N: usize>(PhantomData<T>);
 
 impl<'de, T, const N: usize> Visitor<'de> for PaddedArray<T, N>

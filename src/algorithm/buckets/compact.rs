@@ -14,7 +14,7 @@ const CAPACITY: usize = 12;
 /// The `try_` methods return `false`, and leave the buckets unchanged, if the result would not fit.
 #[derive(Debug, Clone, Copy)]
 #[repr(Rust, packed)]
-pub(in crate::algorithm) struct CompactBuckets {
+pub(crate) struct CompactBuckets {
     newest_start: SlotTime,
     /// The grid spacing. Zero until a second bucket is added.
     step_ms: u32,
@@ -22,11 +22,11 @@ pub(in crate::algorithm) struct CompactBuckets {
     total: u16,
     len: u8,
     /// Newest first.
-    cells: [Cell; CAPACITY],
+    cells: [CompactCell; CAPACITY],
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Cell {
+struct CompactCell {
     /// The grid position, modulo 256. Only differences between cells matter, so adding a bucket
     /// does not renumber the others.
     step: u8,
@@ -36,9 +36,9 @@ struct Cell {
 impl CompactBuckets {
     /// Returns `None` unless the bucket has 1 to 255 permits.
     #[inline]
-    pub(in crate::algorithm) fn new(bucket: Bucket) -> Option<Self> {
+    pub(crate) fn new(bucket: Bucket) -> Option<Self> {
         let permits = small_permits(bucket.permits)?;
-        let mut cells = [Cell::default(); CAPACITY];
+        let mut cells = [CompactCell::default(); CAPACITY];
         cells[0].permits = permits;
         Some(Self {
             newest_start: bucket.start,
@@ -63,7 +63,7 @@ impl CompactBuckets {
     }
 
     #[inline]
-    pub(in crate::algorithm) const fn newest_start(&self) -> SlotTime {
+    pub(crate) const fn newest_start(&self) -> SlotTime {
         self.newest_start
     }
 
@@ -79,7 +79,7 @@ impl CompactBuckets {
 
     /// Returns the permits in the buckets that start at or after `first`.
     #[inline]
-    pub(in crate::algorithm) fn sum_since(&self, first: SlotTime) -> u64 {
+    pub(crate) fn sum_since(&self, first: SlotTime) -> u64 {
         let expired: u64 = (0..self.len())
             .map(|index| self.bucket_at(index))
             .take_while(|bucket| bucket.start < first)
@@ -91,12 +91,7 @@ impl CompactBuckets {
     /// Adds `permits` to the bucket that starts `widths` bucket widths after the newest one. Unlike
     /// [`Self::try_set`], this needs no division when the step equals the bucket width.
     #[inline]
-    pub(in crate::algorithm) fn try_add(
-        &mut self,
-        widths: u64,
-        width_ms: u64,
-        permits: u64,
-    ) -> bool {
+    pub(crate) fn try_add(&mut self, widths: u64, width_ms: u64, permits: u64) -> bool {
         let start = self.newest_start.plus_ms(widths * width_ms);
         let Some(permits) = small_permits(permits) else {
             return false;
@@ -128,7 +123,7 @@ impl CompactBuckets {
         if bucket.start > self.newest_start() {
             return self.try_append(bucket.start, permits);
         }
-        let matches = |&cell: &Cell| self.start_of(cell) == bucket.start;
+        let matches = |&cell: &CompactCell| self.start_of(cell) == bucket.start;
         let Some(position) = self.cells[..self.len()].iter().position(matches) else {
             return false;
         };
@@ -138,7 +133,7 @@ impl CompactBuckets {
 
     /// Drops the buckets that start before `first`. Fails if none would remain.
     #[inline]
-    pub(in crate::algorithm) fn try_drop_before(&mut self, first: SlotTime) -> bool {
+    pub(crate) fn try_drop_before(&mut self, first: SlotTime) -> bool {
         if self.newest_start() < first {
             return false;
         }
@@ -168,7 +163,7 @@ impl CompactBuckets {
         }
         let step = self.cells[0].step.wrapping_add(steps);
         self.cells.copy_within(..CAPACITY - 1, 1);
-        self.cells[0] = Cell { step, permits };
+        self.cells[0] = CompactCell { step, permits };
         self.len += 1;
         self.newest_start = start;
         self.total += u16::from(permits);
@@ -193,18 +188,18 @@ impl CompactBuckets {
     }
 
     #[inline]
-    fn oldest(&self) -> Cell {
+    fn oldest(&self) -> CompactCell {
         self.cells[self.len() - 1]
     }
 
     /// The number of steps from `cell` to the newest bucket.
     #[inline]
-    const fn age(&self, cell: Cell) -> u8 {
+    const fn age(&self, cell: CompactCell) -> u8 {
         self.cells[0].step.wrapping_sub(cell.step)
     }
 
     #[inline]
-    fn start_of(&self, cell: Cell) -> SlotTime {
+    fn start_of(&self, cell: CompactCell) -> SlotTime {
         let age_ms = u64::from(self.age(cell)) * u64::from(self.step_ms);
         self.newest_start.minus_ms(age_ms)
     }

@@ -12,7 +12,7 @@ use crate::types::SlotTime;
 /// Most policies have one limit, so the first list is optimised: its sum is cached, and its oldest
 /// buckets expire by advancing `head`. A check then reads only the two ends of the buffer.
 #[derive(Debug, Clone)]
-pub(in crate::algorithm) struct HeapBuckets {
+pub(crate) struct HeapBuckets {
     /// Not a `Vec`, whose length field would not fit in the record.
     buffer: Box<[Bucket]>,
     /// The sum of the first list, saturated at `u64::MAX`.

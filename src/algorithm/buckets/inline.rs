@@ -12,15 +12,15 @@ const CAPACITY: usize = 3;
 /// Packed to leave four bytes for the discriminant of `BucketLists`.
 #[derive(Debug, Clone, Copy)]
 #[repr(Rust, packed(4))]
-pub(in crate::algorithm) struct InlineBuckets {
+pub(crate) struct InlineBuckets {
     base: SlotTime,
     bounds: ListBounds,
-    cells: [Cell; CAPACITY],
+    cells: [InlineCell; CAPACITY],
 }
 
 /// A bucket whose start is relative to [`InlineBuckets::base`].
 #[derive(Debug, Clone, Copy)]
-struct Cell {
+struct InlineCell {
     offset_ms: u32,
     permits: u32,
 }
@@ -29,7 +29,7 @@ impl InlineBuckets {
     pub(super) const EMPTY: Self = Self {
         base: SlotTime::ZERO,
         bounds: ListBounds::EMPTY,
-        cells: [Cell {
+        cells: [InlineCell {
             offset_ms: 0,
             permits: 0,
         }; CAPACITY],
@@ -111,9 +111,9 @@ impl InlineBuckets {
         }
     }
 
-    fn encode(&self, bucket: Bucket) -> Option<Cell> {
+    fn encode(&self, bucket: Bucket) -> Option<InlineCell> {
         let offset_ms = bucket.start.as_ms().checked_sub(self.base.as_ms())?;
-        Some(Cell {
+        Some(InlineCell {
             offset_ms: offset_ms.try_into().ok()?,
             permits: bucket.permits.try_into().ok()?,
         })

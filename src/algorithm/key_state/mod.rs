@@ -77,8 +77,8 @@ impl KeyState {
         }
     }
 
-    /// Handles the common case of [`Self::check`]: a grant under a single limit whose buckets are in
-    /// the compact representation. Returns `None`, counting nothing, in every other case.
+    /// Handles the common case of [`Self::check`]: a grant under a single limit whose buckets are
+    /// in the compact representation. Returns `None`, counting nothing, in every other case.
     #[inline]
     pub(crate) fn grant_fast_path(
         &mut self,
@@ -199,8 +199,8 @@ impl KeyState {
         }
     }
 
-    /// Refunds up to `grant.cost` permits from the buckets that the grant was counted in, if they are
-    /// still live. Returns the largest number refunded under any limit.
+    /// Refunds up to `grant.cost` permits from the buckets that the grant was counted in, if they
+    /// are still live. Returns the largest number refunded under any limit.
     ///
     /// A grant time of [`SlotTime::MAX`] means "unknown". Such a grant is refunded from the oldest
     /// buckets, so that the permits that stay counted expire no earlier than the real ones.
@@ -226,8 +226,9 @@ impl KeyState {
         let max_used = usage.max().unwrap_or(0);
         let mut max_refunded = 0;
         for (list, limit) in limits {
-            // All limits count the same grants, so what a longer window counts and this one does not
-            // has already expired here. The refunded grant may be part of that; refund only the rest.
+            // All limits count the same grants, so what a longer window counts and this one does
+            // not has already expired here. The refunded grant may be part of that; refund only the
+            // rest.
             let already_expired = max_used - self.used(list, limit, now);
             let refundable = permits.saturating_sub(already_expired);
             let live: Vec<_> = window::live_buckets(limit, self.buckets(list), now).collect();
@@ -316,16 +317,17 @@ impl KeyState {
 
     /// Raises one bucket to at least the absolute count from a commit record.
     ///
-    /// The count is never lowered: the state may come from a newer row, in which a layout change has
-    /// merged several of the commit's buckets. Commits that lower a count contain the full state.
+    /// The count is never lowered: the state may come from a newer row, in which a layout change
+    /// has merged several of the commit's buckets. Commits that lower a count contain the full
+    /// state.
     pub(crate) fn raise(&mut self, list: usize, bucket: Bucket) {
         if self.lists.get(list, bucket.start) < bucket.permits {
             self.lists.set(list, bucket);
         }
     }
 
-    /// Applies one limit's buckets from a commit record, and drops those that have expired at `now`.
-    /// Replicas never call [`Self::count`], so this is what keeps their states from growing.
+    /// Applies one limit's buckets from a commit record, and drops those that have expired at
+    /// `now`. Replicas never call [`Self::count`], so this is what keeps their states from growing.
     pub(crate) fn merge(
         &mut self,
         list: usize,

@@ -12,8 +12,8 @@
 //!                    id (8) granted_at_ms (varint) cost (varint) expires_at_ms (varint)
 //! ```
 //!
-//! The checksum covers the state's id (16 bytes, big-endian) and the rest of the row. The reservation
-//! with id 2^64 - 1 is the reset marker.
+//! The checksum covers the state's id (16 bytes, big-endian) and the rest of the row. The
+//! reservation with id 2^64 - 1 is the reset marker.
 //!
 //! A quarantine row replaces the row of a key whose counts were lost. Stored under
 //! [`StateId::first_in_slot`], it applies to every key of that slot.

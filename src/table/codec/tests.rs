@@ -18,6 +18,7 @@ const POSITION: Position = Position {
     },
     index: 300,
 };
+
 const ID: StateId = StateId(0xabc0_0102_0304_0506_0708_090a_0b0c_0d0e);
 
 fn sample() -> (KeyState, WindowLayout, Reservations) {

@@ -1,5 +1,5 @@
-//! A fuzzy snapshot plus the commits since it began must reproduce the owner's state, whatever happens
-//! while it is taken.
+//! A fuzzy snapshot plus the commits since it began must reproduce the owner's state, whatever
+//! happens while it is taken.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Slots move between two nodes, interleaved with all other operations. No decision may change, and no
-//! slot clock may outrun real time.
+//! Slots move between two nodes, interleaved with all other operations. No decision may change, and
+//! no slot clock may outrun real time.
 
 use std::collections::BTreeMap;
 

@@ -31,7 +31,8 @@ impl Model {
         self.keys.keys().copied().collect()
     }
 
-    /// Applies an operation on `key` to the model and to `node`, and asserts that the results match.
+    /// Applies an operation on `key` to the model and to `node`, and asserts that the results
+    /// match.
     pub(super) fn apply(&mut self, node: &mut TestNode, key: u8, step: Step) {
         let (now, limits) = (slot_time(node, key), node.limits.clone());
         let id = ReservationId(key.into());
