@@ -1,5 +1,4 @@
-//! Certificates of nodes: one that is about to end or has ended is told of, and renewed without a restart; and
-//! one that others will not believe.
+//! Node certificates: expiry warnings, renewal without a restart, and missing host names.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -11,11 +10,11 @@ use distributed_rate_limiter::transport::certs::{CertificateAuthority, IfExists}
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, PKCS_ED25519};
 use time::{Duration, OffsetDateTime};
 
-use crate::support::asking::get;
-use crate::support::{Home, Node, field};
+use crate::support::http::get;
+use crate::support::{Node, Sandbox, field};
 
-/// Has `dir`, where an authority is, hold a node's certificate that ends in so many days.
-fn put_ending(dir: &Path, days: i64) {
+/// Writes a node certificate that expires in `days`, signed by the CA in `dir`.
+fn write_certificate(dir: &Path, days: i64) {
     let text = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
     let authority = KeyPair::from_pem(&text("ca.key")).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&text("ca.pem"), authority).unwrap();
@@ -34,8 +33,8 @@ fn put_ending(dir: &Path, days: i64) {
     std::fs::write(dir.join("node.key"), key.serialize_pem()).unwrap();
 }
 
-/// When the node's certificate ends, as its metrics say.
-fn end(http: SocketAddr) -> f64 {
+/// Reads the certificate's expiry time from the node's metrics.
+fn expiry_timestamp(http: SocketAddr) -> f64 {
     let mut stream = TcpStream::connect(http).unwrap();
     let request = b"GET /metrics HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n";
     stream.write_all(request).unwrap();
@@ -47,99 +46,101 @@ fn end(http: SocketAddr) -> f64 {
 }
 
 #[test]
-fn a_certificate_that_ends_soon_is_told_and_renewed_without_a_restart() {
-    let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
+fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
     let authority = CertificateAuthority::create("test").unwrap();
-    authority.save(&home.certs(), IfExists::Refuse).unwrap();
-    put_ending(&home.certs(), 7);
-    let mut command = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
+    authority.save(&sandbox.certs(), IfExists::Refuse).unwrap();
+    write_certificate(&sandbox.certs(), 7);
+    let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--http", "127.0.0.1:0"]);
     let mut node = Node::start(command);
-    let line = node.log().line("serving HTTP").unwrap();
+    let line = node.log().wait_for("serving HTTP").unwrap();
     let http = field(&line, "address").parse().unwrap();
 
-    let line = node.log().line("expires soon").unwrap();
-    let file = home.certs().join("node.pem").display().to_string();
-    for said in ["WARN", &file, "ratelimitctl certs node", "SIGHUP"] {
-        assert!(line.contains(said), "{said}: {line}");
+    let line = node.log().wait_for("expires soon").unwrap();
+    let file = sandbox.certs().join("node.pem").display().to_string();
+    for expected in ["WARN", &file, "ratelimitctl certs node", "SIGHUP"] {
+        assert!(line.contains(expected), "{expected}: {line}");
     }
-    let before = end(http);
+    let before = expiry_timestamp(http);
     let renewed = authority.issue(Role::Node, "n", &[]).unwrap();
-    renewed.save(&home.certs(), IfExists::Replace).unwrap();
-    let said = node.log().len();
+    renewed.save(&sandbox.certs(), IfExists::Replace).unwrap();
+    let log_len = node.log().len();
     node.signal("HUP");
-    let line = node.log().line_after(said, "certificate was read again");
-    line.expect("the node says so");
-    assert!(end(http) > before + 800.0 * 86_400.0);
+    let line = node
+        .log()
+        .wait_for_after(log_len, "certificate was read again");
+    line.expect("the reload is logged");
+    assert!(expiry_timestamp(http) > before + 800.0 * 86_400.0);
     node.signal("HUP");
-    let line = node.log().line("certificate is unchanged");
-    line.expect("the node tells that there is no new one");
+    let line = node.log().wait_for("certificate is unchanged");
+    line.expect("the unchanged certificate is logged");
     node.stop();
 }
 
 #[test]
-fn a_node_whose_certificate_has_ended_starts_and_answers_over_http() {
-    let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
+fn a_node_with_an_expired_certificate_starts_and_serves_http() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
     let authority = CertificateAuthority::create("test").unwrap();
-    authority.save(&home.certs(), IfExists::Refuse).unwrap();
-    put_ending(&home.certs(), -75);
-    let mut command = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
+    authority.save(&sandbox.certs(), IfExists::Refuse).unwrap();
+    write_certificate(&sandbox.certs(), -75);
+    let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--http", "127.0.0.1:0"]);
     let mut node = Node::start(command);
-    let line = node.log().line("node.pem has expired").unwrap();
+    let line = node.log().wait_for("node.pem has expired").unwrap();
     assert!(line.contains("ERROR"), "{line}");
-    let line = node.log().line("serving HTTP").unwrap();
+    let line = node.log().wait_for("serving HTTP").unwrap();
     let http = field(&line, "address").parse().unwrap();
     let reply = get(http, "/v1/check/api?key=a", &[]);
     assert_eq!(reply.status, 200, "{reply:?}");
 
-    // What is read while it runs must be good.
+    // Unlike at start-up, a reload rejects an expired certificate.
     node.signal("HUP");
-    let line = node.log().line("cannot reload the node certificate");
+    let line = node.log().wait_for("cannot reload the node certificate");
     assert!(line.unwrap().contains("has expired"));
     let renewed = authority.issue(Role::Node, "n", &[]).unwrap();
-    renewed.save(&home.certs(), IfExists::Replace).unwrap();
+    renewed.save(&sandbox.certs(), IfExists::Replace).unwrap();
     node.signal("HUP");
-    let line = node.log().line("the node's certificate was read again");
-    line.expect("the node says so");
+    let line = node.log().wait_for("the node's certificate was read again");
+    line.expect("the reload is logged");
     node.stop();
 }
 
 #[test]
-fn a_node_toml_whose_certificate_has_ended_is_valid_with_a_warning() {
-    let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
+fn config_validate_warns_about_an_expired_certificate() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
     let authority = CertificateAuthority::create("test").unwrap();
-    authority.save(&home.certs(), IfExists::Refuse).unwrap();
-    put_ending(&home.certs(), -75);
-    let file = home.certs().join("node.toml");
+    authority.save(&sandbox.certs(), IfExists::Refuse).unwrap();
+    write_certificate(&sandbox.certs(), -75);
+    let file = sandbox.certs().join("node.toml");
     std::fs::write(&file, "certs = \".\"\npolicies = \"../limits.toml\"\n").unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitctl"));
     let output = command.args(["config", "validate"]).arg(file).output();
     let output = output.unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{said}");
-    assert!(said.contains("node.pem has expired"), "{said}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{printed}");
+    assert!(printed.contains("node.pem has expired"), "{printed}");
 }
 
 #[test]
-fn a_node_warns_that_others_will_not_believe_its_certificate() {
-    let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
-    // Made for loopback alone.
-    let mut command = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
+fn a_node_warns_if_its_certificate_lacks_the_advertised_host() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
+    // The generated certificate covers only the loopback address.
+    let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--advertise", "limits-1.example:7400"]);
     let mut node = Node::start(command);
-    let line = node.log().line("other machines will reject this node");
+    let line = node.log().wait_for("other machines will reject this node");
     let line = line.unwrap();
     assert!(line.contains("--host limits-1.example"), "{line}");
     node.stop();
 }
 
 #[test]
-fn nodes_to_try_out_find_each_other_at_any_address() {
+fn dev_nodes_join_each_other_on_any_address() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
     command.args(["dev", "--nodes", "2", "--listen", "127.0.0.2:0"]);
     command.env_remove("RUST_LOG");
     let mut node = Node::spawn(command, SocketAddr::from(([127, 0, 0, 2], 0)));
-    assert!(node.log().line("lets this node join").is_some());
+    assert!(node.log().wait_for("lets this node join").is_some());
     node.stop();
 }

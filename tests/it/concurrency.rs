@@ -1,4 +1,4 @@
-//! Many ask for the last permit at once, and one gets it.
+//! Concurrent callers never get more than the limit in total.
 
 use distributed_rate_limiter::client::Client;
 use distributed_rate_limiter::policy::{Limit, Policy, PolicySet};
@@ -6,13 +6,13 @@ use distributed_rate_limiter::{Limiter, LimiterOptions};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
-use crate::support::{Home, PATIENCE};
+use crate::support::{HANG_TIMEOUT, Sandbox};
 
 const TASKS: usize = 64;
 const LIMIT: usize = 1000;
 
-/// So that every task has to be turned away in the end.
-const ASKED_BY_EACH: usize = 20;
+/// Enough that the tasks together exceed the limit.
+const CHECKS_PER_TASK: usize = 20;
 
 fn policies() -> PolicySet {
     let mut set = PolicySet::default();
@@ -23,14 +23,14 @@ fn policies() -> PolicySet {
     set
 }
 
-/// What 64 tasks are granted together, each on one of `clients` in turn.
-async fn granted_to_all(clients: &[Client], key: &'static str) -> usize {
+/// Runs [`TASKS`] tasks spread over `clients`, and returns their total grants.
+async fn total_grants(clients: &[Client], key: &'static str) -> usize {
     let mut tasks = JoinSet::new();
     for task in 0..TASKS {
         let client = clients[task % clients.len()].clone();
         tasks.spawn(async move {
             let mut granted = 0;
-            for _ in 0..ASKED_BY_EACH {
+            for _ in 0..CHECKS_PER_TASK {
                 granted += usize::from(client.check("api", key).await.unwrap().allowed);
             }
             granted
@@ -40,29 +40,29 @@ async fn granted_to_all(clients: &[Client], key: &'static str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_64_tasks_exactly_the_limit_is_granted_over_one_connection_and_over_many() {
-    let home = Home::new("[policy.api]\nlimit = \"1000/hour\"\n");
-    let node = home.start();
+async fn concurrent_tasks_get_exactly_the_limit_over_one_or_many_connections() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"1000/hour\"\n");
+    let node = sandbox.start();
     let connect = async |connections| {
-        let client = home
+        let client = sandbox
             .client(&node)
-            .timeout(PATIENCE)
+            .timeout(HANG_TIMEOUT)
             .connections(connections);
         client.connect().await.unwrap()
     };
     let one = [connect(1).await];
-    assert_eq!(granted_to_all(&one, "one connection").await, LIMIT);
+    assert_eq!(total_grants(&one, "one connection").await, LIMIT);
     let many = [connect(8).await];
     assert_eq!(
-        granted_to_all(&many, "one client of eight connections").await,
+        total_grants(&many, "one client of eight connections").await,
         LIMIT
     );
     let mut clients = Vec::new();
     for _ in 0..8 {
         clients.push(connect(1).await);
     }
-    assert_eq!(granted_to_all(&clients, "eight clients").await, LIMIT);
-    let status = home.admin(&node).await.status().await.unwrap();
+    assert_eq!(total_grants(&clients, "eight clients").await, LIMIT);
+    let status = sandbox.admin(&node).await.status().await.unwrap();
     assert_eq!(
         (status.grants, status.checks),
         (3 * LIMIT as u64, 3 * 64 * 20)
@@ -70,7 +70,7 @@ async fn of_64_tasks_exactly_the_limit_is_granted_over_one_connection_and_over_m
 }
 
 #[test]
-fn in_one_process_exactly_the_limit_is_granted_to_many_threads() {
+fn concurrent_threads_get_exactly_the_limit_from_an_embedded_limiter() {
     let dir = tempfile::tempdir().unwrap();
     let in_memory = LimiterOptions::in_memory(policies());
     let on_disk = LimiterOptions::at(dir.path(), policies());
@@ -78,7 +78,7 @@ fn in_one_process_exactly_the_limit_is_granted_to_many_threads() {
         let limiter = Limiter::open(options).unwrap();
         let granted: usize = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..8)
-                .map(|_| scope.spawn(|| granted_here(&limiter)))
+                .map(|_| scope.spawn(|| thread_grants(&limiter)))
                 .collect();
             threads
                 .into_iter()
@@ -91,17 +91,17 @@ fn in_one_process_exactly_the_limit_is_granted_to_many_threads() {
     }
 }
 
-/// What one thread is granted, asking singly and in batches that hold the key several times.
-fn granted_here(limiter: &Limiter) -> usize {
+/// Runs single checks and batches that repeat the key, and returns the grants.
+fn thread_grants(limiter: &Limiter) -> usize {
     let runtime = Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         let mut granted = 0;
         for _ in 0..TASKS {
             granted += usize::from(limiter.check("api", "user-7").await.unwrap().allowed);
-            let answers = limiter.check_batch([("api", "user-7", 1); 3]).await;
-            granted += answers
+            let results = limiter.check_batch([("api", "user-7", 1); 3]).await;
+            granted += results
                 .into_iter()
-                .filter(|answer| answer.as_ref().unwrap().allowed)
+                .filter(|result| result.as_ref().unwrap().allowed)
                 .count();
         }
         granted

@@ -1,5 +1,4 @@
-//! Data directories damaged behind a node's back, and disks that fail under it: each time a clear
-//! word, never a panic, never a permit too many.
+//! A corrupt data directory produces a clear message, and never a panic or an extra permit.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,9 +7,9 @@ use std::time::Duration;
 use distributed_rate_limiter::Decision;
 use distributed_rate_limiter::client::{Check, Client};
 
-use crate::support::{Home, Node, now_ns};
+use crate::support::{Node, Sandbox, now_ns};
 
-/// One policy that stays used up, and one whose quarantine a test can wait for.
+/// `api` stays exhausted for the whole test; `soon` has a quarantine short enough to wait for.
 const POLICIES: &str = "\
 [policy.api]
 limit = \"1/hour\"
@@ -30,46 +29,46 @@ fn key(n: usize) -> String {
     format!("key-{n}")
 }
 
-async fn client(home: &Home, node: &Node) -> Client {
-    let client = home
+async fn client(sandbox: &Sandbox, node: &Node) -> Client {
+    let client = sandbox
         .client(node)
         .connections(1)
         .timeout(Duration::from_secs(10));
     client.connect().await.unwrap()
 }
 
-async fn ask_all(client: &Client, policy: &str) -> Vec<Decision> {
+async fn check_all_keys(client: &Client, policy: &str) -> Vec<Decision> {
     let keys: Vec<_> = (0..KEYS).map(key).collect();
     let checks = keys.iter().map(|key| Check::new(policy, key.as_str()));
-    let answers = client.check_batch(checks).await;
-    answers.into_iter().map(|answer| answer.unwrap()).collect()
+    let results = client.check_batch(checks).await;
+    results.into_iter().map(|result| result.unwrap()).collect()
 }
 
-/// A home in which every permit of `api` is used up, its node stopped or killed.
-async fn used_up(end: fn(&mut Node)) -> Home {
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
-    let client = client(&home, &node).await;
+/// Exhausts every key of `api`, then stops the node with `end`.
+async fn exhausted(end: fn(&mut Node)) -> Sandbox {
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    let client = client(&sandbox, &node).await;
     assert!(
-        ask_all(&client, "api")
+        check_all_keys(&client, "api")
             .await
             .iter()
             .all(|decision| decision.allowed)
     );
     drop(client);
     end(&mut node);
-    home
+    sandbox
 }
 
-/// A home as before, all rows of which are in table files.
-async fn in_tables() -> Home {
-    let home = used_up(Node::stop).await;
-    home.start().stop();
-    home
+/// Like [`exhausted`], with all rows flushed to SST files.
+async fn exhausted_and_flushed() -> Sandbox {
+    let sandbox = exhausted(Node::stop).await;
+    sandbox.start().stop();
+    sandbox
 }
 
-fn with_extension(home: &Home, extension: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(home.data().join("db")).unwrap();
+fn with_extension(sandbox: &Sandbox, extension: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(sandbox.data().join("db")).unwrap();
     let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     files.retain(|file| file.extension().is_some_and(|found| found == extension));
     files.sort();
@@ -81,11 +80,11 @@ fn largest(mut files: Vec<PathBuf>) -> PathBuf {
     files.pop().unwrap()
 }
 
-/// The table file that holds the rows.
-fn rows_file(home: &Home) -> PathBuf {
-    let path = home.data().join("db");
+/// The SST file that holds the rows.
+fn rows_file(sandbox: &Sandbox) -> PathBuf {
+    let path = sandbox.data().join("db");
     let mut options = rocksdb::Options::default();
-    // As the node has it: without, RocksDB crashes on logs that it has taken note of.
+    // Match the node's setting. Without it, RocksDB crashes on WALs that the manifest tracks.
     options.set_track_and_verify_wals_in_manifest(true);
     let families = rocksdb::DB::list_cf(&options, &path).unwrap();
     let db = rocksdb::DB::open_cf_for_read_only(&options, &path, &families, false).unwrap();
@@ -116,28 +115,30 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// The start fails with 1 and these words, without a panic.
-fn refuses(home: &Home, words: &[&str]) {
-    let (code, said) = home.refused();
-    assert_eq!(code, Some(1), "{said}");
-    assert!(!said.contains("panicked"), "{said}");
+/// Asserts that the node exits with code 1 and logs all of `words`, without panicking.
+fn assert_start_fails(sandbox: &Sandbox, words: &[&str]) {
+    let (code, printed) = sandbox.start_failing();
+    assert_eq!(code, Some(1), "{printed}");
+    assert!(!printed.contains("panicked"), "{printed}");
     for word in words {
-        assert!(said.contains(word), "`{word}` is not said:\n{said}");
+        assert!(
+            printed.contains(word),
+            "`{word}` is missing from:\n{printed}"
+        );
     }
 }
 
-/// Starts the node, which denies everything until the window has passed, since counts may have been lost; but
-/// for what `on_failure` lets pass.
-async fn quarantines(home: &Home) {
+/// Starts the node and asserts that all keys are quarantined for one window.
+async fn assert_quarantined(sandbox: &Sandbox) {
     let began_ns = now_ns();
-    let node = &home.start();
-    let line = node.log().line("counts may have been lost").unwrap();
+    let node = &sandbox.start();
+    let line = node.log().wait_for("counts may have been lost").unwrap();
     assert!(
         line.contains("\"ERROR\"") && line.contains("\"why\""),
         "{line}"
     );
-    let client = client(home, node).await;
-    for decision in ask_all(&client, "api").await {
+    let client = client(sandbox, node).await;
+    for decision in check_all_keys(&client, "api").await {
         assert!(!decision.allowed && decision.is_degraded(), "{decision:?}");
         assert!(
             decision.retry_after > Duration::from_secs(3000),
@@ -148,7 +149,7 @@ async fn quarantines(home: &Home) {
     assert!(open.allowed && open.is_degraded(), "{open:?}");
     let refused = client.reset("api", "any").await.unwrap_err();
     assert!(refused.to_string().contains("stays denied"), "{refused}");
-    let admin = home.admin(node).await;
+    let admin = sandbox.admin(node).await;
     let status = admin.status().await.unwrap();
     assert!(
         status.quarantine_ms > 0 && status.degraded > 0,
@@ -170,123 +171,126 @@ async fn quarantines(home: &Home) {
         let peek = client.peek("soon", "fresh").await.unwrap();
         assert!(
             peek.allowed,
-            "a peek counts nothing, while others are in quarantine: {peek:?}"
+            "a peek counts nothing while other keys are quarantined: {peek:?}"
         );
     }
     assert!(!client.check("api", "any").await.unwrap().allowed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_flipped_byte_in_the_rows_costs_their_block_and_the_rest_is_remembered() {
-    let home = in_tables().await;
-    let file = rows_file(&home);
+async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
+    let sandbox = exhausted_and_flushed().await;
+    let file = rows_file(&sandbox);
     edit(&file, |bytes| {
         let middle = bytes.len() / 4;
         bytes[middle] ^= 1;
     });
-    let node = home.start();
-    let client = client(&home, &node).await;
-    let decisions = ask_all(&client, "api").await;
+    let node = sandbox.start();
+    let client = client(&sandbox, &node).await;
+    let decisions = check_all_keys(&client, "api").await;
     for decision in &decisions {
         assert!(!decision.allowed, "{decision:?}");
     }
-    let degraded = decisions.iter().filter(|it| it.is_degraded()).count();
+    let degraded = decisions.iter().filter(|item| item.is_degraded()).count();
     assert!(0 < degraded && degraded < KEYS / 2, "{degraded}");
-    assert!(node.log().line("\"ERROR\"").is_some(), "nothing is said");
+    assert!(
+        node.log().wait_for("\"ERROR\"").is_some(),
+        "no error was logged"
+    );
     let keys: Vec<_> = (0..KEYS).map(|n| format!("fresh-{n}")).collect();
     let fresh = keys.iter().map(|key| Check::new("soon", key.as_str()));
     let fresh = client.check_batch(fresh).await;
-    let served = fresh.iter().filter(|it| it.as_ref().unwrap().allowed);
+    let served = fresh.iter().filter(|item| item.as_ref().unwrap().allowed);
     assert!(served.count() > KEYS / 2, "the other slots serve");
-    let status = home.admin(&node).await.status().await.unwrap();
+    let status = sandbox.admin(&node).await.status().await.unwrap();
     assert!(status.degraded > 0 && status.quarantine_ms == 0 && status.quarantined_keys > 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_flipped_byte_in_the_log_quarantines_everything_for_a_window() {
-    let home = used_up(Node::kill).await;
-    edit(&largest(with_extension(&home, "log")), |bytes| {
+    let sandbox = exhausted(Node::kill).await;
+    edit(&largest(with_extension(&sandbox, "log")), |bytes| {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
     });
-    quarantines(&home).await;
+    assert_quarantined(&sandbox).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_log_cut_within_what_was_committed_quarantines_everything_for_a_window() {
-    let home = used_up(Node::stop).await;
-    // The commits stand before the rows of the checkpoint, which repeat them.
-    edit(&largest(with_extension(&home, "log")), |bytes| {
+async fn a_wal_truncated_before_its_last_commit_quarantines_everything_for_a_window() {
+    let sandbox = exhausted(Node::stop).await;
+    // The commits come before the checkpoint's rows, which contain the same counts.
+    edit(&largest(with_extension(&sandbox, "log")), |bytes| {
         bytes.truncate(bytes.len() / 8);
     });
-    quarantines(&home).await;
+    assert_quarantined(&sandbox).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn wherever_a_log_is_cut_no_permit_comes_back() {
-    let home = used_up(Node::stop).await;
-    let log = largest(with_extension(&home, "log"));
+async fn truncating_the_wal_at_any_point_frees_no_permit() {
+    let sandbox = exhausted(Node::stop).await;
+    let log = largest(with_extension(&sandbox, "log"));
     let whole = fs::read(&log).unwrap().len();
     for kept in [7, 6, 4, 3, 2, 1, 0] {
         edit(&log, |bytes| bytes.truncate(whole * kept / 8));
-        let copy = Home::new(POLICIES);
-        copy_dir(home.data(), copy.data());
+        let copy = Sandbox::new(POLICIES);
+        copy_dir(sandbox.data(), copy.data());
         let mut node = copy.spawn(([127, 0, 0, 1], 0).into());
-        if node.log().line("\"serving\"").is_none() {
-            assert_eq!(node.wait(), Some(1), "{}", node.log().whole());
-            assert!(node.log().whole().contains("begin anew"));
+        if node.log().wait_for("\"serving\"").is_none() {
+            assert_eq!(node.wait(), Some(1), "{}", node.log().wait_for_end());
+            assert!(node.log().wait_for_end().contains("begin anew"));
             continue;
         }
         node.wait_serving();
         let client = client(&copy, &node).await;
-        for decision in ask_all(&client, "api").await {
+        for decision in check_all_keys(&client, "api").await {
             assert!(!decision.allowed, "cut at {kept}/8: {decision:?}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_quarantine_goes_on_after_another_kill() {
-    let home = used_up(Node::stop).await;
-    fs::remove_file(home.data().join("watermark")).unwrap();
-    let mut node = home.start();
+async fn a_quarantine_survives_a_kill() {
+    let sandbox = exhausted(Node::stop).await;
+    fs::remove_file(sandbox.data().join("watermark")).unwrap();
+    let mut node = sandbox.start();
     assert!(
         node.log()
-            .line("counts may have been lost")
+            .wait_for("counts may have been lost")
             .unwrap()
             .contains("watermark")
     );
     node.kill();
-    let node = home.start();
-    let client = client(&home, &node).await;
-    for decision in ask_all(&client, "api").await {
+    let node = sandbox.start();
+    let client = client(&sandbox, &node).await;
+    for decision in check_all_keys(&client, "api").await {
         assert!(!decision.allowed && decision.is_degraded(), "{decision:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn without_one_of_its_files_a_directory_is_refused_by_name() {
-    let home = in_tables().await;
-    let current = home.data().join("db/CURRENT");
+async fn a_missing_file_prevents_the_start_and_is_named() {
+    let sandbox = exhausted_and_flushed().await;
+    let current = sandbox.data().join("db/CURRENT");
     let bytes = fs::read(&current).unwrap();
     fs::remove_file(&current).unwrap();
-    refuses(
-        &home,
+    assert_start_fails(
+        &sandbox,
         &["lacks `db/CURRENT`", "begin anew", "--create", "--join"],
     );
     fs::write(&current, bytes).unwrap();
-    fs::remove_file(largest(with_extension(&home, "sst"))).unwrap();
-    refuses(
-        &home,
+    fs::remove_file(largest(with_extension(&sandbox, "sst"))).unwrap();
+    assert_start_fails(
+        &sandbox,
         &["is damaged", "begin anew", "ratelimitctl wal verify"],
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_flipped_byte_in_meta_refuses_the_start_and_says_what_to_do() {
-    let home = in_tables().await;
+async fn a_corrupt_identity_prevents_the_start_with_advice() {
+    let sandbox = exhausted_and_flushed().await;
     let mut hits = 0;
-    for file in with_extension(&home, "sst") {
+    for file in with_extension(&sandbox, "sst") {
         edit(&file, |bytes| {
             let name = b"identity";
             let at = bytes.windows(name.len()).position(|window| window == name);
@@ -297,17 +301,17 @@ async fn a_flipped_byte_in_meta_refuses_the_start_and_says_what_to_do() {
         });
     }
     assert!(hits > 0, "the identity was not found in any table");
-    refuses(
-        &home,
-        &["begin anew", "--create", home.data().to_str().unwrap()],
+    assert_start_fails(
+        &sandbox,
+        &["begin anew", "--create", sandbox.data().to_str().unwrap()],
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_directory_of_a_newer_format_is_refused_and_left_alone() {
-    let home = in_tables().await;
+    let sandbox = exhausted_and_flushed().await;
     {
-        let path = home.data().join("db");
+        let path = sandbox.data().join("db");
         let options = rocksdb::Options::default();
         let families = rocksdb::DB::list_cf(&options, &path).unwrap();
         let db = rocksdb::DB::open_cf(&options, &path, &families).unwrap();
@@ -317,17 +321,17 @@ async fn a_directory_of_a_newer_format_is_refused_and_left_alone() {
         db.put_cf(db.cf_handle("meta").unwrap(), "format", stored)
             .unwrap();
     }
-    refuses(&home, &["has format 999", "run the newer version"]);
+    assert_start_fails(&sandbox, &["has format 999", "run the newer version"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_second_process_on_a_directory_is_refused_and_the_first_serves_on() {
-    let home = Home::new(POLICIES);
-    let node = home.start();
-    let client = client(&home, &node).await;
+async fn a_second_process_cannot_use_the_same_directory() {
+    let sandbox = Sandbox::new(POLICIES);
+    let node = sandbox.start();
+    let client = client(&sandbox, &node).await;
     assert!(client.check("api", "user-7").await.unwrap().allowed);
-    refuses(
-        &home,
+    assert_start_fails(
+        &sandbox,
         &["is used by another process", "stop it or set data_dir"],
     );
     assert!(!client.check("api", "user-7").await.unwrap().allowed);
@@ -335,28 +339,28 @@ async fn a_second_process_on_a_directory_is_refused_and_the_first_serves_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_damaged_block_is_mended_by_the_first_start_and_frees_no_permit() {
-    let home = in_tables().await;
-    let file = rows_file(&home);
+async fn the_first_start_repairs_a_corrupt_block_and_frees_no_permit() {
+    let sandbox = exhausted_and_flushed().await;
+    let file = rows_file(&sandbox);
     edit(&file, |bytes| {
         let middle = bytes.len() / 4;
         bytes[middle] ^= 1;
     });
     for start in 0..6 {
-        let mut node = home.start();
-        let log = node.log().so_far();
-        let told = log.contains("cannot be read");
-        assert_eq!(told, start == 0, "start {start}: {log}");
-        let client = client(&home, &node).await;
-        for decision in ask_all(&client, "api").await {
+        let mut node = sandbox.start();
+        let log = node.log().snapshot();
+        let reported = log.contains("cannot be read");
+        assert_eq!(reported, start == 0, "start {start}: {log}");
+        let client = client(&sandbox, &node).await;
+        for decision in check_all_keys(&client, "api").await {
             assert!(!decision.allowed, "start {start}: {decision:?}");
         }
         let key = format!("new-{start}");
         let decision = client.check("open", &key).await.unwrap();
         assert!(decision.allowed, "start {start}: {decision:?}");
-        let status = home.admin(&node).await.status().await.unwrap();
+        let status = sandbox.admin(&node).await.status().await.unwrap();
         assert_eq!(status.storage.as_str(), "ok", "start {start}");
-        // The windows have not passed, and nobody forgets it.
+        // The quarantine survives every restart.
         assert!(status.quarantined_keys > 0, "start {start}");
         drop(client);
         node.stop();

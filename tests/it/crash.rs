@@ -1,4 +1,4 @@
-//! Nodes killed with SIGKILL at any moment: what was granted before counts after.
+//! Grants survive SIGKILL at any moment.
 
 use std::time::Duration;
 
@@ -8,22 +8,22 @@ use rand::rngs::StdRng;
 use tokio::runtime::Runtime;
 
 use crate::support::{
-    Home, Load, Mix, Node, eventually, fullest_window, now_ns, seeded, windows_above,
+    Load, Node, Sandbox, Workload, eventually, fullest_window, now_ns, seeded, violations,
 };
 
 const KILLS: usize = 22;
 
-/// Policies of the crash runs; `forgetful` is there to be caught.
+/// `volatile` has no durability. It proves that the checker can detect lost counts.
 const LIMITS: [(&str, &str); 4] = [
     ("short", "20/1s"),
     ("middle", "50/2s"),
     ("wide", "100/5s"),
-    ("forgetful", "100/5s"),
+    ("volatile", "100/5s"),
 ];
 
 fn policies(durability: &str) -> String {
     let policy = |(name, limit): (&str, &str)| {
-        let durability = if name == "forgetful" {
+        let durability = if name == "volatile" {
             "none"
         } else {
             durability
@@ -34,25 +34,25 @@ fn policies(durability: &str) -> String {
 }
 
 #[test]
-fn no_kill_makes_a_node_of_durability_process_grant_too_much() {
+fn kills_never_cause_over_admission_with_process_durability() {
     survives_kills("process");
 }
 
 #[test]
-fn no_kill_makes_a_node_of_durability_fsync_grant_too_much() {
+fn kills_never_cause_over_admission_with_fsync_durability() {
     survives_kills("fsync");
 }
 
 fn survives_kills(durability: &str) {
     let mut random = seeded(durability);
-    let home = Home::new(&policies(durability));
+    let sandbox = Sandbox::new(&policies(durability));
     let runtime = Runtime::new().unwrap();
-    let mut node = home.start();
+    let mut node = sandbox.start();
     let address = node.address();
-    let client = home.client(&node).timeout(Duration::from_secs(2));
+    let client = sandbox.client(&node).timeout(Duration::from_secs(2));
     let client = runtime.block_on(client.connect()).unwrap();
-    let mix = Mix {
-        policies: &["short", "middle", "wide", "forgetful"],
+    let workload = Workload {
+        policies: &["short", "middle", "wide", "volatile"],
         keys: 2,
         hot: 0,
         tasks: 8,
@@ -60,40 +60,41 @@ fn survives_kills(durability: &str) {
     };
     let load = {
         let _inside = runtime.enter();
-        Load::start(&client, &mix, random.random())
+        Load::start(&client, &workload, random.random())
     };
-    let mut lives = Vec::new();
+    let mut runs = Vec::new();
     for _ in 0..KILLS {
-        lives.push(live_and_die(&mut node, &load, &mut random));
-        node = home.spawn(address);
+        runs.push(kill_at_random(&mut node, &load, &mut random));
+        node = sandbox.spawn(address);
     }
     node.wait_serving();
-    lives.push(live_and_die(&mut node, &load, &mut random));
-    let seen = runtime.block_on(load.stop());
-    let grants = seen.grants().count();
-    let lively = lives.iter().filter(|&&(from_ns, to_ns)| {
-        seen.grants()
+    runs.push(kill_at_random(&mut node, &load, &mut random));
+    let history = runtime.block_on(load.stop());
+    let grants = history.grants().count();
+    let active_runs = runs.iter().filter(|&&(from_ns, to_ns)| {
+        history
+            .grants()
             .any(|granted| granted.sent_ns >= from_ns && granted.received_ns <= to_ns)
     });
-    let lively = lively.count();
+    let active_runs = active_runs.count();
     println!(
-        "{grants} granted, {} denied, {} failed, grants in {lively} lives",
-        seen.denied, seen.failed
+        "{grants} granted, {} denied, {} failed, grants in {active_runs} runs",
+        history.denied, history.failed
     );
-    // One life in four ends while the node starts, and on a slow machine more end before a grant.
+    // One run in four is killed during start-up, and on a slow machine more end before a grant.
     assert!(
-        grants > 500 && seen.denied > 2000 && lively > KILLS / 3,
-        "too little happened"
+        grants > 500 && history.denied > 2000 && active_runs > KILLS / 3,
+        "the load was too light to prove anything"
     );
-    for ((policy, key), granted) in &seen.granted {
+    for ((policy, key), granted) in &history.granted {
         let (_, limit) = LIMITS.iter().find(|(name, _)| name == policy).unwrap();
         let limit: Limit = limit.parse().unwrap();
         let window_ns = limit.window_ms() * 1_000_000;
-        let above = windows_above(granted, window_ns, limit.permits());
-        if *policy == "forgetful" {
+        let above = violations(granted, window_ns, limit.permits());
+        if *policy == "volatile" {
             assert!(
                 !above.is_empty(),
-                "a policy that forgets was not caught: nothing is proved"
+                "the checker missed the lost counts of the volatile policy"
             );
             continue;
         }
@@ -106,15 +107,15 @@ fn survives_kills(durability: &str) {
     }
 }
 
-/// Kills the node at a random moment: one time in four while it starts, else while it answers.
-/// Between which times it lived.
-fn live_and_die(node: &mut Node, load: &Load, random: &mut StdRng) -> (u64, u64) {
+/// Kills the node at a random moment, one time in four during start-up. Returns the start and end
+/// of its run.
+fn kill_at_random(node: &mut Node, load: &Load, random: &mut StdRng) -> (u64, u64) {
     let from_ns = now_ns();
     if random.random_bool(0.25) {
         std::thread::sleep(Duration::from_millis(random.random_range(0..150)));
     } else {
-        let before = load.answers();
-        eventually("the node answers", || load.answers() > before);
+        let before = load.decisions();
+        eventually("the node answers", || load.decisions() > before);
         std::thread::sleep(Duration::from_millis(random.random_range(0..700)));
     }
     node.kill();

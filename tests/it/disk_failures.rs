@@ -1,5 +1,4 @@
-//! Disks that take no more: full ones, ones that may only be read, and ones that hang. And directories that
-//! are not there, or are deleted while a node uses them.
+//! Full, read-only and hanging disks, and data directories that are missing or deleted.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -10,9 +9,9 @@ use std::time::Duration;
 use distributed_rate_limiter::WireError;
 use distributed_rate_limiter::client::{Check, Client, Error};
 
-use crate::support::asking::get;
+use crate::support::http::get;
 use crate::support::{
-    Disk, Home, Node, PATIENCE, Power, connected, eventually, field, free_address, now_ns,
+    Disk, HANG_TIMEOUT, Machine, Node, Sandbox, connected, eventually, field, free_address, now_ns,
 };
 
 const POLICIES: &str = "\
@@ -25,26 +24,25 @@ on_failure = \"allow\"
 
 const BATCH: usize = 1000;
 
-async fn client(home: &Home, node: &Node) -> Client {
-    let client = home.client(node).connections(1).timeout(PATIENCE);
+async fn client(sandbox: &Sandbox, node: &Node) -> Client {
+    let client = sandbox.client(node).connections(1).timeout(HANG_TIMEOUT);
     connected(async || client.clone().connect().await).await
 }
 
-/// Asks for all permits of ever new keys until the disk is full; the keys of which all three
-/// permits were granted.
-async fn ask_until_full(client: &Client) -> Vec<String> {
-    let given_up_ns = now_ns() + u64::try_from(PATIENCE.as_nanos()).unwrap();
+/// Exhausts new keys until the disk is full, and returns those that were granted.
+async fn check_until_full(client: &Client) -> Vec<String> {
+    let deadline_ns = now_ns() + u64::try_from(HANG_TIMEOUT.as_nanos()).unwrap();
     let mut granted = Vec::new();
     for batch in 0.. {
-        assert!(now_ns() < given_up_ns, "the disk never got full");
+        assert!(now_ns() < deadline_ns, "the disk never got full");
         let keys: Vec<_> = (0..BATCH).map(|n| format!("key-{batch}-{n}")).collect();
         let checks = keys
             .iter()
             .map(|key| Check::new("api", key.as_str()).cost(3));
-        let answers = client.check_batch(checks).await;
+        let results = client.check_batch(checks).await;
         let mut full = false;
-        for (key, answer) in keys.iter().zip(answers) {
-            match answer {
+        for (key, result) in keys.iter().zip(results) {
+            match result {
                 Ok(decision) => {
                     assert!(decision.allowed && !decision.is_degraded(), "{decision:?}");
                     granted.push(key.clone());
@@ -61,32 +59,32 @@ async fn ask_until_full(client: &Client) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_full_disk_stops_the_granting_and_costs_no_count() {
+async fn a_full_disk_stops_grants_and_loses_no_count() {
     let Some(disk) = Disk::mount(48) else { return };
-    let home = Home::with_data(POLICIES, &disk.path().join("data"));
-    let mut node = home.start();
-    let connected = client(&home, &node).await;
+    let sandbox = Sandbox::with_data(POLICIES, &disk.path().join("data"));
+    let mut node = sandbox.start();
+    let api_client = client(&sandbox, &node).await;
     disk.fill(256 * 1024);
-    let granted = ask_until_full(&connected).await;
+    let granted = check_until_full(&api_client).await;
     assert!(
         !granted.is_empty(),
         "nothing was granted before the disk was full"
     );
     for key in ["key-0-0", "new"] {
-        let refused = connected.check("api", key).await;
-        let fenced = Error::Refused(WireError::StorageFailed);
+        let refused = api_client.check("api", key).await;
+        let storage_failed = Error::Refused(WireError::StorageFailed);
         assert_eq!(
             format!("{refused:?}"),
-            format!("{:?}", Err::<(), _>(fenced)),
+            format!("{:?}", Err::<(), _>(storage_failed)),
             "{key}"
         );
     }
-    let open = connected.check("open", "new").await.unwrap();
+    let open = api_client.check("open", "new").await.unwrap();
     assert!(
         open.allowed && open.is_degraded(),
         "on_failure = allow: {open:?}"
     );
-    let status = home.admin(&node).await.status().await.unwrap();
+    let status = sandbox.admin(&node).await.status().await.unwrap();
     assert!(
         status.storage.as_str().contains("No space left"),
         "{}",
@@ -94,157 +92,157 @@ async fn a_full_disk_stops_the_granting_and_costs_no_count() {
     );
     assert!(
         node.log()
-            .line("storage failed")
+            .wait_for("storage failed")
             .unwrap()
             .contains("\"ERROR\"")
     );
-    drop(connected);
+    drop(api_client);
     node.signal("TERM");
     assert_eq!(
         node.wait(),
         Some(1),
-        "a stop that could not keep all counts is no clean one"
+        "a shutdown that cannot sync all counts is not clean"
     );
-    // What the failed write had taken is free again.
+    // The failed write has released its space, so fill the disk again.
     disk.fill(0);
-    let (code, said) = home.refused();
+    let (code, printed) = sandbox.start_failing();
     assert!(
-        code == Some(1) && said.contains("is full; make space and start again"),
-        "{said}"
+        code == Some(1) && printed.contains("is full; make space and start again"),
+        "{printed}"
     );
-    disk.make_room();
-    let node = home.start();
-    let connected = client(&home, &node).await;
+    disk.free_space();
+    let node = sandbox.start();
+    let api_client = client(&sandbox, &node).await;
     for keys in granted.chunks(BATCH) {
         let checks = keys.iter().map(|key| Check::new("api", key.as_str()));
-        for (key, answer) in keys.iter().zip(connected.check_batch(checks).await) {
-            let decision = answer.unwrap();
+        for (key, result) in keys.iter().zip(api_client.check_batch(checks).await) {
+            let decision = result.unwrap();
             assert!(!decision.allowed, "{key} got a fourth permit: {decision:?}");
         }
     }
-    let fresh = connected.check("api", "fresh").await.unwrap();
+    let fresh = api_client.check("api", "fresh").await.unwrap();
     assert!(
         fresh.allowed && !fresh.is_degraded(),
-        "it goes on: {fresh:?}"
+        "the node has recovered: {fresh:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_directory_that_may_only_be_read_is_refused() {
+async fn a_read_only_directory_is_rejected() {
     let Some(disk) = Disk::mount(64) else { return };
-    let home = Home::with_data(POLICIES, &disk.path().join("data"));
-    let mut node = home.start();
-    let connected = client(&home, &node).await;
+    let sandbox = Sandbox::with_data(POLICIES, &disk.path().join("data"));
+    let mut node = sandbox.start();
+    let api_client = client(&sandbox, &node).await;
     assert!(
-        connected
+        api_client
             .check("api", "user-7")
             .cost(3)
             .await
             .unwrap()
             .allowed
     );
-    drop(connected);
+    drop(api_client);
     tokio::time::sleep(Duration::ZERO).await;
     node.stop();
     disk.make_read_only();
-    let (code, said) = home.refused();
-    assert_eq!(code, Some(1), "{said}");
+    let (code, printed) = sandbox.start_failing();
+    assert_eq!(code, Some(1), "{printed}");
     assert!(
-        said.contains("cannot be written; correct its owner, mode or mount"),
-        "{said}"
+        printed.contains("cannot be written; correct its owner, mode or mount"),
+        "{printed}"
     );
-    assert!(!said.contains("panicked"), "{said}");
+    assert!(!printed.contains("panicked"), "{printed}");
 }
 
 #[test]
-fn a_link_to_a_disk_that_is_not_mounted_is_refused_as_such() {
+fn a_dangling_symlink_is_reported_as_such() {
     let dir = tempfile::tempdir().unwrap();
     let link = dir.path().join("data");
     std::os::unix::fs::symlink(dir.path().join("disk/data"), &link).unwrap();
     for data in [link.clone(), link.join("limits")] {
-        let (code, said) = Home::with_data(POLICIES, &data).refused();
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains("is a dangling symlink"), "{said}");
+        let (code, printed) = Sandbox::with_data(POLICIES, &data).start_failing();
+        assert_eq!(code, Some(1), "{printed}");
+        assert!(printed.contains("is a dangling symlink"), "{printed}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_node_whose_directory_is_deleted_soon_grants_nothing_more_and_says_why() {
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
-    let connected = client(&home, &node).await;
-    assert!(connected.check("api", "key").await.unwrap().allowed);
-    // Again if the node makes a file meanwhile.
+async fn a_node_stops_granting_when_its_directory_is_deleted() {
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    let api_client = client(&sandbox, &node).await;
+    assert!(api_client.check("api", "key").await.unwrap().allowed);
+    // Retry, because the node may create a file during the removal.
     eventually("it is deleted", || {
-        std::fs::remove_dir_all(home.data()).is_ok()
+        std::fs::remove_dir_all(sandbox.data()).is_ok()
     });
-    let line = node.log().line("storage failed").unwrap();
+    let line = node.log().wait_for("storage failed").unwrap();
     assert!(line.contains("deleted, moved or replaced"), "{line}");
-    let refused = connected.check("api", "key").await;
-    let fenced = matches!(refused, Err(Error::Refused(WireError::StorageFailed)));
-    assert!(fenced, "{refused:?}");
-    drop(connected);
+    let refused = api_client.check("api", "key").await;
+    let storage_failed = matches!(refused, Err(Error::Refused(WireError::StorageFailed)));
+    assert!(storage_failed, "{refused:?}");
+    drop(api_client);
     node.signal("TERM");
-    assert_eq!(node.wait(), Some(1), "nothing that it counted is left");
+    assert_eq!(node.wait(), Some(1), "its counts are gone");
 }
 
-/// A node whose log goes to `stderr` answers, and stops when it is told to.
+/// Asserts that a node that logs to `stderr` serves a check and shuts down cleanly.
 async fn serves_and_stops(stderr: impl Into<Stdio>) {
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
     node.stop();
     let address = node.address();
-    let mut unheard = Node::unheard(home.command(address), address, stderr);
-    let answer = client(&home, &unheard).await.check("api", "key").await;
-    assert!(answer.unwrap().allowed);
-    unheard.stop();
+    let mut with_stderr = Node::with_stderr(sandbox.command(address), address, stderr);
+    let result = client(&sandbox, &with_stderr)
+        .await
+        .check("api", "key")
+        .await;
+    assert!(result.unwrap().allowed);
+    with_stderr.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_log_that_cannot_be_written_stops_nothing() {
+async fn an_unwritable_log_does_not_affect_the_node() {
     let full = File::options().write(true).open("/dev/full").unwrap();
     serves_and_stops(full).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_log_that_nobody_reads_stops_nothing() {
+async fn a_blocked_log_does_not_affect_the_node() {
     let (unread, stderr) = std::io::pipe().unwrap();
     let mut filling = stderr.try_clone().unwrap();
-    // More than a pipe holds: it waits until `unread` is gone.
+    // More than a pipe holds, so this blocks until `unread` is dropped.
     let filled = std::thread::spawn(move || filling.write_all(&vec![b'\n'; 2 << 20]));
     serves_and_stops(stderr).await;
     drop(unread);
-    assert!(
-        filled.join().unwrap().is_err(),
-        "there was room in the pipe"
-    );
+    assert!(filled.join().unwrap().is_err(), "the pipe was not full");
 }
 
 #[test]
-fn a_node_whose_disk_hangs_says_so_over_http() {
-    let (home, machine) = (Home::new(POLICIES), Power::new());
-    let mut command = home.command(free_address(Ipv4Addr::LOCALHOST.into()));
+fn a_hanging_disk_is_reported_over_http() {
+    let (sandbox, machine) = (Sandbox::new(POLICIES), Machine::new());
+    let mut command = sandbox.command(free_address(Ipv4Addr::LOCALHOST.into()));
     command.args(["--http", "127.0.0.1:0"]);
-    machine.carry(&mut command);
+    machine.attach(&mut command);
     let mut node = Node::start(command);
-    let line = node.log().line("serving HTTP").unwrap();
+    let line = node.log().wait_for("serving HTTP").unwrap();
     let http: SocketAddr = field(&line, "address").parse().unwrap();
     machine.hang();
-    // The worker that answers it writes, and stands still.
+    // This check blocks its worker in a write.
     let check = std::thread::spawn(move || get(http, "/v1/check/api?key=k", &[]));
-    // Whom it has let in before stands still with it; whoever comes from now on is answered.
-    let line = node.log().line("disk writes or syncs are very slow");
+    // That worker's existing connections block too, but new ones must still be served.
+    let line = node.log().wait_for("disk writes or syncs are very slow");
     assert!(line.is_some());
-    eventually("it says why it is not ready", || {
+    eventually("/readyz reports the hanging disk", || {
         let ready = get(http, "/readyz", &[]);
         ready.status == 503 && ready.body.contains("the disk is not responding")
     });
-    // Some come to the same worker.
+    // Some of these connections go to the blocked worker's socket.
     for _ in 0..10 {
         let metrics = get(http, "/metrics", &[]).body;
         assert!(metrics.contains("\nratelimit_storage_up 0"), "{metrics}");
     }
-    machine.go_on();
+    machine.resume();
     check.join().unwrap();
     node.stop();
 }

@@ -1,4 +1,4 @@
-//! What outlives a node's death, one thing at a time: a permit that was granted never comes back.
+//! Each kind of change survives a restart, a kill or a power failure, as its durability promises.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -7,9 +7,9 @@ use std::time::Duration;
 use distributed_rate_limiter::Decision;
 use distributed_rate_limiter::client::Client;
 
-use crate::support::{Home, Node, Power, free_address, now_ns, run_by};
+use crate::support::{Machine, Node, Sandbox, free_address, now_ns, wrap_command};
 
-/// A policy for each durability, and one whose window a test can wait for.
+/// One policy for each durability, and one with a window short enough to wait for.
 const POLICIES: &str = "\
 [policy.process]
 limit = \"5/hour\"
@@ -26,8 +26,9 @@ limit = \"5/8s\"
 
 const WINDOW_NS: u64 = 8_000_000_000;
 
-async fn client(home: &Home, node: &Node) -> Client {
-    home.client(node)
+async fn client(sandbox: &Sandbox, node: &Node) -> Client {
+    sandbox
+        .client(node)
         .connections(1)
         .timeout(Duration::from_secs(10))
         .connect()
@@ -35,46 +36,46 @@ async fn client(home: &Home, node: &Node) -> Client {
         .unwrap()
 }
 
-/// Kills the node, starts it again, and lets the client find out.
-async fn kill_and_restart(home: &Home, node: &mut Node, client: &Client) {
+/// Kills and restarts the node, and waits until the client has reconnected.
+async fn kill_and_restart(sandbox: &Sandbox, node: &mut Node, client: &Client) {
     node.kill();
-    *node = home.start_at(node.address());
-    let impatient = client.with_timeout(Duration::from_secs(1));
-    while impatient.peek("soon", "user-7").await.is_err() {
+    *node = sandbox.start_at(node.address());
+    let short_timeout = client.with_timeout(Duration::from_secs(1));
+    while short_timeout.peek("soon", "user-7").await.is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Asks for all five permits and gets them.
-async fn use_up(client: &Client, policy: &str, key: &str) {
-    for left in (0..5).rev() {
+/// Takes all five permits.
+async fn exhaust(client: &Client, policy: &str, key: &str) {
+    for remaining in (0..5).rev() {
         let decision = client.check(policy, key).await.unwrap();
         assert_eq!(
             (decision.allowed, decision.remaining),
-            (true, left),
+            (true, remaining),
             "{policy}"
         );
     }
 }
 
-async fn ask(client: &Client, policy: &str) -> Decision {
+async fn check_user(client: &Client, policy: &str) -> Decision {
     client.check(policy, "user-7").await.unwrap()
 }
 
-/// How a node comes to its end.
+/// How a node is shut down.
 #[derive(Debug, Clone, Copy)]
-enum End {
+enum Shutdown {
     Kill,
     Stop,
 }
 
-impl End {
-    fn of(self, node: &mut Node) {
+impl Shutdown {
+    fn apply(self, node: &mut Node) {
         match self {
             Self::Kill => node.kill(),
             Self::Stop => {
                 node.stop();
-                let log = node.log().whole();
+                let log = node.log().wait_for_end();
                 assert!(log.contains("stopped; all counts are synced"), "{log}");
             }
         }
@@ -82,41 +83,41 @@ impl End {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_granted_permit_never_comes_back_however_often_the_node_ends() {
-    let endings: [&[End]; 4] = [
-        &[End::Kill],
-        &[End::Stop],
-        &[End::Kill, End::Kill],
-        &[End::Stop, End::Kill, End::Stop],
+async fn grants_survive_any_sequence_of_kills_and_stops() {
+    let shutdowns: [&[Shutdown]; 4] = [
+        &[Shutdown::Kill],
+        &[Shutdown::Stop],
+        &[Shutdown::Kill, Shutdown::Kill],
+        &[Shutdown::Stop, Shutdown::Kill, Shutdown::Stop],
     ];
-    for endings in endings {
-        let home = Home::new(POLICIES);
-        let mut node = home.start();
-        let before = client(&home, &node).await;
+    for shutdowns in shutdowns {
+        let sandbox = Sandbox::new(POLICIES);
+        let mut node = sandbox.start();
+        let before = client(&sandbox, &node).await;
         for policy in ["process", "fsync"] {
-            use_up(&before, policy, "user-7").await;
+            exhaust(&before, policy, "user-7").await;
         }
-        for &end in endings {
-            end.of(&mut node);
-            node = home.start_at(node.address());
+        for &shutdown in shutdowns {
+            shutdown.apply(&mut node);
+            node = sandbox.start_at(node.address());
         }
-        let after = client(&home, &node).await;
+        let after = client(&sandbox, &node).await;
         for policy in ["process", "fsync"] {
-            let decision = ask(&after, policy).await;
+            let decision = check_user(&after, policy).await;
             assert!(
                 !decision.allowed,
-                "{policy} forgot over {endings:?}: {decision:?}"
+                "{policy} lost its counts after {shutdowns:?}: {decision:?}"
             );
             assert!(
                 !decision.is_degraded(),
-                "{policy}: counted, not guessed: {decision:?}"
+                "{policy} must be decided from its counts: {decision:?}"
             );
         }
         assert!(after.check("process", "user-8").await.unwrap().allowed);
     }
 }
 
-/// `unshare`, for a program whose monotonic clock is to be ten hours ahead of the machine's.
+/// Returns an `unshare` command that sets the monotonic clock ten hours ahead.
 fn ten_hours_ahead() -> Command {
     let mut unshare = Command::new("unshare");
     unshare.args(["--user", "--map-root-user", "--time"]);
@@ -125,55 +126,59 @@ fn ten_hours_ahead() -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_start_whose_monotonic_clock_is_ahead_brings_no_permit_back() {
-    // Before Linux 6.1 a program's children alone had the other clock.
+async fn a_monotonic_clock_that_jumps_ahead_between_starts_frees_no_permit() {
+    // Before Linux 6.1, a new time namespace applied only to child processes.
     let tried = ten_hours_ahead()
         .args(["test", "/proc/self/ns/time", "-ef"])
         .arg("/proc/self/ns/time_for_children")
         .output();
-    if !tried.as_ref().is_ok_and(|it| it.status.success()) {
-        println!("NOT TESTED, no other monotonic clock can be had here: {tried:?}");
+    if !tried.as_ref().is_ok_and(|item| item.status.success()) {
+        println!("SKIPPED: time namespaces are unavailable: {tried:?}");
         return;
     }
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
-    use_up(&client(&home, &node).await, "process", "user-7").await;
-    // Its clocks are stored when it stops.
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    exhaust(&client(&sandbox, &node).await, "process", "user-7").await;
+    // A clean shutdown stores the clocks.
     node.stop();
-    node = Node::start(run_by(ten_hours_ahead(), &home.command(node.address())));
-    let decision = ask(&client(&home, &node).await, "process").await;
+    node = Node::start(wrap_command(
+        ten_hours_ahead(),
+        &sandbox.command(node.address()),
+    ));
+    let decision = check_user(&client(&sandbox, &node).await, "process").await;
     assert!(!decision.allowed, "{decision:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_kill_takes_what_is_counted_in_memory_only_and_nothing_beside_it() {
-    let home = Home::new(POLICIES);
-    home.set("[storage]\ncheckpoint_interval = \"1hour\"\n[log]\nformat = \"json\"\n");
-    let mut node = home.start();
-    let connected = client(&home, &node).await;
+async fn a_kill_loses_only_the_counts_of_non_durable_policies() {
+    let sandbox = Sandbox::new(POLICIES);
+    sandbox
+        .write_settings("[storage]\ncheckpoint_interval = \"1hour\"\n[log]\nformat = \"json\"\n");
+    let mut node = sandbox.start();
+    let api_client = client(&sandbox, &node).await;
     for policy in ["none", "process"] {
-        use_up(&connected, policy, "user-7").await;
+        exhaust(&api_client, policy, "user-7").await;
     }
-    kill_and_restart(&home, &mut node, &connected).await;
-    let none = ask(&connected, "none").await;
+    kill_and_restart(&sandbox, &mut node, &api_client).await;
+    let none = check_user(&api_client, "none").await;
     assert_eq!((none.allowed, none.remaining), (true, 4), "as documented");
-    assert!(!ask(&connected, "process").await.allowed);
+    assert!(!check_user(&api_client, "process").await.allowed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn after_a_kill_everything_is_denied_until_the_window_has_passed_and_then_granted() {
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
-    let before = client(&home, &node).await;
+async fn after_a_kill_a_key_stays_denied_for_the_rest_of_its_window() {
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    let before = client(&sandbox, &node).await;
     let first_sent_ns = now_ns();
-    use_up(&before, "soon", "user-7").await;
+    exhaust(&before, "soon", "user-7").await;
     let last_received_ns = now_ns();
     node.kill();
-    node = home.start_at(node.address());
-    let after = client(&home, &node).await;
+    node = sandbox.start_at(node.address());
+    let after = client(&sandbox, &node).await;
     let mut denied = 0;
     let granted = loop {
-        let decision = ask(&after, "soon").await;
+        let decision = check_user(&after, "soon").await;
         if decision.allowed {
             break now_ns();
         }
@@ -192,25 +197,25 @@ async fn after_a_kill_everything_is_denied_until_the_window_has_passed_and_then_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_reservation_outlives_a_kill_and_can_be_settled_once() {
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
-    let connected = client(&home, &node).await;
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    let api_client = client(&sandbox, &node).await;
     for durability in ["process", "fsync"] {
-        let reserved = connected.reserve(durability, "user-7", 4).await.unwrap();
-        let kept = connected.reserve(durability, "user-7", 1).await.unwrap();
+        let reserved = api_client.reserve(durability, "user-7", 4).await.unwrap();
+        let kept = api_client.reserve(durability, "user-7", 1).await.unwrap();
         assert!(reserved.decision.allowed && kept.decision.allowed);
-        kill_and_restart(&home, &mut node, &connected).await;
-        let full = ask(&connected, durability).await;
+        kill_and_restart(&sandbox, &mut node, &api_client).await;
+        let full = check_user(&api_client, durability).await;
         assert!(!full.allowed, "{durability}: the estimates count: {full:?}");
         let id = reserved.reservation.as_ref().unwrap().id();
         reserved.reservation.unwrap().settle(1).await.unwrap();
-        kill_and_restart(&home, &mut node, &connected).await;
-        let left = connected.peek(durability, "user-7").await.unwrap();
+        kill_and_restart(&sandbox, &mut node, &api_client).await;
+        let remaining = api_client.peek(durability, "user-7").await.unwrap();
         assert_eq!(
-            left.remaining, 3,
+            remaining.remaining, 3,
             "{durability}: settled for 1, and 1 is still reserved"
         );
-        let admin = home.admin(&node).await;
+        let admin = sandbox.admin(&node).await;
         let open = admin
             .inspect(durability, "user-7")
             .await
@@ -222,7 +227,7 @@ async fn a_reservation_outlives_a_kill_and_can_be_settled_once() {
         );
         kept.reservation.unwrap().cancel().await.unwrap();
         assert_eq!(
-            connected
+            api_client
                 .peek(durability, "user-7")
                 .await
                 .unwrap()
@@ -233,81 +238,81 @@ async fn a_reservation_outlives_a_kill_and_can_be_settled_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_reservation_that_could_not_be_settled_is_settled_when_the_node_is_back() {
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
-    let connected = client(&home, &node).await;
-    let reserved = connected.reserve("process", "user-7", 4).await.unwrap();
+async fn a_failed_settle_can_be_retried_after_a_restart() {
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    let api_client = client(&sandbox, &node).await;
+    let reserved = api_client.reserve("process", "user-7", 4).await.unwrap();
     let reservation = reserved.reservation.unwrap();
     node.kill();
     let error = reservation.settle(1).await.unwrap_err();
-    kill_and_restart(&home, &mut node, &connected).await;
+    kill_and_restart(&sandbox, &mut node, &api_client).await;
     error.into_reservation().unwrap().settle(1).await.unwrap();
-    let left = connected.peek("process", "user-7").await.unwrap();
-    assert_eq!(left.remaining, 4);
+    let remaining = api_client.peek("process", "user-7").await.unwrap();
+    assert_eq!(remaining.remaining, 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_reset_and_a_refund_outlive_a_kill() {
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
-    let connected = client(&home, &node).await;
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    let api_client = client(&sandbox, &node).await;
     for policy in ["process", "fsync"] {
-        use_up(&connected, policy, "reset").await;
-        let granted = connected.check(policy, "refund").cost(3).await.unwrap();
-        connected.reset(policy, "reset").await.unwrap();
+        exhaust(&api_client, policy, "reset").await;
+        let granted = api_client.check(policy, "refund").cost(3).await.unwrap();
+        api_client.reset(policy, "reset").await.unwrap();
         assert_eq!(
-            connected
+            api_client
                 .refund(policy, "refund", granted.grant.unwrap())
                 .await
                 .unwrap(),
             3
         );
-        kill_and_restart(&home, &mut node, &connected).await;
-        use_up(&connected, policy, "reset").await;
-        use_up(&connected, policy, "refund").await;
+        kill_and_restart(&sandbox, &mut node, &api_client).await;
+        exhaust(&api_client, policy, "reset").await;
+        exhaust(&api_client, policy, "refund").await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_client_learns_at_once_that_the_node_was_killed_and_started_again() {
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
-    // QUIC by itself gives a silent node up after 30 s.
-    let client = home.client(&node).connections(1);
+async fn a_client_detects_a_restart_without_waiting_for_the_idle_timeout() {
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    // QUIC's idle timeout alone would take 30 s.
+    let client = sandbox.client(&node).connections(1);
     let client = client
         .timeout(Duration::from_secs(15))
         .connect()
         .await
         .unwrap();
-    assert!(ask(&client, "process").await.allowed);
-    for left in [3, 2, 1] {
+    assert!(check_user(&client, "process").await.allowed);
+    for remaining in [3, 2, 1] {
         node.kill();
-        node = home.start_at(node.address());
-        let decision = ask(&client, "process").await;
-        assert_eq!((decision.allowed, decision.remaining), (true, left));
+        node = sandbox.start_at(node.address());
+        let decision = check_user(&client, "process").await;
+        assert_eq!((decision.allowed, decision.remaining), (true, remaining));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_power_loss_costs_no_grant_of_durability_fsync_nor_what_was_kept_before_it() {
+async fn a_power_loss_keeps_fsync_grants_and_everything_before_them() {
     const LOSSES: usize = 8;
-    let home = Home::new(POLICIES);
-    let mut power = Power::new();
+    let sandbox = Sandbox::new(POLICIES);
+    let mut power = Machine::new();
     let listen = free_address(Ipv4Addr::LOCALHOST.into());
-    let mut node = power.start(&home, listen);
+    let mut node = power.start(&sandbox, listen);
     let mut lost = 0;
     for n in 0..LOSSES {
-        let before = client(&home, &node).await;
+        let before = client(&sandbox, &node).await;
         let [early, synced, late] = ["early", "synced", "late"].map(|key| format!("{key}-{n}"));
-        use_up(&before, "process", &early).await;
-        use_up(&before, "fsync", &synced).await;
-        use_up(&before, "process", &late).await;
+        exhaust(&before, "process", &early).await;
+        exhaust(&before, "fsync", &synced).await;
+        exhaust(&before, "process", &late).await;
         drop(before);
-        power.fail(&mut node, home.data());
-        node = power.start(&home, listen);
-        assert!(node.log().says("possible power loss"), "it says so");
-        let after = client(&home, &node).await;
+        power.fail(&mut node, sandbox.data());
+        node = power.start(&sandbox, listen);
+        assert!(node.log().contains("possible power loss"));
+        let after = client(&sandbox, &node).await;
         for earlier in 0..=n {
             for (policy, key) in [("process", "early"), ("fsync", "synced")] {
                 let key = format!("{key}-{earlier}");
@@ -320,5 +325,8 @@ async fn a_power_loss_costs_no_grant_of_durability_fsync_nor_what_was_kept_befor
         }
         lost += after.peek("process", &late).await.unwrap().remaining;
     }
-    assert!(lost > 0, "nothing was ever lost: no power failed");
+    assert!(
+        lost > 0,
+        "nothing was lost, so the power failure was not simulated"
+    );
 }

@@ -1,12 +1,12 @@
-//! More keys than fit in memory, over the network: evicted ones are read again, and none is forgotten.
+//! Keys that do not fit in memory are evicted and read back without losing counts.
 
 use distributed_rate_limiter::client::{Check, Client};
 
-use crate::support::{Home, PATIENCE};
+use crate::support::{HANG_TIMEOUT, Sandbox};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"1/hour\"\n";
 
-/// Room for a part of the keys only.
+/// Only a quarter of the keys fit.
 const SETTINGS: &str = "\
 [table]
 max_keys = 1000
@@ -16,37 +16,37 @@ format = \"json\"
 
 const KEYS: usize = 4000;
 
-/// Asks for every key; how many passed. None is turned away, however many states wait to be saved.
-async fn pass(client: &Client, keys: &[String]) -> usize {
-    let mut passed = 0;
+/// Checks every key and returns the number allowed. No check may fail while states are evicted.
+async fn count_allowed(client: &Client, keys: &[String]) -> usize {
+    let mut allowed = 0;
     for keys in keys.chunks(100) {
-        let answers = client
+        let results = client
             .check_batch(keys.iter().map(|key| Check::new("api", key)))
             .await;
-        passed += answers
+        allowed += results
             .into_iter()
-            .filter(|answer| answer.as_ref().unwrap().allowed)
+            .filter(|result| result.as_ref().unwrap().allowed)
             .count();
     }
-    passed
+    allowed
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn keys_beyond_the_memory_are_each_granted_once() {
-    let home = Home::new(POLICIES);
-    home.set(SETTINGS);
-    let node = home.start();
-    let client = home.client(&node).timeout(PATIENCE).connect();
+async fn evicted_keys_keep_their_counts() {
+    let sandbox = Sandbox::new(POLICIES);
+    sandbox.write_settings(SETTINGS);
+    let node = sandbox.start();
+    let client = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
     let client = client.await.unwrap();
     let keys: Vec<String> = (0..KEYS).map(|n| format!("user-{n}")).collect();
-    assert_eq!(pass(&client, &keys).await, KEYS);
+    assert_eq!(count_allowed(&client, &keys).await, KEYS);
     for _ in 0..2 {
-        assert_eq!(pass(&client, &keys).await, 0);
+        assert_eq!(count_allowed(&client, &keys).await, 0);
     }
-    let status = home.admin(&node).await.status().await.unwrap();
-    // Threads that add keys to different parts of the table at the same moment may share the last place.
+    let status = sandbox.admin(&node).await.status().await.unwrap();
+    // Concurrent inserts into different stripes can overshoot the limit slightly.
     assert!(status.evictions > 0 && status.keys < 1010, "{status:?}");
-    // A command is read for too.
+    // Commands also load evicted states.
     client.reset("api", &keys[0]).await.unwrap();
     assert!(client.check("api", &keys[0]).await.unwrap().allowed);
     assert!(!client.check("api", &keys[0]).await.unwrap().allowed);

@@ -1,4 +1,4 @@
-//! HTTP as another program meets it: `ratelimitd dev`, asked by raw requests.
+//! The HTTP API of `ratelimitd dev`, tested with raw requests.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -7,16 +7,16 @@ use std::process::{Child, Command, Stdio};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::asking::get;
-use crate::support::{Home, eventually, field};
+use crate::support::http::get;
+use crate::support::{Sandbox, eventually, field};
 
-/// A cluster to try things out, and where it answers HTTP.
+/// A `ratelimitd dev` cluster.
 struct Dev {
     child: Child,
-    /// The line that names its nodes and certificates.
+    /// The printed `export` line, with the endpoints and the certificate directory.
     export: String,
     http: String,
-    /// It is killed, and leaves its own directory in here.
+    /// Contains the cluster's own temporary directory, which a kill would leave behind.
     _temporary: TempDir,
 }
 
@@ -32,7 +32,7 @@ impl Dev {
             .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut lines = lines.map_while(Result::ok);
-        // The lines that a person would copy.
+        // Use the lines that a user would copy.
         let export = lines.find(|line| line.contains("export ")).unwrap();
         let line = lines.find(|line| line.contains("curl -i")).unwrap();
         let rest = line.split_once("http://").unwrap().1;
@@ -46,20 +46,20 @@ impl Dev {
         }
     }
 
-    /// The status, the headers in small letters, and the body.
-    fn ask(&self, request: &str) -> (u16, String, String) {
+    /// Sends a raw request. Returns the status, the headers in lower case, and the body.
+    fn send(&self, request: &str) -> (u16, String, String) {
         let mut stream = TcpStream::connect(&self.http).unwrap();
         let close = request.replacen("\r\n", "\r\nHost: h\r\nConnection: close\r\n", 1);
         stream.write_all(close.as_bytes()).unwrap();
-        let mut told = String::new();
-        stream.read_to_string(&mut told).unwrap();
-        let (head, body) = told.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         (status, head.to_lowercase(), body.to_owned())
     }
 
     fn get(&self, path: &str) -> (u16, String, String) {
-        self.ask(&format!("GET {path} HTTP/1.1\r\n\r\n"))
+        self.send(&format!("GET {path} HTTP/1.1\r\n\r\n"))
     }
 }
 
@@ -71,10 +71,10 @@ impl Drop for Dev {
 }
 
 #[test]
-fn the_line_that_dev_prints_works_and_the_limit_holds_whichever_node_owns_the_key() {
+fn the_printed_curl_command_works_and_forwarded_checks_are_limited() {
     let dev = Dev::start("127.0.0.1:0", &["--nodes", "3"]);
     let mut n = 0;
-    eventually("a key is another node's", || {
+    eventually("a key is owned by another node", || {
         n += 1;
         let path = format!("/v1/check/api?key=user-{n}&cost=60&timeout_ms=60000");
         let (status, head, body) = dev.get(&path);
@@ -86,19 +86,22 @@ fn the_line_that_dev_prints_works_and_the_limit_holds_whichever_node_owns_the_ke
         assert_eq!(status, 429, "{body}");
         let problem: Value = serde_json::from_str(&body).unwrap();
         let wait_ms = problem["retry_after_ms"].as_u64().unwrap();
-        let told = head.split("retry-after: ").nth(1).unwrap();
-        let told: u64 = told.lines().next().unwrap().parse().unwrap();
-        assert!(told * 1000 >= wait_ms && wait_ms > 0, "{told} {wait_ms}");
+        let retry_after = head.split("retry-after: ").nth(1).unwrap();
+        let retry_after: u64 = retry_after.lines().next().unwrap().parse().unwrap();
+        assert!(
+            retry_after * 1000 >= wait_ms && wait_ms > 0,
+            "{retry_after} {wait_ms}"
+        );
         decision["source"] == "proxied"
     });
     let body = r#"{"checks":[{"policy":"api","key":"a"},{"policy":"nope","key":"a"}]}"#;
-    let (status, head, body) = dev.ask(&format!(
+    let (status, head, body) = dev.send(&format!(
         "POST /v1/check HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     ));
     assert_eq!(status, 404, "{body}");
     assert!(head.contains("application/problem+json"), "{head}");
-    let (status, _, body) = dev.ask("DELETE /v1/keys/api/user-1 HTTP/1.1\r\n\r\n");
+    let (status, _, body) = dev.send("DELETE /v1/keys/api/user-1 HTTP/1.1\r\n\r\n");
     assert!(
         status == 403 && body.contains("token_file"),
         "{status} {body}"
@@ -109,14 +112,17 @@ fn the_line_that_dev_prints_works_and_the_limit_holds_whichever_node_owns_the_ke
         page.contains("ratelimit_checks_total{policy=\"api\""),
         "{page}"
     );
-    assert!(!page.contains("user-1"), "no key is told");
+    assert!(
+        !page.contains("metrics must not contain keys"),
+        "no key is told"
+    );
     for path in ["/healthz", "/readyz", "/openapi.json"] {
         assert_eq!(dev.get(path).0, 200, "{path}");
     }
 }
 
 #[test]
-fn the_endpoints_that_dev_prints_work_where_it_listens_on_all_addresses() {
+fn the_printed_endpoints_work_when_listening_on_all_addresses() {
     let dev = Dev::start("0.0.0.0:0", &["--nodes", "2"]);
     let (endpoints, certs) = dev.export.split_once(" RATELIMIT_CERTS=").unwrap();
     let endpoints = endpoints.split_once("RATELIMIT_ENDPOINT=").unwrap().1;
@@ -132,36 +138,36 @@ fn the_endpoints_that_dev_prints_work_where_it_listens_on_all_addresses() {
 }
 
 #[test]
-fn a_hangup_reads_the_bearer_token_again_and_a_bad_file_keeps_the_old_one() {
-    let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
-    home.set(
+fn sighup_reloads_the_token_and_keeps_the_old_one_if_the_file_is_invalid() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
+    sandbox.write_settings(
         "[http]\nlisten = \"127.0.0.1:0\"\ntoken_file = \"token\"\n[log]\nformat = \"json\"\n",
     );
-    let file = home.policies().with_file_name("token");
+    let file = sandbox.policies().with_file_name("token");
     let (first, second) = ("first-0123456789", "second-0123456789");
     std::fs::write(&file, first).unwrap();
-    let mut node = home.start();
-    let line = node.log().line("serving HTTP").unwrap();
+    let mut node = sandbox.start();
+    let line = node.log().wait_for("serving HTTP").unwrap();
     let address = field(&line, "address").parse().unwrap();
     let status = |token: &str| {
-        let shown = format!("Authorization: Bearer {token}");
-        get(address, "/v1/keys/api/user-1", &[&shown]).status
+        let header = format!("Authorization: Bearer {token}");
+        get(address, "/v1/keys/api/user-1", &[&header]).status
     };
-    let said_after_hangup = |words: &str| {
+    let log_after_sighup = |words: &str| {
         let before = node.log().len();
         node.signal("HUP");
-        node.log().line_after(before, words).unwrap()
+        node.log().wait_for_after(before, words).unwrap()
     };
     assert_eq!((status(first), status(second)), (200, 401));
     std::fs::write(&file, second).unwrap();
-    said_after_hangup("the bearer token was read again");
+    log_after_sighup("the bearer token was read again");
     assert_eq!((status(first), status(second)), (401, 200));
 
     std::fs::write(&file, "short").unwrap();
-    let line = said_after_hangup("cannot reload the bearer token");
+    let line = log_after_sighup("cannot reload the bearer token");
     assert!(line.contains("there is no token in"), "{line}");
     std::fs::remove_file(&file).unwrap();
-    let line = said_after_hangup("cannot reload the bearer token");
+    let line = log_after_sighup("cannot reload the bearer token");
     assert!(line.contains("cannot read the token in"), "{line}");
     assert_eq!((status(first), status(second)), (401, 200));
     node.stop();

@@ -1,4 +1,4 @@
-//! HTTPS as another program meets it: `ratelimitd serve` with a certificate.
+//! HTTPS and client certificates.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -12,12 +12,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
-use crate::support::{Home, Node, field};
+use crate::support::{Node, Sandbox, field};
 
 const POLICY: &str = "[policy.api]\nlimit = \"5/hour\"\n";
 
-/// Has `dir` hold a new certificate of a new authority of this name.
-fn put_certificate(dir: &Path, authority: &str) -> CertificateAuthority {
+/// Creates a CA and writes a server certificate from it to `dir`.
+fn write_certificate(dir: &Path, authority: &str) -> CertificateAuthority {
     let authority = CertificateAuthority::create(authority).unwrap();
     let own = authority.issue(Role::Node, "web", &["localhost".into()]);
     let own = own.unwrap();
@@ -26,30 +26,30 @@ fn put_certificate(dir: &Path, authority: &str) -> CertificateAuthority {
     authority
 }
 
-/// A node that answers HTTPS by the files in `dir`, and where.
-fn start(home: &Home, dir: &Path, more: &[&str]) -> (Node, SocketAddr) {
-    let mut command = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
+/// Starts a node with the certificate in `dir`, and returns it with its HTTPS address.
+fn start(sandbox: &Sandbox, dir: &Path, more: &[&str]) -> (Node, SocketAddr) {
+    let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--http", "127.0.0.1:0", "--http-cert"]);
     command.arg(dir.join("own.pem")).arg("--http-key");
     command.arg(dir.join("own.key")).args(more);
     let node = Node::start(command);
-    let line = node.log().line("serving HTTP").unwrap();
+    let line = node.log().wait_for("serving HTTP").unwrap();
     let address = field(&line, "address").parse().unwrap();
     (node, address)
 }
 
-/// What is answered to a request over TLS by whoever `authority` vouches for.
-fn ask(
+/// Sends a `GET` over TLS, trusting `authority`, and returns the response.
+fn https_get(
     address: SocketAddr,
     authority: &CertificateAuthority,
     path: &str,
 ) -> Result<String, String> {
-    ask_as(None, address, authority, path)
+    https_get_as(None, address, authority, path)
 }
 
-/// The same for who shows a certificate that `own` has issued.
-fn ask_as(
-    own: Option<&CertificateAuthority>,
+/// Like [`https_get`], with a client certificate from `client_ca` if that is given.
+fn https_get_as(
+    client_ca: Option<&CertificateAuthority>,
     address: SocketAddr,
     authority: &CertificateAuthority,
     path: &str,
@@ -62,12 +62,12 @@ fn ask_as(
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots);
-    let config = match own {
+    let config = match client_ca {
         None => config.with_no_client_auth(),
-        Some(own) => {
-            let own = own.issue(Role::Client, "web", &[]).unwrap();
-            let cert = CertificateDer::from_pem_slice(own.cert_pem().as_bytes()).unwrap();
-            let key = PrivateKeyDer::from_pem_slice(own.key_pem().as_bytes()).unwrap();
+        Some(client_ca) => {
+            let issued = client_ca.issue(Role::Client, "web", &[]).unwrap();
+            let cert = CertificateDer::from_pem_slice(issued.cert_pem().as_bytes()).unwrap();
+            let key = PrivateKeyDer::from_pem_slice(issued.key_pem().as_bytes()).unwrap();
             config.with_client_auth_cert(vec![cert], key).unwrap()
         }
     };
@@ -75,81 +75,92 @@ fn ask_as(
     let session = ClientConnection::new(Arc::new(config), name).unwrap();
     let mut stream = StreamOwned::new(session, TcpStream::connect(address).unwrap());
     let request = format!("GET {path} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n");
-    let asked = stream.write_all(request.as_bytes());
-    asked.map_err(|error| error.to_string())?;
-    let mut told = String::new();
+    let written = stream.write_all(request.as_bytes());
+    written.map_err(|error| error.to_string())?;
+    let mut response = String::new();
     stream
-        .read_to_string(&mut told)
+        .read_to_string(&mut response)
         .map_err(|e| e.to_string())?;
-    Ok(told)
+    Ok(response)
 }
 
 #[test]
-fn checks_over_tls_are_decided_and_a_hangup_reads_the_certificate_again() {
-    let home = Home::new(POLICY);
+fn https_serves_checks_and_sighup_reloads_the_certificate() {
+    let sandbox = Sandbox::new(POLICY);
     let dir = TempDir::new().unwrap();
-    let first = put_certificate(dir.path(), "first");
-    let (mut node, address) = start(&home, dir.path(), &[]);
+    let first = write_certificate(dir.path(), "first");
+    let (mut node, address) = start(&sandbox, dir.path(), &[]);
     for (key, status) in [("a&cost=5", 200), ("a", 429), ("b", 200)] {
-        let told = ask(address, &first, &format!("/v1/check/api?key={key}")).unwrap();
+        let response = https_get(address, &first, &format!("/v1/check/api?key={key}")).unwrap();
         let expected = format!("HTTP/1.1 {status} ");
-        assert!(told.starts_with(&expected), "{told}");
+        assert!(response.starts_with(&expected), "{response}");
     }
-    // In the clear nothing is answered.
+    // Plain HTTP gets no response.
     let mut clear = TcpStream::connect(address).unwrap();
     clear.write_all(b"GET /healthz HTTP/1.1\r\n\r\n").unwrap();
-    let mut told = Vec::new();
-    clear.read_to_end(&mut told).ok();
-    assert!(!told.starts_with(b"HTTP"), "{told:?}");
+    let mut response = Vec::new();
+    clear.read_to_end(&mut response).ok();
+    assert!(!response.starts_with(b"HTTP"), "{response:?}");
 
-    let second = put_certificate(dir.path(), "second");
-    let mut said = node.log().len();
+    let second = write_certificate(dir.path(), "second");
+    let mut log_len = node.log().len();
     node.signal("HUP");
-    let line = node.log().line_after(said, "reloaded the");
+    let line = node.log().wait_for_after(log_len, "reloaded the");
     line.expect("the certificate is read again");
-    let told = ask(address, &first, "/healthz").unwrap_err();
-    assert!(told.contains("UnknownIssuer"), "{told}");
-    assert!(ask(address, &second, "/healthz").unwrap().contains(" 200 "));
+    let response = https_get(address, &first, "/healthz").unwrap_err();
+    assert!(response.contains("UnknownIssuer"), "{response}");
+    assert!(
+        https_get(address, &second, "/healthz")
+            .unwrap()
+            .contains(" 200 ")
+    );
 
     std::fs::write(dir.path().join("own.key"), "none").unwrap();
-    said = node.log().len();
+    log_len = node.log().len();
     node.signal("HUP");
-    let line = node.log().line_after(said, "keeping the old one").unwrap();
+    let line = node
+        .log()
+        .wait_for_after(log_len, "keeping the old one")
+        .unwrap();
     assert!(line.contains("there is no private key in"), "{line}");
     assert!(line.contains("own.key"), "{line}");
-    assert!(ask(address, &second, "/healthz").unwrap().contains(" 200 "));
+    assert!(
+        https_get(address, &second, "/healthz")
+            .unwrap()
+            .contains(" 200 ")
+    );
     node.stop();
 }
 
 #[test]
-fn only_who_has_a_certificate_of_a_named_authority_is_let_in() {
-    let home = Home::new(POLICY);
+fn only_clients_with_a_certificate_from_the_configured_ca_are_accepted() {
+    let sandbox = Sandbox::new(POLICY);
     let dir = TempDir::new().unwrap();
-    let web = put_certificate(dir.path(), "web");
+    let web = write_certificate(dir.path(), "web");
     let clients = CertificateAuthority::create("clients").unwrap();
     let file = dir.path().join("clients.pem");
     std::fs::write(&file, clients.cert_pem()).unwrap();
     let file = file.display().to_string();
-    let (mut node, address) = start(&home, dir.path(), &["--http-client-ca", &file]);
+    let (mut node, address) = start(&sandbox, dir.path(), &["--http-client-ca", &file]);
     for path in ["/v1/check/api?key=a", "/healthz", "/metrics"] {
-        for stranger in [None, Some(&web)] {
-            let refused = ask_as(stranger, address, &web, path);
+        for untrusted in [None, Some(&web)] {
+            let refused = https_get_as(untrusted, address, &web, path);
             assert!(refused.is_err(), "{path}: {refused:?}");
         }
-        let told = ask_as(Some(&clients), address, &web, path).unwrap();
-        assert!(told.starts_with("HTTP/1.1 200 "), "{told}");
+        let response = https_get_as(Some(&clients), address, &web, path).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     }
     node.stop();
 }
 
 #[test]
-fn a_node_does_not_start_with_files_that_cannot_be_used_and_says_which() {
-    let home = Home::new(POLICY);
+fn unusable_tls_files_prevent_the_start_and_are_named() {
+    let sandbox = Sandbox::new(POLICY);
     let dir = TempDir::new().unwrap();
-    put_certificate(dir.path(), "web");
+    write_certificate(dir.path(), "web");
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (cert, key, missing) = (path("own.pem"), path("own.key"), path("missing"));
-    for (arguments, said) in [
+    for (arguments, expected) in [
         (
             &["--http-cert", &missing, "--http-key", &key][..],
             "missing; check that",
@@ -166,11 +177,11 @@ fn a_node_does_not_start_with_files_that_cannot_be_used_and_says_which() {
         (&["--http-key", &key], "set `tls_cert` too"),
         (&["--http-client-ca", &cert], "would let anybody in"),
     ] {
-        let mut command = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
+        let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
         command.args(["--http", "127.0.0.1:0"]).args(arguments);
         let ended = command.output().unwrap();
-        let told = String::from_utf8_lossy(&ended.stderr);
-        assert!(!ended.status.success(), "{told}");
-        assert!(told.contains(said), "{arguments:?}: {told}");
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        assert!(!ended.status.success(), "{stderr}");
+        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
     }
 }

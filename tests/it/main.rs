@@ -1,8 +1,8 @@
-//! Tests from the outside: the programs as a person or another program meets them.
+//! End-to-end tests that run the real binaries.
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 #![expect(
     clippy::print_stdout,
-    reason = "shown when a test fails: seeds and logs"
+    reason = "seeds and logs are shown when a test fails"
 )]
 
 mod certificates;

@@ -1,5 +1,4 @@
-//! The files in `config/` for services use only options that there are, and completions and man pages
-//! are made.
+//! The service files in `config/`, shell completions and man pages.
 
 use std::fs;
 use std::process::Command;
@@ -11,7 +10,7 @@ fn config(path: &str) -> String {
     fs::read_to_string(format!("{}/config/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
-/// The options of `ratelimitd serve` that a text uses.
+/// Extracts the options of every `ratelimitd serve` command in `text`.
 fn options(text: &str) -> Vec<String> {
     let lines: Vec<&str> = text.lines().collect();
     let calls = lines.iter().enumerate();
@@ -19,7 +18,9 @@ fn options(text: &str) -> Vec<String> {
     let mut options = Vec::new();
     for (n, _) in calls {
         for line in &lines[n..] {
-            let words = line.split_whitespace().filter(|it| it.starts_with("--"));
+            let words = line
+                .split_whitespace()
+                .filter(|item| item.starts_with("--"));
             options.extend(words.map(str::to_owned));
             if !line.trim_end().ends_with('\\') {
                 break;
@@ -30,7 +31,7 @@ fn options(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn services_start_the_node_with_options_that_there_are() {
+fn service_files_use_only_existing_options() {
     let help = Command::new(DAEMON)
         .args(["serve", "--help"])
         .output()
@@ -47,18 +48,18 @@ fn services_start_the_node_with_options_that_there_are() {
 }
 
 #[test]
-fn the_unit_starts_a_node_again_however_often_that_has_failed() {
+fn the_unit_restarts_a_node_indefinitely() {
     let unit = config("systemd/ratelimitd.service");
-    let (of_unit, of_service) = unit.split_once("[Service]").unwrap();
-    assert!(of_unit.contains("\nStartLimitIntervalSec=0\n"));
-    assert!(of_service.contains("\nRestartSec=5\n"));
+    let (unit_section, service_section) = unit.split_once("[Service]").unwrap();
+    assert!(unit_section.contains("\nStartLimitIntervalSec=0\n"));
+    assert!(service_section.contains("\nRestartSec=5\n"));
 }
 
 #[test]
 fn the_unit_starts_a_node_once_the_clock_is_set() {
     let unit = config("systemd/ratelimitd.service");
-    let (of_unit, _) = unit.split_once("[Service]").unwrap();
-    assert!(of_unit.contains("\nAfter=time-sync.target\n"));
+    let (unit_section, _) = unit.split_once("[Service]").unwrap();
+    assert!(unit_section.contains("\nAfter=time-sync.target\n"));
 }
 
 #[test]
@@ -71,13 +72,13 @@ fn in_kubernetes_each_machine_is_a_zone_however_long_its_name() {
     for (machine, expected) in [("worker-1", "worker-1"), (long.as_str(), &long[..64])] {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("printf %s {zone}")]);
-        let told = shell.env("NODE_NAME", machine).output().unwrap().stdout;
-        assert_eq!(String::from_utf8(told).unwrap(), expected);
+        let printed = shell.env("NODE_NAME", machine).output().unwrap().stdout;
+        assert_eq!(String::from_utf8(printed).unwrap(), expected);
     }
 }
 
 #[test]
-fn in_kubernetes_nodes_are_found_and_believed_from_every_namespace() {
+fn kubernetes_addresses_and_certificates_work_from_every_namespace() {
     let manifest = config("kubernetes/ratelimit.yaml");
     assert!(manifest.contains(" --advertise \"$POD_NAME.ratelimit.$NAMESPACE:7400\" "));
     assert!(manifest.contains("fieldPath: metadata.namespace"));
@@ -86,7 +87,7 @@ fn in_kubernetes_nodes_are_found_and_believed_from_every_namespace() {
 }
 
 #[test]
-fn completions_and_man_pages_are_made() {
+fn completions_and_man_pages_are_generated() {
     for (program, path) in [("ratelimitctl", CTL), ("ratelimitd", DAEMON)] {
         let made = Command::new(path)
             .args(["completions", "bash"])

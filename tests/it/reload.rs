@@ -1,4 +1,4 @@
-//! Policies that change under a running node.
+//! Reloading policies on a running node, and invalid configuration files.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -6,14 +6,19 @@ use std::time::Duration;
 
 use distributed_rate_limiter::client::Client;
 
-use crate::support::{Home, Node, PATIENCE, field, now_ns};
+use crate::support::{HANG_TIMEOUT, Node, Sandbox, field, now_ns};
 
-async fn client(home: &Home, node: &Node) -> Client {
-    home.client(node).timeout(PATIENCE).connect().await.unwrap()
+async fn client(sandbox: &Sandbox, node: &Node) -> Client {
+    sandbox
+        .client(node)
+        .timeout(HANG_TIMEOUT)
+        .connect()
+        .await
+        .unwrap()
 }
 
-/// Limit, what is left of it, and whether the check passed.
-async fn ask(client: &Client, key: &str) -> (u64, u64, bool) {
+/// Checks a key and returns `(limit, remaining, allowed)`.
+async fn check_key(client: &Client, key: &str) -> (u64, u64, bool) {
     let decision = client.check("api", key).await.unwrap();
     (decision.limit, decision.remaining, decision.allowed)
 }
@@ -22,77 +27,85 @@ fn policy(limit: &str) -> String {
     format!("[policy.api]\nlimit = \"{limit}\"\n")
 }
 
-fn write(home: &Home, policies: &str) {
-    std::fs::write(home.policies(), policies).unwrap();
+fn write(sandbox: &Sandbox, policies: &str) {
+    std::fs::write(sandbox.policies(), policies).unwrap();
 }
 
-/// The first line that says `words` after `change`.
-fn said_after(node: &Node, words: &str, change: impl FnOnce()) -> String {
+/// Runs `change` and waits for the next log line that contains `words`.
+fn log_after(node: &Node, words: &str, change: impl FnOnce()) -> String {
     let before = node.log().len();
     change();
-    node.log().line_after(before, words).unwrap()
+    node.log().wait_for_after(before, words).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_changed_file_is_taken_in_and_the_counts_stay() {
-    let home = Home::new(&policy("5/hour"));
-    let mut node = home.start();
-    let client = client(&home, &node).await;
+async fn a_changed_file_is_applied_and_counts_are_kept() {
+    let sandbox = Sandbox::new(&policy("5/hour"));
+    let mut node = sandbox.start();
+    let client = client(&sandbox, &node).await;
     for left in [4, 3, 2] {
-        assert_eq!(ask(&client, "user-7").await, (5, left, true));
+        assert_eq!(check_key(&client, "user-7").await, (5, left, true));
     }
-    said_after(&node, "policies reloaded", || {
-        write(&home, &policy("10/hour"));
-    });
-    assert_eq!(ask(&client, "user-7").await, (10, 6, true), "four of ten");
-    said_after(&node, "policies reloaded", || {
-        write(&home, &policy("3/hour"));
-    });
-    assert_eq!(ask(&client, "user-7").await, (3, 0, false), "four of three");
-    // As editors do: a new file moved over the old one.
-    let beside = home.policies().with_extension("new");
-    std::fs::write(&beside, policy("6/hour")).unwrap();
-    said_after(&node, "policies reloaded", || {
-        std::fs::rename(&beside, home.policies()).unwrap();
+    log_after(&node, "policies reloaded", || {
+        write(&sandbox, &policy("10/hour"));
     });
     assert_eq!(
-        ask(&client, "user-7").await,
+        check_key(&client, "user-7").await,
+        (10, 6, true),
+        "four of ten"
+    );
+    log_after(&node, "policies reloaded", || {
+        write(&sandbox, &policy("3/hour"));
+    });
+    assert_eq!(
+        check_key(&client, "user-7").await,
+        (3, 0, false),
+        "four of three"
+    );
+    // Replace the file by renaming, as editors do.
+    let temporary = sandbox.policies().with_extension("new");
+    std::fs::write(&temporary, policy("6/hour")).unwrap();
+    log_after(&node, "policies reloaded", || {
+        std::fs::rename(&temporary, sandbox.policies()).unwrap();
+    });
+    assert_eq!(
+        check_key(&client, "user-7").await,
         (6, 1, true),
         "the denied one was not counted"
     );
     node.kill();
-    let node = home.start_at(node.address());
-    let client = self::client(&home, &node).await;
-    assert_eq!(ask(&client, "user-7").await, (6, 0, true));
-    assert_eq!(ask(&client, "user-7").await, (6, 0, false));
+    let node = sandbox.start_at(node.address());
+    let client = self::client(&sandbox, &node).await;
+    assert_eq!(check_key(&client, "user-7").await, (6, 0, true));
+    assert_eq!(check_key(&client, "user-7").await, (6, 0, false));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_hangup_reads_the_file_again_whether_it_changed_or_not() {
-    let home = Home::new(&policy("5/hour"));
-    let node = home.start();
-    let client = client(&home, &node).await;
-    said_after(&node, "policies reloaded", || node.signal("HUP"));
-    assert_eq!(ask(&client, "user-7").await, (5, 4, true));
-    said_after(&node, "policies reloaded", || {
+async fn sighup_reloads_the_file_even_if_it_is_unchanged() {
+    let sandbox = Sandbox::new(&policy("5/hour"));
+    let node = sandbox.start();
+    let client = client(&sandbox, &node).await;
+    log_after(&node, "policies reloaded", || node.signal("HUP"));
+    assert_eq!(check_key(&client, "user-7").await, (5, 4, true));
+    log_after(&node, "policies reloaded", || {
         write(
-            &home,
+            &sandbox,
             &format!("{}[policy.more]\nlimit = \"1/s\"\n", policy("7/hour")),
         );
         node.signal("HUP");
     });
-    assert_eq!(ask(&client, "user-7").await, (7, 5, true));
+    assert_eq!(check_key(&client, "user-7").await, (7, 5, true));
     assert!(client.check("more", "user-7").await.unwrap().allowed);
 }
 
 #[test]
-fn the_log_tells_which_policies_a_changed_file_has_dropped() {
+fn the_log_names_removed_policies() {
     let more = "[policy.login]\nlimit = \"1/s\"\n";
-    let home = Home::new(&(policy("5/hour") + more));
-    let node = home.start();
-    let before = node.log().line("policies in force").unwrap();
-    let after = said_after(&node, "policies in force", || {
-        write(&home, &policy("5/hour"));
+    let sandbox = Sandbox::new(&(policy("5/hour") + more));
+    let node = sandbox.start();
+    let before = node.log().wait_for("policies in force").unwrap();
+    let after = log_after(&node, "policies in force", || {
+        write(&sandbox, &policy("5/hour"));
     });
     assert_eq!(field(&after, "from"), "file", "{after}");
     assert_eq!(field(&after, "gone"), "login", "{after}");
@@ -100,141 +113,156 @@ fn the_log_tells_which_policies_a_changed_file_has_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_bad_file_keeps_the_old_policies_and_says_where_it_is_wrong() {
-    let home = Home::new(&policy("5/hour"));
-    let node = home.start();
-    let client = client(&home, &node).await;
-    assert_eq!(ask(&client, "user-7").await, (5, 4, true));
+async fn an_invalid_file_keeps_the_old_policies_and_logs_the_error_positions() {
+    let sandbox = Sandbox::new(&policy("5/hour"));
+    let node = sandbox.start();
+    let client = client(&sandbox, &node).await;
+    assert_eq!(check_key(&client, "user-7").await, (5, 4, true));
     let bad = "[policy.api]\nlimit = \"9/fortnight\"\n[policy.other]\nlimitt = \"1/s\"\n\
                [policy.api.override]\n\"me@home\" = \"9/fortnight\"\n";
-    let line = said_after(&node, "limits.toml:6:", || write(&home, bad));
+    let line = log_after(&node, "limits.toml:6:", || write(&sandbox, bad));
     assert!(line.contains("\"ERROR\""), "{line}");
-    for place in [
+    for expected in [
         "limits.toml:2:",
         "fortnight",
         "limits.toml:4:1",
         "limitt",
         "did you mean",
     ] {
-        assert!(line.contains(place), "`{place}` is not said: {line}");
+        assert!(
+            line.contains(expected),
+            "`{expected}` is missing from: {line}"
+        );
     }
-    let log = node.log().so_far();
-    assert_eq!(log.matches("limits.toml:6:").count(), 1, "told once: {log}");
+    let log = node.log().snapshot();
+    assert_eq!(
+        log.matches("limits.toml:6:").count(),
+        1,
+        "logged once: {log}"
+    );
     assert!(!log.contains("me@home"), "a key is logged: {log}");
     assert_eq!(
-        ask(&client, "user-7").await,
+        check_key(&client, "user-7").await,
         (5, 3, true),
-        "the old set is in force"
+        "the old policies are still active"
     );
-    let line = said_after(&node, "cannot read", || {
-        std::fs::remove_file(home.policies()).unwrap();
+    let line = log_after(&node, "cannot read", || {
+        std::fs::remove_file(sandbox.policies()).unwrap();
     });
     assert!(line.contains("limits.toml"), "{line}");
-    assert_eq!(ask(&client, "user-7").await, (5, 2, true));
-    said_after(&node, "policies reloaded", || {
-        write(&home, &policy("4/hour"));
+    assert_eq!(check_key(&client, "user-7").await, (5, 2, true));
+    log_after(&node, "policies reloaded", || {
+        write(&sandbox, &policy("4/hour"));
     });
-    assert_eq!(ask(&client, "user-7").await, (4, 0, true));
+    assert_eq!(check_key(&client, "user-7").await, (4, 0, true));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_bad_file_at_a_restart_leaves_the_stored_policies_in_force_and_is_told() {
-    let home = Home::new(&policy("5/hour"));
-    let mut node = home.start();
+async fn an_invalid_file_at_restart_is_reported_and_the_stored_policies_are_used() {
+    let sandbox = Sandbox::new(&policy("5/hour"));
+    let mut node = sandbox.start();
     assert_eq!(
-        ask(&client(&home, &node).await, "user-7").await,
+        check_key(&client(&sandbox, &node).await, "user-7").await,
         (5, 4, true)
     );
     node.stop();
-    write(&home, "[policy.api]\nlimit = \"9/fortnight\"\n");
-    let node = home.start();
-    let line = node.log().line("policy file cannot be used").unwrap();
-    for said in ["\"ERROR\"", "limits.toml:2:", "fortnight"] {
-        assert!(line.contains(said), "`{said}` is not said: {line}");
+    write(&sandbox, "[policy.api]\nlimit = \"9/fortnight\"\n");
+    let node = sandbox.start();
+    let line = node.log().wait_for("policy file cannot be used").unwrap();
+    for expected in ["\"ERROR\"", "limits.toml:2:", "fortnight"] {
+        assert!(
+            line.contains(expected),
+            "`{expected}` is missing from: {line}"
+        );
     }
-    let client = client(&home, &node).await;
-    assert_eq!(ask(&client, "user-7").await, (5, 3, true));
-    let told = || async { home.admin(&node).await.status().await.unwrap() };
-    let status = told().await;
+    let client = client(&sandbox, &node).await;
+    assert_eq!(check_key(&client, "user-7").await, (5, 3, true));
+    let fetch_status = || async { sandbox.admin(&node).await.status().await.unwrap() };
+    let status = fetch_status().await;
     assert!(
         status.policy_file_error.contains("fortnight") && !status.policy_file_differs,
         "{status:?}"
     );
-    said_after(&node, "policies reloaded", || {
-        write(&home, &policy("4/hour"));
+    log_after(&node, "policies reloaded", || {
+        write(&sandbox, &policy("4/hour"));
     });
-    assert_eq!(ask(&client, "user-7").await, (4, 1, true));
-    assert_eq!(told().await.policy_file_error, "");
-    said_after(&node, "limits.toml:1:", || write(&home, "limit"));
-    assert!(told().await.policy_file_error.contains("limits.toml:1:"));
+    assert_eq!(check_key(&client, "user-7").await, (4, 1, true));
+    assert_eq!(fetch_status().await.policy_file_error, "");
+    log_after(&node, "limits.toml:1:", || write(&sandbox, "limit"));
+    assert!(
+        fetch_status()
+            .await
+            .policy_file_error
+            .contains("limits.toml:1:")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_bad_file_at_the_start_is_an_error_with_its_place() {
-    let home = Home::new("[policy.api]\nlimit = \"9/fortnight\"\n");
-    let (code, said) = home.refused();
-    assert_eq!(code, Some(1), "{said}");
+async fn an_invalid_file_at_first_start_is_an_error_with_its_position() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"9/fortnight\"\n");
+    let (code, printed) = sandbox.start_failing();
+    assert_eq!(code, Some(1), "{printed}");
     assert!(
-        said.contains("limits.toml:2:") && said.contains("fortnight"),
-        "{said}"
+        printed.contains("limits.toml:2:") && printed.contains("fortnight"),
+        "{printed}"
     );
-    let last = said.lines().last().unwrap();
+    let last = printed.lines().last().unwrap();
     assert_eq!(field(last, "level"), "ERROR", "one line of the log");
-    assert!(!home.data().exists(), "nothing was made");
+    assert!(!sandbox.data().exists(), "no data directory is created");
 }
 
 #[test]
-fn a_start_that_fails_before_there_is_a_log_says_why_in_its_form() {
+fn errors_before_logging_starts_use_the_configured_log_format() {
     let anywhere = SocketAddr::from(([127, 0, 0, 1], 0));
-    let mistaken = Home::new("");
-    mistaken.set("[log]\nformat = \"json\"\nlevl = \"info\"\n");
-    let home = Home::new("");
-    let mut filtered = home.command(anywhere);
+    let invalid = Sandbox::new("");
+    invalid.write_settings("[log]\nformat = \"json\"\nlevl = \"info\"\n");
+    let sandbox = Sandbox::new("");
+    let mut filtered = sandbox.command(anywhere);
     filtered.env("RUST_LOG", "a=b=c");
     let mut without_file = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
     without_file.args(["serve", "--config", "missing.toml", "--log-format", "json"]);
     without_file.env_remove("RUST_LOG");
     for (command, reason) in [
-        (mistaken.command(anywhere), "`levl` is not a key"),
+        (invalid.command(anywhere), "`levl` is not a key"),
         (filtered, "RUST_LOG=`a=b=c` cannot be read"),
         (without_file, "cannot read missing.toml"),
     ] {
         let mut node = Node::spawn(command, anywhere);
         assert_eq!(node.wait(), Some(1));
-        let line = node.log().whole();
+        let line = node.log().wait_for_end();
         assert_eq!(field(&line, "level"), "ERROR", "one line of the log");
         assert!(field(&line, "message").contains(reason), "{line}");
     }
 }
 
 #[test]
-fn a_start_with_mistaken_settings_from_a_pipe_ends() {
-    let home = Home::new("");
-    let settings = home.policies().with_file_name("node.toml");
+fn invalid_settings_from_a_pipe_do_not_hang_the_start() {
+    let sandbox = Sandbox::new("");
+    let settings = sandbox.policies().with_file_name("node.toml");
     std::fs::remove_file(&settings).unwrap();
     let made = Command::new("mkfifo").arg(&settings).status().unwrap();
     assert!(made.success());
-    let mut node = home.spawn(SocketAddr::from(([127, 0, 0, 1], 0)));
-    home.set("[log]\nlevl = \"info\"\n");
+    let mut node = sandbox.spawn(SocketAddr::from(([127, 0, 0, 1], 0)));
+    sandbox.write_settings("[log]\nlevl = \"info\"\n");
     assert_eq!(node.wait(), Some(1));
-    let said = node.log().whole();
-    assert!(said.contains("`levl` is not a key"), "{said}");
+    let printed = node.log().wait_for_end();
+    assert!(printed.contains("`levl` is not a key"), "{printed}");
 }
 
 #[test]
-fn a_node_that_starts_without_any_policy_warns_of_it() {
-    let home = Home::new("");
-    let mut node = home.start();
-    let line = node.log().line("it has no policy").unwrap();
+fn a_node_without_policies_logs_a_warning() {
+    let sandbox = Sandbox::new("");
+    let mut node = sandbox.start();
+    let line = node.log().wait_for("it has no policy").unwrap();
     assert!(line.contains("\"WARN\""), "{line}");
     node.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn no_reload_makes_room_for_more_than_the_limits_allow() {
-    let home = Home::new(&policy("20/2s"));
-    let node = home.start();
-    let client = client(&home, &node).await;
+async fn reloads_never_cause_over_admission() {
+    let sandbox = Sandbox::new(&policy("20/2s"));
+    let node = sandbox.start();
+    let client = client(&sandbox, &node).await;
     let (mut granted, mut rounds, mut reloads) = (Vec::new(), 0, 0);
     let until_ns = now_ns() + 3_000_000_000;
     while now_ns() < until_ns || reloads < 10 {
@@ -248,21 +276,18 @@ async fn no_reload_makes_room_for_more_than_the_limits_allow() {
         }
         rounds += 1;
         if rounds % 50 == 0 {
-            // Always 20 in 2 s, alone or beside another limit.
+            // The limit stays 20 in 2 s, with or without a second limit.
             let limits = if rounds % 100 == 0 {
                 "limit = \"20/2s\""
             } else {
                 "limits = [\"20/2s\", \"1000/hour\"]"
             };
-            write(&home, &format!("[policy.api]\n{limits}\n"));
+            write(&sandbox, &format!("[policy.api]\n{limits}\n"));
             node.signal("HUP");
-            reloads = node.log().so_far().matches("policies in force").count();
+            reloads = node.log().snapshot().matches("policies in force").count();
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(
-        crate::support::windows_above(&granted, 2_000_000_000, 20),
-        []
-    );
+    assert_eq!(crate::support::violations(&granted, 2_000_000_000, 20), []);
     assert!(granted.len() >= 20, "{} granted", granted.len());
 }

@@ -3,45 +3,45 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::support::{Home, field};
+use crate::support::{Sandbox, field};
 
-/// The first line that is answered to a command.
-fn ask(line: &mut BufReader<TcpStream>, command: &str) -> String {
-    let said = format!("{command}\r\n");
-    line.get_mut().write_all(said.as_bytes()).unwrap();
-    let mut told = String::new();
-    line.read_line(&mut told).unwrap();
-    told.trim_end().to_owned()
+/// Sends an inline command and returns the first line of the reply.
+fn send(connection: &mut BufReader<TcpStream>, command: &str) -> String {
+    let request = format!("{command}\r\n");
+    connection.get_mut().write_all(request.as_bytes()).unwrap();
+    let mut response = String::new();
+    connection.read_line(&mut response).unwrap();
+    response.trim_end().to_owned()
 }
 
 #[test]
-fn a_hangup_reads_the_password_again_and_a_bad_file_keeps_the_old_one() {
-    let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
-    home.set(
+fn sighup_reloads_the_password_and_keeps_the_old_one_if_the_file_is_invalid() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
+    sandbox.write_settings(
         "[resp]\nlisten = \"127.0.0.1:0\"\npassword_file = \"secret\"\n[log]\nformat = \"json\"\n",
     );
-    let file = home.policies().with_file_name("secret");
+    let file = sandbox.policies().with_file_name("secret");
     std::fs::write(&file, "first\n").unwrap();
-    let mut node = home.start();
-    let line = node.log().line("serving the Redis protocol").unwrap();
+    let mut node = sandbox.start();
+    let line = node.log().wait_for("serving the Redis protocol").unwrap();
     let address: SocketAddr = field(&line, "address").parse().unwrap();
     let connect = || BufReader::new(TcpStream::connect(address).unwrap());
-    let is_let_in = |password: &str| ask(&mut connect(), &format!("AUTH {password}")) == "+OK";
-    let said_after_hangup = |words: &str| {
+    let accepts = |password: &str| send(&mut connect(), &format!("AUTH {password}")) == "+OK";
+    let log_after_sighup = |words: &str| {
         let before = node.log().len();
         node.signal("HUP");
-        node.log().line_after(before, words).unwrap()
+        node.log().wait_for_after(before, words).unwrap()
     };
     let mut earlier = connect();
-    assert_eq!(ask(&mut earlier, "AUTH first"), "+OK");
+    assert_eq!(send(&mut earlier, "AUTH first"), "+OK");
     std::fs::write(&file, "second\n").unwrap();
-    said_after_hangup("reloaded the [resp] password");
-    assert!(!is_let_in("first") && is_let_in("second"));
-    assert_eq!(ask(&mut earlier, "PING"), "+PONG", "it stays logged in");
+    log_after_sighup("reloaded the [resp] password");
+    assert!(!accepts("first") && accepts("second"));
+    assert_eq!(send(&mut earlier, "PING"), "+PONG", "it stays logged in");
 
     std::fs::write(&file, "").unwrap();
-    let line = said_after_hangup("cannot reload the [resp] password");
+    let line = log_after_sighup("cannot reload the [resp] password");
     assert!(line.contains("must have 1 to 512 bytes"), "{line}");
-    assert!(!is_let_in("first") && is_let_in("second"));
+    assert!(!accepts("first") && accepts("second"));
     node.stop();
 }

@@ -1,4 +1,4 @@
-//! A node that is told to stop: what it answered is kept, and it is soon gone.
+//! Shutdown keeps every acknowledged grant and finishes promptly.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpStream};
@@ -8,10 +8,11 @@ use std::time::Duration;
 use distributed_rate_limiter::policy::Limit;
 
 use crate::support::{
-    Home, Load, Mix, Node, PATIENCE, eventually, field, free_address, run_by, windows_above,
+    HANG_TIMEOUT, Load, Node, Sandbox, Workload, eventually, field, free_address, violations,
+    wrap_command,
 };
 
-/// Policies that fill up soon, and whose windows are longer than a restart takes.
+/// Limits that are reached quickly, with windows that outlast a restart.
 const POLICIES: &str = "\
 [policy.process]
 limit = \"300/20s\"
@@ -21,7 +22,7 @@ limit = \"300/20s\"
 durability = \"fsync\"
 ";
 
-/// One client hangs: it may not hold the stop up.
+/// A drain timeout so long that a shutdown which waits for it fails the test.
 const LONG_DRAIN: &str = "\
 [server]
 drain_timeout = \"1hour\"
@@ -30,52 +31,52 @@ format = \"json\"
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_allowed_before_a_stop_under_load_counts_after_it() {
-    let home = Home::new(POLICIES);
-    let mut node = home.start();
-    let client = home
+async fn grants_survive_shutdowns_under_load() {
+    let sandbox = Sandbox::new(POLICIES);
+    let mut node = sandbox.start();
+    let client = sandbox
         .client(&node)
         .timeout(Duration::from_secs(2))
         .connect()
         .await
         .unwrap();
     let policies = &["process", "fsync"];
-    let mix = Mix {
+    let workload = Workload {
         policies,
         keys: 4,
         hot: 0,
         tasks: 16,
         pause: Duration::from_millis(1),
     };
-    let load = Load::start(&client, &mix, 7);
+    let load = Load::start(&client, &workload, 7);
     let limit: Limit = "300/20s".parse().unwrap();
     for stops in 1..=3 {
-        let before = load.answers();
-        eventually("the node answers", || load.answers() > before + 150);
+        let before = load.decisions();
+        eventually("the node answers", || load.decisions() > before + 150);
         node.stop();
-        let log = node.log().whole();
+        let log = node.log().wait_for_end();
         assert!(log.contains("stopped; all counts are synced"), "{log}");
         assert!(
             !log.contains("cut off") && !log.contains("\"ERROR\""),
             "stop {stops}: {log}"
         );
-        node = home.start_at(node.address());
-        let line = node.log().line("counts recovered").unwrap();
+        node = sandbox.start_at(node.address());
+        let line = node.log().wait_for("counts recovered").unwrap();
         assert!(line.contains("\"unclean\":false"), "{line}");
     }
-    let before = load.answers();
-    eventually("every key is used up", || load.answers() > before + 2500);
-    let seen = load.stop().await;
+    let before = load.decisions();
+    eventually("every key is used up", || load.decisions() > before + 2500);
+    let history = load.stop().await;
     println!(
         "{} granted, {} denied, {} failed",
-        seen.grants().count(),
-        seen.denied,
-        seen.failed
+        history.grants().count(),
+        history.denied,
+        history.failed
     );
-    assert_eq!(seen.granted.len(), 8);
-    for (state, granted) in &seen.granted {
+    assert_eq!(history.granted.len(), 8);
+    for (state, granted) in &history.granted {
         assert_eq!(
-            windows_above(granted, limit.window_ms() * 1_000_000, limit.permits()),
+            violations(granted, limit.window_ms() * 1_000_000, limit.permits()),
             []
         );
         let permits: u64 = granted.iter().map(|granted| granted.cost).sum();
@@ -84,20 +85,20 @@ async fn what_was_allowed_before_a_stop_under_load_counts_after_it() {
             "{state:?} was granted {permits}: too little happened"
         );
     }
-    assert!(seen.denied > 500, "{} denied", seen.denied);
+    assert!(history.denied > 500, "{} denied", history.denied);
 }
 
 #[test]
-fn a_client_that_hangs_does_not_hold_a_stop_up() {
-    let home = Home::new(POLICIES);
-    home.set(LONG_DRAIN);
-    let mut node = home.start();
-    // On a runtime of its own that nothing drives once it is connected.
+fn a_hung_client_does_not_delay_shutdown() {
+    let sandbox = Sandbox::new(POLICIES);
+    sandbox.write_settings(LONG_DRAIN);
+    let mut node = sandbox.start();
+    // The client hangs because nothing drives this runtime after the check.
     let frozen = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
-    let connect = home.client(&node).timeout(PATIENCE).connect();
+    let connect = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
     let client = frozen.block_on(connect).unwrap();
     let _decision = frozen
         .block_on(async { client.check("process", "user-7").await })
@@ -106,110 +107,113 @@ fn a_client_that_hangs_does_not_hold_a_stop_up() {
 }
 
 #[test]
-fn a_reload_that_is_asked_for_while_the_node_starts_is_done_once_it_serves() {
-    let home = Home::new(POLICIES);
-    home.start().stop();
-    let mut node = home.spawn(([127, 0, 0, 1], 0).into());
-    // Where it has recovered its counts, it has long taken the signals over.
-    assert!(node.log().line("counts recovered").is_some());
+fn sighup_during_start_up_reloads_once_the_node_serves() {
+    let sandbox = Sandbox::new(POLICIES);
+    sandbox.start().stop();
+    let mut node = sandbox.spawn(([127, 0, 0, 1], 0).into());
+    // Signal handlers are installed before recovery.
+    assert!(node.log().wait_for("counts recovered").is_some());
     node.signal("HUP");
     node.wait_serving();
-    assert!(node.log().line("policies reloaded").is_some());
+    assert!(node.log().wait_for("policies reloaded").is_some());
     node.stop();
 }
 
-/// A node with these further options that waits for another one to join, and its home.
-fn waits_to_join(options: &[&str]) -> (Home, Node) {
-    let home = Home::new(POLICIES);
-    // Makes the certificates.
-    home.start().stop();
-    std::fs::remove_dir_all(home.data()).unwrap();
+/// Starts a node that waits for an unreachable seed.
+fn waits_to_join(options: &[&str]) -> (Sandbox, Node) {
+    let sandbox = Sandbox::new(POLICIES);
+    // This creates the certificates.
+    sandbox.start().stop();
+    std::fs::remove_dir_all(sandbox.data()).unwrap();
     let listen = free_address(Ipv4Addr::LOCALHOST.into());
-    let creates = home.command(listen);
+    let creates = sandbox.command(listen);
     let mut joins = Command::new(creates.get_program());
-    joins.args(creates.get_args().filter(|it| *it != "--create"));
+    joins.args(creates.get_args().filter(|item| *item != "--create"));
     joins.args(["--join", "127.0.0.1:9"]).env_remove("RUST_LOG");
     joins.args(options);
     let node = Node::spawn(joins, listen);
-    let line = node.log().line("waiting for one of these nodes").unwrap();
+    let line = node
+        .log()
+        .wait_for("waiting for one of these nodes")
+        .unwrap();
     assert_eq!(field(&line, "seeds"), "127.0.0.1:9");
-    (home, node)
+    (sandbox, node)
 }
 
 #[test]
-fn a_node_that_waits_for_others_to_join_says_for_whom_and_can_be_stopped() {
-    let (_home, mut node) = waits_to_join(&[]);
+fn a_joining_node_logs_its_seeds_and_can_be_stopped() {
+    let (_sandbox, mut node) = waits_to_join(&[]);
     node.stop();
-    assert!(node.log().line("startup interrupted").is_some());
+    assert!(node.log().wait_for("startup interrupted").is_some());
 }
 
 #[test]
-fn a_node_that_waits_for_others_to_join_lets_no_redis_client_in() {
+fn a_joining_node_accepts_no_redis_connections() {
     let resp = free_address(Ipv4Addr::LOCALHOST.into());
-    let (_home, mut node) = waits_to_join(&["--resp", &resp.to_string()]);
+    let (_sandbox, mut node) = waits_to_join(&["--resp", &resp.to_string()]);
     let refused = TcpStream::connect(resp).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
     node.stop();
 }
 
 #[test]
-fn nodes_to_try_out_can_be_stopped_while_they_start() {
+fn a_dev_cluster_can_be_stopped_during_start_up() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
     command.args(["dev", "--nodes", "9", "--listen", "127.0.0.1:0"]);
     command.env_remove("RUST_LOG");
     let mut node = Node::spawn(command, ([127, 0, 0, 1], 0).into());
-    // The second one does; seven are to come.
-    let joins = node.log().line("waiting for one of these nodes");
+    // The second node logs this, so seven have yet to start.
+    let joins = node.log().wait_for("waiting for one of these nodes");
     assert!(joins.is_some());
     node.stop();
-    assert!(node.log().line("startup interrupted").is_some());
+    assert!(node.log().wait_for("startup interrupted").is_some());
 }
 
 #[test]
-fn nodes_to_try_out_end_with_their_terminal_unless_they_are_to_ignore_it() {
+fn a_dev_cluster_exits_on_sighup_unless_the_signal_is_ignored() {
     let mut dev = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
     dev.args(["dev", "--nodes", "2", "--listen", "127.0.0.1:0"]);
     let hung_up = |option: &str| {
         let mut env = Command::new("env");
         env.arg(option);
-        let node = Node::spawn(run_by(env, &dev), ([127, 0, 0, 1], 0).into());
-        // The second one does: by then the signals are taken over.
-        let joins = node.log().line("waiting for one of these nodes");
+        let node = Node::spawn(wrap_command(env, &dev), ([127, 0, 0, 1], 0).into());
+        // The second node logs this, so the signal handlers are installed.
+        let joins = node.log().wait_for("waiting for one of these nodes");
         assert!(joins.is_some());
         node.signal("HUP");
         node
     };
     // As `nohup` does.
     let mut kept = hung_up("--ignore-signal=HUP");
-    assert!(kept.log().line("is unchanged").is_some());
+    assert!(kept.log().wait_for("is unchanged").is_some());
     kept.stop();
     let mut ended = hung_up("--default-signal=HUP");
-    assert_eq!(ended.wait(), Some(0), "{}", ended.log().so_far());
+    assert_eq!(ended.wait(), Some(0), "{}", ended.log().snapshot());
 }
 
 #[test]
 fn a_second_signal_stops_at_once() {
-    let home = Home::new(POLICIES);
-    home.set(LONG_DRAIN);
-    let mut node = home.start();
+    let sandbox = Sandbox::new(POLICIES);
+    sandbox.write_settings(LONG_DRAIN);
+    let mut node = sandbox.start();
     let frozen = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
-    let connect = home.client(&node).timeout(PATIENCE).connect();
+    let connect = sandbox.client(&node).timeout(HANG_TIMEOUT).connect();
     let _client = frozen.block_on(connect).unwrap();
     node.signal("TERM");
     assert!(
         node.log()
-            .line("stopping: finishing requests in flight")
+            .wait_for("stopping: finishing requests in flight")
             .is_some()
     );
     node.signal("TERM");
     assert_eq!(node.wait(), Some(1));
     assert!(
-        node.log().whole().contains("exiting immediately"),
+        node.log().wait_for_end().contains("exiting immediately"),
         "{}",
-        node.log().whole()
+        node.log().wait_for_end()
     );
-    home.start_at(node.address()).stop();
+    sandbox.start_at(node.address()).stop();
 }

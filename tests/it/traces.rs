@@ -1,4 +1,4 @@
-//! A real node tells a collector of OpenTelemetry of the requests that are sampled.
+//! A node exports sampled requests to an OpenTelemetry collector.
 
 use std::convert::Infallible;
 use std::io::{Read as _, Write as _};
@@ -15,10 +15,9 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-use crate::support::{Home, Node, field};
+use crate::support::{Node, Sandbox, field};
 
-/// What a node sends, by the numbers of `trace_service.proto` and `trace.proto`; of each message only
-/// what is looked at.
+/// The fields of `trace_service.proto` and `trace.proto` that this test inspects.
 #[derive(Clone, PartialEq, Message)]
 struct Export {
     #[prost(message, repeated, tag = "1")]
@@ -80,8 +79,8 @@ struct Value {
 }
 
 /// The value of an attribute.
-fn told<'a>(attributes: &'a [Attribute], key: &str) -> Option<&'a Value> {
-    let attribute = attributes.iter().find(|it| it.key == key)?;
+fn attribute_value<'a>(attributes: &'a [Attribute], key: &str) -> Option<&'a Value> {
+    let attribute = attributes.iter().find(|item| item.key == key)?;
     attribute.value.as_ref()
 }
 
@@ -92,7 +91,7 @@ fn text(text: &str) -> Value {
     }
 }
 
-/// Hands on all that it is sent.
+/// A collector that forwards every export to a channel.
 #[derive(Clone)]
 struct Collector(mpsc::Sender<Export>);
 
@@ -119,7 +118,7 @@ impl Service<http::Request<Body>> for Collector {
 }
 
 impl UnaryService<Export> for Collector {
-    /// An answer without fields.
+    /// Always empty, which is also a valid `ExportTraceServiceResponse`.
     type Response = Export;
     type Future = BoxFuture<Response<Export>, Status>;
 
@@ -136,25 +135,25 @@ fn get(at: SocketAddr, path: &str, header: &str) {
     let mut stream = TcpStream::connect(at).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n{header}\r\n");
     stream.write_all(request.as_bytes()).unwrap();
-    let mut told = String::new();
-    stream.read_to_string(&mut told).unwrap();
-    assert!(told.starts_with("HTTP/1.1 200 "), "{told}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_collector_is_told_of_sampled_requests_and_of_no_key() {
+async fn only_sampled_requests_are_exported_and_without_their_keys() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sent, mut exports) = mpsc::channel(16);
     let router = Routes::new(Collector(sent)).into_axum_router();
     let serving = tokio::spawn(async move { axum::serve(listener, router).await });
 
-    let home = Home::new("[policy.api]\nlimit = \"5/hour\"\n");
-    home.set(&format!("[log]\nformat = \"json\"\notlp = \"{url}\"\n"));
-    let mut command = home.command(SocketAddr::from(([127, 0, 0, 1], 0)));
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
+    sandbox.write_settings(&format!("[log]\nformat = \"json\"\notlp = \"{url}\"\n"));
+    let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--http", "127.0.0.1:0"]);
     let mut node = Node::start(command);
-    let line = node.log().line("serving HTTP").unwrap();
+    let line = node.log().wait_for("serving HTTP").unwrap();
     let http = field(&line, "address").parse().unwrap();
     let parent = |flags| {
         format!("traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}\r\n")
@@ -162,12 +161,12 @@ async fn a_collector_is_told_of_sampled_requests_and_of_no_key() {
     get(http, "/v1/check/api?key=somebody", &parent("01"));
     get(http, "/v1/check/api?key=somebody", &parent("00"));
     get(http, "/v1/check/api?key=somebody", "");
-    // It sends what waits before it ends.
+    // Shutdown flushes the pending spans.
     node.stop();
 
     let Export { resource_spans } = exports.recv().await.unwrap();
     let resource = resource_spans[0].resource.as_ref().unwrap();
-    let service = told(&resource.attributes, "service.name");
+    let service = attribute_value(&resource.attributes, "service.name");
     assert_eq!(service, Some(&text("ratelimitd")));
     let spans = &resource_spans[0].scope_spans[0].spans;
     let [span] = spans.as_slice() else {
@@ -187,9 +186,13 @@ async fn a_collector_is_told_of_sampled_requests_and_of_no_key() {
         ("http.route", text("/v1/check")),
         ("http.response.status_code", status),
     ] {
-        assert_eq!(told(&span.attributes, key), Some(&value), "{key}");
+        assert_eq!(
+            attribute_value(&span.attributes, key),
+            Some(&value),
+            "{key}"
+        );
     }
     assert!(!format!("{resource_spans:?}").contains("somebody"));
     serving.abort();
-    assert!(exports.try_recv().is_err(), "and no other");
+    assert!(exports.try_recv().is_err(), "there is only one export");
 }

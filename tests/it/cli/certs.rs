@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::ctl::{ctl, text};
 
 #[test]
-fn certs_are_made_once_and_replaced_only_when_told() {
+fn certificates_are_overwritten_only_with_force() {
     let dir = TempDir::new().unwrap();
     let dir = dir.path().join("certs");
     let certs = |arguments: &[&str]| {
@@ -46,22 +46,22 @@ fn certs_are_made_once_and_replaced_only_when_told() {
 }
 
 #[test]
-fn who_names_a_data_directory_is_told_where_its_certificates_are() {
-    let home = TempDir::new().unwrap();
-    let data = home.path().join("data");
+fn passing_a_data_directory_as_certs_suggests_its_subdirectory() {
+    let sandbox = TempDir::new().unwrap();
+    let data = sandbox.path().join("data");
     let certs = data.join("certs").to_str().unwrap().to_owned();
     let made = ctl(&["certs", "init", "--dir", &certs]);
     assert!(made.status.success(), "{}", text(&made.stderr));
-    let asked = ctl(&["status", "--certs", data.to_str().unwrap()]);
-    let remarks = text(&asked.stderr);
-    assert_eq!(asked.status.code(), Some(2), "{remarks}");
-    assert!(remarks.contains(&certs), "{remarks}");
+    let output = ctl(&["status", "--certs", data.to_str().unwrap()]);
+    let stderr = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains(&certs), "{stderr}");
 }
 
 #[test]
-fn every_node_has_a_directory_of_its_own_and_one_authority() {
-    let home = TempDir::new().unwrap();
-    let at = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
+fn nodes_get_separate_directories_and_share_one_ca() {
+    let sandbox = TempDir::new().unwrap();
+    let at = |name: &str| sandbox.path().join(name).to_str().unwrap().to_owned();
     let certs = |arguments: &[&str]| {
         let made = ctl(&[&["certs"], arguments].concat());
         assert!(made.status.success(), "{}", text(&made.stderr));
@@ -71,10 +71,10 @@ fn every_node_has_a_directory_of_its_own_and_one_authority() {
     for node in ["node-1", "node-2"] {
         let made = certs(&["node", node, "--ca", &at("ca"), "--dir", &at(node)]);
         assert_eq!(text(&made.stdout).lines().count(), 3);
-        Credentials::load(&home.path().join(node), Role::Node).unwrap();
+        Credentials::load(&sandbox.path().join(node), Role::Node).unwrap();
         assert!(!fs::exists(at(&format!("{node}/ca.key"))).unwrap());
     }
-    // The authority's certificate may be there, but not another authority's.
+    // The directory may already contain this CA's certificate, but not another CA's.
     certs(&["admin", "a", "--ca", &at("ca"), "--dir", &at("node-1")]);
     certs(&["init", "--dir", &at("other")]);
     let other = ctl(&[

@@ -1,4 +1,4 @@
-//! The commands about a cluster, as far as they need none.
+//! Validation of cluster commands and options, which needs no running cluster.
 
 use std::process::Command;
 
@@ -7,12 +7,12 @@ use tempfile::TempDir;
 use super::ctl::{ctl, text};
 
 #[test]
-fn what_cannot_be_meant_is_refused_before_any_node_is_asked() {
+fn invalid_arguments_are_rejected_before_connecting() {
     let dir = TempDir::new().unwrap();
     let bad = dir.path().join("limits.toml");
     std::fs::write(&bad, "[policy.a]\nlimt = \"1/s\"\n").unwrap();
     let bad = bad.to_str().unwrap();
-    for (arguments, said) in [
+    for (arguments, expected) in [
         (&["top"][..], "there is none"),
         (&["ring", "--slots", "--diff"], "cannot be used with"),
         (&["ring", "--watch", "0"], "1..=3600"),
@@ -29,17 +29,17 @@ fn what_cannot_be_meant_is_refused_before_any_node_is_asked() {
         (&["policy", "apply", bad], "2:1: error: `limt` is not a key"),
     ] {
         let output = ctl(arguments);
-        let remarks = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {remarks}");
-        assert!(remarks.contains(said), "{arguments:?}: {remarks}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
         assert!(output.stdout.is_empty(), "{arguments:?}");
     }
 }
 
 #[test]
-fn a_node_that_cannot_join_as_it_is_told_does_not_start() {
+fn invalid_cluster_options_prevent_the_start() {
     let dir = TempDir::new().unwrap();
-    for (arguments, said) in [
+    for (arguments, expected) in [
         (
             &["--create", "--join", "127.0.0.1:7401"][..],
             "the first node is started with --create, all others with --join",
@@ -59,9 +59,9 @@ fn a_node_that_cannot_join_as_it_is_told_does_not_start() {
             .args(arguments)
             .output()
             .unwrap();
-        let remarks = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{arguments:?}: {remarks}");
-        assert!(remarks.contains(said), "{arguments:?}: {remarks}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
     }
     assert!(!dir.path().join("data").exists());
 }

@@ -6,17 +6,17 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::ctl::{command, ctl, json_of, text};
-use crate::support::Home;
+use crate::support::Sandbox;
 
 #[test]
-fn a_file_is_valid_or_every_mistake_is_told_in_its_place() {
+fn every_error_is_reported_with_its_line() {
     let dir = TempDir::new().unwrap();
-    // The one that a node.toml means if it names none.
+    // The default policy file of a `node.toml`.
     let policies = dir.path().join("limits.toml");
     fs::write(policies, "[policy.api]\nlimit = \"10/min\"\n").unwrap();
     let file = dir.path().join("f.toml");
     let file = file.to_str().unwrap();
-    for (written, exit, kind, places) in [
+    for (written, exit, kind, expected_lines) in [
         (
             "[policy.api]\nlimit = \"10/min\"\n",
             0,
@@ -44,7 +44,7 @@ fn a_file_is_valid_or_every_mistake_is_told_in_its_place() {
             .filter(|found| found["severity"] == "error");
         let mut lines: Vec<_> = errors.map(|found| found["line"].clone()).collect();
         lines.dedup();
-        assert_eq!(json!(lines), places, "{shown}");
+        assert_eq!(json!(lines), expected_lines, "{shown}");
         let page = ctl(&["config", "validate", file]);
         let verdict = if exit == 0 {
             ": valid as "
@@ -68,13 +68,13 @@ fn a_file_without_any_policy_is_valid_with_a_warning() {
     let file = dir.path().join("limits.toml");
     fs::write(&file, "").unwrap();
     let valid = ctl(&["config", "validate", file.to_str().unwrap()]);
-    let said = text(&valid.stdout);
-    assert_eq!(valid.status.code(), Some(0), "{said}");
-    assert!(said.contains("warning: it has no policy"), "{said}");
+    let printed = text(&valid.stdout);
+    assert_eq!(valid.status.code(), Some(0), "{printed}");
+    assert!(printed.contains("warning: it has no policy"), "{printed}");
 }
 
 #[test]
-fn a_node_toml_is_valid_only_if_the_files_that_it_names_are_there_or_elsewhere() {
+fn files_named_in_node_toml_must_exist_unless_no_files_is_given() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("node.toml");
     let written = "\
@@ -91,38 +91,42 @@ password_file = \"no-password\"
     fs::write(&file, written).unwrap();
     let file = file.to_str().unwrap();
     let refused = ctl(&["config", "validate", file]);
-    let said = text(&refused.stdout);
-    assert_eq!(refused.status.code(), Some(1), "{said}");
+    let printed = text(&refused.stdout);
+    assert_eq!(refused.status.code(), Some(1), "{printed}");
     for name in ["no-limits", "no-certs", "no-token", "no-tls", "no-password"] {
         let path = dir.path().join(name).display().to_string();
-        assert!(said.contains(&path), "{name} in {said}");
+        assert!(printed.contains(&path), "{name} in {printed}");
     }
     let elsewhere = ctl(&["config", "validate", file, "--no-files"]);
     assert_eq!(elsewhere.status.code(), Some(0));
 }
 
 #[test]
-fn what_is_wrong_with_the_policies_is_told_where_a_node_starts_without_them() {
-    let home = Home::new("[policy.api]\nlimit = \"10/min\"\n");
-    home.start().stop();
-    home.set("certs = \"certs\"\n");
-    let file = home.policies().with_file_name("node.toml");
-    let said = || {
+fn unusable_policies_are_a_warning_if_the_node_has_stored_ones() {
+    let sandbox = Sandbox::new("[policy.api]\nlimit = \"10/min\"\n");
+    sandbox.start().stop();
+    sandbox.write_settings("certs = \"certs\"\n");
+    let file = sandbox.policies().with_file_name("node.toml");
+    let printed = || {
         let output = ctl(&["config", "validate", file.to_str().unwrap()]);
-        let said = text(&output.stdout).to_owned();
-        assert_eq!(output.status.code(), Some(0), "{said}");
-        said
+        let printed = text(&output.stdout).to_owned();
+        assert_eq!(output.status.code(), Some(0), "{printed}");
+        printed
     };
-    assert!(!said().contains("warning"), "{}", said());
+    assert!(!printed().contains("warning"), "{}", printed());
     let stored = "warning: the node would start with the policies that it has stored: ";
-    fs::write(home.policies(), "[policy.api]\nlimit = \"9/fortnight\"\n").unwrap();
-    let broken = said();
+    fs::write(
+        sandbox.policies(),
+        "[policy.api]\nlimit = \"9/fortnight\"\n",
+    )
+    .unwrap();
+    let broken = printed();
     assert!(
         broken.contains(stored) && broken.contains("fortnight"),
         "{broken}"
     );
-    fs::remove_file(home.policies()).unwrap();
-    let missing = said();
+    fs::remove_file(sandbox.policies()).unwrap();
+    let missing = printed();
     assert!(
         missing.contains(stored) && missing.contains("cannot read"),
         "{missing}"
@@ -130,7 +134,7 @@ fn what_is_wrong_with_the_policies_is_told_where_a_node_starts_without_them() {
 }
 
 #[test]
-fn a_file_with_mistakes_is_refused_though_nobody_reads_what_they_are() {
+fn an_invalid_file_fails_even_if_stdout_is_closed() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("f.toml");
     fs::write(&file, "[policy.api\n").unwrap();

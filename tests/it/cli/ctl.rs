@@ -1,4 +1,4 @@
-//! Runs the program.
+//! Runs `ratelimitctl`.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 
 /// Runs `ratelimitctl` with `stdin` as its input and none of the caller's environment.
-pub(super) fn ctl_with(arguments: &[&str], stdin: &[u8]) -> Output {
+pub(crate) fn ctl_with(arguments: &[&str], stdin: &[u8]) -> Output {
     let mut child = command(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -15,18 +15,18 @@ pub(super) fn ctl_with(arguments: &[&str], stdin: &[u8]) -> Output {
         .unwrap();
     let mut input = child.stdin.take().unwrap();
     let bytes = stdin.to_vec();
-    // A program that ends early closes its end: that is its good right.
+    // The program may exit without reading its input.
     let writer = std::thread::spawn(move || input.write_all(&bytes).ok());
     let output = child.wait_with_output().unwrap();
     writer.join().unwrap();
     output
 }
 
-pub(super) fn ctl(arguments: &[&str]) -> Output {
+pub(crate) fn ctl(arguments: &[&str]) -> Output {
     ctl_with(arguments, b"")
 }
 
-pub(super) fn command(arguments: &[&str]) -> Command {
+pub(crate) fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitctl"));
     command
         .args(arguments)
@@ -35,11 +35,11 @@ pub(super) fn command(arguments: &[&str]) -> Command {
     command
 }
 
-pub(super) fn text(bytes: &[u8]) -> &str {
+pub(crate) fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap()
 }
 
-pub(super) fn json_of(output: &Output) -> Value {
+pub(crate) fn json_of(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
         let (out, err) = (text(&output.stdout), text(&output.stderr));
         unreachable!("no JSON on stdout: {out}\nstderr: {err}")

@@ -1,4 +1,4 @@
-//! `import`: what it prints is a `limits.toml`, and what is lost is told on stderr.
+//! `import` prints a `limits.toml`, and reports on stderr what it could not convert.
 
 use std::fs;
 
@@ -26,11 +26,11 @@ const LIMITADOR: &str = "\
 ";
 
 #[test]
-fn what_is_imported_is_valid_and_what_is_lost_is_told() {
+fn the_output_is_valid_and_unconverted_settings_are_reported() {
     let dir = TempDir::new().unwrap();
     let (yaml, limits) = (dir.path().join("f.yaml"), dir.path().join("limits.toml"));
     let (yaml, limits) = (yaml.to_str().unwrap(), limits.to_str().unwrap());
-    for (from, written, told) in [
+    for (from, written, notes) in [
         (
             "envoy",
             ENVOY,
@@ -50,9 +50,9 @@ fn what_is_imported_is_valid_and_what_is_lost_is_told() {
         let imported = ctl(&["import", from, yaml]);
         assert!(imported.status.success(), "{}", text(&imported.stderr));
         let lines: Vec<&str> = text(&imported.stderr).lines().collect();
-        assert_eq!(lines.len(), told.len(), "{lines:#?}");
-        for (line, told) in lines.iter().zip(told) {
-            assert!(line.contains(told), "{line}");
+        assert_eq!(lines.len(), notes.len(), "{lines:#?}");
+        for (line, notes) in lines.iter().zip(notes) {
+            assert!(line.contains(notes), "{line}");
         }
         fs::write(limits, &imported.stdout).unwrap();
         let valid = ctl(&["config", "validate", limits]);
@@ -64,7 +64,7 @@ fn what_is_imported_is_valid_and_what_is_lost_is_told() {
         );
         let json = json_of(&ctl(&["import", from, yaml, "-o", "json"]));
         assert_eq!(json["limits"], shown);
-        assert_eq!(json["notes"].as_array().unwrap().len(), told.len());
+        assert_eq!(json["notes"].as_array().unwrap().len(), notes.len());
     }
     fs::write(yaml, "a: [").unwrap();
     let broken = ctl(&["import", "envoy", yaml]);
@@ -81,7 +81,7 @@ fn what_is_imported_is_valid_and_what_is_lost_is_told() {
 }
 
 #[test]
-fn several_files_become_one_and_what_is_lost_is_told_with_its_file() {
+fn several_files_are_merged_and_notes_name_their_file() {
     let dir = TempDir::new().unwrap();
     let domains = ["edge", "inner"];
     let files = domains.map(|domain| {
@@ -90,17 +90,17 @@ fn several_files_become_one_and_what_is_lost_is_told_with_its_file() {
         file.to_str().unwrap().to_owned()
     });
     let imported = ctl(&["import", "envoy", &files[0], &files[1]]);
-    let (limits, told) = (text(&imported.stdout), text(&imported.stderr));
+    let (limits, notes) = (text(&imported.stdout), text(&imported.stderr));
     for domain in domains {
         let rules = format!("domain = \"{domain}\"");
         assert!(limits.contains(&rules), "{limits}");
         let note = format!("{domain}.yaml:4: `detailed_metric` is not carried over");
-        assert!(told.contains(&note), "{told}");
+        assert!(notes.contains(&note), "{notes}");
     }
 }
 
 #[test]
-fn a_file_of_another_kind_is_refused_with_the_command_that_reads_it() {
+fn a_file_of_the_other_format_is_rejected_with_a_hint() {
     let dir = TempDir::new().unwrap();
     let yaml = dir.path().join("f.yaml");
     let yaml = yaml.to_str().unwrap();
@@ -112,11 +112,11 @@ fn a_file_of_another_kind_is_refused_with_the_command_that_reads_it() {
     ] {
         fs::write(yaml, written).unwrap();
         let refused = ctl(&["import", from, yaml]);
-        let said = text(&refused.stderr);
-        assert_eq!(refused.status.code(), Some(2), "{said}");
+        let printed = text(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(2), "{printed}");
         assert_eq!(text(&refused.stdout), "");
-        assert!(said.contains("error: nothing in "), "{said}");
-        assert_eq!(said.contains("hint: "), hint.is_some(), "{said}");
-        assert!(said.contains(hint.unwrap_or_default()), "{said}");
+        assert!(printed.contains("error: nothing in "), "{printed}");
+        assert_eq!(printed.contains("hint: "), hint.is_some(), "{printed}");
+        assert!(printed.contains(hint.unwrap_or_default()), "{printed}");
     }
 }

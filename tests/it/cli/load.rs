@@ -10,10 +10,10 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::ctl::{json_of, text};
-use super::online::Served;
+use super::online::InProcessNode;
 use crate::support::{Cut, Relay, eventually, now_ns};
 
-/// The lines of a history.
+/// Parses a history file.
 fn history(path: &Path) -> Vec<Value> {
     let text = fs::read_to_string(path).unwrap();
     text.lines()
@@ -28,8 +28,8 @@ fn send_signal(signal: &str, child: &Child) {
 }
 
 #[test]
-fn a_load_and_its_history_tell_the_same_and_no_key_passes_its_limit() {
-    let served = Served::start(&[("few", &["5/hour"])]);
+fn the_report_matches_the_history_and_no_key_exceeds_its_limit() {
+    let server = InProcessNode::start(&[("few", &["5/hour"])]);
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("history.jsonl");
     for shape in [
@@ -49,7 +49,7 @@ fn a_load_and_its_history_tell_the_same_and_no_key_passes_its_limit() {
             "json",
         ];
         let file = ["--history", path.to_str().unwrap()];
-        let output = served.ctl(&[&common[..], shape, &file].concat());
+        let output = server.ctl(&[&common[..], shape, &file].concat());
         assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
         let report = json_of(&output);
         let lines = history(&path);
@@ -70,7 +70,7 @@ fn a_load_and_its_history_tell_the_same_and_no_key_passes_its_limit() {
             }
         }
         assert_eq!(report["allowed"], granted.values().sum::<u64>());
-        // Each key is used up by the first load; what comes later finds nothing.
+        // The first run exhausts every key, so later runs get no grants.
         let expected = if shape.contains(&"--threads") { 15 } else { 0 };
         assert_eq!(report["allowed"], expected, "{granted:?}");
         assert!(granted.values().all(|permits| *permits == 5), "{granted:?}");
@@ -78,13 +78,13 @@ fn a_load_and_its_history_tell_the_same_and_no_key_passes_its_limit() {
 }
 
 #[test]
-fn a_signal_ends_a_load_in_order() {
-    let served = Served::start(&[("few", &["5/hour"])]);
+fn a_signal_ends_a_load_cleanly() {
+    let server = InProcessNode::start(&[("few", &["5/hour"])]);
     let dir = TempDir::new().unwrap();
     for signal in ["INT", "TERM"] {
         let path = dir.path().join(signal);
         let file = path.to_str().unwrap();
-        let child = served
+        let child = server
             .command(&[
                 "load",
                 "--policy",
@@ -112,27 +112,32 @@ fn a_signal_ends_a_load_in_order() {
 }
 
 #[test]
-fn an_outage_shows_in_the_latency_and_in_what_was_not_sent() {
-    let served = Served::start(&[("few", &["5/hour"])]);
-    let relay = Relay::bind(Ipv4Addr::LOCALHOST.into(), served.address());
+fn an_outage_shows_in_the_latency_and_the_unsent_count() {
+    let server = InProcessNode::start(&[("few", &["5/hour"])]);
+    let relay = Relay::bind(Ipv4Addr::LOCALHOST.into(), server.address());
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("history.jsonl");
-    // All calls in flight together fill a chunk of the history, so that it is written at once.
+    // The calls in flight fill a whole chunk of the history, so it is written immediately.
     let shape = "--threads 1 --concurrency 8 --batch 64 --rate 20000 --route seeds";
     let times = "--duration 1h --deadline 500ms --policy few -o json --history";
     let words = ["load"].into_iter().chain(shape.split(' '));
     let words = words.chain(times.split(' ')).chain(path.to_str());
-    let child = served
+    let child = server
         .command(&words.collect::<Vec<_>>())
         .env("RATELIMIT_ENDPOINT", relay.address().to_string())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let is_told = |what: &str| fs::read_to_string(&path).is_ok_and(|text| text.contains(what));
-    eventually("checks are answered", || is_told("\"source\":\"owner\""));
+    let history_contains =
+        |what: &str| fs::read_to_string(&path).is_ok_and(|text| text.contains(what));
+    eventually("checks are answered", || {
+        history_contains("\"source\":\"owner\"")
+    });
     relay.cut(&[Cut::All]);
-    eventually("checks time out", || is_told("\"error\":\"timeout\""));
+    eventually("checks time out", || {
+        history_contains("\"error\":\"timeout\"")
+    });
     send_signal("INT", &child);
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
@@ -143,30 +148,33 @@ fn an_outage_shows_in_the_latency_and_in_what_was_not_sent() {
 }
 
 #[test]
-fn a_load_leaves_no_connection_open_whether_it_could_begin_or_not() {
+fn a_load_closes_its_connections_even_if_it_fails_to_start() {
     for max_connections in [20_000, 200] {
-        let served = Served::start_with(&[("few", &["5/hour"])], |options| {
+        let server = InProcessNode::start_with(&[("few", &["5/hour"])], |options| {
             options.max_connections = max_connections;
         });
         let shape = "--threads 1 --connections 300 --concurrency 300 --duration 100ms";
         let words = ["load", "--policy", "few"].into_iter();
         let words: Vec<_> = words.chain(shape.split(' ')).collect();
-        let output = served.ctl(&words);
+        let output = server.ctl(&words);
         let could_begin = max_connections > 300;
         assert_eq!(output.status.success(), could_begin, "{output:?}");
         let ended_ns = now_ns();
-        eventually("only that of `status` is open", || {
-            served.json(&["status"])["connections"] == 1
+        eventually("only the connection of `status` is open", || {
+            server.json(&["status"])["connections"] == 1
         });
-        // One that has fallen silent is closed after 30 s.
-        assert!(now_ns() - ended_ns < 20_000_000_000, "no goodbye was said");
+        // An abandoned connection would time out after 30 s.
+        assert!(
+            now_ns() - ended_ns < 20_000_000_000,
+            "the connections were not closed"
+        );
     }
 }
 
 #[test]
 fn a_history_that_cannot_be_written_ends_the_load() {
-    let served = Served::start(&[("few", &["5/hour"])]);
-    let output = served.ctl(&[
+    let server = InProcessNode::start(&[("few", &["5/hour"])]);
+    let output = server.ctl(&[
         "load",
         "--policy",
         "few",

@@ -1,14 +1,13 @@
-//! `ratelimitctl` as scripts see it: what stands on stdout, what on stderr, and the exit code.
+//! `ratelimitctl` as scripts see it: stdout, stderr and the exit code.
 
-mod ctl;
+pub(crate) mod ctl;
 
 mod certs;
 mod cluster;
 mod config;
 mod import;
 mod load;
-mod online;
+pub(crate) mod online;
 mod policy;
-mod redis;
 mod replay;
 mod wal;

@@ -1,4 +1,4 @@
-//! The commands that ask a node, against one in this process.
+//! Commands that contact a node, tested against an in-process one.
 
 use std::net::UdpSocket;
 use std::process::Output;
@@ -14,18 +14,18 @@ use tempfile::TempDir;
 use super::ctl::{command, ctl, json_of, text};
 use crate::support::eventually;
 
-/// A node that counts in memory, and certificates made by the program itself.
-pub(super) struct Served {
+/// An in-memory node, with certificates created by `ratelimitctl certs`.
+pub(crate) struct InProcessNode {
     node: Node,
     certs: TempDir,
 }
 
-impl Served {
-    pub(super) fn start(policies: &[(&str, &[&str])]) -> Self {
+impl InProcessNode {
+    pub(crate) fn start(policies: &[(&str, &[&str])]) -> Self {
         Self::start_with(policies, |_| {})
     }
 
-    pub(super) fn start_with(
+    pub(crate) fn start_with(
         policies: &[(&str, &[&str])],
         change: impl FnOnce(&mut NodeOptions),
     ) -> Self {
@@ -56,23 +56,23 @@ impl Served {
         Self { node, certs }
     }
 
-    /// Where it listens.
-    pub(super) fn address(&self) -> std::net::SocketAddr {
+    /// The QUIC address.
+    pub(crate) fn address(&self) -> std::net::SocketAddr {
         self.node.address()
     }
 
-    /// Where it speaks the Redis protocol.
-    pub(super) fn resp_address(&self) -> std::net::SocketAddr {
+    /// The address of the Redis listener.
+    pub(crate) fn resp_address(&self) -> std::net::SocketAddr {
         self.node.resp_address().unwrap()
     }
 
-    /// Stops the node in order.
-    pub(super) fn stop(self) {
+    /// Shuts the node down cleanly.
+    pub(crate) fn stop(self) {
         self.node.stop(Duration::from_secs(30)).unwrap();
     }
 
-    /// The command, told by its environment where the node is.
-    pub(super) fn command(&self, arguments: &[&str]) -> std::process::Command {
+    /// Returns a `ratelimitctl` command whose environment points at this node.
+    pub(crate) fn command(&self, arguments: &[&str]) -> std::process::Command {
         let mut command = command(arguments);
         command
             .env("RATELIMIT_ENDPOINT", self.node.address().to_string())
@@ -80,12 +80,12 @@ impl Served {
         command
     }
 
-    pub(super) fn ctl(&self, arguments: &[&str]) -> Output {
+    pub(crate) fn ctl(&self, arguments: &[&str]) -> Output {
         self.command(arguments).output().unwrap()
     }
 
     /// Runs a command that must succeed, and reads its JSON.
-    pub(super) fn json(&self, arguments: &[&str]) -> Value {
+    pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let output = self.ctl(&[arguments, &["-o", "json"]].concat());
         assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
         json_of(&output)
@@ -93,10 +93,10 @@ impl Served {
 }
 
 #[test]
-fn a_check_is_shown_in_full_and_its_exit_code_is_the_answer() {
-    let served = Served::start(&[("few", &["2/hour"])]);
+fn check_prints_the_decision_and_exits_accordingly() {
+    let server = InProcessNode::start(&[("few", &["2/hour"])]);
     let check = |arguments: &[&str]| {
-        let output = served.ctl(&[&["check", "few", "user-7", "-o", "json"], arguments].concat());
+        let output = server.ctl(&[&["check", "few", "user-7", "-o", "json"], arguments].concat());
         (output.status.code(), json_of(&output))
     };
     for (arguments, exit, remaining) in [
@@ -124,40 +124,40 @@ fn a_check_is_shown_in_full_and_its_exit_code_is_the_answer() {
 }
 
 #[test]
-fn a_check_that_passes_only_in_shadow_mode_says_so() {
-    let served = Served::start(&[]);
+fn check_reports_a_shadow_denial() {
+    let server = InProcessNode::start(&[]);
     let mut trial = Policy::new("1/hour".parse::<Limit>().unwrap());
     trial.shadow = true;
     let mut set = PolicySet::default();
     set.policies.insert("trial".to_owned(), trial);
-    assert!(served.node.set_policies(&set).unwrap());
+    assert!(server.node.set_policies(&set).unwrap());
     for shadow_denied in [false, true] {
-        let shown = served.json(&["check", "trial", "user-7"]);
+        let shown = server.json(&["check", "trial", "user-7"]);
         assert_eq!(shown["allowed"], true, "{shown}");
         assert_eq!(shown["shadow_denied"], shadow_denied, "{shown}");
     }
 }
 
 #[test]
-fn a_check_may_bring_its_own_limits() {
-    let served = Served::start(&[]);
+fn check_accepts_inline_limits() {
+    let server = InProcessNode::start(&[]);
     let arguments = [
         "check", "login", "user-7", "--limit", "1/hour", "--limit", "5/day",
     ];
-    assert_eq!(served.ctl(&arguments).status.code(), Some(0));
-    assert_eq!(served.ctl(&arguments).status.code(), Some(1));
-    let policies = served.json(&["policies"]);
+    assert_eq!(server.ctl(&arguments).status.code(), Some(0));
+    assert_eq!(server.ctl(&arguments).status.code(), Some(1));
+    let policies = server.json(&["policies"]);
     assert_eq!(policies["policies"][0]["name"], "login");
     assert_eq!(policies["policies"][0]["inline"], true);
 }
 
 #[test]
-fn what_is_counted_can_be_inspected_and_reset() {
-    let served = Served::start(&[("api", &["10/min", "1000/hour"])]);
+fn counts_can_be_inspected_and_reset() {
+    let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"])]);
     for _ in 0..3 {
-        served.json(&["check", "api", "user-7", "--cost", "2"]);
+        server.json(&["check", "api", "user-7", "--cost", "2"]);
     }
-    let inspected = served.json(&["inspect", "api", "user-7"]);
+    let inspected = server.json(&["inspect", "api", "user-7"]);
     let limits = inspected["limits"].as_array().unwrap();
     let of = |name: &str| {
         limits
@@ -167,34 +167,34 @@ fn what_is_counted_can_be_inspected_and_reset() {
     };
     assert_eq!(of("limit"), ["10/min", "1000/hour"]);
     assert_eq!(of("used"), [6, 6]);
-    let page = served.ctl(&["inspect", "api", "user-7"]);
+    let page = server.ctl(&["inspect", "api", "user-7"]);
     let page = text(&page.stdout);
     assert!(
         page.contains("10/min: 6 of 10 used") && page.contains('█'),
         "{page}"
     );
-    served.json(&["reset", "api", "user-7"]);
+    server.json(&["reset", "api", "user-7"]);
     assert_eq!(
-        served.json(&["inspect", "api", "user-7"])["limits"][0]["used"],
+        server.json(&["inspect", "api", "user-7"])["limits"][0]["used"],
         0
     );
 }
 
 #[test]
-fn policies_and_status_tell_what_the_node_has() {
-    let served = Served::start(&[("api", &["10/min", "1000/hour"]), ("few", &["1/s"])]);
+fn policies_and_status_describe_the_node() {
+    let server = InProcessNode::start(&[("api", &["10/min", "1000/hour"]), ("few", &["1/s"])]);
     assert_eq!(
-        served.ctl(&["check", "few", "user-7"]).status.code(),
+        server.ctl(&["check", "few", "user-7"]).status.code(),
         Some(0)
     );
-    let policies = served.json(&["policies"]);
+    let policies = server.json(&["policies"]);
     let expected = json!({
         "name": "api", "limits": ["10/min", "1000/hour"], "on_failure": "deny",
         "durability": "process", "shadow": false, "overrides": 0, "inline": false,
     });
     assert_eq!(policies["policies"][0], expected);
     assert_eq!(policies["policies"].as_array().unwrap().len(), 2);
-    let status = served.json(&["status"]);
+    let status = server.json(&["status"]);
     for (name, expected) in [
         ("checks", json!(1)),
         ("grants", json!(1)),
@@ -204,15 +204,15 @@ fn policies_and_status_tell_what_the_node_has() {
     ] {
         assert_eq!(status[name], expected, "{name} in {status}");
     }
-    for page in [served.ctl(&["policies"]), served.ctl(&["status"])] {
+    for page in [server.ctl(&["policies"]), server.ctl(&["status"])] {
         assert!(page.status.success() && !page.stdout.contains(&b'\x1b'));
     }
 }
 
 #[test]
-fn what_the_node_refuses_ends_with_4() {
-    let served = Served::start(&[("few", &["2/hour"])]);
-    for (arguments, said) in [
+fn a_rejected_request_exits_with_4() {
+    let server = InProcessNode::start(&[("few", &["2/hour"])]);
+    for (arguments, expected) in [
         (&["check", "fewer", "user-7"][..], "`fewer`"),
         (&["check", "few", "user-7", "--cost", "3"], "never pass"),
         (&["inspect", "fewer", "user-7"], "`fewer`"),
@@ -220,21 +220,21 @@ fn what_the_node_refuses_ends_with_4() {
         (&["load", "--policy", "fewer"], "`fewer`"),
         (&["load", "--policy", "few", "--cost", "3"], "never pass"),
     ] {
-        let output = served.ctl(arguments);
-        let remarks = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(4), "{arguments:?}: {remarks}");
+        let output = server.ctl(arguments);
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(4), "{arguments:?}: {stderr}");
         assert!(
-            remarks.contains(said) && output.stdout.is_empty(),
-            "{arguments:?}: {remarks}"
+            stderr.contains(expected) && output.stdout.is_empty(),
+            "{arguments:?}: {stderr}"
         );
     }
 }
 
 #[test]
-fn a_node_that_does_not_answer_ends_with_3() {
-    let served = Served::start(&[]);
+fn an_unreachable_node_exits_with_3() {
+    let server = InProcessNode::start(&[]);
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let output = served
+    let output = server
         .command(&["check", "api", "user-7"])
         .env(
             "RATELIMIT_ENDPOINT",
@@ -246,7 +246,7 @@ fn a_node_that_does_not_answer_ends_with_3() {
 }
 
 #[test]
-fn certificates_that_are_missing_end_with_2_and_a_hint() {
+fn missing_certificates_exit_with_2_and_a_hint() {
     for arguments in [
         &["check", "api", "user-7"][..],
         &["status"],
@@ -263,10 +263,10 @@ fn certificates_that_are_missing_end_with_2_and_a_hint() {
 }
 
 #[test]
-fn replicas_are_wanted_and_given_up_and_what_that_means_is_said() {
-    let served = Served::start(&[("api", &["10/min"])]);
-    let said = |arguments: &[&str]| {
-        let output = served.ctl(arguments);
+fn changing_the_replica_count_explains_its_effect() {
+    let server = InProcessNode::start(&[("api", &["10/min"])]);
+    let run = |arguments: &[&str]| {
+        let output = server.ctl(arguments);
         let all = text(&output.stdout).to_owned() + text(&output.stderr);
         (output.status.code(), all)
     };
@@ -299,25 +299,25 @@ fn replicas_are_wanted_and_given_up_and_what_that_means_is_said() {
             "each slot is now to be on 1 node;".to_owned(),
         ),
     ] {
-        // The node has accepted a change before it has carried it out.
-        let mut told = said(arguments);
+        // The node acknowledges a change before it has applied it.
+        let mut result = run(arguments);
         eventually(&format!("{arguments:?} says {expected:?}"), || {
-            if !told.1.contains(&expected) {
-                told = said(arguments);
+            if !result.1.contains(&expected) {
+                result = run(arguments);
             }
-            told.1.contains(&expected)
+            result.1.contains(&expected)
         });
-        assert_eq!(told.0, Some(exit), "{arguments:?}: {}", told.1);
+        assert_eq!(result.0, Some(exit), "{arguments:?}: {}", result.1);
     }
 }
 
 #[test]
-fn a_slot_is_shown_with_all_that_its_node_knows() {
-    let served = Served::start(&[("api", &["10/min"])]);
-    served.json(&["check", "api", "user-7"]);
-    let owner = served.json(&["owner", "user-7"]);
+fn slot_shows_the_consensus_state() {
+    let server = InProcessNode::start(&[("api", &["10/min"])]);
+    server.json(&["check", "api", "user-7"]);
+    let owner = server.json(&["owner", "user-7"]);
     assert_eq!(owner["replicas"][0]["in_sync"], true);
-    let shown = served.json(&["slot", "--key", "user-7"]);
+    let shown = server.json(&["slot", "--key", "user-7"]);
     assert_eq!(shown["slot"], owner["slot"]);
     let node = &shown["nodes"][0];
     assert_eq!(node["part"], "owner");
@@ -329,7 +329,7 @@ fn a_slot_is_shown_with_all_that_its_node_knows() {
     assert_eq!(node["promised"], node["chosen"]["epoch"]);
     let number = owner["slot"].to_string();
     assert_eq!(
-        served.json(&["slot", &number])["nodes"][0]["complete"],
+        server.json(&["slot", &number])["nodes"][0]["complete"],
         true
     );
 }

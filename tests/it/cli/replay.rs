@@ -1,4 +1,4 @@
-//! `replay`, and what all commands have in common.
+//! `replay`, and behaviour that all commands share.
 
 use std::fs;
 use std::io::Write;
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::ctl::{command, ctl, ctl_with, json_of, text};
 
-/// Two keys out of order of time, one line that is no request.
+/// Two keys, timestamps out of order, and one malformed line.
 const LOG: &str = "\
 a - - [17/May/2015:10:00:02 +0000] \"GET /x?1 HTTP/1.1\" 200 1
 a - - [17/May/2015:12:00:01 +0200] \"GET /x?2 HTTP/1.1\" 200 1
@@ -30,8 +30,8 @@ fn replay_sums_up_as_json() {
         "top": [{"key": "a", "requests": 3, "allowed": 2, "denied": 1}],
     });
     assert_eq!(json_of(&output), expected);
-    let remarks = text(&output.stderr);
-    assert!(remarks.contains("line 4: no time"), "{remarks}");
+    let stderr = text(&output.stderr);
+    assert!(stderr.contains("line 4: no time"), "{stderr}");
 }
 
 #[test]
@@ -73,8 +73,8 @@ fn replay_limits_addresses_as_a_node_does() {
 }
 
 #[test]
-fn wrong_usage_ends_with_2_and_says_why_on_stderr() {
-    for (arguments, said) in [
+fn invalid_usage_exits_with_2_and_explains_on_stderr() {
+    for (arguments, expected) in [
         (&["replay", "-", "--limit", "1/fortnight"][..], "fortnight"),
         (
             &["replay", "-", "--limit", "1/s", "--by", "color"],
@@ -93,15 +93,15 @@ fn wrong_usage_ends_with_2_and_says_why_on_stderr() {
         (&[], "Usage"),
     ] {
         let output = ctl(arguments);
-        let remarks = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {remarks}");
-        assert!(remarks.contains(said), "{arguments:?}: {remarks}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
         assert!(output.stdout.is_empty(), "{arguments:?}");
     }
 }
 
 #[test]
-fn a_reader_that_goes_away_ends_it_quietly() {
+fn a_closed_stdout_ends_the_command_quietly() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let output = command(&["replay", "-", "--limit", "1/s"])

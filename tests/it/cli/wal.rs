@@ -9,7 +9,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::ctl::{command, ctl, json_of, text};
-use super::online::Served;
+use super::online::InProcessNode;
 
 fn wal(action: &str, dir: &Path) -> (Option<i32>, Value) {
     let output = ctl(&["wal", action, dir.to_str().unwrap(), "-o", "json"]);
@@ -18,22 +18,22 @@ fn wal(action: &str, dir: &Path) -> (Option<i32>, Value) {
 }
 
 #[test]
-fn a_directory_is_in_order_until_one_byte_of_it_is_not() {
-    let home = TempDir::new().unwrap();
-    let dir = home.path().join("data");
-    let served = Served::start_with(&[("api", &["10/min"])], |options| {
+fn verify_detects_a_single_flipped_bit() {
+    let sandbox = TempDir::new().unwrap();
+    let dir = sandbox.path().join("data");
+    let server = InProcessNode::start_with(&[("api", &["10/min"])], |options| {
         options.data_dir = Some(dir.clone());
         options.create = true;
     });
     for key in ["a", "b", "c"] {
-        assert!(served.ctl(&["check", "api", key]).status.success());
+        assert!(server.ctl(&["check", "api", key]).status.success());
     }
     let (code, shown) = wal("verify", &dir);
     assert_eq!(
         (code, &shown["whole"], &shown["closed"]),
         (Some(0), &true.into(), &false.into())
     );
-    served.stop();
+    server.stop();
     let (code, shown) = wal("verify", &dir);
     assert_eq!(
         (code, &shown["whole"], &shown["closed"]),
@@ -62,7 +62,7 @@ fn largest_file(dir: &Path) -> PathBuf {
         .unwrap()
 }
 
-/// Flips a bit in the middle of it.
+/// Flips a bit in the middle of the largest file.
 fn damage_one_byte(dir: &Path) {
     let file = largest_file(dir);
     let mut bytes = fs::read(&file).unwrap();
@@ -72,40 +72,40 @@ fn damage_one_byte(dir: &Path) {
 }
 
 #[test]
-fn a_file_that_may_not_be_read_does_not_count_as_damaged() {
-    let home = TempDir::new().unwrap();
-    let dir = home.path().join("data");
-    let served = Served::start_with(&[("api", &["10/min"])], |options| {
+fn an_unreadable_file_is_not_reported_as_corrupt() {
+    let sandbox = TempDir::new().unwrap();
+    let dir = sandbox.path().join("data");
+    let server = InProcessNode::start_with(&[("api", &["10/min"])], |options| {
         options.data_dir = Some(dir.clone());
         options.create = true;
     });
-    served.stop();
-    for path in [home.path(), &dir, &dir.join("db")] {
+    server.stop();
+    for path in [sandbox.path(), &dir, &dir.join("db")] {
         fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
     }
     let file = largest_file(&dir);
     fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
     let mut verify = command(&["wal", "verify", dir.to_str().unwrap()]);
     if fs::read(&file).is_ok() {
-        // Root may read everything, nobody may not.
+        // Root can read any file, so run as `nobody`.
         verify.uid(65534);
     }
     let Ok(output) = verify.output() else {
-        println!("NOT TESTED, another user cannot run the program where it is");
+        println!("SKIPPED: the binary is not accessible to other users");
         return;
     };
-    let remarks = text(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{remarks}");
-    assert!(remarks.contains("Permission denied"), "{remarks}");
+    let stderr = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("Permission denied"), "{stderr}");
 }
 
 #[test]
-fn what_is_no_data_directory_is_told() {
+fn a_path_that_is_not_a_data_directory_is_reported() {
     let dir = TempDir::new().unwrap();
     for path in [dir.path(), &dir.path().join("missing")] {
         let output = ctl(&["wal", "verify", path.to_str().unwrap()]);
-        let remarks = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{remarks}");
-        assert!(remarks.contains(path.to_str().unwrap()), "{remarks}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(stderr.contains(path.to_str().unwrap()), "{stderr}");
     }
 }

@@ -1,5 +1,5 @@
-//! Clusters of five: how soon everybody knows what has happened. The promises are printed beside what
-//! was measured; how long a busy machine takes is not judged.
+//! A five-node cluster converges after membership changes. The time taken is printed next to its
+//! target, but not asserted.
 
 use std::time::Duration;
 
@@ -7,17 +7,20 @@ use distributed_rate_limiter::client::{Admin, Client, NodeCommand, RingStatus};
 use distributed_rate_limiter::{Decision, Source};
 use tokio::time::sleep;
 
-use super::membership_changes::{drained, tell_seals};
-use super::{answered, judge, load, no_errors, nothing_forgotten, policies, random};
-use crate::support::{Cluster, PATIENCE, is_settled, now_ns};
+use super::membership_changes::{drained, print_freezes};
+use super::{
+    assert_grants_counted, assert_no_errors, load, policies, random, verify_limits,
+    wait_for_decisions,
+};
+use crate::support::{Cluster, HANG_TIMEOUT, is_balanced, now_ns};
 
-/// All nodes and clients agree on owners so soon after the last hand-off.
-const AGREED: Duration = Duration::from_secs(2);
+/// Target time from the last hand-off until all nodes and clients agree on the owners.
+const AGREEMENT_TARGET: Duration = Duration::from_secs(2);
 
-/// A node that was killed is known to be so by all so soon.
-const KNOWN_DOWN: Duration = Duration::from_secs(10);
+/// Target time until all nodes have detected a crash.
+const DETECTION_TARGET: Duration = Duration::from_secs(10);
 
-/// Keys that a client is tried with: all nodes own some of their slots.
+/// Enough keys that every node owns some.
 const KEYS: u32 = 96;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,67 +29,75 @@ async fn five_nodes_and_their_clients_agree_after_every_planned_change() {
     let mut cluster = Cluster::start(4, &policies()).await;
     let client = cluster.client().denial_cache(0).connect().await.unwrap();
     let load = load(&client, &mut random);
-    answered(&load, 1_000).await;
+    wait_for_decisions(&load, 1_000).await;
     let fifth = cluster.add();
-    agreed("a fifth node joined", &cluster, &client).await;
-    answered(&load, 1_000).await;
+    wait_for_agreement("a fifth node joined", &cluster, &client).await;
+    wait_for_decisions(&load, 1_000).await;
     let admin = cluster.admin(1).await;
     admin.node_command(NodeCommand::Drain).await.unwrap();
     drained(&cluster, 1).await;
-    answered(&load, 1_000).await;
+    wait_for_decisions(&load, 1_000).await;
     admin.node_command(NodeCommand::Resume).await.unwrap();
-    agreed("a node drained and came back", &cluster, &client).await;
-    for place in 0..=fifth {
-        answered(&load, 500).await;
-        cluster.node_mut(place).stop();
-        cluster.restart(place);
-        let what = format!("node {place} stopped and started again");
-        agreed(&what, &cluster, &client).await;
+    wait_for_agreement("a node drained and came back", &cluster, &client).await;
+    for index in 0..=fifth {
+        wait_for_decisions(&load, 500).await;
+        cluster.node_mut(index).stop();
+        cluster.restart(index);
+        let what = format!("node {index} stopped and started again");
+        wait_for_agreement(&what, &cluster, &client).await;
     }
-    tell_seals(&cluster).await;
-    let seen = judge(load).await;
-    no_errors(&seen);
-    nothing_forgotten(&client, &seen).await;
+    print_freezes(&cluster).await;
+    let history = verify_limits(load).await;
+    assert_no_errors(&history);
+    assert_grants_counted(&client, &history).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_nodes_know_that_one_was_killed_and_that_it_is_back() {
     let mut cluster = Cluster::start(5, &policies()).await;
     let lost = cluster.admin(2).await.ring().await.unwrap().node;
-    cluster.lose(2);
+    cluster.kill(2);
     let since = now_ns();
     let admins = cluster.admins().await;
     let all = |views: &[RingStatus]| views.iter().all(|view| state_of(view, lost) == "down");
     until("all know that the node is down", &admins, all).await;
-    told("a killed node was known to all", since, KNOWN_DOWN);
+    report_duration("all nodes detected the crash", since, DETECTION_TARGET);
     cluster.restart(2);
     let since = now_ns();
-    cluster.settled().await;
-    told("a node that is back was known to all", since, KNOWN_DOWN);
+    cluster.wait_balanced().await;
+    report_duration("all nodes detected the restart", since, DETECTION_TARGET);
 }
 
-/// Waits until all nodes name the same owners, as the ring says, and the client asks them directly;
-/// prints how long that took from the last hand-off on.
-async fn agreed(what: &str, cluster: &Cluster, client: &Client) {
+/// Waits until all nodes agree on the owners and the client routes directly to them, and prints how
+/// long that took after the last hand-off.
+async fn wait_for_agreement(what: &str, cluster: &Cluster, client: &Client) {
     let admins = cluster.admins().await;
     let mut last_move = now_ns();
-    let settled = |views: &[RingStatus]| {
+    let is_done = |views: &[RingStatus]| {
         if views.iter().any(|view| !view.hand_offs.is_empty()) {
             last_move = now_ns();
         }
-        is_settled(views)
+        is_balanced(views)
     };
-    until(what, &admins, settled).await;
-    told(&format!("{what}: all nodes agreed"), last_move, AGREED);
-    let given_up = now_ns() + u64::try_from(PATIENCE.as_nanos()).unwrap();
-    while !asks_owners(client).await {
-        assert!(now_ns() < given_up, "{what}: the client never agreed");
+    until(what, &admins, is_done).await;
+    report_duration(
+        &format!("{what}: all nodes agreed"),
+        last_move,
+        AGREEMENT_TARGET,
+    );
+    let deadline = now_ns() + u64::try_from(HANG_TIMEOUT.as_nanos()).unwrap();
+    while !routes_to_owners(client).await {
+        assert!(now_ns() < deadline, "{what}: the client never agreed");
     }
-    told(&format!("{what}: the client agreed"), last_move, AGREED);
+    report_duration(
+        &format!("{what}: the client agreed"),
+        last_move,
+        AGREEMENT_TARGET,
+    );
 }
 
-/// Whether every key is asked of its owner.
-async fn asks_owners(client: &Client) -> bool {
+/// Whether every check goes directly to its owner.
+async fn routes_to_owners(client: &Client) -> bool {
     let mut direct = true;
     for n in 0..KEYS {
         let key = format!("try-{n}");
@@ -96,9 +107,9 @@ async fn asks_owners(client: &Client) -> bool {
     direct
 }
 
-/// Looks at all nodes until `holds`.
+/// Polls all nodes until `holds` returns true.
 async fn until(what: &str, admins: &[Admin], mut holds: impl FnMut(&[RingStatus]) -> bool) {
-    let given_up = now_ns() + u64::try_from(PATIENCE.as_nanos()).unwrap();
+    let deadline = now_ns() + u64::try_from(HANG_TIMEOUT.as_nanos()).unwrap();
     loop {
         let mut views = Vec::new();
         for admin in admins {
@@ -107,18 +118,18 @@ async fn until(what: &str, admins: &[Admin], mut holds: impl FnMut(&[RingStatus]
         if holds(&views) {
             return;
         }
-        assert!(now_ns() < given_up, "never: {what}\n{views:#?}");
+        assert!(now_ns() < deadline, "never: {what}\n{views:#?}");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 fn state_of(view: &RingStatus, node: u128) -> &str {
-    let node = view.nodes.iter().find(|it| it.node == node);
+    let node = view.nodes.iter().find(|item| item.node == node);
     node.map_or("unknown", |node| node.state.as_str())
 }
 
-fn told(what: &str, since_ns: u64, promised: Duration) {
+fn report_duration(what: &str, since_ns: u64, target: Duration) {
     let took = Duration::from_nanos(now_ns() - since_ns);
-    let word = if took <= promised { "kept" } else { "LATE" };
-    println!("{what} after {took:.1?}; promised {promised:?}: {word}");
+    let verdict = if took <= target { "met" } else { "MISSED" };
+    println!("{what} after {took:.1?}; target {target:?}: {verdict}");
 }

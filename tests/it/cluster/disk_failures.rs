@@ -1,4 +1,4 @@
-//! Clusters whose slots are on three nodes each, and one of whose disks hangs.
+//! A hanging disk in a cluster with three replicas.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,81 +6,81 @@ use std::time::Duration;
 use distributed_rate_limiter::client::Client;
 use tokio::time::{sleep, timeout};
 
-use super::{answered, judge, load, nothing_forgotten, policies, random};
-use crate::support::asking::get;
-use crate::support::{Cluster, PATIENCE, Power, now_ns};
+use super::{assert_grants_counted, load, policies, random, verify_limits, wait_for_decisions};
+use crate::support::http::get;
+use crate::support::{Cluster, HANG_TIMEOUT, Machine, now_ns};
 
-/// A node takes no slots back before its disk has been well for so long.
-const WELL_AFTER: Duration = Duration::from_secs(10);
+/// A node takes slots back only after its disk has been healthy for this long.
+const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 
-/// A sync that takes 10 s is late, and one begins every second.
-const LATE_BY_THEN: Duration = Duration::from_secs(15);
+/// Long enough for a stuck sync to be detected: one starts every second and is late after 10 s.
+const DETECTION_TIME: Duration = Duration::from_secs(15);
 
-/// A cluster with these policies, all in sync, and the machine of its second node.
-async fn with_a_machine(policies: &str) -> (Cluster, Power) {
+/// Starts an in-sync cluster whose node 1 runs on a simulated machine.
+async fn with_a_machine(policies: &str) -> (Cluster, Machine) {
     let settings = "[http]\nlisten = \"127.0.0.1:0\"\n";
     let mut cluster = Cluster::start_with(3, 3, policies, settings).await;
-    cluster.in_sync().await;
-    let machine = Power::new();
-    cluster.lose(1);
+    cluster.wait_in_sync().await;
+    let machine = Machine::new();
+    cluster.kill(1);
     cluster.restart_on(1, &machine);
-    cluster.settled().await;
-    cluster.in_sync().await;
+    cluster.wait_balanced().await;
+    cluster.wait_in_sync().await;
     (cluster, machine)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_whose_disk_hangs_is_replaced_until_it_goes_on() {
-    let mut random = random("an_owner_whose_disk_hangs");
+async fn an_owner_with_a_hanging_disk_is_replaced_until_the_disk_recovers() {
+    let mut random = random("an_owner_with_a_hanging_disk");
     let never_full = "[policy.written]\nlimit = \"1000000/hour\"\n";
     let (cluster, machine) = with_a_machine(&(policies() + never_full)).await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
-    answered(&load, 1_500).await;
+    wait_for_decisions(&load, 1_500).await;
     machine.hang();
-    // A grant waits for the disk, a denial would not.
+    // Use grants, because denials do not wait for the disk.
     all_granted(&client, "written", &keys()).await;
-    // Some come to the worker that stands still.
+    // Some of these connections go to the blocked worker's socket.
     for _ in 0..10 {
-        says_that_it_hangs(cluster.http(1));
+        assert_reports_hang(cluster.http(1));
     }
     let metrics = get(cluster.http(1), "/metrics", &[]);
     assert!(metrics.body.contains("\nratelimit_storage_up 0"));
     let log = cluster.node(1).log();
-    assert!(log.line("disk writes or syncs are very slow").is_some());
-    answered(&load, 1_000).await;
+    assert!(log.wait_for("disk writes or syncs are very slow").is_some());
+    wait_for_decisions(&load, 1_000).await;
     let since_ns = now_ns();
-    machine.go_on();
-    cluster.settled().await;
-    let settled = Duration::from_nanos(now_ns() - since_ns);
-    assert!(settled >= WELL_AFTER, "it took its slots back too soon");
-    assert!(log.line("can take over slots again").is_some());
-    cluster.in_sync().await;
-    answered(&load, 1_500).await;
-    let seen = judge(load).await;
-    nothing_forgotten(&client, &seen).await;
+    machine.resume();
+    cluster.wait_balanced().await;
+    let elapsed = Duration::from_nanos(now_ns() - since_ns);
+    assert!(elapsed >= HEALTHY_AFTER, "it took its slots back too soon");
+    assert!(log.wait_for("can take over slots again").is_some());
+    cluster.wait_in_sync().await;
+    wait_for_decisions(&load, 1_500).await;
+    let history = verify_limits(load).await;
+    assert_grants_counted(&client, &history).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_whose_disk_ends_no_sync_is_replaced() {
+async fn an_owner_with_hanging_syncs_is_replaced() {
     let policies = "[policy.synced]\nlimit = \"400/10min\"\ndurability = \"fsync\"\n";
     let (cluster, machine) = with_a_machine(policies).await;
     let client = cluster.client().connect().await.unwrap();
     machine.hang_syncs();
     all_granted(&client, "synced", &keys()).await;
-    says_that_it_hangs(cluster.http(1));
-    machine.go_on();
-    cluster.settled().await;
+    assert_reports_hang(cluster.http(1));
+    machine.resume();
+    cluster.wait_balanced().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_whose_disk_ends_no_sync_goes_on_where_nobody_could_take_over() {
+async fn an_owner_with_hanging_syncs_keeps_serving_if_the_others_have_no_quorum() {
     let policies = "[policy.written]\nlimit = \"1000000/hour\"\n\
                     [policy.synced]\nlimit = \"1000000/hour\"\ndurability = \"fsync\"\n";
     let (mut cluster, machine) = with_a_machine(policies).await;
-    // One node alone cannot take over from the one whose disk hangs.
-    cluster.lose(2);
-    cluster.settled().await;
+    // The one remaining healthy node cannot take over on its own.
+    cluster.kill(2);
+    cluster.wait_balanced().await;
     let admin = cluster.admin(1).await;
     let node = admin.ring().await.unwrap().node;
     let mut keys = Vec::new();
@@ -94,40 +94,41 @@ async fn an_owner_whose_disk_ends_no_sync_goes_on_where_nobody_could_take_over()
     let waiting = cluster.client().connect().await.unwrap();
     machine.hang_syncs();
     let since_ns = now_ns();
-    let goes_on = async {
-        while Duration::from_nanos(now_ns() - since_ns) < LATE_BY_THEN {
+    let keeps_serving = async {
+        while Duration::from_nanos(now_ns() - since_ns) < DETECTION_TIME {
             all_granted(&client, "written", &keys).await;
             sleep(Duration::from_millis(50)).await;
         }
     };
     let is_synced = tokio::select! {
         () = all_granted(&waiting, "synced", &keys[..1]) => true,
-        () = goes_on => false,
+        () = keeps_serving => false,
     };
     assert!(!is_synced, "a grant has not waited for its sync");
 }
 
-/// Asks a node whether it should get requests.
-fn says_that_it_hangs(http: SocketAddr) {
+/// Asserts that `/readyz` reports the hanging disk.
+fn assert_reports_hang(http: SocketAddr) {
     let ready = get(http, "/readyz", &[]);
-    let says_why = ready.body.contains("hang");
-    assert!(ready.status == 503 && says_why, "{ready:?}");
+    let has_reason = ready.body.contains("hang");
+    assert!(ready.status == 503 && has_reason, "{ready:?}");
 }
 
-/// So many that each node owns some.
+/// Enough keys that every node owns some.
 fn keys() -> Vec<String> {
     (0..36).map(|n| format!("key-{n}")).collect()
 }
 
-/// Waits until each key is granted a permit by its counts.
+/// Waits until each key gets a grant that is not degraded.
 async fn all_granted(client: &Client, policy: &str, keys: &[String]) {
     let all = async {
         for key in keys {
-            while !(client.check(policy, key).await).is_ok_and(|it| it.allowed && !it.is_degraded())
+            while !(client.check(policy, key).await)
+                .is_ok_and(|item| item.allowed && !item.is_degraded())
             {
                 sleep(Duration::from_millis(20)).await;
             }
         }
     };
-    timeout(PATIENCE, all).await.unwrap();
+    timeout(HANG_TIMEOUT, all).await.unwrap();
 }

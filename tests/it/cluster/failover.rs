@@ -1,4 +1,4 @@
-//! Clusters whose slots are on three nodes each: losing one loses no count and stops no key.
+//! With three replicas, the loss of one node loses no count, and its keys fail over.
 
 use std::time::Duration;
 
@@ -7,25 +7,26 @@ use distributed_rate_limiter::client::{Check, Client, NodeCommand, ReplicaGroup,
 use tokio::time::sleep;
 
 use super::{
-    answered, eventually_async, judge, load, no_errors, nothing_forgotten, policies, random,
+    assert_grants_counted, assert_no_errors, eventually_async, load, policies, random,
+    verify_limits, wait_for_decisions,
 };
-use crate::support::asking::get;
-use crate::support::{Cluster, Load, PATIENCE, now_ns, write_until_noticed};
+use crate::support::http::get;
+use crate::support::{Cluster, HANG_TIMEOUT, Load, now_ns, write_until_storage_fails};
 
-/// A cluster whose slots are all on three nodes in sync.
+/// Starts a cluster with three replicas and waits until all are in sync.
 async fn replicated(nodes: usize) -> Cluster {
     let cluster = Cluster::start_replicated(nodes, 3, &policies()).await;
-    cluster.in_sync().await;
+    cluster.wait_in_sync().await;
     cluster
 }
 
-/// Lets the load go on until every key that is asked for is decided again, and tells how long it took.
+/// Waits until every key of the load is decided again, and prints how long that took.
 async fn served_again(client: &Client, load: &Load, since_ns: u64) {
     for policy in ["short", "middle", "long"] {
         for key in 0..12 {
             let key = format!("key-{key}");
-            // Denied or granted: the owner, or who has taken over, has decided by the counts.
-            while !(client.check(policy, &key).await).is_ok_and(|it| !it.is_degraded()) {
+            // A denial will do, as long as it is not degraded.
+            while !(client.check(policy, &key).await).is_ok_and(|item| !item.is_degraded()) {
                 sleep(Duration::from_millis(20)).await;
             }
         }
@@ -34,7 +35,7 @@ async fn served_again(client: &Client, load: &Load, since_ns: u64) {
         "all keys decided after {} ms",
         (now_ns() - since_ns) / 1_000_000
     );
-    answered(load, 1_000).await;
+    wait_for_decisions(load, 1_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,110 +44,113 @@ async fn the_keys_of_a_killed_node_are_served_by_others_with_all_counts() {
     let mut cluster = replicated(4).await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
-    answered(&load, 1_500).await;
-    for place in [1, 0] {
-        cluster.lose(place);
+    wait_for_decisions(&load, 1_500).await;
+    for index in [1, 0] {
+        cluster.kill(index);
         served_again(&client, &load, now_ns()).await;
-        cluster.restart(place);
-        cluster.settled().await;
-        cluster.in_sync().await;
+        cluster.restart(index);
+        cluster.wait_balanced().await;
+        cluster.wait_in_sync().await;
     }
-    cluster.lose(2);
+    cluster.kill(2);
     served_again(&client, &load, now_ns()).await;
-    // While the third one is away.
-    let seen = judge(load).await;
-    nothing_forgotten(&client, &seen).await;
+    // Verify while node 2 is still down.
+    let history = verify_limits(load).await;
+    assert_grants_counted(&client, &history).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_that_stands_still_is_replaced_and_grants_nothing_when_it_wakes() {
-    let mut random = random("an_owner_is_replaced");
+async fn a_paused_owner_is_replaced_and_grants_nothing_when_it_resumes() {
+    let mut random = random("a_paused_owner_is_replaced");
     let mut cluster = replicated(3).await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
-    answered(&load, 1_500).await;
+    wait_for_decisions(&load, 1_500).await;
     cluster.node_mut(1).signal("STOP");
     served_again(&client, &load, now_ns()).await;
     cluster.node_mut(1).signal("CONT");
-    cluster.settled().await;
-    answered(&load, 1_500).await;
-    let seen = judge(load).await;
-    nothing_forgotten(&client, &seen).await;
+    cluster.wait_balanced().await;
+    wait_for_decisions(&load, 1_500).await;
+    let history = verify_limits(load).await;
+    assert_grants_counted(&client, &history).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_cut_off_is_replaced_and_grants_nothing_alone() {
-    let mut random = random("a_node_that_is_cut_off");
+async fn a_partitioned_node_is_replaced_and_grants_nothing_alone() {
+    let mut random = random("a_partitioned_node_is_replaced");
     let cluster = replicated(4).await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
-    answered(&load, 1_500).await;
-    cluster.cut_off(2);
-    // New keys: others that are over their limit it may still deny by their counts.
+    wait_for_decisions(&load, 1_500).await;
+    cluster.isolate(2);
+    // Use new keys, because the partitioned node may still deny keys that are over their limit.
     let keys: Vec<String> = (0..60).map(|n| format!("new-{n}")).collect();
     decided_by_owners(&client, &keys).await;
-    answered(&load, 4_000).await;
-    cluster.mend();
-    cluster.settled().await;
-    answered(&load, 1_500).await;
-    let seen = judge(load).await;
-    nothing_forgotten(&client, &seen).await;
+    wait_for_decisions(&load, 4_000).await;
+    cluster.heal();
+    cluster.wait_balanced().await;
+    wait_for_decisions(&load, 1_500).await;
+    let history = verify_limits(load).await;
+    assert_grants_counted(&client, &history).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replicas() {
     let cluster = replicated(3).await;
-    let cut_off = cluster.admin(1).await.ring().await.unwrap().node;
+    let unreachable = cluster.admin(1).await.ring().await.unwrap().node;
     let admin = cluster.admin(0).await;
     let mut keys = Vec::new();
     for n in 0..60 {
         let key = format!("key-{n}");
-        if admin.owner(&key).await.unwrap().owner == cut_off {
+        if admin.owner(&key).await.unwrap().owner == unreachable {
             keys.push(key);
         }
     }
     let builder = cluster
-        .client_of(&[0])
+        .client_with_seeds(&[0])
         .retry_policy(RetryPolicy::AtMostOnce);
     let client = builder.connect().await.unwrap();
     let key = &keys[0];
     while client.check("long", key).await.unwrap().source != Source::Owner {}
-    cluster.cut_clients_off(1);
-    // It is on its way to nowhere when another node is asked.
+    cluster.isolate_from_clients(1);
+    // This peek goes to the unreachable owner first, and is retried at another node.
     let peeked = client.peek("long", key).await.unwrap();
     assert_eq!(peeked.source, Source::Proxied);
-    // What was sent before the silence was noticed is lost; from then on nothing is.
+    // Checks sent before the client detected the failure are lost, but no later ones.
     while client.check("long", key).await.is_err() {}
     for key in &keys {
         let decision = client.check("long", key).await.unwrap();
         assert_eq!((decision.allowed, decision.source), (true, Source::Proxied));
         let owner = admin.owner(key).await.unwrap().owner;
-        assert_eq!(owner, cut_off, "the owner is well, and still the owner");
+        assert_eq!(
+            owner, unreachable,
+            "the owner is healthy and keeps its slots"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_asks_a_node_that_is_cut_off_is_led_to_those_that_serve() {
+async fn a_partitioned_node_redirects_its_clients() {
     let cluster = replicated(4).await;
-    // It hears of owners from that node alone.
-    let client = cluster.client_of(&[2]).denial_cache(0);
+    // The client gets its slot map from this node only.
+    let client = cluster.client_with_seeds(&[2]).denial_cache(0);
     let client = client.connect().await.unwrap();
     let keys: Vec<String> = (0..60).map(|n| format!("key-{n}")).collect();
     for key in &keys {
         let _decision = client.check("long", key).await.unwrap();
     }
-    cluster.cut_off(2);
+    cluster.isolate(2);
     decided_by_owners(&client, &keys).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_starts_cut_off_keeps_nobody_on_keys_that_others_took_over() {
+async fn a_node_that_starts_partitioned_does_not_attract_clients_to_its_old_slots() {
     let mut cluster = replicated(4).await;
-    cluster.cut_off(2);
-    cluster.lose(2);
+    cluster.isolate(2);
+    cluster.kill(2);
     cluster.restart(2);
     let keys: Vec<String> = (0..12).map(|n| format!("key-{n}")).collect();
-    // Some hear of owners from that node first.
+    // Some of these clients get their first slot map from the partitioned node.
     for _ in 0..8 {
         let client = cluster.client().denial_cache(0).connect().await.unwrap();
         decided_by_owners(&client, &keys).await;
@@ -156,39 +160,39 @@ async fn a_node_that_starts_cut_off_keeps_nobody_on_keys_that_others_took_over()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_keys_of_a_node_whose_disk_is_full_are_served_by_others_with_all_counts() {
     let mut random = random("the_keys_of_a_node_whose_disk_is_full");
-    let mut cluster = Cluster::start_on_disks(4, (3, 64), &policies()).await;
-    cluster.in_sync().await;
+    let mut cluster = Cluster::start_on_disks(4, 3, 64, &policies()).await;
+    cluster.wait_in_sync().await;
     if cluster.disk(1).is_none() {
         return;
     }
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
-    answered(&load, 1_000).await;
+    wait_for_decisions(&load, 1_000).await;
     cluster.disk(1).unwrap().fill(0);
-    write_until_noticed(&cluster, 1, &client, "short").await;
+    write_until_storage_fails(&cluster, 1, &client, "short").await;
     let keys: Vec<String> = (0..12).map(|n| format!("key-{n}")).collect();
     decided_by_owners(&client, &keys).await;
-    // It has gone, so that it is not taken for well, and comes back when there is room.
+    // The node exits so that it is not mistaken for healthy.
     assert_eq!(cluster.node_mut(1).wait(), Some(1));
-    cluster.disk(1).unwrap().make_room();
+    cluster.disk(1).unwrap().free_space();
     cluster.restart(1);
-    cluster.settled().await;
-    cluster.in_sync().await;
-    answered(&load, 1_000).await;
-    let seen = judge(load).await;
-    nothing_forgotten(&client, &seen).await;
+    cluster.wait_balanced().await;
+    cluster.wait_in_sync().await;
+    wait_for_decisions(&load, 1_000).await;
+    let history = verify_limits(load).await;
+    assert_grants_counted(&client, &history).await;
 }
 
-/// Waits until all keys are decided by who knows their counts.
+/// Waits until every key gets a decision that is not degraded.
 async fn decided_by_owners(client: &Client, keys: &[String]) {
-    let given_up = now_ns() + u64::try_from(PATIENCE.as_nanos()).unwrap();
+    let deadline = now_ns() + u64::try_from(HANG_TIMEOUT.as_nanos()).unwrap();
     for key in keys {
         loop {
-            let answer = client.check("long", key).await;
-            if answer.as_ref().is_ok_and(|it| !it.is_degraded()) {
+            let result = client.check("long", key).await;
+            if result.as_ref().is_ok_and(|item| !item.is_degraded()) {
                 break;
             }
-            assert!(now_ns() < given_up, "{key}: {answer:?}");
+            assert!(now_ns() < deadline, "{key}: {result:?}");
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -200,84 +204,83 @@ async fn a_planned_restart_of_every_node_costs_no_error_and_no_count() {
     let mut cluster = replicated(3).await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
-    for place in 0..3 {
-        answered(&load, 1_000).await;
-        cluster.node_mut(place).stop();
-        cluster.restart(place);
-        cluster.settled().await;
-        cluster.in_sync().await;
+    for index in 0..3 {
+        wait_for_decisions(&load, 1_000).await;
+        cluster.node_mut(index).stop();
+        cluster.restart(index);
+        cluster.wait_balanced().await;
+        cluster.wait_in_sync().await;
     }
-    answered(&load, 1_000).await;
-    let seen = judge(load).await;
-    no_errors(&seen);
-    nothing_forgotten(&client, &seen).await;
+    wait_for_decisions(&load, 1_000).await;
+    let history = verify_limits(load).await;
+    assert_no_errors(&history);
+    assert_grants_counted(&client, &history).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_says_it_is_in_sync_lets_the_next_one_restart() {
-    // So slow that a node which is back lacks for seconds what was counted without it.
+async fn readyz_in_sync_makes_a_rolling_restart_safe() {
+    // Throttle transfers so that a restarted node needs seconds to catch up.
     let slow = "[cluster]\nhand_off_bytes_per_second = \"64KiB\"\n";
     let settings = format!("{slow}[http]\nlisten = \"127.0.0.1:0\"\n");
-    let mut random = random("a_node_that_says_it_is_in_sync");
+    let mut random = random("readyz_in_sync");
     let mut cluster = Cluster::start_with(3, 3, &policies(), &settings).await;
-    for place in 0..3 {
-        says_in_sync(&cluster, place).await;
+    for index in 0..3 {
+        wait_until_ready_in_sync(&cluster, index).await;
     }
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
-    for place in 0..3 {
-        answered(&load, 1_000).await;
-        cluster.node_mut(place).stop();
+    for index in 0..3 {
+        wait_for_decisions(&load, 1_000).await;
+        cluster.node_mut(index).stop();
         count_many(&client).await;
-        cluster.restart(place);
-        says_in_sync(&cluster, place).await;
+        cluster.restart(index);
+        wait_until_ready_in_sync(&cluster, index).await;
     }
-    answered(&load, 1_000).await;
-    let seen = judge(load).await;
-    no_errors(&seen);
-    nothing_forgotten(&client, &seen).await;
+    wait_for_decisions(&load, 1_000).await;
+    let history = verify_limits(load).await;
+    assert_no_errors(&history);
+    assert_grants_counted(&client, &history).await;
 }
 
-/// Waits until a node itself says that the next one may be stopped.
-async fn says_in_sync(cluster: &Cluster, place: usize) {
-    let http = cluster.http(place);
+/// Waits until the node's `/readyz?in_sync=1` returns 200.
+async fn wait_until_ready_in_sync(cluster: &Cluster, index: usize) {
+    let http = cluster.http(index);
     let is_in_sync = || get(http, "/readyz?in_sync=1", &[]).status == 200;
     eventually_async("the node is in sync", is_in_sync).await;
 }
 
-/// Counts something for keys in all slots.
+/// Checks enough keys to touch every slot.
 async fn count_many(client: &Client) {
     for batch in 0..40 {
         let keys: Vec<String> = (0..500).map(|n| format!("many-{batch}-{n}")).collect();
         let checks = keys.iter().map(|key| Check::new("long", key.as_str()));
-        for answer in client.check_batch(checks).await {
-            assert!(answer.unwrap().allowed);
+        for result in client.check_batch(checks).await {
+            assert!(result.unwrap().allowed);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_two_of_three_lost_nothing_is_granted_and_with_one_back_nothing_is_forgotten() {
-    let mut random = random("with_two_of_three_lost");
+async fn without_a_quorum_nothing_is_granted_and_no_count_is_lost() {
+    let mut random = random("without_a_quorum");
     let mut cluster = replicated(3).await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
-    answered(&load, 3_000).await;
-    let seen = judge(load).await;
-    cluster.lose(1);
-    cluster.lose(2);
-    let survivor = cluster.client_of(&[0]).timeout(Duration::from_secs(1));
+    wait_for_decisions(&load, 3_000).await;
+    let history = verify_limits(load).await;
+    cluster.kill(1);
+    cluster.kill(2);
+    let survivor = cluster
+        .client_with_seeds(&[0])
+        .timeout(Duration::from_secs(1));
     let survivor = survivor.connect().await.unwrap();
-    // Grants that were under way when the majority was lost are over by then.
+    // Let the grants that were in flight when the quorum was lost finish.
     sleep(Duration::from_secs(2)).await;
     let mut denied = 0;
     for n in 0..60 {
         match survivor.check("long", &format!("key-{}", n % 12)).await {
             Ok(decision) => {
-                assert!(
-                    !decision.allowed,
-                    "granted without a majority: {decision:?}"
-                );
+                assert!(!decision.allowed, "granted without a quorum: {decision:?}");
                 denied += 1;
             }
             Err(error) => assert!(error.is_unavailable(), "{error}"),
@@ -286,7 +289,7 @@ async fn with_two_of_three_lost_nothing_is_granted_and_with_one_back_nothing_is_
     println!("{denied} of 60 denied, the others not decided");
     cluster.restart(1);
     served_by_two(&client).await;
-    nothing_forgotten(&client, &seen).await;
+    assert_grants_counted(&client, &history).await;
 }
 
 /// Waits until keys are granted again.
@@ -304,22 +307,22 @@ async fn served_by_two(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copies_of_a_node_that_is_gone_are_made_elsewhere_though_nobody_saw_it_go() {
+async fn replicas_are_rebuilt_for_a_node_that_never_returns_after_a_full_restart() {
     let settings = "[cluster]\nrepair_after = \"10s\"\n";
     let mut cluster = Cluster::start_with(4, 3, &policies(), settings).await;
-    cluster.in_sync().await;
-    (0..4).for_each(|place| cluster.lose(place));
-    (0..3).for_each(|place| cluster.spawn(place));
-    (0..3).for_each(|place| cluster.node_mut(place).wait_serving());
-    cluster.in_sync().await;
+    cluster.wait_in_sync().await;
+    (0..4).for_each(|index| cluster.kill(index));
+    (0..3).for_each(|index| cluster.spawn(index));
+    (0..3).for_each(|index| cluster.node_mut(index).wait_serving());
+    cluster.wait_in_sync().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_left_can_be_turned_off_at_once() {
     let cluster = replicated(4).await;
     let left = cluster.admin(0).await.ring().await.unwrap().node;
-    let (code, said) = cluster.ctl(0, &["node", "leave", "--yes"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed) = cluster.ctl(0, &["node", "leave", "--yes"]);
+    assert_eq!(code, Some(0), "{printed}");
     let back = cluster
         .admin(0)
         .await
@@ -328,8 +331,8 @@ async fn a_node_that_has_left_can_be_turned_off_at_once() {
     let reason = back.unwrap_err().to_string();
     assert!(reason.contains("restart it"), "{reason}");
     for view in cluster.views().await {
-        let counts_on_it = |set: &ReplicaGroup| set.replicas.contains(&left);
-        assert!(!view.replicas.sets.iter().any(counts_on_it), "{view:?}");
+        let includes_it = |set: &ReplicaGroup| set.replicas.contains(&left);
+        assert!(!view.replicas.sets.iter().any(includes_it), "{view:?}");
     }
 }
 
@@ -339,32 +342,32 @@ async fn nodes_that_have_left_one_by_one_can_be_stopped_together_without_an_erro
     let mut cluster = replicated(5).await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
-    for place in [4, 3] {
-        answered(&load, 1_500).await;
-        let leaves = cluster.address(place).to_string();
-        let (code, said) = cluster.ctl(0, &["node", "leave", "--yes", "--node", &leaves]);
-        assert_eq!(code, Some(0), "{said}");
+    for index in [4, 3] {
+        wait_for_decisions(&load, 1_500).await;
+        let leaves = cluster.address(index).to_string();
+        let (code, printed) = cluster.ctl(0, &["node", "leave", "--yes", "--node", &leaves]);
+        assert_eq!(code, Some(0), "{printed}");
     }
-    for place in [4, 3] {
-        cluster.node(place).signal("TERM");
+    for index in [4, 3] {
+        cluster.node(index).signal("TERM");
     }
-    for place in [4, 3] {
-        assert_eq!(cluster.node_mut(place).wait(), Some(0));
+    for index in [4, 3] {
+        assert_eq!(cluster.node_mut(index).wait(), Some(0));
     }
-    answered(&load, 1_500).await;
-    let seen = judge(load).await;
-    no_errors(&seen);
-    nothing_forgotten(&client, &seen).await;
+    wait_for_decisions(&load, 1_500).await;
+    let history = verify_limits(load).await;
+    assert_no_errors(&history);
+    assert_grants_counted(&client, &history).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_are_all_stopped_at_once_do_not_wait_for_each_other() {
     let mut cluster = replicated(3).await;
     let begun = now_ns();
-    (0..3).for_each(|place| cluster.node(place).signal("TERM"));
-    for place in 0..3 {
-        assert_eq!(cluster.node_mut(place).wait(), Some(0));
-        let log = cluster.node(place).log().whole();
+    (0..3).for_each(|index| cluster.node(index).signal("TERM"));
+    for index in 0..3 {
+        assert_eq!(cluster.node_mut(index).wait(), Some(0));
+        let log = cluster.node(index).log().wait_for_end();
         assert!(
             !log.contains("not all slots were handed over in time"),
             "{log}"
@@ -374,23 +377,23 @@ async fn nodes_that_are_all_stopped_at_once_do_not_wait_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_are_made_and_given_up_under_load_without_an_error() {
-    let mut random = random("replicas_are_made");
+async fn the_replica_count_changes_under_load_without_an_error() {
+    let mut random = random("the_replica_count_changes");
     let cluster = Cluster::start(3, &policies()).await;
     let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
     for replicas in [3, 1, 3] {
-        answered(&load, 1_000).await;
+        wait_for_decisions(&load, 1_000).await;
         let admin = cluster.admin(0).await;
         admin
             .node_command(NodeCommand::Replicas(replicas))
             .await
             .unwrap();
-        answered(&load, 500).await;
-        cluster.settled().await;
+        wait_for_decisions(&load, 500).await;
+        cluster.wait_balanced().await;
     }
-    cluster.in_sync().await;
-    // Nor does a node take copies away that the others have no room for.
+    cluster.wait_in_sync().await;
+    // A node may not drain or leave if fewer than three would remain.
     for command in [NodeCommand::Drain, NodeCommand::Leave] {
         let refused = cluster
             .admin(0)
@@ -401,8 +404,8 @@ async fn replicas_are_made_and_given_up_under_load_without_an_error() {
         let reason = refused.to_string();
         assert!(reason.contains("start another node first"), "{reason}");
     }
-    answered(&load, 1_000).await;
-    let seen = judge(load).await;
-    no_errors(&seen);
-    nothing_forgotten(&client, &seen).await;
+    wait_for_decisions(&load, 1_000).await;
+    let history = verify_limits(load).await;
+    assert_no_errors(&history);
+    assert_grants_counted(&client, &history).await;
 }

@@ -1,4 +1,4 @@
-//! Clusters of real nodes under load, judged by what their clients saw.
+//! Clusters of real nodes under load, verified from the history that their clients observed.
 
 mod chaos;
 mod convergence;
@@ -18,26 +18,25 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
 
-use crate::support::{Granted, Load, Mix, Seen, eventually, fullest_window, windows_above};
+use crate::support::{Granted, History, Load, Workload, eventually, fullest_window, violations};
 
-/// Policies whose windows are shorter and longer than a test takes; all hold a grant through
-/// `kill -9`.
+/// Policies with windows both shorter and longer than a test. All have `process` durability.
 const LIMITS: [(&str, &str); 3] = [
     ("short", "20/1s"),
     ("middle", "60/3s"),
     ("long", "400/10min"),
 ];
 
-/// The policies as a file.
+/// The text of `limits.toml`.
 fn policies() -> String {
     LIMITS
         .map(|(name, limit)| format!("[policy.{name}]\nlimit = \"{limit}\"\n"))
         .concat()
 }
 
-/// Load enough to be denied now and then, on many slots.
-fn mix() -> Mix {
-    Mix {
+/// A load that covers many slots and is heavy enough to get denials.
+fn workload() -> Workload {
+    Workload {
         policies: &["short", "middle", "long"],
         keys: 12,
         hot: 0,
@@ -46,18 +45,18 @@ fn mix() -> Mix {
     }
 }
 
-/// Starts to ask through `client`.
+/// Starts the standard load on `client`.
 fn load(client: &Client, random: &mut StdRng) -> Load {
-    Load::start(client, &mix(), random.random())
+    Load::start(client, &workload(), random.random())
 }
 
-/// Lets the load go on until so many more were answered.
-async fn answered(load: &Load, more: u64) {
-    let goal = load.answers() + more;
-    eventually_async("the load goes on", || load.answers() >= goal).await;
+/// Waits for `more` further decisions.
+async fn wait_for_decisions(load: &Load, more: u64) {
+    let goal = load.decisions() + more;
+    eventually_async("the load makes progress", || load.decisions() >= goal).await;
 }
 
-/// As [`eventually`], in a task.
+/// Like [`eventually`], without blocking the runtime.
 async fn eventually_async(what: &str, mut holds: impl FnMut() -> bool) {
     let mut tries = 0;
     while !holds() {
@@ -69,46 +68,46 @@ async fn eventually_async(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// No true window holds more than its limit, and the load was enough to find one that does. Returns
-/// what was seen.
-async fn judge(load: Load) -> Seen {
-    let seen = load.stop().await;
+/// Stops the load and returns its history. Asserts that no window exceeds its limit, and that the
+/// load was heavy enough to show it.
+async fn verify_limits(load: Load) -> History {
+    let history = load.stop().await;
     println!(
         "{} granted, {} denied, {} failed {:?}, slowest {} ms",
-        seen.grants().count(),
-        seen.denied,
-        seen.failed,
-        &seen.failures[..seen.failures.len().min(5)],
-        seen.slowest_ns / 1_000_000
+        history.grants().count(),
+        history.denied,
+        history.failed,
+        &history.failures[..history.failures.len().min(5)],
+        history.slowest_ns / 1_000_000
     );
     assert!(
-        seen.grants().count() > 500 && seen.denied > 500,
-        "too little happened"
+        history.grants().count() > 500 && history.denied > 500,
+        "the load was too light to prove anything"
     );
-    for ((policy, key), granted) in &seen.granted {
+    for ((policy, key), granted) in &history.granted {
         let (_, limit) = LIMITS.iter().find(|(name, _)| name == policy).unwrap();
-        within_limit(policy, key, limit, granted);
+        assert_within_limit(policy, key, limit, granted);
     }
-    seen
+    history
 }
 
-/// No true window of a key holds more than its limit.
-fn within_limit(policy: &str, key: &str, limit: &str, granted: &[Granted]) {
+/// Asserts that no window of this key exceeds its limit.
+fn assert_within_limit(policy: &str, key: &str, limit: &str, granted: &[Granted]) {
     let limit: Limit = limit.parse().unwrap();
     let window_ns = limit.window_ms() * 1_000_000;
-    let above = windows_above(granted, window_ns, limit.permits());
+    let above = violations(granted, window_ns, limit.permits());
     assert_eq!(above, [], "{policy} {key} above its limit");
 }
 
-/// Every permit of the long window that clients were granted is still counted.
-async fn nothing_forgotten(client: &Client, seen: &Seen) {
-    for ((policy, key), granted) in &seen.granted {
+/// Asserts that every grant of the `long` policy is still counted.
+async fn assert_grants_counted(client: &Client, history: &History) {
+    for ((policy, key), granted) in &history.granted {
         if *policy != "long" {
             continue;
         }
         let granted: u64 = granted.iter().map(|granted| granted.cost).sum();
         let decision = client.peek(policy, key).await.unwrap();
-        assert!(!decision.is_degraded(), "{key}: not decided by its counts");
+        assert!(!decision.is_degraded(), "{key}: the decision is degraded");
         let counted = decision.limit - decision.remaining;
         assert!(
             counted >= granted,
@@ -117,21 +116,21 @@ async fn nothing_forgotten(client: &Client, seen: &Seen) {
     }
 }
 
-/// No client got an error, whatever moved: checks of a slot that moves wait for it, and one that has
-/// waited too long at a node comes again by itself.
-fn no_errors(seen: &Seen) {
-    assert_eq!(seen.failed, 0, "{:?}", seen.failures);
+/// Asserts that no check failed. A check for a moving slot waits, and is retried if it waits too
+/// long.
+fn assert_no_errors(history: &History) {
+    assert_eq!(history.failed, 0, "{:?}", history.failures);
 }
 
-/// Of the short windows some were filled: the limits were really felt.
-fn limits_were_felt(seen: &Seen) {
-    let filled = seen.granted.iter().filter(|((policy, _), granted)| {
+/// Asserts that some short windows filled up, so that the limits were really exercised.
+fn assert_limits_reached(history: &History) {
+    let filled = history.granted.iter().filter(|((policy, _), granted)| {
         *policy == "short" && fullest_window(granted, 1_000_000_000) >= 18
     });
     assert!(filled.count() > 0, "no window was ever filled");
 }
 
-/// A generator for one test.
+/// Returns a random generator whose seed can be replayed.
 fn random(test: &str) -> StdRng {
     StdRng::seed_from_u64(crate::support::seeded(test).random())
 }

@@ -11,12 +11,12 @@ use super::{eventually_async, policies};
 use crate::support::{Cluster, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_removed_grants_nothing_once_it_hears_of_it() {
+async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     let mut cluster = Cluster::start(3, &policies()).await;
     let gone = cluster.admin(2).await.ring().await.unwrap().node;
-    cluster.lose(2);
+    cluster.kill(2);
     let admin = cluster.admin(0).await;
-    // It is not removed before the node that is asked takes it for down.
+    // The command is rejected until node 0 considers the node down.
     let remove = NodeCommand::Remove { node: gone };
     while let Err(refused) = admin.node_command(remove).await {
         let reason = refused.to_string();
@@ -26,13 +26,14 @@ async fn a_node_that_was_removed_grants_nothing_once_it_hears_of_it() {
     let ring = admin.ring().await.unwrap();
     let state = ring.nodes.iter().find(|node| node.node == gone);
     assert_eq!(state.unwrap().state.as_str(), "removed");
-    cluster.settled().await;
+    cluster.wait_balanced().await;
 
-    // As long as it reaches nobody, it serves what was its own: the operator vouched that it is gone.
-    cluster.cut_off(2);
+    // While it is partitioned, the removed node still serves its old slots. This is why the
+    // operator must make sure that it is stopped.
+    cluster.isolate(2);
     cluster.restart(2);
-    let client = cluster.client_of(&[2]).denial_cache(0);
-    // Nobody else is asked.
+    let client = cluster.client_with_seeds(&[2]).denial_cache(0);
+    // Send every check to the removed node.
     let client = client.routing(Routing::Seeds).connect().await.unwrap();
     let keys: Vec<String> = (0..60).map(|n| format!("key-{n}")).collect();
     let mut own = Vec::new();
@@ -43,16 +44,19 @@ async fn a_node_that_was_removed_grants_nothing_once_it_hears_of_it() {
             own.push(key);
         }
     }
-    assert!(!own.is_empty(), "none of the keys was its own");
+    assert!(!own.is_empty(), "the node owned none of the keys");
 
-    cluster.mend();
-    let shut_out = "the cluster has shut this node out";
-    let log = || cluster.node(2).log().so_far();
-    eventually_async("it is told", || log().contains(shut_out)).await;
+    cluster.heal();
+    let eviction_message = "the cluster has shut this node out";
+    let log = || cluster.node(2).log().snapshot();
+    eventually_async("the node learns of its removal", || {
+        log().contains(eviction_message)
+    })
+    .await;
     for key in own {
-        // As `on_failure` says: nobody who knows the counts can be asked.
-        let answer = client.check("long", key).await.unwrap();
-        assert!(answer.is_degraded() && !answer.allowed, "{key}: {answer:?}");
+        // No node with the counts is reachable, so `on_failure` applies.
+        let result = client.check("long", key).await.unwrap();
+        assert!(result.is_degraded() && !result.allowed, "{key}: {result:?}");
     }
     let status = cluster.admin(2).await.status().await.unwrap();
     assert!(
@@ -62,27 +66,27 @@ async fn a_node_that_was_removed_grants_nothing_once_it_hears_of_it() {
         "{status:?}"
     );
 
-    // It remembers, and does not even start again.
-    cluster.lose(2);
+    // The removal is stored, so the node refuses to start again.
+    cluster.kill(2);
     cluster.spawn(2);
     let node = cluster.node_mut(2);
-    assert_eq!(node.wait(), Some(1), "{}", node.log().so_far());
-    eventually("it says why", || {
+    assert_eq!(node.wait(), Some(1), "{}", node.log().snapshot());
+    eventually("the node logs the reason", || {
         node.log()
-            .so_far()
+            .snapshot()
             .contains("was removed from the cluster; stop it")
     });
-    cluster.lose(2);
-    cluster.settled().await;
+    cluster.kill(2);
+    cluster.wait_balanced().await;
 
     empty_but_for_certs(&cluster.data(2));
     cluster.restart(2);
     let new = cluster.admin(2).await.ring().await.unwrap().node;
-    assert_ne!(new, gone, "it is the node that was removed");
-    cluster.settled().await;
+    assert_ne!(new, gone, "the node must have a new ID");
+    cluster.wait_balanced().await;
 }
 
-/// Deletes all in a data directory but `certs`, where the cluster's only `ca.key` may be.
+/// Deletes everything in a data directory except `certs`, as the manual says to.
 fn empty_but_for_certs(data: &Path) {
     fs::create_dir_all(data.join("certs")).unwrap();
     fs::write(data.join("certs/ca.key"), "").unwrap();

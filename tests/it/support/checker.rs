@@ -1,8 +1,8 @@
-//! The black-box checker: judges what a limiter did by what its clients saw, and nothing else.
+//! A black-box checker that verifies limits using only what the clients observed.
 //!
-//! A granted check was decided at some moment between `sent` and `received`. So for every `t`, all
-//! that was sent at or after `t` and received before `t + window` was granted in one window, and may
-//! be at most the limit together. Nothing is ever found in a limiter that keeps its promise.
+//! A grant was decided at some instant between `sent` and `received`. So for every `t`, all grants
+//! that were sent at or after `t` and received before `t + window` fall into one window, and their
+//! sum must not exceed the limit. The check has no false positives.
 
 use std::collections::BTreeMap;
 
@@ -16,17 +16,17 @@ pub(crate) struct Granted {
 
 /// A window in which more was granted than the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Above {
+pub(crate) struct Violation {
     pub(crate) from_ns: u64,
     pub(crate) permits: u64,
 }
 
-/// All windows, one for each moment of sending, that hold more than `limit`.
-pub(crate) fn windows_above(history: &[Granted], window_ns: u64, limit: u64) -> Vec<Above> {
+/// Returns the windows that hold more than `limit`. Each starts when some check was sent.
+pub(crate) fn violations(history: &[Granted], window_ns: u64, limit: u64) -> Vec<Violation> {
     let windows = windows(history, window_ns);
     let above = windows.filter(|&(_, permits)| permits > limit);
     let mut above: Vec<_> = above
-        .map(|(from_ns, permits)| Above { from_ns, permits })
+        .map(|(from_ns, permits)| Violation { from_ns, permits })
         .collect();
     above.reverse();
     above
@@ -40,9 +40,11 @@ pub(crate) fn fullest_window(history: &[Granted], window_ns: u64) -> u64 {
         .unwrap_or(0)
 }
 
-/// Every window that begins with a check being sent, the last first, and the permits that were
-/// surely granted in it. The fullest of all windows is among them: a later beginning loses no check
-/// until the next one is sent, and its end comes later.
+/// Returns the start of each window that begins with a check being sent, latest first, and the
+/// permits that were certainly granted in it.
+///
+/// The fullest window is among them: moving a window's start up to the next send loses no check and
+/// only extends its end.
 fn windows(history: &[Granted], window_ns: u64) -> impl Iterator<Item = (u64, u64)> {
     let mut by_sent: BTreeMap<u64, Vec<Granted>> = BTreeMap::new();
     for granted in history {
@@ -65,20 +67,20 @@ fn windows(history: &[Granted], window_ns: u64) -> impl Iterator<Item = (u64, u6
     })
 }
 
-/// Sums of all numbers before a place, kept while numbers are added (a Fenwick tree).
+/// A Fenwick tree of prefix sums.
 struct PrefixSums(Vec<u64>);
 
 impl PrefixSums {
-    fn add(&mut self, place: usize, number: u64) {
-        let mut node = place + 1;
+    fn add(&mut self, index: usize, value: u64) {
+        let mut node = index + 1;
         while node < self.0.len() {
-            self.0[node] += number;
+            self.0[node] += value;
             node += node & node.wrapping_neg();
         }
     }
 
-    fn before(&self, place: usize) -> u64 {
-        let (mut node, mut sum) = (place, 0);
+    fn before(&self, index: usize) -> u64 {
+        let (mut node, mut sum) = (index, 0);
         while node > 0 {
             sum += self.0[node];
             node &= node - 1;
@@ -102,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_is_bad_from_the_first_permit_above_the_limit() {
+    fn the_first_permit_above_the_limit_is_a_violation() {
         let window = 1000;
         let cases: [(&str, &[Granted], u64); 8] = [
             ("nothing", &[], 0),
@@ -136,9 +138,9 @@ mod tests {
         ];
         for (what, history, fullest) in cases {
             assert_eq!(fullest_window(history, window), fullest, "{what}");
-            assert_eq!(windows_above(history, window, fullest), [], "{what}");
+            assert_eq!(violations(history, window, fullest), [], "{what}");
             if fullest > 0 {
-                let above = windows_above(history, window, fullest - 1);
+                let above = violations(history, window, fullest - 1);
                 assert!(above.iter().any(|above| above.permits == fullest), "{what}");
             }
         }
@@ -156,17 +158,17 @@ mod tests {
                 ..at(3, 4)
             },
         ];
-        assert_eq!(windows_above(&history, 100, 11), []);
+        assert_eq!(violations(&history, 100, 11), []);
         assert_eq!(
-            windows_above(&history, 100, 10),
-            [Above {
+            violations(&history, 100, 10),
+            [Violation {
                 from_ns: 0,
                 permits: 11
             }]
         );
     }
 
-    /// Every `t`, as the promise is written.
+    /// The definition, evaluated for every `t`.
     fn by_brute_force(history: &[Granted], window_ns: u64) -> u64 {
         let fullest = (0..80).map(|t| {
             let within = history
@@ -179,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_fullest_window_is_the_fullest_of_all(
+        fn fullest_window_matches_brute_force(
             history in prop::collection::vec((0..60u64, 0..20u64, 1..4u64), 0..30),
             window_ns in 1..40u64,
         ) {
@@ -189,8 +191,8 @@ mod tests {
             let history: Vec<_> = history.iter().map(granted).collect();
             let fullest = by_brute_force(&history, window_ns);
             prop_assert_eq!(fullest_window(&history, window_ns), fullest);
-            prop_assert!(windows_above(&history, window_ns, fullest).is_empty());
-            prop_assert_eq!(fullest == 0, windows_above(&history, window_ns, 0).is_empty());
+            prop_assert!(violations(&history, window_ns, fullest).is_empty());
+            prop_assert_eq!(fullest == 0, violations(&history, window_ns, 0).is_empty());
         }
     }
 }

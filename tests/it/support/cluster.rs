@@ -1,5 +1,4 @@
-//! A cluster of real nodes on addresses of their own of the loopback range, each behind a relay, all
-//! gone at the end.
+//! A cluster of real `ratelimitd` processes, each on its own loopback address behind a [`Relay`].
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -14,12 +13,12 @@ use tempfile::TempDir;
 
 use super::disk::Disk;
 use super::log::field;
+use super::machine::Machine;
 use super::node::Node;
-use super::power::Power;
 use super::relay::{Cut, Relay};
-use super::{PATIENCE, connected, free_address};
+use super::{HANG_TIMEOUT, connected, free_address};
 
-/// The settings of all nodes; checkpoints every second, so that even short lives see some.
+/// Settings for all nodes. The checkpoint interval is short so that short tests exercise it.
 const SETTINGS: &str = "\
 [server]
 drain_timeout = \"20s\"
@@ -29,66 +28,67 @@ checkpoint_interval = \"1s\"
 format = \"json\"
 ";
 
-/// Deadline of clients: a busy machine may stand still for a while, and no time is judged here.
-const DEADLINE: Duration = Duration::from_secs(5);
+/// The clients' timeout. It is generous because a busy machine can pause for seconds.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// A running cluster. Nodes are addressed by index, and are killed on drop.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     dir: TempDir,
     authority: CertificateAuthority,
-    places: Vec<Place>,
+    members: Vec<Member>,
     replicas: u8,
-    /// Size of the disk that each node has of its own, in MiB; 0: none has one.
+    /// Size of each node's own disk in MiB, or 0 if the nodes use the temporary directory.
     disk_mib: u32,
 }
 
-/// Where a node is, running or not.
+/// A node's addresses and storage, which outlive its process.
 #[derive(Debug)]
-struct Place {
+struct Member {
     number: u8,
     listen: SocketAddr,
     relay: Relay,
     node: Option<Node>,
-    /// Its own, if it has one; unmounted after the node is gone.
+    /// Declared after `node`, so that it is unmounted after the process has exited.
     disk: Option<Disk>,
 }
 
 impl Cluster {
-    /// A cluster of so many nodes with these policies, written as in `limits.toml`; it has settled.
+    /// Starts a cluster and waits until it is balanced. `policies` is the text of `limits.toml`.
     pub(crate) async fn start(nodes: usize, policies: &str) -> Self {
         Self::start_replicated(nodes, 1, policies).await
     }
 
-    /// The same, with each slot on so many of the nodes.
+    /// Like [`Cluster::start`], with the given number of replicas per slot.
     pub(crate) async fn start_replicated(nodes: usize, replicas: u8, policies: &str) -> Self {
-        Self::start_on_disks(nodes, (replicas, 0), policies).await
+        Self::start_on_disks(nodes, replicas, 0, policies).await
     }
 
-    /// The same, with each node on a disk of its own of so many MiB, where that can be (see
-    /// [`Disk::mount`]).
+    /// Like [`Cluster::start_replicated`], with a separate disk for each node if [`Disk::mount`] is
+    /// permitted.
     pub(crate) async fn start_on_disks(
         nodes: usize,
-        (replicas, disk_mib): (u8, u32),
+        replicas: u8,
+        disk_mib: u32,
         policies: &str,
     ) -> Self {
-        Self::begin(nodes, (replicas, disk_mib), policies, "").await
+        Self::launch(nodes, replicas, disk_mib, policies, "").await
     }
 
-    /// The same as [`Cluster::start_replicated`], with more settings for all nodes, as in
-    /// `node.toml`, such as where they speak other protocols.
+    /// Like [`Cluster::start_replicated`], with extra `node.toml` settings for all nodes.
     pub(crate) async fn start_with(
         nodes: usize,
         replicas: u8,
         policies: &str,
         settings: &str,
     ) -> Self {
-        Self::begin(nodes, (replicas, 0), policies, settings).await
+        Self::launch(nodes, replicas, 0, policies, settings).await
     }
 
-    async fn begin(
+    async fn launch(
         nodes: usize,
-        (replicas, disk_mib): (u8, u32),
+        replicas: u8,
+        disk_mib: u32,
         policies: &str,
         settings: &str,
     ) -> Self {
@@ -111,20 +111,20 @@ impl Cluster {
         let mut cluster = Self {
             dir,
             authority,
-            places: Vec::new(),
+            members: Vec::new(),
             replicas,
             disk_mib,
         };
         for _ in 0..nodes {
             cluster.add();
         }
-        cluster.settled().await;
+        cluster.wait_balanced().await;
         cluster
     }
 
-    /// Adds a node, which joins the others; returns its place. It serves, but has no slots yet.
+    /// Joins a new node and returns its index. It is serving on return, but has no slots yet.
     pub(crate) fn add(&mut self) -> usize {
-        let number = u8::try_from(self.places.len() + 11).unwrap();
+        let number = u8::try_from(self.members.len() + 11).unwrap();
         let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 0, number));
         let listen = free_address(ip);
         let certs = self.certs(number);
@@ -136,38 +136,38 @@ impl Cluster {
             .unwrap();
         issued.save(&certs, IfExists::Refuse).unwrap();
         let disk = (self.disk_mib > 0).then(|| Disk::mount(self.disk_mib));
-        self.places.push(Place {
+        self.members.push(Member {
             number,
             listen,
             relay: Relay::bind(ip, listen),
             node: None,
             disk: disk.flatten(),
         });
-        let place = self.places.len() - 1;
-        self.spawn(place);
-        self.node_mut(place).wait_serving();
-        place
+        let index = self.members.len() - 1;
+        self.spawn(index);
+        self.node_mut(index).wait_serving();
+        index
     }
 
     /// The command that starts a node.
-    pub(crate) fn command(&self, place: usize) -> Command {
-        let at = &self.places[place];
+    pub(crate) fn command(&self, index: usize) -> Command {
+        let member = &self.members[index];
         let mut command = program("ratelimitd", env!("CARGO_BIN_EXE_ratelimitd"));
         command.arg("serve");
         command
             .arg("--config")
             .arg(self.dir.path().join("node.toml"));
         command.arg("--policies").arg(self.policies());
-        command.arg("--data-dir").arg(self.data(place));
-        command.arg("--certs").arg(self.certs(at.number));
-        command.arg("--listen").arg(at.listen.to_string());
-        // More than one, so that what they share is tested on small machines too.
+        command.arg("--data-dir").arg(self.data(index));
+        command.arg("--certs").arg(self.certs(member.number));
+        command.arg("--listen").arg(member.listen.to_string());
+        // Use two workers even on small machines, to exercise the state that they share.
         command.args(["--workers", "2"]);
         command
             .arg("--advertise")
-            .arg(self.address(place).to_string());
-        let others: Vec<String> = (0..self.places.len())
-            .filter(|&other| other != place)
+            .arg(self.address(index).to_string());
+        let others: Vec<String> = (0..self.members.len())
+            .filter(|&other| other != index)
             .map(|other| self.address(other).to_string())
             .collect();
         if others.is_empty() {
@@ -180,92 +180,91 @@ impl Cluster {
         command
     }
 
-    /// Starts a node and does not wait for anything.
-    pub(crate) fn spawn(&mut self, place: usize) {
-        let node = Node::spawn(self.command(place), self.places[place].listen);
-        self.places[place].node = Some(node);
+    /// Starts a node without waiting for it.
+    pub(crate) fn spawn(&mut self, index: usize) {
+        let node = Node::spawn(self.command(index), self.members[index].listen);
+        self.members[index].node = Some(node);
     }
 
-    /// Starts a node that had ended, and waits until it serves.
-    pub(crate) fn restart(&mut self, place: usize) {
-        self.spawn(place);
-        self.node_mut(place).wait_serving();
+    /// Starts a stopped node and waits until it serves.
+    pub(crate) fn restart(&mut self, index: usize) {
+        self.spawn(index);
+        self.node_mut(index).wait_serving();
     }
 
-    /// Starts a node that had ended on another machine, with its data, and waits until it serves.
-    pub(crate) fn restart_on(&mut self, place: usize, machine: &Power) {
-        let mut command = self.command(place);
-        machine.keep(&self.data(place));
-        machine.carry(&mut command);
-        let node = Node::spawn(command, self.places[place].listen);
-        self.places[place].node = Some(node);
-        self.node_mut(place).wait_serving();
+    /// Moves a stopped node's data to `machine`, starts it there and waits until it serves.
+    pub(crate) fn restart_on(&mut self, index: usize, machine: &Machine) {
+        let mut command = self.command(index);
+        machine.mark_durable(&self.data(index));
+        machine.attach(&mut command);
+        let node = Node::spawn(command, self.members[index].listen);
+        self.members[index].node = Some(node);
+        self.node_mut(index).wait_serving();
     }
 
-    /// Cuts the power of the machine on which a node runs, and gives it back; the node is not started again.
-    pub(crate) fn cut_power(&mut self, place: usize, machine: &mut Power) {
-        let data = self.data(place);
-        machine.fail(self.node_mut(place), &data);
-        self.lose(place);
+    /// Cuts the power of a node's machine and reboots the machine. The node stays down.
+    pub(crate) fn cut_power(&mut self, index: usize, machine: &mut Machine) {
+        let data = self.data(index);
+        machine.fail(self.node_mut(index), &data);
+        self.kill(index);
     }
 
-    /// `kill -9` of a node that is not asked any more, until it is started again.
-    pub(crate) fn lose(&mut self, place: usize) {
-        self.places[place].node = None;
+    /// Kills a node with SIGKILL. It is left out of [`Cluster::running`] until it is restarted.
+    pub(crate) fn kill(&mut self, index: usize) {
+        self.members[index].node = None;
     }
 
-    /// A running node, to look at.
-    pub(crate) fn node(&self, place: usize) -> &Node {
-        self.places[place].node.as_ref().unwrap()
+    /// Returns a running node.
+    pub(crate) fn node(&self, index: usize) -> &Node {
+        self.members[index].node.as_ref().unwrap()
     }
 
-    /// A running node.
-    pub(crate) fn node_mut(&mut self, place: usize) -> &mut Node {
-        self.places[place].node.as_mut().unwrap()
+    /// Returns a running node.
+    pub(crate) fn node_mut(&mut self, index: usize) -> &mut Node {
+        self.members[index].node.as_mut().unwrap()
     }
 
-    /// Where a node that is told to speaks HTTP, and gRPC.
-    pub(crate) fn http(&self, place: usize) -> SocketAddr {
-        self.spoken(place, "\"serving HTTP\"")
+    /// The address of a node's HTTP and gRPC listener, which the settings must enable.
+    pub(crate) fn http(&self, index: usize) -> SocketAddr {
+        self.logged_address(index, "\"serving HTTP\"")
     }
 
-    /// Where a node that is told to speaks the Redis protocol.
-    pub(crate) fn resp(&self, place: usize) -> SocketAddr {
-        self.spoken(place, "\"serving the Redis protocol\"")
+    /// The address of a node's Redis listener, which the settings must enable.
+    pub(crate) fn resp(&self, index: usize) -> SocketAddr {
+        self.logged_address(index, "\"serving the Redis protocol\"")
     }
 
-    fn spoken(&self, place: usize, words: &str) -> SocketAddr {
-        let line = self.node(place).log().line(words).unwrap();
+    fn logged_address(&self, index: usize, words: &str) -> SocketAddr {
+        let line = self.node(index).log().wait_for(words).unwrap();
         field(&line, "address").parse().unwrap()
     }
 
-    /// Where others reach a node.
-    pub(crate) fn address(&self, place: usize) -> SocketAddr {
-        self.places[place].relay.address()
+    /// The address that a node advertises, which is that of its relay.
+    pub(crate) fn address(&self, index: usize) -> SocketAddr {
+        self.members[index].relay.address()
     }
 
-    /// Where a node's counts are.
-    pub(crate) fn data(&self, place: usize) -> PathBuf {
-        match self.disk(place) {
+    /// A node's data directory.
+    pub(crate) fn data(&self, index: usize) -> PathBuf {
+        match self.disk(index) {
             Some(disk) => disk.path().join("data"),
-            None => self.dir.path().join(format!("data-{place}")),
+            None => self.dir.path().join(format!("data-{index}")),
         }
     }
 
     /// A node's own disk, if it has one.
-    pub(crate) fn disk(&self, place: usize) -> Option<&Disk> {
-        self.places[place].disk.as_ref()
+    pub(crate) fn disk(&self, index: usize) -> Option<&Disk> {
+        self.members[index].disk.as_ref()
     }
 
-    /// `kill -9` of a node, and nothing is left of its data directory.
-    pub(crate) fn wipe(&mut self, place: usize) {
-        self.lose(place);
-        std::fs::remove_dir_all(self.data(place)).unwrap();
+    /// Kills a node and deletes its data directory.
+    pub(crate) fn wipe(&mut self, index: usize) {
+        self.kill(index);
+        std::fs::remove_dir_all(self.data(index)).unwrap();
     }
 
-    /// `ratelimitctl` with the admin's certificate, which asks the node at this place first; its exit
-    /// code and what it said.
-    pub(crate) fn ctl(&self, place: usize, args: &[&str]) -> (Option<i32>, String) {
+    /// Runs `ratelimitctl` as an admin against a node, and returns its exit code and output.
+    pub(crate) fn ctl(&self, index: usize, args: &[&str]) -> (Option<i32>, String) {
         let mut command = program("ratelimitctl", env!("CARGO_BIN_EXE_ratelimitctl"));
         command
             .args(args)
@@ -273,19 +272,19 @@ impl Cluster {
             .arg(self.dir.path().join("certs"));
         command
             .arg("--endpoint")
-            .arg(self.address(place).to_string());
+            .arg(self.address(index).to_string());
         let output = command.stdin(Stdio::null()).output().unwrap();
-        let said = [output.stdout, output.stderr].concat();
+        let printed = [output.stdout, output.stderr].concat();
         (
             output.status.code(),
-            String::from_utf8_lossy(&said).into_owned(),
+            String::from_utf8_lossy(&printed).into_owned(),
         )
     }
 
-    /// The places at which a node runs, or should.
+    /// The indices of the nodes that have been started and not killed.
     pub(crate) fn running(&self) -> Vec<usize> {
-        let places = (0..self.places.len()).filter(|&place| self.places[place].node.is_some());
-        places.collect()
+        let members = (0..self.members.len()).filter(|&index| self.members[index].node.is_some());
+        members.collect()
     }
 
     /// The policy file of all nodes.
@@ -297,81 +296,81 @@ impl Cluster {
         self.dir.path().join(format!("certs-{number}"))
     }
 
-    fn ip(&self, place: usize) -> IpAddr {
-        self.places[place].listen.ip()
+    fn ip(&self, index: usize) -> IpAddr {
+        self.members[index].listen.ip()
     }
 
-    /// Cuts the network between two nodes, in both directions.
-    pub(crate) fn cut_between(&self, one: usize, other: usize) {
+    /// Drops all packets between two nodes.
+    pub(crate) fn partition(&self, one: usize, other: usize) {
         for (at, far) in [(one, other), (other, one)] {
             let far = self.ip(far);
-            self.places[at].relay.cut(&[Cut::From(far), Cut::To(far)]);
+            self.members[at].relay.cut(&[Cut::From(far), Cut::To(far)]);
         }
     }
 
-    /// Cuts a node off from all others, but not from clients.
-    pub(crate) fn cut_off(&self, place: usize) {
-        let others = (0..self.places.len()).filter(|&other| other != place);
+    /// Partitions a node from all other nodes, but not from clients.
+    pub(crate) fn isolate(&self, index: usize) {
+        let others = (0..self.members.len()).filter(|&other| other != index);
         let mut cuts = Vec::new();
         for other in others {
-            let far = self.ip(place);
-            self.places[other]
+            let far = self.ip(index);
+            self.members[other]
                 .relay
                 .cut(&[Cut::From(far), Cut::To(far)]);
             let near = self.ip(other);
             cuts.extend([Cut::From(near), Cut::To(near)]);
         }
-        self.places[place].relay.cut(&cuts);
+        self.members[index].relay.cut(&cuts);
     }
 
-    /// Cuts a node off from clients, but not from other nodes.
-    pub(crate) fn cut_clients_off(&self, place: usize) {
+    /// Partitions a node from clients, but not from other nodes.
+    pub(crate) fn isolate_from_clients(&self, index: usize) {
         let client = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let cuts = [Cut::From(client), Cut::To(client)];
-        self.places[place].relay.cut(&cuts);
+        self.members[index].relay.cut(&cuts);
     }
 
-    /// Cuts a node off from all others, and from all clients.
-    pub(crate) fn cut_off_from_all(&self, place: usize) {
-        self.cut_off(place);
-        self.places[place].relay.cut(&[Cut::All]);
+    /// Partitions a node from all other nodes and from clients.
+    pub(crate) fn isolate_completely(&self, index: usize) {
+        self.isolate(index);
+        self.members[index].relay.cut(&[Cut::All]);
     }
 
-    /// Ends all cuts.
-    pub(crate) fn mend(&self) {
-        self.places.iter().for_each(|place| place.relay.cut(&[]));
+    /// Ends all partitions.
+    pub(crate) fn heal(&self) {
+        self.members.iter().for_each(|member| member.relay.cut(&[]));
     }
 
-    /// Describes clients that know these nodes to begin with.
-    pub(crate) fn client_of(&self, seeds: &[usize]) -> ClientBuilder {
-        let seeds = seeds.iter().map(|&place| self.address(place));
+    /// Returns a client builder with the given nodes as seeds.
+    pub(crate) fn client_with_seeds(&self, seeds: &[usize]) -> ClientBuilder {
+        let seeds = seeds.iter().map(|&index| self.address(index));
         Client::builder()
             .seeds(seeds)
             .tls(self.credentials(Role::Client))
-            .timeout(DEADLINE)
+            .timeout(CLIENT_TIMEOUT)
     }
 
-    /// Describes clients that know all nodes.
+    /// Returns a client builder with all nodes as seeds.
     pub(crate) fn client(&self) -> ClientBuilder {
-        let all: Vec<usize> = (0..self.places.len()).collect();
-        self.client_of(&all)
+        let all: Vec<usize> = (0..self.members.len()).collect();
+        self.client_with_seeds(&all)
     }
 
-    /// An admin of one node.
-    pub(crate) async fn admin(&self, place: usize) -> Admin {
-        self.admin_at(self.address(place)).await
+    /// Connects an admin client to a node.
+    pub(crate) async fn admin(&self, index: usize) -> Admin {
+        self.admin_at(self.address(index)).await
     }
 
-    /// An admin of one node who reaches it whatever is cut.
-    pub(crate) async fn admin_behind(&self, place: usize) -> Admin {
-        self.admin_at(self.places[place].listen).await
+    /// Connects an admin client that bypasses the relay, and so is unaffected by partitions.
+    pub(crate) async fn direct_admin(&self, index: usize) -> Admin {
+        self.admin_at(self.members[index].listen).await
     }
 
     async fn admin_at(&self, address: SocketAddr) -> Admin {
         let builder = Client::builder()
             .seeds([address])
             .tls(self.credentials(Role::Admin))
-            .timeout(PATIENCE);
+            .timeout(HANG_TIMEOUT);
         connected(async || builder.clone().connect_admin().await).await
     }
 
@@ -380,8 +379,8 @@ impl Cluster {
     }
 }
 
-/// A program of this project: the one that was built with the tests, unless `RATELIMIT_TEST_BINARIES`
-/// names a directory with others, such as faster ones.
+/// Runs the binary that was built with the tests, or the one in `RATELIMIT_TEST_BINARIES` if that
+/// is set.
 fn program(name: &str, built: &str) -> Command {
     match std::env::var_os("RATELIMIT_TEST_BINARIES") {
         Some(dir) => Command::new(PathBuf::from(dir).join(name)),

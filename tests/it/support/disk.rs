@@ -1,4 +1,4 @@
-//! A small disk of its own, for what must not happen to the machine's: a tmpfs.
+//! A small tmpfs that tests can fill or remount without affecting the machine.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,8 +10,7 @@ use tempfile::TempDir;
 pub(crate) struct Disk(TempDir);
 
 impl Disk {
-    /// A disk of so many MiB. Only root may mount one: else says so, and the test that needs it has
-    /// to be run as root, as CI does.
+    /// Mounts a disk. Without root privileges this prints a notice and returns `None`.
     pub(crate) fn mount(mib: u32) -> Option<Self> {
         let dir = TempDir::new().unwrap();
         let mut mount = Command::new("mount");
@@ -24,24 +23,23 @@ impl Disk {
             Ok(output) if output.status.success() => Some(Self(dir)),
             Ok(output) => {
                 println!(
-                    "NOT TESTED, it needs root: {}",
+                    "SKIPPED: mounting needs root: {}",
                     String::from_utf8_lossy(&output.stderr)
                 );
                 None
             }
             Err(error) => {
-                println!("NOT TESTED, there is no `mount`: {error}");
+                println!("SKIPPED: cannot run `mount`: {error}");
                 None
             }
         }
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub(crate) fn path(&self) -> &Path {
         self.0.path()
     }
 
-    /// Lets nobody write to it any more.
     pub(crate) fn make_read_only(&self) {
         let remounted = Command::new("mount")
             .args(["-o", "remount,ro"])
@@ -50,7 +48,7 @@ impl Disk {
         assert!(remounted.unwrap().success());
     }
 
-    /// Takes all the space that is left, but for `spare` bytes.
+    /// Allocates all free space except `spare` bytes.
     pub(crate) fn fill(&self, spare: u64) {
         let stat = rustix::fs::statvfs(self.path()).unwrap();
         let mut options = std::fs::File::options();
@@ -64,8 +62,8 @@ impl Disk {
         }
     }
 
-    /// Gives back what [`Disk::fill`] took.
-    pub(crate) fn make_room(&self) {
+    /// Frees the space that [`Disk::fill`] allocated.
+    pub(crate) fn free_space(&self) {
         std::fs::remove_file(self.filler()).unwrap();
     }
 

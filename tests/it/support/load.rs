@@ -1,4 +1,4 @@
-//! Clients that ask a node without pause, through all its deaths, and remember what was granted.
+//! A load generator that keeps sending checks through node failures and records the results.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,208 +15,213 @@ use tokio::task::JoinHandle;
 use super::{Granted, now_ns};
 
 /// A key under a policy.
-pub(crate) type State = (&'static str, String);
+pub(crate) type PolicyKey = (&'static str, String);
 
-/// What is asked, and how hard.
+/// The shape of a load.
 #[derive(Debug, Clone)]
-pub(crate) struct Mix {
-    /// Policies to ask under.
+pub(crate) struct Workload {
     pub(crate) policies: &'static [&'static str],
-    /// Keys under each.
+    /// Number of keys per policy.
     pub(crate) keys: u32,
-    /// So many of them are asked for half of the time; 0: all alike.
+    /// Number of hot keys, which get half of the checks. With 0 the distribution is uniform.
     pub(crate) hot: u32,
-    /// Tasks that ask, each one frame at a time.
+    /// Number of tasks. Each has one batch in flight.
     pub(crate) tasks: u64,
-    /// Longest pause of a task between two frames.
+    /// Longest pause between two batches of a task.
     pub(crate) pause: Duration,
 }
 
-/// The tasks that ask.
+/// A running load.
 #[derive(Debug)]
 pub(crate) struct Load {
     shared: Arc<Shared>,
-    tasks: Vec<JoinHandle<Seen>>,
+    tasks: Vec<JoinHandle<History>>,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
     stop: AtomicBool,
-    answers: AtomicU64,
-    stands: Mutex<BTreeMap<State, Stand>>,
+    decisions: AtomicU64,
+    key_stats: Mutex<BTreeMap<PolicyKey, KeyStats>>,
 }
 
-/// How a key stands while the load goes on.
+/// Running totals for one key.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Stand {
+pub(crate) struct KeyStats {
     /// Permits that were granted.
     pub(crate) granted: u64,
-    /// When it was decided last.
+    /// Time of the latest decision.
     pub(crate) decided_ns: u64,
-    /// The longest that it was not decided, from one decision to the next.
+    /// Longest interval between two decisions.
     pub(crate) gap_ns: u64,
 }
 
-/// A check that got no decision, or one by nobody who knows the counts.
+/// A check that got an error or a degraded decision.
 #[derive(Debug, Clone)]
-pub(crate) struct Failed {
+pub(crate) struct Failure {
     pub(crate) sent_ns: u64,
     pub(crate) received_ns: u64,
     pub(crate) key: String,
     pub(crate) error: String,
 }
 
-/// What all tasks saw.
+/// The results that the tasks observed.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
-    pub(crate) granted: BTreeMap<State, Vec<Granted>>,
+pub(crate) struct History {
+    pub(crate) granted: BTreeMap<PolicyKey, Vec<Granted>>,
     pub(crate) denied: u64,
     pub(crate) failed: u64,
-    /// The first of the failures of each task.
-    pub(crate) failures: Vec<Failed>,
-    /// The longest that a call took.
+    /// The first [`MAX_RECORDED_FAILURES`] failures of each task.
+    pub(crate) failures: Vec<Failure>,
+    /// Duration of the slowest call.
     pub(crate) slowest_ns: u64,
 }
 
-/// Failures that a task keeps.
-const FAILURES_KEPT: usize = 10_000;
+const MAX_RECORDED_FAILURES: usize = 10_000;
 
-/// What is said of an answer by a node that does not know the counts.
+/// Recorded as the error of a degraded decision.
 pub(crate) const DEGRADED: &str = "Degraded";
 
 impl Load {
-    /// Starts to ask; must be called inside a runtime.
-    pub(crate) fn start(client: &Client, mix: &Mix, seed: u64) -> Self {
-        Self::start_with(std::slice::from_ref(client), mix, seed)
+    /// Starts the load. Must be called inside a runtime.
+    pub(crate) fn start(client: &Client, workload: &Workload, seed: u64) -> Self {
+        Self::start_with(std::slice::from_ref(client), workload, seed)
     }
 
-    /// The same with several clients, which the tasks share.
-    pub(crate) fn start_with(clients: &[Client], mix: &Mix, seed: u64) -> Self {
+    /// Like [`Load::start`], with the tasks spread over several clients.
+    pub(crate) fn start_with(clients: &[Client], workload: &Workload, seed: u64) -> Self {
         let shared = Arc::new(Shared::default());
-        let tasks = (0..mix.tasks).zip(clients.iter().cycle());
+        let tasks = (0..workload.tasks).zip(clients.iter().cycle());
         let tasks = tasks.map(|(task, client)| {
-            let asker = Asker {
+            let worker = Worker {
                 client: client.clone(),
-                mix: mix.clone(),
+                workload: workload.clone(),
                 random: StdRng::seed_from_u64(seed ^ task),
                 shared: Arc::clone(&shared),
-                seen: Seen::default(),
+                history: History::default(),
             };
-            tokio::spawn(asker.run())
+            tokio::spawn(worker.run())
         });
         let tasks = tasks.collect();
         Self { shared, tasks }
     }
 
-    /// Decisions so far.
-    pub(crate) fn answers(&self) -> u64 {
-        self.shared.answers.load(Ordering::Relaxed)
+    /// Number of decisions so far.
+    pub(crate) fn decisions(&self) -> u64 {
+        self.shared.decisions.load(Ordering::Relaxed)
     }
 
-    /// How each key stands.
-    pub(crate) fn stands(&self) -> BTreeMap<State, Stand> {
-        self.shared.stands.lock().clone()
+    pub(crate) fn key_stats(&self) -> BTreeMap<PolicyKey, KeyStats> {
+        self.shared.key_stats.lock().clone()
     }
 
-    /// Ends all tasks; what they saw.
-    pub(crate) async fn stop(self) -> Seen {
+    /// Stops all tasks and returns their combined history.
+    pub(crate) async fn stop(self) -> History {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let mut all = Seen::default();
+        let mut all = History::default();
         for task in self.tasks {
-            let seen = task.await.unwrap();
-            all.denied += seen.denied;
-            all.failed += seen.failed;
-            all.failures.extend(seen.failures);
-            all.slowest_ns = all.slowest_ns.max(seen.slowest_ns);
-            for (state, granted) in seen.granted {
-                all.granted.entry(state).or_default().extend(granted);
+            let history = task.await.unwrap();
+            all.denied += history.denied;
+            all.failed += history.failed;
+            all.failures.extend(history.failures);
+            all.slowest_ns = all.slowest_ns.max(history.slowest_ns);
+            for (policy_key, granted) in history.granted {
+                all.granted.entry(policy_key).or_default().extend(granted);
             }
         }
         all
     }
 }
 
-impl Seen {
-    /// All that was granted, of all keys.
+impl History {
+    /// The grants of all keys.
     pub(crate) fn grants(&self) -> impl Iterator<Item = &Granted> {
         self.granted.values().flatten()
     }
 }
 
-struct Asker {
+struct Worker {
     client: Client,
-    mix: Mix,
+    workload: Workload,
     random: StdRng,
     shared: Arc<Shared>,
-    seen: Seen,
+    history: History,
 }
 
-impl Asker {
-    async fn run(mut self) -> Seen {
+impl Worker {
+    async fn run(mut self) -> History {
         while !self.shared.stop.load(Ordering::Relaxed) {
-            let asked: Vec<(State, u64)> = self.choose();
-            let checks = asked
+            let batch: Vec<(PolicyKey, u64)> = self.choose();
+            let checks = batch
                 .iter()
                 .map(|((policy, key), cost)| Check::new(policy, key.as_str()).cost(*cost));
             let sent_ns = now_ns();
-            let answers = self.client.check_batch(checks).await;
+            let decisions = self.client.check_batch(checks).await;
             let received_ns = now_ns();
             let took_ns = received_ns - sent_ns;
-            self.seen.slowest_ns = self.seen.slowest_ns.max(took_ns);
-            for ((state, cost), answer) in asked.into_iter().zip(answers) {
-                self.remember(
-                    state,
+            self.history.slowest_ns = self.history.slowest_ns.max(took_ns);
+            for ((policy_key, cost), result) in batch.into_iter().zip(decisions) {
+                self.record(
+                    policy_key,
                     Granted {
                         sent_ns,
                         received_ns,
                         cost,
                     },
-                    &answer,
+                    &result,
                 );
             }
-            let pause = self.mix.pause.mul_f64(self.random.random());
+            let pause = self.workload.pause.mul_f64(self.random.random());
             tokio::time::sleep(pause).await;
         }
-        self.seen
+        self.history
     }
 
-    /// One to four checks, now and then of more than one permit.
-    fn choose(&mut self) -> Vec<(State, u64)> {
+    /// Picks one to four checks, occasionally with a cost above 1.
+    fn choose(&mut self) -> Vec<(PolicyKey, u64)> {
         let checks = self.random.random_range(1..=4);
         let one = |_| {
-            let policy = self.random.random_range(0..self.mix.policies.len());
-            let hot = self.mix.hot > 0 && self.random.random_bool(0.5);
-            let keys = if hot { self.mix.hot } else { self.mix.keys };
+            let policy = self.random.random_range(0..self.workload.policies.len());
+            let hot = self.workload.hot > 0 && self.random.random_bool(0.5);
+            let keys = if hot {
+                self.workload.hot
+            } else {
+                self.workload.keys
+            };
             let key = self.random.random_range(0..keys);
             let cost = if self.random.random_bool(0.1) { 3 } else { 1 };
-            ((self.mix.policies[policy], format!("key-{key}")), cost)
+            ((self.workload.policies[policy], format!("key-{key}")), cost)
         };
         (0..checks).map(one).collect()
     }
 
-    fn remember(&mut self, state: State, call: Granted, answer: &Result<Decision, Error>) {
-        match answer {
+    fn record(&mut self, policy_key: PolicyKey, call: Granted, result: &Result<Decision, Error>) {
+        match result {
             Ok(decision) => {
                 if decision.is_degraded() {
-                    self.fail(&state, call, DEGRADED.to_owned());
+                    self.fail(&policy_key, call, DEGRADED.to_owned());
                 } else {
-                    self.shared.answers.fetch_add(1, Ordering::Relaxed);
-                    self.seen.denied += u64::from(!decision.allowed);
+                    self.shared.decisions.fetch_add(1, Ordering::Relaxed);
+                    self.history.denied += u64::from(!decision.allowed);
                     let permits = if decision.allowed { call.cost } else { 0 };
-                    self.shared.decided(&state, call.received_ns, permits);
+                    self.shared.decided(&policy_key, call.received_ns, permits);
                 }
                 if decision.allowed {
-                    self.seen.granted.entry(state).or_default().push(call);
+                    self.history
+                        .granted
+                        .entry(policy_key)
+                        .or_default()
+                        .push(call);
                 }
             }
-            Err(error) => self.fail(&state, call, format!("{error:?}")),
+            Err(error) => self.fail(&policy_key, call, format!("{error:?}")),
         }
     }
 
-    fn fail(&mut self, (_, key): &State, call: Granted, error: String) {
-        self.seen.failed += 1;
-        if self.seen.failures.len() < FAILURES_KEPT {
-            self.seen.failures.push(Failed {
+    fn fail(&mut self, (_, key): &PolicyKey, call: Granted, error: String) {
+        self.history.failed += 1;
+        if self.history.failures.len() < MAX_RECORDED_FAILURES {
+            self.history.failures.push(Failure {
                 sent_ns: call.sent_ns,
                 received_ns: call.received_ns,
                 key: key.clone(),
@@ -227,17 +232,17 @@ impl Asker {
 }
 
 impl Shared {
-    fn decided(&self, state: &State, at_ns: u64, permits: u64) {
-        let mut stands = self.stands.lock();
-        let stand = match stands.get_mut(state) {
-            Some(stand) => stand,
-            None => stands.entry(state.clone()).or_default(),
+    fn decided(&self, policy_key: &PolicyKey, at_ns: u64, permits: u64) {
+        let mut key_stats = self.key_stats.lock();
+        let stats = match key_stats.get_mut(policy_key) {
+            Some(stats) => stats,
+            None => key_stats.entry(policy_key.clone()).or_default(),
         };
-        if stand.decided_ns > 0 {
-            let gap_ns = at_ns.saturating_sub(stand.decided_ns);
-            stand.gap_ns = stand.gap_ns.max(gap_ns);
+        if stats.decided_ns > 0 {
+            let gap_ns = at_ns.saturating_sub(stats.decided_ns);
+            stats.gap_ns = stats.gap_ns.max(gap_ns);
         }
-        stand.decided_ns = stand.decided_ns.max(at_ns);
-        stand.granted += permits;
+        stats.decided_ns = stats.decided_ns.max(at_ns);
+        stats.granted += permits;
     }
 }

@@ -1,4 +1,4 @@
-//! What a node says on stderr, kept as it comes.
+//! Captures a process's stderr.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
 
-use super::PATIENCE;
+use super::HANG_TIMEOUT;
 
-/// The lines so far. Cheap to clone; all clones are one log.
+/// A captured log. Clones share the same lines.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Log(Arc<Shared>);
 
@@ -30,10 +30,10 @@ struct Lines {
 }
 
 impl Log {
-    /// Keeps what `stderr` says until it ends.
-    pub(crate) fn of(stderr: impl Read + Send + 'static) -> Self {
+    /// Captures `stderr` on a background thread.
+    pub(crate) fn capture(stderr: impl Read + Send + 'static) -> Self {
         let log = Self::default();
-        let kept = log.clone();
+        let writer = log.clone();
         let mut copy = copy();
         std::thread::spawn(move || {
             for line in BufReader::new(stderr).split(b'\n').map_while(Result::ok) {
@@ -41,80 +41,87 @@ impl Log {
                 if let Some(copy) = &mut copy {
                     writeln!(copy, "{line}").unwrap();
                 }
-                kept.0.lines.lock().all.push(line);
-                kept.0.more.notify_all();
+                writer.0.lines.lock().all.push(line);
+                writer.0.more.notify_all();
             }
-            kept.0.lines.lock().ended = true;
-            kept.0.more.notify_all();
+            writer.0.lines.lock().ended = true;
+            writer.0.more.notify_all();
         });
         log
     }
 
-    /// The first line with `words`, waited for; `None` if the log ends without it.
-    pub(crate) fn line(&self, words: &str) -> Option<String> {
-        self.line_after(0, words)
+    /// Waits for the first line that contains `pattern`. Returns `None` if the log ends first.
+    pub(crate) fn wait_for(&self, pattern: &str) -> Option<String> {
+        self.wait_for_after(0, pattern)
     }
 
-    /// As [`Log::line`], looking at lines from number `from` on only.
-    pub(crate) fn line_after(&self, from: usize, words: &str) -> Option<String> {
+    /// Like [`Log::wait_for`], but skips the first `from` lines.
+    pub(crate) fn wait_for_after(&self, from: usize, pattern: &str) -> Option<String> {
         let mut lines = self.0.lines.lock();
-        let mut seen = from;
+        let mut scanned = from;
         loop {
-            if let Some(found) = lines.all[seen..].iter().find(|line| line.contains(words)) {
+            if let Some(found) = lines.all[scanned..]
+                .iter()
+                .find(|line| line.contains(pattern))
+            {
                 return Some(found.clone());
             }
-            seen = lines.all.len();
+            scanned = lines.all.len();
             if lines.ended {
                 return None;
             }
-            let waited = self.0.more.wait_for(&mut lines, PATIENCE);
+            let waited = self.0.more.wait_for(&mut lines, HANG_TIMEOUT);
             assert!(
                 !waited.timed_out(),
-                "no line of the log says `{words}`:\n{}",
+                "no log line contains `{pattern}`:\n{}",
                 show(&lines)
             );
         }
     }
 
-    /// Whether a line so far has `words`.
-    pub(crate) fn says(&self, words: &str) -> bool {
+    /// Whether any line so far contains `pattern`.
+    pub(crate) fn contains(&self, pattern: &str) -> bool {
         let lines = self.0.lines.lock();
-        lines.all.iter().any(|line| line.contains(words))
+        lines.all.iter().any(|line| line.contains(pattern))
     }
 
-    /// Lines so far.
+    /// Number of lines so far.
     pub(crate) fn len(&self) -> usize {
         self.0.lines.lock().all.len()
     }
 
-    /// All of it, once it has ended.
-    pub(crate) fn whole(&self) -> String {
+    /// Waits for the log to end and returns it.
+    pub(crate) fn wait_for_end(&self) -> String {
         let mut lines = self.0.lines.lock();
         while !lines.ended {
-            let waited = self.0.more.wait_for(&mut lines, PATIENCE);
-            assert!(!waited.timed_out(), "the log never ends:\n{}", show(&lines));
+            let waited = self.0.more.wait_for(&mut lines, HANG_TIMEOUT);
+            assert!(
+                !waited.timed_out(),
+                "the log did not end:\n{}",
+                show(&lines)
+            );
         }
         lines.all.join("\n")
     }
 
-    /// All of it so far.
-    pub(crate) fn so_far(&self) -> String {
+    /// Returns the lines so far.
+    pub(crate) fn snapshot(&self) -> String {
         show(&self.0.lines.lock())
     }
 
-    /// Looks whether each field of JSON lines has one type at all nodes of all tests: Elasticsearch, for one,
-    /// refuses lines with another.
+    /// Asserts that each JSON field has the same type in all logs of the test run. Log stores such
+    /// as Elasticsearch reject lines in which a field changes its type.
     pub(crate) fn check_types(&self) {
         static SEEN: Mutex<BTreeMap<String, (Discriminant<Value>, String)>> =
             Mutex::new(BTreeMap::new());
-        let mut seen = SEEN.lock();
+        let mut scanned = SEEN.lock();
         for line in &self.0.lines.lock().all {
             let Ok(Value::Object(fields)) = serde_json::from_str(line) else {
                 continue;
             };
             for (name, value) in fields {
                 let kind = discriminant(&value);
-                let (first, example) = seen
+                let (first, example) = scanned
                     .entry(name.clone())
                     .or_insert_with(|| (kind, line.clone()));
                 assert!(*first == kind, "`{name}` has two types:\n{example}\n{line}");
@@ -123,7 +130,7 @@ impl Log {
     }
 }
 
-/// Where lines go too, if `RATELIMIT_TEST_LOGS` names a directory: a file for each process.
+/// Creates a file for a copy of the log, if `RATELIMIT_TEST_LOGS` names a directory.
 fn copy() -> Option<File> {
     static LOGS: AtomicU32 = AtomicU32::new(0);
     let dir = std::env::var_os("RATELIMIT_TEST_LOGS")?;
@@ -136,7 +143,7 @@ fn show(lines: &Lines) -> String {
     lines.all.join("\n")
 }
 
-/// A field of a JSON line.
+/// Returns a field of a JSON log line.
 pub(crate) fn field(line: &str, name: &str) -> String {
     let line: Value = serde_json::from_str(line).unwrap();
     let field = &line[name];

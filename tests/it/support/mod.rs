@@ -1,52 +1,52 @@
-//! What the tests of whole processes stand on: a home with policies and counts, nodes that are
-//! started and killed there, clients that load them and remember, and the judge of what they saw.
+//! Fixtures for tests that run real processes: nodes, clusters, fault injection, a load generator,
+//! and a checker for the history that it records.
 
-pub(crate) mod asking;
 mod checker;
 mod cluster;
 mod disk;
-mod filling;
-mod home;
+mod full_disk;
+pub(crate) mod http;
 mod load;
 mod log;
+mod machine;
 mod node;
-mod power;
 mod relay;
+mod sandbox;
 mod views;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-pub(crate) use checker::{Granted, fullest_window, windows_above};
+pub(crate) use checker::{Granted, fullest_window, violations};
 pub(crate) use cluster::Cluster;
 pub(crate) use disk::Disk;
 use distributed_rate_limiter::client::ConnectError;
 use distributed_rate_limiter::node::clock::mono_now;
-pub(crate) use filling::write_until_noticed;
-pub(crate) use home::Home;
-pub(crate) use load::{Failed, Load, Mix, Seen};
+pub(crate) use full_disk::write_until_storage_fails;
+pub(crate) use load::{Failure, History, Load, Workload};
 pub(crate) use log::{Log, field};
-pub(crate) use node::{Node, run_by};
-pub(crate) use power::Power;
+pub(crate) use machine::Machine;
+pub(crate) use node::{Node, wrap_command};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 pub(crate) use relay::{Cut, Relay};
-pub(crate) use views::{are_in_sync, is_served, is_settled};
+pub(crate) use sandbox::Sandbox;
+pub(crate) use views::{are_in_sync, is_balanced, is_served};
 
-/// The clock of all histories, in nanoseconds.
+/// The monotonic clock that all histories use, in nanoseconds.
 pub(crate) fn now_ns() -> u64 {
     mono_now().as_ns()
 }
 
-/// Far longer than anything here takes: who waits so long has found a hang.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Far longer than any step should take. A test that waits this long has found a hang.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An address of a port that is free, and that the system gives to nobody who asks for any: a node that was
-/// stopped finds it free again.
+/// Returns a free address below the ephemeral port range, so that a restarted node finds its port
+/// still free.
 pub(crate) fn free_address(ip: IpAddr) -> SocketAddr {
     static TAKEN: AtomicU16 = AtomicU16::new(0);
-    // Runs at the same time begin at different ports.
+    // Concurrent test runs start at different ports.
     let first = 10_000 + u16::try_from(std::process::id() % 100).unwrap() * 200;
     loop {
         let port = first + TAKEN.fetch_add(1, Ordering::Relaxed);
@@ -56,28 +56,28 @@ pub(crate) fn free_address(ip: IpAddr) -> SocketAddr {
     }
 }
 
-/// Connects to a node that may be slow to answer: a client gives up after some seconds.
+/// Retries `connect`, whose own timeout is too short for a busy machine.
 pub(crate) async fn connected<T>(connect: impl AsyncFn() -> Result<T, ConnectError>) -> T {
-    let given_up = mono_now().plus(PATIENCE);
+    let deadline = mono_now().plus(HANG_TIMEOUT);
     loop {
         match connect().await {
             Ok(connected) => return connected,
-            Err(error) => assert!(mono_now() < given_up, "{error}"),
+            Err(error) => assert!(mono_now() < deadline, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Waits until `holds`, and fails with `what` if it never does.
+/// Polls until `holds` returns true, and panics with `what` on timeout.
 pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let given_up = mono_now().plus(PATIENCE);
+    let deadline = mono_now().plus(HANG_TIMEOUT);
     while !holds() {
-        assert!(mono_now() < given_up, "it never came to this: {what}");
+        assert!(mono_now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// A random generator whose seed is printed, with the command that replays it.
+/// Returns a random generator, and prints the command that replays its seed.
 pub(crate) fn seeded(test: &str) -> StdRng {
     let given = std::env::var("RATELIMIT_TEST_SEED").ok();
     let seed = given.map_or_else(rand::random, |seed| seed.parse().unwrap());

@@ -1,13 +1,12 @@
-//! A real `ratelimitd`, from its start to its end.
+//! A `ratelimitd` process.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use super::log::{Log, field};
-use super::{PATIENCE, eventually};
+use super::{HANG_TIMEOUT, eventually};
 
-/// A running node, or one that has ended. Dropped, it is killed, and its log shown if the test
-/// fails.
+/// A node's process. Dropping it kills the process, and prints its log if the test is failing.
 #[derive(Debug)]
 pub(crate) struct Node {
     child: Child,
@@ -15,23 +14,23 @@ pub(crate) struct Node {
     log: Log,
 }
 
-/// Has `outer`, a program that runs another, run `ratelimitd` as `serve` says.
-pub(crate) fn run_by(mut outer: Command, serve: &Command) -> Command {
+/// Wraps `serve` in `outer`, a program such as `strace` that runs its arguments.
+pub(crate) fn wrap_command(mut outer: Command, serve: &Command) -> Command {
     outer.arg(serve.get_program()).args(serve.get_args());
     outer.env_remove("RUST_LOG").stdin(Stdio::null());
     outer
 }
 
 impl Node {
-    /// Runs `ratelimitd` as `command` says, to listen at `listen`, and does not wait for anything.
+    /// Spawns the process without waiting for it. `listen` must match the command's address.
     pub(crate) fn spawn(command: Command, listen: SocketAddr) -> Self {
-        let mut node = Self::unheard(command, listen, Stdio::piped());
-        node.log = Log::of(node.child.stderr.take().unwrap());
+        let mut node = Self::with_stderr(command, listen, Stdio::piped());
+        node.log = Log::capture(node.child.stderr.take().unwrap());
         node
     }
 
-    /// The same, but its log goes to `stderr` and is not kept.
-    pub(crate) fn unheard(
+    /// Like [`Node::spawn`], but sends the log to `stderr` instead of capturing it.
+    pub(crate) fn with_stderr(
         mut command: Command,
         listen: SocketAddr,
         stderr: impl Into<Stdio>,
@@ -44,43 +43,42 @@ impl Node {
         }
     }
 
-    /// Runs `ratelimitd` as `command` says, and waits until it serves.
+    /// Spawns the process and waits until it serves.
     pub(crate) fn start(command: Command) -> Self {
         let mut node = Self::spawn(command, SocketAddr::from(([127, 0, 0, 1], 0)));
         node.wait_serving();
         node
     }
 
-    /// Waits until it serves, and learns its address.
+    /// Waits until the node serves, and reads its address from the log.
     pub(crate) fn wait_serving(&mut self) {
-        let Some(line) = self.log.line("\"serving\"") else {
-            unreachable!("the node ended before it served:\n{}", self.log.so_far());
+        let Some(line) = self.log.wait_for("\"serving\"") else {
+            unreachable!("the node exited during start-up:\n{}", self.log.snapshot());
         };
         self.address = field(&line, "address").parse().unwrap();
     }
 
-    /// Where it listens, once it serves.
+    /// The QUIC address.
     pub(crate) const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The number of its process.
+    /// The process ID.
     pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// What it has said.
     pub(crate) const fn log(&self) -> &Log {
         &self.log
     }
 
-    /// `kill -9`, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Sends it a signal by its name, such as `TERM`.
+    /// Sends a signal by name, such as `TERM`.
     pub(crate) fn signal(&self, name: &str) {
         let pid = self.child.id();
         let sent = Command::new("sh")
@@ -90,20 +88,20 @@ impl Node {
         assert!(sent.unwrap().success());
     }
 
-    /// Waits until it has ended by itself; its exit code, absent if a signal ended it.
+    /// Waits for the process to exit. Returns its exit code, or `None` if a signal killed it.
     pub(crate) fn wait(&mut self) -> Option<i32> {
         let mut ended: Option<ExitStatus> = None;
-        eventually(&format!("the node ends within {PATIENCE:?}"), || {
+        eventually(&format!("the node exits within {HANG_TIMEOUT:?}"), || {
             ended = self.child.try_wait().unwrap();
             ended.is_some()
         });
         ended.and_then(|status| status.code())
     }
 
-    /// SIGTERM, and waits for the end; it must be a good one.
+    /// Sends SIGTERM and asserts a clean exit.
     pub(crate) fn stop(&mut self) {
         self.signal("TERM");
-        assert_eq!(self.wait(), Some(0), "{}", self.log.so_far());
+        assert_eq!(self.wait(), Some(0), "{}", self.log.snapshot());
     }
 }
 
@@ -115,10 +113,10 @@ impl Drop for Node {
             println!(
                 "log of the node at {}:\n{}",
                 self.address,
-                self.log.so_far()
+                self.log.snapshot()
             );
         } else {
-            let log = self.log.so_far();
+            let log = self.log.snapshot();
             assert!(!log.contains("panicked"), "the node panicked:\n{log}");
             self.log.check_types();
         }

@@ -1,8 +1,7 @@
-//! A stretch of network in front of a node that a test can cut, in one direction or both, for each
-//! other node by itself.
+//! A UDP relay in front of a node, which can drop packets per peer and direction.
 //!
-//! A node listens on an address of its own of the loopback range and advertises its relay's. All
-//! others reach it through the relay, which tells them apart by the address they send from.
+//! Each node listens on its own loopback address and advertises that of its relay. The relay
+//! distinguishes peers by their source address.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -12,17 +11,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Longest packet that is passed on.
-const PACKET_BYTES_MAX: usize = 65_536;
+const MAX_PACKET_BYTES: usize = 65_536;
 
-/// How often a relay looks whether it is to end.
-const LOOK: Duration = Duration::from_millis(50);
+/// How often the relay's threads check whether they should exit.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A link on which the node has said nothing for so many looks, a minute, is given up: whoever comes
-/// again gets another one.
-const SILENT_LOOKS_MAX: u32 = 1200;
+/// A sender's socket is closed after this many polls (a minute) without a packet from the node.
+const MAX_IDLE_POLLS: u32 = 1200;
 
-/// See the module. Ends when dropped.
+/// A running relay. It stops on drop.
 #[derive(Debug)]
 pub(crate) struct Relay {
     shared: Arc<Shared>,
@@ -31,46 +28,46 @@ pub(crate) struct Relay {
 #[derive(Debug)]
 struct Shared {
     front: UdpSocket,
-    behind: SocketAddr,
+    upstream: SocketAddr,
     cuts: Mutex<Vec<Cut>>,
     links: Mutex<HashMap<SocketAddr, Arc<UdpSocket>>>,
-    over: AtomicBool,
+    stopped: AtomicBool,
 }
 
-/// Packets that are not passed on.
+/// Packets to drop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cut {
-    /// Those from this address to the node.
+    /// Packets from this address to the node.
     From(IpAddr),
-    /// Those from the node to this address.
+    /// Packets from the node to this address.
     To(IpAddr),
-    /// All.
+    /// All packets.
     All,
 }
 
 impl Relay {
-    /// A relay on a free port of `ip`; the node behind it is named by [`Relay::put_before`].
-    pub(crate) fn bind(ip: IpAddr, behind: SocketAddr) -> Self {
+    /// Starts a relay on a free port of `ip` for the node at `upstream`.
+    pub(crate) fn bind(ip: IpAddr, upstream: SocketAddr) -> Self {
         let front = UdpSocket::bind((ip, 0)).unwrap();
-        front.set_read_timeout(Some(LOOK)).unwrap();
+        front.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
         let shared = Arc::new(Shared {
             front,
-            behind,
+            upstream,
             cuts: Mutex::default(),
             links: Mutex::default(),
-            over: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
         });
         let inward = Arc::clone(&shared);
-        std::thread::spawn(move || inward.carry_in());
+        std::thread::spawn(move || inward.forward_inbound());
         Self { shared }
     }
 
-    /// Where the node is reached.
+    /// The address that peers and clients connect to.
     pub(crate) fn address(&self) -> SocketAddr {
         self.shared.front.local_addr().unwrap()
     }
 
-    /// Cuts these from now on, and nothing else.
+    /// Replaces the set of packets to drop.
     pub(crate) fn cut(&self, cuts: &[Cut]) {
         *self.shared.cuts.lock() = cuts.to_vec();
     }
@@ -78,15 +75,15 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        self.shared.over.store(true, Ordering::Relaxed);
+        self.shared.stopped.store(true, Ordering::Relaxed);
     }
 }
 
 impl Shared {
-    /// Carries packets to the node; each sender gets a socket of its own, by which the node answers.
-    fn carry_in(self: &Arc<Self>) {
-        let mut packet = vec![0; PACKET_BYTES_MAX];
-        while !self.is_over() {
+    /// Forwards packets to the node. Each sender gets its own socket, on which the node replies.
+    fn forward_inbound(self: &Arc<Self>) {
+        let mut packet = vec![0; MAX_PACKET_BYTES];
+        while !self.is_stopped() {
             let Ok((length, sender)) = self.front.recv_from(&mut packet) else {
                 continue;
             };
@@ -94,7 +91,7 @@ impl Shared {
                 continue;
             }
             let link = self.link(sender);
-            // What the system does not take is lost, as on any network.
+            // A failed send is just packet loss.
             link.send(&packet[..length]).ok();
         }
     }
@@ -102,26 +99,26 @@ impl Shared {
     fn link(self: &Arc<Self>, sender: SocketAddr) -> Arc<UdpSocket> {
         let mut links = self.links.lock();
         let link = links.entry(sender).or_insert_with(|| {
-            let link = UdpSocket::bind((self.behind.ip(), 0)).unwrap();
-            link.connect(self.behind).unwrap();
-            link.set_read_timeout(Some(LOOK)).unwrap();
+            let link = UdpSocket::bind((self.upstream.ip(), 0)).unwrap();
+            link.connect(self.upstream).unwrap();
+            link.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
             let link = Arc::new(link);
-            let (outward, of_thread) = (Arc::clone(self), Arc::clone(&link));
-            std::thread::spawn(move || outward.carry_out(&of_thread, sender));
+            let (outward, socket) = (Arc::clone(self), Arc::clone(&link));
+            std::thread::spawn(move || outward.forward_outbound(&socket, sender));
             link
         });
         Arc::clone(link)
     }
 
-    fn carry_out(&self, link: &UdpSocket, sender: SocketAddr) {
-        let mut packet = vec![0; PACKET_BYTES_MAX];
-        let mut silent_looks = 0;
-        while !self.is_over() && silent_looks < SILENT_LOOKS_MAX {
+    fn forward_outbound(&self, link: &UdpSocket, sender: SocketAddr) {
+        let mut packet = vec![0; MAX_PACKET_BYTES];
+        let mut idle_polls = 0;
+        while !self.is_stopped() && idle_polls < MAX_IDLE_POLLS {
             let Ok(length) = link.recv(&mut packet) else {
-                silent_looks += 1;
+                idle_polls += 1;
                 continue;
             };
-            silent_looks = 0;
+            idle_polls = 0;
             if !self.is_cut(Cut::To(sender.ip())) {
                 self.front.send_to(&packet[..length], sender).ok();
             }
@@ -134,7 +131,7 @@ impl Shared {
         cuts.contains(&cut) || cuts.contains(&Cut::All)
     }
 
-    fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed)
+    fn is_stopped(&self) -> bool {
+        self.stopped.load(Ordering::Relaxed)
     }
 }

@@ -1,5 +1,4 @@
-//! What the nodes of a cluster say of themselves and each other, and waiting until they say the right
-//! thing.
+//! Queries the nodes' views of the cluster, and waits for them to converge.
 
 use std::time::Duration;
 
@@ -8,104 +7,103 @@ use distributed_rate_limiter::client::{Admin, NodeStatus, RingStatus};
 use super::cluster::Cluster;
 use super::now_ns;
 
-/// Far longer than all slots take to move, on a machine that does much else.
-const SETTLES: Duration = Duration::from_secs(180);
+/// Far longer than moving all slots takes, even on a busy machine.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Slots of any cluster.
 const SLOTS: usize = 4096;
 
 impl Cluster {
-    /// Waits until all running nodes agree that each slot has the owner that it should have.
-    pub(crate) async fn settled(&self) {
-        let given_up = now_ns() + u64::try_from(SETTLES.as_nanos()).unwrap();
+    /// Waits until all running nodes agree on the owners, and these match the ring.
+    pub(crate) async fn wait_balanced(&self) {
+        let deadline = now_ns() + u64::try_from(CONVERGENCE_TIMEOUT.as_nanos()).unwrap();
         loop {
             let views = self.views().await;
-            if is_settled(&views) {
+            if is_balanced(&views) {
                 return;
             }
             assert!(
-                now_ns() < given_up,
-                "the cluster never settled:\n{}",
-                told(&views)
+                now_ns() < deadline,
+                "the cluster did not become balanced:\n{}",
+                describe(&views)
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Waits until every slot is on as many nodes in sync as it should be.
-    pub(crate) async fn in_sync(&self) {
-        let given_up = now_ns() + u64::try_from(SETTLES.as_nanos()).unwrap();
+    /// Waits until every slot has the desired number of in-sync replicas.
+    pub(crate) async fn wait_in_sync(&self) {
+        let deadline = now_ns() + u64::try_from(CONVERGENCE_TIMEOUT.as_nanos()).unwrap();
         loop {
             let views = self.views().await;
             if are_in_sync(&views) {
                 return;
             }
             assert!(
-                now_ns() < given_up,
+                now_ns() < deadline,
                 "some slots were never in sync:\n{}",
-                told(&views)
+                describe(&views)
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// How each running node is, by its place.
+    /// Returns the index and status of each running node.
     pub(crate) async fn statuses(&self) -> Vec<(usize, NodeStatus)> {
         let mut statuses = Vec::new();
-        for place in self.running() {
-            let status = self.admin(place).await.status().await.unwrap();
-            statuses.push((place, status));
+        for index in self.running() {
+            let status = self.admin(index).await.status().await.unwrap();
+            statuses.push((index, status));
         }
         statuses
     }
 
-    /// An admin of each running node.
+    /// Connects an admin client to each running node.
     pub(crate) async fn admins(&self) -> Vec<Admin> {
         let mut admins = Vec::new();
-        for place in self.running() {
-            admins.push(self.admin(place).await);
+        for index in self.running() {
+            admins.push(self.admin(index).await);
         }
         admins
     }
 
-    /// What each running node thinks of the cluster.
+    /// Returns each running node's view of the cluster.
     pub(crate) async fn views(&self) -> Vec<RingStatus> {
         let mut views = Vec::new();
-        for place in self.running() {
-            views.push(self.admin(place).await.ring().await.unwrap());
+        for index in self.running() {
+            views.push(self.admin(index).await.ring().await.unwrap());
         }
         views
     }
 }
 
-/// What is wrong in these views, a line each.
-fn told(views: &[RingStatus]) -> String {
+/// Describes what has not converged, in one line per view.
+fn describe(views: &[RingStatus]) -> String {
     let lines = views.iter().map(|view| {
-        let states = view.nodes.iter().map(|it| (it.address.as_str(), it.state.as_str()));
+        let states = view.nodes.iter().map(|item| (item.address.as_str(), item.state.as_str()));
         let states: Vec<_> = states.collect();
-        let astray = view.runs.iter().filter(|(_, owner, target)| owner != target);
-        let astray: u32 = astray.map(|(slots, ..)| u32::from(*slots)).sum();
-        let told = &view.replicas;
-        let sets = told.sets.iter().filter(|it| it.in_sync.count_ones() < told.wanted.into());
-        let thin: Vec<_> = sets.map(|it| (it.replicas.len(), it.in_sync)).collect();
+        let misplaced = view.runs.iter().filter(|(_, owner, target)| owner != target);
+        let misplaced: u32 = misplaced.map(|(slots, ..)| u32::from(*slots)).sum();
+        let replicas = &view.replicas;
+        let sets = replicas.sets.iter().filter(|item| item.in_sync.count_ones() < replicas.wanted.into());
+        let lagging: Vec<_> = sets.map(|item| (item.replicas.len(), item.in_sync)).collect();
         format!(
-            "{:032x}: {states:?}, {astray} slots elsewhere than they should be, {:?}, sets not in sync \
-             {thin:?}, {} of {} held slots behind",
-            view.node, view.hand_offs, told.behind, told.held
+            "{:032x}: {states:?}, {misplaced} misplaced slots, {:?}, sets not in sync {lagging:?}, {} \
+             of {} held slots behind",
+            view.node, view.hand_offs, replicas.behind, replicas.held
         )
     });
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Whether every slot is served by a node of these that reaches enough replicas to grant.
+/// Whether every slot is served by one of these nodes and has a quorum.
 pub(crate) fn is_served(views: &[(RingStatus, NodeStatus)]) -> bool {
     let mut served = 0_usize;
     for (view, status) in views {
-        let told = &view.replicas;
-        for &(slots, set) in &told.runs {
-            if let Some(set) = told.sets.get(usize::from(set)) {
-                let majority = set.replicas.len() / 2 + 1;
-                if usize::try_from(set.in_sync.count_ones()).unwrap() < majority {
+        let replicas = &view.replicas;
+        for &(slots, set) in &replicas.runs {
+            if let Some(set) = replicas.sets.get(usize::from(set)) {
+                let quorum = set.replicas.len() / 2 + 1;
+                if usize::try_from(set.in_sync.count_ones()).unwrap() < quorum {
                     return false;
                 }
                 served += usize::from(slots);
@@ -118,8 +116,8 @@ pub(crate) fn is_served(views: &[(RingStatus, NodeStatus)]) -> bool {
     served >= SLOTS
 }
 
-/// Whether all views name the same owner of each slot, and the ring's target is that owner.
-pub(crate) fn is_settled(views: &[RingStatus]) -> bool {
+/// Whether all views agree on each slot's owner, and it is the one that the ring proposes.
+pub(crate) fn is_balanced(views: &[RingStatus]) -> bool {
     let owners = |view: &RingStatus| -> Option<Vec<u128>> {
         let mut owners = Vec::new();
         for &(slots, owner, target) in &view.runs {
@@ -144,19 +142,19 @@ pub(crate) fn is_settled(views: &[RingStatus]) -> bool {
         })
 }
 
-/// Whether every slot is served on as many nodes in sync as are wanted.
+/// Whether every slot has the desired number of in-sync replicas.
 pub(crate) fn are_in_sync(views: &[RingStatus]) -> bool {
-    let mut whole = 0_usize;
+    let mut in_sync_slots = 0_usize;
     for view in views {
-        let told = &view.replicas;
-        for &(slots, set) in &told.runs {
-            if let Some(set) = told.sets.get(usize::from(set)) {
-                if set.in_sync.count_ones() < told.wanted.into() {
+        let replicas = &view.replicas;
+        for &(slots, set) in &replicas.runs {
+            if let Some(set) = replicas.sets.get(usize::from(set)) {
+                if set.in_sync.count_ones() < replicas.wanted.into() {
                     return false;
                 }
-                whole += usize::from(slots);
+                in_sync_slots += usize::from(slots);
             }
         }
     }
-    whole == SLOTS
+    in_sync_slots == SLOTS
 }

@@ -1,70 +1,72 @@
-//! When errors may be: while a fault is new, and nowhere else. No time is judged: what counts is
-//! whether the nodes had said, before a check was sent, that all slots are served again.
+//! The error budget of the chaos test.
+//!
+//! Errors are classified by the cluster's reported state when the check was sent, not by elapsed
+//! time.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use super::driver::Episode;
-use crate::support::{Failed, Seen};
+use crate::support::{Failure, History};
 
-/// Errors beside a thousand answers that all faults together may cost while they are new.
-const NEW_PER_MILLE_MAX: u64 = 20;
+/// Errors allowed per thousand decisions during failover.
+const MAX_FAILOVER_PER_MILLE: u64 = 20;
 
-/// The same while others serve all slots: none, but by an owner that is cut off from them and not from
-/// clients. It notices after two and a half seconds; who still asks it in the moment before it sends its
-/// clients away is answered without the counts.
-const LASTING_PER_MILLE_MAX: u64 = 1;
+/// Errors allowed per thousand decisions after failover. They come from an owner that is
+/// partitioned from its peers but not from clients, which gives degraded decisions for a moment
+/// before it redirects its clients.
+const MAX_FAULTY_PER_MILLE: u64 = 1;
 
-/// The same when nodes come back and slots move to them: none, but on a machine that has no time for
-/// the nodes, whose replicas then are in sync too late.
-const RETURNING_PER_MILLE_MAX: u64 = 5;
+/// Errors allowed per thousand decisions while a node returns. They occur only on an overloaded
+/// machine, where replicas catch up too late.
+const MAX_RETURNING_PER_MILLE: u64 = 5;
 
-/// When a check failed.
+/// The phase of a fault in which a check failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
-    /// It was sent before a fault, or while some slots were not served by others yet.
-    New,
-    /// It was sent when all slots were served by others, and ended before the fault was undone.
-    Lasting,
-    /// It was sent when the fault was undone, and all slots were served.
+    /// Sent before the other nodes served all slots.
+    Failover,
+    /// Sent after failover, and finished before the fault was reverted.
+    Faulty,
+    /// Sent after failover, and finished after the fault was reverted.
     Returning,
-    /// It was sent when the cluster was whole, and ended before the next fault.
-    Well,
+    /// Sent after the cluster had recovered, and finished before the next fault.
+    Healthy,
 }
 
-/// See the module.
+/// The errors of a run, by fault and phase.
 #[derive(Debug)]
 pub(super) struct Budget {
     episodes: Vec<Episode>,
-    answers: u64,
-    /// Of each episode, by its place; those before the first one have none.
+    decisions: u64,
+    /// Error counts by episode index (`None` before the first fault), phase and kind.
     errors: BTreeMap<(Option<usize>, Phase), BTreeMap<String, u64>>,
-    /// When the first of each was sent, and the last one ended.
+    /// When the first failed check was sent and the last one finished.
     times: BTreeMap<(Option<usize>, Phase), (u64, u64)>,
-    /// Those that must not be, the first few.
-    strange: Vec<String>,
+    /// The first few errors outside of failover.
+    unexpected: Vec<String>,
 }
 
 impl Budget {
-    pub(super) fn of(seen: &Seen, episodes: &[Episode]) -> Self {
+    pub(super) fn of(history: &History, episodes: &[Episode]) -> Self {
         let mut budget = Self {
             episodes: episodes.to_vec(),
-            answers: seen.denied + u64::try_from(seen.grants().count()).unwrap(),
+            decisions: history.denied + u64::try_from(history.grants().count()).unwrap(),
             errors: BTreeMap::new(),
             times: BTreeMap::new(),
-            strange: Vec::new(),
+            unexpected: Vec::new(),
         };
-        for failed in &seen.failures {
+        for failed in &history.failures {
             budget.add(failed);
         }
         budget
     }
 
-    fn add(&mut self, failed: &Failed) {
+    fn add(&mut self, failed: &Failure) {
         let begun = self
             .episodes
             .iter()
-            .rposition(|it| it.began_ns <= failed.received_ns);
+            .rposition(|item| item.began_ns <= failed.received_ns);
         let episode = begun.map(|at| &self.episodes[at]);
         let phase = phase(episode, failed);
         let kinds = self.errors.entry((begun, phase)).or_default();
@@ -72,10 +74,10 @@ impl Budget {
         let times = self.times.entry((begun, phase)).or_insert((u64::MAX, 0));
         times.0 = times.0.min(failed.sent_ns);
         times.1 = times.1.max(failed.received_ns);
-        if phase != Phase::New && self.strange.len() < 20 {
-            let from = episode.map_or(failed.sent_ns, |it| it.began_ns);
+        if phase != Phase::Failover && self.unexpected.len() < 20 {
+            let from = episode.map_or(failed.sent_ns, |item| item.began_ns);
             let ms = |at: u64| (i128::from(at) - i128::from(from)) / 1_000_000;
-            self.strange.push(format!(
+            self.unexpected.push(format!(
                 "fault {}, {phase:?}: {} sent after {} ms, ended after {} ms: {}",
                 begun.map_or(0, |at| at + 1),
                 failed.key,
@@ -87,61 +89,61 @@ impl Budget {
     }
 
     fn count(&self, phase: Phase) -> u64 {
-        let of = self.errors.iter().filter(|((_, it), _)| *it == phase);
+        let of = self.errors.iter().filter(|((_, item), _)| *item == phase);
         of.flat_map(|(_, kinds)| kinds.values()).sum()
     }
 
-    /// Fails if there were errors when there must be none, or too many.
-    pub(super) fn is_kept(&self) {
-        let broken = self.broken();
-        assert!(broken.is_none(), "{}", broken.unwrap_or_default());
+    /// Panics if the budget of any phase is exceeded.
+    pub(super) fn assert_met(&self) {
+        let violation = self.violation();
+        assert!(violation.is_none(), "{}", violation.unwrap_or_default());
     }
 
-    /// What it is broken by, if it is.
-    fn broken(&self) -> Option<String> {
+    /// Describes the first phase that exceeds its budget.
+    fn violation(&self) -> Option<String> {
         let limits = [
-            (Phase::Well, 0, "while all is well"),
+            (Phase::Healthy, 0, "while the cluster is healthy"),
             (
-                Phase::Lasting,
-                LASTING_PER_MILLE_MAX,
+                Phase::Faulty,
+                MAX_FAULTY_PER_MILLE,
                 "while others serve all slots",
             ),
             (
                 Phase::Returning,
-                RETURNING_PER_MILLE_MAX,
+                MAX_RETURNING_PER_MILLE,
                 "when nodes come back",
             ),
-            (Phase::New, NEW_PER_MILLE_MAX, "while faults are new"),
+            (Phase::Failover, MAX_FAILOVER_PER_MILLE, "during failover"),
         ];
         let over = limits
             .iter()
-            .find(|(phase, per_mille, _)| self.count(*phase) * 1000 > self.answers * per_mille);
+            .find(|(phase, per_mille, _)| self.count(*phase) * 1000 > self.decisions * per_mille);
         over.map(|(phase, _, when)| {
-            let (count, strange) = (self.count(*phase), self.strange.join("\n"));
+            let (count, unexpected) = (self.count(*phase), self.unexpected.join("\n"));
             format!(
-                "{count} errors {when}, beside {} answers:\n{strange}",
-                self.answers
+                "{count} errors {when}, against {} decisions:\n{unexpected}",
+                self.decisions
             )
         })
     }
 }
 
-fn phase(episode: Option<&Episode>, failed: &Failed) -> Phase {
+fn phase(episode: Option<&Episode>, failed: &Failure) -> Phase {
     let Some(episode) = episode else {
-        return Phase::Well;
+        return Phase::Healthy;
     };
-    if failed.sent_ns >= episode.whole_ns {
-        Phase::Well
+    if failed.sent_ns >= episode.recovered_ns {
+        Phase::Healthy
     } else if failed.sent_ns < episode.served_ns {
-        Phase::New
-    } else if failed.received_ns < episode.undone_ns {
-        Phase::Lasting
+        Phase::Failover
+    } else if failed.received_ns < episode.reverted_ns {
+        Phase::Faulty
     } else {
         Phase::Returning
     }
 }
 
-/// An error without its numbers.
+/// Strips an error's fields.
 fn kind(error: &str) -> String {
     error.split(" {").next().unwrap_or(error).to_owned()
 }
@@ -152,8 +154,8 @@ impl fmt::Display for Budget {
             let what = begun.map_or_else(
                 || "before any fault".to_owned(),
                 |at| {
-                    let it = &self.episodes[at];
-                    format!("fault {} (node {} {})", at + 1, it.place, it.fault)
+                    let item = &self.episodes[at];
+                    format!("fault {} (node {} {})", at + 1, item.index, item.fault)
                 },
             );
             let from = begun.map_or(0, |at| self.episodes[at].began_ns);
@@ -177,13 +179,18 @@ impl fmt::Display for Budget {
             *faults.entry(episode.fault.to_string()).or_default() += 1;
         }
         writeln!(f, "faults by kind: {faults:?}")?;
-        for phase in [Phase::New, Phase::Lasting, Phase::Returning, Phase::Well] {
+        for phase in [
+            Phase::Failover,
+            Phase::Faulty,
+            Phase::Returning,
+            Phase::Healthy,
+        ] {
             writeln!(f, "errors, {phase:?}: {}", self.count(phase))?;
         }
-        for strange in &self.strange {
-            writeln!(f, "  {strange}")?;
+        for unexpected in &self.unexpected {
+            writeln!(f, "  {unexpected}")?;
         }
-        write!(f, "{all} errors beside {} answers", self.answers)
+        write!(f, "{all} errors, {} decisions", self.decisions)
     }
 }
 
@@ -193,44 +200,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_judged_by_when_its_check_was_sent_and_ended() {
+    fn an_error_is_classified_by_when_its_check_was_sent_and_finished() {
         let episode = Episode {
             fault: Fault::Killed,
-            place: 0,
+            index: 0,
             began_ns: 100,
             served_ns: 200,
-            undone_ns: 300,
-            whole_ns: 400,
+            reverted_ns: 300,
+            recovered_ns: 400,
         };
         for (sent_ns, received_ns, expected) in [
-            (10, 50, Phase::Well),
-            (90, 120, Phase::New),
-            (150, 390, Phase::New),
-            (210, 290, Phase::Lasting),
+            (10, 50, Phase::Healthy),
+            (90, 120, Phase::Failover),
+            (150, 390, Phase::Failover),
+            (210, 290, Phase::Faulty),
             (210, 310, Phase::Returning),
             (310, 450, Phase::Returning),
-            (410, 500, Phase::Well),
+            (410, 500, Phase::Healthy),
         ] {
-            let failed = Failed {
+            let failed = Failure {
                 sent_ns,
                 received_ns,
                 key: "key".to_owned(),
                 error: "Timeout { after: 1s }".to_owned(),
             };
-            let seen = Seen {
+            let history = History {
                 denied: 1000,
                 failures: vec![failed],
-                ..Seen::default()
+                ..History::default()
             };
-            let budget = Budget::of(&seen, std::slice::from_ref(&episode));
+            let budget = Budget::of(&history, std::slice::from_ref(&episode));
             assert_eq!(
                 budget.count(expected),
                 1,
                 "{sent_ns} to {received_ns}: {budget}"
             );
-            let is_strict = expected == Phase::Well;
-            let is_broken = budget.broken().is_some();
-            assert_eq!(is_broken, is_strict, "{sent_ns} to {received_ns}");
+            let is_strict = expected == Phase::Healthy;
+            let is_violated = budget.violation().is_some();
+            assert_eq!(is_violated, is_strict, "{sent_ns} to {received_ns}");
         }
     }
 }

@@ -1,6 +1,5 @@
-//! Does one fault after the other, and notes when each began, when all slots were served again, when
-//! it was undone, and when the cluster was whole again. Nothing waits for a time but for the pace of
-//! the long run.
+//! Injects faults one after another and records the timeline of each. It waits for reported states,
+//! not fixed times, except to pace a long run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,35 +10,34 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use super::faults::Fault;
-use super::{NODES, REMEMBERED};
+use super::{LONG_POLICIES, NODES};
 use crate::support::{
-    Cluster, Load, Seen, are_in_sync, is_served, is_settled, now_ns, write_until_noticed,
+    Cluster, History, Load, are_in_sync, is_balanced, is_served, now_ns, write_until_storage_fails,
 };
 
-/// Who waits so long for the cluster to be served or whole again has found a hang.
-const GIVE_UP: Duration = Duration::from_secs(150);
+/// A cluster that takes this long to recover has hung.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// How often the nodes are looked at.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A fault every so often, and how long a lasting one lasts, in a long run.
-const EVERY: Duration = Duration::from_secs(20);
-const LASTS: Duration = Duration::from_secs(15);
+/// In a long run, the interval between faults and the duration of each.
+const FAULT_INTERVAL: Duration = Duration::from_secs(20);
+const FAULT_DURATION: Duration = Duration::from_secs(15);
 
-/// Answers that must have come while a fault lasts, and between two.
-const ANSWERS: u64 = 400;
+/// Decisions to wait for during each fault and between faults.
+const DECISIONS: u64 = 400;
 
-/// How long it goes on.
+/// The length of a run.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Length {
     /// One fault of each kind.
     Round,
-    /// So long.
+    /// Faults until this much time has passed.
     For(Duration),
 }
 
 impl Length {
-    /// As the environment says.
+    /// Reads `RATELIMIT_CHAOS_SECONDS`.
     pub(super) fn from_env() -> Self {
         match std::env::var("RATELIMIT_CHAOS_SECONDS") {
             Ok(seconds) => Self::For(Duration::from_secs(seconds.parse().unwrap())),
@@ -48,19 +46,19 @@ impl Length {
     }
 }
 
-/// A fault, from its beginning until the cluster was whole again.
+/// The timeline of one fault, from injection to full recovery.
 #[derive(Debug, Clone)]
 pub(super) struct Episode {
     pub(super) fault: Fault,
-    pub(super) place: usize,
+    pub(super) index: usize,
     pub(super) began_ns: u64,
-    /// All slots were served again, by nodes that nothing is done to.
+    /// When all slots were served again, by unaffected nodes.
     pub(super) served_ns: u64,
-    pub(super) undone_ns: u64,
-    pub(super) whole_ns: u64,
+    pub(super) reverted_ns: u64,
+    pub(super) recovered_ns: u64,
 }
 
-/// See the module.
+/// A cluster under load, into which faults are injected.
 pub(super) struct Chaos {
     cluster: Cluster,
     clients: Vec<Client>,
@@ -82,26 +80,26 @@ impl Chaos {
         }
     }
 
-    /// Does one fault after the other.
+    /// Injects faults until the run is over.
     pub(super) async fn run(&mut self, random: &mut StdRng, length: Length) {
         let began_ns = now_ns();
-        self.answered(ANSWERS).await;
+        self.wait_for_decisions(DECISIONS).await;
         loop {
             for fault in Fault::round(random) {
-                let place = random.random_range(0..NODES);
+                let index = random.random_range(0..NODES);
                 if let Length::For(length) = length
                     && since(began_ns) >= length
                 {
                     return;
                 }
-                if fault == Fault::Filled && self.cluster.disk(place).is_none() {
+                if fault == Fault::DiskFull && self.cluster.disk(index).is_none() {
                     continue;
                 }
                 let next = matches!(length, Length::For(_)).then_some(now_ns());
-                self.episode(fault, place, next).await;
-                self.answered(ANSWERS).await;
+                self.episode(fault, index, next).await;
+                self.wait_for_decisions(DECISIONS).await;
                 if let Some(next) = next {
-                    sleep(EVERY.saturating_sub(since(next))).await;
+                    sleep(FAULT_INTERVAL.saturating_sub(since(next))).await;
                 }
             }
             if matches!(length, Length::Round) {
@@ -110,120 +108,120 @@ impl Chaos {
         }
     }
 
-    async fn episode(&mut self, fault: Fault, place: usize, paced: Option<u64>) {
+    async fn episode(&mut self, fault: Fault, index: usize, paced: Option<u64>) {
         let all: Vec<usize> = (0..NODES).collect();
-        let others: Vec<usize> = all.iter().copied().filter(|it| *it != place).collect();
-        let was = self.look(&all).await.map(|views| views[place].0.node);
-        let was = was.unwrap();
-        println!("{}: node {place} {fault}", self.episodes.len() + 1);
+        let others: Vec<usize> = all.iter().copied().filter(|item| *item != index).collect();
+        let node_id = self.reports(&all).await.map(|views| views[index].0.node);
+        let node_id = node_id.unwrap();
+        println!("{}: node {index} {fault}", self.episodes.len() + 1);
         let began_ns = now_ns();
-        fault.begin(&mut self.cluster, place);
-        if fault == Fault::Filled {
-            write_until_noticed(&self.cluster, place, &self.clients[0], "short").await;
+        fault.begin(&mut self.cluster, index);
+        if fault == Fault::DiskFull {
+            write_until_storage_fails(&self.cluster, index, &self.clients[0], "short").await;
         }
         let mut served_ns = None;
         if fault.lasts() {
             let what = "served by the others";
             self.until(what, &others, is_served).await;
             served_ns = Some(now_ns());
-            self.answered(ANSWERS).await;
+            self.wait_for_decisions(DECISIONS).await;
             if let Some(from) = paced {
-                sleep(LASTS.saturating_sub(since(from))).await;
+                sleep(FAULT_DURATION.saturating_sub(since(from))).await;
             }
         }
-        let undone_ns = now_ns();
-        fault.end(&mut self.cluster, place, was);
+        let reverted_ns = now_ns();
+        fault.end(&mut self.cluster, index, node_id);
         let back_ns = now_ns();
-        self.admins.remove(&place);
+        self.admins.remove(&index);
         if served_ns.is_none() {
             self.until("served", &all, is_served).await;
         }
         let served_ns = served_ns.unwrap_or_else(now_ns);
-        self.until("whole", &all, is_whole).await;
-        self.says_that_it_is_whole().await;
-        let whole_ns = now_ns();
+        self.until("healthy", &all, is_healthy).await;
+        self.wait_for_healthy_status().await;
+        let recovered_ns = now_ns();
         self.episodes.push(Episode {
             fault,
-            place,
+            index,
             began_ns,
             served_ns,
-            undone_ns,
-            whole_ns,
+            reverted_ns,
+            recovered_ns,
         });
         println!(
-            "  served after {} ms; undone from {} to {} ms; whole after {} ms",
+            "  served after {} ms; reverted from {} to {} ms; healthy after {} ms",
             (served_ns - began_ns) / 1_000_000,
-            (undone_ns - began_ns) / 1_000_000,
+            (reverted_ns - began_ns) / 1_000_000,
             (back_ns - began_ns) / 1_000_000,
-            (whole_ns - began_ns) / 1_000_000
+            (recovered_ns - began_ns) / 1_000_000
         );
-        self.forgets_nothing().await;
+        self.assert_grants_counted().await;
     }
 
-    /// Ends the load; all that it saw, after a last look at what is counted.
-    pub(super) async fn end(mut self) -> (Seen, Vec<Episode>) {
-        self.forgets_nothing().await;
-        let stands = self.load.stands();
-        let gap = stands.iter().max_by_key(|(_, stand)| stand.gap_ns);
-        let seen = self.load.stop().await;
+    /// Verifies the counts once more, stops the load and returns its history.
+    pub(super) async fn end(mut self) -> (History, Vec<Episode>) {
+        self.assert_grants_counted().await;
+        let key_stats = self.load.key_stats();
+        let gap = key_stats.iter().max_by_key(|(_, stats)| stats.gap_ns);
+        let history = self.load.stop().await;
         println!(
-            "{} faults; {} granted, {} denied, {} failed; {} keys peeked at, none forgotten",
+            "{} faults; {} granted, {} denied, {} failed; {} counts verified",
             self.episodes.len(),
-            seen.grants().count(),
-            seen.denied,
-            seen.failed,
+            history.grants().count(),
+            history.denied,
+            history.failed,
             self.peeks
         );
-        if let Some(((policy, key), stand)) = gap {
+        if let Some(((policy, key), stats)) = gap {
             println!(
                 "longest time without a decision: {} ms, of {key} under {policy}; slowest call {} ms",
-                stand.gap_ns / 1_000_000,
-                seen.slowest_ns / 1_000_000
+                stats.gap_ns / 1_000_000,
+                history.slowest_ns / 1_000_000
             );
         }
-        (seen, self.episodes)
+        (history, self.episodes)
     }
 
-    /// Lets the load go on until so many more were answered.
-    async fn answered(&self, more: u64) {
-        super::super::answered(&self.load, more).await;
+    /// Waits for `more` further decisions.
+    async fn wait_for_decisions(&self, more: u64) {
+        super::super::wait_for_decisions(&self.load, more).await;
     }
 
-    /// Waits until what these nodes say `holds`.
+    /// Waits until the reports of these nodes satisfy `holds`.
     async fn until(
         &mut self,
         what: &str,
-        places: &[usize],
+        indices: &[usize],
         holds: fn(&[(RingStatus, NodeStatus)]) -> bool,
     ) {
         let began_ns = now_ns();
         loop {
-            if let Some(views) = self.look(places).await
+            if let Some(views) = self.reports(indices).await
                 && holds(&views)
             {
                 return;
             }
-            if since(began_ns) > GIVE_UP {
-                let asked = places[0];
-                let (_, status) = self.cluster.ctl(asked, &["cluster", "status"]);
-                let (_, ring) = self.cluster.ctl(asked, &["ring"]);
+            if since(began_ns) > RECOVERY_TIMEOUT {
+                let first = indices[0];
+                let (_, status) = self.cluster.ctl(first, &["cluster", "status"]);
+                let (_, ring) = self.cluster.ctl(first, &["ring"]);
                 unreachable!("never {what}:\n{status}\n{ring}");
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// What these nodes say; nothing if one of them does not answer.
-    async fn look(&mut self, places: &[usize]) -> Option<Vec<(RingStatus, NodeStatus)>> {
+    /// Fetches the reports of these nodes. Returns `None` if one does not respond.
+    async fn reports(&mut self, indices: &[usize]) -> Option<Vec<(RingStatus, NodeStatus)>> {
         let mut views = Vec::new();
-        for &place in places {
-            if !self.admins.contains_key(&place) {
-                let admin = self.cluster.admin_behind(place).await;
-                self.admins.insert(place, admin);
+        for &index in indices {
+            if !self.admins.contains_key(&index) {
+                let admin = self.cluster.direct_admin(index).await;
+                self.admins.insert(index, admin);
             }
-            let admin = &self.admins[&place];
+            let admin = &self.admins[&index];
             let (Ok(ring), Ok(status)) = (admin.ring().await, admin.status().await) else {
-                self.admins.remove(&place);
+                self.admins.remove(&index);
                 return None;
             };
             views.push((ring, status));
@@ -231,23 +229,26 @@ impl Chaos {
         Some(views)
     }
 
-    /// The operator is told so, too.
-    async fn says_that_it_is_whole(&self) {
+    /// Waits until `ratelimitctl cluster status` also reports a healthy cluster.
+    async fn wait_for_healthy_status(&self) {
         let began_ns = now_ns();
         loop {
-            let (code, said) = self.cluster.ctl(0, &["cluster", "status", "-o", "json"]);
-            if code == Some(0) && said.contains("\"under_replicated\":0") {
+            let (code, printed) = self.cluster.ctl(0, &["cluster", "status", "-o", "json"]);
+            if code == Some(0) && printed.contains("\"under_replicated\":0") {
                 return;
             }
-            assert!(since(began_ns) < GIVE_UP, "it is whole, but: {said}");
-            sleep(LOOK).await;
+            assert!(
+                since(began_ns) < RECOVERY_TIMEOUT,
+                "cluster status still reports: {printed}"
+            );
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Every permit that was granted so far is counted.
-    async fn forgets_nothing(&mut self) {
-        for ((policy, key), stand) in self.load.stands() {
-            if !REMEMBERED.contains(&policy) {
+    /// Asserts that every permit granted so far is still counted.
+    async fn assert_grants_counted(&mut self) {
+        for ((policy, key), stats) in self.load.key_stats() {
+            if !LONG_POLICIES.contains(&policy) {
                 continue;
             }
             let client = &self.clients[usize::try_from(self.peeks).unwrap() % self.clients.len()];
@@ -255,18 +256,18 @@ impl Chaos {
             let decision = decision.unwrap();
             let counted = decision.limit - decision.remaining;
             assert!(
-                counted >= stand.granted && !decision.is_degraded(),
+                counted >= stats.granted && !decision.is_degraded(),
                 "{policy} {key}: {} granted, {counted} counted: {decision:?}",
-                stand.granted
+                stats.granted
             );
             self.peeks += 1;
         }
     }
 }
 
-fn is_whole(views: &[(RingStatus, NodeStatus)]) -> bool {
+fn is_healthy(views: &[(RingStatus, NodeStatus)]) -> bool {
     let rings: Vec<RingStatus> = views.iter().map(|(ring, _)| ring.clone()).collect();
-    is_served(views) && is_settled(&rings) && are_in_sync(&rings)
+    is_served(views) && is_balanced(&rings) && are_in_sync(&rings)
 }
 
 fn since(began_ns: u64) -> Duration {

@@ -1,4 +1,4 @@
-//! What is done to a node, and how it is undone.
+//! The faults that the chaos test injects.
 
 use std::fmt;
 
@@ -6,91 +6,91 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use crate::support::{Cluster, PATIENCE, eventually, now_ns};
+use crate::support::{Cluster, HANG_TIMEOUT, eventually, now_ns};
 
-/// What is done to one node.
+/// A fault of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
-    /// `kill -9`, and started again at once.
+    /// SIGKILL, with an immediate restart.
     Killed,
-    /// `kill -9`, and started again when the others serve all slots.
+    /// SIGKILL, with a restart after failover.
     Lost,
     /// SIGSTOP, and SIGCONT later.
     Stopped,
-    /// It reaches no other node, but clients.
-    CutOff,
-    /// It reaches nobody.
-    CutOffFromAll,
-    /// `kill -9`, and its data directory is gone: a new node joins, and the old one is removed.
+    /// Partitioned from other nodes, but not from clients.
+    Partitioned,
+    /// Partitioned from other nodes and from clients.
+    Isolated,
+    /// SIGKILL and a deleted data directory. A new node joins, and the old one is removed.
     Wiped,
-    /// Its disk takes no more.
-    Filled,
+    /// A full disk.
+    DiskFull,
 }
 
 impl Fault {
-    /// One of each kind, in a random order; with `RATELIMIT_CHAOS_ONLY` all whose names hold it.
+    /// Returns one fault of each kind in random order, or those whose name contains
+    /// `RATELIMIT_CHAOS_ONLY`.
     pub(super) fn round(random: &mut StdRng) -> Vec<Self> {
-        let (killed, cut_off) = (
+        let (killed, partitioned) = (
             [Self::Killed, Self::Lost],
-            [Self::CutOff, Self::CutOffFromAll],
+            [Self::Partitioned, Self::Isolated],
         );
-        let others = [Self::Stopped, Self::Wiped, Self::Filled];
+        let others = [Self::Stopped, Self::Wiped, Self::DiskFull];
         let mut round = others.to_vec();
-        // To look into one kind.
         if let Ok(only) = std::env::var("RATELIMIT_CHAOS_ONLY") {
-            round.extend(killed.into_iter().chain(cut_off));
-            round.retain(|it| it.to_string().contains(&only));
-            assert!(!round.is_empty(), "no fault's name holds `{only}`");
+            round.extend(killed.into_iter().chain(partitioned));
+            round.retain(|item| item.to_string().contains(&only));
+            assert!(!round.is_empty(), "no fault name contains `{only}`");
         } else {
             round.push(killed[random.random_range(0..2)]);
-            round.push(cut_off[random.random_range(0..2)]);
+            round.push(partitioned[random.random_range(0..2)]);
         }
         round.shuffle(random);
         round
     }
 
-    /// Whether it is undone only when the others serve all slots.
+    /// Whether the fault is reverted only after failover.
     pub(super) const fn lasts(self) -> bool {
         match self {
             Self::Killed => false,
             Self::Lost
             | Self::Stopped
-            | Self::CutOff
-            | Self::CutOffFromAll
+            | Self::Partitioned
+            | Self::Isolated
             | Self::Wiped
-            | Self::Filled => true,
+            | Self::DiskFull => true,
         }
     }
 
-    /// Does it to a node.
-    pub(super) fn begin(self, cluster: &mut Cluster, place: usize) {
+    /// Injects the fault.
+    pub(super) fn begin(self, cluster: &mut Cluster, index: usize) {
         match self {
-            Self::Killed | Self::Lost => cluster.lose(place),
-            Self::Stopped => cluster.node_mut(place).signal("STOP"),
-            Self::CutOff => cluster.cut_off(place),
-            Self::CutOffFromAll => cluster.cut_off_from_all(place),
-            Self::Wiped => cluster.wipe(place),
-            Self::Filled => cluster.disk(place).unwrap().fill(0),
+            Self::Killed | Self::Lost => cluster.kill(index),
+            Self::Stopped => cluster.node_mut(index).signal("STOP"),
+            Self::Partitioned => cluster.isolate(index),
+            Self::Isolated => cluster.isolate_completely(index),
+            Self::Wiped => cluster.wipe(index),
+            Self::DiskFull => cluster.disk(index).unwrap().fill(0),
         }
     }
 
-    /// Undoes it, and waits until the node serves; `was` is the id that it had.
-    pub(super) fn end(self, cluster: &mut Cluster, place: usize, was: u128) {
+    /// Reverts the fault and waits until the node serves. `node_id` is its ID before the fault.
+    pub(super) fn end(self, cluster: &mut Cluster, index: usize, node_id: u128) {
         match self {
-            Self::Killed | Self::Lost => cluster.restart(place),
-            Self::Stopped => cluster.node_mut(place).signal("CONT"),
-            Self::CutOff | Self::CutOffFromAll => cluster.mend(),
+            Self::Killed | Self::Lost => cluster.restart(index),
+            Self::Stopped => cluster.node_mut(index).signal("CONT"),
+            Self::Partitioned | Self::Isolated => cluster.heal(),
             Self::Wiped => {
-                cluster.restart(place);
-                remove(cluster, place, was);
+                cluster.restart(index);
+                remove(cluster, index, node_id);
             }
-            Self::Filled => {
-                cluster.disk(place).unwrap().make_room();
-                // It has stopped by itself, so that the others take over.
-                let node = cluster.node_mut(place);
+            Self::DiskFull => {
+                cluster.disk(index).unwrap().free_space();
+                // The node has exited by itself, so that the others take over.
+                let node = cluster.node_mut(index);
                 let code = node.wait();
-                assert_eq!(code, Some(1), "a stop without all counts is no clean one");
-                cluster.restart(place);
+                assert_eq!(code, Some(1), "a storage failure is not a clean exit");
+                cluster.restart(index);
             }
         }
     }
@@ -100,33 +100,32 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Killed => "killed",
-            Self::Lost => "killed, and away for a while",
+            Self::Lost => "killed until failover",
             Self::Stopped => "stopped",
-            Self::CutOff => "cut off from the others",
-            Self::CutOffFromAll => "cut off from all",
+            Self::Partitioned => "partitioned from peers",
+            Self::Isolated => "partitioned from peers and clients",
             Self::Wiped => "wiped",
-            Self::Filled => "its disk full",
+            Self::DiskFull => "disk full",
         })
     }
 }
 
-/// Has the node removed that was wiped, as an operator does, as soon as the others know that it is
-/// gone.
-fn remove(cluster: &Cluster, place: usize, was: u128) {
-    let other = cluster.running().into_iter().find(|it| *it != place);
-    let was = format!("{was:032x}");
-    let mut said = String::new();
-    let given_up = now_ns() + u64::try_from(PATIENCE.as_nanos()).unwrap();
+/// Removes the wiped node's old identity, retrying until the others know that it is down.
+fn remove(cluster: &Cluster, index: usize, node_id: u128) {
+    let other = cluster.running().into_iter().find(|item| *item != index);
+    let node_id = format!("{node_id:032x}");
+    let mut printed = String::new();
+    let deadline = now_ns() + u64::try_from(HANG_TIMEOUT.as_nanos()).unwrap();
     eventually("the wiped node is removed", || {
-        let (code, answer) = cluster.ctl(other.unwrap(), &["node", "remove", &was, "--yes"]);
-        if said != answer {
+        let (code, result) = cluster.ctl(other.unwrap(), &["node", "remove", &node_id, "--yes"]);
+        if printed != result {
             println!(
                 "  node remove: {}",
-                answer.lines().next().unwrap_or_default()
+                result.lines().next().unwrap_or_default()
             );
-            said = answer;
+            printed = result;
         }
-        assert!(now_ns() < given_up, "{said}");
+        assert!(now_ns() < deadline, "{printed}");
         code == Some(0)
     });
 }

@@ -1,9 +1,8 @@
-//! One fault after the other on five nodes whose slots are on three each, under load: a node is killed,
-//! stopped, cut off, wiped, or its disk is full. Judged by what clients saw: nothing above a limit,
-//! nothing granted and forgotten, and errors only while a fault is new.
+//! Injects a series of faults into five loaded nodes with three replicas, and verifies from the
+//! clients' history that no limit was exceeded, no grant was lost, and errors stayed within budget.
 //!
-//! With `RATELIMIT_CHAOS_SECONDS` it goes on for so long, with a fault every 20 s; without, each fault
-//! comes once, and lasts no longer than it takes the others to serve all slots again.
+//! By default each kind of fault occurs once and is reverted after failover. With
+//! `RATELIMIT_CHAOS_SECONDS`, the test runs that long, with one fault every 20 s.
 
 mod budget;
 mod driver;
@@ -17,23 +16,21 @@ use driver::{Chaos, Length};
 use rand::Rng;
 
 use super::random;
-use crate::support::{Cluster, Load, Mix, Seen};
+use crate::support::{Cluster, History, Load, Workload};
 
-/// Nodes of the cluster.
 const NODES: usize = 5;
 
-/// Each node's own disk.
 const DISK_MIB: u32 = 256;
 
-/// Clients, each with connections of its own.
+/// Number of clients. Each has its own connections.
 const CLIENTS: u64 = 6;
 
-/// Keys under each policy, and those among them that are asked for half of the time.
+/// Keys per policy, and how many of them get half of the checks.
 const KEYS: u32 = 300;
 const HOT: u32 = 6;
 
-/// Policies whose windows pass many times in a run, and two whose windows are longer than any run: one
-/// whose limit is reached, and one that counts on and on.
+/// Two policies whose windows pass many times in a run, and two whose windows outlast it. Of the
+/// latter, `long` reaches its limit and `count` never does.
 const POLICIES: [(&str, &str); 4] = [
     ("short", "8/1s"),
     ("middle", "30/4s"),
@@ -41,8 +38,8 @@ const POLICIES: [(&str, &str); 4] = [
     ("count", "1000000/1day"),
 ];
 
-/// Those of which every permit still counts at the end.
-const REMEMBERED: [&str; 2] = ["long", "count"];
+/// The policies whose grants must all still be counted at the end.
+const LONG_POLICIES: [&str; 2] = ["long", "count"];
 
 fn policies() -> String {
     POLICIES
@@ -50,8 +47,8 @@ fn policies() -> String {
         .concat()
 }
 
-fn mix() -> Mix {
-    Mix {
+fn workload() -> Workload {
+    Workload {
         policies: &["short", "middle", "long", "count"],
         keys: KEYS,
         hot: HOT,
@@ -61,37 +58,37 @@ fn mix() -> Mix {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn chaos_costs_no_count_and_no_error_but_while_a_fault_is_new() {
-    let mut random = random("chaos_costs_no_count");
+async fn chaos_loses_no_count_and_stays_within_the_error_budget() {
+    let mut random = random("chaos_loses_no_count");
     let length = Length::from_env();
-    let cluster = Cluster::start_on_disks(NODES, (3, DISK_MIB), &policies()).await;
-    cluster.in_sync().await;
+    let cluster = Cluster::start_on_disks(NODES, 3, DISK_MIB, &policies()).await;
+    cluster.wait_in_sync().await;
     let mut clients: Vec<Client> = Vec::new();
     for _ in 0..CLIENTS {
         let client = cluster.client().denial_cache(0);
         clients.push(client.connect().await.unwrap());
     }
-    let load = Load::start_with(&clients, &mix(), random.random());
+    let load = Load::start_with(&clients, &workload(), random.random());
     let mut chaos = Chaos::new(cluster, clients, load);
     chaos.run(&mut random, length).await;
-    let (seen, episodes) = chaos.end().await;
-    let budget = Budget::of(&seen, &episodes);
+    let (history, episodes) = chaos.end().await;
+    let budget = Budget::of(&history, &episodes);
     println!("{budget}");
-    let judged = judge(&seen);
-    println!("{judged} keys judged: none above its limit");
-    budget.is_kept();
+    let verified = verify_limits(&history);
+    println!("{verified} keys verified: none above its limit");
+    budget.assert_met();
 }
 
-/// No true window holds more than its limit, and the load was enough to find one that does. Returns of
-/// how many keys.
-fn judge(seen: &Seen) -> usize {
+/// Asserts that no window exceeds its limit, and that the load was heavy enough to show it. Returns
+/// the number of keys.
+fn verify_limits(history: &History) -> usize {
     assert!(
-        seen.grants().count() > 500 && seen.denied > 500,
-        "too little happened"
+        history.grants().count() > 500 && history.denied > 500,
+        "the load was too light to prove anything"
     );
-    for ((policy, key), granted) in &seen.granted {
+    for ((policy, key), granted) in &history.granted {
         let (_, limit) = POLICIES.iter().find(|(name, _)| name == policy).unwrap();
-        super::within_limit(policy, key, limit, granted);
+        super::assert_within_limit(policy, key, limit, granted);
     }
-    seen.granted.len()
+    history.granted.len()
 }

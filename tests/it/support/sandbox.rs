@@ -1,4 +1,4 @@
-//! A home of nodes: policies, settings and a data directory, all gone at the end.
+//! A temporary directory with the policies, settings and data of a single node.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::node::Node;
 use super::{connected, free_address};
 
-/// Checkpoints every second, so that even short lives see some; else the defaults.
+/// The checkpoint interval is short so that short tests exercise it.
 const SETTINGS: &str = "\
 [storage]
 checkpoint_interval = \"1s\"
@@ -20,25 +20,25 @@ checkpoint_interval = \"1s\"
 format = \"json\"
 ";
 
-/// The directory in which nodes run, one at a time.
+/// The files of one node, which outlive its process.
 #[derive(Debug)]
-pub(crate) struct Home {
+pub(crate) struct Sandbox {
     dir: TempDir,
     data: PathBuf,
 }
 
-impl Home {
-    /// A home with these policies, written as in `limits.toml`.
+impl Sandbox {
+    /// `policies` is the text of `limits.toml`.
     pub(crate) fn new(policies: &str) -> Self {
         let dir = TempDir::new().unwrap();
         let data = dir.path().join("data");
-        let home = Self { dir, data };
-        std::fs::write(home.policies(), policies).unwrap();
-        std::fs::write(home.settings(), SETTINGS).unwrap();
-        home
+        let sandbox = Self { dir, data };
+        std::fs::write(sandbox.policies(), policies).unwrap();
+        std::fs::write(sandbox.settings(), SETTINGS).unwrap();
+        sandbox
     }
 
-    /// The same, with its counts in another directory.
+    /// Like [`Sandbox::new`], with the data directory at `data`.
     pub(crate) fn with_data(policies: &str, data: &Path) -> Self {
         let data = data.to_owned();
         Self {
@@ -47,7 +47,7 @@ impl Home {
         }
     }
 
-    /// Where the counts are.
+    /// The data directory.
     pub(crate) fn data(&self) -> &Path {
         &self.data
     }
@@ -57,22 +57,22 @@ impl Home {
         self.dir.path().join("limits.toml")
     }
 
-    /// The node's settings.
+    /// The path of `node.toml`.
     fn settings(&self) -> PathBuf {
         self.dir.path().join("node.toml")
     }
 
-    /// Replaces the node's settings.
-    pub(crate) fn set(&self, settings: &str) {
+    /// Replaces `node.toml`.
+    pub(crate) fn write_settings(&self, settings: &str) {
         std::fs::write(self.settings(), settings).unwrap();
     }
 
-    /// Certificates, beside the data directory so that they outlive its damage.
+    /// The certificate directory. It is outside the data directory, which tests may corrupt.
     pub(crate) fn certs(&self) -> PathBuf {
         self.dir.path().join("certs")
     }
 
-    /// `ratelimitd serve` in this home.
+    /// Returns the `ratelimitd serve` command for these files.
     pub(crate) fn command(&self, listen: SocketAddr) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
         command.arg("serve").arg("--create");
@@ -81,7 +81,7 @@ impl Home {
         command.arg("--data-dir").arg(&self.data);
         command.arg("--certs").arg(self.certs());
         command.arg("--listen").arg(listen.to_string());
-        // More than one, so that what they share is tested on small machines too.
+        // Use two workers even on small machines, to exercise the state that they share.
         command.args(["--workers", "2"]);
         command.env_remove("RUST_LOG").stdin(Stdio::null());
         command
@@ -92,46 +92,46 @@ impl Home {
         self.start_at(free_address(Ipv4Addr::LOCALHOST.into()))
     }
 
-    /// Starts a node at the address of one that has ended, and waits until it serves.
+    /// Starts a node at the given address and waits until it serves.
     pub(crate) fn start_at(&self, listen: SocketAddr) -> Node {
         let mut node = self.spawn(listen);
         node.wait_serving();
         node
     }
 
-    /// Starts a node and does not wait for anything.
+    /// Starts a node without waiting for it.
     pub(crate) fn spawn(&self, listen: SocketAddr) -> Node {
         Node::spawn(self.command(listen), listen)
     }
 
-    /// A start that is to fail: its exit code and what it said.
-    pub(crate) fn refused(&self) -> (Option<i32>, String) {
+    /// Starts a node that is expected to exit, and returns its exit code and log.
+    pub(crate) fn start_failing(&self) -> (Option<i32>, String) {
         let mut node = self.spawn(SocketAddr::from(([127, 0, 0, 1], 0)));
         let code = node.wait();
-        (code, node.log().whole())
+        (code, node.log().wait_for_end())
     }
 
     fn credentials(&self, role: Role) -> Credentials {
         Credentials::load(&self.certs(), role).unwrap()
     }
 
-    /// Describes clients of the node.
+    /// Returns a client builder for the node.
     pub(crate) fn client(&self, node: &Node) -> ClientBuilder {
         let address = node.address();
         Client::builder()
             .seeds([address])
             .tls(self.credentials(Role::Client))
-            // What is tested is the node, so every check is asked.
+            // These tests are about the node, so every check must reach it.
             .denial_cache(0)
     }
 
-    /// An admin of the node.
+    /// Connects an admin client to the node.
     pub(crate) async fn admin(&self, node: &Node) -> Admin {
         let address = node.address();
         let builder = Client::builder()
             .seeds([address])
             .tls(self.credentials(Role::Admin))
-            .timeout(super::PATIENCE);
+            .timeout(super::HANG_TIMEOUT);
         connected(async || builder.clone().connect_admin().await).await
     }
 }

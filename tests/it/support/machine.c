@@ -1,5 +1,5 @@
-/* Loaded before libc into a node on a machine of power.rs: notes what each file held when it was synced,
-   shows the node the machine's boot id, and keeps writes to files, or syncs, waiting while the disk hangs. */
+/* Preloaded into a node by machine.rs. Records each file's size at every sync, substitutes the
+   simulated boot ID, and blocks writes or syncs while the simulated disk hangs. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -13,7 +13,7 @@
 
 static const char *const BOOT_ID = "/proc/sys/kernel/random/boot_id";
 
-/* One line for each file and sync: inode, second and nanosecond of its birth, and bytes that are safe. */
+/* Appends one line per sync: inode, birth time (seconds, nanoseconds) and durable size. */
 static void note(const struct statx *file) {
   int saved = errno;
   char line[128];
@@ -33,7 +33,7 @@ static void wait_while(const char *hang) {
 static int synced(int fd, long call) {
   struct statx file;
   wait_while("POWER_SYNCS_HANG");
-  /* Looked at before: what is written meanwhile may not be safe. */
+  /* Read the size first: data written during the sync may not be durable. */
   int known = statx(fd, "", AT_EMPTY_PATH, STATX_BASIC_STATS | STATX_BTIME, &file) == 0;
   int result = syscall(call, fd);
   if (result == 0 && known && S_ISREG(file.stx_mode)) note(&file);
