@@ -107,6 +107,7 @@ pub(crate) struct PolicyKey<'a> {
     pub(crate) key: &'a str,
 }
 
+#[cfg(any(test, feature = "server"))]
 impl<'a> PolicyKey<'a> {
     /// A key under a configured policy.
     pub(crate) const fn named(policy: &'a str, key: &'a str) -> Self {
@@ -160,6 +161,7 @@ pub(crate) enum ResponseBody {
     ReplicaRoutes(Box<ReplicaRoutes>),
 }
 
+#[cfg(feature = "server")]
 impl ResponseBody {
     /// Returns the error if this is [`Self::Failed`].
     pub(crate) fn into_error(self) -> Option<WireError> {

@@ -10,7 +10,7 @@ use crate::protocol::frame::{self, MAX_ADMIN_RESPONSE_BYTES};
 use crate::transport::Role;
 
 /// Responds to the requests about the cluster and its policies.
-fn cluster_answer(request: &AdminRequest<'_>) -> AdminResponse {
+fn cluster_response(request: &AdminRequest<'_>) -> AdminResponse {
     match request {
         AdminRequest::RingStatus => AdminResponse::RingStatus(Box::new(RingStatus {
             node: 3,
@@ -45,7 +45,7 @@ async fn each_admin_request_uses_its_own_stream() {
     let admin = node.client().tls(credentials(&node.authority, Role::Admin));
     let (admin, stream) = tokio::join!(admin.connect_admin(), node.accept_client());
     let admin = admin.unwrap();
-    let lines: Vec<PolicySummary> = (0..5000)
+    let summaries: Vec<PolicySummary> = (0..5000)
         .map(|n| PolicySummary {
             name: format!("policy-{n}"),
             limits: vec!["100/min".to_owned()],
@@ -56,7 +56,7 @@ async fn each_admin_request_uses_its_own_stream() {
             inline: false,
         })
         .collect();
-    let expected = lines.clone();
+    let expected = summaries.clone();
     let calls = async {
         let policies = admin.policies().await.unwrap();
         assert_eq!(policies, expected);
@@ -89,14 +89,14 @@ async fn each_admin_request_uses_its_own_stream() {
             let (mut send, mut recv) = stream.connection.accept_bi().await.unwrap();
             let request = recv.read_to_end(1 << 20).await.unwrap();
             let response = match frame::decode(&request[4..]).unwrap() {
-                AdminRequest::Policies => AdminResponse::Policies(lines.clone()),
+                AdminRequest::Policies => AdminResponse::Policies(summaries.clone()),
                 AdminRequest::NodeStatus => AdminResponse::NodeStatus(Box::new(NodeStatus {
                     checks: 7,
                     ..NodeStatus::default()
                 })),
                 AdminRequest::Hot => AdminResponse::Failed(WireError::StorageFailed),
                 AdminRequest::Inspect(_) => AdminResponse::Done,
-                other => cluster_answer(&other),
+                other => cluster_response(&other),
             };
             let mut bytes = Vec::new();
             frame::encode_within(MAX_ADMIN_RESPONSE_BYTES, &response, &mut bytes).unwrap();

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use super::clusters::{TwoNodes, not_owner};
 use super::fake_node::{FakeNode, NodeStream, granted};
-use crate::client::{Check, Client, Error};
+use crate::client::{Check, Error};
 use crate::protocol::client::{MAX_BATCH_SIZE, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
+use crate::types::{Grant, SlotTime};
 
 const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 1 };
 
@@ -84,8 +85,8 @@ async fn the_checks_of_a_batch_are_retried_independently() {
     };
     let batch = client.check_batch([("api", "first"), ("api", "second")]);
     let (results, ()) = tokio::join!(batch, script);
-    let left = results.into_iter().map(|result| result.unwrap().remaining);
-    assert_eq!(left.collect::<Vec<_>>(), [1, 2]);
+    let remaining = results.into_iter().map(|result| result.unwrap().remaining);
+    assert_eq!(remaining.collect::<Vec<_>>(), [1, 2]);
 }
 
 #[tokio::test]
@@ -133,12 +134,12 @@ async fn only_the_rejected_checks_of_a_batch_are_retried() {
     let batch = async { client.check_batch([("api", "a"), ("api", "b")]).await };
     let script = async {
         let frame = stream.frame().await;
-        let result = |key: &str| match key {
+        let decide = |key: &str| match key {
             "a" => Ok(granted(1)),
             _ => Err(OVERLOADED),
         };
         stream
-            .decide(&frame, |check| result(check.target.key))
+            .decide(&frame, |check| decide(check.target.key))
             .await;
         let frame = stream.frame().await;
         assert_eq!(frame.keys(), ["b"]);
@@ -226,37 +227,25 @@ async fn a_silent_owner_does_not_delay_retries_at_another_owner() {
     }
 }
 
-/// Runs a refund that is rejected twice, and returns how often it was sent.
-async fn refund_attempts(client: &Client, stream: &mut NodeStream) -> usize {
-    let refund = async {
-        let grant = crate::Grant {
-            at: crate::SlotTime::from_ms(5),
-            cost: 1,
-        };
-        client.refund("api", "a", grant).await.unwrap();
-    };
-    let script = async {
-        for n in 0..3 {
-            let frame = stream.frame().await;
-            assert!(matches!(frame.request().body, RequestBody::Refund { .. }));
-            let body = if n < 2 {
-                ResponseBody::Failed(OVERLOADED)
-            } else {
-                ResponseBody::Refunded { permits: 1 }
-            };
-            stream.respond(frame.request().id, body).await;
-        }
-        3
-    };
-    let ((), sent) = tokio::join!(refund, script);
-    sent
-}
-
 #[tokio::test]
 async fn a_rejected_refund_is_retried_because_it_had_no_effect() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
-    assert_eq!(refund_attempts(&client, &mut stream).await, 3);
+    let at = SlotTime::from_ms(5);
+    let refund = client.refund("api", "a", Grant { at, cost: 1 });
+    let script = async {
+        let rejected = ResponseBody::Failed(OVERLOADED);
+        for body in [
+            rejected.clone(),
+            rejected,
+            ResponseBody::Refunded { permits: 1 },
+        ] {
+            let frame = stream.frame().await;
+            assert!(matches!(frame.request().body, RequestBody::Refund { .. }));
+            stream.respond(frame.request().id, body).await;
+        }
+    };
+    assert_eq!(tokio::join!(refund, script).0.unwrap(), 1);
 }
 
 #[test]
