@@ -17,17 +17,17 @@ use crate::protocol::error::WireError;
 use crate::table::{CheckOutcome, KeyQuery, ReservationRequest, quarantine_left_ms};
 use crate::types::SlotTime;
 
-/// Attempts to load a key or make room for it before the check is rejected. An attempt can fail
+/// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
 /// because of another eviction in the stripe, or because another key takes the freed space.
 const MAX_LOAD_ATTEMPTS: usize = 6;
 
 /// Retry hint for a degraded denial when the slot has no quorum.
 const NO_QUORUM_RETRY_MS: u64 = 1000;
 
-/// Retry hint when the table has no room for a key.
+/// Retry hint when the table is full.
 const TABLE_FULL_RETRY_MS: u32 = 100;
 
-/// What to do when a request needs disk I/O, to load its key or to make room for it.
+/// What to do when a request needs disk I/O, to load its key or to free capacity for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnEvicted {
     /// Do the I/O, blocking the calling thread.
@@ -287,7 +287,7 @@ impl Decider {
             if let CheckOutcome::NotLoaded { evictions } = outcome {
                 query.absent_at = self.states.load_evicted(query.id, evictions, context.now)?;
             } else if outcome == CheckOutcome::Full {
-                self.states.make_room_for(query.id)?;
+                self.states.free_capacity_for(query.id)?;
             } else {
                 break;
             }
@@ -400,10 +400,10 @@ impl Decider {
         }
     }
 
-    /// Asks the maintenance thread to free memory, and returns the error to send meanwhile.
+    /// Wakes the maintenance thread to free memory, and returns the error to send meanwhile.
     #[cold]
     pub(super) fn table_full(&self) -> WireError {
-        self.states.maintenance().request_room();
+        self.states.maintenance().request_eviction();
         self.counters.record_overload();
         WireError::Overloaded {
             retry_ms: TABLE_FULL_RETRY_MS,

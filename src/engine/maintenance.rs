@@ -12,7 +12,7 @@ use crate::telemetry::join_threads;
 
 const TICK: Duration = Duration::from_secs(1);
 
-/// Pause after a request for room when nothing can be evicted and only expiry frees memory. It matches
+/// Pause after an eviction request when nothing can be evicted and only expiry frees memory. It matches
 /// the retry hint that clients receive.
 const TABLE_FULL_PAUSE: Duration = Duration::from_millis(100);
 
@@ -59,12 +59,12 @@ fn run(engine: &Engine, config: &StorageConfig) {
     let mut next_checkpoint = ticks_per_checkpoint;
     let mut checkpointed_bytes = 0;
     for tick in 1u64.. {
-        let room_requested = match states.maintenance().wait(TICK) {
+        let eviction_requested = match states.maintenance().wait(TICK) {
             Wakeup::Tick => false,
-            Wakeup::MakeRoom => true,
+            Wakeup::Evict => true,
             Wakeup::Stop => return,
         };
-        let sweep = room_requested || tick.is_multiple_of(TICKS_PER_SWEEP);
+        let sweep = eviction_requested || tick.is_multiple_of(TICKS_PER_SWEEP);
         if sweep {
             table.sweep(states.now());
         }
@@ -74,7 +74,7 @@ fn run(engine: &Engine, config: &StorageConfig) {
             table.release_unused_layouts();
         }
         if !states.is_persistent() || states.fail_stop().is_tripped() {
-            if room_requested {
+            if eviction_requested {
                 std::thread::sleep(TABLE_FULL_PAUSE);
             }
             continue;
@@ -86,12 +86,12 @@ fn run(engine: &Engine, config: &StorageConfig) {
         let wal_bytes = states.committer().bytes();
         let wal_is_large = wal_bytes - checkpointed_bytes >= config.checkpoint_bytes;
         // Existing keys grow too, so the table can exceed its limit without any insert failing.
-        let needs_room = room_requested || table.is_over_memory_limit();
-        if needs_room || wal_is_large || tick >= next_checkpoint {
+        let needs_eviction = eviction_requested || table.is_over_memory_limit();
+        if needs_eviction || wal_is_large || tick >= next_checkpoint {
             checkpointed_bytes = wal_bytes;
             next_checkpoint = tick.saturating_add(ticks_per_checkpoint);
             states.checkpoint().ok();
-            if needs_room {
+            if needs_eviction {
                 table.evict_to_target(states.now());
             }
         }

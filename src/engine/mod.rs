@@ -96,7 +96,7 @@ const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
     decode_slot_state: |_, _, _| None,
 };
 
-/// One node's rate limiter. See the [module documentation](self).
+/// One node's rate limiter. Shared by all workers.
 pub(crate) struct Engine {
     info: NodeInfo,
     policies: PolicyRegistry,

@@ -228,7 +228,7 @@ impl PolicyRegistry {
     }
 
     /// Replaces the configured policies. The newest inline policies stay, as far as the new set leaves
-    /// room for them.
+    /// capacity for them.
     pub(super) fn replace(
         &self,
         set: &PolicySet,
@@ -305,7 +305,7 @@ impl PolicyRegistry {
         self.insert_inline(policy.map_err(too_many_layouts)?)
     }
 
-    /// Activates an inline policy, evicting the oldest one if there is no room. The evicted policy's
+    /// Activates an inline policy, evicting the oldest one if the limit is reached. The evicted policy's
     /// counts remain, because they are keyed by the hash of its name.
     fn insert_inline(&self, mut policy: ActivePolicy) -> Result<Arc<ActivePolicy>, WireError> {
         let mut inline_names = self.inline_names.lock();

@@ -25,7 +25,7 @@ pub(crate) trait CommitQuorum: Any + Debug + Send + Sync {
     /// granted in such a slot.
     fn lacks_quorum(&self, slot: Slot) -> bool;
 
-    /// The tasks that wait for an fsync. While there are any, replicas are asked to sync each commit.
+    /// The tasks that wait for an fsync. While there are any, replicas must sync each commit.
     fn sync_waiters(&self) -> &SyncWaiters;
 
     /// Resolves when every commit up to the barrier is on a quorum or in doubt. Cancel safe.

@@ -53,7 +53,7 @@ pub(crate) enum ApplyRejection {
     Gap,
     /// The slot does not follow the group's epoch.
     Closed,
-    /// The table is full. The maintenance thread has been asked to make room.
+    /// The table is full. The maintenance thread is freeing capacity.
     Full,
     /// The group or the local state is corrupt, so the slot needs a new snapshot.
     Unusable,
@@ -282,7 +282,7 @@ impl SlotManager {
     /// including duplicates, are in the WAL. The future yields the sequence number that a sync must
     /// reach to cover them. Dropping it does not cancel the append.
     ///
-    /// Blocks to load evicted states or make room. Only one task per owner may call it at a time.
+    /// Blocks to load evicted states or free capacity. Only one task per owner may call it at a time.
     pub(crate) fn apply_replicated<'a>(
         &'a self,
         owner: NodeId,
@@ -315,7 +315,7 @@ impl SlotManager {
                 Ok(GroupOutcome::Gap { .. }) => reject(ApplyRejection::Gap),
                 Ok(GroupOutcome::NotFollowing { .. }) => reject(ApplyRejection::Closed),
                 Ok(GroupOutcome::Full) => {
-                    self.states.maintenance().request_room();
+                    self.states.maintenance().request_eviction();
                     reject(ApplyRejection::Full);
                 }
                 Err(error) => {

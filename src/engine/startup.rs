@@ -242,7 +242,7 @@ fn node_info(options: &EngineOptions, identity: &NodeIdentity, boot_counter: u64
     }
 }
 
-/// Tells the table which slots this node holds, and their positions as of the last checkpoint.
+/// Loads which slots this node holds, and their positions as of the last checkpoint.
 fn load_manifests(table: &Table, store: &dyn Store) -> Result<(), StoreError> {
     let mut manifests = store.slot_manifests()?.into_iter().peekable();
     for slot in Slot::all() {

@@ -24,7 +24,7 @@ use crate::types::{Slot, SlotTime, StateId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StateUnavailable {
     TableFull,
-    /// The store could not be read, or could not be written to make room.
+    /// The store could not be read, or could not be written to free capacity.
     StorageFailed,
 }
 
@@ -121,7 +121,7 @@ impl StateStore {
         synced.map_err(|error| self.fail_stop.trip(error))
     }
 
-    /// Loads an evicted state into the table, or only makes room for it if the table is full. A
+    /// Loads an evicted state into the table, or only frees capacity for it if the table is full. A
     /// corrupt row quarantines its key. Blocks.
     ///
     /// Returns the `absent_at` for the retried query: `Some(evictions)` if the store has no usable
@@ -136,7 +136,7 @@ impl StateStore {
             Ok(row) => match self.table.reload_state(id, row.as_deref(), evictions, now) {
                 Ok(ReloadOutcome::Retry) => return Ok(None),
                 Ok(ReloadOutcome::Absent) => return Ok(Some(evictions)),
-                Ok(ReloadOutcome::TableFull) => return self.make_room_for(id).map(|()| None),
+                Ok(ReloadOutcome::TableFull) => return self.free_capacity_for(id).map(|()| None),
                 // The row is intact, and can be loaded once fewer window layouts are in use.
                 Err(TableLoadError::Layouts(_)) => return Err(StateUnavailable::TableFull),
                 Err(error) => error.to_string(),
@@ -172,7 +172,7 @@ impl StateStore {
 
     /// Saves dirty states so that one of them can be evicted in favor of `id`: those near its
     /// position in the table, or all of them if that is not enough. Blocks.
-    pub(super) fn make_room_for(&self, id: StateId) -> Result<(), StateUnavailable> {
+    pub(super) fn free_capacity_for(&self, id: StateId) -> Result<(), StateUnavailable> {
         if !self.persistent {
             return Err(StateUnavailable::TableFull);
         }
@@ -238,7 +238,7 @@ impl RowStore for StateStore {
 
     fn free_capacity_for(&self, id: StateId) {
         // On failure the table stays full, which it reports to its own caller.
-        Self::make_room_for(self, id).ok();
+        Self::free_capacity_for(self, id).ok();
     }
 }
 
@@ -262,14 +262,14 @@ pub(super) struct MaintenanceSignal {
 pub(super) enum Wakeup {
     #[default]
     Tick,
-    MakeRoom,
+    Evict,
     Stop,
 }
 
 impl MaintenanceSignal {
     /// Requests an immediate sweep and checkpoint, so that states can be evicted.
-    pub(super) fn request_room(&self) {
-        self.raise(Wakeup::MakeRoom);
+    pub(super) fn request_eviction(&self) {
+        self.raise(Wakeup::Evict);
     }
 
     pub(super) fn request_stop(&self) {

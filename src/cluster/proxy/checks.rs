@@ -8,7 +8,7 @@ use super::deferred::{BoxedTask, DeferredCheck, DeferredResults, Hop};
 use super::forwarder::{ForwardRequest, Forwarder, QUEUE_FULL, mark_proxied};
 use super::local::{LocalExecutor, LocalLimiter};
 use super::peers::ForwardError;
-use super::retry::RetryState;
+use super::retry::ForwardRetries;
 use crate::client;
 use crate::engine::{
     CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantFilter, OnEvicted, PendingDecision,
@@ -49,7 +49,7 @@ impl CheckProxy {
             mode: check.mode,
             deadline: now.plus(check.timeout),
         });
-        let routed = self.route(checks, RetryState::new(hop));
+        let routed = self.route(checks, ForwardRetries::new(hop));
         let mut tasks = routed.remaining;
         if !routed.results.is_empty() {
             tasks.push(Box::pin(std::future::ready(routed.results.into())));
@@ -61,7 +61,7 @@ impl CheckProxy {
     fn route<'a>(
         self: &Arc<Self>,
         checks: impl Iterator<Item = PendingCheck<'a>>,
-        retry: RetryState,
+        retry: ForwardRetries,
     ) -> DeferredResults {
         let (limiter, forwarder) = (self.local.limiter(), &self.forwarder);
         let now = clock::mono_now();
@@ -108,7 +108,7 @@ impl CheckProxy {
         routed
     }
 
-    fn reroute(self: &Arc<Self>, batch: &CheckBatch, retry: RetryState) -> DeferredResults {
+    fn reroute(self: &Arc<Self>, batch: &CheckBatch, retry: ForwardRetries) -> DeferredResults {
         let requests = batch.decode();
         let checks = (0..batch.len()).map(|position| batch.check_at(position, &requests));
         self.route(checks, retry)
@@ -117,7 +117,7 @@ impl CheckProxy {
     async fn reroute_after_route_update(
         self: Arc<Self>,
         batch: CheckBatch,
-        retry: RetryState,
+        retry: ForwardRetries,
     ) -> DeferredResults {
         self.forwarder
             .wait_for_route_update(batch.remaining())
@@ -131,7 +131,7 @@ impl CheckProxy {
         self: Arc<Self>,
         owner: NodeId,
         batch: CheckBatch,
-        retry: RetryState,
+        retry: ForwardRetries,
     ) -> DeferredResults {
         let request = ForwardRequest {
             encoded: batch.to_request(),
@@ -191,8 +191,8 @@ impl CheckProxy {
         &self,
         owner: NodeId,
         batch: &CheckBatch,
-        retry: RetryState,
-    ) -> RetryState {
+        retry: ForwardRetries,
+    ) -> ForwardRetries {
         if batch.mode() == CheckMode::Peek
             && let Some(retry) = retry.retry()
         {
@@ -219,7 +219,7 @@ impl CheckProxy {
         self: &Arc<Self>,
         batch: &CheckBatch,
         results: Vec<CheckResult>,
-        retry: RetryState,
+        retry: ForwardRetries,
     ) -> DeferredResults {
         let mut output = DeferredResults::default();
         // Positions in the batch, by whether the rejection named a newer owner.
@@ -276,7 +276,7 @@ impl CheckProxy {
         self: Arc<Self>,
         slot: Slot,
         batch: CheckBatch,
-        retry: RetryState,
+        retry: ForwardRetries,
     ) -> DeferredResults {
         let mut changes = self.forwarder.subscribe();
         let mut timeout = pin!(self.forwarder.owner_wait_timer(batch.remaining()));
@@ -302,7 +302,7 @@ impl CheckProxy {
     async fn decide_evicted(
         self: Arc<Self>,
         batch: CheckBatch,
-        retry: RetryState,
+        retry: ForwardRetries,
     ) -> DeferredResults {
         match self.decide_locally(&batch, retry).await {
             Some(results) => results,
@@ -315,7 +315,7 @@ impl CheckProxy {
     async fn decide_locally(
         self: &Arc<Self>,
         batch: &CheckBatch,
-        retry: RetryState,
+        retry: ForwardRetries,
     ) -> Option<DeferredResults> {
         let limiter = self.local.limiter();
         let (mut decisions, mut deferred) = check_batch(limiter, batch, OnEvicted::Defer);
@@ -371,6 +371,6 @@ fn check_batch(
     (decisions, deferred)
 }
 
-fn fail(batch: &CheckBatch, retry: RetryState, error: WireError) -> DeferredResults {
+fn fail(batch: &CheckBatch, retry: ForwardRetries, error: WireError) -> DeferredResults {
     batch.fail_all(&retry.caller_error(error)).into()
 }

@@ -12,7 +12,7 @@ use super::deferred::{CommandResponse, Hop};
 use super::forwarder::{ForwardRequest, Forwarder, QUEUE_FULL, mark_proxied};
 use super::local::{LocalExecutor, LocalLimiter};
 use super::peers::ForwardError;
-use super::retry::RetryState;
+use super::retry::ForwardRetries;
 use crate::client::EncodedRequest;
 use crate::engine::{GrantFilter, OnEvicted, clock, release_command_response};
 use crate::protocol::client::{RequestBody, ResponseBody};
@@ -63,7 +63,7 @@ impl CommandProxy {
         }
         let mut changes = forwarder.subscribe();
         let mut timeout = pin!(forwarder.owner_wait_timer(command.remaining()));
-        let mut retry = RetryState::new(hop);
+        let mut retry = ForwardRetries::new(hop);
         loop {
             changes.borrow_and_update();
             if let SlotRoute::Proxy(owner) = forwarder.route(command.slot) {
@@ -98,8 +98,8 @@ impl CommandProxy {
         &self,
         owner: NodeId,
         command: &ForwardRequest,
-        retry: RetryState,
-    ) -> ControlFlow<ResponseBody, RetryState> {
+        retry: ForwardRetries,
+    ) -> ControlFlow<ResponseBody, ForwardRetries> {
         let forwarder = &self.forwarder;
         let (error, caller_error) = match forwarder.forward(owner, command, retry.hop()).await {
             Ok(ResponseBody::Failed(WireError::NotOwner { epoch, owner, .. })) => {
@@ -142,8 +142,8 @@ impl CommandProxy {
     async fn retry_after_route_update(
         &self,
         command: &ForwardRequest,
-        retry: RetryState,
-    ) -> ControlFlow<ResponseBody, RetryState> {
+        retry: ForwardRetries,
+    ) -> ControlFlow<ResponseBody, ForwardRetries> {
         let retry = self.continue_with(retry.retry_after_route_update())?;
         self.forwarder
             .wait_for_route_update(command.remaining())
@@ -152,7 +152,10 @@ impl CommandProxy {
     }
 
     /// Fails the command if its retries are used up.
-    fn continue_with(&self, retry: Option<RetryState>) -> ControlFlow<ResponseBody, RetryState> {
+    fn continue_with(
+        &self,
+        retry: Option<ForwardRetries>,
+    ) -> ControlFlow<ResponseBody, ForwardRetries> {
         match retry {
             Some(retry) => ControlFlow::Continue(retry),
             None => {

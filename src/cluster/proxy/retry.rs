@@ -8,7 +8,7 @@ use crate::protocol::error::WireError;
 
 /// The retries that a request has left.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RetryState {
+pub(super) struct ForwardRetries {
     hop: Hop,
     can_retry: bool,
     can_wait_for_routes: bool,
@@ -16,7 +16,7 @@ pub(super) struct RetryState {
     maybe_counted: bool,
 }
 
-impl RetryState {
+impl ForwardRetries {
     pub(super) const fn new(hop: Hop) -> Self {
         Self {
             hop,

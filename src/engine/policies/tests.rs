@@ -64,7 +64,7 @@ fn an_inline_policy_never_replaces_a_concurrently_configured_one() {
 }
 
 #[test]
-fn inline_layouts_leave_room_for_configured_policies() {
+fn inline_layouts_leave_capacity_for_configured_policies() {
     let (policies, layouts) = (
         PolicyRegistry::new(KeyHasher::new(&[7; 16])),
         LayoutRegistry::default(),

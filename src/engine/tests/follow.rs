@@ -58,9 +58,13 @@ async fn positions_and_clocks_of_followed_slots_survive_checkpoints_and_restarts
 async fn the_owners_position_survives_a_checkpoint() {
     let pair = ReplicaPair::new();
     for _ in 0..3 {
-        let asks = [CheckRequest::named("api", "one", 1)];
-        pair.owner
-            .check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut Vec::new());
+        let requests = [CheckRequest::named("api", "one", 1)];
+        pair.owner.check_batch(
+            &requests,
+            CheckMode::Consume,
+            OnEvicted::Load,
+            &mut Vec::new(),
+        );
         pair.owner.committer().flush().await.unwrap();
     }
     let slot = pair.owner.slot_of("one");

@@ -213,7 +213,7 @@ async fn in_memory_keys_keep_working_after_a_clone_is_closed() {
         let error = refusal(limiter.check("api", key).await);
         assert_eq!(error, WireError::StorageFailed, "{key}");
     }
-    // All keys in memory are dirty, so making room for a new one would need a write.
+    // All keys in memory are dirty, so freeing capacity for a new one would need a write.
     for n in 0..10 {
         let new = format!("new-{n}");
         assert!(limiter.check("api", &new).await.is_err(), "{new}");

@@ -144,9 +144,9 @@ async fn nodes_that_redirect_to_each_other_cause_a_bounded_number_of_requests() 
     let results = one.decide(&["20:lost", "21:fine"], LONG, Hop::Client).await;
     assert!(is_overloaded(&results[0]), "{results:?}");
     assert_eq!(results[1], granted("21:fine", WireSource::Proxied));
-    let asked = [two, three].map(|node| node.forwarder.counts());
-    assert_eq!(asked.map(|counts| counts.not_owner), [1, 2]);
-    assert_eq!(asked.map(|counts| counts.proxied), [0, 0]);
+    let counters = [two, three].map(|node| node.forwarder.counts());
+    assert_eq!(counters.map(|counts| counts.not_owner), [1, 2]);
+    assert_eq!(counters.map(|counts| counts.proxied), [0, 0]);
 }
 
 #[tokio::test]
@@ -202,12 +202,12 @@ async fn an_unresponsive_owner_leaves_capacity_for_the_others() {
     let cluster = Cluster::with_owners(3, options);
     let one = cluster.node(1);
     let server = Server::new(Arc::clone(&one.backend), bounds, clock::mono_now);
-    let desk = Dispatcher::new(server);
+    let dispatcher = Dispatcher::new(server);
     let requests = [request("held", "20:silent"), request("free", "10:own")];
-    let silent = join_all((0..20).map(|_| desk.decide(&requests, CheckMode::Consume, LONG)));
+    let silent = join_all((0..20).map(|_| dispatcher.decide(&requests, CheckMode::Consume, LONG)));
     let other = async {
         let requests = [request("free", "30:x")];
-        let results = desk.decide(&requests, CheckMode::Consume, LONG).await;
+        let results = dispatcher.decide(&requests, CheckMode::Consume, LONG).await;
         cluster.node(2).limiter.release();
         results
     };

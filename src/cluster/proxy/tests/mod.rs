@@ -138,12 +138,12 @@ impl Node {
         }
     }
 
-    /// Tells the node that `owner` owns `slot` as of `epoch`.
+    /// Records in the slot map that `owner` owns `slot` as of `epoch`.
     fn set_owner(&self, slot: u16, epoch: u64, owner: u128) {
         self.set_replicas(slot, epoch, &[NodeId(owner)]);
     }
 
-    /// Tells the node the replicas of `slot` as of `epoch`. The first is the owner.
+    /// Records the replicas of `slot` as of `epoch`. The first is the owner.
     fn set_replicas(&self, slot: u16, epoch: u64, replicas: &[NodeId]) {
         let node = replicas[0];
         self.forwarder.apply(&[SlotRecord {

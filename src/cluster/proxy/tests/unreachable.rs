@@ -320,7 +320,7 @@ async fn a_peek_stops_waiting_for_the_old_owner_after_a_failover() {
         // The owner blocks until the read is allowed.
         two.limiter.evict("20:a");
         let requests = [request("free", "20:a")];
-        let asked = one.decide_all(&requests, mode, LONG, Hop::Client);
+        let pending = one.decide_all(&requests, mode, LONG, Hop::Client);
         let failover = async {
             one.set_owner(20, 2, 1);
             one.serve(20);
@@ -328,7 +328,7 @@ async fn a_peek_stops_waiting_for_the_old_owner_after_a_failover() {
                 two.limiter.allow_read();
             }
         };
-        let (results, ()) = tokio::join!(asked, failover);
+        let (results, ()) = tokio::join!(pending, failover);
         assert_eq!(results, [granted("20:a", source)]);
         let counts = [&one.limiter, &two.limiter].map(|limiter| limiter.counted("20:a"));
         assert_eq!(
