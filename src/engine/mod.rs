@@ -657,7 +657,7 @@ impl Engine {
         self.states.store()
     }
 
-    pub(crate) fn committer(&self) -> &Committer<WalSource, dyn Store> {
+    pub(crate) fn committer(&self) -> &Committer<WalSource> {
         self.states.committer()
     }
 

@@ -134,7 +134,7 @@ impl SlotManager {
         };
         self.states
             .row_writer()
-            .install((&changed_rows, &writes), update_table)
+            .install(&changed_rows, &writes, update_table)
     }
 
     /// Decodes an installation and builds its write. Rows of a [`SlotSource::Prestored`] snapshot that
@@ -254,7 +254,7 @@ impl SlotManager {
         let table = self.table();
         table.freeze(slots, self.states.now());
         let manifest = SlotManifest::Dropped.encode();
-        self.states.row_writer().drop_slots((slots, &manifest), || {
+        self.states.row_writer().drop_slots(slots, &manifest, || {
             slots.iter().for_each(|slot| table.drop_slot(slot));
         })
     }

@@ -39,7 +39,7 @@ pub(crate) struct StateStore {
     table: Arc<Table>,
     clock: SlotClock,
     store: Arc<dyn Store>,
-    committer: Committer<WalSource, dyn Store>,
+    committer: Committer<WalSource>,
     fail_stop: Arc<FailStop>,
     /// The slots' clocks, as the store's compaction filter sees them.
     slot_clocks: Arc<SlotClocks>,
@@ -53,7 +53,7 @@ pub(crate) struct StateStore {
 
 impl StateStore {
     pub(super) fn new(
-        committer: Committer<WalSource, dyn Store>,
+        committer: Committer<WalSource>,
         store: Arc<dyn Store>,
         fail_stop: Arc<FailStop>,
         slot_clocks: Arc<SlotClocks>,
@@ -85,7 +85,7 @@ impl StateStore {
         &self.store
     }
 
-    pub(super) const fn committer(&self) -> &Committer<WalSource, dyn Store> {
+    pub(super) const fn committer(&self) -> &Committer<WalSource> {
         &self.committer
     }
 

@@ -1,355 +1,432 @@
-//! Group commit: who decided waits here until the commit that holds the change is kept.
+//! Writes commit records to the journal, syncs them, and releases the tasks that wait for them.
 //!
-//! A decision takes its ticket under its stripe's lock. [`Committer::kept`] then returns once the
-//! commit of that number is kept as the policy's durability says. The task that finds nobody
-//! committing commits itself, after letting the other ready tasks decide first; what they decided
-//! goes along. Tasks that come while a commit runs wait, and one of them commits next
-//! (see [`super::group_commit`]). Syncs have a thread of their own ([`super::syncer`]).
+//! A decision reads the sequence number of the open commit under its stripe's lock, and then calls
+//! [`Committer::wait_durable`]. One of the waiting tasks is elected to write the commit for all of
+//! them (see [`super::group_commit`]). Syncs run on a dedicated thread.
 //!
-//! Records of other nodes' commits ([`ReplicatedRecord`]) queue up and are appended at the beginning of the
-//! next turn, whoever has it, before its own commit: so neither waits for more than one turn, and
-//! one sync serves both.
+//! Records replicated from other nodes are queued, and the next leader appends them before its own
+//! commit. Neither kind waits for more than one round, and one sync covers both.
 //!
-//! The invariant: no answer that waits for `Process` is released before the record that holds its
-//! change has been appended, none that waits for `Fsync` before it has been synced.
+//! Invariant: a `process` grant is not released before its record is appended, and an `fsync` grant
+//! not before its record is synced.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
-use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
+use crossbeam::channel::{Receiver, Sender, bounded, tick};
+use crossbeam::select;
 use parking_lot::Mutex;
 
 use super::disk_monitor::{DiskMonitor, DiskOp};
 use super::fail_stop::{FailStop, StorageFailed, TripOnUnwind};
-use super::group_commit::{GroupCommit, Leader, Places, Step};
-use super::replicated::{ReplicatedQueue, ReplicatedRecord};
+use super::group_commit::{GroupCommit, Leader};
+use super::record;
+use super::replicated::{ReplicatedQueue, ReplicatedRecord, mergeable_runs};
 use super::store::{Store, StoreError, StoreOp};
-use super::syncer::Syncer;
-use super::timings::{ClockFn, CommitTimings, Timed};
-use super::{record, replicated as followed};
+use super::timings::{ClockFn, CommitTimings, TimedOp};
 use crate::policy::Durability;
 use crate::table::TakenCommit;
+use crate::telemetry::join_threads;
 use crate::types::DurabilityLevel;
 
-/// A commit record's buffer above this size is given back after use.
+/// The record buffer shrinks back to this capacity after a large commit.
 const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
-/// The table: what has changed since the last commit.
+/// Lower bound on the sync interval. With an interval of zero the sync thread would spin.
+const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Supplies the changes to commit. Implemented on top of the table.
 pub(crate) trait CommitSource: Send + Sync + 'static {
-    /// Closes the open commit: later tickets get a higher number. *Appends* to `record` all that
-    /// changed under a ticket up to the closed number (and maybe more). Never called twice at once.
+    /// Closes the open commit, so that later changes get a higher sequence number, and appends to
+    /// `record` every change up to the closed one. It may include later changes too. Never called
+    /// concurrently.
     fn take_commit(&self, record: &mut Vec<u8>) -> TakenCommit;
 
-    /// A number for a record that is not the source's own. Tickets may carry it too, so whoever takes
-    /// one calls [`CommitSource::take_commit`] before anything of either is published.
+    /// Reserves a sequence number for a replicated record. Local changes may have been given the
+    /// same number, so the caller must call [`Self::take_commit`] before it publishes it.
     fn reserve_seq(&self) -> u64;
 }
 
-/// Commits what the source holds, syncs it, and tells who waits.
-pub(crate) struct Committer<C, S: ?Sized> {
+/// Makes the changes of a [`CommitSource`] durable.
+pub(crate) struct Committer<C> {
     source: C,
-    /// Taken out for use by the owner of the turn, never locked for long.
-    record: Mutex<Vec<u8>>,
-    followed: ReplicatedQueue,
-    appended: AtomicU64,
-    appended_bytes: AtomicU64,
-    shared: Arc<Shared<S>>,
-    /// Ends the sync thread when dropped.
-    syncer: Mutex<Option<Syncer>>,
+    /// Reused between commits. The leader takes it out, so the lock is held only briefly.
+    buffer: Mutex<Vec<u8>>,
+    replicated: ReplicatedQueue,
+    records_written: AtomicU64,
+    bytes_written: AtomicU64,
+    shared: Arc<JournalState>,
+    sync_thread: Mutex<Option<SyncThread>>,
 }
 
-/// What the commits and the sync thread share.
-pub(super) struct Shared<S: ?Sized> {
-    pub(super) store: Arc<S>,
-    pub(super) fence: Arc<FailStop>,
-    pub(super) tickets: Arc<GroupCommit<Mutex<Places>>>,
-    /// Number of the last commit record that was written, empty commits left out.
-    pub(super) written: AtomicU64,
-    pub(super) timings: CommitTimings,
-    pub(super) disk: DiskMonitor,
-}
-
-impl<C: CommitSource, S: Store + ?Sized> Committer<C, S> {
-    /// Starts to commit; the source's first number is above `recovered`, the last commit that
-    /// recovery found. Marks the store as not cleanly closed, and starts the sync thread, which
-    /// syncs at least every `sync_interval`. How long it all takes is measured by `clock`.
+impl<C: CommitSource> Committer<C> {
+    /// Marks the store as not cleanly closed and starts the sync thread, which syncs at least once
+    /// per `sync_interval`.
+    ///
+    /// `recovered` is the last commit that recovery found; the source must continue above it.
     ///
     /// # Errors
-    /// [`StoreError`] if the watermark cannot be written or the thread cannot be started.
+    /// Fails if the watermark cannot be written or the thread cannot be started.
     pub(crate) fn start(
         source: C,
-        store: Arc<S>,
-        fence: Arc<FailStop>,
+        store: Arc<dyn Store>,
+        fail_stop: Arc<FailStop>,
         recovered: u64,
         sync_interval: Duration,
         clock: ClockFn,
     ) -> Result<Self, StoreError> {
         store.put_watermark(recovered, false)?;
-        let (ask, asked): (Sender<()>, Receiver<()>) = bounded(1);
-        let ask_sync = move || match ask.try_send(()) {
-            // A full channel holds a request already; a closed one's thread has closed the fence.
-            Ok(()) | Err(TrySendError::Full(()) | TrySendError::Disconnected(())) => {}
+        let (sync_sender, sync_requests) = bounded(1);
+        let request_sync = move || {
+            // If the channel is full, a request is pending already. If it is disconnected, the sync
+            // thread has stopped and all waits have failed.
+            sync_sender.try_send(()).ok();
         };
-        let tickets = Arc::new(GroupCommit::new(recovered, Box::new(ask_sync)));
-        let shared = Arc::new(Shared {
+        let group = Arc::new(GroupCommit::new(recovered, Box::new(request_sync)));
+        let shared = Arc::new(JournalState {
             store,
-            fence,
-            tickets: Arc::clone(&tickets),
-            written: AtomicU64::new(recovered),
+            fail_stop,
+            group: Arc::clone(&group),
+            last_written: AtomicU64::new(recovered),
             timings: CommitTimings::new(clock),
             disk: DiskMonitor::default(),
         });
         let store = Arc::downgrade(&shared.store);
-        shared.fence.on_trip(move |cause| {
-            // Before anybody is told, who may then start the node again.
+        shared.fail_stop.on_trip(move |cause| {
+            // Record the possible loss before any waiter fails, since that may lead to a restart.
             if cause.may_lose_writes()
                 && let Some(store) = store.upgrade()
                 && let Err(error) = store.mark_unsynced_lost()
             {
                 tracing::error!(
                     %error,
-                    "grants of the last second may be missing after a restart, and the next start will not \
-                     know: restart the machine first"
+                    "cannot record that the last second of grants may be lost; reboot the machine \
+                     before restarting the node"
                 );
             }
-            tickets.close();
+            group.close();
         });
-        let syncer = Syncer::start(Arc::clone(&shared), asked, sync_interval)?;
+        let sync_thread = SyncThread::spawn(Arc::clone(&shared), sync_requests, sync_interval)?;
         Ok(Self {
             source,
-            record: Mutex::default(),
-            followed: ReplicatedQueue::default(),
-            appended: AtomicU64::new(0),
-            appended_bytes: AtomicU64::new(0),
+            buffer: Mutex::default(),
+            replicated: ReplicatedQueue::default(),
+            records_written: AtomicU64::new(0),
+            bytes_written: AtomicU64::new(0),
             shared,
-            syncer: Mutex::new(Some(syncer)),
+            sync_thread: Mutex::new(Some(sync_thread)),
         })
     }
 
-    /// Resolves when the commit numbered `ticket` is kept as `durability` says. Cancel safe: what
-    /// was decided is then kept by a later commit.
+    /// Waits until commit `seq` is as durable as `durability` requires.
+    ///
+    /// Cancel safe: a later commit then includes the change.
     ///
     /// # Errors
-    /// [`StorageFailed`]; the change may or may not have been kept.
+    /// After [`StorageFailed`] the change may or may not be durable.
     pub(crate) async fn wait_durable(
         &self,
-        ticket: u64,
+        seq: u64,
         durability: Durability,
     ) -> Result<(), StorageFailed> {
         if durability == Durability::None {
             return Ok(());
         }
-        self.shared.fence.check()?;
-        let tickets = &self.shared.tickets;
-        let turn = |turn| self.commit(turn);
-        tickets.kept(ticket, durability.level(), turn).await
+        self.shared.fail_stop.check()?;
+        let commit = |leader| self.commit(leader);
+        let group = &self.shared.group;
+        group.wait_durable(seq, durability.level(), commit).await
     }
 
-    /// Appends all that has changed or waits until now; the number of the last commit then.
+    /// Queues a replicated record, whose changes must be in the table already. The future resolves
+    /// to the record's sequence number once it is appended.
+    ///
+    /// The record is queued before this function returns, so records are appended in call order,
+    /// even if the future is dropped.
     ///
     /// # Errors
-    /// [`StorageFailed`].
+    /// After [`StorageFailed`] the record may or may not have been appended.
+    pub(crate) fn append_replicated(
+        &self,
+        record: Box<dyn ReplicatedRecord>,
+    ) -> impl Future<Output = Result<u64, StorageFailed>> {
+        let assigned = self.replicated.push(record);
+        async move {
+            let group = &self.shared.group;
+            loop {
+                self.shared.fail_stop.check()?;
+                if let Some(seq) = assigned.get() {
+                    return Ok(seq);
+                }
+                // The round that is running may have missed the record. The next one cannot.
+                let commit = |leader| self.commit(leader);
+                group
+                    .wait_durable(group.committed() + 1, DurabilityLevel::Appended, commit)
+                    .await?;
+            }
+        }
+    }
+
+    /// Appends all changes and queued records so far, and returns the last commit's sequence number.
     pub(crate) async fn commit_all(&self) -> Result<u64, StorageFailed> {
-        self.shared.fence.check()?;
-        let tickets = &self.shared.tickets;
-        tickets.all_committed(|turn| self.commit(turn)).await?;
+        self.shared.fail_stop.check()?;
+        let commit = |leader| self.commit(leader);
+        self.shared.group.commit_all(commit).await?;
         Ok(self.committed())
     }
 
-    /// Commits all that has changed until now and syncs it. For shutdown and admin requests.
-    ///
-    /// # Errors
-    /// [`StorageFailed`].
+    /// Commits and syncs all changes so far. Used at shutdown and for admin requests.
     pub(crate) async fn flush(&self) -> Result<(), StorageFailed> {
         self.commit_all().await?;
-        self.shared.sync()
+        self.shared.sync().map(drop)
     }
 
-    /// Commits and syncs what is left, marks the store as cleanly closed, and ends the sync
-    /// thread. Later waits fail unless their commit is kept already. The store itself stays open.
+    /// Commits and syncs the remaining changes, stops the sync thread, and marks the store as cleanly
+    /// closed. Later waits fail unless their commit is durable already. The store stays open.
     ///
     /// # Errors
-    /// [`StorageFailed`] if the fence is closed; the store is then not marked as clean.
+    /// After [`StorageFailed`] the store is not marked as cleanly closed.
     pub(crate) async fn close(&self) -> Result<(), StorageFailed> {
-        let turn = self.turn().await?;
-        let closed = self.append();
-        // The turn is still out, so nothing is appended behind this commit.
-        self.shared.tickets.close();
-        let syncer = self.syncer.lock().take();
-        drop(syncer);
-        turn.end(closed?);
-        self.shared.sync()?;
-        self.shared.put_watermark(true)
+        self.shared.fail_stop.check()?;
+        let leader = self.shared.group.lead().await?;
+        let last_commit = self.append_pending();
+        // Close while still leading, so that nothing is appended after this commit.
+        self.shared.group.close();
+        let sync_thread = self.sync_thread.lock().take();
+        drop(sync_thread);
+        leader.finish(last_commit?);
+        let last_written = self.shared.sync()?;
+        self.shared.put_watermark(last_written, true)
     }
 
-    /// Commits written since the start.
-    pub(crate) fn commits(&self) -> u64 {
-        self.appended.load(Ordering::Relaxed)
-    }
-
-    /// Bytes of commit records written since the start.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.appended_bytes.load(Ordering::Relaxed)
-    }
-
-    /// How long commits took since the start.
-    pub(crate) fn timings(&self) -> &CommitTimings {
-        &self.shared.timings
-    }
-
-    /// A client waits for a sync, and enough other nodes to take over have synced all commits up to
-    /// `synced_elsewhere`. Called by one thread, again and again.
-    pub(crate) fn record_sync_wait(&self, synced_elsewhere: u64) {
-        let shared = &*self.shared;
-        let now = shared.timings.now();
-        shared
-            .disk
-            .record_sync_wait(self.committed(), now, synced_elsewhere);
-    }
-
-    /// Whether the disk hangs, so that what clients wait for is not kept, and does not fail either, although
-    /// other nodes could keep it.
-    pub(crate) fn disk_blocks_grants(&self) -> bool {
-        let shared = &*self.shared;
-        !shared.fence.is_tripped() && shared.disk.blocks_grants(shared.timings.now())
-    }
-
-    /// Whether the disk hangs or takes seconds for a sync, or did within the last 10 s.
-    pub(crate) fn disk_is_slow(&self) -> bool {
-        self.shared.disk.is_unhealthy(self.shared.timings.now())
-    }
-
-    /// Number of the last commit that was appended.
-    pub(crate) fn committed(&self) -> u64 {
-        self.shared.tickets.committed()
-    }
-
-    /// Number of the last commit that was synced.
-    pub(crate) fn synced(&self) -> u64 {
-        self.shared.tickets.synced()
-    }
-
-    /// Where the changes come from.
     pub(crate) fn source(&self) -> &C {
         &self.source
     }
 
-    async fn turn(&self) -> Result<Leader<'_, Mutex<Places>>, StorageFailed> {
-        self.shared.fence.check()?;
-        match self
-            .shared
-            .tickets
-            .wait(u64::MAX, DurabilityLevel::Appended)
-            .await?
-        {
-            Step::Leader(turn) => Ok(turn),
-            // No commit reaches this ticket.
-            Step::Kept => Err(StorageFailed),
-        }
+    /// The sequence number of the last appended commit.
+    pub(crate) fn committed(&self) -> u64 {
+        self.shared.group.committed()
     }
 
-    fn commit(&self, turn: Leader<'_, Mutex<Places>>) -> Result<(), StorageFailed> {
-        let number = self.append()?;
-        turn.end(number);
+    /// The sequence number of the last synced commit.
+    pub(crate) fn synced(&self) -> u64 {
+        self.shared.group.synced()
+    }
+
+    /// The number of records written since start-up.
+    pub(crate) fn commits(&self) -> u64 {
+        self.records_written.load(Ordering::Relaxed)
+    }
+
+    /// The total size of the records written since start-up.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes_written.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn timings(&self) -> &CommitTimings {
+        &self.shared.timings
+    }
+
+    /// Reports that a client is waiting for a sync; see [`DiskMonitor::record_sync_wait`].
+    pub(crate) fn record_sync_wait(&self, synced_elsewhere: u64) {
+        let JournalState { disk, timings, .. } = &*self.shared;
+        disk.record_sync_wait(self.committed(), timings.now(), synced_elsewhere);
+    }
+
+    /// Whether the disk has stalled without failing, and blocks grants that other nodes could make.
+    pub(crate) fn disk_blocks_grants(&self) -> bool {
+        let shared = &*self.shared;
+        !shared.fail_stop.is_tripped() && shared.disk.blocks_grants(shared.timings.now())
+    }
+
+    /// Whether a write or sync is taking seconds, or did so within the last 10 s.
+    pub(crate) fn disk_is_slow(&self) -> bool {
+        self.shared.disk.is_unhealthy(self.shared.timings.now())
+    }
+
+    fn commit(&self, leader: Leader<'_>) -> Result<(), StorageFailed> {
+        leader.finish(self.append_pending()?);
         Ok(())
     }
 
-    /// Has a record appended that is not the source's own, and that is in the table already; resolves
-    /// when it is, with its number, for [`Committer::kept`]. It is in the queue when this returns, so
-    /// records are appended in the order of the calls. Cancel safe: it is appended all the same.
-    ///
-    /// # Errors
-    /// [`StorageFailed`]; it may or may not have been appended.
-    pub(crate) fn append_replicated(
-        &self,
-        followed: Box<dyn ReplicatedRecord>,
-    ) -> impl Future<Output = Result<u64, StorageFailed>> {
-        let queued = self.followed.push(followed);
-        async move {
-            loop {
-                self.shared.fence.check()?;
-                if let Some(number) = queued.number() {
-                    return Ok(number);
-                }
-                // A turn that began before it was in the queue may still end; the next takes it.
-                let tickets = &self.shared.tickets;
-                let next = tickets.committed().saturating_add(1);
-                let turn = |turn| self.commit(turn);
-                tickets.kept(next, DurabilityLevel::Appended, turn).await?;
-            }
-        }
+    /// Runs [`Self::write_records`], and trips the fail-stop latch if it fails or panics. The caller
+    /// must be the leader.
+    fn append_pending(&self) -> Result<u64, StorageFailed> {
+        let fail_stop = &self.shared.fail_stop;
+        fail_stop.check()?;
+        let mut buffer = std::mem::take(&mut *self.buffer.lock());
+        let guard = TripOnUnwind::new(fail_stop, StoreOp::Append);
+        let result = self.write_records(&mut buffer);
+        guard.disarm();
+        let seq = result.map_err(|error| fail_stop.trip(error))?;
+        buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
+        *self.buffer.lock() = buffer;
+        Ok(seq)
     }
 
-    /// Appends what waits in the queue, then takes what has changed and appends it; the number of
-    /// that commit. The caller has the turn.
-    fn append(&self) -> Result<u64, StorageFailed> {
-        self.shared.fence.check()?;
-        let mut record = std::mem::take(&mut *self.record.lock());
-        let half_way = TripOnUnwind::new(&self.shared.fence, StoreOp::Append);
-        let appended = self.append_all(&mut record);
-        half_way.disarm();
-        let number = appended.map_err(|error| self.shared.fence.trip(error))?;
-        record.shrink_to(MAX_RETAINED_BUFFER_BYTES);
-        *self.record.lock() = record;
-        Ok(number)
-    }
-
-    fn append_all(&self, record: &mut Vec<u8>) -> Result<u64, StoreError> {
+    /// Appends the queued replicated records and then the source's changes. Returns the sequence
+    /// number of the source's commit, which is not written if it is empty.
+    fn write_records(&self, buffer: &mut Vec<u8>) -> Result<u64, StoreError> {
         let timings = &self.shared.timings;
-        let (begun, before) = (timings.now(), self.commits());
-        let waiting = self.followed.take();
-        let mut waiting = &waiting[..];
-        while let Some(((first, _), more)) = waiting.split_first() {
-            let run = followed::run(waiting);
-            record::begin(record);
-            let number = self.source.reserve_seq();
-            first.encode(
-                number,
-                more.get(..run.saturating_sub(1)).unwrap_or_default(),
-                record,
-            );
-            self.append_one(number, record)?;
-            let (appended, later) = waiting.split_at(run.min(waiting.len()));
-            for (followed, queued) in appended {
-                followed.on_appended();
-                queued.set(number);
+        let started = timings.now();
+        let queued = self.replicated.take();
+        for run in mergeable_runs(&queued) {
+            let seq = self.source.reserve_seq();
+            let (first, _) = &run[0];
+            record::begin(buffer);
+            first.encode(seq, &run[1..], buffer);
+            self.write_record(seq, buffer)?;
+            for (record, assigned) in run {
+                record.on_appended();
+                assigned.set(seq);
             }
-            waiting = later;
         }
-        record::begin(record);
-        let taken = self.source.take_commit(record);
-        if !taken.empty {
-            self.append_one(taken.seq, record)?;
+        record::begin(buffer);
+        let commit = self.source.take_commit(buffer);
+        if !commit.empty {
+            self.write_record(commit.seq, buffer)?;
         }
-        if self.commits() != before {
-            timings.done(Timed::Commit, begun);
+        if !commit.empty || !queued.is_empty() {
+            timings.record(TimedOp::Commit, started);
         }
-        Ok(taken.seq)
+        Ok(commit.seq)
     }
 
-    fn append_one(&self, number: u64, record: &mut [u8]) -> Result<(), StoreError> {
+    fn write_record(&self, seq: u64, record: &mut [u8]) -> Result<(), StoreError> {
         let shared = &*self.shared;
-        let previous = shared.written.load(Ordering::Relaxed);
-        record::seal(record, number, previous);
-        let begun = shared.timings.now();
-        shared.disk.begin(DiskOp::Write, begun);
-        shared.store.append_commit(number, record)?;
-        let done = shared.timings.done(Timed::Write, begun);
-        shared.disk.end(DiskOp::Write, done);
-        shared.written.store(number, Ordering::Release);
-        self.appended.fetch_add(1, Ordering::Relaxed);
-        let bytes = u64::try_from(record.len()).unwrap_or(u64::MAX);
-        self.appended_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let previous = shared.last_written.load(Ordering::Relaxed);
+        assert!(previous < seq, "record {seq} would follow {previous}");
+        record::finish(record, seq, previous);
+        let started = shared.timings.now();
+        shared.disk.begin(DiskOp::Write, started);
+        shared.store.append_commit(seq, record)?;
+        let finished = shared.timings.record(TimedOp::Write, started);
+        shared.disk.end(DiskOp::Write, finished);
+        shared.last_written.store(seq, Ordering::Release);
+        self.records_written.fetch_add(1, Ordering::Relaxed);
+        self.bytes_written
+            .fetch_add(record.len() as u64, Ordering::Relaxed);
         Ok(())
     }
 }
 
-impl<C, S: ?Sized> fmt::Debug for Committer<C, S> {
+impl<C> fmt::Debug for Committer<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Committer")
-            .field("tickets", &self.shared.tickets)
+            .field("group", &self.shared.group)
             .finish_non_exhaustive()
+    }
+}
+
+/// State shared between the committing tasks and the sync thread.
+struct JournalState {
+    store: Arc<dyn Store>,
+    fail_stop: Arc<FailStop>,
+    group: Arc<GroupCommit>,
+    /// The sequence number of the last record in the journal. Empty commits do not count.
+    last_written: AtomicU64,
+    timings: CommitTimings,
+    disk: DiskMonitor,
+}
+
+impl JournalState {
+    /// Syncs the journal if anything is unsynced, and releases the tasks that wait for it. Returns
+    /// the sequence number of the last synced record.
+    fn sync(&self) -> Result<u64, StorageFailed> {
+        self.fail_stop.check()?;
+        // Both are read before the sync, so it covers them. `written` can be ahead of `committed`
+        // during a round, and the watermark must not get ahead of the syncs. But only `committed` is
+        // published as synced: a local change can share its sequence number with a replicated
+        // record and yet be written in the record after it.
+        let written = self.last_written.load(Ordering::Acquire);
+        let committed = self.group.committed();
+        if committed.max(written) > self.group.synced() {
+            let guard = TripOnUnwind::new(&self.fail_stop, StoreOp::Sync);
+            let started = self.timings.now();
+            let result = self.store.sync();
+            guard.disarm();
+            self.timings.record(TimedOp::Sync, started);
+            result.map_err(|error| self.fail_stop.trip(error))?;
+            self.group.publish_synced(committed);
+        }
+        Ok(written)
+    }
+
+    fn put_watermark(&self, synced: u64, clean: bool) -> Result<(), StorageFailed> {
+        self.store
+            .put_watermark(synced, clean)
+            .map_err(|error| self.fail_stop.trip(error))
+    }
+}
+
+/// The thread that syncs on request and on every tick. Dropping the handle stops and joins it.
+struct SyncThread {
+    /// The thread exits when this is dropped.
+    stop: Option<Sender<Infallible>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl SyncThread {
+    fn spawn(
+        shared: Arc<JournalState>,
+        requests: Receiver<()>,
+        interval: Duration,
+    ) -> Result<Self, StoreError> {
+        let (stop, stopped) = bounded(0);
+        // Read before spawning: commits may be written before the thread first runs.
+        let watermark = shared.last_written.load(Ordering::Acquire);
+        let ticks = tick(interval.max(MIN_SYNC_INTERVAL));
+        let thread = thread::Builder::new()
+            .name("storage-sync".to_owned())
+            .spawn(move || Self::run(&shared, &requests, &ticks, &stopped, watermark))
+            .map_err(|error| StoreError::Failed {
+                operation: StoreOp::Sync,
+                source: Box::new(error),
+            })?;
+        Ok(Self {
+            stop: Some(stop),
+            thread: Some(thread),
+        })
+    }
+
+    /// The watermark is written at most once per tick, after a sync and never ahead of it.
+    fn run(
+        shared: &JournalState,
+        requests: &Receiver<()>,
+        ticks: &Receiver<Instant>,
+        stopped: &Receiver<Infallible>,
+        mut watermark: u64,
+    ) {
+        loop {
+            let ticked = select! {
+                recv(stopped) -> _ => return,
+                recv(requests) -> _ => ticks.try_recv().is_ok(),
+                recv(ticks) -> _ => true,
+            };
+            shared.disk.begin(DiskOp::Sync, shared.timings.now());
+            let result = shared.sync().and_then(|synced| {
+                if ticked && synced > watermark {
+                    watermark = synced;
+                    shared.put_watermark(synced, false)?;
+                }
+                Ok(())
+            });
+            shared.disk.end(DiskOp::Sync, shared.timings.now());
+            if result.is_err() {
+                // The latch has tripped and failed all waits. A failed sync must not be retried.
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for SyncThread {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        join_threads(self.thread.take());
     }
 }

@@ -1,4 +1,4 @@
-//! What a data directory looks like, judged by the names in it before anything is opened.
+//! The layout of a data directory, and the lock that reserves it for one process.
 //!
 //! ```text
 //! DIR/lock        held by the process that uses the directory
@@ -6,13 +6,22 @@
 //! DIR/db/         RocksDB
 //! ```
 
+use std::fs::{self, File, TryLockError};
 use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-/// Names that an otherwise empty directory may hold: ours before the database was made, the
-/// certificates that are looked for here by default, and what file systems put at the root of a
-/// disk.
-const NEGLIGIBLE: [&str; 4] = ["lock", "watermark", "certs", "lost+found"];
+use super::store::StoreError;
+
+/// A directory with only these entries counts as empty: our own files from before the database was
+/// created, the default certificate directory, and what file systems put at the root of a disk.
+const IGNORED_ENTRIES: [&str; 4] = ["lock", "watermark", "certs", "lost+found"];
+
+/// Locking is retried for 0.3 s. A child process holds all of its parent's locks between `fork` and
+/// `exec`, including the lock of a directory that the parent closes in the meantime.
+const LOCK_ATTEMPTS: u32 = 30;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The paths in a data directory.
 #[derive(Debug, Clone)]
@@ -23,23 +32,20 @@ pub(super) struct DataDir {
     pub(super) db: PathBuf,
 }
 
-/// What is at the path.
+/// What a path contains, going by file names alone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum DirContent {
-    /// Nothing at all.
     Missing,
-    /// A file, or something else that is no directory.
     NotADirectory,
     /// A directory without a database.
     Empty,
-    /// A directory that somebody else uses for something else; a name in it.
+    /// A directory that is used for something else. Holds the name of one of its entries.
     Foreign(String),
-    /// A database without one of the files that it cannot be without.
+    /// A database that lacks the named essential file.
     Incomplete(&'static str),
-    /// A database that has no file of rows: its creation was interrupted before it was written whose it
-    /// is, which goes into one at once.
+    /// A database without any SST file. Creation flushes the identity to one immediately, so
+    /// creation was interrupted.
     Uninitialized,
-    /// A database, as far as names can tell.
     Database,
 }
 
@@ -53,65 +59,126 @@ impl DataDir {
         }
     }
 
-    /// Looks at the names.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Classifies the directory without opening any file in it.
     pub(super) fn content(&self) -> io::Result<DirContent> {
-        match std::fs::metadata(&self.root) {
+        match fs::metadata(&self.root) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(DirContent::Missing);
             }
             Err(error) => return Err(error),
-            Ok(found) if !found.is_dir() => return Ok(DirContent::NotADirectory),
+            Ok(metadata) if !metadata.is_dir() => return Ok(DirContent::NotADirectory),
             Ok(_) => {}
         }
-        let mut names = names_in(&self.root)?;
+        let mut names = list_dir(&self.root)?;
         if !names.iter().any(|name| name == "db") {
-            names.retain(|name| !NEGLIGIBLE.contains(&name.as_str()));
+            names.retain(|name| !IGNORED_ENTRIES.contains(&name.as_str()));
             return Ok(names.pop().map_or(DirContent::Empty, DirContent::Foreign));
         }
-        let names = names_in(&self.db)?;
+        let names = list_dir(&self.db)?;
+        let has_files = |extension| names.iter().any(|name| has_extension(name, extension));
         Ok(if names.iter().any(|name| name == "CURRENT") {
-            if names.iter().any(|name| has_extension(name, "sst")) {
+            if has_files("sst") {
                 DirContent::Database
             } else {
                 DirContent::Uninitialized
             }
-        } else if names.iter().any(|name| is_database_file(name)) {
+        } else if has_files("sst") || has_files("log") {
             DirContent::Incomplete("db/CURRENT")
         } else {
-            // The creation was interrupted before RocksDB had written anything that counts.
+            // Creation was interrupted before RocksDB had written any data.
             DirContent::Empty
         })
     }
+
+    /// Creates the directories. Only the owner may read them, since they hold the key hashes and the
+    /// secret for computing them.
+    pub(super) fn create(&self) -> io::Result<()> {
+        let mut builder = fs::DirBuilder::new();
+        builder.mode(0o700).recursive(true).create(&self.db)
+    }
+
+    /// Syncs the directory and its parent, so that new entries survive a power loss.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        File::open(&self.root)?.sync_all()?;
+        match self.root.parent() {
+            Some(parent) if parent != Path::new("") => File::open(parent)?.sync_all(),
+            _ => Ok(()),
+        }
+    }
 }
 
-/// Whether no node has begun to keep anything at `path`, as far as names can tell.
+/// Whether no node has stored anything at `path` yet, going by file names alone.
 pub(crate) fn is_new(path: &Path) -> bool {
-    let content = DataDir::new(path).content();
     matches!(
-        content,
+        DataDir::new(path).content(),
         Ok(DirContent::Missing | DirContent::Empty | DirContent::Uninitialized)
     )
 }
 
-fn names_in(dir: &Path) -> io::Result<Vec<String>> {
-    let names: io::Result<Vec<String>> = std::fs::read_dir(dir)?
+/// The sorted names of the entries in `dir`.
+pub(super) fn list_dir(dir: &Path) -> io::Result<Vec<String>> {
+    let mut names = fs::read_dir(dir)?
         .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
-        .collect();
-    let mut names = names?;
+        .collect::<io::Result<Vec<_>>>()?;
     names.sort();
     Ok(names)
 }
 
-fn is_database_file(name: &str) -> bool {
-    has_extension(name, "sst") || has_extension(name, "log")
+fn has_extension(name: &str, expected: &str) -> bool {
+    let extension = Path::new(name).extension();
+    extension.is_some_and(|extension| extension.eq_ignore_ascii_case(expected))
 }
 
-fn has_extension(name: &str, wanted: &str) -> bool {
-    let extension = Path::new(name).extension();
-    extension.is_some_and(|extension| extension.eq_ignore_ascii_case(wanted))
+/// An exclusive lock on a data directory, released on drop.
+#[derive(Debug)]
+pub(super) struct DirLock {
+    file: File,
+    dir: DataDir,
+}
+
+impl DirLock {
+    /// Locks the directory. Returns `None` if another process has locked it.
+    pub(super) fn acquire(dir: &DataDir) -> io::Result<Option<Self>> {
+        // Use an absolute path, because the program may change its working directory later.
+        let dir = DataDir::new(&std::path::absolute(&dir.root)?);
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&dir.lock)?;
+        for _ in 0..LOCK_ATTEMPTS {
+            match file.try_lock() {
+                Ok(()) => return Ok(Some(Self { file, dir })),
+                Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_RETRY_DELAY),
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Fails with [`StoreError::Displaced`] if the directory was deleted, moved or replaced. A restart
+    /// would then not find what is written now, and another process may be using the path.
+    pub(super) fn check(&self) -> Result<(), StoreError> {
+        let is_displaced = self.is_replaced().unwrap_or_else(|error| {
+            // Other errors do not show that the directory is gone.
+            matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            )
+        });
+        if is_displaced {
+            let path = self.dir.root.clone();
+            return Err(StoreError::Displaced { path });
+        }
+        Ok(())
+    }
+
+    /// Whether the lock file's path now refers to a different file than the locked one.
+    pub(super) fn is_replaced(&self) -> io::Result<bool> {
+        let locked = self.file.metadata()?;
+        let at_path = fs::metadata(&self.dir.lock)?;
+        Ok((locked.dev(), locked.ino()) != (at_path.dev(), at_path.ino()))
+    }
 }
 
 #[cfg(test)]
@@ -119,50 +186,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_judged_by_the_names_in_it() {
+    fn a_directory_is_classified_by_its_file_names() {
+        use DirContent::{Database, Empty, Foreign, Incomplete, Uninitialized};
         let cases: [(&[&str], DirContent); 11] = [
-            (&[], DirContent::Empty),
-            (&["lost+found/x", "lock", "watermark"], DirContent::Empty),
-            (&["certs/ca.key"], DirContent::Empty),
-            (&["notes.txt"], DirContent::Foreign("notes.txt".into())),
-            (
-                &["PG_VERSION", "lock"],
-                DirContent::Foreign("PG_VERSION".into()),
-            ),
-            (&["db/LOG"], DirContent::Empty),
-            (&["db/MANIFEST-000001"], DirContent::Empty),
+            (&[], Empty),
+            (&["lost+found/x", "lock", "watermark"], Empty),
+            (&["certs/ca.key"], Empty),
+            (&["notes.txt"], Foreign("notes.txt".into())),
+            (&["PG_VERSION", "lock"], Foreign("PG_VERSION".into())),
+            (&["db/LOG"], Empty),
+            (&["db/MANIFEST-000001"], Empty),
             (
                 &["db/000012.sst", "db/MANIFEST-000005"],
-                DirContent::Incomplete("db/CURRENT"),
+                Incomplete("db/CURRENT"),
             ),
-            (&["db/000012.log"], DirContent::Incomplete("db/CURRENT")),
-            (&["db/CURRENT", "db/000004.log"], DirContent::Uninitialized),
-            (
-                &["db/CURRENT", "db/000009.sst", "anything"],
-                DirContent::Database,
-            ),
+            (&["db/000012.log"], Incomplete("db/CURRENT")),
+            (&["db/CURRENT", "db/000004.log"], Uninitialized),
+            (&["db/CURRENT", "db/000009.sst", "anything"], Database),
         ];
+        let content = |path: &Path| DataDir::new(path).content().unwrap();
         for (files, expected) in cases {
             let dir = tempfile::tempdir().unwrap();
             for file in files {
                 let path = dir.path().join(file);
-                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-                std::fs::write(path, b"").unwrap();
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(path, b"").unwrap();
             }
-            let content = DataDir::new(dir.path()).content().unwrap();
-            assert_eq!(content, expected, "{files:?}");
+            assert_eq!(content(dir.path()), expected, "{files:?}");
         }
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
-        std::fs::write(&file, b"").unwrap();
-        assert_eq!(
-            DataDir::new(&file).content().unwrap(),
-            DirContent::NotADirectory
-        );
-        let missing = dir.path().join("missing");
-        assert_eq!(
-            DataDir::new(&missing).content().unwrap(),
-            DirContent::Missing
-        );
+        fs::write(&file, b"").unwrap();
+        assert_eq!(content(&file), DirContent::NotADirectory);
+        assert_eq!(content(&dir.path().join("missing")), DirContent::Missing);
     }
 }

@@ -1,8 +1,7 @@
-//! The self-fence: once a write or sync has failed, the node grants nothing more until a restart.
+//! The fail-stop latch: after a failed write or sync, the node grants nothing until it is restarted.
 //!
-//! After a failed write or sync nobody knows what the disk holds; a second sync that succeeds
-//! proves nothing about the first. So the fence closes for good, keeps its first cause, and nothing
-//! behind it is ever tried again.
+//! The contents of the disk are unknown after such a failure, and a later sync that succeeds proves
+//! nothing about the one that failed. So the latch trips permanently and nothing is retried.
 
 use std::error::Error;
 use std::fmt;
@@ -12,14 +11,14 @@ use parking_lot::Mutex;
 
 use super::store::{StoreError, StoreOp};
 
-/// The storage failed: what was to be kept may not be, and the node has stopped granting.
+/// Storage has failed: the write may not be durable, and the node has stopped granting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node's storage failed and it has stopped granting; see its log")]
 pub(crate) struct StorageFailed;
 
 type TripCallback = Box<dyn FnOnce(&StoreError) + Send>;
 
-/// Open until the first failure, then closed for good.
+/// A latch that trips on the first storage failure and never resets.
 #[derive(Default)]
 pub(crate) struct FailStop {
     cause: OnceLock<StoreError>,
@@ -27,25 +26,20 @@ pub(crate) struct FailStop {
 }
 
 impl FailStop {
-    /// An open fence.
     pub(crate) fn new() -> Self {
         Self::default()
     }
 
-    /// Whether something has failed.
     pub(crate) fn is_tripped(&self) -> bool {
         self.cause.get().is_some()
     }
 
-    /// What failed first.
+    /// The error that tripped the latch.
     pub(crate) fn cause(&self) -> Option<&StoreError> {
         self.cause.get()
     }
 
-    /// Fails if the fence is closed.
-    ///
-    /// # Errors
-    /// [`StorageFailed`], if it is.
+    /// Fails if the latch has tripped.
     pub(crate) fn check(&self) -> Result<(), StorageFailed> {
         if self.is_tripped() {
             return Err(StorageFailed);
@@ -53,31 +47,29 @@ impl FailStop {
         Ok(())
     }
 
-    /// Closes the fence because of `error`, unless it is closed already; tells the watchers and
-    /// logs the first cause. Returns what the caller answers.
+    /// Trips the latch and returns the error for the caller to propagate. The first call also runs
+    /// the callbacks and logs `error`.
     pub(crate) fn trip(&self, error: StoreError) -> StorageFailed {
-        let watchers = {
-            let mut watchers = self.callbacks.lock();
-            if self.cause.set(error).is_err() {
-                return StorageFailed;
-            }
-            std::mem::take(&mut *watchers)
-        };
-        if let Some(error) = self.cause() {
-            for watcher in watchers {
-                watcher(error);
-            }
-            tracing::error!(
-                error = %error,
-                cause = error.source().map(ToString::to_string),
-                "storage failed: the node grants nothing more until it is restarted"
-            );
+        let mut callbacks = self.callbacks.lock();
+        if self.is_tripped() {
+            return StorageFailed;
         }
+        let error = self.cause.get_or_init(|| error);
+        let to_run = std::mem::take(&mut *callbacks);
+        drop(callbacks);
+        for callback in to_run {
+            callback(error);
+        }
+        tracing::error!(
+            %error,
+            cause = error.source().map(ToString::to_string),
+            "storage failed: the node grants nothing more until it is restarted"
+        );
         StorageFailed
     }
 
-    /// What is answered when a write fails with `error`: [`FailStop::close`], unless the store was closed
-    /// before. Then nothing has failed, and what counts in memory only goes on.
+    /// Like [`Self::trip`], except that a write to a store that was already closed does not trip the
+    /// latch. Nothing has failed in that case, and in-memory policies keep working.
     pub(crate) fn write_failed(&self, error: StoreError) -> StorageFailed {
         if matches!(error, StoreError::Closed) {
             return StorageFailed;
@@ -85,49 +77,51 @@ impl FailStop {
         self.trip(error)
     }
 
-    /// Calls `watcher` once with the cause when the fence closes, or at once if it is closed.
-    pub(crate) fn on_trip(&self, watcher: impl FnOnce(&StoreError) + Send + 'static) {
-        let mut watchers = self.callbacks.lock();
+    /// Calls `callback` when the latch trips, or immediately if it has tripped already.
+    pub(crate) fn on_trip(&self, callback: impl FnOnce(&StoreError) + Send + 'static) {
+        let mut callbacks = self.callbacks.lock();
         if let Some(cause) = self.cause() {
-            drop(watchers);
-            watcher(cause);
+            drop(callbacks);
+            callback(cause);
         } else {
-            watchers.push(Box::new(watcher));
+            callbacks.push(Box::new(callback));
         }
     }
 }
 
-/// Watches over an operation: closes the fence if it unwinds in the middle.
+impl fmt::Debug for FailStop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FailStop")
+            .field("cause", &self.cause)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A guard that trips the latch if a storage operation panics partway through.
 #[derive(Debug)]
 pub(super) struct TripOnUnwind<'a> {
-    fence: &'a FailStop,
+    fail_stop: &'a FailStop,
     operation: StoreOp,
 }
 
 impl<'a> TripOnUnwind<'a> {
-    /// From here on the operation must come to [`TripOnUnwind::done`].
-    pub(super) fn new(fence: &'a FailStop, operation: StoreOp) -> Self {
-        Self { fence, operation }
+    pub(super) fn new(fail_stop: &'a FailStop, operation: StoreOp) -> Self {
+        Self {
+            fail_stop,
+            operation,
+        }
     }
 
-    /// The operation has ended, well or not.
+    /// Call this when the operation has returned, successfully or not.
     pub(super) fn disarm(self) {
-        let _ended = std::mem::ManuallyDrop::new(self);
+        let _disarmed = std::mem::ManuallyDrop::new(self);
     }
 }
 
 impl Drop for TripOnUnwind<'_> {
     fn drop(&mut self) {
         let operation = self.operation;
-        self.fence.trip(StoreError::Abandoned { operation });
-    }
-}
-
-impl fmt::Debug for FailStop {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fence")
-            .field("cause", &self.cause)
-            .finish_non_exhaustive()
+        self.fail_stop.trip(StoreError::Abandoned { operation });
     }
 }
 
@@ -146,26 +140,26 @@ mod tests {
     }
 
     #[test]
-    fn the_first_cause_stays_and_every_watcher_is_told_once() {
-        let fence = FailStop::new();
-        let told = Arc::new(AtomicUsize::new(0));
-        let watch = || {
-            let told = Arc::clone(&told);
-            fence.on_trip(move |_| {
-                told.fetch_add(1, Ordering::Relaxed);
+    fn the_first_cause_is_retained_and_every_callback_runs_once() {
+        let fail_stop = FailStop::new();
+        let calls = Arc::new(AtomicUsize::new(0));
+        let register_callback = || {
+            let calls = Arc::clone(&calls);
+            fail_stop.on_trip(move |_| {
+                calls.fetch_add(1, Ordering::Relaxed);
             });
         };
-        watch();
-        watch();
-        assert_eq!(fence.check(), Ok(()));
-        assert_eq!(fence.trip(failed(StoreOp::Append)), StorageFailed);
-        assert_eq!(fence.trip(failed(StoreOp::Sync)), StorageFailed);
-        assert_eq!(told.load(Ordering::Relaxed), 2);
-        watch();
-        assert_eq!(told.load(Ordering::Relaxed), 3);
-        assert_eq!(fence.check(), Err(StorageFailed));
+        register_callback();
+        register_callback();
+        assert_eq!(fail_stop.check(), Ok(()));
+        assert_eq!(fail_stop.trip(failed(StoreOp::Append)), StorageFailed);
+        assert_eq!(fail_stop.trip(failed(StoreOp::Sync)), StorageFailed);
+        assert_eq!(calls.load(Ordering::Relaxed), 2);
+        register_callback();
+        assert_eq!(calls.load(Ordering::Relaxed), 3);
+        assert_eq!(fail_stop.check(), Err(StorageFailed));
         assert!(matches!(
-            fence.cause(),
+            fail_stop.cause(),
             Some(StoreError::Failed {
                 operation: StoreOp::Append,
                 ..

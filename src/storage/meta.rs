@@ -1,57 +1,52 @@
-//! The bytes of meta values, and the ones that storage keeps for itself.
+//! The names and encoding of meta values.
 //!
-//! Every value is stored behind a crc32 (u32 LE) over its name and itself.
+//! Each value is stored after a CRC-32 (u32 LE) of its name and content.
 //!
 //! | name | value |
 //! |---|---|
-//! | `format` | version of the data directory's format (u32 LE) |
-//! | `identity` | node id (u128 LE), cluster id (u128 LE), key secret (16 bytes), slot count (u16 LE), 1 if it created the cluster (u8) |
-//! | `boots` | how often a node was started on it (u64 LE) |
-//! | `register/NNNN` | of a slot: who owns it (the ownership's bytes) |
-//! | `slot/NNNN` | of a slot: whose state its rows are (`limiter::installed`) |
-//! | `positions` | how far all slots were at the last checkpoint (`limiter::positions`) |
-//! | `mending` | 1 while the states are made anew from their copy (`storage::mend`) |
-//! | `journal_floor` | commit number up to which the journal was dropped (u64 LE) |
+//! | `format` | format version of the data directory (u32 LE) |
+//! | `identity` | node id (u128 LE), cluster id (u128 LE), key secret (16 bytes), slot count (u16 LE), 1 if the node bootstrapped the cluster (u8) |
+//! | `boots` | number of times a node has started on this directory (u64 LE) |
+//! | `register/NNNN` | the slot's Paxos acceptor state, encoded by the consensus module |
+//! | `slot/NNNN` | the slot's manifest: which epoch its rows belong to, encoded by the table |
+//! | `positions` | every slot's replication position at the last checkpoint, encoded by the table |
+//! | `mending` | 1 while a repair rebuilds the rows from their temporary copy |
+//! | `journal_floor` | sequence number up to which the journal was truncated (u64 LE) |
 
 use std::fmt;
 
 use crate::types::{NodeId, Slot};
 
-/// Version of the format that this build reads and writes.
+/// The format version that this build reads and writes.
 pub(crate) const FORMAT_VERSION: u32 = 3;
 
 pub(super) const FORMAT: &str = "format";
 pub(super) const IDENTITY: &str = "identity";
 pub(super) const BOOTS: &str = "boots";
 pub(super) const JOURNAL_FLOOR: &str = "journal_floor";
-
-/// What names of registers begin with.
+pub(super) const REPAIR_FLAG: &str = "mending";
 pub(super) const ACCEPTOR_PREFIX: &str = "register/";
-/// What names of the marks of slots begin with.
 pub(super) const MANIFEST_PREFIX: &str = "slot/";
 
-/// The name of a slot's value.
+/// The name of a per-slot value.
 pub(super) fn slot_name(prefix: &str, slot: Slot) -> String {
     format!("{prefix}{:04}", slot.number())
 }
 
-/// The slot of a name that [`slot_name`] gave.
-pub(super) fn slot_of(prefix: &str, name: &str) -> Option<Slot> {
+/// The inverse of [`slot_name`].
+pub(super) fn parse_slot_name(prefix: &str, name: &str) -> Option<Slot> {
     Slot::new(name.strip_prefix(prefix)?.parse().ok()?)
 }
 
-/// What is born with a data directory and never changes.
+/// The values that are fixed when a data directory is created.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NodeIdentity {
-    /// The node.
     pub(crate) node: NodeId,
-    /// The cluster it belongs to.
     pub(crate) cluster: u128,
-    /// Under which the cluster hashes keys.
+    /// The secret under which the cluster hashes keys.
     pub(crate) key_secret: [u8; 16],
-    /// Number of slots of the cluster.
     pub(crate) slot_count: u16,
-    /// Whether the node created the cluster, and so owns all slots of which nothing else is known.
+    /// Whether this node created the cluster. If so, it owns every slot with no recorded owner.
     pub(crate) bootstrapped: bool,
 }
 
@@ -86,8 +81,8 @@ impl NodeIdentity {
 
 impl fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The secret stays one.
-        f.debug_struct("Identity")
+        // Omits `key_secret`.
+        f.debug_struct("NodeIdentity")
             .field("node", &self.node)
             .field("cluster", &format_args!("{:032x}", self.cluster))
             .field("slot_count", &self.slot_count)
@@ -95,18 +90,26 @@ impl fmt::Debug for NodeIdentity {
     }
 }
 
-/// `value` as it is stored under `name`.
-pub(super) fn wrap(name: &str, value: &[u8]) -> Vec<u8> {
-    [&crc(name, value).to_le_bytes(), value].concat()
+pub(super) fn decode_u32(value: &[u8]) -> Option<u32> {
+    value.try_into().ok().map(u32::from_le_bytes)
 }
 
-/// The value in what is stored under `name`; `None` if it is damaged.
-pub(super) fn unwrap(name: &str, stored: &[u8]) -> Option<Vec<u8>> {
-    let (head, value) = stored.split_first_chunk()?;
-    (u32::from_le_bytes(*head) == crc(name, value)).then(|| value.to_vec())
+pub(super) fn decode_u64(value: &[u8]) -> Option<u64> {
+    value.try_into().ok().map(u64::from_le_bytes)
 }
 
-fn crc(name: &str, value: &[u8]) -> u32 {
+/// Returns the bytes to store for `value` under `name`.
+pub(super) fn add_checksum(name: &str, value: &[u8]) -> Vec<u8> {
+    [&checksum(name, value).to_le_bytes(), value].concat()
+}
+
+/// Returns the value in the bytes stored under `name`, or `None` if they are damaged.
+pub(super) fn verify_checksum(name: &str, stored: &[u8]) -> Option<Vec<u8>> {
+    let (crc, value) = stored.split_first_chunk()?;
+    (u32::from_le_bytes(*crc) == checksum(name, value)).then(|| value.to_vec())
+}
+
+fn checksum(name: &str, value: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(name.as_bytes());
     crc.update(&[0]);
@@ -119,23 +122,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_reads_under_its_own_name_and_undamaged_only() {
-        let stored = wrap("clock", b"12345");
-        assert_eq!(
-            unwrap("clock", &stored).as_deref(),
-            Some(b"12345".as_slice())
-        );
-        assert_eq!(unwrap("clocks", &stored), None);
-        for at in 0..stored.len() {
+    fn a_value_verifies_only_undamaged_and_under_its_own_name() {
+        let stored = add_checksum("clock", b"12345");
+        assert_eq!(verify_checksum("clock", &stored), Some(b"12345".to_vec()));
+        assert_eq!(verify_checksum("clocks", &stored), None);
+        for offset in 0..stored.len() {
             let mut damaged = stored.clone();
-            damaged[at] ^= 0x40;
-            assert_eq!(unwrap("clock", &damaged), None, "byte {at}");
-            assert_eq!(unwrap("clock", &stored[..at]), None, "{at} bytes");
+            damaged[offset] ^= 0x40;
+            assert_eq!(verify_checksum("clock", &damaged), None, "byte {offset}");
+            let truncated = &stored[..offset];
+            assert_eq!(verify_checksum("clock", truncated), None, "{offset} bytes");
         }
     }
 
     #[test]
-    fn an_identity_reads_back_and_hides_its_secret() {
+    fn an_identity_round_trips_and_debug_hides_its_secret() {
         let identity = NodeIdentity {
             node: NodeId(1 << 100),
             cluster: 77,

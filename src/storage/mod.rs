@@ -1,59 +1,36 @@
-//! IS IT WRITTEN: the store, group commit, checkpoints, recovery, and the fence that closes the
-//! node when a write fails.
+//! Durable storage: group commit, checkpoints, recovery and repair, on RocksDB.
 //!
-//! A directory is opened ([`rocks`]) and read ([`recovery`]); then decisions wait in [`committer`]
-//! until their commit is kept, and every few seconds a [`checkpoint`] writes what changed as state
-//! rows and drops the journal behind it. The first failed write or sync closes the [`fence`].
+//! A store holds a *journal* of commit records, one *row* per key state, and a few named meta
+//! values. RocksDB's own write-ahead log (the WAL) makes writes to all three durable.
 //!
-//! - [`store`]: what the rest of the node may ask for; [`memory`]: the model of it.
-//! - [`tickets`]: who waits for a commit, and whose turn it is; [`followed`]: what other nodes have
-//!   committed; [`record`]: the head of each record.
-//! - [`syncer`]: the thread that syncs; [`disk_watch`]: whether the disk hangs; [`timings`]: how long
-//!   commits and syncs take; [`watermark`]: the last one that was synced.
-//! - [`replace`]: how whole slots are replaced while checkpoints write rows.
-//! - [`rocks`] and `rocks_*`: the store on RocksDB; [`database`], [`settings`]: how that is opened;
-//!   [`meta`], [`flusher`]: its named values; [`scan`], [`compaction`]: reading rows, and dropping expired ones.
-//! - [`open`], [`layout`]: whether a directory can be used; [`lock`]: by one process only, and while it is in
-//!   its place; [`inspect`]: what is in it.
-//! - [`mend`], [`log_frames`], [`log_records`]: what is saved of damaged files.
-
-pub(crate) mod store;
-
-pub(crate) mod committer;
-mod record;
-mod syncer;
-pub(crate) mod timings;
+//! 1. At start-up the data directory is opened ([`rocks`]), and [`recovery`] loads the rows and
+//!    replays the journal on top of them.
+//! 2. A grant waits in the [`committer`] until the commit that contains it is durable.
+//! 3. Every few seconds a [`checkpoint`] writes the changed states as rows and truncates the journal.
+//! 4. The first failed write or sync trips the [`fail_stop`] latch, and the node stops granting.
+//!
+//! The rest of the node sees only the [`store::Store`] trait, whose documentation says what each
+//! call guarantees after a crash. [`memory`] implements the same contract without a disk.
 
 pub(crate) mod checkpoint;
-pub(crate) mod recovery;
-pub(crate) mod waiter;
-pub(crate) mod watermark;
-
-pub(crate) mod memory;
-
-mod compaction;
+pub(crate) mod committer;
 pub(crate) mod data_dir;
-mod database;
 mod disk_monitor;
 pub(crate) mod fail_stop;
-mod flusher;
 mod group_commit;
 pub(crate) mod inspect;
-mod lock;
-mod log_frames;
-mod log_records;
+pub(crate) mod memory;
 mod meta;
 pub(crate) mod open;
-mod repair;
+mod record;
+pub(crate) mod recovery;
 pub(crate) mod replicated;
 pub(crate) mod rocks;
-mod rocks_birth;
-mod rocks_error;
-mod rocks_journal;
-mod rocks_slots;
 pub(crate) mod row_writer;
-mod scan;
-mod settings;
+pub(crate) mod store;
+pub(crate) mod timings;
+pub(crate) mod waiter;
+pub(crate) mod watermark;
 
 pub(crate) use meta::NodeIdentity;
 

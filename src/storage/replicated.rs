@@ -1,12 +1,11 @@
-//! Records that wait for the next turn of the committer: what was taken in of other nodes' commits.
+//! The queue of records replicated from other nodes that wait to be appended to the local journal.
 //!
-//! What a record holds is in the table before the record is queued. So when a checkpoint notes the
-//! last number that is published, all up to it is in the table, and the states that it reads after
-//! that have it: the journal behind that number may go. The other way around, a record that is
-//! appended but not yet in the table would be dropped unseen.
+//! A record's changes are applied to the table *before* the record is queued. So everything up to
+//! the last published commit is in the table, and a checkpoint may truncate the journal up to there.
+//! In the opposite order, a checkpoint could drop a record whose changes it had not seen.
 //!
-//! The queue needs no bound of its own: whoever queues a record waits for it before the next one, or
-//! counts what waits.
+//! The queue needs no bound of its own: each producer either waits for its record before it queues
+//! the next, or limits how many it has outstanding.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,74 +15,77 @@ use parking_lot::Mutex;
 
 use crate::types::NodeId;
 
-/// Bytes of groups above which no more are put into one record.
-const MAX_MERGED_BYTES: usize = 1 << 20;
+/// Queued records are merged into one journal record up to this size.
+const MAX_RUN_BYTES: usize = 1 << 20;
 
-/// A record that is not the commit source's own.
+/// Changes that another node committed and this node has applied as a replica.
 pub(crate) trait ReplicatedRecord: Send {
-    /// Whose commits these are. Records of one owner that wait one behind the other are appended as one.
+    /// The node that committed the changes. Consecutive records of one owner are merged.
     fn owner(&self) -> NodeId;
 
-    /// What was taken in: whole groups, back to back.
+    /// The applied slot groups, concatenated.
     fn groups(&self) -> &[u8];
 
-    /// *Appends* the record with this number, of the groups of this one and of those behind it.
-    fn encode(&self, number: u64, behind: &[QueuedRecord], record: &mut Vec<u8>);
+    /// Appends to `record` a commit record with sequence number `seq` that contains the groups of
+    /// `self` followed by those of `merged`.
+    fn encode(&self, seq: u64, merged: &[QueuedRecord], record: &mut Vec<u8>);
 
-    /// It is appended. Called before anybody is told so.
+    /// Called once the record is appended, before any waiter is released.
     fn on_appended(&self);
 }
 
-/// Records in the order in which they are to be appended.
-#[derive(Default)]
-pub(super) struct ReplicatedQueue(Mutex<Vec<QueuedRecord>>);
-
-/// A record that waits to be appended.
+/// A record in the queue, and the cell that receives its sequence number.
 pub(crate) type QueuedRecord = (Box<dyn ReplicatedRecord>, AssignedSeq);
 
-/// The number that a record in the queue gets.
+/// The sequence number of a queued record; zero until it is appended.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AssignedSeq(Arc<AtomicU64>);
 
-impl ReplicatedQueue {
-    pub(super) fn push(&self, followed: Box<dyn ReplicatedRecord>) -> AssignedSeq {
-        let queued = AssignedSeq::default();
-        self.0.lock().push((followed, queued.clone()));
-        queued
+impl AssignedSeq {
+    pub(super) fn get(&self) -> Option<u64> {
+        let seq = self.0.load(Ordering::Acquire);
+        (seq > 0).then_some(seq)
     }
 
-    /// Takes all that waits.
+    pub(super) fn set(&self, seq: u64) {
+        self.0.store(seq, Ordering::Release);
+    }
+}
+
+/// Records in the order in which they must be appended.
+#[derive(Default)]
+pub(super) struct ReplicatedQueue(Mutex<Vec<QueuedRecord>>);
+
+impl ReplicatedQueue {
+    pub(super) fn push(&self, record: Box<dyn ReplicatedRecord>) -> AssignedSeq {
+        let assigned = AssignedSeq::default();
+        self.0.lock().push((record, assigned.clone()));
+        assigned
+    }
+
     pub(super) fn take(&self) -> Vec<QueuedRecord> {
         std::mem::take(&mut *self.0.lock())
     }
 }
 
-/// How many of these are appended as one record: the first, and what its owner has behind it.
-pub(super) fn run(waiting: &[QueuedRecord]) -> usize {
-    let owner = waiting.first().map(|(first, _)| first.owner());
-    let mut bytes: usize = 0;
-    let run = waiting.iter().take_while(|(it, _)| {
-        let is_first = bytes == 0;
-        bytes = bytes.saturating_add(it.groups().len());
-        Some(it.owner()) == owner && (is_first || bytes <= MAX_MERGED_BYTES)
-    });
-    run.count().max(1)
-}
-
-impl AssignedSeq {
-    /// The record's number, once it is appended.
-    pub(super) fn number(&self) -> Option<u64> {
-        let number = self.0.load(Ordering::Acquire);
-        (number > 0).then_some(number)
-    }
-
-    pub(super) fn set(&self, number: u64) {
-        self.0.store(number, Ordering::Release);
-    }
-}
-
 impl fmt::Debug for ReplicatedQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Queue").field(&self.0.lock().len()).finish()
+        let len = self.0.lock().len();
+        f.debug_tuple("ReplicatedQueue").field(&len).finish()
     }
+}
+
+/// Splits `queued` into non-empty runs that each become one journal record. A run has a single
+/// owner, and exceeds [`MAX_RUN_BYTES`] only if it is a single record.
+pub(super) fn mergeable_runs(queued: &[QueuedRecord]) -> impl Iterator<Item = &[QueuedRecord]> {
+    let mut run_bytes = 0;
+    queued.chunk_by(move |(previous, _), (next, _)| {
+        run_bytes += previous.groups().len();
+        let merges =
+            previous.owner() == next.owner() && run_bytes + next.groups().len() <= MAX_RUN_BYTES;
+        if !merges {
+            run_bytes = 0;
+        }
+        merges
+    })
 }

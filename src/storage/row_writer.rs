@@ -1,22 +1,25 @@
-//! Replacing and dropping the state of whole slots while checkpoints come and go.
+//! Writes rows for checkpoints, evictions and slot transfers, one writer at a time.
 //!
-//! A checkpoint takes rows out of the table and writes them a moment later. If a slot were replaced
-//! or dropped in that moment, its old rows would come back. So whoever writes rows has the *turn*:
-//! a checkpoint for each chunk from taking it to writing it, and an installation from writing the
-//! store to changing the table.
+//! A checkpoint reads rows from the table and writes them a moment later. If the slot were replaced
+//! or dropped in between, its old rows would reappear. So every writer holds the [`RowLock`]: a
+//! checkpoint from reading a chunk until it is written, and an installation from writing the store
+//! until the table matches it.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
-use super::checkpoint::CHUNK_ROWS;
+use super::checkpoint::{CHUNK_ROWS, CheckpointSource, CheckpointStats, POSITIONS_KEY};
 use super::fail_stop::{FailStop, StorageFailed};
 use super::store::{SlotInstall, StateRow, Store, StoreError};
 use crate::types::{Slot, SlotSet};
 
-/// Whose turn it is to write rows.
+/// Serializes the writers of rows.
 #[derive(Debug, Default)]
 pub(crate) struct RowLock(Mutex<()>);
 
-/// Writes rows to a store, in turn with others.
+/// Writes rows to a store under the [`RowLock`].
+///
+/// All methods block. When one fails, either the fail-stop latch has tripped or the store is closed.
+/// An `update_table` callback is not called in that case.
 pub(crate) struct RowWriter<'a> {
     pub(crate) store: &'a dyn Store,
     pub(crate) lock: &'a RowLock,
@@ -24,61 +27,60 @@ pub(crate) struct RowWriter<'a> {
 }
 
 impl RowWriter<'_> {
-    /// Waits for the turn.
-    pub(super) fn take_turn(&self) -> MutexGuard<'_, ()> {
-        self.lock.0.lock()
-    }
-
-    /// Has `what` written, unless the fence is closed; see [`FailStop::write_failed`] if that fails.
-    pub(super) fn write(
+    /// Runs one [checkpoint](super::checkpoint). Commit `committed` must have been appended before
+    /// this call.
+    pub(crate) fn checkpoint(
         &self,
-        what: impl FnOnce(&dyn Store) -> Result<(), StoreError>,
-    ) -> Result<(), StorageFailed> {
+        source: &impl CheckpointSource,
+        committed: u64,
+    ) -> Result<CheckpointStats, StorageFailed> {
         self.fail_stop.check()?;
-        what(self.store).map_err(|error| self.fail_stop.write_failed(error))
-    }
-
-    /// Writes rows that the store lacks of slots, and the slots as [`Store::install`] says, then lets
-    /// `take_in` make the table the same.
-    ///
-    /// # Errors
-    /// [`StorageFailed`]; the fence or the store is then closed and the table as before.
-    pub(crate) fn install(
-        &self,
-        (rows, slots): (&[StateRow], &[SlotInstall]),
-        take_in: impl FnOnce(),
-    ) -> Result<(), StorageFailed> {
-        let _turn = self.take_turn();
+        // Read before the rows, so that the rows are at least as recent as the positions.
+        let positions = source.positions(committed);
+        let rows = self.save_all(source)?;
         self.write(|store| {
-            if !rows.is_empty() {
-                store.put_states(rows)?;
+            if committed > store.journal_floor()? {
+                store.put_meta(POSITIONS_KEY, &positions)?;
             }
-            store.install(slots)
+            store.drop_journal(committed)
         })?;
-        take_in();
-        Ok(())
+        Ok(CheckpointStats {
+            rows,
+            through: committed,
+        })
     }
 
-    /// Writes marks as [`Store::put_slot_marks`] says, then lets `take_in` make the table the same. No rows
-    /// are written, but none may be read for a checkpoint in between either.
-    ///
-    /// # Errors
-    /// [`StorageFailed`]; the fence or the store is then closed and the table as before.
-    pub(crate) fn put_manifests(
+    /// Writes every state that has changed since it was last saved. Returns the number of rows.
+    pub(crate) fn save_all(&self, source: &impl CheckpointSource) -> Result<u64, StorageFailed> {
+        let mut cursor = Default::default();
+        let mut has_more = true;
+        let mut saved = 0;
+        while has_more {
+            saved += self.save(source, |rows| {
+                has_more = source.next_unsaved(&mut cursor, rows);
+            })?;
+        }
+        Ok(saved)
+    }
+
+    /// Writes the rows that `collect` reads from `source`. Returns the number of rows.
+    pub(crate) fn save(
         &self,
-        marks: &[(Slot, Vec<u8>)],
-        take_in: impl FnOnce(),
-    ) -> Result<(), StorageFailed> {
-        let _turn = self.take_turn();
-        self.write(|store| store.put_slot_manifests(marks))?;
-        take_in();
-        Ok(())
+        source: &impl CheckpointSource,
+        collect: impl FnOnce(&mut Vec<StateRow>),
+    ) -> Result<u64, StorageFailed> {
+        let mut rows = Vec::with_capacity(CHUNK_ROWS);
+        let _guard = self.lock.0.lock();
+        collect(&mut rows);
+        if rows.is_empty() {
+            return Ok(0);
+        }
+        self.write(|store| store.put_states(&rows))?;
+        source.mark_saved(&rows);
+        Ok(rows.len() as u64)
     }
 
-    /// Writes rows, few at a time, so that commits hardly wait for them.
-    ///
-    /// # Errors
-    /// [`StorageFailed`]; the fence or the store is then closed.
+    /// Writes `rows` in small chunks, so that commits are barely delayed.
     pub(crate) fn put_rows(
         &self,
         mut rows: impl Iterator<Item = StateRow>,
@@ -88,23 +90,64 @@ impl RowWriter<'_> {
             if chunk.is_empty() {
                 return Ok(());
             }
-            let _turn = self.take_turn();
+            let _guard = self.lock.0.lock();
             self.write(|store| store.put_states(&chunk))?;
         }
     }
 
-    /// Drops slots as [`Store::drop_slots`] says, then lets `forget` make the table the same.
-    ///
-    /// # Errors
-    /// [`StorageFailed`]; the fence or the store is then closed and the table as before.
+    /// Writes `missing_rows`, installs `slots` (see [`Store::install`]), and calls `update_table`.
+    pub(crate) fn install(
+        &self,
+        missing_rows: &[StateRow],
+        slots: &[SlotInstall],
+        update_table: impl FnOnce(),
+    ) -> Result<(), StorageFailed> {
+        let write = |store: &dyn Store| {
+            if !missing_rows.is_empty() {
+                store.put_states(missing_rows)?;
+            }
+            store.install(slots)
+        };
+        self.write_then(write, update_table)
+    }
+
+    /// Writes slot manifests and calls `update_table`. It writes no rows, but takes the lock so that
+    /// a checkpoint cannot read any between the two steps.
+    pub(crate) fn put_manifests(
+        &self,
+        manifests: &[(Slot, Vec<u8>)],
+        update_table: impl FnOnce(),
+    ) -> Result<(), StorageFailed> {
+        self.write_then(|store| store.put_slot_manifests(manifests), update_table)
+    }
+
+    /// Drops `slots` (see [`Store::drop_slots`]) and calls `update_table`.
     pub(crate) fn drop_slots(
         &self,
-        (slots, mark): (&SlotSet, &[u8]),
-        forget: impl FnOnce(),
+        slots: &SlotSet,
+        manifest: &[u8],
+        update_table: impl FnOnce(),
     ) -> Result<(), StorageFailed> {
-        let _turn = self.take_turn();
-        self.write(|store| store.drop_slots(slots, mark))?;
-        forget();
+        self.write_then(|store| store.drop_slots(slots, manifest), update_table)
+    }
+
+    /// Updates the store and then the table under one acquisition of the lock.
+    fn write_then(
+        &self,
+        write: impl FnOnce(&dyn Store) -> Result<(), StoreError>,
+        update_table: impl FnOnce(),
+    ) -> Result<(), StorageFailed> {
+        let _guard = self.lock.0.lock();
+        self.write(write)?;
+        update_table();
         Ok(())
+    }
+
+    fn write(
+        &self,
+        write: impl FnOnce(&dyn Store) -> Result<(), StoreError>,
+    ) -> Result<(), StorageFailed> {
+        self.fail_stop.check()?;
+        write(self.store).map_err(|error| self.fail_stop.write_failed(error))
     }
 }

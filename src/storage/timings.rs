@@ -1,15 +1,16 @@
-//! How long commits and syncs take, for metrics. Measured once a commit: four readings of the clock and
-//! four additions, 0.1 µs (measured on 2 cores) beside the 10 µs and more that a commit takes.
+//! Latency histograms of commits, writes and syncs.
+//!
+//! Timing a commit costs about 0.1 µs, against 10 µs or more for the commit itself.
 
 use std::fmt;
 
 use crate::telemetry::{Histogram, HistogramSnapshot};
 use crate::types::MonoTime;
 
-/// Reads the machine's monotonic clock.
+/// Reads the monotonic clock.
 pub(crate) type ClockFn = fn() -> MonoTime;
 
-/// See the module.
+/// The committer's latency histograms, and the clock that it measures them with.
 pub(crate) struct CommitTimings {
     clock: ClockFn,
     commits: Histogram,
@@ -17,14 +18,10 @@ pub(crate) struct CommitTimings {
     syncs: Histogram,
 }
 
-/// What took a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Timed {
-    /// Gathering what had changed, and writing it.
+pub(super) enum TimedOp {
     Commit,
-    /// Writing one record.
     Write,
-    /// Syncing what was written.
     Sync,
 }
 
@@ -38,34 +35,33 @@ impl CommitTimings {
         }
     }
 
-    /// What the clock shows, for [`CommitTimings::done`].
     pub(super) fn now(&self) -> MonoTime {
         (self.clock)()
     }
 
-    /// What began at `begun` is done; what the clock shows now.
-    pub(super) fn done(&self, timed: Timed, begun: MonoTime) -> MonoTime {
-        let of = match timed {
-            Timed::Commit => &self.commits,
-            Timed::Write => &self.writes,
-            Timed::Sync => &self.syncs,
+    /// Records an operation that began at `started` and has just finished. Returns the current time.
+    pub(super) fn record(&self, op: TimedOp, started: MonoTime) -> MonoTime {
+        let histogram = match op {
+            TimedOp::Commit => &self.commits,
+            TimedOp::Write => &self.writes,
+            TimedOp::Sync => &self.syncs,
         };
         let now = self.now();
-        of.record(now.since(begun));
+        histogram.record(now.since(started));
         now
     }
 
-    /// How long commits took, from gathering what had changed until it was written.
+    /// The latency of whole commits: collecting the changes and writing them.
     pub(crate) fn commits(&self) -> HistogramSnapshot {
         self.commits.snapshot()
     }
 
-    /// How long the writes of records took.
+    /// The latency of writing one record.
     pub(crate) fn writes(&self) -> HistogramSnapshot {
         self.writes.snapshot()
     }
 
-    /// How long syncs took.
+    /// The latency of syncs.
     pub(crate) fn syncs(&self) -> HistogramSnapshot {
         self.syncs.snapshot()
     }
@@ -73,6 +69,6 @@ impl CommitTimings {
 
 impl fmt::Debug for CommitTimings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Timings").finish_non_exhaustive()
+        f.debug_struct("CommitTimings").finish_non_exhaustive()
     }
 }

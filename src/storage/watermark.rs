@@ -1,24 +1,23 @@
-//! The watermark: a small file that keeps the number of the last synced commit.
+//! The watermark: a small file that records the last synced commit.
 //!
-//! RocksDB cannot tell a torn tail of its log from a damaged one, and drops either in silence. So
-//! about once a second, and at a clean close, the number of the last commit that a sync has made
-//! safe is put here. A database that opens with a lower last commit has lost what was acknowledged
-//! (see [`super::recovery`]). The file also says whether the last close was clean, and in which
-//! boot of the machine it was written.
+//! RocksDB cannot distinguish a torn tail of its WAL from a damaged one, and silently drops both.
+//! So the last synced sequence number is written here about once a second and at a clean close. If
+//! the database later opens with a lower last commit, acknowledged writes were lost (see
+//! [`super::recovery`]). The file also records whether the close was clean, and the boot id.
 //!
-//! The file has two slots of 512 bytes at 0 and 4096, so that they share no sector; they are
-//! written in turn, and the valid one with the higher sequence holds. A write that is torn harms
-//! only the older of the two. A slot:
+//! The file has two entries, at offsets 0 and 4096 so that they share no sector. They are written
+//! alternately and the valid one with the higher generation wins, so a torn write damages only the
+//! older entry.
 //!
-//! | at | bytes | |
+//! | offset | bytes | content |
 //! |---|---|---|
 //! | 0 | 8 | `drlwmark` |
-//! | 8 | 1 | version, 1 |
+//! | 8 | 1 | format version, 1 |
 //! | 9 | 1 | 1 if the close was clean, else 0 |
-//! | 10 | 8 | sequence of this write (u64 LE) |
-//! | 18 | 8 | number of the last synced commit (u64 LE) |
+//! | 10 | 8 | generation, incremented by each write (u64 LE) |
+//! | 18 | 8 | sequence number of the last synced commit (u64 LE) |
 //! | 26 | 16 | boot id (u128 LE) |
-//! | 42 | 4 | crc32 over all before (u32 LE) |
+//! | 42 | 4 | CRC-32 of the preceding bytes (u32 LE) |
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -27,18 +26,18 @@ use std::{fmt, io};
 
 const MAGIC: &[u8; 8] = b"drlwmark";
 const VERSION: u8 = 1;
-const SLOT_BYTES: usize = 46;
-const SLOT_OFFSETS: [u64; 2] = [0, 4096];
+const ENTRY_BYTES: usize = 46;
+const ENTRY_OFFSETS: [u64; 2] = [0, 4096];
 
-/// One boot of the machine: `/proc/sys/kernel/random/boot_id`, as a number.
+/// Identifies one boot of the machine: `/proc/sys/kernel/random/boot_id` as a number.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct BootId(pub(crate) u128);
 
 impl BootId {
-    /// That of no boot.
-    pub(super) const NONE: Self = Self(u128::MAX);
+    /// Differs from every real boot id.
+    const NONE: Self = Self(u128::MAX);
 
-    /// Reads the 32 hexadecimal digits of a boot id, with or without dashes.
+    /// Parses 32 hexadecimal digits, with or without dashes.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let digits: String = text.trim().chars().filter(|&c| c != '-').collect();
         if digits.len() != 32 {
@@ -54,28 +53,19 @@ impl fmt::Debug for BootId {
     }
 }
 
-/// What the watermark says.
+/// The contents of the watermark file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Watermark {
-    /// Number of the last commit record that survives power loss; 0 if there is none.
+    /// The sequence number of the last commit record that survives a power loss, or 0.
     pub(crate) synced: u64,
-    /// Nothing was written after this mark.
+    /// The store was closed cleanly, and nothing was written after this watermark.
     pub(crate) clean: bool,
-    /// Boot in which it was written.
+    /// The boot during which it was written.
     pub(crate) boot: BootId,
 }
 
 impl Watermark {
-    /// The same of an unclean end in another boot than any that may read it.
-    pub(super) const fn as_power_loss(self) -> Self {
-        Self {
-            clean: false,
-            boot: BootId::NONE,
-            ..self
-        }
-    }
-
-    /// The mark of a directory whose database is not created yet.
+    /// The watermark of a directory whose database has not been created yet.
     pub(super) const fn uninitialized(boot: BootId) -> Self {
         Self {
             synced: 0,
@@ -83,23 +73,32 @@ impl Watermark {
             boot,
         }
     }
+
+    pub(super) fn is_uninitialized(self) -> bool {
+        self == Self::uninitialized(self.boot)
+    }
+
+    /// This watermark as it would look after a power loss: unclean, and from another boot.
+    pub(super) const fn as_power_loss(self) -> Self {
+        Self {
+            clean: false,
+            boot: BootId::NONE,
+            ..self
+        }
+    }
 }
 
-/// The open file.
+/// The watermark file, open for writing.
 #[derive(Debug)]
 pub(crate) struct WatermarkFile {
     file: File,
-    sequence: u64,
-    /// See [`WatermarkFile::distrust`].
+    generation: u64,
+    /// Set by [`Self::mark_unsynced_lost`].
     unsynced_lost: bool,
 }
 
 impl WatermarkFile {
-    /// Opens the file, making it if it is not there, and reads what it says: `None` if it is new
-    /// or no slot of it is valid.
-    ///
-    /// # Errors
-    /// The system's, for opening and reading.
+    /// Opens or creates the file. Also returns its watermark, unless it has no valid entry.
     pub(crate) fn open(path: &Path) -> io::Result<(Self, Option<Watermark>)> {
         let file = OpenOptions::new()
             .read(true)
@@ -107,112 +106,105 @@ impl WatermarkFile {
             .create(true)
             .truncate(false)
             .open(path)?;
-        let newest = newest_slot(&file)?;
-        let sequence = newest.map_or(0, |(sequence, _)| sequence);
-        let watermark = Self {
+        let newest = newest_entry(&file)?;
+        let opened = Self {
             file,
-            sequence,
+            generation: newest.map_or(0, |(generation, _)| generation),
             unsynced_lost: false,
         };
-        Ok((watermark, newest.map(|(_, mark)| mark)))
+        Ok((opened, newest.map(|(_, watermark)| watermark)))
     }
 
-    /// What the file at `path` says, without changing it; `None` if no slot of it is valid.
+    /// Reads the watermark without modifying the file. Returns `None` if there is no valid entry.
     ///
     /// # Errors
-    /// The system's, for opening and reading; so also if the file is missing.
+    /// Fails if the file is missing or cannot be read.
     pub(crate) fn read(path: &Path) -> io::Result<Option<Watermark>> {
-        Ok(newest_slot(&File::open(path)?)?.map(|(_, mark)| mark))
+        Ok(newest_entry(&File::open(path)?)?.map(|(_, watermark)| watermark))
     }
 
-    /// Writes `mark`; when this returns it survives power loss.
-    ///
-    /// # Errors
-    /// The system's; the earlier mark is then still there.
-    pub(crate) fn put(&mut self, mark: Watermark) -> io::Result<()> {
-        let mark = if self.unsynced_lost {
-            mark.as_power_loss()
-        } else {
-            mark
-        };
-        let sequence = self.sequence.saturating_add(1);
-        let offset = SLOT_OFFSETS[usize::from(sequence % 2 == 1)];
-        self.file.write_all_at(&encode(sequence, mark), offset)?;
+    /// Writes and syncs `watermark`. If this fails, the previous watermark remains valid.
+    pub(crate) fn put(&mut self, mut watermark: Watermark) -> io::Result<()> {
+        if self.unsynced_lost {
+            watermark = watermark.as_power_loss();
+        }
+        let generation = self.generation.saturating_add(1);
+        let offset = ENTRY_OFFSETS[usize::from(generation % 2 == 1)];
+        let entry = encode(generation, watermark);
+        self.file.write_all_at(&entry, offset)?;
         self.file.sync_data()?;
-        self.sequence = sequence;
+        self.generation = generation;
         Ok(())
     }
 
-    /// Has the last mark, and all that are put from now on, say that power was lost since.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Makes the current watermark, and all that this handle writes later, indicate a power loss.
     pub(super) fn mark_unsynced_lost(&mut self) -> io::Result<()> {
         self.unsynced_lost = true;
-        let newest = newest_slot(&self.file)?;
-        newest.map_or(Ok(()), |(_, mark)| self.put(mark))
+        match newest_entry(&self.file)? {
+            Some((_, watermark)) => self.put(watermark),
+            None => Ok(()),
+        }
     }
 
-    /// Forgets every mark: until the next is put, a start takes commits for lost. When this returns it
-    /// survives power loss.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Durably erases the watermark. Until a new one is written, recovery assumes that commits
+    /// were lost.
     pub(super) fn clear(&self) -> io::Result<()> {
         self.file.set_len(0)?;
         self.file.sync_all()
     }
 }
 
-fn newest_slot(file: &File) -> io::Result<Option<(u64, Watermark)>> {
+/// The valid entry with the highest generation, and that generation.
+fn newest_entry(file: &File) -> io::Result<Option<(u64, Watermark)>> {
     let mut newest: Option<(u64, Watermark)> = None;
-    for offset in SLOT_OFFSETS {
-        let mut slot = [0; SLOT_BYTES];
-        match file.read_exact_at(&mut slot, offset) {
+    for offset in ENTRY_OFFSETS {
+        let mut entry = [0; ENTRY_BYTES];
+        match file.read_exact_at(&mut entry, offset) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => continue,
             Err(error) => return Err(error),
         }
-        if let Some((sequence, mark)) = decode(&slot)
-            && newest.is_none_or(|(best, _)| best < sequence)
+        if let Some((generation, watermark)) = decode(&entry)
+            && newest.is_none_or(|(highest, _)| highest < generation)
         {
-            newest = Some((sequence, mark));
+            newest = Some((generation, watermark));
         }
     }
     Ok(newest)
 }
 
-fn encode(sequence: u64, mark: Watermark) -> [u8; SLOT_BYTES] {
-    let mut slot = [0; SLOT_BYTES];
-    slot[..8].copy_from_slice(MAGIC);
-    slot[8] = VERSION;
-    slot[9] = u8::from(mark.clean);
-    slot[10..18].copy_from_slice(&sequence.to_le_bytes());
-    slot[18..26].copy_from_slice(&mark.synced.to_le_bytes());
-    slot[26..42].copy_from_slice(&mark.boot.0.to_le_bytes());
-    let crc = crc32fast::hash(&slot[..42]);
-    slot[42..].copy_from_slice(&crc.to_le_bytes());
-    slot
+fn encode(generation: u64, watermark: Watermark) -> [u8; ENTRY_BYTES] {
+    let mut entry = [0; ENTRY_BYTES];
+    entry[..8].copy_from_slice(MAGIC);
+    entry[8] = VERSION;
+    entry[9] = u8::from(watermark.clean);
+    entry[10..18].copy_from_slice(&generation.to_le_bytes());
+    entry[18..26].copy_from_slice(&watermark.synced.to_le_bytes());
+    entry[26..42].copy_from_slice(&watermark.boot.0.to_le_bytes());
+    let crc = crc32fast::hash(&entry[..42]);
+    entry[42..].copy_from_slice(&crc.to_le_bytes());
+    entry
 }
 
-fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, Watermark)> {
-    let crc = u32::from_le_bytes(slot[42..].try_into().ok()?);
-    if crc != crc32fast::hash(&slot[..42]) || &slot[..8] != MAGIC || slot[8] != VERSION {
+fn decode(entry: &[u8; ENTRY_BYTES]) -> Option<(u64, Watermark)> {
+    let crc = u32::from_le_bytes(entry[42..].try_into().ok()?);
+    if crc != crc32fast::hash(&entry[..42]) || &entry[..8] != MAGIC || entry[8] != VERSION {
         return None;
     }
-    let mark = Watermark {
-        synced: u64::from_le_bytes(slot[18..26].try_into().ok()?),
-        clean: slot[9] == 1,
-        boot: BootId(u128::from_le_bytes(slot[26..42].try_into().ok()?)),
+    let generation = u64::from_le_bytes(entry[10..18].try_into().ok()?);
+    let watermark = Watermark {
+        synced: u64::from_le_bytes(entry[18..26].try_into().ok()?),
+        clean: entry[9] == 1,
+        boot: BootId(u128::from_le_bytes(entry[26..42].try_into().ok()?)),
     };
-    Some((u64::from_le_bytes(slot[10..18].try_into().ok()?), mark))
+    Some((generation, watermark))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn mark(synced: u64) -> Watermark {
+    fn watermark(synced: u64) -> Watermark {
         Watermark {
             synced,
             clean: synced.is_multiple_of(2),
@@ -221,66 +213,59 @@ mod tests {
     }
 
     #[test]
-    fn the_last_mark_put_is_read_back() {
+    fn the_last_watermark_written_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watermark");
-        let (mut file, found) = WatermarkFile::open(&path).unwrap();
-        assert_eq!(found, None);
+        let (mut file, stored) = WatermarkFile::open(&path).unwrap();
+        assert_eq!(stored, None);
         for synced in 1..6 {
-            file.put(mark(synced)).unwrap();
-            assert_eq!(WatermarkFile::read(&path).unwrap(), Some(mark(synced)));
-            let (reopened, found) = WatermarkFile::open(&path).unwrap();
-            assert_eq!(found, Some(mark(synced)));
+            file.put(watermark(synced)).unwrap();
+            assert_eq!(WatermarkFile::read(&path).unwrap(), Some(watermark(synced)));
+            let (reopened, stored) = WatermarkFile::open(&path).unwrap();
+            assert_eq!(stored, Some(watermark(synced)));
             file = reopened;
         }
     }
 
     #[test]
-    fn a_damaged_slot_leaves_the_mark_before_it() {
+    fn a_damaged_entry_falls_back_to_the_previous_watermark() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watermark");
         let (mut file, _) = WatermarkFile::open(&path).unwrap();
-        file.put(mark(1)).unwrap();
-        file.put(mark(2)).unwrap();
-        for at in 0..SLOT_BYTES {
-            let mut bytes = std::fs::read(&path).unwrap();
-            bytes[at] ^= 0x10;
+        file.put(watermark(1)).unwrap();
+        file.put(watermark(2)).unwrap();
+        let read_copy = |bytes: &[u8]| {
             let copy = dir.path().join("copy");
-            std::fs::write(&copy, &bytes).unwrap();
-            assert_eq!(
-                WatermarkFile::read(&copy).unwrap(),
-                Some(mark(1)),
-                "byte {at}"
-            );
-            bytes[4096 + at] ^= 0x10;
-            std::fs::write(&copy, &bytes).unwrap();
-            assert_eq!(WatermarkFile::read(&copy).unwrap(), None, "byte {at}");
+            std::fs::write(&copy, bytes).unwrap();
+            WatermarkFile::read(&copy).unwrap()
+        };
+        for offset in 0..ENTRY_BYTES {
+            let mut bytes = std::fs::read(&path).unwrap();
+            bytes[offset] ^= 0x10;
+            assert_eq!(read_copy(&bytes), Some(watermark(1)), "byte {offset}");
+            bytes[4096 + offset] ^= 0x10;
+            assert_eq!(read_copy(&bytes), None, "byte {offset}");
         }
     }
 
     #[test]
-    fn the_bytes_of_a_slot_never_change() {
-        let slot = encode(3, mark(258));
+    fn the_entry_format_is_stable() {
+        let entry = encode(3, watermark(258));
         let mut expected = b"drlwmark\x01\x01".to_vec();
         expected.extend_from_slice(&[3, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
         expected.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x70, 0, 0, 0]);
         let crc = crc32fast::hash(&expected);
         expected.extend_from_slice(&crc.to_le_bytes());
-        assert_eq!(slot.as_slice(), expected);
-        assert_eq!(decode(&slot), Some((3, mark(258))));
+        assert_eq!(entry.as_slice(), expected);
+        assert_eq!(decode(&entry), Some((3, watermark(258))));
     }
 
     #[test]
-    fn boot_ids_read_as_the_kernel_writes_them() {
+    fn boot_ids_parse_in_the_kernels_format() {
+        let id = Some(BootId((10 << 120) | 255));
         let cases = [
-            (
-                "0a000000-0000-0000-0000-0000000000ff\n",
-                Some(BootId((10 << 120) | 255)),
-            ),
-            (
-                "0a0000000000000000000000000000ff",
-                Some(BootId((10 << 120) | 255)),
-            ),
+            ("0a000000-0000-0000-0000-0000000000ff\n", id),
+            ("0a0000000000000000000000000000ff", id),
             ("0a00", None),
             ("", None),
             ("zz000000-0000-0000-0000-0000000000ff", None),

@@ -238,7 +238,11 @@ async fn truncating_the_wal_at_any_point_frees_no_permit() {
         let mut node = copy.spawn(([127, 0, 0, 1], 0).into());
         if node.log().wait_for("\"serving\"").is_none() {
             assert_eq!(node.wait(), Some(1), "{}", node.log().wait_for_end());
-            assert!(node.log().wait_for_end().contains("begin anew"));
+            assert!(
+                node.log()
+                    .wait_for_end()
+                    .contains("start with a directory that is empty")
+            );
             continue;
         }
         node.wait_serving();
@@ -276,13 +280,22 @@ async fn a_missing_file_prevents_the_start_and_is_named() {
     fs::remove_file(&current).unwrap();
     assert_start_fails(
         &sandbox,
-        &["lacks `db/CURRENT`", "begin anew", "--create", "--join"],
+        &[
+            "lacks `db/CURRENT`",
+            "start with a directory that is empty",
+            "--create",
+            "--join",
+        ],
     );
     fs::write(&current, bytes).unwrap();
     fs::remove_file(largest(with_extension(&sandbox, "sst"))).unwrap();
     assert_start_fails(
         &sandbox,
-        &["is damaged", "begin anew", "ratelimitctl wal verify"],
+        &[
+            "is damaged",
+            "start with a directory that is empty",
+            "ratelimitctl wal verify",
+        ],
     );
 }
 
@@ -303,7 +316,11 @@ async fn a_corrupt_identity_prevents_the_start_with_advice() {
     assert!(hits > 0, "the identity was not found in any table");
     assert_start_fails(
         &sandbox,
-        &["begin anew", "--create", sandbox.data().to_str().unwrap()],
+        &[
+            "start with a directory that is empty",
+            "--create",
+            sandbox.data().to_str().unwrap(),
+        ],
     );
 }
 

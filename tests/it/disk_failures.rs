@@ -107,7 +107,7 @@ async fn a_full_disk_stops_grants_and_loses_no_count() {
     disk.fill(0);
     let (code, printed) = sandbox.start_failing();
     assert!(
-        code == Some(1) && printed.contains("is full; make space and start again"),
+        code == Some(1) && printed.contains("is full; free some space and start again"),
         "{printed}"
     );
     disk.free_space();

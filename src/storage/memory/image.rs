@@ -1,4 +1,4 @@
-//! What the model of a store holds, and the writes that change it.
+//! The contents of a `MemoryStore`, and the writes that change them.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -7,7 +7,6 @@ use crate::storage::meta;
 use crate::storage::store::{SlotInstall, StateRow};
 use crate::types::{Slot, SlotSet, StateId};
 
-/// What is stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Image {
     pub(super) meta: BTreeMap<String, Vec<u8>>,
@@ -16,34 +15,35 @@ pub(super) struct Image {
     pub(super) states: BTreeMap<StateId, Vec<u8>>,
 }
 
-/// A write, all or nothing.
+/// One atomic write.
 #[derive(Debug, Clone)]
 pub(super) enum Write {
-    Meta(String, Vec<u8>),
-    Metas(Vec<(String, Vec<u8>)>),
+    Meta(Vec<(String, Vec<u8>)>),
     Commit(u64, Vec<u8>),
     States(Vec<StateRow>),
     Install(Vec<SlotInstall>),
     DropSlots(Box<SlotSet>, Vec<u8>),
-    Drop(u64),
+    DropJournal(u64),
 }
 
 impl Image {
     pub(super) fn apply(&mut self, write: Write) {
         match write {
-            Write::Meta(name, value) => drop(self.meta.insert(name, value)),
-            Write::Metas(values) => self.meta.extend(values),
-            Write::Commit(number, record) => drop(self.journal.insert(number, record)),
+            Write::Meta(values) => self.meta.extend(values),
+            Write::Commit(seq, record) => drop(self.journal.insert(seq, record)),
             Write::States(rows) => self.states.extend(rows),
             Write::Install(slots) => slots.into_iter().for_each(|slot| self.install(slot)),
-            Write::DropSlots(slots, mark) => {
+            Write::DropSlots(slots, manifest) => {
                 self.states.retain(|id, _| !slots.contains(id.slot()));
-                let marks = slots
-                    .iter()
-                    .map(|slot| (meta::slot_name(meta::MANIFEST_PREFIX, slot), mark.clone()));
-                self.meta.extend(marks);
+                let manifests = slots.iter().map(|slot| {
+                    (
+                        meta::slot_name(meta::MANIFEST_PREFIX, slot),
+                        manifest.clone(),
+                    )
+                });
+                self.meta.extend(manifests);
             }
-            Write::Drop(through) => {
+            Write::DropJournal(through) => {
                 self.floor = self.floor.max(through);
                 self.journal = self.journal.split_off(&through.saturating_add(1));
             }
@@ -64,11 +64,11 @@ impl Image {
         }
     }
 
-    /// The values of slots whose names begin with `prefix`.
-    pub(super) fn of_slots(&self, prefix: &str) -> Vec<(Slot, Vec<u8>)> {
+    /// The per-slot meta values whose names start with `prefix`.
+    pub(super) fn slot_values(&self, prefix: &str) -> Vec<(Slot, Vec<u8>)> {
         let values = self.meta.range(prefix.to_owned()..);
         values
-            .map_while(|(name, value)| Some((meta::slot_of(prefix, name)?, value.clone())))
+            .map_while(|(name, value)| Some((meta::parse_slot_name(prefix, name)?, value.clone())))
             .collect()
     }
 
@@ -76,7 +76,7 @@ impl Image {
         &self,
         slot: Slot,
         after: Option<StateId>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Vec<StateRow> {
         let first = Bound::Included(StateId::first_in_slot(slot));
         let from = after.map_or(first, Bound::Excluded);
@@ -84,8 +84,9 @@ impl Image {
         self.states
             .range((from, Bound::Unbounded))
             .take_while(|(id, row)| {
-                let fits = bytes == 0 || bytes + row.len() + 16 <= bytes_max;
-                bytes += row.len() + 16;
+                let row_bytes = size_of::<StateId>() + row.len();
+                let fits = bytes == 0 || bytes + row_bytes <= max_bytes;
+                bytes += row_bytes;
                 fits && id.slot() == slot
             })
             .map(|(id, row)| (*id, row.clone()))

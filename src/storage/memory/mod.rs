@@ -1,9 +1,8 @@
-//! The store in memory: the model that RocksDB is held against, and what a limiter without a
-//! directory runs on.
+//! An in-memory [`Store`]. It backs a limiter without a data directory, and is the reference model
+//! in tests.
 //!
-//! It knows which writes have been synced, so a test can let the process die (`kill`)
-//! or the power fail (`power_loss`) and go on with what would be left. It can fail
-//! any read, write or sync. A [`MemoryStore::volatile`] one keeps no journal and no history.
+//! It tracks which writes are synced, so a test can simulate `kill -9` or a power loss and continue
+//! with what survives. A test can also make any read, write or sync fail.
 
 mod image;
 
@@ -23,117 +22,151 @@ use super::store::{
 use super::watermark::{BootId, Watermark};
 use crate::types::{Slot, SlotSet, StateId};
 
-/// A store that lives as long as its process, or as a test wants it to.
+/// A store whose contents last only as long as the process.
 pub(crate) struct MemoryStore {
-    found: OpenState,
-    keeps_journal: bool,
+    open_state: OpenState,
+    tracks_history: bool,
     disk: Mutex<Disk>,
 }
 
-/// What the machine holds.
+/// The simulated disk.
 #[derive(Debug, Default)]
 struct Disk {
-    /// What survives power loss for certain.
+    /// What is certain to survive a power loss.
     synced: Image,
-    /// What was written since; a power loss leaves a prefix of it.
+    /// The writes since the last sync. A power loss keeps a prefix of them.
     unsynced: Vec<Write>,
-    /// Both together: what reads see.
+    /// `synced` with `unsynced` applied, which is what reads see.
     current: Image,
-    mark: Option<Watermark>,
+    watermark: Option<Watermark>,
     closed: bool,
-    /// Reads, writes and syncs to come until the one that fails, itself included; 0 for never.
-    reads_to_failure: u64,
-    /// So many reads fail, one after the other.
-    reads_failing: u64,
-    writes_to_failure: u64,
-    syncs_to_failure: u64,
+    read_fault: InjectedFault,
+    write_fault: InjectedFault,
+    sync_fault: InjectedFault,
+}
+
+/// An injected failure: the next `skip` operations succeed, and the `count` after those fail.
+#[derive(Debug, Default)]
+struct InjectedFault {
+    skip: u64,
+    count: u64,
+}
+
+impl InjectedFault {
+    /// Fails `count` operations starting with the `nth`, where 1 is the next and 0 means never.
+    #[cfg(test)]
+    fn at(nth: u64, count: u64) -> Self {
+        nth.checked_sub(1)
+            .map(|skip| Self { skip, count })
+            .unwrap_or_default()
+    }
+
+    /// Counts one operation, and fails if the fault is due.
+    fn check(&mut self, operation: StoreOp) -> Result<(), StoreError> {
+        if self.skip > 0 {
+            self.skip -= 1;
+        } else if self.count > 0 {
+            self.count -= 1;
+            let source = "injected by a test".into();
+            return Err(StoreError::Failed { operation, source });
+        }
+        Ok(())
+    }
 }
 
 impl MemoryStore {
-    /// An empty store that keeps everything it is given.
+    /// An empty store that retains everything written to it.
     pub(crate) fn new() -> Self {
-        Self::holding(Image::default(), None, BootId::default(), true)
+        Self::with_contents(Image::default(), None, BootId::default(), true)
     }
 
-    /// An empty store for a limiter that is lost with its process: it takes commits but forgets
-    /// them, so that it never grows with the traffic.
+    /// An empty store for a non-persistent limiter. It discards commit records and tracks no
+    /// unsynced writes, so it does not grow with traffic.
     pub(crate) fn volatile() -> Self {
         let mut store = Self::new();
-        store.keeps_journal = false;
+        store.tracks_history = false;
         store
     }
 
-    /// The store that a new process finds after this one was killed: all writes are there.
+    /// Closes this store, and returns what a new process would find after `kill -9`: all writes.
     #[cfg(test)]
     #[must_use]
     pub(crate) fn kill(&self) -> Self {
         let mut disk = self.disk.lock();
         disk.closed = true;
-        Self::holding(disk.current.clone(), disk.mark, self.found.boot, false)
+        Self::with_contents(
+            disk.current.clone(),
+            disk.watermark,
+            self.open_state.boot,
+            false,
+        )
     }
 
-    /// The store that is found after a power loss: all that was synced, and of the other writes a
-    /// prefix that `seed` chooses.
+    /// Closes this store, and returns what would be found after a power loss: the synced writes,
+    /// and a prefix of the others that depends on `seed`.
     #[cfg(test)]
     #[must_use]
     pub(crate) fn power_loss(&self, seed: u64) -> Self {
         let mut disk = self.disk.lock();
         disk.closed = true;
-        let kept = StdRng::seed_from_u64(seed).random_range(0..=disk.unsynced.len());
+        let surviving = StdRng::seed_from_u64(seed).random_range(0..=disk.unsynced.len());
         let mut image = disk.synced.clone();
-        for write in disk.unsynced.iter().take(kept) {
+        for write in disk.unsynced.iter().take(surviving) {
             image.apply(write.clone());
         }
-        let boot = BootId(self.found.boot.0.wrapping_add(1));
-        Self::holding(image, disk.mark, boot, false)
+        let boot = BootId(self.open_state.boot.0.wrapping_add(1));
+        Self::with_contents(image, disk.watermark, boot, false)
     }
 
-    /// Lets the `nth` read from now on fail; 1 is the next.
+    /// Makes the `nth` read from now fail; 1 is the next.
     #[cfg(test)]
     pub(crate) fn fail_read(&self, nth: u64) {
         self.fail_reads(nth, 1);
     }
 
-    /// The same of so many reads, from the `nth` on.
+    /// Makes `count` consecutive reads fail, starting with the `nth`.
     #[cfg(test)]
     pub(crate) fn fail_reads(&self, nth: u64, count: u64) {
-        let mut disk = self.disk.lock();
-        (disk.reads_to_failure, disk.reads_failing) = (nth, count);
+        self.disk.lock().read_fault = InjectedFault::at(nth, count);
     }
 
-    /// Lets the `nth` write from now on fail; 1 is the next.
+    /// Makes the `nth` write from now fail; 1 is the next.
     #[cfg(test)]
     pub(crate) fn fail_write(&self, nth: u64) {
-        self.disk.lock().writes_to_failure = nth;
+        self.disk.lock().write_fault = InjectedFault::at(nth, 1);
     }
 
-    /// Lets the `nth` sync from now on fail; 1 is the next.
+    /// Makes the `nth` sync from now fail; 1 is the next.
     #[cfg(test)]
     pub(crate) fn fail_sync(&self, nth: u64) {
-        self.disk.lock().syncs_to_failure = nth;
+        self.disk.lock().sync_fault = InjectedFault::at(nth, 1);
     }
 
-    /// The watermark as it is now.
     #[cfg(test)]
     pub(crate) fn watermark(&self) -> Option<Watermark> {
-        self.disk.lock().mark
+        self.disk.lock().watermark
     }
 
-    fn holding(image: Image, mark: Option<Watermark>, boot: BootId, created: bool) -> Self {
+    fn with_contents(
+        image: Image,
+        watermark: Option<Watermark>,
+        boot: BootId,
+        created: bool,
+    ) -> Self {
         let disk = Disk {
             synced: image.clone(),
             current: image,
-            mark,
+            watermark,
             ..Disk::default()
         };
         Self {
-            found: OpenState {
+            open_state: OpenState {
                 created,
-                watermark: mark,
+                watermark,
                 boot,
                 salvaged: false,
             },
-            keeps_journal: true,
+            tracks_history: true,
             disk: Mutex::new(disk),
         }
     }
@@ -141,11 +174,9 @@ impl MemoryStore {
     fn write(&self, operation: StoreOp, write: Write) -> Result<(), StoreError> {
         let mut disk = self.disk.lock();
         disk.check_open()?;
-        if counts_down_to_zero(&mut disk.writes_to_failure) {
-            return Err(injected(operation));
-        }
+        disk.write_fault.check(operation)?;
         disk.current.apply(write.clone());
-        if self.keeps_journal {
+        if self.tracks_history {
             disk.unsynced.push(write);
         }
         Ok(())
@@ -154,31 +185,29 @@ impl MemoryStore {
     fn read<T>(&self, read: impl FnOnce(&Image) -> T) -> Result<T, StoreError> {
         let mut disk = self.disk.lock();
         disk.check_open()?;
-        if counts_down_to_zero(&mut disk.reads_to_failure) {
-            disk.reads_failing = disk.reads_failing.saturating_sub(1);
-            disk.reads_to_failure = disk.reads_failing.min(1);
-            return Err(injected(StoreOp::Read));
-        }
+        disk.read_fault.check(StoreOp::Read)?;
         Ok(read(&disk.current))
     }
 
-    fn put_values(&self, prefix: &str, values: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
-        self.write_values(prefix, values)?;
+    fn put_slot_values(&self, prefix: &str, values: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
+        self.write_slot_values(prefix, values)?;
         self.sync_as(StoreOp::PutMeta)
     }
 
-    fn write_values(&self, prefix: &str, values: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
+    fn write_slot_values(
+        &self,
+        prefix: &str,
+        values: &[(Slot, Vec<u8>)],
+    ) -> Result<(), StoreError> {
         let named = values.iter();
         let named = named.map(|(slot, value)| (meta::slot_name(prefix, *slot), value.clone()));
-        self.write(StoreOp::PutMeta, Write::Metas(named.collect()))
+        self.write(StoreOp::PutMeta, Write::Meta(named.collect()))
     }
 
     fn sync_as(&self, operation: StoreOp) -> Result<(), StoreError> {
         let mut disk = self.disk.lock();
         disk.check_open()?;
-        if counts_down_to_zero(&mut disk.syncs_to_failure) {
-            return Err(injected(operation));
-        }
+        disk.sync_fault.check(operation)?;
         for write in std::mem::take(&mut disk.unsynced) {
             disk.synced.apply(write);
         }
@@ -195,23 +224,9 @@ impl Disk {
     }
 }
 
-/// True for the call that brings `left` from 1 to 0.
-fn counts_down_to_zero(left: &mut u64) -> bool {
-    let fails = *left == 1;
-    *left = left.saturating_sub(1);
-    fails
-}
-
-fn injected(operation: StoreOp) -> StoreError {
-    StoreError::Failed {
-        operation,
-        source: "injected by a test".into(),
-    }
-}
-
 impl Store for MemoryStore {
     fn open_state(&self) -> OpenState {
-        self.found
+        self.open_state
     }
 
     fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
@@ -219,16 +234,16 @@ impl Store for MemoryStore {
     }
 
     fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StoreError> {
-        let write = Write::Meta(name.to_owned(), value.to_vec());
+        let write = Write::Meta(vec![(name.to_owned(), value.to_vec())]);
         self.write(StoreOp::PutMeta, write)?;
         self.sync_as(StoreOp::PutMeta)
     }
 
-    fn append_commit(&self, number: u64, record: &[u8]) -> Result<(), StoreError> {
-        if !self.keeps_journal {
+    fn append_commit(&self, seq: u64, record: &[u8]) -> Result<(), StoreError> {
+        if !self.tracks_history {
             return Ok(());
         }
-        self.write(StoreOp::Append, Write::Commit(number, record.to_vec()))
+        self.write(StoreOp::Append, Write::Commit(seq, record.to_vec()))
     }
 
     fn sync(&self) -> Result<(), StoreError> {
@@ -248,27 +263,24 @@ impl Store for MemoryStore {
             .unwrap_or(false)
     }
 
-    fn put_acceptor_states(&self, registers: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
-        self.put_values(meta::ACCEPTOR_PREFIX, registers)
+    fn put_acceptor_states(&self, states: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
+        self.put_slot_values(meta::ACCEPTOR_PREFIX, states)
     }
 
-    fn put_acceptor_states_unsynced(
-        &self,
-        registers: &[(Slot, Vec<u8>)],
-    ) -> Result<(), StoreError> {
-        self.write_values(meta::ACCEPTOR_PREFIX, registers)
+    fn put_acceptor_states_unsynced(&self, states: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
+        self.write_slot_values(meta::ACCEPTOR_PREFIX, states)
     }
 
     fn acceptor_states(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
-        self.read(|image| image.of_slots(meta::ACCEPTOR_PREFIX))
+        self.read(|image| image.slot_values(meta::ACCEPTOR_PREFIX))
     }
 
     fn slot_manifests(&self) -> Result<Vec<(Slot, Vec<u8>)>, StoreError> {
-        self.read(|image| image.of_slots(meta::MANIFEST_PREFIX))
+        self.read(|image| image.slot_values(meta::MANIFEST_PREFIX))
     }
 
-    fn put_slot_manifests(&self, marks: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
-        self.put_values(meta::MANIFEST_PREFIX, marks)
+    fn put_slot_manifests(&self, manifests: &[(Slot, Vec<u8>)]) -> Result<(), StoreError> {
+        self.put_slot_values(meta::MANIFEST_PREFIX, manifests)
     }
 
     fn install(&self, slots: &[SlotInstall]) -> Result<(), StoreError> {
@@ -278,8 +290,8 @@ impl Store for MemoryStore {
         self.sync_as(StoreOp::ReplaceSlots)
     }
 
-    fn drop_slots(&self, slots: &SlotSet, mark: &[u8]) -> Result<(), StoreError> {
-        let write = Write::DropSlots(Box::new(slots.clone()), mark.to_vec());
+    fn drop_slots(&self, slots: &SlotSet, manifest: &[u8]) -> Result<(), StoreError> {
+        let write = Write::DropSlots(Box::new(slots.clone()), manifest.to_vec());
         self.write(StoreOp::ReplaceSlots, write)?;
         self.sync_as(StoreOp::ReplaceSlots)
     }
@@ -288,9 +300,9 @@ impl Store for MemoryStore {
         &self,
         slot: Slot,
         after: Option<StateId>,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Result<Vec<StateRow>, StoreError> {
-        self.read(|image| image.slot_rows(slot, after, bytes_max))
+        self.read(|image| image.slot_rows(slot, after, max_bytes))
     }
 
     fn scan_states(
@@ -313,8 +325,8 @@ impl Store for MemoryStore {
         visit: &mut dyn FnMut(u64, &[u8]),
     ) -> Result<ScanOutcome<u64>, StoreError> {
         let journal = self.read(|image| image.journal.clone())?;
-        for (number, record) in &journal {
-            visit(*number, record);
+        for (seq, record) in &journal {
+            visit(*seq, record);
         }
         Ok(ScanOutcome::Complete)
     }
@@ -323,7 +335,7 @@ impl Store for MemoryStore {
         if through <= self.journal_floor()? {
             return Ok(());
         }
-        self.write(StoreOp::DropJournal, Write::Drop(through))?;
+        self.write(StoreOp::DropJournal, Write::DropJournal(through))?;
         self.sync_as(StoreOp::DropJournal)
     }
 
@@ -331,8 +343,11 @@ impl Store for MemoryStore {
         self.read(|image| image.floor)
     }
 
-    fn repair_states(&self, rows: &mut ReplacementRows<'_>) -> Result<(), StoreError> {
-        self.write(StoreOp::Repair, Write::States(rows(ScanOutcome::Complete)))?;
+    fn repair_states(&self, replacements: &mut ReplacementRows<'_>) -> Result<(), StoreError> {
+        self.write(
+            StoreOp::Repair,
+            Write::States(replacements(ScanOutcome::Complete)),
+        )?;
         self.sync_as(StoreOp::Repair)
     }
 
@@ -343,11 +358,9 @@ impl Store for MemoryStore {
     fn put_watermark(&self, synced: u64, clean: bool) -> Result<(), StoreError> {
         let mut disk = self.disk.lock();
         disk.check_open()?;
-        if counts_down_to_zero(&mut disk.writes_to_failure) {
-            return Err(injected(StoreOp::PutWatermark));
-        }
-        let boot = self.found.boot;
-        disk.mark = Some(Watermark {
+        disk.write_fault.check(StoreOp::PutWatermark)?;
+        let boot = self.open_state.boot;
+        disk.watermark = Some(Watermark {
             synced,
             clean,
             boot,
@@ -358,7 +371,7 @@ impl Store for MemoryStore {
     fn mark_unsynced_lost(&self) -> Result<(), StoreError> {
         let mut disk = self.disk.lock();
         disk.check_open()?;
-        disk.mark = disk.mark.map(Watermark::as_power_loss);
+        disk.watermark = disk.watermark.map(Watermark::as_power_loss);
         Ok(())
     }
 
@@ -375,7 +388,7 @@ impl Store for MemoryStore {
 impl fmt::Debug for MemoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryStore")
-            .field("found", &self.found)
+            .field("found", &self.open_state)
             .finish_non_exhaustive()
     }
 }

@@ -1,13 +1,11 @@
-//! The ways in which the model dies, and what it then leaves.
+//! Simulated crashes and injected failures.
 
 use super::*;
 
 fn journal(store: &MemoryStore) -> Vec<u64> {
-    let mut numbers = Vec::new();
-    store
-        .scan_journal(&mut |number, _| numbers.push(number))
-        .unwrap();
-    numbers
+    let mut seqs = Vec::new();
+    store.scan_journal(&mut |seq, _| seqs.push(seq)).unwrap();
+    seqs
 }
 
 #[test]
@@ -15,28 +13,28 @@ fn a_power_loss_leaves_the_synced_writes_and_any_prefix_of_the_others() {
     let mut lengths = std::collections::BTreeSet::new();
     for seed in 0..200 {
         let store = MemoryStore::new();
-        for number in 1..=4 {
-            store.append_commit(number, b"record").unwrap();
+        for seq in 1..=4 {
+            store.append_commit(seq, b"record").unwrap();
         }
         store.sync().unwrap();
-        for number in 5..=8 {
-            store.append_commit(number, b"record").unwrap();
+        for seq in 5..=8 {
+            store.append_commit(seq, b"record").unwrap();
         }
         let after = store.power_loss(seed);
         assert_ne!(after.open_state().boot, store.open_state().boot);
-        let numbers = journal(&after);
-        assert!((4..=8).contains(&numbers.len()), "seed {seed}");
+        let seqs = journal(&after);
+        assert!((4..=8).contains(&seqs.len()), "seed {seed}");
         assert!(
-            numbers.iter().copied().eq(1..=numbers.len() as u64),
+            seqs.iter().copied().eq(1..=seqs.len() as u64),
             "seed {seed}"
         );
-        lengths.insert(numbers.len());
+        lengths.insert(seqs.len());
         assert!(matches!(
             store.append_commit(9, b""),
             Err(StoreError::Closed)
         ));
     }
-    assert_eq!(lengths.len(), 5, "every prefix comes up");
+    assert_eq!(lengths.len(), 5, "every prefix length must occur");
 }
 
 #[test]

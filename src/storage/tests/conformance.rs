@@ -1,5 +1,5 @@
-//! What every store must do: the same cases over the model and over RocksDB, each also after the
-//! store was closed, or killed, and opened again.
+//! The [`Store`] contract, tested against both `MemoryStore` and RocksDB, before and after
+//! reopening.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -13,8 +13,8 @@ use crate::storage::store::{ALL_IDS, ScanOutcome, StateRow, Store, StoreError};
 use crate::storage::watermark::{BootId, Watermark};
 use crate::types::{NodeId, StateId};
 
-/// How a store of one kind is made and opened again.
-pub(super) trait Bed {
+/// Creates and reopens one kind of store.
+pub(super) trait StoreHarness {
     type Store: Store;
     fn create() -> Self;
     fn store(&self) -> &Self::Store;
@@ -22,9 +22,9 @@ pub(super) trait Bed {
     fn reopen(&mut self);
 }
 
-pub(super) struct MemoryBed(MemoryStore);
+pub(super) struct MemoryHarness(MemoryStore);
 
-impl Bed for MemoryBed {
+impl StoreHarness for MemoryHarness {
     type Store = MemoryStore;
 
     fn create() -> Self {
@@ -41,7 +41,7 @@ impl Bed for MemoryBed {
     }
 }
 
-pub(super) struct RocksBed {
+pub(super) struct RocksHarness {
     store: Option<RocksStore>,
     dir: tempfile::TempDir,
 }
@@ -62,7 +62,7 @@ pub(super) fn options(path: PathBuf, create: bool) -> StoreOptions {
     }
 }
 
-impl Bed for RocksBed {
+impl StoreHarness for RocksHarness {
     type Store = RocksStore;
 
     fn create() -> Self {
@@ -80,17 +80,17 @@ impl Bed for RocksBed {
 
     fn reopen(&mut self) {
         self.store().close().unwrap();
-        // The directory is free although the closed store is still there.
+        // Closing releases the directory, even though the old store has not been dropped yet.
         let opened = RocksStore::open(&options(self.dir.path().to_owned(), false)).unwrap();
         self.store = Some(opened);
     }
 }
 
 pub(super) fn states(store: &impl Store) -> Vec<StateRow> {
-    states_of(store, ALL_IDS)
+    states_in(store, ALL_IDS)
 }
 
-fn states_of(store: &impl Store, ids: RangeInclusive<StateId>) -> Vec<StateRow> {
+fn states_in(store: &impl Store, ids: RangeInclusive<StateId>) -> Vec<StateRow> {
     let mut rows = Vec::new();
     let scan = store
         .scan_states(ids, &mut |id, row| rows.push((id, row.to_vec())))
@@ -101,39 +101,39 @@ fn states_of(store: &impl Store, ids: RangeInclusive<StateId>) -> Vec<StateRow> 
 
 pub(super) fn journal(store: &impl Store) -> Vec<(u64, Vec<u8>)> {
     let mut records = Vec::new();
-    let scan = store.scan_journal(&mut |number, record| records.push((number, record.to_vec())));
+    let scan = store.scan_journal(&mut |seq, record| records.push((seq, record.to_vec())));
     assert_eq!(scan.unwrap(), ScanOutcome::Complete);
     records
 }
 
-fn an_empty_store_holds_nothing<B: Bed>() {
-    let mut bed = B::create();
+fn an_empty_store_holds_nothing<H: StoreHarness>() {
+    let mut harness = H::create();
     for created in [true, false] {
-        assert_eq!(bed.store().open_state().created, created);
-        assert_eq!(bed.store().meta("clock").unwrap(), None);
-        assert_eq!(bed.store().state(StateId(1)).unwrap(), None);
-        assert_eq!(bed.store().journal_floor().unwrap(), 0);
-        assert_eq!(states(bed.store()), []);
-        assert_eq!(journal(bed.store()), []);
-        bed.reopen();
+        assert_eq!(harness.store().open_state().created, created);
+        assert_eq!(harness.store().meta("clock").unwrap(), None);
+        assert_eq!(harness.store().state(StateId(1)).unwrap(), None);
+        assert_eq!(harness.store().journal_floor().unwrap(), 0);
+        assert_eq!(states(harness.store()), []);
+        assert_eq!(journal(harness.store()), []);
+        harness.reopen();
     }
 }
 
-fn the_last_value_of_a_name_is_kept<B: Bed>() {
-    let mut bed = B::create();
-    bed.store().put_meta("clock", b"1").unwrap();
-    bed.store().put_meta("clock", b"2").unwrap();
-    bed.store().put_meta("empty", b"").unwrap();
+fn the_last_value_written_under_a_name_wins<H: StoreHarness>() {
+    let mut harness = H::create();
+    harness.store().put_meta("clock", b"1").unwrap();
+    harness.store().put_meta("clock", b"2").unwrap();
+    harness.store().put_meta("empty", b"").unwrap();
     for _ in 0..2 {
-        assert_eq!(bed.store().meta("clock").unwrap(), Some(b"2".to_vec()));
-        assert_eq!(bed.store().meta("empty").unwrap(), Some(Vec::new()));
-        bed.reopen();
+        assert_eq!(harness.store().meta("clock").unwrap(), Some(b"2".to_vec()));
+        assert_eq!(harness.store().meta("empty").unwrap(), Some(Vec::new()));
+        harness.reopen();
     }
 }
 
-fn the_journal_reads_in_order_of_numbers<B: Bed>() {
-    let mut bed = B::create();
-    let numbers = [
+fn the_journal_is_scanned_in_sequence_order<H: StoreHarness>() {
+    let mut harness = H::create();
+    let seqs = [
         1,
         2,
         3,
@@ -143,20 +143,20 @@ fn the_journal_reads_in_order_of_numbers<B: Bed>() {
         u64::from(u32::MAX) + 1,
         u64::MAX - 1,
     ];
-    let expected: Vec<_> = numbers.map(|n| (n, n.to_string().into_bytes())).to_vec();
-    for (number, record) in &expected {
-        bed.store().append_commit(*number, record).unwrap();
+    let expected: Vec<_> = seqs.map(|n| (n, n.to_string().into_bytes())).to_vec();
+    for (seq, record) in &expected {
+        harness.store().append_commit(*seq, record).unwrap();
     }
     for _ in 0..2 {
-        assert_eq!(journal(bed.store()), expected);
-        bed.reopen();
+        assert_eq!(journal(harness.store()), expected);
+        harness.reopen();
     }
 }
 
-fn rows_read_in_order_of_ids_and_the_last_one_holds<B: Bed>() {
-    let mut bed = B::create();
+fn rows_are_scanned_in_id_order_and_the_last_write_wins<H: StoreHarness>() {
+    let mut harness = H::create();
     let row = |id: u128, byte| (StateId(id), vec![byte; 3]);
-    let store = bed.store();
+    let store = harness.store();
     store
         .put_states(&[row(1 << 127, 1), row(256, 1), row(255, 1)])
         .unwrap();
@@ -164,68 +164,74 @@ fn rows_read_in_order_of_ids_and_the_last_one_holds<B: Bed>() {
     store.put_states(&[]).unwrap();
     let expected = [row(0, 2), row(255, 1), row(256, 2), row(1 << 127, 1)];
     for _ in 0..2 {
-        assert_eq!(states(bed.store()), expected);
+        assert_eq!(states(harness.store()), expected);
         for (ids, rows) in [(0..=254, 0..1), (255..=256, 1..3), (257..=u128::MAX, 3..4)] {
             let ids = StateId(*ids.start())..=StateId(*ids.end());
-            assert_eq!(states_of(bed.store(), ids), expected[rows]);
+            assert_eq!(states_in(harness.store(), ids), expected[rows]);
         }
-        assert_eq!(bed.store().state(StateId(256)).unwrap(), Some(vec![2; 3]));
-        assert_eq!(bed.store().state(StateId(9)).unwrap(), None);
-        bed.reopen();
+        assert_eq!(
+            harness.store().state(StateId(256)).unwrap(),
+            Some(vec![2; 3])
+        );
+        assert_eq!(harness.store().state(StateId(9)).unwrap(), None);
+        harness.reopen();
     }
 }
 
-fn the_journal_is_dropped_up_to_the_floor_and_no_further<B: Bed>() {
-    let mut bed = B::create();
-    for number in 1..=10 {
-        bed.store().append_commit(number, &[1; 100]).unwrap();
+fn the_journal_is_dropped_up_to_the_floor_and_no_further<H: StoreHarness>() {
+    let mut harness = H::create();
+    for seq in 1..=10 {
+        harness.store().append_commit(seq, &[1; 100]).unwrap();
     }
-    bed.store().drop_journal(0).unwrap();
-    bed.store().drop_journal(7).unwrap();
-    bed.store().drop_journal(4).unwrap();
+    harness.store().drop_journal(0).unwrap();
+    harness.store().drop_journal(7).unwrap();
+    harness.store().drop_journal(4).unwrap();
     for _ in 0..2 {
-        let numbers: Vec<_> = journal(bed.store()).into_iter().map(|(n, _)| n).collect();
-        assert_eq!(numbers, [8, 9, 10]);
-        assert_eq!(bed.store().journal_floor().unwrap(), 7);
-        bed.reopen();
+        let seqs: Vec<_> = journal(harness.store())
+            .into_iter()
+            .map(|(n, _)| n)
+            .collect();
+        assert_eq!(seqs, [8, 9, 10]);
+        assert_eq!(harness.store().journal_floor().unwrap(), 7);
+        harness.reopen();
     }
 }
 
-fn the_watermark_is_found_by_the_next_process<B: Bed>() {
-    let mut bed = B::create();
-    bed.store().put_watermark(3, false).unwrap();
-    bed.store().put_watermark(4, true).unwrap();
-    let boot = bed.store().open_state().boot;
-    bed.reopen();
+fn the_watermark_is_found_by_the_next_process<H: StoreHarness>() {
+    let mut harness = H::create();
+    harness.store().put_watermark(3, false).unwrap();
+    harness.store().put_watermark(4, true).unwrap();
+    let boot = harness.store().open_state().boot;
+    harness.reopen();
     let expected = Watermark {
         synced: 4,
         clean: true,
         boot,
     };
-    assert_eq!(bed.store().open_state().watermark, Some(expected));
+    assert_eq!(harness.store().open_state().watermark, Some(expected));
 }
 
-fn the_next_process_takes_a_distrusted_store_for_one_that_lost_power<B: Bed>() {
-    let mut bed = B::create();
-    bed.store().put_watermark(3, true).unwrap();
-    bed.store().mark_unsynced_lost().unwrap();
-    bed.reopen();
-    let found = bed.store().open_state();
-    let mark = found.watermark.unwrap();
-    assert!(mark.synced == 3 && !mark.clean && mark.boot != found.boot);
-    // Whoever has made that good may be trusted again.
-    bed.store().put_watermark(4, true).unwrap();
-    bed.reopen();
-    let found = bed.store().open_state();
-    assert_eq!(found.watermark.unwrap().boot, found.boot);
+fn marking_unsynced_writes_lost_looks_like_a_power_loss_to_the_next_process<H: StoreHarness>() {
+    let mut harness = H::create();
+    harness.store().put_watermark(3, true).unwrap();
+    harness.store().mark_unsynced_lost().unwrap();
+    harness.reopen();
+    let opened = harness.store().open_state();
+    let watermark = opened.watermark.unwrap();
+    assert!(watermark.synced == 3 && !watermark.clean && watermark.boot != opened.boot);
+    // The mark does not carry over to the next process's own watermarks.
+    harness.store().put_watermark(4, true).unwrap();
+    harness.reopen();
+    let opened = harness.store().open_state();
+    assert_eq!(opened.watermark.unwrap().boot, opened.boot);
 }
 
-fn a_closed_store_refuses_everything_and_closes_again<B: Bed>() {
-    let bed = B::create();
-    let store = bed.store();
+fn a_closed_store_rejects_every_call_except_close<H: StoreHarness>() {
+    let harness = H::create();
+    let store = harness.store();
     store.close().unwrap();
     store.close().unwrap();
-    let refusals = [
+    let results = [
         store.meta("x").map(drop),
         store.put_meta("x", b""),
         store.append_commit(1, b""),
@@ -238,32 +244,34 @@ fn a_closed_store_refuses_everything_and_closes_again<B: Bed>() {
         store.journal_floor().map(drop),
         store.put_watermark(1, true),
     ];
-    for (at, refusal) in refusals.into_iter().enumerate() {
+    for (index, result) in results.into_iter().enumerate() {
         assert!(
-            matches!(refusal, Err(StoreError::Closed)),
-            "call {at}: {refusal:?}"
+            matches!(result, Err(StoreError::Closed)),
+            "call {index}: {result:?}"
         );
     }
 }
 
-macro_rules! every_store {
+/// Defines a test of each generic function for each kind of store.
+macro_rules! test_every_store {
     ($($case:ident),* $(,)?) => {
         mod memory {
-            $(#[test] fn $case() { super::$case::<super::MemoryBed>(); })*
+            $(#[test] fn $case() { super::$case::<super::MemoryHarness>(); })*
         }
         mod rocks {
-            $(#[test] fn $case() { super::$case::<super::RocksBed>(); })*
+            $(#[test] fn $case() { super::$case::<super::RocksHarness>(); })*
         }
     };
 }
+pub(super) use test_every_store;
 
-every_store!(
+test_every_store!(
     an_empty_store_holds_nothing,
-    the_last_value_of_a_name_is_kept,
-    the_journal_reads_in_order_of_numbers,
-    rows_read_in_order_of_ids_and_the_last_one_holds,
+    the_last_value_written_under_a_name_wins,
+    the_journal_is_scanned_in_sequence_order,
+    rows_are_scanned_in_id_order_and_the_last_write_wins,
     the_journal_is_dropped_up_to_the_floor_and_no_further,
     the_watermark_is_found_by_the_next_process,
-    the_next_process_takes_a_distrusted_store_for_one_that_lost_power,
-    a_closed_store_refuses_everything_and_closes_again,
+    marking_unsynced_writes_lost_looks_like_a_power_loss_to_the_next_process,
+    a_closed_store_rejects_every_call_except_close,
 );

@@ -1,14 +1,14 @@
-//! Real RocksDB directories, damaged in every way at hand: each opens with a typed error, or
-//! recovery tells what is missing. Nothing is ever missing in silence.
+//! Damaged RocksDB directories. Each must either fail to open with a typed error, or recover with a
+//! report of what is missing. No data may be lost silently.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
 use super::conformance::options;
-use super::directory::{
-    COMMITS, In, Loaded, ROWS, copy, edit, files, filled, find, id_of, row_of, whole,
-    with_extension,
+use super::fixtures::{
+    COMMITS, Loaded, Location, ROWS, copy, edit, files, filled, find, id_of, row_of,
+    undamaged_contents, with_extension,
 };
 use crate::storage::inspect;
 use crate::storage::open::OpenError;
@@ -16,105 +16,105 @@ use crate::storage::recovery::{CommitLoss, RecoveryReport, recover};
 use crate::storage::rocks::RocksStore;
 use crate::storage::store::Store;
 
-/// What a start on the directory comes to.
+/// The outcome of starting on a directory.
 #[derive(Debug)]
-enum Start {
-    Refused(OpenError),
-    /// Recovery itself refuses; only for damage to `meta`.
-    Unrecovered,
+enum StartOutcome {
+    OpenFailed(OpenError),
+    /// Recovery failed, which only damage to `meta` can cause.
+    RecoveryFailed,
     Recovered(RecoveryReport, Loaded),
 }
 
-/// Starts on `dir`, and demands that nothing is missing or wrong that is not told.
-fn start(dir: &Path, what: &str) -> Start {
-    let mut seen = Loaded::default();
-    inspect::verify(dir, &mut seen).unwrap();
+/// Starts on `dir`, and asserts that everything missing or wrong is reported.
+fn start(dir: &Path, case: &str) -> StartOutcome {
+    let mut inspected = Loaded::default();
+    inspect::verify(dir, &mut inspected).unwrap();
     let store = match RocksStore::open(&options(dir.to_owned(), true)) {
         Ok(store) => store,
-        Err(error) => return Start::Refused(error),
+        Err(error) => return StartOutcome::OpenFailed(error),
     };
     assert!(
         !store.open_state().created,
-        "{what}: a damaged directory was taken for an empty one"
+        "{case}: a damaged directory was mistaken for an empty one"
     );
     let identity = store.identity();
     assert_eq!(
         identity,
         options(PathBuf::new(), false).new_identity,
-        "{what}"
+        "{case}"
     );
     let mut loaded = Loaded::default();
     let Ok(recovery) = recover(&store, &mut loaded) else {
-        return Start::Unrecovered;
+        return StartOutcome::RecoveryFailed;
     };
-    let expected = whole();
+    let expected = undamaged_contents();
     for (id, row) in &expected.rows {
-        let told = recovery.bad_rows.contains(id)
+        let is_reported = recovery.bad_rows.contains(id)
             || recovery.lost_commits.is_some()
             || recovery.unreadable.is_some_and(|(after, before)| {
                 after.is_none_or(|after| after < *id) && before.is_none_or(|before| *id < before)
             });
         let loaded = loaded.rows.get(id);
         assert!(
-            loaded == Some(row) || told,
-            "{what}: {id} is missing: {recovery:?}"
+            loaded == Some(row) || is_reported,
+            "{case}: {id} is missing: {recovery:?}"
         );
     }
-    let commits_are_whole = loaded.commits == expected.commits;
+    let commits_are_complete = loaded.commits == expected.commits;
     assert!(
-        commits_are_whole || recovery.lost_commits.is_some(),
-        "{what}: {recovery:?}"
+        commits_are_complete || recovery.lost_commits.is_some(),
+        "{case}: {recovery:?}"
     );
-    assert!(recovery.next_commit > COMMITS, "{what}");
+    assert!(recovery.next_commit > COMMITS, "{case}");
     let clock = store.meta("clock");
-    let clock_is_told = clock.is_err() || recovery.lost_commits.is_some();
+    let clock_loss_is_reported = clock.is_err() || recovery.lost_commits.is_some();
     assert!(
-        clock_is_told || clock.unwrap().as_deref() == Some(b"12345"),
-        "{what}"
+        clock_loss_is_reported || clock.unwrap().as_deref() == Some(b"12345"),
+        "{case}"
     );
-    Start::Recovered(recovery, loaded)
+    StartOutcome::Recovered(recovery, loaded)
 }
 
 #[test]
-fn an_undamaged_directory_is_whole() {
-    for place in [In::Log, In::Tables] {
-        let dir = filled(place);
+fn an_undamaged_directory_is_intact() {
+    for location in [Location::Wal, Location::Sst] {
+        let dir = filled(location);
         let before: Vec<_> = files(dir.path())
             .iter()
             .map(|f| fs::read(dir.path().join(f)).unwrap())
             .collect();
-        let mut seen = Loaded::default();
-        let report = inspect::verify(dir.path(), &mut seen).unwrap();
+        let mut inspected = Loaded::default();
+        let report = inspect::verify(dir.path(), &mut inspected).unwrap();
         assert!(report.is_intact(), "{report:?}");
-        assert_eq!(seen, whole());
+        assert_eq!(inspected, undamaged_contents());
         let after: Vec<_> = files(dir.path())
             .iter()
             .map(|f| fs::read(dir.path().join(f)).unwrap())
             .collect();
-        assert!(before == after, "looking changed the directory");
-        let Start::Recovered(recovery, loaded) = start(dir.path(), "undamaged") else {
-            panic!("it does not open");
+        assert!(before == after, "inspection changed the directory");
+        let StartOutcome::Recovered(recovery, loaded) = start(dir.path(), "undamaged") else {
+            panic!("recovery failed");
         };
         assert!(recovery.is_intact() && !recovery.unclean, "{recovery:?}");
-        assert_eq!(loaded, whole());
+        assert_eq!(loaded, undamaged_contents());
     }
 }
 
 #[test]
-fn a_log_that_is_deleted_while_it_is_looked_at_is_no_damage() {
-    let dir = filled(In::Tables);
-    let log = dir.path().join("db/900000.log");
-    let over = AtomicBool::new(false);
+fn a_wal_file_deleted_during_inspection_is_not_damage() {
+    let dir = filled(Location::Sst);
+    let wal = dir.path().join("db/900000.log");
+    let done = AtomicBool::new(false);
     let reports: Vec<_> = thread::scope(|scope| {
         scope.spawn(|| {
-            while !over.load(Ordering::Relaxed) {
-                fs::write(&log, "").unwrap();
-                fs::remove_file(&log).unwrap();
+            while !done.load(Ordering::Relaxed) {
+                fs::write(&wal, "").unwrap();
+                fs::remove_file(&wal).unwrap();
             }
         });
-        let looks = (0..30).map(|_| inspect::verify(dir.path(), &mut Loaded::default()));
-        let reports = looks.collect();
-        over.store(true, Ordering::Relaxed);
+        let inspections = (0..30).map(|_| inspect::verify(dir.path(), &mut Loaded::default()));
+        let reports = inspections.collect();
+        done.store(true, Ordering::Relaxed);
         reports
     });
     for report in reports {
@@ -124,120 +124,119 @@ fn a_log_that_is_deleted_while_it_is_looked_at_is_no_damage() {
 }
 
 #[test]
-fn a_flipped_byte_in_a_row_costs_the_rows_of_its_block_and_is_told() {
-    let dir = filled(In::Tables);
+fn a_flipped_byte_in_a_row_loses_only_its_block_and_is_reported() {
+    let dir = filled(Location::Sst);
     let damaged = id_of(300);
     let row = row_of(300).1;
     let hits = with_extension(dir.path(), "sst")
         .into_iter()
         .filter(|name| {
             let path = dir.path().join(name);
-            let Some(at) = find(&fs::read(&path).unwrap(), &row) else {
+            let Some(offset) = find(&fs::read(&path).unwrap(), &row) else {
                 return false;
             };
-            edit(&path, |bytes| bytes[at + 20] ^= 1);
+            edit(&path, |bytes| bytes[offset + 20] ^= 1);
             true
         });
     assert_eq!(hits.count(), 1);
-    let Start::Recovered(recovery, loaded) = start(dir.path(), "row") else {
-        panic!("it does not open");
+    let StartOutcome::Recovered(recovery, loaded) = start(dir.path(), "row") else {
+        panic!("recovery failed");
     };
     let (Some(after), Some(before)) = recovery.unreadable.unwrap() else {
-        panic!("both ends are known: {recovery:?}");
+        panic!("expected a bounded range: {recovery:?}");
     };
     assert!(after < damaged && damaged < before);
     assert!(
         loaded.rows.len() as u64 > ROWS - 100,
-        "one block of a few dozen rows is lost"
+        "only one block of a few dozen rows may be lost"
     );
     assert_eq!(recovery.lost_commits, None);
 }
 
 #[test]
-fn no_flipped_byte_in_a_table_goes_unnoticed() {
-    let dir = filled(In::Tables);
+fn no_flipped_byte_in_an_sst_file_goes_unnoticed() {
+    let dir = filled(Location::Sst);
     for name in with_extension(dir.path(), "sst") {
         let bytes = fs::read(dir.path().join(&name)).unwrap().len();
-        for at in (0..bytes).step_by((bytes / 25).max(1)) {
+        for offset in (0..bytes).step_by((bytes / 25).max(1)) {
             let dir = copy(dir.path());
-            edit(&dir.path().join(&name), |bytes| bytes[at] ^= 4);
-            start(dir.path(), &format!("{} byte {at}", name.display()));
+            edit(&dir.path().join(&name), |bytes| bytes[offset] ^= 4);
+            start(dir.path(), &format!("{} byte {offset}", name.display()));
         }
     }
 }
 
 #[test]
-fn a_damaged_head_that_rocksdb_mistakes_is_put_right() {
-    // The type byte of a frame somewhere behind the first: a plain full record becomes a recyclable
-    // one, which RocksDB never leaves.
-    let dir = filled(In::Tables);
-    let log = dir
+fn a_frame_header_that_rocksdb_would_misread_is_repaired() {
+    // Turn the second frame's type from plain into recyclable, which RocksDB cannot get past.
+    let dir = filled(Location::Sst);
+    let wal = dir
         .path()
         .join(with_extension(dir.path(), "log").pop().unwrap());
-    edit(&log, |bytes| {
+    edit(&wal, |bytes| {
         let first = usize::from(u16::from_le_bytes([bytes[4], bytes[5]]));
         assert_eq!(bytes[7 + first + 6], 1);
         bytes[7 + first + 6] ^= 4;
     });
-    let Start::Recovered(recovery, loaded) = start(dir.path(), "type byte") else {
-        panic!("it does not open");
+    let StartOutcome::Recovered(recovery, loaded) = start(dir.path(), "type byte") else {
+        panic!("recovery failed");
     };
     assert!(recovery.is_intact());
-    assert_eq!(loaded, whole());
+    assert_eq!(loaded, undamaged_contents());
 }
 
 #[test]
 fn no_flipped_byte_in_the_manifest_goes_unnoticed() {
-    let dir = filled(In::Tables);
+    let dir = filled(Location::Sst);
     let mut manifests = files(dir.path());
     manifests.retain(|name| name.to_string_lossy().contains("MANIFEST"));
     for name in manifests {
         let bytes = fs::read(dir.path().join(&name)).unwrap();
         let sparse = (0..bytes.len()).step_by(31);
-        for at in heads(&bytes).into_iter().chain(sparse) {
+        for offset in header_offsets(&bytes).into_iter().chain(sparse) {
             let dir = copy(dir.path());
-            edit(&dir.path().join(&name), |bytes| bytes[at] ^= 4);
-            start(dir.path(), &format!("{} byte {at}", name.display()));
+            edit(&dir.path().join(&name), |bytes| bytes[offset] ^= 4);
+            start(dir.path(), &format!("{} byte {offset}", name.display()));
         }
     }
 }
 
-/// The bytes of the heads of all frames in a log of one block.
-fn heads(log: &[u8]) -> Vec<usize> {
-    let (mut heads, mut at) = (Vec::new(), 0);
-    while let Some(head) = log.get(at..at + 7) {
-        heads.extend(at..at + 7);
-        at += 7 + usize::from(u16::from_le_bytes([head[4], head[5]]));
+/// The offsets of all frame header bytes in a file of one block.
+fn header_offsets(wal: &[u8]) -> Vec<usize> {
+    let (mut header_offsets, mut offset) = (Vec::new(), 0);
+    while let Some(header) = wal.get(offset..offset + 7) {
+        header_offsets.extend(offset..offset + 7);
+        offset += 7 + usize::from(u16::from_le_bytes([header[4], header[5]]));
     }
-    assert_eq!(at, log.len());
-    heads
+    assert_eq!(offset, wal.len());
+    header_offsets
 }
 
 #[test]
-fn no_flipped_byte_in_the_log_goes_unnoticed() {
-    for place in [In::Log, In::Tables] {
-        let dir = filled(place);
+fn no_flipped_byte_in_the_wal_goes_unnoticed() {
+    for location in [Location::Wal, Location::Sst] {
+        let dir = filled(location);
         let mut lost = 0;
         for name in with_extension(dir.path(), "log") {
             let bytes = fs::read(dir.path().join(&name)).unwrap().len();
-            for at in (0..bytes).step_by((bytes / 40).max(1)) {
+            for offset in (0..bytes).step_by((bytes / 40).max(1)) {
                 let dir = copy(dir.path());
-                edit(&dir.path().join(&name), |bytes| bytes[at] ^= 4);
-                let started = start(dir.path(), &format!("{} byte {at}", name.display()));
-                let Start::Recovered(recovery, _) = started else {
+                edit(&dir.path().join(&name), |bytes| bytes[offset] ^= 4);
+                let outcome = start(dir.path(), &format!("{} byte {offset}", name.display()));
+                let StartOutcome::Recovered(recovery, _) = outcome else {
                     continue;
                 };
                 lost += u64::from(recovery.lost_commits.is_some());
             }
         }
-        assert!(lost > 10, "damage is told and the rest is served: {lost}");
+        assert!(lost > 10, "expected recoveries that report a loss: {lost}");
     }
 }
 
 #[test]
-fn no_truncated_log_goes_unnoticed() {
-    for place in [In::Log, In::Tables] {
-        let dir = filled(place);
+fn no_truncated_wal_goes_unnoticed() {
+    for location in [Location::Wal, Location::Sst] {
+        let dir = filled(location);
         for name in with_extension(dir.path(), "log") {
             let bytes = fs::read(dir.path().join(&name)).unwrap().len();
             for length in (0..bytes).step_by((bytes / 15).max(1)) {
@@ -250,14 +249,14 @@ fn no_truncated_log_goes_unnoticed() {
 }
 
 #[test]
-fn a_cut_of_the_last_log_is_shown_by_the_watermark() {
-    let dir = filled(In::Tables);
-    let log = with_extension(dir.path(), "log").pop().unwrap();
-    edit(&dir.path().join(log), |bytes| {
+fn the_watermark_reveals_a_truncated_last_wal_file() {
+    let dir = filled(Location::Sst);
+    let wal = with_extension(dir.path(), "log").pop().unwrap();
+    edit(&dir.path().join(wal), |bytes| {
         bytes.truncate(bytes.len() / 2);
     });
-    let Start::Recovered(recovery, loaded) = start(dir.path(), "cut") else {
-        panic!("it does not open");
+    let StartOutcome::Recovered(recovery, loaded) = start(dir.path(), "cut") else {
+        panic!("recovery failed");
     };
     assert!(!loaded.commits.is_empty() && loaded.rows.len() as u64 == ROWS);
     let lost = recovery.lost_commits.unwrap();
@@ -274,52 +273,57 @@ fn a_cut_of_the_last_log_is_shown_by_the_watermark() {
 }
 
 #[test]
-fn a_flipped_byte_in_meta_refuses_the_start() {
-    let dir = filled(In::Tables);
+fn a_flipped_byte_in_meta_prevents_the_start() {
+    let dir = filled(Location::Sst);
     let secret = [7; 16];
     let mut hits = 0;
     for name in with_extension(dir.path(), "sst") {
         edit(&dir.path().join(name), |bytes| {
-            if let Some(at) = find(bytes, &secret) {
-                bytes[at] ^= 1;
+            if let Some(offset) = find(bytes, &secret) {
+                bytes[offset] ^= 1;
                 hits += 1;
             }
         });
     }
     assert_eq!(hits, 1);
-    let started = start(dir.path(), "meta");
+    let outcome = start(dir.path(), "meta");
     assert!(
-        matches!(&started, Start::Refused(OpenError::MetaUnreadable { .. })),
-        "{started:?}"
+        matches!(
+            &outcome,
+            StartOutcome::OpenFailed(OpenError::MetaUnreadable { .. })
+        ),
+        "{outcome:?}"
     );
 }
 
 #[test]
 fn no_missing_file_goes_unnoticed() {
-    type Expected = fn(&Start) -> bool;
-    for place in [In::Log, In::Tables] {
-        let dir = filled(place);
+    type Expected = fn(&StartOutcome) -> bool;
+    for location in [Location::Wal, Location::Sst] {
+        let dir = filled(location);
         for name in files(dir.path()) {
             let dir = copy(dir.path());
             fs::remove_file(dir.path().join(&name)).unwrap();
-            let started = start(dir.path(), &format!("without {}", name.display()));
+            let outcome = start(dir.path(), &format!("without {}", name.display()));
             let file = name.file_name().unwrap().to_string_lossy().into_owned();
             let expected: Expected = match file.split(['-', '.']).next_back().unwrap() {
-                "CURRENT" => |s| matches!(s, Start::Refused(OpenError::FileMissing { .. })),
-                "sst" => |s| matches!(s, Start::Refused(OpenError::Damaged { .. })),
+                "CURRENT" => {
+                    |s| matches!(s, StartOutcome::OpenFailed(OpenError::FileMissing { .. }))
+                }
+                "sst" => |s| matches!(s, StartOutcome::OpenFailed(OpenError::Damaged { .. })),
                 "watermark" | "log" => |s| {
-                    matches!(s, Start::Recovered(recovery, _) if recovery.lost_commits.is_some())
-                        || matches!(s, Start::Refused(OpenError::Damaged { .. }))
+                    matches!(s, StartOutcome::Recovered(recovery, _) if recovery.lost_commits.is_some())
+                        || matches!(s, StartOutcome::OpenFailed(OpenError::Damaged { .. }))
                 },
                 _ if file.starts_with("MANIFEST") => {
-                    |s| matches!(s, Start::Refused(OpenError::Damaged { .. }))
+                    |s| matches!(s, StartOutcome::OpenFailed(OpenError::Damaged { .. }))
                 }
-                // RocksDB makes these anew; nothing of ours is in them.
-                _ => |s| matches!(s, Start::Recovered(recovery, _) if recovery.is_intact()),
+                // RocksDB recreates the other files, which hold none of our data.
+                _ => |s| matches!(s, StartOutcome::Recovered(recovery, _) if recovery.is_intact()),
             };
             assert!(
-                expected(&started),
-                "without {}: {started:?}",
+                expected(&outcome),
+                "without {}: {outcome:?}",
                 name.display()
             );
         }

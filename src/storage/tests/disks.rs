@@ -1,11 +1,11 @@
-//! Disks that are full, nearly full, fail to sync, or may only be read.
+//! Disks that are full, nearly full, read-only, or fail to sync.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use super::conformance::{journal, options};
-use super::directory::{Loaded, commit_of_bytes, edit, row_of, with_extension};
+use super::fixtures::{Loaded, edit, padded_commit, row_of, with_extension};
 use crate::storage::fail_stop::FailStop;
 use crate::storage::open::OpenError;
 use crate::storage::recovery::recover;
@@ -16,10 +16,11 @@ fn open(path: &Path, create: bool) -> Result<RocksStore, OpenError> {
     RocksStore::open(&options(path.to_owned(), create))
 }
 
-/// A small file system in memory, or `None`, said aloud, where mounting is not permitted.
+/// A small in-memory file system.
 struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
+    /// Returns `None`, and prints a notice, if mounting is not permitted.
     fn mount(size: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount")
@@ -27,7 +28,7 @@ impl Tmpfs {
             .arg(dir.path())
             .status();
         if !mounted.is_ok_and(|status| status.success()) {
-            eprintln!("SKIPPED: this needs the right to mount a tmpfs");
+            eprintln!("SKIPPED: this test needs permission to mount a tmpfs");
             return None;
         }
         Some(Self(dir))
@@ -49,14 +50,14 @@ impl Tmpfs {
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {
-        // Lazily: a test that failed may still have files open.
+        // Unmount lazily, because a failed test may still have files open.
         let status = Command::new("umount").arg("-l").arg(self.path()).status();
         assert!(status.unwrap().success() || std::thread::panicking());
     }
 }
 
 #[test]
-fn a_full_disk_fails_typed_and_loses_nothing_that_was_kept() {
+fn a_full_disk_is_a_typed_error_and_loses_no_synced_commit() {
     let Some(disk) = Tmpfs::mount("40m") else {
         return;
     };
@@ -64,23 +65,23 @@ fn a_full_disk_fails_typed_and_loses_nothing_that_was_kept() {
     let ballast = disk.path().join("ballast");
     let store = open(&path, true).unwrap();
     fs::write(&ballast, vec![1; 16 << 20]).unwrap();
-    let fence = FailStop::new();
-    let mut kept = 0;
-    // Far more than the disk holds; it must end before.
-    for number in 1..100_000 {
+    let fail_stop = FailStop::new();
+    let mut last_synced = 0;
+    // Far more than the disk holds, so the loop must end early.
+    for seq in 1..100_000 {
         let appended = store
-            .append_commit(number, &[7; 10_000])
+            .append_commit(seq, &[7; 10_000])
             .and_then(|()| store.sync());
         if let Err(error) = appended {
             assert!(matches!(error, StoreError::Full { .. }), "{error:?}");
-            fence.trip(error);
+            fail_stop.trip(error);
             break;
         }
-        kept = number;
+        last_synced = seq;
     }
-    assert!(fence.is_tripped() && kept > 0);
+    assert!(fail_stop.is_tripped() && last_synced > 0);
     drop(store);
-    // Still full: it opens, or says so.
+    // The disk is still full, so opening must either succeed or report that.
     match open(&path, false) {
         Ok(store) => drop(store),
         Err(error) => assert!(matches!(error, OpenError::Full { .. }), "{error:?}"),
@@ -88,22 +89,19 @@ fn a_full_disk_fails_typed_and_loses_nothing_that_was_kept() {
     fs::remove_file(&ballast).unwrap();
     let store = open(&path, false).unwrap();
     assert!(!store.open_state().salvaged);
-    let numbers: Vec<u64> = journal(&store)
-        .into_iter()
-        .map(|(number, _)| number)
-        .collect();
+    let seqs: Vec<u64> = journal(&store).into_iter().map(|(seq, _)| seq).collect();
     assert!(
-        numbers.len() as u64 >= kept,
-        "{} of {kept} are left",
-        numbers.len()
+        seqs.len() as u64 >= last_synced,
+        "{} of {last_synced} are left",
+        seqs.len()
     );
-    assert!(numbers.iter().copied().eq(1..=numbers.len() as u64));
-    store.append_commit(kept + 2, b"goes on").unwrap();
+    assert!(seqs.iter().copied().eq(1..=seqs.len() as u64));
+    store.append_commit(last_synced + 2, b"record").unwrap();
     store.close().unwrap();
 }
 
 #[test]
-fn a_read_only_directory_is_refused_as_such() {
+fn a_read_only_directory_is_reported_as_not_writable() {
     let Some(disk) = Tmpfs::mount("40m") else {
         return;
     };
@@ -116,41 +114,41 @@ fn a_read_only_directory_is_refused_as_such() {
 }
 
 #[test]
-fn the_start_after_one_that_could_not_sync_the_log_takes_its_end_for_lost() {
+fn a_failed_wal_sync_at_start_up_makes_the_next_start_assume_a_power_loss() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), true).unwrap());
-    // A log that can be opened and read, but not synced.
-    let log = dir.path().join("db/000000.log");
-    std::os::unix::fs::symlink("/dev/null", &log).unwrap();
+    // A WAL file that can be opened and read, but not synced.
+    let wal = dir.path().join("db/000000.log");
+    std::os::unix::fs::symlink("/dev/null", &wal).unwrap();
     let error = open(dir.path(), false).unwrap_err();
     assert!(matches!(error, OpenError::Io { .. }), "{error:?}");
-    fs::remove_file(&log).unwrap();
+    fs::remove_file(&wal).unwrap();
     let store = open(dir.path(), false).unwrap();
     let recovery = recover(&store, &mut Loaded::default()).unwrap();
     assert!(recovery.may_have_lost_power(), "{recovery:?}");
 }
 
 #[test]
-fn a_start_needs_no_room_for_the_log_and_tells_if_that_is_cut_later() {
+fn a_start_needs_no_space_to_flush_the_wal_and_detects_its_later_truncation() {
     const MEGABYTE: usize = 1 << 20;
     let Some(disk) = Tmpfs::mount("56m") else {
         return;
     };
     let path = disk.path().join("data");
-    let append = |store: &RocksStore, number| {
-        let record = commit_of_bytes(number, MEGABYTE);
-        store.append_commit(number, &record).unwrap();
+    let append = |store: &RocksStore, seq| {
+        let record = padded_commit(seq, MEGABYTE);
+        store.append_commit(seq, &record).unwrap();
     };
     let store = open(&path, true).unwrap();
-    (1..=24).for_each(|number| append(&store, number));
-    // More than one buffer holds, as a checkpoint leaves there that is cut off.
+    (1..=24).for_each(|seq| append(&store, seq));
+    // More than one memtable of rows, as an interrupted checkpoint leaves behind.
     let rows: Vec<_> = (0..80_000).map(row_of).collect();
     store.put_states(&rows).unwrap();
     store.sync().unwrap();
     store.put_watermark(24, false).unwrap();
     drop(store);
-    let first_log = path.join(with_extension(&path, "log").remove(0));
-    // Less is left than the commits take; two starts, each ended by a kill.
+    let first_wal = path.join(with_extension(&path, "log").remove(0));
+    // The free space is less than the size of the commits. Start twice, without closing.
     for last in [24, 25] {
         let store = open(&path, false).unwrap();
         let mut loaded = Loaded::default();
@@ -162,13 +160,16 @@ fn a_start_needs_no_room_for_the_log_and_tells_if_that_is_cut_later() {
         );
         append(&store, recovery.next_commit);
     }
-    // What can be read of a damaged log is put into files, for which there must be room.
+    // Salvaging a damaged WAL flushes it, which does need space.
     disk.remount("size=200m");
-    edit(&first_log, |bytes| bytes.truncate(bytes.len() / 2));
+    edit(&first_wal, |bytes| bytes.truncate(bytes.len() / 2));
     let store = open(&path, false).unwrap();
     let mut loaded = Loaded::default();
     let recovery = recover(&store, &mut loaded).unwrap();
-    let all = loaded.rows.len() == rows.len();
-    assert!(all, "the log was not the only place of rows");
+    assert_eq!(
+        loaded.rows.len(),
+        rows.len(),
+        "the rows must have been flushed"
+    );
     assert!(recovery.lost_commits.is_some(), "{recovery:?}");
 }

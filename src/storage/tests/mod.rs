@@ -1,16 +1,15 @@
-//! What storage promises, shown: over both stores, under every schedule, and on damaged disks.
+//! Tests that span several storage modules.
 
+mod committer;
 mod conformance;
 mod damage;
-mod directory;
 mod disks;
-mod group_commit;
-mod leader;
+mod fixtures;
+mod large_journal;
 mod open;
 mod recovery;
 mod repair;
 mod replicated;
-mod retained_wal;
 mod row_writer;
 mod schedules;
 mod slots;

@@ -1,5 +1,5 @@
-//! Opening real directories: whose they are, and what is told when they cannot be used; what is written
-//! to them twice; expiry by compaction.
+//! Real data directories: opening, identity and locking, write amplification, and expiry by
+//! compaction.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,14 +7,13 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use super::conformance::{journal, options, states};
-use super::directory::{In, files, filled};
+use super::fixtures::{Location, files, filled};
 use crate::storage::data_dir::{DataDir, DirContent, is_new};
-use crate::storage::database::open_database;
 use crate::storage::meta::{FORMAT_VERSION, NodeIdentity};
 use crate::storage::open::OpenError;
-use crate::storage::rocks::{Database, RocksStore};
+use crate::storage::rocks::{Database, RocksStore, open_database};
 use crate::storage::store::{BoxError, Store, StoreError};
-use crate::storage::watermark::Watermark;
+use crate::storage::watermark::{Watermark, WatermarkFile};
 use crate::types::{BootCounter, NodeId, SlotTime, StateId};
 
 fn open(path: &Path, create: bool) -> Result<RocksStore, OpenError> {
@@ -22,31 +21,31 @@ fn open(path: &Path, create: bool) -> Result<RocksStore, OpenError> {
 }
 
 #[test]
-fn a_directory_keeps_who_it_is_and_counts_its_starts() {
+fn a_directory_keeps_its_identity_and_counts_its_starts() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("new/data");
-    let born = options(PathBuf::new(), true).new_identity;
+    let identity = options(PathBuf::new(), true).new_identity;
     for boot in 1..=3 {
         let mut options = options(path.clone(), true);
-        // Only the first start is asked who it is.
+        // Only the first start uses `new_identity`.
         if boot > 1 {
             options.new_identity = NodeIdentity {
                 node: NodeId(99),
-                ..born
+                ..identity
             };
         }
         let store = RocksStore::open(&options).unwrap();
         assert_eq!(store.open_state().created, boot == 1);
         assert_eq!(
             (store.identity(), store.boot_counter()),
-            (born, BootCounter(boot))
+            (identity, BootCounter(boot))
         );
         store.close().unwrap();
     }
 }
 
-/// Prepares a directory, opens it, and demands an error that names it.
-fn check_refusal(create: bool, prepare: impl FnOnce(&Path), expected: fn(&OpenError) -> bool) {
+/// Prepares a directory, and asserts that opening it fails with an error that names it.
+fn assert_open_fails(create: bool, prepare: impl FnOnce(&Path), expected: fn(&OpenError) -> bool) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
     fs::create_dir(&path).unwrap();
@@ -60,9 +59,9 @@ fn check_refusal(create: bool, prepare: impl FnOnce(&Path), expected: fn(&OpenEr
 }
 
 #[test]
-fn an_empty_place_is_filled_only_when_told_to() {
-    check_refusal(false, |_| (), |e| matches!(e, OpenError::Empty { .. }));
-    check_refusal(
+fn an_empty_directory_is_initialized_only_on_request() {
+    assert_open_fails(false, |_| (), |e| matches!(e, OpenError::Empty { .. }));
+    assert_open_fails(
         false,
         |path| fs::remove_dir(path).unwrap(),
         |e| matches!(e, OpenError::Missing { .. }),
@@ -70,13 +69,13 @@ fn an_empty_place_is_filled_only_when_told_to() {
 }
 
 #[test]
-fn what_belongs_to_others_is_left_alone() {
-    check_refusal(
+fn a_foreign_directory_or_file_is_rejected() {
+    assert_open_fails(
         true,
         |path| fs::write(path.join("PG_VERSION"), b"17").unwrap(),
         |e| matches!(e, OpenError::NotADatabase { name, .. } if name == "PG_VERSION"),
     );
-    check_refusal(
+    assert_open_fails(
         true,
         |path| {
             fs::remove_dir(path).unwrap();
@@ -87,7 +86,7 @@ fn what_belongs_to_others_is_left_alone() {
 }
 
 #[test]
-fn another_format_and_an_unreadable_identity_are_refused() {
+fn another_format_and_an_unreadable_identity_are_rejected() {
     const NEWER: u32 = FORMAT_VERSION + 1;
     const OLDER: u32 = FORMAT_VERSION - 1;
     let put = |name: &'static str, value: Vec<u8>| {
@@ -97,25 +96,25 @@ fn another_format_and_an_unreadable_identity_are_refused() {
             store.close().unwrap();
         }
     };
-    check_refusal(
+    assert_open_fails(
         true,
         put("format", NEWER.to_le_bytes().to_vec()),
         |e| matches!(e, OpenError::NewerFormat { found, .. } if *found == NEWER),
     );
-    check_refusal(
+    assert_open_fails(
         true,
         put("format", OLDER.to_le_bytes().to_vec()),
         |e| matches!(e, OpenError::OlderFormat { found, .. } if *found == OLDER),
     );
     for name in ["format", "identity", "boots"] {
-        check_refusal(true, put(name, b"short".to_vec()), |e| {
+        assert_open_fails(true, put(name, b"short".to_vec()), |e| {
             matches!(e, OpenError::MetaUnreadable { .. })
         });
     }
 }
 
 #[test]
-fn who_has_lost_a_node_is_not_told_to_make_a_second_cluster_or_to_restore_an_old_copy() {
+fn errors_do_not_advise_creating_a_second_cluster_or_restoring_a_backup() {
     let path = || PathBuf::from("data");
     let name = || "db".to_owned();
     let source = || BoxError::from("why");
@@ -140,19 +139,19 @@ fn who_has_lost_a_node_is_not_told_to_make_a_second_cluster_or_to_restore_an_old
         },
     ];
     for error in errors {
-        let told = error.to_string();
+        let message = error.to_string();
         for option in ["--create if this ", "--join ADDR"] {
-            assert!(told.contains(option), "{told}");
+            assert!(message.contains(option), "{message}");
         }
-        let told = told.replace("never with --create or a restored copy", "");
-        assert!(!told.contains("restore"), "{told}");
+        let message = message.replace("never use --create or restore a backup", "");
+        assert!(!message.contains("restore"), "{message}");
     }
 }
 
 #[test]
-fn a_deleted_database_is_not_taken_for_an_empty_place() {
+fn a_deleted_database_is_not_mistaken_for_an_empty_directory() {
     for (create, leaves_dir) in [(true, true), (true, false), (false, true), (false, false)] {
-        check_refusal(
+        assert_open_fails(
             create,
             |path| {
                 open(path, true).unwrap().close().unwrap();
@@ -167,77 +166,80 @@ fn a_deleted_database_is_not_taken_for_an_empty_place() {
 }
 
 #[test]
-fn what_was_appended_survives_the_process_without_a_sync() {
+fn unsynced_writes_survive_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), true).unwrap();
     store.append_commit(1, b"record").unwrap();
     store.put_states(&[(StateId(1), b"row".to_vec())]).unwrap();
-    // The files as they are now are what kill -9 leaves.
-    let copy = super::directory::copy(dir.path());
+    // A copy of the open directory is what `kill -9` would leave.
+    let copy = super::fixtures::copy(dir.path());
     let after = open(copy.path(), false).unwrap();
     assert_eq!(journal(&after), [(1, b"record".to_vec())]);
     assert_eq!(states(&after), [(StateId(1), b"row".to_vec())]);
     assert!(!after.open_state().salvaged);
 }
 
-/// Bytes of the files whose names end so.
-fn bytes_of(dir: &Path, extension: &str) -> u64 {
+/// The total size of the files with this extension.
+fn total_size(dir: &Path, extension: &str) -> u64 {
     let files = files(dir).into_iter();
-    let files = files.filter(|it| it.extension().is_some_and(|it| it == extension));
-    let bytes = files.filter_map(|it| Some(fs::metadata(dir.join(it)).ok()?.len()));
+    let files = files.filter(|file| file.extension().is_some_and(|ext| ext == extension));
+    let bytes = files.filter_map(|file| Some(fs::metadata(dir.join(file)).ok()?.len()));
     bytes.sum()
 }
 
 #[test]
-fn commit_records_that_a_checkpoint_drops_are_written_to_the_log_alone() {
+fn records_that_a_checkpoint_drops_are_written_only_to_the_wal() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), true).unwrap();
     let record = vec![1; 1 << 20];
-    for number in 1..=160 {
-        store.append_commit(number, &record).unwrap();
-        if number % 40 == 0 {
-            store.drop_journal(number).unwrap();
-            // What comes before the dropped ones are gone may go to a file with them.
-            store.with(Database::finish_files).unwrap();
+    for seq in 1..=160 {
+        store.append_commit(seq, &record).unwrap();
+        if seq % 40 == 0 {
+            store.drop_journal(seq).unwrap();
+            // Records appended before the flush starts could be flushed along with it.
+            store.with(Database::wait_for_flushes).unwrap();
         }
-        let bytes = bytes_of(dir.path(), "sst");
-        assert!(bytes < 1 << 20, "{bytes} bytes after {number} records");
+        let bytes = total_size(dir.path(), "sst");
+        assert!(bytes < 1 << 20, "{bytes} bytes after {seq} records");
     }
 }
 
 #[test]
-fn a_checkpoint_ends_though_full_buffers_go_to_files_at_the_time() {
-    // One buffer each. The twelfth is full when the checkpoint begins, and with it they go to files.
+fn a_checkpoint_completes_while_a_flush_is_running() {
+    // Each record fills one memtable, so the last one triggers a flush as the checkpoint begins.
     const RECORDS: u64 = 12;
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), true).unwrap();
-    for number in 1..=RECORDS {
-        store.append_commit(number, &vec![1; 9 << 20]).unwrap();
+    for seq in 1..=RECORDS {
+        store.append_commit(seq, &vec![1; 9 << 20]).unwrap();
     }
-    let (ended, end) = mpsc::sync_channel(1);
-    std::thread::spawn(move || ended.send(store.drop_journal(RECORDS)));
-    // Far longer than any disk takes: without an end it waits for more commits.
-    end.recv_timeout(Duration::from_secs(120)).unwrap().unwrap();
+    let (sender, result) = mpsc::sync_channel(1);
+    std::thread::spawn(move || sender.send(store.drop_journal(RECORDS)));
+    // If it waited for the flush, it would hang until more commits arrived.
+    result
+        .recv_timeout(Duration::from_secs(120))
+        .unwrap()
+        .unwrap();
 }
 
 #[test]
-fn a_checkpoint_gives_back_the_log() {
+fn a_checkpoint_frees_the_wal() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), true).unwrap();
-    for number in 1..=10 {
-        store.append_commit(number, &vec![1; 1 << 20]).unwrap();
+    for seq in 1..=10 {
+        store.append_commit(seq, &vec![1; 1 << 20]).unwrap();
     }
     store.drop_journal(10).unwrap();
-    // The files go soon, and nobody waits for it.
-    let gone = (0..12_000).any(|_| {
+    // The files are deleted in the background.
+    let is_freed = (0..12_000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
-        bytes_of(dir.path(), "log") < 1 << 20
+        total_size(dir.path(), "log") < 1 << 20
     });
-    assert!(gone, "the log keeps commits that were dropped");
+    assert!(is_freed, "the WAL still holds dropped commits");
 }
 
 #[test]
-fn a_second_opening_is_refused_while_the_first_lasts() {
+fn a_directory_cannot_be_opened_twice_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), true).unwrap();
     let error = open(dir.path(), true).unwrap_err();
@@ -247,36 +249,41 @@ fn a_second_opening_is_refused_while_the_first_lasts() {
 }
 
 #[test]
-fn an_interrupted_creation_is_taken_up_again() {
+fn an_interrupted_creation_is_resumed() {
     let dir = tempfile::tempdir().unwrap();
-    // What is there before RocksDB has written anything, and the mark of a database not yet born.
+    // Interrupted before RocksDB has written anything.
     fs::create_dir(dir.path().join("db")).unwrap();
     let boot = options(PathBuf::new(), true).boot;
-    let (mut mark, _) =
-        crate::storage::watermark::WatermarkFile::open(&dir.path().join("watermark")).unwrap();
-    mark.put(Watermark::uninitialized(boot)).unwrap();
+    let (mut watermark_file, _) = WatermarkFile::open(&dir.path().join("watermark")).unwrap();
+    watermark_file.put(Watermark::uninitialized(boot)).unwrap();
     assert!(matches!(
         open(dir.path(), false),
         Err(OpenError::Empty { .. })
     ));
-    // The same, and RocksDB has made the database, but nothing is in it yet.
-    let layout = DataDir::new(dir.path());
-    drop(open_database(&layout, &Arc::default(), true, &mut mark).unwrap());
-    assert_eq!(layout.content().unwrap(), DirContent::Uninitialized);
+    // Interrupted after RocksDB has created an empty database.
+    let data_dir = DataDir::new(dir.path());
+    drop(open_database(&data_dir, &Arc::default(), true, &mut watermark_file).unwrap());
+    assert_eq!(data_dir.content().unwrap(), DirContent::Uninitialized);
     assert!(matches!(
         open(dir.path(), false),
         Err(OpenError::Empty { .. })
     ));
-    assert!(is_new(dir.path()), "it can join a cluster");
-    let born = open(dir.path(), true).unwrap();
-    assert!(born.open_state().created);
+    assert!(
+        is_new(dir.path()),
+        "it must still be able to join a cluster"
+    );
+    let store = open(dir.path(), true).unwrap();
+    assert!(store.open_state().created);
     assert!(!is_new(dir.path()));
-    born.close().unwrap();
-    assert!(!is_new(dir.path()), "though it has counted nothing");
+    store.close().unwrap();
+    assert!(
+        !is_new(dir.path()),
+        "it has an identity, even without counts"
+    );
 }
 
 #[test]
-fn expired_rows_go_when_files_are_compacted_and_only_by_the_published_clock() {
+fn compaction_drops_expired_rows_only_by_the_published_clock() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path().to_owned(), true);
     let clocks = options.slot_clocks.clone();
@@ -289,31 +296,31 @@ fn expired_rows_go_when_files_are_compacted_and_only_by_the_published_clock() {
         .put_states(&[(StateId(3), b"unreadable".to_vec())])
         .unwrap();
     clocks.publish(SlotTime::from_ms(5000));
-    store.compact_states();
+    store.with(Database::compact_states).unwrap();
     assert_eq!(states(&store).len(), 3, "while no slot is served");
     clocks.open(StateId(1).slot(), -100);
-    for (clock_ms, left) in [
+    for (clock_ms, remaining) in [
         (0, vec![1, 2, 3]),
         (1099, vec![1, 2, 3]),
         (1100, vec![2, 3]),
         (2100, vec![3]),
     ] {
         clocks.publish(SlotTime::from_ms(clock_ms));
-        store.compact_states();
+        store.with(Database::compact_states).unwrap();
         let ids: Vec<u128> = states(&store).iter().map(|(id, _)| id.0).collect();
-        assert_eq!(ids, left, "at {clock_ms} ms");
+        assert_eq!(ids, remaining, "at {clock_ms} ms");
     }
 }
 
 #[test]
-fn a_directory_that_is_not_in_its_place_any_more_is_told() {
+fn a_deleted_moved_or_replaced_directory_is_detected() {
     let changes: [fn(&Path, &Path); 3] = [
         |path, _| fs::remove_dir_all(path).unwrap(),
-        |path, beside| fs::rename(path, beside).unwrap(),
-        |path, beside| {
-            fs::rename(path, beside).unwrap();
+        |path, elsewhere| fs::rename(path, elsewhere).unwrap(),
+        |path, elsewhere| {
+            fs::rename(path, elsewhere).unwrap();
             fs::create_dir(path).unwrap();
-            fs::copy(beside.join("lock"), path.join("lock")).unwrap();
+            fs::copy(elsewhere.join("lock"), path.join("lock")).unwrap();
         },
     ];
     for (n, change) in changes.into_iter().enumerate() {
@@ -323,38 +330,38 @@ fn a_directory_that_is_not_in_its_place_any_more_is_told() {
         store.put_meta("clock", b"1").unwrap();
         change(&path, &dir.path().join("beside"));
         let error = store.put_meta("clock", b"2").unwrap_err();
-        let is_told = matches!(error, StoreError::Displaced { .. });
-        assert!(is_told, "change {n}: {error:?}");
+        let is_detected = matches!(error, StoreError::Displaced { .. });
+        assert!(is_detected, "change {n}: {error:?}");
     }
 }
 
 #[test]
-fn a_store_deletes_nothing_of_what_has_replaced_its_directory() {
+fn a_store_deletes_no_files_from_a_directory_that_replaced_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
-    // RocksDB deletes no files with higher numbers than its own.
+    // Raise the file numbers, because RocksDB only deletes files numbered below its own.
     for _ in 0..10 {
         open(&path, true).unwrap().close().unwrap();
     }
     let store = open(&path, false).unwrap();
     fs::rename(&path, dir.path().join("beside")).unwrap();
-    fs::rename(filled(In::Tables).path(), &path).unwrap();
-    let there = files(&path);
+    fs::rename(filled(Location::Sst).path(), &path).unwrap();
+    let files_before = files(&path);
     drop(store);
-    assert_eq!(files(&path), there);
+    assert_eq!(files(&path), files_before);
 }
 
 #[test]
-fn a_lock_that_is_given_up_in_a_moment_is_waited_for() {
+fn opening_waits_for_a_lock_that_is_released_shortly() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path(), true).unwrap().close().unwrap();
-    // As a program does that was started before the directory was closed.
-    let held = fs::File::open(dir.path().join("lock")).unwrap();
-    // Waits: what another test starts just now may hold it in the same way.
-    held.lock().unwrap();
+    // Hold the lock as a child process does between `fork` and `exec`.
+    let lock_file = fs::File::open(dir.path().join("lock")).unwrap();
+    // This may block briefly, if another test is spawning a process right now.
+    lock_file.lock().unwrap();
     let release = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(30));
-        drop(held);
+        drop(lock_file);
     });
     open(dir.path(), false).unwrap();
     release.join().unwrap();

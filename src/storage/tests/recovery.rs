@@ -1,5 +1,5 @@
-//! Recovery and checkpoints over the model of a store: what is read back after each way to die,
-//! and what is told to be missing.
+//! Recovery and checkpoints on a `MemoryStore`: what survives each kind of crash, and which losses
+//! are reported.
 
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ use crate::types::StateId;
 
 const STATES: usize = 8;
 
-/// Counters whose changes are committed as absolute values, as the limiter's are.
+/// Counters whose changes are committed as absolute values, like the table's.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 struct Counters([u8; STATES]);
 
@@ -31,7 +31,7 @@ impl RecoverySink for Counters {
         Ok(())
     }
 
-    fn replay(&mut self, _number: u64, record: &[u8]) -> Result<(), BadRecord> {
+    fn replay(&mut self, _seq: u64, record: &[u8]) -> Result<(), BadRecord> {
         let [state, value] = record else {
             let reason = "not two bytes".to_owned();
             return Err(BadRecord { reason });
@@ -41,16 +41,16 @@ impl RecoverySink for Counters {
     }
 }
 
-/// A table that hands out two states at once.
+/// A checkpoint source that yields two rows at a time.
 struct Unsaved(Mutex<Vec<StateRow>>);
 
 impl CheckpointSource for Unsaved {
     type Cursor = ();
 
     fn next_unsaved(&self, (): &mut (), rows: &mut Vec<StateRow>) -> bool {
-        let mut left = self.0.lock();
-        let taken = left.len().min(2);
-        rows.extend(left.drain(..taken));
+        let mut remaining = self.0.lock();
+        let taken = remaining.len().min(2);
+        rows.extend(remaining.drain(..taken));
         taken > 0
     }
 
@@ -64,14 +64,14 @@ impl CheckpointSource for Unsaved {
 fn checkpoint(
     store: &MemoryStore,
     source: &Unsaved,
-    fence: &FailStop,
+    fail_stop: &FailStop,
     through: u64,
 ) -> Result<CheckpointStats, StorageFailed> {
-    let turn = &RowLock::default();
+    let lock = &RowLock::default();
     RowWriter {
         store,
-        lock: turn,
-        fail_stop: fence,
+        lock,
+        fail_stop,
     }
     .checkpoint(source, through)
 }
@@ -84,12 +84,12 @@ fn rows_of(counters: &Counters) -> Unsaved {
     ))
 }
 
-fn append(store: &MemoryStore, number: u64, previous: u64, content: &[u8]) {
+fn append(store: &MemoryStore, seq: u64, previous: u64, content: &[u8]) {
     let mut stored = Vec::new();
     record::begin(&mut stored);
     stored.extend_from_slice(content);
-    record::seal(&mut stored, number, previous);
-    store.append_commit(number, &stored).unwrap();
+    record::finish(&mut stored, seq, previous);
+    store.append_commit(seq, &stored).unwrap();
 }
 
 fn read(store: &MemoryStore) -> (RecoveryReport, Counters) {
@@ -123,31 +123,36 @@ fn step() -> impl Strategy<Value = Step> {
 struct Node {
     store: MemoryStore,
     counters: Counters,
-    /// Counters after each commit since the last sync, and at it.
+    /// The counters at the last sync, and after each commit since.
     since_sync: Vec<Counters>,
-    open: u64,
-    written: u64,
+    next_seq: u64,
+    last_written: u64,
 }
 
 impl Node {
-    fn take(&mut self, step: &Step) {
+    fn apply(&mut self, step: &Step) {
         match step {
             Step::Change { state, value } => {
                 self.counters.0[usize::from(*state)] = *value;
-                append(&self.store, self.open, self.written, &[*state, *value]);
-                self.written = self.open;
-                self.open += 1;
+                append(
+                    &self.store,
+                    self.next_seq,
+                    self.last_written,
+                    &[*state, *value],
+                );
+                self.last_written = self.next_seq;
+                self.next_seq += 1;
                 self.since_sync.push(self.counters.clone());
             }
-            Step::EmptyCommit => self.open += 1,
+            Step::EmptyCommit => self.next_seq += 1,
             Step::Sync => {
                 self.store.sync().unwrap();
-                self.store.put_watermark(self.written, false).unwrap();
+                self.store.put_watermark(self.last_written, false).unwrap();
                 self.since_sync = vec![self.counters.clone()];
             }
             Step::Checkpoint => {
                 let source = rows_of(&self.counters);
-                checkpoint(&self.store, &source, &FailStop::new(), self.open - 1).unwrap();
+                checkpoint(&self.store, &source, &FailStop::new(), self.next_seq - 1).unwrap();
                 self.since_sync = vec![self.counters.clone()];
             }
             Step::Kill => {
@@ -176,27 +181,27 @@ impl Node {
         assert_eq!(recovery.bad_rows, []);
         assert!(recovery.unclean);
         self.counters = counters;
-        self.open = recovery.next_commit;
-        self.written = recovery.next_commit - 1;
-        self.store.put_watermark(self.written, false).unwrap();
+        self.next_seq = recovery.next_commit;
+        self.last_written = recovery.next_commit - 1;
+        self.store.put_watermark(self.last_written, false).unwrap();
         recovery
     }
 }
 
 proptest! {
     #[test]
-    fn whatever_ends_a_process_leaves_what_was_promised(steps in prop::collection::vec(step(), 1..60)) {
+    fn any_crash_preserves_what_the_store_promises(steps in prop::collection::vec(step(), 1..60)) {
         let store = MemoryStore::new();
         store.put_watermark(0, false).unwrap();
         let mut node = Node {
             store,
             counters: Counters::default(),
             since_sync: vec![Counters::default()],
-            open: 1,
-            written: 0,
+            next_seq: 1,
+            last_written: 0,
         };
         for step in &steps {
-            node.take(step);
+            node.apply(step);
         }
     }
 }
@@ -204,13 +209,13 @@ proptest! {
 #[test]
 fn a_checkpoint_writes_all_rows_and_drops_only_what_was_committed_before() {
     let store = MemoryStore::new();
-    for number in 1..=5 {
-        append(&store, number, number - 1, &[0, 9]);
+    for seq in 1..=5 {
+        append(&store, seq, seq - 1, &[0, 9]);
     }
     let source = rows_of(&Counters([1; STATES]));
-    let done = checkpoint(&store, &source, &FailStop::new(), 3).unwrap();
+    let stats = checkpoint(&store, &source, &FailStop::new(), 3).unwrap();
     assert_eq!(
-        done,
+        stats,
         CheckpointStats {
             rows: STATES as u64,
             through: 3
@@ -225,22 +230,28 @@ fn a_checkpoint_writes_all_rows_and_drops_only_what_was_committed_before() {
 }
 
 #[test]
-fn a_failed_checkpoint_closes_the_fence_and_drops_nothing() {
+fn a_failed_checkpoint_trips_the_latch_and_drops_nothing() {
     for fail_write in 1..=5 {
         let store = MemoryStore::new();
         append(&store, 1, 0, &[0, 9]);
         store.fail_write(fail_write);
-        let fence = FailStop::new();
+        let fail_stop = FailStop::new();
         let source = rows_of(&Counters([1; STATES]));
-        assert_eq!(checkpoint(&store, &source, &fence, 1), Err(StorageFailed));
-        assert!(fence.is_tripped());
-        assert_eq!(checkpoint(&store, &source, &fence, 1), Err(StorageFailed));
+        assert_eq!(
+            checkpoint(&store, &source, &fail_stop, 1),
+            Err(StorageFailed)
+        );
+        assert!(fail_stop.is_tripped());
+        assert_eq!(
+            checkpoint(&store, &source, &fail_stop, 1),
+            Err(StorageFailed)
+        );
         assert_eq!(read(&store.kill()).0.records, 1, "write {fail_write}");
     }
 }
 
-/// Fills a store, kills it, and compares what recovery says is lost.
-fn check_lost(fill: impl FnOnce(&MemoryStore), expected: Option<&CommitLoss>) {
+/// Fills a store, kills it, and asserts which loss recovery reports.
+fn assert_loss(fill: impl FnOnce(&MemoryStore), expected: Option<&CommitLoss>) {
     let store = MemoryStore::new();
     store.put_watermark(0, false).unwrap();
     fill(&store);
@@ -249,16 +260,16 @@ fn check_lost(fill: impl FnOnce(&MemoryStore), expected: Option<&CommitLoss>) {
 }
 
 #[test]
-fn commit_numbers_may_have_holes_that_no_record_names() {
-    check_lost(|_| (), None);
-    check_lost(
+fn gaps_in_sequence_numbers_are_fine_if_no_record_refers_to_them() {
+    assert_loss(|_| (), None);
+    assert_loss(
         |store| {
             append(store, 1, 0, &[0, 1]);
             append(store, 4, 1, &[0, 2]);
         },
         None,
     );
-    check_lost(
+    assert_loss(
         |store| {
             store.drop_journal(3).unwrap();
             append(store, 4, 1, &[0, 2]);
@@ -268,44 +279,44 @@ fn commit_numbers_may_have_holes_that_no_record_names() {
 }
 
 #[test]
-fn a_record_that_is_named_but_not_there_is_told() {
+fn a_missing_predecessor_is_reported() {
     let gap = |missing, number| CommitLoss::Gap { missing, number };
-    check_lost(
+    assert_loss(
         |store| {
             append(store, 1, 0, &[0, 1]);
             append(store, 3, 2, &[0, 2]);
         },
         Some(&gap(2, 3)),
     );
-    check_lost(|store| append(store, 2, 1, &[0, 2]), Some(&gap(1, 2)));
+    assert_loss(|store| append(store, 2, 1, &[0, 2]), Some(&gap(1, 2)));
 }
 
 #[test]
-fn a_damaged_record_is_told() {
+fn a_damaged_record_is_reported() {
     let bad = |reason: &str| {
         let reason = reason.to_owned();
         CommitLoss::BadCommit { number: 1, reason }
     };
-    check_lost(
+    assert_loss(
         |store| append(store, 1, 0, &[0, 1, 2]),
         Some(&bad("not two bytes")),
     );
-    check_lost(
+    assert_loss(
         |store| store.append_commit(1, &[0, 1]).unwrap(),
-        Some(&bad("its head does not match its number")),
+        Some(&bad("its header does not match its sequence number")),
     );
 }
 
 #[test]
-fn a_journal_that_ends_below_the_watermark_is_told() {
+fn a_journal_that_ends_below_the_watermark_is_reported() {
     let fill = |synced| {
         move |store: &MemoryStore| {
             append(store, 2, 0, &[0, 1]);
             store.put_watermark(synced, false).unwrap();
         }
     };
-    check_lost(fill(2), None);
-    check_lost(
+    assert_loss(fill(2), None);
+    assert_loss(
         fill(3),
         Some(&CommitLoss::BelowWatermark { last: 2, synced: 3 }),
     );
@@ -322,8 +333,8 @@ fn the_next_commit_is_above_all_that_were_synced() {
 }
 
 #[test]
-fn bad_rows_are_told_one_by_one_up_to_a_bound_and_then_as_all() {
-    for (bad, all) in [(1, false), (MAX_BAD_ROWS, false), (MAX_BAD_ROWS + 1, true)] {
+fn bad_rows_are_reported_individually_up_to_a_limit_and_then_as_a_total_loss() {
+    for (bad, is_total_loss) in [(1, false), (MAX_BAD_ROWS, false), (MAX_BAD_ROWS + 1, true)] {
         let store = MemoryStore::new();
         store.put_watermark(0, true).unwrap();
         store.put_states(&[(StateId(1 << 60), vec![1])]).unwrap();
@@ -333,7 +344,10 @@ fn bad_rows_are_told_one_by_one_up_to_a_bound_and_then_as_all() {
         store.put_states(&rows).unwrap();
         let (recovery, _) = read(&store.kill());
         assert_eq!(recovery.bad_rows.len(), bad.min(MAX_BAD_ROWS));
-        assert_eq!(recovery.lost_commits == Some(CommitLoss::ManyBadRows), all);
+        assert_eq!(
+            recovery.lost_commits == Some(CommitLoss::ManyBadRows),
+            is_total_loss
+        );
         assert_eq!(recovery.rows, 1);
     }
 }

@@ -1,4 +1,5 @@
-//! Damaged directories that are mended: the next start finds all that could be read, and no damage.
+//! Repair of damaged directories. The next start must find everything that was readable, and no
+//! damage.
 
 use std::fs;
 use std::path::Path;
@@ -6,8 +7,9 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::conformance::options;
-use super::directory::{
-    COMMITS, In, Loaded, ROWS, edit, filled, find, id_of, row_of, whole, with_extension,
+use super::fixtures::{
+    COMMITS, Loaded, Location, ROWS, edit, filled, find, id_of, row_of, undamaged_contents,
+    with_extension,
 };
 use crate::storage::recovery::{
     BadRecord, CommitLoss, RecoveryReport, RecoverySink, RowScan, recover,
@@ -23,22 +25,22 @@ fn start(dir: &Path) -> (RocksStore, RecoveryReport, Loaded) {
     (store, recovery, loaded)
 }
 
-/// Flips a byte in the one table file that holds `bytes`.
+/// Flips a byte in the one SST file that contains `bytes`.
 fn flip(dir: &Path, bytes: &[u8]) {
     let hits = with_extension(dir, "sst").into_iter().filter(|name| {
         let path = dir.join(name);
-        let Some(at) = find(&fs::read(&path).unwrap(), bytes) else {
+        let Some(offset) = find(&fs::read(&path).unwrap(), bytes) else {
             return false;
         };
-        edit(&path, |file| file[at + 20] ^= 1);
+        edit(&path, |file| file[offset + 20] ^= 1);
         true
     });
     assert_eq!(hits.count(), 1);
 }
 
-/// A directory with a damaged block of rows, opened; and what could be read of it.
+/// Opens a directory with one damaged block of rows. Also returns what is still readable.
 fn damaged() -> (TempDir, RocksStore, Loaded) {
-    let dir = filled(In::Tables);
+    let dir = filled(Location::Sst);
     flip(dir.path(), &row_of(300).1);
     let (store, recovery, loaded) = start(dir.path());
     assert!(recovery.unreadable.is_some());
@@ -46,29 +48,35 @@ fn damaged() -> (TempDir, RocksStore, Loaded) {
     (dir, store, loaded)
 }
 
-/// The row put in the place of what is lost.
-const IN_PLACE: u64 = ROWS + 7;
+/// The row that a repair writes in place of the lost ones.
+const REPLACEMENT_ROW: u64 = ROWS + 7;
 
-fn in_place(_: ScanOutcome<StateId>) -> Vec<StateRow> {
-    vec![row_of(IN_PLACE)]
+fn replacements(_: ScanOutcome<StateId>) -> Vec<StateRow> {
+    vec![row_of(REPLACEMENT_ROW)]
 }
 
-fn is_mended(dir: &Path, mut expected: Loaded) {
+/// Performs only the first step of a repair.
+fn copy_readable_states(store: &RocksStore) {
+    store
+        .with_mut(|db| db.copy_readable_states(&mut replacements))
+        .unwrap();
+}
+fn assert_repaired(dir: &Path, mut expected: Loaded) {
     for _ in 0..2 {
         let (store, recovery, loaded) = start(dir);
         assert!(recovery.unreadable.is_none(), "{recovery:?}");
-        let row = whole_row(IN_PLACE);
-        expected.rows.insert(id_of(IN_PLACE), row);
+        let row = row_content(REPLACEMENT_ROW);
+        expected.rows.insert(id_of(REPLACEMENT_ROW), row);
         assert_eq!(loaded, expected);
         store.close().unwrap();
     }
 }
 
-fn whole_row(row: u64) -> Vec<u8> {
+fn row_content(row: u64) -> Vec<u8> {
     row_of(row).1[4..].to_vec()
 }
 
-/// Takes the rows up to an id, and then those behind it, as two threads do.
+/// Loads the rows in two ranges, split after the given id, as two threads would.
 struct Halves(Loaded, StateId);
 
 impl RecoverySink for Halves {
@@ -83,25 +91,25 @@ impl RecoverySink for Halves {
         read.into_iter().collect()
     }
 
-    fn replay(&mut self, number: u64, record: &[u8]) -> Result<(), BadRecord> {
-        self.0.replay(number, record)
+    fn replay(&mut self, seq: u64, record: &[u8]) -> Result<(), BadRecord> {
+        self.0.replay(seq, record)
     }
 }
 
 #[test]
-fn wherever_rows_are_shared_out_damage_costs_the_same_and_is_told_as_narrowly() {
+fn splitting_the_scan_anywhere_loses_the_same_rows_and_does_not_widen_the_report() {
     let (_dir, store, readable) = damaged();
-    let at_once = recover(&store, &mut Loaded::default()).unwrap();
-    let (Some(first), Some(last)) = at_once.unreadable.unwrap() else {
-        panic!("both ends are known: {at_once:?}");
+    let unsplit = recover(&store, &mut Loaded::default()).unwrap();
+    let (Some(first), Some(last)) = unsplit.unreadable.unwrap() else {
+        panic!("expected a bounded range: {unsplit:?}");
     };
     for row in (0..ROWS).step_by(10) {
         let mut halves = Halves(Loaded::default(), id_of(row));
         let recovery = recover(&store, &mut halves).unwrap();
         assert_eq!(halves.0, readable, "{row}");
-        assert_eq!(recovery.rows, at_once.rows, "{row}");
+        assert_eq!(recovery.rows, unsplit.rows, "{row}");
         let (Some(after), Some(before)) = recovery.unreadable.unwrap() else {
-            panic!("both ends are known: {row}: {recovery:?}");
+            panic!("expected a bounded range: {row}: {recovery:?}");
         };
         assert!(first <= after && before <= last, "{row}: {recovery:?}");
         let mut lost = (0..ROWS)
@@ -115,60 +123,60 @@ fn wherever_rows_are_shared_out_damage_costs_the_same_and_is_told_as_narrowly() 
 }
 
 #[test]
-fn a_damaged_block_of_rows_is_gone_and_all_else_is_there() {
+fn a_repair_removes_the_damaged_block_and_keeps_everything_else() {
     let (dir, store, readable) = damaged();
-    store.repair_states(&mut in_place).unwrap();
+    store.repair_states(&mut replacements).unwrap();
     store.put_states(&[row_of(300)]).unwrap();
     store.close().unwrap();
     let mut expected = readable;
-    expected.rows.insert(id_of(300), whole_row(300));
-    is_mended(dir.path(), expected);
+    expected.rows.insert(id_of(300), row_content(300));
+    assert_repaired(dir.path(), expected);
 }
 
 #[test]
-fn a_crash_before_the_copy_counts_leaves_the_damage_to_be_told_again() {
+fn after_a_crash_before_the_repair_flag_is_set_the_damage_is_reported_again() {
     let (dir, store, _) = damaged();
-    store.copy_states(&mut in_place).unwrap();
+    copy_readable_states(&store);
     drop(store);
     let (store, recovery, readable) = start(dir.path());
     assert!(recovery.unreadable.is_some(), "{recovery:?}");
-    store.repair_states(&mut in_place).unwrap();
+    store.repair_states(&mut replacements).unwrap();
     drop(store);
-    is_mended(dir.path(), readable);
+    assert_repaired(dir.path(), readable);
 }
 
 #[test]
-fn a_crash_after_the_copy_counts_is_made_good_by_the_next_start() {
+fn after_a_crash_with_the_repair_flag_set_the_next_start_finishes_the_repair() {
     let (dir, store, readable) = damaged();
-    store.copy_states(&mut in_place).unwrap();
-    store.with_mut(|open| open.set_repair_flag(true)).unwrap();
+    copy_readable_states(&store);
+    store.with_mut(|db| db.set_repair_flag(true)).unwrap();
     drop(store);
-    is_mended(dir.path(), readable);
+    assert_repaired(dir.path(), readable);
 }
 
 #[test]
-fn rows_that_can_be_read_no_more_when_they_are_copied_are_told() {
+fn rows_that_become_unreadable_before_the_repair_are_reported() {
     let (dir, store, _) = damaged();
     flip(dir.path(), &row_of(100).1);
     let mut copied = None;
     let mut rows = |scan| {
         copied = Some(scan);
-        in_place(scan)
+        replacements(scan)
     };
     store.repair_states(&mut rows).unwrap();
     let Some(ScanOutcome::Damaged { after, before }) = copied else {
-        panic!("the damage was not told: {copied:?}");
+        panic!("the damage was not reported: {copied:?}");
     };
     assert!(after < Some(id_of(100)) && Some(id_of(300)) < before);
 }
 
 #[test]
-fn a_copy_that_is_damaged_too_leaves_any_counts_to_be_taken_for_lost() {
+fn a_damaged_repair_copy_is_reported_as_a_loss_of_any_counts() {
     let (dir, store, readable) = damaged();
-    store.copy_states(&mut in_place).unwrap();
-    store.with_mut(|open| open.set_repair_flag(true)).unwrap();
+    copy_readable_states(&store);
+    store.with_mut(|db| db.set_repair_flag(true)).unwrap();
     drop(store);
-    flip(dir.path(), &row_of(IN_PLACE).1);
+    flip(dir.path(), &row_of(REPLACEMENT_ROW).1);
     for _ in 0..2 {
         let (_store, recovery, loaded) = start(dir.path());
         assert_eq!(recovery.lost_commits, Some(CommitLoss::NoWatermark));
@@ -178,9 +186,9 @@ fn a_copy_that_is_damaged_too_leaves_any_counts_to_be_taken_for_lost() {
 }
 
 #[test]
-fn a_damaged_journal_begins_anew() {
-    let dir = filled(In::Tables);
-    // A start writes to files what it finds in the log.
+fn a_damaged_journal_is_replaced_by_an_empty_one() {
+    let dir = filled(Location::Sst);
+    // Opening flushes the contents of the WAL.
     drop(start(dir.path()));
     flip(dir.path(), b"commit 150 ");
     let (store, recovery, _) = start(dir.path());
@@ -191,16 +199,16 @@ fn a_damaged_journal_begins_anew() {
     drop(store);
     let (store, recovery, loaded) = start(dir.path());
     assert_eq!(recovery.lost_commits, None);
-    assert_eq!(loaded.rows, whole().rows);
+    assert_eq!(loaded.rows, undamaged_contents().rows);
     assert!(loaded.commits.is_empty() && recovery.next_commit == COMMITS + 1);
     store.close().unwrap();
 }
 
 #[test]
-fn damage_to_the_log_is_told_again_after_a_crash_before_it_was_dealt_with() {
-    let dir = filled(In::Log);
-    let log = dir.path().join(with_extension(dir.path(), "log").remove(0));
-    edit(&log, |bytes| {
+fn wal_damage_is_reported_again_after_a_crash_before_it_was_handled() {
+    let dir = filled(Location::Wal);
+    let wal = dir.path().join(with_extension(dir.path(), "log").remove(0));
+    edit(&wal, |bytes| {
         let row = find(bytes, &row_of(300).1).unwrap();
         bytes[row + 20] ^= 1;
     });

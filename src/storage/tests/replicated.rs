@@ -1,27 +1,23 @@
-//! Records of other nodes' commits among the committer's own.
+//! Replicated records, interleaved with the committer's own commits.
 
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::group_commit::{Bytes, Replayed};
+use super::committer::{ByteSource, NEVER, Replayed, block_on};
 use crate::policy::Durability;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::memory::MemoryStore;
 use crate::storage::recovery::recover;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
-use crate::storage::store::Store;
 use crate::types::{MonoTime, NodeId};
 
-const NEVER: Duration = Duration::from_secs(3600);
-
-/// A record of one byte, which notes under which number it was appended.
+/// A one-byte record, which logs that it was appended. Its owner is `byte / 100`.
 struct Record {
     byte: u8,
-    told: Arc<Mutex<Vec<u8>>>,
+    appended: Arc<Mutex<Vec<u8>>>,
 }
 
 impl ReplicatedRecord for Record {
@@ -33,31 +29,30 @@ impl ReplicatedRecord for Record {
         std::slice::from_ref(&self.byte)
     }
 
-    fn encode(&self, _number: u64, behind: &[QueuedRecord], record: &mut Vec<u8>) {
+    fn encode(&self, _seq: u64, merged: &[QueuedRecord], record: &mut Vec<u8>) {
         record.push(self.byte);
-        for (it, _) in behind {
-            record.extend(it.groups());
+        for (other, _) in merged {
+            record.extend(other.groups());
         }
     }
 
     fn on_appended(&self) {
-        self.told.lock().push(self.byte);
+        self.appended.lock().push(self.byte);
     }
 }
 
-struct World {
+struct Harness {
     store: Arc<MemoryStore>,
-    committer: Committer<Bytes, dyn Store>,
-    told: Arc<Mutex<Vec<u8>>>,
+    committer: Committer<ByteSource>,
+    appended: Arc<Mutex<Vec<u8>>>,
 }
 
-impl World {
+impl Harness {
     fn new() -> Self {
         let store = Arc::new(MemoryStore::new());
-        let any: Arc<dyn Store> = store.clone();
         let committer = Committer::start(
-            Bytes::after(0),
-            any,
+            ByteSource::after(0),
+            store.clone(),
             Arc::new(FailStop::new()),
             0,
             NEVER,
@@ -66,16 +61,16 @@ impl World {
         Self {
             store,
             committer: committer.unwrap(),
-            told: Arc::default(),
+            appended: Arc::default(),
         }
     }
 
     fn record(&self, byte: u8) -> Box<dyn ReplicatedRecord> {
-        let told = Arc::clone(&self.told);
-        Box::new(Record { byte, told })
+        let appended = Arc::clone(&self.appended);
+        Box::new(Record { byte, appended })
     }
 
-    /// What a restart reads, in order; nothing of it may be missing.
+    /// The bytes that recovery replays, in order. Asserts that none are lost.
     fn replayed(store: &MemoryStore) -> Vec<u8> {
         let mut replayed = Replayed::default();
         let recovery = recover(store, &mut replayed).unwrap();
@@ -84,99 +79,98 @@ impl World {
     }
 }
 
-fn block_on<F: Future>(future: F) -> F::Output {
-    let runtime = tokio::runtime::Builder::new_current_thread().build();
-    runtime.unwrap().block_on(future)
-}
-
 async fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
     std::future::poll_fn(|cx| Poll::Ready(std::pin::Pin::new(&mut *future).poll(cx))).await
 }
 
 #[test]
-fn records_are_there_in_order_once_it_is_said_and_synced_when_asked_for() {
-    let world = World::new();
-    let numbers = block_on(async {
-        let first = world.committer.append_replicated(world.record(1)).await;
-        let ticket = world.committer.source().change(2);
-        // All wait for one turn; the first two are of one owner.
-        let mut queued = Box::pin(world.committer.append_replicated(world.record(3)));
-        let mut same = Box::pin(world.committer.append_replicated(world.record(4)));
-        let mut more = Box::pin(world.committer.append_replicated(world.record(105)));
-        world
+fn records_are_appended_in_order_and_synced_on_request() {
+    let harness = Harness::new();
+    let seqs = block_on(async {
+        let first = harness.committer.append_replicated(harness.record(1)).await;
+        let local_seq = harness.committer.source().change(2);
+        // All three wait for the same round. The first two have the same owner.
+        let mut queued = Box::pin(harness.committer.append_replicated(harness.record(3)));
+        let mut same_owner = Box::pin(harness.committer.append_replicated(harness.record(4)));
+        let mut other_owner = Box::pin(harness.committer.append_replicated(harness.record(105)));
+        harness
             .committer
-            .wait_durable(ticket, Durability::Process)
+            .wait_durable(local_seq, Durability::Process)
             .await
             .unwrap();
         let Poll::Ready(second) = poll_once(&mut queued).await else {
-            panic!("it is appended")
+            panic!("the record should be appended")
         };
-        let Poll::Ready(joined) = poll_once(&mut same).await else {
-            panic!("it is appended")
+        let Poll::Ready(merged) = poll_once(&mut same_owner).await else {
+            panic!("the record should be appended")
         };
-        let Poll::Ready(third) = poll_once(&mut more).await else {
-            panic!("it is appended")
+        let Poll::Ready(third) = poll_once(&mut other_owner).await else {
+            panic!("the record should be appended")
         };
-        assert_eq!(second, joined, "appended as one record");
+        assert_eq!(second, merged, "records of one owner should be merged");
         [first, second, third].map(Result::unwrap)
     });
-    assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
-    assert_eq!(*world.told.lock(), [1, 3, 4, 105]);
-    assert!(world.committer.synced() < numbers[0]);
-    block_on(world.committer.wait_durable(numbers[2], Durability::Fsync)).unwrap();
-    assert!(world.committer.synced() >= numbers[2]);
+    assert!(seqs.is_sorted_by(|a, b| a < b), "{seqs:?}");
+    assert_eq!(*harness.appended.lock(), [1, 3, 4, 105]);
+    assert!(harness.committer.synced() < seqs[0]);
+    block_on(harness.committer.wait_durable(seqs[2], Durability::Fsync)).unwrap();
+    assert!(harness.committer.synced() >= seqs[2]);
     assert_eq!(
-        World::replayed(&world.store.power_loss(3)),
+        Harness::replayed(&harness.store.power_loss(3)),
         [1, 3, 4, 105, 2]
     );
 }
 
 #[test]
-fn a_record_whose_caller_has_gone_is_appended_all_the_same() {
-    let world = World::new();
-    let queued = world.committer.append_replicated(world.record(1));
+fn a_record_is_appended_even_if_its_future_is_dropped() {
+    let harness = Harness::new();
+    let queued = harness.committer.append_replicated(harness.record(1));
     drop(queued);
-    let number = block_on(world.committer.append_replicated(world.record(2))).unwrap();
-    assert!(number <= world.committer.committed());
-    assert_eq!(*world.told.lock(), [1, 2]);
-    drop(world.committer.append_replicated(world.record(3)));
-    block_on(world.committer.flush()).unwrap();
-    assert_eq!(World::replayed(&world.store.power_loss(1)), [1, 2, 3]);
+    let seq = block_on(harness.committer.append_replicated(harness.record(2))).unwrap();
+    assert!(seq <= harness.committer.committed());
+    assert_eq!(*harness.appended.lock(), [1, 2]);
+    drop(harness.committer.append_replicated(harness.record(3)));
+    block_on(harness.committer.flush()).unwrap();
+    assert_eq!(Harness::replayed(&harness.store.power_loss(1)), [1, 2, 3]);
 }
 
 #[test]
-fn a_sync_between_a_record_and_its_commit_tells_nobody_too_much() {
-    // The ticket of a change that came while the record was written is the record's number or the
-    // one behind it. Only their commit may release it.
-    let world = World::new();
+fn a_sync_between_a_replicated_record_and_the_local_commit_releases_nothing_early() {
+    // A local change can share its sequence number with a replicated record. It must not be
+    // released until the local commit after that record is synced.
+    let harness = Harness::new();
     for round in 0..20 {
-        let ticket = world.committer.source().change(round);
+        let local_seq = harness.committer.source().change(round);
         block_on(async {
-            let kept = world.committer.wait_durable(ticket, Durability::Fsync);
-            let queued = world.committer.append_replicated(world.record(100 + round));
-            let (kept, queued) = tokio::join!(kept, queued);
-            kept.unwrap();
-            assert!(queued.unwrap() >= ticket);
+            let durable = harness.committer.wait_durable(local_seq, Durability::Fsync);
+            let queued = harness
+                .committer
+                .append_replicated(harness.record(100 + round));
+            let (durable, queued) = tokio::join!(durable, queued);
+            durable.unwrap();
+            assert!(queued.unwrap() >= local_seq);
         });
-        let replayed = World::replayed(&world.store);
+        let replayed = Harness::replayed(&harness.store);
         assert!(replayed.contains(&round) && replayed.contains(&(100 + round)));
     }
 }
 
 #[test]
-fn many_who_append_and_commit_at_once_are_all_answered() {
-    let world = World::new();
-    let world = &world;
+fn concurrent_appends_and_commits_all_complete() {
+    let harness = Harness::new();
+    let harness = &harness;
     std::thread::scope(|scope| {
         for thread in 0..4_u8 {
             let append = async move |n| {
-                let record = world.record(n);
-                world.committer.append_replicated(record).await.unwrap();
+                let record = harness.record(n);
+                harness.committer.append_replicated(record).await.unwrap();
             };
             let commit = async move |n| {
-                let ticket = world.committer.source().change(n);
-                let kept = world.committer.wait_durable(ticket, Durability::Process);
-                kept.await.unwrap();
+                let local_seq = harness.committer.source().change(n);
+                let durable = harness
+                    .committer
+                    .wait_durable(local_seq, Durability::Process);
+                durable.await.unwrap();
             };
             scope.spawn(move || {
                 for n in 0..50 {
@@ -189,19 +183,19 @@ fn many_who_append_and_commit_at_once_are_all_answered() {
             });
         }
     });
-    assert_eq!(world.told.lock().len(), 100);
-    assert_eq!(World::replayed(&world.store.kill()).len(), 200);
+    assert_eq!(harness.appended.lock().len(), 100);
+    assert_eq!(Harness::replayed(&harness.store.kill()).len(), 200);
 }
 
 #[test]
-fn after_a_failed_append_no_record_is_said_to_be_there() {
-    let world = World::new();
-    block_on(world.committer.append_replicated(world.record(1))).unwrap();
-    world.store.fail_write(1);
-    let failed = block_on(world.committer.append_replicated(world.record(2)));
+fn no_record_is_reported_as_appended_after_a_failure() {
+    let harness = Harness::new();
+    block_on(harness.committer.append_replicated(harness.record(1))).unwrap();
+    harness.store.fail_write(1);
+    let failed = block_on(harness.committer.append_replicated(harness.record(2)));
     assert_eq!(failed, Err(StorageFailed));
-    let failed = block_on(world.committer.append_replicated(world.record(3)));
+    let failed = block_on(harness.committer.append_replicated(harness.record(3)));
     assert_eq!(failed, Err(StorageFailed));
-    assert_eq!(*world.told.lock(), [1]);
-    assert_eq!(World::replayed(&world.store.kill()), [1]);
+    assert_eq!(*harness.appended.lock(), [1]);
+    assert_eq!(Harness::replayed(&harness.store.kill()), [1]);
 }

@@ -1,4 +1,4 @@
-//! Slots that are replaced and dropped while checkpoints come and go.
+//! Replacing and dropping slots while checkpoints run concurrently.
 
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
@@ -12,9 +12,9 @@ use crate::storage::row_writer::{RowLock, RowWriter};
 use crate::storage::store::{StateRow, Store};
 use crate::types::SlotSet;
 
-/// A table of one state a slot, which says how often its slot was replaced.
+/// A table with one state per slot, whose value is the number of times the slot was replaced.
 #[derive(Default)]
-struct Replaced(Mutex<[Generation; 4]>);
+struct GenerationTable(Mutex<[Generation; 4]>);
 
 #[derive(Default, Clone, Copy)]
 struct Generation {
@@ -22,7 +22,7 @@ struct Generation {
     is_dropped: bool,
 }
 
-impl CheckpointSource for Replaced {
+impl CheckpointSource for GenerationTable {
     type Cursor = u16;
 
     fn next_unsaved(&self, cursor: &mut u16, rows: &mut Vec<StateRow>) -> bool {
@@ -34,7 +34,7 @@ impl CheckpointSource for Replaced {
             rows.push(row(*cursor, 1, generation.number));
         }
         *cursor += 1;
-        // A replacement that does not wait for its turn comes in here.
+        // Give a replacement that ignores the lock time to interleave here.
         for _ in 0..100 {
             std::thread::yield_now();
         }
@@ -48,10 +48,10 @@ impl CheckpointSource for Replaced {
     fn mark_saved(&self, _rows: &[StateRow]) {}
 }
 
-/// Ends the checkpoints, also when the test fails.
-struct End<'a>(&'a AtomicBool);
+/// Stops the checkpoint thread, even if the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -65,7 +65,7 @@ fn no_checkpoint_brings_a_replaced_or_dropped_row_back() {
         lock: &RowLock::default(),
         fail_stop: &FailStop::new(),
     };
-    let (table, done) = (Replaced::default(), AtomicBool::new(false));
+    let (table, done) = (GenerationTable::default(), AtomicBool::new(false));
     let checkpoints = AtomicU16::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -74,27 +74,27 @@ fn no_checkpoint_brings_a_replaced_or_dropped_row_back() {
                 checkpoints.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let _end = End(&done);
+        let _stop = StopOnDrop(&done);
         for round in 0..400_u16 {
-            let of = round % 4;
+            let index = round % 4;
             let replaced = Generation {
                 number: u8::try_from(round / 4).unwrap(),
                 is_dropped: round % 3 == 0,
             };
-            let change = || table.0.lock()[usize::from(of)] = replaced;
+            let update_table = || table.0.lock()[usize::from(index)] = replaced;
             if replaced.is_dropped {
-                let slots: SlotSet = [slot(of)].into_iter().collect();
-                writer.drop_slots((&slots, b"gone"), change).unwrap();
+                let slots: SlotSet = [slot(index)].into_iter().collect();
+                writer.drop_slots(&slots, b"gone", update_table).unwrap();
             } else {
-                let rows = vec![row(of, 1, replaced.number)];
-                let install = install_of(of, 1, Some(rows));
-                writer.install((&[], &[install]), change).unwrap();
+                let rows = vec![row(index, 1, replaced.number)];
+                let install = install_of(index, 1, Some(rows));
+                writer.install(&[], &[install], update_table).unwrap();
             }
             while checkpoints.load(Ordering::Relaxed) < round / 8 {
                 std::thread::yield_now();
             }
-            let stored = store.slot_rows(slot(of), None, 100).unwrap();
-            let expected = (!replaced.is_dropped).then(|| row(of, 1, replaced.number));
+            let stored = store.slot_rows(slot(index), None, 100).unwrap();
+            let expected = (!replaced.is_dropped).then(|| row(index, 1, replaced.number));
             assert_eq!(stored, expected.into_iter().collect::<Vec<_>>(), "{round}");
         }
     });

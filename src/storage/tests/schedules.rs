@@ -1,12 +1,12 @@
-//! Group commit under `shuttle`: many schedules of threads that decide, commit, sync and give up.
+//! Group commit under `shuttle`, with threads that decide, commit, sync and cancel.
 //!
-//! The journal and the sync thread are models. The real [`Table`] decides, marks its stripes, gives
-//! out tickets and packs commits, and who waits and whose turn it is are the real [`GroupCommit`]. A
-//! schedule in which somebody waits for ever ends as a deadlock.
+//! The [`Table`] and the [`GroupCommit`] are real; the journal and the sync thread are models. A
+//! schedule in which a task waits forever fails as a deadlock.
 //!
-//! Each of these changes of the table's order was tried and is found: the ticket read before the
-//! stripe is locked; the ticket read before the stripe is marked; the marks read before the number
-//! is raised; a stripe's mark cleared after it was swept.
+//! These tests were verified to catch each of the following mutations of the table: reading the
+//! commit sequence number before locking the stripe, or before marking it dirty; reading the dirty
+//! bitmap before incrementing the sequence number; clearing a stripe's dirty bit after collecting
+//! its changes.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -20,61 +20,64 @@ use shuttle::{future, thread};
 use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::policy::{Limit, Limits};
 use crate::storage::fail_stop::StorageFailed;
-use crate::storage::group_commit::{GroupCommit, Leader, Places};
+use crate::storage::group_commit::{GroupCommit, Leader};
+use crate::storage::waiter::WaitQueue;
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity, commit_record};
 use crate::types::{DurabilityLevel, Epoch, NodeId, ShuttleMutex, Slot, SlotTime, StateId};
 
-/// All that is decided is decided at this time, so that a state has one bucket.
+/// All checks happen at this time, so each state has a single bucket.
 const NOW: SlotTime = SlotTime::from_ms(1000);
 
-/// More than is ever asked for.
+/// High enough that no check is denied.
 const PERMITS: u64 = 1000;
 
-/// Slots of three stripes, two of which share a word of the bitmap.
+/// Slots in three stripes, two of which share a word of the dirty bitmap.
 const SLOTS: [u16; 3] = [3, 16, 3000];
 
-/// A state and its permits, by what a decision counted or a commit wrote.
+/// A state's id and its total of granted permits.
 type Count = (StateId, u64);
 
-/// Changes are dirty, then appended, then synced.
-struct World {
+struct Harness {
     table: Table,
     limits: Limits,
-    shape: LayoutId,
-    /// What the commits wrote, in order.
+    layout: LayoutId,
+    /// The counts that commits have written, in order.
     journal: Mutex<Vec<Count>>,
-    /// The next commit, as far as is known outside of the table.
-    commits: AtomicU64,
+    /// The sequence number of the next commit.
+    next_seq: AtomicU64,
+    /// How many entries of `journal` are synced.
     synced: Mutex<usize>,
-    tickets: GroupCommit<ShuttleMutex<Places>>,
-    calls: Arc<Calls>,
-    fail_commit: Option<u64>,
+    group: GroupCommit<ShuttleMutex<WaitQueue>>,
+    sync_requests: Arc<SyncRequests>,
+    /// Commits from this sequence number on fail.
+    first_failing_commit: Option<u64>,
 }
 
-/// What the sync thread is told.
+/// The channel to the sync thread.
 #[derive(Default)]
-struct Calls {
+struct SyncRequests {
+    /// Whether a sync is requested, and whether the thread must stop.
     pending: Mutex<(bool, bool)>,
-    called: Condvar,
+    changed: Condvar,
 }
 
-impl Calls {
-    fn ask(&self) {
+impl SyncRequests {
+    fn request(&self) {
         self.pending.lock().unwrap().0 = true;
-        self.called.notify_one();
+        self.changed.notify_one();
     }
 
     fn stop(&self) {
         self.pending.lock().unwrap().1 = true;
-        self.called.notify_one();
+        self.changed.notify_one();
     }
 
-    /// Waits for a call; false when told to stop.
+    /// Waits for a request. Returns `false` if the thread must stop.
     fn next(&self) -> bool {
         let mut pending = self.pending.lock().unwrap();
         while *pending == (false, false) {
-            pending = self.called.wait(pending).unwrap();
+            pending = self.changed.wait(pending).unwrap();
         }
         let stopped = pending.1;
         pending.0 = false;
@@ -82,61 +85,64 @@ impl Calls {
     }
 }
 
-impl World {
-    fn new(fail_commit: Option<u64>) -> Arc<Self> {
-        let calls = Arc::new(Calls::default());
-        let ask = Arc::clone(&calls);
+impl Harness {
+    fn new(first_failing_commit: Option<u64>) -> Arc<Self> {
+        let sync_requests = Arc::new(SyncRequests::default());
+        let requester = Arc::clone(&sync_requests);
         let limits = Limits::new(vec![Limit::from_millis(PERMITS, 60_000).unwrap()]).unwrap();
         let table = table();
-        let shape = table
+        let layout = table
             .layouts
             .intern(WindowLayout::from_limits(&limits))
             .unwrap();
         Arc::new(Self {
             table,
             limits,
-            shape,
+            layout,
             journal: Mutex::default(),
-            commits: AtomicU64::new(1),
+            next_seq: AtomicU64::new(1),
             synced: Mutex::default(),
-            tickets: GroupCommit::new(0, Box::new(move || ask.ask())),
-            calls,
-            fail_commit,
+            group: GroupCommit::new(0, Box::new(move || requester.request())),
+            sync_requests,
+            first_failing_commit,
         })
     }
 
-    /// Has the table count `change`; the state's count with it, and the ticket.
+    /// Grants one permit. Returns the state's new count and its commit sequence number.
     fn decide(&self, change: u64) -> (Count, u64) {
         let id = state_of(change);
-        let asked = KeyQuery {
+        let query = KeyQuery {
             id,
             limits: &self.limits,
-            layout: self.shape,
+            layout: self.layout,
             cost: 1,
             journaled: true,
             absent_at: None,
         };
-        let outcome = match self.table.check_fast_path(NOW, &asked) {
+        let outcome = match self.table.check_fast_path(NOW, &query) {
             Some(outcome) => outcome,
-            None => self.table.check(NOW, &asked),
+            None => self.table.check(NOW, &query),
         };
         let CheckOutcome::Decided {
             verdict,
-            commit_seq: Some(ticket),
+            commit_seq: Some(seq),
             ..
         } = outcome
         else {
             panic!("{outcome:?}");
         };
-        ((id, PERMITS - verdict.remaining), ticket)
+        ((id, PERMITS - verdict.remaining), seq)
     }
 
-    fn commit(&self, turn: Leader<'_, ShuttleMutex<Places>>) -> Result<(), StorageFailed> {
+    fn commit(&self, leader: Leader<'_, ShuttleMutex<WaitQueue>>) -> Result<(), StorageFailed> {
         let mut record = Vec::new();
         let taken = self.table.take_commit(NOW, &mut record);
-        self.commits.store(taken.seq + 1, Ordering::SeqCst);
-        if self.fail_commit.is_some_and(|first| taken.seq >= first) {
-            self.tickets.close();
+        self.next_seq.store(taken.seq + 1, Ordering::SeqCst);
+        if self
+            .first_failing_commit
+            .is_some_and(|first| taken.seq >= first)
+        {
+            self.group.close();
             return Err(StorageFailed);
         }
         let mut journal = self.journal.lock().unwrap();
@@ -146,73 +152,76 @@ impl World {
         });
         drop(journal);
         assert_eq!(read.unwrap().seq, taken.seq);
-        turn.end(taken.seq);
+        leader.finish(taken.seq);
         Ok(())
     }
 
     fn sync_until_stopped(&self) {
-        while self.calls.next() {
-            let committed = self.tickets.committed();
+        while self.sync_requests.next() {
+            let committed = self.group.committed();
             let length = self.journal.lock().unwrap().len();
             *self.synced.lock().unwrap() = length;
-            self.tickets.publish_synced(committed);
+            self.group.publish_synced(committed);
         }
     }
 
-    async fn kept(&self, ticket: u64, goal: DurabilityLevel) -> Result<(), StorageFailed> {
-        self.tickets
-            .kept(ticket, goal, |turn| self.commit(turn))
+    async fn wait_durable(&self, seq: u64, level: DurabilityLevel) -> Result<(), StorageFailed> {
+        self.group
+            .wait_durable(seq, level, |leader| self.commit(leader))
             .await
     }
 
-    /// Decides `change`, waits for it, and demands that it is kept once the wait is over.
-    async fn check(&self, change: u64, goal: DurabilityLevel) -> Result<(), StorageFailed> {
-        let ((id, count), ticket) = self.decide(change);
-        self.kept(ticket, goal).await?;
-        let length = match goal {
+    /// Decides `change`, waits for it, and asserts that it is durable by then.
+    async fn check(&self, change: u64, level: DurabilityLevel) -> Result<(), StorageFailed> {
+        let ((id, count), seq) = self.decide(change);
+        self.wait_durable(seq, level).await?;
+        let length = match level {
             DurabilityLevel::Appended => usize::MAX,
             DurabilityLevel::Synced => *self.synced.lock().unwrap(),
         };
         let journal = self.journal.lock().unwrap();
-        let mut kept = journal.iter().take(length);
-        let kept = kept.any(|&(of, permits)| of == id && permits >= count);
+        let is_durable = journal
+            .iter()
+            .take(length)
+            .any(|&(written_id, permits)| written_id == id && permits >= count);
         assert!(
-            kept,
-            "answer {change} was released before its change was kept for {goal:?}"
+            is_durable,
+            "change {change} was released before it was {level:?}"
         );
         Ok(())
     }
 
-    /// Decides `change`, has all committed, and demands that this is.
-    async fn check_all(&self, change: u64) {
-        let (_, ticket) = self.decide(change);
-        let all = self.tickets.all_committed(|turn| self.commit(turn));
-        all.await.unwrap();
-        assert!(self.tickets.is_reached(ticket, DurabilityLevel::Appended));
+    /// Decides `change`, calls `commit_all`, and asserts that the change is committed by then.
+    async fn check_and_commit_all(&self, change: u64) {
+        let (_, seq) = self.decide(change);
+        let commit_all = self.group.commit_all(|leader| self.commit(leader));
+        commit_all.await.unwrap();
+        assert!(self.group.committed() >= seq);
     }
 
-    /// Decides `change`, looks at the wait `looks` times, and goes away.
-    async fn give_up(&self, change: u64, goal: DurabilityLevel, looks: usize) {
-        let (_, ticket) = self.decide(change);
-        look(&mut Box::pin(self.kept(ticket, goal)), looks).await;
+    /// Decides `change`, polls its wait `polls` times, and cancels it.
+    async fn check_and_cancel(&self, change: u64, level: DurabilityLevel, polls: usize) {
+        let (_, seq) = self.decide(change);
+        poll_up_to(&mut Box::pin(self.wait_durable(seq, level)), polls).await;
     }
 
-    /// Decides `change`, looks at the wait `looks` times, and again only once `other` is kept.
-    async fn rest(&self, change: u64, other: u64, looks: usize) {
-        let (_, ticket) = self.decide(change);
-        let mut kept = Box::pin(self.kept(ticket, DurabilityLevel::Appended));
-        let is_over = look(&mut kept, looks).await;
+    /// Decides `change` and polls its wait `polls` times, then neglects it until `other` is
+    /// durable.
+    async fn check_and_neglect(&self, change: u64, other: u64, polls: usize) {
+        let (_, seq) = self.decide(change);
+        let mut wait = Box::pin(self.wait_durable(seq, DurabilityLevel::Appended));
+        let is_done = poll_up_to(&mut wait, polls).await;
         self.check(other, DurabilityLevel::Appended).await.unwrap();
-        if !is_over {
-            kept.await.unwrap();
+        if !is_done {
+            wait.await.unwrap();
         }
     }
 }
 
-/// Looks at a wait so many times, or until it is over; whether it is.
-async fn look<T>(kept: &mut Pin<Box<impl Future<Output = T>>>, looks: usize) -> bool {
-    for _ in 0..looks {
-        if poll_fn(|cx| Poll::Ready(kept.as_mut().poll(cx).is_ready())).await {
+/// Polls `wait` up to `polls` times. Returns whether it completed.
+async fn poll_up_to<T>(wait: &mut Pin<Box<impl Future<Output = T>>>, polls: usize) -> bool {
+    for _ in 0..polls {
+        if poll_fn(|cx| Poll::Ready(wait.as_mut().poll(cx).is_ready())).await {
             return true;
         }
         future::yield_now().await;
@@ -239,21 +248,21 @@ fn table() -> Table {
     table
 }
 
-/// The state that a change counts in: two of each three changes have one of their own.
+/// The state that `change` increments. There are two per slot.
 fn state_of(change: u64) -> StateId {
     let slot = SLOTS[usize::try_from(change).unwrap() % SLOTS.len()];
     let first = StateId::first_in_slot(Slot::new(slot).unwrap());
     StateId(first.0 + u128::from(change % 2))
 }
 
-/// Runs `tasks` on two threads of their own, or more, and the sync thread beside them.
-fn run<F>(world: &Arc<World>, tasks: Vec<Vec<F>>)
+/// Runs each list of tasks on its own thread, alongside the sync thread.
+fn run<F>(harness: &Arc<Harness>, tasks: Vec<Vec<F>>)
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let syncer = {
-        let world = Arc::clone(world);
-        thread::spawn(move || world.sync_until_stopped())
+        let harness = Arc::clone(harness);
+        thread::spawn(move || harness.sync_until_stopped())
     };
     let threads: Vec<_> = tasks
         .into_iter()
@@ -269,30 +278,30 @@ where
     for thread in threads {
         thread.join().unwrap();
     }
-    world.calls.stop();
+    harness.sync_requests.stop();
     syncer.join().unwrap();
 }
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-fn checks(world: &Arc<World>, change: u64, goal: DurabilityLevel) -> Task {
-    let world = Arc::clone(world);
-    Box::pin(async move { world.check(change, goal).await.unwrap() })
+fn check_task(harness: &Arc<Harness>, change: u64, level: DurabilityLevel) -> Task {
+    let harness = Arc::clone(harness);
+    Box::pin(async move { harness.check(change, level).await.unwrap() })
 }
 
-fn checks_all(world: &Arc<World>, change: u64) -> Task {
-    let world = Arc::clone(world);
-    Box::pin(async move { world.check_all(change).await })
+fn commit_all_task(harness: &Arc<Harness>, change: u64) -> Task {
+    let harness = Arc::clone(harness);
+    Box::pin(async move { harness.check_and_commit_all(change).await })
 }
 
-fn gives_up(world: &Arc<World>, change: u64, goal: DurabilityLevel, looks: usize) -> Task {
-    let world = Arc::clone(world);
-    Box::pin(async move { world.give_up(change, goal, looks).await })
+fn cancel_task(harness: &Arc<Harness>, change: u64, level: DurabilityLevel, polls: usize) -> Task {
+    let harness = Arc::clone(harness);
+    Box::pin(async move { harness.check_and_cancel(change, level, polls).await })
 }
 
-fn rests(world: &Arc<World>, change: u64, other: u64, looks: usize) -> Task {
-    let world = Arc::clone(world);
-    Box::pin(async move { world.rest(change, other, looks).await })
+fn neglect_task(harness: &Arc<Harness>, change: u64, other: u64, polls: usize) -> Task {
+    let harness = Arc::clone(harness);
+    Box::pin(async move { harness.check_and_neglect(change, other, polls).await })
 }
 
 fn explore(scenario: impl Fn() + Send + Sync + Clone + 'static) {
@@ -301,75 +310,76 @@ fn explore(scenario: impl Fn() + Send + Sync + Clone + 'static) {
 }
 
 #[test]
-fn no_answer_is_released_before_its_change_is_kept_and_nobody_waits_for_ever() {
+fn no_grant_is_released_before_it_is_durable_and_no_wait_hangs() {
     explore(|| {
-        let world = World::new(None);
+        let harness = Harness::new(None);
         let tasks = vec![
             vec![
-                checks(&world, 0, DurabilityLevel::Appended),
-                checks(&world, 1, DurabilityLevel::Synced),
+                check_task(&harness, 0, DurabilityLevel::Appended),
+                check_task(&harness, 1, DurabilityLevel::Synced),
             ],
             vec![
-                checks(&world, 2, DurabilityLevel::Appended),
-                checks(&world, 3, DurabilityLevel::Appended),
+                check_task(&harness, 2, DurabilityLevel::Appended),
+                check_task(&harness, 3, DurabilityLevel::Appended),
             ],
             vec![
-                checks(&world, 4, DurabilityLevel::Synced),
-                checks_all(&world, 5),
+                check_task(&harness, 4, DurabilityLevel::Synced),
+                commit_all_task(&harness, 5),
             ],
         ];
-        run(&world, tasks);
+        run(&harness, tasks);
     });
 }
 
 #[test]
-fn waits_that_are_given_up_strand_nobody() {
+fn cancelled_waits_block_no_other_task() {
     explore(|| {
-        let world = World::new(None);
+        let harness = Harness::new(None);
         let tasks = vec![
             vec![
-                gives_up(&world, 0, DurabilityLevel::Appended, 1),
-                checks(&world, 1, DurabilityLevel::Appended),
+                cancel_task(&harness, 0, DurabilityLevel::Appended, 1),
+                check_task(&harness, 1, DurabilityLevel::Appended),
             ],
             vec![
-                gives_up(&world, 2, DurabilityLevel::Synced, 2),
-                checks(&world, 3, DurabilityLevel::Synced),
+                cancel_task(&harness, 2, DurabilityLevel::Synced, 2),
+                check_task(&harness, 3, DurabilityLevel::Synced),
             ],
             vec![
-                gives_up(&world, 4, DurabilityLevel::Appended, 3),
-                checks(&world, 5, DurabilityLevel::Appended),
+                cancel_task(&harness, 4, DurabilityLevel::Appended, 3),
+                check_task(&harness, 5, DurabilityLevel::Appended),
             ],
         ];
-        run(&world, tasks);
+        run(&harness, tasks);
     });
 }
 
 #[test]
-fn a_wait_that_rests_holds_nobody_up() {
+fn a_wait_that_is_not_polled_blocks_no_other_task() {
     explore(|| {
-        let world = World::new(None);
+        let harness = Harness::new(None);
         let tasks = vec![
-            vec![rests(&world, 0, 1, 2)],
-            vec![rests(&world, 2, 3, 3)],
+            vec![neglect_task(&harness, 0, 1, 2)],
+            vec![neglect_task(&harness, 2, 3, 3)],
             vec![
-                checks(&world, 4, DurabilityLevel::Appended),
-                checks(&world, 5, DurabilityLevel::Appended),
+                check_task(&harness, 4, DurabilityLevel::Appended),
+                check_task(&harness, 5, DurabilityLevel::Appended),
             ],
         ];
-        run(&world, tasks);
+        run(&harness, tasks);
     });
 }
 
 #[test]
 fn after_a_failed_commit_every_wait_ends() {
     explore(|| {
-        let world = World::new(Some(2));
-        let task = |change, goal| -> Task {
-            let world = Arc::clone(&world);
+        let harness = Harness::new(Some(2));
+        let task = |change, level| -> Task {
+            let harness = Arc::clone(&harness);
             Box::pin(async move {
-                // Either it was kept, which `check` demands, or it failed.
-                let ended = world.check(change, goal).await;
-                assert!(ended.is_ok() || world.commits.load(Ordering::SeqCst) > 2);
+                // `check` either verifies durability or fails, and may fail only after the bad
+                // commit.
+                let result = harness.check(change, level).await;
+                assert!(result.is_ok() || harness.next_seq.load(Ordering::SeqCst) > 2);
             })
         };
         let tasks = vec![
@@ -383,9 +393,9 @@ fn after_a_failed_commit_every_wait_ends() {
             ],
             vec![
                 task(4, DurabilityLevel::Appended),
-                gives_up(&world, 5, DurabilityLevel::Appended, 1),
+                cancel_task(&harness, 5, DurabilityLevel::Appended, 1),
             ],
         ];
-        run(&world, tasks);
+        run(&harness, tasks);
     });
 }

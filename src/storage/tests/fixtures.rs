@@ -1,4 +1,4 @@
-//! Real directories with checked rows and commits in them, to be damaged.
+//! Real data directories with checksummed rows and commits, and helpers for damaging them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,22 +9,22 @@ use tempfile::TempDir;
 use super::conformance::options;
 use crate::storage::record;
 use crate::storage::recovery::{BadRecord, RecoverySink};
-use crate::storage::rocks::RocksStore;
+use crate::storage::rocks::{Database, RocksStore};
 use crate::storage::store::{StateRow, Store};
 use crate::types::StateId;
 
 pub(super) const ROWS: u64 = 600;
 pub(super) const COMMITS: u64 = 200;
 
-/// A row or record behind its checksum, as the limiter's codec has it.
-fn checked(name: u128, content: &[u8]) -> Vec<u8> {
+/// Prefixes `content` with a checksum, like the table's codec.
+fn add_checksum(name: u128, content: &[u8]) -> Vec<u8> {
     let crc = crc32fast::hash(&[name.to_le_bytes().as_slice(), content].concat());
     [crc.to_le_bytes().as_slice(), content].concat()
 }
 
-fn open_checked(name: u128, bytes: &[u8]) -> Result<Vec<u8>, BadRecord> {
+fn verify_checksum(name: u128, bytes: &[u8]) -> Result<Vec<u8>, BadRecord> {
     let content = bytes.get(4..).unwrap_or_default();
-    if checked(name, content) == bytes {
+    if add_checksum(name, content) == bytes {
         return Ok(content.to_vec());
     }
     let reason = "checksum".to_owned();
@@ -37,20 +37,20 @@ pub(super) fn id_of(row: u64) -> StateId {
 
 pub(super) fn row_of(row: u64) -> StateRow {
     let content = format!("row {row} {}", "x".repeat(90));
-    (id_of(row), checked(id_of(row).0, content.as_bytes()))
+    (id_of(row), add_checksum(id_of(row).0, content.as_bytes()))
 }
 
-fn commit_of(number: u64) -> Vec<u8> {
-    commit_of_bytes(number, 90)
+fn commit_of(seq: u64) -> Vec<u8> {
+    padded_commit(seq, 90)
 }
 
-/// A commit record with so many bytes of filler.
-pub(super) fn commit_of_bytes(number: u64, filler: usize) -> Vec<u8> {
+/// A commit record with `filler` bytes of padding.
+pub(super) fn padded_commit(seq: u64, filler: usize) -> Vec<u8> {
     let mut stored = Vec::new();
     record::begin(&mut stored);
-    let content = format!("commit {number} {}", "y".repeat(filler));
-    stored.extend(checked(number.into(), content.as_bytes()));
-    record::seal(&mut stored, number, number - 1);
+    let content = format!("commit {seq} {}", "y".repeat(filler));
+    stored.extend(add_checksum(seq.into(), content.as_bytes()));
+    record::finish(&mut stored, seq, seq - 1);
     stored
 }
 
@@ -62,42 +62,42 @@ pub(super) struct Loaded {
 
 impl RecoverySink for Loaded {
     fn load_row(&mut self, id: StateId, row: &[u8]) -> Result<(), BadRecord> {
-        self.rows.insert(id, open_checked(id.0, row)?);
+        self.rows.insert(id, verify_checksum(id.0, row)?);
         Ok(())
     }
 
-    fn replay(&mut self, number: u64, record: &[u8]) -> Result<(), BadRecord> {
-        let known = self
-            .commits
-            .last_key_value()
-            .is_none_or(|(last, _)| *last < number);
-        assert!(known, "records come in order");
+    fn replay(&mut self, seq: u64, record: &[u8]) -> Result<(), BadRecord> {
+        let last = self.commits.last_key_value();
+        assert!(
+            last.is_none_or(|(last, _)| *last < seq),
+            "records must be replayed in order"
+        );
         self.commits
-            .insert(number, open_checked(number.into(), record)?);
+            .insert(seq, verify_checksum(seq.into(), record)?);
         Ok(())
     }
 }
 
-/// Where a directory keeps what was written.
+/// Where a directory's data is stored.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum In {
-    /// All in the write-ahead log.
-    Log,
-    /// Rows and meta in table files, commits in the log.
-    Tables,
+pub(super) enum Location {
+    /// Everything is in the WAL.
+    Wal,
+    /// Rows and meta values are in SST files, and commits in the WAL.
+    Sst,
 }
 
 /// A cleanly closed directory with rows, commits and a meta value.
-pub(super) fn filled(place: In) -> TempDir {
+pub(super) fn filled(location: Location) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(&options(dir.path().to_owned(), true)).unwrap();
     let rows: Vec<_> = (0..ROWS).map(row_of).collect();
     store.put_meta("clock", b"12345").unwrap();
     store.put_states(&rows).unwrap();
-    if place == In::Tables {
-        store.compact_states();
+    if location == Location::Sst {
+        store.with(Database::compact_states).unwrap();
         store.close().unwrap();
-        // A start writes to files what it finds in the log.
+        // Opening flushes the contents of the WAL.
         let store = RocksStore::open(&options(dir.path().to_owned(), false)).unwrap();
         fill_journal(&store);
     } else {
@@ -107,8 +107,8 @@ pub(super) fn filled(place: In) -> TempDir {
 }
 
 fn fill_journal(store: &RocksStore) {
-    for number in 1..=COMMITS {
-        store.append_commit(number, &commit_of(number)).unwrap();
+    for seq in 1..=COMMITS {
+        store.append_commit(seq, &commit_of(seq)).unwrap();
     }
     store.sync().unwrap();
     store.put_watermark(COMMITS, true).unwrap();
@@ -141,7 +141,7 @@ pub(super) fn files(dir: &Path) -> Vec<PathBuf> {
 
 pub(super) fn with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut names = files(dir);
-    names.retain(|name| name.extension().is_some_and(|found| found == extension));
+    names.retain(|name| name.extension().is_some_and(|ext| ext == extension));
     names
 }
 
@@ -157,14 +157,15 @@ pub(super) fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
         .position(|window| window == needle)
 }
 
-pub(super) fn whole() -> Loaded {
+/// What recovery loads from an undamaged [`filled`] directory.
+pub(super) fn undamaged_contents() -> Loaded {
     let strip = |bytes: &[u8]| bytes[4..].to_vec();
     Loaded {
         rows: (0..ROWS)
             .map(|row| (id_of(row), strip(&row_of(row).1)))
             .collect(),
         commits: (1..=COMMITS)
-            .map(|number| (number, strip(&commit_of(number)[record::HEAD_BYTES..])))
+            .map(|seq| (seq, strip(&commit_of(seq)[record::HEADER_BYTES..])))
             .collect(),
     }
 }

@@ -1,21 +1,18 @@
-//! Many commits: files are written behind them, and a start leaves them in the log of the process before.
+//! Large journals: flushes must not delay commits, and a start leaves the commits in the old WAL.
 
 use std::path::Path;
 
-use rocksdb::properties::ACTUAL_DELAYED_WRITE_RATE;
-
 use super::conformance::options;
-use super::directory::{Loaded, commit_of_bytes, copy, edit, with_extension};
+use super::fixtures::{Loaded, copy, edit, padded_commit, with_extension};
 use crate::storage::recovery::{RecoveryReport, recover};
 use crate::storage::rocks::{Database, RocksStore};
-use crate::storage::settings::JOURNAL;
 use crate::storage::store::Store;
 
 const MEGABYTE: usize = 1 << 20;
 
-fn append(store: &RocksStore, number: u64, bytes: usize) {
-    let record = commit_of_bytes(number, bytes);
-    store.append_commit(number, &record).unwrap();
+fn append(store: &RocksStore, seq: u64, bytes: usize) {
+    let record = padded_commit(seq, bytes);
+    store.append_commit(seq, &record).unwrap();
 }
 
 fn start(dir: &Path) -> (RocksStore, RecoveryReport, Loaded) {
@@ -25,42 +22,41 @@ fn start(dir: &Path) -> (RocksStore, RecoveryReport, Loaded) {
     (store, recovery, loaded)
 }
 
-fn log_bytes(dir: &Path) -> usize {
-    let logs = with_extension(dir, "log").into_iter();
-    logs.map(|log| std::fs::read(dir.join(log)).unwrap().len())
+fn wal_bytes(dir: &Path) -> usize {
+    let wal_files = with_extension(dir, "log").into_iter();
+    wal_files
+        .map(|wal| std::fs::read(dir.join(wal)).unwrap().len())
         .sum()
 }
 
 #[test]
-fn commits_are_not_slowed_down_while_many_before_them_go_to_files() {
+fn commits_are_not_throttled_while_earlier_ones_are_flushed() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
-    // So that each commit fills a buffer.
-    let small = [("write_buffer_size", "65536")];
-    let set = store.with(|open| Ok(open.db.set_options_cf(open.family(JOURNAL)?, &small)));
-    set.unwrap().unwrap();
-    // No more than have room though no file is ever done.
-    for number in 1..=30 {
-        append(&store, number, 65_536);
-        let rate = store.with(|open| Ok(open.db.property_int_value(ACTUAL_DELAYED_WRITE_RATE)));
-        assert_eq!(rate.unwrap().unwrap(), Some(0), "commit {number}");
+    // Each commit fills one memtable.
+    store.with(|db| db.set_journal_buffer_size(65_536)).unwrap();
+    // This many fit even if no flush ever finishes.
+    for seq in 1..=30 {
+        append(&store, seq, 65_536);
+        let is_throttled = store.with(|db| Ok(db.is_delaying_writes())).unwrap();
+        assert!(!is_throttled, "commit {seq}");
     }
 }
 
 #[test]
-fn what_was_torn_off_stays_gone_and_what_came_later_is_there() {
+fn a_torn_record_stays_lost_and_its_replacement_survives() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
-    (1..=11).for_each(|number| append(&store, number, MEGABYTE));
+    (1..=11).for_each(|seq| append(&store, seq, MEGABYTE));
     store.put_watermark(10, false).unwrap();
     drop(store);
-    let log = with_extension(dir.path(), "log").pop().unwrap();
-    edit(&dir.path().join(log), |bytes| {
+    let wal = with_extension(dir.path(), "log").pop().unwrap();
+    edit(&dir.path().join(wal), |bytes| {
         bytes.truncate(bytes.len() - 1000);
     });
     let (store, recovery, loaded) = start(dir.path());
     assert!(recovery.is_intact() && loaded.commits.len() == 10);
-    assert!(log_bytes(dir.path()) > 10 * MEGABYTE);
+    assert!(wal_bytes(dir.path()) > 10 * MEGABYTE);
     append(&store, 11, 5);
     drop(store);
     for _ in 0..2 {
@@ -71,34 +67,34 @@ fn what_was_torn_off_stays_gone_and_what_came_later_is_there() {
 }
 
 #[test]
-fn damage_to_it_is_told_also_after_another_start() {
+fn damage_to_a_retained_wal_is_reported_after_another_start() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
-    (1..=10).for_each(|number| append(&store, number, MEGABYTE));
+    (1..=10).for_each(|seq| append(&store, seq, MEGABYTE));
     drop(store);
-    let (store, _, whole) = start(dir.path());
+    let (store, _, intact) = start(dir.path());
     append(&store, 11, 5);
     store.put_watermark(11, false).unwrap();
     drop(store);
     let mut lost = 0;
     for name in with_extension(dir.path(), "log") {
         let bytes = std::fs::read(dir.path().join(&name)).unwrap().len();
-        for at in (0..bytes).step_by((bytes / 4).max(1)) {
-            for cut in [false, true] {
+        for offset in (0..bytes).step_by((bytes / 4).max(1)) {
+            for truncate in [false, true] {
                 let dir = copy(dir.path());
                 edit(&dir.path().join(&name), |bytes| {
-                    bytes[at] ^= 4;
-                    bytes.truncate(if cut { at } else { bytes.len() });
+                    bytes[offset] ^= 4;
+                    bytes.truncate(if truncate { offset } else { bytes.len() });
                 });
                 let (_store, recovery, loaded) = start(dir.path());
-                let is_told = recovery.lost_commits.is_some();
-                let is_whole = loaded.commits.len() == whole.commits.len() + 1;
+                let is_reported = recovery.lost_commits.is_some();
+                let is_complete = loaded.commits.len() == intact.commits.len() + 1;
                 assert!(
-                    is_whole || is_told,
-                    "{} at {at}: {recovery:?}",
+                    is_complete || is_reported,
+                    "{} at {offset}: {recovery:?}",
                     name.display()
                 );
-                lost += u64::from(is_told);
+                lost += u64::from(is_reported);
             }
         }
     }
@@ -106,34 +102,34 @@ fn damage_to_it_is_told_also_after_another_start() {
 }
 
 #[test]
-fn a_clean_stop_leaves_no_log_of_what_was_dropped() {
+fn a_clean_close_leaves_no_wal_for_dropped_records() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
-    (1..=20).for_each(|number| append(&store, number, MEGABYTE));
+    (1..=20).for_each(|seq| append(&store, seq, MEGABYTE));
     store.drop_journal(20).unwrap();
     store.put_watermark(20, true).unwrap();
     store.close().unwrap();
     let (_store, recovery, _) = start(dir.path());
     assert!(recovery.is_intact() && recovery.next_commit == 21);
-    assert!(log_bytes(dir.path()) < MEGABYTE);
+    assert!(wal_bytes(dir.path()) < MEGABYTE);
 }
 
 #[test]
-fn a_node_that_is_started_again_and_again_has_few_logs() {
+fn repeated_starts_do_not_accumulate_wal_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
-    (1..=10).for_each(|number| append(&store, number, MEGABYTE));
+    (1..=10).for_each(|seq| append(&store, seq, MEGABYTE));
     drop(store);
     for starts in 1..=30 {
         let (store, recovery, loaded) = start(dir.path());
         assert!(recovery.is_intact() && loaded.commits.len() == 10);
         drop(store);
-        let logs = with_extension(dir.path(), "log").len();
-        assert!(logs < 20, "{logs} logs after {starts} starts");
+        let wal_files = with_extension(dir.path(), "log").len();
+        assert!(wal_files < 20, "{wal_files} logs after {starts} starts");
     }
 }
 
-/// The most memory that this process ever had, in KiB.
+/// The peak resident memory of this process, in KiB.
 fn peak_kib() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -141,11 +137,11 @@ fn peak_kib() -> usize {
 }
 
 #[test]
-fn thousands_of_checkpoints_with_little_to_write_need_no_memory_later() {
+fn thousands_of_small_checkpoints_do_not_inflate_a_later_flush() {
     const ALONE: &str = "RATELIMIT_TEST_ALONE";
-    const NAME: &str = "thousands_of_checkpoints_with_little_to_write_need_no_memory_later";
+    const NAME: &str = "thousands_of_small_checkpoints_do_not_inflate_a_later_flush";
     if std::env::var_os(ALONE).is_none() {
-        // In a process of its own, so that the memory is that of nothing else.
+        // Run in a separate process, so that other tests do not affect the measurement.
         let mut test = std::process::Command::new(std::env::current_exe().unwrap());
         let output = test.env(ALONE, "1").args([NAME, "--nocapture"]).output();
         let output = output.unwrap();
@@ -154,16 +150,16 @@ fn thousands_of_checkpoints_with_little_to_write_need_no_memory_later() {
     }
     let dir = tempfile::tempdir().unwrap();
     let (store, ..) = start(dir.path());
-    for number in 1..=4000 {
-        append(&store, number, 5);
-        store.drop_journal(number).unwrap();
+    for seq in 1..=4000 {
+        append(&store, seq, 5);
+        store.drop_journal(seq).unwrap();
     }
     let before = peak_kib();
-    // With so much, what was dropped goes to a file.
+    // A record this large makes the checkpoint flush the journal.
     append(&store, 4001, 9 * MEGABYTE);
     store.drop_journal(4001).unwrap();
-    store.with(Database::finish_files).unwrap();
-    let more = peak_kib() - before;
-    println!("{more} KiB more");
-    assert!(more < 100 << 10, "{more} KiB more");
+    store.with(Database::wait_for_flushes).unwrap();
+    let growth = peak_kib() - before;
+    println!("{growth} KiB more");
+    assert!(growth < 100 << 10, "{growth} KiB more");
 }
