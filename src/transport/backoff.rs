@@ -1,41 +1,39 @@
-//! How long to wait before the next attempt to connect: doubling, bounded, and a random part of that, so
-//! that all who have lost a node do not come back to it at once.
+//! Exponential backoff with jitter, so that clients do not all reconnect to a node at once.
 
 use std::time::Duration;
 
-/// Upper bound of the first wait: a node that was just restarted is found again quickly.
+/// The ceiling of the first delay. It is short, so that a restarted node is found quickly.
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
 
-/// The waits between failed attempts.
+/// Produces the delays between failed connection attempts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Backoff {
-    bound: Duration,
+    ceiling: Duration,
     max_delay: Duration,
 }
 
 impl Backoff {
-    /// Waits that grow up to this bound.
-    pub(crate) const fn up_to(wait_max: Duration) -> Self {
+    pub(crate) const fn up_to(max_delay: Duration) -> Self {
         Self {
-            bound: INITIAL_DELAY,
-            max_delay: wait_max,
+            ceiling: INITIAL_DELAY,
+            max_delay,
         }
     }
 
-    /// The next wait: a random part of the bound, but at least a tenth, so that a wait is never nothing.
+    /// Returns a random delay between 10 % and 100 % of the ceiling, and doubles the ceiling.
     pub(crate) fn next_delay(&mut self) -> Duration {
-        self.wait(rand::random())
+        self.next_delay_with(rand::random())
     }
 
-    fn wait(&mut self, share: f64) -> Duration {
-        let bound = self.bound;
-        self.bound = bound.saturating_mul(2).min(self.max_delay);
-        bound.mul_f64(share.clamp(0.1, 1.0))
+    fn next_delay_with(&mut self, jitter: f64) -> Duration {
+        let delay = self.ceiling.mul_f64(jitter.clamp(0.1, 1.0));
+        self.ceiling = self.max_delay.min(self.ceiling * 2);
+        delay
     }
 
-    /// A connection has worked: the next wait is a first one again.
+    /// Starts again from the initial delay. Call this after a successful connection.
     pub(crate) const fn reset(&mut self) {
-        self.bound = INITIAL_DELAY;
+        self.ceiling = INITIAL_DELAY;
     }
 }
 
@@ -44,19 +42,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_the_bound_and_start_over_after_success() {
+    fn delays_double_up_to_the_maximum_until_reset() {
         let mut backoff = Backoff::up_to(Duration::from_secs(2));
-        let waits = [(); 8].map(|()| backoff.wait(1.0).as_millis());
-        assert_eq!(waits, [50, 100, 200, 400, 800, 1600, 2000, 2000]);
+        let delays = [(); 8].map(|()| backoff.next_delay_with(1.0).as_millis());
+        assert_eq!(delays, [50, 100, 200, 400, 800, 1600, 2000, 2000]);
         backoff.reset();
-        assert_eq!(backoff.wait(1.0), INITIAL_DELAY);
+        assert_eq!(backoff.next_delay_with(1.0), INITIAL_DELAY);
     }
 
     #[test]
-    fn jitter_spreads_a_wait_but_never_makes_it_nothing() {
-        for (share, ms) in [(0.0, 5), (0.1, 5), (0.5, 25), (1.0, 50)] {
-            let wait = Backoff::up_to(Duration::from_secs(1)).wait(share);
-            assert_eq!(wait.as_millis(), ms, "share {share}");
+    fn jitter_shortens_a_delay_but_never_to_zero() {
+        for (jitter, ms) in [(0.0, 5), (0.1, 5), (0.5, 25), (1.0, 50)] {
+            let delay = Backoff::up_to(Duration::from_secs(1)).next_delay_with(jitter);
+            assert_eq!(delay.as_millis(), ms, "jitter {jitter}");
         }
     }
 }

@@ -1,17 +1,18 @@
-//! Makes a cluster's certificate authority and the certificates of nodes, clients and admins.
+//! Generates a cluster's certificate authority (CA), and certificates for nodes, clients and admins.
 //!
-//! All keys are Ed25519. A directory of certificates holds
+//! All keys are Ed25519. A certificate directory contains some of these files:
 //!
-//! | file | what | mode |
+//! | file | content | mode |
 //! |---|---|---|
-//! | `ca.pem` | the authority's certificate; everybody needs it | 0644 |
-//! | `ca.key` | the authority's key; only who issues certificates needs it | 0600 |
-//! | `node.pem`, `node.key` | a node's | 0644, 0600 |
+//! | `ca.pem` | the CA's certificate, needed everywhere | 0644 |
+//! | `ca.key` | the CA's key, needed only to issue certificates | 0600 |
+//! | `node.pem`, `node.key` | a node's certificate and key | 0644, 0600 |
 //! | `client.pem`, `client.key` | a client's | 0644, 0600 |
-//! | `admin.pem`, `admin.key` | the command line's | 0644, 0600 |
-//!
-//! Certificates live in wall time, which is read here and nowhere else in this room.
+//! | `admin.pem`, `admin.key` | an admin's, for `ratelimitctl` | 0644, 0600 |
 
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,37 +22,49 @@ use rcgen::{
 };
 use rustls::pki_types::UnixTime;
 
-pub use super::files::IfExists;
-use super::files::{self, CA_CERT, CA_KEY, NewFile};
-use super::{CertError, Role};
+use super::error::CertError;
+use super::files::{self, CA_CERT};
+use super::role::{self, Role};
 
-/// How long an authority is valid: ten years, since replacing it means touching every machine.
+/// A CA is valid for ten years, since replacing it means updating every machine.
 pub const CA_VALIDITY: Duration = Duration::from_secs(3652 * 86_400);
 
-/// How long a certificate is valid: 825 days, the longest that every TLS library accepts.
+/// A certificate is valid for 825 days, the longest period that every TLS library accepts.
 pub const CERT_VALIDITY: Duration = Duration::from_secs(825 * 86_400);
 
-/// Longest name in a certificate, in bytes: that of X.509 (RFC 5280, `ub-common-name`), and what the
-/// nodes of a cluster note of each other.
-pub const MAX_NAME_BYTES: usize = 64;
+/// The maximum length of the name in a certificate, in bytes (RFC 5280, `ub-common-name`).
+pub const MAX_NAME_BYTES: usize = role::MAX_NAME_BYTES;
 
-/// Certificates are valid from an hour before they are made, for machines whose clocks are late.
-const LATE_CLOCKS: Duration = Duration::from_secs(3600);
+/// Anyone with this file can join the cluster, so it should not be stored on the nodes.
+const CA_KEY: &str = "ca.key";
 
-/// 2026-01-01, before this was written: a clock that shows less is not set yet, and what is made by it has often
-/// ended already.
-const CLOCK_LEAST: Duration = Duration::from_secs(1_767_225_600);
+/// Certificates are backdated by this much, for machines whose clocks are behind.
+const BACKDATE: Duration = Duration::from_secs(3600);
 
-/// Names that every certificate bears besides those asked for, so that loopback just works.
+/// 2026-01-01 as Unix time. A clock that shows an earlier date has not been set, and a certificate
+/// issued by it could be expired from the start.
+const MIN_PLAUSIBLE_TIME: Duration = Duration::from_secs(1_767_225_600);
+
+/// Every certificate includes these names, so that it works on loopback.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// What stands before the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410), version 1, where nothing follows.
-const KEY_V1: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+/// The bytes before the 32-byte Ed25519 key in PKCS #8 (RFC 8410). In version 2 the public key follows.
+const PKCS8_V1_PREFIX: [u8; 16] =
+    *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+const PKCS8_V2_PREFIX: [u8; 16] =
+    *b"\x30\x51\x02\x01\x01\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// The same in version 2, where the public key follows.
-const KEY_V2: [u8; 16] = *b"\x30\x51\x02\x01\x01\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+/// What to do when a file to be saved already exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum IfExists {
+    /// Fail without writing anything.
+    #[default]
+    Refuse,
+    /// Overwrite it.
+    Replace,
+}
 
-/// A cluster's certificate authority: its certificate and key.
+/// A cluster's certificate authority: its certificate and private key.
 pub struct CertificateAuthority {
     cert_pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -59,23 +72,24 @@ pub struct CertificateAuthority {
 
 impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authority").finish_non_exhaustive()
+        f.debug_struct("CertificateAuthority")
+            .finish_non_exhaustive()
     }
 }
 
 impl CertificateAuthority {
-    /// Makes a new authority in memory; `name` stands in its certificate for people to read.
+    /// Generates a new CA in memory. `name` is a label for humans.
     ///
     /// # Errors
-    /// [`CertError::Generate`], [`CertError::ClockNotSet`].
+    /// [`CertError::Generate`] or [`CertError::ClockNotSet`].
     pub fn create(name: &str) -> Result<Self, CertError> {
-        let key = new_key()?;
+        let key = generate_key().map_err(generate_error)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = subject(name, "authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        valid_for(&mut params, now()?, CA_VALIDITY);
-        let cert_pem = params.self_signed(&key)?.pem();
+        set_validity(&mut params, unix_now()?, CA_VALIDITY);
+        let cert_pem = params.self_signed(&key).map_err(generate_error)?.pem();
         Ok(Self {
             cert_pem,
             issuer: Issuer::new(params, key),
@@ -85,94 +99,92 @@ impl CertificateAuthority {
     /// Reads `ca.pem` and `ca.key` from `dir`.
     ///
     /// # Errors
-    /// [`CertError`], naming the file and what to do.
-    pub fn load(dir: &Path) -> Result<Self, CertError> {
-        let text = |name: &str| {
-            let path = dir.join(name);
-            let bytes = files::read(&path, "init")?;
-            String::from_utf8(bytes).map_err(|_| unusable(&path, "PEM text", &"it is not text"))
+    /// Fails if either file is missing, unreadable or invalid.
+    pub fn load(dir: impl AsRef<Path>) -> Result<Self, CertError> {
+        let cert_path = dir.as_ref().join(CA_CERT);
+        let key_path = dir.as_ref().join(CA_KEY);
+        let read_text = |path: &Path| {
+            String::from_utf8(files::read(path, "init")?)
+                .map_err(|_| CertError::unusable(path.display(), "PEM text", "it is not UTF-8"))
         };
-        let (cert_pem, key_pem) = (text(CA_CERT)?, text(CA_KEY)?);
+        let (cert_pem, key_pem) = (read_text(&cert_path)?, read_text(&key_path)?);
         let key = KeyPair::from_pem(&key_pem)
-            .map_err(|error| unusable(&dir.join(CA_KEY), "private key", &error))?;
+            .map_err(|error| CertError::unusable(key_path.display(), "private key", error))?;
         let issuer = Issuer::from_ca_cert_pem(&cert_pem, key)
-            .map_err(|error| unusable(&dir.join(CA_CERT), "certificate", &error))?;
+            .map_err(|error| CertError::unusable(cert_path.display(), "certificate", error))?;
         Ok(Self { cert_pem, issuer })
     }
 
-    /// Writes `ca.pem` and `ca.key` into `dir` (made if it is not there) and names them.
+    /// Writes `ca.pem` and `ca.key` to `dir`, creating it if necessary. Returns their paths.
     ///
     /// # Errors
-    /// [`CertError::Exists`] if one is there already and `existing` does not allow it;
-    /// [`CertError::Write`].
-    pub fn save(&self, dir: &Path, existing: IfExists) -> Result<Vec<PathBuf>, CertError> {
-        let cert = NewFile {
-            name: CA_CERT,
-            text: &self.cert_pem,
-            secret: false,
-        };
-        let key = NewFile {
-            name: CA_KEY,
-            text: &self.issuer.key().serialize_pem(),
-            secret: true,
-        };
-        files::write_all(dir, &[key, cert], existing)
+    /// [`CertError::Exists`] or [`CertError::Write`].
+    pub fn save(
+        &self,
+        dir: impl AsRef<Path>,
+        if_exists: IfExists,
+    ) -> Result<Vec<PathBuf>, CertError> {
+        let key_pem = self.issuer.key().serialize_pem();
+        let files = [
+            PemFile::secret(CA_KEY, &key_pem),
+            PemFile::public(CA_CERT, &self.cert_pem),
+        ];
+        save_all(dir.as_ref(), &files, if_exists)
     }
 
-    /// Writes `ca.pem` alone into `dir`, as a node or client needs it, and names it; nothing if it
-    /// is there already, perhaps with those of others.
+    /// Writes only `ca.pem` to `dir`, which is all that a node or client needs of the CA, and returns
+    /// its path. Writes and returns nothing if the file already includes this CA's certificate.
     ///
     /// # Errors
-    /// [`CertError::Exists`] if another authority's is there and `existing` does not allow it;
-    /// [`CertError::Write`].
-    pub fn save_cert(&self, dir: &Path, existing: IfExists) -> Result<Vec<PathBuf>, CertError> {
-        let there = std::fs::read_to_string(dir.join(CA_CERT));
-        if there.is_ok_and(|there| there.contains(&self.cert_pem)) {
+    /// [`CertError::Exists`] if it holds only other CAs' certificates, or [`CertError::Write`].
+    pub fn save_cert(
+        &self,
+        dir: impl AsRef<Path>,
+        if_exists: IfExists,
+    ) -> Result<Vec<PathBuf>, CertError> {
+        let dir = dir.as_ref();
+        if fs::read_to_string(dir.join(CA_CERT)).is_ok_and(|pem| pem.contains(&self.cert_pem)) {
             return Ok(Vec::new());
         }
-        let cert = NewFile {
-            name: CA_CERT,
-            text: &self.cert_pem,
-            secret: false,
-        };
-        files::write_all(dir, &[cert], existing)
+        save_all(dir, &[PemFile::public(CA_CERT, &self.cert_pem)], if_exists)
     }
 
-    /// The authority's certificate as PEM.
+    /// The CA's certificate in PEM format.
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
 
-    /// Issues a certificate of `role` to `name` (at most [`MAX_NAME_BYTES`]), for `hosts` (DNS names or
-    /// IP addresses) and loopback.
+    /// Issues a certificate with `role` and `name`, valid for `hosts` (DNS names or IP addresses) and
+    /// for loopback. The name may have up to [`MAX_NAME_BYTES`] bytes.
     ///
     /// # Errors
-    /// [`CertError::InvalidName`], [`CertError::InvalidHostName`], [`CertError::Generate`], [`CertError::ClockNotSet`].
+    /// [`CertError::InvalidName`], [`CertError::InvalidHostName`], [`CertError::Generate`] or
+    /// [`CertError::ClockNotSet`].
     pub fn issue(&self, role: Role, name: &str, hosts: &[String]) -> Result<IssuedCert, CertError> {
-        if !is_valid_name(name) {
+        if !role::is_valid_name(name) {
             let name = name.to_owned();
             return Err(CertError::InvalidName { name });
         }
-        self.issue_at(now()?, role, name, hosts)
+        self.issue_at(unix_now()?, role, name, hosts)
     }
 
-    /// Issues a certificate as [`CertificateAuthority::issue`] would have at another time, whatever the name.
+    /// Like [`Self::issue`], but as of `unix_time` and without validating the name.
     pub(crate) fn issue_at(
         &self,
-        since_1970: Duration,
+        unix_time: Duration,
         role: Role,
         name: &str,
         hosts: &[String],
     ) -> Result<IssuedCert, CertError> {
-        let key = new_key()?;
-        let mut names: Vec<String> = LOOPBACK_NAMES.map(str::to_owned).to_vec();
-        names.extend(hosts.iter().cloned());
-        names.dedup();
-        let mut params = CertificateParams::new(names).map_err(|error| match error {
+        let key = generate_key().map_err(generate_error)?;
+        let mut host_names: Vec<String> = LOOPBACK_NAMES.map(str::to_owned).to_vec();
+        host_names.extend(hosts.iter().cloned());
+        host_names.dedup();
+        let mut params = CertificateParams::new(host_names).map_err(|error| match error {
             rcgen::Error::InvalidAsn1String(_) => CertError::InvalidHostName {
                 name: hosts.join(", "),
             },
-            other => CertError::Generate(other),
+            other => generate_error(other),
         })?;
         params.distinguished_name = subject(name, role.as_str());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -184,16 +196,17 @@ impl CertificateAuthority {
             Role::Client | Role::Admin => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
         params.use_authority_key_identifier_extension = true;
-        valid_for(&mut params, since_1970, CERT_VALIDITY);
+        set_validity(&mut params, unix_time, CERT_VALIDITY);
+        let cert = params.signed_by(&key, &self.issuer);
         Ok(IssuedCert {
             role,
-            cert_pem: params.signed_by(&key, &self.issuer)?.pem(),
+            cert_pem: cert.map_err(generate_error)?.pem(),
             key_pem: key.serialize_pem(),
         })
     }
 }
 
-/// A certificate with its key, in memory.
+/// A newly issued certificate and its private key, in memory.
 pub struct IssuedCert {
     role: Role,
     cert_pem: String,
@@ -202,62 +215,57 @@ pub struct IssuedCert {
 
 impl std::fmt::Debug for IssuedCert {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Issued")
+        f.debug_struct("IssuedCert")
             .field("role", &self.role)
             .finish_non_exhaustive()
     }
 }
 
 impl IssuedCert {
-    /// The role that the certificate names.
+    /// The certificate's role.
     pub const fn role(&self) -> Role {
         self.role
     }
 
-    /// The certificate as PEM.
+    /// The certificate in PEM format.
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
 
-    /// The private key as PEM (PKCS #8).
+    /// The private key in PEM format (PKCS #8).
     pub fn key_pem(&self) -> &str {
         &self.key_pem
     }
 
-    /// Writes the role's two files into `dir` (made if it is not there) and names them.
+    /// Writes the certificate and key to `dir`, creating it if necessary. Returns their paths.
     ///
     /// # Errors
-    /// [`CertError::Exists`] if one is there already and `existing` does not allow it;
-    /// [`CertError::Write`].
-    pub fn save(&self, dir: &Path, existing: IfExists) -> Result<Vec<PathBuf>, CertError> {
-        let cert = NewFile {
-            name: files::cert_file(self.role),
-            text: &self.cert_pem,
-            secret: false,
-        };
-        let key = NewFile {
-            name: files::key_file(self.role),
-            text: &self.key_pem,
-            secret: true,
-        };
-        files::write_all(dir, &[key, cert], existing)
+    /// [`CertError::Exists`] or [`CertError::Write`].
+    pub fn save(
+        &self,
+        dir: impl AsRef<Path>,
+        if_exists: IfExists,
+    ) -> Result<Vec<PathBuf>, CertError> {
+        let files = [
+            PemFile::secret(files::key_file(self.role), &self.key_pem),
+            PemFile::public(files::cert_file(self.role), &self.cert_pem),
+        ];
+        save_all(dir.as_ref(), &files, if_exists)
     }
 }
 
-/// Whether a certificate may have this name.
-pub(super) fn is_valid_name(name: &str) -> bool {
-    name.len() <= MAX_NAME_BYTES && !name.chars().any(char::is_control)
+/// Generates a key in PKCS #8 version 1. `rcgen` produces version 2, which OpenSSL 3.0 cannot read.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    let key = KeyPair::generate_for(&PKCS_ED25519)?;
+    let v2_body = key.serialized_der().strip_prefix(&PKCS8_V2_PREFIX);
+    match v2_body.and_then(|body| body.first_chunk::<32>()) {
+        Some(secret) => KeyPair::try_from([&PKCS8_V1_PREFIX[..], secret].concat()),
+        None => Ok(key),
+    }
 }
 
-/// A new key in version 1 of PKCS #8: `rcgen` makes version 2, which OpenSSL 3.0 cannot read. If it makes
-/// anything else, that is left as it is.
-fn new_key() -> Result<KeyPair, rcgen::Error> {
-    let made = KeyPair::generate_for(&PKCS_ED25519)?;
-    let behind = made.serialized_der().strip_prefix(&KEY_V2);
-    match behind.and_then(|rest| rest.first_chunk::<32>()) {
-        Some(secret) => KeyPair::try_from([&KEY_V1[..], secret].concat()),
-        None => Ok(made),
-    }
+fn generate_error(error: rcgen::Error) -> CertError {
+    CertError::Generate(Box::new(error))
 }
 
 fn subject(name: &str, unit: &str) -> DistinguishedName {
@@ -268,84 +276,177 @@ fn subject(name: &str, unit: &str) -> DistinguishedName {
     subject
 }
 
-fn valid_for(params: &mut CertificateParams, since_1970: Duration, validity: Duration) {
-    let begin = date_time_ymd(1970, 1, 1);
-    params.not_before = begin + since_1970.saturating_sub(LATE_CLOCKS);
-    params.not_after = begin + since_1970.saturating_add(validity);
+fn set_validity(params: &mut CertificateParams, unix_time: Duration, validity: Duration) {
+    let issued_at = date_time_ymd(1970, 1, 1) + unix_time;
+    params.not_before = issued_at - BACKDATE;
+    params.not_after = issued_at + validity;
 }
 
-/// Wall time, since 1970.
-fn now() -> Result<Duration, CertError> {
-    if_set(Duration::from_secs(UnixTime::now().as_secs()))
+fn unix_now() -> Result<Duration, CertError> {
+    check_clock(Duration::from_secs(UnixTime::now().as_secs()))
 }
 
-/// What a clock shows, if it can be right.
-fn if_set(since_1970: Duration) -> Result<Duration, CertError> {
-    if since_1970 < CLOCK_LEAST {
+fn check_clock(unix_time: Duration) -> Result<Duration, CertError> {
+    if unix_time < MIN_PLAUSIBLE_TIME {
         return Err(CertError::ClockNotSet);
     }
-    Ok(since_1970)
+    Ok(unix_time)
 }
 
-fn unusable(path: &Path, what: &'static str, reason: &dyn ToString) -> CertError {
-    CertError::Unusable {
-        file: path.display().to_string(),
-        what,
-        reason: reason.to_string(),
+/// A file to be saved.
+struct PemFile<'a> {
+    name: &'static str,
+    pem: &'a str,
+    mode: u32,
+}
+
+impl<'a> PemFile<'a> {
+    fn public(name: &'static str, pem: &'a str) -> Self {
+        let mode = 0o644;
+        Self { name, pem, mode }
+    }
+
+    fn secret(name: &'static str, pem: &'a str) -> Self {
+        let mode = 0o600;
+        Self { name, pem, mode }
+    }
+
+    /// Writes a temporary file and moves it to `path`, so that a crash leaves no partial file.
+    fn save(&self, path: &Path, if_exists: IfExists) -> io::Result<()> {
+        // The name is random, because the process id is 1 in every container.
+        let temp = path.with_extension(format!("{:016x}.new", rand::random::<u64>()));
+        let result = self
+            .write_new(&temp)
+            .and_then(|()| move_into_place(&temp, path, if_exists));
+        if result.is_err() {
+            // Otherwise each start on a full disk would leave another one behind.
+            fs::remove_file(&temp).ok();
+        }
+        result
+    }
+
+    fn write_new(&self, path: &Path) -> io::Result<()> {
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(self.mode)
+            .open(path)?;
+        file.write_all(self.pem.as_bytes())?;
+        file.sync_all()
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+fn save_all(
+    dir: &Path,
+    files: &[PemFile<'_>],
+    if_exists: IfExists,
+) -> Result<Vec<PathBuf>, CertError> {
+    let paths: Vec<_> = files.iter().map(|file| dir.join(file.name)).collect();
+    if if_exists == IfExists::Refuse
+        && let Some(path) = paths.iter().find(|path| path.exists())
+    {
+        return Err(CertError::Exists { path: path.clone() });
+    }
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|source| CertError::Write {
+        path: dir.to_owned(),
+        source,
+    })?;
+    for (file, path) in files.iter().zip(&paths) {
+        file.save(path, if_exists).map_err(|source| {
+            let path = path.clone();
+            match source.kind() {
+                io::ErrorKind::AlreadyExists => CertError::Exists { path },
+                _ => CertError::Write { path, source },
+            }
+        })?;
+    }
+    Ok(paths)
+}
+
+fn move_into_place(temp: &Path, path: &Path, if_exists: IfExists) -> io::Result<()> {
+    if if_exists == IfExists::Refuse {
+        // Unlike a rename, a link fails if another process has created the file since we checked.
+        match fs::hard_link(temp, path) {
+            Ok(()) => return fs::remove_file(temp),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(error),
+            // The file system does not support hard links, e.g. FAT on a USB stick.
+            Err(_) => {}
+        }
+    }
+    fs::rename(temp, path)
+}
+
+#[cfg(test)]
 mod tests {
-    use std::{fs, thread};
+    use std::thread;
 
     use super::*;
     use crate::transport::tls::Credentials;
 
     #[test]
-    fn no_certificate_is_made_before_the_clock_is_set() {
-        for (shown_s, is_set) in [(0, false), (1_767_225_599, false), (1_767_225_600, true)] {
-            let shown = if_set(Duration::from_secs(shown_s));
-            assert_eq!(shown.is_ok(), is_set, "{shown_s}");
+    fn no_certificate_is_issued_before_the_clock_is_set() {
+        for (secs, is_set) in [(0, false), (1_767_225_599, false), (1_767_225_600, true)] {
+            let result = check_clock(Duration::from_secs(secs));
+            assert_eq!(result.is_ok(), is_set, "{secs}");
         }
-        let said = if_set(Duration::ZERO).unwrap_err().to_string();
-        assert!(said.contains("check this machine's clock"), "{said}");
+        let message = check_clock(Duration::ZERO).unwrap_err().to_string();
+        assert!(message.contains("check this machine's clock"), "{message}");
     }
 
     #[test]
-    fn keys_are_written_so_that_every_openssl_reads_them() {
+    fn keys_are_saved_as_pkcs8_version_1() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let made = CertificateAuthority::create("test").unwrap();
-        made.save(dir, IfExists::Refuse).unwrap();
-        let authority = CertificateAuthority::load(dir).unwrap();
-        let issued = authority.issue(Role::Client, "c", &[]).unwrap();
+        let ca = CertificateAuthority::create("test").unwrap();
+        ca.save(dir, IfExists::Refuse).unwrap();
+        let ca = CertificateAuthority::load(dir).unwrap();
+        let issued = ca.issue(Role::Client, "c", &[]).unwrap();
         issued.save(dir, IfExists::Refuse).unwrap();
         Credentials::load(dir, Role::Client).unwrap();
         for name in [CA_KEY, "client.key"] {
-            let text = fs::read_to_string(dir.join(name)).unwrap();
-            let key = KeyPair::from_pem(&text).unwrap();
-            let begin = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+            let pem = fs::read_to_string(dir.join(name)).unwrap();
+            let key = KeyPair::from_pem(&pem).unwrap();
+            let prefix = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
             let der = key.serialized_der();
-            assert!(der.starts_with(begin), "{name}");
+            assert!(der.starts_with(prefix), "{name}");
             assert_eq!(der.len(), 48, "{name}");
         }
     }
 
     #[test]
-    fn of_many_authorities_saved_at_once_one_is_left_with_its_own_key() {
+    fn concurrent_saves_leave_a_matching_certificate_and_key() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let all = [(); 8].map(|()| CertificateAuthority::create("test").unwrap());
+        let cas = [(); 8].map(|()| CertificateAuthority::create("test").unwrap());
         thread::scope(|scope| {
-            for authority in &all {
-                scope.spawn(move || authority.save(dir, IfExists::Refuse));
+            for ca in &cas {
+                scope.spawn(move || ca.save(dir, IfExists::Refuse));
             }
         });
-        let text = |name| fs::read_to_string(dir.join(name)).unwrap();
-        let left = (text(CA_CERT), text(CA_KEY));
-        let own =
-            |it: &CertificateAuthority| (it.cert_pem.clone(), it.issuer.key().serialize_pem());
-        assert!(all.iter().any(|authority| own(authority) == left));
+        let read = |name| fs::read_to_string(dir.join(name)).unwrap();
+        let (cert, key) = (read(CA_CERT), read(CA_KEY));
+        let matches = |ca: &CertificateAuthority| {
+            ca.cert_pem == cert && ca.issuer.key().serialize_pem() == key
+        };
+        assert!(cas.iter().any(matches));
+    }
+
+    #[test]
+    fn a_file_created_after_the_check_is_replaced_only_on_request() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(CA_KEY);
+        let already_exists = Err(io::ErrorKind::AlreadyExists);
+        for (pem, if_exists, expected, content) in [
+            ("first", IfExists::Refuse, Ok(()), "first"),
+            ("second", IfExists::Refuse, already_exists, "first"),
+            ("third", IfExists::Replace, Ok(()), "third"),
+        ] {
+            let result = PemFile::secret(CA_KEY, pem).save(&path, if_exists);
+            assert_eq!(result.map_err(|error| error.kind()), expected);
+            assert_eq!(fs::read_to_string(&path).unwrap(), content);
+            let file_count = fs::read_dir(dir.path()).unwrap().count();
+            assert_eq!(file_count, 1, "a temporary file was left behind");
+        }
     }
 }

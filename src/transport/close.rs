@@ -1,54 +1,38 @@
-//! The application codes with which connections are closed and streams reset.
+//! The application error codes for closing QUIC connections and resetting streams.
 //!
-//! | code | name | meaning | what the other side does |
-//! |---|---|---|---|
-//! | 0 | `Done` | the sender needs the connection no more | nothing |
-//! | 1 | `ShuttingDown` | the node stops; all that it read was answered | connects again, elsewhere or later |
-//! | 2 | `NoHello` | no hello in time | a bug, or not a client of ours |
-//! | 3 | `VersionMismatch` | no common protocol version | tells its operator to upgrade |
-//! | 4 | `RoleRefused` | the certificate's role may not use this ALPN | tells its operator |
-//! | 5 | `SlowReader` | answers were not read in time | connects again |
-//! | 6 | `SlowFrame` | a frame's end did not arrive in time | opens a new stream |
-//! | 7 | `BadFrame` | bytes that are no frame of the protocol | a bug; opens a new stream |
-//! | 8 | `Interrupted` | the node stopped before it could answer all that it read | connects again; what is unanswered may have counted |
-//! | 9 | `NotAdmitted` | a node is not let in as what it claims to be; it was told why | tells its operator, and tries again later |
-//! | 10 | `Replaced` | between nodes: another connection has taken the place of this one | connects again |
-//! | 11 | `Full` | the node has as many connections as it takes | connects again, elsewhere or later |
-//!
-//! A node that has as many handshakes in progress as it takes refuses with QUIC's own
-//! `CONNECTION_REFUSED`.
+//! A node with too many handshakes in progress uses QUIC's own `CONNECTION_REFUSED` instead.
 
 use std::fmt;
 
 use quinn::VarInt;
 
-/// Why a connection was closed or a stream reset.
+/// Why a connection was closed or a stream was reset. The discriminant is the code on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum CloseCode {
-    /// The sender needs it no more.
-    Done,
-    /// The node stops; what it had read was answered. Connect again, elsewhere or later.
-    ShuttingDown,
-    /// No hello came in time, or another message came first.
-    NoHello,
-    /// The two sides have no protocol version in common.
-    VersionMismatch,
-    /// The certificate's role may not use this ALPN.
-    RoleRefused,
-    /// The other side did not read its answers in time.
-    SlowReader,
-    /// A frame's end did not arrive in time.
-    SlowFrame,
-    /// The bytes are no frame of the protocol.
-    BadFrame,
-    /// The node stopped before it could answer all that it had read.
-    Interrupted,
-    /// A node is not let in as what it claims to be.
-    NotAdmitted,
-    /// Another connection between the two nodes has taken the place of this one.
-    Replaced,
-    /// The node has as many connections as it takes. Connect again, elsewhere or later.
-    Full,
+    /// The sender no longer needs the connection.
+    Done = 0,
+    /// The node is stopping, and has responded to every request it read. Reconnect elsewhere or later.
+    ShuttingDown = 1,
+    /// The first message was not a hello, or did not arrive in time.
+    NoHello = 2,
+    /// The two sides have no protocol version in common, so one must be upgraded.
+    VersionMismatch = 3,
+    /// The certificate's role may not use this ALPN protocol.
+    RoleRefused = 4,
+    /// The other side did not read its responses in time. It may reconnect.
+    SlowReader = 5,
+    /// The end of a frame did not arrive in time. The other side may open a new stream.
+    SlowFrame = 6,
+    /// The stream contained an invalid frame. The other side may open a new stream.
+    BadFrame = 7,
+    /// The node stopped with requests outstanding. Those may have been counted.
+    Interrupted = 8,
+    /// A peer was rejected, and has been sent the reason. It may retry later.
+    NotAdmitted = 9,
+    /// A newer connection between the same two nodes has replaced this one.
+    Replaced = 10,
+    /// The node has reached its connection limit. Reconnect elsewhere or later.
+    Full = 11,
 }
 
 impl CloseCode {
@@ -67,30 +51,16 @@ impl CloseCode {
         Self::Full,
     ];
 
-    /// The number on the wire.
     pub(crate) const fn number(self) -> VarInt {
-        VarInt::from_u32(match self {
-            Self::Done => 0,
-            Self::ShuttingDown => 1,
-            Self::NoHello => 2,
-            Self::VersionMismatch => 3,
-            Self::RoleRefused => 4,
-            Self::SlowReader => 5,
-            Self::SlowFrame => 6,
-            Self::BadFrame => 7,
-            Self::Interrupted => 8,
-            Self::NotAdmitted => 9,
-            Self::Replaced => 10,
-            Self::Full => 11,
-        })
+        VarInt::from_u32(self as u32)
     }
 
-    /// The code of a number from the wire, if this build knows it.
+    /// Returns `None` for a code that this build does not know.
     pub(crate) fn from_number(number: VarInt) -> Option<Self> {
         Self::ALL.into_iter().find(|code| code.number() == number)
     }
 
-    /// What the other side finds in its log.
+    /// The reason phrase, which appears in the other side's log.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Done => "done",
@@ -98,13 +68,13 @@ impl CloseCode {
             Self::NoHello => "the first message must be a hello, within its time limit",
             Self::VersionMismatch => "no common protocol version",
             Self::RoleRefused => "the certificate's role may not do this",
-            Self::SlowReader => "answers were not read in time",
+            Self::SlowReader => "responses were not read in time",
             Self::SlowFrame => "a frame did not arrive in time",
-            Self::BadFrame => "not a frame of this protocol",
-            Self::Interrupted => "the node stopped before it could answer",
-            Self::NotAdmitted => "the node is not let in as what it claims to be",
-            Self::Replaced => "another connection has taken the place of this one",
-            Self::Full => "the node has as many connections as it takes",
+            Self::BadFrame => "invalid frame",
+            Self::Interrupted => "the node stopped before it could respond",
+            Self::NotAdmitted => "the peer was not admitted to the cluster",
+            Self::Replaced => "replaced by a newer connection",
+            Self::Full => "the node has reached its connection limit",
         }
     }
 }
@@ -120,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_keeps_its_number() {
+    fn codes_are_stable_and_round_trip() {
         for (number, code) in (0_u32..).zip(CloseCode::ALL) {
             let number = VarInt::from_u32(number);
             assert_eq!(code.number(), number);

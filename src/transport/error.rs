@@ -1,165 +1,181 @@
-//! What can be wrong with certificates and sockets, and what to do about it.
+//! Certificate and socket errors, and helpers for reporting connection failures.
 
 use std::error::Error;
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use quinn::ConnectionError;
 
-use super::Role;
-use super::certs::MAX_NAME_BYTES;
+use super::role::{MAX_NAME_BYTES, Role};
 
-/// Why certificates cannot be made, stored or used.
+/// Why a certificate cannot be generated, saved or used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CertError {
-    /// A file is not there.
-    #[error("{path} does not exist; make it with `ratelimitctl certs {command}`, or name another directory", path = path.display())]
+    /// A file does not exist.
+    #[error(
+        "{path} does not exist; create it with `ratelimitctl certs {command}`, or use another directory"
+    )]
     Missing {
-        /// The file.
+        /// The missing file.
         path: PathBuf,
-        /// The command that makes it.
+        /// The `ratelimitctl certs` subcommand that creates it.
         command: &'static str,
     },
-    /// A file is not there, but in the directory `certs` beside its place, as in a node's data directory.
-    #[error("{path} does not exist; name the directory {dir} instead, which has one", path = path.display(), dir = dir.display())]
+    /// A file does not exist in the given directory, but does in its `certs` subdirectory. The caller
+    /// has probably passed a node's data directory.
+    #[error("{path} does not exist; use the directory {dir} instead, which has one")]
     InSubdirectory {
-        /// The file.
+        /// The missing file.
         path: PathBuf,
-        /// The directory that has one.
+        /// The subdirectory that contains it.
         dir: PathBuf,
     },
-    /// A file is there already.
-    #[error("{path} exists already; remove it first, or ask for it to be replaced", path = path.display())]
+    /// A file already exists, and replacing it was not requested.
+    #[error("{path} exists already; remove it first, or ask for it to be replaced")]
     Exists {
-        /// The file.
+        /// The existing file.
         path: PathBuf,
     },
-    /// A file or directory cannot be read.
-    #[error("cannot read {path}; check that it belongs to this program's user", path = path.display())]
+    /// A file cannot be read.
+    #[error("cannot read {path}; check that it belongs to this program's user")]
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
     /// A file or directory cannot be written.
-    #[error("cannot write {path}; check the directory's owner and free space", path = path.display())]
+    #[error("cannot write {path}; check the directory's owner and free space")]
     Write {
-        /// The file.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file does not hold what its name says.
-    #[error("{file} holds no usable {what} ({reason}); make it again with `ratelimitctl certs`")]
+    /// A file's contents are invalid.
+    #[error("{file} holds no usable {what} ({reason}); recreate it with `ratelimitctl certs`")]
     Unusable {
-        /// The file, or the certificate's place if it never was in one.
+        /// The file's path, or its conventional name for a certificate that exists only in memory.
         file: String,
-        /// What should be in it.
+        /// What the file should contain.
         what: &'static str,
-        /// What is wrong, in a few words.
+        /// A short description of the problem.
         reason: String,
     },
-    /// A certificate's time is over.
+    /// A certificate has expired.
     #[error("{file} has expired; make a new one with `ratelimitctl certs`")]
     Expired {
-        /// The file.
+        /// The certificate's file.
         file: String,
     },
-    /// A certificate's time has not come.
+    /// A certificate's validity period has not begun.
     #[error("{file} is not valid yet; check this machine's clock")]
     NotYetValid {
-        /// The file.
+        /// The certificate's file.
         file: String,
     },
-    /// No certificate can be made, since this machine's clock shows a time long past.
-    #[error("a certificate made now would end too early; check this machine's clock")]
+    /// The system clock shows a date long past, so no certificate is issued.
+    #[error("a certificate issued now would expire too early; check this machine's clock")]
     ClockNotSet,
-    /// A certificate was signed by another authority than `ca.pem`.
+    /// A certificate was not signed by the CA in `ca.pem`.
     #[error(
         "{file} was not signed by ca.pem beside it; issue it again with this ca.pem and ca.key"
     )]
     UnknownIssuer {
-        /// The file.
+        /// The certificate's file.
         file: String,
     },
-    /// A certificate and its key do not belong together.
+    /// A certificate does not match its private key.
     #[error("{file} does not belong to the private key beside it; restore or reissue both")]
     KeyMismatch {
         /// The certificate's file.
         file: String,
     },
-    /// A certificate names another role than is needed.
+    /// A certificate does not have the required role.
     #[error(
         "{file} does not have the role `{needed}`; make one with `ratelimitctl certs {needed}`"
     )]
     WrongRole {
-        /// The file.
+        /// The certificate's file.
         file: String,
-        /// The role that is needed.
+        /// The required role.
         needed: Role,
     },
-    /// A certificate that was read again has another name than the one before it.
+    /// A reloaded certificate has a different name than the one in use.
     #[error("{file} has the name `{found}`; make one with the name `{name}`, as before")]
     NameChanged {
-        /// The file.
+        /// The certificate's file.
         file: String,
-        /// The name as it was.
+        /// The name in use.
         name: String,
         /// The name in the file.
         found: String,
     },
-    /// The authority's certificate was changed after it was read.
-    #[error(
-        "{file} is another one than at the start; put the old one back, or restart to trust it"
-    )]
+    /// On reload, `ca.pem` differs from the one in use.
+    #[error("{file} has changed since start-up; restore the old one, or restart to trust it")]
     AuthorityChanged {
-        /// The file.
+        /// The path of `ca.pem`.
         file: String,
     },
-    /// A certificate cannot have such a name.
+    /// The name for a new certificate is invalid.
     #[error(
         "`{name}` cannot be the name in a certificate; use at most {MAX_NAME_BYTES} bytes, without \
          control characters"
     )]
     InvalidName {
-        /// The name as given.
+        /// The rejected name.
         name: String,
     },
-    /// A host name cannot stand in a certificate.
+    /// A host name for a new certificate is invalid.
     #[error("`{name}` cannot be a host name in a certificate; use a DNS name or an IP address")]
     InvalidHostName {
-        /// The name as given.
+        /// The given host names.
         name: String,
     },
-    /// A certificate could not be made.
-    #[error("cannot make a certificate")]
-    Generate(#[from] rcgen::Error),
-    /// The TLS library refused a configuration.
+    /// Generating a key or certificate failed.
+    #[error("cannot generate a certificate")]
+    Generate(#[source] Box<dyn Error + Send + Sync>),
+    /// The TLS library rejected the configuration.
     #[error("cannot set up TLS")]
-    Tls(#[from] rustls::Error),
+    Tls(#[source] Box<dyn Error + Send + Sync>),
+}
+
+impl CertError {
+    pub(super) fn tls(error: impl Error + Send + Sync + 'static) -> Self {
+        Self::Tls(Box::new(error))
+    }
+
+    pub(super) fn unusable(file: impl Display, what: &'static str, reason: impl Display) -> Self {
+        Self::Unusable {
+            file: file.to_string(),
+            what,
+            reason: reason.to_string(),
+        }
+    }
 }
 
 /// Why an endpoint cannot be opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransportError {
-    /// Another process has the address.
+    /// Another process is bound to the address.
     #[error(
         "cannot listen on {address}: another process uses it; stop it or choose another address"
     )]
     AddressInUse {
-        /// The address.
+        /// The local address.
         address: SocketAddr,
     },
-    /// The system refused the socket.
-    #[error("cannot open a UDP socket on {address}")]
+    /// The socket cannot be created or bound.
+    #[error("cannot open a socket on {address}")]
     Socket {
-        /// The address.
+        /// The local address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
     /// A certificate or key cannot be used.
@@ -167,39 +183,45 @@ pub enum TransportError {
     Cert(#[from] CertError),
 }
 
-/// The TLS alert `certificate_expired`, which also says that a certificate is not valid yet.
+impl TransportError {
+    pub(super) fn from_io(address: SocketAddr, source: io::Error) -> Self {
+        if source.kind() == io::ErrorKind::AddrInUse {
+            Self::AddressInUse { address }
+        } else {
+            Self::Socket { address, source }
+        }
+    }
+}
+
+/// The TLS alert `certificate_expired`. It is also sent for a certificate that is not valid yet.
 pub(crate) const ALERT_CERT_EXPIRED: u64 = 45;
 
-/// What to do about that: it may as well be the clock of who refuses the certificate, or of who made it.
+/// Advice for [`ALERT_CERT_EXPIRED`]. The cause can also be the verifier's or the issuer's clock.
 pub(crate) const CERT_EXPIRED_HINT: &str =
     "check the clocks of both machines, or renew the certificate";
 
-/// The TLS alert with which this side or the other has ended a handshake.
+/// The TLS alert with which either side aborted the handshake, if any.
 pub(crate) fn tls_alert(error: &ConnectionError) -> Option<u64> {
-    /// QUIC's range for them.
-    const ALERTS: std::ops::Range<u64> = 0x100..0x200;
-    let code = match error {
+    /// QUIC's `CRYPTO_ERROR` codes (RFC 9000, section 20.1).
+    const CRYPTO_ERRORS: Range<u64> = 0x100..0x200;
+    let code = u64::from(match error {
         ConnectionError::TransportError(error) => error.code,
         ConnectionError::ConnectionClosed(close) => close.error_code,
-        ConnectionError::VersionMismatch
-        | ConnectionError::ApplicationClosed(_)
-        | ConnectionError::Reset
-        | ConnectionError::TimedOut
-        | ConnectionError::LocallyClosed
-        | ConnectionError::CidsExhausted => return None,
-    };
-    let code = u64::from(code);
-    ALERTS.contains(&code).then(|| code - ALERTS.start)
+        _ => return None,
+    });
+    CRYPTO_ERRORS
+        .contains(&code)
+        .then(|| code - CRYPTO_ERRORS.start)
 }
 
-/// What an error says, and what each of its causes does.
+/// Formats an error and all its sources, separated by colons.
 pub(crate) fn error_chain(error: &dyn Error) -> String {
-    let mut told = error.to_string();
-    let mut cause = error.source();
-    while let Some(next) = cause {
-        told.push_str(": ");
-        told.push_str(&next.to_string());
-        cause = next.source();
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(error) = source {
+        text.push_str(": ");
+        text.push_str(&error.to_string());
+        source = error.source();
     }
-    told
+    text
 }

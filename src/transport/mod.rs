@@ -1,10 +1,11 @@
-//! QUIC endpoints, TLS, certificates and the roles in them.
+//! QUIC endpoints, TLS, and certificates with their roles.
 //!
-//! TLS always, version 1.3 only, both ends with a certificate of the cluster's own authority
-//! unless the operator chose otherwise. 0-RTT is off on both ends: a replayed check would count
-//! twice, and a replayed refund would over-admit.
+//! All connections use TLS 1.3. By default both ends present a certificate from the cluster's own
+//! certificate authority (CA). 0-RTT is disabled on both ends, because a replayed check would count
+//! twice and a replayed refund would over-admit.
 
 mod backoff;
+#[cfg(feature = "server")]
 pub mod certs;
 mod close;
 mod connection_log;

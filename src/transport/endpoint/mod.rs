@@ -1,25 +1,20 @@
-//! QUIC endpoints: sockets, and how connections behave on them.
+//! QUIC endpoints, their sockets, and TCP listeners for the other protocols.
 
-mod client_side;
+mod client;
+mod config;
 #[cfg(feature = "server")]
-mod server_side;
-mod settings;
-#[cfg(feature = "server")]
-mod silence;
-#[cfg(feature = "server")]
-mod tcp;
+mod server;
+mod socket;
 
 #[cfg(test)]
-pub(crate) use client_side::client_endpoint;
+pub(crate) use client::client_endpoint;
 #[cfg(feature = "server")]
-pub(crate) use client_side::peer_config;
-pub(crate) use client_side::{client_config, client_endpoint_from};
+pub(crate) use client::peer_config;
+pub(crate) use client::{client_config, client_endpoint_from};
+pub(crate) use config::send_probe;
 #[cfg(feature = "server")]
-pub(crate) use server_side::{ServerEndpointConfig, bind};
-pub(crate) use settings::send_probe;
+pub(crate) use config::use_peer_send_window;
 #[cfg(feature = "server")]
-pub(crate) use settings::use_peer_send_window;
+pub(crate) use server::{ServerEndpointConfig, wait_for_silence};
 #[cfg(feature = "server")]
-pub(crate) use silence::wait_for_silence;
-#[cfg(feature = "server")]
-pub(crate) use tcp::{bind_tcp, configure_tcp};
+pub(crate) use socket::{bind, bind_tcp, configure_tcp};

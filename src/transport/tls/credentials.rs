@@ -1,375 +1,409 @@
-//! What one end proves itself with, and by whom it trusts the other.
+//! The trusted CAs and the certificate of one end of a connection.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::RwLock;
+use rustls::client::ResolvesClientCert;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, RootCertStore};
+use rustls::{CertificateError, RootCertStore, SignatureScheme};
 
 #[cfg(feature = "server")]
 use super::expiry::{CertExpiry, CertKind, not_after_of};
-use super::own_key::OwnKey;
-use crate::transport::certs::{CertificateAuthority, IssuedCert, MAX_NAME_BYTES, is_valid_name};
+#[cfg(feature = "server")]
+use crate::transport::certs::{CertificateAuthority, IssuedCert};
 use crate::transport::files::{self, CA_CERT};
-use crate::transport::role::name_of_certificate;
+use crate::transport::role::{MAX_NAME_BYTES, common_name, is_valid_name};
 use crate::transport::{CertError, Role};
 
-/// The authority that one end trusts, and the certificate and key it proves itself with.
+/// The CA that a client or node trusts, and the certificate and key that it authenticates with.
 ///
-/// Checked when made: the certificate is in its time (but see [`Credentials::load_even_expired`]), signed
-/// by the authority, has its role and belongs to its key. Clones share the certificate: see
-/// [`Credentials::reload`].
+/// Loading verifies that the certificate is currently valid, is signed by the CA, has the expected
+/// role and matches its key. Clones share the certificate, so [`reload`](Self::reload) affects all of
+/// them.
 #[derive(Clone)]
 pub struct Credentials {
-    pub(super) roots: Arc<RootCertStore>,
-    pub(super) identity: Option<Identity>,
-    /// Where the files are, if they were read from any.
+    roots: Arc<RootCertStore>,
+    /// `None` for anonymous credentials.
+    identity: Option<Arc<TlsIdentity>>,
+    /// The directory that the files were read from, if any.
     dir: Option<PathBuf>,
-    /// When the authority's certificate ends; the first of several.
+    /// The earliest expiry date among the CA certificates.
     #[cfg(feature = "server")]
-    authority_ends: Option<x509_parser::prelude::ASN1Time>,
+    ca_not_after: Option<x509_parser::prelude::ASN1Time>,
 }
 
-/// A certificate with its key.
-#[derive(Clone)]
-pub(super) struct Identity {
-    pub(super) role: Role,
-    pub(super) key: Arc<OwnKey>,
-    /// What the private key and nothing else gives, under a name of its own.
-    #[cfg(feature = "server")]
-    reset_secret: ring::hmac::Tag,
-}
-
-impl std::fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials")
             .field("role", &self.role())
             .finish_non_exhaustive()
     }
 }
 
-/// PEM texts and where they are from.
-struct Texts<'a> {
-    ca_file: String,
-    ca: &'a [u8],
-    identity: Option<IdentityTexts<'a>>,
-}
-
-/// A certificate and its key, each with its file.
-struct IdentityTexts<'a> {
-    role: Role,
-    cert_file: String,
-    cert: &'a [u8],
-    key_file: String,
-    key: &'a [u8],
-    expired: Expired,
-}
-
-/// What becomes of a certificate whose time is over.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Expired {
-    Refuse,
-    Accept,
-}
-
 impl Credentials {
-    /// Reads `ca.pem` and the certificate and key of `role` from a directory as
-    /// `ratelimitctl certs` makes it.
+    /// Reads `ca.pem`, and the certificate and key for `role`, from a directory created by
+    /// `ratelimitctl certs`.
     ///
     /// # Errors
-    /// [`CertError`], naming the file and what to do about it.
-    pub fn load(dir: &Path, role: Role) -> Result<Self, CertError> {
-        Self::read(dir, role, Expired::Refuse)
+    /// Fails if a file is missing or invalid, or if the certificate does not verify.
+    pub fn load(dir: impl AsRef<Path>, role: Role) -> Result<Self, CertError> {
+        Self::load_with(dir.as_ref(), role, IfExpired::Reject)
     }
 
-    /// The same, also if the certificate has expired. That is for a node that starts: all who check it refuse
-    /// the node until [`Credentials::reload`] finds a new one, but those who ask over HTTP need not wait.
+    /// Like [`load`](Self::load), but accepts an expired certificate. A node can then start and serve
+    /// HTTP, although QUIC clients and peers reject it until it reloads a new certificate.
+    #[doc(hidden)]
+    pub fn load_allow_expired(dir: impl AsRef<Path>, role: Role) -> Result<Self, CertError> {
+        Self::load_with(dir.as_ref(), role, IfExpired::Accept)
+    }
+
+    /// Reads only `ca.pem`. That is enough for a node that accepts clients without certificates.
     ///
     /// # Errors
-    /// [`CertError`], naming the file and what to do about it.
-    pub fn load_allow_expired(dir: &Path, role: Role) -> Result<Self, CertError> {
-        Self::read(dir, role, Expired::Accept)
+    /// Fails if the file is missing or invalid.
+    pub fn load_anonymous(dir: impl AsRef<Path>) -> Result<Self, CertError> {
+        Self::trusting(&Pem::read(dir.as_ref(), CA_CERT, "init")?)
     }
 
-    fn read(dir: &Path, role: Role, expired: Expired) -> Result<Self, CertError> {
-        let path = |name: &str| dir.join(name);
-        let shown = |name: &str| path(name).display().to_string();
-        let (cert, key) = (files::cert_file(role), files::key_file(role));
-        let ca = files::read(&path(CA_CERT), "init")?;
-        let cert_pem = files::read(&path(cert), files::command(role))?;
-        let key_pem = files::read(&path(key), files::command(role))?;
-        let read = Self::from_texts(&Texts {
-            ca_file: shown(CA_CERT),
-            ca: &ca,
-            identity: Some(IdentityTexts {
-                role,
-                cert_file: shown(cert),
-                cert: &cert_pem,
-                key_file: shown(key),
-                key: &key_pem,
-                expired,
-            }),
-        })?;
+    fn load_with(dir: &Path, role: Role, if_expired: IfExpired) -> Result<Self, CertError> {
+        let command = files::issue_command(role);
+        let ca = Pem::read(dir, CA_CERT, "init")?;
+        let cert = Pem::read(dir, files::cert_file(role), command)?;
+        let key = Pem::read(dir, files::key_file(role), command)?;
+        let mut credentials = Self::trusting(&ca)?;
+        let identity = TlsIdentity::new(role, &cert, &key, &credentials.roots, if_expired)?;
+        credentials.identity = Some(Arc::new(identity));
+        credentials.dir = Some(dir.to_owned());
+        Ok(credentials)
+    }
+
+    /// Creates credentials from a certificate in memory.
+    ///
+    /// # Errors
+    /// Fails if `issued` was not signed by `ca`.
+    #[cfg(feature = "server")]
+    pub fn issued(ca: &CertificateAuthority, issued: &IssuedCert) -> Result<Self, CertError> {
+        let role = issued.role();
+        let cert = Pem::in_memory(files::cert_file(role), issued.cert_pem());
+        let key = Pem::in_memory(files::key_file(role), issued.key_pem());
+        let mut credentials = Self::anonymous(ca)?;
+        let identity = TlsIdentity::new(role, &cert, &key, &credentials.roots, IfExpired::Reject)?;
+        credentials.identity = Some(Arc::new(identity));
+        Ok(credentials)
+    }
+
+    /// Creates credentials that trust `ca` and have no certificate of their own.
+    ///
+    /// # Errors
+    /// Fails if the CA's certificate is invalid.
+    #[cfg(feature = "server")]
+    pub fn anonymous(ca: &CertificateAuthority) -> Result<Self, CertError> {
+        Self::trusting(&Pem::in_memory(CA_CERT, ca.cert_pem()))
+    }
+
+    /// Creates anonymous credentials that trust every certificate in `ca`.
+    fn trusting(ca: &Pem) -> Result<Self, CertError> {
+        let certs = ca.certificates()?;
+        let mut roots = RootCertStore::empty();
+        for cert in &certs {
+            roots
+                .add(cert.clone())
+                .map_err(|error| CertError::unusable(&ca.file, "certificate", error))?;
+        }
         Ok(Self {
-            dir: Some(dir.to_owned()),
-            ..read
+            roots: Arc::new(roots),
+            identity: None,
+            dir: None,
+            #[cfg(feature = "server")]
+            ca_not_after: certs.iter().filter_map(|cert| not_after_of(cert)).min(),
         })
     }
 
-    /// Reads the files of [`Credentials::load`] again. Whatever uses these credentials, or clones of them,
-    /// shows the certificate that is there now on connections that begin later; open ones live on.
-    /// False if it is the same as before, or there are no such files.
+    /// Reads the certificate and key again. New connections use them; open ones are unaffected.
+    ///
+    /// Returns whether the certificate changed. Credentials that were not loaded from files never do.
     ///
     /// # Errors
-    /// [`CertError`]; the old certificate stays. The new one must have the same name and authority.
+    /// Fails like [`load`](Self::load), and also if the certificate's name or `ca.pem` has changed. The
+    /// old certificate then stays in use.
     pub fn reload(&self) -> Result<bool, CertError> {
-        let (Some(dir), Some(own)) = (&self.dir, &self.identity) else {
+        let (Some(dir), Some(identity)) = (&self.dir, &self.identity) else {
             return Ok(false);
         };
-        let read = Self::load(dir, own.role)?;
-        let shown = |name: &str| dir.join(name).display().to_string();
-        if read.roots.roots != self.roots.roots {
+        let reloaded = Self::load(dir, identity.role)?;
+        let path_of = |name: &str| dir.join(name).display().to_string();
+        if reloaded.roots.roots != self.roots.roots {
             return Err(CertError::AuthorityChanged {
-                file: shown(CA_CERT),
+                file: path_of(CA_CERT),
             });
         }
-        // Nodes know each other by these names.
-        let (name, found) = (self.name(), read.name());
+        // Nodes identify each other by these names.
+        let (name, found) = (self.name(), reloaded.name());
         if name != found {
             return Err(CertError::NameChanged {
-                file: shown(files::cert_file(own.role)),
+                file: path_of(files::cert_file(identity.role)),
                 name: name.unwrap_or_default(),
                 found: found.unwrap_or_default(),
             });
         }
-        let Some(read) = read.identity else {
+        let Some(reloaded) = reloaded.identity else {
             return Ok(false);
         };
-        let renewed = read.key.current();
-        let is_another = renewed.cert != own.key.current().cert;
-        own.key.renew(renewed);
-        Ok(is_another)
+        let key = reloaded.current();
+        let changed = key.cert != identity.current().cert;
+        identity.replace(key);
+        Ok(changed)
     }
 
-    /// Reads `ca.pem` alone: enough to ask a node that takes clients without certificates.
-    ///
-    /// # Errors
-    /// [`CertError`], naming the file and what to do about it.
-    pub fn load_anonymous(dir: &Path) -> Result<Self, CertError> {
-        let path = dir.join(CA_CERT);
-        let ca = files::read(&path, "init")?;
-        Self::from_texts(&Texts {
-            ca_file: path.display().to_string(),
-            ca: &ca,
-            identity: None,
-        })
-    }
-
-    /// The credentials of a certificate that was just issued, without files.
-    ///
-    /// # Errors
-    /// [`CertError`], if `issued` is not of `authority`.
-    pub fn issued(
-        authority: &CertificateAuthority,
-        issued: &IssuedCert,
-    ) -> Result<Self, CertError> {
-        Self::from_texts(&Texts {
-            ca_file: CA_CERT.to_owned(),
-            ca: authority.cert_pem().as_bytes(),
-            identity: Some(IdentityTexts {
-                role: issued.role(),
-                cert_file: files::cert_file(issued.role()).to_owned(),
-                cert: issued.cert_pem().as_bytes(),
-                key_file: files::key_file(issued.role()).to_owned(),
-                key: issued.key_pem().as_bytes(),
-                expired: Expired::Refuse,
-            }),
-        })
-    }
-
-    /// Trust in `authority`, and nothing to prove oneself with.
-    ///
-    /// # Errors
-    /// [`CertError`], if the authority's certificate cannot be read.
-    pub fn anonymous(authority: &CertificateAuthority) -> Result<Self, CertError> {
-        Self::from_texts(&Texts {
-            ca_file: CA_CERT.to_owned(),
-            ca: authority.cert_pem().as_bytes(),
-            identity: None,
-        })
-    }
-
-    /// The role of the certificate, if there is one.
+    /// The certificate's role, or `None` for anonymous credentials.
     pub fn role(&self) -> Option<Role> {
         self.identity.as_ref().map(|identity| identity.role)
     }
 
-    /// The name in the certificate, if there is one.
+    /// The certificate's common name.
     pub(crate) fn name(&self) -> Option<String> {
-        let key = self.identity.as_ref()?.key.current();
-        name_of_certificate(key.cert.first()?)
+        common_name(self.identity.as_ref()?.current().cert.first()?)
     }
 
-    /// When the certificate ends, and the authority's.
+    pub(super) fn roots(&self) -> Arc<RootCertStore> {
+        Arc::clone(&self.roots)
+    }
+
+    pub(super) fn identity(&self) -> Option<Arc<TlsIdentity>> {
+        self.identity.clone()
+    }
+
+    /// Whether a client that connects to `host`, a DNS name or IP address, accepts the certificate.
+    #[cfg(feature = "server")]
+    pub(crate) fn is_valid_for(&self, host: &str) -> bool {
+        use rustls::pki_types::ServerName;
+        use rustls::server::ParsedCertificate;
+
+        let Some(identity) = &self.identity else {
+            return false;
+        };
+        let key = identity.current();
+        let cert = key.end_entity_cert().and_then(ParsedCertificate::try_from);
+        let (Ok(cert), Ok(name)) = (cert, ServerName::try_from(host)) else {
+            return false;
+        };
+        rustls::client::verify_server_name(&cert, &name).is_ok()
+    }
+
+    /// The expiry dates of the certificate and of the CA.
     #[cfg(feature = "server")]
     pub(crate) fn expiries(&self) -> Vec<CertExpiry> {
-        let term = |kind, name: &str, ends| CertExpiry {
+        let expiry = |kind, name: &str, not_after| CertExpiry {
             kind,
             file: self.dir.clone().unwrap_or_default().join(name),
-            not_after: ends,
+            not_after,
         };
-        let own = self.identity.as_ref().and_then(|own| {
-            let ends = not_after_of(own.key.current().cert.first()?)?;
-            Some(term(CertKind::Node, files::cert_file(own.role), ends))
+        let own = self.identity.as_ref().and_then(|identity| {
+            let date = not_after_of(identity.current().cert.first()?)?;
+            let file = files::cert_file(identity.role);
+            Some(expiry(CertKind::Node, file, date))
         });
-        let authority = self.authority_ends;
-        let authority = authority.map(|ends| term(CertKind::Authority, CA_CERT, ends));
-        own.into_iter().chain(authority).collect()
+        let ca = self
+            .ca_not_after
+            .map(|date| expiry(CertKind::Authority, CA_CERT, date));
+        own.into_iter().chain(ca).collect()
     }
 
-    /// A secret to sign a node's stateless resets with; `None` without a certificate. A renewed key gives
-    /// another one.
+    /// The secret for a node's QUIC stateless resets. It is derived from the private key that was
+    /// first loaded, so it is the same after a restart.
     #[cfg(feature = "server")]
     pub(crate) fn reset_secret(&self) -> Option<ring::hmac::Tag> {
-        let identity = self.identity.as_ref();
-        identity.map(|identity| identity.reset_secret)
+        self.identity.as_ref().map(|identity| identity.reset_secret)
     }
 
-    fn from_texts(texts: &Texts<'_>) -> Result<Self, CertError> {
-        let mut roots = RootCertStore::empty();
-        let authorities = certificates(texts.ca, &texts.ca_file)?;
-        #[cfg(feature = "server")]
-        let authority_ends = authorities.iter().filter_map(|it| not_after_of(it)).min();
-        for root in authorities {
-            roots
-                .add(root)
-                .map_err(|error| unusable(&texts.ca_file, "certificate", &error))?;
-        }
-        let roots = Arc::new(roots);
-        let identity = match &texts.identity {
-            Some(texts) => Some(Identity::from_texts(texts, &roots)?),
-            None => None,
-        };
-        Ok(Self {
-            roots,
-            identity,
-            dir: None,
-            #[cfg(feature = "server")]
-            authority_ends,
-        })
+    /// These credentials' certificate, combined with other trusted CAs.
+    #[cfg(all(test, feature = "server"))]
+    pub(super) fn with_roots(self, roots: Arc<RootCertStore>) -> Self {
+        Self { roots, ..self }
     }
 }
 
-impl Identity {
-    fn from_texts(
-        texts: &IdentityTexts<'_>,
+/// A verified certificate and its private key. Each handshake resolves it, so a replacement applies to
+/// all later connections.
+pub(super) struct TlsIdentity {
+    role: Role,
+    key: RwLock<Arc<CertifiedKey>>,
+    #[cfg(feature = "server")]
+    reset_secret: ring::hmac::Tag,
+}
+
+impl TlsIdentity {
+    fn new(
+        role: Role,
+        cert: &Pem,
+        key: &Pem,
         roots: &Arc<RootCertStore>,
+        if_expired: IfExpired,
     ) -> Result<Self, CertError> {
-        let chain = certificates(texts.cert, &texts.cert_file)?;
-        check(&chain, roots, texts)?;
-        let bad_key = |error: &dyn ToString| unusable(&texts.key_file, "private key", error);
-        let key = PrivateKeyDer::from_pem_slice(texts.key).map_err(|error| bad_key(&error))?;
+        let chain = cert.certificates()?;
+        verify_chain(&chain, &cert.file, role, roots, if_expired)?;
+        let private_key = PrivateKeyDer::from_pem_slice(&key.bytes)
+            .map_err(|error| CertError::unusable(&key.file, "private key", error))?;
         #[cfg(feature = "server")]
-        let reset_secret = reset_secret(&key);
-        let key = CertifiedKey::from_der(chain, key, &provider()).map_err(|error| {
-            if matches!(error, rustls::Error::InconsistentKeys(_)) {
-                CertError::KeyMismatch {
-                    file: texts.cert_file.clone(),
-                }
-            } else {
-                bad_key(&error)
-            }
-        })?;
+        let reset_secret = derive_reset_secret(&private_key);
+        let certified = CertifiedKey::from_der(chain, private_key, &provider()).map_err(
+            |error| match error {
+                rustls::Error::InconsistentKeys(_) => CertError::KeyMismatch {
+                    file: cert.file.clone(),
+                },
+                error => CertError::unusable(&key.file, "private key", error),
+            },
+        )?;
         Ok(Self {
-            role: texts.role,
-            key: Arc::new(OwnKey::new(key)),
+            role,
+            key: RwLock::new(Arc::new(certified)),
             #[cfg(feature = "server")]
             reset_secret,
         })
     }
-}
 
-/// The secret for stateless resets: the same for all who have the key, known to nobody else.
-#[cfg(feature = "server")]
-fn reset_secret(key: &PrivateKeyDer<'_>) -> ring::hmac::Tag {
-    use ring::hmac::{HMAC_SHA256, Key, sign};
-    let key = Key::new(HMAC_SHA256, key.secret_der());
-    sign(&key, b"ratelimit stateless reset 1")
-}
-
-/// The cryptography of both ends.
-pub(super) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
-fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, CertError> {
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(pem)
-        .collect::<Result<_, _>>()
-        .map_err(|error| unusable(file, "certificate", &error))?;
-    if chain.is_empty() {
-        return Err(unusable(file, "certificate", &"it has no PEM section"));
+    fn current(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.key.read())
     }
-    Ok(chain)
+
+    pub(super) fn replace(&self, key: Arc<CertifiedKey>) {
+        *self.key.write() = key;
+    }
 }
 
-/// Every certificate of ours may authenticate a client, so that one check serves all roles.
-fn check(
+impl fmt::Debug for TlsIdentity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsIdentity")
+            .field("role", &self.role)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ResolvesServerCert for TlsIdentity {
+    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+}
+
+impl ResolvesClientCert for TlsIdentity {
+    fn resolve(
+        &self,
+        _root_hints: &[&[u8]],
+        _schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// PEM text, and the file name to use in errors about it.
+struct Pem {
+    file: String,
+    bytes: Vec<u8>,
+}
+
+impl Pem {
+    /// `command` is the `ratelimitctl certs` subcommand that creates the file.
+    fn read(dir: &Path, name: &str, command: &'static str) -> Result<Self, CertError> {
+        let path = dir.join(name);
+        Ok(Self {
+            bytes: files::read(&path, command)?,
+            file: path.display().to_string(),
+        })
+    }
+
+    #[cfg(feature = "server")]
+    fn in_memory(name: &str, text: &str) -> Self {
+        Self {
+            file: name.to_owned(),
+            bytes: text.into(),
+        }
+    }
+
+    /// Parses the certificates. Fails if there are none.
+    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, CertError> {
+        let certs: Vec<_> = CertificateDer::pem_slice_iter(&self.bytes)
+            .collect::<Result<_, _>>()
+            .map_err(|error| CertError::unusable(&self.file, "certificate", error))?;
+        if certs.is_empty() {
+            let reason = "it has no PEM section";
+            return Err(CertError::unusable(&self.file, "certificate", reason));
+        }
+        Ok(certs)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfExpired {
+    Reject,
+    Accept,
+}
+
+/// Verifies a non-empty `chain` as a client certificate, which works for every role.
+fn verify_chain(
     chain: &[CertificateDer<'static>],
+    file: &str,
+    role: Role,
     roots: &Arc<RootCertStore>,
-    texts: &IdentityTexts<'_>,
+    if_expired: IfExpired,
 ) -> Result<(), CertError> {
-    let (role, file) = (texts.role, texts.cert_file.as_str());
-    let Some((own, intermediates)) = chain.split_first() else {
-        return Err(unusable(file, "certificate", &"it is empty"));
+    use CertificateError::{
+        BadSignature, Expired, ExpiredContext, NotValidYet, NotValidYetContext, UnknownIssuer,
     };
+    use rustls::Error::InvalidCertificate;
+
+    let (leaf, intermediates) = chain.split_first().expect("the chain is not empty");
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider())
         .build()
-        .map_err(|error| unusable(CA_CERT, "certificate", &error))?;
-    let verify = |at| verifier.verify_client_cert(own, intermediates, at);
-    let verified = match verify(UnixTime::now()) {
-        // All else must have been right when it ended.
-        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
-            not_after,
-            ..
-        })) if texts.expired == Expired::Accept => verify(not_after),
-        verified => verified,
-    };
-    let file_name = || file.to_owned();
-    verified.map_err(|error| match error {
-        rustls::Error::InvalidCertificate(
-            CertificateError::Expired | CertificateError::ExpiredContext { .. },
-        ) => CertError::Expired { file: file_name() },
-        rustls::Error::InvalidCertificate(
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
-        ) => CertError::NotYetValid { file: file_name() },
-        rustls::Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => CertError::UnknownIssuer { file: file_name() },
-        other => unusable(file, "certificate", &other),
-    })?;
-    if Role::of_certificate(own) != Some(role) {
-        return Err(CertError::WrongRole {
-            file: file_name(),
-            needed: role,
+        .map_err(|error| CertError::unusable(CA_CERT, "certificate", error))?;
+    let verify_at = |time| verifier.verify_client_cert(leaf, intermediates, time);
+    let mut result = verify_at(UnixTime::now());
+    if if_expired == IfExpired::Accept
+        && let Err(InvalidCertificate(ExpiredContext { not_after, .. })) = result
+    {
+        // Everything else about it must have been valid at the time it expired.
+        result = verify_at(not_after);
+    }
+    let file = file.to_owned();
+    if let Err(error) = result {
+        return Err(match error {
+            InvalidCertificate(Expired | ExpiredContext { .. }) => CertError::Expired { file },
+            InvalidCertificate(NotValidYet | NotValidYetContext { .. }) => {
+                CertError::NotYetValid { file }
+            }
+            InvalidCertificate(UnknownIssuer | BadSignature) => CertError::UnknownIssuer { file },
+            error => CertError::unusable(file, "certificate", error),
         });
     }
-    // Another authority's tools may have made it. The nodes of a cluster could not take note of this one.
-    if role == Role::Node && name_of_certificate(own).is_some_and(|name| !is_valid_name(&name)) {
+    if Role::of_certificate(leaf) != Some(role) {
+        return Err(CertError::WrongRole { file, needed: role });
+    }
+    // A certificate from other tools can have a name that the cluster's roster cannot store.
+    if role == Role::Node && common_name(leaf).is_some_and(|name| !is_valid_name(&name)) {
         let reason =
             format!("its name has more than {MAX_NAME_BYTES} bytes, or control characters");
-        return Err(unusable(file, "certificate", &reason));
+        return Err(CertError::unusable(file, "certificate", reason));
     }
     Ok(())
 }
 
-fn unusable(file: &str, what: &'static str, reason: &dyn ToString) -> CertError {
-    CertError::Unusable {
-        file: file.to_owned(),
-        what,
-        reason: reason.to_string(),
-    }
+#[cfg(feature = "server")]
+fn derive_reset_secret(private_key: &PrivateKeyDer<'_>) -> ring::hmac::Tag {
+    use ring::hmac::{HMAC_SHA256, Key, sign};
+    let key = Key::new(HMAC_SHA256, private_key.secret_der());
+    sign(&key, b"ratelimit stateless reset 1")
+}
+
+/// The crypto provider for all TLS configurations.
+pub(super) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }

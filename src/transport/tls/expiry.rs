@@ -1,33 +1,24 @@
-//! When the certificates end that a node lives on.
+//! Expiry dates of the certificates that a node depends on, for warnings and metrics.
 
 use std::path::PathBuf;
 
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
-/// How long before its end a certificate is warned of.
-const WARNED_S: u64 = 30 * 86_400;
+/// Warnings begin 30 days before a certificate expires.
+const WARNING_PERIOD_SECS: u64 = 30 * 86_400;
 
-/// Which certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CertKind {
-    /// The node's own.
+    /// The node's own certificate.
     Node,
-    /// That of the cluster's authority.
+    /// The cluster CA's certificate.
     Authority,
-    /// That of HTTPS.
+    /// The HTTPS listener's certificate.
     Https,
 }
 
-/// A certificate and its end.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct CertExpiry {
-    pub(crate) kind: CertKind,
-    pub(crate) file: PathBuf,
-    pub(crate) not_after: ASN1Time,
-}
-
 impl CertKind {
-    /// The word used in metrics.
+    /// The metric label.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -36,35 +27,47 @@ impl CertKind {
         }
     }
 
-    /// How to get a new one.
+    /// Instructions for renewing this kind of certificate.
     pub(crate) const fn renewal_hint(self) -> &'static str {
         match self {
             Self::Node => {
-                "where ca.key is, run `ratelimitctl certs node NAME --host HOST --ca CA --dir DIR --force` with the same name and hosts as before, copy node.pem and node.key here, and send SIGHUP"
+                "on the machine that has ca.key, run `ratelimitctl certs node NAME --host HOST --ca CA \
+                 --dir DIR --force` with the same name and hosts as before, copy node.pem and node.key \
+                 here, and send SIGHUP"
             }
             Self::Authority => {
-                "make a new authority with `ratelimitctl certs init --dir DIR`, and have all nodes and clients trust both"
+                "create a new CA with `ratelimitctl certs init --dir DIR`, and make all nodes and \
+                 clients trust both"
             }
             Self::Https => {
-                "get a new one where this one is from (`ratelimitctl certs node`, if it is of an authority made so), put it here, and send SIGHUP"
+                "get a new one from its issuer (`ratelimitctl certs node` for a CA created with \
+                 ratelimitctl), copy it here, and send SIGHUP"
             }
         }
     }
 }
 
+/// When one certificate expires.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CertExpiry {
+    pub(crate) kind: CertKind,
+    pub(crate) file: PathBuf,
+    pub(crate) not_after: ASN1Time,
+}
+
 impl CertExpiry {
-    /// Its end, in seconds since 1970.
+    /// The expiry date as Unix time.
     pub(crate) fn unix_seconds(&self) -> u64 {
         u64::try_from(self.not_after.timestamp()).unwrap_or(0)
     }
 
-    /// Whether it has ended at `now_s`, in seconds since 1970, or will within 30 days.
-    pub(crate) fn is_near(&self, now_s: u64) -> bool {
-        self.unix_seconds().saturating_sub(now_s) <= WARNED_S
+    /// Whether the certificate has expired or will within 30 days of `unix_now`.
+    pub(crate) fn is_near(&self, unix_now: u64) -> bool {
+        self.unix_seconds().saturating_sub(unix_now) <= WARNING_PERIOD_SECS
     }
 }
 
-/// When a certificate ends, if it can be read.
+/// A certificate's expiry date, or `None` if it cannot be parsed.
 pub(super) fn not_after_of(der: &[u8]) -> Option<ASN1Time> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     Some(certificate.validity().not_after)

@@ -1,4 +1,4 @@
-//! The client's TLS: it trusts nodes of its cluster's authority and nobody else.
+//! The client's TLS configuration. It trusts only nodes with a certificate from the cluster's CA.
 
 use std::sync::Arc;
 
@@ -10,43 +10,38 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, OtherError, SignatureScheme,
 };
 
-use super::Credentials;
-use super::credentials::provider;
+use super::credentials::{Credentials, provider};
 use crate::transport::{CertError, Role};
 
-/// The configuration of a client that speaks `alpn`.
-///
-/// # Errors
-/// [`CertError::Tls`], if the TLS library refuses the authority.
+/// Builds the TLS configuration for connecting with the protocol `alpn`.
 pub(crate) fn client_tls(
     credentials: &Credentials,
     alpn: &[u8],
 ) -> Result<ClientConfig, CertError> {
-    let webpki =
-        WebPkiServerVerifier::builder_with_provider(Arc::clone(&credentials.roots), provider())
-            .build()
-            .map_err(|error| Error::General(error.to_string()))?;
+    let webpki = WebPkiServerVerifier::builder_with_provider(credentials.roots(), provider())
+        .build()
+        .map_err(CertError::tls)?;
     let builder = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&TLS13])?
+        .with_protocol_versions(&[&TLS13])
+        .map_err(CertError::tls)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(NodeVerifier(webpki)));
-    let mut config = match &credentials.identity {
-        Some(identity) => builder.with_client_cert_resolver(Arc::clone(&identity.key) as _),
+    let mut config = match credentials.identity() {
+        Some(identity) => builder.with_client_cert_resolver(identity),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![alpn.to_vec()];
-    // 0-RTT data can be replayed by anybody who saw it. Without resumption there is none to send,
-    // and every connection proves its certificate anew.
+    // An eavesdropper can replay 0-RTT data. Session resumption is off too, so that every
+    // connection verifies the certificates.
     config.enable_early_data = false;
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
-/// The usual verification, and then that the certificate is a node's.
+/// Performs the standard verification, and also requires the node role.
 #[derive(Debug)]
 struct NodeVerifier(Arc<WebPkiServerVerifier>);
 
-/// A certificate of the right authority, but not a node's.
 #[derive(Debug, thiserror::Error)]
 #[error("the server's certificate does not have the role `node`")]
 struct NotANode;
