@@ -1,37 +1,37 @@
-//! Lists of bounded length, read without trusting the length that was announced; and bytes as one piece.
+//! Serde helpers for lists of bounded length, and for byte strings.
 //!
-//! `postcard` reserves up to a megabyte for a list because of its announced length alone. Here
-//! memory is taken only as items are really there, and a list above its bound is refused.
+//! By default, an announced length alone can make deserialization reserve up to a megabyte.
+//! [`at_most`] allocates only as items actually arrive.
 
 use std::fmt;
 use std::marker::PhantomData;
 
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
-/// Items for which room is made before the first one was read.
-const FIRST_ITEMS: usize = 16;
+/// The most capacity that is reserved on the strength of an announced length.
+const MAX_PREALLOCATED_ITEMS: usize = 16;
 
-/// Reads a list of at most `MAX` items; for `#[serde(deserialize_with)]`.
-pub(crate) fn at_most<'de, D, T, const MAX: usize>(from: D) -> Result<Vec<T>, D::Error>
+/// Deserializes a list of at most `MAX` items. Use it with `#[serde(deserialize_with)]`.
+pub(crate) fn at_most<'de, D, T, const MAX: usize>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
 {
-    from.deserialize_seq(BoundedList {
-        items_max: MAX,
+    deserializer.deserialize_seq(BoundedList {
+        max_items: MAX,
         item: PhantomData,
     })
 }
 
-/// Writes bytes as one piece; for `#[serde(serialize_with)]`. `serde` would take them one by one; what is
-/// written is the same.
+/// Serializes a byte slice in one copy instead of byte by byte. The encoding is the same. Use it
+/// with `#[serde(serialize_with)]`.
 #[cfg(feature = "server")]
-pub(super) fn raw<S: serde::Serializer>(bytes: &&[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_bytes(bytes)
+pub(super) fn raw<S: serde::Serializer>(bytes: &&[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
 }
 
 struct BoundedList<T> {
-    items_max: usize,
+    max_items: usize,
     item: PhantomData<T>,
 }
 
@@ -39,18 +39,18 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<T> {
     type Value = Vec<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a list of at most {} items", self.items_max)
+        write!(f, "a list of at most {} items", self.max_items)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Vec<T>, A::Error> {
-        let announced = items.size_hint().unwrap_or(self.items_max);
-        if announced > self.items_max {
+        let announced = items.size_hint().unwrap_or(self.max_items);
+        if announced > self.max_items {
             return Err(A::Error::invalid_length(announced, &self));
         }
-        let mut list = Vec::with_capacity(announced.min(FIRST_ITEMS));
+        let mut list = Vec::with_capacity(announced.min(MAX_PREALLOCATED_ITEMS));
         while let Some(item) = items.next_element()? {
-            if list.len() == self.items_max {
-                return Err(A::Error::invalid_length(self.items_max, &self));
+            if list.len() == self.max_items {
+                return Err(A::Error::invalid_length(self.max_items, &self));
             }
             list.push(item);
         }

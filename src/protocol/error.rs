@@ -116,7 +116,7 @@ pub enum WireError {
     /// The request was forwarded and the owner's response did not arrive, or it was decided but not
     /// acknowledged by a quorum of replicas. It may have taken effect, so a refund must not be
     /// repeated.
-    #[error("the response was lost; the request may have taken effect")]
+    #[error("the response was lost; the request may have been carried out")]
     ResponseLost,
     /// An admin command is not possible in the cluster's current state. Nothing has changed, unless
     /// the reason says so.

@@ -1,5 +1,5 @@
-//! What is said over HTTP, as JSON. The names are part of the interface; `/openapi.json` describes
-//! them, and a test holds the two together.
+//! The JSON bodies of the HTTP API. Their field names are public; a test checks them against
+//! `/openapi.json`.
 
 use std::borrow::Cow;
 
@@ -8,43 +8,37 @@ use serde::{Deserialize, Serialize};
 use super::client::{WireDecision, WireSource};
 use super::object::objects;
 
-/// The body of a check of one policy; what is missing may be in the query.
+/// The body of a single check. Missing fields may be given in the query string instead.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SingleCheckBody<'a> {
-    /// The key that is limited.
     #[serde(borrow, default)]
     pub(crate) key: Option<Cow<'a, str>>,
-    /// Permits asked for.
     #[serde(default)]
     pub(crate) cost: Option<u64>,
 }
 
-/// The body of several checks.
+/// The body of a batch of checks, which are decided independently.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BatchBody<'a> {
-    /// Each is decided by itself.
     #[serde(borrow, deserialize_with = "objects")]
     pub(crate) checks: Vec<BatchItem<'a>>,
 }
 
-/// One of several checks.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BatchItem<'a> {
-    /// Name of the policy.
     #[serde(borrow)]
     pub(crate) policy: Cow<'a, str>,
-    /// The key that is limited.
     #[serde(borrow, default)]
     pub(crate) key: Option<Cow<'a, str>>,
-    /// Permits asked for; one if it is not said.
+    /// Defaults to 1.
     #[serde(default)]
     pub(crate) cost: Option<u64>,
 }
 
-/// A decision.
+/// The response body for a decided check.
 #[derive(Debug, Serialize)]
 pub(crate) struct DecisionBody<'a> {
     policy: &'a str,
@@ -58,7 +52,6 @@ pub(crate) struct DecisionBody<'a> {
 }
 
 impl<'a> DecisionBody<'a> {
-    /// The decision on a check of `policy`.
     pub(crate) const fn new(policy: &'a str, decision: &WireDecision) -> Self {
         Self {
             policy,
@@ -73,7 +66,7 @@ impl<'a> DecisionBody<'a> {
     }
 }
 
-/// Who answered.
+/// The name of a decision's source in responses.
 pub(crate) const fn source(source: WireSource) -> &'static str {
     match source {
         WireSource::Owner => "owner",
@@ -83,60 +76,49 @@ pub(crate) const fn source(source: WireSource) -> &'static str {
     }
 }
 
-/// The answer to one of several checks.
+/// The result of one check in a batch.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub(crate) enum BatchItemResult<'a> {
-    /// It was decided.
     Decided(DecisionBody<'a>),
-    /// It was not.
-    Failed {
-        /// The policy as sent.
-        policy: &'a str,
-        /// Why.
-        error: ErrorBody,
-    },
+    Failed { policy: &'a str, error: ErrorBody },
 }
 
-/// Why one of several checks was not decided.
+/// Why one check in a batch failed.
 #[derive(Debug, Serialize)]
 pub(crate) struct ErrorBody {
-    /// Name of the problem.
+    /// The machine-readable name of the problem.
     pub(crate) code: &'static str,
-    /// The status that it would have alone.
+    /// The HTTP status that the check would have had on its own.
     pub(crate) status: u16,
-    /// What happened, in a sentence.
     pub(crate) detail: String,
 }
 
-/// The answers to several checks, in the order asked.
+/// The results of a batch, in request order.
 #[derive(Debug, Serialize)]
 pub(crate) struct BatchResults<'a> {
-    /// One for each.
     pub(crate) answers: Vec<BatchItemResult<'a>>,
 }
 
-/// What is wrong, as RFC 9457 has it.
+/// An RFC 9457 problem details object.
 #[derive(Debug, Serialize)]
 pub(crate) struct ProblemBody<'a> {
-    /// Where the problem is described.
+    /// A URI that identifies the problem type.
     #[serde(rename = "type")]
     pub(crate) kind: &'a str,
-    /// The same in words.
     pub(crate) title: &'a str,
-    /// The status of the response.
     pub(crate) status: u16,
-    /// What happened this time, and what to do about it.
+    /// What happened in this instance, and what to do about it.
     pub(crate) detail: &'a str,
-    /// Name of the problem, for programs.
+    /// The machine-readable name of the problem.
     pub(crate) code: &'a str,
-    /// After a denial: the policies that denied.
+    /// For a denial: the policies that denied it.
     #[serde(rename = "violated-policies", skip_serializing_if = "<[_]>::is_empty")]
     pub(crate) violated_policies: &'a [&'a str],
-    /// After a denial: the decision.
+    /// For a denied single check: the decision.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     pub(crate) decision: Option<DecisionBody<'a>>,
-    /// Of several checks: all answers.
+    /// For a batch: all results.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     pub(crate) answers: Option<BatchResults<'a>>,
 }

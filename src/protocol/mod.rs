@@ -30,11 +30,5 @@ pub(crate) mod routes;
 #[cfg(feature = "server")]
 pub(crate) mod snapshot;
 
-#[cfg(test)]
-mod golden;
-#[cfg(test)]
-mod peer_golden;
-#[cfg(test)]
-mod peer_tests;
-#[cfg(test)]
+#[cfg(all(test, feature = "server"))]
 mod tests;

@@ -1,5 +1,7 @@
-//! JSON objects and nothing else. What serde derives for a struct also takes a list of its fields'
-//! values, in their order: `["user-42", 3]` would be read as a key and a cost, which nobody has said.
+//! Deserialization that accepts only JSON objects.
+//!
+//! A derived `Deserialize` also accepts an array of the field values, so `["user-42", 3]` would be
+//! read as a key and a cost.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -8,13 +10,13 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// A `T` that came as an object.
+/// A `T` that must be given as a JSON object.
 #[derive(Debug)]
 pub(crate) struct Object<T>(pub(crate) T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
-    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        input.deserialize_map(ObjectVisitor(PhantomData))
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(ObjectVisitor(PhantomData))
     }
 }
 
@@ -23,8 +25,8 @@ struct ObjectVisitor<T>(PhantomData<T>);
 impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
     type Value = Object<T>;
 
-    fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str("an object")
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
@@ -32,13 +34,13 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
     }
 }
 
-/// A list of objects, for `deserialize_with`.
-pub(crate) fn objects<'de, D, T>(input: D) -> Result<Vec<T>, D::Error>
+/// Deserializes a list of [`Object`]s. Use it with `#[serde(deserialize_with)]`.
+pub(crate) fn objects<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
 {
-    let objects = Vec::<Object<T>>::deserialize(input)?;
+    let objects = Vec::<Object<T>>::deserialize(deserializer)?;
     Ok(objects.into_iter().map(|object| object.0).collect())
 }
 
@@ -61,20 +63,20 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_no_object() {
+    fn only_objects_are_accepted() {
         let read = |text| serde_json::from_str::<Object<Pair>>(text);
         let Object(pair) = read(r#"{"key": "a", "cost": 3}"#).unwrap();
         assert_eq!((pair.key.as_str(), pair.cost), ("a", 3));
         assert_eq!(read(r#"{"key": "a"}"#).unwrap().0.cost, 0);
-        for wrong in [r#"["a", 3]"#, "[]", "null", "\"a\"", "3", r#"{"kez": "a"}"#] {
-            assert!(read(wrong).is_err(), "{wrong}");
+        for invalid in [r#"["a", 3]"#, "[]", "null", "\"a\"", "3", r#"{"kez": "a"}"#] {
+            assert!(read(invalid).is_err(), "{invalid}");
         }
-        let told = read("[]").unwrap_err().to_string();
-        assert!(told.contains("expected an object"), "{told}");
+        let message = read("[]").unwrap_err().to_string();
+        assert!(message.contains("expected an object"), "{message}");
     }
 
     #[test]
-    fn lists_in_a_list_are_no_objects() {
+    fn nested_arrays_are_rejected() {
         let read = |text| serde_json::from_str::<Pairs>(text);
         let both = read(r#"{"pairs": [{"key": "a"}, {"key": "b"}]}"#).unwrap();
         assert_eq!(both.pairs.len(), 2);

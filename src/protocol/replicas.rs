@@ -1,121 +1,121 @@
-//! How the replicas of slots stand, as an admin is told.
+//! The replication state of slots, as reported by the admin API.
 
 use serde::{Deserialize, Serialize};
 
-/// An epoch of a slot: a ballot that somebody ran with.
+/// A slot's epoch, which is also a Paxos ballot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SlotEpoch {
-    /// Counts the ballots of all nodes; 0 stands for no epoch.
+    /// The ballot number, or 0 for no epoch.
     pub counter: u64,
-    /// Id of the node whose ballot it is.
+    /// The id of the proposer.
     pub node: u128,
 }
 
-/// Who decides for a slot, and who holds it.
+/// A slot's owner and replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SlotConfiguration {
-    /// Counts the configurations of the slot.
+    /// Increases with each reconfiguration of the slot.
     pub version: u64,
     /// The epoch in which the owner serves.
     pub epoch: SlotEpoch,
-    /// Id of the node that decides.
+    /// The owner's id.
     pub owner: u128,
-    /// Ids of the nodes that hold the slot, the owner included.
+    /// The ids of the replicas, including the owner.
     pub replicas: Vec<u128>,
 }
 
-/// What one node knows and holds of a slot.
-#[expect(clippy::struct_excessive_bools, reason = "each says another thing")]
+/// One node's consensus and replication state for a slot.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SlotView {
-    /// Id of the node that answers.
+    /// The id of the reporting node.
     pub node: u128,
     /// The slot.
     pub slot: u16,
-    /// Below this epoch it takes part in nothing of the slot.
+    /// The node rejects all lower epochs.
     pub promised: SlotEpoch,
-    /// The newest configuration that it knows to be chosen.
+    /// The newest configuration that the node knows to be chosen.
     pub chosen: Option<SlotConfiguration>,
-    /// A configuration that it has accepted and that it does not know to be chosen, and under which
-    /// ballot.
+    /// A configuration that the node has accepted but does not know to be chosen, with its ballot.
     pub accepted: Option<(SlotEpoch, SlotConfiguration)>,
-    /// Whether its state counts; it does not from a loss of unsynced commits until it was repaired.
+    /// Whether the node's data for the slot is complete. It is not after a loss of unsynced
+    /// commits, until it is repaired.
     pub complete: bool,
-    /// Whether the slot's state is there.
+    /// Whether the node stores the slot's data.
     pub holds: bool,
-    /// Whether it decides for the slot.
+    /// Whether the node is serving the slot.
     pub serves: bool,
-    /// The epoch that its state is of.
+    /// The epoch of the node's data.
     pub at: SlotEpoch,
-    /// How many commits of the slot in that epoch the state has.
+    /// How many of that epoch's commits the data includes.
     pub n: u64,
-    /// The slot clock there.
+    /// The node's slot clock.
     pub clock_ms: u64,
-    /// The epoch whose commits it takes in from the owner, if it does.
+    /// The epoch whose commits the node is applying as a replica, if any.
     pub followed: Option<SlotEpoch>,
-    /// Ids of the other nodes that have all of the slot and follow; only the node that serves it knows.
+    /// The ids of the other replicas that are in sync. Only the serving node knows this.
     pub in_sync: Vec<u128>,
-    /// Whether it serves the slot, and has reached no majority of its replicas for too long: nothing is
-    /// granted then.
+    /// Whether the node serves the slot but has lost its quorum, and so grants nothing.
     pub without_majority: bool,
-    /// Ids of the nodes that should hold the slot, the one that should own it first.
+    /// The ids of the nodes that the ring assigns the slot to, with the intended owner first.
     pub targets: Vec<u128>,
 }
 
-/// Nodes that hold slots.
+/// A set of nodes that replicate the same slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ReplicaGroup {
-    /// Their ids, the owner included.
+    /// Their ids, including the owner's.
     pub replicas: Vec<u128>,
-    /// Those among them that have all of the slots and follow, by their places, the lowest bit first;
-    /// the owner is one of them.
+    /// A bit mask over `replicas`, lowest bit first, of those that are in sync. It includes the
+    /// owner.
     pub in_sync: u8,
 }
 
-/// How the replicas of slots stand, as far as one node knows.
+/// One node's view of replication in the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RingReplicas {
-    /// On how many nodes the operator wants each slot; 0: the node did not tell.
+    /// The configured replication factor, or 0 if not reported.
     pub wanted: u8,
-    /// On how many nodes it can be, with those that take slots.
+    /// The replication factor that the current members can provide.
     pub possible: u8,
-    /// Nodes that take slots, those that are down included until they are given up.
+    /// The number of nodes that accept slots. A node that is down counts until the cluster gives up
+    /// on it.
     pub members: u32,
-    /// The sets of nodes that hold what this node serves, each once.
+    /// The distinct replica groups of the slots that this node serves.
     pub sets: Vec<ReplicaGroup>,
-    /// Runs of slots in order: how many, and the place of their set in `sets` (65535: this node
-    /// does not serve them).
+    /// Run-length encoded groups, in slot order: `(slot count, index into sets)`. The index is
+    /// 65535 for slots that this node does not serve.
     pub runs: Vec<(u16, u16)>,
-    /// Slots that it holds, or should hold, and does not serve.
+    /// The number of slots that this node replicates, or should, without serving them.
     pub held: u32,
-    /// Those of `held` whose commits it does not take in.
+    /// How many of the `held` slots are not following their owner.
     pub behind: u32,
 }
 
-/// The link on which commits go to a replica.
+/// The state of the replication stream to one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ReplicaLink {
-    /// Id of the node at its other end.
+    /// The replica's id.
     pub node: u128,
-    /// Whether it is up.
+    /// Whether the stream is connected.
     pub linked: bool,
-    /// Commits that were sent and are not acknowledged.
+    /// Commits sent but not yet acknowledged.
     pub unacked: u64,
-    /// Commits that it was asked to sync, since somebody waits for it, and has not.
+    /// Commits for which a sync was requested but not yet acknowledged.
     pub unsynced: u64,
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "server"))]
 mod tests {
     use super::*;
     use crate::protocol::admin::{AdminRequest, AdminResponse, KeyOwner, RingNode, RingStatus};
-    use crate::protocol::golden::pinned;
+    use crate::protocol::tests::assert_golden;
 
     fn epoch(counter: u64) -> SlotEpoch {
         SlotEpoch { counter, node: 1 }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_keep_their_bytes() {
+    fn slot_view_encoding_is_stable() {
         let mut frame = Vec::new();
         crate::protocol::frame::encode(&AdminRequest::Slot(4095), &mut frame).unwrap();
         assert_eq!(frame, [3, 0, 0, 0, 8, 0xff, 0x1f]);
@@ -152,14 +152,14 @@ mod tests {
             without_majority: true,
             targets: vec![15, 16],
         };
-        pinned(
+        assert_golden(
             &AdminResponse::Slot(Box::new(view)),
             "290000000907ff1f080101090201010201030108010a0201010201030101000b010cac02010d01010e01020f10",
         );
     }
 
     #[test]
-    fn rings_and_owners_keep_their_bytes() {
+    fn ring_and_owner_encodings_are_stable() {
         let ring = RingStatus {
             node: 1,
             nodes: vec![RingNode::default()],
@@ -178,7 +178,7 @@ mod tests {
             },
             ..RingStatus::default()
         };
-        pinned(
+        assert_golden(
             &AdminResponse::RingStatus(Box::new(ring)),
             "2b0000000401010000000000000001802000ffff030000000000000000030102010201020202ff1f0001ffff030405",
         );
@@ -193,7 +193,7 @@ mod tests {
             served: true,
             in_sync: vec![6],
         };
-        pinned(
+        assert_golden(
             &AdminResponse::KeyOwner(owner),
             "10000000050102030403613a3105020406010106",
         );

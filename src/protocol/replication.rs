@@ -1,89 +1,75 @@
-//! What is said on a link: an owner's commits to one replica, and what that replica has of them.
+//! The messages on a replication stream from a slot owner to one replica.
 //!
-//! A link carries [`OwnerFrame`]s one way and [`ReplicaFrame`]s the other, on one stream, in order.
-//! A commit's groups travel as they stand in the commit record. A commit whose groups do not fit one
-//! frame is cut between groups into several of one number; the `last` of them makes the number
-//! complete, and only then is it acknowledged.
-//!
-//! Bodies are at most [`MAX_REPLICATION_FRAME_BYTES`] long; nothing is taken on trust of an announced length.
+//! One QUIC stream carries [`OwnerFrame`]s one way and [`ReplicaFrame`]s the other. A commit's slot
+//! groups are sent exactly as they appear in its commit record. A commit that does not fit one
+//! frame is split between groups, and is acknowledged only after its last frame.
 
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
 use crate::types::{Epoch, Position, SLOT_COUNT, SlotSet};
 
-/// Bound of lists that have at most one item per slot.
+/// The bound for lists with at most one item per slot.
 const MAX_SLOTS: usize = SLOT_COUNT as usize;
 
-/// Most bytes of groups in a frame.
+/// The maximum size of the slot groups in one frame.
 pub(crate) const MAX_GROUPS_BYTES: usize = 1024 * 1024;
 
-/// Longest body of a frame on a link: groups, and the head before them.
+/// The maximum size of a frame's body: the groups, plus the fields before them.
 pub(crate) const MAX_REPLICATION_FRAME_BYTES: usize = MAX_GROUPS_BYTES + 64;
 
-/// From the owner.
+/// A message from the owner to the replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum OwnerFrame<'a> {
-    /// What changed in the slots that the replica gets.
+    /// The changes to those slots that the replica follows.
     Commit {
-        /// The commit's number, above that of the commit sent before. Some are left out: nothing
-        /// for this replica was in them.
+        /// The commit's sequence number. Commits with nothing for this replica are skipped.
         number: u64,
-        /// What the owner's clock showed when the commit was taken.
+        /// The owner's clock when the commit was taken.
         stamp_ms: u64,
-        /// Whether nothing more of this number comes.
+        /// Whether this is the commit's last frame.
         last: bool,
-        /// Whole groups, as in a commit record.
+        /// Complete slot groups, encoded as in a commit record.
         #[serde(borrow, serialize_with = "bounded::raw")]
         groups: &'a [u8],
     },
-    /// Somebody waits for these commits to be synced: sync all up to this number.
-    Sync {
-        /// A number that was sent.
-        through: u64,
-    },
-    /// What the slots' clocks show now, each in the owner's reign of this counter.
+    /// Requests a sync of all commits up to `through`, because a client is waiting for it.
+    Sync { through: u64 },
+    /// The owner's current slot clocks.
     Clocks {
-        /// Slot, counter, milliseconds.
+        /// `(slot, epoch counter, slot time in milliseconds)`.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<(u16, u64, u64)>,
     },
-    /// What the replica said of these slots is not so on this link: it has to catch up.
-    Behind {
-        /// Which slots.
-        slots: SlotSet,
-    },
+    /// The owner does not accept that these slots are in sync on this stream. The replica must
+    /// catch up.
+    Behind { slots: SlotSet },
 }
 
-/// From the replica.
+/// A message from the replica to the owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ReplicaFrame {
-    /// All up to this number is dealt with, and what was taken in is appended.
+    /// All commits up to `through` are processed, and their accepted groups are appended to the
+    /// journal.
     Applied {
-        /// A number that was sent.
         through: u64,
-        /// The slots of which something was refused.
+        /// The slots for which a group was rejected.
         rejected: SlotSet,
     },
-    /// What was taken in up to this number is synced.
-    Synced {
-        /// A number that was said to be applied.
-        through: u64,
-    },
-    /// All up to these positions is here and synced, and what comes next is taken in.
+    /// The accepted groups of all commits up to `through` are synced. They were reported as applied
+    /// before.
+    Synced { through: u64 },
+    /// The replica has synced these slots up to the given positions, and will apply their next
+    /// commits.
     InSync {
-        /// Each slot and how far it is.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<(u16, Position)>,
     },
-    /// These slots do not follow any more.
-    OutOfSync {
-        /// Which slots.
-        slots: SlotSet,
-    },
-    /// Nothing of the owner's reign is taken in any more: these higher ones are promised.
+    /// The replica has stopped following these slots.
+    OutOfSync { slots: SlotSet },
+    /// The replica rejects the owner's epoch for these slots, because it has promised the given
+    /// higher ones.
     StaleEpoch {
-        /// Each slot and what was promised.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<(u16, Epoch)>,
     },
@@ -96,7 +82,7 @@ mod tests {
 
     use super::*;
     use crate::protocol::frame::{decode, encode_within};
-    use crate::protocol::golden::pinned;
+    use crate::protocol::tests::assert_golden;
     use crate::types::{NodeId, Slot};
 
     const EPOCH: Epoch = Epoch {
@@ -110,25 +96,25 @@ mod tests {
     }
 
     #[test]
-    fn an_owners_frames_keep_their_bytes() {
+    fn owner_frame_encodings_are_stable() {
         let commit = OwnerFrame::Commit {
             number: 300,
             stamp_ms: 7,
             last: true,
             groups: b"abc",
         };
-        pinned_borrowed(&commit, "0900000000ac02070103616263");
-        pinned_borrowed(&OwnerFrame::Sync { through: 300 }, "0300000001ac02");
+        assert_golden_frame(&commit, "0900000000ac02070103616263");
+        assert_golden_frame(&OwnerFrame::Sync { through: 300 }, "0300000001ac02");
         let clocks = OwnerFrame::Clocks {
             slots: vec![(9, 300, 5), (4095, 1, 2)],
         };
-        pinned_borrowed(&clocks, "0a000000020209ac0205ff1f0102");
+        assert_golden_frame(&clocks, "0a000000020209ac0205ff1f0102");
         let behind = OwnerFrame::Behind { slots: slots() };
-        pinned_borrowed(&behind, "050000000302810401");
+        assert_golden_frame(&behind, "050000000302810401");
     }
 
     #[test]
-    fn a_replicas_frames_keep_their_bytes() {
+    fn replica_frame_encodings_are_stable() {
         let frames = [
             (
                 ReplicaFrame::Applied {
@@ -162,20 +148,20 @@ mod tests {
             ),
         ];
         for (frame, golden) in frames {
-            pinned(&frame, golden);
+            assert_golden(&frame, golden);
         }
     }
 
-    /// As `pinned`, for what borrows from its bytes.
-    fn pinned_borrowed(frame: &OwnerFrame<'_>, golden: &str) {
+    /// Like `assert_golden`, for frames that borrow from their bytes.
+    fn assert_golden_frame(frame: &OwnerFrame<'_>, golden: &str) {
         let mut bytes = Vec::new();
         encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut bytes).unwrap();
-        assert_eq!(crate::protocol::golden::hex(&bytes), golden);
+        assert_eq!(crate::protocol::tests::hex(&bytes), golden);
         assert_eq!(&decode::<OwnerFrame<'_>>(&bytes[4..]).unwrap(), frame);
     }
 
     #[test]
-    fn the_fullest_frames_fit() {
+    fn the_largest_frames_fit() {
         let groups = vec![7; MAX_GROUPS_BYTES];
         let commit = OwnerFrame::Commit {
             number: u64::MAX,
@@ -183,7 +169,7 @@ mod tests {
             last: true,
             groups: &groups,
         };
-        let all = |n: u16| {
+        let largest_position = |n: u16| {
             let epoch = Epoch {
                 counter: u64::MAX,
                 node: NodeId(u128::MAX),
@@ -197,7 +183,7 @@ mod tests {
             )
         };
         let in_sync = ReplicaFrame::InSync {
-            slots: (0..SLOT_COUNT).map(all).collect(),
+            slots: (0..SLOT_COUNT).map(largest_position).collect(),
         };
         let clocks = OwnerFrame::Clocks {
             slots: (0..SLOT_COUNT).map(|n| (n, u64::MAX, u64::MAX)).collect(),
@@ -209,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_above_its_bound_is_refused() {
+    fn a_list_above_its_bound_is_rejected() {
         for (count, fits) in [(SLOT_COUNT, true), (SLOT_COUNT + 1, false)] {
             let frame = ReplicaFrame::StaleEpoch {
                 slots: (0..count).map(|_| (1, EPOCH)).collect(),
@@ -222,14 +208,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..200)) {
             if let Ok(frame) = decode::<OwnerFrame<'_>>(&bytes) {
-                let mut again = Vec::new();
-                encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut again).unwrap();
+                let mut encoded = Vec::new();
+                encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut encoded).unwrap();
             }
             if let Ok(frame) = decode::<ReplicaFrame>(&bytes) {
-                let mut again = Vec::new();
-                encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut again).unwrap();
+                let mut encoded = Vec::new();
+                encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut encoded).unwrap();
             }
         }
     }

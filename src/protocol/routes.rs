@@ -1,10 +1,11 @@
-//! Which nodes own and hold which slots, as clients learn it.
+//! The routing table that nodes publish to clients.
 //!
-//! A client asks with [`super::client::RequestBody::ReplicaRoutes`] on one of its streams and names
-//! the routes that it has; the node answers at once if it has others, else when it gets others or the
-//! request's deadline comes near (then with what the client has). So one request that is always open
-//! is a push. Slots are given in runs, since neighbouring ones are often held by the same nodes, and
-//! each set of nodes once, since there are far fewer sets than slots.
+//! A client long-polls for it with [`super::client::RequestBody::ReplicaRoutes`], passing the tag
+//! of the routes that it has. The node responds as soon as its own routes differ, or with the
+//! unchanged routes shortly before the request's deadline.
+//!
+//! Slots are run-length encoded, since neighbouring ones often have the same replicas. Each replica
+//! set is listed once, since there are far fewer sets than slots.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,39 +14,36 @@ use crate::types::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT};
 
 const MAX_NODES: usize = 1024;
 
-/// Most runs and sets: one a slot.
+/// There is at most one run and one set per slot.
 const MAX_RUNS: usize = SLOT_COUNT as usize;
 
-/// Owners of all slots and who would take them over, as one node knows them.
+/// The owner and replicas of every slot, as known to one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaRoutes {
-    /// A hash of all that follows and of the policy set; never 0. Two nodes that know the same give
-    /// the same.
+    /// A non-zero hash of the other fields. Nodes with the same routes produce the same tag.
     pub(crate) tag: u64,
-    /// A hash of the policy set in force, which denials that a client keeps are tied to.
+    /// The hash of the active policy set. A client's cached denials are valid only while it is
+    /// unchanged.
     pub(crate) policies: u64,
-    /// The nodes that hold slots, and those that could be asked instead.
+    /// The nodes that hold slots, and others that can forward requests.
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_NODES>")]
     pub(crate) nodes: Vec<RouteNode>,
-    /// The sets of nodes that hold slots, each once, by their places in `nodes`: the owner, then the
-    /// others by the rank in which they would take over; [`NO_INDEX`] where there are fewer, or the
-    /// owner is not known.
+    /// The distinct replica sets, as indices into `nodes`: the owner, then the other replicas in
+    /// failover order. [`NO_INDEX`] pads a short set, or marks an unknown owner.
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_RUNS>")]
     pub(crate) sets: Vec<[u16; MAX_ADVERTISED_REPLICAS]>,
-    /// Runs of slots, from slot 0 to the last: how many, and the place of their set in `sets`.
+    /// `(slot count, index into sets)`, covering all slots in order.
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_RUNS>")]
     pub(crate) runs: Vec<(u16, u16)>,
 }
 
-/// Stands for none where the place of a node, or of a set of them, is expected.
+/// The absence of an index into `nodes` or `sets`.
 pub(crate) const NO_INDEX: u16 = u16::MAX;
 
-/// A node, and where clients reach it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RouteNode {
-    /// Its id.
     pub(crate) node: u128,
-    /// Its advertised address, `host:port`.
+    /// The node's advertised address, as `host:port`.
     pub(crate) address: String,
 }
 
@@ -54,10 +52,10 @@ mod tests {
     use super::*;
     use crate::protocol::client::{RequestBody, Response, ResponseBody};
     use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
-    use crate::protocol::golden::{hex, pinned};
+    use crate::protocol::tests::{assert_golden, hex};
 
     #[test]
-    fn routes_keep_their_bytes() {
+    fn routes_encoding_is_stable() {
         let mut frame = Vec::new();
         encode(&RequestBody::ReplicaRoutes { known: 300 }, &mut frame).unwrap();
         assert_eq!(hex(&frame), "0300000007ac02");
@@ -73,30 +71,33 @@ mod tests {
             runs: vec![(1000, 0), (2000, 1), (1096, 2)],
         };
         let body = ResponseBody::ReplicaRoutes(Box::new(routes));
-        pinned(
+        assert_golden(
             &Response { id: 200, body },
             "2f000000c80105ac02070201046e313a3102046e323a31030001ffff0300ffff03ffff030100ffff0303e80700d00f01c80802",
         );
     }
 
     #[test]
-    fn more_sets_or_runs_than_slots_are_refused() {
-        let fitting = ReplicaRoutes {
+    fn more_sets_or_runs_than_slots_are_rejected() {
+        let largest = ReplicaRoutes {
             sets: vec![[1, 2, 3]; MAX_RUNS],
             runs: vec![(1, 9); MAX_RUNS],
             ..ReplicaRoutes::default()
         };
         for (sets, runs) in [(0, 0), (1, 0), (0, 1)] {
-            let mut routes = fitting.clone();
+            let mut routes = largest.clone();
             routes
                 .sets
                 .resize(MAX_RUNS + sets, [0; MAX_ADVERTISED_REPLICAS]);
             routes.runs.resize(MAX_RUNS + runs, (0, 0));
             let mut frame = Vec::new();
             encode(&routes, &mut frame).unwrap();
-            assert!(frame.len() < MAX_FRAME_BYTES / 2, "one set a slot");
-            let read = decode::<ReplicaRoutes>(&frame[4..]);
-            assert_eq!(read.is_ok(), sets + runs == 0);
+            assert!(
+                frame.len() < MAX_FRAME_BYTES / 2,
+                "one set per slot must fit easily"
+            );
+            let decoded = decode::<ReplicaRoutes>(&frame[4..]);
+            assert_eq!(decoded.is_ok(), sets + runs == 0);
         }
     }
 }

@@ -1,144 +1,121 @@
-//! What is fetched from a node, on a stream of its own: one [`SnapshotRequest`], then [`SnapshotChunk`]s to
-//! [`SnapshotChunk::End`] or [`SnapshotChunk::Rejected`]. A stream that ends otherwise was cut off, and what
-//! came on it counts for nothing.
+//! The messages for fetching slot snapshots and policy sets from another node.
 //!
-//! Frames are at most [`MAX_SNAPSHOT_FRAME_BYTES`] long.
+//! Each transfer has its own stream: one [`SnapshotRequest`], then [`SnapshotChunk`]s up to an
+//! `End` or `Rejected`. If the stream ends in any other way, everything received on it must be
+//! discarded.
 
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
 use crate::types::{Epoch, Position, SLOT_COUNT, SlotSet};
 
-/// Bound of lists that have at most one item per slot.
+/// The bound for lists with at most one item per slot.
 const MAX_SLOTS: usize = SLOT_COUNT as usize;
 
-/// Longest body of a frame on a bulk stream.
+/// The maximum size of a frame's body.
 pub(crate) const MAX_SNAPSHOT_FRAME_BYTES: usize = 1024 * 1024;
 
-/// Most rows in a chunk. A row is 60 bytes or more, so a full chunk has fewer anyway.
+/// A row has at least 60 bytes, so a chunk reaches the frame limit before this one.
 pub(crate) const MAX_CHUNK_ROWS: usize = 16 * 1024;
 
-/// Bytes that an empty row takes besides its content, at most: its id and its length.
+/// The maximum encoded size of a row's id and length.
 pub(crate) const ROW_OVERHEAD_BYTES: usize = 19 + 3;
 
-/// What is asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SnapshotRequest {
-    /// The state of these slots, which the owner goes on serving.
-    PreCopy {
-        /// Which slots.
-        slots: SlotSet,
-    },
-    /// The state of sealed slots, as far as a pre-copy on this peer's behalf has not told it.
+    /// The rows of these slots, while their owner keeps serving them.
+    PreCopy { slots: SlotSet },
+    /// The rows of frozen slots that have changed since the requester's pre-copy.
     FinalDelta {
-        /// Under which ballot they were sealed.
+        /// The ballot for which the slots were frozen.
         ballot: Epoch,
-        /// Each slot and the position that its state must have.
+        /// Each slot, and the position that its data must be at.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<(u16, Position)>,
-        /// Whether the pre-copy of just these slots is here; if not, all is told.
+        /// Whether the requester has a pre-copy of exactly these slots. If not, all rows are sent.
         copied: bool,
     },
-    /// The policy set in force.
+    /// The active policy set.
     Policies,
-    /// The state of slots that the owner goes on serving, for a replica that then follows its
-    /// commits: from now on it is fed those of these slots.
+    /// The rows of slots that the owner keeps serving, for a replica that will follow them. The
+    /// owner starts replicating their commits to the requester.
     CatchUp {
-        /// Each slot, the reign it is to be served in, and how far the replica's own state is, if
-        /// it counts for anything.
+        /// Each slot, the epoch in which it should be served, and the position of the replica's own
+        /// data if that is usable.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<(u16, Epoch, Option<Position>)>,
     },
 }
 
-/// A stored row: the whole encoded state of a key.
+/// The encoded state of one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireRow<'a> {
-    /// The state's id.
     pub(crate) id: u128,
-    /// Its bytes, as they are stored; they carry a checksum of their own.
+    /// The row as it is stored, including its checksum.
     #[serde(borrow, serialize_with = "bounded::raw")]
     pub(crate) bytes: &'a [u8],
 }
 
-/// A piece of what was asked for.
+/// One part of the response to a [`SnapshotRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SnapshotChunk<'a> {
-    /// Rows of one slot.
     Rows {
-        /// Which slot.
         slot: u16,
-        /// The rows.
         #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_CHUNK_ROWS>")]
         rows: Vec<WireRow<'a>>,
     },
-    /// A slot is told whole, by all chunks on this stream and those of the pre-copy before.
+    /// The slot is complete, given the rows on this stream and those of the pre-copy.
     SlotEnd {
-        /// Which slot.
         slot: u16,
-        /// How many states it has.
+        /// The number of key states in the slot.
         count: u64,
-        /// The exclusive or of a hash of each.
+        /// The XOR of their hashes.
         digest: u128,
-        /// How far the state is.
         at: Position,
-        /// The highest slot time that it has seen.
+        /// The highest slot time that the slot has reached.
         clock_ms: u64,
     },
-    /// Nothing more comes.
+    /// The response is complete.
     End,
-    /// It will not be told.
     Rejected(SnapshotRejection),
-    /// The policy set, as its room writes it.
+    /// The encoded policy set.
     Policies(#[serde(borrow, serialize_with = "bounded::raw")] &'a [u8]),
-    /// A slot that is still served is told: what its rows lack is in its commits behind `at`, which
-    /// the replica is fed. Rows may hold some of those already, which does no harm: counts are
+    /// The catch-up snapshot of a slot is complete. The replication stream supplies the commits
+    /// after
+    /// `at`. The rows may include some of those already, which is harmless, since counts are
     /// absolute.
     CatchUpEnd {
-        /// Which slot.
         slot: u16,
-        /// All commits up to here are in the rows.
+        /// The rows include all commits up to this position.
         at: Position,
-        /// The highest slot time that it has seen.
+        /// The highest slot time that the slot has reached.
         clock_ms: u64,
-        /// How many rows were told of it.
+        /// The number of rows sent for the slot.
         count: u64,
     },
-    /// The replica's own state of a slot is all that the owner has.
+    /// The replica's own data for the slot is current, so no rows are sent.
     UpToDate {
-        /// Which slot.
         slot: u16,
-        /// How far it is.
         at: Position,
-        /// The highest slot time that it has seen.
+        /// The highest slot time that the slot has reached.
         clock_ms: u64,
     },
-    /// The node does not serve a slot in that reign; nothing is told of it.
+    /// The node does not serve the slot in the requested epoch, so no rows are sent.
     NotServed {
-        /// Which slot.
         slot: u16,
     },
 }
 
-/// Why nothing is told. None of it changes anything at the node that is asked.
+/// Why a [`SnapshotRequest`] failed. The sending node's state is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum SnapshotRejection {
-    /// The node is not the owner of one of the slots, or has not sealed it under this ballot.
-    #[error("slot {slot} is not the node's to tell; the hand-off starts anew by itself")]
-    NotHeld {
-        /// Which slot.
-        slot: u16,
-    },
-    /// As many transfers run as the node carries; try again.
-    #[error("the node has too many transfers under way; try again")]
+    /// The node does not own the slot, or has not frozen it for this ballot.
+    #[error("the node cannot send slot {slot}; the hand-off will restart automatically")]
+    NotHeld { slot: u16 },
+    #[error("the node has too many transfers in progress; try again")]
     Busy,
-    /// The node could not read its own state; see its log.
     #[error("the node could not read its state; see its log")]
     StorageFailed,
-    /// The request cannot be.
-    #[error("the request cannot be: {reason}")]
-    Malformed {
-        /// What is wrong with it, in a few words.
-        reason: String,
-    },
+    #[error("invalid request: {reason}")]
+    Malformed { reason: String },
 }

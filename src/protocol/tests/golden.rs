@@ -1,43 +1,23 @@
-//! Every message byte for byte: a vector that changes is a wire format that broke.
+//! Golden vectors for client and admin messages. If one changes, the wire format has changed.
 
-use std::fmt::Debug;
+use serde::Serialize;
 
-use serde::{Deserialize, Serialize};
-
-use super::admin::{
+use super::{assert_golden, hex};
+use crate::protocol::admin::{
     AdminRequest, AdminResponse, HotKey, HotKeys, KeyInspection, LimitInspection, NodeCommand,
     NodeStatus, PolicySummary,
 };
-use super::client::{
+use crate::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, Request, RequestBody, Response, ResponseBody, WireDecision,
     WireSource,
 };
-use super::error::WireError;
-use super::frame::{decode, encode};
-use super::hello::{Hello, HelloResponse, Welcome};
-use super::replicas::ReplicaLink;
+use crate::protocol::error::WireError;
+use crate::protocol::frame::encode;
+use crate::protocol::hello::{Hello, HelloResponse, Welcome};
+use crate::protocol::replicas::ReplicaLink;
 
-pub(super) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").unwrap();
-        text
-    })
-}
-
-/// `message` is written as `golden`, and read back from it as itself.
-pub(super) fn pinned<T>(message: &T, golden: &str)
-where
-    T: Serialize + for<'a> Deserialize<'a> + PartialEq + Debug,
-{
-    let mut frame = Vec::new();
-    encode(message, &mut frame).unwrap();
-    assert_eq!(hex(&frame), golden, "{message:?}");
-    assert_eq!(decode::<T>(&frame[4..]).as_ref(), Ok(message));
-}
-
-/// Like `pinned`, for messages that borrow.
-fn pinned_bytes(message: &impl Serialize, golden: &str) {
+/// Checks only the encoding, for messages that borrow from their bytes.
+fn assert_encoding(message: &impl Serialize, golden: &str) {
     let mut frame = Vec::new();
     encode(message, &mut frame).unwrap();
     assert_eq!(hex(&frame), golden);
@@ -45,7 +25,7 @@ fn pinned_bytes(message: &impl Serialize, golden: &str) {
 
 const NAMED: PolicyKey<'static> = PolicyKey::named("api", "k1");
 
-fn carried() -> PolicyKey<'static> {
+fn inline_target() -> PolicyKey<'static> {
     PolicyKey {
         policy: PolicyRef::Inline {
             name: "c",
@@ -56,13 +36,13 @@ fn carried() -> PolicyKey<'static> {
 }
 
 #[test]
-fn hellos_keep_their_bytes() {
+fn hello_encodings_are_stable() {
     let hello = Hello {
         oldest: 1,
         newest: 300,
         agent: "drl/0.1.0".to_owned(),
     };
-    pinned(&hello, "0d00000001ac020964726c2f302e312e30");
+    assert_golden(&hello, "0d00000001ac020964726c2f302e312e30");
     let welcome = Welcome {
         version: 1,
         node: 0x0102_0304,
@@ -71,7 +51,7 @@ fn hellos_keep_their_bytes() {
         key_secret: *b"0123456789abcdef",
         max_in_flight: 4096,
     };
-    pinned::<HelloResponse>(
+    assert_golden::<HelloResponse>(
         &Ok(welcome),
         "1b000000000184868808058020303132333435363738396162636465668020",
     );
@@ -79,19 +59,19 @@ fn hellos_keep_their_bytes() {
         oldest: 1,
         newest: 2,
     };
-    pinned::<HelloResponse>(&Err(mismatch), "0400000001080102");
+    assert_golden::<HelloResponse>(&Err(mismatch), "0400000001080102");
 }
 
 #[test]
-fn requests_keep_their_bytes() {
-    let ask = |target, cost| CheckRequest { target, cost };
+fn request_encodings_are_stable() {
+    let check = |target, cost| CheckRequest { target, cost };
     let cases = [
         (
-            RequestBody::Check(vec![ask(NAMED, 1), ask(carried(), 300)]),
+            RequestBody::Check(vec![check(NAMED, 1), check(inline_target(), 300)]),
             "1d000000c8013200020003617069026b31010101630264e0d403010202c3bcac02",
         ),
         (
-            RequestBody::Peek(vec![ask(NAMED, 0)]),
+            RequestBody::Peek(vec![check(NAMED, 0)]),
             "0e000000c8013201010003617069026b3100",
         ),
         (
@@ -104,7 +84,7 @@ fn requests_keep_their_bytes() {
         ),
         (
             RequestBody::Reserve {
-                check: ask(NAMED, 7),
+                check: check(NAMED, 7),
                 ttl_ms: 500,
             },
             "0f000000c80132030003617069026b3107f403",
@@ -135,12 +115,12 @@ fn requests_keep_their_bytes() {
             deadline_ms: 50,
             body,
         };
-        pinned_bytes(&request, golden);
+        assert_encoding(&request, golden);
     }
 }
 
 #[test]
-fn responses_keep_their_bytes() {
+fn response_encodings_are_stable() {
     let decision = |source, granted_at_ms| WireDecision {
         allowed: true,
         shadow_denied: false,
@@ -177,12 +157,12 @@ fn responses_keep_their_bytes() {
         ),
     ];
     for (body, golden) in cases {
-        pinned(&Response { id: 200, body }, golden);
+        assert_golden(&Response { id: 200, body }, golden);
     }
 }
 
 #[test]
-fn errors_keep_their_bytes() {
+fn error_encodings_are_stable() {
     let text = || "xy".to_owned();
     let cases = [
         (
@@ -247,12 +227,12 @@ fn errors_keep_their_bytes() {
         ),
     ];
     for (error, golden) in cases {
-        pinned(&error, golden);
+        assert_golden(&error, golden);
     }
 }
 
 #[test]
-fn admin_requests_keep_their_bytes() {
+fn admin_request_encodings_are_stable() {
     let cases = [
         (AdminRequest::Inspect(NAMED), "09000000000003617069026b31"),
         (AdminRequest::Policies, "0100000001"),
@@ -268,12 +248,12 @@ fn admin_requests_keep_their_bytes() {
         ),
     ];
     for (request, golden) in cases {
-        pinned_bytes(&request, golden);
+        assert_encoding(&request, golden);
     }
 }
 
 #[test]
-fn admin_answers_keep_their_bytes() {
+fn admin_response_encodings_are_stable() {
     let inspected = KeyInspection {
         slot: 4095,
         now_ms: 1000,
@@ -286,7 +266,7 @@ fn admin_answers_keep_their_bytes() {
         reservations: vec![(1, 2, 3)],
         quarantine_ms: 4,
     };
-    let line = PolicySummary {
+    let summary = PolicySummary {
         name: "api".to_owned(),
         limits: vec!["100/min".to_owned()],
         on_failure: "deny".to_owned(),
@@ -301,7 +281,7 @@ fn admin_answers_keep_their_bytes() {
             "1700000000ff1fe8070164e0d403e807020001e807020101020304",
         ),
         (
-            AdminResponse::Policies(vec![line]),
+            AdminResponse::Policies(vec![summary]),
             "1f00000001010361706901073130302f6d696e0464656e790770726f63657373000101",
         ),
         (
@@ -318,8 +298,8 @@ fn admin_answers_keep_their_bytes() {
             "0f0000000a01020103617069026b3103040500",
         ),
     ];
-    for (answer, golden) in cases {
-        pinned(&answer, golden);
+    for (response, golden) in cases {
+        assert_golden(&response, golden);
     }
 }
 
@@ -338,7 +318,7 @@ fn hot_keys() -> HotKeys {
     }
 }
 
-/// A status whose numbers name their places.
+/// A status with a distinct number in each field.
 fn status() -> NodeStatus {
     NodeStatus {
         version: "0.1.0".to_owned(),
@@ -362,7 +342,7 @@ fn status() -> NodeStatus {
         synced: 17,
         quarantined_keys: 18,
         quarantine_ms: 19,
-        storage: super::admin::StorageHealth::Ok,
+        storage: crate::protocol::admin::StorageHealth::Ok,
         data_dir: "d".to_owned(),
         connections: 20,
         policies: 21,

@@ -1,19 +1,18 @@
-//! Messages between nodes, from any bytes and at their bounds.
-#![cfg(feature = "server")]
+//! Version negotiation, and peer messages that are very large or made of arbitrary bytes.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::frame::{decode, encode_within};
-use super::hello::{VERSIONS, negotiate_version};
-use super::peer::{PeerHello, PeerHelloResponse};
-use super::snapshot::{
+use crate::protocol::frame::{decode, encode_within};
+use crate::protocol::hello::{VERSIONS, negotiate_version};
+use crate::protocol::peer::{PeerHello, PeerHelloResponse};
+use crate::protocol::snapshot::{
     MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SnapshotChunk, SnapshotRequest, WireRow,
 };
 use crate::types::{Epoch, NodeId, Position};
 
 #[test]
-fn versions_meet_at_the_newest_that_both_speak() {
+fn negotiation_picks_the_newest_common_version() {
     assert_eq!(negotiate_version(0, 9), Some(VERSIONS.1));
     assert_eq!(negotiate_version(VERSIONS.1 + 1, 9), None);
     assert_eq!(negotiate_version(0, VERSIONS.0 - 1), None);
@@ -22,8 +21,8 @@ fn versions_meet_at_the_newest_that_both_speak() {
 #[test]
 fn a_full_chunk_of_rows_fits_its_frame() {
     let row = [7; 978];
-    let each = row.len() + ROW_OVERHEAD_BYTES;
-    let count = (MAX_SNAPSHOT_FRAME_BYTES - 16) / each;
+    let row_bytes = row.len() + ROW_OVERHEAD_BYTES;
+    let count = (MAX_SNAPSHOT_FRAME_BYTES - 16) / row_bytes;
     let row = WireRow {
         id: u128::MAX,
         bytes: &row,
@@ -46,23 +45,26 @@ fn a_full_chunk_of_rows_fits_its_frame() {
         },
         index: u64::MAX,
     };
-    let rest = SnapshotRequest::FinalDelta {
+    let final_delta = SnapshotRequest::FinalDelta {
         ballot: at.epoch,
         slots: (0..4096).map(|slot| (slot, at)).collect(),
         copied: false,
     };
     frame.clear();
-    encode_within(MAX_SNAPSHOT_FRAME_BYTES, &rest, &mut frame).unwrap();
-    assert_eq!(decode::<SnapshotRequest>(&frame[4..]).as_ref(), Ok(&rest));
+    encode_within(MAX_SNAPSHOT_FRAME_BYTES, &final_delta, &mut frame).unwrap();
+    assert_eq!(
+        decode::<SnapshotRequest>(&frame[4..]).as_ref(),
+        Ok(&final_delta)
+    );
 }
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..2000), first in 0_u8..8) {
-        let mut begun = vec![first];
-        begun.extend_from_slice(&bytes);
-        for bytes in [bytes, begun] {
-            // Outcomes do not matter, only that there are some.
+    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..2000), variant in 0_u8..8) {
+        let mut with_variant = vec![variant];
+        with_variant.extend_from_slice(&bytes);
+        for bytes in [bytes, with_variant] {
+            // Decoding may succeed or fail, but must not panic.
             drop(decode::<PeerHello>(&bytes));
             drop(decode::<PeerHelloResponse>(&bytes));
             drop(decode::<SnapshotRequest>(&bytes));

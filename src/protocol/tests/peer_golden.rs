@@ -1,14 +1,13 @@
-//! Every message between nodes byte for byte: a vector that changes is a wire format that broke.
-#![cfg(feature = "server")]
+//! Golden vectors for peer messages. If one changes, the wire format has changed.
 
 use serde::Serialize;
 
-use super::frame::{decode, encode};
-use super::golden::{hex, pinned};
-use super::peer::{
+use super::{assert_golden, hex};
+use crate::protocol::frame::{decode, encode};
+use crate::protocol::peer::{
     ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
-use super::snapshot::{SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow};
+use crate::protocol::snapshot::{SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
 
 const EPOCH: Epoch = Epoch {
@@ -29,8 +28,8 @@ fn position() -> Position {
 }
 
 #[test]
-fn hellos_keep_their_bytes() {
-    let hello = |purpose| PeerHello {
+fn hello_encodings_are_stable() {
+    let hello = |kind| PeerHello {
         oldest: 1,
         newest: 1,
         cluster: 5,
@@ -39,20 +38,20 @@ fn hellos_keep_their_bytes() {
         boot: 7,
         address: "a:1".to_owned(),
         agent: "drl".to_owned(),
-        kind: purpose,
+        kind,
     };
-    let purposes = [
+    let kinds = [
         (ConnectionKind::Control, "00"),
         (ConnectionKind::Requests, "01"),
         (ConnectionKind::Snapshot, "02"),
         (ConnectionKind::Join, "03"),
         (ConnectionKind::Replicate, "04"),
     ];
-    for (purpose, last) in purposes {
+    for (kind, last) in kinds {
         let golden = format!("110000000101058020ac020703613a310364726c{last}");
-        pinned(&hello(purpose), &golden);
+        assert_golden(&hello(kind), &golden);
     }
-    pinned(&PeerConfirm { node: 300 }, "02000000ac02");
+    assert_golden(&PeerConfirm { node: 300 }, "02000000ac02");
     let welcome = |key_secret| PeerWelcome {
         version: 1,
         cluster: 5,
@@ -63,15 +62,18 @@ fn hellos_keep_their_bytes() {
         key_secret,
         max_in_flight: 8192,
     };
-    pinned::<PeerHelloResponse>(&Ok(welcome(None)), "0f0000000001058020ac020703613a31008040");
-    pinned::<PeerHelloResponse>(
+    assert_golden::<PeerHelloResponse>(
+        &Ok(welcome(None)),
+        "0f0000000001058020ac020703613a31008040",
+    );
+    assert_golden::<PeerHelloResponse>(
         &Ok(welcome(Some(*b"0123456789abcdef"))),
         "1f0000000001058020ac020703613a3101303132333435363738396162636465668040",
     );
 }
 
 #[test]
-fn refusals_keep_their_bytes() {
+fn rejection_encodings_are_stable() {
     let reason = || "x".to_owned();
     let cases = [
         (
@@ -105,13 +107,13 @@ fn refusals_keep_their_bytes() {
             "0400000001080178",
         ),
     ];
-    for (refusal, golden) in cases {
-        pinned::<PeerHelloResponse>(&Err(refusal), golden);
+    for (rejection, golden) in cases {
+        assert_golden::<PeerHelloResponse>(&Err(rejection), golden);
     }
 }
 
 #[test]
-fn bulk_requests_keep_their_bytes() {
+fn snapshot_request_encodings_are_stable() {
     let cases = [
         (
             SnapshotRequest::PreCopy { slots: slots() },
@@ -134,11 +136,11 @@ fn bulk_requests_keep_their_bytes() {
         ),
     ];
     for (request, golden) in cases {
-        pinned(&request, golden);
+        assert_golden(&request, golden);
     }
 }
 
-fn pinned_chunk(chunk: &SnapshotChunk<'_>, golden: &str) {
+fn assert_golden_chunk(chunk: &SnapshotChunk<'_>, golden: &str) {
     let mut frame = Vec::new();
     encode(chunk, &mut frame).unwrap();
     assert_eq!(hex(&frame), golden, "{chunk:?}");
@@ -146,12 +148,12 @@ fn pinned_chunk(chunk: &SnapshotChunk<'_>, golden: &str) {
 }
 
 #[test]
-fn bulk_chunks_keep_their_bytes() {
+fn snapshot_chunk_encodings_are_stable() {
     let row = WireRow {
         id: 300,
         bytes: b"row",
     };
-    let refusals = [
+    let rejections = [
         SnapshotRejection::NotHeld { slot: 9 },
         SnapshotRejection::Busy,
         SnapshotRejection::StorageFailed,
@@ -159,7 +161,7 @@ fn bulk_chunks_keep_their_bytes() {
             reason: "x".to_owned(),
         },
     ];
-    let [not_held, busy, storage, malformed] = refusals.map(SnapshotChunk::Rejected);
+    let [not_held, busy, storage, malformed] = rejections.map(SnapshotChunk::Rejected);
     let cases = [
         (
             SnapshotChunk::Rows {
@@ -204,22 +206,21 @@ fn bulk_chunks_keep_their_bytes() {
         (SnapshotChunk::NotServed { slot: 9 }, "020000000709"),
     ];
     for (chunk, golden) in cases {
-        pinned_chunk(&chunk, golden);
+        assert_golden_chunk(&chunk, golden);
     }
 }
 
-/// Bytes and lists of bytes are written alike, so that a row may be told as either.
 #[test]
-fn raw_bytes_are_written_as_a_list_of_bytes_is() {
+fn raw_bytes_encode_like_a_list_of_bytes() {
     #[derive(Serialize)]
     struct Listed<'a> {
         id: u128,
         bytes: &'a [u8],
     }
     let (id, bytes) = (300, b"row".as_slice());
-    let mut pieces = Vec::new();
-    encode(&WireRow { id, bytes }, &mut pieces).unwrap();
+    let mut raw = Vec::new();
+    encode(&WireRow { id, bytes }, &mut raw).unwrap();
     let mut listed = Vec::new();
     encode(&Listed { id, bytes }, &mut listed).unwrap();
-    assert_eq!(pieces, listed);
+    assert_eq!(raw, listed);
 }

@@ -1,20 +1,23 @@
-//! What frames promise, whatever bytes arrive in whatever pieces.
-#![cfg(feature = "server")]
+//! Framing and batched decoding, including arbitrary bytes split at arbitrary points.
 
 use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::admin::{AdminRequest, AdminResponse};
-use super::batch::{BadRequest, BatchedBody, read_request};
-use super::client::{
+use crate::protocol::admin::{AdminRequest, AdminResponse};
+use crate::protocol::batch::{
+    BadRequest, BatchedBody, CheckKind, Decisions, encode_checks, read_request,
+};
+use crate::protocol::client::{
     CheckRequest, MAX_BATCH_SIZE, PolicyKey, PolicyRef, Request, RequestBody, Response,
     ResponseBody, WireDecision, WireSource,
 };
-use super::error::WireError;
-use super::frame::{FrameBuffer, FrameError, MAX_FRAME_BYTES, decode, encode, encode_within};
-use super::hello::{Hello, HelloResponse};
+use crate::protocol::error::WireError;
+use crate::protocol::frame::{
+    FrameBuffer, FrameError, MAX_FRAME_BYTES, decode, encode, encode_within,
+};
+use crate::protocol::hello::{Hello, HelloResponse};
 use crate::types::{Decision, Grant, SlotTime, Source};
 
 fn check(id: u64, keys: &[&'static str]) -> Request<'static> {
@@ -36,7 +39,7 @@ fn body_of(message: &impl serde::Serialize) -> Vec<u8> {
 }
 
 #[test]
-fn a_frame_above_the_cap_leaves_the_output_as_it_was() {
+fn an_oversized_frame_leaves_the_output_unchanged() {
     let mut out = b"before".to_vec();
     let text = "x".repeat(MAX_FRAME_BYTES);
     let too_large = Err(FrameError::TooLarge {
@@ -53,7 +56,7 @@ fn a_frame_above_the_cap_leaves_the_output_as_it_was() {
 }
 
 #[test]
-fn an_announced_length_above_the_cap_is_refused_before_its_bytes_arrive() {
+fn an_oversized_length_is_rejected_before_the_body_arrives() {
     let mut buffer = FrameBuffer::default();
     let above = u32::try_from(MAX_FRAME_BYTES).unwrap() + 1;
     buffer.push(&above.to_le_bytes());
@@ -69,14 +72,14 @@ fn an_announced_length_above_the_cap_is_refused_before_its_bytes_arrive() {
 }
 
 #[test]
-fn bytes_behind_a_message_are_refused() {
+fn trailing_bytes_are_rejected() {
     let mut body = body_of(&7_u64);
     body.extend_from_slice(b"ab");
     assert_eq!(decode::<u64>(&body), Err(FrameError::Trailing { bytes: 2 }));
 }
 
 #[test]
-fn a_buffer_gives_a_big_frames_memory_back() {
+fn an_empty_buffer_frees_the_memory_of_a_large_frame() {
     let mut frame = Vec::new();
     encode(&"x".repeat(60_000), &mut frame).unwrap();
     let mut buffer = FrameBuffer::default();
@@ -107,7 +110,7 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
 }
 
 #[test]
-fn a_batch_above_the_bound_is_told_before_its_checks_are_read() {
+fn an_oversized_batch_is_rejected_before_its_checks_are_decoded() {
     for (variant, count) in [(0_u32, 1025_u32), (1, u32::MAX)] {
         let body = postcard::to_stdvec(&(9_u64, 100_u32, variant, count)).unwrap();
         let expected = BadRequest {
@@ -125,7 +128,7 @@ fn a_batch_above_the_bound_is_told_before_its_checks_are_read() {
 }
 
 #[test]
-fn a_cut_off_batch_leaves_no_checks_behind() {
+fn a_truncated_batch_appends_no_checks() {
     let body = body_of(&check(3, &["one", "two", "three"]));
     for end in 0..body.len() {
         let mut checks = vec![CheckRequest::named("api", "earlier", 1)];
@@ -136,7 +139,27 @@ fn a_cut_off_batch_leaves_no_checks_behind() {
 }
 
 #[test]
-fn a_decision_comes_back_as_it_was_sent() {
+fn batched_encodings_match_the_derived_ones() {
+    let checks = vec![CheckRequest::named("api", "one", 1); 200];
+    let encoded: Vec<u8> = checks.iter().flat_map(body_of).collect();
+    for (kind, body) in [
+        (CheckKind::Check, RequestBody::Check(checks.clone())),
+        (CheckKind::Peek, RequestBody::Peek(checks)),
+    ] {
+        let mut out = Vec::new();
+        encode_checks(kind, 200, &encoded, &mut out);
+        assert_eq!(out, body_of(&body));
+    }
+    let items = vec![Err(WireError::KeyEmpty); 2];
+    let body = ResponseBody::Decisions(items.clone());
+    assert_eq!(
+        body_of(&Decisions { id: 300, items }),
+        body_of(&Response { id: 300, body })
+    );
+}
+
+#[test]
+fn a_decision_round_trips() {
     let sent = Decision {
         reset_after: Duration::from_micros(1500),
         retry_after: Duration::from_nanos(1),
@@ -147,7 +170,7 @@ fn a_decision_comes_back_as_it_was_sent() {
         }),
         ..Decision::new(true, 10, 4, Source::Proxied)
     };
-    // Waits are whole milliseconds on the wire, rounded up.
+    // Durations are rounded up to whole milliseconds on the wire.
     let expected = Decision {
         reset_after: Duration::from_millis(2),
         retry_after: Duration::from_millis(1),
@@ -179,19 +202,19 @@ fn target((policy, key, limits): &AnyTarget) -> PolicyKey<'_> {
     PolicyKey { policy, key }
 }
 
-fn body(which: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<'_> {
-    let asks = || {
-        let ask = |given| CheckRequest {
+fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<'_> {
+    let checks = || {
+        let check = |given| CheckRequest {
             target: target(given),
             cost: numbers.0,
         };
-        targets.iter().map(ask).collect()
+        targets.iter().map(check).collect()
     };
     let target = target(&targets[0]);
     let (reservation, actual) = numbers;
-    match which {
-        0 => RequestBody::Check(asks()),
-        1 => RequestBody::Peek(asks()),
+    match variant {
+        0 => RequestBody::Check(checks()),
+        1 => RequestBody::Peek(checks()),
         2 => RequestBody::Refund {
             target,
             at_ms: numbers.0,
@@ -219,14 +242,14 @@ fn body(which: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<'_
 
 proptest! {
     #[test]
-    fn requests_are_read_alike_singly_and_in_a_batch(
+    fn batched_decoding_matches_the_derived_one(
         id: u64,
         deadline_ms: u32,
-        which in 0_u8..7,
+        variant in 0_u8..7,
         numbers: (u64, u64),
         targets in vec(any_target(), 1..6),
     ) {
-        let request = Request { id, deadline_ms, body: body(which, numbers, &targets) };
+        let request = Request { id, deadline_ms, body: body(variant, numbers, &targets) };
         let bytes = body_of(&request);
         let single = decode::<Request<'_>>(&bytes);
         prop_assert_eq!(single.as_ref(), Ok(&request));
@@ -264,8 +287,8 @@ proptest! {
         }
 
         let mut buffer = FrameBuffer::with_max(500);
-        for piece in bytes.chunks(7) {
-            buffer.push(piece);
+        for chunk in bytes.chunks(7) {
+            buffer.push(chunk);
             while let Ok(Some(body)) = buffer.take() {
                 prop_assert!(body.len() <= 500);
             }
@@ -273,7 +296,7 @@ proptest! {
     }
 
     #[test]
-    fn frames_come_out_whole_wherever_they_are_split(
+    fn frames_are_reassembled_wherever_the_stream_is_split(
         bodies in vec(vec(any::<u8>(), 0..300), 0..20),
         cuts in vec(1_usize..200, 1..50),
         one_by_one: bool,
@@ -284,19 +307,19 @@ proptest! {
             stream.extend_from_slice(body);
         }
         let mut buffer = FrameBuffer::default();
-        let mut seen = Vec::new();
+        let mut received = Vec::new();
         let mut rest = stream.as_slice();
         for cut in cuts.iter().cycle() {
-            let (piece, after) = rest.split_at((*cut).min(rest.len()));
+            let (chunk, after) = rest.split_at((*cut).min(rest.len()));
             rest = after;
-            buffer.push(piece);
+            buffer.push(chunk);
             if one_by_one {
                 while let Some(body) = buffer.take().unwrap() {
-                    seen.push(body.to_vec());
+                    received.push(body.to_vec());
                 }
             } else {
                 let mut frames = buffer.frames();
-                seen.extend(frames.by_ref().map(|frame| frame.unwrap().to_vec()));
+                received.extend(frames.by_ref().map(|frame| frame.unwrap().to_vec()));
                 let done = frames.bytes_read();
                 buffer.consume(done);
             }
@@ -304,7 +327,7 @@ proptest! {
                 break;
             }
         }
-        prop_assert_eq!(seen, bodies);
+        prop_assert_eq!(received, bodies);
         prop_assert!(buffer.is_empty());
     }
 }
