@@ -452,7 +452,7 @@ impl Database {
         replacements: &mut ReplacementRows<'_>,
     ) -> Result<(), StoreError> {
         self.drop_family(REPAIR_COPY)?;
-        self.create_family(REPAIR_COPY, Options::default())?;
+        self.create_family(REPAIR_COPY, options::uncompressed())?;
         self.copy_rows(STATE, REPAIR_COPY, replacements).map(drop)
     }
 

@@ -139,7 +139,7 @@ pub(super) fn column_families(
     let others = existing
         .iter()
         .filter(|name| ![META, JOURNAL, STATE, "default"].contains(&name.as_str()))
-        .map(|name| ColumnFamilyDescriptor::new(name, Options::default()));
+        .map(|name| ColumnFamilyDescriptor::new(name, uncompressed()));
     ours.chain(others).collect()
 }
 
@@ -151,6 +151,14 @@ pub(super) fn states(clocks: Arc<SlotClocks>) -> Options {
 /// The options for recreating the `journal` column family.
 pub(super) fn journal() -> Options {
     journal_family(&Cache::new_lru_cache(BLOCK_CACHE_BYTES))
+}
+
+/// The default options of a column family, without compression. RocksDB's default depends on how it
+/// was built, and every build must be able to read our files.
+pub(super) fn uncompressed() -> Options {
+    let mut options = Options::default();
+    options.set_compression_type(DBCompressionType::None);
+    options
 }
 
 /// The options for reading a large range once.
@@ -191,9 +199,8 @@ fn block_options(cache: &Cache) -> BlockBasedOptions {
 }
 
 fn base_family(blocks: &BlockBasedOptions) -> Options {
-    let mut options = Options::default();
+    let mut options = uncompressed();
     options.set_block_based_table_factory(blocks);
-    options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_max_write_buffer_number(MAX_WRITE_BUFFERS);
     options.set_target_file_size_base(16 << 20);

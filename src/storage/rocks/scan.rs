@@ -162,7 +162,9 @@ mod tests {
         let mut db_options = Options::default();
         db_options.create_if_missing(true);
         db_options.create_missing_column_families(true);
-        let db = DB::open_cf(&db_options, dir.path(), ["rows"]).unwrap();
+        let db =
+            DB::open_cf_with_opts(&db_options, dir.path(), [("rows", options::uncompressed())])
+                .unwrap();
         let family = db.cf_handle("rows").unwrap();
         for n in 0..ROWS {
             let row = format!("row {n} {}", "x".repeat(90));
