@@ -106,7 +106,7 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
         (3, hello(2, 5, &at), "is bound to the certificate `node-2`"),
         (1, hello(1, 1, &at), "keep that one; stop the one at"),
         // This node itself, before a restart.
-        (1, hello(1, 0, &one.address), "is this one"),
+        (1, hello(1, 0, &one.address), "has reached itself"),
     ];
     for (certificate, hello, expected) in cases {
         let rejection = expect_rejection(&dialer(certificate), &one, &hello).await;
@@ -396,7 +396,7 @@ async fn a_malformed_frame_closes_only_its_connection() {
         }
         handshake.send.write_all(bytes).await.unwrap();
         let reason = handshake.connection.closed().await.to_string();
-        assert!(reason.contains("not a frame of this protocol"), "{reason}");
+        assert!(reason.contains("invalid frame"), "{reason}");
         assert_eq!(one.rejections(RejectionKind::Malformed).await, n);
     }
     let frame = PeerFrame::RosterDigest(1);
