@@ -3,8 +3,8 @@
 //! The first stream of an admin connection carries only the hello. Each further stream carries one
 //! [`AdminRequest`] and its [`AdminResponse`].
 //!
-//! `ratelimitctl -o json` prints several of these structs directly, so their field names are part of
-//! its interface.
+//! `ratelimitctl -o json` prints several of these structs directly, so their field names are part
+//! of its interface.
 
 use std::fmt;
 
@@ -68,7 +68,8 @@ pub enum NodeCommand {
     Resume,
     /// The node drains and then leaves the cluster permanently.
     Leave,
-    /// Declares another node permanently lost. Its slots restart empty and quarantined on other nodes.
+    /// Declares another node permanently lost. Its slots restart empty and quarantined on other
+    /// nodes.
     ///
     /// Slots without a surviving replica are recovered only if the receiving node can reach all
     /// remaining nodes. Otherwise, repeat the command once it can.
@@ -80,8 +81,8 @@ pub enum NodeCommand {
     Weight(u32),
     /// Sets the cluster's replication factor, 1 or 3. It takes effect once there are enough nodes.
     Replicas(u8),
-    /// The node ends all slot quarantines that have lasted this many milliseconds. This is safe only
-    /// if no policy had a longer window when the counts were lost.
+    /// The node ends all slot quarantines that have lasted this many milliseconds. This is safe
+    /// only if no policy had a longer window when the counts were lost.
     EndQuarantines(u64),
 }
 
@@ -95,8 +96,8 @@ pub struct RingStatus {
     pub nodes: Vec<RingNode>,
     /// Run-length encoded ownership, in slot order: `(slot count, owner, target)`.
     ///
-    /// The owner and the target are indices into `nodes`, or 65535 if unknown. The target is the node
-    /// that the ring assigns the slots to.
+    /// The owner and the target are indices into `nodes`, or 65535 if unknown. The target is the
+    /// node that the ring assigns the slots to.
     pub runs: Vec<(u16, u16, u16)>,
     /// The hand-offs that the reporting node takes part in.
     pub hand_offs: Vec<HandOff>,
@@ -109,8 +110,8 @@ pub struct RingStatus {
 impl RingStatus {
     /// The number of slots that the reporting node owns. A drain is complete when this is zero.
     ///
-    /// It can exceed the number of slots served, because a slot that is frozen for a hand-off keeps its
-    /// owner until the new one is chosen.
+    /// It can exceed the number of slots served, because a slot that is frozen for a hand-off keeps
+    /// its owner until the new one is chosen.
     #[must_use]
     pub fn owned(&self) -> u32 {
         let is_self = |index: u16| {
@@ -295,7 +296,8 @@ pub struct HotKey {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ActivePolicies {
-    /// The Unix time at which the set was applied, raised if necessary to exceed all earlier versions.
+    /// The Unix time at which the set was applied, raised if necessary to exceed all earlier
+    /// versions.
     pub version: u64,
     /// The hash of the set.
     pub hash: u64,
@@ -425,18 +427,18 @@ pub struct NodeStatus {
     pub freezes: u64,
     /// The longest freeze, during which checks for the slot had to wait.
     pub longest_freeze_ms: u64,
-    /// Why the cluster has evicted this node and what to do about it, or empty. An evicted node serves
-    /// nothing.
+    /// Why the cluster has evicted this node and what to do about it, or empty. An evicted node
+    /// serves nothing.
     pub evicted_from_cluster: String,
     /// The replication streams to other nodes.
     pub replica_links: Vec<ReplicaLink>,
     /// Served slots that grant nothing because a quorum of their replicas is unreachable.
     pub without_majority: u64,
-    /// Rejected replica acknowledgements, as `(reason, count)`. Some are normal after a reconnect or a
-    /// hand-off.
+    /// Rejected replica acknowledgements, as `(reason, count)`. Some are normal after a reconnect
+    /// or a hand-off.
     pub acknowledgements_refused: Vec<(String, u64)>,
-    /// Whether a disk write or sync is taking seconds, or did so within the last 10 s. Requests that
-    /// wait for it may fail.
+    /// Whether a disk write or sync is taking seconds, or did so within the last 10 s. Requests
+    /// that wait for it may fail.
     pub disk_is_slow: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Batched encoding and decoding of checks and decisions, without building the message structs.
 //!
-//! A server reads dozens of frames at once, most with a single check, and appends all their checks to
-//! one list. A client concatenates checks that were encoded separately. This is the only module that
-//! knows `postcard`'s variant numbers; tests compare its output with the derived encoding.
+//! A server reads dozens of frames at once, most with a single check, and appends all their checks
+//! to one list. A client concatenates checks that were encoded separately. This is the only module
+//! that knows `postcard`'s variant numbers; tests compare its output with the derived encoding.
 #![cfg_attr(
     not(feature = "server"),
     expect(dead_code, reason = "a client only encodes checks")

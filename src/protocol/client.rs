@@ -40,8 +40,8 @@ pub(crate) enum RequestBody<'a> {
         #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         Vec<CheckRequest<'a>>,
     ),
-    /// Refunds permits that a check was granted. Returns [`ResponseBody::Refunded`]. Not idempotent,
-    /// so it must never be resent.
+    /// Refunds permits that a check was granted. Returns [`ResponseBody::Refunded`]. Not
+    /// idempotent, so it must never be resent.
     Refund {
         #[serde(borrow)]
         target: PolicyKey<'a>,

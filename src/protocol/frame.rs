@@ -5,19 +5,19 @@
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
-/// The default limit on a frame's body. It fits a full batch of checks with ordinary keys, and bounds
-/// the memory that a misbehaving client can tie up.
+/// The default limit on a frame's body. It fits a full batch of checks with ordinary keys, and
+/// bounds the memory that a misbehaving client can tie up.
 pub(crate) const MAX_FRAME_BYTES: usize = 64 * 1024;
 
 /// The limit for admin requests, which may contain a whole policy file.
 pub(crate) const MAX_ADMIN_REQUEST_BYTES: usize = 1024 * 1024;
 
-/// The limit for admin responses. It fits all policies of the largest file that a node reads (16 MiB)
-/// with every setting spelled out. Only admins receive these, on a few streams per connection.
+/// The limit for admin responses. It fits all policies of the largest file that a node reads (16
+/// MiB) with every setting spelled out. Only admins receive these, on a few streams per connection.
 pub(crate) const MAX_ADMIN_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
-/// An empty [`FrameBuffer`] shrinks to this capacity, so that thousands of streams that were once busy
-/// do not hold on to their memory.
+/// An empty [`FrameBuffer`] shrinks to this capacity, so that thousands of streams that were once
+/// busy do not hold on to their memory.
 const MAX_IDLE_CAPACITY: usize = 32 * 1024;
 
 const LENGTH_BYTES: usize = 4;
@@ -189,8 +189,8 @@ impl FrameBuffer {
         }
     }
 
-    /// Consumes `bytes` bytes, as reported by [`Frames::bytes_read`]. If that empties the buffer, its
-    /// excess capacity is freed.
+    /// Consumes `bytes` bytes, as reported by [`Frames::bytes_read`]. If that empties the buffer,
+    /// its excess capacity is freed.
     pub(crate) fn consume(&mut self, bytes: usize) {
         assert!(bytes <= self.len(), "consumed more than was buffered");
         self.consumed += bytes;

@@ -117,7 +117,8 @@ pub(crate) enum PeerRejection {
     /// The cluster ids match but the slot counts do not, which means a bug or a forged hello.
     #[error("this cluster has {slot_count} slots")]
     SlotCountMismatch { slot_count: u16 },
-    /// The dialer's claimed identity is not accepted, e.g. because its certificate is another node's.
+    /// The dialer's claimed identity is not accepted, e.g. because its certificate is another
+    /// node's.
     #[error("{reason}")]
     NotAdmitted { reason: String },
     /// The dialer has the listener's own id and address.
@@ -127,7 +128,8 @@ pub(crate) enum PeerRejection {
          for `certs`"
     )]
     SameNode { node: u128 },
-    /// The dialer has the listener's id but another address. The other members decide which one stays.
+    /// The dialer has the listener's id but another address. The other members decide which one
+    /// stays.
     #[error("another node with the same id runs there; the cluster admits only one of the two")]
     DuplicateNodeId,
     /// An operator has removed the dialer from the cluster, so it must stop granting.
@@ -136,8 +138,8 @@ pub(crate) enum PeerRejection {
          with --join and a data directory that is empty except for `certs`"
     )]
     Removed { node: u128 },
-    /// The dialer's data directory is a clone or an old backup. It must stop granting, because it does
-    /// not know what has been granted since.
+    /// The dialer's data directory is a clone or an old backup. It must stop granting, because it
+    /// does not know what has been granted since.
     #[error("{reason}")]
     StaleDataDir { reason: String },
 }

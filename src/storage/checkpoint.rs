@@ -1,9 +1,9 @@
 //! Checkpoints: write the changed states as rows, then truncate the journal.
 //!
 //! The last finished commit is noted *before* the first state is read. Every change up to that
-//! commit is then in a row written by this checkpoint or an earlier one, so the records up to it can
-//! be dropped. A row may also contain later changes. That is harmless, because the later records
-//! hold absolute counts and are replayed on top of it.
+//! commit is then in a row written by this checkpoint or an earlier one, so the records up to it
+//! can be dropped. A row may also contain later changes. That is harmless, because the later
+//! records hold absolute counts and are replayed on top of it.
 //!
 //! The records also hold each slot's replication position, so the positions are saved before the
 //! journal is truncated.
@@ -18,13 +18,14 @@ pub(crate) const CHUNK_ROWS: usize = 256;
 /// The meta value that holds every slot's position as of the last checkpoint.
 pub(crate) const POSITIONS_KEY: &str = "positions";
 
-/// Supplies the states that have changed since the last checkpoint. Implemented on top of the table.
+/// Supplies the states that have changed since the last checkpoint. Implemented on top of the
+/// table.
 pub(crate) trait CheckpointSource {
     /// The progress of one checkpoint. The default value is the beginning.
     type Cursor: Default;
 
-    /// Appends up to [`CHUNK_ROWS`] changed states to `rows`, marks them as being saved, and advances
-    /// `cursor`. Returns `false` when there are no more.
+    /// Appends up to [`CHUNK_ROWS`] changed states to `rows`, marks them as being saved, and
+    /// advances `cursor`. Returns `false` when there are no more.
     fn next_unsaved(&self, cursor: &mut Self::Cursor, rows: &mut Vec<StateRow>) -> bool;
 
     /// Encodes the position of every slot, given that commits up to `committed` are appended. No

@@ -171,7 +171,8 @@ impl<C: CommitSource> Committer<C> {
         }
     }
 
-    /// Appends all changes and queued records so far, and returns the last commit's sequence number.
+    /// Appends all changes and queued records so far, and returns the last commit's sequence
+    /// number.
     pub(crate) async fn commit_all(&self) -> Result<u64, StorageFailed> {
         self.shared.fail_stop.check()?;
         let commit = |leader| self.commit(leader);
@@ -185,8 +186,9 @@ impl<C: CommitSource> Committer<C> {
         self.shared.sync().map(drop)
     }
 
-    /// Commits and syncs the remaining changes, stops the sync thread, and marks the store as cleanly
-    /// closed. Later waits fail unless their commit is durable already. The store stays open.
+    /// Commits and syncs the remaining changes, stops the sync thread, and marks the store as
+    /// cleanly closed. Later waits fail unless their commit is durable already. The store stays
+    /// open.
     ///
     /// # Errors
     /// After [`StorageFailed`] the store is not marked as cleanly closed.
@@ -253,8 +255,8 @@ impl<C: CommitSource> Committer<C> {
         Ok(())
     }
 
-    /// Runs [`Self::write_records`], and trips the fail-stop latch if it fails or panics. The caller
-    /// must be the leader.
+    /// Runs [`Self::write_records`], and trips the fail-stop latch if it fails or panics. The
+    /// caller must be the leader.
     fn append_pending(&self) -> Result<u64, StorageFailed> {
         let fail_stop = &self.shared.fail_stop;
         fail_stop.check()?;
@@ -339,8 +341,8 @@ impl JournalState {
     fn sync(&self) -> Result<u64, StorageFailed> {
         self.fail_stop.check()?;
         // Both are read before the sync, so it covers them. `written` can be ahead of `committed`
-        // during a round, and the watermark must not get ahead of the syncs. But only `committed` is
-        // published as synced: a local change can share its sequence number with a replicated
+        // during a round, and the watermark must not get ahead of the syncs. But only `committed`
+        // is published as synced: a local change can share its sequence number with a replicated
         // record and yet be written in the record after it.
         let written = self.last_written.load(Ordering::Acquire);
         let committed = self.group.committed();

@@ -90,8 +90,8 @@ impl DataDir {
         })
     }
 
-    /// Creates the directories. Only the owner may read them, since they hold the key hashes and the
-    /// secret for computing them.
+    /// Creates the directories. Only the owner may read them, since they hold the key hashes and
+    /// the secret for computing them.
     pub(super) fn create(&self) -> io::Result<()> {
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700).recursive(true).create(&self.db)
@@ -156,8 +156,8 @@ impl DirLock {
         Ok(None)
     }
 
-    /// Fails with [`StoreError::Displaced`] if the directory was deleted, moved or replaced. A restart
-    /// would then not find what is written now, and another process may be using the path.
+    /// Fails with [`StoreError::Displaced`] if the directory was deleted, moved or replaced. A
+    /// restart would then not find what is written now, and another process may be using the path.
     pub(super) fn check(&self) -> Result<(), StoreError> {
         let is_displaced = self.is_replaced().unwrap_or_else(|error| {
             // Other errors do not show that the directory is gone.

@@ -12,8 +12,8 @@ const WRITE_STALL: Duration = Duration::from_secs(1);
 /// A sync that takes this long has stalled. On a busy disk a sync can take several seconds.
 const SYNC_STALL: Duration = Duration::from_secs(10);
 
-/// A sync that takes this long rules out hand-offs to this node. A hand-off needs several syncs, and
-/// the slot's owner waits only a second for them before it reclaims the slot.
+/// A sync that takes this long rules out hand-offs to this node. A hand-off needs several syncs,
+/// and the slot's owner waits only a second for them before it reclaims the slot.
 const SLOW_SYNC: Duration = Duration::from_secs(2);
 
 /// How long a disk stays unhealthy after its last slow operation. An overloaded disk stalls

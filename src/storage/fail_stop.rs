@@ -1,4 +1,5 @@
-//! The fail-stop latch: after a failed write or sync, the node grants nothing until it is restarted.
+//! The fail-stop latch: after a failed write or sync, the node grants nothing until it is
+//! restarted.
 //!
 //! The contents of the disk are unknown after such a failure, and a later sync that succeeds proves
 //! nothing about the one that failed. So the latch trips permanently and nothing is retried.
@@ -68,8 +69,8 @@ impl FailStop {
         StorageFailed
     }
 
-    /// Like [`Self::trip`], except that a write to a store that was already closed does not trip the
-    /// latch. Nothing has failed in that case, and in-memory policies keep working.
+    /// Like [`Self::trip`], except that a write to a store that was already closed does not trip
+    /// the latch. Nothing has failed in that case, and in-memory policies keep working.
     pub(crate) fn write_failed(&self, error: StoreError) -> StorageFailed {
         if matches!(error, StoreError::Closed) {
             return StorageFailed;

@@ -1,11 +1,12 @@
 //! Leader election for group commit.
 //!
 //! A task that has changed a key knows the sequence number of the commit that will contain the
-//! change. If no commit is running, the task becomes the *leader* and commits on behalf of everyone.
-//! Otherwise it waits for the current round to end and checks again.
+//! change. If no commit is running, the task becomes the *leader* and commits on behalf of
+//! everyone. Otherwise it waits for the current round to end and checks again.
 //!
-//! Leadership is never handed to a particular waiter: all are woken, and the first to be polled takes
-//! it. A future need not be polled when it is woken, and an idle successor would block all others.
+//! Leadership is never handed to a particular waiter: all are woken, and the first to be polled
+//! takes it. A future need not be polled when it is woken, and an idle successor would block all
+//! others.
 //!
 //! This module has no I/O and no threads, so `shuttle` can run it (see `tests/schedules.rs`).
 
@@ -18,7 +19,8 @@ use super::fail_stop::StorageFailed;
 use super::waiter::{Closed, SequenceWaiter, WaitQueue};
 use crate::types::{DurabilityLevel, GenericMutex};
 
-/// How many times a task yields before it commits for an fsync, so that more changes share the sync.
+/// How many times a task yields before it commits for an fsync, so that more changes share the
+/// sync.
 ///
 /// A request that has just arrived passes through three tasks before it is decided (endpoint,
 /// connection and stream), and a stream polls its pending responses twice per wake-up. With one

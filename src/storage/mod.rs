@@ -6,7 +6,8 @@
 //! 1. At start-up the data directory is opened ([`rocks`]), and [`recovery`] loads the rows and
 //!    replays the journal on top of them.
 //! 2. A grant waits in the [`committer`] until the commit that contains it is durable.
-//! 3. Every few seconds a [`checkpoint`] writes the changed states as rows and truncates the journal.
+//! 3. Every few seconds a [`checkpoint`] writes the changed states as rows and truncates the
+//!    journal.
 //! 4. The first failed write or sync trips the [`fail_stop`] latch, and the node stops granting.
 //!
 //! The rest of the node sees only the [`store::Store`] trait, whose documentation says what each

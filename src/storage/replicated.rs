@@ -1,8 +1,8 @@
 //! The queue of records replicated from other nodes that wait to be appended to the local journal.
 //!
 //! A record's changes are applied to the table *before* the record is queued. So everything up to
-//! the last published commit is in the table, and a checkpoint may truncate the journal up to there.
-//! In the opposite order, a checkpoint could drop a record whose changes it had not seen.
+//! the last published commit is in the table, and a checkpoint may truncate the journal up to
+//! there. In the opposite order, a checkpoint could drop a record whose changes it had not seen.
 //!
 //! The queue needs no bound of its own: each producer either waits for its record before it queues
 //! the next, or limits how many it has outstanding.

@@ -18,8 +18,8 @@ pub(crate) struct RowLock(Mutex<()>);
 
 /// Writes rows to a store under the [`RowLock`].
 ///
-/// All methods block. When one fails, either the fail-stop latch has tripped or the store is closed.
-/// An `update_table` callback is not called in that case.
+/// All methods block. When one fails, either the fail-stop latch has tripped or the store is
+/// closed. An `update_table` callback is not called in that case.
 pub(crate) struct RowWriter<'a> {
     pub(crate) store: &'a dyn Store,
     pub(crate) lock: &'a RowLock,
@@ -111,8 +111,8 @@ impl RowWriter<'_> {
         self.write_then(write, update_table)
     }
 
-    /// Writes slot manifests and calls `update_table`. It writes no rows, but takes the lock so that
-    /// a checkpoint cannot read any between the two steps.
+    /// Writes slot manifests and calls `update_table`. It writes no rows, but takes the lock so
+    /// that a checkpoint cannot read any between the two steps.
     pub(crate) fn put_manifests(
         &self,
         manifests: &[(Slot, Vec<u8>)],

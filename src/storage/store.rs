@@ -136,8 +136,8 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// The highest sequence number passed to [`Store::drop_journal`], or 0.
     fn journal_floor(&self) -> Result<u64, StoreError>;
 
-    /// Rewrites all readable rows, plus `replacements`, and discards the damaged files. The result is
-    /// synced. More rows may turn out to be unreadable than in an earlier scan.
+    /// Rewrites all readable rows, plus `replacements`, and discards the damaged files. The result
+    /// is synced. More rows may turn out to be unreadable than in an earlier scan.
     ///
     /// No other write may run concurrently.
     fn repair_states(&self, replacements: &mut ReplacementRows<'_>) -> Result<(), StoreError>;
@@ -253,7 +253,8 @@ impl fmt::Display for StoreOp {
 }
 
 /// Advice for an operator whose node has lost its data. It warns against `--create` and backups,
-/// because a second cluster or an old copy would grant permits that other nodes have already counted.
+/// because a second cluster or an old copy would grant permits that other nodes have already
+/// counted.
 pub(crate) const REINITIALIZE_HINT: &str = "start with a directory that is empty except for `certs`: \
     pass --create if this was the only node; if there are other nodes, pass --join ADDR, and never \
     use --create or restore a backup";

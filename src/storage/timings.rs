@@ -39,7 +39,8 @@ impl CommitTimings {
         (self.clock)()
     }
 
-    /// Records an operation that began at `started` and has just finished. Returns the current time.
+    /// Records an operation that began at `started` and has just finished. Returns the current
+    /// time.
     pub(super) fn record(&self, op: TimedOp, started: MonoTime) -> MonoTime {
         let histogram = match op {
             TimedOp::Commit => &self.commits,

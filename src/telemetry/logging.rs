@@ -1,7 +1,8 @@
 //! Sets up the process's logging: human-readable or JSON lines on stderr.
 //!
 //! The level comes from the configuration, but `RUST_LOG` overrides it so that a deployment can be
-//! debugged without editing files. Colour is used only on a terminal, and never if `NO_COLOR` is set.
+//! debugged without editing files. Colour is used only on a terminal, and never if `NO_COLOR` is
+//! set.
 
 use std::ffi::OsStr;
 use std::io::{self, IsTerminal};
@@ -109,8 +110,8 @@ pub fn init(format: LogFormat, level: &str) -> Result<(), LogError> {
     init_with_traces(format, level, None).map(drop)
 }
 
-/// Like [`init`], and also exports traces of sampled requests to the OpenTelemetry collector at `otlp`
-/// or, failing that, at `OTEL_EXPORTER_OTLP_ENDPOINT`.
+/// Like [`init`], and also exports traces of sampled requests to the OpenTelemetry collector at
+/// `otlp` or, failing that, at `OTEL_EXPORTER_OTLP_ENDPOINT`.
 ///
 /// Problems with tracing are only logged. That includes a build without the `otlp` feature.
 ///
@@ -216,7 +217,8 @@ fn parse_level(level: &str) -> Result<EnvFilter, LogError> {
     if level.trim().is_empty() {
         return Err(invalid("it is empty".to_owned()));
     }
-    // `EnvFilter` takes an unknown bare word for a crate name, so the typo `inof` would log nothing.
+    // `EnvFilter` takes an unknown bare word for a crate name, so the typo `inof` would log
+    // nothing.
     for directive in level.split(',').map(str::trim) {
         let is_bare_word = directive.chars().all(char::is_alphanumeric);
         let is_level = LEVELS

@@ -1,6 +1,7 @@
 //! Logging, tracing and the primitives behind metrics.
 //!
-//! Only the log throttle is part of the client-only build. The metrics endpoint is in `server::http`.
+//! Only the log throttle is part of the client-only build. The metrics endpoint is in
+//! `server::http`.
 
 #[cfg(feature = "server")]
 mod histogram;

@@ -71,8 +71,8 @@ impl NodeLogThrottle {
     /// Beyond this many nodes, the least recently logged one is forgotten.
     const MAX_NODES: usize = 64;
 
-    /// Records `events` events for `node`. If a line is due, returns how many events it covers, these
-    /// included.
+    /// Records `events` events for `node`. If a line is due, returns how many events it covers,
+    /// these included.
     pub(crate) fn count(
         &mut self,
         node: NodeId,

@@ -1,8 +1,8 @@
 //! Exports request traces to an OpenTelemetry collector (OTLP over gRPC).
 //!
-//! The caller decides on sampling: only a request with a sampled `traceparent` header gets a span, and
-//! all others cost one header lookup. A failing collector never affects requests. Spans wait in a
-//! bounded queue and are dropped when it is full.
+//! The caller decides on sampling: only a request with a sampled `traceparent` header gets a span,
+//! and all others cost one header lookup. A failing collector never affects requests. Spans wait in
+//! a bounded queue and are dropped when it is full.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -90,8 +90,8 @@ impl Drop for TraceExporter {
     }
 }
 
-/// A span for a sampled HTTP request, or a disabled span otherwise. It records only the first two path
-/// segments, so that it never contains a key.
+/// A span for a sampled HTTP request, or a disabled span otherwise. It records only the first two
+/// path segments, so that it never contains a key.
 pub(crate) fn request_span(method: &Method, path: &str, headers: &HeaderMap) -> Span {
     if !ENABLED.load(Ordering::Acquire) {
         return Span::none();

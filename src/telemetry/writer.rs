@@ -26,8 +26,8 @@ pub fn flush() {
     let Some(worker) = WORKER.lock().take() else {
         return;
     };
-    // If the queue is full, dropping the guard prints to stdout, which may be blocked as well. So it
-    // happens on a thread that can be left behind.
+    // If the queue is full, dropping the guard prints to stdout, which may be blocked as well. So
+    // it happens on a thread that can be left behind.
     let (done, finished) = mpsc::sync_channel::<()>(0);
     let thread = std::thread::Builder::new().spawn(move || drop((worker, done)));
     if thread.is_ok() {
@@ -61,7 +61,8 @@ pub(super) fn non_blocking(
     (writer, worker)
 }
 
-/// Reports dropped lines on each flush, which the log thread does whenever it has emptied the queue.
+/// Reports dropped lines on each flush, which the log thread does whenever it has emptied the
+/// queue.
 struct ReportDropped<W> {
     output: W,
     /// Set once the queue exists.

@@ -1,4 +1,5 @@
-//! Generates a cluster's certificate authority (CA), and certificates for nodes, clients and admins.
+//! Generates a cluster's certificate authority (CA), and certificates for nodes, clients and
+//! admins.
 //!
 //! All keys are Ed25519. A certificate directory contains some of these files:
 //!
@@ -48,7 +49,8 @@ const MIN_PLAUSIBLE_TIME: Duration = Duration::from_secs(1_767_225_600);
 /// Every certificate includes these names, so that it works on loopback.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// The bytes before the 32-byte Ed25519 key in PKCS #8 (RFC 8410). In version 2 the public key follows.
+/// The bytes before the 32-byte Ed25519 key in PKCS #8 (RFC 8410). In version 2 the public key
+/// follows.
 const PKCS8_V1_PREFIX: [u8; 16] =
     *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 const PKCS8_V2_PREFIX: [u8; 16] =
@@ -132,8 +134,9 @@ impl CertificateAuthority {
         save_all(dir.as_ref(), &files, if_exists)
     }
 
-    /// Writes only `ca.pem` to `dir`, which is all that a node or client needs of the CA, and returns
-    /// its path. Writes and returns nothing if the file already includes this CA's certificate.
+    /// Writes only `ca.pem` to `dir`, which is all that a node or client needs of the CA, and
+    /// returns its path. Writes and returns nothing if the file already includes this CA's
+    /// certificate.
     ///
     /// # Errors
     /// [`CertError::Exists`] if it holds only other CAs' certificates, or [`CertError::Write`].
@@ -154,8 +157,8 @@ impl CertificateAuthority {
         &self.cert_pem
     }
 
-    /// Issues a certificate with `role` and `name`, valid for `hosts` (DNS names or IP addresses) and
-    /// for loopback. The name may have up to [`MAX_NAME_BYTES`] bytes.
+    /// Issues a certificate with `role` and `name`, valid for `hosts` (DNS names or IP addresses)
+    /// and for loopback. The name may have up to [`MAX_NAME_BYTES`] bytes.
     ///
     /// # Errors
     /// [`CertError::InvalidName`], [`CertError::InvalidHostName`], [`CertError::Generate`] or

@@ -11,7 +11,8 @@ use quinn::VarInt;
 pub(crate) enum CloseCode {
     /// The sender no longer needs the connection.
     Done = 0,
-    /// The node is stopping, and has responded to every request it read. Reconnect elsewhere or later.
+    /// The node is stopping, and has responded to every request it read. Reconnect elsewhere or
+    /// later.
     ShuttingDown = 1,
     /// The first message was not a hello, or did not arrive in time.
     NoHello = 2,

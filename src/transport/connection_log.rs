@@ -12,8 +12,8 @@ use crate::telemetry::LogThrottle;
 const MIN_INTERVAL: Duration = LogThrottle::DEFAULT_INTERVAL;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The interval is reset once this many consecutive failures have had a different cause than the last
-/// warning. Two causes that alternate do not reset it.
+/// The interval is reset once this many consecutive failures have had a different cause than the
+/// last warning. Two causes that alternate do not reset it.
 const FAILURES_FOR_NEW_CAUSE: u32 = 4;
 
 /// Logs the state changes of one connection. Failures that are throttled appear at debug level.
@@ -68,7 +68,8 @@ impl ConnectionLog {
 
     /// Like [`LogThrottle::check`], with an interval that doubles while the cause stays the same.
     fn check_failure(&mut self, now: Duration, cause: &str) -> Option<u64> {
-        // Ignore digits: the error for a certificate that is not valid yet includes the current time.
+        // Ignore digits: the error for a certificate that is not valid yet includes the current
+        // time.
         let cause: String = cause.chars().filter(|c| !c.is_ascii_digit()).collect();
         if cause == self.logged_cause {
             self.other_causes = 0;

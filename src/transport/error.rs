@@ -25,8 +25,8 @@ pub enum CertError {
         /// The `ratelimitctl certs` subcommand that creates it.
         command: &'static str,
     },
-    /// A file does not exist in the given directory, but does in its `certs` subdirectory. The caller
-    /// has probably passed a node's data directory.
+    /// A file does not exist in the given directory, but does in its `certs` subdirectory. The
+    /// caller has probably passed a node's data directory.
     #[error("{path} does not exist; use the directory {dir} instead, which has one")]
     InSubdirectory {
         /// The missing file.

@@ -33,7 +33,8 @@ pub(super) const fn issue_command(role: Role) -> &'static str {
     }
 }
 
-/// Reads a file. If it is missing, the error recommends the `ratelimitctl certs` subcommand `command`.
+/// Reads a file. If it is missing, the error recommends the `ratelimitctl certs` subcommand
+/// `command`.
 pub(super) fn read(path: &Path, command: &'static str) -> Result<Vec<u8>, CertError> {
     fs::read(path).map_err(|source| {
         let path = path.to_owned();
@@ -45,7 +46,8 @@ pub(super) fn read(path: &Path, command: &'static str) -> Result<Vec<u8>, CertEr
 }
 
 fn missing(path: PathBuf, command: &'static str) -> CertError {
-    // If the user passed a data directory, advising `certs init` would create a second, unrelated CA.
+    // If the user passed a data directory, advising `certs init` would create a second, unrelated
+    // CA.
     let dir = path.with_file_name("certs");
     if path.ends_with(CA_CERT) && dir.join(CA_CERT).exists() {
         CertError::InSubdirectory { path, dir }

@@ -388,7 +388,7 @@ impl Store for MemoryStore {
 impl fmt::Debug for MemoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryStore")
-            .field("found", &self.open_state)
+            .field("open_state", &self.open_state)
             .finish_non_exhaustive()
     }
 }

@@ -129,7 +129,8 @@ impl Database {
         update(&mut file.lock()).map_err(from_io(StoreOp::PutWatermark))
     }
 
-    /// A column family can be missing only in a damaged read-only database, or after a failed repair.
+    /// A column family can be missing only in a damaged read-only database, or after a failed
+    /// repair.
     fn family(&self, name: &str) -> Result<&ColumnFamily, StoreError> {
         self.db.cf_handle(name).ok_or(StoreError::Closed)
     }
@@ -245,11 +246,13 @@ impl Database {
         self.flush_truncated_journal(journal)
     }
 
-    /// If the dropped records occupy a lot of memory, starts a flush to free it and their part of the
-    /// WAL. `meta` is flushed too, since the new floor would otherwise keep that WAL file alive.
+    /// If the dropped records occupy a lot of memory, starts a flush to free it and their part of
+    /// the WAL. `meta` is flushed too, since the new floor would otherwise keep that WAL file
+    /// alive.
     ///
     /// This must not wait for the flush. If one is running already, RocksDB forgets the request for
-    /// the newest memtable, and the wait would last until eleven more are full (RocksDB issue 12094).
+    /// the newest memtable, and the wait would last until eleven more are full (RocksDB issue
+    /// 12094).
     fn flush_truncated_journal(&self, journal: &ColumnFamily) -> Result<(), StoreError> {
         let memtable_bytes = self
             .db
@@ -420,8 +423,8 @@ impl Database {
 
     // Repair
 
-    /// Rebuilds the `state` column family from its readable rows. A damaged SST file would otherwise
-    /// be reported at every start, and would fail the compaction that reaches it.
+    /// Rebuilds the `state` column family from its readable rows. A damaged SST file would
+    /// otherwise be reported at every start, and would fail the compaction that reaches it.
     ///
     /// 1. Copy the readable rows, and `replacements`, to a temporary column family.
     /// 2. Set the repair flag.
@@ -463,7 +466,8 @@ impl Database {
         self.write_synced(batch, StoreOp::PutMeta)
     }
 
-    /// Step 3 of [`Self::repair_states`]. If the repair flag is not set, it only drops a leftover copy.
+    /// Step 3 of [`Self::repair_states`]. If the repair flag is not set, it only drops a leftover
+    /// copy.
     ///
     /// Returns `false` if the copy was damaged too. The watermark is then cleared, so that every
     /// start assumes lost counts until one has dealt with that.

@@ -1,8 +1,9 @@
 //! A background thread that flushes the `meta` column family to SST files.
 //!
 //! Acceptor states are already synced to the WAL before any peer learns of them. Flushing them too
-//! means that later damage to the WAL cannot make the node forget a promise. A flush costs about four
-//! syncs, and a slot is frozen while its acceptor state is written, so writers do not wait for it.
+//! means that later damage to the WAL cannot make the node forget a promise. A flush costs about
+//! four syncs, and a slot is frozen while its acceptor state is written, so writers do not wait for
+//! it.
 //!
 //! Invariant: every write is flushed within about a second, and before the store is closed.
 
@@ -35,8 +36,8 @@ struct FlushThread {
 }
 
 impl MetaFlusher {
-    /// Requests a flush. The thread keeps using the `flush` function that it was started with. If no
-    /// thread can be started, this calls `flush` itself.
+    /// Requests a flush. The thread keeps using the `flush` function that it was started with. If
+    /// no thread can be started, this calls `flush` itself.
     pub(super) fn schedule(&self, flush: impl Fn() + Clone + Send + 'static) {
         self.requested.store(true, Ordering::Release);
         let mut thread = self.thread.lock();

@@ -85,8 +85,8 @@ impl RocksStore {
         Ok(store)
     }
 
-    /// Opens a data directory for inspection, without locking or changing it. If damaged WAL records
-    /// had to be skipped, also returns RocksDB's description of the damage.
+    /// Opens a data directory for inspection, without locking or changing it. If damaged WAL
+    /// records had to be skipped, also returns RocksDB's description of the damage.
     ///
     /// The identity and boot counter are not loaded, since they may be unreadable.
     pub(super) fn open_read_only(
@@ -126,8 +126,8 @@ impl RocksStore {
     fn initialize_or_check_format(&mut self, options: &StoreOptions) -> Result<(), OpenError> {
         let store_error = |error| OpenError::from_store(&options.path, error);
         let format = self.meta(meta::FORMAT).map_err(store_error)?;
-        // A missing format version is damage, unless everything else also looks like a creation that
-        // has just begun or was interrupted.
+        // A missing format version is damage, unless everything else also looks like a creation
+        // that has just begun or was interrupted.
         let opened = self.open_state;
         let is_new = format.is_none()
             && !opened.salvaged

@@ -23,8 +23,8 @@ use crate::table::slot_clocks::SlotClocks;
 const UNLIMITED_BUFFER_BYTES: usize = 1 << 30;
 
 /// With more WAL files than this, the journal is flushed at start-up after all. Each start adds one
-/// or two files, and RocksDB deletes none after the oldest with unflushed data, so a node in a crash
-/// loop would otherwise fill its disk.
+/// or two files, and RocksDB deletes none after the oldest with unflushed data, so a node in a
+/// crash loop would otherwise fill its disk.
 const MAX_RETAINED_WAL_FILES: usize = 16;
 
 /// Attempts at a read-only open while a running node creates and deletes files.
@@ -75,8 +75,8 @@ fn open_writable(
     recovery: WalRecovery,
 ) -> Result<DB, rocksdb::Error> {
     let mut db_options = options::database(recovery, create)?;
-    // During recovery the memtables are sized to hold a whole WAL, and RocksDB would preallocate that
-    // much disk for the next one. A small memtable budget caps the preallocation.
+    // During recovery the memtables are sized to hold a whole WAL, and RocksDB would preallocate
+    // that much disk for the next one. A small memtable budget caps the preallocation.
     let budget = WriteBufferManager::new_write_buffer_manager(WRITE_BUFFER_BYTES, false);
     db_options.set_write_buffer_manager(&budget);
     let existing = DB::list_cf(&db_options, &dir.db).unwrap_or_default();
@@ -89,8 +89,8 @@ fn open_writable(
 /// Syncs the previous process's WAL files. New writes go to a new file, and a power loss must not
 /// keep those while losing earlier ones.
 ///
-/// The kernel reports a failed sync only once, so a failure is recorded in the watermark for the next
-/// start, whose own sync may succeed.
+/// The kernel reports a failed sync only once, so a failure is recorded in the watermark for the
+/// next start, whose own sync may succeed.
 fn sync_wal_files(paths: &[PathBuf], watermark: &mut WatermarkFile) -> io::Result<()> {
     // One at a time, since there may be more files than the process can have open.
     for path in paths {
@@ -184,8 +184,9 @@ fn try_open_read_only(dir: &DataDir) -> Result<(DB, Option<rocksdb::Error>), Box
 
 /// Opens the database read-only, with the WAL files in `wal_dir`.
 ///
-/// It first tries to open all SST files up front, since a running node may delete them later. If one
-/// cannot be opened it falls back to opening them on demand, so that the others remain readable.
+/// It first tries to open all SST files up front, since a running node may delete them later. If
+/// one cannot be opened it falls back to opening them on demand, so that the others remain
+/// readable.
 fn open_with_wal_dir(
     dir: &DataDir,
     wal_dir: &Path,

@@ -26,17 +26,17 @@ const MAX_WAL_BYTES: usize = 128 << 20;
 /// The size of one memtable.
 pub(super) const WRITE_BUFFER_BYTES: usize = 8 << 20;
 
-/// Memtables per column family. Near this limit RocksDB slows all writes to 16 MB/s, and at it, stops
-/// them. Twelve (96 MiB) absorb the writes that arrive while the only flush thread is busy with a
-/// large file of another column family.
+/// Memtables per column family. Near this limit RocksDB slows all writes to 16 MB/s, and at it,
+/// stops them. Twelve (96 MiB) absorb the writes that arrive while the only flush thread is busy
+/// with a large file of another column family.
 const MAX_WRITE_BUFFERS: i32 = 12;
 
-/// The journal is flushed only when this many memtables (96 MiB) are full. With the default settings
-/// a checkpoint drops the records before that, so they are written just once, to the WAL.
+/// The journal is flushed only when this many memtables (96 MiB) are full. With the default
+/// settings a checkpoint drops the records before that, so they are written just once, to the WAL.
 const JOURNAL_BUFFERS_PER_FLUSH: i32 = 12;
 
-/// [`MAX_WRITE_BUFFERS`] for the journal (288 MiB). At millions of changed keys per second, a second
-/// set of memtables fills up while the first is being flushed.
+/// [`MAX_WRITE_BUFFERS`] for the journal (288 MiB). At millions of changed keys per second, a
+/// second set of memtables fills up while the first is being flushed.
 const MAX_JOURNAL_BUFFERS: i32 = 3 * JOURNAL_BUFFERS_PER_FLUSH;
 
 /// The block cache can be small, because rows are read only for evicted keys.
@@ -52,7 +52,8 @@ const STATE_FILE_BYTES: u64 = 64 << 20;
 /// Every file is compacted at least once a day, so that expired rows are eventually dropped.
 const PERIODIC_COMPACTION_SECS: u64 = 24 * 3600;
 
-/// Every start reads the whole MANIFEST, so it is rewritten at this size instead of the default 1 GiB.
+/// Every start reads the whole MANIFEST, so it is rewritten at this size instead of the default 1
+/// GiB.
 const MAX_MANIFEST_BYTES: usize = 4 << 20;
 
 /// How RocksDB reads the previous process's WAL.
@@ -90,8 +91,8 @@ pub(super) fn database(recovery: WalRecovery, create: bool) -> Result<Options, r
         WalRecovery::Strict => DBRecoveryMode::TolerateCorruptedTailRecords,
         WalRecovery::Salvage => DBRecoveryMode::SkipAnyCorruptedRecord,
     });
-    // Detect a closed WAL file that is missing or truncated. Otherwise rows that a later file depends
-    // on could be lost silently.
+    // Detect a closed WAL file that is missing or truncated. Otherwise rows that a later file
+    // depends on could be lost silently.
     options.set_track_and_verify_wals_in_manifest(is_strict);
     options.set_max_total_wal_size(MAX_WAL_BYTES as u64);
     options.set_paranoid_checks(true);
@@ -108,7 +109,8 @@ pub(super) fn database(recovery: WalRecovery, create: bool) -> Result<Options, r
     Ok(options)
 }
 
-/// One flush or compaction thread per core, but at most eight, since compactions compete with checks.
+/// One flush or compaction thread per core, but at most eight, since compactions compete with
+/// checks.
 ///
 /// RocksDB uses a quarter of them (at least one) for flushes, and runs compactions in parallel only
 /// when files pile up.
@@ -117,7 +119,8 @@ fn background_jobs() -> i32 {
     i32::try_from(cores.clamp(2, 8)).unwrap_or(2)
 }
 
-/// Descriptors for our three column families, and with default options for any others in `existing`.
+/// Descriptors for our three column families, and with default options for any others in
+/// `existing`.
 pub(super) fn column_families(
     recovery: WalRecovery,
     clocks: Arc<SlotClocks>,
@@ -214,8 +217,8 @@ fn base_family(blocks: &BlockBasedOptions) -> Options {
 /// A compaction filter that drops expired rows. RocksDB may call it from several threads at once.
 ///
 /// Expiry goes by the slot clock. RocksDB's own TTL uses wall time, and would drop live counts when
-/// the wall clock jumps. Rows of slots that this node neither serves nor follows are kept, and so are
-/// unreadable rows, so that recovery can report them.
+/// the wall clock jumps. Rows of slots that this node neither serves nor follows are kept, and so
+/// are unreadable rows, so that recovery can report them.
 fn expiry_filter(
     clocks: Arc<SlotClocks>,
 ) -> impl Fn(u32, &[u8], &[u8]) -> CompactionDecision + Send + Sync + 'static {

@@ -1,18 +1,18 @@
 //! In-place repair of damage that RocksDB mishandles in its WAL and MANIFEST files.
 //!
-//! Both kinds of file consist of 32 KiB blocks. A block is a sequence of frames, padded if fewer than
-//! 7 bytes remain, and a record that does not fit its block is split across frames. A frame is a
-//! masked CRC-32C of type and payload (u32 LE), the payload's length (u16 LE), a type (u8), and the
-//! payload.
+//! Both kinds of file consist of 32 KiB blocks. A block is a sequence of frames, padded if fewer
+//! than 7 bytes remain, and a record that does not fit its block is split across frames. A frame is
+//! a masked CRC-32C of type and payload (u32 LE), the payload's length (u16 LE), a type (u8), and
+//! the payload.
 //!
 //! RocksDB 11.8 mishandles three kinds of damage:
 //!
 //! 1. **A recyclable frame type** in a file that began with a plain one. The reader never gets past
-//!    it, and if it is the first frame, drops the whole file as stale. We never recycle files, so such
-//!    a type is always damage. [`repair_headers`] substitutes the corresponding plain type. Then
-//!    either the checksum matches again, or RocksDB detects the damage normally.
-//! 2. **A length that extends past the end** of the last block. RocksDB takes it for a torn tail and
-//!    silently drops the rest of the file. If the checksum matches for some other length,
+//!    it, and if it is the first frame, drops the whole file as stale. We never recycle files, so
+//!    such a type is always damage. [`repair_headers`] substitutes the corresponding plain type.
+//!    Then either the checksum matches again, or RocksDB detects the damage normally.
+//! 2. **A length that extends past the end** of the last block. RocksDB takes it for a torn tail
+//!    and silently drops the rest of the file. If the checksum matches for some other length,
 //!    [`repair_headers`] restores that one; otherwise the tail really is torn.
 //! 3. **A damaged multi-frame record followed by another multi-frame record.** In the mode
 //!    `SkipAnyCorruptedRecord` RocksDB checksums the two together and refuses to open the database.

@@ -37,8 +37,8 @@ fn build_config(
     Ok(config)
 }
 
-/// Creates an endpoint on a free port, for connecting to addresses of the same family as `remote`. It
-/// binds to `local_ip` if that is of the same family.
+/// Creates an endpoint on a free port, for connecting to addresses of the same family as `remote`.
+/// It binds to `local_ip` if that is of the same family.
 ///
 /// A node assigns connections to its workers by source port, so a client needs several endpoints to
 /// keep several workers busy.

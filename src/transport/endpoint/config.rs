@@ -15,16 +15,16 @@ const PEER_IDLE_TIMEOUT_MS: u32 = 5_000;
 #[cfg(feature = "server")]
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// The flow-control window between nodes: two seconds of a hand-off at 4 MiB/s, so that a round trip
-/// of 50 ms does not slow it down.
+/// The flow-control window between nodes: two seconds of a hand-off at 4 MiB/s, so that a round
+/// trip of 50 ms does not slow it down.
 #[cfg(feature = "server")]
 const PEER_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
 /// Holds a few rounds of gossip. Datagrams beyond it are dropped, which gossip tolerates.
 const DATAGRAM_BUFFER_BYTES: usize = 16 * 1024;
 
-/// Concurrent streams per connection. The client library uses one for requests and one for routes; an
-/// admin connection uses one per command.
+/// Concurrent streams per connection. The client library uses one for requests and one for routes;
+/// an admin connection uses one per command.
 const MAX_STREAMS: u32 = 16;
 
 /// Fits four of the largest frames, so that a large batch never waits for a window update.
@@ -36,28 +36,29 @@ const CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 /// connection's memory. At a round trip of 50 ms it still allows over 100,000 responses per second.
 const SEND_WINDOW_BYTES: u64 = 256 * 1024;
 
-/// The size that every QUIC path must support. Larger sizes are probed for, so that no path silently
-/// drops the handshake.
+/// The size that every QUIC path must support. Larger sizes are probed for, so that no path
+/// silently drops the handshake.
 const INITIAL_MTU: u16 = 1200;
 
-/// Ethernet minus headers. Client traffic gains nothing from more: with 50 connections and 16 checks
-/// in flight on each, 8900-byte packets made no measurable difference.
+/// Ethernet minus headers. Client traffic gains nothing from more: with 50 connections and 16
+/// checks in flight on each, 8900-byte packets made no measurable difference.
 const MAX_MTU: u16 = 1452;
 
-/// Jumbo frames minus headers, as on loopback and in many data centres. It applies to connections that
-/// a node opens to its peers, which mostly carry replication. Under full load with three replicas and
-/// batches of 64, it saves a fifth of the packets.
+/// Jumbo frames minus headers, as on loopback and in many data centres. It applies to connections
+/// that a node opens to its peers, which mostly carry replication. Under full load with three
+/// replicas and batches of 64, it saves a fifth of the packets.
 #[cfg(feature = "server")]
 pub(super) const MAX_PEER_MTU: u16 = 8952;
 
-/// With this estimate, a handshake is retransmitted after 0.3, 0.9 and 2.1 s. With QUIC's default of
-/// 333 ms, a node that restarts within a second would be found up to two seconds late.
+/// With this estimate, a handshake is retransmitted after 0.3, 0.9 and 2.1 s. With QUIC's default
+/// of 333 ms, a node that restarts within a second would be found up to two seconds late.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 
 /// How many packets may arrive before a separate ACK is sent; QUIC's default is 1.
 ///
 /// Responses carry ACKs anyway. With pipelined requests, the default made up to two in five of a
-/// node's packets pure ACKs. Reordering is still acknowledged immediately, and the rest within 25 ms.
+/// node's packets pure ACKs. Reordering is still acknowledged immediately, and the rest within 25
+/// ms.
 const ACK_THRESHOLD: u32 = 10;
 
 /// The parameters for accepted connections, and the basis for outgoing ones.
@@ -91,8 +92,8 @@ pub(super) fn client_transport() -> TransportConfig {
     config
 }
 
-/// The parameters for connections that a node opens to its peers. The shorter idle timeout applies to
-/// both ends.
+/// The parameters for connections that a node opens to its peers. The shorter idle timeout applies
+/// to both ends.
 #[cfg(feature = "server")]
 pub(super) fn peer_transport() -> TransportConfig {
     let mut config = client_transport();
@@ -122,8 +123,8 @@ pub(crate) fn use_peer_send_window(connection: &Connection) {
 
 /// Elicits an ACK from the other end of a client connection, even if its responses are delayed.
 ///
-/// It does so by growing the receive window by one byte. A short keep-alive interval would work too,
-/// but would also send packets on idle connections.
+/// It does so by growing the receive window by one byte. A short keep-alive interval would work
+/// too, but would also send packets on idle connections.
 pub(crate) fn send_probe(connection: &Connection) {
     // Only an increase is sent to the other end, so undo the previous one first.
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES));

@@ -22,9 +22,9 @@ const CONNECTION_ID_BYTES: usize = 8;
 /// The configuration that all endpoints of a node share, including the keys for retry tokens and
 /// stateless resets.
 ///
-/// An endpoint can receive a packet for a connection that it does not know, after a restart or when a
-/// client's port changes. With the shared key it can send a stateless reset that the client accepts,
-/// so the client reconnects immediately.
+/// An endpoint can receive a packet for a connection that it does not know, after a restart or when
+/// a client's port changes. With the shared key it can send a stateless reset that the client
+/// accepts, so the client reconnects immediately.
 #[derive(Clone)]
 pub(crate) struct ServerEndpointConfig {
     server: ServerConfig,
@@ -88,8 +88,9 @@ impl ServerEndpointConfig {
 
 /// Generates purely random connection ids.
 ///
-/// With quinn's default generator an endpoint recognizes foreign ids and ignores their packets instead
-/// of sending a reset. The price of random ids is a reset for stray packets, at most one per 20 ms.
+/// With quinn's default generator an endpoint recognizes foreign ids and ignores their packets
+/// instead of sending a reset. The price of random ids is a reset for stray packets, at most one
+/// per 20 ms.
 #[derive(Debug)]
 struct RandomConnectionIds;
 
@@ -107,8 +108,8 @@ impl ConnectionIdGenerator for RandomConnectionIds {
     }
 }
 
-/// Resolves once no packet at all has arrived for `max_silent_intervals` consecutive intervals. This
-/// detects a dead peer long before QUIC's idle timeout. Cancel safe.
+/// Resolves once no packet at all has arrived for `max_silent_intervals` consecutive intervals.
+/// This detects a dead peer long before QUIC's idle timeout. Cancel safe.
 ///
 /// `probe` is called at the start of each interval. It must elicit an acknowledgement, unless the
 /// caller sends regularly anyway.

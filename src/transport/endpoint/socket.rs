@@ -1,7 +1,7 @@
 //! UDP sockets for QUIC, and TCP listeners for the other protocols.
 //!
-//! Each worker has its own socket. They share a port through `SO_REUSEPORT`, and the kernel distributes
-//! connections among them.
+//! Each worker has its own socket. They share a port through `SO_REUSEPORT`, and the kernel
+//! distributes connections among them.
 #![cfg_attr(
     not(feature = "server"),
     expect(dead_code, reason = "a client needs only `udp_socket`")
@@ -22,9 +22,9 @@ const UDP_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 const TCP_BACKLOG: i32 = 1024;
 
-/// The kernel buffer in each direction, which Linux doubles. It fits a few thousand pipelined commands
-/// and their responses. Auto-tuning would grow it to megabytes for a client that does not read, and
-/// leave the node that much work for a client that has disconnected.
+/// The kernel buffer in each direction, which Linux doubles. It fits a few thousand pipelined
+/// commands and their responses. Auto-tuning would grow it to megabytes for a client that does not
+/// read, and leave the node that much work for a client that has disconnected.
 const TCP_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Without TCP keep-alive, a vanished client would occupy a connection permit forever.

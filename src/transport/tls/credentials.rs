@@ -24,8 +24,8 @@ use crate::transport::{CertError, Role};
 /// The CA that a client or node trusts, and the certificate and key that it authenticates with.
 ///
 /// Loading verifies that the certificate is currently valid, is signed by the CA, has the expected
-/// role and matches its key. Clones share the certificate, so [`reload`](Self::reload) affects all of
-/// them.
+/// role and matches its key. Clones share the certificate, so [`reload`](Self::reload) affects all
+/// of them.
 #[derive(Clone)]
 pub struct Credentials {
     roots: Arc<RootCertStore>,
@@ -56,8 +56,8 @@ impl Credentials {
         Self::load_with(dir.as_ref(), role, IfExpired::Reject)
     }
 
-    /// Like [`load`](Self::load), but accepts an expired certificate. A node can then start and serve
-    /// HTTP, although QUIC clients and peers reject it until it reloads a new certificate.
+    /// Like [`load`](Self::load), but accepts an expired certificate. A node can then start and
+    /// serve HTTP, although QUIC clients and peers reject it until it reloads a new certificate.
     #[doc(hidden)]
     pub fn load_allow_expired(dir: impl AsRef<Path>, role: Role) -> Result<Self, CertError> {
         Self::load_with(dir.as_ref(), role, IfExpired::Accept)
@@ -127,11 +127,12 @@ impl Credentials {
 
     /// Reads the certificate and key again. New connections use them; open ones are unaffected.
     ///
-    /// Returns whether the certificate changed. Credentials that were not loaded from files never do.
+    /// Returns whether the certificate changed. Credentials that were not loaded from files never
+    /// do.
     ///
     /// # Errors
-    /// Fails like [`load`](Self::load), and also if the certificate's name or `ca.pem` has changed. The
-    /// old certificate then stays in use.
+    /// Fails like [`load`](Self::load), and also if the certificate's name or `ca.pem` has changed.
+    /// The old certificate then stays in use.
     pub fn reload(&self) -> Result<bool, CertError> {
         let (Some(dir), Some(identity)) = (&self.dir, &self.identity) else {
             return Ok(false);
@@ -229,8 +230,8 @@ impl Credentials {
     }
 }
 
-/// A verified certificate and its private key. Each handshake resolves it, so a replacement applies to
-/// all later connections.
+/// A verified certificate and its private key. Each handshake resolves it, so a replacement applies
+/// to all later connections.
 pub(super) struct TlsIdentity {
     role: Role,
     key: RwLock<Arc<CertifiedKey>>,

@@ -20,8 +20,8 @@ pub(crate) enum ClientAuth {
     /// Only holders of a certificate from the cluster's CA can connect.
     #[default]
     Required,
-    /// `--insecure`: anonymous clients may do everything but reset a key. Admins and peers still need
-    /// certificates.
+    /// `--insecure`: anonymous clients may do everything but reset a key. Admins and peers still
+    /// need certificates.
     Optional,
 }
 
@@ -53,8 +53,8 @@ pub(crate) fn server_tls(
         ALPN_PEER.to_vec(),
         ALPN_ADMIN.to_vec(),
     ];
-    // An eavesdropper can replay 0-RTT data: a check would count twice, and a refund would over-admit.
-    // Session resumption is off too, so that every connection verifies its certificate.
+    // An eavesdropper can replay 0-RTT data: a check would count twice, and a refund would
+    // over-admit. Session resumption is off too, so that every connection verifies its certificate.
     config.max_early_data_size = 0;
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
