@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+
 use crate::cluster::admin::AdminApi;
 use crate::cluster::proxy::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, Router,
@@ -16,7 +18,7 @@ use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::client::{CheckRequest, RequestBody};
 use crate::protocol::error::WireError;
 use crate::protocol::hello::Welcome;
-use crate::server::{Backend, Host};
+use crate::server::Backend;
 use crate::types::SLOT_COUNT;
 
 /// The production [`Backend`].
@@ -55,25 +57,14 @@ impl Backend for NodeBackend {
         self.router.decide(requests, mode, decisions)
     }
 
-    fn defer(
-        self: &Arc<Self>,
-        checks: &[DeferredCheck<'_>],
-        hop: Hop,
-    ) -> Vec<BoxedTask<DeferredResults>> {
+    fn defer(&self, checks: &[DeferredCheck<'_>], hop: Hop) -> Vec<BoxedTask<DeferredResults>> {
         self.router.defer(checks, hop)
     }
 
-    fn command(
-        self: &Arc<Self>,
-        body: &RequestBody<'_>,
-        timeout: Duration,
-        hop: Hop,
-    ) -> CommandResponse {
+    fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse {
         self.router.command(body, timeout, hop)
     }
-}
 
-impl Host for NodeBackend {
     fn welcome(&self, version: u16) -> Welcome {
         let info = self.engine.info();
         Welcome {
@@ -94,13 +85,18 @@ impl Host for NodeBackend {
         Arc::clone(self.engine.policies().current().descriptors())
     }
 
-    async fn admin(self: &Arc<Self>, request: &AdminRequest<'_>) -> AdminResponse {
-        let response = self.admin.handle(request).await;
-        response.unwrap_or_else(AdminResponse::Failed)
+    fn admin<'a>(&'a self, request: &'a AdminRequest<'_>) -> BoxFuture<'a, AdminResponse> {
+        Box::pin(async move {
+            let response = self.admin.handle(request).await;
+            response.unwrap_or_else(AdminResponse::Failed)
+        })
     }
 
-    async fn wait_durable(&self, barrier: CommitBarrier) -> Result<CommitOutcome, WireError> {
-        self.engine.wait_durable(barrier).await
+    fn wait_durable(
+        &self,
+        barrier: CommitBarrier,
+    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
+        Box::pin(self.engine.wait_durable(barrier))
     }
 
     fn set_open_connections(&self, open: usize) {

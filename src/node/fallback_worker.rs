@@ -38,14 +38,15 @@ impl FallbackWorker {
     /// Starts the thread. It also runs the HTTP readiness probe, which a blocked worker could not.
     pub(super) fn start(
         backend: &Arc<NodeBackend>,
-        server: &Arc<Server<NodeBackend>>,
+        server: &Arc<Server>,
         http: Option<&HttpHandle>,
         listeners: &Listeners,
     ) -> std::io::Result<Self> {
         let runtime = runtime()?;
         if let Some(http) = http {
             let _guard = runtime.enter();
-            http.frontend().start_readiness_probe(server);
+            http.frontend()
+                .start_readiness_probe(server.dispatcher(), &server.shutdown_signal());
         }
         let (stop, stopped) = oneshot::channel();
         let shutdown = server.shutdown_signal().triggered();
@@ -78,7 +79,7 @@ impl Drop for FallbackWorker {
 
 async fn serve_while_slow(
     backend: Arc<NodeBackend>,
-    server: Arc<Server<NodeBackend>>,
+    server: Arc<Server>,
     listeners: Vec<ServeFn>,
 ) -> Infallible {
     let disk_is_slow = || backend.engine().committer().disk_is_slow();

@@ -12,7 +12,7 @@ use super::listener::Listeners;
 use crate::cluster::controller::ClusterHandle;
 use crate::config::{BearerToken, HttpConfig, InvalidToken};
 use crate::engine::{Engine, clock};
-use crate::server::{Figures, HttpFrontend, HttpSettings, NodeFigures};
+use crate::server::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
 
 /// The rest of a longer token file is ignored.
 const MAX_TOKEN_FILE_BYTES: u64 = 4096;
@@ -141,10 +141,10 @@ impl NodeMetricsSource {
     }
 }
 
-impl Figures for NodeMetricsSource {
-    fn figures(&self) -> NodeFigures {
+impl MetricsSource for NodeMetricsSource {
+    fn metrics(&self) -> NodeMetrics {
         let engine = &self.engine;
-        NodeFigures {
+        NodeMetrics {
             wall_ms: clock::wall_now_ms(),
             policies: engine.policies().metrics(),
             policies_version: self.policies_version(),

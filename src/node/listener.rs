@@ -5,16 +5,14 @@ use std::sync::Arc;
 
 use tokio::net::TcpListener;
 
-use super::backend::NodeBackend;
 use super::error::StartError;
 use crate::cluster::proxy::BoxedTask;
-use crate::server::{Server, ShutdownSignal, TcpFrontend, serve_tcp};
+use crate::server::{Server, ShutdownSignal, TcpFrontend};
 use crate::transport::endpoint::bind_tcp;
 
 /// Serves one frontend on one socket until the signal fires. If several threads call it at once, they share
 /// the incoming connections.
-pub(super) type ServeFn =
-    Arc<dyn Fn(Arc<Server<NodeBackend>>, ShutdownSignal) -> BoxedTask<()> + Send + Sync>;
+pub(super) type ServeFn = Arc<dyn Fn(Arc<Server>, ShutdownSignal) -> BoxedTask<()> + Send + Sync>;
 
 /// Bound sockets that are not being served yet.
 pub(super) struct Listeners {
@@ -29,7 +27,7 @@ impl Listeners {
     }
 
     /// Binds `address` for `frontend` and returns the actual address, which differs if the port is 0.
-    pub(super) fn bind<F: TcpFrontend<NodeBackend>>(
+    pub(super) fn bind<F: TcpFrontend>(
         &mut self,
         address: SocketAddr,
         frontend: &Arc<F>,
@@ -42,7 +40,7 @@ impl Listeners {
                 let (socket, frontend) = (socket.try_clone(), Arc::clone(&frontend));
                 Box::pin(async move {
                     match socket.and_then(TcpListener::from_std) {
-                        Ok(listener) => serve_tcp(server, listener, frontend, shutdown).await,
+                        Ok(listener) => server.serve_tcp(listener, frontend, shutdown).await,
                         Err(error) => {
                             tracing::error!(%address, %error, protocol = F::NAME, "cannot listen");
                         }

@@ -39,7 +39,7 @@ pub struct Node {
     address: SocketAddr,
     maintenance: MaintenanceThread,
     controller: ControllerThread,
-    server: Arc<Server<NodeBackend>>,
+    server: Arc<Server>,
     http: Option<HttpHandle>,
     resp: Option<RespHandle>,
     workers: Workers,
@@ -288,8 +288,8 @@ impl Node {
     }
 
     #[cfg(test)]
-    pub(crate) fn desk(&self) -> crate::server::Dispatcher<impl crate::server::Backend + use<>> {
-        crate::server::Dispatcher::new(Arc::clone(&self.server))
+    pub(crate) fn dispatcher(&self) -> &crate::server::Dispatcher {
+        self.server.dispatcher()
     }
 
     #[cfg(test)]

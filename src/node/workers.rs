@@ -50,7 +50,7 @@ impl Workers {
     pub(super) fn serve(
         &mut self,
         backend: &Arc<NodeBackend>,
-        server: &Arc<Server<NodeBackend>>,
+        server: &Arc<Server>,
         sockets: Vec<UdpSocket>,
         config: &ServerEndpointConfig,
         listeners: Listeners,
@@ -122,7 +122,7 @@ impl Worker {
 /// What one worker serves.
 struct Assignment {
     backend: Arc<NodeBackend>,
-    server: Arc<Server<NodeBackend>>,
+    server: Arc<Server>,
     endpoint: Endpoint,
     listeners: Vec<ServeFn>,
 }

@@ -1,200 +1,266 @@
-//! Who is let in: counts of what is in progress, node-wide, and what is turned away because of
-//! them.
+//! Admission control: node-wide limits on connections, in-flight requests and unread responses.
 //!
-//! Counts go down by dropping what was handed out, so that no path can forget it.
+//! Usage is tracked by permits that release their share on drop, so no code path can leak it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use super::bounds::ServerLimits;
-use super::places::{Place, Places};
-use super::service::{Backend, CheckMode, PendingDecision, fail_checks};
-use super::shares::{Share, Shares};
-use crate::protocol::client::CheckRequest;
+use super::per_host::{ConnectionLimiter, ConnectionPermit, PerHostQuota, QuotaPermit};
+use crate::protocol::client::MAX_BATCH_SIZE;
 use crate::protocol::error::WireError;
 
-/// The error for who comes when there is too much; to try again a few syncs or commits later.
+/// The error for a request that exceeds a limit. The retry delay spans a few commits or fsyncs.
 pub(super) const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 20 };
 
-/// What is in progress on a node, over all its runtimes.
-#[derive(Debug)]
-pub(super) struct Admission {
-    pub(super) bounds: ServerLimits,
-    pub(super) handshakes: Places,
-    tcp_connections: Places,
-    client_connections: Places,
-    cluster_connections: Count,
-    in_flight: Count,
-    /// What waits for another node or the disk; not in `in_flight`.
-    deferred: Count,
-    /// All answers of the requests in which something waits so, also those that are there already.
-    held: Count,
-    unread_bytes: Count,
-    unread_tcp: Shares,
+const DEFAULT_MAX_IN_FLIGHT: usize = 8192;
+const _: () = assert!(MAX_BATCH_SIZE <= DEFAULT_MAX_IN_FLIGHT);
+
+/// The server's limits and timeouts. All but `max_in_flight` apply to the node as a whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ServerLimits {
+    /// Client connections over QUIC. An idle one costs about 50 KiB, or 10 KiB over TCP, so the default of 20,000
+    /// of each needs at most 1.2 GB.
+    pub(crate) max_connections: usize,
+    /// TCP connections, each of which also needs a file descriptor.
+    pub(crate) max_tcp_connections: usize,
+    /// Peer and admin connections. Each of up to 255 peers opens one for control, one for replication and one per
+    /// worker, so the default allows 250 workers per node.
+    pub(crate) max_cluster_connections: usize,
+    /// Concurrent handshakes above which a client must first validate its address with a stateless QUIC Retry.
+    /// The default is about 50 ms of work for one core.
+    pub(crate) handshakes_before_retry: usize,
+    /// Concurrent handshakes. Larger than `handshakes_before_retry`, to leave capacity for validated clients.
+    pub(crate) max_handshakes: usize,
+    pub(crate) handshake_timeout: Duration,
+    /// Time for a new connection to send its hello, or its password over RESP.
+    pub(crate) hello_timeout: Duration,
+    /// Checks of one stream that await their response. With a 2 ms fsync the default allows 4 million grants per
+    /// second.
+    pub(crate) max_in_flight: usize,
+    /// Checks of all streams that await their response. With a 10 ms fsync the default allows 6 million grants per
+    /// second.
+    pub(crate) max_total_in_flight: usize,
+    /// Response bytes that slow readers have not consumed, counted separately for QUIC and TCP. A connection that
+    /// would exceed it is closed.
+    pub(crate) max_unread_bytes: usize,
+    /// Time for a client to read its responses before its connection is closed.
+    pub(crate) slow_reader_timeout: Duration,
+    /// Time from the first to the last byte of a frame before its stream is reset.
+    pub(crate) slow_frame_timeout: Duration,
 }
 
-type Count = Arc<AtomicUsize>;
+impl Default for ServerLimits {
+    fn default() -> Self {
+        Self {
+            max_connections: 20_000,
+            max_tcp_connections: 20_000,
+            max_cluster_connections: 65_536,
+            handshakes_before_retry: 256,
+            max_handshakes: 1024,
+            handshake_timeout: Duration::from_secs(10),
+            hello_timeout: Duration::from_secs(5),
+            max_in_flight: DEFAULT_MAX_IN_FLIGHT,
+            max_total_in_flight: 65_536,
+            max_unread_bytes: 256 * 1024 * 1024,
+            slow_reader_timeout: Duration::from_secs(10),
+            slow_frame_timeout: Duration::from_secs(10),
+        }
+    }
+}
 
-/// What to do with somebody who knocks.
+impl ServerLimits {
+    /// Checks and commands that wait for another node or a disk read. Half of the total, so that a stalled peer or
+    /// disk leaves capacity for requests that do not depend on it.
+    pub(super) const fn max_deferred(&self) -> usize {
+        self.max_total_in_flight.div_ceil(2)
+    }
+
+    /// Deferred checks that wait for a single owner, so that one unresponsive node leaves capacity for the others.
+    pub(crate) const fn max_deferred_per_owner(&self) -> usize {
+        self.max_deferred().div_ceil(4)
+    }
+
+    /// Decisions buffered because another check of the same request is deferred. This allows 128 per deferred
+    /// check, or about 340 MB by default.
+    pub(super) const fn max_buffered_decisions(&self) -> usize {
+        self.max_total_in_flight.saturating_mul(64)
+    }
+}
+
+/// Tracks resource usage across all worker runtimes of a node.
 #[derive(Debug)]
-pub(super) enum Knock {
-    /// Let it say who it is.
-    Come(Place),
-    /// Ask to come again from an address that was shown to be real.
-    ComeAgain,
-    /// Turn away.
+pub(super) struct Admission {
+    limits: ServerLimits,
+    handshakes: ConnectionLimiter,
+    client_connections: ConnectionLimiter,
+    tcp_connections: ConnectionLimiter,
+    cluster_connections: Gauge,
+    /// Checks that wait for a local commit.
+    in_flight: Gauge,
+    /// Checks and commands that wait for another node or a disk read. Not included in `in_flight`.
+    deferred: Gauge,
+    /// All decisions of the requests that contain a deferred check.
+    buffered_decisions: Gauge,
+    unread_quic_bytes: Gauge,
+    unread_tcp_bytes: PerHostQuota,
+}
+
+/// What to do with an incoming QUIC connection attempt.
+#[derive(Debug)]
+pub(super) enum Admit {
+    Accept(ConnectionPermit),
+    /// Send a Retry packet to validate the client's address.
+    Retry,
     Refuse,
 }
 
-/// A number that is counted until it is dropped.
-#[derive(Debug)]
-pub(super) struct Counted {
-    count: Count,
-    number: usize,
-}
-
-impl Counted {
-    /// Counts so many less from now on.
-    pub(super) fn give_back(&mut self, number: usize) {
-        let number = number.min(self.number);
-        self.number = self.number.saturating_sub(number);
-        self.count.fetch_sub(number, Ordering::Relaxed);
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.count.fetch_sub(self.number, Ordering::Relaxed);
-    }
-}
-
 impl Admission {
-    pub(super) fn new(bounds: ServerLimits) -> Self {
+    pub(super) fn new(limits: ServerLimits) -> Self {
         Self {
-            bounds,
-            handshakes: Places::default(),
-            tcp_connections: Places::default(),
-            client_connections: Places::default(),
-            cluster_connections: Count::default(),
-            in_flight: Count::default(),
-            deferred: Count::default(),
-            held: Count::default(),
-            unread_bytes: Count::default(),
-            unread_tcp: Shares::default(),
+            limits,
+            handshakes: ConnectionLimiter::default(),
+            client_connections: ConnectionLimiter::default(),
+            tcp_connections: ConnectionLimiter::default(),
+            cluster_connections: Gauge::default(),
+            in_flight: Gauge::default(),
+            deferred: Gauge::default(),
+            buffered_decisions: Gauge::default(),
+            unread_quic_bytes: Gauge::default(),
+            unread_tcp_bytes: PerHostQuota::new(limits.max_unread_bytes),
         }
     }
 
-    /// Decides about a newcomer over QUIC; `validated` if its address was shown to be real.
-    pub(super) fn knock(&self, from: IpAddr, validated: bool) -> Knock {
-        if !validated && self.handshakes.count() >= self.bounds.handshakes_before_retry {
-            return Knock::ComeAgain;
-        }
-        let handshake = self.handshakes.take(from, self.bounds.max_handshakes);
-        handshake.map_or(Knock::Refuse, Knock::Come)
+    pub(super) const fn limits(&self) -> &ServerLimits {
+        &self.limits
     }
 
-    /// The place of a client's connection over QUIC; `None` if there are too many.
-    pub(super) fn connect_client(&self, from: IpAddr) -> Option<Place> {
+    pub(super) fn admit_handshake(&self, from: IpAddr, address_validated: bool) -> Admit {
+        if !address_validated && self.open_handshakes() >= self.limits.handshakes_before_retry {
+            return Admit::Retry;
+        }
+        self.handshakes
+            .try_acquire(from, self.limits.max_handshakes)
+            .map_or(Admit::Refuse, Admit::Accept)
+    }
+
+    pub(super) fn admit_client(&self, from: IpAddr) -> Option<ConnectionPermit> {
         self.client_connections
-            .take(from, self.bounds.max_connections)
+            .try_acquire(from, self.limits.max_connections)
     }
 
-    /// Counts a connection of another node or an admin; `None` if there are too many. They are counted
-    /// apart, so that clients never keep a node out of its cluster.
-    pub(super) fn connect_cluster(&self) -> Option<Counted> {
-        let max = self.bounds.max_cluster_connections;
-        take(&self.cluster_connections, 1, max)
+    /// Peers and admins have their own limit, so that clients cannot partition a node from its cluster.
+    pub(super) fn admit_peer_or_admin(&self) -> Option<Permit> {
+        self.cluster_connections
+            .try_add(1, self.limits.max_cluster_connections)
     }
 
-    /// The place of a connection over TCP; `None` if there are too many. Whose it is, is not known yet, so
-    /// that these are counted apart too: who has shown a certificate is not kept out by strangers.
-    pub(super) fn connect_tcp(&self, from: IpAddr) -> Option<Place> {
+    /// TCP connections have their own limit, so that unauthenticated ones cannot lock out QUIC clients.
+    pub(super) fn admit_tcp(&self, from: IpAddr) -> Option<ConnectionPermit> {
         self.tcp_connections
-            .take(from, self.bounds.max_tcp_connections)
+            .try_acquire(from, self.limits.max_tcp_connections)
     }
 
-    /// Open connections.
-    pub(super) fn connections(&self) -> usize {
-        let clients = self.client_connections.count();
-        clients
-            .saturating_add(self.cluster_connections.load(Ordering::Relaxed))
-            .saturating_add(self.tcp_connections.count())
+    pub(super) fn open_handshakes(&self) -> usize {
+        self.handshakes.count()
     }
 
-    /// Whether answers to more checks may be made to wait.
+    pub(super) fn open_connections(&self) -> usize {
+        self.client_connections.count()
+            + self.cluster_connections.get()
+            + self.tcp_connections.count()
+    }
+
+    /// Whether the node can accept another request.
     pub(super) fn has_capacity(&self) -> bool {
-        let deferred = self.deferred.load(Ordering::Relaxed);
-        let waiting = self.in_flight.load(Ordering::Relaxed);
-        waiting.saturating_add(deferred) < self.bounds.max_total_in_flight
+        self.in_flight.get() + self.deferred.get() < self.limits.max_total_in_flight
     }
 
-    /// Whether more may wait for another node or the disk.
+    /// Whether another request may wait for a peer or a disk read.
     pub(super) fn can_defer(&self) -> bool {
-        self.deferred.load(Ordering::Relaxed) < self.bounds.max_deferred()
-            && self.held.load(Ordering::Relaxed) < self.bounds.max_buffered_decisions()
+        self.deferred.get() < self.limits.max_deferred()
+            && self.buffered_decisions.get() < self.limits.max_buffered_decisions()
     }
 
-    /// Has `service` decide a batch, as [`Backend::decide`] does, into `answers`, which is empty. What it
-    /// leaves over is turned away if no more may be deferred.
-    pub(super) fn decide<S: Backend>(
-        &self,
-        service: &Arc<S>,
-        asks: &[CheckRequest<'_>],
-        mode: CheckMode,
-        answers: &mut Vec<PendingDecision>,
-    ) -> Vec<usize> {
-        let deferred_places = service.decide(asks, mode, answers);
-        // To send the answers to other checks would be worse than to stop.
-        assert_eq!(answers.len(), asks.len(), "one answer a check");
-        if deferred_places.is_empty() || self.can_defer() {
-            return deferred_places;
+    /// Counts checks that wait for a commit. This may exceed the limit, since they are already decided.
+    pub(super) fn track_in_flight(&self, checks: usize) -> Permit {
+        self.in_flight.add(checks)
+    }
+
+    /// Counts checks or commands that wait for a peer or a disk read.
+    pub(super) fn track_deferred(&self, checks: usize) -> Permit {
+        self.deferred.add(checks)
+    }
+
+    /// Counts the decisions of a request that contains a deferred check.
+    ///
+    /// A request with one check buffers nothing, which saves the common case a write to a shared cache line.
+    pub(super) fn track_buffered(&self, decisions: usize) -> Option<Permit> {
+        (decisions > 1).then(|| self.buffered_decisions.add(decisions))
+    }
+
+    /// Accounts for response bytes that a QUIC client has not read. Returns `None` at the limit.
+    pub(super) fn reserve_unread_quic(&self, bytes: usize) -> Option<Permit> {
+        self.unread_quic_bytes
+            .try_add(bytes, self.limits.max_unread_bytes)
+    }
+
+    /// Accounts for response bytes that a TCP client has not read. Returns `None` if its host has used up its
+    /// share, which is enforced here because TCP clients need no certificate.
+    pub(super) fn reserve_unread_tcp(&self, reader: IpAddr, bytes: usize) -> Option<QuotaPermit> {
+        let mut permit = self.unread_tcp_bytes.permit(reader);
+        permit.try_grow(bytes).then_some(permit)
+    }
+}
+
+/// The sum of all live [`Permit`]s for one resource.
+#[derive(Debug, Default)]
+struct Gauge(Arc<AtomicUsize>);
+
+impl Gauge {
+    fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn add(&self, amount: usize) -> Permit {
+        self.0.fetch_add(amount, Ordering::Relaxed);
+        self.permit(amount)
+    }
+
+    fn try_add(&self, amount: usize, max: usize) -> Option<Permit> {
+        let total = self.0.fetch_add(amount, Ordering::Relaxed) + amount;
+        // Created first, so that dropping it undoes the addition.
+        let permit = self.permit(amount);
+        (total <= max).then_some(permit)
+    }
+
+    fn permit(&self, amount: usize) -> Permit {
+        Permit {
+            total: Arc::clone(&self.0),
+            amount,
         }
-        service.record_overload();
-        fail_checks(answers, &deferred_places, &OVERLOADED);
-        Vec::new()
-    }
-
-    /// Counts checks whose answers have to wait, although there may be too many by now: they are
-    /// decided already.
-    pub(super) fn track_in_flight(&self, checks: usize) -> Counted {
-        add(&self.in_flight, checks).1
-    }
-
-    /// The same for checks and commands that wait for another node or the disk.
-    pub(super) fn deferring(&self, checks: usize) -> Counted {
-        add(&self.deferred, checks).1
-    }
-
-    /// Counts all answers of a request in which something waits so. None if there is a single one, which holds
-    /// up no others: most requests write to no more memory that all threads share.
-    pub(super) fn holding(&self, answers: usize) -> Option<Counted> {
-        (answers > 1).then(|| add(&self.held, answers).1)
-    }
-
-    /// Counts bytes of answers over QUIC that their reader does not take; `None` if there are too many.
-    pub(super) fn reserve_unread_quic(&self, bytes: usize) -> Option<Counted> {
-        take(&self.unread_bytes, bytes, self.bounds.max_unread_bytes)
-    }
-
-    /// The same over TCP, where nobody has to show a certificate; `None` also if the reader's host would have
-    /// more than it leaves to others.
-    pub(super) fn unread_tcp(&self, reader: IpAddr, bytes: usize) -> Option<Share> {
-        let mut share = self.unread_tcp.begin(reader);
-        let has_room = share.add(bytes, self.bounds.max_unread_bytes);
-        has_room.then_some(share)
     }
 }
 
-/// Adds `number`; returns what was counted before as well.
-fn add(count: &Count, number: usize) -> (usize, Counted) {
-    let before = count.fetch_add(number, Ordering::Relaxed);
-    let count = Arc::clone(count);
-    (before, Counted { count, number })
+/// An amount of a node-wide resource, released on drop.
+#[derive(Debug)]
+pub(super) struct Permit {
+    total: Arc<AtomicUsize>,
+    amount: usize,
 }
 
-/// Adds `number` unless that makes more than `max`.
-fn take(count: &Count, number: usize, max: usize) -> Option<Counted> {
-    let (before, counted) = add(count, number);
-    (before.saturating_add(number) <= max).then_some(counted)
+impl Permit {
+    /// Releases up to `amount` early.
+    pub(super) fn release(&mut self, amount: usize) {
+        let amount = amount.min(self.amount);
+        self.amount -= amount;
+        self.total.fetch_sub(amount, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.amount, Ordering::Relaxed);
+    }
 }

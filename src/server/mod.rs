@@ -1,60 +1,136 @@
-//! A REQUEST COMES IN: QUIC connections and streams, bounds, deadlines, coalesced writes.
+//! The protocol frontends of a node.
 //!
-//! The way of a read, on a stream of `drl-client/1`:
+//! | module | protocol |
+//! |---|---|
+//! | [`quic`] | the native protocol, used by the Rust client, `ratelimitctl` and other nodes |
+//! | [`http`] | the REST API, health probes, metrics and the status page |
+//! | [`grpc`] | Envoy's rate limit service and Gubernator's API, on the HTTP listener |
+//! | [`resp`] | the Redis protocol |
 //!
-//! 1. [`stream`] takes everything that has arrived, without waiting for more.
-//! 2. [`round`] reads the whole frames in it, turns away what is too late or too much
-//!    ([`admission`]), and has the [`Backend`] decide all their checks as one batch.
-//! 3. Answers that need no sync wait together for the commit and leave in one write.
-//! 4. Answers that wait for a sync are parked ([`parked`]) while the stream goes on reading.
-//! 5. Requests of which another node decides something, or this one a little later, are deferred
-//!    ([`deferred`]) meanwhile, each until all its answers are there.
+//! A frontend only decodes requests and encodes responses; it never decides, counts or caches. All frontends share
+//! one [`Dispatcher`], which applies [`admission`] control and calls the [`Backend`] with one batch of checks at a
+//! time. A grant is never sent before its commit is as durable as its policy requires.
 //!
-//! Requests in flight on one stream are answered in any order; so are they decided: in one read,
-//! commands come before checks. Who wants an order waits for the answer.
-//!
-//! One connection's mistakes end that stream or connection and touch no other. [`bounds`] names
-//! everything that is bounded, [`quic`] accepts connections and shuts down, and [`timings`] adds up how
-//! long requests took.
-//!
-//! Protocols beside QUIC come in by [`tcp`] and ask at the [`Dispatcher`], which takes the same path: [`http`],
-//! with [`grpc`] on the same listener, and [`resp`]. By [`shares`] no host can take all the room that there
-//! is for bodies of requests and for unread answers.
+//! Every queue and buffer is bounded by [`ServerLimits`], and [`per_host`] keeps a single host from using up a
+//! limit. Invalid input ends the offending stream or connection and affects no other.
 
-mod admin;
 mod admission;
-mod bounds;
-mod connection;
-mod deferred;
-mod desk;
-mod encode;
+mod backend;
+mod dispatch;
 mod grpc;
-mod hello;
 mod http;
-mod parked;
-mod peer_door;
-mod pieces;
-mod places;
+mod per_host;
 mod quic;
 mod resp;
-mod round;
 mod secret;
-mod service;
-mod shares;
-mod stream;
+mod shutdown;
 mod tcp;
 #[cfg(test)]
 mod tests;
-mod timings;
-pub(crate) use bounds::ServerLimits;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quinn::Endpoint;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+pub(crate) use self::admission::ServerLimits;
+pub(crate) use self::backend::Backend;
+pub(crate) use self::dispatch::Dispatcher;
+pub(crate) use self::http::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
+pub use self::per_host::address_key;
+use self::quic::QuicFrontend;
+pub(crate) use self::resp::RespFrontend;
+pub(crate) use self::shutdown::ShutdownSignal;
+pub(crate) use self::tcp::TcpFrontend;
 #[cfg(test)]
-pub(crate) use connection::serve_forwarded;
-pub(crate) use desk::Dispatcher;
-pub use http::address_key;
-pub(crate) use http::{Figures, HttpFrontend, HttpSettings, NodeFigures};
-pub(crate) use quic::{Server, ShutdownSignal};
-pub(crate) use resp::RespFrontend;
-pub(crate) use service::{Backend, Host};
-pub(crate) use tcp::{TcpFrontend, serve as serve_tcp};
-#[cfg(test)]
-pub(crate) use tests::toy::FakeBackend;
+pub(crate) use self::tests::fake_backend::FakeBackend;
+use crate::cluster::peer::PeerAcceptor;
+use crate::types::MonoTime;
+
+/// The state that all listeners of a node share. Each worker runtime serves its own sockets with it.
+#[derive(Debug)]
+pub(crate) struct Server {
+    dispatcher: Dispatcher,
+    quic: Arc<QuicFrontend>,
+    /// Set to the drain timeout when shutdown begins.
+    shutdown: watch::Sender<Option<Duration>>,
+}
+
+impl Server {
+    /// Creates a server in front of `backend`. `clock` measures queueing delay and latency.
+    pub(crate) fn new(
+        backend: Arc<impl Backend>,
+        limits: ServerLimits,
+        clock: fn() -> MonoTime,
+    ) -> Arc<Self> {
+        let dispatcher = Dispatcher::new(backend, limits, clock);
+        let (shutdown, signal) = ShutdownSignal::channel();
+        Arc::new(Self {
+            quic: Arc::new(QuicFrontend::new(dispatcher.clone(), signal)),
+            dispatcher,
+            shutdown,
+        })
+    }
+
+    /// Starts accepting connections from other nodes. Only the first call has an effect.
+    pub(crate) fn set_peer_acceptor(&self, acceptor: Arc<dyn PeerAcceptor>) {
+        self.quic.set_peer_acceptor(acceptor);
+    }
+
+    /// Accepts QUIC connections until [`Server::shutdown`], then drains and closes them.
+    ///
+    /// Must run on the runtime that drives `endpoint`. Dropping the future aborts all connections.
+    ///
+    /// Keep the returned endpoint until all others on the same port have finished. Once a socket closes, the kernel
+    /// redistributes packets among the remaining sockets, which reset connections that they do not know.
+    pub(crate) async fn serve_quic(self: Arc<Self>, endpoint: Endpoint) -> Endpoint {
+        self.quic.serve(&endpoint).await;
+        endpoint
+    }
+
+    /// Accepts TCP connections for `frontend` until `shutdown` is triggered, then drains and closes them.
+    ///
+    /// Must run on the runtime that drives `listener`. Dropping the future aborts all connections.
+    pub(crate) async fn serve_tcp(
+        self: Arc<Self>,
+        listener: TcpListener,
+        frontend: Arc<impl TcpFrontend>,
+        shutdown: ShutdownSignal,
+    ) {
+        tcp::serve(listener, frontend, &self.dispatcher, shutdown).await;
+    }
+
+    /// Serves a connection on which another node forwards requests, after its hello has been answered.
+    #[cfg(test)]
+    pub(crate) async fn serve_forwarded(
+        &self,
+        connection: &quinn::Connection,
+        first: quic::HelloStream,
+    ) -> Option<crate::transport::CloseCode> {
+        self.quic.serve_forwarded(connection, first).await
+    }
+
+    /// Stops accepting connections and requests. Requests that were already read have `drain` to complete.
+    ///
+    /// A later call can only shorten the drain, and its timeout counts from that call.
+    pub(crate) fn shutdown(&self, drain: Duration) {
+        self.shutdown.send_if_modified(|current| {
+            let is_shorter = current.is_none_or(|current| drain < current);
+            if is_shorter {
+                *current = Some(drain);
+            }
+            is_shorter
+        });
+    }
+
+    /// Returns a signal that [`Server::shutdown`] triggers.
+    pub(crate) fn shutdown_signal(&self) -> ShutdownSignal {
+        ShutdownSignal::new(self.shutdown.subscribe())
+    }
+
+    pub(crate) const fn dispatcher(&self) -> &Dispatcher {
+        &self.dispatcher
+    }
+}

@@ -1,99 +1,131 @@
-//! Accepts TCP connections for the protocols beside QUIC, under the same bounds, and ends them when
-//! the node stops.
+//! The accept loop and write path shared by the TCP frontends.
 
-use std::future::Future;
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::desk::Dispatcher;
-use super::quic::{Presence, Server, ShutdownSignal, report};
-use super::service::Backend;
+use super::admission::Admission;
+use super::dispatch::{Dispatcher, poll_once};
+use super::shutdown::{ShutdownSignal, log_panic};
 use crate::telemetry::LogThrottle;
 use crate::transport::endpoint::configure_tcp;
-use crate::types::MonoTime;
 
-/// How long to wait after a connection could not be accepted, as when no file descriptor is left:
-/// some may be closed meanwhile.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Pause after a failed `accept`, which usually means that the process is out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A protocol over TCP.
-pub(crate) trait TcpFrontend<S: Backend>: Send + Sync + 'static {
-    /// Its name, for logs.
+/// A protocol served over TCP.
+pub(crate) trait TcpFrontend: Send + Sync + 'static {
+    /// The protocol's name in logs.
     const NAME: &'static str;
 
-    /// Serves one connection to its end. Once `stopping` has begun it answers what it has read, and
-    /// ends; the caller drops it when the drain is over.
+    /// Serves one connection.
+    ///
+    /// After `shutdown` is triggered it must respond to the requests that it has read and then return. The future
+    /// is dropped if the drain times out or the connection is evicted.
     fn serve(
         self: Arc<Self>,
         stream: TcpStream,
-        desk: Dispatcher<S>,
-        stopping: ShutdownSignal,
+        peer: SocketAddr,
+        dispatcher: Dispatcher,
+        shutdown: ShutdownSignal,
     ) -> impl Future<Output = ()> + Send;
 }
 
-/// Accepts connections on `listener` until `stopping` begins, then drains and ends them. Runs on the
-/// runtime that drives the listener. Dropping the future ends them all at once.
-pub(crate) async fn serve<S: Backend, P: TcpFrontend<S>>(
-    server: Arc<Server<S>>,
+/// An HTTP request extension with the address of the TCP peer, which is either the client or a proxy.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RemoteAddress(pub(crate) IpAddr);
+
+/// Accepts connections until `shutdown` is triggered, then drains and closes them.
+pub(super) async fn serve<F: TcpFrontend>(
     listener: TcpListener,
-    protocol: Arc<P>,
-    stopping: ShutdownSignal,
+    frontend: Arc<F>,
+    dispatcher: &Dispatcher,
+    shutdown: ShutdownSignal,
 ) {
+    let protocol = F::NAME;
     let mut connections = JoinSet::new();
-    let mut log_pace = LogThrottle::default();
-    let mut stop = std::pin::pin!(stopping.triggered());
+    let mut rejection_log = LogThrottle::default();
+    let mut shutting_down = pin!(shutdown.triggered());
     loop {
-        tokio::select! {
+        let accepted = tokio::select! {
             biased;
-            () = stop.as_mut() => break,
-            Some(ended) = connections.join_next(), if !connections.is_empty() => report(ended),
-            accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => {
-                    let admitted = server.admission().connect_tcp(peer.ip());
-                    let Some(mut presence) = Presence::admit(&server, admitted) else {
-                        log_refused(&mut log_pace, peer, P::NAME, server.now());
-                        continue;
-                    };
-                    if let Err(error) = configure_tcp(&stream) {
-                        tracing::debug!(address = %peer, %error, "connection lost");
-                        continue;
-                    }
-                    let desk = Dispatcher::new(Arc::clone(&server));
-                    let work = Arc::clone(&protocol).serve(stream, desk, stopping.clone());
-                    connections.spawn(async move {
-                        tokio::select! {
-                            () = work => {}
-                            () = presence.gives_way() => {
-                                tracing::debug!(address = %peer, protocol = P::NAME, "connection cut: its host has most");
-                            }
-                        }
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!(%error, protocol = P::NAME, "cannot accept a connection");
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            },
+            () = &mut shutting_down => break,
+            Some(result) = connections.join_next() => {
+                log_panic(result);
+                continue;
+            }
+            accepted = listener.accept() => accepted,
+        };
+        let (stream, peer) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, protocol, "cannot accept a connection");
+                sleep(ACCEPT_BACKOFF).await;
+                continue;
+            }
+        };
+        let permit = dispatcher.admission().admit_tcp(peer.ip());
+        let Some(mut guard) = dispatcher.register_connection(permit) else {
+            // The client gets no explanation, so the log is the only place to find the cause.
+            let now = Duration::from_nanos(dispatcher.now().as_ns());
+            if let Some(suppressed) = rejection_log.check(now) {
+                tracing::warn!(
+                    address = %peer,
+                    protocol,
+                    suppressed,
+                    "TCP connection refused: max_connections or the open file limit reached"
+                );
+            }
+            continue;
+        };
+        if let Err(error) = configure_tcp(&stream) {
+            tracing::debug!(address = %peer, %error, "connection lost");
+            continue;
         }
+        let serving =
+            Arc::clone(&frontend).serve(stream, peer, dispatcher.clone(), shutdown.clone());
+        connections.spawn(async move {
+            tokio::select! {
+                () = serving => {}
+                () = guard.evicted() => tracing::debug!(
+                    address = %peer,
+                    protocol,
+                    "connection evicted: max_connections reached and this host has the most"
+                ),
+            }
+        });
     }
     drop(listener);
-    stopping.drain(&mut connections, P::NAME).await;
+    shutdown.drain(&mut connections, protocol).await;
     connections.shutdown().await;
 }
 
-/// Who is refused is told nothing, so the log tells of some.
-fn log_refused(log_pace: &mut LogThrottle, peer: SocketAddr, protocol: &str, now: MonoTime) {
-    if let Some(held_back) = log_pace.check(Duration::from_nanos(now.as_ns())) {
-        tracing::warn!(
-            address = %peer,
-            protocol,
-            held_back,
-            "connection refused: max_connections, or the limit of open files, allows no more over TCP"
-        );
+/// Writes and flushes `responses` to the client at `reader`.
+///
+/// # Errors
+/// Besides I/O errors, fails if the client does not read them in time or its host has too many unread bytes.
+pub(super) async fn write_responses(
+    stream: &mut (impl AsyncWrite + Unpin),
+    reader: IpAddr,
+    responses: &[u8],
+    admission: &Admission,
+) -> io::Result<()> {
+    let mut write = pin!(async {
+        stream.write_all(responses).await?;
+        stream.flush().await
+    });
+    if let Some(result) = poll_once(&mut write).await {
+        return result;
     }
+    let _permit = admission
+        .reserve_unread_tcp(reader, responses.len())
+        .ok_or(io::ErrorKind::QuotaExceeded)?;
+    timeout(admission.limits().slow_reader_timeout, write).await?
 }

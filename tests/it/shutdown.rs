@@ -57,7 +57,7 @@ async fn grants_survive_shutdowns_under_load() {
         let log = node.log().wait_for_end();
         assert!(log.contains("stopped; all counts are synced"), "{log}");
         assert!(
-            !log.contains("cut off") && !log.contains("\"ERROR\""),
+            !log.contains("drain timed out") && !log.contains("\"ERROR\""),
             "stop {stops}: {log}"
         );
         node = sandbox.start_at(node.address());

@@ -49,5 +49,7 @@ pub(crate) use link::{
 pub(crate) use listener::PeerListener;
 pub(crate) use local::{ClusterIdentity, LocalPeer, decode_requests_welcome};
 pub(crate) use network::PeerNetwork;
-pub(crate) use peer_acceptor::{PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};
+#[cfg(test)]
+pub(crate) use peer_acceptor::{ForwardingPeer, PeerSession};
+pub(crate) use peer_acceptor::{PeerAcceptor, PeerSessionOutcome, RejectReason};
 pub(crate) use snapshot::{ChunkReader, ChunkWriter, SnapshotConnection, SnapshotStreamError};

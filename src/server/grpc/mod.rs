@@ -1,29 +1,232 @@
-//! gRPC: Envoy's rate limit service, Gubernator's API (over JSON as well), and gRPC's health service.
+//! The gRPC services: Envoy's rate limit service, Gubernator's API with its JSON gateway, and `grpc.health.v1`.
 //!
-//! An edge as all are: it reads its protocol, asks at the [`Desk`](super::Desk), and writes what it
-//! is told. What is served is a router, so that it can stand on one listener with HTTP.
-//!
-//! - [`mod@routes`]: the router, and what it needs.
-//! - [`envoy`][]: `envoy.service.ratelimit.v3`.
-//! - [`gubernator`]: `pb.gubernator.V1`, and `/v1/GetRateLimits` as its gateway has it.
-//! - [`health`][]: `grpc.health.v1`.
-//! - [`arriving`]: messages on their way in, bounded.
-//! - [`ask`]: checks that own what they ask, and giving back.
-//! - [`all`]: several checks of which all count or none does.
-//! - [`deadline`]: how long the caller waits.
-//! - [`status`]: what each error is in gRPC.
+//! They form an axum router that is merged into the HTTP listener's.
 
-mod all;
-mod arriving;
-mod ask;
-mod deadline;
+mod call;
 mod envoy;
 mod gubernator;
-mod health;
-mod routes;
-mod status;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use envoy::EnvoyCounters;
-pub(crate) use routes::{GrpcSetup, routes};
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, BodyDataStream, HttpBody as _};
+use axum::extract::Request;
+use axum::middleware::map_request;
+use bytes::Bytes;
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitServiceServer;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
+use http::header::ORIGIN;
+use http::{Method, StatusCode};
+use tokio::sync::watch;
+use tokio::time::{Sleep, sleep};
+use tonic::Status;
+use tonic::service::Routes;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+
+use self::call::{MAX_MESSAGE_BYTES, is_ready};
+pub(super) use self::envoy::EnvoyCounters;
+use self::envoy::EnvoyService;
+use self::gubernator::{GubernatorService, gateway_error};
+use super::dispatch::{Dispatcher, Frontend};
+use super::per_host::{PerHostQuota, QuotaPermit};
+use super::tcp::RemoteAddress;
+
+/// A health check request contains only a service name.
+const MAX_HEALTH_MESSAGE_BYTES: usize = 4096;
+
+/// Buffered request bytes of all connections.
+const MAX_TOTAL_MESSAGE_BYTES: usize = 64 * MAX_MESSAGE_BYTES;
+
+/// The services whose health can be queried. The empty name stands for the whole node.
+const HEALTH_SERVICES: [&str; 4] = [
+    "",
+    "envoy.service.ratelimit.v3.RateLimitService",
+    gubernator::SERVICE_NAME,
+    "grpc.health.v1.Health",
+];
+
+/// What the gRPC services share with the HTTP frontend.
+#[derive(Debug, Clone)]
+pub(super) struct GrpcSetup {
+    /// Whether the node is ready, as `/readyz` reports it. `None` until that is known.
+    pub(super) ready: watch::Receiver<Option<bool>>,
+    /// Returns milliseconds since the Unix epoch, for Gubernator's `reset_time`.
+    pub(super) wall_ms: fn() -> u64,
+    pub(super) envoy: Arc<EnvoyCounters>,
+    /// Time allowed for receiving a request message.
+    pub(super) message_timeout: Duration,
+}
+
+/// Builds the router. It has no fallback, so that it can be merged into one that does.
+pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
+    let envoy = EnvoyService::new(dispatcher.for_frontend(Frontend::Envoy), setup.envoy);
+    let envoy = RateLimitServiceServer::new(envoy).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let health = HealthService {
+        ready: setup.ready.clone(),
+    };
+    let health = HealthServer::new(health).max_decoding_message_size(MAX_HEALTH_MESSAGE_BYTES);
+    let gubernator = GubernatorService::new(
+        dispatcher.for_frontend(Frontend::Gubernator),
+        setup.ready,
+        setup.wall_ms,
+    );
+    let limiter = Arc::new(MessageLimiter::new(setup.message_timeout));
+    let guard = map_request(move |request: Request| {
+        let limiter = Arc::clone(&limiter);
+        async move {
+            // Prevents cross-site request forgery. These routes accept a POST of any content type, which a browser
+            // sends for any web page without a preflight, but always with an `Origin` header.
+            if request.method() == Method::POST && request.headers().contains_key(ORIGIN) {
+                let status = Status::permission_denied(
+                    "requests from web pages are not allowed; remove the Origin header",
+                );
+                return Err(gateway_error(StatusCode::FORBIDDEN, &status));
+            }
+            Ok(limiter.limit(request))
+        }
+    });
+    // `Routes::default()` would add a fallback.
+    Routes::from(gubernator.json_gateway())
+        .add_service(envoy)
+        .add_service(health)
+        .add_service(gubernator)
+        .into_axum_router()
+        .route_layer(guard)
+}
+
+/// Limits how long request messages take to arrive and how many bytes they occupy per host.
+///
+/// tonic limits only the size of each message, so a client that trickles bytes could otherwise hold a megabyte per
+/// stream indefinitely.
+#[derive(Debug)]
+struct MessageLimiter {
+    quota: PerHostQuota,
+    timeout: Duration,
+}
+
+impl MessageLimiter {
+    fn new(timeout: Duration) -> Self {
+        Self {
+            quota: PerHostQuota::new(MAX_TOTAL_MESSAGE_BYTES),
+            timeout,
+        }
+    }
+
+    fn limit(&self, request: Request) -> Request {
+        if request.body().is_end_stream() {
+            return request;
+        }
+        // Only tests call the router without a remote address.
+        let from = request
+            .extensions()
+            .get::<RemoteAddress>()
+            .map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |remote| remote.0);
+        request.map(|body| {
+            Body::from_stream(LimitedBody {
+                chunks: body.into_data_stream(),
+                permit: self.quota.permit(from),
+                timeout: self.timeout,
+                timer: None,
+            })
+        })
+    }
+}
+
+struct LimitedBody {
+    chunks: BodyDataStream,
+    permit: QuotaPermit,
+    timeout: Duration,
+    /// Started when the body first has to wait. Most bodies are complete by the time they are polled.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Stream for LimitedBody {
+    type Item = Result<Bytes, axum::Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let status = match self.chunks.poll_next_unpin(cx) {
+            Poll::Ready(Some(Ok(chunk))) if !self.permit.try_grow(chunk.len()) => {
+                Status::resource_exhausted(
+                    "too many messages are being received at once; retry later",
+                )
+            }
+            Poll::Ready(item) => return Poll::Ready(item),
+            Poll::Pending => {
+                let timeout = self.timeout;
+                let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
+                ready!(timer.as_mut().poll(cx));
+                Status::deadline_exceeded(format!(
+                    "the message was not received within {timeout:?}"
+                ))
+            }
+        };
+        Poll::Ready(Some(Err(axum::Error::new(status))))
+    }
+}
+
+/// Implements `grpc.health.v1`: `SERVING` while the node is ready, otherwise `NOT_SERVING`.
+#[derive(Debug)]
+struct HealthService {
+    ready: watch::Receiver<Option<bool>>,
+}
+
+#[tonic::async_trait]
+impl Health for HealthService {
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
+
+    async fn check(
+        &self,
+        request: tonic::Request<HealthCheckRequest>,
+    ) -> Result<tonic::Response<HealthCheckResponse>, Status> {
+        if !HEALTH_SERVICES.contains(&request.get_ref().service.as_str()) {
+            return Err(Status::not_found("unknown service"));
+        }
+        let ready = is_ready(self.ready.clone()).await;
+        Ok(health_response(serving_status(ready)).into())
+    }
+
+    async fn watch(
+        &self,
+        request: tonic::Request<HealthCheckRequest>,
+    ) -> Result<tonic::Response<Self::WatchStream>, Status> {
+        let mut ready = self.ready.clone();
+        ready.mark_changed();
+        // Ends when the node has shut down.
+        let changes = stream::unfold(ready, |mut ready| async {
+            ready.changed().await.ok()?;
+            let is_ready = (*ready.wait_for(Option::is_some).await.ok()?)?;
+            Some((serving_status(is_ready), ready))
+        });
+        let statuses = if HEALTH_SERVICES.contains(&request.get_ref().service.as_str()) {
+            changes.boxed()
+        } else {
+            // The protocol requires the call to stay open, in case the service appears later.
+            stream::iter([ServingStatus::ServiceUnknown])
+                .chain(changes.filter(|_| std::future::ready(false)))
+                .boxed()
+        };
+        Ok(statuses.map(health_response).map(Ok).boxed().into())
+    }
+}
+
+const fn serving_status(ready: bool) -> ServingStatus {
+    if ready {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
+    }
+}
+
+const fn health_response(status: ServingStatus) -> HealthCheckResponse {
+    HealthCheckResponse {
+        status: status as i32,
+    }
+}

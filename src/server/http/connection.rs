@@ -1,16 +1,14 @@
-//! One connection: HTTP/1.1 or HTTP/2, whichever its first bytes say, until it ends, is idle for too
-//! long, or the node stops.
+//! Serves one HTTP/1.1 or HTTP/2 connection with hyper, and enforces the limits that hyper lacks.
 //!
-//! All that belongs to a connection ends with it: the streams of HTTP/2 are tasks of its own set. So does
-//! a connection of which an answer is not taken for as long as it might be idle, and at once if its host, or
-//! all together, leave too much unread ([`crate::server::Bounds`]) or cancel too much ([`HttpLimits`]). A node
-//! that stops waits for what it has yet to say itself, and not for a client that does not read.
+//! A connection is closed when it has been idle, or has left a response unread, for the idle timeout. It is closed
+//! immediately when its host exceeds its quota of unread bytes or cancelled requests. On shutdown the node waits
+//! for its own handlers, but not for a client that does not read.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -22,227 +20,358 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::response::Response;
 use http::Request;
 use hyper::body::{Frame, Incoming, SizeHint};
+use hyper::rt::Executor;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join};
-use tokio::task::yield_now;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::sleep;
 
-use super::bounds::{
-    HEAD_BYTES_MAX, HEADERS_MAX, HttpLimits, PING_INTERVAL, PING_TIMEOUT, STREAMS_MAX,
-    TURN_BYTES_MAX,
-};
-use super::edge::{Edge, RemoteAddress, Rules};
-use super::tasks::{Tasks, reap};
-use crate::server::Backend;
+use super::request::HttpLimits;
+use super::response::HttpCounters;
 use crate::server::admission::Admission;
-use crate::server::shares::Share;
+use crate::server::dispatch::Dispatcher;
+use crate::server::per_host::{PerHostQuota, QuotaPermit};
+use crate::server::shutdown::{ShutdownSignal, log_panic};
+use crate::server::tcp::RemoteAddress;
 
-/// How long a connection that is to end may take when nothing of it is being answered any more.
-const END_WAIT: Duration = Duration::from_secs(1);
+/// Size of hyper's read buffer, and therefore the longest request head.
+const MAX_HEAD_BYTES: u16 = 16 * 1024;
 
-/// Counted for each unread piece of an answer besides its bytes: a stream that cannot end costs more than a
-/// short answer.
-const PIECE_BYTES: usize = 1024;
+/// Browsers send about twenty headers, and proxies add about ten.
+const MAX_HEADERS: usize = 64;
 
-/// Serves a connection to its end.
-pub(super) async fn serve<S: Backend>(
-    ((read, write), peer): (
-        (
-            impl AsyncRead + Unpin + Send + 'static,
-            impl AsyncWrite + Unpin + Send + 'static,
-        ),
-        SocketAddr,
-    ),
+/// Concurrent streams per HTTP/2 connection. Each waits for one commit, which allows about 100,000 grants per
+/// second.
+const MAX_STREAMS: u32 = 256;
+
+/// Bytes read in one poll of a connection. This is far more than [`MAX_STREAMS`] checks need.
+const MAX_BYTES_PER_POLL: usize = 64 * 1024;
+
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a closing connection stays open after its handlers have finished.
+const CLOSE_GRACE: Duration = Duration::from_secs(1);
+
+/// Added to the size of each unread chunk, because the stream that it keeps open costs more than a short response.
+const CHUNK_OVERHEAD_BYTES: usize = 1024;
+
+/// Serves connections with hyper and the axum router.
+#[derive(Debug)]
+pub(super) struct HyperServer {
     router: Router,
-    edge: &Edge<S>,
-) {
-    let rules = &edge.rules;
-    let tasks = Tasks::default();
-    let visit = Arc::new(Visit {
-        router: TowerToHyperService::new(router),
-        remote: RemoteAddress(peer.ip()),
-        rules: Arc::clone(rules),
-        progress: Progress::default(),
-    });
-    let builder = builder(tasks.clone(), &rules.bounds);
-    let answering = Arc::clone(&visit);
-    let read = Paced {
-        read,
-        visit: Arc::clone(&visit),
-    };
-    let stream = TokioIo::new(join(read, write));
-    // Busy from here on: an HTTP/2 stream is a task that begins later.
-    let service =
-        service_fn(move |request| Arc::clone(&answering).answer(request, Busy::begin(&answering)));
-    let mut connection = pin!(builder.serve_connection(stream, service));
-    let mut stop = pin!(edge.stopping.triggered());
-    let mut tick = pin!(sleep(rules.bounds.idle_timeout));
-    let mut watch = Watch::default();
-    let mut cancelled = rules.cancelled.begin(peer.ip());
-    loop {
-        let served = poll_fn(|cx| {
-            visit.progress.turn_bytes.store(0, Ordering::Relaxed);
-            match connection.as_mut().poll(cx) {
-                Poll::Pending if !visit.count_cancelled(&mut cancelled) => {
-                    Poll::Ready(Err("too many requests are cancelled".into()))
-                }
-                // It had its turn: what is unread now is what its client does not take.
-                Poll::Pending if !visit.count_unread(edge.desk.admission()) => {
-                    Poll::Ready(Err("too many answers are not taken".into()))
-                }
-                polled => polled,
-            }
+    limits: HttpLimits,
+    dispatcher: Dispatcher,
+    counters: Arc<HttpCounters>,
+    /// HTTP/2 requests that were cancelled before they started.
+    cancellations: PerHostQuota,
+}
+
+impl HyperServer {
+    pub(super) fn new(
+        router: Router,
+        limits: HttpLimits,
+        dispatcher: Dispatcher,
+        counters: Arc<HttpCounters>,
+    ) -> Self {
+        Self {
+            router,
+            limits,
+            dispatcher,
+            counters,
+            cancellations: PerHostQuota::new(limits.max_cancelled),
+        }
+    }
+
+    pub(super) async fn serve(
+        &self,
+        reader: impl AsyncRead + Unpin + Send + 'static,
+        writer: impl AsyncWrite + Unpin + Send + 'static,
+        peer: SocketAddr,
+        shutdown: &ShutdownSignal,
+    ) {
+        let activity = Arc::new(Activity::default());
+        let handler = Arc::new(RequestHandler {
+            router: TowerToHyperService::new(self.router.clone()),
+            remote: peer.ip(),
+            counters: Arc::clone(&self.counters),
+            activity: Arc::clone(&activity),
         });
-        tokio::select! {
-            ended = served => {
-                if let Err(error) = ended {
-                    rules.counts.ended(&*error);
-                    tracing::debug!(address = %peer, %error, "connection lost");
+        // The guard is created here because an HTTP/2 request runs in a task that starts later.
+        let service = service_fn(move |request| {
+            Arc::clone(&handler).handle(request, BusyGuard::new(&handler.activity))
+        });
+        let reader = BudgetedReader {
+            inner: reader,
+            activity: Arc::clone(&activity),
+        };
+        let executor = StreamExecutor::default();
+        let builder = self.builder(executor.clone());
+        let mut connection =
+            pin!(builder.serve_connection(TokioIo::new(join(reader, writer)), service));
+
+        let mut shutting_down = pin!(shutdown.triggered());
+        let mut tick = pin!(sleep(self.limits.idle_timeout));
+        let mut watchdog = Watchdog::default();
+        let mut closing = false;
+        let mut cancellations = self.cancellations.permit(peer.ip());
+        loop {
+            let serving = poll_fn(|cx| {
+                activity.bytes_this_poll.store(0, Ordering::Relaxed);
+                match connection.as_mut().poll(cx) {
+                    Poll::Pending if !activity.charge_cancelled(&mut cancellations) => {
+                        Poll::Ready(Err("too many cancelled requests".into()))
+                    }
+                    // hyper has written all that it could, so the remaining chunks are waiting for the client.
+                    Poll::Pending
+                        if !activity.charge_unread(self.dispatcher.admission(), peer.ip()) =>
+                    {
+                        Poll::Ready(Err("too many unread responses".into()))
+                    }
+                    poll => poll,
                 }
-                return;
-            }
-            () = stop.as_mut(), if !watch.ends => {
-                watch.ends = true;
-                connection.as_mut().graceful_shutdown();
-                tick.set(sleep(END_WAIT));
-            }
-            () = tick.as_mut() => {
-                reap(&mut tasks.0.lock());
-                cancelled = rules.cancelled.begin(peer.ip());
-                match watch.look(&visit.progress) {
-                    Look::Busy => {}
-                    Look::Idle if watch.ends => return,
-                    Look::Idle => {
-                        watch.ends = true;
+            });
+            tokio::select! {
+                result = serving => {
+                    if let Err(error) = result {
+                        if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
+                            self.counters.record_parse_error();
+                        }
+                        tracing::debug!(address = %peer, %error, "connection lost");
+                    }
+                    return;
+                }
+                () = &mut shutting_down, if !closing => {
+                    closing = true;
+                    connection.as_mut().graceful_shutdown();
+                }
+                () = &mut tick => {
+                    executor.reap();
+                    // The cancellation quota applies per tick.
+                    cancellations = self.cancellations.permit(peer.ip());
+                    let ActivityReport { is_idle, is_stalled } = watchdog.check(&activity);
+                    if closing && is_idle {
+                        return;
+                    } else if !closing && is_stalled {
+                        tracing::debug!(address = %peer, "connection closed: the client does not read");
+                        return;
+                    } else if is_idle {
+                        closing = true;
                         connection.as_mut().graceful_shutdown();
                     }
-                    Look::Unread => {
-                        tracing::debug!(address = %peer, "connection closed: its client does not read");
-                        return;
-                    }
                 }
-                tick.set(sleep(if watch.ends { END_WAIT } else { rules.bounds.idle_timeout }));
             }
+            tick.set(sleep(if closing {
+                CLOSE_GRACE
+            } else {
+                self.limits.idle_timeout
+            }));
         }
+    }
+
+    fn builder(&self, executor: StreamExecutor) -> Builder<StreamExecutor> {
+        let mut builder = Builder::new(executor);
+        builder
+            .http1()
+            .timer(TokioTimer::new())
+            // A client may shut down its sending side after the request and still expect the response.
+            .half_close(true)
+            .header_read_timeout(self.limits.idle_timeout)
+            .max_buf_size(MAX_HEAD_BYTES.into())
+            .max_headers(MAX_HEADERS);
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .max_header_list_size(MAX_HEAD_BYTES.into())
+            .max_concurrent_streams(MAX_STREAMS)
+            .max_pending_accept_reset_streams(self.limits.max_cancelled)
+            .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
+        builder
     }
 }
 
-fn builder(tasks: Tasks, bounds: &HttpLimits) -> Builder<Tasks> {
-    let mut builder = Builder::new(tasks);
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        // Who has said all may close its half; whether it is gone is only known once it is answered.
-        .half_close(true)
-        .header_read_timeout(bounds.idle_timeout)
-        .max_buf_size(HEAD_BYTES_MAX.into())
-        .max_headers(HEADERS_MAX);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .max_header_list_size(HEAD_BYTES_MAX.into())
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(bounds.max_cancelled)
-        .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT);
-    builder
+/// Routes the requests of one connection.
+struct RequestHandler {
+    router: TowerToHyperService<Router>,
+    remote: IpAddr,
+    counters: Arc<HttpCounters>,
+    activity: Arc<Activity>,
 }
 
-/// What a connection reads, so much in a turn: `h2` takes in all requests that are there before it hands on
-/// the first, and each may need a hundred times the memory that it took on its way.
-struct Paced<R> {
-    read: R,
-    visit: Arc<Visit>,
+impl RequestHandler {
+    async fn handle(
+        self: Arc<Self>,
+        mut request: Request<Incoming>,
+        _busy: BusyGuard,
+    ) -> Result<Response, Infallible> {
+        if self.activity.busy.load(Ordering::Relaxed) > u64::from(MAX_STREAMS) {
+            // Only cancelled requests can exceed the stream limit. hyper drops one when it first yields, so yield
+            // before doing any work.
+            self.activity.cancelled.fetch_add(1, Ordering::Relaxed);
+            yield_now().await;
+        }
+        request.extensions_mut().insert(RemoteAddress(self.remote));
+        let response = self.route(request).await?;
+        self.counters.record_response(&response);
+        Ok(response.map(|inner| {
+            Body::new(TrackedBody {
+                inner,
+                activity: Arc::clone(&self.activity),
+                waiting: None,
+            })
+        }))
+    }
+
+    #[cfg(not(feature = "otlp"))]
+    async fn route(&self, request: Request<Incoming>) -> Result<Response, Infallible> {
+        self.router.call(request).await
+    }
+
+    /// Routes the request, inside a span if it is sampled.
+    #[cfg(feature = "otlp")]
+    async fn route(&self, request: Request<Incoming>) -> Result<Response, Infallible> {
+        use tracing::Instrument as _;
+        let (method, path) = (request.method(), request.uri().path());
+        let span = crate::telemetry::request_span(method, path, request.headers());
+        let response = self.router.call(request).instrument(span.clone()).await?;
+        // An unsigned integer would be exported as a string.
+        let status = i64::from(response.status().as_u16());
+        span.record("http.response.status_code", status);
+        Ok(response)
+    }
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Paced<R> {
+/// What the requests of one connection are doing.
+#[derive(Debug, Default)]
+struct Activity {
+    /// Live [`BusyGuard`]s.
+    busy: AtomicU64,
+    /// Dropped [`BusyGuard`]s.
+    completed: AtomicU64,
+    /// Requests that were probably cancelled before they started, and are not yet charged to the host's quota.
+    cancelled: AtomicUsize,
+    bytes_this_poll: AtomicUsize,
+    next_chunk_id: AtomicU64,
+    /// Response chunks that hyper has not sent yet, oldest first.
+    unread: Mutex<BTreeMap<u64, UnreadChunk>>,
+}
+
+#[derive(Debug)]
+struct UnreadChunk {
+    bytes: usize,
+    /// Acquired only once the chunk has had to wait for the client.
+    permit: Option<QuotaPermit>,
+}
+
+impl Activity {
+    /// Charges new cancellations to `permit`. Returns `false` if the host has exceeded its quota.
+    fn charge_cancelled(&self, permit: &mut QuotaPermit) -> bool {
+        let cancelled = self.cancelled.swap(0, Ordering::Relaxed);
+        cancelled == 0 || permit.try_grow(cancelled)
+    }
+
+    /// Charges new unread chunks to the host of `reader`. Returns `false` if it has exceeded its quota.
+    fn charge_unread(&self, admission: &Admission, reader: IpAddr) -> bool {
+        self.unread.lock().values_mut().all(|chunk| {
+            if chunk.permit.is_none() {
+                chunk.permit =
+                    admission.reserve_unread_tcp(reader, chunk.bytes + CHUNK_OVERHEAD_BYTES);
+            }
+            chunk.permit.is_some()
+        })
+    }
+}
+
+/// Compares a connection's [`Activity`] between ticks.
+#[derive(Debug, Default)]
+struct Watchdog {
+    completed: u64,
+    oldest_unread: Option<u64>,
+}
+
+struct ActivityReport {
+    /// The node has done no work for the connection since the last tick.
+    is_idle: bool,
+    /// The same chunk has been waiting for the client since the last tick.
+    is_stalled: bool,
+}
+
+impl Watchdog {
+    fn check(&mut self, activity: &Activity) -> ActivityReport {
+        let oldest_unread = activity.unread.lock().keys().next().copied();
+        let completed = activity.completed.load(Ordering::Relaxed);
+        let report = ActivityReport {
+            is_idle: completed == self.completed && activity.busy.load(Ordering::Relaxed) == 0,
+            is_stalled: oldest_unread.is_some() && oldest_unread == self.oldest_unread,
+        };
+        *self = Self {
+            completed,
+            oldest_unread,
+        };
+        report
+    }
+}
+
+/// Marks a connection as busy while a request is handled or a body chunk is produced.
+struct BusyGuard(Arc<Activity>);
+
+impl BusyGuard {
+    fn new(activity: &Arc<Activity>) -> Self {
+        activity.busy.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(activity))
+    }
+}
+
+impl Drop for BusyGuard {
+    fn drop(&mut self) {
+        self.0.completed.fetch_add(1, Ordering::Relaxed);
+        self.0.busy.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Yields after [`MAX_BYTES_PER_POLL`].
+///
+/// `h2` decodes all available requests before it dispatches the first, and a decoded request can need a hundred
+/// times its size on the wire.
+struct BudgetedReader<R> {
+    inner: R,
+    activity: Arc<Activity>,
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for BudgetedReader<R> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let so_far = self.visit.progress.turn_bytes.load(Ordering::Relaxed);
-        if so_far >= TURN_BYTES_MAX {
-            // It goes on when the others on this thread, and what was read, have had their turn.
+        if self.activity.bytes_this_poll.load(Ordering::Relaxed) >= MAX_BYTES_PER_POLL {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         let before = buffer.filled().len();
-        let polled = Pin::new(&mut self.read).poll_read(cx, buffer);
-        let bytes = buffer.filled().len().saturating_sub(before);
-        let turn_bytes = &self.visit.progress.turn_bytes;
-        turn_bytes.fetch_add(bytes, Ordering::Relaxed);
-        polled
+        let poll = Pin::new(&mut self.inner).poll_read(cx, buffer);
+        let read = buffer.filled().len() - before;
+        self.activity
+            .bytes_this_poll
+            .fetch_add(read, Ordering::Relaxed);
+        poll
     }
 }
 
-/// What the requests of a connection share.
-struct Visit {
-    router: TowerToHyperService<Router>,
-    remote: RemoteAddress,
-    rules: Arc<Rules>,
-    progress: Progress,
+/// A response body that reports to the connection's [`Activity`].
+struct TrackedBody {
+    inner: Body,
+    activity: Arc<Activity>,
+    /// Held while hyper waits for the next chunk, as it does between server-sent events.
+    waiting: Option<BusyGuard>,
 }
 
-impl Visit {
-    async fn answer(
-        self: Arc<Self>,
-        mut request: Request<Incoming>,
-        _until_answered: Busy,
-    ) -> Result<Response, Infallible> {
-        let open = self.progress.open.load(Ordering::Relaxed);
-        if open > u64::from(STREAMS_MAX) {
-            // Some are cancelled, then, and `hyper` drops those as soon as they wait.
-            self.progress.cancelled.fetch_add(1, Ordering::Relaxed);
-            yield_now().await;
-        }
-        request.extensions_mut().insert(self.remote);
-        #[cfg(feature = "otlp")]
-        let response = self.traced(request).await?;
-        #[cfg(not(feature = "otlp"))]
-        let response = self.router.call(request).await?;
-        self.rules.counts.answered(&response);
-        Ok(response.map(|body| {
-            Body::new(Watched {
-                body,
-                visit: self,
-                awaited: None,
-            })
-        }))
-    }
-
-    /// Has the node count the requests that were cancelled; false if they are too many, with all of their host.
-    fn count_cancelled(&self, counted: &mut Share) -> bool {
-        let cancelled = self.progress.cancelled.swap(0, Ordering::Relaxed);
-        cancelled == 0 || counted.add(cancelled, self.rules.bounds.max_cancelled)
-    }
-
-    /// Has the node count what is unread; false if that is too much, with all that others leave unread.
-    fn count_unread(&self, admission: &Admission) -> bool {
-        let RemoteAddress(reader) = self.remote;
-        let mut unread = self.progress.unread.lock();
-        unread.values_mut().all(|(bytes, counted)| {
-            if counted.is_none() {
-                *counted = admission.unread_tcp(reader, bytes.saturating_add(PIECE_BYTES));
-            }
-            counted.is_some()
-        })
-    }
-}
-
-/// A body that is asked for piece by piece, as its client reads.
-struct Watched {
-    body: Body,
-    visit: Arc<Visit>,
-    /// The next piece, while it is asked for and not there yet.
-    awaited: Option<Busy>,
-}
-
-impl HttpBody for Watched {
+impl HttpBody for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -250,149 +379,73 @@ impl HttpBody for Watched {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let asked = Busy::begin(&self.visit);
-        let polled = Pin::new(&mut self.body).poll_frame(cx);
-        self.awaited = polled.is_pending().then_some(asked);
-        polled.map_ok(|frame| frame.map_data(|bytes| Piece::unread(bytes, &self.visit)))
+        let busy = BusyGuard::new(&self.activity);
+        let poll = Pin::new(&mut self.inner).poll_frame(cx);
+        self.waiting = poll.is_pending().then_some(busy);
+        poll.map_ok(|frame| frame.map_data(|bytes| TrackedChunk::wrap(bytes, &self.activity)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.inner.size_hint()
     }
 }
 
-#[cfg(feature = "otlp")]
-impl Visit {
-    /// The router's answer, in a span if the request is sampled.
-    async fn traced(&self, request: Request<Incoming>) -> Result<Response, Infallible> {
-        use tracing::Instrument as _;
-        let (method, path) = (request.method(), request.uri().path());
-        let span = crate::telemetry::request_span(method, path, request.headers());
-        let response = self.router.call(request).instrument(span.clone()).await?;
-        // An unsigned number would be told as text.
-        let status = i64::from(response.status().as_u16());
-        span.record("http.response.status_code", status);
-        Ok(response)
-    }
-}
-
-/// What of a connection's requests is still being answered.
-#[derive(Debug, Default)]
-struct Progress {
-    /// Requests, and pieces of bodies, that the node has still to answer or to make.
-    open: AtomicU64,
-    /// How many it has.
-    done: AtomicU64,
-    /// Requests that were cancelled before the node began with them, or came among such; those that
-    /// [`Visit::count_cancelled`] has not counted yet.
-    cancelled: AtomicUsize,
-    /// Bytes read since the connection's turn began.
-    turn_bytes: AtomicUsize,
-    /// How many pieces of answers there were: the number of the next one.
-    pieces: AtomicU64,
-    /// Those that are not sent yet, by their numbers: their length, and what the node has counted of it.
-    unread: Mutex<BTreeMap<u64, (usize, Option<Share>)>>,
-}
-
-impl Progress {
-    fn is_busy(&self) -> bool {
-        self.open.load(Ordering::Relaxed) > 0
-    }
-
-    /// The number of the piece that has waited longest for its client.
-    fn oldest_unread(&self) -> Option<u64> {
-        self.unread.lock().keys().next().copied()
-    }
-}
-
-/// Looks at a connection's progress now and then, and remembers what it saw last.
-#[derive(Debug, Default)]
-struct Watch {
-    /// How much the node had answered.
-    done: u64,
-    /// The piece that had waited longest for its client.
-    unread: Option<u64>,
-    /// The connection takes no new requests, and is to end.
-    ends: bool,
-}
-
-/// What became of a connection since the last look.
-enum Look {
-    /// The node was answering, or is.
-    Busy,
-    /// It was not.
-    Idle,
-    /// The client has taken nothing of an answer all the time.
-    Unread,
-}
-
-impl Watch {
-    fn look(&mut self, progress: &Progress) -> Look {
-        let unread = progress.oldest_unread();
-        let done = progress.done.load(Ordering::Relaxed);
-        let is_idle = done == self.done && !progress.is_busy();
-        let is_unread = unread.is_some() && unread == self.unread;
-        (self.done, self.unread) = (done, unread);
-        // One that is to end waits for no client: it is over as soon as the node has said all.
-        if is_unread && !self.ends {
-            Look::Unread
-        } else if is_idle {
-            Look::Idle
-        } else {
-            Look::Busy
-        }
-    }
-}
-
-/// A request that is being answered, or a piece of a body that is being made, until this is dropped.
-struct Busy(Arc<Visit>);
-
-impl Busy {
-    fn begin(visit: &Arc<Visit>) -> Self {
-        visit.progress.open.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(visit))
-    }
-}
-
-impl Drop for Busy {
-    fn drop(&mut self) {
-        self.0.progress.done.fetch_add(1, Ordering::Relaxed);
-        self.0.progress.open.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// A piece of an answer, which is unread until `hyper` has sent it and drops it.
-struct Piece {
+/// A response chunk that counts as unread until hyper has sent and dropped it.
+struct TrackedChunk {
     bytes: Bytes,
-    visit: Arc<Visit>,
-    number: u64,
+    activity: Arc<Activity>,
+    id: u64,
 }
 
-impl Piece {
-    fn unread(bytes: Bytes, visit: &Arc<Visit>) -> Bytes {
-        let progress = &visit.progress;
-        let number = progress.pieces.fetch_add(1, Ordering::Relaxed);
-        progress.unread.lock().insert(number, (bytes.len(), None));
+impl TrackedChunk {
+    fn wrap(bytes: Bytes, activity: &Arc<Activity>) -> Bytes {
+        let id = activity.next_chunk_id.fetch_add(1, Ordering::Relaxed);
+        let chunk = UnreadChunk {
+            bytes: bytes.len(),
+            permit: None,
+        };
+        activity.unread.lock().insert(id, chunk);
         Bytes::from_owner(Self {
             bytes,
-            visit: Arc::clone(visit),
-            number,
+            activity: Arc::clone(activity),
+            id,
         })
     }
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for TrackedChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for Piece {
+impl Drop for TrackedChunk {
     fn drop(&mut self) {
-        self.visit.progress.unread.lock().remove(&self.number);
+        self.activity.unread.lock().remove(&self.id);
+    }
+}
+
+/// Runs the HTTP/2 streams of one connection. They are aborted when the last clone is dropped.
+#[derive(Debug, Clone, Default)]
+struct StreamExecutor(Arc<Mutex<JoinSet<()>>>);
+
+impl StreamExecutor {
+    /// Frees the tasks that have finished.
+    fn reap(&self) {
+        let mut tasks = self.0.lock();
+        while let Some(result) = tasks.try_join_next() {
+            log_panic(result);
+        }
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        self.reap();
+        self.0.lock().spawn(stream);
     }
 }

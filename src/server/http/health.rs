@@ -1,123 +1,296 @@
-//! Whether the process lives, and whether it should be asked now.
+//! The liveness and readiness endpoints, and the [`StatusProbe`] that they share with the metrics and the status
+//! page.
 
-use axum::extract::{Request, State};
+use std::fmt::Debug;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
+use http::Uri;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{sleep, timeout};
 
-use super::edge::Edge;
-use super::problem::{ApiError, Problem};
-use super::query::{Parameter, Parameters};
-use super::routes::At;
-use crate::protocol::admin::{NodeStatus, RingNode, RingStatus};
-use crate::server::Backend;
+use super::request::{Param, QueryParams};
+use super::response::{ApiError, Problem};
+use crate::engine::{CommitLatencies, PolicyMetrics};
+use crate::protocol::admin::{
+    AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
+};
+use crate::protocol::routes::NO_INDEX;
+use crate::server::dispatch::Dispatcher;
+use crate::server::shutdown::ShutdownSignal;
+use crate::transport::tls::CertExpiry;
 
-/// In this time a node that was away has heard of policies that were applied meanwhile.
-const NEWS_MS: u64 = 1000;
+/// Twice the time that a status query can take while the controller writes to disk.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `GET /healthz`: 200 as long as there is an answer at all.
-pub(super) async fn alive() -> Response {
-    fine("{\"status\":\"alive\"}")
+/// How often readiness is evaluated for the gRPC health services.
+const READINESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time for a restarted node to learn of policies that were applied while it was down.
+const POLICY_SYNC_MS: u64 = 1000;
+
+/// Provides the metrics that the admin API does not expose. Methods must not block on I/O.
+pub(crate) trait MetricsSource: Debug + Send + Sync + 'static {
+    fn metrics(&self) -> NodeMetrics;
+
+    /// Whether the cluster's policies are active. A joining node uses its own file until it has fetched them.
+    fn has_policies(&self) -> bool;
 }
 
-/// `GET /readyz`: 200 if the node should be asked, 503 with the reasons if not. With `in_sync=1`, also 503
-/// as long as it lacks something of the slots that it should hold.
-pub(super) async fn ready<S: Backend>(
-    State(edge): At<S>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    let in_sync = Parameters::read(request.uri().query(), &[Parameter::InSync])?.in_sync;
-    let mut reasons = edge.unready().await;
-    if in_sync {
-        let look = edge.look().await.unwrap_or_default();
-        reasons.extend(out_of_sync(&look.1));
-    }
-    if reasons.is_empty() {
-        return Ok(fine("{\"status\":\"ready\"}"));
-    }
-    Err(Problem::NotReady.because(reasons.join("; ")))
+/// A snapshot from a [`MetricsSource`]. Counters start at zero with the process.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct NodeMetrics {
+    /// Milliseconds since the Unix epoch.
+    pub(crate) wall_ms: u64,
+    /// Sorted by name.
+    pub(crate) policies: Vec<PolicyMetrics>,
+    /// The version of the active policy set.
+    pub(crate) policies_version: u64,
+    /// Bytes written to the write-ahead log.
+    pub(crate) commit_bytes: u64,
+    pub(crate) commits: CommitLatencies,
+    /// Key states that have changed since the last checkpoint.
+    pub(crate) unsaved_keys: u64,
+    /// At most one of each kind.
+    pub(crate) certificates: Vec<CertExpiry>,
 }
 
-impl<S: Backend> Edge<S> {
-    /// Why the node should not be asked now; nothing if it should.
-    pub(super) async fn unready(&self) -> Vec<String> {
-        let mut reasons = Vec::new();
-        if self.stopping.is_triggered() {
-            reasons.push("the node stops".to_owned());
+/// The node's status and its view of the cluster.
+#[derive(Debug, Default)]
+pub(super) struct StatusSnapshot {
+    status: Option<Box<NodeStatus>>,
+    ring: RingStatus,
+}
+
+impl StatusSnapshot {
+    /// Returns `None` if the status query failed.
+    pub(super) fn status(&self) -> Option<&NodeStatus> {
+        self.status.as_deref()
+    }
+
+    /// Empty if the ring query failed.
+    pub(super) const fn ring(&self) -> &RingStatus {
+        &self.ring
+    }
+}
+
+/// Queries the node's status and coalesces concurrent queries. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct StatusProbe {
+    dispatcher: Dispatcher,
+    source: Arc<dyn MetricsSource>,
+    queries_started: Arc<AtomicU64>,
+    /// Locked while a query runs.
+    latest: Arc<Mutex<CompletedQuery>>,
+}
+
+#[derive(Debug, Default)]
+struct CompletedQuery {
+    sequence: u64,
+    snapshot: Arc<StatusSnapshot>,
+}
+
+impl StatusProbe {
+    pub(super) fn new(dispatcher: Dispatcher, source: Arc<dyn MetricsSource>) -> Self {
+        Self {
+            dispatcher,
+            source,
+            queries_started: Arc::default(),
+            latest: Arc::default(),
         }
-        if !self.rules.figures.has_policies() {
+    }
+
+    /// May take long with many policies, so call it on a blocking thread.
+    pub(super) fn metrics(&self) -> NodeMetrics {
+        self.source.metrics()
+    }
+
+    /// Returns a snapshot taken after this call began, or `None` on timeout, as when the disk is stalled.
+    ///
+    /// All callers that arrive before a query starts share it, so none waits for more than two queries, and a flood
+    /// of scrapes cannot delay readiness probes.
+    pub(super) async fn snapshot(&self) -> Option<Arc<StatusSnapshot>> {
+        let started_before = self.queries_started.load(Ordering::Relaxed);
+        let lock = Arc::clone(&self.latest).lock_owned();
+        let mut latest = timeout(QUERY_TIMEOUT, lock).await.ok()?;
+        if latest.sequence > started_before {
+            return Some(Arc::clone(&latest.snapshot));
+        }
+        let sequence = self.queries_started.fetch_add(1, Ordering::Relaxed) + 1;
+        let dispatcher = self.dispatcher.clone();
+        // Spawned, so that the query completes for the other callers even if this one is cancelled.
+        let query = tokio::spawn(async move {
+            let status = match dispatcher.backend().admin(&AdminRequest::NodeStatus).await {
+                AdminResponse::NodeStatus(status) => Some(status),
+                _ => None,
+            };
+            let ring = match dispatcher.backend().admin(&AdminRequest::RingStatus).await {
+                AdminResponse::RingStatus(ring) => *ring,
+                _ => RingStatus::default(),
+            };
+            let snapshot = Arc::new(StatusSnapshot { status, ring });
+            *latest = CompletedQuery { sequence, snapshot };
+            Arc::clone(&latest.snapshot)
+        });
+        timeout(QUERY_TIMEOUT, query).await.ok()?.ok()
+    }
+}
+
+/// Counts the slots that this node serves with fewer in-sync replicas than configured, if it reports replication.
+pub(super) fn under_replicated_slots(ring: &RingStatus) -> Option<u64> {
+    let replicas = &ring.replicas;
+    if replicas.wanted == 0 {
+        return None;
+    }
+    let under_replicated = replicas.runs.iter().filter(|&&(_, group)| {
+        group != NO_INDEX
+            && replicas
+                .sets
+                .get(usize::from(group))
+                .is_some_and(|group| group.in_sync.count_ones() < u32::from(replicas.wanted))
+    });
+    Some(under_replicated.map(|&(slots, _)| u64::from(slots)).sum())
+}
+
+/// Decides whether the node should receive traffic.
+#[derive(Debug, Clone)]
+pub(super) struct Readiness {
+    probe: StatusProbe,
+    shutdown: ShutdownSignal,
+}
+
+impl Readiness {
+    pub(super) const fn new(probe: StatusProbe, shutdown: ShutdownSignal) -> Self {
+        Self { probe, shutdown }
+    }
+
+    /// Spawns a task that evaluates readiness until shutdown. The value is `None` until the first result.
+    pub(super) fn spawn_watcher(self) -> watch::Receiver<Option<bool>> {
+        let (sender, receiver) = watch::channel(None);
+        tokio::spawn(async move {
+            let mut shutting_down = pin!(self.shutdown.triggered());
+            loop {
+                let ready = self.reasons_not_ready().await.is_empty();
+                sender.send_if_modified(|current| current.replace(ready) != Some(ready));
+                tokio::select! {
+                    () = &mut shutting_down => break,
+                    () = sleep(READINESS_INTERVAL) => {}
+                }
+            }
+            sender.send_replace(Some(false));
+        });
+        receiver
+    }
+
+    async fn reasons_not_ready(&self) -> Vec<String> {
+        let mut reasons = Vec::new();
+        if self.shutdown.is_triggered() {
+            reasons.push("the node is shutting down".to_owned());
+        }
+        if !self.probe.source.has_policies() {
             reasons.push("the node has not fetched the cluster's policies yet".to_owned());
         }
-        if let Some((status, ring)) = self.look().await.as_deref() {
-            reasons.extend(status.iter().flat_map(|status| of_status(status)));
-            reasons.extend(status.iter().filter_map(|status| of_restart(status, ring)));
-            reasons.extend(of_ring(ring));
-        } else {
-            reasons.push("the node does not say how it is; its disk may hang".to_owned());
+        let Some(snapshot) = self.probe.snapshot().await else {
+            reasons.push("timed out collecting node status; the disk may be stalled".to_owned());
+            return reasons;
+        };
+        if let Some(status) = snapshot.status() {
+            reasons.extend(failures(status));
+            reasons.extend(recently_restarted(status, &snapshot.ring));
         }
+        reasons.extend(leaving(&snapshot.ring).or_else(|| isolated(&snapshot.ring)));
         reasons
     }
 }
 
-fn of_status(status: &NodeStatus) -> Vec<String> {
+/// `GET /healthz`: always 200.
+pub(super) async fn healthz() -> Response {
+    ok_json(r#"{"status":"alive"}"#)
+}
+
+/// `GET /readyz`: 200, or 503 with the reasons. With `in_sync=1`, all of the node's replicas must also be in sync.
+pub(super) async fn readyz(
+    State(readiness): State<Readiness>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
+    let query = QueryParams::parse(uri.query(), &[Param::InSync])?;
+    let mut reasons = readiness.reasons_not_ready().await;
+    if query.in_sync {
+        let snapshot = readiness.probe.snapshot().await.unwrap_or_default();
+        reasons.extend(out_of_sync(&snapshot.ring));
+    }
+    if reasons.is_empty() {
+        Ok(ok_json(r#"{"status":"ready"}"#))
+    } else {
+        Err(Problem::NotReady.with_detail(reasons.join("; ")))
+    }
+}
+
+fn failures(status: &NodeStatus) -> Vec<String> {
     let mut reasons = Vec::new();
-    if !status.storage.is_ok() {
-        reasons.push(format!("the node grants nothing: {}", status.storage));
+    if let StorageHealth::Failed(cause) = &status.storage {
+        reasons.push(format!("storage is unavailable: {cause}"));
     }
     if !status.evicted_from_cluster.is_empty() {
         reasons.push(format!(
-            "shut out of the cluster: {}",
+            "evicted from the cluster: {}",
             status.evicted_from_cluster
         ));
     }
     reasons
 }
 
-/// A node that gives its slots away should get no new work, though it answers.
-fn of_ring(ring: &RingStatus) -> Option<String> {
-    let own = ring.nodes.iter().find(|node| node.node == ring.node)?;
-    match own.state.as_str() {
-        state @ ("draining" | "stopping" | "left" | "removed") => {
-            Some(format!("the node is {state}"))
-        }
-        _ => cut_off(ring),
-    }
+/// A restarted node uses its stored policies until a peer announces newer ones.
+fn recently_restarted(status: &NodeStatus, ring: &RingStatus) -> Option<String> {
+    let restarted = status.boot_counter > 1 && status.uptime_ms < POLICY_SYNC_MS;
+    (restarted && peers(ring).next().is_some())
+        .then(|| "the node has just restarted and may have stale policies".to_owned())
 }
 
-/// A node that starts again goes by the policies that it has stored, until another one has told it of newer
-/// ones.
-fn of_restart(status: &NodeStatus, ring: &RingStatus) -> Option<String> {
-    let is_new = status.boot_counter > 1 && status.uptime_ms < NEWS_MS;
-    (is_new && others(ring).next().is_some())
-        .then(|| "the node was away, and may lack policies for a second".to_owned())
+/// A node that is handing off its slots still responds, but should get no new traffic.
+fn leaving(ring: &RingStatus) -> Option<String> {
+    let state = ring.nodes.iter().find(|node| node.node == ring.node)?.state;
+    matches!(
+        state,
+        NodeState::Draining | NodeState::Stopping | NodeState::Left | NodeState::Removed
+    )
+    .then(|| format!("the node is {state}"))
 }
 
-/// A node that has started and reaches no other one holds copies that it may not serve. One that is cut off
-/// while it serves stays ready: so may all others be, and then its answers by `on_failure` are better than none.
-fn cut_off(ring: &RingStatus) -> Option<String> {
-    let mut others = others(ring).peekable();
-    let is_alone = others.peek().is_some() && others.all(|it| it.state.as_str() == "down");
-    (is_alone && ring.load.slots == 0)
-        .then(|| "the node reaches no other one, and serves no keys without them".to_owned())
+/// A node that starts without reaching any peer may not serve its replicas.
+///
+/// A node that is partitioned while it serves slots stays ready. All nodes may be in that state, and degraded
+/// decisions are then better than none.
+fn isolated(ring: &RingStatus) -> Option<String> {
+    let mut peers = peers(ring).peekable();
+    let all_down = peers.peek().is_some() && peers.all(|peer| peer.state == NodeState::Down);
+    (all_down && ring.load.slots == 0)
+        .then(|| "the node cannot reach any peer and serves no slots".to_owned())
 }
 
-/// The other nodes that have not left for good.
-fn others(ring: &RingStatus) -> impl Iterator<Item = &RingNode> {
-    let has_gone = |state: &str| matches!(state, "left" | "removed");
-    let others = ring.nodes.iter().filter(|it| it.node != ring.node);
-    others.filter(move |it| !has_gone(it.state.as_str()))
-}
-
-/// While a node lacks something, the loss of another one may leave slots without a majority.
+/// While a replica is behind, losing another node may leave its slot without a quorum.
 fn out_of_sync(ring: &RingStatus) -> Option<String> {
     let replicas = &ring.replicas;
     if replicas.wanted == 0 {
-        return Some("the node does not say whether it is in sync".to_owned());
+        return Some("the node's replication status is unknown".to_owned());
     }
     let (behind, held) = (replicas.behind, replicas.held);
-    (behind > 0).then(|| format!("{behind} of {held} held slots are behind"))
+    (behind > 0).then(|| format!("{behind} of {held} replica slots are behind"))
 }
 
-fn fine(body: &'static str) -> Response {
+/// Returns the other nodes that are still members.
+fn peers(ring: &RingStatus) -> impl Iterator<Item = &RingNode> {
+    ring.nodes.iter().filter(|node| {
+        node.node != ring.node && !matches!(node.state, NodeState::Left | NodeState::Removed)
+    })
+}
+
+fn ok_json(body: &'static str) -> Response {
     let headers = [
         (CONTENT_TYPE, "application/json"),
         (CACHE_CONTROL, "no-store"),
@@ -127,94 +300,77 @@ fn fine(body: &'static str) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::protocol::admin::NodeState;
+    use NodeState::{Alive, Down, Draining, Left, Removed};
 
-    #[test]
-    fn a_node_is_ready_unless_something_says_otherwise() {
-        let mut status = NodeStatus {
-            ..NodeStatus::default()
-        };
-        assert!(of_status(&status).is_empty());
-        status.storage = "disk full".to_owned().into();
-        status.evicted_from_cluster = "removed".into();
-        assert_eq!(of_status(&status).len(), 2);
-        for (state, ready) in [
-            (NodeState::Alive, true),
-            (NodeState::Draining, false),
-            (NodeState::Left, false),
-        ] {
-            let node = RingNode {
-                node: 7,
-                state,
-                ..RingNode::default()
-            };
-            let ring = RingStatus {
-                node: 7,
-                nodes: vec![RingNode::default(), node],
-                ..RingStatus::default()
-            };
-            assert_eq!(of_ring(&ring).is_none(), ready, "{state}");
+    use super::*;
+
+    /// Builds the ring as seen by a node in state `own`.
+    fn ring(own: NodeState, peers: &[NodeState]) -> RingStatus {
+        let states = peers.iter().copied().chain([own]);
+        let nodes = (0..).zip(states).map(|(node, state)| RingNode {
+            node,
+            state,
+            ..RingNode::default()
+        });
+        RingStatus {
+            node: peers.len() as u128,
+            nodes: nodes.collect(),
+            ..RingStatus::default()
         }
     }
 
     #[test]
-    fn a_node_of_several_that_starts_again_waits_for_news_of_policies() {
-        let node = |node, state: NodeState| RingNode {
-            node,
-            state,
-            ..RingNode::default()
+    fn failed_evicted_or_leaving_node_is_not_ready() {
+        let mut status = NodeStatus {
+            storage: StorageHealth::Ok,
+            ..NodeStatus::default()
         };
-        for (boot_counter, uptime_ms, other, ready) in [
-            (2, 999, NodeState::Alive, false),
-            (2, 999, NodeState::Down, false),
-            (2, 1000, NodeState::Alive, true),
-            (1, 0, NodeState::Alive, true),
-            (2, 0, NodeState::Left, true),
+        assert!(failures(&status).is_empty());
+        status.storage = StorageHealth::Failed("disk full".into());
+        status.evicted_from_cluster = "removed".into();
+        assert_eq!(failures(&status).len(), 2);
+        for (state, ready) in [(Alive, true), (Draining, false), (Left, false)] {
+            assert_eq!(leaving(&ring(state, &[Alive])).is_none(), ready, "{state}");
+        }
+    }
+
+    #[test]
+    fn restarted_node_with_peers_waits_for_policy_updates() {
+        for (boot_counter, uptime_ms, peer, ready) in [
+            (2, 999, Alive, false),
+            (2, 999, Down, false),
+            (2, 1000, Alive, true),
+            (1, 0, Alive, true),
+            (2, 0, Left, true),
         ] {
             let status = NodeStatus {
                 boot_counter,
                 uptime_ms,
                 ..NodeStatus::default()
             };
-            let ring = RingStatus {
-                node: 7,
-                nodes: vec![node(7, NodeState::Alive), node(8, other)],
-                ..RingStatus::default()
-            };
-            let told = of_restart(&status, &ring);
-            assert_eq!(told.is_none(), ready, "{boot_counter} {uptime_ms} {other}");
+            let reason = recently_restarted(&status, &ring(Alive, &[peer]));
+            assert_eq!(reason.is_none(), ready, "{boot_counter} {uptime_ms} {peer}");
         }
     }
 
     #[test]
-    fn a_node_that_serves_nothing_is_ready_only_if_it_reaches_another_one() {
-        for (slots, others, ready) in [
-            (0, &[NodeState::Down, NodeState::Down][..], false),
-            (0, &[NodeState::Down, NodeState::Removed], false),
-            (0, &[NodeState::Down, NodeState::Alive], true),
-            (0, &[NodeState::Removed], true),
+    fn node_without_slots_is_ready_only_if_it_reaches_a_peer() {
+        for (slots, peers, ready) in [
+            (0, &[Down, Down][..], false),
+            (0, &[Down, Removed], false),
+            (0, &[Down, Alive], true),
+            (0, &[Removed], true),
             (0, &[], true),
-            (1365, &[NodeState::Down, NodeState::Down], true),
+            (1365, &[Down, Down], true),
         ] {
-            let states = std::iter::once(&NodeState::Alive).chain(others);
-            let nodes = (7..).zip(states).map(|(node, state)| RingNode {
-                node,
-                state: *state,
-                ..RingNode::default()
-            });
-            let mut ring = RingStatus {
-                node: 7,
-                nodes: nodes.collect(),
-                ..RingStatus::default()
-            };
+            let mut ring = ring(Alive, peers);
             ring.load.slots = slots;
-            assert_eq!(of_ring(&ring).is_none(), ready, "{slots} {others:?}");
+            assert_eq!(isolated(&ring).is_none(), ready, "{slots} {peers:?}");
         }
     }
 
     #[test]
-    fn a_node_is_in_sync_if_it_says_so_and_lacks_nothing() {
+    fn node_is_in_sync_if_it_reports_no_slots_behind() {
         for (wanted, behind, in_sync) in [(0, 0, false), (3, 7, false), (3, 0, true)] {
             let mut ring = RingStatus::default();
             (ring.replicas.wanted, ring.replicas.behind) = (wanted, behind);

@@ -1,37 +1,311 @@
-//! HTTP: checks, looks at keys, health and metrics, over HTTP/1.1 and HTTP/2 on one listener, with
-//! TLS or without (h2c).
+//! The HTTP listener: HTTP/1.1 and HTTP/2, with or without TLS.
 //!
-//! Nothing is decided, cached or counted here: a request is read ([`query`], [`body`], [`origin`]),
-//! asked at the [`super::Desk`], and its answer told ([`answer`], [`problem`]). [`routes`] says what
-//! there is, [`openapi`] tells it to others, and [`connection`] serves one connection within
-//! [`bounds`], after its [`handshake`] if there is TLS and its [`plain`] checks, which take a shorter
-//! way. Whom to let in for checks is left to the proxy in front, or to the certificates that TLS asks
-//! for.
+//! Every connection starts on the [`fast_path`], which handles simple checks, and moves to hyper ([`connection`])
+//! at the first other request. The router serves the REST [`api`], the [`health`] probes, [`metrics`], the
+//! [`status_page`], the [`openapi`] document and the gRPC services.
+//!
+//! Checks are not authenticated here. Restrict them with a proxy or with TLS client certificates.
 
-mod answer;
-mod bearer;
-mod body;
-mod bounds;
-mod checks;
+mod api;
 mod connection;
-mod edge;
-mod handshake;
+mod fast_path;
 mod health;
-mod keys;
 mod metrics;
 mod openapi;
-mod origin;
-mod page;
-mod plain;
-mod problem;
-mod query;
-mod readiness;
-mod routes;
-mod tasks;
+mod request;
+mod response;
+mod status_page;
 #[cfg(test)]
 mod tests;
 
-pub(super) use edge::RemoteAddress;
-pub(crate) use edge::{HttpFrontend, HttpSettings};
-pub(crate) use metrics::{Figures, NodeFigures};
-pub use origin::address_key;
+use std::io::Cursor;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{MethodRouter, get, post};
+use http::header::{ALLOW, CONTENT_TYPE};
+use http::{HeaderName, Method, StatusCode};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, split};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use self::api::{BearerAuth, CheckApi, KeySource};
+use self::connection::HyperServer;
+use self::fast_path::FastPath;
+pub(crate) use self::health::{MetricsSource, NodeMetrics};
+use self::health::{Readiness, StatusProbe};
+use self::metrics::MetricsEndpoint;
+use self::openapi::OpenApiDocument;
+use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
+use self::response::{ApiError, HttpCounters, Problem, ResponseRenderer};
+use self::status_page::StatusFeed;
+use super::dispatch::{Dispatcher, Frontend};
+use super::grpc::{self, EnvoyCounters, GrpcSetup};
+use super::shutdown::ShutdownSignal;
+use super::tcp::TcpFrontend;
+use crate::transport::tls::web::WebTls;
+use crate::types::{BearerToken, HeaderStyle, KeyFrom};
+
+/// The configuration of the HTTP listener.
+#[derive(Debug, Clone)]
+pub(crate) struct HttpSettings {
+    /// Which rate limit headers to send.
+    pub(crate) headers: HeaderStyle,
+    /// The status code of a denial.
+    pub(crate) deny_status: u16,
+    /// Where to find the key if the request has no `key` parameter.
+    pub(crate) key_from: KeyFrom,
+    /// The number of proxies in front of the node whose `X-Forwarded-For` entries are trusted.
+    pub(crate) trusted_proxies: usize,
+    /// Required by `/v1/keys`, which is disabled if this is `None`.
+    pub(crate) token: Option<BearerToken>,
+    /// The timeout of a request without `timeout_ms`.
+    pub(crate) timeout: Duration,
+    /// `None` serves plain HTTP.
+    pub(crate) tls: Option<Arc<WebTls>>,
+    /// Returns milliseconds since the Unix epoch.
+    pub(crate) wall_ms: fn() -> u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum InvalidHttpSettings {
+    #[error("deny_status {status} is not an error status; use one from 400 to 599")]
+    DenyStatus { status: u16 },
+    #[error("`{name}` is not a valid header name")]
+    Header { name: String },
+}
+
+/// Serves all connections of the HTTP listener.
+#[derive(Debug)]
+pub(crate) struct HttpFrontend {
+    limits: HttpLimits,
+    renderer: ResponseRenderer,
+    key_source: KeySource,
+    auth: BearerAuth,
+    default_timeout: Duration,
+    tls: Option<Arc<WebTls>>,
+    wall_ms: fn() -> u64,
+    metrics_source: Arc<dyn MetricsSource>,
+    counters: Arc<HttpCounters>,
+    /// Built on first use, because the listener is bound before the node has a dispatcher.
+    services: OnceLock<Services>,
+}
+
+#[derive(Debug)]
+struct Services {
+    fast_path: FastPath,
+    hyper: HyperServer,
+}
+
+/// A path, its methods as the `Allow` header lists them, and their handlers.
+type Route = (&'static str, &'static str, MethodRouter);
+
+impl HttpFrontend {
+    pub(crate) fn new(
+        settings: &HttpSettings,
+        metrics_source: Arc<dyn MetricsSource>,
+    ) -> Result<Self, InvalidHttpSettings> {
+        Self::with_limits(settings, metrics_source, HttpLimits::default())
+    }
+
+    fn with_limits(
+        settings: &HttpSettings,
+        metrics_source: Arc<dyn MetricsSource>,
+        limits: HttpLimits,
+    ) -> Result<Self, InvalidHttpSettings> {
+        let status = settings.deny_status;
+        let deny_status = StatusCode::from_u16(status)
+            .ok()
+            .filter(|status| status.is_client_error() || status.is_server_error())
+            .ok_or(InvalidHttpSettings::DenyStatus { status })?;
+        let key_source = match &settings.key_from {
+            KeyFrom::Request => KeySource::None,
+            KeyFrom::ClientAddress => KeySource::Address {
+                trusted_proxies: settings.trusted_proxies,
+            },
+            KeyFrom::Header(name) => HeaderName::from_bytes(name.as_bytes())
+                .map(KeySource::Header)
+                .map_err(|_| InvalidHttpSettings::Header { name: name.clone() })?,
+        };
+        Ok(Self {
+            limits,
+            renderer: ResponseRenderer::new(settings.headers, deny_status),
+            key_source,
+            auth: BearerAuth::new(settings.token.as_ref()),
+            default_timeout: settings.timeout.min(MAX_TIMEOUT),
+            tls: settings.tls.clone(),
+            wall_ms: settings.wall_ms,
+            metrics_source,
+            counters: Arc::default(),
+            services: OnceLock::new(),
+        })
+    }
+
+    /// Starts the periodic readiness probe on the current runtime, which should not be one that a stalled disk can
+    /// block. Otherwise the probe starts on the worker that accepts the first connection.
+    pub(crate) fn start_readiness_probe(&self, dispatcher: &Dispatcher, shutdown: &ShutdownSignal) {
+        self.services(dispatcher, shutdown);
+    }
+
+    /// Replaces the bearer token. Has no effect if none was configured.
+    pub(crate) fn set_token(&self, token: &BearerToken) {
+        self.auth.set_token(token);
+    }
+
+    fn services(&self, dispatcher: &Dispatcher, shutdown: &ShutdownSignal) -> &Services {
+        self.services.get_or_init(|| {
+            let api = self.check_api(dispatcher);
+            let (routes, grpc_setup) = self.routes(&api, dispatcher, shutdown);
+            let router = router(routes, grpc::routes(dispatcher, grpc_setup));
+            let counters = || Arc::clone(&self.counters);
+            Services {
+                fast_path: FastPath::new(api, counters(), self.limits.idle_timeout, self.wall_ms),
+                hyper: HyperServer::new(router, self.limits, dispatcher.clone(), counters()),
+            }
+        })
+    }
+
+    fn check_api(&self, dispatcher: &Dispatcher) -> Arc<CheckApi> {
+        Arc::new(CheckApi::new(
+            dispatcher.for_frontend(Frontend::Http),
+            self.renderer,
+            self.key_source.clone(),
+            self.auth.clone(),
+            self.default_timeout,
+            &self.limits,
+        ))
+    }
+
+    /// Builds the HTTP routes, and the state that the gRPC services share with them.
+    fn routes(
+        &self,
+        api: &Arc<CheckApi>,
+        dispatcher: &Dispatcher,
+        shutdown: &ShutdownSignal,
+    ) -> ([Route; 9], GrpcSetup) {
+        let probe = StatusProbe::new(dispatcher.clone(), Arc::clone(&self.metrics_source));
+        let readiness = Readiness::new(probe.clone(), shutdown.clone());
+        let envoy = Arc::<EnvoyCounters>::default();
+        let grpc_setup = GrpcSetup {
+            ready: readiness.clone().spawn_watcher(),
+            wall_ms: self.wall_ms,
+            envoy: Arc::clone(&envoy),
+            message_timeout: self.limits.body_timeout,
+        };
+        let counters = Arc::clone(&self.counters);
+        let metrics = MetricsEndpoint::new(probe.clone(), dispatcher.clone(), counters, envoy);
+        let feed = StatusFeed::new(probe, dispatcher.clone(), shutdown.clone());
+        let key_required = self.key_source == KeySource::None;
+        let document = OpenApiDocument::new(self.renderer.deny_status(), key_required);
+
+        let with_api = |methods: MethodRouter<Arc<CheckApi>>| methods.with_state(Arc::clone(api));
+        #[rustfmt::skip]
+        let routes = [
+            ("/v1/check/{policy}", "GET, HEAD, POST", with_api(get(api::check).post(api::check))),
+            ("/v1/check", "POST", with_api(post(api::check_batch))),
+            ("/v1/keys/{policy}/{key}", "GET, DELETE", with_api(get(api::peek).delete(api::reset))),
+            ("/healthz", "GET, HEAD", get(health::healthz)),
+            ("/readyz", "GET, HEAD", get(health::readyz).with_state(readiness)),
+            ("/metrics", "GET, HEAD", get(metrics::scrape).with_state(metrics)),
+            ("/openapi.json", "GET, HEAD", get(openapi::document).with_state(document)),
+            ("/", "GET, HEAD", get(status_page::page)),
+            ("/v1/events", "GET, HEAD", get(status_page::events).with_state(feed)),
+        ];
+        (routes, grpc_setup)
+    }
+}
+
+impl TcpFrontend for HttpFrontend {
+    const NAME: &'static str = "http";
+
+    async fn serve(
+        self: Arc<Self>,
+        stream: TcpStream,
+        peer: SocketAddr,
+        dispatcher: Dispatcher,
+        shutdown: ShutdownSignal,
+    ) {
+        let services = self.services(&dispatcher, &shutdown);
+        let Some(tls) = &self.tls else {
+            return services.serve(stream, peer, &shutdown).await;
+        };
+        let handshake = TlsAcceptor::from(tls.current()).accept(stream);
+        let result = tokio::select! {
+            biased;
+            () = shutdown.triggered() => return,
+            result = timeout(self.limits.handshake_timeout, handshake) => result,
+        };
+        match result {
+            Ok(Ok(stream)) => return services.serve(stream, peer, &shutdown).await,
+            Ok(Err(error)) => tracing::debug!(address = %peer, %error, "TLS handshake failed"),
+            Err(_) => tracing::debug!(address = %peer, "TLS handshake timed out"),
+        }
+        self.counters.record_failed_handshake();
+    }
+}
+
+impl Services {
+    async fn serve(
+        &self,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        peer: SocketAddr,
+        shutdown: &ShutdownSignal,
+    ) {
+        let Some(unhandled) = self.fast_path.serve(&mut stream, peer, shutdown).await else {
+            return;
+        };
+        let (reader, writer) = split(stream);
+        let reader = Cursor::new(unhandled).chain(reader);
+        self.hyper.serve(reader, writer, peer, shutdown).await;
+    }
+}
+
+fn router(routes: [Route; 9], grpc: Router) -> Router {
+    routes
+        .into_iter()
+        .fold(Router::new(), |router, (path, methods, handlers)| {
+            router.route(path, reject_other_methods(methods, handlers))
+        })
+        .merge(grpc)
+        .method_not_allowed_fallback(method_not_allowed)
+        .fallback(not_found)
+        // Converts the handlers to services once instead of on every request.
+        .with_state(())
+}
+
+/// Responds with 405 to methods that are not in `allowed`. That includes `HEAD`, which axum derives from `GET`.
+fn reject_other_methods(allowed: &'static str, handlers: MethodRouter) -> MethodRouter {
+    let reject = move |method: Method| async move {
+        let method = truncate(method.as_str(), 32);
+        Problem::MethodNotAllowed
+            .with_detail(format!("{method} is not allowed here; use {allowed}"))
+            .with_header(ALLOW, allowed)
+    };
+    if allowed.contains("HEAD") {
+        handlers.fallback(reject)
+    } else {
+        handlers.head(reject).fallback(reject)
+    }
+}
+
+/// The 405 response of Gubernator's JSON routes. axum adds the `Allow` header.
+async fn method_not_allowed() -> ApiError {
+    Problem::MethodNotAllowed.with_detail("this method is not allowed here; see /openapi.json")
+}
+
+async fn not_found(request: Request) -> Response {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+        // gRPC status 12 is UNIMPLEMENTED.
+        return [("content-type", "application/grpc"), ("grpc-status", "12")].into_response();
+    }
+    let path = truncate(request.uri().path(), 128);
+    Problem::NotFound
+        .with_detail(format!("no route for `{path}`; see /openapi.json"))
+        .into_response()
+}

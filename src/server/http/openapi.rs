@@ -1,85 +1,95 @@
-//! The document of `/openapi.json`. A test holds it against what is really answered.
+//! Serves `/openapi.json`. Tests compare the document with the routes and with real responses.
 
+use std::sync::{Arc, OnceLock};
+
+use axum::body::Bytes;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
+use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
-use super::answer::ResponseRenderer;
-use super::origin::KeyExtractor;
-use super::problem::{ApiError, PROBLEM_JSON, Problem};
-use super::routes::At;
-use crate::server::Backend;
+use super::response::{PROBLEM_JSON, Problem};
 
-/// The part that does not depend on settings or tables.
+/// The parts of the document that depend neither on the settings nor on the list of problems.
 const TEMPLATE: &str = include_str!("openapi.json");
 
+/// The OpenAPI document of this node, built on first use.
+#[derive(Debug)]
+pub(super) struct OpenApiDocument {
+    deny_status: StatusCode,
+    key_required: bool,
+    json: OnceLock<Bytes>,
+}
+
 /// `GET /openapi.json`.
-pub(super) async fn document<S: Backend>(State(edge): At<S>) -> Result<Response, ApiError> {
-    let document = edge.rules.document.get_or_init(|| {
-        let document = build(edge.rules.telling, &edge.rules.origin)?;
-        Some(document.to_string().into())
-    });
-    let document = document.clone();
-    let document = document.ok_or_else(|| Problem::Internal.because("the document is broken"))?;
-    Ok(([(CONTENT_TYPE, "application/json")], document).into_response())
+pub(super) async fn document(State(document): State<Arc<OpenApiDocument>>) -> Response {
+    let json = document
+        .json
+        .get_or_init(|| document.build().to_string().into());
+    ([(CONTENT_TYPE, "application/json")], json.clone()).into_response()
 }
 
-/// The template with the problems, the version, the status that denials have here, and whether keys
-/// must be named.
-pub(super) fn build(telling: ResponseRenderer, origin: &KeyExtractor) -> Option<Value> {
-    let text = TEMPLATE.replace(
-        "\"429\":",
-        &format!("\"{}\":", telling.deny_status.as_u16()),
-    );
-    let mut document: Value = serde_json::from_str(&text).ok()?;
-    let problems = Problem::ALL.map(|problem| {
-        let about = problem.info();
+impl OpenApiDocument {
+    /// `key_required` is set if the node has no `key_from`.
+    pub(super) fn new(deny_status: StatusCode, key_required: bool) -> Arc<Self> {
+        Arc::new(Self {
+            deny_status,
+            key_required,
+            json: OnceLock::new(),
+        })
+    }
+
+    pub(super) fn build(&self) -> Value {
+        let template = TEMPLATE.replace("\"429\":", &format!("\"{}\":", self.deny_status.as_u16()));
+        let mut document: Value =
+            serde_json::from_str(&template).expect("the template is valid JSON");
+        document["info"]["version"] = json!(env!("CARGO_PKG_VERSION"));
+        document["x-problems"] = Problem::ALL
+            .into_iter()
+            .map(|problem| (problem.info().code, self.describe(problem)))
+            .collect();
+        if self.key_required {
+            // `POST /v1/check/{policy}` is left alone: OpenAPI cannot express "in the query or in the body".
+            let components = &mut document["components"];
+            components["parameters"]["Key"]["required"] = json!(true);
+            components["schemas"]["Check"]["required"] = json!(["policy", "key"]);
+            components["schemas"]["Check"]["properties"]["key"]["type"] = json!("string");
+        }
+        expand_error_responses(&mut document["components"]);
+        members(&mut document["paths"])
+            .flat_map(members)
+            .for_each(expand_error_responses);
+        document
+    }
+
+    fn describe(&self, problem: Problem) -> Value {
+        let info = problem.info();
         let status = if problem == Problem::Denied {
-            telling.deny_status
+            self.deny_status
         } else {
-            about.status
+            info.status
         };
-        let told = json!({
-            "title": about.title,
-            "status": status.as_u16(),
-            "type": problem.type_uri(),
-        });
-        (about.code.to_owned(), told)
-    });
-    if *origin == KeyExtractor::None {
-        require_keys(&mut document)?;
+        json!({"title": info.title, "status": status.as_u16(), "type": problem.type_uri()})
     }
-    document["x-problems"] = Value::Object(problems.into_iter().collect());
-    document["info"]["version"] = json!(env!("CARGO_PKG_VERSION"));
-    fill_in(&mut document["components"])?;
-    for path in document["paths"].as_object_mut()?.values_mut() {
-        path.as_object_mut()?.values_mut().try_for_each(fill_in)?;
-    }
-    Some(document)
 }
 
-/// Says that checks must name their key. The one whose key may be in the query or in the body is left
-/// as it is, since that cannot be said.
-fn require_keys(document: &mut Value) -> Option<()> {
-    let key = document.pointer_mut("/components/parameters/Key")?;
-    key["required"] = json!(true);
-    let check = document.pointer_mut("/components/schemas/Check")?;
-    check["required"] = json!(["policy", "key"]);
-    check["properties"]["key"]["type"] = json!("string");
-    Some(())
-}
-
-/// Gives each of the responses that is only named, by the codes of its problems, its content.
-fn fill_in(place: &mut Value) -> Option<()> {
-    for response in place["responses"].as_object_mut()?.values_mut() {
+/// Expands each of `parent`'s responses that the template abbreviates to a list of problem codes.
+fn expand_error_responses(parent: &mut Value) {
+    for response in members(&mut parent["responses"]) {
         if let Some(codes) = response.get("x-codes") {
             *response = json!({
-                "description": format!("Refused: {codes}"),
+                "description": format!("Error: {codes}"),
                 "x-codes": codes,
                 "content": {PROBLEM_JSON: {"schema": {"$ref": "#/components/schemas/Problem"}}},
             });
         }
     }
-    Some(())
+}
+
+fn members(object: &mut Value) -> impl Iterator<Item = &mut Value> {
+    object
+        .as_object_mut()
+        .into_iter()
+        .flat_map(|object| object.values_mut())
 }

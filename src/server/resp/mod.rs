@@ -1,26 +1,255 @@
-//! HOW DO REDIS CLIENTS ASK: the Redis protocol, versions 2 and 3, over TCP.
+//! The Redis protocol, RESP2 and RESP3, with the commands `RATELIMIT` and redis-cell's `CL.THROTTLE`.
 //!
-//! The way of a read, on a connection ([`connection`]):
+//! A connection reads whatever has arrived, parses it ([`codec`]), decides all checks in it as one batch
+//! ([`pipeline`]) and writes the replies in command order with a single write. Commands that do not need the limiter
+//! are handled by the [`session`].
 //!
-//! 1. [`parse`] cuts what has arrived into commands.
-//! 2. [`round`] answers those that need no limiter by the [`session`] ([`commands`] lists them), and
-//!    has all checks decided as one batch: `RATELIMIT` by a policy's name, `CL.THROTTLE` by the limit
-//!    that it brings along ([`throttle`]).
-//! 3. All answers leave in one write, in the order of the commands ([`reply`]; errors by [`refusal`]).
-//!
-//! Nothing is decided, counted or cached here. What is said is bounded before it is kept: a command
-//! by [`parse::COMMAND_BYTES_MAX`], a round by [`round`]'s bounds, a slow client by [`super::bounds`].
-//! Source: the Redis serialization protocol specification, and redis-cell for `CL.THROTTLE`.
+//! A connection does not read while a write is blocked, so TCP pushes back on a client that reads slowly.
 
-mod commands;
-mod connection;
-mod parse;
-mod refusal;
-mod reply;
-mod round;
+mod codec;
+mod pipeline;
 mod session;
 #[cfg(test)]
 mod tests;
-mod throttle;
 
-pub(crate) use connection::RespFrontend;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use self::codec::{Parser, write_error};
+use self::pipeline::{NextStep, Pipeline};
+use self::session::RespSession;
+use super::dispatch::{Dispatcher, Frontend, poll_once};
+use super::secret::Secret;
+use super::shutdown::ShutdownSignal;
+use super::tcp::{TcpFrontend, write_responses};
+use crate::engine::CheckMode;
+use crate::protocol::client::MAX_BATCH_SIZE;
+
+/// The protocol has no deadlines, and clients typically give up after a few seconds.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The read size starts here and doubles whenever a read fills it.
+const MIN_READ_BYTES: usize = 4 * 1024;
+const MAX_READ_BYTES: usize = 64 * 1024;
+
+/// Capacity of the output buffer that an idle connection retains.
+const IDLE_OUTPUT_CAPACITY: usize = 4 * 1024;
+
+/// Limits on discarding input after a protocol error.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_LINGER_BYTES: usize = 1 << 20;
+
+/// Serves all connections of the RESP listener.
+#[derive(Debug)]
+pub(crate) struct RespFrontend {
+    password: Option<Secret>,
+    next_client_id: AtomicU64,
+}
+
+impl RespFrontend {
+    /// Without a password, clients need not authenticate.
+    pub(crate) fn new(password: Option<&str>) -> Self {
+        Self {
+            password: password.map(|password| Secret::new(password.as_bytes())),
+            next_client_id: AtomicU64::new(1),
+        }
+    }
+
+    /// Replaces the password. Has no effect if none was configured.
+    pub(crate) fn set_password(&self, password: &str) {
+        if let Some(secret) = &self.password {
+            secret.replace(password.as_bytes());
+        }
+    }
+}
+
+impl TcpFrontend for RespFrontend {
+    const NAME: &'static str = "resp";
+
+    async fn serve(
+        self: Arc<Self>,
+        stream: TcpStream,
+        peer: SocketAddr,
+        dispatcher: Dispatcher,
+        shutdown: ShutdownSignal,
+    ) {
+        let client_id = self.next_client_id.fetch_add(1, Ordering::Relaxed);
+        let connection = RespConnection {
+            stream,
+            remote: peer.ip(),
+            dispatcher: dispatcher.for_frontend(Frontend::Resp),
+            session: RespSession::new(client_id, self.password.clone()),
+            parser: Parser::default(),
+            input: Vec::new(),
+            read_size: MIN_READ_BYTES,
+            output: Vec::new(),
+        };
+        if let Err(error) = connection.serve(shutdown).await {
+            tracing::debug!(address = %peer, %error, "connection lost");
+        }
+    }
+}
+
+struct RespConnection {
+    stream: TcpStream,
+    remote: IpAddr,
+    dispatcher: Dispatcher,
+    session: RespSession,
+    parser: Parser,
+    /// Bytes that were read but not yet parsed as a complete command.
+    input: Vec<u8>,
+    read_size: usize,
+    output: Vec<u8>,
+}
+
+/// What the client must send before a timeout. An authenticated client may stay idle indefinitely.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Awaiting {
+    Password,
+    RestOfCommand,
+}
+
+/// Whether a connection stays open after its input has been processed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Flow {
+    Continue,
+    Close,
+}
+
+impl RespConnection {
+    async fn serve(mut self, shutdown: ShutdownSignal) -> io::Result<()> {
+        let mut shutting_down = pin!(shutdown.triggered());
+        let mut timer = pin!(sleep(Duration::ZERO));
+        let mut timer_purpose = None;
+        // Reads have priority below, so a busy client could starve the shutdown branch.
+        while !shutdown.is_triggered() {
+            let awaiting = self.awaiting();
+            if let Some(awaiting) = awaiting.filter(|_| awaiting != timer_purpose) {
+                let limits = self.dispatcher.limits();
+                timer.set(sleep(match awaiting {
+                    Awaiting::Password => limits.hello_timeout,
+                    Awaiting::RestOfCommand => limits.slow_frame_timeout,
+                }));
+            }
+            timer_purpose = awaiting;
+            // All branches are cancel safe.
+            let bytes_read = tokio::select! {
+                biased;
+                result = self.read() => result?,
+                () = &mut timer, if timer_purpose.is_some() => return Err(io::ErrorKind::TimedOut.into()),
+                () = &mut shutting_down => break,
+            };
+            let buffered = self.input.len();
+            if bytes_read == 0 || self.process_input().await? == Flow::Close {
+                return Ok(());
+            }
+            // The timer runs from the first byte of a command, so only a completed command restarts it.
+            if self.input.len() < buffered && timer_purpose == Some(Awaiting::RestOfCommand) {
+                timer_purpose = None;
+            }
+        }
+        if matches!(poll_once(self.read()).await, Some(Ok(_)))
+            && self.process_input().await? == Flow::Close
+        {
+            return Ok(());
+        }
+        self.stream.shutdown().await
+    }
+
+    const fn awaiting(&self) -> Option<Awaiting> {
+        if !self.session.is_authenticated() {
+            Some(Awaiting::Password)
+        } else if self.input.is_empty() {
+            None
+        } else {
+            Some(Awaiting::RestOfCommand)
+        }
+    }
+
+    /// Appends the available bytes to `input`. Cancel safe.
+    async fn read(&mut self) -> io::Result<usize> {
+        self.input.reserve(self.read_size);
+        let bytes_read = self.stream.read_buf(&mut self.input).await?;
+        if bytes_read >= self.read_size {
+            self.read_size = (self.read_size * 2).min(MAX_READ_BYTES);
+        }
+        Ok(bytes_read)
+    }
+
+    /// Executes all complete commands in `input` and writes their replies.
+    async fn process_input(&mut self) -> io::Result<Flow> {
+        let max_checks = self.dispatcher.limits().max_in_flight.min(MAX_BATCH_SIZE);
+        loop {
+            let mut pipeline = Pipeline::default();
+            let (consumed, next) = pipeline.fill(
+                &mut self.input,
+                &mut self.parser,
+                &mut self.session,
+                max_checks,
+            );
+            let results = self
+                .dispatcher
+                .decide(&pipeline.checks(), CheckMode::Consume, CHECK_TIMEOUT)
+                .await;
+            pipeline.write_replies(&results, &mut self.output);
+            self.input.drain(..consumed);
+            if let NextStep::Invalid(error) = next {
+                write_error(
+                    &mut self.output,
+                    format_args!("ERR Protocol error: {error}"),
+                );
+            }
+            self.flush().await?;
+            match next {
+                NextStep::ParseMore => {}
+                NextStep::ReadMore => break,
+                NextStep::Quit => return self.stream.shutdown().await.map(|()| Flow::Close),
+                NextStep::Invalid(error) => {
+                    tracing::debug!(%error, "connection closed: protocol error");
+                    drop(timeout(LINGER_TIMEOUT, self.linger()).await);
+                    return Ok(Flow::Close);
+                }
+            }
+        }
+        if self.input.is_empty() && self.input.capacity() > self.read_size {
+            self.input.shrink_to(MIN_READ_BYTES);
+        }
+        Ok(Flow::Continue)
+    }
+
+    async fn flush(&mut self) -> io::Result<()> {
+        if self.output.is_empty() {
+            return Ok(());
+        }
+        let admission = self.dispatcher.admission();
+        write_responses(&mut self.stream, self.remote, &self.output, admission).await?;
+        self.output.clear();
+        if self.output.capacity() > IDLE_OUTPUT_CAPACITY.max(self.read_size) {
+            self.output.shrink_to(IDLE_OUTPUT_CAPACITY);
+        }
+        Ok(())
+    }
+
+    /// Shuts down the sending side and discards input. Closing with unread input would reset the connection, and
+    /// the client might never see the error.
+    async fn linger(&mut self) -> io::Result<()> {
+        self.stream.shutdown().await?;
+        let mut discarded = 0;
+        while discarded < MAX_LINGER_BYTES {
+            self.input.clear();
+            match self.read().await? {
+                0 => break,
+                bytes_read => discarded += bytes_read,
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,92 +1,417 @@
-//! What a connection has agreed on: the version of the protocol, and whether it may ask.
+//! The command table, and the per-connection state behind the commands that do not need the limiter.
 
-use super::refusal::Refusal;
-use super::reply::Version;
+use super::codec::{
+    Arguments, RespVersion, write_array, write_bulk, write_empty_set, write_integer, write_map,
+    write_null, write_simple,
+};
 use crate::server::secret::Secret;
 
-/// Guesses of the password on one connection; then it is closed.
-const GUESSES_MAX: u8 = 8;
+/// Failed authentication attempts after which the connection is closed.
+const MAX_AUTH_FAILURES: u32 = 8;
 
-/// Longest name that a connection may give itself: room for a host's and a program's.
-pub(super) const NAME_BYTES_MAX: usize = 256;
+const MAX_CLIENT_NAME_BYTES: usize = 256;
 
-/// One connection's side of the talk.
-#[derive(Debug)]
-pub(super) struct Session {
-    /// Tells the connections of a process apart.
-    pub(super) id: u64,
-    pub(super) version: Version,
-    /// Since `MULTI`: clients send all up to `EXEC` before they read an answer, and then read only that
-    /// of `EXEC`, so that nothing in between may count.
-    pub(super) in_transaction: bool,
-    password: Option<Secret>,
-    knows_password: bool,
-    guesses: u8,
-    name: Vec<u8>,
+/// Longest prefix of an unknown command's name that is quoted in the error.
+const MAX_QUOTED_BYTES: usize = 64;
+
+/// The reply to `INFO` for any section. Some clients connect only to a master.
+const INFO: &str = concat!(
+    "# Server\r\nserver_name:ratelimitd\r\nserver_version:",
+    env!("CARGO_PKG_VERSION"),
+    "\r\n\r\n# Replication\r\nrole:master\r\n"
+);
+
+const CLIENT_SUBCOMMANDS: [&str; 5] = ["setinfo", "setname", "getname", "id", "tracking"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RespCommand {
+    Auth,
+    Client,
+    Command,
+    Discard,
+    Echo,
+    Exec,
+    Hello,
+    Info,
+    Multi,
+    Ping,
+    Quit,
+    RateLimit,
+    Reset,
+    Select,
+    Throttle,
 }
 
-impl Session {
-    /// A new connection, which must give the password if there is one.
-    pub(super) const fn new(id: u64, password: Option<Secret>) -> Self {
+struct CommandSpec {
+    command: RespCommand,
+    name: &'static str,
+    /// The number of arguments, including the name. As in Redis, `-n` means at least `n`.
+    arity: i8,
+    /// The position of the key, or 0 if there is none.
+    key_index: u8,
+    summary: &'static str,
+}
+
+const fn spec(
+    command: RespCommand,
+    name: &'static str,
+    arity: i8,
+    key_index: u8,
+    summary: &'static str,
+) -> CommandSpec {
+    CommandSpec {
+        command,
+        name,
+        arity,
+        key_index,
+        summary,
+    }
+}
+
+/// Searched linearly, so the most frequent commands come first.
+#[rustfmt::skip]
+const COMMANDS: [CommandSpec; 15] = [
+    spec(RespCommand::RateLimit, "ratelimit", -3, 2,
+        "RATELIMIT policy key [cost]: checks a key against a configured policy"),
+    spec(RespCommand::Throttle, "cl.throttle", -5, 1,
+        "CL.THROTTLE key max_burst count period [quantity]: checks a key against an inline limit"),
+    spec(RespCommand::Ping, "ping", -1, 0, "Returns PONG, or the given message"),
+    spec(RespCommand::Auth, "auth", -2, 0, "Authenticates the connection"),
+    spec(RespCommand::Hello, "hello", -1, 0, "Selects the protocol version"),
+    spec(RespCommand::Client, "client", -2, 0, "Gets or sets connection attributes"),
+    spec(RespCommand::Command, "command", -1, 0, "Describes the supported commands"),
+    spec(RespCommand::Echo, "echo", 2, 0, "Returns the given message"),
+    spec(RespCommand::Info, "info", -1, 0, "Returns information about the server"),
+    spec(RespCommand::Select, "select", 2, 0, "Selects a database; only 0 exists"),
+    spec(RespCommand::Multi, "multi", 1, 0, "Starts a transaction, in which every command fails"),
+    spec(RespCommand::Exec, "exec", 1, 0, "Ends a transaction with an error"),
+    spec(RespCommand::Discard, "discard", 1, 0, "Discards a transaction"),
+    spec(RespCommand::Reset, "reset", 1, 0, "Resets the connection"),
+    spec(RespCommand::Quit, "quit", -1, 0, "Closes the connection"),
+];
+
+impl RespCommand {
+    /// Finds the command by its name and checks its arity.
+    pub(super) fn lookup(arguments: &Arguments<'_, '_>) -> Result<Self, RespError> {
+        let spec = COMMANDS
+            .iter()
+            .find(|spec| arguments.is(0, spec.name))
+            .ok_or_else(|| RespError::UnknownCommand(quote(arguments.get(0))))?;
+        let required = usize::from(spec.arity.unsigned_abs());
+        if arguments.len() == required || (spec.arity < 0 && arguments.len() > required) {
+            Ok(spec.command)
+        } else {
+            Err(RespError::Arity(spec.name))
+        }
+    }
+}
+
+/// An error reply that does not come from the limiter. Messages that clients match on are the same as in Redis.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RespError {
+    #[error("ERR unknown command '{0}'; COMMAND lists the supported commands")]
+    UnknownCommand(String),
+    #[error("ERR unknown subcommand '{0}' of 'client'")]
+    UnknownSubcommand(String),
+    #[error("ERR wrong number of arguments for '{0}' command")]
+    Arity(&'static str),
+    #[error("ERR value is not an integer or out of range")]
+    NotAnInteger,
+    #[error("ERR value is too large; the maximum is {max}")]
+    TooLarge { max: u64 },
+    #[error("ERR count_per_period and period must be at least 1")]
+    ZeroRate,
+    #[error("ERR syntax error in '{0}'")]
+    Syntax(&'static str),
+    #[error("ERR Client names cannot contain spaces, newlines or special characters.")]
+    InvalidClientName,
+    #[error("ERR Client names cannot be longer than {MAX_CLIENT_NAME_BYTES} bytes.")]
+    ClientNameTooLong,
+    #[error("BADKEY a key or policy must be valid UTF-8")]
+    NotUtf8,
+    #[error("NOAUTH Authentication required.")]
+    NoAuth,
+    #[error("WRONGPASS invalid username-password pair or user is disabled.")]
+    WrongPassword,
+    #[error(
+        "ERR AUTH <password> called without any password configured for the default user. Are you \
+         sure your configuration is correct?"
+    )]
+    NoPasswordConfigured,
+    #[error("NOPROTO unsupported protocol version; use 2 or 3")]
+    UnsupportedVersion,
+    #[error("ERR transactions are not supported, and nothing was counted; pipeline without MULTI")]
+    InTransaction,
+    #[error("EXECABORT Transaction discarded because of previous errors.")]
+    TransactionAborted,
+    #[error("ERR DB index is out of range; only 0 exists")]
+    UnknownDatabase,
+}
+
+/// The state of one connection.
+#[derive(Debug)]
+pub(super) struct RespSession {
+    client_id: u64,
+    client_name: Vec<u8>,
+    version: RespVersion,
+    /// Set between `MULTI` and `EXEC`. Clients look only at the reply to `EXEC`, so nothing in between may count.
+    in_transaction: bool,
+    password: Option<Secret>,
+    authenticated: bool,
+    auth_failures: u32,
+}
+
+impl RespSession {
+    pub(super) const fn new(client_id: u64, password: Option<Secret>) -> Self {
         Self {
-            id,
-            version: Version::Two,
+            client_id,
+            client_name: Vec::new(),
+            version: RespVersion::Resp2,
             in_transaction: false,
             password,
-            knows_password: false,
-            guesses: 0,
-            name: Vec::new(),
+            authenticated: false,
+            auth_failures: 0,
         }
     }
 
-    /// Whether it may ask.
-    pub(super) const fn is_let_in(&self) -> bool {
-        self.password.is_none() || self.knows_password
+    pub(super) const fn is_authenticated(&self) -> bool {
+        self.password.is_none() || self.authenticated
     }
 
-    /// Whether it guessed too often.
-    pub(super) const fn is_guessing(&self) -> bool {
-        self.guesses >= GUESSES_MAX
+    pub(super) const fn is_locked_out(&self) -> bool {
+        self.auth_failures >= MAX_AUTH_FAILURES
     }
 
-    /// Takes a password, and a name if one was given; the only name is `default`. If there is no
-    /// password, that name takes any, as in Redis, and a password alone is refused.
-    pub(super) fn log_in(&mut self, name: Option<&[u8]>, guess: &[u8]) -> Result<(), Refusal> {
-        let is_right = match &self.password {
-            Some(password) => password.is(guess),
-            None if name.is_none() => return Err(Refusal::NoPassword),
-            None => true,
-        };
-        if is_right && name.is_none_or(|name| name == b"default") {
-            self.knows_password = true;
-            return Ok(());
+    /// Fails if `command` may not run in the connection's current state.
+    pub(super) const fn authorize(&self, command: RespCommand) -> Result<(), RespError> {
+        use RespCommand::{Auth, Discard, Exec, Hello, Quit, Reset};
+        if !self.is_authenticated() && !matches!(command, Auth | Hello | Quit | Reset) {
+            Err(RespError::NoAuth)
+        } else if self.in_transaction && !matches!(command, Discard | Exec | Quit | Reset) {
+            Err(RespError::InTransaction)
+        } else {
+            Ok(())
         }
-        self.guesses = self.guesses.saturating_add(1);
-        Err(Refusal::WrongPassword)
     }
 
-    /// Begins anew, but for the guesses.
-    pub(super) fn reset(&mut self) {
-        self.version = Version::Two;
-        self.in_transaction = false;
-        self.knows_password = false;
-        self.name = Vec::new();
-    }
-
-    /// Its name.
-    pub(super) fn name(&self) -> &[u8] {
-        &self.name
-    }
-
-    /// Gives it a name.
-    pub(super) fn rename(&mut self, name: &[u8]) -> Result<(), Refusal> {
-        if name.len() > NAME_BYTES_MAX {
-            return Err(Refusal::LongName);
+    /// Executes a command other than a check, and appends its reply unless it fails.
+    pub(super) fn execute(
+        &mut self,
+        command: RespCommand,
+        arguments: &Arguments<'_, '_>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RespError> {
+        match command {
+            RespCommand::Ping => match arguments.len() {
+                1 => write_simple(out, "PONG"),
+                2 => write_bulk(out, arguments.get(1)),
+                _ => return Err(RespError::Arity("ping")),
+            },
+            RespCommand::Echo => write_bulk(out, arguments.get(1)),
+            RespCommand::Auth => {
+                match arguments.len() {
+                    2 => self.authenticate(None, arguments.get(1))?,
+                    3 => self.authenticate(Some(arguments.get(1)), arguments.get(2))?,
+                    _ => return Err(RespError::Arity("auth")),
+                }
+                write_simple(out, "OK");
+            }
+            RespCommand::Hello => self.hello(arguments, out)?,
+            RespCommand::Client => self.client(arguments, out)?,
+            RespCommand::Command => describe_commands(arguments, self.version, out)?,
+            RespCommand::Info => write_bulk(out, INFO),
+            RespCommand::Select if arguments.is(1, "0") => write_simple(out, "OK"),
+            RespCommand::Select => return Err(RespError::UnknownDatabase),
+            RespCommand::Multi | RespCommand::Discard => {
+                self.in_transaction = command == RespCommand::Multi;
+                write_simple(out, "OK");
+            }
+            RespCommand::Exec => {
+                self.in_transaction = false;
+                return Err(RespError::TransactionAborted);
+            }
+            RespCommand::Reset => {
+                *self = Self {
+                    auth_failures: self.auth_failures,
+                    ..Self::new(self.client_id, self.password.take())
+                };
+                write_simple(out, "RESET");
+            }
+            RespCommand::Quit => write_simple(out, "OK"),
+            RespCommand::RateLimit | RespCommand::Throttle => {
+                unreachable!("checks are batched by the pipeline")
+            }
         }
-        if !name.iter().all(u8::is_ascii_graphic) {
-            return Err(Refusal::BadName);
-        }
-        name.clone_into(&mut self.name);
         Ok(())
     }
+
+    /// The only user is `default`. As in Redis, it accepts any password if none is configured, but `AUTH` without a
+    /// user name then fails.
+    fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), RespError> {
+        let password_matches = match &self.password {
+            Some(secret) => secret.matches(password),
+            None if user.is_none() => return Err(RespError::NoPasswordConfigured),
+            None => true,
+        };
+        if password_matches && user.is_none_or(|user| user == b"default") {
+            self.authenticated = true;
+            return Ok(());
+        }
+        self.auth_failures += 1;
+        Err(RespError::WrongPassword)
+    }
+
+    fn set_client_name(&mut self, name: &[u8]) -> Result<(), RespError> {
+        if name.len() > MAX_CLIENT_NAME_BYTES {
+            return Err(RespError::ClientNameTooLong);
+        }
+        if !name.iter().all(u8::is_ascii_graphic) {
+            return Err(RespError::InvalidClientName);
+        }
+        name.clone_into(&mut self.client_name);
+        Ok(())
+    }
+
+    /// `HELLO [version [AUTH user password] [SETNAME name]]`
+    fn hello(&mut self, arguments: &Arguments<'_, '_>, out: &mut Vec<u8>) -> Result<(), RespError> {
+        let version = match arguments.get(1) {
+            _ if arguments.len() == 1 => self.version,
+            b"2" => RespVersion::Resp2,
+            b"3" => RespVersion::Resp3,
+            _ => return Err(RespError::UnsupportedVersion),
+        };
+        let mut index = 2;
+        while index < arguments.len() {
+            if arguments.is(index, "auth") && index + 2 < arguments.len() {
+                self.authenticate(Some(arguments.get(index + 1)), arguments.get(index + 2))?;
+                index += 3;
+            } else if arguments.is(index, "setname") && index + 1 < arguments.len() {
+                self.set_client_name(arguments.get(index + 1))?;
+                index += 2;
+            } else {
+                return Err(RespError::Syntax("hello"));
+            }
+        }
+        if !self.is_authenticated() {
+            return Err(RespError::NoAuth);
+        }
+        self.version = version;
+        write_map(out, version, 7);
+        for (name, value) in [
+            ("server", "ratelimitd"),
+            ("version", env!("CARGO_PKG_VERSION")),
+            ("mode", "standalone"),
+            ("role", "master"),
+        ] {
+            write_bulk(out, name);
+            write_bulk(out, value);
+        }
+        write_bulk(out, "proto");
+        write_integer(out, version as u8);
+        write_bulk(out, "id");
+        write_integer(out, self.client_id);
+        write_bulk(out, "modules");
+        write_array(out, 0);
+        Ok(())
+    }
+
+    /// The `CLIENT` subcommands that client libraries send when they connect.
+    fn client(
+        &mut self,
+        arguments: &Arguments<'_, '_>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RespError> {
+        let is = |subcommand| arguments.is(1, subcommand);
+        match arguments.len() {
+            4 if is("setinfo") => write_simple(out, "OK"),
+            3 if is("setname") => {
+                self.set_client_name(arguments.get(2))?;
+                write_simple(out, "OK");
+            }
+            2 if is("getname") && self.client_name.is_empty() => write_null(out, self.version),
+            2 if is("getname") => write_bulk(out, &self.client_name),
+            2 if is("id") => write_integer(out, self.client_id),
+            // No reply here can be cached, so tracking never needs to send an invalidation.
+            3.. if is("tracking") && (arguments.is(2, "on") || arguments.is(2, "off")) => {
+                write_simple(out, "OK");
+            }
+            _ if CLIENT_SUBCOMMANDS.into_iter().any(is) => {
+                return Err(RespError::Syntax("client"));
+            }
+            _ => return Err(RespError::UnknownSubcommand(quote(arguments.get(1)))),
+        }
+        Ok(())
+    }
+}
+
+/// `COMMAND [COUNT | LIST | INFO [name …] | DOCS [name …]]`
+fn describe_commands(
+    arguments: &Arguments<'_, '_>,
+    version: RespVersion,
+    out: &mut Vec<u8>,
+) -> Result<(), RespError> {
+    let names = 2..arguments.len();
+    let selected: Vec<_> = COMMANDS
+        .iter()
+        .filter(|spec| {
+            names.is_empty() || names.clone().any(|index| arguments.is(index, spec.name))
+        })
+        .collect();
+    if arguments.len() == 1 || arguments.is(1, "info") {
+        write_array(out, selected.len());
+        for spec in selected {
+            spec.write_info(version, out);
+        }
+    } else if arguments.is(1, "docs") {
+        write_map(out, version, selected.len());
+        for spec in selected {
+            spec.write_docs(version, out);
+        }
+    } else if arguments.is(1, "count") && names.is_empty() {
+        write_integer(out, selected.len());
+    } else if arguments.is(1, "list") && names.is_empty() {
+        write_array(out, selected.len());
+        for spec in selected {
+            write_bulk(out, spec.name);
+        }
+    } else {
+        return Err(RespError::Syntax("command"));
+    }
+    Ok(())
+}
+
+impl CommandSpec {
+    fn write_info(&self, version: RespVersion, out: &mut Vec<u8>) {
+        let has_key = self.key_index > 0;
+        write_array(out, 10);
+        write_bulk(out, self.name);
+        write_integer(out, self.arity);
+        write_array(out, 1);
+        write_simple(out, if has_key { "write" } else { "fast" });
+        // First key, last key and step.
+        for value in [self.key_index, self.key_index, u8::from(has_key)] {
+            write_integer(out, value);
+        }
+        // ACL categories, tips, key specifications and subcommands.
+        for _ in 0..4 {
+            write_empty_set(out, version);
+        }
+    }
+
+    fn write_docs(&self, version: RespVersion, out: &mut Vec<u8>) {
+        write_bulk(out, self.name);
+        write_map(out, version, 3);
+        for (name, value) in [
+            ("summary", self.summary),
+            ("since", env!("CARGO_PKG_VERSION")),
+            ("group", "rate limiter"),
+        ] {
+            write_bulk(out, name);
+            write_bulk(out, value);
+        }
+    }
+}
+
+fn quote(name: &[u8]) -> String {
+    String::from_utf8_lossy(&name[..name.len().min(MAX_QUOTED_BYTES)]).into_owned()
 }

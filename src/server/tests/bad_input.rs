@@ -1,4 +1,4 @@
-//! Whatever a client sends, it gets a typed answer or end, and the others go on being served.
+//! Invalid input gets a typed error or close code, and does not affect other clients.
 
 use std::time::Duration;
 
@@ -12,17 +12,18 @@ use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, Hello, HelloResponse, VERS
 use crate::server::ServerLimits;
 use crate::transport::{CloseCode, Role};
 
-async fn is_served(caller: &mut TestClient) -> bool {
-    caller.send_frames(&[check(77, &["free"])]).await;
-    let answer: Result<Response, _> = caller.read_frame().await;
-    answer.is_ok_and(|answer| answer.id == 77)
+async fn is_served(client: &mut TestClient) -> bool {
+    client.send_frames(&[check(77, &["free"])]).await;
+    let response: Result<Response, _> = client.read_frame().await;
+    response.is_ok_and(|response| response.id == 77)
 }
 
 #[tokio::test]
-async fn a_request_that_cannot_be_read_is_answered_by_its_id() {
+async fn undecodable_request_gets_an_error_with_its_id() {
     let node = TestNode::start(ServerLimits::default());
-    let mut caller = node.client().await;
-    // Id 9, a deadline, then: nothing, an unknown request, a check that is cut off, one too many.
+    let mut client = node.client().await;
+    // Id 9, followed by: nothing, only a deadline, an unknown request, a truncated check, a
+    // trailing byte.
     let cases: &[&[u8]] = &[
         &[9],
         &[9, 50],
@@ -33,47 +34,47 @@ async fn a_request_that_cannot_be_read_is_answered_by_its_id() {
     for body in cases {
         let mut frame = u32::try_from(body.len()).unwrap().to_le_bytes().to_vec();
         frame.extend_from_slice(body);
-        caller.send.write_all(&frame).await.unwrap();
-        let answer = caller.response().await;
-        assert_eq!(answer.id, 9);
+        client.send.write_all(&frame).await.unwrap();
+        let response = client.response().await;
+        assert_eq!(response.id, 9);
         let malformed = matches!(
-            answer.body,
+            response.body,
             ResponseBody::Failed(WireError::Malformed { .. })
         );
-        assert!(malformed, "{body:?}: {answer:?}");
+        assert!(malformed, "{body:?}: {response:?}");
     }
-    assert!(is_served(&mut caller).await);
+    assert!(is_served(&mut client).await);
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_frame_end_their_stream_alone() {
+async fn invalid_frame_resets_only_its_stream() {
     let node = TestNode::start(ServerLimits::default());
     let mut other = node.client().await;
     let cases: &[(&str, &[u8])] = &[
         ("an empty frame", &[0, 0, 0, 0]),
-        ("a length above the cap", &[1, 0, 1, 0]),
-        ("an endless id", &[3, 0, 0, 0, 0xff, 0xff, 0xff]),
+        ("a length above the maximum", &[1, 0, 1, 0]),
+        ("an unterminated id", &[3, 0, 0, 0, 0xff, 0xff, 0xff]),
     ];
-    for (what, bytes) in cases {
+    for (case, bytes) in cases {
         let mut first = node.client().await;
         let mut bad = TestClient::open(first.connection.clone()).await;
         bad.send.write_all(bytes).await.unwrap();
         let end = bad.read_frame::<Response>().await;
-        assert_eq!(end, Err(Some(CloseCode::BadFrame)), "{what}");
+        assert_eq!(end, Err(Some(CloseCode::BadFrame)), "{case}");
         assert!(is_served(&mut first).await);
     }
-    let mut cut_off = TestClient::open(other.connection.clone()).await;
-    cut_off.send.write_all(&[5, 0, 0, 0, 1]).await.unwrap();
-    cut_off.send.finish().unwrap();
+    let mut truncated = TestClient::open(other.connection.clone()).await;
+    truncated.send.write_all(&[5, 0, 0, 0, 1]).await.unwrap();
+    truncated.send.finish().unwrap();
     assert_eq!(
-        cut_off.read_frame::<Response>().await,
+        truncated.read_frame::<Response>().await,
         Err(Some(CloseCode::BadFrame))
     );
     assert!(is_served(&mut other).await);
 }
 
 #[tokio::test]
-async fn random_bytes_never_disturb_other_connections() {
+async fn random_bytes_do_not_affect_other_connections() {
     let node = TestNode::start(ServerLimits {
         hello_timeout: Duration::from_millis(200),
         ..ServerLimits::default()
@@ -81,9 +82,9 @@ async fn random_bytes_never_disturb_other_connections() {
     let mut other = node.client().await;
     let mut random = StdRng::seed_from_u64(1);
     for round in 0..60 {
-        let greeted = node.client().await;
+        let connected = node.client().await;
         let mut bad = if round % 2 == 0 {
-            TestClient::open(greeted.connection).await
+            TestClient::open(connected.connection).await
         } else {
             let config = node.config(Role::Client, ALPN_CLIENT);
             TestClient::open(node.try_connect(config).await.unwrap()).await
@@ -91,17 +92,17 @@ async fn random_bytes_never_disturb_other_connections() {
         let mut bytes = vec![0; random.random_range(1..3000)];
         random.fill_bytes(&mut bytes);
         if round % 3 == 0 {
-            // A frame of a plausible length, so that its body is looked at.
+            // Prefix a plausible length, so that the body is decoded.
             bytes.splice(..0, u32::try_from(bytes.len() / 2).unwrap().to_le_bytes());
         }
-        // The node may end the stream before all is written.
+        // The node may reset the stream before the write completes.
         drop(bad.send.write_all(&bytes).await);
         assert!(is_served(&mut other).await, "round {round}");
     }
 }
 
 #[tokio::test]
-async fn a_frame_whose_end_does_not_come_ends_its_stream_alone() {
+async fn incomplete_frame_times_out_and_resets_only_its_stream() {
     let node = TestNode::start(ServerLimits {
         slow_frame_timeout: Duration::from_millis(50),
         ..ServerLimits::default()
@@ -109,13 +110,13 @@ async fn a_frame_whose_end_does_not_come_ends_its_stream_alone() {
     let mut first = node.client().await;
     let mut slow = TestClient::open(first.connection.clone()).await;
     slow.send.write_all(&[200, 0, 0, 0]).await.unwrap();
-    // A byte now and then gives no more time.
-    let dripping = async {
+    // Trickling bytes does not extend the timeout.
+    let trickling = async {
         while slow.send.write_all(&[1]).await.is_ok() {
             assert!(is_served(&mut first).await);
         }
     };
-    dripping.await;
+    trickling.await;
     let mut idle = TestClient::open(first.connection.clone()).await;
     idle.send.write_all(&[200]).await.unwrap();
     assert_eq!(
@@ -126,7 +127,7 @@ async fn a_frame_whose_end_does_not_come_ends_its_stream_alone() {
 }
 
 #[tokio::test]
-async fn who_does_not_say_hello_is_sent_away_with_the_reason() {
+async fn missing_or_invalid_hello_closes_the_connection_with_a_reason() {
     let node = TestNode::start(ServerLimits {
         hello_timeout: Duration::from_millis(50),
         ..ServerLimits::default()
@@ -143,10 +144,10 @@ async fn who_does_not_say_hello_is_sent_away_with_the_reason() {
 
     let mut other = TestClient::open(connect().await.unwrap()).await;
     other.send_frames(&["not a hello"]).await;
-    let answer: HelloResponse = other.read_frame().await.unwrap();
+    let response: HelloResponse = other.read_frame().await.unwrap();
     assert!(
-        matches!(answer, Err(WireError::Malformed { .. })),
-        "{answer:?}"
+        matches!(response, Err(WireError::Malformed { .. })),
+        "{response:?}"
     );
     assert_eq!(other.closed().await, CloseCode::NoHello);
 
@@ -157,21 +158,21 @@ async fn who_does_not_say_hello_is_sent_away_with_the_reason() {
         ..hello()
     };
     newer.send_frames(&[versions]).await;
-    let answer: HelloResponse = newer.read_frame().await.unwrap();
+    let response: HelloResponse = newer.read_frame().await.unwrap();
     let (oldest, newest) = VERSIONS;
     let expected = WireError::VersionMismatch { oldest, newest };
-    assert_eq!(answer, Err(expected));
+    assert_eq!(response, Err(expected));
     assert_eq!(newer.closed().await, CloseCode::VersionMismatch);
     assert!(node.backend.batches.lock().is_empty());
 }
 
 #[tokio::test]
-async fn a_role_that_may_not_speak_the_protocol_is_sent_away() {
+async fn unauthorized_role_is_refused() {
     let node = TestNode::start(ServerLimits::default());
     for role in [Role::Client, Role::Node] {
         let config = node.config(role, ALPN_ADMIN);
         let connection = node.try_connect(config).await.unwrap();
-        let caller = TestClient::open(connection).await;
-        assert_eq!(caller.closed().await, CloseCode::RoleRefused, "{role}");
+        let client = TestClient::open(connection).await;
+        assert_eq!(client.closed().await, CloseCode::RoleRefused, "{role}");
     }
 }

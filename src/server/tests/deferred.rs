@@ -1,275 +1,294 @@
+//! Requests that wait for another node or a disk read while their stream continues.
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::cluster::peer::{
+    ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason,
+};
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
-use crate::server::connection::serve_forwarded;
-use crate::server::hello;
-use crate::server::service::Hop;
+use crate::protocol::hello::ALPN_PEER;
+use crate::types::NodeId;
 
-fn keyed(id: u64, asks: &[(&'static str, &'static str)]) -> Request<'static> {
-    let asks = asks.iter().map(|&(policy, key)| ask(policy, key)).collect();
-    request(id, RequestBody::Check(asks))
+fn check_keys(id: u64, checks: &[(&'static str, &'static str)]) -> Request<'static> {
+    let checks = checks
+        .iter()
+        .map(|&(policy, key)| single_check(policy, key))
+        .collect();
+    request(id, RequestBody::Check(checks))
 }
 
-/// The limits in an answer's decisions: the lengths of the keys.
+/// Returns the limit of each decision, which the fake backend sets to the length of the key.
 fn limits(response: &Response) -> Vec<u64> {
-    let ResponseBody::Decisions(each) = &response.body else {
+    let ResponseBody::Decisions(results) = &response.body else {
         panic!("{response:?}");
     };
-    let limit = |decided: &Result<_, _>| -> u64 {
-        let decision: &crate::protocol::client::WireDecision = decided.as_ref().unwrap();
+    let limit = |results: &Result<_, _>| -> u64 {
+        let decision: &crate::protocol::client::WireDecision = results.as_ref().unwrap();
         decision.limit
     };
-    each.iter().map(limit).collect()
+    results.iter().map(limit).collect()
 }
 
 #[tokio::test]
-async fn a_request_of_which_some_is_late_is_answered_whole_and_in_order() {
+async fn partly_deferred_request_gets_one_response_in_check_order() {
     let node = TestNode::start(ServerLimits::default());
-    let mut caller = node.client().await;
-    let asks = [
+    let mut client = node.client().await;
+    let checks = [
         ("free", "1"),
-        ("late", "22"),
+        ("deferred", "22"),
         ("free", "333"),
-        ("late", "4444"),
+        ("deferred", "4444"),
     ];
-    caller
-        .send_frames(&[keyed(1, &asks), keyed(2, &[("free", "55555")])])
+    client
+        .send_frames(&[check_keys(1, &checks), check_keys(2, &[("free", "55555")])])
         .await;
-    let first = caller.response().await;
+    let first = client.response().await;
     assert_eq!((first.id, limits(&first)), (2, vec![5]));
     node.backend.open_gate("4444");
-    caller.send_frames(&[check(3, &["free"])]).await;
-    assert_eq!(caller.response().await.id, 3);
+    client.send_frames(&[check(3, &["free"])]).await;
+    assert_eq!(client.response().await.id, 3);
     node.backend.open_gate("22");
-    let last = caller.response().await;
+    let last = client.response().await;
     assert_eq!((last.id, limits(&last)), (1, vec![1, 2, 3, 4]));
 }
 
 #[tokio::test]
-async fn requests_of_one_read_wait_for_nothing_but_their_own_checks() {
+async fn deferred_requests_of_one_batch_do_not_wait_for_each_other() {
     let node = TestNode::start(ServerLimits::default());
-    let mut caller = node.client().await;
-    let slow = keyed(1, &[("late", "slow")]);
-    let quick = keyed(2, &[("late", "q")]);
+    let mut client = node.client().await;
+    let slow = check_keys(1, &[("deferred", "slow")]);
+    let quick = check_keys(2, &[("deferred", "q")]);
     let peek = request(
         3,
-        RequestBody::Peek(vec![ask("late", "pp"), ask("free", "k")]),
+        RequestBody::Peek(vec![
+            single_check("deferred", "pp"),
+            single_check("free", "k"),
+        ]),
     );
-    caller.send_frames(&[slow, quick, peek]).await;
+    client.send_frames(&[slow, quick, peek]).await;
     node.backend.open_gate("q");
-    assert_eq!(caller.response().await.id, 2);
+    assert_eq!(client.response().await.id, 2);
     node.backend.open_gate("pp");
-    let peeked = caller.response().await;
+    let peeked = client.response().await;
     assert_eq!((peeked.id, limits(&peeked)), (3, vec![2, 1]));
     node.backend.open_gate("slow");
-    assert_eq!(caller.response().await.id, 1);
+    assert_eq!(client.response().await.id, 1);
 }
 
 #[tokio::test]
-async fn what_is_granted_here_waits_for_its_commit_before_the_request_is_answered() {
+async fn local_grant_in_a_deferred_request_waits_for_its_commit() {
     let node = TestNode::start(ServerLimits::default());
-    node.backend.update_progress(|kept| kept.synced = 0);
-    let mut caller = node.client().await;
+    node.backend.update_progress(|progress| progress.synced = 0);
+    let mut client = node.client().await;
     node.backend.open_gate("k");
-    caller.send_frames(&[check(1, &["fsync", "late"])]).await;
-    caller.send_frames(&[check(2, &["late", "free"])]).await;
-    assert_eq!(caller.response().await.id, 2);
-    node.backend.update_progress(|kept| kept.synced = 1);
-    assert_eq!(caller.response().await.id, 1);
-    node.backend.update_progress(|kept| kept.synced = 0);
-    caller.send_frames(&[check(3, &["fsync", "late"])]).await;
+    client
+        .send_frames(&[check(1, &["fsync", "deferred"])])
+        .await;
+    client.send_frames(&[check(2, &["deferred", "free"])]).await;
+    assert_eq!(client.response().await.id, 2);
+    node.backend.update_progress(|progress| progress.synced = 1);
+    assert_eq!(client.response().await.id, 1);
+    node.backend.update_progress(|progress| progress.synced = 0);
+    client
+        .send_frames(&[check(3, &["fsync", "deferred"])])
+        .await;
     node.backend.wait_for_batch(2).await;
-    node.backend.update_progress(|kept| kept.failed = true);
-    let answer = caller.response().await;
-    let ResponseBody::Decisions(each) = answer.body else {
-        panic!("{answer:?}");
+    node.backend
+        .update_progress(|progress| progress.failed = true);
+    let response = client.response().await;
+    let ResponseBody::Decisions(results) = response.body else {
+        panic!("{response:?}");
     };
-    assert_eq!(each[0], Err(WireError::StorageFailed));
-    assert!(each[1].is_ok(), "the other node has kept its own");
+    assert_eq!(results[0], Err(WireError::StorageFailed));
+    assert!(
+        results[1].is_ok(),
+        "the forwarded grant is durable on its owner"
+    );
 }
 
 #[tokio::test]
-async fn what_is_granted_here_and_not_kept_by_the_deadline_is_lost_alone() {
+async fn local_grant_that_is_not_durable_in_time_fails_alone() {
     let node = TestNode::start(ServerLimits::default());
-    node.backend.update_progress(|kept| kept.synced = 0);
+    node.backend.update_progress(|progress| progress.synced = 0);
     node.backend.open_gate("k");
-    let mut caller = node.client().await;
+    let mut client = node.client().await;
     let short = Request {
         deadline_ms: 50,
-        ..check(1, &["fsync", "late"])
+        ..check(1, &["fsync", "deferred"])
     };
-    caller.send_frames(&[short]).await;
-    let answer = caller.response().await;
-    let ResponseBody::Decisions(each) = answer.body else {
-        panic!("{answer:?}");
+    client.send_frames(&[short]).await;
+    let response = client.response().await;
+    let ResponseBody::Decisions(results) = response.body else {
+        panic!("{response:?}");
     };
-    assert_eq!(each[0], Err(WireError::ResponseLost));
-    assert!(each[1].is_ok());
+    assert_eq!(results[0], Err(WireError::ResponseLost));
+    assert!(results[1].is_ok());
 }
 
 #[tokio::test]
-async fn late_commands_are_answered_when_they_are_done() {
+async fn deferred_command_does_not_block_later_requests() {
     let node = TestNode::start(ServerLimits::default());
-    let mut caller = node.client().await;
-    let target = ask("free", "k").target;
+    let mut client = node.client().await;
+    let target = single_check("free", "k").target;
     let cancel = RequestBody::Cancel {
         target,
         reservation: 1,
     };
-    caller
+    client
         .send_frames(&[request(1, cancel), check(2, &["free"])])
         .await;
-    assert_eq!(caller.response().await.id, 2);
+    assert_eq!(client.response().await.id, 2);
     node.backend.open_gate("cancel");
-    let done = caller.response().await;
+    let done = client.response().await;
     assert_eq!((done.id, done.body), (1, ResponseBody::Done));
 }
 
 #[tokio::test]
-async fn a_hanging_request_is_told_how_long_it_may_and_ends_with_the_stream() {
+async fn long_poll_gets_the_request_timeout_and_is_cancelled_with_the_stream() {
     let node = TestNode::start(ServerLimits::default());
-    let mut caller = node.client().await;
+    let mut client = node.client().await;
     let routes = |id| request(id, RequestBody::ReplicaRoutes { known: 7 });
-    caller.send_frames(&[routes(1)]).await;
+    client.send_frames(&[routes(1)]).await;
     node.backend.open_gate("routes");
-    let answer = caller.response().await;
+    let response = client.response().await;
     let permits = 60_000;
-    assert_eq!(answer.body, ResponseBody::Refunded { permits });
+    assert_eq!(response.body, ResponseBody::Refunded { permits });
     node.backend.open_gates.send_modify(BTreeSet::clear);
-    caller
-        .send_frames(&[routes(2), keyed(3, &[("late", "k")])])
+    client
+        .send_frames(&[routes(2), check_keys(3, &[("deferred", "k")])])
         .await;
-    caller.finish().await;
-    let cut = caller.response().await;
+    client.finish().await;
+    let cancelled = client.response().await;
     let unavailable = ResponseBody::Failed(WireError::Unavailable);
-    assert_eq!((cut.id, cut.body), (2, unavailable));
+    assert_eq!((cancelled.id, cancelled.body), (2, unavailable));
     node.backend.open_gate("k");
-    assert_eq!(caller.response().await.id, 3);
+    assert_eq!(client.response().await.id, 3);
 }
 
 #[tokio::test]
-async fn late_checks_count_as_in_flight() {
+async fn deferred_checks_count_as_in_flight() {
     let node = TestNode::start(ServerLimits {
         max_in_flight: 3,
         ..ServerLimits::default()
     });
-    let mut caller = node.client().await;
-    caller
-        .send_frames(&[check(1, &["late", "late", "late"])])
+    let mut client = node.client().await;
+    client
+        .send_frames(&[check(1, &["deferred", "deferred", "deferred"])])
         .await;
     node.backend.wait_for_batch(3).await;
-    caller.send_frames(&[check(2, &["free"])]).await;
-    let turned = caller.response().await;
-    assert_eq!(turned.id, 2);
+    client.send_frames(&[check(2, &["free"])]).await;
+    let rejected = client.response().await;
+    assert_eq!(rejected.id, 2);
     assert!(matches!(
-        turned.body,
+        rejected.body,
         ResponseBody::Failed(WireError::Overloaded { .. })
     ));
     node.backend.open_gate("k");
-    assert_eq!(caller.response().await.id, 1);
-    caller.send_frames(&[check(3, &["free"])]).await;
-    assert_eq!(limits(&caller.response().await), [1]);
+    assert_eq!(client.response().await.id, 1);
+    client.send_frames(&[check(3, &["free"])]).await;
+    assert_eq!(limits(&client.response().await), [1]);
 }
 
 #[tokio::test]
-async fn what_hangs_elsewhere_leaves_room_for_what_is_decided_here() {
+async fn deferred_checks_leave_capacity_for_local_ones() {
     let node = TestNode::start(ServerLimits {
         max_total_in_flight: 4,
         ..ServerLimits::default()
     });
     let mut slow = node.client().await;
-    slow.send_frames(&[check(1, &["late"; 2])]).await;
+    slow.send_frames(&[check(1, &["deferred"; 2])]).await;
     node.backend.wait_for_batch(2).await;
-    slow.send_frames(&[check(2, &["late", "free", "late"])])
+    slow.send_frames(&[check(2, &["deferred", "free", "deferred"])])
         .await;
     node.backend.wait_for_batch(3).await;
     let mut other = node.client().await;
     other.send_frames(&[check(1, &["free"])]).await;
     assert_eq!(limits(&other.response().await), [1]);
     let second = slow.response().await;
-    let ResponseBody::Decisions(each) = second.body else {
+    let ResponseBody::Decisions(results) = second.body else {
         panic!("{second:?}");
     };
     let overloaded = Err(WireError::Overloaded { retry_ms: 20 });
-    assert!(each[0] == overloaded && each[1].is_ok() && each[2] == overloaded);
+    assert!(results[0] == overloaded && results[1].is_ok() && results[2] == overloaded);
     node.backend.open_gate("k");
     assert_eq!(limits(&slow.response().await), [1, 1]);
-    slow.send_frames(&[check(3, &["late"])]).await;
+    slow.send_frames(&[check(3, &["deferred"])]).await;
     assert_eq!(limits(&slow.response().await), [1]);
 }
 
 #[tokio::test]
-async fn only_checks_that_are_late_take_places_and_each_until_it_has_an_answer() {
+async fn each_deferred_check_holds_a_permit_until_it_is_decided() {
     let node = TestNode::start(ServerLimits {
         max_total_in_flight: 4,
         ..ServerLimits::default()
     });
-    let (mut caller, mut other) = (node.client().await, node.client().await);
-    let asks = [
-        ("late", "slow"),
-        ("late", "q"),
+    let (mut client, mut other) = (node.client().await, node.client().await);
+    let checks = [
+        ("deferred", "slow"),
+        ("deferred", "q"),
         ("free", "1"),
         ("free", "2"),
     ];
-    caller.send_frames(&[keyed(1, &asks)]).await;
+    client.send_frames(&[check_keys(1, &checks)]).await;
     node.backend.wait_for_batch(4).await;
     other.send_frames(&[check(1, &["free"])]).await;
     assert_eq!(limits(&other.response().await), [1]);
 
     node.backend.open_gate("q");
-    while !node.server.admission().can_defer() {
+    while !node.server.dispatcher().admission().can_defer() {
         tokio::task::yield_now().await;
     }
-    other.send_frames(&[keyed(2, &[("late", "q")])]).await;
+    other
+        .send_frames(&[check_keys(2, &[("deferred", "q")])])
+        .await;
     assert_eq!(limits(&other.response().await), [1]);
 }
 
 #[tokio::test]
-async fn answers_that_wait_for_a_late_one_of_their_request_are_bounded_too() {
-    let bounds = ServerLimits {
+async fn decisions_buffered_behind_a_deferred_check_are_limited() {
+    let server_limits = ServerLimits {
         max_total_in_flight: 4,
         ..ServerLimits::default()
     };
-    let node = TestNode::start(bounds);
-    let admission = node.server.admission();
-    let mut caller = node.client().await;
-    let mut policies = vec!["free"; bounds.max_buffered_decisions()];
-    policies[0] = "late";
-    caller.send_frames(&[check(1, &policies)]).await;
+    let node = TestNode::start(server_limits);
+    let admission = node.server.dispatcher().admission();
+    let mut client = node.client().await;
+    let mut policies = vec!["free"; server_limits.max_buffered_decisions()];
+    policies[0] = "deferred";
+    client.send_frames(&[check(1, &policies)]).await;
     node.backend.wait_for_batch(policies.len()).await;
     assert!(!admission.can_defer());
 
     node.backend.open_gate("k");
-    assert_eq!(limits(&caller.response().await).len(), policies.len());
+    assert_eq!(limits(&client.response().await).len(), policies.len());
     assert!(admission.can_defer());
 }
 
 #[tokio::test]
-async fn a_stop_waits_for_what_is_late_and_cuts_what_hangs() {
+async fn shutdown_waits_for_deferred_checks_and_cancels_long_polls() {
     let node = TestNode::start(ServerLimits::default());
-    let mut caller = node.client().await;
+    let mut client = node.client().await;
     let routes = request(1, RequestBody::ReplicaRoutes { known: 7 });
-    caller.send_frames(&[routes, check(2, &["late"])]).await;
+    client.send_frames(&[routes, check(2, &["deferred"])]).await;
     node.backend.wait_for_batch(1).await;
     node.server.shutdown(std::time::Duration::from_secs(60));
-    let cut = caller.response().await;
-    assert_eq!(cut.id, 1);
+    let cancelled = client.response().await;
+    assert_eq!(cancelled.id, 1);
     node.backend.open_gate("k");
-    assert_eq!(caller.response().await.id, 2);
+    assert_eq!(client.response().await.id, 2);
 }
 
 #[tokio::test]
-async fn who_asks_for_routes_over_and_over_keeps_nobody_out() {
+async fn long_polls_are_limited_and_do_not_use_node_capacity() {
     let node = TestNode::start(ServerLimits {
         max_total_in_flight: 2,
         ..ServerLimits::default()
     });
-    let mut caller = node.client().await;
+    let mut client = node.client().await;
     let routes = |id| request(id, RequestBody::ReplicaRoutes { known: 7 });
-    caller.send_frames(&[routes(1), routes(2), routes(3)]).await;
-    let third = caller.response().await;
+    client.send_frames(&[routes(1), routes(2), routes(3)]).await;
+    let third = client.response().await;
     let overloaded = matches!(
         third.body,
         ResponseBody::Failed(WireError::Overloaded { .. })
@@ -280,30 +299,33 @@ async fn who_asks_for_routes_over_and_over_keeps_nobody_out() {
     assert_eq!(limits(&other.response().await), [1]);
 }
 
+/// Treats every peer connection as one that forwards requests, without a hello.
+#[derive(Debug)]
+struct ForwardingAcceptor;
+
+impl PeerAcceptor for ForwardingAcceptor {
+    fn accept<'a>(&'a self, connection: &'a Connection) -> PeerSession<'a> {
+        Box::pin(async {
+            let (send, recv) = connection.accept_bi().await.unwrap();
+            PeerSessionOutcome::Requests(ForwardingPeer {
+                node: NodeId(1),
+                stream: (send, recv, FrameBuffer::default()),
+            })
+        })
+    }
+
+    fn on_rejected(&self, _address: SocketAddr, _reason: RejectReason) {}
+}
+
 #[tokio::test]
-async fn what_another_node_passed_on_is_told_apart() {
-    assert_ne!(Hop::Client, Hop::Forwarded);
+async fn forwarded_request_is_not_forwarded_again() {
     let node = TestNode::start(ServerLimits::default());
-    // A peer's port: its own hello, and then the same frames.
-    let issued = node.authority.issue(Role::Node, "n", &[]).unwrap();
-    let credentials = Credentials::issued(&node.authority, &issued).unwrap();
-    let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Required).unwrap();
-    let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
-    let address = socket.local_addr().unwrap();
-    let endpoint = setup.endpoint(socket).unwrap();
-    let server = Arc::clone(&node.server);
-    let serving = tokio::spawn(async move {
-        let connection = endpoint.accept().await.unwrap().await.unwrap();
-        let (first, _version) = hello::exchange(&server, &connection).await.unwrap();
-        serve_forwarded(&server, &connection, first).await
-    });
-    let endpoint = client_endpoint(address).unwrap();
-    let config = node.config(Role::Node, ALPN_CLIENT);
-    let connecting = endpoint.connect_with(config, address, "localhost").unwrap();
-    let mut peer = TestClient::handshake(connecting.await.unwrap()).await;
+    node.server.set_peer_acceptor(Arc::new(ForwardingAcceptor));
+    let config = node.config(Role::Node, ALPN_PEER);
+    let mut peer = TestClient::open(node.try_connect(config).await.unwrap()).await;
     node.backend.open_gate("k");
-    peer.send_frames(&[check(1, &["late", "free"])]).await;
-    let ResponseBody::Decisions(each) = peer.response().await.body else {
+    peer.send_frames(&[check(1, &["deferred", "free"])]).await;
+    let ResponseBody::Decisions(results) = peer.response().await.body else {
         panic!("no decisions");
     };
     let owner = WireError::NotOwner {
@@ -311,8 +333,9 @@ async fn what_another_node_passed_on_is_told_apart() {
         epoch: 2,
         owner: 3,
     };
-    assert_eq!(each[0], Err(owner));
-    assert!(each[1].is_ok());
+    assert_eq!(results[0], Err(owner));
+    assert!(results[1].is_ok());
     peer.connection.close(0_u32.into(), b"");
-    assert_eq!(serving.await.unwrap(), None);
+    let mut open = node.backend.connections.subscribe();
+    open.wait_for(|open| *open == 0).await.unwrap();
 }

@@ -1,13 +1,14 @@
-//! A server in front of a toy, asked over real connections on loopback.
+//! Tests of the QUIC frontend, the dispatcher and the TCP accept loop, against a [`FakeBackend`] on
+//! loopback.
 
 mod admin;
 mod bad_input;
-mod bounds;
 mod deferred;
-mod desk;
+mod dispatcher;
+pub(super) mod fake_backend;
+mod limits;
 mod requests;
 mod shutdown;
-pub(super) mod toy;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -17,8 +18,8 @@ use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarIn
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use self::toy::FakeBackend;
-use super::{Server, ServerLimits, TcpFrontend, serve_tcp};
+use self::fake_backend::FakeBackend;
+use super::{Server, ServerLimits, TcpFrontend};
 use crate::protocol::client::{CheckRequest, Request, RequestBody, Response};
 use crate::protocol::frame::{FrameBuffer, decode, encode};
 use crate::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse, VERSIONS};
@@ -29,7 +30,7 @@ use crate::transport::{CloseCode, Role};
 use crate::types::MonoTime;
 
 thread_local! {
-    /// The server's time, which only the test moves.
+    /// The server's clock, which only the test advances.
     static NOW_MS: Cell<u64> = const { Cell::new(1_000_000) };
 }
 
@@ -37,40 +38,40 @@ fn advance_ms(ms: u64) {
     NOW_MS.set(NOW_MS.get() + ms);
 }
 
-/// Serves a protocol over TCP, until the server stops.
+/// Serves `frontend` on a free port until the server shuts down.
 pub(super) async fn serve_on_loopback(
-    server: &Arc<Server<FakeBackend>>,
-    protocol: impl TcpFrontend<FakeBackend>,
+    server: &Arc<Server>,
+    protocol: impl TcpFrontend,
 ) -> (SocketAddr, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (protocol, stopping) = (Arc::new(protocol), server.shutdown_signal());
-    let serving = serve_tcp(Arc::clone(server), listener, protocol, stopping);
+    let (protocol, shutdown) = (Arc::new(protocol), server.shutdown_signal());
+    let serving = Arc::clone(server).serve_tcp(listener, protocol, shutdown);
     (address, tokio::spawn(serving))
 }
 
-/// A node in front of a [`FakeBackend`], and the authority that lets clients in.
+/// A QUIC server in front of a [`FakeBackend`], and the CA that issues its clients' certificates.
 struct TestNode {
     backend: Arc<FakeBackend>,
-    server: Arc<Server<FakeBackend>>,
+    server: Arc<Server>,
     authority: CertificateAuthority,
     address: SocketAddr,
     running: Vec<JoinHandle<Endpoint>>,
 }
 
 impl TestNode {
-    fn start(bounds: ServerLimits) -> Self {
-        Self::start_on(bounds, 1)
+    fn start(limits: ServerLimits) -> Self {
+        Self::with_endpoints(limits, 1)
     }
 
-    fn start_on(bounds: ServerLimits, endpoints: usize) -> Self {
+    fn with_endpoints(limits: ServerLimits, endpoints: usize) -> Self {
         let authority = CertificateAuthority::create("test").unwrap();
         let issued = authority.issue(Role::Node, "n", &[]).unwrap();
         let credentials = Credentials::issued(&authority, &issued).unwrap();
         let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
-        let toy = Arc::new(FakeBackend::default());
+        let backend = Arc::new(FakeBackend::default());
         let clock = || MonoTime::from_ns(NOW_MS.get() * 1_000_000);
-        let server = Server::new(Arc::clone(&toy), bounds, clock);
+        let server = Server::new(Arc::clone(&backend), limits, clock);
         let sockets = bind("127.0.0.1:0".parse().unwrap(), endpoints).unwrap();
         let address = sockets[0].local_addr().unwrap();
         let running = sockets
@@ -79,7 +80,7 @@ impl TestNode {
             .map(|endpoint| tokio::spawn(Arc::clone(&server).serve_quic(endpoint)))
             .collect();
         Self {
-            backend: toy,
+            backend,
             server,
             authority,
             address,
@@ -105,18 +106,18 @@ impl TestNode {
         connecting.unwrap().await
     }
 
-    /// A connection that has said hello, and its first stream.
+    /// Connects as a client and exchanges the hello.
     async fn client(&self) -> TestClient {
         let config = self.config(Role::Client, ALPN_CLIENT);
         TestClient::handshake(self.try_connect(config).await.unwrap()).await
     }
 }
 
-/// One stream of a client.
+/// One stream of a client connection.
 struct TestClient {
     connection: Connection,
     send: SendStream,
-    receive: RecvStream,
+    recv: RecvStream,
     buffer: FrameBuffer,
 }
 
@@ -130,24 +131,24 @@ fn hello() -> Hello {
 
 impl TestClient {
     async fn open(connection: Connection) -> Self {
-        let (send, receive) = connection.open_bi().await.unwrap();
+        let (send, recv) = connection.open_bi().await.unwrap();
         Self {
             connection,
             send,
-            receive,
+            recv,
             buffer: FrameBuffer::default(),
         }
     }
 
     async fn handshake(connection: Connection) -> Self {
-        let mut caller = Self::open(connection).await;
-        caller.send_frames(&[hello()]).await;
-        let answer: HelloResponse = caller.read_frame().await.unwrap();
-        assert_eq!(answer.unwrap().version, VERSIONS.0);
-        caller
+        let mut client = Self::open(connection).await;
+        client.send_frames(&[hello()]).await;
+        let response: HelloResponse = client.read_frame().await.unwrap();
+        assert_eq!(response.unwrap().version, VERSIONS.0);
+        client
     }
 
-    /// Sends messages in one write.
+    /// Sends all messages in one write.
     async fn send_frames(&mut self, messages: &[impl serde::Serialize]) {
         let mut bytes = Vec::new();
         for message in messages {
@@ -156,16 +157,16 @@ impl TestClient {
         self.send.write_all(&bytes).await.unwrap();
     }
 
-    /// The next message, or the code with which the stream or connection ended.
+    /// Returns the next message, or the code with which the stream or connection was closed.
     async fn read_frame<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, Option<CloseCode>> {
         loop {
             if let Some(frame) = self.buffer.take().unwrap() {
                 return Ok(decode(frame).unwrap());
             }
-            match self.receive.read_chunk(usize::MAX, true).await {
-                Ok(Some(piece)) => self.buffer.push(&piece.bytes),
+            match self.recv.read_chunk(usize::MAX, true).await {
+                Ok(Some(chunk)) => self.buffer.push(&chunk.bytes),
                 Ok(None) => return Err(None),
-                Err(quinn::ReadError::Reset(code)) => return Err(Some(known(code))),
+                Err(quinn::ReadError::Reset(code)) => return Err(Some(close_code(code))),
                 Err(quinn::ReadError::ConnectionLost(error)) => return Err(Some(code_of(&error))),
                 Err(error) => panic!("{error}"),
             }
@@ -176,7 +177,7 @@ impl TestClient {
         self.read_frame().await.unwrap()
     }
 
-    /// Resolves when the node has received all that was said; nothing more can be.
+    /// Finishes the stream and waits until the node has received all of it.
     async fn finish(&mut self) {
         self.send.finish().unwrap();
         assert_eq!(self.send.stopped().await.unwrap(), None);
@@ -187,18 +188,18 @@ impl TestClient {
     }
 }
 
-fn known(code: VarInt) -> CloseCode {
+fn close_code(code: VarInt) -> CloseCode {
     CloseCode::from_number(code).unwrap()
 }
 
 fn code_of(error: &ConnectionError) -> CloseCode {
     match error {
-        ConnectionError::ApplicationClosed(close) => known(close.error_code),
+        ConnectionError::ApplicationClosed(close) => close_code(close.error_code),
         other => panic!("not closed by the node: {other}"),
     }
 }
 
-fn ask(policy: &'static str, key: &'static str) -> CheckRequest<'static> {
+fn single_check(policy: &'static str, key: &'static str) -> CheckRequest<'static> {
     CheckRequest::named(policy, key, 1)
 }
 
@@ -210,8 +211,11 @@ fn request(id: u64, body: RequestBody<'static>) -> Request<'static> {
     }
 }
 
-/// A request with one check for each policy, of the key "k".
+/// Builds a request with one check of the key "k" for each policy.
 fn check(id: u64, policies: &[&'static str]) -> Request<'static> {
-    let asks = policies.iter().map(|policy| ask(policy, "k")).collect();
-    request(id, RequestBody::Check(asks))
+    let checks = policies
+        .iter()
+        .map(|policy| single_check(policy, "k"))
+        .collect();
+    request(id, RequestBody::Check(checks))
 }

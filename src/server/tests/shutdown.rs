@@ -1,4 +1,5 @@
-//! A node that stops answers what it has read, and says whether it could.
+//! On shutdown a node responds to the requests that it has read, and its close code says whether it
+//! could.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,26 +14,26 @@ use crate::transport::{CloseCode, Role};
 const LONG: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn what_was_read_is_answered_before_the_connection_is_closed() {
-    // Most have no connection and are done at once.
-    let mut node = TestNode::start_on(ServerLimits::default(), 8);
-    node.backend.update_progress(|kept| kept.synced = 0);
-    let mut callers = Vec::new();
+async fn pending_requests_complete_before_the_connection_closes() {
+    // Most endpoints have no connection and finish immediately.
+    let mut node = TestNode::with_endpoints(ServerLimits::default(), 8);
+    node.backend.update_progress(|progress| progress.synced = 0);
+    let mut clients = Vec::new();
     for _ in 0..4 {
-        let mut caller = node.client().await;
-        caller
+        let mut client = node.client().await;
+        client
             .send_frames(&[check(1, &["fsync"]), check(2, &["deny"])])
             .await;
-        assert_eq!(caller.response().await.id, 2);
-        callers.push(caller);
+        assert_eq!(client.response().await.id, 2);
+        clients.push(client);
     }
     let idle = node.client().await;
     node.server.shutdown(LONG);
     assert_eq!(idle.closed().await, CloseCode::ShuttingDown);
-    node.backend.update_progress(|kept| kept.synced = 1);
-    for caller in &mut callers {
-        assert_eq!(caller.response().await.id, 1);
-        assert_eq!(caller.closed().await, CloseCode::ShuttingDown);
+    node.backend.update_progress(|progress| progress.synced = 1);
+    for client in &mut clients {
+        assert_eq!(client.response().await.id, 1);
+        assert_eq!(client.closed().await, CloseCode::ShuttingDown);
     }
     let config = node.config(Role::Client, ALPN_CLIENT);
     for running in std::mem::take(&mut node.running) {
@@ -45,27 +46,27 @@ async fn what_was_read_is_answered_before_the_connection_is_closed() {
 }
 
 #[tokio::test]
-async fn a_drain_that_is_too_short_says_that_answers_are_missing() {
+async fn drain_timeout_closes_connections_as_interrupted() {
     let mut node = TestNode::start(ServerLimits::default());
-    node.backend.update_progress(|kept| kept.synced = 0);
-    let mut caller = node.client().await;
-    caller
+    node.backend.update_progress(|progress| progress.synced = 0);
+    let mut client = node.client().await;
+    client
         .send_frames(&[check(1, &["fsync"]), check(2, &["deny"])])
         .await;
-    assert_eq!(caller.response().await.id, 2);
+    assert_eq!(client.response().await.id, 2);
     node.server.shutdown(LONG);
     node.server.shutdown(Duration::ZERO);
-    let end = caller.read_frame::<Response>().await;
+    let end = client.read_frame::<Response>().await;
     assert!(
         matches!(end, Err(None | Some(CloseCode::Interrupted))),
         "{end:?}"
     );
-    assert_eq!(caller.closed().await, CloseCode::Interrupted);
+    assert_eq!(client.closed().await, CloseCode::Interrupted);
     node.running.remove(0).await.unwrap();
 }
 
 #[tokio::test]
-async fn who_has_not_said_hello_holds_no_shutdown_up() {
+async fn connection_without_hello_does_not_delay_shutdown() {
     let mut node = TestNode::start(ServerLimits {
         hello_timeout: LONG,
         ..ServerLimits::default()
@@ -78,28 +79,29 @@ async fn who_has_not_said_hello_holds_no_shutdown_up() {
 }
 
 #[tokio::test]
-async fn a_client_that_never_stops_sending_holds_no_shutdown_up() {
+async fn client_that_never_stops_sending_does_not_delay_shutdown() {
     let mut node = TestNode::start(ServerLimits::default());
-    let mut caller = node.client().await;
-    let mut receive = caller.receive;
-    let reading = tokio::spawn(async move {
-        while let Ok(Some(_)) = receive.read_chunk(usize::MAX, true).await {}
-    });
+    let mut client = node.client().await;
+    let mut recv = client.recv;
+    let reading =
+        tokio::spawn(
+            async move { while let Ok(Some(_)) = recv.read_chunk(usize::MAX, true).await {} },
+        );
     let mut frames = Vec::new();
     for id in 0..1000 {
         encode(&check(id, &["free"]), &mut frames).unwrap();
     }
-    let (server, toy) = (Arc::clone(&node.server), Arc::clone(&node.backend));
-    let flood = async { while caller.send.write_all(&frames).await.is_ok() {} };
+    let (server, backend) = (Arc::clone(&node.server), Arc::clone(&node.backend));
+    let flood = async { while client.send.write_all(&frames).await.is_ok() {} };
     let stop = async {
-        while toy.batches.lock().len() < 5 {
+        while backend.batches.lock().len() < 5 {
             tokio::task::yield_now().await;
         }
         server.shutdown(LONG);
     };
     tokio::join!(flood, stop);
     assert_eq!(
-        code_of(&caller.connection.closed().await),
+        code_of(&client.connection.closed().await),
         CloseCode::ShuttingDown
     );
     reading.await.unwrap();

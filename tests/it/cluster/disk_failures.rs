@@ -110,7 +110,7 @@ async fn an_owner_with_hanging_syncs_keeps_serving_if_the_others_have_no_quorum(
 /// Asserts that `/readyz` reports the hanging disk.
 fn assert_reports_hang(http: SocketAddr) {
     let ready = get(http, "/readyz", &[]);
-    let has_reason = ready.body.contains("hang");
+    let has_reason = ready.body.contains("the disk");
     assert!(ready.status == 503 && has_reason, "{ready:?}");
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct TestNode {
     pub(crate) address: Address,
     pub(crate) events: mpsc::Receiver<PeerEvent>,
     commands: mpsc::Sender<Command>,
-    server: Arc<Server<FakeBackend>>,
+    server: Arc<Server>,
     running: Vec<JoinHandle<()>>,
 }
 

@@ -7,7 +7,6 @@ use crate::client::{Check, Client, EncodedChecks};
 use crate::cluster::proxy::forwarder::ForwardRequest;
 use crate::cluster::proxy::peers::ForwardError;
 use crate::protocol::routes::ReplicaRoutes;
-use crate::server::Dispatcher;
 use crate::types::Source;
 
 async fn client(cluster: &Cluster, node: u128) -> Client {
@@ -202,7 +201,7 @@ async fn an_unresponsive_owner_leaves_capacity_for_the_others() {
     let cluster = Cluster::with_owners(3, options);
     let one = cluster.node(1);
     let server = Server::new(Arc::clone(&one.backend), bounds, clock::mono_now);
-    let dispatcher = Dispatcher::new(server);
+    let dispatcher = server.dispatcher();
     let requests = [request("held", "20:silent"), request("free", "10:own")];
     let silent = join_all((0..20).map(|_| dispatcher.decide(&requests, CheckMode::Consume, LONG)));
     let other = async {

@@ -24,7 +24,7 @@ impl Node {
         timeout: Duration,
         hop: Hop,
     ) -> ResponseBody {
-        match Backend::command(&self.backend, &body, timeout, hop) {
+        match self.backend.command(&body, timeout, hop) {
             CommandResponse::Ready(body, None) => body,
             CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => task.await,
             answer @ CommandResponse::Ready(_, Some(_)) => panic!("{answer:?}"),

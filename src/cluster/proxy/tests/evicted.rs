@@ -107,9 +107,7 @@ async fn a_command_on_an_evicted_key_is_executed_once() {
         at_ms: 1,
         cost: 3,
     };
-    let CommandResponse::Deferred(task) =
-        Backend::command(&one.backend, &refund, LONG, Hop::Client)
-    else {
+    let CommandResponse::Deferred(task) = one.backend.command(&refund, LONG, Hop::Client) else {
         panic!("the command was not deferred");
     };
     let open = async {

@@ -23,7 +23,7 @@ use crate::protocol::client::{
 };
 use crate::protocol::error::WireError;
 use crate::protocol::hello::{VERSIONS, Welcome};
-use crate::server::{Backend, Host};
+use crate::server::Backend;
 use crate::types::Slot;
 
 /// Changes under the policy `free` are durable immediately; under `held`, only after
@@ -251,25 +251,14 @@ impl Backend for RouterBackend {
         self.router.decide(requests, mode, decisions)
     }
 
-    fn defer(
-        self: &Arc<Self>,
-        checks: &[DeferredCheck<'_>],
-        hop: Hop,
-    ) -> Vec<BoxedTask<DeferredResults>> {
+    fn defer(&self, checks: &[DeferredCheck<'_>], hop: Hop) -> Vec<BoxedTask<DeferredResults>> {
         self.router.defer(checks, hop)
     }
 
-    fn command(
-        self: &Arc<Self>,
-        body: &RequestBody<'_>,
-        timeout: Duration,
-        hop: Hop,
-    ) -> CommandResponse {
+    fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse {
         self.router.command(body, timeout, hop)
     }
-}
 
-impl Host for RouterBackend {
     fn welcome(&self, _version: u16) -> Welcome {
         welcome()
     }
@@ -283,12 +272,15 @@ impl Host for RouterBackend {
         Arc::default()
     }
 
-    async fn admin(self: &Arc<Self>, _request: &AdminRequest<'_>) -> AdminResponse {
-        AdminResponse::Failed(WireError::Unavailable)
+    fn admin<'a>(&'a self, _request: &'a AdminRequest<'_>) -> BoxFuture<'a, AdminResponse> {
+        Box::pin(async { AdminResponse::Failed(WireError::Unavailable) })
     }
 
-    async fn wait_durable(&self, barrier: CommitBarrier) -> Result<CommitOutcome, WireError> {
-        self.limiter.wait_durable(barrier).await
+    fn wait_durable(
+        &self,
+        barrier: CommitBarrier,
+    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
+        self.limiter.wait_durable(barrier)
     }
 
     fn set_open_connections(&self, _open: usize) {}

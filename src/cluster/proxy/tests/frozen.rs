@@ -105,7 +105,7 @@ async fn a_frozen_slot_delays_no_other_key() {
         mode: CheckMode::Consume,
         timeout: LONG,
     });
-    let tasks = Backend::defer(&one.backend, &deferred_checks, Hop::Client);
+    let tasks = one.backend.defer(&deferred_checks, Hop::Client);
     let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();
     let first = tasks.next().await.unwrap();
     let expected = (1, granted("20:b", WireSource::Proxied));

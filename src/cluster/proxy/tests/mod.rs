@@ -26,7 +26,7 @@ use crate::protocol::client::{CheckRequest, WireDecision, WireSource};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{FrameBuffer, decode, encode};
 use crate::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse};
-use crate::server::{Backend, Server, ServerLimits, serve_forwarded};
+use crate::server::{Backend, Server, ServerLimits};
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::{ServerEndpointConfig, bind, client_config};
@@ -188,7 +188,7 @@ impl Node {
                 timeout,
             })
             .collect();
-        let tasks = Backend::defer(&self.backend, &deferred_checks, hop);
+        let tasks = self.backend.defer(&deferred_checks, hop);
         let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();
         let mut results: Vec<Option<CheckResult>> = vec![None; requests.len()];
         while let Some(resolved) = tasks.next().await {
@@ -202,13 +202,13 @@ impl Node {
 }
 
 /// Accepts peers like a real node: a handshake, then requests that are not forwarded again.
-async fn serve_peers(server: Arc<Server<RouterBackend>>, endpoint: Endpoint) {
+async fn serve_peers(server: Arc<Server>, endpoint: Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         let server = Arc::clone(&server);
         tokio::spawn(async move {
             let connection = incoming.await.unwrap();
             let first = greet(&connection).await;
-            serve_forwarded(&server, &connection, first).await;
+            server.serve_forwarded(&connection, first).await;
         });
     }
 }

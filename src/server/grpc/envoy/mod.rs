@@ -1,20 +1,485 @@
-//! `envoy.service.ratelimit.v3`: what Envoy's rate limit filters ask.
+//! `envoy.service.ratelimit.v3.RateLimitService`, which Envoy's rate limit filters call.
 //!
-//! - [`plan`]: what each descriptor asks for, by the rules of its domain.
-//! - [`service`]: counts all of a request or none, and gives back.
-//! - [`answer`]: what is told of each descriptor.
-//! - [`headers`]: what clients are told.
-//! - [`counts`]: what no policy decides.
+//! Each descriptor of a request is mapped to a [`DescriptorAction`] by the rules of its domain. The actions run in this order:
+//!
+//! 1. Descriptors with their own `hits_addend` are counted independently and never rolled back. Envoy uses them to
+//!    report usage after a response, when nobody reads the result and only later requests can be denied.
+//! 2. All other descriptors are counted together or not at all ([`consume_all`]).
+//! 3. If nothing was over its limit and nothing failed, negative hits are refunded from the oldest grants. Callers
+//!    should not refund hits that are older than the window, because newer grants would be refunded instead.
 
-mod answer;
-mod counts;
-mod headers;
-mod plan;
-mod service;
-#[cfg(test)]
-mod slow_tests;
+mod response;
 #[cfg(test)]
 pub(super) mod tests;
 
-pub(crate) use counts::EnvoyCounters;
-pub(super) use service::EnvoyService;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::RateLimitOverride;
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService;
+use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
+use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
+
+use self::response::{DAY_MS, DescriptorOutcome, build_response, is_degraded, is_over_limit};
+use super::call::{GrpcCheck, GrpcPolicy, call_timeout, decision_deadline, to_status};
+use crate::engine::{CheckMode, CheckResult};
+use crate::policy::descriptors::{DomainRules, RuleAction, join_values};
+use crate::protocol::client::{MAX_BATCH_SIZE, WireDecision};
+use crate::protocol::error::WireError;
+use crate::server::dispatch::Dispatcher;
+use crate::telemetry::LogThrottle;
+use crate::types::{HeaderStyle, MonoTime};
+
+/// Longest prefix of a domain name that is logged.
+const MAX_LOGGED_DOMAIN_CHARS: usize = 64;
+
+/// A rollback gets at least this long, even if the caller has stopped waiting.
+const MIN_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Counts the requests and descriptors that no policy decides.
+#[derive(Debug, Default)]
+pub(crate) struct EnvoyCounters {
+    unknown_domains: AtomicU64,
+    unmatched_descriptors: AtomicU64,
+    blocked_descriptors: AtomicU64,
+}
+
+impl EnvoyCounters {
+    pub(crate) fn unknown_domains(&self) -> u64 {
+        self.unknown_domains.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn unmatched_descriptors(&self) -> u64 {
+        self.unmatched_descriptors.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn blocked_descriptors(&self) -> u64 {
+        self.blocked_descriptors.load(Ordering::Relaxed)
+    }
+}
+
+/// What a descriptor requires.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum DescriptorAction {
+    /// No rule matches, so it is allowed.
+    Unmatched,
+    Unlimited,
+    Blocked,
+    /// Counted atomically with the request's other descriptors.
+    Consume(GrpcCheck),
+    /// Has its own `hits_addend`, and is counted independently.
+    Report(GrpcCheck),
+    Refund(GrpcCheck),
+}
+
+#[derive(Debug)]
+pub(super) struct EnvoyService {
+    dispatcher: Dispatcher,
+    counters: Arc<EnvoyCounters>,
+    unknown_domain_log: Mutex<LogThrottle>,
+    unmatched_log: Mutex<LogThrottle>,
+}
+
+#[tonic::async_trait]
+impl RateLimitService for EnvoyService {
+    async fn should_rate_limit(
+        &self,
+        request: Request<RateLimitRequest>,
+    ) -> Result<Response<RateLimitResponse>, Status> {
+        let deadline = decision_deadline(self.dispatcher.now(), call_timeout(request.metadata()));
+        let request = request.get_ref();
+        validate(request)?;
+        let rules = self.dispatcher.backend().descriptor_rules();
+        let Some(domain) = rules.domain(&request.domain) else {
+            self.record_unknown_domain(&request.domain);
+            let outcomes = vec![DescriptorOutcome::allowed(); request.descriptors.len()];
+            return Ok(build_response(outcomes, HeaderStyle::None).into());
+        };
+        let actions = request
+            .descriptors
+            .iter()
+            .map(|descriptor| {
+                plan(request, descriptor, domain)
+                    .inspect(|action| self.record_action(action, &request.domain))
+            })
+            .collect::<Result<Vec<_>, _>>()?;
+        let outcomes = self.execute(&actions, deadline).await?;
+        Ok(build_response(outcomes, domain.headers()).into())
+    }
+}
+
+impl EnvoyService {
+    pub(super) fn new(dispatcher: Dispatcher, counters: Arc<EnvoyCounters>) -> Self {
+        Self {
+            dispatcher,
+            counters,
+            unknown_domain_log: Mutex::default(),
+            unmatched_log: Mutex::default(),
+        }
+    }
+
+    /// Executes `actions` in the order given in the module documentation, and returns one outcome for each.
+    async fn execute(
+        &self,
+        actions: &[DescriptorAction],
+        mut deadline: MonoTime,
+    ) -> Result<Vec<DescriptorOutcome>, Status> {
+        let (mut reports, mut checks, mut refunds) = (Vec::new(), Vec::new(), Vec::new());
+        for action in actions {
+            match action {
+                DescriptorAction::Report(check) => reports.push(check),
+                DescriptorAction::Consume(check) => checks.push(check),
+                DescriptorAction::Refund(check) => refunds.push(check),
+                DescriptorAction::Unmatched
+                | DescriptorAction::Unlimited
+                | DescriptorAction::Blocked => {}
+            }
+        }
+
+        let reported = join_all(reports.iter().map(|check| self.report(check, deadline))).await;
+        let denied_early =
+            actions.contains(&DescriptorAction::Blocked) || reported.iter().any(is_over_limit);
+        let mut decided = if denied_early {
+            deadline = self.deadline_after_denial(deadline);
+            self.peek_all(&checks, GrpcCheck::cost, deadline).await
+        } else {
+            fail_on_error(&reported)?;
+            self.consume(&checks, deadline).await?
+        };
+        let denied_now = !denied_early && decided.iter().any(is_over_limit);
+        if denied_now {
+            deadline = self.deadline_after_denial(deadline);
+        }
+        if denied_early || denied_now {
+            self.replace_cost_errors(&checks, &mut decided, deadline)
+                .await;
+        } else {
+            fail_on_error(&decided)?;
+            for check in &refunds {
+                let refund = check.refund(&self.dispatcher, deadline).await;
+                refund.map_err(|error| to_status(&error))?;
+            }
+        }
+        let after_refunds = self.peek_all(&refunds, |_| 0, deadline).await;
+
+        let (mut reported, mut decided, mut after_refunds) =
+            (reported.iter(), decided.iter(), after_refunds.iter());
+        let outcomes = actions.iter().map(|action| {
+            let (check, result, was_peek) = match action {
+                DescriptorAction::Unmatched => return DescriptorOutcome::allowed(),
+                DescriptorAction::Unlimited => return DescriptorOutcome::unlimited(),
+                DescriptorAction::Blocked => return DescriptorOutcome::blocked(),
+                DescriptorAction::Report(check) => (check, reported.next(), false),
+                DescriptorAction::Consume(check) => (check, decided.next(), denied_early),
+                DescriptorAction::Refund(check) => (check, after_refunds.next(), true),
+            };
+            let result = result.expect("one result per check");
+            if was_peek && is_degraded(result) {
+                // The request was decided without this descriptor, which must not appear to have denied it.
+                return DescriptorOutcome::allowed();
+            }
+            DescriptorOutcome::decided(check, result, self.dispatcher.backend())
+        });
+        Ok(outcomes.collect())
+    }
+
+    /// Counts a descriptor that has its own `hits_addend`. Zero hits ask whether any permit is left.
+    ///
+    /// If the hits exceed what is left, the rest is consumed, so that the next request is denied.
+    async fn report(&self, check: &GrpcCheck, deadline: MonoTime) -> CheckResult {
+        let dispatcher = &self.dispatcher;
+        if check.cost() == 0 {
+            return check.peek(1, dispatcher, deadline).await;
+        }
+        let result = check.consume(check.cost(), dispatcher, deadline).await;
+        let leaves_permits = match &result {
+            // Shadow mode must count what enforcement would count.
+            Ok(decision) => (!decision.allowed || decision.shadow_denied) && decision.remaining > 0,
+            Err(error) => matches!(error, WireError::CostAboveLimit { .. }),
+        };
+        if !leaves_permits {
+            return result;
+        }
+        // Peek again, because another limit of the policy may have less left than the one that denied.
+        let Ok(mut current) = check.peek(0, dispatcher, deadline).await else {
+            return result;
+        };
+        if current.remaining > 0 {
+            let drained = check.consume(current.remaining, dispatcher, deadline).await;
+            current = drained.unwrap_or(current);
+        }
+        Ok(match result {
+            Ok(decision) => WireDecision {
+                remaining: current.remaining,
+                ..decision
+            },
+            Err(_) => as_denial(current),
+        })
+    }
+
+    /// Runs [`consume_all`], in its own task if cancelling the call could interrupt a rollback.
+    async fn consume(
+        &self,
+        checks: &[&GrpcCheck],
+        deadline: MonoTime,
+    ) -> Result<Vec<CheckResult>, Status> {
+        match checks {
+            [] => Ok(Vec::new()),
+            [check] => Ok(vec![
+                check
+                    .consume(check.cost(), &self.dispatcher, deadline)
+                    .await,
+            ]),
+            _ => {
+                let checks = checks.iter().copied().cloned().collect();
+                tokio::spawn(consume_all(self.dispatcher.clone(), checks, deadline))
+                    .await
+                    .map_err(|_| Status::internal("the check was aborted"))
+            }
+        }
+    }
+
+    async fn peek_all(
+        &self,
+        checks: &[&GrpcCheck],
+        cost: fn(&GrpcCheck) -> u64,
+        deadline: MonoTime,
+    ) -> Vec<CheckResult> {
+        let requests: Vec<_> = checks
+            .iter()
+            .map(|check| check.request_with_cost(cost(check)))
+            .collect();
+        let timeout = self.dispatcher.time_until(deadline);
+        self.dispatcher
+            .decide(&requests, CheckMode::Peek, timeout)
+            .await
+    }
+
+    /// Replaces each `CostAboveLimit` error with a denial that reports the key's current usage.
+    async fn replace_cost_errors(
+        &self,
+        checks: &[&GrpcCheck],
+        results: &mut [CheckResult],
+        deadline: MonoTime,
+    ) {
+        let peeks = checks
+            .iter()
+            .zip(results)
+            .filter(|(_, result)| matches!(result, Err(WireError::CostAboveLimit { .. })))
+            .map(|(check, result)| async move {
+                if let Ok(current) = check.peek(0, &self.dispatcher, deadline).await {
+                    *result = Ok(as_denial(current));
+                }
+            });
+        join_all(peeks).await;
+    }
+
+    fn deadline_after_denial(&self, deadline: MonoTime) -> MonoTime {
+        let timeout = timeout_after_denial(self.dispatcher.time_until(deadline));
+        self.dispatcher.now().plus(timeout)
+    }
+
+    fn record_unknown_domain(&self, domain: &str) {
+        self.counters
+            .unknown_domains
+            .fetch_add(1, Ordering::Relaxed);
+        if let Some(suppressed) = self.throttle(&self.unknown_domain_log) {
+            let domain = loggable_domain(domain);
+            tracing::warn!(
+                domain,
+                suppressed,
+                "no rules for this Envoy domain; allowing its requests"
+            );
+        }
+    }
+
+    fn record_action(&self, action: &DescriptorAction, domain: &str) {
+        match action {
+            DescriptorAction::Unmatched => {
+                self.counters
+                    .unmatched_descriptors
+                    .fetch_add(1, Ordering::Relaxed);
+                if let Some(suppressed) = self.throttle(&self.unmatched_log) {
+                    let domain = loggable_domain(domain);
+                    tracing::info!(
+                        domain,
+                        suppressed,
+                        "no rule matches an Envoy descriptor; allowing it"
+                    );
+                }
+            }
+            DescriptorAction::Blocked => {
+                self.counters
+                    .blocked_descriptors
+                    .fetch_add(1, Ordering::Relaxed);
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the number of suppressed lines if a line may be logged now.
+    fn throttle(&self, log: &Mutex<LogThrottle>) -> Option<u64> {
+        log.lock()
+            .check(Duration::from_nanos(self.dispatcher.now().as_ns()))
+    }
+}
+
+/// Consumes all `checks` as one batch, and rolls the grants back unless every check is allowed.
+///
+/// This never over-admits, but it can over-count. Until a rollback arrives, a concurrent request may be denied that
+/// would otherwise have been allowed, and a grant whose rollback is lost stays counted until it leaves the window.
+/// Reservations would not work here: a key can hold only a few, and every request of a busy service may carry
+/// the same descriptor. If the key was reset meanwhile, its owner does not apply the rollback to newer grants.
+async fn consume_all(
+    dispatcher: Dispatcher,
+    checks: Vec<GrpcCheck>,
+    deadline: MonoTime,
+) -> Vec<CheckResult> {
+    let dispatcher = &dispatcher;
+    let requests: Vec<_> = checks.iter().map(GrpcCheck::request).collect();
+    let mut results = dispatcher
+        .decide(
+            &requests,
+            CheckMode::Consume,
+            dispatcher.time_until(deadline),
+        )
+        .await;
+    let is_allowed = |result: &CheckResult| result.as_ref().is_ok_and(|decision| decision.allowed);
+    if results.iter().all(is_allowed) {
+        return results;
+    }
+    let remaining = dispatcher.time_until(deadline);
+    let rollback_timeout = remaining.max(MIN_ROLLBACK_TIMEOUT);
+    let rollbacks = checks
+        .iter()
+        .zip(&mut results)
+        .filter_map(|(check, result)| {
+            let grant = result.as_mut().ok().filter(|decision| decision.allowed)?;
+            Some(async move {
+                match check.roll_back(grant, dispatcher, rollback_timeout).await {
+                    Ok(permits) => grant.remaining = grant.remaining.saturating_add(permits),
+                    Err(error) => {
+                        tracing::debug!(%error, "rollback failed; the descriptor stays counted")
+                    }
+                }
+            })
+        });
+    // Slower rollbacks continue in the background, and are not reflected in `remaining`.
+    drop(timeout(timeout_after_denial(remaining), join_all(rollbacks)).await);
+    results
+}
+
+/// Once a request is denied, further work only refines the response. It gets half of the remaining time, because
+/// an unresponsive owner must not make Envoy time out and fail open.
+fn timeout_after_denial(remaining: Duration) -> Duration {
+    remaining / 2
+}
+
+fn fail_on_error(results: &[CheckResult]) -> Result<(), Status> {
+    let error = results.iter().find_map(|result| result.as_ref().err());
+    error.map_or(Ok(()), |error| Err(to_status(error)))
+}
+
+const fn as_denial(peeked: WireDecision) -> WireDecision {
+    WireDecision {
+        allowed: false,
+        ..peeked
+    }
+}
+
+fn loggable_domain(domain: &str) -> String {
+    domain.chars().take(MAX_LOGGED_DOMAIN_CHARS).collect()
+}
+
+/// Rejects oversized requests and those that Envoy's reference service rejects.
+fn validate(request: &RateLimitRequest) -> Result<(), Status> {
+    let problem = match request.descriptors.len() {
+        _ if request.domain.is_empty() => "rate limit domain must not be empty".to_owned(),
+        0 => "rate limit descriptor list must not be empty".to_owned(),
+        1..=MAX_BATCH_SIZE => return Ok(()),
+        count => format!("the request has {count} descriptors; the maximum is {MAX_BATCH_SIZE}"),
+    };
+    Err(Status::invalid_argument(problem))
+}
+
+/// Maps a descriptor to its action.
+///
+/// A descriptor with a limit override bypasses the rules and uses an inline policy, keyed by the domain and all its
+/// entries. If inline policies are disabled the call fails, because ignoring the override could over-admit.
+fn plan(
+    request: &RateLimitRequest,
+    descriptor: &RateLimitDescriptor,
+    rules: &DomainRules,
+) -> Result<DescriptorAction, Status> {
+    let entries: Vec<(&str, &str)> = descriptor
+        .entries
+        .iter()
+        .map(|entry| (entry.key.as_str(), entry.value.as_str()))
+        .collect();
+    let (policy, key) = if let Some(limit) = descriptor.limit {
+        let Some(policy) = override_policy(limit)? else {
+            return Ok(DescriptorAction::Blocked);
+        };
+        let fields = entries.iter().flat_map(|&(key, value)| [key, value]);
+        (
+            policy,
+            join_values([request.domain.as_str()].into_iter().chain(fields)),
+        )
+    } else {
+        let Some(rule) = rules.find(&entries) else {
+            return Ok(DescriptorAction::Unmatched);
+        };
+        match (&rule.action, rule.key(&entries)) {
+            (RuleAction::Limit { policy, .. }, Some(key)) => {
+                (GrpcPolicy::Named(policy.clone()), key)
+            }
+            (RuleAction::Blocked, _) => return Ok(DescriptorAction::Blocked),
+            (RuleAction::Unlimited | RuleAction::Limit { .. }, _) => {
+                return Ok(DescriptorAction::Unlimited);
+            }
+        }
+    };
+    // Zero means "unset" in the request's `hits_addend`, but is a real value in the descriptor's.
+    let cost = match &descriptor.hits_addend {
+        Some(hits) => hits.value,
+        None => u64::from(request.hits_addend.max(1)),
+    };
+    let check = GrpcCheck::new(policy, key, cost);
+    Ok(if descriptor.is_negative_hits {
+        DescriptorAction::Refund(check)
+    } else if descriptor.hits_addend.is_some() {
+        DescriptorAction::Report(check)
+    } else {
+        DescriptorAction::Consume(check)
+    })
+}
+
+/// Returns the inline policy for a limit override, or `None` if the limit is zero.
+///
+/// The name depends only on the limit, so that there is one policy per distinct limit.
+fn override_policy(limit: RateLimitOverride) -> Result<Option<GrpcPolicy>, Status> {
+    let window_ms = match RateLimitUnit::try_from(limit.unit) {
+        Ok(RateLimitUnit::Second) => 1000,
+        Ok(RateLimitUnit::Minute) => 60_000,
+        Ok(RateLimitUnit::Hour) => 3_600_000,
+        Ok(RateLimitUnit::Day) => DAY_MS,
+        Ok(RateLimitUnit::Month) => 30 * DAY_MS,
+        Ok(RateLimitUnit::Year) => 365 * DAY_MS,
+        Ok(RateLimitUnit::Unknown) | Err(_) => {
+            let problem = format!("unknown unit {} in a limit override", limit.unit);
+            return Err(Status::invalid_argument(problem));
+        }
+    };
+    let permits = u64::from(limit.requests_per_unit);
+    Ok((permits > 0).then(|| GrpcPolicy::Inline {
+        name: format!("envoy:{permits}-per-{window_ms}ms"),
+        permits,
+        window_ms,
+    }))
+}

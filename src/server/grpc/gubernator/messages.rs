@@ -1,13 +1,35 @@
-//! The messages of `pb.gubernator`, with the field numbers of its `gubernator.proto`; what is not
-//! looked at is left out. How they are read from JSON and written is in [`json`].
+//! The messages of `gubernator.proto`, without the fields that are ignored, and their JSON form.
+//!
+//! As in Gubernator's gateway, JSON requests may use snake case or camel case, 64-bit integers may be strings, and
+//! enums may be numbers or names. Responses use snake case, write integers as strings and include every field.
 
 use prost::Message;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+use tonic::Status;
 
-use super::json;
 use crate::protocol::object::objects;
 
-/// `GetRateLimitsReq`.
+pub(super) const GLOBAL: i32 = 2;
+pub(super) const DURATION_IS_GREGORIAN: i32 = 4;
+pub(super) const RESET_REMAINING: i32 = 8;
+pub(super) const MULTI_REGION: i32 = 16;
+pub(super) const DRAIN_OVER_LIMIT: i32 = 32;
+
+const BEHAVIORS: [(&str, i32); 7] = [
+    ("BATCHING", 0),
+    ("NO_BATCHING", 1),
+    ("GLOBAL", GLOBAL),
+    ("DURATION_IS_GREGORIAN", DURATION_IS_GREGORIAN),
+    ("RESET_REMAINING", RESET_REMAINING),
+    ("MULTI_REGION", MULTI_REGION),
+    ("DRAIN_OVER_LIMIT", DRAIN_OVER_LIMIT),
+];
+
+pub(super) const LEAKY_BUCKET: i32 = 1;
+
+const ALGORITHMS: [(&str, i32); 2] = [("TOKEN_BUCKET", 0), ("LEAKY_BUCKET", LEAKY_BUCKET)];
+
 #[derive(Clone, PartialEq, Message, Deserialize)]
 pub(super) struct GetRateLimitsReq {
     #[prost(message, repeated, tag = "1")]
@@ -15,48 +37,45 @@ pub(super) struct GetRateLimitsReq {
     pub(super) requests: Vec<RateLimitReq>,
 }
 
-/// `GetRateLimitsResp`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct GetRateLimitsResp {
     #[prost(message, repeated, tag = "1")]
     pub(super) responses: Vec<RateLimitResp>,
 }
 
-/// `RateLimitReq`.
 #[derive(Clone, PartialEq, Eq, Message, Deserialize)]
 #[serde(default)]
 pub(super) struct RateLimitReq {
     #[prost(string, tag = "1")]
-    #[serde(deserialize_with = "json::text")]
+    #[serde(deserialize_with = "nullable_string")]
     pub(super) name: String,
     #[prost(string, tag = "2")]
-    #[serde(alias = "uniqueKey", deserialize_with = "json::text")]
+    #[serde(alias = "uniqueKey", deserialize_with = "nullable_string")]
     pub(super) unique_key: String,
     #[prost(int64, tag = "3")]
-    #[serde(deserialize_with = "json::number")]
+    #[serde(deserialize_with = "lenient_i64")]
     pub(super) hits: i64,
     #[prost(int64, tag = "4")]
-    #[serde(deserialize_with = "json::number")]
+    #[serde(deserialize_with = "lenient_i64")]
     pub(super) limit: i64,
     /// Milliseconds.
     #[prost(int64, tag = "5")]
-    #[serde(deserialize_with = "json::number")]
+    #[serde(deserialize_with = "lenient_i64")]
     pub(super) duration: i64,
-    /// 0 `TOKEN_BUCKET`, 1 `LEAKY_BUCKET`.
+    /// One of [`ALGORITHMS`].
     #[prost(int32, tag = "6")]
-    #[serde(deserialize_with = "json::algorithm")]
+    #[serde(deserialize_with = "algorithm")]
     pub(super) algorithm: i32,
-    /// Flags; see [`super::plan`].
+    /// A combination of [`BEHAVIORS`].
     #[prost(int32, tag = "7")]
-    #[serde(deserialize_with = "json::behavior")]
+    #[serde(deserialize_with = "behavior")]
     pub(super) behavior: i32,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     #[prost(int64, optional, tag = "10")]
-    #[serde(alias = "createdAt", deserialize_with = "json::number")]
+    #[serde(alias = "createdAt", deserialize_with = "lenient_i64")]
     pub(super) created_at: Option<i64>,
 }
 
-/// `RateLimitResp`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct RateLimitResp {
     #[prost(enumeration = "LimitStatus", tag = "1")]
@@ -65,15 +84,24 @@ pub(super) struct RateLimitResp {
     pub(super) limit: i64,
     #[prost(int64, tag = "3")]
     pub(super) remaining: i64,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     #[prost(int64, tag = "4")]
     pub(super) reset_time: i64,
-    /// Everything else means nothing if it is not empty.
+    /// If this is not empty, the other fields are meaningless.
     #[prost(string, tag = "5")]
     pub(super) error: String,
 }
 
-/// `Status`.
+impl RateLimitResp {
+    pub(super) fn failed(error: impl Into<String>) -> Self {
+        Self {
+            error: error.into(),
+            ..Self::default()
+        }
+    }
+}
+
+/// Called `Status` in `gubernator.proto`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub(super) enum LimitStatus {
@@ -81,11 +109,9 @@ pub(super) enum LimitStatus {
     OverLimit = 1,
 }
 
-/// `HealthCheckReq`.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct HealthCheckReq {}
 
-/// `HealthCheckResp`.
 #[derive(Clone, PartialEq, Eq, Message, Serialize)]
 pub(super) struct HealthCheckResp {
     #[prost(string, tag = "1")]
@@ -96,4 +122,112 @@ pub(super) struct HealthCheckResp {
     pub(super) peer_count: i32,
     #[prost(string, tag = "4")]
     pub(super) advertise_address: String,
+}
+
+/// The JSON form of [`GetRateLimitsResp`].
+#[derive(Debug, Serialize)]
+pub(super) struct GatewayResponse {
+    responses: Vec<GatewayItem>,
+}
+
+#[derive(Debug, Serialize)]
+struct GatewayItem {
+    status: &'static str,
+    limit: String,
+    remaining: String,
+    reset_time: String,
+    error: String,
+    metadata: EmptyObject,
+}
+
+#[derive(Debug, Serialize)]
+struct EmptyObject {}
+
+impl From<Vec<RateLimitResp>> for GatewayResponse {
+    fn from(responses: Vec<RateLimitResp>) -> Self {
+        let responses = responses.into_iter().map(|response| GatewayItem {
+            status: match response.status() {
+                LimitStatus::UnderLimit => "UNDER_LIMIT",
+                LimitStatus::OverLimit => "OVER_LIMIT",
+            },
+            limit: response.limit.to_string(),
+            remaining: response.remaining.to_string(),
+            reset_time: response.reset_time.to_string(),
+            error: response.error,
+            metadata: EmptyObject {},
+        });
+        Self {
+            responses: responses.collect(),
+        }
+    }
+}
+
+/// The JSON form of a gRPC status.
+#[derive(Debug, Serialize)]
+pub(super) struct GatewayError<'a> {
+    code: i32,
+    message: &'a str,
+    details: [(); 0],
+}
+
+impl<'a> From<&'a Status> for GatewayError<'a> {
+    fn from(status: &'a Status) -> Self {
+        Self {
+            code: status.code() as i32,
+            message: status.message(),
+            details: [],
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum NumberOrString {
+    Number(i64),
+    String(String),
+}
+
+fn nullable_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+/// Accepts a number, a number in a string, or null.
+fn lenient_i64<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: From<i64> + Default,
+{
+    let invalid = || D::Error::custom("expected a 64-bit integer");
+    match Option::deserialize(deserializer).map_err(|_| invalid())? {
+        None => Ok(T::default()),
+        Some(NumberOrString::Number(number)) => Ok(number.into()),
+        Some(NumberOrString::String(text)) => {
+            text.parse::<i64>().map(T::from).map_err(|_| invalid())
+        }
+    }
+}
+
+fn algorithm<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
+    enum_value(deserializer, &ALGORITHMS, "unknown algorithm")
+}
+
+fn behavior<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::Error> {
+    enum_value(deserializer, &BEHAVIORS, "unknown behavior")
+}
+
+/// Accepts a number, one of `names`, or null.
+fn enum_value<'de, D: Deserializer<'de>>(
+    deserializer: D,
+    names: &[(&str, i32)],
+    error: &str,
+) -> Result<i32, D::Error> {
+    let invalid = || D::Error::custom(error);
+    match Option::deserialize(deserializer).map_err(|_| invalid())? {
+        None => Ok(0),
+        Some(NumberOrString::Number(number)) => i32::try_from(number).map_err(|_| invalid()),
+        Some(NumberOrString::String(text)) => names
+            .iter()
+            .find_map(|&(name, value)| (name == text).then_some(value))
+            .ok_or_else(invalid),
+    }
 }

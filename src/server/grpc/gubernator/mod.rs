@@ -1,30 +1,480 @@
-//! `pb.gubernator.V1`, so that who asks Gubernator can ask here.
+//! `pb.gubernator.V1` over gRPC and as JSON, for existing Gubernator clients.
 //!
-//! Both algorithms are answered by the sliding window: at most `limit` in any `duration`. A request's
-//! `name` is the name of a policy that the request brings along, so `allow_request_limits` must be on;
-//! its `unique_key` is the key. `burst` and `metadata` are not looked at.
+//! Both of Gubernator's algorithms map to the sliding window: at most `limit` hits in any `duration`. An item's
+//! `name` names an inline policy, so `allow_request_limits` must be enabled. `burst` and `metadata` are ignored.
 //!
-//! | in a request | here |
+//! | item | effect |
 //! |---|---|
-//! | `hits` above 0 | counted if all of them pass |
-//! | `hits` 0 | looks; `OVER_LIMIT` if nothing is left, but never for `LEAKY_BUCKET` |
-//! | `hits` below 0 | given back from what still counts, the oldest first, never below nothing |
-//! | `RESET_REMAINING` | forgets what was counted; `hits` are not looked at |
-//! | `DRAIN_OVER_LIMIT` | who is denied has what is left counted |
-//! | `GLOBAL`, `MULTI_REGION`, `DURATION_IS_GREGORIAN` | an error in the item |
-//! | `NO_BATCHING`, `BATCHING` | mean nothing |
-//! | `limit` 0 or less, `duration` 0 or less | answered as Gubernator does, without counting |
-//!
-//! - [`messages`]: the messages, with their field numbers.
-//! - [`plan`]: what each item asks for.
-//! - [`service`]: asks and answers; over gRPC.
-//! - [`json`]: the same as Gubernator's gateway has it.
+//! | `hits` > 0 | consumes all the hits or none |
+//! | `hits` = 0 | peeks; `OVER_LIMIT` if nothing is left, except with `LEAKY_BUCKET` |
+//! | `hits` < 0 | refunds the oldest grants, never more than was counted |
+//! | `RESET_REMAINING` | resets the key and ignores `hits` |
+//! | `DRAIN_OVER_LIMIT` | a denial consumes the remaining permits |
+//! | `GLOBAL`, `MULTI_REGION`, `DURATION_IS_GREGORIAN` | the item fails |
+//! | `BATCHING`, `NO_BATCHING` | ignored |
+//! | `limit` ≤ 0 or `duration` ≤ 0 | same response as Gubernator; nothing is counted |
 
-pub(super) mod json;
 mod messages;
-mod plan;
-mod service;
 #[cfg(test)]
 mod tests;
 
-pub(super) use service::{GubernatorService, SERVICE};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::extract::rejection::BytesRejection;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::response::IntoResponse as _;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use http::StatusCode;
+use tokio::sync::watch;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Context, Poll, Service};
+use tonic::server::{Grpc, NamedService, UnaryService};
+use tonic::{Code, Request, Response, Status};
+use tonic_prost::ProstCodec;
+
+use self::messages::{
+    DRAIN_OVER_LIMIT, DURATION_IS_GREGORIAN, GLOBAL, GatewayError, GatewayResponse,
+    GetRateLimitsReq, GetRateLimitsResp, HealthCheckReq, HealthCheckResp, LEAKY_BUCKET,
+    LimitStatus, MULTI_REGION, RESET_REMAINING, RateLimitReq, RateLimitResp,
+};
+use super::call::{
+    GrpcCheck, GrpcPolicy, MAX_MESSAGE_BYTES, MAX_TIMEOUT, call_timeout, decision_deadline,
+    is_ready, prefixed_sha256,
+};
+use crate::engine::{CheckMode, CheckResult};
+use crate::policy::{MAX_POLICY_NAME_BYTES, is_policy_name};
+use crate::protocol::error::WireError;
+use crate::protocol::object::Object;
+use crate::server::dispatch::Dispatcher;
+use crate::types::MonoTime;
+
+pub(super) const SERVICE_NAME: &str = "pb.gubernator.V1";
+
+/// Items per request, as in Gubernator.
+const MAX_ITEMS: usize = 1000;
+
+const UNSUPPORTED_BEHAVIORS: [(i32, &str); 3] = [
+    (
+        GLOBAL,
+        "behavior GLOBAL is not supported: the key's owner decides every check, so that the limit is never \
+         exceeded; remove the flag",
+    ),
+    (
+        MULTI_REGION,
+        "behavior MULTI_REGION is not supported: each key is counted in one cluster; remove the flag",
+    ),
+    (
+        DURATION_IS_GREGORIAN,
+        "behavior DURATION_IS_GREGORIAN is not supported: windows slide and do not follow the calendar; \
+         send the duration in milliseconds",
+    ),
+];
+
+#[derive(Debug, Clone)]
+pub(super) struct GubernatorService {
+    dispatcher: Dispatcher,
+    ready: watch::Receiver<Option<bool>>,
+    wall_ms: fn() -> u64,
+}
+
+/// One item of a request.
+#[derive(Debug)]
+struct Item<'a> {
+    request: &'a RateLimitReq,
+    /// The Unix time in milliseconds that `reset_time` is relative to.
+    now_ms: i64,
+    action: ItemAction,
+}
+
+#[derive(Debug)]
+enum ItemAction {
+    /// The response does not depend on any counts.
+    Respond(RateLimitResp),
+    Consume {
+        check: GrpcCheck,
+        drain: bool,
+    },
+    Peek(GrpcCheck),
+    Refund(GrpcCheck),
+    Reset(GrpcCheck),
+}
+
+impl GubernatorService {
+    pub(super) const fn new(
+        dispatcher: Dispatcher,
+        ready: watch::Receiver<Option<bool>>,
+        wall_ms: fn() -> u64,
+    ) -> Self {
+        Self {
+            dispatcher,
+            ready,
+            wall_ms,
+        }
+    }
+
+    /// Returns the routes of Gubernator's JSON gateway.
+    pub(super) fn json_gateway(&self) -> Router {
+        let health_check =
+            |State(service): State<Self>| async move { Json(service.health().await) };
+        Router::new()
+            .route("/v1/GetRateLimits", post(get_rate_limits_json))
+            .route("/v1/HealthCheck", get(health_check))
+            .layer(DefaultBodyLimit::max(MAX_MESSAGE_BYTES))
+            .with_state(self.clone())
+    }
+
+    async fn get_rate_limits(
+        &self,
+        requests: &[RateLimitReq],
+        timeout: Duration,
+    ) -> Result<Vec<RateLimitResp>, Status> {
+        if requests.len() > MAX_ITEMS {
+            return Err(Status::out_of_range(format!(
+                "Requests.RateLimits list too large; max size is '{MAX_ITEMS}'"
+            )));
+        }
+        let now_ms = saturate_i64((self.wall_ms)());
+        let items: Vec<_> = requests
+            .iter()
+            .map(|request| Item::new(request, now_ms))
+            .collect();
+        let deadline = decision_deadline(self.dispatcher.now(), timeout);
+        tokio::time::timeout(timeout, self.execute_all(&items, deadline))
+            .await
+            .map_err(|_| Status::deadline_exceeded(WireError::ResponseLost.to_string()))
+    }
+
+    /// Executes the items in order. Consecutive checks, and consecutive peeks, are decided as one batch.
+    async fn execute_all(&self, items: &[Item<'_>], deadline: MonoTime) -> Vec<RateLimitResp> {
+        let mut responses = Vec::with_capacity(items.len());
+        for batch in items.chunk_by(|first, second| can_batch(&first.action, &second.action)) {
+            let mode = match batch[0].action {
+                ItemAction::Peek(_) => CheckMode::Peek,
+                _ => CheckMode::Consume,
+            };
+            let checks: Vec<_> = batch
+                .iter()
+                .filter_map(|item| match &item.action {
+                    ItemAction::Consume { check, .. } | ItemAction::Peek(check) => {
+                        Some(check.request())
+                    }
+                    _ => None,
+                })
+                .collect();
+            let timeout = self.dispatcher.time_until(deadline);
+            let mut results = self
+                .dispatcher
+                .decide(&checks, mode, timeout)
+                .await
+                .into_iter();
+            for item in batch {
+                responses.push(self.execute(item, results.next(), deadline).await);
+            }
+        }
+        responses
+    }
+
+    /// Finishes one item. `result` is the result of its check or peek, if it has one.
+    async fn execute(
+        &self,
+        item: &Item<'_>,
+        result: Option<CheckResult>,
+        deadline: MonoTime,
+    ) -> RateLimitResp {
+        let dispatcher = &self.dispatcher;
+        let result = || result.expect("checks and peeks have a result");
+        match &item.action {
+            ItemAction::Respond(response) => response.clone(),
+            ItemAction::Consume { check, drain } => {
+                let mut result = match result() {
+                    Ok(denial) if !denial.allowed => Ok(denial),
+                    Err(WireError::CostAboveLimit { .. }) => {
+                        check.peek(0, dispatcher, deadline).await
+                    }
+                    other => return item.response(&other, None),
+                };
+                let remaining = result.as_ref().map_or(0, |decision| decision.remaining);
+                if *drain && remaining > 0 {
+                    result = check.consume(remaining, dispatcher, deadline).await;
+                }
+                item.response(&result, Some(LimitStatus::OverLimit))
+            }
+            ItemAction::Peek(_) => {
+                // Gubernator's leaky bucket never reports a peek as over the limit. Its token bucket does so after
+                // a denied hit, but denials are not recorded here, so an exhausted limit stands in for that.
+                let result = result();
+                let over_limit = item.request.algorithm != LEAKY_BUCKET
+                    && result
+                        .as_ref()
+                        .is_ok_and(|decision| decision.remaining == 0);
+                item.response(&result, over_limit.then_some(LimitStatus::OverLimit))
+            }
+            ItemAction::Refund(check) => match check.refund(dispatcher, deadline).await {
+                Ok(_) => {
+                    let current = check.peek(0, dispatcher, deadline).await;
+                    item.response(&current, Some(LimitStatus::UnderLimit))
+                }
+                Err(error) => RateLimitResp::failed(error.to_string()),
+            },
+            ItemAction::Reset(check) => match check.reset(dispatcher, deadline).await {
+                Ok(()) => RateLimitResp {
+                    limit: item.request.limit,
+                    remaining: item.request.limit,
+                    ..RateLimitResp::default()
+                },
+                Err(error) => RateLimitResp::failed(error.to_string()),
+            },
+        }
+    }
+
+    async fn health(&self) -> HealthCheckResp {
+        let (status, message) = if is_ready(self.ready.clone()).await {
+            ("healthy", "")
+        } else {
+            ("unhealthy", "the node is not ready; try another node")
+        };
+        HealthCheckResp {
+            status: status.to_owned(),
+            message: message.to_owned(),
+            // Clients need not know about other nodes, because this one forwards to them.
+            peer_count: 1,
+            advertise_address: String::new(),
+        }
+    }
+}
+
+/// Whether two consecutive items can share a batch. A drain must finish before the next item is decided.
+const fn can_batch(first: &ItemAction, second: &ItemAction) -> bool {
+    matches!(
+        (first, second),
+        (
+            ItemAction::Consume { drain: false, .. },
+            ItemAction::Consume { .. }
+        ) | (ItemAction::Peek(_), ItemAction::Peek(_))
+    )
+}
+
+impl<'a> Item<'a> {
+    fn new(request: &'a RateLimitReq, now_ms: i64) -> Self {
+        let now_ms = request.created_at.filter(|&ms| ms != 0).unwrap_or(now_ms);
+        Self {
+            request,
+            now_ms,
+            action: plan(request, now_ms),
+        }
+    }
+
+    /// Builds the response from the latest result for the item's key.
+    ///
+    /// If `status` is already established it is reported even if `latest` is an error, with no permits remaining.
+    /// An error would make the client retry, and a refund would then be applied twice.
+    fn response(&self, latest: &CheckResult, status: Option<LimitStatus>) -> RateLimitResp {
+        let (remaining, reset_after_ms) = match (latest, status) {
+            (Ok(decision), _) => (decision.remaining, saturate_i64(decision.reset_after_ms)),
+            (Err(_), Some(_)) => (0, self.request.duration),
+            (Err(error), None) => return RateLimitResp::failed(error.to_string()),
+        };
+        RateLimitResp {
+            status: status.unwrap_or(LimitStatus::UnderLimit) as i32,
+            limit: self.request.limit,
+            remaining: saturate_i64(remaining),
+            reset_time: self.now_ms.saturating_add(reset_after_ms),
+            error: String::new(),
+        }
+    }
+}
+
+fn plan(request: &RateLimitReq, now_ms: i64) -> ItemAction {
+    let fail = |message| ItemAction::Respond(RateLimitResp::failed(message));
+    let has_flag = |flag: i32| request.behavior & flag != 0;
+    // These two messages are Gubernator's.
+    if request.unique_key.is_empty() {
+        return fail("field 'unique_key' cannot be empty");
+    }
+    if request.name.is_empty() {
+        return fail("field 'namespace' cannot be empty");
+    }
+    if let Some((_, message)) = UNSUPPORTED_BEHAVIORS
+        .iter()
+        .find(|(flag, _)| has_flag(*flag))
+    {
+        return fail(message);
+    }
+    if request.limit <= 0 || request.duration <= 0 {
+        return ItemAction::Respond(stateless_response(request, now_ms));
+    }
+    let policy = GrpcPolicy::Inline {
+        name: policy_name(&request.name),
+        permits: request.limit.unsigned_abs(),
+        window_ms: request.duration.unsigned_abs(),
+    };
+    let check = GrpcCheck::new(
+        policy,
+        request.unique_key.clone(),
+        request.hits.unsigned_abs(),
+    );
+    match request.hits {
+        _ if has_flag(RESET_REMAINING) => ItemAction::Reset(check),
+        ..0 => ItemAction::Refund(check),
+        0 => ItemAction::Peek(check),
+        1.. => ItemAction::Consume {
+            check,
+            drain: has_flag(DRAIN_OVER_LIMIT),
+        },
+    }
+}
+
+/// Returns `name` if it is a valid policy name, or else a name derived from its hash.
+fn policy_name(name: &str) -> String {
+    if is_policy_name(name) {
+        return name.to_owned();
+    }
+    let mut hashed = prefixed_sha256("gubernator:", name);
+    hashed.truncate(MAX_POLICY_NAME_BYTES);
+    hashed
+}
+
+/// The response for an item whose limit or duration is not positive.
+fn stateless_response(request: &RateLimitReq, now_ms: i64) -> RateLimitResp {
+    let (status, remaining) = if request.hits > request.limit {
+        (LimitStatus::OverLimit, request.limit)
+    } else {
+        (
+            LimitStatus::UnderLimit,
+            request.limit.saturating_sub(request.hits.max(0)),
+        )
+    };
+    RateLimitResp {
+        status: status as i32,
+        limit: request.limit,
+        remaining: remaining.max(0),
+        reset_time: now_ms.saturating_add(request.duration.max(0)),
+        error: String::new(),
+    }
+}
+
+fn saturate_i64(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+impl NamedService for GubernatorService {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+/// Routes gRPC calls to their methods, as the code that tonic generates would.
+impl Service<http::Request<Body>> for GubernatorService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Self::Error>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let service = self.clone();
+        Box::pin(async move {
+            Ok(match request.uri().path().rsplit('/').next() {
+                Some("GetRateLimits") => {
+                    let mut grpc = codec::<GetRateLimitsResp, GetRateLimitsReq>();
+                    grpc.unary(service, request).await
+                }
+                Some("HealthCheck") => {
+                    let mut grpc = codec::<HealthCheckResp, HealthCheckReq>();
+                    grpc.unary(service, request).await
+                }
+                _ => Status::unimplemented(
+                    "pb.gubernator.V1 supports only GetRateLimits and HealthCheck",
+                )
+                .into_http(),
+            })
+        })
+    }
+}
+
+fn codec<Resp, Req>() -> Grpc<ProstCodec<Resp, Req>>
+where
+    Resp: prost::Message + 'static,
+    Req: prost::Message + Default + 'static,
+{
+    Grpc::new(ProstCodec::default()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+}
+
+impl UnaryService<GetRateLimitsReq> for GubernatorService {
+    type Response = GetRateLimitsResp;
+    type Future = BoxFuture<Response<Self::Response>, Status>;
+
+    fn call(&mut self, request: Request<GetRateLimitsReq>) -> Self::Future {
+        let service = self.clone();
+        Box::pin(async move {
+            let timeout = call_timeout(request.metadata());
+            let responses = service
+                .get_rate_limits(&request.get_ref().requests, timeout)
+                .await?;
+            Ok(Response::new(GetRateLimitsResp { responses }))
+        })
+    }
+}
+
+impl UnaryService<HealthCheckReq> for GubernatorService {
+    type Response = HealthCheckResp;
+    type Future = BoxFuture<Response<Self::Response>, Status>;
+
+    fn call(&mut self, _: Request<HealthCheckReq>) -> Self::Future {
+        let service = self.clone();
+        Box::pin(async move { Ok(Response::new(service.health().await)) })
+    }
+}
+
+/// `POST /v1/GetRateLimits`.
+async fn get_rate_limits_json(
+    State(service): State<GubernatorService>,
+    body: Result<Bytes, BytesRejection>,
+) -> axum::response::Response {
+    let body = match body {
+        Ok(body) => body,
+        Err(rejection) => return body_error(rejection),
+    };
+    let result = match serde_json::from_slice::<Object<GetRateLimitsReq>>(&body) {
+        Ok(Object(message)) => {
+            service
+                .get_rate_limits(&message.requests, MAX_TIMEOUT)
+                .await
+        }
+        Err(error) => Err(Status::invalid_argument(error.to_string())),
+    };
+    match result {
+        Ok(responses) => Json(GatewayResponse::from(responses)).into_response(),
+        Err(status) => {
+            let http_status = match status.code() {
+                Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+                Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
+                _ => StatusCode::INTERNAL_SERVER_ERROR,
+            };
+            gateway_error(http_status, &status)
+        }
+    }
+}
+
+fn body_error(rejection: BytesRejection) -> axum::response::Response {
+    let http_status = rejection.status();
+    if http_status == StatusCode::PAYLOAD_TOO_LARGE {
+        let message = format!("the body exceeds {MAX_MESSAGE_BYTES} bytes; split the request");
+        return gateway_error(http_status, &Status::out_of_range(message));
+    }
+    let status = Status::from_error(rejection.into());
+    let http_status = match status.code() {
+        Code::DeadlineExceeded => StatusCode::REQUEST_TIMEOUT,
+        Code::ResourceExhausted => StatusCode::SERVICE_UNAVAILABLE,
+        _ => http_status,
+    };
+    gateway_error(http_status, &status)
+}
+
+/// Renders a gRPC status as the JSON gateway does.
+pub(super) fn gateway_error(http_status: StatusCode, status: &Status) -> axum::response::Response {
+    (http_status, Json(GatewayError::from(status))).into_response()
+}

@@ -1,9 +1,9 @@
-//! What is refused, and does no harm.
+//! Invalid, oversized and incomplete requests.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, to_bytes};
 use axum::http::Request;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code as Over;
 use futures_util::{StreamExt as _, stream};
@@ -13,10 +13,11 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::TestNode;
-use crate::server::grpc::envoy::tests::ask_in;
-use crate::server::grpc::routes::MAX_MESSAGE_BYTES;
-use crate::server::http::RemoteAddress;
-use crate::server::pieces::poll_once;
+use crate::server::dispatch::poll_once;
+use crate::server::grpc::call::MAX_MESSAGE_BYTES;
+use crate::server::grpc::envoy::tests::call_domain;
+use crate::server::grpc::{MAX_TOTAL_MESSAGE_BYTES, MessageLimiter};
+use crate::server::tcp::RemoteAddress;
 
 const LIMITS: &str = r#"
     [policy.all]
@@ -29,14 +30,14 @@ const LIMITS: &str = r#"
     key = "one"
 "#;
 
-/// So many descriptors, which are counted together.
+/// Builds `count` descriptors that all map to the same key.
 fn many(count: usize) -> Vec<String> {
     (0..count).map(|n| format!("k={n}")).collect()
 }
 
 #[tokio::test]
-async fn what_is_too_large_or_says_nothing_is_refused() {
-    let bed = TestNode::start(LIMITS).await;
+async fn empty_or_oversized_request_is_rejected() {
+    let node = TestNode::start(LIMITS).await;
     let cases = [
         ("", many(1), Code::InvalidArgument),
         ("edge", Vec::new(), Code::InvalidArgument),
@@ -48,18 +49,20 @@ async fn what_is_too_large_or_says_nothing_is_refused() {
         ),
     ];
     for (domain, descriptors, expected) in cases {
-        let refused = ask_in(domain, &bed, &descriptors, 0).await.unwrap_err();
+        let refused = call_domain(domain, &node, &descriptors, 0)
+            .await
+            .unwrap_err();
         assert_eq!(refused.code(), expected, "{domain}: {refused}");
     }
-    // Nothing of that has counted, and the connection is as good as new.
-    let answer = ask_in("edge", &bed, &many(1), 0).await.unwrap();
-    assert_eq!(answer.statuses[0].limit_remaining, 599);
+    // Nothing was counted, and the node still serves requests.
+    let response = call_domain("edge", &node, &many(1), 0).await.unwrap();
+    assert_eq!(response.statuses[0].limit_remaining, 599);
 }
 
 #[tokio::test]
-async fn no_web_page_asks_through_its_visitors_browser() {
-    let bed = TestNode::start(LIMITS).await;
-    let mut router = bed.router.clone();
+async fn post_from_a_web_page_is_rejected() {
+    let node = TestNode::start(LIMITS).await;
+    let mut router = node.router.clone();
     for (path, body) in [
         ("/v1/GetRateLimits", &b"{}"[..]),
         ("/pb.gubernator.V1/GetRateLimits", &[0; 5]),
@@ -80,10 +83,10 @@ async fn no_web_page_asks_through_its_visitors_browser() {
 }
 
 #[tokio::test]
-async fn a_message_that_does_not_end_is_given_up() {
-    let bed = TestNode::start(LIMITS).await;
-    let mut router = bed.router_with_timeout(Duration::from_millis(20));
-    for (path, kind, status, code) in [
+async fn incomplete_message_times_out() {
+    let node = TestNode::start(LIMITS).await;
+    let mut router = node.router_with_timeout(Duration::from_millis(20));
+    for (path, content_type, status, code) in [
         (
             "/pb.gubernator.V1/GetRateLimits",
             "application/grpc",
@@ -104,71 +107,109 @@ async fn a_message_that_does_not_end_is_given_up() {
         ),
         ("/v1/GetRateLimits", "application/json", 408, None),
     ] {
-        // It begins well, and no more comes.
-        let begun = stream::iter([Ok::<_, Status>(vec![0, 0, 0, 0, 9, 10])]);
-        let body = Body::from_stream(begun.chain(stream::pending()));
-        let request = Request::post(path).header("content-type", kind);
+        // A valid prefix of a message, and then nothing.
+        let prefix = stream::iter([Ok::<_, Status>(vec![0, 0, 0, 0, 9, 10])]);
+        let body = Body::from_stream(prefix.chain(stream::pending()));
+        let request = Request::post(path).header("content-type", content_type);
         let response = router.call(request.body(body).unwrap()).await.unwrap();
-        let told = response.headers().get("grpc-status");
-        let told = told.map(|it| it.to_str().unwrap());
-        assert_eq!((response.status().as_u16(), told), (status, code), "{path}");
+        let grpc_status = response.headers().get("grpc-status");
+        let grpc_status = grpc_status.map(|value| value.to_str().unwrap());
+        assert_eq!(
+            (response.status().as_u16(), grpc_status),
+            (status, code),
+            "{path}"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_host_that_does_not_end_its_messages_keeps_nobody_else_out() {
-    let bed = TestNode::start("").await;
+async fn incomplete_messages_of_one_host_do_not_lock_out_others() {
+    let node = TestNode::start("").await;
     let remote = |host| RemoteAddress(Ipv4Addr::new(10, 0, 0, host).into());
-    // As many as there is room for, each without its last five bytes.
-    let mut begun = vec![0; MAX_MESSAGE_BYTES];
+    // Enough messages to fill the whole quota, each missing its last five bytes.
+    let mut prefix = vec![0; MAX_MESSAGE_BYTES];
     let length = u32::try_from(MAX_MESSAGE_BYTES).unwrap();
-    begun[1..5].copy_from_slice(&length.to_be_bytes());
-    let begun = Bytes::from(begun);
-    let mut router = bed.router.clone();
-    let mut answers = Vec::new();
+    prefix[1..5].copy_from_slice(&length.to_be_bytes());
+    let prefix = Bytes::from(prefix);
+    let mut router = node.router.clone();
+    let mut responses = Vec::new();
     for _ in 0..64 {
-        let begun = stream::iter([Ok::<_, Status>(begun.clone())]);
-        let body = Body::from_stream(begun.chain(stream::pending()));
+        let prefix = stream::iter([Ok::<_, Status>(prefix.clone())]);
+        let body = Body::from_stream(prefix.chain(stream::pending()));
         let request = Request::post("/pb.gubernator.V1/GetRateLimits")
             .header("content-type", "application/grpc")
             .extension(remote(1));
-        let mut answer = Box::pin(router.call(request.body(body).unwrap()));
-        drop(poll_once(answer.as_mut()).await);
-        answers.push(answer);
+        let mut response = Box::pin(router.call(request.body(body).unwrap()));
+        drop(poll_once(response.as_mut()).await);
+        responses.push(response);
     }
-    let mut asked = tonic::Request::new(HealthCheckRequest::default());
-    asked.extensions_mut().insert(remote(2));
-    let mut another = HealthClient::new(bed.router.clone());
-    another.check(asked).await.unwrap();
+    let mut request = tonic::Request::new(HealthCheckRequest::default());
+    request.extensions_mut().insert(remote(2));
+    let mut other_host = HealthClient::new(node.router.clone());
+    other_host.check(request).await.unwrap();
+}
+
+/// Reads a body with chunks of these sizes through `limiter`. Unless it `ends`, the body then stalls.
+async fn read_limited(
+    limiter: &MessageLimiter,
+    chunks: &[usize],
+    ends: bool,
+) -> Result<usize, Status> {
+    let chunks: Vec<_> = chunks
+        .iter()
+        .map(|&bytes| Ok::<_, Status>(vec![0; bytes]))
+        .collect();
+    let body = if ends {
+        Body::from_stream(stream::iter(chunks))
+    } else {
+        Body::from_stream(stream::iter(chunks).chain(stream::pending()))
+    };
+    let body = limiter.limit(Request::new(body)).into_body();
+    match to_bytes(body, usize::MAX).await {
+        Ok(bytes) => Ok(bytes.len()),
+        Err(error) => Err(Status::from_error(error.into())),
+    }
 }
 
 #[tokio::test]
-async fn a_thousand_descriptors_count_all_or_none() {
-    let bed = TestNode::start(LIMITS).await;
-    let over = ask_in("edge", &bed, &many(1000), 0).await.unwrap();
+async fn messages_are_limited_in_time_and_total_size() {
+    let limiter = MessageLimiter::new(Duration::from_millis(10));
+    assert_eq!(read_limited(&limiter, &[3, 4], true).await.unwrap(), 7);
+    for chunks in [&[][..], &[3, 4]] {
+        let stalled = read_limited(&limiter, chunks, false).await;
+        assert_eq!(stalled.unwrap_err().code(), Code::DeadlineExceeded);
+    }
+    let over_quota = read_limited(&limiter, &[MAX_TOTAL_MESSAGE_BYTES / 2, 1], true).await;
+    assert_eq!(over_quota.unwrap_err().code(), Code::ResourceExhausted);
+}
+
+#[tokio::test]
+async fn thousand_descriptors_count_all_or_none() {
+    let node = TestNode::start(LIMITS).await;
+    let over = call_domain("edge", &node, &many(1000), 0).await.unwrap();
     assert_eq!(over.overall_code(), Over::OverLimit);
     assert_eq!(over.statuses.len(), 1000);
-    let all = ask_in("edge", &bed, &many(600), 0).await.unwrap();
+    let all = call_domain("edge", &node, &many(600), 0).await.unwrap();
     assert_eq!(all.overall_code(), Over::Ok);
-    let over = ask_in("edge", &bed, &many(1), 0).await.unwrap();
+    let over = call_domain("edge", &node, &many(1), 0).await.unwrap();
     assert_eq!(over.overall_code(), Over::OverLimit);
 }
 
 #[tokio::test]
-async fn rules_change_with_the_policy_set_and_a_rule_keeps_its_counts() {
-    let bed = TestNode::start(LIMITS).await;
-    let left = async |expected: Option<u32>| {
-        let answer = ask_in("edge", &bed, &many(1), 0).await.unwrap();
-        let status = &answer.statuses[0];
-        let left = status
+async fn rules_follow_the_policy_set_and_keep_their_counts() {
+    let node = TestNode::start(LIMITS).await;
+    let remaining = async |expected: Option<u32>| {
+        let response = call_domain("edge", &node, &many(1), 0).await.unwrap();
+        let status = &response.statuses[0];
+        let remaining = status
             .current_limit
             .as_ref()
             .map(|_| status.limit_remaining);
-        assert_eq!(left, expected);
+        assert_eq!(remaining, expected);
     };
-    left(Some(599)).await;
-    bed.set_limits("[policy.all]\nlimit = \"600/hour\"");
-    left(None).await;
-    bed.set_limits(LIMITS);
-    left(Some(598)).await;
+    remaining(Some(599)).await;
+    node.set_limits("[policy.all]\nlimit = \"600/hour\"");
+    remaining(None).await;
+    node.set_limits(LIMITS);
+    remaining(Some(598)).await;
 }

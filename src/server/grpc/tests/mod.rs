@@ -1,4 +1,4 @@
-//! A whole node behind the router, asked over real connections by real clients.
+//! Tests of the gRPC router in front of a real node, with real gRPC clients.
 
 mod bad_input;
 mod health;
@@ -18,12 +18,13 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{EnvoyCounters, GrpcSetup, routes};
 use crate::config::PolicyFile;
+use crate::server::dispatch::Frontend;
 use crate::testing::Server;
 
-/// What the wall clock shows.
+/// The fixed wall clock.
 const WALL_MS: u64 = 1_700_000_000_000;
 
-/// A node with this `limits.toml`, and its router behind a port.
+/// A node, and its gRPC router served on a loopback port.
 pub(super) struct TestNode {
     node: Server,
     pub(super) router: Router,
@@ -51,7 +52,7 @@ impl TestNode {
             envoy: Arc::clone(&envoy),
             message_timeout: Duration::from_secs(60),
         };
-        let router = routes(node.node().desk(), setup);
+        let router = routes(node.node().dispatcher(), setup);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let running = tokio::spawn(serve(listener, router.clone()));
@@ -65,13 +66,13 @@ impl TestNode {
         }
     }
 
-    /// Puts another `limits.toml` in force.
+    /// Applies another `limits.toml`.
     fn set_limits(&self, limits: &str) {
         let set = PolicyFile::parse("limits.toml", limits).unwrap().value;
         self.node.node().set_policies(&set).unwrap();
     }
 
-    /// A router at the same node to which messages must come in this time.
+    /// Builds another router for the same node, with a different message timeout.
     fn router_with_timeout(&self, message_timeout: Duration) -> Router {
         let setup = GrpcSetup {
             ready: self.ready.subscribe(),
@@ -79,14 +80,14 @@ impl TestNode {
             envoy: Arc::clone(&self.envoy),
             message_timeout,
         };
-        routes(self.node.node().desk(), setup)
+        routes(self.node.node().dispatcher(), setup)
     }
 
-    /// How often checks were timed as Envoy's, and as those of Gubernator's clients.
+    /// Returns the number of latency samples for Envoy and for Gubernator.
     pub(super) fn latency_samples(&self) -> [u64; 2] {
-        let desk = self.node.node().desk();
-        let timings = desk.latencies();
-        [&timings.envoy, &timings.gubernator].map(|it| it.snapshot().counts.iter().sum())
+        let dispatcher = self.node.node().dispatcher();
+        [Frontend::Envoy, Frontend::Gubernator]
+            .map(|frontend| dispatcher.latencies(frontend).counts.iter().sum())
     }
 
     pub(super) fn channel(&self) -> Channel {
@@ -95,7 +96,7 @@ impl TestNode {
     }
 }
 
-/// As the listener does it: HTTP/1.1 and h2c on one port.
+/// Serves HTTP/1.1 and h2c on one port, like the real listener.
 async fn serve(listener: TcpListener, router: Router) {
     while let Ok((stream, _)) = listener.accept().await {
         let service = TowerToHyperService::new(router.clone());

@@ -1,92 +1,98 @@
-//! What comes in that should not.
+//! Invalid and oversized requests.
 
 use super::*;
 
-fn short(change: impl FnOnce(&mut HttpLimits)) -> HttpLimits {
-    let mut bounds = HttpLimits::default();
-    change(&mut bounds);
-    bounds
+fn limits_with(change: impl FnOnce(&mut HttpLimits)) -> HttpLimits {
+    let mut limits = HttpLimits::default();
+    change(&mut limits);
+    limits
 }
 
 #[tokio::test]
-async fn a_body_that_is_slow_endless_or_too_long_ends_the_request() {
-    let bounds = short(|it| it.body_timeout = Duration::from_millis(20));
-    let site = TestServer::with(&settings(), bounds).await;
+async fn slow_or_oversized_body_is_rejected() {
+    let limits = limits_with(|limits| limits.body_timeout = Duration::from_millis(20));
+    let server = TestServer::with(&settings(), limits).await;
     let start =
         "POST /v1/check/free?key=a HTTP/1.1\r\nHost: h\r\nContent-Type: application/json\r\n";
-    let mut slow = site.connect().await;
+    let mut slow = server.connect().await;
     let slow = slow
         .request(&format!("{start}Content-Length: 10\r\n\r\n{{"))
         .await;
     assert_eq!((slow.status, slow.code().as_str()), (408, "body-timeout"));
 
-    let site = TestServer::start().await;
-    let mut long = site.connect().await;
+    let server = TestServer::start().await;
+    let mut long = server.connect().await;
     let long = long
         .request(&format!("{start}Content-Length: 65537\r\n\r\n"))
         .await;
     assert_eq!((long.status, long.code().as_str()), (413, "body-too-large"));
 
-    let mut endless = site.connect().await;
-    endless
+    let mut chunked = server.connect().await;
+    chunked
         .send(format!("{start}Transfer-Encoding: chunked\r\n\r\n").as_bytes())
         .await;
     let chunk = [b"4000\r\n", &[b' '; 0x4000][..], b"\r\n"].concat();
     for _ in 0..5 {
-        endless.send(&chunk).await;
+        chunked.send(&chunk).await;
     }
-    let endless = endless.reply(false).await.unwrap();
+    let chunked = chunked.reply(false).await.unwrap();
     assert_eq!(
-        (endless.status, endless.code().as_str()),
+        (chunked.status, chunked.code().as_str()),
         (413, "body-too-large")
     );
-    assert!(site.backend.batches().is_empty(), "nothing of it was asked");
+    assert!(
+        server.backend.batches().is_empty(),
+        "nothing reaches the backend"
+    );
 }
 
 #[tokio::test]
-async fn heads_are_bounded() {
-    let site = TestServer::start().await;
+async fn oversized_or_malformed_head_is_rejected() {
+    let server = TestServer::start().await;
     let long = format!("X-Long: {}", "a".repeat(1 << 20));
-    let mut line = site.connect().await;
+    let mut connection = server.connect().await;
     let request = bodiless("GET /v1/check/free?key=a", &[&long]);
-    // It may be cut off before all is sent.
-    line.stream.write_all(request.as_bytes()).await.ok();
-    let told = line.closed().await;
+    // The server may close the connection before the write completes.
+    connection.stream.write_all(request.as_bytes()).await.ok();
+    let received = connection.closed().await;
     assert!(
-        told.is_empty() || told.starts_with(b"HTTP/1.1 431 "),
-        "{told:?}"
+        received.is_empty() || received.starts_with(b"HTTP/1.1 431 "),
+        "{received:?}"
     );
     let many: Vec<_> = (0..65).map(|n| format!("X-{n}: a")).collect();
     let many: Vec<_> = many.iter().map(String::as_str).collect();
     assert_eq!(
-        site.request(&bodiless("GET /healthz", &many)).await.status,
+        server
+            .request(&bodiless("GET /healthz", &many))
+            .await
+            .status,
         431
     );
-    for broken in [
+    for malformed in [
         "GET / HTTP/9.9\r\n\r\n",
         "\0\0\0\0",
         "GET /healthz HTTP/1.1\r\nbad header\r\n\r\n",
     ] {
-        let mut line = site.connect().await;
-        line.send(broken.as_bytes()).await;
-        line.stream.shutdown().await.ok();
-        let told = line.closed().await;
+        let mut connection = server.connect().await;
+        connection.send(malformed.as_bytes()).await;
+        connection.stream.shutdown().await.ok();
+        let received = connection.closed().await;
         assert!(
-            told.is_empty() || told.starts_with(b"HTTP/1.1 400 "),
-            "{broken}: {told:?}"
+            received.is_empty() || received.starts_with(b"HTTP/1.1 400 "),
+            "{malformed}: {received:?}"
         );
     }
     assert_eq!(
-        site.request(&bodiless("GET /healthz", &[])).await.status,
+        server.request(&bodiless("GET /healthz", &[])).await.status,
         200
     );
 }
 
 #[tokio::test]
-async fn only_json_is_read_and_only_known_methods_and_paths() {
-    let site = TestServer::start().await;
+async fn unknown_content_types_methods_and_paths_are_rejected() {
+    let server = TestServer::start().await;
     let body = r#"{"key":"a"}"#;
-    for (kind, expected) in [
+    for (content_type, expected) in [
         ("application/json", 200),
         ("Application/JSON; charset=utf-8", 200),
         ("text/plain", 415),
@@ -94,11 +100,11 @@ async fn only_json_is_read_and_only_known_methods_and_paths() {
         ("application/x-www-form-urlencoded", 415),
         ("", 415),
     ] {
-        let head = format!("Content-Type: {kind}");
-        let reply = site
+        let head = format!("Content-Type: {content_type}");
+        let reply = server
             .request(&with_body("POST /v1/check/free", &head, body))
             .await;
-        assert_eq!(reply.status, expected, "{kind}");
+        assert_eq!(reply.status, expected, "{content_type}");
         if expected == 415 {
             assert_eq!(reply.code(), "unsupported-media-type");
             assert_eq!(reply.header("accept"), Some("application/json"));
@@ -118,7 +124,7 @@ async fn only_json_is_read_and_only_known_methods_and_paths() {
         ("GET /v2", 404, None),
         ("OPTIONS *", 404, None),
     ] {
-        let reply = site.request(&bodiless(start, &[])).await;
+        let reply = server.request(&bodiless(start, &[])).await;
         assert_eq!(
             (reply.status, reply.header("allow")),
             (status, allow),
@@ -128,7 +134,7 @@ async fn only_json_is_read_and_only_known_methods_and_paths() {
             reply.code();
         }
     }
-    let grpc = site
+    let grpc = server
         .request(&with_body(
             "POST /a.B/C",
             "Content-Type: application/grpc",
@@ -137,30 +143,33 @@ async fn only_json_is_read_and_only_known_methods_and_paths() {
         .await;
     assert_eq!((grpc.status, grpc.header("grpc-status")), (200, Some("12")));
     assert!(
-        site.backend.batches().len() == 2,
-        "what was refused was not asked"
+        server.backend.batches().len() == 2,
+        "rejected requests do not reach the backend"
     );
 }
 
 #[tokio::test]
-async fn a_list_is_not_read_as_the_fields_of_an_object() {
-    let site = TestServer::start().await;
+async fn json_array_is_not_accepted_as_an_object() {
+    let server = TestServer::start().await;
     for (start, body) in [
         ("POST /v1/check/free?key=a", "[null, null]"),
         ("POST /v1/check/free", r#"["a", 3]"#),
         ("POST /v1/check", r#"[[{"policy": "free", "key": "a"}]]"#),
         ("POST /v1/check", r#"{"checks": [["free", "a", 1]]}"#),
     ] {
-        let asked = with_body(start, "Content-Type: application/json", body);
-        let reply = site.request(&asked).await;
+        let request = with_body(start, "Content-Type: application/json", body);
+        let reply = server.request(&request).await;
         assert_eq!(reply.code(), "bad-request", "{body}");
     }
-    assert!(site.backend.batches().is_empty(), "nothing of it was asked");
+    assert!(
+        server.backend.batches().is_empty(),
+        "nothing reaches the backend"
+    );
 }
 
 #[tokio::test]
-async fn keys_are_any_text_and_nothing_else() {
-    let site = TestServer::start().await;
+async fn keys_must_be_valid_utf8() {
+    let server = TestServer::start().await;
     for (key, expected) in [
         ("%F0%9F%A6%80", Some(4)),
         ("%00", Some(1)),
@@ -172,7 +181,7 @@ async fn keys_are_any_text_and_nothing_else() {
         ("%0", None),
         ("%zz", None),
     ] {
-        let reply = site
+        let reply = server
             .request(&bodiless(&format!("GET /v1/check/free?key={key}"), &[]))
             .await;
         match expected {
@@ -180,8 +189,8 @@ async fn keys_are_any_text_and_nothing_else() {
             None => assert_eq!(reply.code(), "bad-request", "{key}"),
         }
         let start = format!("GET /v1/keys/free/{key}");
-        let shown = format!("Authorization: Bearer {TOKEN}");
-        let reply = site.request(&bodiless(&start, &[&shown])).await;
+        let authorization = format!("Authorization: Bearer {TOKEN}");
+        let reply = server.request(&bodiless(&start, &[&authorization])).await;
         assert_eq!(
             reply.status,
             if expected.is_some() { 200 } else { 400 },

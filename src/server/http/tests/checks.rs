@@ -1,4 +1,4 @@
-//! What checks, looks and resets are answered.
+//! Responses to checks, peeks and resets.
 
 use serde_json::json;
 
@@ -6,13 +6,12 @@ use super::*;
 use crate::policy::{Limit, Limits};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::http::answer::{DecisionView, ResponseRenderer};
-use crate::server::http::problem::{ApiError, Problem};
+use crate::server::http::response::{ApiError, DecisionView, Problem, ResponseRenderer};
 
 #[tokio::test]
-async fn a_check_is_told_in_full() {
-    let site = TestServer::start().await;
-    let reply = site
+async fn check_response_has_the_decision_and_headers() {
+    let server = TestServer::start().await;
+    let reply = server
         .request(&bodiless("GET /v1/check/free?key=four&cost=3", &[]))
         .await;
     assert_eq!(reply.status, 200);
@@ -25,7 +24,7 @@ async fn a_check_is_told_in_full() {
     assert_eq!(reply.header("cache-control"), Some("no-store"));
     assert_eq!(reply.header("x-ratelimit-limit"), Some("4"));
 
-    let denied = site
+    let denied = server
         .request(&bodiless("GET /v1/check/deny?key=four", &[]))
         .await;
     assert_eq!((denied.status, denied.code().as_str()), (429, "denied"));
@@ -39,14 +38,11 @@ async fn a_check_is_told_in_full() {
 }
 
 #[test]
-fn a_denial_has_one_name_and_one_time_in_headers_and_body() {
+fn denial_has_the_same_limit_name_and_retry_time_in_headers_and_body() {
     let limits = ["100/min", "5/10s"].map(|limit| limit.parse::<Limit>().unwrap());
     let limits = Limits::new(limits.to_vec()).unwrap();
-    let telling = ResponseRenderer {
-        headers: HeaderStyle::Ietf,
-        deny_status: http::StatusCode::TOO_MANY_REQUESTS,
-    };
-    for (retry_after_ms, left, retry, violated) in [
+    let renderer = ResponseRenderer::new(HeaderStyle::Ietf, http::StatusCode::TOO_MANY_REQUESTS);
+    for (retry_after_ms, usage, retry, violated) in [
         (0, "\"two:100/min\";r=0;t=60", None, Value::Null),
         (
             13_500,
@@ -65,13 +61,18 @@ fn a_denial_has_one_name_and_one_time_in_headers_and_body() {
             source: WireSource::Owner,
             granted_at_ms: None,
         };
-        let response = telling.check(DecisionView {
+        let response = renderer.check(DecisionView {
             policy: "two",
             decision: &decision,
             limits: Some(&limits),
         });
-        let header = |name: &str| response.headers().get(name).map(|it| it.to_str().unwrap());
-        assert_eq!(header("ratelimit"), Some(left));
+        let header = |name: &str| {
+            response
+                .headers()
+                .get(name)
+                .map(|value| value.to_str().unwrap())
+        };
+        assert_eq!(header("ratelimit"), Some(usage));
         assert_eq!(header("retry-after"), retry);
         let body: Value = serde_json::from_slice(response.body()).unwrap();
         assert_eq!(body["violated-policies"], violated);
@@ -80,7 +81,7 @@ fn a_denial_has_one_name_and_one_time_in_headers_and_body() {
 
 #[tokio::test]
 async fn key_and_cost_come_from_the_query_or_the_body() {
-    let site = TestServer::start().await;
+    let server = TestServer::start().await;
     let limit = |reply: &Reply| reply.json()["limit"].as_u64();
     for (path, body, expected) in [
         ("/v1/check/free", r#"{"key":"four"}"#, Some(4)),
@@ -92,7 +93,7 @@ async fn key_and_cost_come_from_the_query_or_the_body() {
             Some(3),
         ),
     ] {
-        let reply = site.post(path, body).await;
+        let reply = server.post(path, body).await;
         assert_eq!(limit(&reply), expected, "{path} {body}");
     }
     for (path, body, code) in [
@@ -112,32 +113,34 @@ async fn key_and_cost_come_from_the_query_or_the_body() {
         ("/v1/check/free?key=a&timeout_ms=0", "", "bad-request"),
         ("/v1/check/free?key=a&timeout_ms=60001", "", "bad-request"),
     ] {
-        let reply = site.post(path, body).await;
+        let reply = server.post(path, body).await;
         assert_eq!(reply.code(), code, "{path} {body}");
     }
 }
 
 #[tokio::test]
-async fn who_brings_no_usable_key_is_refused_as_the_proxy_in_front_asks_for() {
+async fn invalid_key_header_is_rejected_with_a_custom_deny_status() {
     let long = format!("X-Api-Key: {}", "k".repeat(257));
-    for (deny_status, refused) in [(429, 400), (403, 403), (401, 401)] {
+    for (deny_status, rejected) in [(429, 400), (403, 403), (401, 401)] {
         let from_header = HttpSettings {
             deny_status,
             key_from: KeyFrom::Header("x-api-key".into()),
             ..settings()
         };
-        let site = TestServer::with(&from_header, HttpLimits::default()).await;
+        let server = TestServer::with(&from_header, HttpLimits::default()).await;
         for (headers, code) in [
             (&[][..], "key-empty"),
             (&["X-Api-Key: "], "key-empty"),
             (&["X-Api-Key: a", "X-Api-Key: b"], "bad-request"),
             (&[long.as_str()], "key-too-long"),
         ] {
-            let reply = site.request(&bodiless("GET /v1/check/free", headers)).await;
-            assert_eq!((reply.status, reply.code().as_str()), (refused, code));
+            let reply = server
+                .request(&bodiless("GET /v1/check/free", headers))
+                .await;
+            assert_eq!((reply.status, reply.code().as_str()), (rejected, code));
         }
-        // Who asks is to blame for what it says itself.
-        let reply = site
+        // Errors in the query are the proxy's own, and keep their status.
+        let reply = server
             .request(&bodiless("GET /v1/check/free?kost=1", &[]))
             .await;
         assert_eq!(reply.status, 400);
@@ -145,7 +148,7 @@ async fn who_brings_no_usable_key_is_refused_as_the_proxy_in_front_asks_for() {
 }
 
 #[tokio::test]
-async fn how_long_a_check_waits_is_not_up_to_the_headers_that_a_proxy_passes_on() {
+async fn headers_cannot_set_the_timeout() {
     let from_header = KeyFrom::Header("x-api-key".into());
     for (key_from, start) in [
         (from_header, "GET /v1/check/free"),
@@ -155,32 +158,32 @@ async fn how_long_a_check_waits_is_not_up_to_the_headers_that_a_proxy_passes_on(
             key_from,
             ..settings()
         };
-        let site = TestServer::with(&settings, HttpLimits::default()).await;
-        for wait in ["X-Timeout-Ms: 0", "X-Timeout-Ms: soon"] {
-            let reply = site
-                .request(&bodiless(start, &["X-Api-Key: a", wait]))
+        let server = TestServer::with(&settings, HttpLimits::default()).await;
+        for header in ["X-Timeout-Ms: 0", "X-Timeout-Ms: soon"] {
+            let reply = server
+                .request(&bodiless(start, &["X-Api-Key: a", header]))
                 .await;
-            assert_eq!(reply.status, 200, "{start} {wait}");
+            assert_eq!(reply.status, 200, "{start} {header}");
         }
     }
 }
 
 #[tokio::test]
-async fn several_checks_are_each_told() {
-    let site = TestServer::start().await;
-    let ask = async |body: &str| site.post("/v1/check", body).await;
-    let fine =
-        ask(r#"{"checks":[{"policy":"free","key":"a"},{"policy":"free","key":"bb","cost":2}]}"#)
+async fn batch_has_a_result_for_each_check() {
+    let server = TestServer::start().await;
+    let post = async |body: &str| server.post("/v1/check", body).await;
+    let allowed =
+        post(r#"{"checks":[{"policy":"free","key":"a"},{"policy":"free","key":"bb","cost":2}]}"#)
             .await;
-    assert_eq!(fine.status, 200);
-    assert_eq!(fine.json()["answers"][1]["limit"], 2);
+    assert_eq!(allowed.status, 200);
+    assert_eq!(allowed.json()["answers"][1]["limit"], 2);
     let denied =
-        ask(r#"{"checks":[{"policy":"free","key":"a"},{"policy":"deny","key":"b"}]}"#).await;
+        post(r#"{"checks":[{"policy":"free","key":"a"},{"policy":"deny","key":"b"}]}"#).await;
     assert_eq!((denied.status, denied.code().as_str()), (429, "denied"));
     assert_eq!(denied.json()["answers"][0]["allowed"], true);
     assert_eq!(denied.json()["violated-policies"], json!(["deny"]));
     let failed =
-        ask(r#"{"checks":[{"policy":"deny","key":"a"},{"policy":"none","key":"b"}]}"#).await;
+        post(r#"{"checks":[{"policy":"deny","key":"a"},{"policy":"none","key":"b"}]}"#).await;
     assert_eq!(
         (failed.status, failed.code().as_str()),
         (404, "unknown-policy")
@@ -198,37 +201,43 @@ async fn several_checks_are_each_told() {
         ("", "bad-request"),
         (&many, "batch-too-large"),
     ] {
-        assert_eq!(ask(body).await.code(), code, "{body:.80}");
+        assert_eq!(post(body).await.code(), code, "{body:.80}");
     }
 }
 
 #[tokio::test]
-async fn keys_are_for_who_has_the_token() {
-    let site = TestServer::start().await;
-    let shown = format!("Authorization: Bearer {TOKEN}");
-    let shown: &[&str] = &[&shown];
+async fn key_endpoints_require_the_token() {
+    let server = TestServer::start().await;
+    let authorization = format!("Authorization: Bearer {TOKEN}");
+    let authorization: &[&str] = &[&authorization];
     for method in ["GET", "DELETE"] {
         let path = format!("{method} /v1/keys/free/a%2Fb");
-        let without = site.request(&bodiless(&path, &[])).await;
+        let without = server.request(&bodiless(&path, &[])).await;
         assert_eq!(
             (without.status, without.code().as_str()),
             (401, "unauthorized")
         );
         assert_eq!(without.header("www-authenticate"), Some("Bearer"));
-        let almost = format!("Authorization: Bearer {}", TOKEN.replace('f', "g"));
-        assert_eq!(site.request(&bodiless(&path, &[&almost])).await.status, 401);
-        assert!(site.backend.commands().is_empty());
+        let wrong_token = format!("Authorization: Bearer {}", TOKEN.replace('f', "g"));
+        assert_eq!(
+            server
+                .request(&bodiless(&path, &[&wrong_token]))
+                .await
+                .status,
+            401
+        );
+        assert!(server.backend.commands().is_empty());
     }
-    let look = site
-        .request(&bodiless("GET /v1/keys/deny/a%2Fb?cost=2", shown))
+    let peek = server
+        .request(&bodiless("GET /v1/keys/deny/a%2Fb?cost=2", authorization))
         .await;
-    assert_eq!((look.status, &look.json()["limit"]), (200, &json!(3)));
-    assert_eq!(look.json()["allowed"], false);
-    let reset = site
-        .request(&bodiless("DELETE /v1/keys/free/a%2Fb", shown))
+    assert_eq!((peek.status, &peek.json()["limit"]), (200, &json!(3)));
+    assert_eq!(peek.json()["allowed"], false);
+    let reset = server
+        .request(&bodiless("DELETE /v1/keys/free/a%2Fb", authorization))
         .await;
     assert_eq!((reset.status, reset.body.as_slice()), (204, &b""[..]));
-    let commands = site.backend.commands();
+    let commands = server.backend.commands();
     assert!(
         commands[0].contains("Reset") && commands[0].contains("a/b"),
         "{commands:?}"
@@ -238,18 +247,21 @@ async fn keys_are_for_who_has_the_token() {
         token: None,
         ..settings()
     };
-    let site = TestServer::with(&open, HttpLimits::default()).await;
-    let refused = site
-        .request(&bodiless("DELETE /v1/keys/free/a", shown))
+    let server = TestServer::with(&open, HttpLimits::default()).await;
+    let rejected = server
+        .request(&bodiless("DELETE /v1/keys/free/a", authorization))
         .await;
-    assert_eq!((refused.status, refused.code().as_str()), (403, "no-token"));
-    let detail = refused.json()["detail"].to_string();
+    assert_eq!(
+        (rejected.status, rejected.code().as_str()),
+        (403, "no-token")
+    );
+    let detail = rejected.json()["detail"].to_string();
     assert!(detail.contains("token_file"), "{detail}");
 }
 
 #[tokio::test]
-async fn a_plain_check_is_answered_as_any_other() {
-    let site = TestServer::start().await;
+async fn fast_path_and_hyper_produce_the_same_response() {
+    let server = TestServer::start().await;
     for path in [
         "free?key=ab",
         "free?key=a%20b&cost=1",
@@ -257,57 +269,61 @@ async fn a_plain_check_is_answered_as_any_other() {
         "unknown?key=a",
     ] {
         let start = format!("GET /v1/check/{path}");
-        let mut plainly = site.request(&bodiless(&start, &[])).await;
+        let mut fast = server.request(&bodiless(&start, &[])).await;
         let start = format!("{start}&timeout_ms=1000");
-        let mut fully = site.request(&bodiless(&start, &[])).await;
-        for reply in [&mut plainly, &mut fully] {
+        let mut general = server.request(&bodiless(&start, &[])).await;
+        for reply in [&mut fast, &mut general] {
             let date = reply.headers.remove("date").unwrap();
             assert!(date.ends_with(" GMT"), "{date}");
         }
-        assert_eq!(plainly.status, fully.status, "{path}");
-        assert_eq!(plainly.headers, fully.headers, "{path}");
-        assert_eq!(plainly.body, fully.body, "{path}");
+        assert_eq!(fast.status, general.status, "{path}");
+        assert_eq!(fast.headers, general.headers, "{path}");
+        assert_eq!(fast.body, general.body, "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_check_by_head_is_decided_and_has_no_body() {
-    let site = TestServer::start().await;
-    // What is sent too much would be read as the next answer.
-    let mut line = site.connect().await;
+async fn head_request_is_counted_and_has_no_body() {
+    let server = TestServer::start().await;
+    // An unexpected body would be parsed as the next response.
+    let mut connection = server.connect().await;
     for (path, status) in [("deny?key=four", 429), ("free?key=four", 200)] {
         let start = format!("HEAD /v1/check/{path}");
-        let reply = line.request(&bodiless(&start, &[])).await;
+        let reply = connection.request(&bodiless(&start, &[])).await;
         let limit = reply.header("x-ratelimit-limit");
         assert_eq!((reply.status, limit), (status, Some("4")), "{path}");
     }
-    assert_eq!(site.backend.batches(), [1, 1]);
+    assert_eq!(server.backend.batches(), [1, 1]);
 }
 
 #[tokio::test]
-async fn settings_say_what_is_told_and_whose_key_it_is() {
+async fn settings_select_headers_status_and_key_source() {
     let header = HttpSettings {
         headers: HeaderStyle::None,
         deny_status: 403,
         key_from: KeyFrom::Header("x-api-key".into()),
         ..settings()
     };
-    let site = TestServer::with(&header, HttpLimits::default()).await;
-    let denied = site
+    let server = TestServer::with(&header, HttpLimits::default()).await;
+    let denied = server
         .request(&bodiless("GET /v1/check/deny", &["X-Api-Key: abc"]))
         .await;
     assert_eq!((denied.status, &denied.json()["limit"]), (403, &json!(3)));
     assert!(
-        denied.headers.keys().all(|it| !it.contains("ratelimit")),
+        denied
+            .headers
+            .keys()
+            .all(|name| !name.contains("ratelimit")),
         "{denied:?}"
     );
     assert_eq!(denied.header("retry-after"), Some("0"));
-    let named = site
+    let named = server
         .request(&bodiless("GET /v1/check/free?key=ab", &["X-Api-Key: abc"]))
         .await;
     assert_eq!(named.json()["limit"], 2);
     assert_eq!(
-        site.request(&bodiless("GET /v1/check/free", &[]))
+        server
+            .request(&bodiless("GET /v1/check/free", &[]))
             .await
             .code(),
         "key-empty"
@@ -317,8 +333,8 @@ async fn settings_say_what_is_told_and_whose_key_it_is() {
         key_from: KeyFrom::ClientAddress,
         ..settings()
     };
-    let site = TestServer::with(&address, HttpLimits::default()).await;
-    let reply = site
+    let server = TestServer::with(&address, HttpLimits::default()).await;
+    let reply = server
         .request(&bodiless(
             "GET /v1/check/free",
             &["X-Forwarded-For: 1.1.1.1"],
@@ -339,7 +355,7 @@ async fn settings_say_what_is_told_and_whose_key_it_is() {
 }
 
 #[test]
-fn every_error_has_a_status_and_says_when_to_come_back_if_that_is_known() {
+fn wire_errors_map_to_statuses_and_retry_delays() {
     let status = |error: &WireError| ApiError::from(error).into_http();
     for (error, expected, retry) in [
         (WireError::UnknownPolicy { name: "a".into() }, 404, None),
@@ -355,15 +371,15 @@ fn every_error_has_a_status_and_says_when_to_come_back_if_that_is_known() {
     ] {
         let response = status(&error);
         assert_eq!(response.status(), expected, "{error}");
-        let told = response.headers().get("retry-after");
-        assert_eq!(told.map(|it| it.to_str().unwrap()), retry, "{error}");
+        let retry_after = response.headers().get("retry-after");
+        assert_eq!(
+            retry_after.map(|value| value.to_str().unwrap()),
+            retry,
+            "{error}"
+        );
     }
-    let mut codes: Vec<_> = Problem::ALL.iter().map(|it| it.info().code).collect();
+    let mut codes: Vec<_> = Problem::ALL.iter().map(|value| value.info().code).collect();
     codes.sort_unstable();
     codes.dedup();
-    assert_eq!(
-        codes.len(),
-        Problem::ALL.len(),
-        "each has a name of its own"
-    );
+    assert_eq!(codes.len(), Problem::ALL.len(), "codes are unique");
 }

@@ -1,66 +1,71 @@
-//! How connections begin, live and end.
+//! The life cycle and limits of HTTP/1.1 and HTTP/2 connections.
 
 use tokio::sync::Semaphore;
 
-use super::page::HugeMetrics;
+use super::status_page::HugeMetrics;
 use super::*;
 
 #[tokio::test]
-async fn a_connection_carries_many_requests_one_after_the_other() {
-    let site = TestServer::start().await;
-    let mut line = site.connect().await;
+async fn connection_supports_keep_alive_and_pipelining() {
+    let server = TestServer::start().await;
+    let mut connection = server.connect().await;
     for n in 1..=3 {
         let key = "k".repeat(n);
         let request = bodiless(&format!("GET /v1/check/free?key={key}"), &[]);
-        let reply = line.request(&request).await;
+        let reply = connection.request(&request).await;
         assert_eq!(reply.json()["limit"], u64::try_from(n).unwrap());
     }
     let two = bodiless("GET /healthz", &[]).repeat(2);
-    line.send(two.as_bytes()).await;
+    connection.send(two.as_bytes()).await;
     for _ in 0..2 {
-        assert_eq!(line.reply(false).await.unwrap().status, 200);
+        assert_eq!(connection.reply(false).await.unwrap().status, 200);
     }
 }
 
 #[tokio::test]
-async fn who_has_said_all_and_closes_its_half_is_answered() {
-    let site = TestServer::start().await;
-    let mut line = site.connect().await;
-    line.send(bodiless("GET /healthz", &[]).as_bytes()).await;
-    line.stream.shutdown().await.unwrap();
-    assert_eq!(line.reply(false).await.unwrap().status, 200);
-    assert!(line.closed().await.is_empty());
+async fn half_closed_connection_still_gets_its_response() {
+    let server = TestServer::start().await;
+    let mut connection = server.connect().await;
+    connection
+        .send(bodiless("GET /healthz", &[]).as_bytes())
+        .await;
+    connection.stream.shutdown().await.unwrap();
+    assert_eq!(connection.reply(false).await.unwrap().status, 200);
+    assert!(connection.closed().await.is_empty());
 
     let json = "Content-Type: application/json";
-    let late = with_body("POST /v1/check/late", json, r#"{"key":"a"}"#);
-    let mut line = site.connect().await;
-    line.send(late.as_bytes()).await;
-    site.backend.wait_for_batch(1).await;
-    line.stream.shutdown().await.unwrap();
-    // Once another is answered, the node has seen that this one says no more.
-    site.request(&bodiless("GET /healthz", &[])).await;
-    site.backend.open_gate("a");
-    assert_eq!(line.reply(false).await.unwrap().status, 200);
-    assert!(line.closed().await.is_empty());
+    let deferred = with_body("POST /v1/check/deferred", json, r#"{"key":"a"}"#);
+    let mut connection = server.connect().await;
+    connection.send(deferred.as_bytes()).await;
+    server.backend.wait_for_batch(1).await;
+    connection.stream.shutdown().await.unwrap();
+    // After this round trip, the node has seen the half-close.
+    server.request(&bodiless("GET /healthz", &[])).await;
+    server.backend.open_gate("a");
+    assert_eq!(connection.reply(false).await.unwrap().status, 200);
+    assert!(connection.closed().await.is_empty());
 }
 
 #[tokio::test]
-async fn a_silent_connection_is_closed_and_holds_up_nobody() {
-    let bounds = HttpLimits {
+async fn idle_connections_are_closed() {
+    let limits = HttpLimits {
         idle_timeout: Duration::from_millis(50),
         ..HttpLimits::default()
     };
-    let site = TestServer::with(&settings(), bounds).await;
-    let silent = site.connect().await;
-    let mut half = site.connect().await;
+    let server = TestServer::with(&settings(), limits).await;
+    let silent = server.connect().await;
+    let mut half = server.connect().await;
     half.send(b"GET /healthz HTT").await;
-    let mut kept = site.connect().await;
+    let mut kept_alive = server.connect().await;
     assert_eq!(
-        kept.request(&bodiless("GET /healthz", &[])).await.status,
+        kept_alive
+            .request(&bodiless("GET /healthz", &[]))
+            .await
+            .status,
         200
     );
-    for line in [silent, half, kept] {
-        let rest = line.closed().await;
+    for connection in [silent, half, kept_alive] {
+        let rest = connection.closed().await;
         assert!(
             rest.is_empty() || rest.starts_with(b"HTTP/1.1 408 "),
             "{rest:?}"
@@ -69,34 +74,39 @@ async fn a_silent_connection_is_closed_and_holds_up_nobody() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_answers_what_it_has_read() {
-    let site = TestServer::start().await;
-    let idle = site.connect().await;
-    let mut line = site.connect().await;
-    line.send(bodiless("GET /v1/check/late?key=a", &[]).as_bytes())
+async fn shutdown_completes_requests_that_were_read() {
+    let server = TestServer::start().await;
+    let idle = server.connect().await;
+    let mut connection = server.connect().await;
+    connection
+        .send(bodiless("GET /v1/check/deferred?key=a", &[]).as_bytes())
         .await;
-    site.backend.wait_for_batch(1).await;
-    site.server.shutdown(LONG);
+    server.backend.wait_for_batch(1).await;
+    server.server.shutdown(LONG);
     assert!(idle.closed().await.is_empty());
-    site.backend.open_gate("a");
-    let reply = line.reply(false).await.unwrap();
+    server.backend.open_gate("a");
+    let reply = connection.reply(false).await.unwrap();
     assert_eq!(reply.status, 200);
-    assert!(line.closed().await.is_empty());
-    site.running.await.unwrap();
+    assert!(connection.closed().await.is_empty());
+    server.running.await.unwrap();
 }
 
 #[tokio::test]
-async fn what_takes_too_long_is_told_to_be_lost() {
-    let site = TestServer::start().await;
-    site.backend.update_progress(|kept| kept.committed = 0);
-    let reply = site
+async fn grant_that_is_not_durable_in_time_is_an_error() {
+    let server = TestServer::start().await;
+    server
+        .backend
+        .update_progress(|progress| progress.committed = 0);
+    let reply = server
         .request(&bodiless("GET /v1/check/process?key=a&timeout_ms=1", &[]))
         .await;
     assert_eq!((reply.status, reply.code().as_str()), (503, "answer-lost"));
     let detail = reply.json()["detail"].to_string();
-    assert!(detail.contains("may have been carried out"), "{detail}");
-    site.backend.update_progress(|kept| kept.failed = true);
-    let reply = site
+    assert!(detail.contains("may have taken effect"), "{detail}");
+    server
+        .backend
+        .update_progress(|progress| progress.failed = true);
+    let reply = server
         .request(&bodiless("GET /v1/check/process?key=a", &[]))
         .await;
     assert_eq!(
@@ -106,26 +116,26 @@ async fn what_takes_too_long_is_told_to_be_lost() {
 }
 
 #[tokio::test]
-async fn who_asks_over_http_2_and_does_not_let_the_answer_come_is_cut_off() {
-    let bounds = HttpLimits {
+async fn http2_client_that_never_opens_its_window_is_closed() {
+    let limits = HttpLimits {
         idle_timeout: Duration::from_millis(50),
         ..HttpLimits::default()
     };
-    let site = TestServer::with(&settings(), bounds).await;
-    // A window of no bytes, and one that lets the answer begin.
+    let server = TestServer::with(&settings(), limits).await;
+    // A flow control window of zero bytes, and one that lets the response start.
     for window in [0, 1] {
-        let mut line = site.connect().await;
-        line.begin_http_2(&[0, 4, 0, 0, 0, window]).await;
-        line.send(&get(1, "/v1/check/free?key=a")).await;
-        // It is never idle: it goes on asking, by `HEAD`, which is answered without a body.
-        let bodiless = [&b"\x02\x04HEAD"[..], &head("/healthz")[1..]].concat();
+        let mut connection = server.connect().await;
+        connection.start_http2(&[0, 4, 0, 0, 0, window]).await;
+        connection.send(&get(1, "/v1/check/free?key=a")).await;
+        // Keep the connection busy with `HEAD` requests, whose responses need no window.
+        let head_request = [&b"\x02\x04HEAD"[..], &head("/healthz")[1..]].concat();
         let mut stream = 3;
-        while line
+        while connection
             .stream
-            .write_all(&frame(1, 5, stream, &bodiless))
+            .write_all(&frame(1, 5, stream, &head_request))
             .await
             .is_ok()
-            && line.read_more().await.is_some()
+            && connection.read_more().await.is_some()
         {
             stream += 2;
         }
@@ -133,84 +143,89 @@ async fn who_asks_over_http_2_and_does_not_let_the_answer_come_is_cut_off() {
 }
 
 #[tokio::test]
-async fn who_leaves_too_much_unread_is_cut_off_at_once_and_who_reads_is_not() {
-    let total = ServerLimits {
+async fn exceeding_the_unread_quota_closes_the_connection_immediately() {
+    let server_limits = ServerLimits {
         max_unread_bytes: 10_000,
         ..ServerLimits::default()
     };
-    let site = TestServer::with_server_limits(
-        total,
+    let server = TestServer::with_server_limits(
+        server_limits,
         Arc::new(HugeMetrics),
         &settings(),
         HttpLimits::default(),
     )
     .await;
-    let mut http_1 = site.connect().await;
+    let mut http_1 = server.connect().await;
     let one = bodiless("GET /v1/events?timeout_ms=1", &[]);
     http_1.send(one.as_bytes()).await;
-    let mut http_2 = site.connect().await;
-    http_2.begin_http_2(&[0, 4, 0, 0, 0, 1]).await;
+    let mut http_2 = server.connect().await;
+    http_2.start_http2(&[0, 4, 0, 0, 0, 1]).await;
     http_2.send(&get(1, "/openapi.json")).await;
-    assert!(http_1.closed().await.len() < 16 << 20, "all of the event");
+    assert!(
+        http_1.closed().await.len() < 16 << 20,
+        "the whole event was sent"
+    );
     http_2.closed().await;
-    let read = site.request(&bodiless("GET /openapi.json", &[])).await;
+    let read = server.request(&bodiless("GET /openapi.json", &[])).await;
     assert!(read.body.len() > 10_000);
 }
 
 #[tokio::test]
-async fn readiness_is_told_however_many_ask_for_metrics() {
-    let site = TestServer::start().await;
-    // Far fewer looks than requests, although the edge takes one a second for itself.
-    site.backend
+async fn scrapes_do_not_starve_readiness_probes() {
+    let server = TestServer::start().await;
+    // Allow far fewer status queries than requests. The readiness watcher also uses one per second.
+    server
+        .backend
         .status_permits
         .forget_permits(Semaphore::MAX_PERMITS - 20);
-    let mut line = site.connect().await;
-    line.begin_http_2(&[]).await;
-    let mut asked = Vec::new();
+    let mut connection = server.connect().await;
+    connection.start_http2(&[]).await;
+    let mut request = Vec::new();
     for stream in (1..200).step_by(2) {
-        asked.extend(get(stream, "/metrics"));
+        request.extend(get(stream, "/metrics"));
     }
-    asked.extend(get(201, "/readyz"));
-    line.send(&asked).await;
-    while !matches!(next_frame(&mut line).await, (1, 201, _)) {}
+    request.extend(get(201, "/readyz"));
+    connection.send(&request).await;
+    while !matches!(next_frame(&mut connection).await, (1, 201, _)) {}
 }
 
 #[tokio::test]
-async fn the_first_health_check_waits_for_the_first_look_at_the_node() {
-    let site = TestServer::start().await;
-    site.backend
+async fn first_health_check_waits_for_the_first_status_query() {
+    let server = TestServer::start().await;
+    server
+        .backend
         .status_permits
         .forget_permits(Semaphore::MAX_PERMITS);
-    let mut first = site.connect().await;
-    let asked = bodiless("GET /v1/HealthCheck", &[]);
-    first.send(asked.as_bytes()).await;
+    let mut first = server.connect().await;
+    let request = bodiless("GET /v1/HealthCheck", &[]);
+    first.send(request.as_bytes()).await;
     assert_eq!(
-        site.request(&bodiless("GET /healthz", &[])).await.status,
+        server.request(&bodiless("GET /healthz", &[])).await.status,
         200
     );
-    site.backend.status_permits.add_permits(100);
-    // The toy does not say that its storage is well.
-    let told = first.reply(false).await.unwrap().json();
-    assert_eq!(told["status"], "unhealthy");
+    server.backend.status_permits.add_permits(100);
+    // The fake backend reports failed storage.
+    let received = first.reply(false).await.unwrap().json();
+    assert_eq!(received["status"], "unhealthy");
     assert_eq!(
-        site.request(&bodiless("GET /readyz", &[])).await.status,
+        server.request(&bodiless("GET /readyz", &[])).await.status,
         503
     );
 }
 
 #[tokio::test]
-async fn who_cancels_many_requests_at_once_costs_others_on_the_connection_no_answer() {
-    let site = TestServer::start().await;
-    let mut line = site.connect().await;
-    line.begin_http_2(&[]).await;
-    let mut said = get(1, "/v1/check/free?key=other");
-    said.extend(cancelled(5000));
-    said.extend(get(20_001, "/v1/check/free?key=another"));
-    line.send(&said).await;
+async fn mass_cancellation_does_not_affect_other_requests_on_the_connection() {
+    let server = TestServer::start().await;
+    let mut connection = server.connect().await;
+    connection.start_http2(&[]).await;
+    let mut frames = get(1, "/v1/check/free?key=other");
+    frames.extend(cancelled(5000));
+    frames.extend(get(20_001, "/v1/check/free?key=another"));
+    connection.send(&frames).await;
     let mut awaited = vec!["other".len(), "another".len()];
     while !awaited.is_empty() {
-        let (kind, _, payload) = next_frame(&mut line).await;
-        assert_ne!(kind, 7, "the connection ends: {payload:?}");
+        let (kind, _, payload) = next_frame(&mut connection).await;
+        assert_ne!(kind, 7, "received GOAWAY: {payload:?}");
         if kind == 0 && !payload.is_empty() {
             let body: Value = serde_json::from_slice(&payload).unwrap();
             awaited.retain(|limit| body["limit"] != *limit);
@@ -219,43 +234,46 @@ async fn who_cancels_many_requests_at_once_costs_others_on_the_connection_no_ans
 }
 
 #[tokio::test]
-async fn who_cancels_more_requests_than_the_node_can_begin_with_is_cut_off() {
-    let bounds = HttpLimits {
+async fn exceeding_the_cancellation_quota_closes_the_connection() {
+    let limits = HttpLimits {
         max_cancelled: 4000,
         ..HttpLimits::default()
     };
-    let site = TestServer::with(&settings(), bounds).await;
-    let mut line = site.connect().await;
-    line.begin_http_2(&[]).await;
-    let mut said = cancelled(20_000);
-    said.extend(get(40_003, "/v1/check/free?key=a"));
-    // It may be cut off before all is said.
-    drop(line.stream.write_all(&said).await);
-    while line.read_more().await.is_some() {
-        let is_answered = line.buffer.windows(5).any(|it| it == b"limit");
-        assert!(!is_answered, "the connection goes on");
+    let server = TestServer::with(&settings(), limits).await;
+    let mut connection = server.connect().await;
+    connection.start_http2(&[]).await;
+    let mut frames = cancelled(20_000);
+    frames.extend(get(40_003, "/v1/check/free?key=a"));
+    // The server may close the connection before the write completes.
+    drop(connection.stream.write_all(&frames).await);
+    while connection.read_more().await.is_some() {
+        let has_response = connection
+            .buffer
+            .windows(5)
+            .any(|window| window == b"limit");
+        assert!(!has_response, "the connection is still served");
     }
 }
 
-/// So many checks over HTTP/2, from stream 3 on, each cancelled at once.
+/// Builds `count` HTTP/2 checks, starting at stream 3, each followed by `RST_STREAM`.
 fn cancelled(count: u32) -> Vec<u8> {
     let streams = (1..=count).map(|n| 2 * n + 1);
     let check = |stream| {
-        let asked = get(stream, "/v1/check/free?key=a");
-        [asked, frame(3, 0, stream, &8_u32.to_be_bytes())].concat()
+        let request = get(stream, "/v1/check/free?key=a");
+        [request, frame(3, 0, stream, &8_u32.to_be_bytes())].concat()
     };
     streams.flat_map(check).collect()
 }
 
 impl RawConnection {
-    /// Begins to speak HTTP/2; `settings` are a number and a value each.
-    pub(super) async fn begin_http_2(&mut self, settings: &[u8]) {
+    /// Sends the HTTP/2 preface. `settings` is the payload of the `SETTINGS` frame.
+    pub(super) async fn start_http2(&mut self, settings: &[u8]) {
         self.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
         self.send(&frame(4, 0, 0, settings)).await;
     }
 }
 
-/// A frame of HTTP/2.
+/// Encodes an HTTP/2 frame.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     let mut frame = length[1..].to_vec();
@@ -265,12 +283,12 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A whole `GET` over HTTP/2.
+/// Encodes a complete HTTP/2 `GET`.
 pub(super) fn get(stream: u32, path: &str) -> Vec<u8> {
     frame(1, 5, stream, &head(path))
 }
 
-/// Headers of a `GET`, by the static table.
+/// Encodes the headers of a `GET` with HPACK's static table.
 fn head(path: &str) -> Vec<u8> {
     let mut head = vec![0x82, 0x86, 0x04, u8::try_from(path.len()).unwrap()];
     head.extend(path.bytes());
@@ -278,59 +296,62 @@ fn head(path: &str) -> Vec<u8> {
     head
 }
 
-/// The next frame of HTTP/2: its kind, its stream and its payload.
-pub(super) async fn next_frame(line: &mut RawConnection) -> (u8, u8, Vec<u8>) {
-    while line.buffer.len() < 9 {
-        line.read_more().await.unwrap();
+/// Reads the next HTTP/2 frame, and returns its type, stream id and payload.
+pub(super) async fn next_frame(connection: &mut RawConnection) -> (u8, u8, Vec<u8>) {
+    while connection.buffer.len() < 9 {
+        connection.read_more().await.unwrap();
     }
-    let bytes = &line.buffer;
+    let bytes = &connection.buffer;
     let length = usize::from(bytes[1]) << 8 | usize::from(bytes[2]);
     let (kind, stream) = (bytes[3], bytes[8]);
-    while line.buffer.len() < 9 + length {
-        line.read_more().await.unwrap();
+    while connection.buffer.len() < 9 + length {
+        connection.read_more().await.unwrap();
     }
-    let rest = line.buffer.split_off(9 + length);
-    let payload = std::mem::replace(&mut line.buffer, rest).split_off(9);
+    let rest = connection.buffer.split_off(9 + length);
+    let payload = std::mem::replace(&mut connection.buffer, rest).split_off(9);
     (kind, stream, payload)
 }
 
 #[tokio::test]
-async fn http_2_is_spoken_without_an_upgrade() {
-    let site = TestServer::start().await;
-    speak_http_2(&site, site.connect().await).await;
+async fn http2_works_with_prior_knowledge() {
+    let server = TestServer::start().await;
+    assert_multiplexing(&server, server.connect().await).await;
 }
 
-pub(super) async fn speak_http_2(site: &TestServer, mut line: RawConnection) {
-    line.begin_http_2(&[]).await;
-    // Two requests in flight at once; the second is answered first.
-    line.send(&get(1, "/v1/check/late?key=four")).await;
-    line.send(&get(3, "/v1/check/free?key=five5")).await;
-    let mut told = Vec::new();
-    while told.len() < 2 {
-        let (kind, stream, payload) = next_frame(&mut line).await;
+pub(super) async fn assert_multiplexing(server: &TestServer, mut connection: RawConnection) {
+    connection.start_http2(&[]).await;
+    // Two concurrent requests, of which the second completes first.
+    connection
+        .send(&get(1, "/v1/check/deferred?key=four"))
+        .await;
+    connection.send(&get(3, "/v1/check/free?key=five5")).await;
+    let mut received = Vec::new();
+    while received.len() < 2 {
+        let (kind, stream, payload) = next_frame(&mut connection).await;
         if kind == 0 && !payload.is_empty() {
             let body: Value = serde_json::from_slice(&payload).unwrap();
-            told.push((stream, body["limit"].as_u64().unwrap()));
-            site.backend.open_gate("four");
+            received.push((stream, body["limit"].as_u64().unwrap()));
+            server.backend.open_gate("four");
         }
     }
-    assert_eq!(told, [(3, 5), (1, 4)]);
+    assert_eq!(received, [(3, 5), (1, 4)]);
 }
 
 #[tokio::test]
-async fn a_head_over_http_2_that_does_not_end_is_cut_off() {
-    let site = TestServer::start().await;
-    let mut line = site.connect().await;
-    line.begin_http_2(&[]).await;
-    line.send(&frame(1, 1, 1, &head("/healthz"))).await;
-    // A megabyte in headers of 16,000 bytes: not indexed, named `x`, their length in HPACK's form.
+async fn endless_http2_header_block_closes_the_connection() {
+    let server = TestServer::start().await;
+    let mut connection = server.connect().await;
+    connection.start_http2(&[]).await;
+    connection.send(&frame(1, 1, 1, &head("/healthz"))).await;
+    // Send a megabyte in `CONTINUATION` frames. Each holds an unindexed 16,000-byte header named
+    // `x`.
     let length = u16::try_from(16_000 - 127).unwrap();
     let low = u8::try_from(length % 128).unwrap() | 0x80;
     let high = u8::try_from(length / 128).unwrap();
     let header = [&[0, 1, b'x', 0x7f, low, high][..], &[b'a'; 16_000]].concat();
     for _ in 0..64 {
-        // It may be cut off before all is sent.
-        if line
+        // The server may close the connection before the write completes.
+        if connection
             .stream
             .write_all(&frame(9, 0, 1, &header))
             .await
@@ -339,9 +360,9 @@ async fn a_head_over_http_2_that_does_not_end_is_cut_off() {
             break;
         }
     }
-    line.closed().await;
+    connection.closed().await;
     assert_eq!(
-        site.request(&bodiless("GET /healthz", &[])).await.status,
+        server.request(&bodiless("GET /healthz", &[])).await.status,
         200
     );
 }

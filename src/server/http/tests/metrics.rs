@@ -1,4 +1,4 @@
-//! The text of `/metrics`, by a reader of its own.
+//! Tests of `/metrics`, with an independent parser of the text format.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,6 @@ use super::*;
 
 const DASHBOARD: &str = include_str!("../../../../config/grafana.json");
 
-/// A family of metrics as it was read.
 #[derive(Debug, Default)]
 pub(super) struct MetricFamily {
     kind: String,
@@ -15,7 +14,7 @@ pub(super) struct MetricFamily {
     samples: Vec<(String, BTreeMap<String, String>, f64)>,
 }
 
-/// Reads the text format of Prometheus, version 0.0.4, and asserts its rules.
+/// Parses the Prometheus text format, version 0.0.4, and asserts that it is well formed.
 pub(super) fn parse_metrics(text: &str) -> BTreeMap<String, MetricFamily> {
     let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
     let mut current = String::new();
@@ -31,7 +30,7 @@ pub(super) fn parse_metrics(text: &str) -> BTreeMap<String, MetricFamily> {
                     ..MetricFamily::default()
                 },
             );
-            assert!(before.is_none(), "{name} is there twice");
+            assert!(before.is_none(), "duplicate family {name}");
         } else if let Some(rest) = line.strip_prefix("# TYPE ") {
             let (name, kind) = rest.split_once(' ').unwrap();
             assert_eq!(name, current);
@@ -57,13 +56,15 @@ fn sample(line: &str) -> (String, BTreeMap<String, String>, f64) {
     let labels = labels.strip_suffix('}').unwrap();
     let labels = labels.split(',').map(|label| {
         let (name, value) = label.split_once('=').unwrap();
-        let value = value.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+        let value = value
+            .strip_prefix('"')
+            .and_then(|rest| rest.strip_suffix('"'));
         (name.to_owned(), value.unwrap().to_owned())
     });
     (name.to_owned(), labels.collect(), value)
 }
 
-/// What `promtool check metrics` minds, as far as it goes for these.
+/// Applies the relevant rules of `promtool check metrics`.
 fn assert_conventions(families: &BTreeMap<String, MetricFamily>) {
     for (name, family) in families {
         assert!(name.starts_with("ratelimit_"), "{name}");
@@ -88,9 +89,10 @@ fn assert_conventions(families: &BTreeMap<String, MetricFamily>) {
         for (sample, labels, value) in &family.samples {
             let base = ["_bucket", "_sum", "_count"]
                 .iter()
-                .find_map(|it| sample.strip_suffix(it));
-            let of_family = sample == name || family.kind == "histogram" && base == Some(name);
-            assert!(of_family, "{sample} in {name}");
+                .find_map(|suffix| sample.strip_suffix(suffix));
+            let belongs_to_family =
+                sample == name || family.kind == "histogram" && base == Some(name);
+            assert!(belongs_to_family, "{sample} in {name}");
             assert!(value.is_finite() && *value >= 0.0, "{sample} {value}");
             for label in labels.keys() {
                 let known = [
@@ -98,19 +100,19 @@ fn assert_conventions(families: &BTreeMap<String, MetricFamily>) {
                 ];
                 assert!(
                     known.contains(&label.as_str()),
-                    "{sample} has a label {label}"
+                    "{sample} has an unexpected label {label}"
                 );
             }
         }
         let series: BTreeSet<_> = family
             .samples
             .iter()
-            .map(|it| format!("{} {:?}", it.0, it.1))
+            .map(|(name, labels, _)| format!("{name} {labels:?}"))
             .collect();
         assert_eq!(
             series.len(),
             family.samples.len(),
-            "{name} has a series twice"
+            "{name} has a duplicate series"
         );
     }
 }
@@ -125,28 +127,31 @@ pub(super) fn value(
         .iter()
         .map(|(a, b)| ((*a).to_owned(), (*b).to_owned()))
         .collect();
-    let sample = family.samples.iter().find(|it| it.1 == labels);
+    let sample = family
+        .samples
+        .iter()
+        .find(|(_, sample_labels, _)| *sample_labels == labels);
     sample.unwrap_or_else(|| panic!("no {name} {labels:?}")).2
 }
 
 #[tokio::test]
-#[expect(clippy::float_cmp, reason = "whole numbers")]
-async fn metrics_keep_the_format_and_its_conventions() {
-    let site = TestServer::start().await;
+#[expect(clippy::float_cmp, reason = "the values are exact")]
+async fn metrics_follow_the_format_and_conventions() {
+    let server = TestServer::start().await;
     for path in [
         "/v1/check/free?key=a",
         "/v1/check/deny?key=a",
         "/v1/check/none?key=a",
         "/nothing",
     ] {
-        site.request(&bodiless(&format!("GET {path}"), &[])).await;
+        server.request(&bodiless(&format!("GET {path}"), &[])).await;
     }
-    let reply = site.request(&bodiless("GET /metrics", &[])).await;
+    let reply = server.request(&bodiless("GET /metrics", &[])).await;
     let kind = reply.header("content-type");
     assert_eq!(kind, Some("text/plain; version=0.0.4; charset=utf-8"));
     let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     assert_conventions(&families);
-    let of = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
+    let metric = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
     for (outcome, expected) in [
         ("allowed", 7.0),
         ("denied", 5.0),
@@ -154,36 +159,39 @@ async fn metrics_keep_the_format_and_its_conventions() {
         ("degraded", 2.0),
     ] {
         let labels = [("policy", "free"), ("outcome", outcome)];
-        assert_eq!(of("ratelimit_checks_total", &labels), expected);
+        assert_eq!(metric("ratelimit_checks_total", &labels), expected);
     }
-    assert_eq!(of("ratelimit_commit_bytes_total", &[]), 1_099_511_627_776.0);
-    assert_eq!(of("ratelimit_policies_version", &[]), 1_800_000_000.0);
     assert_eq!(
-        of("ratelimit_http_responses_total", &[("class", "2xx")]),
+        metric("ratelimit_commit_bytes_total", &[]),
+        1_099_511_627_776.0
+    );
+    assert_eq!(metric("ratelimit_policies_version", &[]), 1_800_000_000.0);
+    assert_eq!(
+        metric("ratelimit_http_responses_total", &[("class", "2xx")]),
         1.0
     );
     assert_eq!(
-        of("ratelimit_http_responses_total", &[("class", "4xx")]),
+        metric("ratelimit_http_responses_total", &[("class", "4xx")]),
         3.0
     );
     assert_eq!(
-        of("ratelimit_http_errors_total", &[("kind", "unknown-policy")]),
+        metric("ratelimit_http_errors_total", &[("kind", "unknown-policy")]),
         1.0
     );
     assert_eq!(
-        of("ratelimit_http_errors_total", &[("kind", "not-found")]),
+        metric("ratelimit_http_errors_total", &[("kind", "not-found")]),
         1.0
     );
     let durations = &families["ratelimit_http_check_duration_seconds"];
-    let of_suffix = |suffix: &str| {
+    let with_suffix = |suffix: &str| {
         let samples = durations.samples.iter();
         samples
-            .filter(|it| it.0.ends_with(suffix))
-            .map(|it| it.2)
+            .filter(|(name, ..)| name.ends_with(suffix))
+            .map(|(.., value)| *value)
             .collect::<Vec<_>>()
     };
-    assert_eq!(of_suffix("_count"), [3.0]);
-    let buckets = of_suffix("_bucket");
+    assert_eq!(with_suffix("_count"), [3.0]);
+    let buckets = with_suffix("_bucket");
     assert!(
         buckets.is_sorted() && buckets.last() == Some(&3.0),
         "{buckets:?}"
@@ -191,12 +199,12 @@ async fn metrics_keep_the_format_and_its_conventions() {
 }
 
 #[tokio::test]
-#[expect(clippy::float_cmp, reason = "whole numbers, and sums told as they are")]
-async fn it_is_told_why_requests_were_denied_and_how_long_commits_took() {
-    let site = TestServer::start().await;
-    let reply = site.request(&bodiless("GET /metrics", &[])).await;
+#[expect(clippy::float_cmp, reason = "the values are exact")]
+async fn denial_reasons_and_commit_latencies_are_exported() {
+    let server = TestServer::start().await;
+    let reply = server.request(&bodiless("GET /metrics", &[])).await;
     let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
-    let of = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
+    let metric = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
     for (reason, expected) in [
         ("over_limit", 5.0),
         ("quarantine", 8.0),
@@ -204,33 +212,46 @@ async fn it_is_told_why_requests_were_denied_and_how_long_commits_took() {
         ("owner_unreachable", 128.0),
     ] {
         let labels = [("policy", "free"), ("reason", reason)];
-        assert_eq!(of("ratelimit_denials_total", &labels), expected);
+        assert_eq!(metric("ratelimit_denials_total", &labels), expected);
     }
     for (outcome, expected) in [("allowed", 85.0), ("denied", 168.0)] {
         let labels = [("policy", "free"), ("outcome", outcome)];
-        assert_eq!(of("ratelimit_degraded_answers_total", &labels), expected);
+        assert_eq!(
+            metric("ratelimit_degraded_answers_total", &labels),
+            expected
+        );
     }
-    assert_eq!(of("ratelimit_unsaved_keys", &[]), 77.0);
-    assert_eq!(of("ratelimit_disk_slow", &[]), 1.0);
+    assert_eq!(metric("ratelimit_unsaved_keys", &[]), 77.0);
+    assert_eq!(metric("ratelimit_disk_slow", &[]), 1.0);
     for (name, count, sum) in [
         ("ratelimit_commit_duration_seconds", 2.0, 0.000_03),
         ("ratelimit_commit_write_duration_seconds", 3.0, 0.000_02),
         ("ratelimit_commit_sync_duration_seconds", 1.0, 4.0),
     ] {
         let samples = &families[name].samples;
-        let told = |suffix: &str| samples.iter().find(|it| it.0.ends_with(suffix)).unwrap().2;
-        assert_eq!((told("_count"), told("_sum")), (count, sum), "{name}");
+        let with_suffix = |suffix: &str| {
+            samples
+                .iter()
+                .find(|(name, ..)| name.ends_with(suffix))
+                .unwrap()
+                .2
+        };
+        assert_eq!(
+            (with_suffix("_count"), with_suffix("_sum")),
+            (count, sum),
+            "{name}"
+        );
     }
 }
 
 #[tokio::test]
-#[expect(clippy::float_cmp, reason = "whole numbers")]
-async fn requests_that_cannot_be_read_are_counted() {
-    let site = TestServer::start().await;
-    let mut line = site.connect().await;
+#[expect(clippy::float_cmp, reason = "the values are exact")]
+async fn unparsable_requests_are_counted() {
+    let server = TestServer::start().await;
+    let mut line = server.connect().await;
     line.send(b"GET / HTTP/9.9\r\n\r\n").await;
     assert!(line.closed().await.starts_with(b"HTTP/1.1 400 "));
-    let reply = site.request(&bodiless("GET /metrics", &[])).await;
+    let reply = server.request(&bodiless("GET /metrics", &[])).await;
     let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     for (name, label) in [
         ("ratelimit_http_responses_total", ("class", "4xx")),
@@ -241,9 +262,9 @@ async fn requests_that_cannot_be_read_are_counted() {
 }
 
 #[tokio::test]
-async fn what_a_node_does_not_say_of_its_replicas_is_no_zero() {
-    let site = TestServer::start().await;
-    let reply = site.request(&bodiless("GET /metrics", &[])).await;
+async fn unknown_replication_status_has_no_samples() {
+    let server = TestServer::start().await;
+    let reply = server.request(&bodiless("GET /metrics", &[])).await;
     let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     for name in [
         "ratelimit_slots_held",
@@ -255,18 +276,18 @@ async fn what_a_node_does_not_say_of_its_replicas_is_no_zero() {
 }
 
 #[tokio::test]
-async fn the_dashboard_names_only_metrics_that_there_are() {
-    let site = TestServer::start().await;
-    let reply = site.request(&bodiless("GET /metrics", &[])).await;
+async fn dashboard_uses_only_existing_metrics() {
+    let server = TestServer::start().await;
+    let reply = server.request(&bodiless("GET /metrics", &[])).await;
     let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     let parsed: Value = serde_json::from_str(DASHBOARD).unwrap();
     assert!(parsed["panels"].as_array().unwrap().len() > 10);
     let words = DASHBOARD.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let named: BTreeSet<_> = words
+    let referenced: BTreeSet<_> = words
         .filter(|word| word.starts_with("ratelimit_"))
         .collect();
-    assert!(named.len() > 20, "{named:?}");
-    for asked_for in [
+    assert!(referenced.len() > 20, "{referenced:?}");
+    for required in [
         "ratelimit_commit_write_duration_seconds_bucket",
         "ratelimit_commit_sync_duration_seconds_bucket",
         "ratelimit_unsaved_keys",
@@ -275,9 +296,9 @@ async fn the_dashboard_names_only_metrics_that_there_are() {
         "ratelimit_envoy_unknown_domain_requests_total",
         "ratelimit_slots_under_replicated",
     ] {
-        assert!(named.contains(asked_for), "{asked_for} is not shown");
+        assert!(referenced.contains(required), "{required} is not shown");
     }
-    for name in named {
+    for name in referenced {
         let base = name
             .trim_end_matches("_bucket")
             .trim_end_matches("_sum")
@@ -287,15 +308,15 @@ async fn the_dashboard_names_only_metrics_that_there_are() {
 }
 
 #[test]
-fn the_dashboard_puts_no_quantile_on_top_of_another() {
+fn dashboard_does_not_stack_quantiles() {
     let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
-    let mut of_quantiles = 0;
+    let mut quantile_panels = 0;
     for panel in dashboard["panels"].as_array().unwrap() {
         if panel["targets"].to_string().contains("histogram_quantile") {
-            let drawn = &panel["fieldConfig"]["defaults"]["custom"];
-            assert_eq!(drawn["stacking"]["mode"], "none", "{}", panel["title"]);
-            of_quantiles += 1;
+            let style = &panel["fieldConfig"]["defaults"]["custom"];
+            assert_eq!(style["stacking"]["mode"], "none", "{}", panel["title"]);
+            quantile_panels += 1;
         }
     }
-    assert!(of_quantiles > 4, "{of_quantiles}");
+    assert!(quantile_panels > 4, "{quantile_panels}");
 }

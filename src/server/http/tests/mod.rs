@@ -1,12 +1,12 @@
-//! The edge over real connections on loopback, in front of a toy or a whole node.
+//! Tests of the HTTP frontend over loopback connections, against a fake backend or a real node.
 
 mod bad_input;
 mod checks;
 mod connections;
-mod document;
 mod metrics;
 mod node;
-mod page;
+mod openapi;
+mod status_page;
 mod tls;
 
 use std::collections::BTreeMap;
@@ -19,9 +19,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use super::bounds::HttpLimits;
-use super::edge::{HttpFrontend, HttpSettings};
-use super::metrics::{Figures, NodeFigures};
+use super::request::HttpLimits;
+use super::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
 use crate::engine::{CommitLatencies, DegradedCounts, PolicyMetrics};
 use crate::server::tests::serve_on_loopback;
 use crate::server::{FakeBackend, Server, ServerLimits};
@@ -44,7 +43,7 @@ fn settings() -> HttpSettings {
     }
 }
 
-/// So many durations, all above the last bound but the first.
+/// Builds a histogram with one sample in the first bucket and the rest in the last.
 fn histogram(count: u64, sum_ns: u64) -> HistogramSnapshot {
     let mut counts = HistogramSnapshot {
         sum_ns,
@@ -58,9 +57,9 @@ fn histogram(count: u64, sum_ns: u64) -> HistogramSnapshot {
 #[derive(Debug)]
 struct FixedMetrics;
 
-impl Figures for FixedMetrics {
-    fn figures(&self) -> NodeFigures {
-        NodeFigures {
+impl MetricsSource for FixedMetrics {
+    fn metrics(&self) -> NodeMetrics {
+        NodeMetrics {
             wall_ms: 1_500,
             policies: vec![PolicyMetrics {
                 policy: "free".into(),
@@ -88,10 +87,10 @@ impl Figures for FixedMetrics {
     }
 }
 
-/// A toy behind the edge.
+/// An HTTP listener in front of a [`FakeBackend`].
 struct TestServer {
     backend: Arc<FakeBackend>,
-    server: Arc<Server<FakeBackend>>,
+    server: Arc<Server>,
     address: SocketAddr,
     running: JoinHandle<()>,
 }
@@ -101,31 +100,30 @@ impl TestServer {
         Self::with(&settings(), HttpLimits::default()).await
     }
 
-    async fn with(settings: &HttpSettings, bounds: HttpLimits) -> Self {
-        Self::with_metrics(Arc::new(FixedMetrics), settings, bounds).await
+    async fn with(settings: &HttpSettings, limits: HttpLimits) -> Self {
+        Self::with_metrics(Arc::new(FixedMetrics), settings, limits).await
     }
 
     async fn with_metrics(
-        figures: Arc<dyn Figures>,
+        metrics: Arc<dyn MetricsSource>,
         settings: &HttpSettings,
-        bounds: HttpLimits,
+        limits: HttpLimits,
     ) -> Self {
-        Self::with_server_limits(ServerLimits::default(), figures, settings, bounds).await
+        Self::with_server_limits(ServerLimits::default(), metrics, settings, limits).await
     }
 
-    /// With bounds for all protocols together.
     async fn with_server_limits(
-        total: ServerLimits,
-        figures: Arc<dyn Figures>,
+        server_limits: ServerLimits,
+        metrics: Arc<dyn MetricsSource>,
         settings: &HttpSettings,
-        bounds: HttpLimits,
+        limits: HttpLimits,
     ) -> Self {
-        let toy = Arc::new(FakeBackend::default());
-        let server = Server::new(Arc::clone(&toy), total, || MonoTime::from_ns(0));
-        let http = HttpFrontend::with_limits(settings, figures, bounds).unwrap();
+        let backend = Arc::new(FakeBackend::default());
+        let server = Server::new(Arc::clone(&backend), server_limits, || MonoTime::from_ns(0));
+        let http = HttpFrontend::with_limits(settings, metrics, limits).unwrap();
         let (address, running) = serve_on_loopback(&server, http).await;
         Self {
-            backend: toy,
+            backend,
             server,
             address,
             running,
@@ -136,12 +134,12 @@ impl TestServer {
         RawConnection::connect(self.address).await
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     async fn request(&self, request: &str) -> Reply {
         self.connect().await.request(request).await
     }
 
-    /// One request with a body of JSON.
+    /// Sends one request with a JSON body.
     async fn post(&self, path: &str, body: &str) -> Reply {
         let head = "Content-Type: application/json";
         self.request(&with_body(&format!("POST {path}"), head, body))
@@ -154,24 +152,24 @@ fn with_body(start: &str, head: &str, body: &str) -> String {
     format!("{start} HTTP/1.1\r\nHost: h\r\n{head}\r\nContent-Length: {bytes}\r\n\r\n{body}")
 }
 
-/// A request without a body: its start, such as `GET /`, and more headers.
+/// Builds a request without a body from its method and target, such as `GET /`, and extra headers.
 fn bodiless(start: &str, headers: &[&str]) -> String {
     let lines = [&["Host: h"], headers, &["\r\n"]].concat().join("\r\n");
     format!("{start} HTTP/1.1\r\n{lines}")
 }
 
-/// What a connection is spoken over.
+/// A TCP or TLS stream.
 trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
 
-/// A connection that speaks HTTP/1.1 by hand.
+/// A minimal HTTP/1.1 client, which can also send invalid requests.
 struct RawConnection {
     stream: Box<dyn Transport>,
     buffer: Vec<u8>,
 }
 
-/// What was answered.
+/// A parsed response.
 #[derive(Debug)]
 struct Reply {
     status: u16,
@@ -197,15 +195,19 @@ impl RawConnection {
 
     async fn request(&mut self, request: &str) -> Reply {
         self.send(request.as_bytes()).await;
-        let bodiless = request.starts_with("HEAD");
-        self.reply(bodiless).await.expect("an answer")
+        let is_head = request.starts_with("HEAD");
+        self.reply(is_head).await.expect("a response")
     }
 
-    /// The next answer; `None` if the connection ends first.
-    async fn reply(&mut self, bodiless: bool) -> Option<Reply> {
+    /// Reads the next response, or returns `None` if the connection closes first.
+    async fn reply(&mut self, is_head: bool) -> Option<Reply> {
         let head = loop {
-            if let Some(at) = self.buffer.windows(4).position(|it| it == b"\r\n\r\n") {
-                let rest = self.buffer.split_off(at + 4);
+            if let Some(position) = self
+                .buffer
+                .windows(4)
+                .position(|window| window == b"\r\n\r\n")
+            {
+                let rest = self.buffer.split_off(position + 4);
                 break String::from_utf8(std::mem::replace(&mut self.buffer, rest)).unwrap();
             }
             self.read_more().await?;
@@ -213,13 +215,13 @@ impl RawConnection {
         let mut lines = head.split("\r\n");
         let status = lines.next()?.split(' ').nth(1)?.parse().unwrap();
         let headers: BTreeMap<_, _> = lines
-            .filter_map(|line| line.split_once(": "))
+            .filter_map(|connection| connection.split_once(": "))
             .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
             .collect();
         let length = headers
             .get("content-length")
-            .map_or(0, |it| it.parse().unwrap());
-        let length = if bodiless { 0 } else { length };
+            .map_or(0, |length| length.parse().unwrap());
+        let length = if is_head { 0 } else { length };
         while self.buffer.len() < length {
             self.read_more().await?;
         }
@@ -237,7 +239,7 @@ impl RawConnection {
         read.is_ok_and(|bytes| bytes > 0).then_some(())
     }
 
-    /// Waits until the other side has closed the connection, and says what it had said before.
+    /// Waits until the server closes the connection, and returns the unread bytes.
     async fn closed(mut self) -> Vec<u8> {
         while self.read_more().await.is_some() {}
         self.buffer
@@ -254,11 +256,11 @@ impl Reply {
         self.headers.get(name).map(String::as_str)
     }
 
-    /// Asserts that it is a problem as it should be, and returns its code.
+    /// Asserts that this is a well-formed problem response, and returns its code.
     fn code(&self) -> String {
         let body = self.json();
-        let kind = self.header("content-type");
-        assert_eq!(kind, Some("application/problem+json"), "{body}");
+        let content_type = self.header("content-type");
+        assert_eq!(content_type, Some("application/problem+json"), "{body}");
         assert_eq!(body["status"], self.status, "{body}");
         for text in ["type", "title", "detail"] {
             assert!(!body[text].as_str().unwrap().is_empty(), "{body}");

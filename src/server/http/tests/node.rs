@@ -1,4 +1,4 @@
-//! The edge of a whole node: true limits, true counts.
+//! The HTTP frontend of a real node.
 
 use super::metrics::{parse_metrics, value};
 use super::*;
@@ -22,7 +22,7 @@ fn start(change: impl FnOnce(&mut crate::node::NodeOptions)) -> (testing::Server
     (server, address)
 }
 
-async fn ask(address: SocketAddr, start: &str, headers: &[&str]) -> Reply {
+async fn send_request(address: SocketAddr, start: &str, headers: &[&str]) -> Reply {
     RawConnection::connect(address)
         .await
         .request(&bodiless(start, headers))
@@ -33,43 +33,43 @@ fn number(reply: &Reply, header: &str, name: &str) -> u64 {
     let value = reply
         .header(header)
         .unwrap_or_else(|| panic!("no {header} in {reply:?}"));
-    let found = value.split(';').find_map(|it| it.strip_prefix(name));
+    let found = value.split(';').find_map(|param| param.strip_prefix(name));
     found.unwrap_or_else(|| panic!("{value}")).parse().unwrap()
 }
 
 #[tokio::test]
-async fn limits_are_told_and_kept() {
+async fn limits_are_enforced_and_reported() {
     let (server, address) = start(|options| options.http.headers = HeaderStyle::Both);
-    for left in [2, 1, 0] {
-        let reply = ask(address, "GET /v1/check/api?key=k", &[]).await;
+    for remaining in [2, 1, 0] {
+        let reply = send_request(address, "GET /v1/check/api?key=k", &[]).await;
         assert_eq!(reply.status, 200);
         assert_eq!(reply.header("ratelimit-policy"), Some("\"api\";q=3;w=3600"));
-        assert_eq!(number(&reply, "ratelimit", "r="), left);
+        assert_eq!(number(&reply, "ratelimit", "r="), remaining);
         let body = reply.json();
         let reset = body["reset_after_ms"].as_u64().unwrap().div_ceil(1000);
         assert_eq!(number(&reply, "ratelimit", "t="), reset);
         assert_eq!(
             reply.header("x-ratelimit-remaining").unwrap(),
-            left.to_string()
+            remaining.to_string()
         );
     }
-    let denied = ask(address, "GET /v1/check/api?key=k", &[]).await;
+    let denied = send_request(address, "GET /v1/check/api?key=k", &[]).await;
     assert_eq!((denied.status, denied.code().as_str()), (429, "denied"));
     let wait_ms = denied.json()["retry_after_ms"].as_u64().unwrap();
     assert!(wait_ms > 0);
-    let told = denied
+    let reported = denied
         .header("retry-after")
         .unwrap()
         .parse::<u64>()
         .unwrap();
     assert!(
-        told * 1000 >= wait_ms && told * 1000 < wait_ms + 1000,
-        "{told} {wait_ms}"
+        reported * 1000 >= wait_ms && reported * 1000 < wait_ms + 1000,
+        "{reported} {wait_ms}"
     );
-    assert_eq!(number(&denied, "ratelimit", "t="), told);
+    assert_eq!(number(&denied, "ratelimit", "t="), reported);
     assert!(denied.json()["detail"].as_str().unwrap().contains("3/hour"));
 
-    let two = ask(address, "GET /v1/check/two?key=k&cost=2", &[]).await;
+    let two = send_request(address, "GET /v1/check/two?key=k&cost=2", &[]).await;
     let expected = "\"two:5/10s\";q=5;w=10, \"two:1000/1500ms\";q=1000";
     assert_eq!(two.header("ratelimit-policy"), Some(expected));
     assert!(
@@ -77,53 +77,61 @@ async fn limits_are_told_and_kept() {
             .unwrap()
             .starts_with("\"two:5/10s\";r=3;t=")
     );
-    let above = ask(address, "GET /v1/check/api?key=k&cost=4", &[]).await;
+    let above = send_request(address, "GET /v1/check/api?key=k&cost=4", &[]).await;
     assert_eq!(above.code(), "cost-above-limit");
     drop(server);
 }
 
 #[tokio::test]
-async fn one_count_serves_all_protocols_and_operators_can_forget_it() {
+async fn counts_are_shared_with_quic_and_can_be_reset() {
     let (server, address) =
         start(|options| options.http.token = Some(BearerToken::parse(TOKEN).unwrap()));
     let client = server.client().connect().await.unwrap();
     for _ in 0..3 {
         assert!(client.check("api", "k").await.unwrap().allowed);
     }
-    let shown = format!("Authorization: Bearer {TOKEN}");
-    let shown = &[shown.as_str()][..];
+    let authorization = format!("Authorization: Bearer {TOKEN}");
+    let authorization = &[authorization.as_str()][..];
     assert_eq!(
-        ask(address, "GET /v1/check/api?key=k", &[]).await.status,
+        send_request(address, "GET /v1/check/api?key=k", &[])
+            .await
+            .status,
         429
     );
-    let look = ask(address, "GET /v1/keys/api/k", shown).await;
+    let peek = send_request(address, "GET /v1/keys/api/k", authorization).await;
     assert_eq!(
-        (look.status, &look.json()["allowed"]),
+        (peek.status, &peek.json()["allowed"]),
         (200, &Value::Bool(false))
     );
     assert_eq!(
-        ask(address, "DELETE /v1/keys/api/k", shown).await.status,
+        send_request(address, "DELETE /v1/keys/api/k", authorization)
+            .await
+            .status,
         204
     );
     assert_eq!(
-        ask(address, "GET /v1/keys/api/k", shown).await.json()["remaining"],
+        send_request(address, "GET /v1/keys/api/k", authorization)
+            .await
+            .json()["remaining"],
         3
     );
     assert_eq!(
-        ask(address, "GET /v1/check/api?key=k", &[]).await.status,
+        send_request(address, "GET /v1/check/api?key=k", &[])
+            .await
+            .status,
         200
     );
-    assert_eq!(ask(address, "GET /readyz", &[]).await.status, 200);
+    assert_eq!(send_request(address, "GET /readyz", &[]).await.status, 200);
     drop(server);
     assert!(TcpStream::connect(address).await.is_err());
 }
 
 #[tokio::test]
-#[expect(clippy::float_cmp, reason = "whole numbers")]
-async fn metrics_count_what_was_decided() {
+#[expect(clippy::float_cmp, reason = "the values are exact")]
+async fn metrics_count_decisions() {
     let (server, address) = start(|_| {});
     for _ in 0..4 {
-        ask(address, "GET /v1/check/api?key=secret-k", &[]).await;
+        send_request(address, "GET /v1/check/api?key=secret-k", &[]).await;
     }
     let client = server.client().connect().await.unwrap();
     let _decision = client.check("two", "k").await.unwrap();
@@ -138,13 +146,16 @@ async fn metrics_count_what_was_decided() {
             ..PolicySet::default()
         })
         .unwrap();
-    let reply = ask(address, "GET /metrics", &[]).await;
+    let reply = send_request(address, "GET /metrics", &[]).await;
     let text = String::from_utf8(reply.body).unwrap();
-    assert!(!text.contains("secret-k"), "no key is ever told");
+    assert!(
+        !text.contains("secret-k"),
+        "keys must not appear in metrics"
+    );
     let families = parse_metrics(&text);
-    let of = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
+    let metric = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
     let api = |outcome| {
-        of(
+        metric(
             "ratelimit_checks_total",
             &[("policy", "api"), ("outcome", outcome)],
         )
@@ -153,28 +164,31 @@ async fn metrics_count_what_was_decided() {
         (api("allowed"), api("denied"), api("degraded")),
         (3.0, 1.0, 0.0)
     );
-    assert!(of("ratelimit_quic_request_duration_seconds", &[]) > 0.0);
-    assert_eq!(of("ratelimit_keys", &[]), 2.0);
-    assert_eq!(of("ratelimit_slots_served", &[]), 4096.0);
-    assert_eq!(of("ratelimit_nodes", &[("state", "alive")]), 1.0);
-    assert_eq!(of("ratelimit_new_nodes_possible", &[]), 4095.0);
-    assert_eq!(of("ratelimit_storage_up", &[]), 1.0);
+    assert!(metric("ratelimit_quic_request_duration_seconds", &[]) > 0.0);
+    assert_eq!(metric("ratelimit_keys", &[]), 2.0);
+    assert_eq!(metric("ratelimit_slots_served", &[]), 4096.0);
+    assert_eq!(metric("ratelimit_nodes", &[("state", "alive")]), 1.0);
+    assert_eq!(metric("ratelimit_new_nodes_possible", &[]), 4095.0);
+    assert_eq!(metric("ratelimit_storage_up", &[]), 1.0);
     drop(server);
 }
 
 #[tokio::test]
-async fn metrics_tell_what_time_it_is_and_when_certificates_end() {
+async fn metrics_report_the_clock_and_certificate_expiry() {
     let (server, address) = start(|_| {});
-    let reply = ask(address, "GET /metrics", &[]).await;
+    let reply = send_request(address, "GET /metrics", &[]).await;
     let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     let now = Duration::from_secs(rustls::pki_types::UnixTime::now().as_secs());
-    let told = value(&families, "ratelimit_time_seconds", &[]);
-    assert!((told - now.as_secs_f64()).abs() < 3600.0, "{told}");
+    let reported = value(&families, "ratelimit_time_seconds", &[]);
+    assert!((reported - now.as_secs_f64()).abs() < 3600.0, "{reported}");
     for (kind, validity) in [("node", CERT_VALIDITY), ("authority", CA_VALIDITY)] {
         let name = "ratelimit_certificate_expiry_timestamp_seconds";
-        let told = value(&families, name, &[("kind", kind)]);
+        let reported = value(&families, name, &[("kind", kind)]);
         let latest = (now + validity).as_secs_f64();
-        assert!(told <= latest && told > latest - 3600.0, "{kind}: {told}");
+        assert!(
+            reported <= latest && reported > latest - 3600.0,
+            "{kind}: {reported}"
+        );
     }
     drop(server);
 }

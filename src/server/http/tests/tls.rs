@@ -1,4 +1,4 @@
-//! The edge over TLS.
+//! The HTTP frontend over TLS.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -15,14 +15,14 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::connections::speak_http_2;
+use super::connections::assert_multiplexing;
 use super::metrics::{parse_metrics, value};
 use super::*;
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::web::{WebTls, WebTlsFiles};
 
-/// A site with a certificate, and who issued it.
+/// A TLS listener and the CA that issued its certificate.
 struct TlsServer {
     server: TestServer,
     authority: CertificateAuthority,
@@ -30,12 +30,12 @@ struct TlsServer {
     dir: tempfile::TempDir,
 }
 
-/// Puts a certificate of `authority` where a site reads it.
+/// Writes a server certificate from `authority` to the files that the listener reads.
 fn write_certificate(authority: &CertificateAuthority, dir: &std::path::Path) {
-    let own = authority.issue(Role::Node, "own", &["localhost".into()]);
-    let own = own.unwrap();
-    std::fs::write(dir.join("own.pem"), own.cert_pem()).unwrap();
-    std::fs::write(dir.join("own.key"), own.key_pem()).unwrap();
+    let issued = authority.issue(Role::Node, "own", &["localhost".into()]);
+    let issued = issued.unwrap();
+    std::fs::write(dir.join("own.pem"), issued.cert_pem()).unwrap();
+    std::fs::write(dir.join("own.key"), issued.key_pem()).unwrap();
     std::fs::write(dir.join("ca.pem"), authority.cert_pem()).unwrap();
 }
 
@@ -44,14 +44,14 @@ impl TlsServer {
         Self::with(HttpLimits::default(), false).await
     }
 
-    async fn with(bounds: HttpLimits, asks_for_certificates: bool) -> Self {
+    async fn with(limits: HttpLimits, requires_client_cert: bool) -> Self {
         let dir = tempfile::TempDir::new().unwrap();
         let authority = CertificateAuthority::create("web").unwrap();
         write_certificate(&authority, dir.path());
         let files = WebTlsFiles {
             cert: dir.path().join("own.pem"),
             key: dir.path().join("own.key"),
-            client_ca: asks_for_certificates.then(|| dir.path().join("ca.pem")),
+            client_ca: requires_client_cert.then(|| dir.path().join("ca.pem")),
         };
         let tls = Arc::new(WebTls::load(files, &[b"h2", b"http/1.1"]).unwrap());
         let settings = HttpSettings {
@@ -59,32 +59,32 @@ impl TlsServer {
             ..settings()
         };
         Self {
-            server: TestServer::with(&settings, bounds).await,
+            server: TestServer::with(&settings, limits).await,
             authority,
             tls,
             dir,
         }
     }
 
-    /// Who trusts the site's authority, speaks this protocol, and has a certificate of `own`.
-    fn trusting(&self, alpn: &[u8], own: Option<&CertificateAuthority>) -> ClientConfig {
-        trusting(&self.authority, alpn, own)
+    /// Builds a client configuration that trusts the server's CA, with a client certificate if
+    /// `client_ca` is given.
+    fn client_config(&self, alpn: &[u8], client_ca: Option<&CertificateAuthority>) -> ClientConfig {
+        client_config(&self.authority, alpn, client_ca)
     }
 
     async fn open(&self, config: ClientConfig) -> std::io::Result<TlsStream<TcpStream>> {
         open(self.server.address, Arc::new(config)).await
     }
 
-    /// A connection that speaks HTTP/1.1; asks again where the site's time for a handshake is short.
+    /// Connects with HTTP/1.1. Retries, because some tests use a very short handshake timeout.
     async fn connect_http1(&self) -> RawConnection {
         loop {
-            if let Ok(stream) = self.open(self.trusting(b"http/1.1", None)).await {
+            if let Ok(stream) = self.open(self.client_config(b"http/1.1", None)).await {
                 return RawConnection::new(stream);
             }
         }
     }
 
-    /// Waits until so many handshakes have failed.
     async fn wait_for_failed_handshakes(&self, count: f64) {
         loop {
             let page = self
@@ -100,10 +100,10 @@ impl TlsServer {
     }
 }
 
-fn trusting(
+fn client_config(
     authority: &CertificateAuthority,
     alpn: &[u8],
-    own: Option<&CertificateAuthority>,
+    client_ca: Option<&CertificateAuthority>,
 ) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     let root = CertificateDer::from_pem_slice(authority.cert_pem().as_bytes()).unwrap();
@@ -113,10 +113,10 @@ fn trusting(
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots);
-    let mut config = if let Some(own) = own {
-        let own = own.issue(Role::Client, "me", &[]).unwrap();
-        let cert = CertificateDer::from_pem_slice(own.cert_pem().as_bytes()).unwrap();
-        let key = PrivateKeyDer::from_pem_slice(own.key_pem().as_bytes()).unwrap();
+    let mut config = if let Some(client_ca) = client_ca {
+        let client_ca = client_ca.issue(Role::Client, "me", &[]).unwrap();
+        let cert = CertificateDer::from_pem_slice(client_ca.cert_pem().as_bytes()).unwrap();
+        let key = PrivateKeyDer::from_pem_slice(client_ca.key_pem().as_bytes()).unwrap();
         builder.with_client_auth_cert(vec![cert], key).unwrap()
     } else {
         builder.with_no_client_auth()
@@ -135,29 +135,36 @@ async fn open(
 }
 
 #[tokio::test]
-async fn both_versions_of_http_are_spoken_over_tls() {
-    let secured = TlsServer::start().await;
-    let stream = secured.open(secured.trusting(b"http/1.1", None)).await;
+async fn http1_and_http2_are_negotiated_by_alpn() {
+    let tls_server = TlsServer::start().await;
+    let stream = tls_server
+        .open(tls_server.client_config(b"http/1.1", None))
+        .await;
     let stream = stream.unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"http/1.1"[..]));
-    let mut line = RawConnection::new(stream);
+    let mut connection = RawConnection::new(stream);
     for n in 1..=3 {
         let key = "k".repeat(n);
         let request = bodiless(&format!("GET /v1/check/free?key={key}"), &[]);
-        assert_eq!(line.request(&request).await.json()["limit"], n);
+        assert_eq!(connection.request(&request).await.json()["limit"], n);
     }
-    let stream = secured.open(secured.trusting(b"h2", None)).await.unwrap();
+    let stream = tls_server
+        .open(tls_server.client_config(b"h2", None))
+        .await
+        .unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
-    speak_http_2(&secured.server, RawConnection::new(stream)).await;
-    let neither = secured.open(secured.trusting(b"spdy/3", None)).await;
-    assert!(neither.is_err(), "no other protocol is");
+    assert_multiplexing(&tls_server.server, RawConnection::new(stream)).await;
+    let unsupported = tls_server
+        .open(tls_server.client_config(b"spdy/3", None))
+        .await;
+    assert!(unsupported.is_err(), "other protocols are refused");
 }
 
-/// Connects gRPC over TLS.
+/// A tonic connector that uses TLS.
 #[derive(Clone)]
-struct Dial(SocketAddr, Arc<ClientConfig>);
+struct TlsDialer(SocketAddr, Arc<ClientConfig>);
 
-impl tower_service::Service<Uri> for Dial {
+impl tower_service::Service<Uri> for TlsDialer {
     type Response = TokioIo<TlsStream<TcpStream>>;
     type Error = std::io::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
@@ -173,19 +180,19 @@ impl tower_service::Service<Uri> for Dial {
 }
 
 #[tokio::test]
-async fn grpc_is_spoken_over_tls() {
-    let secured = TlsServer::start().await;
-    let dial = Dial(
-        secured.server.address,
-        Arc::new(secured.trusting(b"h2", None)),
+async fn grpc_works_over_tls() {
+    let tls_server = TlsServer::start().await;
+    let dialer = TlsDialer(
+        tls_server.server.address,
+        Arc::new(tls_server.client_config(b"h2", None)),
     );
     let endpoint = Endpoint::from_static("http://localhost");
-    let channel: Channel = endpoint.connect_with_connector(dial).await.unwrap();
+    let channel: Channel = endpoint.connect_with_connector(dialer).await.unwrap();
     let request = HealthCheckRequest {
         service: String::new(),
     };
-    let answer = HealthClient::new(channel).check(request).await.unwrap();
-    let status = answer.into_inner().status();
+    let response = HealthClient::new(channel).check(request).await.unwrap();
+    let status = response.into_inner().status();
     assert!(
         [ServingStatus::Serving, ServingStatus::NotServing].contains(&status),
         "{status:?}"
@@ -193,32 +200,34 @@ async fn grpc_is_spoken_over_tls() {
 }
 
 #[tokio::test]
-async fn who_speaks_in_the_clear_or_trusts_another_authority_gets_nothing_and_is_counted() {
-    let secured = TlsServer::start().await;
-    let mut clear = secured.server.connect().await;
-    clear.send(bodiless("GET /healthz", &[]).as_bytes()).await;
-    let told = clear.closed().await;
-    assert!(!told.starts_with(b"HTTP"), "{told:?}");
-    secured.wait_for_failed_handshakes(1.0).await;
+async fn failed_handshakes_are_closed_and_counted() {
+    let tls_server = TlsServer::start().await;
+    let mut plaintext = tls_server.server.connect().await;
+    plaintext
+        .send(bodiless("GET /healthz", &[]).as_bytes())
+        .await;
+    let received = plaintext.closed().await;
+    assert!(!received.starts_with(b"HTTP"), "{received:?}");
+    tls_server.wait_for_failed_handshakes(1.0).await;
     let other = CertificateAuthority::create("other").unwrap();
-    let refused = secured.open(trusting(&other, b"h2", None)).await;
+    let refused = tls_server.open(client_config(&other, b"h2", None)).await;
     let refused = refused.unwrap_err().to_string();
     assert!(refused.contains("UnknownIssuer"), "{refused}");
-    secured.wait_for_failed_handshakes(2.0).await;
+    tls_server.wait_for_failed_handshakes(2.0).await;
 }
 
 #[tokio::test]
-async fn only_holders_of_a_certificate_get_in_where_one_is_asked_for() {
-    let secured = TlsServer::with(HttpLimits::default(), true).await;
+async fn client_certificate_is_enforced_if_a_client_ca_is_set() {
+    let tls_server = TlsServer::with(HttpLimits::default(), true).await;
     let other = CertificateAuthority::create("other").unwrap();
-    for (own, gets_in) in [
+    for (client_ca, is_accepted) in [
         (None, false),
         (Some(&other), false),
-        (Some(&secured.authority), true),
+        (Some(&tls_server.authority), true),
     ] {
-        let config = secured.trusting(b"http/1.1", own);
-        // With TLS 1.3 the client has finished before the certificate it sent is judged.
-        let answer = match secured.open(config).await {
+        let config = tls_server.client_config(b"http/1.1", client_ca);
+        // In TLS 1.3 the client completes its handshake before the server verifies its certificate.
+        let response = match tls_server.open(config).await {
             Ok(mut stream) => {
                 let request = bodiless("GET /healthz", &[]);
                 stream.write_all(request.as_bytes()).await.ok();
@@ -226,68 +235,86 @@ async fn only_holders_of_a_certificate_get_in_where_one_is_asked_for() {
             }
             Err(_) => None,
         };
-        assert_eq!(answer.is_some(), gets_in);
+        assert_eq!(response.is_some(), is_accepted);
     }
 }
 
 #[tokio::test]
-async fn a_slow_handshake_costs_its_own_connection_only() {
-    let bounds = HttpLimits {
+async fn slow_handshake_affects_only_its_own_connection() {
+    let limits = HttpLimits {
         handshake_timeout: Duration::from_millis(50),
         ..HttpLimits::default()
     };
-    let secured = TlsServer::with(bounds, false).await;
-    let silent = secured.server.connect().await;
-    let mut half = secured.server.connect().await;
-    // The beginning of a record of 512 bytes.
+    let tls_server = TlsServer::with(limits, false).await;
+    let silent = tls_server.server.connect().await;
+    let mut half = tls_server.server.connect().await;
+    // The first bytes of a 512-byte record.
     half.send(&[22, 3, 1, 2, 0, 1]).await;
-    let mut line = secured.connect_http1().await;
+    let mut connection = tls_server.connect_http1().await;
     assert_eq!(
-        line.request(&bodiless("GET /healthz", &[])).await.status,
+        connection
+            .request(&bodiless("GET /healthz", &[]))
+            .await
+            .status,
         200
     );
-    for line in [silent, half] {
-        assert_eq!(line.closed().await, b"");
+    for connection in [silent, half] {
+        assert_eq!(connection.closed().await, b"");
     }
-    // One that was there before goes on.
+    // An established connection is unaffected.
     assert_eq!(
-        line.request(&bodiless("GET /healthz", &[])).await.status,
+        connection
+            .request(&bodiless("GET /healthz", &[]))
+            .await
+            .status,
         200
     );
-    secured.wait_for_failed_handshakes(2.0).await;
+    tls_server.wait_for_failed_handshakes(2.0).await;
 }
 
 #[tokio::test]
-async fn a_node_that_stops_waits_for_no_handshake() {
-    let secured = TlsServer::start().await;
-    let silent = secured.server.connect().await;
-    let mut line = secured.connect_http1().await;
+async fn shutdown_does_not_wait_for_handshakes() {
+    let tls_server = TlsServer::start().await;
+    let silent = tls_server.server.connect().await;
+    let mut connection = tls_server.connect_http1().await;
     assert_eq!(
-        line.request(&bodiless("GET /healthz", &[])).await.status,
+        connection
+            .request(&bodiless("GET /healthz", &[]))
+            .await
+            .status,
         200
     );
-    secured.server.server.shutdown(LONG);
+    tls_server.server.server.shutdown(LONG);
     assert_eq!(silent.closed().await, b"");
-    assert_eq!(line.closed().await, b"");
-    secured.server.running.await.unwrap();
+    assert_eq!(connection.closed().await, b"");
+    tls_server.server.running.await.unwrap();
 }
 
 #[tokio::test]
-async fn a_certificate_that_was_read_again_is_shown_to_those_who_come_later() {
-    let secured = TlsServer::start().await;
-    let mut before = secured.connect_http1().await;
+async fn reloaded_certificate_applies_to_new_connections() {
+    let tls_server = TlsServer::start().await;
+    let mut before = tls_server.connect_http1().await;
     let newer = CertificateAuthority::create("newer").unwrap();
-    write_certificate(&newer, secured.dir.path());
-    let known = secured.open(secured.trusting(b"http/1.1", None)).await;
-    known.expect("nothing changes by itself");
-    secured.tls.reload().unwrap();
-    let refused = secured.open(secured.trusting(b"http/1.1", None)).await;
-    refused.expect_err("the old authority's is gone");
-    let now = secured.open(trusting(&newer, b"http/1.1", None)).await;
+    write_certificate(&newer, tls_server.dir.path());
+    let known = tls_server
+        .open(tls_server.client_config(b"http/1.1", None))
+        .await;
+    known.expect("the certificate changes only on reload");
+    tls_server.tls.reload().unwrap();
+    let refused = tls_server
+        .open(tls_server.client_config(b"http/1.1", None))
+        .await;
+    refused.expect_err("the old certificate is no longer served");
+    let now = tls_server
+        .open(client_config(&newer, b"http/1.1", None))
+        .await;
     let mut now = RawConnection::new(now.unwrap());
-    for line in [&mut before, &mut now] {
+    for connection in [&mut before, &mut now] {
         assert_eq!(
-            line.request(&bodiless("GET /healthz", &[])).await.status,
+            connection
+                .request(&bodiless("GET /healthz", &[]))
+                .await
+                .status,
             200
         );
     }

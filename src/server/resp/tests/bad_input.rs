@@ -1,11 +1,11 @@
-//! What is no command, what never ends, and who never reads.
+//! Protocol errors, incomplete commands and clients that do not read.
 
 use super::*;
-use crate::server::resp::parse::MAX_INLINE_BYTES;
+use crate::server::resp::codec::MAX_INLINE_BYTES;
 
 #[tokio::test]
-async fn a_broken_command_is_told_after_the_answers_before_it_and_closes() {
-    let edge = TestServer::start(ServerLimits::default(), None).await;
+async fn protocol_error_is_reported_after_earlier_replies_and_closes() {
+    let server = TestServer::start(ServerLimits::default(), None).await;
     let long = vec![b'x'; 300 * 1024];
     let cases: [(&[u8], &str); 5] = [
         (
@@ -14,72 +14,76 @@ async fn a_broken_command_is_told_after_the_answers_before_it_and_closes() {
         ),
         (
             b"*65\r\n",
-            "invalid multibulk length; a command has at most 64 words",
+            "invalid multibulk length; a command has at most 64 arguments",
         ),
         (b"ECHO \"a\n", "unbalanced quotes in request"),
-        (&long, "too big inline request; it has at most 65536 bytes"),
+        (&long, "too big inline request; the maximum is 65536 bytes"),
         (
             b"POST / HTTP/1.1\r\n\r\nRATELIMIT free k\r\n",
-            "this is not HTTP",
+            "received an HTTP request on the Redis protocol port",
         ),
     ];
-    for (said, why) in cases {
-        let said = [b"PING\r\n", said].concat();
-        let expected = format!("+PONG\r\n-ERR Protocol error: {why}\r\nclosed");
-        assert_eq!(edge.replies(&said).await, expected);
+    for (input, reason) in cases {
+        let input = [b"PING\r\n", input].concat();
+        let expected = format!("+PONG\r\n-ERR Protocol error: {reason}\r\nclosed");
+        assert_eq!(server.replies(&input).await, expected);
     }
-    assert!(edge.backend.batches.lock().is_empty());
+    assert!(server.backend.batches.lock().is_empty());
 }
 
 #[tokio::test]
-async fn a_broken_command_does_not_take_back_what_was_asked_before_it() {
-    let edge = TestServer::start(ServerLimits::default(), None).await;
-    let answered = edge.replies(b"RATELIMIT free k\r\n*x\r\n").await;
-    assert!(answered.starts_with("*5\r\n:0\r\n:1\r\n:0\r\n:-1\r\n:0\r\n-ERR Protocol error"));
+async fn checks_before_a_protocol_error_are_still_decided() {
+    let server = TestServer::start(ServerLimits::default(), None).await;
+    let replies = server.replies(b"RATELIMIT free k\r\n*x\r\n").await;
+    assert!(replies.starts_with("*5\r\n:0\r\n:1\r\n:0\r\n:-1\r\n:0\r\n-ERR Protocol error"));
 }
 
 #[tokio::test]
-async fn half_a_command_and_a_silent_stranger_are_not_waited_for() {
-    let bounds = ServerLimits {
+async fn incomplete_command_and_missing_password_time_out() {
+    let limits = ServerLimits {
         slow_frame_timeout: Duration::from_millis(20),
         hello_timeout: Duration::from_millis(20),
         ..ServerLimits::default()
     };
-    let edge = TestServer::start(bounds, None).await;
-    let mut slow = edge.connect().await;
-    let mut idle = edge.connect().await;
+    let server = TestServer::start(limits, None).await;
+    let mut slow = server.connect().await;
+    let mut idle = server.connect().await;
     slow.write_all(b"PING\r\n*1\r\n$4\r\nPI").await.unwrap();
-    let mut heard = String::new();
-    slow.read_to_string(&mut heard).await.unwrap();
-    assert_eq!(heard, "+PONG\r\n");
+    let mut received = String::new();
+    slow.read_to_string(&mut received).await.unwrap();
+    assert_eq!(received, "+PONG\r\n");
     assert_eq!(
         exchange(&mut idle, b"PING\r\n").await,
         "+PONG\r\n",
-        "idle is not slow"
+        "an idle connection stays open"
     );
 
-    let locked = TestServer::start(bounds, Some("p")).await;
-    let mut stranger = locked.connect().await;
-    let mut known = locked.connect().await;
-    assert_eq!(exchange(&mut known, b"AUTH p\r\n").await, "+OK\r\n");
-    assert_eq!(stranger.read(&mut [0; 1]).await.unwrap(), 0);
-    assert_eq!(exchange(&mut known, b"PING\r\n").await, "+PONG\r\n");
+    let protected = TestServer::start(limits, Some("p")).await;
+    let mut anonymous = protected.connect().await;
+    let mut authenticated = protected.connect().await;
+    assert_eq!(exchange(&mut authenticated, b"AUTH p\r\n").await, "+OK\r\n");
+    assert_eq!(anonymous.read(&mut [0; 1]).await.unwrap(), 0);
+    assert_eq!(exchange(&mut authenticated, b"PING\r\n").await, "+PONG\r\n");
 }
 
 #[tokio::test]
-async fn who_does_not_read_is_cut_off() {
-    let bounds = ServerLimits {
+async fn slow_reader_is_closed() {
+    let limits = ServerLimits {
         slow_reader_timeout: Duration::from_millis(20),
         ..ServerLimits::default()
     };
-    let edge = TestServer::start(bounds, None).await;
-    let mut stream = edge.connect().await;
-    let word = "x".repeat(MAX_INLINE_BYTES - 100);
-    let said = format!("ECHO {word}\r\n");
+    let server = TestServer::start(limits, None).await;
+    let mut stream = server.connect().await;
+    let argument = "x".repeat(MAX_INLINE_BYTES - 100);
+    let input = format!("ECHO {argument}\r\n");
     let mut sent = 0_usize;
-    while stream.write_all(said.as_bytes()).await.is_ok() {
-        sent += said.len();
-        assert!(sent < 1 << 30, "it is never cut off");
+    while stream.write_all(input.as_bytes()).await.is_ok() {
+        sent += input.len();
+        assert!(sent < 1 << 30, "the connection was never closed");
     }
-    assert_eq!(edge.replies(b"PING\r\n").await, "+PONG\r\n", "others go on");
+    assert_eq!(
+        server.replies(b"PING\r\n").await,
+        "+PONG\r\n",
+        "other connections are unaffected"
+    );
 }

@@ -1,10 +1,9 @@
-//! The Redis protocol in front of a toy, over real connections on loopback; and its parser.
+//! Tests of the RESP frontend over loopback connections, and of its parser.
 
 mod bad_input;
 mod commands;
 mod node;
 mod parser;
-mod throttle;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,21 +19,21 @@ use crate::types::MonoTime;
 
 const LONG: Duration = Duration::from_secs(3600);
 
-/// A server of the Redis protocol in front of a [`FakeBackend`].
+/// A RESP listener in front of a [`FakeBackend`].
 struct TestServer {
     backend: Arc<FakeBackend>,
-    server: Arc<Server<FakeBackend>>,
+    server: Arc<Server>,
     address: std::net::SocketAddr,
     running: JoinHandle<()>,
 }
 
 impl TestServer {
-    async fn start(bounds: ServerLimits, password: Option<&str>) -> Self {
-        let toy = Arc::new(FakeBackend::default());
-        let server = Server::new(Arc::clone(&toy), bounds, || MonoTime::from_ns(0));
+    async fn start(limits: ServerLimits, password: Option<&str>) -> Self {
+        let backend = Arc::new(FakeBackend::default());
+        let server = Server::new(Arc::clone(&backend), limits, || MonoTime::from_ns(0));
         let (address, running) = serve_on_loopback(&server, RespFrontend::new(password)).await;
         Self {
-            backend: toy,
+            backend,
             server,
             address,
             running,
@@ -45,34 +44,36 @@ impl TestServer {
         TcpStream::connect(self.address).await.unwrap()
     }
 
-    /// All that is answered to `said` until the server closes, or has answered a last `ECHO`.
-    async fn replies(&self, said: &[u8]) -> String {
+    /// Runs [`exchange`] on a new connection.
+    async fn replies(&self, input: &[u8]) -> String {
         let mut stream = self.connect().await;
-        exchange(&mut stream, said).await
+        exchange(&mut stream, input).await
     }
 }
 
-/// Sends bytes and the mark after which no more answers come; returns all answers before it.
-async fn exchange(stream: &mut TcpStream, said: &[u8]) -> String {
+/// Sends `input` followed by an `ECHO` marker, and returns the replies before the marker's. If the
+/// server closes the connection first, appends "closed".
+async fn exchange(stream: &mut TcpStream, input: &[u8]) -> String {
     const MARK: &[u8] = b"$4\r\nmark\r\n";
-    stream.write_all(said).await.unwrap();
-    // Fails only if the server has closed already.
+    stream.write_all(input).await.unwrap();
+    // This fails only if the server has already closed the connection.
     drop(stream.write_all(b"ECHO mark\r\n").await);
-    let mut heard = Vec::new();
-    while !heard.ends_with(MARK) && !heard.ends_with(b"-NOAUTH Authentication required.\r\n") {
-        if !matches!(stream.read_buf(&mut heard).await, Ok(bytes) if bytes > 0) {
-            return String::from_utf8(heard).unwrap() + "closed";
+    let mut received = Vec::new();
+    while !received.ends_with(MARK) && !received.ends_with(b"-NOAUTH Authentication required.\r\n")
+    {
+        if !matches!(stream.read_buf(&mut received).await, Ok(bytes) if bytes > 0) {
+            return String::from_utf8(received).unwrap() + "closed";
         }
     }
-    let answers = heard.strip_suffix(MARK).unwrap_or(&heard);
-    String::from_utf8(answers.to_vec()).unwrap()
+    let replies = received.strip_suffix(MARK).unwrap_or(&received);
+    String::from_utf8(replies.to_vec()).unwrap()
 }
 
-/// A command as clients send it.
-fn command(words: &[&str]) -> Vec<u8> {
-    let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        bytes.extend(format!("${}\r\n{word}\r\n", word.len()).bytes());
+/// Encodes a command as an array of bulk strings.
+fn command(arguments: &[&str]) -> Vec<u8> {
+    let mut bytes = format!("*{}\r\n", arguments.len()).into_bytes();
+    for argument in arguments {
+        bytes.extend(format!("${}\r\n{argument}\r\n", argument.len()).bytes());
     }
     bytes
 }

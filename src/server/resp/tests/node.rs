@@ -1,4 +1,4 @@
-//! A real node behind the Redis protocol.
+//! The RESP frontend of a real node.
 
 use super::*;
 use crate::client::Role;
@@ -19,41 +19,42 @@ async fn connect(server: &Server) -> TcpStream {
     TcpStream::connect(address).await.unwrap()
 }
 
-/// Answers of five numbers, each in a line; what is told of times is checked to be `seconds` or less.
-async fn numbers(stream: &mut TcpStream, said: &str, seconds: i64) -> Vec<String> {
-    let answered = exchange(stream, said.as_bytes()).await;
+/// Returns each decision as "limited limit remaining retry", and asserts that its times are at most
+/// `seconds`.
+async fn decisions(stream: &mut TcpStream, input: &str, seconds: i64) -> Vec<String> {
+    let replies = exchange(stream, input.as_bytes()).await;
     let mut all = Vec::new();
-    for answer in answered.split("*5\r\n").skip(1) {
-        let numbers: Vec<i64> = answer
+    for reply in replies.split("*5\r\n").skip(1) {
+        let decisions: Vec<i64> = reply
             .lines()
             .map(|line| line[1..].parse().unwrap())
             .collect();
-        let [limited, limit, left, retry, reset] = numbers[..] else {
-            panic!("{answered}");
+        let [limited, limit, remaining, retry, reset] = decisions[..] else {
+            panic!("{replies}");
         };
-        assert!((1..=seconds).contains(&reset), "{answered}");
+        assert!((1..=seconds).contains(&reset), "{replies}");
         let retry = if retry > 0 {
-            assert!(retry <= seconds, "{answered}");
+            assert!(retry <= seconds, "{replies}");
             "later"
         } else {
-            assert_eq!(retry, -1, "{answered}");
+            assert_eq!(retry, -1, "{replies}");
             "-1"
         };
-        all.push(format!("{limited} {limit} {left} {retry}"));
+        all.push(format!("{limited} {limit} {remaining} {retry}"));
     }
     all
 }
 
 #[tokio::test]
-async fn a_throttle_is_counted_as_redis_cell_answers() {
+async fn throttle_replies_like_redis_cell() {
     let server = server(true);
     let mut stream = connect(&server).await;
-    // Two in two minutes.
-    let said = "CL.THROTTLE k 1 60 3600\r\n".repeat(3)
+    // Two permits per two minutes.
+    let input = "CL.THROTTLE k 1 60 3600\r\n".repeat(3)
         + "CL.THROTTLE k 1 60 3600 3\r\nCL.THROTTLE other 1 60 3600 2\r\n";
-    let answered = numbers(&mut stream, &said, 125).await;
+    let replies = decisions(&mut stream, &input, 125).await;
     assert_eq!(
-        answered,
+        replies,
         [
             "0 2 1 -1",
             "0 2 0 -1",
@@ -62,61 +63,64 @@ async fn a_throttle_is_counted_as_redis_cell_answers() {
             "0 2 0 -1"
         ]
     );
-    let looked = numbers(&mut stream, "CL.THROTTLE k 1 60 3600 0\r\n", 125).await;
-    assert_eq!(looked, ["0 2 0 -1"]);
-    let by_name = numbers(&mut stream, &"RATELIMIT api k\r\n".repeat(3), 65).await;
+    let peeked = decisions(&mut stream, "CL.THROTTLE k 1 60 3600 0\r\n", 125).await;
+    assert_eq!(peeked, ["0 2 0 -1"]);
+    let by_name = decisions(&mut stream, &"RATELIMIT api k\r\n".repeat(3), 65).await;
     assert_eq!(by_name, ["0 2 1 -1", "0 2 0 -1", "1 2 0 later"]);
-    let answered = exchange(&mut stream, b"RATELIMIT api k 3\r\nRATELIMIT api \"\"\r\n").await;
-    let words = answered.lines().map(|line| line.split(' ').next().unwrap());
-    assert_eq!(words.collect::<Vec<_>>(), ["-COSTABOVELIMIT", "-BADKEY"]);
-}
-
-#[tokio::test]
-async fn a_transaction_counts_nothing() {
-    let server = server(true);
-    let mut stream = connect(&server).await;
-    // As redis-py sends a pipeline if it is not told otherwise.
-    let checks = "RATELIMIT api k\r\nCL.THROTTLE k 1 60 3600\r\n";
-    let refused = format!("MULTI\r\n{checks}EXEC\r\n");
-    let answered = numbers(&mut stream, &(refused + checks), 125).await;
-    assert_eq!(answered, ["0 2 1 -1", "0 2 1 -1"]);
-}
-
-#[tokio::test]
-async fn a_throttle_needs_request_limits_to_be_allowed() {
-    let server = server(false);
-    let mut stream = connect(&server).await;
-    let answered = exchange(&mut stream, b"CL.THROTTLE k 1 60 3600\r\n").await;
-    assert!(answered.starts_with("-NOREQUESTLIMITS "), "{answered}");
-    assert!(
-        answered.contains("allow_request_limits in limits.toml"),
-        "{answered}"
+    let replies = exchange(&mut stream, b"RATELIMIT api k 3\r\nRATELIMIT api \"\"\r\n").await;
+    let arguments = replies.lines().map(|line| line.split(' ').next().unwrap());
+    assert_eq!(
+        arguments.collect::<Vec<_>>(),
+        ["-COSTABOVELIMIT", "-BADKEY"]
     );
 }
 
 #[tokio::test]
-async fn keys_that_are_asked_for_most_are_told_to_an_admin() {
+async fn transaction_counts_nothing() {
+    let server = server(true);
+    let mut stream = connect(&server).await;
+    // redis-py wraps pipelines in a transaction by default.
+    let checks = "RATELIMIT api k\r\nCL.THROTTLE k 1 60 3600\r\n";
+    let refused = format!("MULTI\r\n{checks}EXEC\r\n");
+    let replies = decisions(&mut stream, &(refused + checks), 125).await;
+    assert_eq!(replies, ["0 2 1 -1", "0 2 1 -1"]);
+}
+
+#[tokio::test]
+async fn throttle_requires_inline_limits_to_be_enabled() {
+    let server = server(false);
+    let mut stream = connect(&server).await;
+    let replies = exchange(&mut stream, b"CL.THROTTLE k 1 60 3600\r\n").await;
+    assert!(replies.starts_with("-NOREQUESTLIMITS "), "{replies}");
+    assert!(
+        replies.contains("allow_request_limits in limits.toml"),
+        "{replies}"
+    );
+}
+
+#[tokio::test]
+async fn hot_keys_are_reported_to_an_admin() {
     let server = server(false);
     let mut stream = connect(&server).await;
     for n in 0..20 {
-        let said = "RATELIMIT api hot\r\n".repeat(50) + &format!("RATELIMIT api cold-{n}\r\n");
-        exchange(&mut stream, said.as_bytes()).await;
+        let input = "RATELIMIT api hot\r\n".repeat(50) + &format!("RATELIMIT api cold-{n}\r\n");
+        exchange(&mut stream, input.as_bytes()).await;
     }
     let admin = server
         .client()
         .tls(server.credentials(Role::Admin).unwrap());
-    let told = admin
+    let hot = admin
         .connect_admin()
         .await
         .unwrap()
         .hot_keys()
         .await
         .unwrap();
-    for list in [&told.requested, &told.denied] {
+    for list in [&hot.requested, &hot.denied] {
         let first = list.first().unwrap();
         assert_eq!((first.policy.as_str(), first.key.as_str()), ("api", "hot"));
         assert!((300..=3000).contains(&first.checks), "{first:?} of 1000");
     }
-    assert!(told.requested[0].denied > 0);
-    assert!(told.denied.iter().all(|line| !line.key.starts_with("cold")));
+    assert!(hot.requested[0].denied > 0);
+    assert!(hot.denied.iter().all(|line| !line.key.starts_with("cold")));
 }

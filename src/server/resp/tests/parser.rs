@@ -1,44 +1,45 @@
-//! The parser against one that sees everything at once, and against anything at all.
+//! The parser must give the same result however its input is split, and accept arbitrary bytes
+//! without panicking.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::command;
-use crate::server::resp::parse::{
+use crate::server::resp::codec::{
     MAX_ARGUMENTS, MAX_BULK_BYTES, MAX_COMMAND_BYTES, MAX_INLINE_BYTES, ParseError, Parser,
 };
 
 type Commands = (Vec<Vec<Vec<u8>>>, Result<usize, ParseError>);
 
-/// The commands in `bytes`, which come in pieces of these lengths, the last one what is left; and the
-/// bytes that are left over, or why the rest is none.
-fn commands(bytes: &[u8], pieces: &[usize]) -> Commands {
+/// Feeds `bytes` to a parser in chunks of the given lengths, followed by the rest. Returns the
+/// commands, and either the number of leftover bytes or the error.
+fn commands(bytes: &[u8], chunks: &[usize]) -> Commands {
     let mut parser = Parser::default();
-    let (mut here, mut all) = (Vec::new(), Vec::new());
-    let mut coming = bytes;
-    for length in pieces.iter().copied().chain([usize::MAX]) {
-        let (piece, rest) = coming.split_at(length.min(coming.len()));
-        coming = rest;
-        here.extend_from_slice(piece);
+    let (mut buffer, mut all) = (Vec::new(), Vec::new());
+    let mut unsent = bytes;
+    for length in chunks.iter().copied().chain([usize::MAX]) {
+        let (chunk, rest) = unsent.split_at(length.min(unsent.len()));
+        unsent = rest;
+        buffer.extend_from_slice(chunk);
         loop {
-            match parser.next(&mut here) {
+            match parser.next(&mut buffer) {
                 Ok(Some(used)) => {
-                    assert!(used > 0 && used <= here.len());
+                    assert!(used > 0 && used <= buffer.len());
                     let words = parser.arguments().iter().cloned();
-                    all.push(words.map(|place| here[place].to_vec()).collect());
-                    here.drain(..used);
+                    all.push(words.map(|range| buffer[range].to_vec()).collect());
+                    buffer.drain(..used);
                 }
                 Ok(None) => break,
-                Err(broken) => return (all, Err(broken)),
+                Err(error) => return (all, Err(error)),
             }
         }
         assert!(
-            here.len() <= MAX_COMMAND_BYTES + piece.len(),
-            "more is kept"
+            buffer.len() <= MAX_COMMAND_BYTES + chunk.len(),
+            "buffered input is unbounded"
         );
     }
-    let left = here.len();
-    (all, Ok(left))
+    let leftover = buffer.len();
+    (all, Ok(leftover))
 }
 
 fn words(words: &[&str]) -> Vec<Vec<u8>> {
@@ -46,7 +47,7 @@ fn words(words: &[&str]) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn arrays_and_lines_are_commands() {
+fn arrays_and_inline_commands_are_parsed() {
     let cases: [(&[u8], &[&[&str]]); 13] = [
         (b"*1\r\n$4\r\nPING\r\n", &[&["PING"]]),
         (b"*2\r\n$4\r\nECHO\r\n$0\r\n\r\n", &[&["ECHO", ""]]),
@@ -65,19 +66,19 @@ fn arrays_and_lines_are_commands() {
         (b"a'b'\n", &[&["ab"]]),
         (b"x*1\r\n", &[&["x*1"]]),
     ];
-    for (given, expected) in cases {
-        let expected: Vec<_> = expected.iter().map(|it| words(it)).collect();
+    for (input, expected) in cases {
+        let expected: Vec<_> = expected.iter().map(|command| words(command)).collect();
         assert_eq!(
-            commands(given, &[]),
+            commands(input, &[]),
             (expected, Ok(0)),
             "{}",
-            given.escape_ascii()
+            input.escape_ascii()
         );
     }
 }
 
 #[test]
-fn what_is_no_command_is_told_apart() {
+fn invalid_input_gives_the_matching_error() {
     let long_bulk = format!("*1\r\n${}\r\n", MAX_BULK_BYTES + 1);
     let many = format!("*{}\r\n", MAX_ARGUMENTS + 1);
     let long_line = "x".repeat(MAX_INLINE_BYTES + 1);
@@ -106,18 +107,18 @@ fn what_is_no_command_is_told_apart() {
         (long_line_with_end.as_bytes(), ParseError::InlineTooLong),
         (b"a \"b\n", ParseError::UnbalancedQuotes),
     ];
-    for (given, expected) in cases {
-        let (before, end) = commands(given, &[]);
-        let start = given.get(..40).unwrap_or(given);
+    for (input, expected) in cases {
+        let (before, end) = commands(input, &[]);
+        let start = input.get(..40).unwrap_or(input);
         assert_eq!(
             (before.len(), end),
             (0, Err(expected)),
             "{}",
             start.escape_ascii()
         );
-        // One byte at a time it is the same, and told before all is there.
-        let bytes = vec![1; given.len().min(300)];
-        assert_eq!(commands(given, &bytes).1, Err(expected));
+        // Feeding one byte at a time gives the same error.
+        let bytes = vec![1; input.len().min(300)];
+        assert_eq!(commands(input, &bytes).1, Err(expected));
     }
     assert_eq!(
         commands(b"\"a\"b\n", &[]).1,
@@ -126,7 +127,7 @@ fn what_is_no_command_is_told_apart() {
 }
 
 #[test]
-fn what_is_just_short_enough_is_read() {
+fn input_at_the_limits_is_accepted() {
     let longest = "x".repeat(MAX_BULK_BYTES);
     let long = command(&["ECHO", &longest]);
     assert_eq!(
@@ -139,10 +140,10 @@ fn what_is_just_short_enough_is_read() {
     assert_eq!(commands(line.as_bytes(), &[MAX_INLINE_BYTES]).0[0].len(), 1);
 }
 
-/// Bytes that look like commands, some of them damaged.
-fn talk() -> impl Strategy<Value = Vec<u8>> {
+/// Generates command-like input, some of it malformed.
+fn command_like_input() -> impl Strategy<Value = Vec<u8>> {
     let word = "[a-z\"'\\\\ \r\n]{0,6}";
-    let piece = prop_oneof![
+    let chunk = prop_oneof![
         vec(word, 0..4).prop_map(|words| {
             let words: Vec<_> = words.iter().map(String::as_str).collect();
             command(&words)
@@ -150,20 +151,20 @@ fn talk() -> impl Strategy<Value = Vec<u8>> {
         "[a-z\"'\\\\x4 ]{0,8}\r?\n".prop_map(String::into_bytes),
         "[*$:]-?[0-9]{0,3}\r?\n?".prop_map(String::into_bytes),
     ];
-    vec(piece, 0..8).prop_map(|pieces| pieces.concat())
+    vec(chunk, 0..8).prop_map(|chunks| chunks.concat())
 }
 
 proptest! {
     #[test]
     fn any_split_gives_the_same_commands(
-        bytes in prop_oneof![talk(), vec(any::<u8>(), 0..64)],
-        pieces in vec(0_usize..9, 0..60),
+        bytes in prop_oneof![command_like_input(), vec(any::<u8>(), 0..64)],
+        chunks in vec(0_usize..9, 0..60),
     ) {
-        prop_assert_eq!(commands(&bytes, &pieces), commands(&bytes, &[]));
+        prop_assert_eq!(commands(&bytes, &chunks), commands(&bytes, &[]));
     }
 
     #[test]
-    fn what_is_sent_is_what_is_read(sent in vec(vec("\\PC{0,9}", 1..5), 0..5)) {
+    fn encoded_commands_round_trip(sent in vec(vec("\\PC{0,9}", 1..5), 0..5)) {
         let mut bytes = Vec::new();
         for words in &sent {
             bytes.extend(command(&words.iter().map(String::as_str).collect::<Vec<_>>()));

@@ -48,7 +48,7 @@ pub(crate) struct TestNode {
     pub(crate) bulk: mpsc::Receiver<Bulk>,
     pub(crate) identity: MemberId,
     commands: mpsc::Sender<Command>,
-    server: Arc<Server<FakeBackend>>,
+    server: Arc<Server>,
     running: Vec<JoinHandle<()>>,
 }
 

@@ -1,6 +1,6 @@
-//! What Gubernator's clients are answered, over gRPC and as JSON.
+//! Tests of the Gubernator service over gRPC and JSON.
 
-mod cases;
+mod compatibility;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use super::messages::*;
 use crate::engine::clock::mono_now;
 use crate::protocol::error::WireError;
 use crate::server::grpc::tests::TestNode;
-use crate::server::{Dispatcher, FakeBackend, Server, ServerLimits};
+use crate::server::{FakeBackend, Server, ServerLimits};
 
-const ON: &str = "allow_request_limits = true\n[policy.own]\nlimit = \"1/s\"";
+const INLINE_LIMITS_ENABLED: &str = "allow_request_limits = true\n[policy.own]\nlimit = \"1/s\"";
 
 const RESET: i32 = 8;
 const DRAIN: i32 = 32;
@@ -40,39 +40,42 @@ fn request(key: &str, hits: i64, behavior: i32) -> RateLimitReq {
 }
 
 /// Calls a method over gRPC.
-async fn call<Q, A>(bed: &TestNode, path: &'static str, message: Q) -> Result<A, Status>
+async fn call<Q, A>(node: &TestNode, path: &'static str, message: Q) -> Result<A, Status>
 where
     Q: Message + 'static,
     A: Message + Default + 'static,
 {
-    let mut grpc = Grpc::new(bed.channel());
+    let mut grpc = Grpc::new(node.channel());
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static(path);
-    let answer = grpc.unary(Request::new(message), path, ProstCodec::default());
-    answer.await.map(tonic::Response::into_inner)
+    let response = grpc.unary(Request::new(message), path, ProstCodec::default());
+    response.await.map(tonic::Response::into_inner)
 }
 
-async fn ask(bed: &TestNode, requests: Vec<RateLimitReq>) -> Result<Vec<RateLimitResp>, Status> {
+async fn get_rate_limits(
+    node: &TestNode,
+    requests: Vec<RateLimitReq>,
+) -> Result<Vec<RateLimitResp>, Status> {
     let message = GetRateLimitsReq { requests };
-    let answer = call(bed, "/pb.gubernator.V1/GetRateLimits", message).await;
-    answer.map(|answer: GetRateLimitsResp| answer.responses)
+    let response = call(node, "/pb.gubernator.V1/GetRateLimits", message).await;
+    response.map(|response: GetRateLimitsResp| response.responses)
 }
 
-/// `UNDER` or `OVER` and what is left, or the error.
-fn short(answer: &RateLimitResp) -> String {
-    if !answer.error.is_empty() {
-        return answer.error.clone();
+/// Returns `UNDER` or `OVER` and the remaining permits, or the error.
+fn summarize(response: &RateLimitResp) -> String {
+    if !response.error.is_empty() {
+        return response.error.clone();
     }
-    let status = match answer.status() {
+    let status = match response.status() {
         LimitStatus::UnderLimit => "UNDER",
         LimitStatus::OverLimit => "OVER",
     };
-    format!("{status} {}", answer.remaining)
+    format!("{status} {}", response.remaining)
 }
 
 #[tokio::test]
-async fn hits_are_counted_looked_at_given_back_reset_and_drained() {
-    let bed = TestNode::start(ON).await;
+async fn hits_are_consumed_peeked_refunded_reset_and_drained() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
     let steps = [
         ("k", 0, 0, "UNDER 10"),
         ("k", 1, 0, "UNDER 9"),
@@ -89,27 +92,29 @@ async fn hits_are_counted_looked_at_given_back_reset_and_drained() {
         ("k", 1, 0, "UNDER 9"),
         ("k", 10, DRAIN, "OVER 0"),
         ("k", 0, 0, "OVER 0"),
-        // Above the limit.
+        // The cost exceeds the limit.
         ("j", 1, DRAIN, "UNDER 9"),
         ("j", 100, DRAIN, "OVER 0"),
         ("j", 1, 0, "OVER 0"),
     ];
     for (n, (key, hits, behavior, expected)) in steps.into_iter().enumerate() {
-        let answers = ask(&bed, vec![request(key, hits, behavior)]).await.unwrap();
-        assert_eq!(short(&answers[0]), expected, "step {n}");
+        let responses = get_rate_limits(&node, vec![request(key, hits, behavior)])
+            .await
+            .unwrap();
+        assert_eq!(summarize(&responses[0]), expected, "step {n}");
     }
-    // The same in one request, in their order.
+    // The same steps as items of one request.
     let all = steps
         .iter()
         .map(|(key, hits, behavior, _)| request(&format!("{key}2"), *hits, *behavior));
-    let answers = ask(&bed, all.collect()).await.unwrap();
-    let answers: Vec<String> = answers.iter().map(short).collect();
-    assert_eq!(answers, steps.map(|it| it.3));
+    let responses = get_rate_limits(&node, all.collect()).await.unwrap();
+    let responses: Vec<String> = responses.iter().map(summarize).collect();
+    assert_eq!(responses, steps.map(|(.., expected)| expected));
 }
 
 #[tokio::test]
-async fn items_that_cannot_be_answered_say_why_and_do_not_stop_the_others() {
-    let bed = TestNode::start(ON).await;
+async fn invalid_items_do_not_affect_the_others() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
     let base = || request("k", 1, 0);
     let cases = [
         (
@@ -152,7 +157,7 @@ async fn items_that_cannot_be_answered_say_why_and_do_not_stop_the_others() {
         ),
         (
             RateLimitReq {
-                name: "no policy's name/…".into(),
+                name: "not a policy name/…".into(),
                 ..base()
             },
             "UNDER 9",
@@ -166,17 +171,17 @@ async fn items_that_cannot_be_answered_say_why_and_do_not_stop_the_others() {
         ),
     ];
     let requests = cases.iter().map(|(request, _)| request.clone()).collect();
-    let answers = ask(&bed, requests).await.unwrap();
-    for (answer, (request, expected)) in answers.iter().zip(&cases) {
-        assert_eq!(short(answer), *expected, "{request:?}");
+    let responses = get_rate_limits(&node, requests).await.unwrap();
+    for (response, (request, expected)) in responses.iter().zip(&cases) {
+        assert_eq!(summarize(response), *expected, "{request:?}");
     }
 }
 
 #[tokio::test]
-async fn what_is_not_carried_over_is_said_in_the_item() {
-    let bed = TestNode::start(ON).await;
+async fn unsupported_features_are_reported_per_item() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
     let base = || request("k", 1, 0);
-    for (request, part) in [
+    for (request, expected) in [
         (request("k", 1, 2), "GLOBAL is not supported"),
         (request("k", 1, 16), "MULTI_REGION is not supported"),
         (request("k", 1, 4), "DURATION_IS_GREGORIAN is not supported"),
@@ -195,91 +200,103 @@ async fn what_is_not_carried_over_is_said_in_the_item() {
             "366 days",
         ),
     ] {
-        let answers = ask(&bed, vec![request]).await.unwrap();
-        assert!(answers[0].error.contains(part), "{}", answers[0].error);
+        let responses = get_rate_limits(&node, vec![request]).await.unwrap();
+        assert!(
+            responses[0].error.contains(expected),
+            "{}",
+            responses[0].error
+        );
     }
 }
 
 #[tokio::test]
-async fn a_thousand_items_are_answered_and_no_more() {
-    let bed = TestNode::start(ON).await;
+async fn request_has_at_most_a_thousand_items() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
     let many = |count: usize| (0..count).map(|_| request("many", 1, 0)).collect();
-    let refused = ask(&bed, many(1001)).await.unwrap_err();
+    let refused = get_rate_limits(&node, many(1001)).await.unwrap_err();
     assert_eq!(refused.code(), Code::OutOfRange);
     assert_eq!(
         refused.message(),
         "Requests.RateLimits list too large; max size is '1000'"
     );
-    let answers = ask(&bed, many(1000)).await.unwrap();
-    let under = answers
+    let responses = get_rate_limits(&node, many(1000)).await.unwrap();
+    let under = responses
         .iter()
-        .filter(|it| it.status() == LimitStatus::UnderLimit);
+        .filter(|item| item.status() == LimitStatus::UnderLimit);
     assert_eq!(under.count(), 10);
-    assert_eq!(bed.latency_samples(), [0, 1]);
-    assert_eq!(ask(&bed, Vec::new()).await.unwrap(), []);
+    assert_eq!(node.latency_samples(), [0, 1]);
+    assert_eq!(get_rate_limits(&node, Vec::new()).await.unwrap(), []);
 }
 
-/// What is answered, within 3 s, to items with these names and hits in front of a toy.
-async fn ask_toy(items: &[(&str, i64)]) -> Vec<RateLimitResp> {
+/// Sends items with these names and hits to a fake backend, with a 3 s timeout.
+async fn call_fake_backend(items: &[(&str, i64)]) -> Vec<RateLimitResp> {
     let server = Server::new(
         Arc::new(FakeBackend::default()),
         ServerLimits::default(),
         mono_now,
     );
     let ready = watch::Sender::new(Some(true));
-    let edge = GubernatorService::new(Dispatcher::new(server), ready.subscribe(), || 0);
+    let service = GubernatorService::new(server.dispatcher().clone(), ready.subscribe(), || 0);
     let requests = items.iter().map(|(name, hits)| RateLimitReq {
         name: (*name).to_owned(),
         ..request("k", *hits, 0)
     });
     let requests: Vec<_> = requests.collect();
-    let answers = edge.get_rate_limits(&requests, Duration::from_secs(3));
-    answers.await.unwrap()
+    let responses = service.get_rate_limits(&requests, Duration::from_secs(3));
+    responses.await.unwrap()
 }
 
 #[tokio::test]
-async fn what_is_done_or_denied_is_no_error_if_what_is_left_cannot_be_looked_at() {
-    let answers = ask_toy(&[("other", -1), ("above", 1)]).await;
-    let told = answers.iter().map(|it| (short(it), it.reset_time));
-    let expected = ["UNDER 0", "OVER 0"].map(|it| (it.to_owned(), HOUR_MS));
-    assert!(told.eq(expected), "{answers:?}");
+async fn refund_or_denial_is_reported_even_if_the_following_peek_fails() {
+    let responses = call_fake_backend(&[("other", -1), ("above", 1)]).await;
+    let actual = responses
+        .iter()
+        .map(|item| (summarize(item), item.reset_time));
+    let expected = ["UNDER 0", "OVER 0"].map(|summary| (summary.to_owned(), HOUR_MS));
+    assert!(actual.eq(expected), "{responses:?}");
 }
 
 #[tokio::test]
-async fn a_silent_owner_costs_no_other_item_its_answer() {
-    // Two batches, and both wait for the owner; the others are refused, which is an answer too.
-    let answers = ask_toy(&[("late", 1), ("other", 1), ("late", 0), ("other", 0)]).await;
-    let silent = WireError::Unavailable.to_string();
-    let is_silent = answers.iter().map(|it| it.error == silent);
-    assert_eq!(is_silent.collect::<Vec<_>>(), [true, false, true, false]);
+async fn unresponsive_owner_does_not_fail_other_items() {
+    // Both batches wait for the owner. The other items fail with a different error.
+    let responses =
+        call_fake_backend(&[("deferred", 1), ("other", 1), ("deferred", 0), ("other", 0)]).await;
+    let unavailable = WireError::Unavailable.to_string();
+    let is_unavailable = responses.iter().map(|item| item.error == unavailable);
+    assert_eq!(
+        is_unavailable.collect::<Vec<_>>(),
+        [true, false, true, false]
+    );
 }
 
 #[tokio::test]
-async fn without_request_limits_the_setting_is_named() {
-    let bed = TestNode::start("").await;
+async fn error_names_the_setting_if_inline_limits_are_disabled() {
+    let node = TestNode::start("").await;
     for hits in [-1, 0, 1] {
-        let answers = ask(&bed, vec![request("k", hits, 0)]).await.unwrap();
+        let responses = get_rate_limits(&node, vec![request("k", hits, 0)])
+            .await
+            .unwrap();
         assert!(
-            answers[0].error.contains("allow_request_limits"),
+            responses[0].error.contains("allow_request_limits"),
             "{}",
-            answers[0].error
+            responses[0].error
         );
     }
 }
 
-/// Asks over HTTP; the status and the body.
-async fn http(bed: &TestNode, method: &str, path: &str, body: &str) -> (u16, String) {
+/// Calls the JSON gateway, and returns the status and the body.
+async fn http(node: &TestNode, method: &str, path: &str, body: &str) -> (u16, String) {
     let request = http::Request::builder().method(method).uri(path);
     let request = request.body(Body::from(body.to_owned())).unwrap();
-    let response = bed.router.clone().call(request).await.unwrap();
+    let response = node.router.clone().call(request).await.unwrap();
     let status = response.status().as_u16();
     let bytes = to_bytes(response.into_body(), 1 << 20).await.unwrap();
     (status, String::from_utf8(bytes.to_vec()).unwrap())
 }
 
 #[tokio::test]
-async fn json_is_read_and_written_as_the_gateway_does() {
-    let bed = TestNode::start(ON).await;
+async fn json_matches_gubernators_gateway() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
     let cases = [
         (
             r#"{"requests":[{"name":"r","unique_key":"k","hits":"1","limit":10,"duration":"60000"}]}"#,
@@ -305,10 +322,10 @@ async fn json_is_read_and_written_as_the_gateway_does() {
         ),
         ("{}", "{\"responses\":[]}"),
     ];
-    for (body, part) in cases {
-        let (status, answer) = http(&bed, "POST", "/v1/GetRateLimits", body).await;
-        assert_eq!(status, 200, "{body}: {answer}");
-        assert!(answer.contains(part), "{body}: {answer}");
+    for (body, expected) in cases {
+        let (status, response) = http(&node, "POST", "/v1/GetRateLimits", body).await;
+        assert_eq!(status, 200, "{body}: {response}");
+        assert!(response.contains(expected), "{body}: {response}");
     }
     for body in [
         "",
@@ -319,34 +336,40 @@ async fn json_is_read_and_written_as_the_gateway_does() {
         "{\"requests\":[{\"behavior\":\"GLOBEL\"}]}",
         &"[".repeat(1000),
     ] {
-        let (status, answer) = http(&bed, "POST", "/v1/GetRateLimits", body).await;
-        assert_eq!(status, 400, "{body}: {answer}");
-        assert!(answer.starts_with("{\"code\":3,\"message\":"), "{answer}");
+        let (status, response) = http(&node, "POST", "/v1/GetRateLimits", body).await;
+        assert_eq!(status, 400, "{body}: {response}");
+        assert!(
+            response.starts_with("{\"code\":3,\"message\":"),
+            "{response}"
+        );
     }
     let large = "x".repeat(2 << 20);
-    assert_eq!(http(&bed, "POST", "/v1/GetRateLimits", &large).await.0, 413);
-    assert_eq!(http(&bed, "GET", "/v1/GetRateLimits", "").await.0, 405);
+    assert_eq!(
+        http(&node, "POST", "/v1/GetRateLimits", &large).await.0,
+        413
+    );
+    assert_eq!(http(&node, "GET", "/v1/GetRateLimits", "").await.0, 405);
 }
 
 #[tokio::test]
-async fn health_follows_the_node() {
-    let bed = TestNode::start("").await;
-    let (status, answer) = http(&bed, "GET", "/v1/HealthCheck", "").await;
+async fn health_follows_readiness() {
+    let node = TestNode::start("").await;
+    let (status, response) = http(&node, "GET", "/v1/HealthCheck", "").await;
     assert_eq!(status, 200);
     assert!(
-        answer.starts_with("{\"status\":\"healthy\",\"message\":\"\",\"peer_count\":1"),
-        "{answer}"
+        response.starts_with("{\"status\":\"healthy\",\"message\":\"\",\"peer_count\":1"),
+        "{response}"
     );
-    bed.ready.send_replace(Some(false));
-    let ask = |path| call::<_, HealthCheckResp>(&bed, path, HealthCheckReq {});
-    let answer = ask("/pb.gubernator.V1/HealthCheck").await.unwrap();
-    assert_eq!(answer.status, "unhealthy");
-    let refused = ask("/pb.gubernator.V1/Other").await.unwrap_err();
+    node.ready.send_replace(Some(false));
+    let health_check = |path| call::<_, HealthCheckResp>(&node, path, HealthCheckReq {});
+    let response = health_check("/pb.gubernator.V1/HealthCheck").await.unwrap();
+    assert_eq!(response.status, "unhealthy");
+    let refused = health_check("/pb.gubernator.V1/Other").await.unwrap_err();
     assert_eq!(refused.code(), Code::Unimplemented);
 }
 
 #[test]
-fn the_bytes_of_messages_are_those_of_gubernator() {
+fn protobuf_encoding_matches_gubernator() {
     let request = RateLimitReq {
         name: "n".into(),
         unique_key: "k".into(),

@@ -1,0 +1,66 @@
+//! The interface between the protocol frontends and the limiter.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+
+use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+use crate::engine::{CheckMode, CommitBarrier, CommitOutcome, GrantTracker, PendingDecision};
+use crate::policy::Limits;
+use crate::policy::descriptors::DescriptorRules;
+use crate::protocol::admin::{AdminRequest, AdminResponse};
+use crate::protocol::client::{CheckRequest, RequestBody};
+use crate::protocol::error::WireError;
+use crate::protocol::hello::Welcome;
+
+/// The limiter as the frontends see it: the local engine plus forwarding to other nodes.
+///
+/// No method may block, because all of them run on worker threads.
+pub(crate) trait Backend: GrantTracker + Debug + 'static {
+    /// Decides `checks` as one batch and appends one decision per check, in order.
+    ///
+    /// Returns the ascending indices of the checks that cannot be decided immediately, because another node owns
+    /// the key, its slot is moving or its state is on disk. Their decisions are placeholders, and the caller passes
+    /// them to [`Backend::defer`].
+    fn decide(
+        &self,
+        checks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize>;
+
+    /// Returns independent tasks that together decide each of `checks` exactly once.
+    fn defer(&self, checks: &[DeferredCheck<'_>], hop: Hop) -> Vec<BoxedTask<DeferredResults>>;
+
+    /// Executes a request other than a check or a peek, for which it returns [`WireError::Malformed`].
+    fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse;
+
+    /// Waits until the commit of `barrier` is durable, locally and on a quorum. Cancel safe.
+    ///
+    /// # Errors
+    /// If storage has failed. No grant that waits for the barrier may then be sent.
+    fn wait_durable(
+        &self,
+        barrier: CommitBarrier,
+    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>>;
+
+    /// Executes an admin request. The frontend has already authorized it.
+    fn admin<'a>(&'a self, request: &'a AdminRequest<'_>) -> BoxFuture<'a, AdminResponse>;
+
+    /// Builds the reply to a hello that negotiated protocol `version`.
+    fn welcome(&self, version: u16) -> Welcome;
+
+    /// Returns the limits that `policy` applies to `key`.
+    fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError>;
+
+    /// Returns the rules that map Envoy descriptors to policies.
+    fn descriptor_rules(&self) -> Arc<DescriptorRules>;
+
+    /// Updates the connection count in the node's status.
+    fn set_open_connections(&self, open: usize);
+
+    /// Counts a request or connection that was rejected because a limit was reached.
+    fn record_overload(&self);
+}

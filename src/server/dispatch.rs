@@ -1,0 +1,380 @@
+//! The [`Dispatcher`], through which every frontend reaches the backend.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::task::yield_now;
+
+use super::admission::{Admission, OVERLOADED, ServerLimits};
+use super::backend::Backend;
+use super::per_host::ConnectionPermit;
+use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+use crate::engine::{
+    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantFilter, PendingDecision,
+    release_command_response,
+};
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use crate::protocol::error::WireError;
+use crate::telemetry::{HistogramSnapshot, StripedHistogram};
+use crate::types::MonoTime;
+
+/// Selects a latency histogram.
+///
+/// QUIC records one sample per request, from the arrival of its frame until its response is ready; long polls are
+/// excluded. The others record one sample per call of [`Dispatcher::decide`]. Rejected requests are never recorded,
+/// because their low latency would hide an overload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Frontend {
+    Quic,
+    Http,
+    Envoy,
+    Gubernator,
+    Resp,
+}
+
+const FRONTEND_COUNT: usize = Frontend::Resp as usize + 1;
+
+/// Applies admission control, calls the backend and records latencies. Cheap to clone.
+///
+/// HTTP, gRPC and RESP call [`decide`](Self::decide) and [`command`](Self::command), which resolve when the result
+/// may be sent. A QUIC stream keeps reading while responses are pending, so it calls
+/// [`decide_local`](Self::decide_local) and does its own waiting.
+#[derive(Debug, Clone)]
+pub(crate) struct Dispatcher {
+    inner: Arc<DispatcherInner>,
+    frontend: Frontend,
+}
+
+#[derive(Debug)]
+struct DispatcherInner {
+    backend: Arc<dyn Backend>,
+    admission: Admission,
+    clock: fn() -> MonoTime,
+    latencies: [StripedHistogram; FRONTEND_COUNT],
+    /// Serializes updates of the connection count, so that a stale count cannot overwrite a newer one.
+    connection_count_lock: Mutex<()>,
+}
+
+impl Dispatcher {
+    pub(super) fn new(
+        backend: Arc<dyn Backend>,
+        limits: ServerLimits,
+        clock: fn() -> MonoTime,
+    ) -> Self {
+        let inner = Arc::new(DispatcherInner {
+            backend,
+            admission: Admission::new(limits),
+            clock,
+            latencies: Default::default(),
+            connection_count_lock: Mutex::default(),
+        });
+        Self {
+            inner,
+            frontend: Frontend::Quic,
+        }
+    }
+
+    /// Returns a clone that records latencies for `frontend`.
+    pub(super) fn for_frontend(&self, frontend: Frontend) -> Self {
+        Self {
+            inner: Arc::clone(&self.inner),
+            frontend,
+        }
+    }
+
+    pub(super) fn backend(&self) -> &dyn Backend {
+        &*self.inner.backend
+    }
+
+    pub(super) fn admission(&self) -> &Admission {
+        &self.inner.admission
+    }
+
+    pub(super) fn limits(&self) -> &ServerLimits {
+        self.admission().limits()
+    }
+
+    pub(super) fn now(&self) -> MonoTime {
+        (self.inner.clock)()
+    }
+
+    /// Returns the time until `deadline`, or zero if it has passed.
+    pub(super) fn time_until(&self, deadline: MonoTime) -> Duration {
+        deadline.since(self.now())
+    }
+
+    /// Decides `checks` as one batch, locally or on their owners, and returns one result per check.
+    ///
+    /// Resolves once every grant is durable. Dropping the future does not refund anything. Keep polling it: group
+    /// commit is driven by the tasks that wait for it.
+    pub(crate) async fn decide(
+        &self,
+        checks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        timeout: Duration,
+    ) -> Vec<CheckResult> {
+        if checks.is_empty() {
+            return Vec::new();
+        }
+        if checks.len() > self.limits().max_in_flight || !self.admission().has_capacity() {
+            return vec![Err(self.reject_overloaded()); checks.len()];
+        }
+        let started = self.now();
+        let results = self.decide_admitted(checks, mode, timeout).await;
+        self.record_latency(1, started);
+        results
+    }
+
+    /// Decides a single check, as [`decide`](Self::decide) does.
+    pub(super) async fn decide_one(
+        &self,
+        check: CheckRequest<'_>,
+        mode: CheckMode,
+        timeout: Duration,
+    ) -> CheckResult {
+        self.decide(&[check], mode, timeout).await.swap_remove(0)
+    }
+
+    async fn decide_admitted(
+        &self,
+        checks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        timeout: Duration,
+    ) -> Vec<CheckResult> {
+        let mut decisions = Vec::with_capacity(checks.len());
+        let deferred = self.decide_local(checks, mode, &mut decisions);
+        let barrier = joint_barrier(&decisions);
+        let outcome = if deferred.is_empty() {
+            self.wait_durable(barrier, checks.len(), timeout).await
+        } else {
+            let deferred_checks: Vec<_> = deferred
+                .iter()
+                .map(|&index| DeferredCheck {
+                    request: &checks[index],
+                    mode,
+                    timeout,
+                })
+                .collect();
+            let tasks = self.backend().defer(&deferred_checks, Hop::Client);
+            let (outcome, ()) = tokio::join!(
+                self.wait_durable(barrier, checks.len() - deferred.len(), timeout),
+                self.run_deferred(tasks, &deferred, &mut decisions),
+            );
+            outcome
+        };
+        let filter = self.grant_filter(&outcome);
+        decisions
+            .into_iter()
+            .map(|decision| decision.release(filter))
+            .collect()
+    }
+
+    /// Runs `tasks` to completion and stores their results in `decisions`, at the `deferred` indices.
+    async fn run_deferred(
+        &self,
+        tasks: Vec<BoxedTask<DeferredResults>>,
+        deferred: &[usize],
+        decisions: &mut [PendingDecision],
+    ) {
+        let mut permit = self.admission().track_deferred(deferred.len());
+        let _buffered = self.admission().track_buffered(decisions.len());
+        let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();
+        while let Some(done) = tasks.next().await {
+            tasks.extend(done.remaining);
+            permit.release(done.results.len());
+            for (position, result) in done.results {
+                decisions[deferred[position]].decision = result;
+            }
+        }
+    }
+
+    /// Calls [`Backend::decide`] with an empty `decisions` and returns the indices of the deferred checks.
+    ///
+    /// Deferred checks are preset to `Unavailable`, so that nothing is granted unless they are resolved. If the
+    /// node cannot defer any more, they fail with `Overloaded` instead and no indices are returned.
+    pub(super) fn decide_local(
+        &self,
+        checks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        let deferred = self.backend().decide(checks, mode, decisions);
+        assert_eq!(decisions.len(), checks.len(), "one decision per check");
+        if deferred.is_empty() || self.admission().can_defer() {
+            for &index in &deferred {
+                decisions[index] = PendingDecision::PLACEHOLDER;
+            }
+            return deferred;
+        }
+        let overloaded = PendingDecision::failed(self.reject_overloaded());
+        for index in deferred {
+            decisions[index] = overloaded.clone();
+        }
+        Vec::new()
+    }
+
+    /// Executes a request other than a check or a peek, and resolves once its effect is durable.
+    pub(super) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
+        if !self.admission().has_capacity() {
+            return ResponseBody::Failed(self.reject_overloaded());
+        }
+        match self.backend().command(body, timeout, Hop::Client) {
+            CommandResponse::Ready(body, barrier) => {
+                let outcome = self.wait_durable(barrier, 1, timeout).await;
+                release_command_response(&body, barrier, self.grant_filter(&outcome))
+            }
+            CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => {
+                if !self.admission().can_defer() {
+                    return ResponseBody::Failed(self.reject_overloaded());
+                }
+                let _permit = self.admission().track_deferred(1);
+                task.await
+            }
+        }
+    }
+
+    /// Executes a refund without waiting for it to become durable, which is safe: losing it only over-counts.
+    ///
+    /// A forwarded refund continues in the background if this future is dropped.
+    pub(super) async fn roll_back(
+        &self,
+        refund: &RequestBody<'_>,
+        timeout: Duration,
+    ) -> ResponseBody {
+        let task = match self.backend().command(refund, timeout, Hop::Client) {
+            CommandResponse::Ready(body, _) => return body,
+            CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => task,
+        };
+        if !self.admission().can_defer() {
+            return ResponseBody::Failed(self.reject_overloaded());
+        }
+        let permit = self.admission().track_deferred(1);
+        let detached = tokio::spawn(async move {
+            let _permit = permit;
+            task.await
+        });
+        detached
+            .await
+            .unwrap_or(ResponseBody::Failed(WireError::ResponseLost))
+    }
+
+    /// Waits for `barrier`, counting `checks` as in flight meanwhile.
+    async fn wait_durable(
+        &self,
+        barrier: Option<CommitBarrier>,
+        checks: usize,
+        timeout: Duration,
+    ) -> Result<CommitOutcome, WireError> {
+        let Some(barrier) = barrier else {
+            return Ok(CommitOutcome::Durable);
+        };
+        let _permit = self.admission().track_in_flight(checks);
+        let mut durable = self.backend().wait_durable(barrier);
+        // Most commits finish once the other tasks of this thread have run, so avoid the cost of a timer.
+        if let Some(outcome) = poll_once(&mut durable).await {
+            return outcome;
+        }
+        yield_now().await;
+        if let Some(outcome) = poll_once(&mut durable).await {
+            return outcome;
+        }
+        // On timeout the permits stay counted, and may or may not become durable.
+        tokio::time::timeout(timeout, durable)
+            .await
+            .unwrap_or(Err(WireError::ResponseLost))
+    }
+
+    /// Returns the filter that replaces grants with errors unless `outcome` says that they are durable.
+    pub(super) fn grant_filter<'a>(
+        &'a self,
+        outcome: &'a Result<CommitOutcome, WireError>,
+    ) -> GrantFilter<'a> {
+        GrantFilter::new(outcome, self.backend())
+    }
+
+    /// Counts a rejection and returns the error to send.
+    pub(super) fn reject_overloaded(&self) -> WireError {
+        self.backend().record_overload();
+        OVERLOADED
+    }
+
+    /// Records that `requests` which arrived together at `started` are complete.
+    pub(super) fn record_latency(&self, requests: usize, started: MonoTime) {
+        if requests > 0 {
+            let histogram = &self.inner.latencies[self.frontend as usize];
+            histogram.record_many(requests as u64, self.now().since(started));
+        }
+    }
+
+    pub(super) fn latencies(&self, frontend: Frontend) -> HistogramSnapshot {
+        self.inner.latencies[frontend as usize].snapshot()
+    }
+
+    /// Registers a connection that obtained `permit` from [`Admission`], or counts its rejection if it has none.
+    pub(super) fn register_connection<P>(&self, permit: Option<P>) -> Option<OpenConnection<P>> {
+        if permit.is_none() {
+            self.backend().record_overload();
+            return None;
+        }
+        self.report_open_connections();
+        Some(OpenConnection {
+            dispatcher: self.clone(),
+            permit,
+        })
+    }
+
+    fn report_open_connections(&self) {
+        let _lock = self.inner.connection_count_lock.lock();
+        let open = self.admission().open_connections();
+        self.backend().set_open_connections(open);
+    }
+}
+
+/// Holds a connection's permit and keeps the node's connection count up to date.
+#[derive(Debug)]
+pub(super) struct OpenConnection<P> {
+    dispatcher: Dispatcher,
+    /// `None` only during drop.
+    permit: Option<P>,
+}
+
+impl OpenConnection<ConnectionPermit> {
+    /// Resolves when the connection is evicted in favour of another host. Cancel safe.
+    pub(super) async fn evicted(&mut self) {
+        if let Some(permit) = &mut self.permit {
+            permit.evicted().await;
+        }
+        self.dispatcher.backend().record_overload();
+    }
+}
+
+impl<P> Drop for OpenConnection<P> {
+    fn drop(&mut self) {
+        self.permit = None;
+        self.dispatcher.report_open_connections();
+    }
+}
+
+/// Returns a barrier that covers all of `decisions`, if any of them has one.
+pub(super) fn joint_barrier(decisions: &[PendingDecision]) -> Option<CommitBarrier> {
+    decisions
+        .iter()
+        .filter_map(|decision| decision.barrier)
+        .reduce(CommitBarrier::join)
+}
+
+/// Polls `future` once. Unlike `FutureExt::now_or_never`, this registers the current task's waker.
+pub(super) async fn poll_once<F: Future>(future: F) -> Option<F::Output> {
+    let mut future = pin!(future);
+    poll_fn(|cx| match future.as_mut().poll(cx) {
+        Poll::Ready(output) => Poll::Ready(Some(output)),
+        Poll::Pending => Poll::Ready(None),
+    })
+    .await
+}

@@ -1,0 +1,299 @@
+//! Building blocks of the Envoy and Gubernator services: deadlines, owned checks and status codes.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use ring::digest::{SHA256, digest};
+use tokio::sync::watch;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+
+use crate::engine::{CheckMode, CheckResult};
+use crate::protocol::client::{
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
+};
+use crate::protocol::error::WireError;
+use crate::server::dispatch::Dispatcher;
+use crate::types::{MAX_KEY_BYTES, MonoTime, SlotTime};
+
+/// Enough for a thousand checks with the longest keys and policy names.
+pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 20;
+
+/// The longest timeout of a call, and the timeout of one without `grpc-timeout`.
+pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The most time that is reserved for the response to travel back to the caller.
+const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(50);
+
+/// Returns the call's `grpc-timeout`, capped at [`MAX_TIMEOUT`]. An invalid value is ignored.
+pub(super) fn call_timeout(metadata: &MetadataMap) -> Duration {
+    metadata
+        .get("grpc-timeout")
+        .and_then(|value| parse_timeout(value.to_str().ok()?))
+        .map_or(MAX_TIMEOUT, |timeout| timeout.min(MAX_TIMEOUT))
+}
+
+/// Parses one to eight digits followed by a unit.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    if digits.len() > 8 || digits.starts_with('+') {
+        return None;
+    }
+    let count: u64 = digits.parse().ok()?;
+    match unit {
+        "H" => Some(Duration::from_secs(count * 3600)),
+        "M" => Some(Duration::from_secs(count * 60)),
+        "S" => Some(Duration::from_secs(count)),
+        "m" => Some(Duration::from_millis(count)),
+        "u" => Some(Duration::from_micros(count)),
+        "n" => Some(Duration::from_nanos(count)),
+        _ => None,
+    }
+}
+
+/// Returns the time by which a call must be decided for its response to arrive within `timeout`.
+pub(super) fn decision_deadline(now: MonoTime, timeout: Duration) -> MonoTime {
+    let margin = (timeout / 10).min(MAX_RESPONSE_MARGIN);
+    now.plus(timeout.saturating_sub(margin))
+}
+
+/// Waits until readiness is known, and returns it.
+pub(super) async fn is_ready(mut ready: watch::Receiver<Option<bool>>) -> bool {
+    let known = ready.wait_for(Option::is_some).await;
+    known.is_ok_and(|ready| *ready == Some(true))
+}
+
+/// An owned [`PolicyRef`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum GrpcPolicy {
+    Named(String),
+    Inline {
+        name: String,
+        permits: u64,
+        window_ms: u64,
+    },
+}
+
+/// A check that owns its strings, so that it can outlive the request message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct GrpcCheck {
+    policy: GrpcPolicy,
+    key: String,
+    /// Permits to consume or to refund.
+    cost: u64,
+}
+
+impl GrpcCheck {
+    /// A key that is too long is replaced by its hash.
+    pub(super) fn new(policy: GrpcPolicy, key: String, cost: u64) -> Self {
+        let key = if key.len() > MAX_KEY_BYTES {
+            prefixed_sha256("sha256:", &key)
+        } else {
+            key
+        };
+        Self { policy, key, cost }
+    }
+
+    pub(super) const fn policy(&self) -> &GrpcPolicy {
+        &self.policy
+    }
+
+    pub(super) fn key(&self) -> &str {
+        &self.key
+    }
+
+    pub(super) const fn cost(&self) -> u64 {
+        self.cost
+    }
+
+    pub(super) fn request(&self) -> CheckRequest<'_> {
+        self.request_with_cost(self.cost)
+    }
+
+    pub(super) fn request_with_cost(&self, cost: u64) -> CheckRequest<'_> {
+        CheckRequest {
+            target: self.target(),
+            cost,
+        }
+    }
+
+    fn target(&self) -> PolicyKey<'_> {
+        let policy = match &self.policy {
+            GrpcPolicy::Named(name) => PolicyRef::Named(name),
+            GrpcPolicy::Inline {
+                name,
+                permits,
+                window_ms,
+            } => PolicyRef::Inline {
+                name,
+                limits: vec![(*permits, *window_ms)],
+            },
+        };
+        PolicyKey {
+            policy,
+            key: &self.key,
+        }
+    }
+
+    /// Tries to consume `cost` permits of this check's key.
+    pub(super) async fn consume(
+        &self,
+        cost: u64,
+        dispatcher: &Dispatcher,
+        deadline: MonoTime,
+    ) -> CheckResult {
+        let (request, timeout) = (
+            self.request_with_cost(cost),
+            dispatcher.time_until(deadline),
+        );
+        dispatcher
+            .decide_one(request, CheckMode::Consume, timeout)
+            .await
+    }
+
+    /// Reports whether `cost` permits are available, without consuming any.
+    pub(super) async fn peek(
+        &self,
+        cost: u64,
+        dispatcher: &Dispatcher,
+        deadline: MonoTime,
+    ) -> CheckResult {
+        let (request, timeout) = (
+            self.request_with_cost(cost),
+            dispatcher.time_until(deadline),
+        );
+        dispatcher
+            .decide_one(request, CheckMode::Peek, timeout)
+            .await
+    }
+
+    /// Refunds the check's cost from the key's oldest grants, and returns the number of permits refunded.
+    pub(super) async fn refund(
+        &self,
+        dispatcher: &Dispatcher,
+        deadline: MonoTime,
+    ) -> Result<u64, WireError> {
+        let refund = self.refund_request(SlotTime::MAX.as_ms());
+        refunded_permits(
+            dispatcher
+                .command(&refund, dispatcher.time_until(deadline))
+                .await,
+        )
+    }
+
+    /// Undoes the grant in `decision` with [`Dispatcher::roll_back`], and returns the number of permits refunded.
+    pub(super) async fn roll_back(
+        &self,
+        decision: &WireDecision,
+        dispatcher: &Dispatcher,
+        timeout: Duration,
+    ) -> Result<u64, WireError> {
+        match decision.granted_at_ms {
+            Some(granted_at_ms) if self.cost > 0 => {
+                let refund = self.refund_request(granted_at_ms);
+                refunded_permits(dispatcher.roll_back(&refund, timeout).await)
+            }
+            _ => Ok(0),
+        }
+    }
+
+    fn refund_request(&self, at_ms: u64) -> RequestBody<'_> {
+        RequestBody::Refund {
+            target: self.target(),
+            at_ms,
+            cost: self.cost,
+        }
+    }
+
+    /// Clears all counts of the key.
+    pub(super) async fn reset(
+        &self,
+        dispatcher: &Dispatcher,
+        deadline: MonoTime,
+    ) -> Result<(), WireError> {
+        let reset = RequestBody::Reset {
+            target: self.target(),
+        };
+        match dispatcher
+            .command(&reset, dispatcher.time_until(deadline))
+            .await
+        {
+            ResponseBody::Done => Ok(()),
+            other => Err(other.into_error().unwrap_or(WireError::Unavailable)),
+        }
+    }
+}
+
+fn refunded_permits(response: ResponseBody) -> Result<u64, WireError> {
+    match response {
+        ResponseBody::Refunded { permits } => Ok(permits),
+        other => Err(other.into_error().unwrap_or(WireError::Unavailable)),
+    }
+}
+
+/// Returns `prefix` followed by the SHA-256 of `text` in hexadecimal.
+pub(super) fn prefixed_sha256(prefix: &str, text: &str) -> String {
+    let mut hashed = prefix.to_owned();
+    for byte in digest(&SHA256, text.as_bytes()).as_ref() {
+        write!(hashed, "{byte:02x}").expect("writing to a String cannot fail");
+    }
+    hashed
+}
+
+/// Converts an error to a gRPC status. Envoy treats every status but `OK` as a failure of the service and applies
+/// its `failure_mode_deny` setting.
+pub(super) fn to_status(error: &WireError) -> Status {
+    let code = match error {
+        WireError::KeyEmpty
+        | WireError::KeyTooLong { .. }
+        | WireError::CostAboveLimit { .. }
+        | WireError::Malformed { .. }
+        | WireError::InvalidInlineLimit { .. }
+        | WireError::BatchTooLarge { .. } => Code::InvalidArgument,
+        WireError::UnknownPolicy { .. } | WireError::UnknownReservation => Code::NotFound,
+        WireError::InlineLimitsDisabled
+        | WireError::VersionMismatch { .. }
+        | WireError::CommandRefused { .. } => Code::FailedPrecondition,
+        WireError::Overloaded { .. }
+        | WireError::TooManyPolicies { .. }
+        | WireError::TooManyReservations { .. } => Code::ResourceExhausted,
+        WireError::Unavailable | WireError::NotOwner { .. } => Code::Unavailable,
+        WireError::DeadlineExceeded => Code::DeadlineExceeded,
+        WireError::ResponseLost => Code::Unknown,
+        WireError::StorageFailed => Code::Internal,
+        WireError::RoleRefused { .. } => Code::PermissionDenied,
+    };
+    Status::new(code, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeout_is_parsed_and_capped() {
+        for (text, expected) in [
+            ("20m", Duration::from_millis(20)),
+            ("1S", Duration::from_secs(1)),
+            ("99999999u", MAX_TIMEOUT),
+            ("5u", Duration::from_micros(5)),
+            ("7n", Duration::from_nanos(7)),
+            ("1M", MAX_TIMEOUT),
+            ("99999999H", MAX_TIMEOUT),
+            ("0m", Duration::ZERO),
+            ("", MAX_TIMEOUT),
+            ("m", MAX_TIMEOUT),
+            ("20", MAX_TIMEOUT),
+            ("+2m", MAX_TIMEOUT),
+            ("999999999n", MAX_TIMEOUT),
+            ("2é", MAX_TIMEOUT),
+        ] {
+            let mut metadata = MetadataMap::new();
+            if let Ok(value) = text.parse() {
+                metadata.insert("grpc-timeout", value);
+            }
+            assert_eq!(call_timeout(&metadata), expected, "{text}");
+        }
+        assert_eq!(call_timeout(&MetadataMap::new()), MAX_TIMEOUT);
+    }
+}

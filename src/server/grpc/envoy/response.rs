@@ -1,0 +1,308 @@
+//! Builds a `RateLimitResponse` from the outcomes of its descriptors.
+
+use envoy_types::pb::envoy::config::core::v3::HeaderValue;
+use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::rate_limit::Unit;
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{
+    Code, DescriptorStatus, RateLimit,
+};
+use envoy_types::pb::google::protobuf::Duration as ProtoDuration;
+
+use crate::engine::CheckResult;
+use crate::policy::{Limit, Limits};
+use crate::protocol::client::WireSource;
+use crate::protocol::error::WireError;
+use crate::server::backend::Backend;
+use crate::server::grpc::call::{GrpcCheck, GrpcPolicy};
+use crate::types::{HeaderStyle, Quota, QuotaUsage, RateLimitHeaders, ceil_seconds};
+
+pub(super) const DAY_MS: u64 = 24 * 3_600_000;
+
+/// The result for one descriptor.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DescriptorOutcome {
+    over_limit: bool,
+    remaining: u64,
+    /// `None` if no limit applies or the policy is unknown.
+    limit: Option<DecidingLimit>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct DecidingLimit {
+    policy: String,
+    permits: u64,
+    window_ms: u64,
+    /// The key's counts were unavailable, so its usage is unknown.
+    degraded: bool,
+    reset_after_ms: u64,
+    /// Set if the descriptor is denied and can be retried.
+    retry_after_ms: Option<u64>,
+}
+
+impl DescriptorOutcome {
+    /// For a descriptor that no limit was applied to.
+    pub(super) const fn allowed() -> Self {
+        Self {
+            over_limit: false,
+            remaining: 0,
+            limit: None,
+        }
+    }
+
+    /// Reports the maximum as remaining, like Envoy's reference service.
+    pub(super) const fn unlimited() -> Self {
+        Self {
+            over_limit: false,
+            remaining: u64::MAX,
+            limit: None,
+        }
+    }
+
+    /// Reports a limit of zero, like Envoy's reference service. Its window is a day, because a client that gets no
+    /// reset time retries immediately.
+    pub(super) fn blocked() -> Self {
+        Self {
+            over_limit: true,
+            remaining: 0,
+            limit: Some(DecidingLimit {
+                policy: "blocked".to_owned(),
+                permits: 0,
+                window_ms: DAY_MS,
+                degraded: false,
+                reset_after_ms: DAY_MS,
+                retry_after_ms: None,
+            }),
+        }
+    }
+
+    pub(super) fn decided(check: &GrpcCheck, result: &CheckResult, backend: &dyn Backend) -> Self {
+        let (policy, limits) = match check.policy() {
+            GrpcPolicy::Named(name) => (name, backend.limits(name, check.key()).ok()),
+            GrpcPolicy::Inline {
+                name,
+                permits,
+                window_ms,
+            } => (
+                name,
+                Limit::from_millis(*permits, *window_ms).map(Limits::from),
+            ),
+        };
+        let limit = limits.map(|limits| DecidingLimit::new(policy, &limits, result));
+        let remaining = match (result, &limit) {
+            (Ok(decision), Some(limit)) => decision.remaining.min(limit.permits),
+            _ => 0,
+        };
+        Self {
+            over_limit: is_over_limit(result),
+            remaining,
+            limit,
+        }
+    }
+
+    fn into_status(self) -> DescriptorStatus {
+        // Envoy derives its own headers from `current_limit`, which would be wrong if the usage is unknown.
+        let limit = self.limit.filter(|limit| !limit.degraded);
+        // Envoy drops fractions of a second, so round up.
+        let duration_until_reset = limit.as_ref().map(|limit| {
+            let seconds = ceil_seconds(limit.retry_after_ms.unwrap_or(limit.reset_after_ms));
+            ProtoDuration {
+                seconds: i64::try_from(seconds).unwrap_or(i64::MAX),
+                nanos: 0,
+            }
+        });
+        DescriptorStatus {
+            code: status_code(self.over_limit),
+            limit_remaining: saturate_u32(self.remaining),
+            duration_until_reset,
+            current_limit: limit.map(|limit| RateLimit {
+                requests_per_unit: saturate_u32(limit.permits),
+                unit: unit(limit.window_ms) as i32,
+                name: limit.policy,
+            }),
+            ..DescriptorStatus::default()
+        }
+    }
+}
+
+impl DecidingLimit {
+    /// Finds the deciding limit by its permit count. After an error, it is taken to be the smallest.
+    fn new(policy: &str, limits: &Limits, result: &CheckResult) -> Self {
+        let decision = result.as_ref().ok();
+        let permits = decision.map_or_else(|| limits.min_permits(), |decision| decision.limit);
+        let window_ms = limits
+            .as_slice()
+            .iter()
+            .find(|limit| limit.permits() == permits)
+            .map_or(0, |limit| limit.window_ms());
+        let reset_after_ms = match decision {
+            // The cost exceeds the limit and the window is empty. A reset time of zero would cause a retry loop.
+            Some(denial) if !denial.allowed && denial.reset_after_ms == 0 => window_ms,
+            Some(decision) => decision.reset_after_ms,
+            None => 0,
+        };
+        Self {
+            policy: policy.to_owned(),
+            permits,
+            window_ms,
+            degraded: is_degraded(result),
+            reset_after_ms,
+            retry_after_ms: decision
+                .map(|decision| decision.retry_after_ms)
+                .filter(|&ms| ms > 0),
+        }
+    }
+}
+
+/// Whether the check was denied or its cost exceeds the limit.
+pub(super) const fn is_over_limit(result: &CheckResult) -> bool {
+    match result {
+        Ok(decision) => !decision.allowed,
+        Err(error) => matches!(error, WireError::CostAboveLimit { .. }),
+    }
+}
+
+/// Whether the result is not based on the key's counts.
+pub(super) fn is_degraded(result: &CheckResult) -> bool {
+    match result {
+        Ok(decision) => decision.source == WireSource::Degraded,
+        Err(_) => true,
+    }
+}
+
+pub(super) fn build_response(
+    outcomes: Vec<DescriptorOutcome>,
+    style: HeaderStyle,
+) -> RateLimitResponse {
+    RateLimitResponse {
+        overall_code: status_code(outcomes.iter().any(|outcome| outcome.over_limit)),
+        response_headers_to_add: response_headers(&outcomes, style),
+        statuses: outcomes
+            .into_iter()
+            .map(DescriptorOutcome::into_status)
+            .collect(),
+        ..RateLimitResponse::default()
+    }
+}
+
+/// Describes the descriptor that is over its limit, or else the one with the fewest permits left.
+fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<HeaderValue> {
+    let tightest = outcomes
+        .iter()
+        .filter_map(|outcome| Some((outcome, outcome.limit.as_ref()?)))
+        .filter(|(outcome, limit)| outcome.over_limit || !limit.degraded)
+        .min_by_key(|(outcome, _)| (!outcome.over_limit, outcome.remaining));
+    let Some((outcome, limit)) = tightest.filter(|_| style != HeaderStyle::None) else {
+        return Vec::new();
+    };
+    let mut headers = Vec::new();
+    if !limit.degraded {
+        let rate_limit = RateLimitHeaders {
+            quota: Quota {
+                name: limit.policy.as_str(),
+                permits: limit.permits,
+                window_ms: Some(limit.window_ms),
+            },
+            usage: Some(QuotaUsage {
+                remaining: outcome.remaining,
+                reset_after_ms: limit.reset_after_ms,
+                retry_after_ms: limit.retry_after_ms,
+            }),
+        };
+        rate_limit.render(style, |name, value| headers.push(header(name, value)));
+    }
+    if let Some(ms) = limit.retry_after_ms.filter(|_| outcome.over_limit) {
+        headers.push(header("retry-after", ceil_seconds(ms).to_string()));
+    }
+    headers
+}
+
+fn header(name: &str, value: String) -> HeaderValue {
+    HeaderValue {
+        key: name.to_owned(),
+        value,
+        raw_value: Vec::new(),
+    }
+}
+
+const fn status_code(over_limit: bool) -> i32 {
+    (if over_limit {
+        Code::OverLimit
+    } else {
+        Code::Ok
+    }) as i32
+}
+
+const fn unit(window_ms: u64) -> Unit {
+    match window_ms {
+        1000 => Unit::Second,
+        60_000 => Unit::Minute,
+        3_600_000 => Unit::Hour,
+        DAY_MS => Unit::Day,
+        604_800_000 => Unit::Week,
+        2_592_000_000 => Unit::Month,
+        31_536_000_000 => Unit::Year,
+        _ => Unit::Unknown,
+    }
+}
+
+fn saturate_u32(permits: u64) -> u32 {
+    u32::try_from(permits).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn outcome(
+        remaining: u64,
+        reset_after_ms: u64,
+        retry_after_ms: Option<u64>,
+    ) -> DescriptorOutcome {
+        DescriptorOutcome {
+            over_limit: retry_after_ms.is_some(),
+            remaining,
+            limit: Some(DecidingLimit {
+                policy: "login".to_owned(),
+                permits: 5,
+                window_ms: 60_000,
+                degraded: false,
+                reset_after_ms,
+                retry_after_ms,
+            }),
+        }
+    }
+
+    fn degraded(retry_after_ms: Option<u64>) -> DescriptorOutcome {
+        let mut outcome = outcome(0, 2000, retry_after_ms);
+        outcome.limit.as_mut().unwrap().degraded = true;
+        outcome
+    }
+
+    #[test]
+    fn duration_until_reset_is_rounded_up_and_is_the_retry_time_for_a_denial() {
+        for (reset_after_ms, retry_after_ms, expected) in [
+            (0, None, 0),
+            (1, None, 1),
+            (1000, None, 1),
+            (59_001, None, 60),
+            (37_000, Some(8001), 9),
+        ] {
+            let status = outcome(0, reset_after_ms, retry_after_ms).into_status();
+            let reset = status.duration_until_reset.unwrap();
+            assert_eq!((reset.seconds, reset.nanos), (expected, 0));
+        }
+    }
+
+    #[test]
+    fn degraded_decision_reports_no_usage() {
+        let headers =
+            |outcomes: &[DescriptorOutcome]| response_headers(outcomes, HeaderStyle::Both);
+        assert_eq!(headers(&[degraded(None)]), []);
+        let counted = headers(&[outcome(3, 2000, None)]);
+        assert_eq!(counted.len(), 5);
+        assert_eq!(headers(&[degraded(None), outcome(3, 2000, None)]), counted);
+        assert_eq!(degraded(None).into_status().current_limit, None);
+        let denied = headers(&[degraded(Some(2000))]);
+        assert_eq!(denied, [header("retry-after", "2".to_owned())]);
+    }
+}

@@ -1,0 +1,417 @@
+//! Tests of the Envoy service against a real node.
+//!
+//! Responses are summarized as `OK` or `OVER`, followed for each descriptor by `ok` or `over` and
+//! `remaining/limit UNIT`.
+mod timeouts;
+
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::{
+    Entry, RateLimitOverride,
+};
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, DescriptorStatus};
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::RateLimitServiceClient;
+use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
+use envoy_types::pb::google::protobuf::UInt64Value;
+use futures_util::future::join_all;
+use tonic::Status;
+
+use crate::server::grpc::tests::TestNode;
+
+const LIMITS: &str = r#"
+    allow_request_limits = true
+    [policy.login]
+    limit = "3/hour"
+    [policy.address]
+    limit = "10/day"
+    [policy.trial]
+    limit = "1/hour"
+    shadow = true
+    [policy.odd]
+    limit = "200/90s"
+
+    [[envoy]]
+    domain = "edge"
+    headers = "both"
+    [[envoy.rule]]
+    match = [{ key = "generic_key", value = "login" }, { key = "remote_address" }]
+    policy = "login"
+    key = "{remote_address}"
+    [[envoy.rule]]
+    match = [{ key = "remote_address" }]
+    policy = "address"
+    [[envoy.rule]]
+    match = [{ key = "remote_address", value = "10.*" }]
+    unlimited = true
+    [[envoy.rule]]
+    match = [{ key = "bot" }]
+    blocked = true
+    [[envoy.rule]]
+    match = [{ key = "trial" }]
+    policy = "trial"
+    [[envoy.rule]]
+    match = [{ key = "odd" }]
+    policy = "odd"
+"#;
+
+/// Parses a space-separated list of `key=value` entries and the options `hits:N`, `refund` and
+/// `limit:PERMITS:UNIT`.
+fn descriptor(text: &str) -> RateLimitDescriptor {
+    let mut out = RateLimitDescriptor::default();
+    for word in text.split(' ') {
+        if let Some((key, value)) = word.split_once('=') {
+            let (key, value) = (key.to_owned(), value.to_owned());
+            out.entries.push(Entry { key, value });
+        } else if let Some(hits) = word.strip_prefix("hits:") {
+            let value = hits.parse().unwrap();
+            out.hits_addend = Some(UInt64Value { value });
+        } else if let Some((permits, unit)) = word
+            .strip_prefix("limit:")
+            .and_then(|limit| limit.split_once(':'))
+        {
+            out.limit = Some(RateLimitOverride {
+                requests_per_unit: permits.parse().unwrap(),
+                unit: unit.parse().unwrap(),
+            });
+        } else {
+            assert_eq!(word, "refund");
+            out.is_negative_hits = true;
+        }
+    }
+    out
+}
+
+/// Builds a request from descriptors in the format of [`descriptor`].
+pub(super) fn request<T: AsRef<str>>(
+    domain: &str,
+    descriptors: &[T],
+    hits: u32,
+) -> RateLimitRequest {
+    let descriptors = descriptors.iter().map(|text| descriptor(text.as_ref()));
+    RateLimitRequest {
+        domain: domain.to_owned(),
+        descriptors: descriptors.collect(),
+        hits_addend: hits,
+    }
+}
+
+async fn call(
+    node: &TestNode,
+    descriptors: &[&str],
+    hits: u32,
+) -> Result<RateLimitResponse, Status> {
+    call_domain("edge", node, descriptors, hits).await
+}
+
+pub(in crate::server::grpc) async fn call_domain(
+    domain: &str,
+    node: &TestNode,
+    descriptors: &[impl AsRef<str>],
+    hits: u32,
+) -> Result<RateLimitResponse, Status> {
+    let mut client = RateLimitServiceClient::new(node.channel());
+    client
+        .should_rate_limit(request(domain, descriptors, hits))
+        .await
+        .map(tonic::Response::into_inner)
+}
+
+fn summarize(response: &RateLimitResponse) -> String {
+    let overall = match response.overall_code() {
+        Code::Ok => "OK",
+        Code::OverLimit => "OVER",
+        Code::Unknown => "?",
+    };
+    let one = |status: &DescriptorStatus| {
+        let code = match status.code() {
+            Code::Ok => "ok",
+            Code::OverLimit => "over",
+            Code::Unknown => "?",
+        };
+        match &status.current_limit {
+            None if status.limit_remaining == u32::MAX => format!("{code} unlimited"),
+            None => code.to_owned(),
+            Some(limit) => format!(
+                "{code} {}/{} {}",
+                status.limit_remaining,
+                limit.requests_per_unit,
+                limit.unit().as_str_name()
+            ),
+        }
+    };
+    let all: Vec<String> = response.statuses.iter().map(one).collect();
+    format!("{overall}: {}", all.join(", "))
+}
+
+/// Sends each step's descriptors and hits in order, and compares the summarized response.
+async fn assert_steps(node: &TestNode, steps: &[(&[&str], u32, &str)]) {
+    for (descriptors, hits, expected) in steps {
+        let response = match call(node, descriptors, *hits).await {
+            Ok(response) => summarize(&response),
+            Err(status) => format!("{:?}", status.code()),
+        };
+        assert_eq!(response, *expected, "{descriptors:?} {hits}");
+    }
+}
+
+#[tokio::test]
+async fn descriptors_follow_their_rules() {
+    let node = TestNode::start(LIMITS).await;
+    assert_steps(
+        &node,
+        &[
+            (
+                &["generic_key=login remote_address=1"],
+                0,
+                "OK: ok 2/3 HOUR",
+            ),
+            (
+                &["generic_key=login remote_address=1"],
+                1,
+                "OK: ok 1/3 HOUR",
+            ),
+            (
+                &["generic_key=login remote_address=2"],
+                0,
+                "OK: ok 2/3 HOUR",
+            ),
+            (&["remote_address=1"], 4, "OK: ok 6/10 DAY"),
+            (&["remote_address=10.0.0.1"], 9, "OK: ok unlimited"),
+            (&["generic_key=other"], 0, "OK: ok"),
+            // A descriptor without entries.
+            (&["hits:1"], 0, "OK: ok"),
+            (&["odd=1"], 0, "OK: ok 199/200 UNKNOWN"),
+            (&["bot=1"], 0, "OVER: over 0/0 DAY"),
+            // A shadow policy always allows.
+            (&["trial=1"], 0, "OK: ok 0/1 HOUR"),
+            (&["trial=1"], 0, "OK: ok 0/1 HOUR"),
+            (&["trial=1"], 5, "OK: ok 0/1 HOUR"),
+            // The cost exceeds the limit.
+            (&["remote_address=1"], 11, "OVER: over 6/10 DAY"),
+            (&["remote_address=1"], 6, "OK: ok 0/10 DAY"),
+        ],
+    )
+    .await;
+    assert_eq!(node.envoy.blocked_descriptors(), 1);
+}
+
+#[tokio::test]
+async fn denied_descriptor_rolls_back_the_others() {
+    let node = TestNode::start(LIMITS).await;
+    let login = "generic_key=login remote_address=1";
+    let address = "remote_address=1";
+    assert_steps(
+        &node,
+        &[
+            (&[login, address], 2, "OK: ok 1/3 HOUR, ok 8/10 DAY"),
+            (&[login, address], 2, "OVER: over 1/3 HOUR, ok 8/10 DAY"),
+            (&[address, login], 2, "OVER: ok 8/10 DAY, over 1/3 HOUR"),
+            (&[address, "bot=1"], 2, "OVER: ok 8/10 DAY, over 0/0 DAY"),
+            (
+                &[address, "odd=1 hits:201"],
+                2,
+                "OVER: ok 8/10 DAY, over 0/200 UNKNOWN",
+            ),
+            // A repeated descriptor counts twice or not at all.
+            (&[address, address], 4, "OK: ok 4/10 DAY, ok 0/10 DAY"),
+            (&[login, login], 1, "OVER: ok 1/3 HOUR, over 0/3 HOUR"),
+            (&[login], 1, "OK: ok 0/3 HOUR"),
+        ],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn hits_come_from_the_descriptor_or_the_request_and_can_be_refunded() {
+    let node = TestNode::start(LIMITS).await;
+    assert_steps(
+        &node,
+        &[
+            (&["remote_address=1 hits:3"], 7, "OK: ok 7/10 DAY"),
+            (&["remote_address=1 hits:0"], 7, "OK: ok 7/10 DAY"),
+            (&["remote_address=1"], 2, "OK: ok 5/10 DAY"),
+            (&["remote_address=1 hits:4 refund"], 0, "OK: ok 9/10 DAY"),
+            (&["remote_address=1 refund"], 0, "OK: ok 10/10 DAY"),
+            // A refund never exceeds what was counted.
+            (&["remote_address=1 hits:900 refund"], 0, "OK: ok 10/10 DAY"),
+            (&["remote_address=1"], 10, "OK: ok 0/10 DAY"),
+            // A denied request refunds nothing.
+            (
+                &["remote_address=1 hits:5 refund", "bot=1"],
+                0,
+                "OVER: ok 0/10 DAY, over 0/0 DAY",
+            ),
+        ],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn descriptor_hits_drain_the_limit_and_zero_hits_peek() {
+    let node = TestNode::start(LIMITS).await;
+    assert_steps(
+        &node,
+        &[
+            (&["remote_address=1 hits:9"], 0, "OK: ok 1/10 DAY"),
+            (&["remote_address=1 hits:0"], 0, "OK: ok 1/10 DAY"),
+            (&["remote_address=1 hits:500"], 0, "OVER: over 0/10 DAY"),
+            (&["remote_address=1 hits:0"], 0, "OVER: over 0/10 DAY"),
+            (&["remote_address=2 hits:9"], 0, "OK: ok 1/10 DAY"),
+            (&["remote_address=2 hits:2"], 0, "OVER: over 0/10 DAY"),
+            // Descriptor hits stay counted even if the request is denied, and the other descriptors
+            // are not counted.
+            (
+                &["remote_address=3 hits:4", "bot=1"],
+                0,
+                "OVER: ok 6/10 DAY, over 0/0 DAY",
+            ),
+            (
+                &["remote_address=3", "remote_address=1 hits:0"],
+                2,
+                "OVER: ok 6/10 DAY, over 0/10 DAY",
+            ),
+            (&["remote_address=3"], 6, "OK: ok 0/10 DAY"),
+            // A shadow policy always allows.
+            (&["trial=1 hits:1"], 0, "OK: ok 0/1 HOUR"),
+            (&["trial=1 hits:0"], 0, "OK: ok 0/1 HOUR"),
+        ],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn limit_override_requires_inline_limits() {
+    let node = TestNode::start(LIMITS).await;
+    assert_steps(
+        &node,
+        &[
+            (&["any=1 limit:2:2"], 0, "OK: ok 1/2 MINUTE"),
+            (&["any=1 limit:2:2"], 0, "OK: ok 0/2 MINUTE"),
+            (&["any=1 limit:2:2"], 0, "OVER: over 0/2 MINUTE"),
+            (&["any=2 limit:2:2"], 0, "OK: ok 1/2 MINUTE"),
+            (&["any=1 limit:5:5"], 0, "OK: ok 4/5 MONTH"),
+            (&["any=1 limit:0:2"], 0, "OVER: over 0/0 DAY"),
+            (&["any=1 limit:5:0"], 0, "InvalidArgument"),
+            (&["any=1 limit:5:99"], 0, "InvalidArgument"),
+        ],
+    )
+    .await;
+    let node = TestNode::start(&LIMITS.replace("allow_request_limits = true", "")).await;
+    let refused = call(&node, &["any=1 limit:2:2"], 0).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
+    assert!(
+        refused.message().contains("allow_request_limits"),
+        "{refused}"
+    );
+}
+
+#[tokio::test]
+async fn long_keys_stay_distinct() {
+    let node = TestNode::start(LIMITS).await;
+    let long = format!("remote_address={}", "a".repeat(5000));
+    let other = format!("{long}b");
+    assert_steps(
+        &node,
+        &[
+            (&[&long], 10, "OK: ok 0/10 DAY"),
+            (&[&long], 1, "OVER: over 0/10 DAY"),
+            (&[&other], 1, "OK: ok 9/10 DAY"),
+            (&["remote_address="], 1, "OK: ok 9/10 DAY"),
+        ],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn headers_describe_the_tightest_limit() {
+    let node = TestNode::start(LIMITS).await;
+    let headers_of = |response: &RateLimitResponse| -> Vec<(String, String)> {
+        let headers = response.response_headers_to_add.iter();
+        headers
+            .map(|header| (header.key.clone(), header.value.clone()))
+            .collect()
+    };
+    let descriptors = ["remote_address=1", "generic_key=login remote_address=1"];
+    let response = call(&node, &descriptors, 3).await.unwrap();
+    let headers = headers_of(&response);
+    assert_eq!(
+        headers[0],
+        ("ratelimit-policy".into(), "\"login\";q=3;w=3600".into())
+    );
+    assert!(headers[1].1.starts_with("\"login\";r=0;t=3"), "{headers:?}");
+    assert_eq!(headers[2], ("x-ratelimit-limit".into(), "3".into()));
+    assert_eq!(headers[3], ("x-ratelimit-remaining".into(), "0".into()));
+    assert_eq!(headers.len(), 5);
+    let over = headers_of(&call(&node, &descriptors, 3).await.unwrap());
+    assert_eq!(over[5].0, "retry-after");
+    assert!(
+        (3000..=3700).contains(&over[5].1.parse::<u64>().unwrap()),
+        "{over:?}"
+    );
+    // A cost above the limit does not get a reset time of zero.
+    let above = headers_of(&call(&node, &["remote_address=3"], 11).await.unwrap());
+    assert_eq!(above[3], ("x-ratelimit-remaining".into(), "10".into()));
+    assert_eq!(above[4], ("x-ratelimit-reset".into(), "86400".into()));
+    // A blocked request does not report the other descriptor's remaining permits.
+    let blocked = headers_of(
+        &call(&node, &["remote_address=2", "bot=1"], 0)
+            .await
+            .unwrap(),
+    );
+    assert_eq!(blocked[0].1, "\"blocked\";q=0;w=86400");
+    assert_eq!(blocked[1].1, "\"blocked\";r=0;t=86400");
+    let none = call(&node, &["generic_key=other"], 0).await.unwrap();
+    assert_eq!(headers_of(&none), []);
+}
+
+#[tokio::test]
+async fn unmatched_requests_are_allowed_and_counted() {
+    let node = TestNode::start(LIMITS).await;
+    let counts = &node.envoy;
+    let counted = || (counts.unknown_domains(), counts.unmatched_descriptors());
+    let two = ["remote_address=1", "generic_key=other"];
+    for (domain, expected) in [
+        ("edge", (0, 1)),
+        ("elsewhere", (1, 1)),
+        ("\u{0}é", (2, 1)),
+        ("edge", (2, 2)),
+    ] {
+        let response = call_domain(domain, &node, &two, 0).await.unwrap();
+        assert_eq!(response.overall_code(), Code::Ok, "{domain}");
+        assert_eq!(response.statuses.len(), 2, "{domain}");
+        assert_eq!(counted(), expected, "{domain}");
+    }
+}
+
+#[tokio::test]
+async fn concurrent_requests_respect_the_smallest_limit_and_roll_back_fully() {
+    let node = TestNode::start(LIMITS).await;
+    let descriptors = [
+        "remote_address=1",
+        "odd=1",
+        "generic_key=login remote_address=1",
+    ];
+    let calls = (0..40).map(|_| call(&node, &descriptors, 1));
+    let responses = join_all(calls).await;
+    let allowed = responses
+        .iter()
+        .filter(|response| response.as_ref().unwrap().overall_code() == Code::Ok);
+    let allowed = u32::try_from(allowed.count()).unwrap();
+    assert!(allowed <= 3, "{allowed}");
+    let peek = ["remote_address=1 hits:0", "odd=1 hits:0"];
+    let remaining: Vec<u32> = call(&node, &peek, 0)
+        .await
+        .unwrap()
+        .statuses
+        .iter()
+        .map(|status| status.limit_remaining)
+        .collect();
+    assert_eq!(remaining, [10 - allowed, 200 - allowed]);
+}
+
+#[tokio::test]
+async fn one_batch_of_descriptors_is_one_latency_sample() {
+    let node = TestNode::start(LIMITS).await;
+    let two = ["remote_address=1.2.3.4", "odd=1"];
+    call(&node, &two, 1).await.unwrap();
+    assert_eq!(node.latency_samples(), [1, 0]);
+}

@@ -1,0 +1,151 @@
+//! Envoy gets its response in time even if an owner is unresponsive or an fsync is slow.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, DescriptorStatus};
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService;
+use tokio::time::timeout;
+use tonic::Request;
+
+use super::request;
+use crate::config::PolicyFile;
+use crate::engine::clock::mono_now;
+use crate::server::grpc::envoy::{EnvoyCounters, EnvoyService};
+use crate::server::{FakeBackend, Server, ServerLimits};
+
+/// The fake backend decides by these policies' names.
+const LIMITS: &str = r#"
+    [policy.deferred]
+    limit = "1/s"
+    [policy.fsync]
+    limit = "1/s"
+    [policy.deny]
+    limit = "1/s"
+    [policy.degraded]
+    limit = "1/s"
+
+    [[envoy]]
+    domain = "edge"
+    [[envoy.rule]]
+    match = [{ key = "deferred" }]
+    policy = "deferred"
+    [[envoy.rule]]
+    match = [{ key = "fsync" }]
+    policy = "fsync"
+    [[envoy.rule]]
+    match = [{ key = "deny" }]
+    policy = "deny"
+    [[envoy.rule]]
+    match = [{ key = "degraded" }]
+    policy = "degraded"
+    [[envoy.rule]]
+    match = [{ key = "bot" }]
+    blocked = true
+"#;
+
+fn service() -> (Arc<FakeBackend>, EnvoyService) {
+    let backend = Arc::new(FakeBackend::default());
+    let set = PolicyFile::parse("limits.toml", LIMITS).unwrap().value;
+    *backend.rules.lock() = Arc::new(set.descriptors);
+    let server = Server::new(Arc::clone(&backend), ServerLimits::default(), mono_now);
+    let service = EnvoyService::new(
+        server.dispatcher().clone(),
+        Arc::new(EnvoyCounters::default()),
+    );
+    (backend, service)
+}
+
+/// Calls the service with `timeout`. Returns `None` if the call fails or times out.
+async fn response(
+    service: &EnvoyService,
+    descriptors: &[&str],
+    deadline: Duration,
+) -> Option<RateLimitResponse> {
+    let mut request = Request::new(request("edge", descriptors, 0));
+    request.set_timeout(deadline);
+    let response = timeout(deadline, service.should_rate_limit(request))
+        .await
+        .ok()?;
+    Some(response.ok()?.into_inner())
+}
+
+/// Returns the overall code of the response.
+async fn overall_code(
+    service: &EnvoyService,
+    descriptors: &[&str],
+    deadline: Duration,
+) -> Option<Code> {
+    Some(
+        response(service, descriptors, deadline)
+            .await?
+            .overall_code(),
+    )
+}
+
+/// Returns the code of each descriptor.
+async fn descriptor_codes(service: &EnvoyService, descriptors: &[&str]) -> Vec<Code> {
+    let response = response(service, descriptors, Duration::from_secs(3)).await;
+    let statuses = response.unwrap().statuses;
+    statuses.iter().map(DescriptorStatus::code).collect()
+}
+
+#[tokio::test]
+async fn all_steps_share_one_deadline_with_an_unresponsive_owner() {
+    let (_backend, service) = service();
+    // The descriptor with its own hits is counted first, and the others are then peeked at.
+    let descriptors = [
+        "bot=1",
+        "deferred=a hits:1",
+        "deferred=b",
+        "deferred=c refund",
+    ];
+    let response = overall_code(&service, &descriptors, Duration::from_secs(3)).await;
+    assert_eq!(response, Some(Code::OverLimit));
+}
+
+#[tokio::test]
+async fn denied_request_waits_less_for_an_unresponsive_owner() {
+    let (_backend, service) = service();
+    // The two consecutive peeks share half of the timeout.
+    let descriptors = ["bot=1", "deferred=a", "deferred=b refund"];
+    let denied = overall_code(&service, &descriptors, Duration::from_secs(3));
+    let others = overall_code(&service, &["deferred=c"], Duration::from_millis(2250));
+    tokio::select! {
+        // If the process was paused, both may be ready.
+        biased;
+        response = denied => assert_eq!(response, Some(Code::OverLimit)),
+        response = others => panic!("{response:?} came first"),
+    }
+}
+
+#[tokio::test]
+async fn denial_does_not_wait_for_its_rollback_to_be_durable() {
+    for other in ["fsync=a", "deferred=a"] {
+        let (backend, service) = service();
+        backend.open_gate("a");
+        // Only the first fsync completes. The rollback is in the next commit, or its owner never
+        // responds.
+        backend.update_progress(|progress| progress.synced = 1);
+        let deadline = Duration::from_millis(900);
+        let response = overall_code(&service, &[other, "deny=b"], deadline).await;
+        assert_eq!(response, Some(Code::OverLimit), "{other}");
+        assert_eq!(backend.commands().len(), 1, "one rollback: {other}");
+    }
+}
+
+#[tokio::test]
+async fn degraded_denial_applies_only_to_descriptors_that_consume() {
+    let (_backend, service) = service();
+    let (over, ok) = (Code::OverLimit, Code::Ok);
+    assert_eq!(descriptor_codes(&service, &["degraded=a"]).await, [over]);
+    assert_eq!(
+        descriptor_codes(&service, &["bot=1", "degraded=a"]).await,
+        [over, ok]
+    );
+    assert_eq!(
+        descriptor_codes(&service, &["degraded=a refund"]).await,
+        [ok]
+    );
+}

@@ -1,0 +1,389 @@
+//! Serves `/metrics` in the Prometheus text format. No metric has a key as a label.
+
+use std::fmt;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
+use http::header::CONTENT_TYPE;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+
+use super::health::{NodeMetrics, StatusProbe, StatusSnapshot, under_replicated_slots};
+use super::response::{ApiError, HttpCounters, Problem};
+use crate::engine::{DegradedReason, PolicyMetrics};
+use crate::protocol::admin::{NodeState, NodeStatus, RingStatus};
+use crate::server::dispatch::{Dispatcher, Frontend};
+use crate::server::grpc::EnvoyCounters;
+use crate::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
+
+/// The state of the `/metrics` handler.
+#[derive(Debug)]
+pub(super) struct MetricsEndpoint {
+    probe: StatusProbe,
+    dispatcher: Dispatcher,
+    http: Arc<HttpCounters>,
+    envoy: Arc<EnvoyCounters>,
+    /// Allows one scrape to be encoded at a time, because tens of thousands of policies need much memory.
+    encoding: Arc<Mutex<()>>,
+}
+
+impl MetricsEndpoint {
+    pub(super) fn new(
+        probe: StatusProbe,
+        dispatcher: Dispatcher,
+        http: Arc<HttpCounters>,
+        envoy: Arc<EnvoyCounters>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            probe,
+            dispatcher,
+            http,
+            envoy,
+            encoding: Arc::default(),
+        })
+    }
+
+    async fn encode(self: Arc<Self>) -> Option<String> {
+        let snapshot = self.probe.snapshot().await?;
+        let lock = Arc::clone(&self.encoding).lock_owned().await;
+        // Encoding many policies would stall all connections of a worker thread.
+        let encoding = spawn_blocking(move || {
+            let _lock = lock;
+            let mut registry = Registry::default();
+            registry.register_collector(Box::new(Scrape {
+                endpoint: self,
+                snapshot,
+            }));
+            let mut text = String::new();
+            prometheus_text::encode(&mut text, &registry).ok()?;
+            Some(text)
+        });
+        encoding.await.ok()?
+    }
+}
+
+/// `GET /metrics`.
+pub(super) async fn scrape(
+    State(endpoint): State<Arc<MetricsEndpoint>>,
+) -> Result<Response, ApiError> {
+    let text = endpoint.encode().await.ok_or_else(|| {
+        Problem::Unavailable.with_detail("timed out collecting node status; see the node's log")
+    })?;
+    Ok(([(CONTENT_TYPE, prometheus_text::CONTENT_TYPE)], text).into_response())
+}
+
+/// Collects all metrics for one scrape.
+#[derive(Debug)]
+struct Scrape {
+    endpoint: Arc<MetricsEndpoint>,
+    snapshot: Arc<StatusSnapshot>,
+}
+
+impl Collector for Scrape {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let status = self.snapshot.status().ok_or(fmt::Error)?;
+        let ring = self.snapshot.ring();
+        let node = self.endpoint.probe.metrics();
+        let out = &mut MetricWriter(encoder);
+        write_process(out, status, &node)?;
+        write_checks(out, status, &node)?;
+        write_memory(out, status)?;
+        write_storage(out, status, &node)?;
+        write_cluster(out, status, ring)?;
+        write_slots(out, status, ring)?;
+        write_replication(out, status)?;
+        write_latencies(out, &self.endpoint.dispatcher)?;
+        write_http(out, &self.endpoint.http)?;
+        write_envoy(out, &self.endpoint.envoy)
+    }
+}
+
+#[rustfmt::skip]
+fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetrics) -> fmt::Result {
+    let expiries = node.certificates.iter()
+        .map(|expiry| ([("kind", expiry.kind.as_str())], expiry.unix_seconds()));
+    out.gauges("ratelimit_build_info", [([("version", status.version.as_str())], 1)],
+        "Always 1. The label holds the software version.")?;
+    out.seconds("ratelimit_uptime_seconds", status.uptime_ms,
+        "Time since the node started serving.")?;
+    out.seconds("ratelimit_time_seconds", node.wall_ms,
+        "The node's wall clock, as a Unix timestamp.")?;
+    out.gauges("ratelimit_certificate_expiry_timestamp_seconds", expiries,
+        "Expiry of the node, CA and HTTPS certificates, as Unix timestamps.")
+}
+
+#[rustfmt::skip]
+fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetrics) -> fmt::Result {
+    let file_differs = status.policy_file_differs || !status.policy_file_error.is_empty();
+    out.counters("ratelimit_checks", by_policy(node, "outcome", check_outcomes),
+        "Checks decided by this node, by policy and outcome. Forwarded checks are counted by their owner. An allowed check is counted even if its commit then fails. Inline policies share the label `(from requests)`.")?;
+    out.counters("ratelimit_denials", by_policy(node, "reason", denial_reasons),
+        "Denied requests, by policy and reason: over the limit, or counts unavailable with on_failure = deny.")?;
+    out.counters("ratelimit_degraded_answers", by_policy(node, "outcome", degraded_outcomes),
+        "Decisions made by on_failure because the key's counts were unavailable, by policy and outcome.")?;
+    out.counter("ratelimit_check_errors", status.errors,
+        "Checks that returned an error, including grants that did not become durable in time. A cost above the limit counts as a denial instead.")?;
+    out.counter("ratelimit_overloaded", status.overloaded,
+        "Requests and connections rejected because the node was overloaded.")?;
+    out.counter("ratelimit_not_owner", status.not_owner,
+        "Checks rejected because this node does not own the key.")?;
+    out.counter("ratelimit_handoff_timeouts", status.handoff_timeouts,
+        "Checks that timed out waiting for a slot hand-off.")?;
+    out.gauge("ratelimit_connections", status.connections,
+        "Open connections of all protocols.")?;
+    out.gauge("ratelimit_policies", status.policies,
+        "Active policies, including inline policies.")?;
+    out.gauge("ratelimit_policies_max", status.policies_max,
+        "Maximum number of active policies.")?;
+    out.gauge("ratelimit_policies_version", node.policies_version,
+        "Version of the active policy set. All nodes of a cluster converge on the same version.")?;
+    out.gauge("ratelimit_policy_file_differs", file_differs.into(),
+        "1 if the policy file is invalid or differs from the active policies.")
+}
+
+/// Labels each of a policy's `samples` with the policy's name, and with its own name as `label`.
+fn by_policy<'a, I: IntoIterator<Item = (&'static str, u64)>>(
+    node: &'a NodeMetrics,
+    label: &'static str,
+    samples: fn(&PolicyMetrics) -> I,
+) -> impl Iterator<Item = (Labels<'a, 2>, u64)> {
+    node.policies.iter().flat_map(move |policy| {
+        samples(policy)
+            .into_iter()
+            .map(move |(name, count)| ([("policy", policy.policy.as_str()), (label, name)], count))
+    })
+}
+
+const fn check_outcomes(policy: &PolicyMetrics) -> [(&'static str, u64); 4] {
+    [
+        ("allowed", policy.allowed),
+        ("denied", policy.denied),
+        ("shadow_denied", policy.shadow_denied),
+        ("degraded", policy.degraded),
+    ]
+}
+
+fn denial_reasons(policy: &PolicyMetrics) -> impl Iterator<Item = (&'static str, u64)> + use<> {
+    let degraded = DegradedReason::ALL
+        .into_iter()
+        .zip(policy.degraded_by_reason)
+        // After a storage failure a check that is not allowed returns an error, and is counted as one.
+        .filter(|(reason, _)| *reason != DegradedReason::StorageFailed)
+        .map(|(reason, counts)| (reason.as_str(), counts.denied));
+    [("over_limit", policy.denied)].into_iter().chain(degraded)
+}
+
+fn degraded_outcomes(policy: &PolicyMetrics) -> [(&'static str, u64); 2] {
+    let counts = &policy.degraded_by_reason;
+    [
+        ("allowed", counts.iter().map(|counts| counts.allowed).sum()),
+        ("denied", counts.iter().map(|counts| counts.denied).sum()),
+    ]
+}
+
+#[rustfmt::skip]
+fn write_memory(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Result {
+    out.gauge("ratelimit_keys", status.keys, "Key states in memory.")?;
+    out.gauge("ratelimit_keys_max", status.keys_max, "Maximum number of key states in memory.")?;
+    out.gauge("ratelimit_table_bytes", status.table_bytes, "Memory used by key states.")?;
+    out.gauge("ratelimit_table_max_bytes", status.table_bytes_max, "Memory limit for key states.")?;
+    out.gauge("ratelimit_resident_bytes", status.resident_bytes, "Resident memory of the process.")?;
+    out.counter("ratelimit_evictions", status.evictions, "Key states evicted to disk.")?;
+    out.gauge("ratelimit_quarantined_keys", status.quarantined_keys,
+        "Quarantined keys. A quarantined slot counts as one.")?;
+    out.seconds("ratelimit_quarantine_seconds", status.quarantine_ms,
+        "Remaining time of a node-wide quarantine.")
+}
+
+#[rustfmt::skip]
+fn write_storage(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetrics) -> fmt::Result {
+    out.gauge("ratelimit_storage_up", status.storage.is_ok().into(),
+        "1 if storage is healthy. 0 if it has failed or stalled, in which case the node grants nothing.")?;
+    out.gauge("ratelimit_disk_slow", status.disk_is_slow.into(),
+        "1 if a write or fsync took seconds within the last 10 s. Requests that wait for the disk may time out.")?;
+    out.counter("ratelimit_commits", status.commits, "Commits written to the write-ahead log.")?;
+    out.counter("ratelimit_commit_bytes", node.commit_bytes, "Bytes written to the write-ahead log.")?;
+    out.gauge("ratelimit_unsynced_commits", status.committed.saturating_sub(status.synced),
+        "Commits written but not yet synced to disk.")?;
+    out.histogram("ratelimit_commit_duration_seconds", &node.commits.total,
+        "Duration of a group commit, from collecting the changes to the end of the write.")?;
+    out.histogram("ratelimit_commit_write_duration_seconds", &node.commits.writes,
+        "Duration of a write to the write-ahead log.")?;
+    out.histogram("ratelimit_commit_sync_duration_seconds", &node.commits.syncs,
+        "Duration of an fsync of the write-ahead log. One fsync can cover several commits.")?;
+    out.gauge("ratelimit_unsaved_keys", node.unsaved_keys,
+        "Key states changed since they were last checkpointed.")
+}
+
+#[rustfmt::skip]
+fn write_cluster(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatus) -> fmt::Result {
+    // Every state is exported, so that a series drops to zero instead of disappearing.
+    let nodes_by_state = NodeState::ALL.map(|state| {
+        let count = ring.nodes.iter().filter(|node| node.state == state).count();
+        ([("state", state.as_str())], count as u64)
+    });
+    out.gauges("ratelimit_nodes", nodes_by_state,
+        "Cluster members by state, as seen by this node and including it.")?;
+    out.gauge("ratelimit_new_nodes_possible", ring.remaining_node_ids(),
+        "Number of new nodes that can still join. The cluster remembers every node that it has ever had, and at most 256 can be members at once.")?;
+    out.counter("ratelimit_proxied_checks", ring.load.proxied, "Checks forwarded to their owners.")?;
+    out.counter("ratelimit_peers_refused", status.peers_refused,
+        "Peer connections and messages that were rejected.")?;
+    out.gauge("ratelimit_evicted_from_cluster", (!status.evicted_from_cluster.is_empty()).into(),
+        "1 if this node has been evicted from the cluster.")
+}
+
+#[rustfmt::skip]
+fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatus) -> fmt::Result {
+    let replicas = &ring.replicas;
+    // Without a replication status these gauges have no sample, because a zero would look healthy.
+    let sample = |value: Option<u64>| value.map(|value| ([], value));
+    let if_reported = |slots: u32| sample((replicas.wanted > 0).then_some(slots.into()));
+    let moving_slots = ring.hand_offs.iter().map(|hand_off| u64::from(hand_off.slots)).sum();
+    out.gauge("ratelimit_slots_served", ring.load.slots.into(), "Slots that this node serves.")?;
+    out.gauges("ratelimit_slots_held", if_reported(replicas.held),
+        "Slots of which this node is, or should be, a replica but not the owner.")?;
+    out.gauges("ratelimit_slots_behind", if_reported(replicas.behind),
+        "Replica slots that are not receiving commits.")?;
+    out.gauges("ratelimit_slots_under_replicated", sample(under_replicated_slots(ring)),
+        "Served slots with fewer in-sync replicas than configured. One more failure may make them unavailable.")?;
+    out.gauge("ratelimit_slots_without_majority", status.without_majority,
+        "Served slots that grant nothing because they have no quorum.")?;
+    out.gauge("ratelimit_hand_offs", ring.hand_offs.len() as u64, "Incoming hand-offs in progress.")?;
+    out.gauge("ratelimit_hand_off_slots", moving_slots, "Slots in incoming hand-offs.")?;
+    out.counter("ratelimit_slot_freezes", status.freezes,
+        "Slots frozen on this node for a hand-off or reconfiguration.")?;
+    out.seconds("ratelimit_slot_freeze_longest_seconds", status.longest_freeze_ms,
+        "Longest time for which a slot was frozen.")
+}
+
+#[rustfmt::skip]
+fn write_replication(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Result {
+    let links = &status.replica_links;
+    let connected = links.iter().filter(|link| link.linked).count();
+    let unacked = links.iter().map(|link| link.unacked).sum();
+    let rejected = status.acknowledgements_refused.iter().map(|(_, count)| count).sum();
+    out.gauge("ratelimit_replica_links", links.len() as u64, "Outgoing replication streams.")?;
+    out.gauge("ratelimit_replica_links_up", connected as u64,
+        "Outgoing replication streams that are connected.")?;
+    out.gauge("ratelimit_replica_unacked_commits", unacked,
+        "Commits sent to replicas and not yet acknowledged.")?;
+    out.counter("ratelimit_acknowledgements_refused", rejected,
+        "Replica acknowledgements that were rejected.")
+}
+
+#[rustfmt::skip]
+fn write_latencies(out: &mut MetricWriter<'_>, dispatcher: &Dispatcher) -> fmt::Result {
+    out.histogram("ratelimit_quic_request_duration_seconds", &dispatcher.latencies(Frontend::Quic),
+        "Time from the arrival of a QUIC request until it is decided and durable. Includes requests forwarded by other nodes.")?;
+    out.histogram("ratelimit_http_check_duration_seconds", &dispatcher.latencies(Frontend::Http),
+        "Time until the checks of an HTTP request are decided and durable.")?;
+    out.histogram("ratelimit_envoy_check_duration_seconds", &dispatcher.latencies(Frontend::Envoy),
+        "Time until a batch of Envoy checks is decided and durable.")?;
+    out.histogram("ratelimit_gubernator_check_duration_seconds", &dispatcher.latencies(Frontend::Gubernator),
+        "Time until a batch of Gubernator checks is decided and durable.")?;
+    out.histogram("ratelimit_resp_check_duration_seconds", &dispatcher.latencies(Frontend::Resp),
+        "Time until a batch of Redis protocol checks, such as a pipeline, is decided and durable.")
+}
+
+#[rustfmt::skip]
+fn write_http(out: &mut MetricWriter<'_>, http: &HttpCounters) -> fmt::Result {
+    out.counters("ratelimit_http_responses", http.responses().map(|(class, count)| ([("class", class)], count)),
+        "HTTP responses, by status class.")?;
+    out.counters("ratelimit_http_errors", http.errors().map(|(code, count)| ([("kind", code)], count)),
+        "HTTP requests that failed, by problem code. Denials are not errors.")?;
+    out.counter("ratelimit_http_handshakes_failed", http.failed_handshakes(),
+        "TLS handshakes on the HTTP listener that failed or timed out.")
+}
+
+#[rustfmt::skip]
+fn write_envoy(out: &mut MetricWriter<'_>, envoy: &EnvoyCounters) -> fmt::Result {
+    out.counter("ratelimit_envoy_unknown_domain_requests", envoy.unknown_domains(),
+        "Envoy requests for a domain without rules. They are allowed.")?;
+    out.counter("ratelimit_envoy_unmatched_descriptors", envoy.unmatched_descriptors(),
+        "Envoy descriptors that match no rule of their domain. They are allowed.")?;
+    out.counter("ratelimit_envoy_blocked_descriptors", envoy.blocked_descriptors(),
+        "Envoy descriptors blocked by a rule or by a limit override of 0. Their requests are denied.")
+}
+
+type Labels<'a, const N: usize> = [(&'static str, &'a str); N];
+
+/// Writes one metric family per call. The encoder appends `_total` to the names of counters.
+struct MetricWriter<'a>(DescriptorEncoder<'a>);
+
+impl MetricWriter<'_> {
+    fn counter(&mut self, name: &str, value: u64, help: &str) -> fmt::Result {
+        self.counters(name, [([], value)], help)
+    }
+
+    fn counters<'l, const N: usize>(
+        &mut self,
+        name: &str,
+        samples: impl IntoIterator<Item = (Labels<'l, N>, u64)>,
+        help: &str,
+    ) -> fmt::Result {
+        let mut metric = self
+            .0
+            .encode_descriptor(name, help, None, MetricType::Counter)?;
+        samples.into_iter().try_for_each(|(labels, value)| {
+            metric
+                .encode_family(&labels)?
+                .encode_counter::<NoLabelSet, _, f64>(&value, None)
+        })
+    }
+
+    fn gauge(&mut self, name: &str, value: u64, help: &str) -> fmt::Result {
+        self.gauges(name, [([], value)], help)
+    }
+
+    fn gauges<'l, const N: usize>(
+        &mut self,
+        name: &str,
+        samples: impl IntoIterator<Item = (Labels<'l, N>, u64)>,
+        help: &str,
+    ) -> fmt::Result {
+        let mut metric = self
+            .0
+            .encode_descriptor(name, help, None, MetricType::Gauge)?;
+        samples.into_iter().try_for_each(|(labels, value)| {
+            metric.encode_family(&labels)?.encode_gauge(&to_f64(value))
+        })
+    }
+
+    /// Writes a gauge of `ms` milliseconds, in seconds.
+    fn seconds(&mut self, name: &str, ms: u64, help: &str) -> fmt::Result {
+        self.0
+            .encode_descriptor(name, help, None, MetricType::Gauge)?
+            .encode_gauge(&(to_f64(ms) / 1e3))
+    }
+
+    /// Writes a histogram of durations, in seconds.
+    fn histogram(&mut self, name: &str, histogram: &HistogramSnapshot, help: &str) -> fmt::Result {
+        let buckets: Vec<_> = BUCKET_BOUNDS_US
+            .iter()
+            .map(|&us| to_f64(us) / 1e6)
+            .chain([f64::INFINITY])
+            .zip(histogram.counts)
+            .collect();
+        let (sum, count) = (
+            to_f64(histogram.sum_ns) / 1e9,
+            histogram.counts.iter().sum(),
+        );
+        self.0
+            .encode_descriptor(name, help, None, MetricType::Histogram)?
+            .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
+    }
+}
+
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "Prometheus stores samples as floats"
+)]
+const fn to_f64(value: u64) -> f64 {
+    value as f64
+}

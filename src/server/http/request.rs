@@ -1,0 +1,379 @@
+//! Parses query strings and bodies, within [`HttpLimits`].
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody as _};
+use futures_util::StreamExt as _;
+use http::HeaderMap;
+use http::header::{ACCEPT, CONTENT_TYPE};
+use tokio::time::timeout;
+
+use super::response::{ApiError, Problem};
+use crate::protocol::object::Object;
+use crate::server::per_host::{PerHostQuota, QuotaPermit};
+
+/// The longest timeout that a request may specify.
+pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The retry delay for a request that is rejected because too many body bytes are buffered.
+const OVERLOADED_RETRY_MS: u64 = 100;
+
+/// Longest part of a parameter that is quoted in an error.
+const MAX_QUOTED_CHARS: usize = 64;
+
+/// HTTP-specific limits, in addition to the server's. Only tests change them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct HttpLimits {
+    /// Enough for 1,024 checks with short keys, or 200 with the longest keys.
+    pub(super) max_body_bytes: usize,
+    /// Buffered body bytes of all connections. One host may use at most half.
+    pub(super) max_total_body_bytes: usize,
+    /// Time from the first to the last byte of a body.
+    pub(super) body_timeout: Duration,
+    /// Time from a response to the end of the next request head. It exceeds the keep-alive timeouts of nginx (60 s)
+    /// and Go (90 s), so that they close first and never send a request on a closing connection.
+    pub(super) idle_timeout: Duration,
+    /// Time for the TLS handshake.
+    pub(super) handshake_timeout: Duration,
+    /// HTTP/2 requests that may be cancelled before they start, per `idle_timeout` (the "rapid reset" attack).
+    ///
+    /// One host may use at most half, and exceeding that closes its connection. The limit is generous because Envoy
+    /// multiplexes all its clients on one connection, lets each cancel about 500 requests at once, and may fail
+    /// open if the connection is lost. The default tolerates forty such clients.
+    pub(super) max_cancelled: usize,
+}
+
+impl Default for HttpLimits {
+    fn default() -> Self {
+        Self {
+            max_body_bytes: 64 * 1024,
+            max_total_body_bytes: 64 * 1024 * 1024,
+            body_timeout: Duration::from_secs(10),
+            idle_timeout: Duration::from_secs(120),
+            handshake_timeout: Duration::from_secs(10),
+            max_cancelled: 40_000,
+        }
+    }
+}
+
+/// The name of a query parameter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Param {
+    Key,
+    Cost,
+    TimeoutMs,
+    InSync,
+}
+
+impl Param {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Key => "key",
+            Self::Cost => "cost",
+            Self::TimeoutMs => "timeout_ms",
+            Self::InSync => "in_sync",
+        }
+    }
+}
+
+/// A parsed query string.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct QueryParams<'a> {
+    pub(super) key: Option<Cow<'a, str>>,
+    pub(super) cost: Option<u64>,
+    pub(super) timeout: Option<Duration>,
+    pub(super) in_sync: bool,
+}
+
+impl<'a> QueryParams<'a> {
+    /// Rejects repeated parameters and any that are not `allowed`: ignoring a misspelt `cost` would under-count.
+    pub(super) fn parse(query: Option<&'a str>, allowed: &[Param]) -> Result<Self, ApiError> {
+        let mut params = Self::default();
+        let pairs = query.unwrap_or_default().split('&');
+        for pair in pairs.filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let (name, value) = (decode_query(name)?, decode_query(value)?);
+            let Some(param) = allowed.iter().find(|param| param.name() == name) else {
+                return Err(unknown_param(&name, allowed));
+            };
+            let is_duplicate = match param {
+                Param::Key => params.key.replace(value).is_some(),
+                Param::Cost => params.cost.replace(parse_u64(&name, &value)?).is_some(),
+                Param::TimeoutMs => params.timeout.replace(parse_timeout(&value)?).is_some(),
+                Param::InSync if value == "1" => std::mem::replace(&mut params.in_sync, true),
+                Param::InSync => return Err(bad_request("`in_sync` must be 1")),
+            };
+            if is_duplicate {
+                return Err(bad_request(format!("duplicate parameter `{name}`")));
+            }
+        }
+        Ok(params)
+    }
+}
+
+fn unknown_param(name: &str, allowed: &[Param]) -> ApiError {
+    let name = truncate(name, MAX_QUOTED_CHARS);
+    let allowed: Vec<_> = allowed.iter().map(|param| param.name()).collect();
+    let allowed = allowed.join(", ");
+    bad_request(format!(
+        "unknown parameter `{name}`; expected one of: {allowed}"
+    ))
+}
+
+fn parse_u64(name: &str, text: &str) -> Result<u64, ApiError> {
+    match text.parse() {
+        Ok(number) if !text.starts_with('+') => Ok(number),
+        _ => Err(bad_request(format!(
+            "`{name}` must be an unsigned 64-bit integer, not `{}`",
+            truncate(text, MAX_QUOTED_CHARS)
+        ))),
+    }
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, ApiError> {
+    let timeout = Duration::from_millis(parse_u64("timeout_ms", text)?);
+    if timeout.is_zero() || timeout > MAX_TIMEOUT {
+        let max = MAX_TIMEOUT.as_millis();
+        return Err(bad_request(format!("`timeout_ms` must be from 1 to {max}")));
+    }
+    Ok(timeout)
+}
+
+/// Percent-decodes a path segment.
+pub(super) fn decode_path(text: &str) -> Result<Cow<'_, str>, ApiError> {
+    percent_decode(text, false)
+}
+
+/// Percent-decodes a name or value of a query string, where `+` means a space.
+fn decode_query(text: &str) -> Result<Cow<'_, str>, ApiError> {
+    percent_decode(text, true)
+}
+
+/// Stricter than the usual crates, which accept `%zz` or replace invalid UTF-8 and would thereby merge keys.
+fn percent_decode(text: &str, plus_is_space: bool) -> Result<Cow<'_, str>, ApiError> {
+    let is_escape = |byte| byte == b'%' || (byte == b'+' && plus_is_space);
+    if !text.bytes().any(is_escape) {
+        return Ok(Cow::Borrowed(text));
+    }
+    let hex_digit = |byte: Option<u8>| {
+        byte.and_then(|byte| char::from(byte).to_digit(16))
+            .and_then(|digit| u8::try_from(digit).ok())
+            .ok_or_else(|| {
+                bad_request(
+                    "`%` must be followed by two hexadecimal digits; encode a literal `%` as %25",
+                )
+            })
+    };
+    let mut decoded = Vec::with_capacity(text.len());
+    let mut bytes = text.bytes();
+    while let Some(byte) = bytes.next() {
+        decoded.push(match byte {
+            b'%' => hex_digit(bytes.next())? << 4 | hex_digit(bytes.next())?,
+            b'+' if plus_is_space => b' ',
+            byte => byte,
+        });
+    }
+    String::from_utf8(decoded).map(Cow::Owned).map_err(|_| {
+        bad_request("percent-encoded text must be UTF-8; send binary keys as hexadecimal digits")
+    })
+}
+
+/// Buffers request bodies, bounded in size and time, individually and in total.
+#[derive(Debug)]
+pub(super) struct BodyReader {
+    quota: PerHostQuota,
+    max_bytes: usize,
+    timeout: Duration,
+}
+
+/// A complete body, which counts towards its reader's quota until it is dropped.
+#[derive(Debug, Default)]
+pub(super) struct BufferedBody {
+    bytes: Vec<u8>,
+    _permit: Option<QuotaPermit>,
+}
+
+impl BufferedBody {
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl BodyReader {
+    pub(super) fn new(limits: &HttpLimits) -> Self {
+        Self {
+            quota: PerHostQuota::new(limits.max_total_body_bytes),
+            max_bytes: limits.max_body_bytes,
+            timeout: limits.body_timeout,
+        }
+    }
+
+    pub(super) async fn read(&self, body: Body, from: IpAddr) -> Result<BufferedBody, ApiError> {
+        if body.is_end_stream() {
+            return Ok(BufferedBody::default());
+        }
+        if body.size_hint().lower() > self.max_bytes as u64 {
+            return Err(self.too_large());
+        }
+        timeout(self.timeout, self.collect(body, from))
+            .await
+            .map_err(|_| {
+                let detail = format!("the body was not received within {:?}", self.timeout);
+                Problem::BodyTimeout.with_detail(detail)
+            })?
+    }
+
+    async fn collect(&self, body: Body, from: IpAddr) -> Result<BufferedBody, ApiError> {
+        let mut bytes = Vec::new();
+        let mut permit = self.quota.permit(from);
+        let mut chunks = body.into_data_stream();
+        while let Some(chunk) = chunks.next().await {
+            let chunk =
+                chunk.map_err(|error| bad_request(format!("cannot read the body: {error}")))?;
+            if bytes.len() + chunk.len() > self.max_bytes {
+                return Err(self.too_large());
+            }
+            if !permit.try_grow(chunk.len()) {
+                return Err(Problem::Overloaded
+                    .with_detail("too many request bodies are being received at once")
+                    .with_retry_after(OVERLOADED_RETRY_MS));
+            }
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(BufferedBody {
+            bytes,
+            _permit: Some(permit),
+        })
+    }
+
+    fn too_large(&self) -> ApiError {
+        let max = self.max_bytes;
+        Problem::BodyTooLarge
+            .with_detail(format!("the body exceeds {max} bytes; split the request"))
+    }
+}
+
+/// Fails unless the content type is JSON.
+pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
+    let media_type = headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.as_bytes().split(|&byte| byte == b';').next())
+        .unwrap_or_default();
+    if media_type
+        .trim_ascii()
+        .eq_ignore_ascii_case(b"application/json")
+    {
+        return Ok(());
+    }
+    Err(Problem::UnsupportedMediaType
+        .with_detail("the body must be JSON, with Content-Type: application/json")
+        .with_header(ACCEPT, "application/json"))
+}
+
+/// Parses a JSON object. Unlike plain serde, this does not accept an array in place of a struct.
+pub(super) fn parse_json<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(bytes)
+        .map(|Object(value)| value)
+        .map_err(|error| bad_request(format!("invalid body: {error}; see /openapi.json")))
+}
+
+pub(super) fn bad_request(detail: impl Into<String>) -> ApiError {
+    Problem::BadRequest.with_detail(detail)
+}
+
+/// Shortens client input before it is quoted in an error.
+pub(super) fn truncate(text: &str, max_chars: usize) -> &str {
+    let end = text.char_indices().nth(max_chars);
+    end.map_or(text, |(index, _)| &text[..index])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const ALL_PARAMS: &[Param] = &[Param::Key, Param::Cost, Param::TimeoutMs, Param::InSync];
+
+    #[test]
+    fn parameters_must_be_known_valid_and_unique() {
+        let parse = |query| QueryParams::parse(Some(query), ALL_PARAMS);
+        let expected = QueryParams {
+            key: Some("a b c+".into()),
+            cost: Some(3),
+            timeout: Some(Duration::from_millis(50)),
+            in_sync: true,
+        };
+        let query = "cost=3&key=a%20b+c%2B&timeout_ms=50&in_sync=1&";
+        assert_eq!(parse(query).unwrap(), expected);
+        assert_eq!(parse("key=").unwrap().key.as_deref(), Some(""));
+        for (query, expected) in [
+            (
+                "kost=3",
+                "unknown parameter `kost`; expected one of: key, cost, timeout_ms, in_sync",
+            ),
+            ("key=a&key=b", "duplicate parameter `key`"),
+            ("in_sync=1&in_sync=1", "duplicate parameter `in_sync`"),
+            ("in_sync=true", "`in_sync` must be 1"),
+            ("cost=-1", "`cost` must be an unsigned"),
+            ("cost=%2B1", "`cost` must be an unsigned"),
+            ("cost=", "`cost` must be an unsigned"),
+            ("cost=18446744073709551616", "64-bit integer"),
+            ("key=%zz", "two hexadecimal digits"),
+            ("key=%f", "two hexadecimal digits"),
+            ("key=%ff", "must be UTF-8"),
+        ] {
+            let error = parse(query).unwrap_err();
+            assert!(error.detail().contains(expected), "{query}: {error:?}");
+        }
+        assert!(QueryParams::parse(Some("key=a"), &[]).is_err());
+        assert_eq!(
+            QueryParams::parse(None, &[]).unwrap(),
+            QueryParams::default()
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn percent_encoding_round_trips(text: String) {
+            let encoded: Vec<_> = text.bytes().map(|byte| format!("%{byte:02X}")).collect();
+            let encoded = encoded.concat();
+            prop_assert_eq!(decode_path(&encoded).unwrap(), text.clone());
+            prop_assert_eq!(decode_query(&encoded).unwrap(), text);
+        }
+    }
+
+    #[tokio::test]
+    async fn bodies_are_limited_individually_and_per_host() {
+        let reader = BodyReader::new(&HttpLimits {
+            max_body_bytes: 10,
+            max_total_body_bytes: 30,
+            ..HttpLimits::default()
+        });
+        let read = async |host: u8, bytes: usize| {
+            let body = Body::from(vec![b'a'; bytes]);
+            reader
+                .read(body, Ipv4Addr::new(10, 0, 0, host).into())
+                .await
+        };
+        let first = read(1, 10).await.unwrap();
+        assert_eq!(
+            read(1, 11).await.unwrap_err().problem(),
+            Problem::BodyTooLarge
+        );
+        let over_quota = read(1, 6).await.unwrap_err();
+        assert_eq!(over_quota.problem(), Problem::Overloaded);
+        assert_eq!(over_quota.into_http().headers()["retry-after"], "1");
+        let second = read(1, 5).await.unwrap();
+        let other_host = read(2, 7).await.unwrap();
+        let lengths = [&first, &second, &other_host].map(|body| body.bytes().len());
+        assert_eq!(lengths, [10, 5, 7]);
+        drop((first, second));
+        assert_eq!(read(1, 10).await.unwrap().bytes().len(), 10);
+        assert!(read(1, 0).await.unwrap().bytes().is_empty());
+    }
+}

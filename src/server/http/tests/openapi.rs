@@ -1,0 +1,210 @@
+//! Compares `/openapi.json` with the routes, the problem table and real responses.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::server::http::openapi::OpenApiDocument;
+use crate::server::http::response::Problem;
+
+fn build(deny_status: u16, key_required: bool) -> Value {
+    let deny_status = http::StatusCode::from_u16(deny_status).unwrap();
+    OpenApiDocument::new(deny_status, key_required).build()
+}
+
+/// Follows a `$ref`, which must resolve, or returns `value` itself.
+fn resolve<'a>(document: &'a Value, value: &'a Value) -> &'a Value {
+    match value["$ref"].as_str() {
+        Some(target) => document.pointer(target.trim_start_matches('#')).unwrap(),
+        None => value,
+    }
+}
+
+/// Returns the method and path of each operation.
+fn operations(document: &Value) -> BTreeSet<(String, String)> {
+    let paths = document["paths"].as_object().unwrap().iter();
+    let operations = paths.flat_map(|(path, methods)| {
+        let methods = methods.as_object().unwrap().keys();
+        methods.map(move |method| (method.to_uppercase(), path.clone()))
+    });
+    operations.collect()
+}
+
+#[tokio::test]
+async fn document_lists_exactly_the_routes_and_methods() {
+    let document = build(429, true);
+    let server = Server::new(
+        Arc::new(FakeBackend::default()),
+        ServerLimits::default(),
+        || MonoTime::from_ns(0),
+    );
+    let frontend = HttpFrontend::new(&settings(), Arc::new(FixedMetrics)).unwrap();
+    let api = frontend.check_api(server.dispatcher());
+    let (routes, _) = frontend.routes(&api, server.dispatcher(), &server.shutdown_signal());
+    let known = routes.map(|(path, methods, _)| (path, methods));
+    let gubernator = [
+        ("/v1/GetRateLimits", "POST"),
+        ("/v1/HealthCheck", "GET, HEAD"),
+    ];
+    let known = known.into_iter().chain(gubernator);
+    let known = known.flat_map(|(path, methods)| {
+        let methods = methods.split(", ");
+        methods.map(|method| (method.to_owned(), path.to_owned()))
+    });
+    assert_eq!(operations(&document), known.collect());
+    assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
+}
+
+#[test]
+fn every_problem_is_described_with_its_status() {
+    let document = build(403, true);
+    let mut listed = BTreeSet::new();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        for (method, operation) in methods.as_object().unwrap() {
+            for (status, response) in operation["responses"].as_object().unwrap() {
+                let response = resolve(&document, response);
+                assert!(
+                    response["description"].is_string(),
+                    "{method} {path} {status}"
+                );
+                for code in response["x-codes"].as_array().into_iter().flatten() {
+                    let described = &document["x-problems"][code.as_str().unwrap()];
+                    assert_eq!(
+                        described["status"].to_string(),
+                        *status,
+                        "{method} {path} {code}"
+                    );
+                    listed.insert(code.as_str().unwrap().to_owned());
+                }
+            }
+        }
+    }
+    for problem in Problem::ALL {
+        let code = problem.info().code;
+        if problem != Problem::Denied {
+            let pointer = problem.type_uri().replace("/openapi.json#", "");
+            let described = document.pointer(&pointer).unwrap();
+            assert_eq!(described["title"], problem.info().title);
+        }
+        let everywhere = [
+            Problem::Denied,
+            Problem::NotFound,
+            Problem::MethodNotAllowed,
+            Problem::Internal,
+        ];
+        assert!(
+            listed.contains(code) || everywhere.contains(&problem),
+            "no operation lists {code}"
+        );
+    }
+    assert!(document["paths"]["/v1/check/{policy}"]["get"]["responses"]["403"].is_object());
+    assert!(
+        document["paths"]["/v1/check/{policy}"]["get"]["responses"]
+            .get("429")
+            .is_none()
+    );
+}
+
+#[test]
+fn key_is_required_unless_key_from_is_set() {
+    for expected in [true, false] {
+        let document = build(429, expected);
+        for method in ["get", "head"] {
+            let parameters = &document["paths"]["/v1/check/{policy}"][method]["parameters"];
+            let parameters = parameters.as_array().unwrap().iter();
+            let mut parameters = parameters.map(|value| resolve(&document, value));
+            let key = parameters.find(|value| value["name"] == "key").unwrap();
+            assert_eq!(key["required"], expected);
+        }
+        let check = &document["components"]["schemas"]["Check"];
+        let required = check["required"].as_array().unwrap();
+        assert_eq!(required.contains(&Value::from("key")), expected);
+    }
+}
+
+#[test]
+fn references_resolve_and_arrays_have_item_types() {
+    fn visit(value: &Value, document: &Value) {
+        match value {
+            Value::Object(object) => {
+                resolve(document, value);
+                // Client generators drop operations that have an array without `items`.
+                let is_array = object.get("type").is_some_and(|value| value == "array");
+                assert!(!is_array || object.contains_key("items"), "{value}");
+                object.values().for_each(|value| visit(value, document));
+            }
+            Value::Array(array) => array.iter().for_each(|value| visit(value, document)),
+            _ => {}
+        }
+    }
+    let document = build(429, true);
+    visit(&document, &document);
+}
+
+/// Asserts that `reply` matches the documented responses of its operation.
+fn assert_documented(document: &Value, method: &str, path: &str, reply: &Reply) {
+    let operation = &document["paths"][path][method.to_lowercase()];
+    let response = resolve(document, &operation["responses"][reply.status.to_string()]);
+    assert!(response.is_object(), "{method} {path} {}", reply.status);
+    let media_type = reply.header("content-type").unwrap_or_default();
+    let media_type = media_type.split(';').next().unwrap_or_default();
+    match response.get("content") {
+        Some(content) => assert!(
+            content.get(media_type).is_some(),
+            "{method} {path} {media_type}"
+        ),
+        None => assert!(reply.body.is_empty(), "{method} {path}"),
+    }
+    if media_type == "application/problem+json" && reply.status != 429 {
+        let code = Value::String(reply.code());
+        let codes = response["x-codes"].as_array().unwrap();
+        assert!(codes.contains(&code), "{method} {path} {code}");
+    }
+}
+
+#[tokio::test]
+async fn real_responses_are_documented() {
+    let server = TestServer::start().await;
+    let document = server
+        .request(&bodiless("GET /openapi.json", &[]))
+        .await
+        .json();
+    let authorization = format!("Authorization: Bearer {TOKEN}");
+    let authorization = &[authorization.as_str()][..];
+    let (one, key) = ("/v1/check/{policy}", "/v1/keys/{policy}/{key}");
+    let gateway = "/v1/GetRateLimits";
+    for (path, start, headers) in [
+        (one, "GET /v1/check/free?key=a", &[][..]),
+        (one, "GET /v1/check/deny?key=a", &[]),
+        (one, "GET /v1/check/free", &[]),
+        (one, "GET /v1/check/%ff?key=a", &[]),
+        (one, "GET /v1/check/none?key=a", &[]),
+        (one, "HEAD /v1/check/free?key=a", &[]),
+        (one, "HEAD /v1/check/deny?key=a", &[]),
+        (one, "POST /v1/check/free?key=a", &[]),
+        ("/v1/check", "POST /v1/check", &[]),
+        (key, "GET /v1/keys/free/a", &[]),
+        (key, "GET /v1/keys/free/a", authorization),
+        (key, "GET /v1/keys/none/a", authorization),
+        (key, "GET /v1/keys/free/a?cost=a", authorization),
+        (key, "DELETE /v1/keys/free/a", &[]),
+        (key, "DELETE /v1/keys/free/a", authorization),
+        ("/healthz", "GET /healthz", &[]),
+        ("/healthz", "HEAD /healthz", &[]),
+        ("/readyz", "GET /readyz", &[]),
+        ("/readyz", "GET /readyz?in_sync=yes", &[]),
+        ("/metrics", "GET /metrics", &[]),
+        ("/openapi.json", "GET /openapi.json", &[]),
+        ("/", "GET /", &[]),
+        ("/", "HEAD /", &[]),
+        ("/v1/events", "GET /v1/events?timeout_ms=1", &[]),
+        ("/v1/events", "GET /v1/events?timeout_ms=0", &[]),
+        ("/v1/events", "HEAD /v1/events", &[]),
+        (gateway, "POST /v1/GetRateLimits", &[]),
+        ("/v1/HealthCheck", "GET /v1/HealthCheck", &[]),
+        ("/v1/HealthCheck", "HEAD /v1/HealthCheck", &[]),
+    ] {
+        let method = start.split(' ').next().unwrap();
+        let reply = server.request(&bodiless(start, headers)).await;
+        assert_documented(&document, method, path, &reply);
+    }
+}

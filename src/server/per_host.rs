@@ -1,0 +1,269 @@
+//! Fair sharing of node-wide limits between remote hosts.
+//!
+//! An idle connection, an unfinished request or an unread response holds its resources until it times out, so a
+//! single host could otherwise exhaust any limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+/// Identifies a host by its IPv4 address or its IPv6 /64, since one host may use any address in its /64.
+fn host_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.into(),
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+    }
+}
+
+/// Returns the key that `key_from = "client-address"` uses for `address`.
+///
+/// An IPv6 address maps to its /64 network, because a client could otherwise use a new address for every request.
+pub fn address_key(address: IpAddr) -> String {
+    match host_of(address) {
+        IpAddr::V4(address) => address.to_string(),
+        IpAddr::V6(network) => format!("{network}/64"),
+    }
+}
+
+/// Limits the number of connections or handshakes.
+///
+/// At the limit, a new connection evicts the oldest one of the host that has the most, provided that host is left
+/// with at least as many as the new connection's host. Otherwise the new connection is rejected. Always evicting
+/// the oldest would livelock when many clients reconnect at once.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionLimiter(Arc<Mutex<Connections>>);
+
+/// A host and a sequence number, so that a host's connections sort oldest first.
+type ConnectionId = (IpAddr, u64);
+
+#[derive(Debug, Default)]
+struct Connections {
+    /// Dropping a sender notifies the holder of the permit that it was evicted.
+    open: BTreeMap<ConnectionId, oneshot::Sender<()>>,
+    count_by_host: BTreeMap<IpAddr, usize>,
+    /// An index of `count_by_host`, to find the host with the most connections without a scan.
+    hosts_by_count: BTreeSet<(usize, IpAddr)>,
+    next_sequence: u64,
+}
+
+/// Counts towards a [`ConnectionLimiter`] until it is dropped or evicted.
+#[derive(Debug)]
+pub(super) struct ConnectionPermit {
+    connections: Arc<Mutex<Connections>>,
+    id: ConnectionId,
+    eviction: oneshot::Receiver<()>,
+}
+
+impl ConnectionLimiter {
+    pub(super) fn count(&self) -> usize {
+        self.0.lock().open.len()
+    }
+
+    /// Returns `None` if `max` permits are held and none can be evicted.
+    pub(super) fn try_acquire(&self, from: IpAddr, max: usize) -> Option<ConnectionPermit> {
+        let host = host_of(from);
+        let mut connections = self.0.lock();
+        if connections.open.len() >= max {
+            let victim = connections.eviction_candidate(host)?;
+            connections.remove(victim);
+        }
+        let (sender, eviction) = oneshot::channel();
+        Some(ConnectionPermit {
+            connections: Arc::clone(&self.0),
+            id: connections.insert(host, sender),
+            eviction,
+        })
+    }
+}
+
+impl Connections {
+    fn eviction_candidate(&self, new_host: IpAddr) -> Option<ConnectionId> {
+        let &(most, host) = self.hosts_by_count.last()?;
+        if most <= self.count_of(new_host) + 1 {
+            return None;
+        }
+        self.open.range((host, 0)..).next().map(|(id, _)| *id)
+    }
+
+    fn insert(&mut self, host: IpAddr, eviction: oneshot::Sender<()>) -> ConnectionId {
+        let id = (host, self.next_sequence);
+        self.next_sequence += 1;
+        self.open.insert(id, eviction);
+        self.set_count(host, self.count_of(host) + 1);
+        id
+    }
+
+    /// Does nothing if the connection was already evicted.
+    fn remove(&mut self, id: ConnectionId) {
+        let (host, _) = id;
+        if self.open.remove(&id).is_some() {
+            self.set_count(host, self.count_of(host) - 1);
+        }
+    }
+
+    fn count_of(&self, host: IpAddr) -> usize {
+        self.count_by_host.get(&host).copied().unwrap_or(0)
+    }
+
+    fn set_count(&mut self, host: IpAddr, count: usize) {
+        if let Some(previous) = self.count_by_host.remove(&host) {
+            self.hosts_by_count.remove(&(previous, host));
+        }
+        if count > 0 {
+            self.count_by_host.insert(host, count);
+            self.hosts_by_count.insert((count, host));
+        }
+    }
+}
+
+impl ConnectionPermit {
+    /// Resolves when the permit is evicted in favour of another host. Cancel safe.
+    pub(super) async fn evicted(&mut self) {
+        // Nothing is ever sent: eviction drops the sender.
+        drop((&mut self.eviction).await);
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.connections.lock().remove(self.id);
+    }
+}
+
+/// A budget, such as buffered bytes, of which no host may hold more than remains free.
+///
+/// A single host therefore gets at most half, and however many hosts take their share, some is left for the next.
+#[derive(Debug)]
+pub(super) struct PerHostQuota(Arc<Mutex<Usage>>);
+
+#[derive(Debug)]
+struct Usage {
+    free: usize,
+    by_host: BTreeMap<IpAddr, usize>,
+}
+
+/// Part of a [`PerHostQuota`], released on drop.
+#[derive(Debug)]
+pub(super) struct QuotaPermit {
+    usage: Arc<Mutex<Usage>>,
+    host: IpAddr,
+    amount: usize,
+}
+
+impl PerHostQuota {
+    pub(super) fn new(capacity: usize) -> Self {
+        Self(Arc::new(Mutex::new(Usage {
+            free: capacity,
+            by_host: BTreeMap::new(),
+        })))
+    }
+
+    /// Returns an empty permit for the host of `address`.
+    pub(super) fn permit(&self, address: IpAddr) -> QuotaPermit {
+        QuotaPermit {
+            usage: Arc::clone(&self.0),
+            host: host_of(address),
+            amount: 0,
+        }
+    }
+}
+
+impl QuotaPermit {
+    /// Adds `amount` to the permit. Returns `false`, and adds nothing, if the host would exceed its share.
+    pub(super) fn try_grow(&mut self, amount: usize) -> bool {
+        let mut usage = self.usage.lock();
+        let Some(free) = usage.free.checked_sub(amount) else {
+            return false;
+        };
+        let held = usage.by_host.get(&self.host).copied().unwrap_or(0) + amount;
+        if held > free {
+            return false;
+        }
+        usage.free = free;
+        usage.by_host.insert(self.host, held);
+        self.amount += amount;
+        true
+    }
+}
+
+impl Drop for QuotaPermit {
+    fn drop(&mut self) {
+        let mut usage = self.usage.lock();
+        usage.free += self.amount;
+        let held = usage.by_host.remove(&self.host).unwrap_or(0) - self.amount;
+        if held > 0 {
+            usage.by_host.insert(self.host, held);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    /// Connects once per letter of `hosts`, with a limit of four. In `expected`, a dash marks a connection that
+    /// was rejected or evicted.
+    #[track_caller]
+    fn assert_survivors(hosts: &str, expected: &str) {
+        let limiter = ConnectionLimiter::default();
+        let acquire = |host| limiter.try_acquire(Ipv4Addr::new(10, 0, 0, host).into(), 4);
+        let mut permits: Vec<_> = hosts.bytes().map(|host| (host, acquire(host))).collect();
+        let survivors = permits.iter_mut().map(|(host, permit)| {
+            match permit.as_mut().map(|permit| permit.eviction.try_recv()) {
+                Some(Err(TryRecvError::Empty)) => char::from(*host),
+                _ => '-',
+            }
+        });
+        assert_eq!(survivors.collect::<String>(), expected, "{hosts}");
+        assert_eq!(limiter.count(), 4);
+        drop(permits);
+        assert_eq!(limiter.count(), 0);
+        assert!(limiter.0.lock().hosts_by_count.is_empty());
+    }
+
+    #[test]
+    fn oldest_connection_of_the_largest_host_is_evicted() {
+        assert_survivors("aaaab", "-aaab");
+        assert_survivors("aaaabb", "--aabb");
+        assert_survivors("baaac", "b-aac");
+    }
+
+    #[test]
+    fn hosts_with_equal_shares_do_not_evict_each_other() {
+        assert_survivors("aaaaaa", "aaaa--");
+        assert_survivors("abcdef", "abcd--");
+        assert_survivors("aaaabbb", "--aabb-");
+    }
+
+    #[test]
+    fn addresses_of_one_host_count_together() {
+        let host = |address: &str| host_of(address.parse().unwrap());
+        assert_eq!(host("2001:db8::1"), host("2001:db8::2:0:0:1"));
+        assert_ne!(host("2001:db8::1"), host("2001:db8:0:1::1"));
+        assert_eq!(host("::ffff:10.0.0.1"), host("10.0.0.1"));
+        assert_ne!(host("::ffff:10.0.0.1"), host("::ffff:10.0.0.2"));
+    }
+
+    #[test]
+    fn host_holds_no_more_of_a_quota_than_remains_free() {
+        let quota = PerHostQuota::new(100);
+        let permit = |host| quota.permit(Ipv4Addr::new(10, 0, 0, host).into());
+        let (mut first, mut second, mut other) = (permit(1), permit(1), permit(2));
+        assert!(first.try_grow(40) && second.try_grow(10));
+        assert!(!second.try_grow(1));
+        assert!(other.try_grow(25));
+        assert!(!other.try_grow(1));
+        drop(first);
+        assert!(other.try_grow(20));
+        drop((second, other));
+        let usage = quota.0.lock();
+        assert!(usage.free == 100 && usage.by_host.is_empty());
+    }
+}

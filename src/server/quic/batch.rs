@@ -1,0 +1,391 @@
+//! Decodes the requests that a stream has buffered and decides their checks as one batch.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::framing::{encode_decisions, encode_error, encode_response};
+use super::pending::{DecisionIndex, FsyncGroup, PendingResponses};
+use crate::cluster::proxy::{CommandResponse, DeferredCheck, Hop};
+use crate::engine::{
+    CheckMode, CommitBarrier, CommitOutcome, GrantFilter, PendingDecision, release_command_response,
+};
+use crate::policy::Durability;
+use crate::protocol::batch::{BatchedBody, BatchedRequest, read_request};
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use crate::protocol::error::WireError;
+use crate::protocol::frame::FrameBuffer;
+use crate::server::dispatch::{Dispatcher, joint_barrier};
+use crate::transport::Role;
+use crate::transport::tls::RemoteIdentity;
+use crate::types::MonoTime;
+
+/// Capacity of each vector that an idle stream retains.
+const IDLE_CAPACITY: usize = 256;
+
+/// The input contains an oversized frame or one without a request id, so the stream cannot continue.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct BadFrame;
+
+/// The current batch of a stream. It is reused, so that a steady stream does not allocate its vectors again.
+///
+/// Each call of [`decide`](Self::decide) must be followed by one of [`respond`](Self::respond).
+#[derive(Debug)]
+pub(super) struct RequestBatch {
+    dispatcher: Dispatcher,
+    hop: Hop,
+    remote: RemoteIdentity,
+    /// The earliest time at which the batch can have arrived.
+    arrived: MonoTime,
+    /// How long the batch may have been queued before it was read. It is deducted from each request's timeout.
+    queued_ms: u64,
+    /// Empty between batches and kept only for their capacity, because the items borrow from the input.
+    spare: Checks<'static>,
+    decisions: BatchDecisions,
+    requests: Vec<AdmittedRequest>,
+}
+
+/// The checks and peeks of all requests in a batch.
+#[derive(Debug, Default)]
+struct Checks<'a> {
+    checks: Vec<CheckRequest<'a>>,
+    peeks: Vec<CheckRequest<'a>>,
+}
+
+/// The decisions for [`Checks`], at the same indices.
+#[derive(Debug, Default)]
+struct BatchDecisions {
+    checks: Vec<PendingDecision>,
+    peeks: Vec<PendingDecision>,
+}
+
+/// An admitted request.
+#[derive(Debug)]
+struct AdmittedRequest {
+    id: u64,
+    timeout: Duration,
+    body: AdmittedBody,
+}
+
+#[derive(Debug)]
+enum AdmittedBody {
+    /// A range of the batch's checks or peeks.
+    Checks(CheckMode, Range<usize>),
+    /// A command that has already been executed.
+    Command(ResponseBody, Option<CommitBarrier>),
+}
+
+impl RequestBatch {
+    pub(super) fn new(dispatcher: Dispatcher, hop: Hop, remote: RemoteIdentity) -> Self {
+        Self {
+            arrived: dispatcher.now(),
+            dispatcher,
+            hop,
+            remote,
+            queued_ms: 0,
+            spare: Checks::default(),
+            decisions: BatchDecisions::default(),
+            requests: Vec::new(),
+        }
+    }
+
+    /// Consumes and decides all complete frames in `input`.
+    ///
+    /// Rejections are appended to `output`. Requests that are deferred or need an fsync move to `pending`.
+    ///
+    /// # Errors
+    /// If a frame is unreadable. The requests before it are still decided.
+    pub(super) fn decide(
+        &mut self,
+        input: &mut FrameBuffer,
+        arrived: MonoTime,
+        queued: Duration,
+        pending: &mut PendingResponses,
+        output: &mut Vec<u8>,
+    ) -> Result<(), BadFrame> {
+        self.arrived = arrived;
+        self.queued_ms = u64::try_from(queued.as_millis()).unwrap_or(u64::MAX);
+        let mut batch = std::mem::take(&mut self.spare).recycle();
+        let mut frames = input.frames();
+        let framing = frames.try_for_each(|frame| {
+            let frame = frame.map_err(|_| BadFrame)?;
+            self.read_request(frame, &mut batch, pending, output)
+        });
+        let bytes_read = frames.bytes_read();
+
+        let deferred_checks = self.decide_local(&batch.checks, CheckMode::Consume);
+        let deferred_peeks = self.decide_local(&batch.peeks, CheckMode::Peek);
+        if !(deferred_checks.is_empty() && deferred_peeks.is_empty()) {
+            self.defer(&batch, &deferred_checks, &deferred_peeks, pending);
+        }
+        self.spare = batch.recycle();
+        input.consume(bytes_read);
+        self.move_fsync_requests(pending);
+        framing
+    }
+
+    /// Decodes one request and admits or rejects it. A command is executed immediately.
+    fn read_request<'a>(
+        &mut self,
+        frame: &'a [u8],
+        batch: &mut Checks<'a>,
+        pending: &mut PendingResponses,
+        output: &mut Vec<u8>,
+    ) -> Result<(), BadFrame> {
+        let (checks_before, peeks_before) = (batch.checks.len(), batch.peeks.len());
+        let request = match read_request(frame, &mut batch.checks, &mut batch.peeks) {
+            Ok(request) => request,
+            Err(invalid) => {
+                encode_error(invalid.id.ok_or(BadFrame)?, invalid.error, output);
+                return Ok(());
+            }
+        };
+        let id = request.id;
+        let in_flight = pending.in_flight() + checks_before + self.requests.len();
+        let result = self
+            .admit(&request, in_flight)
+            .and_then(|timeout| self.enqueue(request, timeout, pending));
+        if let Err(error) = result {
+            batch.checks.truncate(checks_before);
+            batch.peeks.truncate(peeks_before);
+            encode_error(id, error, output);
+        }
+        Ok(())
+    }
+
+    /// Checks authorization, deadline and capacity, and returns the remaining timeout.
+    fn admit(&self, request: &BatchedRequest<'_>, in_flight: usize) -> Result<Duration, WireError> {
+        // A reset lets a key exceed its limit, so it needs a certificate, just as it needs the token over HTTP.
+        let is_reset = matches!(
+            request.body,
+            BatchedBody::Command(RequestBody::Reset { .. })
+        );
+        if is_reset && self.remote == RemoteIdentity::Anonymous {
+            let needed = Role::Client.to_string();
+            return Err(WireError::RoleRefused { needed });
+        }
+        let timeout_ms = u64::from(request.deadline_ms).saturating_sub(self.queued_ms);
+        if timeout_ms == 0 {
+            return Err(WireError::DeadlineExceeded);
+        }
+        let admission = self.dispatcher.admission();
+        if in_flight >= admission.limits().max_in_flight || !admission.has_capacity() {
+            return Err(self.dispatcher.reject_overloaded());
+        }
+        Ok(Duration::from_millis(timeout_ms))
+    }
+
+    /// Adds an admitted request to the batch, or to `pending` if it is a command that cannot complete immediately.
+    fn enqueue(
+        &mut self,
+        request: BatchedRequest<'_>,
+        timeout: Duration,
+        pending: &mut PendingResponses,
+    ) -> Result<(), WireError> {
+        let id = request.id;
+        let body = match request.body {
+            BatchedBody::Check(range) => AdmittedBody::Checks(CheckMode::Consume, range),
+            BatchedBody::Peek(range) => AdmittedBody::Checks(CheckMode::Peek, range),
+            BatchedBody::Command(command) => {
+                match self
+                    .dispatcher
+                    .backend()
+                    .command(&command, timeout, self.hop)
+                {
+                    CommandResponse::Ready(body, barrier) => AdmittedBody::Command(body, barrier),
+                    CommandResponse::Deferred(task) => {
+                        return pending.deferred().push_command(id, task, self.arrived);
+                    }
+                    CommandResponse::LongPoll(task) => {
+                        return pending.deferred().push_long_poll(id, task, self.arrived);
+                    }
+                }
+            }
+        };
+        self.requests.push(AdmittedRequest { id, timeout, body });
+        Ok(())
+    }
+
+    /// Decides `checks` and returns the indices of those that are deferred.
+    fn decide_local(&mut self, checks: &[CheckRequest<'_>], mode: CheckMode) -> Vec<usize> {
+        if checks.is_empty() {
+            return Vec::new();
+        }
+        let decisions = match mode {
+            CheckMode::Consume => &mut self.decisions.checks,
+            CheckMode::Peek => &mut self.decisions.peeks,
+        };
+        self.dispatcher.decide_local(checks, mode, decisions)
+    }
+
+    /// Moves every request that contains a deferred check to `pending`, with the tasks that decide those checks.
+    fn defer(
+        &mut self,
+        batch: &Checks<'_>,
+        deferred_checks: &[usize],
+        deferred_peeks: &[usize],
+        pending: &mut PendingResponses,
+    ) {
+        let mut deferred = Vec::new();
+        let mut destinations = Vec::new();
+        self.requests.retain(|request| {
+            let AdmittedBody::Checks(mode, range) = &request.body else {
+                return true;
+            };
+            let (checks, indices) = match mode {
+                CheckMode::Consume => (&batch.checks, indices_within(deferred_checks, range)),
+                CheckMode::Peek => (&batch.peeks, indices_within(deferred_peeks, range)),
+            };
+            if indices.is_empty() {
+                return true;
+            }
+            let key = pending.deferred().push_checks(
+                request.id,
+                self.decisions.of(request).to_vec(),
+                indices.len(),
+                self.arrived,
+                request.timeout,
+            );
+            for &index in indices {
+                destinations.push(DecisionIndex::new(key, index - range.start));
+                deferred.push(DeferredCheck {
+                    request: &checks[index],
+                    mode: *mode,
+                    timeout: request.timeout,
+                });
+            }
+            false
+        });
+        let tasks = self.dispatcher.backend().defer(&deferred, self.hop);
+        pending.deferred().push_tasks(tasks, &destinations.into());
+    }
+
+    /// Moves the requests that need an fsync to `pending`, so that they do not delay the others.
+    fn move_fsync_requests(&mut self, pending: &mut PendingResponses) {
+        let mut group = FsyncGroup::default();
+        let mut longest_timeout = Duration::ZERO;
+        self.requests.retain(|request| {
+            let barrier = self.decisions.barrier(request);
+            let Some(barrier) = barrier.filter(|barrier| barrier.durability == Durability::Fsync)
+            else {
+                return true;
+            };
+            longest_timeout = longest_timeout.max(request.timeout);
+            match &request.body {
+                AdmittedBody::Checks(..) => {
+                    group.push_decisions(request.id, self.decisions.of(request), barrier);
+                }
+                AdmittedBody::Command(body, _) => {
+                    group.push_command(request.id, body.clone(), barrier)
+                }
+            }
+            false
+        });
+        let read_at = self.arrived.plus(Duration::from_millis(self.queued_ms));
+        pending
+            .fsync()
+            .push(group, self.arrived, read_at.plus(longest_timeout));
+    }
+
+    /// Waits for the commit of the requests still in the batch, appends their responses and clears the batch.
+    pub(super) async fn respond(&mut self, output: &mut Vec<u8>) {
+        // Encode first and assume success, so that the responses can be written as soon as the commit is done.
+        let start = output.len();
+        self.encode(GrantFilter::Durable, output);
+        let barrier = self
+            .requests
+            .iter()
+            .filter_map(|request| self.decisions.barrier(request))
+            .reduce(CommitBarrier::join);
+        if let Some(barrier) = barrier {
+            let outcome = self.dispatcher.backend().wait_durable(barrier).await;
+            if outcome != Ok(CommitOutcome::Durable) {
+                output.truncate(start);
+                self.encode(self.dispatcher.grant_filter(&outcome), output);
+            }
+        }
+        self.dispatcher
+            .record_latency(self.requests.len(), self.arrived);
+        self.clear();
+    }
+
+    fn encode(&self, filter: GrantFilter<'_>, output: &mut Vec<u8>) {
+        for request in &self.requests {
+            match &request.body {
+                AdmittedBody::Checks(..) => {
+                    encode_decisions(request.id, self.decisions.of(request), filter, output);
+                }
+                AdmittedBody::Command(body, barrier) => {
+                    let body = release_command_response(body, *barrier, filter);
+                    encode_response(request.id, body, output);
+                }
+            }
+        }
+    }
+
+    fn clear(&mut self) {
+        fn clear_and_shrink<T>(items: &mut Vec<T>) {
+            items.clear();
+            items.shrink_to(IDLE_CAPACITY);
+        }
+        clear_and_shrink(&mut self.spare.checks);
+        clear_and_shrink(&mut self.spare.peeks);
+        clear_and_shrink(&mut self.decisions.checks);
+        clear_and_shrink(&mut self.decisions.peeks);
+        clear_and_shrink(&mut self.requests);
+    }
+}
+
+impl Checks<'_> {
+    /// Empties both vectors and changes their lifetime. `collect` reuses the allocations.
+    fn recycle<'b>(self) -> Checks<'b> {
+        let recycle =
+            |checks: Vec<CheckRequest<'_>>| checks.into_iter().map_while(|_| None).collect();
+        Checks {
+            checks: recycle(self.checks),
+            peeks: recycle(self.peeks),
+        }
+    }
+}
+
+impl BatchDecisions {
+    /// Returns the decisions of `request`. A command has none.
+    fn of(&self, request: &AdmittedRequest) -> &[PendingDecision] {
+        match &request.body {
+            AdmittedBody::Checks(CheckMode::Consume, range) => &self.checks[range.clone()],
+            AdmittedBody::Checks(CheckMode::Peek, range) => &self.peeks[range.clone()],
+            AdmittedBody::Command(..) => &[],
+        }
+    }
+
+    /// Returns the barrier that the response to `request` must wait for.
+    fn barrier(&self, request: &AdmittedRequest) -> Option<CommitBarrier> {
+        match &request.body {
+            AdmittedBody::Checks(..) => joint_barrier(self.of(request)),
+            AdmittedBody::Command(_, barrier) => *barrier,
+        }
+    }
+}
+
+/// Returns those of the ascending `indices` that lie in `range`.
+fn indices_within<'a>(indices: &'a [usize], range: &Range<usize>) -> &'a [usize] {
+    let start = indices.partition_point(|&index| index < range.start);
+    let end = indices.partition_point(|&index| index < range.end);
+    &indices[start..end]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recycling_keeps_the_allocation() {
+        let mut batch = Checks::default();
+        batch.checks.reserve_exact(50);
+        batch.checks.push(CheckRequest::named("policy", "key", 1));
+        let address = batch.checks.as_ptr().addr();
+        let recycled: Checks<'static> = batch.recycle();
+        assert!(recycled.checks.is_empty());
+        assert_eq!(recycled.checks.capacity(), 50);
+        assert_eq!(recycled.checks.as_ptr().addr(), address);
+    }
+}

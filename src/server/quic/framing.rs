@@ -1,0 +1,146 @@
+//! Reads single frames, and encodes response frames without building intermediate messages.
+
+use quinn::RecvStream;
+use serde::ser::{Serialize, Serializer};
+
+use crate::engine::{GrantFilter, PendingDecision};
+use crate::protocol::batch::Decisions;
+use crate::protocol::client::{Response, ResponseBody};
+use crate::protocol::error::WireError;
+use crate::protocol::frame::{FrameBuffer, FrameError, encode};
+
+/// Request bytes after which a stream stops reading and decides a batch.
+///
+/// A check can be four bytes long and needs up to fifty times that while it is decided, so this keeps a batch at a
+/// few megabytes.
+pub(super) const MAX_READ_BYTES: usize = 64 * 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FrameReadError {
+    TooLarge,
+    /// The stream finished before the frame was complete.
+    Truncated,
+    /// The stream was reset or the connection is gone.
+    Lost,
+}
+
+/// Reads until `buffer` holds a complete frame, and returns its body.
+pub(super) async fn read_frame<'a>(
+    recv: &mut RecvStream,
+    buffer: &'a mut FrameBuffer,
+) -> Result<&'a [u8], FrameReadError> {
+    while buffer.frames().next().is_none() {
+        match recv.read_chunk(MAX_READ_BYTES, true).await {
+            Ok(Some(chunk)) => buffer.push(&chunk.bytes),
+            Ok(None) => return Err(FrameReadError::Truncated),
+            Err(_) => return Err(FrameReadError::Lost),
+        }
+    }
+    buffer.take().ok().flatten().ok_or(FrameReadError::TooLarge)
+}
+
+/// Appends the response to a check or peek request, with any grant that `filter` rejects replaced by an error.
+pub(super) fn encode_decisions(
+    id: u64,
+    decisions: &[PendingDecision],
+    filter: GrantFilter<'_>,
+    out: &mut Vec<u8>,
+) {
+    filter.record_errors(
+        decisions
+            .iter()
+            .filter_map(|decision| decision.withheld_error(filter)),
+    );
+    let frame = |strip_error_text| Decisions {
+        id,
+        items: DecisionList {
+            decisions,
+            filter,
+            strip_error_text,
+        },
+    };
+    if let Err(FrameError::TooLarge { .. }) = encode(&frame(false), out) {
+        // Only long error texts can overflow a frame. Without them, any batch fits.
+        append(&frame(true), out);
+    }
+}
+
+pub(super) fn encode_response(id: u64, body: ResponseBody, out: &mut Vec<u8>) {
+    append(&Response { id, body }, out);
+}
+
+pub(super) fn encode_error(id: u64, error: WireError, out: &mut Vec<u8>) {
+    encode_response(id, ResponseBody::Failed(error), out);
+}
+
+fn append(frame: &impl Serialize, out: &mut Vec<u8>) {
+    if let Err(error) = encode(frame, out) {
+        tracing::error!(%error, "cannot encode a response");
+    }
+}
+
+/// Serializes like a `Vec<CheckResult>`.
+struct DecisionList<'a> {
+    decisions: &'a [PendingDecision],
+    filter: GrantFilter<'a>,
+    strip_error_text: bool,
+}
+
+impl Serialize for DecisionList<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.decisions.iter().map(|pending| DecisionItem {
+            pending,
+            list: self,
+        }))
+    }
+}
+
+struct DecisionItem<'a> {
+    pending: &'a PendingDecision,
+    list: &'a DecisionList<'a>,
+}
+
+impl Serialize for DecisionItem<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if let Some(error) = self.pending.withheld_error(self.list.filter) {
+            return Err::<(), _>(error).serialize(serializer);
+        }
+        match &self.pending.decision {
+            Err(error) if self.list.strip_error_text => {
+                Err::<(), _>(without_text(error)).serialize(serializer)
+            }
+            result => result.serialize(serializer),
+        }
+    }
+}
+
+/// Returns `error` with all its strings cleared.
+fn without_text(error: &WireError) -> WireError {
+    let mut error = error.clone();
+    match &mut error {
+        WireError::UnknownPolicy { name: text }
+        | WireError::Malformed { reason: text }
+        | WireError::CommandRefused { reason: text }
+        | WireError::RoleRefused { needed: text } => text.clear(),
+        WireError::InvalidInlineLimit { name, reason } => {
+            name.clear();
+            reason.clear();
+        }
+        WireError::KeyEmpty
+        | WireError::KeyTooLong { .. }
+        | WireError::CostAboveLimit { .. }
+        | WireError::Overloaded { .. }
+        | WireError::DeadlineExceeded
+        | WireError::Unavailable
+        | WireError::StorageFailed
+        | WireError::VersionMismatch { .. }
+        | WireError::InlineLimitsDisabled
+        | WireError::TooManyPolicies { .. }
+        | WireError::TooManyReservations { .. }
+        | WireError::UnknownReservation
+        | WireError::BatchTooLarge { .. }
+        | WireError::NotOwner { .. }
+        | WireError::ResponseLost => {}
+    }
+    error
+}

@@ -1,0 +1,473 @@
+//! The native protocol over QUIC.
+//!
+//! This file accepts connections, checks the role in their certificate and exchanges the hello. Each stream then
+//! gets its own task, which repeats these steps:
+//!
+//! 1. [`stream`] reads everything that has arrived, without waiting for more.
+//! 2. [`batch`] decodes the complete frames, rejects expired or excess requests, and decides all checks as one
+//!    batch.
+//! 3. Responses that need no fsync wait for a single commit and are sent in a single write.
+//! 4. Responses that need an fsync, another node or a disk read move to [`pending`], and the stream keeps reading.
+//!
+//! Requests on one stream may be executed and answered in any order. Within a batch, commands run before checks.
+//! A client that needs ordering must wait for each response.
+
+mod batch;
+mod framing;
+mod pending;
+mod stream;
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use quinn::{
+    Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream, TransportErrorCode,
+};
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::timeout;
+
+use self::framing::{FrameReadError, read_frame};
+use self::stream::{RequestStream, StreamEnd, serve_admin_stream};
+use super::admission::Admit;
+use super::dispatch::Dispatcher;
+use super::per_host::ConnectionPermit;
+use super::shutdown::{ShutdownSignal, log_panic};
+use crate::cluster::peer::{PeerAcceptor, PeerSessionOutcome, RejectReason};
+use crate::cluster::proxy::Hop;
+use crate::protocol::error::WireError;
+use crate::protocol::frame::{FrameBuffer, decode, encode};
+use crate::protocol::hello::{Hello, HelloResponse, VERSIONS, negotiate_version};
+use crate::transport::tls::{Alpn, RemoteIdentity};
+use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, Role, tls_alert};
+
+/// Time allowed after the drain for close frames to reach the clients. Most need a tenth of it, but quinn keeps a
+/// connection that was abandoned after its first packet for a whole idle timeout.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Longest prefix of a client's user agent that is logged.
+const MAX_AGENT_BYTES: usize = 64;
+
+/// The stream that carried the hello, with any bytes read past it.
+pub(super) type HelloStream = (SendStream, RecvStream, FrameBuffer);
+
+/// The code to close a connection with, or `None` if the connection is already gone.
+type Close = Option<CloseCode>;
+
+/// What the streams of a connection carry.
+#[derive(Debug, Clone, Copy)]
+enum StreamKind {
+    Requests(Hop),
+    Admin,
+}
+
+/// Serves client, admin and peer connections.
+#[derive(Debug)]
+pub(super) struct QuicFrontend {
+    dispatcher: Dispatcher,
+    shutdown: ShutdownSignal,
+    /// Peer connections are refused until this is set.
+    peer_acceptor: OnceLock<Arc<dyn PeerAcceptor>>,
+}
+
+impl QuicFrontend {
+    pub(super) const fn new(dispatcher: Dispatcher, shutdown: ShutdownSignal) -> Self {
+        Self {
+            dispatcher,
+            shutdown,
+            peer_acceptor: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn set_peer_acceptor(&self, acceptor: Arc<dyn PeerAcceptor>) {
+        self.peer_acceptor.get_or_init(|| acceptor);
+    }
+
+    /// Accepts connections until shutdown, then drains and closes them.
+    pub(super) async fn serve(self: &Arc<Self>, endpoint: &Endpoint) {
+        let mut connections = JoinSet::new();
+        let mut shutting_down = pin!(self.shutdown.triggered());
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut shutting_down => break,
+                Some(result) = connections.join_next() => log_panic(result),
+                incoming = endpoint.accept() => match incoming {
+                    Some(incoming) => self.admit(incoming, &mut connections),
+                    None => break,
+                },
+            }
+        }
+        endpoint.set_server_config(None);
+        self.shutdown.drain(&mut connections, "quic").await;
+        let code = CloseCode::Interrupted;
+        endpoint.close(code.number(), code.as_str().as_bytes());
+        connections.shutdown().await;
+        if timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.is_err() {
+            tracing::debug!("timed out waiting for connections to close");
+        }
+    }
+
+    /// Applies the handshake limits before any cryptographic work is done.
+    fn admit(self: &Arc<Self>, incoming: Incoming, connections: &mut JoinSet<()>) {
+        let address = incoming.remote_address();
+        let validated = incoming.remote_address_validated();
+        let admission = self.dispatcher.admission();
+        match admission.admit_handshake(address.ip(), validated) {
+            Admit::Accept(permit) => {
+                connections.spawn(Arc::clone(self).serve_connection(incoming, permit));
+            }
+            Admit::Retry => {
+                if let Err(error) = incoming.retry() {
+                    error.into_incoming().refuse();
+                }
+            }
+            Admit::Refuse => {
+                tracing::debug!(%address, "connection refused: too many handshakes");
+                self.dispatcher.backend().record_overload();
+                incoming.refuse();
+            }
+        }
+    }
+
+    async fn serve_connection(self: Arc<Self>, incoming: Incoming, permit: ConnectionPermit) {
+        let address = incoming.remote_address();
+        let Some(connection) = self.handshake(incoming, permit).await else {
+            return;
+        };
+        let close = match authorized_protocol(&connection) {
+            Some(Alpn::Client) => self.serve_client(&connection).await,
+            Some(Alpn::Admin) => self.serve_admin(&connection).await,
+            Some(Alpn::Peer) => self.serve_peer(&connection).await,
+            None => {
+                self.report_rejection(address, RejectReason::Role);
+                Some(CloseCode::RoleRefused)
+            }
+        };
+        let Some(code) = close else {
+            tracing::debug!(%address, "connection closed by the remote side");
+            return;
+        };
+        if code == CloseCode::SlowReader {
+            tracing::warn!(%address, "connection closed: {code}");
+        } else {
+            tracing::debug!(%address, "connection closed: {code}");
+        }
+        connection.close(code.number(), code.as_str().as_bytes());
+    }
+
+    /// Completes the TLS handshake, unless it fails, times out, is evicted or the node shuts down.
+    async fn handshake(
+        &self,
+        incoming: Incoming,
+        mut permit: ConnectionPermit,
+    ) -> Option<Connection> {
+        let address = incoming.remote_address();
+        let handshake = timeout(self.dispatcher.limits().handshake_timeout, async {
+            incoming.accept()?.await
+        });
+        let result = tokio::select! {
+            // Do no work for a handshake that was evicted before this task first ran.
+            biased;
+            () = self.shutdown.triggered() => return None,
+            () = permit.evicted() => {
+                tracing::debug!(%address, "handshake evicted: too many from this host");
+                self.dispatcher.backend().record_overload();
+                return None;
+            }
+            result = handshake => result,
+        };
+        match result {
+            Ok(Ok(connection)) => return Some(connection),
+            Ok(Err(error)) => {
+                tracing::debug!(%address, %error, "handshake failed");
+                if let Some(reason) = reject_reason(&error) {
+                    self.report_rejection(address, reason);
+                }
+            }
+            Err(_) => tracing::debug!(%address, "handshake timed out"),
+        }
+        None
+    }
+
+    fn report_rejection(&self, address: SocketAddr, reason: RejectReason) {
+        if let Some(acceptor) = self.peer_acceptor.get() {
+            acceptor.on_rejected(address, reason);
+        }
+    }
+
+    /// Serves a client. An evicted connection is drained in the same way as on shutdown.
+    async fn serve_client(&self, connection: &Connection) -> Close {
+        let from = connection.remote_address().ip();
+        let permit = self.dispatcher.admission().admit_client(from);
+        let Some(mut guard) = self.dispatcher.register_connection(permit) else {
+            return Some(CloseCode::Full);
+        };
+        // A node uses the client protocol to relay requests when it cannot reach their owner itself.
+        let hop = match RemoteIdentity::of(connection) {
+            RemoteIdentity::Authenticated(Role::Node) => Hop::Relayed,
+            _ => Hop::Client,
+        };
+        let (start_drain, draining) = ShutdownSignal::channel();
+        let mut serving = pin!(async {
+            match self.exchange_hello(connection, &draining).await {
+                Ok(first) => {
+                    let kind = StreamKind::Requests(hop);
+                    self.serve_streams(connection, kind, Some(first), &draining)
+                        .await
+                }
+                Err(code) => Some(code),
+            }
+        });
+        let eviction = tokio::select! {
+            close = &mut serving => return close,
+            () = self.shutdown.triggered() => None,
+            () = guard.evicted() => Some(CloseCode::Full),
+        };
+        start_drain.send_replace(Some(Duration::ZERO));
+        let close = serving.await;
+        eviction.or(close)
+    }
+
+    async fn serve_admin(&self, connection: &Connection) -> Close {
+        let permit = self.dispatcher.admission().admit_peer_or_admin();
+        let Some(_guard) = self.dispatcher.register_connection(permit) else {
+            return Some(CloseCode::Full);
+        };
+        if let Err(code) = self.exchange_hello(connection, &self.shutdown).await {
+            return Some(code);
+        }
+        self.serve_streams(connection, StreamKind::Admin, None, &self.shutdown)
+            .await
+    }
+
+    /// Hands a connection to the cluster layer, which hands it back if it carries forwarded requests.
+    async fn serve_peer(&self, connection: &Connection) -> Close {
+        let permit = self.dispatcher.admission().admit_peer_or_admin();
+        let Some(_guard) = self.dispatcher.register_connection(permit) else {
+            return Some(CloseCode::Full);
+        };
+        let Some(acceptor) = self.peer_acceptor.get() else {
+            return Some(CloseCode::RoleRefused);
+        };
+        let outcome = tokio::select! {
+            outcome = acceptor.accept(connection) => outcome,
+            () = self.shutdown.triggered() => return Some(CloseCode::ShuttingDown),
+        };
+        match outcome {
+            PeerSessionOutcome::Requests(peer) => {
+                tracing::debug!(peer = %peer.node, "serving forwarded requests");
+                self.serve_forwarded(connection, peer.stream).await
+            }
+            PeerSessionOutcome::Closed(close) => close,
+        }
+    }
+
+    pub(super) async fn serve_forwarded(
+        &self,
+        connection: &Connection,
+        first: HelloStream,
+    ) -> Close {
+        let kind = StreamKind::Requests(Hop::Forwarded);
+        self.serve_streams(connection, kind, Some(first), &self.shutdown)
+            .await
+    }
+
+    /// Waits for the hello on the first stream and replies to it.
+    async fn exchange_hello(
+        &self,
+        connection: &Connection,
+        shutdown: &ShutdownSignal,
+    ) -> Result<HelloStream, CloseCode> {
+        let hello_timeout = self.dispatcher.limits().hello_timeout;
+        tokio::select! {
+            result = timeout(hello_timeout, self.reply_to_hello(connection)) => {
+                result.unwrap_or(Err(CloseCode::NoHello))
+            }
+            () = shutdown.triggered() => Err(CloseCode::ShuttingDown),
+        }
+    }
+
+    async fn reply_to_hello(&self, connection: &Connection) -> Result<HelloStream, CloseCode> {
+        let (mut send, mut recv) = connection.accept_bi().await.map_err(|_| CloseCode::Done)?;
+        let mut buffer = FrameBuffer::default();
+        let hello: Option<Hello> = match read_frame(&mut recv, &mut buffer).await {
+            Ok(frame) => decode(frame).ok(),
+            Err(FrameReadError::TooLarge) => None,
+            Err(FrameReadError::Truncated) => return Err(CloseCode::NoHello),
+            Err(FrameReadError::Lost) => return Err(CloseCode::Done),
+        };
+        let response = self.hello_response(hello.as_ref(), connection.remote_address());
+        let mut frame = Vec::new();
+        encode(&response, &mut frame).map_err(|_| CloseCode::Interrupted)?;
+        send.write_all(&frame).await.map_err(|_| CloseCode::Done)?;
+        let code = match response {
+            Ok(_) => return Ok((send, recv, buffer)),
+            Err(WireError::VersionMismatch { .. }) => CloseCode::VersionMismatch,
+            Err(_) => CloseCode::NoHello,
+        };
+        // Closing the connection immediately could discard the error before the client reads it.
+        if send.finish().is_ok() {
+            drop(send.stopped().await);
+        }
+        Err(code)
+    }
+
+    fn hello_response(&self, hello: Option<&Hello>, address: SocketAddr) -> HelloResponse {
+        let hello = hello.ok_or_else(|| WireError::Malformed {
+            reason: "the first frame must be a hello".to_owned(),
+        })?;
+        let Some(version) = negotiate_version(hello.oldest, hello.newest) else {
+            let (oldest, newest) = VERSIONS;
+            return Err(WireError::VersionMismatch { oldest, newest });
+        };
+        let agent = sanitize_agent(&hello.agent);
+        tracing::debug!(%address, agent, protocol_version = version, "hello received");
+        let mut welcome = self.dispatcher.backend().welcome(version);
+        welcome.max_in_flight =
+            u32::try_from(self.dispatcher.limits().max_in_flight).unwrap_or(u32::MAX);
+        Ok(welcome)
+    }
+
+    /// Spawns a task for each stream until the connection ends or `shutdown` is triggered.
+    async fn serve_streams(
+        &self,
+        connection: &Connection,
+        kind: StreamKind,
+        first: Option<HelloStream>,
+        shutdown: &ShutdownSignal,
+    ) -> Close {
+        let spawn = |streams: &mut JoinSet<StreamEnd>, send, recv, buffer| {
+            let dispatcher = self.dispatcher.clone();
+            match kind {
+                StreamKind::Requests(hop) => {
+                    let connection = connection.clone();
+                    let stream =
+                        RequestStream::new(dispatcher, hop, connection, send, recv, buffer);
+                    streams.spawn(stream.serve(shutdown.clone()))
+                }
+                StreamKind::Admin => streams.spawn(serve_admin_stream(dispatcher, send, recv)),
+            };
+        };
+        let mut streams = JoinSet::new();
+        if let Some((send, recv, buffer)) = first {
+            spawn(&mut streams, send, recv, buffer);
+        }
+        let mut shutting_down = pin!(shutdown.triggered());
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut shutting_down => break,
+                Some(end) = streams.join_next() => {
+                    if let Some(code) = fatal_close_code(&end) {
+                        return Some(code);
+                    }
+                }
+                accepted = connection.accept_bi() => {
+                    let (send, recv) = accepted.ok()?;
+                    spawn(&mut streams, send, recv, FrameBuffer::default());
+                }
+            }
+        }
+        // Each stream responds to the requests that it has read. The drain timeout bounds this wait.
+        while let Some(end) = streams.join_next().await {
+            if let Some(code) = fatal_close_code(&end) {
+                return Some(code);
+            }
+        }
+        Some(CloseCode::ShuttingDown)
+    }
+}
+
+/// Returns the negotiated protocol if the role in the remote certificate may use it.
+fn authorized_protocol(connection: &Connection) -> Option<Alpn> {
+    let alpn = Alpn::of(connection)?;
+    let role = RemoteIdentity::of(connection);
+    if alpn.allows(role) {
+        return Some(alpn);
+    }
+    let address = connection.remote_address();
+    tracing::debug!(%address, ?role, needed = %alpn.required_role(), "role refused");
+    None
+}
+
+/// Classifies a handshake failure. Returns `None` if the remote side merely gave up or disappeared.
+fn reject_reason(error: &ConnectionError) -> Option<RejectReason> {
+    if tls_alert(error) == Some(ALERT_CERT_EXPIRED) {
+        return Some(RejectReason::Expired);
+    }
+    match error {
+        ConnectionError::ConnectionClosed(close) => {
+            let gave_up = close.error_code == TransportErrorCode::APPLICATION_ERROR;
+            (!gave_up).then_some(RejectReason::NodeNotTrusted)
+        }
+        ConnectionError::ApplicationClosed(_)
+        | ConnectionError::Reset
+        | ConnectionError::TimedOut
+        | ConnectionError::LocallyClosed => None,
+        ConnectionError::VersionMismatch
+        | ConnectionError::TransportError(_)
+        | ConnectionError::CidsExhausted => Some(RejectReason::Handshake),
+    }
+}
+
+/// Returns a close code if the way in which a stream ended requires closing its connection.
+fn fatal_close_code(end: &Result<StreamEnd, JoinError>) -> Option<CloseCode> {
+    match end {
+        Ok(StreamEnd::Close(code)) => Some(*code),
+        Ok(StreamEnd::Reset(code)) => {
+            tracing::debug!(%code, "stream reset");
+            None
+        }
+        Ok(StreamEnd::Finished | StreamEnd::Lost) => None,
+        Err(error) => {
+            tracing::error!(%error, "stream task failed; please report this bug");
+            Some(CloseCode::Interrupted)
+        }
+    }
+}
+
+/// Removes control characters and truncates to [`MAX_AGENT_BYTES`], so that the result is safe to log.
+fn sanitize_agent(agent: &str) -> String {
+    let mut sanitized = String::new();
+    for c in agent.chars().filter(|c| !c.is_control()) {
+        if sanitized.len() + c.len_utf8() > MAX_AGENT_BYTES {
+            break;
+        }
+        sanitized.push(c);
+    }
+    sanitized
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use quinn::ConnectionClose;
+
+    use super::*;
+
+    #[test]
+    fn reject_reason_identifies_which_side_refused_the_certificate() {
+        let bad_certificate = TransportErrorCode::crypto(42);
+        let expired = TransportErrorCode::crypto(45);
+        let local = |code: TransportErrorCode| ConnectionError::TransportError(code.into());
+        let remote = |error_code| {
+            ConnectionError::ConnectionClosed(ConnectionClose {
+                error_code,
+                frame_type: None,
+                reason: Bytes::new(),
+            })
+        };
+        for (error, expected) in [
+            (local(bad_certificate), Some(RejectReason::Handshake)),
+            (remote(bad_certificate), Some(RejectReason::NodeNotTrusted)),
+            (local(expired), Some(RejectReason::Expired)),
+            (remote(expired), Some(RejectReason::Expired)),
+            (remote(TransportErrorCode::APPLICATION_ERROR), None),
+            (ConnectionError::TimedOut, None),
+        ] {
+            assert_eq!(reject_reason(&error), expected, "{error}");
+        }
+    }
+}

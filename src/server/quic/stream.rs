@@ -1,0 +1,399 @@
+//! The tasks that serve request streams and admin streams.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quinn::{Connection, ReadError, RecvStream, SendStream};
+use tokio::time::{Sleep, sleep, timeout};
+
+use super::batch::RequestBatch;
+use super::framing::{FrameReadError, MAX_READ_BYTES, read_frame};
+use super::pending::{PendingResponses, ResponseReady};
+use crate::cluster::proxy::Hop;
+use crate::protocol::admin::{AdminRequest, AdminResponse};
+use crate::protocol::error::WireError;
+use crate::protocol::frame::{
+    FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode,
+    encode_within,
+};
+use crate::server::dispatch::{Dispatcher, poll_once};
+use crate::server::shutdown::ShutdownSignal;
+use crate::transport::CloseCode;
+use crate::transport::endpoint::{send_probe, wait_for_silence};
+use crate::transport::tls::RemoteIdentity;
+use crate::types::MonoTime;
+
+/// Chunks taken from quinn in one call. A chunk is usually one packet of about 1,200 bytes.
+const MAX_CHUNKS: usize = 32;
+
+/// Capacity of the output buffer that an idle stream retains.
+const IDLE_OUTPUT_CAPACITY: usize = 16 * 1024;
+
+/// A finishing stream considers its client dead after this many consecutive probes go unacknowledged.
+const MAX_MISSED_PROBES: u32 = 8;
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How a stream ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StreamEnd {
+    /// The client has received a response to every request that was read.
+    Finished,
+    /// The client reset the stream, or the connection is gone.
+    Lost,
+    /// The stream was reset. The connection stays open.
+    Reset(CloseCode),
+    /// The whole connection must be closed.
+    Close(CloseCode),
+}
+
+/// A long-lived stream of pipelined requests.
+///
+/// It does not read while a write is blocked, so QUIC flow control pushes back on a client that reads slowly.
+pub(super) struct RequestStream {
+    dispatcher: Dispatcher,
+    connection: Connection,
+    send: SendStream,
+    recv: RecvStream,
+    chunks: [Bytes; MAX_CHUNKS],
+    input: FrameBuffer,
+    batch: RequestBatch,
+    pending: PendingResponses,
+    output: Vec<u8>,
+    /// Whether `input` holds the beginning of a frame.
+    has_partial_frame: bool,
+    /// When the receive side was last polled. Bytes that are available without waiting arrived after this.
+    last_polled: MonoTime,
+}
+
+enum StreamEvent {
+    Read(ReadResult),
+    Completed(ResponseReady),
+    FrameTimeout,
+    Shutdown,
+}
+
+struct ReadResult {
+    /// The number of chunks read, or `None` if the client has finished the stream.
+    chunks: Result<Option<usize>, ReadError>,
+    /// Whether the read had to wait, in which case the data has only just arrived.
+    waited: bool,
+}
+
+impl RequestStream {
+    /// `input` holds any bytes that were already read from `recv`.
+    pub(super) fn new(
+        dispatcher: Dispatcher,
+        hop: Hop,
+        connection: Connection,
+        send: SendStream,
+        recv: RecvStream,
+        input: FrameBuffer,
+    ) -> Self {
+        Self {
+            batch: RequestBatch::new(dispatcher.clone(), hop, RemoteIdentity::of(&connection)),
+            pending: PendingResponses::new(&dispatcher),
+            last_polled: dispatcher.now(),
+            dispatcher,
+            connection,
+            send,
+            recv,
+            chunks: Default::default(),
+            input,
+            output: Vec::new(),
+            has_partial_frame: false,
+        }
+    }
+
+    pub(super) async fn serve(mut self, shutdown: ShutdownSignal) -> StreamEnd {
+        let end = match self.serve_requests(shutdown).await {
+            Ok(()) => self.finish().await,
+            Err(end) => end,
+        };
+        if let StreamEnd::Reset(code) | StreamEnd::Close(code) = end {
+            // These fail only if the stream is already closed.
+            drop(self.send.reset(code.number()));
+            drop(self.recv.stop(code.number()));
+        }
+        end
+    }
+
+    /// Reads and responds until the client finishes the stream or `shutdown` is triggered.
+    async fn serve_requests(&mut self, shutdown: ShutdownSignal) -> Result<(), StreamEnd> {
+        let mut frame_timer = pin!(sleep(self.dispatcher.limits().slow_frame_timeout));
+        let mut shutting_down = pin!(shutdown.triggered());
+        // Requests may have been pipelined behind the hello.
+        self.process_input(self.last_polled, frame_timer.as_mut())
+            .await?;
+        // Reads have priority in `next_event`, so a busy client could starve its shutdown branch.
+        while !shutdown.is_triggered() {
+            match self
+                .next_event(frame_timer.as_mut(), shutting_down.as_mut())
+                .await
+            {
+                StreamEvent::Read(read) => match read.chunks {
+                    Ok(Some(chunks)) => {
+                        let arrived = self.fill_input(chunks, read.waited).await;
+                        self.process_input(arrived, frame_timer.as_mut()).await?;
+                    }
+                    Ok(None) if self.has_partial_frame => {
+                        return Err(StreamEnd::Reset(CloseCode::BadFrame));
+                    }
+                    Ok(None) => return Ok(()),
+                    Err(_) => return Err(StreamEnd::Lost),
+                },
+                StreamEvent::Completed(completion) => {
+                    self.last_polled = self.dispatcher.now();
+                    self.complete(completion).await?;
+                }
+                StreamEvent::FrameTimeout => {
+                    self.drain_pending().await?;
+                    return Err(StreamEnd::Reset(CloseCode::SlowFrame));
+                }
+                StreamEvent::Shutdown => break,
+            }
+        }
+        if let Some(Ok(Some(chunks))) = poll_once(self.recv.read_chunks(&mut self.chunks)).await {
+            let arrived = self.fill_input(chunks, false).await;
+            self.process_input(arrived, frame_timer.as_mut()).await?;
+        }
+        // This fails only if the client has already finished the stream.
+        drop(self.recv.stop(CloseCode::ShuttingDown.number()));
+        Ok(())
+    }
+
+    async fn next_event(
+        &mut self,
+        frame_timer: Pin<&mut Sleep>,
+        shutting_down: Pin<&mut impl Future<Output = ()>>,
+    ) -> StreamEvent {
+        // All branches are cancel safe.
+        tokio::select! {
+            biased;
+            read = read_chunks(&mut self.recv, &mut self.chunks) => StreamEvent::Read(read),
+            completion = self.pending.next() => StreamEvent::Completed(completion),
+            () = frame_timer, if self.has_partial_frame => StreamEvent::FrameTimeout,
+            () = shutting_down => StreamEvent::Shutdown,
+        }
+    }
+
+    /// Appends the `filled` chunks and any others that are available to `input`, up to [`MAX_READ_BYTES`].
+    ///
+    /// Returns the earliest time at which they can have arrived.
+    async fn fill_input(&mut self, mut filled: usize, waited: bool) -> MonoTime {
+        let now = self.dispatcher.now();
+        let arrived = if waited { now } else { self.last_polled };
+        self.last_polled = now;
+        loop {
+            for chunk in &mut self.chunks[..filled] {
+                self.input.push(&std::mem::take(chunk));
+            }
+            if filled < MAX_CHUNKS || self.input.len() >= MAX_READ_BYTES {
+                return arrived;
+            }
+            match poll_once(self.recv.read_chunks(&mut self.chunks)).await {
+                Some(Ok(Some(chunks))) => filled = chunks,
+                // The next read reports the end of the stream or the error again.
+                _ => return arrived,
+            }
+        }
+    }
+
+    /// Decides all complete frames in `input` and writes the responses that are ready.
+    async fn process_input(
+        &mut self,
+        arrived: MonoTime,
+        mut frame_timer: Pin<&mut Sleep>,
+    ) -> Result<(), StreamEnd> {
+        let buffered = self.input.len();
+        let queued = self.last_polled.since(arrived);
+        let framing = self.batch.decide(
+            &mut self.input,
+            arrived,
+            queued,
+            &mut self.pending,
+            &mut self.output,
+        );
+        // Start forwarding before waiting for the local commit, so that the two overlap.
+        self.pending.poll_deferred(&mut self.output).await;
+        self.batch.respond(&mut self.output).await;
+        self.pending.encode_ready(&mut self.output).await;
+        self.flush().await?;
+        if framing.is_err() {
+            self.drain_pending().await?;
+            return Err(StreamEnd::Reset(CloseCode::BadFrame));
+        }
+        // The timer runs from the first byte of a frame, so trickling bytes does not extend it.
+        let leftover = self.input.len();
+        if leftover > 0 && (leftover < buffered || !self.has_partial_frame) {
+            frame_timer.set(sleep(self.dispatcher.limits().slow_frame_timeout));
+        }
+        self.has_partial_frame = leftover > 0;
+        Ok(())
+    }
+
+    /// Writes the responses of `completion`, together with any others that are ready.
+    async fn complete(&mut self, completion: ResponseReady) -> Result<(), StreamEnd> {
+        self.pending.complete(completion, &mut self.output);
+        self.pending.encode_ready(&mut self.output).await;
+        self.flush().await
+    }
+
+    /// Cancels long polls, then waits for all other pending responses and writes them.
+    async fn drain_pending(&mut self) -> Result<(), StreamEnd> {
+        self.pending.cancel_long_polls(&mut self.output);
+        self.flush().await?;
+        while !self.pending.is_idle() {
+            let completion = self.pending.next().await;
+            self.complete(completion).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes `output`, including responses that are appended to it meanwhile.
+    async fn flush(&mut self) -> Result<(), StreamEnd> {
+        while !self.output.is_empty() {
+            let mut bytes = std::mem::take(&mut self.output);
+            self.write(&bytes).await?;
+            bytes.clear();
+            bytes.shrink_to(IDLE_OUTPUT_CAPACITY);
+            bytes.append(&mut self.output);
+            self.output = bytes;
+        }
+        Ok(())
+    }
+
+    /// Writes `bytes`, and closes the connection if the client is too slow or the node has too many unread bytes.
+    ///
+    /// Pending responses keep completing into `output` while the write is blocked. They hold node-wide permits,
+    /// which a client must not be able to pin by not reading.
+    async fn write(&mut self, bytes: &[u8]) -> Result<(), StreamEnd> {
+        const SLOW_READER: StreamEnd = StreamEnd::Close(CloseCode::SlowReader);
+        let mut write = pin!(self.send.write_all(bytes));
+        if let Some(result) = poll_once(&mut write).await {
+            return result.map_err(|_| StreamEnd::Lost);
+        }
+        let admission = self.dispatcher.admission();
+        let reserve = |bytes| admission.reserve_unread_quic(bytes).ok_or(SLOW_READER);
+        let _write_permit = reserve(bytes.len())?;
+        let mut _output_permit = None;
+        let mut write = pin!(timeout(admission.limits().slow_reader_timeout, write));
+        loop {
+            tokio::select! {
+                biased;
+                result = &mut write => {
+                    return result.map_err(|_| SLOW_READER)?.map_err(|_| StreamEnd::Lost);
+                }
+                completion = self.pending.next() => {
+                    self.pending.complete(completion, &mut self.output);
+                }
+            }
+            _output_permit = Some(reserve(self.output.len())?);
+        }
+    }
+
+    /// Writes all pending responses, finishes the stream and waits until the client has received everything.
+    async fn finish(&mut self) -> StreamEnd {
+        if let Err(end) = self.drain_pending().await {
+            return end;
+        }
+        if self.send.finish().is_err() {
+            return StreamEnd::Lost;
+        }
+        let slow_reader_timeout = self.dispatcher.limits().slow_reader_timeout;
+        let silence = wait_for_silence(
+            &self.connection,
+            PROBE_INTERVAL,
+            MAX_MISSED_PROBES,
+            send_probe,
+        );
+        tokio::select! {
+            stopped = timeout(slow_reader_timeout, self.send.stopped()) => match stopped {
+                Ok(Ok(_)) => StreamEnd::Finished,
+                Ok(Err(_)) => StreamEnd::Lost,
+                Err(_) => StreamEnd::Close(CloseCode::SlowReader),
+            },
+            // A live client acknowledges packets even if it does not read. A dead one must not delay shutdown
+            // for the whole drain timeout.
+            () = silence => StreamEnd::Lost,
+        }
+    }
+}
+
+/// Reads the available chunks, or waits for some. Cancel safe.
+async fn read_chunks(recv: &mut RecvStream, chunks: &mut [Bytes]) -> ReadResult {
+    let mut waited = false;
+    let mut read = pin!(recv.read_chunks(chunks));
+    let chunks = poll_fn(|cx| {
+        let poll = read.as_mut().poll(cx);
+        waited |= poll.is_pending();
+        poll
+    })
+    .await;
+    ReadResult { chunks, waited }
+}
+
+/// Serves an admin stream, which carries one request and one response.
+pub(super) async fn serve_admin_stream(
+    dispatcher: Dispatcher,
+    mut send: SendStream,
+    mut recv: RecvStream,
+) -> StreamEnd {
+    let limits = dispatcher.limits();
+    let mut buffer = FrameBuffer::with_max(MAX_ADMIN_REQUEST_BYTES);
+    let read = timeout(
+        limits.slow_frame_timeout,
+        read_frame(&mut recv, &mut buffer),
+    );
+    let frame = match read.await {
+        Ok(Ok(frame)) => frame,
+        Ok(Err(FrameReadError::Lost)) => return StreamEnd::Lost,
+        Ok(Err(_)) => return reset(&mut send, CloseCode::BadFrame),
+        Err(_) => return reset(&mut send, CloseCode::SlowFrame),
+    };
+    let response = match decode::<AdminRequest<'_>>(frame) {
+        Ok(request) => dispatcher.backend().admin(&request).await,
+        Err(error) => admin_error(error.to_string()),
+    };
+    let encoded = encode_admin_response(&response);
+    // The response can be large, so do not keep both copies while the client reads.
+    drop(response);
+    let Ok(frame) = encoded.inspect_err(|error| {
+        tracing::error!(%error, "cannot encode an admin response");
+    }) else {
+        return StreamEnd::Reset(CloseCode::Interrupted);
+    };
+    let write = async {
+        send.write_all(&frame).await.ok()?;
+        send.finish().ok()?;
+        send.stopped().await.ok()
+    };
+    match timeout(limits.slow_reader_timeout, write).await {
+        Ok(Some(_)) => StreamEnd::Finished,
+        Ok(None) => StreamEnd::Lost,
+        Err(_) => StreamEnd::Close(CloseCode::SlowReader),
+    }
+}
+
+/// Encodes `response`, or an error response if it is too large.
+fn encode_admin_response(response: &AdminResponse) -> Result<Vec<u8>, FrameError> {
+    let mut frame = Vec::new();
+    match encode_within(MAX_ADMIN_RESPONSE_BYTES, response, &mut frame) {
+        Err(FrameError::TooLarge { max }) => {
+            let error = admin_error(format!("the response exceeds {max} bytes"));
+            encode_within(max, &error, &mut frame)?;
+        }
+        result => result?,
+    }
+    Ok(frame)
+}
+
+fn admin_error(reason: String) -> AdminResponse {
+    AdminResponse::Failed(WireError::Malformed { reason })
+}
+
+fn reset(send: &mut SendStream, code: CloseCode) -> StreamEnd {
+    drop(send.reset(code.number()));
+    StreamEnd::Reset(code)
+}

@@ -1,0 +1,364 @@
+//! A backend that decides by policy name, and whose commits complete when the test says so.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+
+use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+use crate::engine::{
+    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, PendingDecision,
+};
+use crate::policy::descriptors::DescriptorRules;
+use crate::policy::{Durability, Limits};
+use crate::protocol::admin::{
+    AdminRequest, AdminResponse, NodeStatus, PolicySummary, StorageHealth,
+};
+use crate::protocol::client::{
+    CheckRequest, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
+};
+use crate::protocol::error::WireError;
+use crate::protocol::hello::Welcome;
+use crate::server::Backend;
+use crate::types::Slot;
+
+/// The last written and the last synced commit, and whether storage has failed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CommitProgress {
+    pub(crate) committed: u64,
+    pub(crate) synced: u64,
+    pub(crate) failed: bool,
+}
+
+/// The policy's name selects the result of a check:
+///
+/// | policy | result |
+/// |---|---|
+/// | `free`, `deny` | allowed or denied immediately |
+/// | `process`, `fsync` | allowed once commit 1 is written or synced |
+/// | `degraded` | denied without counts |
+/// | `deferred` | allowed when the gate named after the key opens; fails after two thirds of the timeout |
+/// | any other name | `UnknownPolicy` |
+/// | inline | `InvalidInlineLimit`; deferred if named `deferred`; `CostAboveLimit` if named `above` and the cost is not 0 |
+///
+/// A decision's limit and slot are the length of its key, so that tests can tell decisions apart.
+#[derive(Debug)]
+pub(crate) struct FakeBackend {
+    progress: watch::Sender<CommitProgress>,
+    /// Slots that have lost their quorum.
+    pub(super) in_doubt_slots: Mutex<BTreeSet<u16>>,
+    /// The size of each batch of checks. Peeks are not recorded.
+    pub(crate) batches: Mutex<Vec<usize>>,
+    commands: Mutex<Vec<String>>,
+    pub(crate) overloads: Mutex<usize>,
+    pub(super) late_errors: Mutex<usize>,
+    pub(super) connections: watch::Sender<usize>,
+    pub(super) policies: Mutex<Vec<PolicySummary>>,
+    /// Each status query takes one permit, and blocks if there is none.
+    pub(in crate::server) status_permits: Semaphore,
+    /// The keys and commands whose deferred tasks may complete.
+    pub(super) open_gates: watch::Sender<BTreeSet<String>>,
+    pub(in crate::server) rules: Mutex<Arc<DescriptorRules>>,
+}
+
+impl Default for FakeBackend {
+    /// Every commit is durable immediately.
+    fn default() -> Self {
+        Self {
+            in_doubt_slots: Mutex::default(),
+            progress: watch::Sender::new(CommitProgress {
+                committed: u64::MAX,
+                synced: u64::MAX,
+                failed: false,
+            }),
+            batches: Mutex::default(),
+            commands: Mutex::default(),
+            overloads: Mutex::default(),
+            late_errors: Mutex::default(),
+            connections: watch::Sender::new(0),
+            policies: Mutex::default(),
+            status_permits: Semaphore::new(Semaphore::MAX_PERMITS),
+            open_gates: watch::Sender::default(),
+            rules: Mutex::default(),
+        }
+    }
+}
+
+pub(super) fn decision(allowed: bool, limit: u64) -> WireDecision {
+    WireDecision {
+        allowed,
+        shadow_denied: false,
+        limit,
+        remaining: 0,
+        reset_after_ms: 0,
+        retry_after_ms: 0,
+        source: WireSource::Owner,
+        granted_at_ms: allowed.then_some(1),
+    }
+}
+
+impl FakeBackend {
+    pub(crate) fn update_progress(&self, change: impl FnOnce(&mut CommitProgress)) {
+        self.progress.send_modify(change);
+    }
+
+    /// Waits until the latest batch has `checks` checks.
+    pub(crate) async fn wait_for_batch(&self, checks: usize) {
+        while self.batches.lock().last() != Some(&checks) {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    pub(in crate::server) fn commands(&self) -> Vec<String> {
+        self.commands.lock().clone()
+    }
+
+    pub(in crate::server) fn batches(&self) -> Vec<usize> {
+        self.batches.lock().clone()
+    }
+
+    /// Lets the deferred tasks for this key or command complete.
+    pub(crate) fn open_gate(&self, gate: &str) {
+        self.open_gates
+            .send_modify(|open| open.extend([gate.to_owned()]));
+    }
+
+    fn is_deferred(check: &CheckRequest<'_>) -> bool {
+        matches!(
+            check.target.policy,
+            PolicyRef::Named("deferred")
+                | PolicyRef::Inline {
+                    name: "deferred",
+                    ..
+                }
+        )
+    }
+
+    fn decide_check(check: &CheckRequest<'_>) -> PendingDecision {
+        let policy = match &check.target.policy {
+            PolicyRef::Named(name) => *name,
+            PolicyRef::Inline { name, .. } => {
+                let cost = check.cost;
+                let error = if *name == "above" && cost > 0 {
+                    WireError::CostAboveLimit { cost, limit: 0 }
+                } else {
+                    WireError::InvalidInlineLimit {
+                        name: (*name).to_owned(),
+                        reason: "a reason that is longer than the limit itself".to_owned(),
+                    }
+                };
+                return PendingDecision {
+                    decision: Err(error),
+                    barrier: None,
+                };
+            }
+        };
+        let limit = u64::try_from(check.target.key.len()).unwrap();
+        let barrier = |durability| CommitBarrier {
+            commit: 1,
+            durability,
+            slot: Slot::new(u16::try_from(limit).unwrap()).unwrap(),
+        };
+        let (decision, barrier) = match policy {
+            "free" | "deferred" => (Ok(decision(true, limit)), None),
+            "deny" => (Ok(decision(false, limit)), None),
+            "degraded" => {
+                let mut denied = decision(false, limit);
+                denied.source = WireSource::Degraded;
+                (Ok(denied), None)
+            }
+            "process" => (
+                Ok(decision(true, limit)),
+                Some(barrier(Durability::Process)),
+            ),
+            "fsync" => (Ok(decision(true, limit)), Some(barrier(Durability::Fsync))),
+            name => {
+                let name = name.to_owned();
+                (Err(WireError::UnknownPolicy { name }), None)
+            }
+        };
+        PendingDecision { decision, barrier }
+    }
+}
+
+impl Backend for FakeBackend {
+    fn decide(
+        &self,
+        checks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        match mode {
+            CheckMode::Consume => {
+                self.batches.lock().push(checks.len());
+                decisions.extend(checks.iter().map(Self::decide_check));
+            }
+            CheckMode::Peek => decisions.extend(checks.iter().map(|check| PendingDecision {
+                barrier: None,
+                ..Self::decide_check(check)
+            })),
+        }
+        (0..checks.len())
+            .filter(|&index| Self::is_deferred(&checks[index]))
+            .collect()
+    }
+
+    fn defer(&self, checks: &[DeferredCheck<'_>], hop: Hop) -> Vec<BoxedTask<DeferredResults>> {
+        let mut by_key = BTreeMap::new();
+        for (position, check) in checks.iter().enumerate() {
+            let key = check.request.target.key.to_owned();
+            let results = match hop {
+                Hop::Client | Hop::Relayed => Self::decide_check(check.request).decision,
+                Hop::Forwarded => Err(WireError::NotOwner {
+                    slot: 1,
+                    epoch: 2,
+                    owner: 3,
+                }),
+            };
+            by_key
+                .entry(key)
+                .or_insert_with(Vec::new)
+                .push((position, results));
+        }
+        let time_allowed = checks.first().map_or(Duration::ZERO, |check| check.timeout);
+        let gate_timeout = time_allowed.saturating_sub(time_allowed / 3);
+        let task = |(key, mut results): (String, Vec<(usize, CheckResult)>)| -> BoxedTask<_> {
+            let mut gates = self.open_gates.subscribe();
+            Box::pin(async move {
+                let open = gates.wait_for(|open| open.contains(&key));
+                let timed_out = timeout(gate_timeout, open).await.is_err();
+                if timed_out {
+                    for (_, decide_check) in &mut results {
+                        *decide_check = Err(WireError::Unavailable);
+                    }
+                }
+                DeferredResults {
+                    results,
+                    remaining: Vec::new(),
+                }
+            })
+        };
+        by_key.into_iter().map(task).collect()
+    }
+
+    fn command(&self, body: &RequestBody<'_>, time_allowed: Duration, hop: Hop) -> CommandResponse {
+        self.commands.lock().push(format!("{body:?}"));
+        let task = |gate: &'static str, response| -> BoxedTask<ResponseBody> {
+            let mut gates = self.open_gates.subscribe();
+            Box::pin(async move {
+                drop(gates.wait_for(|open| open.contains(gate)).await);
+                response
+            })
+        };
+        let barrier = |commit| CommitBarrier {
+            commit,
+            durability: Durability::Fsync,
+            slot: Slot::new(0).unwrap(),
+        };
+        match body {
+            RequestBody::ReplicaRoutes { .. } => {
+                let done = ResponseBody::Refunded {
+                    permits: u64::try_from(time_allowed.as_millis()).unwrap(),
+                };
+                CommandResponse::LongPoll(task("routes", done))
+            }
+            RequestBody::Cancel { .. } if hop == Hop::Client => {
+                CommandResponse::Deferred(task("cancel", ResponseBody::Done))
+            }
+            RequestBody::Refund { target, cost, .. } => {
+                let done = ResponseBody::Refunded { permits: *cost };
+                if target.policy == PolicyRef::Named("deferred") {
+                    return CommandResponse::Deferred(task("refund", done));
+                }
+                // In the commit after that of the grant.
+                CommandResponse::Ready(done, Some(barrier(2)))
+            }
+            _ => CommandResponse::Ready(ResponseBody::Done, Some(barrier(1))),
+        }
+    }
+    fn welcome(&self, version: u16) -> Welcome {
+        Welcome {
+            version,
+            node: 1,
+            cluster: 2,
+            slot_count: 4096,
+            key_secret: [0; 16],
+            max_in_flight: 0,
+        }
+    }
+
+    fn limits(&self, policy: &str, _key: &str) -> Result<Limits, WireError> {
+        let name = policy.to_owned();
+        Err(WireError::UnknownPolicy { name })
+    }
+
+    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
+        Arc::clone(&self.rules.lock())
+    }
+
+    fn admin<'a>(&'a self, request: &'a AdminRequest<'_>) -> BoxFuture<'a, AdminResponse> {
+        Box::pin(async move {
+            match request {
+                AdminRequest::NodeStatus => {
+                    self.status_permits.acquire().await.unwrap().forget();
+                    let status = NodeStatus {
+                        disk_is_slow: true,
+                        storage: StorageHealth::Failed("fake".to_owned()),
+                        ..NodeStatus::default()
+                    };
+                    AdminResponse::NodeStatus(Box::new(status))
+                }
+                AdminRequest::Policies => AdminResponse::Policies(self.policies.lock().clone()),
+                _ => AdminResponse::Failed(WireError::Unavailable),
+            }
+        })
+    }
+
+    fn wait_durable(
+        &self,
+        barrier: CommitBarrier,
+    ) -> BoxFuture<'_, Result<CommitOutcome, WireError>> {
+        Box::pin(async move {
+            // Like group commit, let other tasks join first.
+            tokio::task::yield_now().await;
+            let mut progress = self.progress.subscribe();
+            let reached = progress.wait_for(|progress| {
+                let durable = match barrier.durability {
+                    Durability::None => u64::MAX,
+                    Durability::Process => progress.committed,
+                    Durability::Fsync => progress.synced,
+                };
+                progress.failed || durable >= barrier.commit
+            });
+            if reached.await.unwrap().failed {
+                Err(WireError::StorageFailed)
+            } else if self.in_doubt_slots.lock().is_empty() {
+                Ok(CommitOutcome::Durable)
+            } else {
+                Ok(CommitOutcome::PartlyInDoubt)
+            }
+        })
+    }
+
+    fn set_open_connections(&self, open: usize) {
+        self.connections.send_replace(open);
+    }
+
+    fn record_overload(&self) {
+        *self.overloads.lock() += 1;
+    }
+}
+
+impl GrantTracker for FakeBackend {
+    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
+        self.in_doubt_slots.lock().contains(&barrier.slot.number())
+    }
+
+    fn record_late_errors(&self, errors: usize) {
+        *self.late_errors.lock() += errors;
+    }
+}
