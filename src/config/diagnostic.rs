@@ -1,26 +1,25 @@
-//! What is wrong with a file, and where.
+//! Errors and warnings about the configuration.
 
 use std::fmt;
+use std::ops::Range;
 use std::path::PathBuf;
 
-/// Most diagnostics that one file is given; the rest are counted. Nobody reads more at once, and a
-/// file of another kind altogether would fill the log.
-pub(super) const DIAGNOSTICS_MAX: usize = 100;
+use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 
-/// Longest message or hint, in characters; what is longer is cut.
-const MESSAGE_CHARS_MAX: usize = 400;
+/// Longer messages and hints are truncated.
+const MAX_MESSAGE_CHARS: usize = 400;
 
-/// How bad it is.
+/// Whether a [`Diagnostic`] prevents the configuration from being used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Severity {
-    /// The file cannot be used.
+    /// The configuration is rejected.
     Error,
-    /// The file is used, but probably does not do what was meant.
+    /// The configuration is accepted, but probably does not do what was intended.
     Warning,
 }
 
 impl Severity {
-    /// The word used in output.
+    /// Returns `"error"` or `"warning"`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -35,68 +34,90 @@ impl fmt::Display for Severity {
     }
 }
 
-/// Where in a file.
+/// A position in a configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceLocation {
-    /// Line, from 1.
+    /// Line number, starting at 1.
     pub line: usize,
-    /// Column in characters, from 1.
+    /// Column in characters, starting at 1.
     pub column: usize,
-    /// The line, or the part of a long line that matters; control characters are replaced, and passwords
-    /// and what follows them left out. Empty in what is for a log.
-    pub excerpt: String,
-    /// Blanks and carets to stand under the excerpt; empty if that is left out.
-    pub underline: String,
+    excerpt: Option<Excerpt>,
 }
 
-/// One mistake, or one likely mistake.
+impl SourceLocation {
+    pub(super) const fn new(line: usize, column: usize, excerpt: Excerpt) -> Self {
+        Self {
+            line,
+            column,
+            excerpt: Some(excerpt),
+        }
+    }
+}
+
+/// A source line that is safe to print: it contains no secrets and no control characters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Excerpt {
+    pub(super) text: String,
+    /// The bytes of `text` to underline.
+    pub(super) highlight: Range<usize>,
+}
+
+impl Excerpt {
+    fn render(&self, line: usize) -> String {
+        let snippet = Snippet::source(&self.text)
+            .line_start(line)
+            .annotation(AnnotationKind::Primary.span(self.highlight.clone()));
+        Renderer::plain().render(&[Group::with_level(Level::ERROR).element(snippet)])
+    }
+}
+
+/// An error or warning about one setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnostic {
-    /// How bad it is.
+    /// Whether this is an error or a warning.
     pub severity: Severity,
-    /// The file's name as it was given, or where else the setting came from.
+    /// The file name, or the command-line flag that the setting came from.
     pub file: String,
-    /// Where in the file; absent when the mistake has no one place.
+    /// The position in the file, if the problem has one.
     pub location: Option<SourceLocation>,
-    /// What is wrong, with the offending text.
+    /// What is wrong.
     pub message: String,
-    /// What was probably meant, or what to do.
+    /// How to fix it.
     pub hint: Option<String>,
 }
 
 impl Diagnostic {
-    /// A diagnostic; control characters in the texts are escaped and over-long texts cut, since
-    /// both end up in logs and on terminals.
+    /// Creates a diagnostic. The texts quote the file and end up in logs and terminals, so they are
+    /// escaped and truncated.
     pub(super) fn new(
         severity: Severity,
         file: &str,
-        place: Option<SourceLocation>,
+        location: Option<SourceLocation>,
         message: &str,
         hint: Option<&str>,
     ) -> Self {
         Self {
             severity,
             file: file.to_owned(),
-            location: place,
-            message: printable(message),
-            hint: hint.map(printable),
+            location,
+            message: sanitize(message),
+            hint: hint.map(sanitize),
         }
     }
 
-    /// Leaves the file's line out: what is wrong with policies is logged, and keys stand in their lines.
-    pub(super) fn leave_line_out(&mut self) {
-        if let Some(place) = &mut self.location {
-            place.excerpt.clear();
-            place.underline.clear();
+    /// Drops the source line. Lines of a policy file can contain rate limit keys, which must not be
+    /// logged.
+    pub(super) fn remove_excerpt(&mut self) {
+        if let Some(location) = &mut self.location {
+            location.excerpt = None;
         }
     }
 }
 
-/// `text` on one line, without control characters, at most [`MESSAGE_CHARS_MAX`] characters long.
-fn printable(text: &str) -> String {
-    let mut out = String::with_capacity(text.len().min(MESSAGE_CHARS_MAX));
-    for (n, c) in text.chars().enumerate() {
-        if n >= MESSAGE_CHARS_MAX {
+fn sanitize(text: &str) -> String {
+    let mut out = String::new();
+    for (index, c) in text.chars().enumerate() {
+        if index == MAX_MESSAGE_CHARS {
             out.push('…');
             break;
         }
@@ -111,18 +132,16 @@ fn printable(text: &str) -> String {
 
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The first line is self-contained, for editors and for logs that omit the excerpt.
         write!(f, "{}:", self.file)?;
-        if let Some(place) = &self.location {
-            write!(f, "{}:{}:", place.line, place.column)?;
+        if let Some(location) = &self.location {
+            write!(f, "{}:{}:", location.line, location.column)?;
         }
         write!(f, " {}: {}", self.severity, self.message)?;
-        if let Some(place) = &self.location
-            && !place.underline.is_empty()
+        if let Some(location) = &self.location
+            && let Some(excerpt) = &location.excerpt
         {
-            let number = place.line.to_string();
-            let blank = " ".repeat(number.len());
-            write!(f, "\n  {number} | {}", place.excerpt)?;
-            write!(f, "\n  {blank} | {}", place.underline)?;
+            write!(f, "\n{}", excerpt.render(location.line))?;
         }
         if let Some(hint) = &self.hint {
             write!(f, "\n  hint: {hint}")?;
@@ -131,40 +150,56 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// Something read from a file that has no errors, and what looks odd about it.
+/// A configuration that has no errors, together with its warnings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Validated<T> {
-    /// What the file says.
+    /// The parsed configuration.
     pub value: T,
-    /// Warnings, in the file's order; to be logged.
+    /// Warnings, in file order. The caller should log them.
     pub warnings: Vec<Diagnostic>,
 }
 
-/// Why a configuration cannot be used.
+impl<T> Validated<T> {
+    /// Accepts `value` unless `diagnostics` contains an error.
+    pub(super) fn new(value: T, diagnostics: Vec<Diagnostic>) -> Result<Self, ConfigError> {
+        if diagnostics.iter().any(|d| d.severity == Severity::Error) {
+            return Err(ConfigError::Invalid {
+                diagnostics,
+                omitted: 0,
+            });
+        }
+        Ok(Self {
+            value,
+            warnings: diagnostics,
+        })
+    }
+}
+
+/// The configuration could not be loaded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The file cannot be read at all.
-    #[error("cannot read {}; does it exist, and may this process read it?", path.display())]
+    /// The file could not be read.
+    #[error("cannot read {}; check that it exists and is readable", path.display())]
     Read {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The file, or the settings together, have mistakes: all of them, warnings included.
-    #[error("{}", Listing { diagnostics, omitted: *omitted })]
+    /// The configuration has at least one error.
+    #[error("{}", render_all(diagnostics, *omitted))]
     Invalid {
-        /// At most a hundred, in the file's order.
+        /// Up to 100 errors and warnings, in file order.
         diagnostics: Vec<Diagnostic>,
-        /// How many more there are.
+        /// The number of further diagnostics.
         omitted: usize,
     },
 }
 
 impl ConfigError {
-    /// The mistakes; empty if the file could not be read.
+    /// Returns the errors and warnings, or an empty slice if the file could not be read.
     pub fn diagnostics(&self) -> &[Diagnostic] {
         match self {
             Self::Read { .. } => &[],
@@ -172,53 +207,36 @@ impl ConfigError {
         }
     }
 
-    /// The same without the file's lines, for a log.
+    /// Drops all source lines, so that the error is safe to log.
     pub(crate) fn without_excerpts(mut self) -> Self {
         if let Self::Invalid { diagnostics, .. } = &mut self {
-            diagnostics.iter_mut().for_each(Diagnostic::leave_line_out);
+            diagnostics.iter_mut().for_each(Diagnostic::remove_excerpt);
         }
         self
     }
 }
 
-/// All diagnostics of a file, one below the other.
-struct Listing<'a> {
-    diagnostics: &'a [Diagnostic],
-    omitted: usize,
+fn render_all(diagnostics: &[Diagnostic], omitted: usize) -> String {
+    let mut lines: Vec<String> = diagnostics.iter().map(ToString::to_string).collect();
+    if omitted > 0 {
+        lines.push(format!("… and {omitted} more"));
+    }
+    lines.join("\n")
 }
 
-impl fmt::Display for Listing<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (n, diagnostic) in self.diagnostics.iter().enumerate() {
-            if n > 0 {
-                f.write_str("\n")?;
-            }
-            diagnostic.fmt(f)?;
-        }
-        match self.omitted {
-            0 => Ok(()),
-            more => write!(f, "\n… and {more} more"),
-        }
-    }
-}
-
-/// The value if none of the diagnostics is an error, else all of them. Errors must not be among
-/// those `left_out` unless one is there.
-pub(super) fn conclude<T>(
-    value: T,
-    diagnostics: Vec<Diagnostic>,
-    left_out: usize,
-) -> Result<Validated<T>, ConfigError> {
-    let is_error = |diagnostic: &Diagnostic| diagnostic.severity == Severity::Error;
-    if diagnostics.iter().any(is_error) {
-        Err(ConfigError::Invalid {
-            diagnostics,
-            omitted: left_out,
-        })
-    } else {
-        Ok(Validated {
-            value,
-            warnings: diagnostics,
-        })
-    }
+/// Formats each diagnostic of `result` as `line:column: severity: message | hint`.
+#[cfg(test)]
+pub(super) fn summarize<T>(result: Result<Validated<T>, ConfigError>) -> Vec<String> {
+    let diagnostics = match result {
+        Ok(validated) => validated.warnings,
+        Err(ConfigError::Invalid { diagnostics, .. }) => diagnostics,
+        Err(error) => panic!("{error}"),
+    };
+    let format = |d: Diagnostic| {
+        let origin = d.location.map(|at| format!("{}:{}", at.line, at.column));
+        let origin = origin.unwrap_or(d.file);
+        let hint = d.hint.map(|hint| format!(" | {hint}")).unwrap_or_default();
+        format!("{origin}: {}: {}{hint}", d.severity, d.message)
+    };
+    diagnostics.into_iter().map(format).collect()
 }

@@ -1,43 +1,31 @@
-//! WHAT THE OPERATOR WANTS: `node.toml` and `limits.toml`, read with every mistake reported at its
-//! place.
+//! The configuration files: `node.toml` ([`NodeConfig`]) and `limits.toml` ([`PolicyFile`]).
 //!
-//! A file is either wholly good or not used at all. [`ConfigError`] holds all its mistakes at once,
-//! each as `file:line:column: error: …` with the line and, where there is one, a hint.
+//! A file with any error is rejected as a whole. [`ConfigError`] lists the errors as
+//! `file:line:column: error: …`, each with an excerpt and, where possible, a hint. The samples in
+//! the repository's `config/` directory document every key.
 
-mod cluster;
 mod diagnostic;
-mod envoy;
-mod http;
-mod keys;
-mod limits;
 mod node;
-mod node_file;
-mod overrides;
-mod quantities;
-mod reader;
-mod redundant;
-mod render;
-mod resp;
+mod policies;
 mod source;
 mod suggest;
 mod units;
 mod validate;
 mod watch;
 
-pub use cluster::ClusterConfig;
 pub use diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, Validated};
-pub use http::HttpConfig;
 pub use node::{
-    AfterPowerLoss, ClockConfig, LogConfig, NodeConfig, ServerConfig, StorageConfig, TableConfig,
+    AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, Password,
+    PasswordError, RespConfig, ServerConfig, StorageConfig, TableConfig,
 };
-pub use overrides::NodeOverrides;
-pub use render::render_policies;
-pub use resp::{Password, PasswordError, RespConfig};
-pub use units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
-pub use validate::{ConfigFileKind, validate};
-pub use watch::{PolicyFile, PolicyFileWatcher};
+pub use policies::{PolicyFile, render_policies};
+// Public only for `ratelimitd` and `ratelimitctl`.
+#[doc(hidden)]
+pub use {
+    node::NodeOverrides,
+    units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration},
+    validate::{ConfigFileKind, validate},
+    watch::PolicyFileWatcher,
+};
 
 pub use crate::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom};
-
-#[cfg(test)]
-mod samples;

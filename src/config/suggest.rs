@@ -1,33 +1,43 @@
-//! What was probably meant by a word that is not known.
+//! Spelling suggestions for unknown keys, values and units.
 
-/// The known word that is nearest to `given`, if it is near enough to be a slip of the pen: at
-/// most one edit in three letters, at least one.
-pub(super) fn nearest<'k>(
+/// No known word is this long, so longer input is not worth comparing.
+const MAX_WORD_CHARS: usize = 80;
+
+/// Returns the word in `known` that is closest to `given`, if it is close enough for a typo: one
+/// edit, or one per three characters.
+pub(super) fn closest<'k>(
     given: &str,
     known: impl IntoIterator<Item = &'k str>,
 ) -> Option<&'k str> {
-    // No known word is longer than this; a longer one would only cost time.
-    const GIVEN_CHARS_MAX: usize = 80;
     let given = given.to_lowercase().replace('-', "_");
     let length = given.chars().count();
-    if length == 0 || length > GIVEN_CHARS_MAX {
+    if length == 0 || length > MAX_WORD_CHARS {
         return None;
     }
-    let allowed = (length / 3).max(1);
+    let max_edits = (length / 3).max(1);
     known
         .into_iter()
         .map(|word| (strsim::damerau_levenshtein(&given, word), word))
-        .filter(|&(edits, word)| edits <= allowed && edits < word.chars().count())
+        .filter(|&(edits, word)| edits <= max_edits && edits < word.chars().count())
         .min_by_key(|&(edits, _)| edits)
         .map(|(_, word)| word)
 }
 
-/// The hint "did you mean …?", if there is a near word.
+/// Formats the result of [`closest`] as a hint.
 pub(super) fn did_you_mean<'k>(
     given: &str,
     known: impl IntoIterator<Item = &'k str>,
 ) -> Option<String> {
-    nearest(given, known).map(|word| format!("did you mean `{word}`?"))
+    closest(given, known).map(|word| format!("did you mean `{word}`?"))
+}
+
+/// Formats `words` as `"a", "b" or "c"`.
+pub(super) fn alternatives<'k>(words: impl IntoIterator<Item = &'k str>) -> String {
+    let quoted: Vec<String> = words.into_iter().map(|word| format!("{word:?}")).collect();
+    match quoted.split_last() {
+        Some((last, rest)) if !rest.is_empty() => format!("{} or {last}", rest.join(", ")),
+        _ => quoted.concat(),
+    }
 }
 
 #[cfg(test)]
@@ -35,9 +45,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slips_find_their_word_and_strangers_none() {
+    fn typos_get_a_suggestion_and_unrelated_words_do_not() {
         let known = ["limit", "limits", "on_failure", "durability", "shadow", "s"];
-        let cases = [
+        for (given, expected) in [
             ("limt", Some("limit")),
             ("Limits", Some("limits")),
             ("on-failure", Some("on_failure")),
@@ -46,10 +56,9 @@ mod tests {
             ("x", None),
             ("color", None),
             ("", None),
-        ];
-        for (given, expected) in cases {
-            assert_eq!(nearest(given, known), expected, "{given}");
+        ] {
+            assert_eq!(closest(given, known), expected, "{given}");
         }
-        assert_eq!(nearest(&"a".repeat(1 << 20), known), None);
+        assert_eq!(closest(&"a".repeat(1 << 20), known), None);
     }
 }

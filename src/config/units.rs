@@ -1,119 +1,106 @@
-//! Durations and sizes as people write them: `"30s"`, `"64MiB"`.
+//! Parses and formats durations and sizes such as `"30s"` and `"64MiB"`.
 
 use std::time::Duration;
 
-use crate::policy::UNITS;
+use super::suggest;
+use crate::policy::UNITS as TIME_UNITS;
 
-/// Words for units of size and their bytes; those before `B` are used in output.
+/// The accepted units of size. Formatting uses the first one that divides the value.
+///
+/// `ByteSize::from_str` is not used because it ignores case, so that `Mb` would mean megabytes.
 const SIZE_UNITS: &[(&str, u64)] = &[
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
+    ("TiB", bytesize::TIB),
+    ("GiB", bytesize::GIB),
+    ("MiB", bytesize::MIB),
+    ("KiB", bytesize::KIB),
     ("B", 1),
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("kB", 1000),
-    ("KB", 1000),
+    ("TB", bytesize::TB),
+    ("GB", bytesize::GB),
+    ("MB", bytesize::MB),
+    ("kB", bytesize::KB),
+    ("KB", bytesize::KB),
 ];
 
-/// Why a text is not a duration or a size: the unit, if there is one, is not known.
+/// A duration or size could not be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnitError {
-    /// Not a whole number with a unit behind it.
-    #[error("`{text}` is not a whole number and a unit")]
-    Form {
-        /// The text as given.
-        text: String,
-    },
-    /// The unit is not known.
-    #[error("`{unit}` is not a known unit")]
-    Unit {
-        /// The unit as given.
+    /// The input is not an integer followed by a unit.
+    #[error("`{0}` is not an integer followed by a unit")]
+    Syntax(String),
+    /// The unit is unknown.
+    #[error("unknown unit `{unit}`")]
+    UnknownUnit {
+        /// The unit in the input.
         unit: String,
-        /// What was probably meant.
-        nearest: Option<&'static str>,
+        /// A known unit with a similar spelling.
+        suggestion: Option<&'static str>,
     },
-    /// Larger than 2^64-1 bytes or milliseconds.
-    #[error("`{text}` is too large")]
-    TooLarge {
-        /// The text as given.
-        text: String,
-    },
+    /// The number of bytes or milliseconds does not fit in a `u64`.
+    #[error("`{0}` is too large")]
+    TooLarge(String),
 }
 
-/// Reads a whole number and a unit of time (`ms`, `s`, `min`, `hour`, `day`), such as `"500ms"`.
+/// Parses an integer followed by `ms`, `s`, `min`, `hour` or `day`, such as `"500ms"`.
 ///
 /// # Errors
-/// [`UnitError`], saying which part is wrong.
+/// Returns [`UnitError`] if the number or the unit is invalid.
 pub fn parse_duration(text: &str) -> Result<Duration, UnitError> {
-    parse(text, UNITS).map(Duration::from_millis)
+    parse(text, TIME_UNITS).map(Duration::from_millis)
 }
 
-/// Reads a whole number of bytes with a unit (`B`, `KiB`, `MiB`, `GiB`, `TiB`, and the decimal
-/// `kB`, `MB`, `GB`, `TB`), such as `"64MiB"`.
+/// Parses an integer followed by a binary (`KiB` to `TiB`) or decimal (`kB` to `TB`) unit or by
+/// `B`, such as `"64MiB"`.
 ///
 /// # Errors
-/// [`UnitError`], saying which part is wrong.
+/// Returns [`UnitError`] if the number or the unit is invalid.
 pub fn parse_bytes(text: &str) -> Result<u64, UnitError> {
     parse(text, SIZE_UNITS)
 }
 
-/// A duration in its largest whole unit, as [`parse_duration`] reads it; parts of a millisecond
-/// are left out.
+/// Formats a duration for [`parse_duration`], truncated to milliseconds.
 pub fn format_duration(duration: Duration) -> String {
-    format(
-        u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
-        UNITS,
-        "s",
-    )
+    let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    format(millis, TIME_UNITS, "s")
 }
 
-/// A number of bytes in its largest whole binary unit, as [`parse_bytes`] reads it.
+/// Formats a size for [`parse_bytes`], in the largest binary unit that divides it.
 pub fn format_bytes(bytes: u64) -> String {
     format(bytes, SIZE_UNITS, "B")
 }
 
 fn parse(text: &str, units: &'static [(&str, u64)]) -> Result<u64, UnitError> {
     let trimmed = text.trim();
-    let digits = trimmed
-        .bytes()
-        .take_while(|b| b.is_ascii_digit() || *b == b'_')
-        .count();
-    let (number, unit) = trimmed.split_at(digits);
-    let (number, unit) = (number.replace('_', ""), unit.trim());
+    let unit = trimmed.trim_start_matches(|c: char| c.is_ascii_digit() || c == '_');
+    let number = trimmed[..trimmed.len() - unit.len()].replace('_', "");
+    let unit = unit.trim();
     if number.is_empty() || unit.is_empty() || unit.starts_with(['.', ',', '-', '+']) {
-        return Err(UnitError::Form {
-            text: text.to_owned(),
-        });
+        return Err(UnitError::Syntax(text.to_owned()));
     }
-    let too_large = || UnitError::TooLarge {
-        text: text.to_owned(),
-    };
-    let Some((_, factor)) = units.iter().find(|(word, _)| *word == unit) else {
-        let same = |word: &&str| word.eq_ignore_ascii_case(unit);
-        let words = || units.iter().map(|(word, _)| *word);
-        return Err(UnitError::Unit {
+    let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
+        let names = || units.iter().map(|(name, _)| *name);
+        return Err(UnitError::UnknownUnit {
             unit: unit.to_owned(),
-            nearest: words()
-                .find(same)
-                .or_else(|| super::suggest::nearest(unit, words())),
+            suggestion: names()
+                .find(|name| name.eq_ignore_ascii_case(unit))
+                .or_else(|| suggest::closest(unit, names())),
         });
     };
-    let number: u64 = number.parse().map_err(|_| too_large())?;
-    number.checked_mul(*factor).ok_or_else(too_large)
+    number
+        .parse::<u64>()
+        .ok()
+        .and_then(|number| number.checked_mul(*factor))
+        .ok_or_else(|| UnitError::TooLarge(text.to_owned()))
 }
 
 fn format(amount: u64, units: &[(&str, u64)], zero_unit: &str) -> String {
-    let whole = units
+    units
         .iter()
-        .find(|(_, factor)| amount > 0 && amount.is_multiple_of(*factor));
-    match whole {
-        Some((unit, factor)) => format!("{}{unit}", amount / factor),
-        None => format!("{amount}{zero_unit}"),
-    }
+        .find(|(_, factor)| amount > 0 && amount.is_multiple_of(*factor))
+        .map_or_else(
+            || format!("{amount}{zero_unit}"),
+            |(unit, factor)| format!("{}{unit}", amount / factor),
+        )
 }
 
 #[cfg(test)]
@@ -123,8 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_and_sizes_read_as_people_write_them() {
-        for (text, ms) in [
+    fn parses_common_spellings() {
+        for (text, millis) in [
             ("1s", 1000),
             ("500 ms", 500),
             ("2min", 120_000),
@@ -132,11 +119,8 @@ mod tests {
             ("0s", 0),
             ("3 hours", 10_800_000),
         ] {
-            assert_eq!(
-                parse_duration(text),
-                Ok(Duration::from_millis(ms)),
-                "{text}"
-            );
+            let expected = Duration::from_millis(millis);
+            assert_eq!(parse_duration(text), Ok(expected), "{text}");
         }
         for (text, bytes) in [
             ("64MiB", 64 << 20),
@@ -149,44 +133,32 @@ mod tests {
     }
 
     #[test]
-    fn what_is_neither_says_why() {
-        let unit = |unit: &str, nearest| UnitError::Unit {
-            unit: unit.into(),
-            nearest,
-        };
-        let form = |text: &str| UnitError::Form { text: text.into() };
-        let cases = [
-            ("64", form("64")),
-            ("MiB", form("MiB")),
-            ("", form("")),
-            ("1.5GiB", form("1.5GiB")),
-            ("-1GiB", form("-1GiB")),
-            ("64mib", unit("mib", Some("MiB"))),
-            ("64MibB", unit("MibB", None)),
-            (
-                "99999999TiB",
-                UnitError::TooLarge {
-                    text: "99999999TiB".into(),
-                },
-            ),
-        ];
-        for (text, expected) in cases {
-            assert_eq!(parse_bytes(text), Err(expected), "{text}");
+    fn errors_identify_the_invalid_part() {
+        for text in ["64", "MiB", "", "1.5GiB", "-1GiB"] {
+            assert_eq!(parse_bytes(text), Err(UnitError::Syntax(text.into())));
         }
-        assert_eq!(parse_duration("5secs"), Err(unit("secs", Some("sec"))));
+        let unknown = |unit: &str, suggestion| UnitError::UnknownUnit {
+            unit: unit.into(),
+            suggestion,
+        };
+        assert_eq!(parse_bytes("64mib"), Err(unknown("mib", Some("MiB"))));
+        assert_eq!(parse_bytes("64MibB"), Err(unknown("MibB", None)));
+        assert_eq!(parse_duration("5secs"), Err(unknown("secs", Some("sec"))));
+        let huge = "99999999TiB";
+        assert_eq!(parse_bytes(huge), Err(UnitError::TooLarge(huge.into())));
     }
 
     proptest! {
         #[test]
-        fn what_is_printed_reads_the_same(amount: u64) {
+        fn formatting_round_trips(amount: u64) {
             prop_assert_eq!(parse_bytes(&format_bytes(amount)), Ok(amount));
             let duration = Duration::from_millis(amount);
             prop_assert_eq!(parse_duration(&format_duration(duration)), Ok(duration));
         }
 
         #[test]
-        fn any_text_is_answered(text in ".*") {
-            prop_assert_eq!(parse_bytes(&text).is_ok() && parse_duration(&text).is_ok(), false);
+        fn no_text_is_both_a_size_and_a_duration(text in ".*") {
+            prop_assert!(parse_bytes(&text).is_err() || parse_duration(&text).is_err());
         }
     }
 }

@@ -1,52 +1,43 @@
-//! Tells whether a file is in order, whichever of the two it is.
+//! Validates a file without knowing in advance whether it is a `node.toml` or a `limits.toml`.
 
 use std::path::Path;
 
-use toml::de::DeTable;
-
-use super::diagnostic::{ConfigError, Validated, conclude};
-use super::limits::{self, parse_policies};
-use super::node_file::{self, read_node};
+use super::diagnostic::{ConfigError, Validated};
 use super::source::Source;
+use super::{node, policies};
 
-/// Which configuration file a file is.
+/// The two kinds of configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum ConfigFileKind {
-    /// Policies: `limits.toml`.
+    /// `limits.toml`.
     Limits,
-    /// A node's settings: `node.toml`.
+    /// `node.toml`.
     Node,
 }
 
-/// Reads the file at `path` as what it mostly is, by the keys at its top. What depends on the
-/// machine, such as whether certificates are there, is not looked at.
+/// Detects the kind of the file from its top-level keys and validates it. Checks that depend on
+/// the machine, such as whether certificates exist, are skipped.
 ///
 /// # Errors
-/// [`ConfigError`] with every mistake of the file.
+/// Returns [`ConfigError`] if the file cannot be read or is invalid.
 pub fn validate(path: &Path) -> Result<Validated<ConfigFileKind>, ConfigError> {
     let source = Source::read(path)?;
-    let kind = kind_of(&source);
+    let kind = detect_kind(&source);
     let warnings = match kind {
-        ConfigFileKind::Limits => parse_policies(&source)?.warnings,
-        ConfigFileKind::Node => {
-            let (file, origin) = read_node(&source, path.parent())?;
-            let mut warnings = file.warnings;
-            warnings.extend(file.value.check_edges(&origin));
-            conclude((), warnings, 0)?.warnings
-        }
+        ConfigFileKind::Limits => policies::parse(&source)?.warnings,
+        ConfigFileKind::Node => node::validate(&source)?,
     };
-    Ok(Validated {
-        value: kind,
-        warnings,
-    })
+    Validated::new(kind, warnings)
 }
 
-fn kind_of(source: &Source) -> ConfigFileKind {
-    let (root, _) = DeTable::parse_recoverable(&source.text);
-    let keys = || root.get_ref().keys().map(|key| key.get_ref().as_ref());
-    let of = |known: &[&str]| keys().filter(|key| known.contains(key)).count();
-    if of(node_file::TOP_KEYS) > of(limits::TOP_KEYS) {
+fn detect_kind(source: &Source) -> ConfigFileKind {
+    let (root, _) = source.parse();
+    let count_present = |keys: &[&str]| {
+        keys.iter()
+            .filter(|key| root.get_ref().contains_key(**key))
+            .count()
+    };
+    if count_present(node::TOP_LEVEL_KEYS) > count_present(policies::TOP_LEVEL_KEYS) {
         ConfigFileKind::Node
     } else {
         ConfigFileKind::Limits
@@ -55,27 +46,24 @@ fn kind_of(source: &Source) -> ConfigFileKind {
 
 #[cfg(test)]
 mod tests {
+    use super::ConfigFileKind::{Limits, Node};
     use super::*;
 
     #[test]
-    fn a_file_is_read_as_what_it_mostly_is() {
-        let cases = [
-            ("", ConfigFileKind::Limits),
-            ("[policy.a]\nlimit = \"1/s\"", ConfigFileKind::Limits),
-            ("listen = \"127.0.0.1:1\"\n[log]", ConfigFileKind::Node),
-            ("listen = \n", ConfigFileKind::Node),
-            (
-                "max_policies = 1\n[policy.a]\n[log]",
-                ConfigFileKind::Limits,
-            ),
-        ];
-        for (text, expected) in cases {
-            assert_eq!(kind_of(&Source::new("f", text)), expected, "{text}");
+    fn the_kind_is_detected_from_the_majority_of_keys() {
+        for (text, expected) in [
+            ("", Limits),
+            ("[policy.a]\nlimit = \"1/s\"", Limits),
+            ("listen = \"127.0.0.1:1\"\n[log]", Node),
+            ("listen = \n", Node),
+            ("max_policies = 1\n[policy.a]\n[log]", Limits),
+        ] {
+            assert_eq!(detect_kind(&Source::new("f", text)), expected, "{text}");
         }
     }
 
     #[test]
-    fn a_mistake_in_either_file_is_told() {
+    fn reports_errors_in_both_kinds_of_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f.toml");
         for (text, expected) in [
@@ -83,10 +71,10 @@ mod tests {
                 "policy.a.limit = 3",
                 ":1:18: error: `limit` must be a string",
             ),
-            ("listen = 3", ":1:10: error: `listen` must be a string"),
+            ("listen = 3", ":1:10: error: invalid value for `listen`"),
             (
                 "[resp]\nlisten = \"0.0.0.0:7479\"",
-                ":2:10: error: other machines can reach 0.0.0.0:7479",
+                ":2:10: error: `resp.listen` (0.0.0.0:7479) is not a loopback address",
             ),
         ] {
             std::fs::write(&path, text).unwrap();
@@ -94,8 +82,8 @@ mod tests {
             let expected = format!("{}{expected}", path.display());
             assert!(error.starts_with(&expected), "{error}");
         }
-        // Whether certificates are there is a matter of the machine that serves.
+        // Missing certificates are not an error here: they depend on the machine.
         std::fs::write(&path, "listen = \"0.0.0.0:1\"").unwrap();
-        assert_eq!(validate(&path).unwrap().value, ConfigFileKind::Node);
+        assert_eq!(validate(&path).unwrap().value, Node);
     }
 }

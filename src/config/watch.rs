@@ -1,13 +1,4 @@
-//! Watches the policy file and reads it again when it changes.
-//!
-//! Editors write a new file and rename it over the old one, and Kubernetes swaps a symbolic link
-//! in the path, so it is the directories that are watched, of the path and of what it leads to.
-//! An event says only that something happened there; whether the file says something else is
-//! decided by its bytes. Every so often they are looked at without an event too, as events of
-//! some file systems never come; if the watch cannot be had at all, that is done more often.
-//!
-//! Reading is not asynchronous: it blocks for as long as the disk takes. Await [`PolicyFileWatcher::changed`]
-//! where nothing else waits for the thread.
+//! Reloads the policy file when it changes.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -19,241 +10,367 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::diagnostic::{ConfigError, Validated};
-use super::limits::parse_policies;
-use super::source::{Source, read_bounded};
+use super::diagnostic::{ConfigError, Diagnostic, Validated};
+use super::policies::{self, PolicyFile};
+use super::source::{Source, read_file};
 use crate::policy::PolicySet;
 
-/// How long the directory must be quiet before the file is read: editors and copies write in
-/// several steps.
-const QUIET: Duration = Duration::from_millis(200);
+/// The file is read only after this long without events, because editors write in several steps.
+const DEBOUNCE: Duration = Duration::from_millis(200);
 
-/// Most waits for quiet in a row: a directory in which something always happens is read anyway.
-const QUIET_TRIES_MAX: usize = 10;
+/// Bounds the delay in a directory where events never stop.
+const MAX_DEBOUNCE_ROUNDS: usize = 10;
 
-/// How often the file is looked at although no event came.
-const LOOK_INTERVAL: Duration = Duration::from_secs(30);
+/// Polling interval while the watch works. Some file systems never deliver events.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How often the file is looked at when there can be no events.
-const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Polling interval when no watch could be set up.
+const FAST_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A file that holds a policy set.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PolicyFile {
-    path: PathBuf,
-}
-
-impl PolicyFile {
-    /// The policy file at `path`; it is not opened yet.
-    pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into() }
-    }
-
-    /// Where it is.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Reads the set.
-    ///
-    /// # Errors
-    /// [`ConfigError`] with every mistake of the file, if it cannot be used.
-    pub fn load(&self) -> Result<Validated<PolicySet>, ConfigError> {
-        parse_policies(&Source::read(&self.path)?)
-    }
-
-    /// Reads a set from a text; `file` is the name for messages.
-    ///
-    /// # Errors
-    /// [`ConfigError`] with every mistake of the text, if it cannot be used.
-    pub fn parse(file: &str, text: &str) -> Result<Validated<PolicySet>, ConfigError> {
-        parse_policies(&Source::new(file, text))
-    }
-}
-
-/// Tells when a policy file changes. Dropping it ends the watch. What is wrong with the file is told without
-/// its lines, since it is for a log.
+/// Watches a policy file for changes.
+///
+/// Editors rename a new file over the old one and Kubernetes swaps a symlink in the path, so this
+/// watches the directories of the path and of its target. An event only triggers a comparison of
+/// the file's hash.
+///
+/// Diagnostics are returned without excerpts, so they are safe to log. Reading the file blocks the
+/// thread.
 #[derive(Debug)]
 pub struct PolicyFileWatcher {
     file: PolicyFile,
     events: Arc<Notify>,
-    /// Absent where directories cannot be watched.
+    /// `None` after falling back to polling.
     watcher: Option<RecommendedWatcher>,
-    watched: BTreeSet<PathBuf>,
-    /// What the file held when it was last loaded: a hash of its bytes, or that it could not be
-    /// read.
-    seen: Option<u128>,
-    /// The text of the last set that could be used.
-    text: String,
-    look_interval: Duration,
-    /// An event came and the file was not looked at since: the wait for quiet was given up.
-    stirred: bool,
+    watched_dirs: BTreeSet<PathBuf>,
+    /// Hash of the contents at the last load, or `None` if the file was unreadable.
+    last_hash: Option<u128>,
+    last_valid_text: String,
+    poll_interval: Duration,
+    /// An event was consumed but not handled yet. Keeps [`Self::changed`] cancel safe.
+    event_pending: bool,
 }
 
 impl PolicyFileWatcher {
-    /// Starts to watch `file`. Call [`PolicyFileWatcher::load`] next: what happens in between is not missed.
+    /// Starts watching `file`. Call [`Self::load`] next; a change in between is not missed.
     pub fn start(file: PolicyFile) -> Self {
         let events = Arc::new(Notify::new());
-        let mut watch = Self {
+        let mut this = Self {
             file,
-            watcher: new_watcher(&events),
+            watcher: new_watcher(Arc::clone(&events)),
             events,
-            watched: BTreeSet::new(),
-            seen: None,
-            text: String::new(),
-            look_interval: LOOK_INTERVAL,
-            stirred: false,
+            watched_dirs: BTreeSet::new(),
+            last_hash: None,
+            last_valid_text: String::new(),
+            poll_interval: SLOW_POLL_INTERVAL,
+            event_pending: false,
         };
-        if watch.watcher.is_some() {
-            watch.follow();
+        if this.watcher.is_some() {
+            this.refresh_watches();
         } else {
-            watch.poll("this system gives no watches");
+            this.fall_back_to_polling("file system notifications are unavailable");
         }
-        watch
+        this
     }
 
-    /// The file that is watched.
+    /// Returns the watched file.
     pub const fn file(&self) -> &PolicyFile {
         &self.file
     }
 
-    /// Whether changes are only noticed by looking, every few seconds.
-    pub const fn is_polling(&self) -> bool {
-        self.watcher.is_none()
-    }
-
-    /// Reads the set now, whether it changed or not.
-    ///
-    /// # Errors
-    /// [`ConfigError`] if it cannot be used: the set in use should be kept.
-    pub fn load(&mut self) -> Result<Validated<PolicySet>, ConfigError> {
-        let path = &self.file.path;
-        let bytes = read_bounded(path);
-        self.seen = bytes.as_deref().ok().map(xxh3_128);
-        let bytes = bytes.map_err(|source| ConfigError::Read {
-            path: path.clone(),
-            source,
-        })?;
-        let source = Source::from_bytes(&path.display().to_string(), bytes);
-        let read = source.and_then(|source| Ok((parse_policies(&source)?, source.text)));
-        let (mut checked, text) = read.map_err(ConfigError::without_excerpts)?;
-        for warning in &mut checked.warnings {
-            warning.leave_line_out();
-        }
-        self.text = text;
-        Ok(checked)
-    }
-
-    /// The text of the set that was loaded last; empty if none ever could be.
+    /// Returns the text of the last valid file, or an empty string if there was none.
     pub fn text(&self) -> &str {
-        &self.text
+        &self.last_valid_text
     }
 
-    /// Waits until the file says something else than when it was last loaded, and reads the set.
-    /// Cancel safe: a change that was not returned is returned by the next call.
+    /// Reads the file now, even if it has not changed.
     ///
     /// # Errors
-    /// [`ConfigError`] if the file changed but cannot be used: the set in use should be kept. It is
-    /// returned once for each change.
+    /// Returns [`ConfigError`] if the file is unreadable or invalid. The caller should keep its
+    /// active policies.
+    pub fn load(&mut self) -> Result<Validated<PolicySet>, ConfigError> {
+        let path = self.file.path();
+        let bytes = read_file(path);
+        self.last_hash = bytes.as_deref().ok().map(xxh3_128);
+        let source = Source::from_bytes(&path.display().to_string(), &bytes?)
+            .map_err(ConfigError::without_excerpts)?;
+        let mut set = policies::parse(&source).map_err(ConfigError::without_excerpts)?;
+        set.warnings.iter_mut().for_each(Diagnostic::remove_excerpt);
+        source.text().clone_into(&mut self.last_valid_text);
+        Ok(set)
+    }
+
+    /// Waits until the contents differ from the last load, then loads the file.
+    ///
+    /// This method is cancel safe: the next call returns a change that this one did not.
+    ///
+    /// # Errors
+    /// As for [`Self::load`]. Each invalid version of the file is reported once.
     pub async fn changed(&mut self) -> Result<Validated<PolicySet>, ConfigError> {
         loop {
-            if !self.stirred {
-                let event = timeout(self.look_interval, self.events.notified()).await;
-                self.stirred = event.is_ok();
+            if !self.event_pending {
+                let event = timeout(self.poll_interval, self.events.notified()).await;
+                self.event_pending = event.is_ok();
             }
-            if self.stirred {
-                self.quiet().await;
-                self.stirred = false;
+            if self.event_pending {
+                self.debounce().await;
+                self.event_pending = false;
             }
-            self.follow();
-            let hash = read_bounded(&self.file.path)
-                .ok()
-                .map(|bytes| xxh3_128(&bytes));
-            if hash != self.seen {
+            self.refresh_watches();
+            let hash = read_file(self.file.path()).as_deref().ok().map(xxh3_128);
+            if hash != self.last_hash {
                 return self.load();
             }
         }
     }
 
-    /// Waits until nothing has happened for [`QUIET`].
-    async fn quiet(&self) {
-        for _ in 0..QUIET_TRIES_MAX {
-            sleep(QUIET).await;
-            // An event during the sleep has left its permit, which is taken here.
-            if timeout(Duration::ZERO, self.events.notified())
-                .await
-                .is_err()
-            {
+    async fn debounce(&self) {
+        for _ in 0..MAX_DEBOUNCE_ROUNDS {
+            sleep(DEBOUNCE).await;
+            // An event during the sleep has left a permit in `events`.
+            let event = timeout(Duration::ZERO, self.events.notified()).await;
+            if event.is_err() {
                 return;
             }
         }
     }
 
-    /// Watches the directories in which a change of the file shows now, and no others.
-    fn follow(&mut self) {
+    /// Moves the watches to the directories that the path currently resolves to.
+    fn refresh_watches(&mut self) {
         let Some(watcher) = &mut self.watcher else {
             return;
         };
-        let wanted = directories(&self.file.path);
-        for dir in self.watched.difference(&wanted) {
+        let mut dirs = dirs_to_watch(self.file.path());
+        for dir in self.watched_dirs.difference(&dirs) {
+            // This fails if the directory was removed, which also removed its watch.
             if let Err(error) = watcher.unwatch(dir) {
-                // It was removed, and its watch with it.
-                tracing::debug!(dir = %dir.display(), %error, "directory is no longer watched");
+                tracing::debug!(dir = %dir.display(), %error, "failed to unwatch directory");
             }
         }
-        let mut watched = BTreeSet::new();
-        for dir in wanted {
-            // A directory that was removed and made again has lost its watch, so each is renewed.
-            match watcher.watch(&dir, RecursiveMode::NonRecursive) {
-                Ok(()) => {
-                    watched.insert(dir);
-                }
-                Err(error) => tracing::debug!(dir = %dir.display(), %error, "cannot watch"),
+        // Renew existing watches too: a directory that was recreated has lost its watch.
+        dirs.retain(|dir| {
+            let result = watcher.watch(dir, RecursiveMode::NonRecursive);
+            if let Err(error) = &result {
+                tracing::debug!(dir = %dir.display(), %error, "failed to watch directory");
             }
-        }
-        self.watched = watched;
-        if self.watched.is_empty() {
-            self.poll("no directory of the file can be watched");
+            result.is_ok()
+        });
+        self.watched_dirs = dirs;
+        if self.watched_dirs.is_empty() {
+            self.fall_back_to_polling("its directory cannot be watched");
         }
     }
 
-    fn poll(&mut self, reason: &str) {
+    fn fall_back_to_polling(&mut self, reason: &str) {
         self.watcher = None;
-        self.look_interval = POLL_INTERVAL;
+        self.poll_interval = FAST_POLL_INTERVAL;
         tracing::warn!(
-            file = %self.file.path.display(),
+            file = %self.file.path().display(),
             reason,
-            every_s = POLL_INTERVAL.as_secs(),
-            "cannot watch the policy file; looking at it from time to time instead"
+            interval_s = FAST_POLL_INTERVAL.as_secs(),
+            "cannot watch the policy file; falling back to polling"
         );
     }
 }
 
-fn new_watcher(events: &Arc<Notify>) -> Option<RecommendedWatcher> {
-    let events = Arc::clone(events);
-    let watcher = notify::recommended_watcher(move |event: notify::Result<notify::Event>| {
-        // Our own reading makes access events. An error may stand for events that were lost.
+fn new_watcher(events: Arc<Notify>) -> Option<RecommendedWatcher> {
+    notify::recommended_watcher(move |event: notify::Result<notify::Event>| {
+        // Our own reads cause access events. An error may mean that events were lost.
         if !event.is_ok_and(|event| event.kind.is_access()) {
             events.notify_one();
         }
-    });
-    watcher
-        .inspect_err(|error| tracing::debug!(%error, "cannot make a watcher"))
-        .ok()
+    })
+    .inspect_err(|error| tracing::debug!(%error, "failed to create a file watcher"))
+    .ok()
 }
 
-/// The directory of the path, and that of the file to which it leads through symbolic links.
-fn directories(path: &Path) -> BTreeSet<PathBuf> {
+/// Returns the directory of `path` and the directory of the file that it resolves to.
+fn dirs_to_watch(path: &Path) -> BTreeSet<PathBuf> {
     let parent = |path: &Path| match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Some(PathBuf::from(".")),
         parent => parent.map(Path::to_owned),
     };
-    let real = path.canonicalize().ok();
-    let near = parent(path).and_then(|dir| dir.canonicalize().ok());
-    let far = real.as_deref().and_then(parent);
-    near.into_iter().chain(far).collect()
+    let link_dir = parent(path).and_then(|dir| dir.canonicalize().ok());
+    let target_dir = path.canonicalize().ok().as_deref().and_then(parent);
+    link_dir.into_iter().chain(target_dir).collect()
 }
 
 #[cfg(test)]
-#[path = "watch_tests.rs"]
-mod tests;
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    const FILE: &str = "limits.toml";
+
+    /// Reached only if a change goes unnoticed.
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+    fn write_limit(dir: &TempDir, name: &str, limit: &str) {
+        let text = format!("policy.p.limit = \"{limit}\"");
+        fs::write(dir.path().join(name), text).unwrap();
+    }
+
+    fn start(dir: &TempDir, name: &str) -> PolicyFileWatcher {
+        PolicyFileWatcher::start(PolicyFile::new(dir.path().join(name)))
+    }
+
+    /// Starts a watcher that can notice a change in time only through an event.
+    fn start_without_polling(dir: &TempDir) -> PolicyFileWatcher {
+        let mut watcher = start(dir, FILE);
+        assert!(watcher.watcher.is_some());
+        watcher.poll_interval = 2 * TEST_TIMEOUT;
+        watcher.load().unwrap();
+        watcher
+    }
+
+    fn watched_file() -> (TempDir, PolicyFileWatcher) {
+        let dir = tempfile::tempdir().unwrap();
+        write_limit(&dir, FILE, "1/s");
+        let watcher = start_without_polling(&dir);
+        (dir, watcher)
+    }
+
+    async fn next_change(watcher: &mut PolicyFileWatcher) -> Result<PolicySet, ConfigError> {
+        let change = timeout(TEST_TIMEOUT, watcher.changed()).await;
+        change.expect("change not noticed").map(|set| set.value)
+    }
+
+    async fn next_limit(watcher: &mut PolicyFileWatcher) -> String {
+        let set = next_change(watcher).await.unwrap();
+        set.policies["p"].limits.to_string()
+    }
+
+    #[tokio::test]
+    async fn reloads_a_file_written_in_place() {
+        let (dir, mut watcher) = watched_file();
+        for limit in ["2/s", "3/s"] {
+            write_limit(&dir, FILE, limit);
+            assert_eq!(next_limit(&mut watcher).await, limit);
+        }
+    }
+
+    #[tokio::test]
+    async fn reloads_a_file_replaced_by_rename() {
+        let (dir, mut watcher) = watched_file();
+        for limit in ["2/s", "3/s"] {
+            write_limit(&dir, ".new", limit);
+            fs::rename(dir.path().join(".new"), dir.path().join(FILE)).unwrap();
+            assert_eq!(next_limit(&mut watcher).await, limit);
+        }
+    }
+
+    #[tokio::test]
+    async fn follows_a_kubernetes_symlink_swap() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        fs::create_dir(path("..1")).unwrap();
+        write_limit(&dir, "..1/limits.toml", "1/s");
+        symlink("..1", path("..data")).unwrap();
+        symlink("..data/limits.toml", path(FILE)).unwrap();
+        let mut watcher = start_without_polling(&dir);
+        for (version, limit) in [("..2", "2/s"), ("..3", "3/s")] {
+            fs::create_dir(path(version)).unwrap();
+            write_limit(&dir, &format!("{version}/limits.toml"), limit);
+            symlink(version, path("..data_tmp")).unwrap();
+            fs::rename(path("..data_tmp"), path("..data")).unwrap();
+            assert_eq!(next_limit(&mut watcher).await, limit);
+        }
+        // The new target of the link is watched too.
+        write_limit(&dir, "..3/limits.toml", "4/s");
+        assert_eq!(next_limit(&mut watcher).await, "4/s");
+    }
+
+    #[test]
+    fn diagnostics_never_contain_override_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut watcher = start(&dir, FILE);
+        for lines in [
+            "[policy.a.override]\n\"me@home\" = \"5/fortnight\"",
+            "[policy.a.override]\n\"me@home\" = 5",
+            "[policy.a.override]\n\"me@home\" = []",
+            "[policy.a.override]\n\"me@home\" = [\"5/min\", \"5/min\"]",
+            "[policy.a.override]\n\"me@home*.\" = \"5/min\"",
+            "[policy.a.override]\n\"me@home\" = \"5/min\"\n\"me@home\" = \"6/min\"",
+            "[policy.a.override]\n\"me@home = \"5/min\"",
+            "\"me@home\" = \"5/min\"",
+        ] {
+            let text = format!("[policy.a]\nlimit = \"1/s\"\n{lines}\n");
+            fs::write(dir.path().join(FILE), &text).unwrap();
+            let diagnostics = match watcher.load() {
+                Ok(set) => set.warnings,
+                Err(error) => error.diagnostics().to_vec(),
+            };
+            assert!(!diagnostics.is_empty(), "{text}");
+            for rendered in diagnostics.iter().map(ToString::to_string) {
+                assert!(rendered.contains("limits.toml:"), "{rendered}");
+                assert!(!rendered.contains("me@home"), "{rendered}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn reports_an_invalid_file_once_and_loads_the_next_valid_one() {
+        let (dir, mut watcher) = watched_file();
+        write_limit(&dir, FILE, "1/sek");
+        let error = next_change(&mut watcher).await.unwrap_err();
+        assert!(error.to_string().contains("did you mean `sec`?"), "{error}");
+        fs::remove_file(dir.path().join(FILE)).unwrap();
+        let error = next_change(&mut watcher).await.unwrap_err();
+        assert!(matches!(error, ConfigError::Read { .. }), "{error}");
+        write_limit(&dir, FILE, "2/s");
+        assert_eq!(next_limit(&mut watcher).await, "2/s");
+    }
+
+    #[tokio::test]
+    async fn ignores_other_files_and_unchanged_contents() {
+        let (dir, mut watcher) = watched_file();
+        write_limit(&dir, "other.toml", "9/s");
+        write_limit(&dir, FILE, "1/s");
+        let change = timeout(3 * DEBOUNCE, watcher.changed()).await;
+        assert!(change.is_err(), "{change:?}");
+        write_limit(&dir, FILE, "2/s");
+        assert_eq!(next_limit(&mut watcher).await, "2/s");
+    }
+
+    #[tokio::test]
+    async fn polls_when_events_are_unavailable() {
+        let (dir, mut watcher) = watched_file();
+        watcher.fall_back_to_polling("test");
+        assert!(watcher.watcher.is_none());
+        assert_eq!(watcher.poll_interval, FAST_POLL_INTERVAL);
+        watcher.poll_interval = Duration::from_millis(1);
+        write_limit(&dir, FILE, "2/s");
+        assert_eq!(next_limit(&mut watcher).await, "2/s");
+    }
+
+    #[tokio::test]
+    async fn polls_for_a_missing_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut watcher = start(&dir, "later/limits.toml");
+        assert!(watcher.watcher.is_none());
+        watcher.poll_interval = Duration::from_millis(1);
+        assert!(matches!(watcher.load(), Err(ConfigError::Read { .. })));
+        fs::create_dir(dir.path().join("later")).unwrap();
+        write_limit(&dir, "later/limits.toml", "2/s");
+        assert_eq!(next_limit(&mut watcher).await, "2/s");
+    }
+
+    #[tokio::test]
+    async fn changed_is_cancel_safe() {
+        let (dir, mut watcher) = watched_file();
+        write_limit(&dir, FILE, "2/s");
+        // Wait for the event and put it back, so that the single poll below consumes it.
+        watcher.events.notified().await;
+        watcher.events.notify_one();
+        tokio::select! {
+            biased;
+            change = watcher.changed() => panic!("{change:?}"),
+            () = std::future::ready(()) => {}
+        }
+        assert!(watcher.event_pending);
+        assert_eq!(next_limit(&mut watcher).await, "2/s");
+    }
+}

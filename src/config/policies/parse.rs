@@ -1,0 +1,478 @@
+//! Converts a `limits.toml` into a [`PolicySet`].
+
+use std::collections::BTreeSet;
+
+use toml::de::DeValue;
+
+use super::pattern::{KeyPattern, PatternError};
+use super::reader::{Field, TomlTable};
+use crate::config::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
+use crate::config::source::{Reporter, Source, Span};
+use crate::policy::descriptors::{
+    DescriptorRule, DescriptorRules, DomainRules, EntryMatch, KeyTemplate, MAX_ENTRIES, RuleAction,
+    ValueMatch,
+};
+use crate::policy::{
+    Durability, Limit, LimitError, Limits, MAX_LIMITS, MAX_POLICY_NAME_BYTES, OnFailure, Policy,
+    PolicySet, UNITS, is_policy_name,
+};
+use crate::types::HeaderStyle;
+
+/// The upper bound of `max_policies`. Each policy takes memory and has its own metrics.
+const MAX_POLICIES: usize = 65_536;
+
+pub(in crate::config) const TOP_LEVEL_KEYS: &[&str] =
+    &["max_policies", "allow_request_limits", "policy", "envoy"];
+const POLICY_KEYS: &[&str] = &[
+    "limit",
+    "limits",
+    "on_failure",
+    "durability",
+    "shadow",
+    "override",
+];
+const DOMAIN_KEYS: &[&str] = &["domain", "headers", "rule"];
+const RULE_KEYS: &[&str] = &["match", "policy", "key", "unlimited", "blocked"];
+const ENTRY_KEYS: &[&str] = &["key", "value"];
+
+pub(in crate::config) fn parse(source: &Source) -> Result<Validated<PolicySet>, ConfigError> {
+    let (root, reporter) = source.parse();
+    let mut parser = PolicyParser {
+        reporter,
+        policy_names: BTreeSet::new(),
+    };
+    let set = parser.policy_set(&TomlTable::root(root.get_ref()));
+    let mut set = parser.reporter.finish(set)?;
+    if set.value.is_empty() {
+        set.warnings.push(Diagnostic::new(
+            Severity::Warning,
+            source.name(),
+            None,
+            "the file defines no policies, so every check will fail",
+            Some("add one, such as `policy.api.limit = \"100/min\"`"),
+        ));
+    }
+    Ok(set)
+}
+
+/// Each method reports the errors in its part of the file and returns what it could read.
+struct PolicyParser<'a> {
+    reporter: Reporter<'a>,
+    /// Includes invalid policies, so that rules which refer to them cause no further errors.
+    policy_names: BTreeSet<&'a str>,
+}
+
+impl<'a> PolicyParser<'a> {
+    fn policy_set(&mut self, root: &TomlTable<'a>) -> PolicySet {
+        let others = [("policy.NAME", POLICY_KEYS)];
+        root.deny_unknown_keys(&mut self.reporter, TOP_LEVEL_KEYS, &others);
+        let mut set = PolicySet::default();
+        if let Some(field) = root.get("max_policies")
+            && let Some(max) = field.integer(&mut self.reporter, 1..=MAX_POLICIES)
+        {
+            set.max_policies = max;
+        }
+        set.allow_request_limits = self.flag(root, "allow_request_limits");
+        if let Some(policies) = self.subtable(root, "policy") {
+            self.add_policies(&policies, &mut set);
+        }
+        if let Some(field) = root.get("envoy") {
+            set.descriptors = self.descriptor_rules(root, &field);
+        }
+        set
+    }
+
+    fn add_policies(&mut self, policies: &TomlTable<'a>, set: &mut PolicySet) {
+        for (index, (key, field)) in policies.entries().into_iter().enumerate() {
+            let name = field.key;
+            self.policy_names.insert(name);
+            if index == set.max_policies {
+                let message = format!("policy `{name}` exceeds `max_policies` ({index})");
+                let hint = "raise `max_policies` at the top level";
+                self.reporter.error(&key.span(), message, Some(hint));
+            }
+            if !is_policy_name(name) {
+                let hint = format!(
+                    "use 1 to {MAX_POLICY_NAME_BYTES} ASCII letters, digits, `-`, `_`, `.` or `:`"
+                );
+                let message = format!("invalid policy name `{name}`");
+                self.reporter.error(&key.span(), message, Some(&hint));
+            }
+            if let Some(table) = field.table(&mut self.reporter, policies)
+                && let Some(policy) = self.policy(&table)
+            {
+                set.policies.insert(name.to_owned(), policy);
+            }
+        }
+    }
+
+    fn policy(&mut self, table: &TomlTable<'a>) -> Option<Policy> {
+        table.deny_unknown_keys(&mut self.reporter, POLICY_KEYS, &[("", TOP_LEVEL_KEYS)]);
+        let limits = self.policy_limits(table);
+        let on_failure = table.get("on_failure").and_then(|field| {
+            let variants = [OnFailure::Deny, OnFailure::Allow];
+            field.one_of(&mut self.reporter, &variants, OnFailure::as_str)
+        });
+        let durability = table.get("durability").and_then(|field| {
+            let variants = [Durability::None, Durability::Process, Durability::Fsync];
+            field.one_of(&mut self.reporter, &variants, Durability::as_str)
+        });
+        let shadow = self.flag(table, "shadow");
+        let overrides = self.subtable(table, "override");
+        let overrides = overrides.map_or_else(Vec::new, |table| self.overrides(&table));
+
+        let mut policy = Policy::new(limits?);
+        policy.on_failure = on_failure.unwrap_or_default();
+        policy.durability = durability.unwrap_or_default();
+        policy.shadow = shadow;
+        for (pattern, limits) in overrides {
+            match pattern {
+                KeyPattern::Exact(key) => policy.exact.insert(key, limits),
+                KeyPattern::Prefix(prefix) => policy.prefixes.insert(prefix, limits),
+            };
+        }
+        Some(policy)
+    }
+
+    /// Reads `limit` or `limits`. Exactly one of them must be present.
+    fn policy_limits(&mut self, table: &TomlTable<'a>) -> Option<Limits> {
+        let Some(list) = table.get("limits") else {
+            let single = table.require(&mut self.reporter, "limit", "\"100/min\"")?;
+            if single.value.is_array() {
+                let hint = "for several limits, write `limits = […]`";
+                single.wrong_type(&mut self.reporter, "a string", Some(hint));
+                return None;
+            }
+            return self.limit(&single, "a string").map(Limits::from);
+        };
+        if let Some(single) = table.get("limit") {
+            let later = std::cmp::max_by_key(&single.span, &list.span, |span| span.start);
+            let message = format!("[{}] has both `limit` and `limits`", table.name);
+            let hint = "move all limits into `limits`";
+            self.reporter.error(later, message, Some(hint));
+            self.limit(&single, "a string");
+        } else if list.value.is_str() {
+            let hint = "for a single limit, write `limit = \"…\"`";
+            list.wrong_type(&mut self.reporter, "an array of strings", Some(hint));
+            return None;
+        }
+        self.limits(&list)
+    }
+
+    fn overrides(&mut self, table: &TomlTable<'a>) -> Vec<(KeyPattern, Limits)> {
+        let mut overrides = Vec::new();
+        for (key, mut field) in table.entries() {
+            let text = field.key;
+            // Diagnostics are logged, so they must not mention the rate limit key.
+            field.key = "override";
+            let pattern = KeyPattern::parse(text);
+            if let Err(error) = &pattern {
+                let message = format!("invalid override: {error}");
+                self.reporter.error(&key.span(), message, None);
+            }
+            self.warn_about_inner_asterisk(&key.span(), text);
+            let mistake_hint = match field.value {
+                DeValue::Integer(_) | DeValue::Boolean(_) if TOP_LEVEL_KEYS.contains(&text) => {
+                    Some(format!("`{text}` belongs at the top level"))
+                }
+                DeValue::Table(_) => Some("quote a key that contains dots: \"10.0.0.1\"".into()),
+                _ => None,
+            };
+            if let Some(hint) = mistake_hint {
+                let expected = "a limit or an array of limits";
+                field.wrong_type(&mut self.reporter, expected, Some(&hint));
+            } else if let (Ok(pattern), Some(limits)) = (pattern, self.limits(&field)) {
+                overrides.push((pattern, limits));
+            }
+        }
+        overrides
+    }
+
+    /// Reads one limit or an array of limits.
+    fn limits(&mut self, field: &Field<'a>) -> Option<Limits> {
+        let Some(elements) = field.elements() else {
+            let limit = self.limit(field, "a limit or an array of limits");
+            return limit.map(Limits::from);
+        };
+        let limits: Vec<Limit> = elements
+            .iter()
+            .filter_map(|element| self.limit(element, "an array of strings"))
+            .collect();
+        let count = elements.len();
+        if !(1..=MAX_LIMITS).contains(&count) {
+            let key = field.key;
+            let message = format!("`{key}` must have 1 to {MAX_LIMITS} limits, not {count}");
+            self.reporter.error(&field.span, message, None);
+        }
+        if limits.len() < count {
+            return None;
+        }
+        for (index, stricter) in redundant_limits(&limits) {
+            let (limit, stricter) = (limits[index], limits[stricter]);
+            let message = if limit == stricter {
+                format!("duplicate limit `{limit}`")
+            } else {
+                format!("`{limit}` has no effect because `{stricter}` is always reached first")
+            };
+            let hint = "remove it, or check the numbers";
+            self.reporter
+                .warn(&elements[index].span, message, Some(hint));
+        }
+        Limits::new(limits)
+    }
+
+    fn limit(&mut self, field: &Field<'a>, expected: &str) -> Option<Limit> {
+        let text = field.string_expecting(&mut self.reporter, expected)?;
+        let error = match text.parse::<Limit>() {
+            Ok(limit) => return Some(limit),
+            Err(error) => error,
+        };
+        let (part, hint) = match &error {
+            LimitError::Permits { text } | LimitError::Window { text } => (text.as_str(), None),
+            LimitError::Unit { text } => {
+                let units = UNITS.iter().map(|(name, _)| *name);
+                (text.as_str(), self.reporter.did_you_mean(text, units))
+            }
+            LimitError::Syntax { .. } => ("", None),
+        };
+        let message = if part.is_empty() || part == text {
+            error.to_string()
+        } else {
+            format!("invalid limit `{}`: {error}", truncate(text))
+        };
+        let span = self.reporter.subspan(&field.span, part);
+        self.reporter.error(&span, message, hint.as_deref());
+        None
+    }
+
+    /// Reads the `[[envoy]]` tables.
+    fn descriptor_rules(&mut self, root: &TomlTable<'a>, field: &Field<'a>) -> DescriptorRules {
+        let mut domains = DescriptorRules::default();
+        for table in field.tables(&mut self.reporter, root, "an array of tables ([[envoy]])") {
+            let rules = self.domain_rules(&table);
+            if let Some(field) = table.require(&mut self.reporter, "domain", "\"…\"")
+                && let Some(name) = field.non_empty_string(&mut self.reporter)
+            {
+                if domains.domain(name).is_some() {
+                    let message = format!("duplicate domain `{}`", truncate(name));
+                    let hint = "move all its rules under one [[envoy]]";
+                    self.reporter.error(&field.span, message, Some(hint));
+                }
+                domains.insert(name.to_owned(), rules);
+            }
+        }
+        domains
+    }
+
+    fn domain_rules(&mut self, domain: &TomlTable<'a>) -> DomainRules {
+        let others = [("envoy.rule", RULE_KEYS), ("", TOP_LEVEL_KEYS)];
+        domain.deny_unknown_keys(&mut self.reporter, DOMAIN_KEYS, &others);
+        let headers = domain.get("headers").and_then(|field| {
+            field.one_of(&mut self.reporter, &HeaderStyle::ALL, HeaderStyle::as_str)
+        });
+        let tables = domain.get("rule").map_or_else(Vec::new, |field| {
+            let expected = "an array of tables ([[envoy.rule]])";
+            field.tables(&mut self.reporter, domain, expected)
+        });
+        let mut rules = Vec::new();
+        let mut seen = BTreeSet::new();
+        for table in tables {
+            let Some(rule) = self.rule(&table) else {
+                continue;
+            };
+            if !seen.insert(rule.entries.clone())
+                && let Some(field) = table.get("match")
+            {
+                let message = "an earlier rule of this domain matches the same entries";
+                let hint = "remove one of the two";
+                self.reporter.error(&field.span, message, Some(hint));
+            }
+            rules.push(rule);
+        }
+        DomainRules::new(headers.unwrap_or(HeaderStyle::None), rules)
+    }
+
+    fn rule(&mut self, table: &TomlTable<'a>) -> Option<DescriptorRule> {
+        let others = [("envoy", DOMAIN_KEYS), ("", TOP_LEVEL_KEYS)];
+        table.deny_unknown_keys(&mut self.reporter, RULE_KEYS, &others);
+        let (entries, action) = (self.rule_entries(table), self.rule_action(table));
+        let (entries, mut action) = (entries?, action?);
+        match (&mut action, table.get("key")) {
+            (_, None) => {}
+            (RuleAction::Limit { key, .. }, Some(field)) => {
+                *key = self.key_template(&field, &entries);
+            }
+            (_, Some(field)) => {
+                let message = "`key` is allowed only in a rule with `policy`";
+                self.reporter.error(&field.span, message, None);
+            }
+        }
+        Some(DescriptorRule { entries, action })
+    }
+
+    fn rule_action(&mut self, table: &TomlTable<'a>) -> Option<RuleAction> {
+        let policy = table.get("policy").map(|field| self.policy_name(&field));
+        let (unlimited, blocked) = (self.flag(table, "unlimited"), self.flag(table, "blocked"));
+        match (policy, unlimited, blocked) {
+            (Some(policy), false, false) => Some(RuleAction::Limit {
+                policy: policy?.to_owned(),
+                key: None,
+            }),
+            (None, true, false) => Some(RuleAction::Unlimited),
+            (None, false, true) => Some(RuleAction::Blocked),
+            (None, false, false) => {
+                table.require(&mut self.reporter, "policy", "\"…\"");
+                None
+            }
+            _ => {
+                let message = "a rule must have only one of `policy`, `unlimited` and `blocked`";
+                self.reporter.error(&table.span, message, None);
+                None
+            }
+        }
+    }
+
+    /// Reads a reference to a policy of this file.
+    fn policy_name(&mut self, field: &Field<'a>) -> Option<&'a str> {
+        let name = field.string(&mut self.reporter)?;
+        if !self.policy_names.contains(name) {
+            let message = format!("unknown policy `{}`", truncate(name));
+            let known = self.policy_names.iter().copied();
+            let suggestion = self.reporter.did_you_mean(name, known);
+            let hint = suggestion
+                .as_deref()
+                .unwrap_or("define it as [policy.NAME]");
+            self.reporter.error(&field.span, message, Some(hint));
+        }
+        Some(name)
+    }
+
+    fn key_template(&mut self, field: &Field<'a>, entries: &[EntryMatch]) -> Option<KeyTemplate> {
+        let template = KeyTemplate::parse(field.string(&mut self.reporter)?)
+            .inspect_err(|error| self.reporter.error(&field.span, error, None))
+            .ok()?;
+        let names = entries.iter().map(|entry| entry.key.as_str());
+        if let Some(missing) = template.first_missing_entry(&names) {
+            let message = format!("`match` has no entry `{}`", truncate(&missing));
+            let span = self.reporter.subspan(&field.span, &missing);
+            let hint = self.reporter.did_you_mean(&missing, names);
+            self.reporter.error(&span, message, hint.as_deref());
+        }
+        Some(template)
+    }
+
+    fn rule_entries(&mut self, rule: &TomlTable<'a>) -> Option<Vec<EntryMatch>> {
+        let field = rule.require(&mut self.reporter, "match", "[{ key = \"…\" }]")?;
+        let expected = "an array of `{ key = \"…\", value = \"…\" }` entries";
+        let tables = field.tables(&mut self.reporter, rule, expected);
+        let count = field.value.as_array()?.len();
+        if !(1..=MAX_ENTRIES).contains(&count) {
+            let message = format!("`match` must have 1 to {MAX_ENTRIES} entries, not {count}");
+            self.reporter.error(&field.span, message, None);
+        }
+        let entries: Vec<_> = tables.iter().filter_map(|t| self.rule_entry(t)).collect();
+        (entries.len() == tables.len()).then_some(entries)
+    }
+
+    fn rule_entry(&mut self, table: &TomlTable<'a>) -> Option<EntryMatch> {
+        table.deny_unknown_keys(&mut self.reporter, ENTRY_KEYS, &[]);
+        let value = match table.get("value") {
+            Some(field) => self.value_match(&field),
+            None => Some(ValueMatch::Any),
+        };
+        let key = table.require(&mut self.reporter, "key", "\"…\"")?;
+        Some(EntryMatch {
+            key: key.non_empty_string(&mut self.reporter)?.to_owned(),
+            value: value?,
+        })
+    }
+
+    fn value_match(&mut self, field: &Field<'a>) -> Option<ValueMatch> {
+        let text = field.string(&mut self.reporter)?;
+        self.warn_about_inner_asterisk(&field.span, text);
+        match KeyPattern::parse(text) {
+            Ok(KeyPattern::Exact(value)) => Some(ValueMatch::Exact(value)),
+            Ok(KeyPattern::Prefix(prefix)) => Some(ValueMatch::Prefix(prefix)),
+            Err(PatternError::MatchesAll) => Some(ValueMatch::Any),
+            Err(error) => {
+                let hint = "omit `value` to match any value";
+                self.reporter.error(&field.span, error, Some(hint));
+                None
+            }
+        }
+    }
+
+    fn warn_about_inner_asterisk(&mut self, span: &Span, pattern: &str) {
+        if pattern.strip_suffix('*').unwrap_or(pattern).contains('*') {
+            let message = "a `*` inside a pattern matches only a literal `*`";
+            let hint = "only a final `*` is a wildcard";
+            self.reporter.warn(span, message, Some(hint));
+        }
+    }
+
+    /// Reads a boolean that defaults to `false`.
+    fn flag(&mut self, table: &TomlTable<'a>, key: &'static str) -> bool {
+        table
+            .get(key)
+            .and_then(|field| field.boolean(&mut self.reporter))
+            .unwrap_or(false)
+    }
+
+    fn subtable(&mut self, parent: &TomlTable<'a>, key: &'static str) -> Option<TomlTable<'a>> {
+        parent.get(key)?.table(&mut self.reporter, parent)
+    }
+}
+
+/// Finds the limits that can never deny a request. Returns the index of each, with the index of the
+/// stricter limit that implies it. Of two equal limits, the later one is redundant.
+fn redundant_limits(limits: &[Limit]) -> Vec<(usize, usize)> {
+    let implied_by = |index: usize| {
+        (0..limits.len()).find(|&other| {
+            let is_candidate = other < index || limits[other] != limits[index];
+            is_candidate && implies(limits[other], limits[index])
+        })
+    };
+    (0..limits.len())
+        .filter_map(|index| Some((index, implied_by(index)?)))
+        .collect()
+}
+
+/// Returns whether traffic that respects `stricter` always respects `limit`.
+fn implies(stricter: Limit, limit: Limit) -> bool {
+    let windows = limit.window_ms().div_ceil(stricter.window_ms());
+    u128::from(stricter.permits()) * u128::from(windows) <= u128::from(limit.permits())
+}
+
+/// Shortens text from the file for use in a message.
+fn truncate(text: &str) -> String {
+    const MAX_CHARS: usize = 40;
+    match text.char_indices().nth(MAX_CHARS) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_limits_that_a_stricter_one_implies() {
+        for (texts, expected) in [
+            (["10/s", "1000/hour"], None),
+            (["5/min", "20/hour"], None),
+            (["10/min", "20/min"], Some((1, 0))),
+            (["20/min", "10/min"], Some((0, 1))),
+            (["10/min", "10/min"], Some((1, 0))),
+            (["10/s", "600/min"], Some((1, 0))),
+            (["10/s", "599/min"], None),
+            (["10/s", "5/min"], Some((0, 1))),
+            (["2/3s", "8/10s"], Some((1, 0))),
+            (["2/3s", "7/10s"], None),
+            (["18446744073709551615/ms", "1/day"], Some((0, 1))),
+        ] {
+            let limits: [Limit; 2] = texts.map(|text| text.parse().unwrap());
+            assert_eq!(redundant_limits(&limits), expected.as_slice(), "{texts:?}");
+        }
+    }
+}

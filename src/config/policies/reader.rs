@@ -1,0 +1,246 @@
+//! Typed access to a parsed TOML document.
+//!
+//! An accessor that finds a wrong value reports it and returns `None`, so the caller can continue
+//! and find further errors. The result of such a run is discarded.
+
+use std::ops::RangeInclusive;
+
+use toml::Spanned;
+use toml::de::{DeString, DeTable, DeValue};
+
+use crate::config::source::{Reporter, Span, TableKeys};
+use crate::config::suggest;
+
+/// A TOML table and its position.
+#[derive(Debug, Clone)]
+pub(super) struct TomlTable<'a> {
+    /// The dotted name, or empty for the top level.
+    pub(super) name: String,
+    /// The span of the table's header.
+    pub(super) span: Span,
+    entries: &'a DeTable<'a>,
+}
+
+impl<'a> TomlTable<'a> {
+    pub(super) const fn root(entries: &'a DeTable<'a>) -> Self {
+        Self {
+            name: String::new(),
+            span: 0..0,
+            entries,
+        }
+    }
+
+    pub(super) fn get(&self, key: &'static str) -> Option<Field<'a>> {
+        self.entries.get(key).map(|value| Field::new(key, value))
+    }
+
+    /// Like [`Self::get`], but reports a missing key. `example` is a sample value for the hint.
+    pub(super) fn require(
+        &self,
+        reporter: &mut Reporter<'_>,
+        key: &'static str,
+        example: &str,
+    ) -> Option<Field<'a>> {
+        let field = self.get(key);
+        // The key may be on a line that failed to parse.
+        if field.is_none() && !reporter.has_syntax_errors() {
+            let message = format!("missing `{key}` in [{}]", self.name);
+            let hint = format!("add `{key} = {example}`");
+            reporter.error(&self.span, message, Some(&hint));
+        }
+        field
+    }
+
+    /// Returns the keys and values in file order.
+    pub(super) fn entries(&self) -> Vec<(&'a Spanned<DeString<'a>>, Field<'a>)> {
+        let mut entries: Vec<_> = self
+            .entries
+            .iter()
+            .map(|(key, value)| (key, Field::new(key.get_ref(), value)))
+            .collect();
+        entries.sort_by_key(|(key, _)| key.span().start);
+        entries
+    }
+
+    /// Reports every key that is not in `known`. `others` lists tables where a key may belong.
+    pub(super) fn deny_unknown_keys(
+        &self,
+        reporter: &mut Reporter<'_>,
+        known: &[&str],
+        others: &[TableKeys<'_>],
+    ) {
+        for (key, field) in self.entries() {
+            if known.contains(&field.key) {
+                continue;
+            }
+            // TOML reads `[policy.api.v2]` as a table `v2` inside the policy `api`.
+            let policy = self.name.strip_prefix("policy.");
+            let dotted_name_hint = policy.filter(|_| field.value.is_table()).map(|policy| {
+                let name = format!("{policy}.{}", field.key);
+                format!("quote a name that contains dots: [policy.\"{name}\"]")
+            });
+            reporter.unknown_key(key, (&self.name, known), others, dotted_name_hint);
+        }
+    }
+}
+
+/// A value with its key and position.
+#[derive(Debug, Clone)]
+pub(super) struct Field<'a> {
+    /// The key that diagnostics mention.
+    pub(super) key: &'a str,
+    pub(super) value: &'a DeValue<'a>,
+    pub(super) span: Span,
+}
+
+impl<'a> Field<'a> {
+    fn new(key: &'a str, value: &'a Spanned<DeValue<'a>>) -> Self {
+        Self {
+            key,
+            value: value.get_ref(),
+            span: value.span(),
+        }
+    }
+
+    /// Returns the elements if the value is an array. Reports nothing otherwise.
+    pub(super) fn elements(&self) -> Option<Vec<Self>> {
+        let items = self.value.as_array()?.iter();
+        Some(items.map(|item| Self::new(self.key, item)).collect())
+    }
+
+    pub(super) fn table(
+        &self,
+        reporter: &mut Reporter<'_>,
+        parent: &TomlTable<'_>,
+    ) -> Option<TomlTable<'a>> {
+        let Some(entries) = self.value.as_table() else {
+            self.wrong_type(reporter, "a table", None);
+            return None;
+        };
+        Some(TomlTable {
+            name: match parent.name.as_str() {
+                "" => self.key.to_owned(),
+                parent => format!("{parent}.{}", self.key),
+            },
+            span: self.span.clone(),
+            entries,
+        })
+    }
+
+    /// Returns the tables of an array. `expected` describes the array for the error message.
+    pub(super) fn tables(
+        &self,
+        reporter: &mut Reporter<'_>,
+        parent: &TomlTable<'_>,
+        expected: &str,
+    ) -> Vec<TomlTable<'a>> {
+        let Some(elements) = self.elements() else {
+            self.wrong_type(reporter, expected, None);
+            return Vec::new();
+        };
+        elements
+            .iter()
+            .filter_map(|element| element.table(reporter, parent))
+            .collect()
+    }
+
+    pub(super) fn string(&self, reporter: &mut Reporter<'_>) -> Option<&'a str> {
+        self.string_expecting(reporter, "a string")
+    }
+
+    /// Like [`Self::string`], with a custom description for the error message.
+    pub(super) fn string_expecting(
+        &self,
+        reporter: &mut Reporter<'_>,
+        expected: &str,
+    ) -> Option<&'a str> {
+        let text = self.value.as_str();
+        if text.is_none() {
+            let is_scalar = !self.value.is_array() && !self.value.is_table();
+            self.wrong_type(reporter, expected, is_scalar.then_some("add quotes"));
+        }
+        text
+    }
+
+    pub(super) fn non_empty_string(&self, reporter: &mut Reporter<'_>) -> Option<&'a str> {
+        let text = self.string(reporter)?;
+        if text.is_empty() {
+            reporter.error(&self.span, format!("`{}` is empty", self.key), None);
+            return None;
+        }
+        Some(text)
+    }
+
+    pub(super) fn boolean(&self, reporter: &mut Reporter<'_>) -> Option<bool> {
+        let value = self.value.as_bool();
+        if value.is_none() {
+            let is_quoted = matches!(self.value.as_str(), Some("true" | "false"));
+            let hint = is_quoted.then_some("remove the quotes");
+            self.wrong_type(reporter, "true or false", hint);
+        }
+        value
+    }
+
+    pub(super) fn integer(
+        &self,
+        reporter: &mut Reporter<'_>,
+        bounds: RangeInclusive<usize>,
+    ) -> Option<usize> {
+        let Some(integer) = self.value.as_integer() else {
+            let is_quoted = self
+                .value
+                .as_str()
+                .is_some_and(|s| s.parse::<u64>().is_ok());
+            let hint = is_quoted.then_some("remove the quotes");
+            self.wrong_type(reporter, "an integer", hint);
+            return None;
+        };
+        let value = usize::from_str_radix(integer.as_str(), integer.radix())
+            .ok()
+            .filter(|value| bounds.contains(value));
+        if value.is_none() {
+            let (min, max) = bounds.into_inner();
+            let message = format!("`{}` must be from {min} to {max}", self.key);
+            reporter.error(&self.span, message, None);
+        }
+        value
+    }
+
+    /// Returns the variant whose `name` equals the value.
+    pub(super) fn one_of<T: Copy>(
+        &self,
+        reporter: &mut Reporter<'_>,
+        variants: &[T],
+        name: fn(T) -> &'static str,
+    ) -> Option<T> {
+        let names = || variants.iter().copied().map(name);
+        let expected = suggest::alternatives(names());
+        let text = self.string_expecting(reporter, &expected)?;
+        let variant = variants.iter().find(|variant| name(**variant) == text);
+        if variant.is_none() {
+            let message = format!("`{}` must be {expected}, not \"{text}\"", self.key);
+            let hint = reporter.did_you_mean(text, names());
+            reporter.error(&self.span, message, hint.as_deref());
+        }
+        variant.copied()
+    }
+
+    pub(super) fn wrong_type(
+        &self,
+        reporter: &mut Reporter<'_>,
+        expected: &str,
+        hint: Option<&str>,
+    ) {
+        let actual = match self.value {
+            DeValue::String(_) => "a string",
+            DeValue::Integer(_) => "an integer",
+            DeValue::Float(_) => "a float",
+            DeValue::Boolean(_) => "a boolean",
+            DeValue::Datetime(_) => "a date",
+            DeValue::Array(_) => "an array",
+            DeValue::Table(_) => "a table",
+        };
+        let message = format!("`{}` must be {expected}, not {actual}", self.key);
+        reporter.error(&self.span, message, hint);
+    }
+}

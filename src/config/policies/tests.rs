@@ -1,0 +1,452 @@
+use std::collections::BTreeSet;
+
+use proptest::collection::{btree_map, vec};
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use super::*;
+use crate::config::Severity;
+use crate::config::diagnostic::summarize;
+use crate::policy::descriptors::{
+    DescriptorRule, DomainRules, EntryMatch, KeyTemplate, RuleAction, ValueMatch,
+};
+use crate::policy::{Durability, Limit, Limits, MAX_LIMITS, MAX_WINDOW_MS, OnFailure, Policy};
+use crate::types::HeaderStyle;
+
+fn parse_text(text: &str) -> Result<Validated<PolicySet>, ConfigError> {
+    PolicyFile::parse("f", text)
+}
+
+fn limits(text: &str) -> Limits {
+    Limits::new(text.split(',').map(|text| text.parse().unwrap()).collect()).unwrap()
+}
+
+/// Asserts that `text` has exactly the `expected` diagnostics. In those, `...` matches any text.
+#[track_caller]
+fn assert_diagnostics(text: &str, expected: &[&str]) {
+    let actual = summarize(parse_text(text));
+    let matches = |(actual, expected): (&String, &&str)| match expected.split_once("...") {
+        Some((start, end)) => actual.starts_with(start) && actual.ends_with(end),
+        None => actual == expected,
+    };
+    assert!(
+        actual.len() == expected.len() && actual.iter().zip(expected).all(matches),
+        "{text}\nexpected {expected:#?}\nfound {actual:#?}"
+    );
+}
+
+#[test]
+fn parses_every_policy_key() {
+    let parsed = parse_text(
+        r#"
+        max_policies = 7
+        allow_request_limits = true
+        policy.upload.limit = "1_000_000_000/day"
+        [policy.api]
+        limits = ["10/s", "1000/hour"]
+        on_failure = "allow"
+        durability = "fsync"
+        shadow = true
+        [policy.api.override]
+        "key:partner-7" = "5000/min"
+        "ip:10.*" = ["9/s", "9/min"]
+        'five\*' = "5/s"
+        "#,
+    )
+    .unwrap();
+    let mut api = Policy::new(limits("10/s,1000/hour"));
+    api.on_failure = OnFailure::Allow;
+    api.durability = Durability::Fsync;
+    api.shadow = true;
+    api.exact.insert("key:partner-7".into(), limits("5000/min"));
+    api.exact.insert("five*".into(), limits("5/s"));
+    api.prefixes.insert("ip:10.".into(), limits("9/s,9/min"));
+    let upload = Policy::new(limits("1000000000/day"));
+    let expected = PolicySet {
+        policies: [("api".to_owned(), api), ("upload".to_owned(), upload)].into(),
+        max_policies: 7,
+        allow_request_limits: true,
+        ..PolicySet::default()
+    };
+    assert_eq!(parsed.value, expected);
+    // 9/s is redundant next to 9/min.
+    assert_eq!(parsed.warnings.len(), 1);
+}
+
+#[test]
+fn the_sample_has_no_warnings_and_shows_the_defaults() {
+    let sample = include_str!("../../../config/limits.toml");
+    let parsed = parse_text(sample).unwrap();
+    assert_eq!(parsed.warnings, []);
+    let (set, default) = (parsed.value, PolicySet::default());
+    assert_eq!(set.max_policies, default.max_policies);
+    assert_eq!(set.allow_request_limits, default.allow_request_limits);
+
+    // The policy `api` spells out every key with its default.
+    let api = set.policies["api"].clone();
+    let mut with_defaults = Policy::new(api.limits.clone());
+    with_defaults.exact = api.exact.clone();
+    with_defaults.prefixes = api.prefixes.clone();
+    assert_eq!(api, with_defaults);
+    let only_api = PolicySet {
+        policies: [("api".to_owned(), api)].into(),
+        ..default
+    };
+    for rendered in render_policies(&only_api).lines() {
+        assert!(sample.lines().any(|line| line == rendered), "{rendered}");
+    }
+
+    assert_eq!(set.policies["login"].limits.to_string(), "5/min, 20/hour");
+    assert_eq!(set.policies["per-address"].on_failure, OnFailure::Allow);
+    assert!(set.policies["search-trial"].shadow);
+}
+
+#[test]
+fn an_empty_file_causes_a_warning_unless_inline_policies_are_allowed() {
+    assert_eq!(parse_text("").unwrap().value, PolicySet::default());
+    assert_diagnostics("", &["f: warning: the file defines no policies..."]);
+    assert_diagnostics("allow_request_limits = true", &[]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_syntax_errors_and_unknown_keys() {
+    assert_diagnostics("[policy.a]\nlimit = \"1/s\nshadow = 1", &[
+        "2:13: error: invalid basic string, expected `\"`",
+        "3:10: error: `shadow` must be true or false, not an integer",
+    ]);
+    assert_diagnostics("[policy.a]\nlimit = \"1/s\"\nlimit = \"2/s\"", &[
+        "3:1: error: duplicate key | remove one of the two",
+    ]);
+    assert_diagnostics("[policy.a]\nlimit = \"1/s\"\n[policy.a]\nshadow = true", &[
+        "3:9: error: duplicate key | remove one of the two",
+    ]);
+    assert_diagnostics("polcy.a.limit = \"1/s\"", &[
+        "1:1: error: unknown key `polcy` at the top level | did you mean `policy`?",
+    ]);
+    assert_diagnostics("limit = \"1/s\"", &[
+        "1:1: error: unknown key `limit` at the top level | `limit` belongs in [policy.NAME]",
+    ]);
+    assert_diagnostics("[policy.a]\nlimit = \"1/s\"\nmax_policies = 3\non-failure = \"deny\"\ncolour = 1", &[
+        "3:1: error: unknown key `max_policies` in [policy.a] | `max_policies` belongs at the top level",
+        "4:1: error: unknown key `on-failure` in [policy.a] | did you mean `on_failure`?",
+        "5:1: error: unknown key `colour` in [policy.a] | expected one of limit, limits, on_failure, durability, shadow, override",
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_wrong_types_and_values() {
+    assert_diagnostics("max_policies = \"12\"\nallow_request_limits = \"true\"\npolicy = 3", &[
+        "1:16: error: `max_policies` must be an integer, not a string | remove the quotes",
+        "2:24: error: `allow_request_limits` must be true or false, not a string | remove the quotes",
+        "3:10: error: `policy` must be a table, not an integer",
+    ]);
+    assert_diagnostics("policy.a.limit = 100\npolicy.b.limit = [\"1/s\"]\npolicy.c.limits = \"1/s\"\npolicy.d.limits = [1]", &[
+        "1:18: error: `limit` must be a string, not an integer | add quotes",
+        "2:18: error: `limit` must be a string, not an array | for several limits, write `limits = […]`",
+        "3:19: error: `limits` must be an array of strings, not a string | for a single limit, write `limit = \"…\"`",
+        "4:20: error: `limits` must be an array of strings, not an integer | add quotes",
+    ]);
+    for text in ["max_policies = 0", "max_policies = 99999999999999999999"] {
+        assert_diagnostics(text, &["1:16: error: `max_policies` must be from 1 to 65536"]);
+    }
+    assert_diagnostics("max_policies = -0x1_0", &["1:16: error: integers with a radix cannot be signed..."]);
+    assert_diagnostics("[policy.a]\nlimit = \"1/s\"\non_failure = \"alow\"\ndurability = \"disk\"", &[
+        "3:14: error: `on_failure` must be \"deny\" or \"allow\", not \"alow\" | did you mean `allow`?",
+        "4:14: error: `durability` must be \"none\", \"process\" or \"fsync\", not \"disk\"",
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_invalid_and_redundant_limits() {
+    assert_diagnostics("policy.a.limit = \"100/mim\"", &["1:23: error: invalid limit `100/mim`: ... | did you mean `min`?"]);
+    assert_diagnostics("policy.a.limit = \"0/min\"", &["1:19: error: invalid limit `0/min`: ..."]);
+    assert_diagnostics("policy.a.limit = \"1/400d\"", &["1:21: error: invalid limit `1/400d`: ..."]);
+    assert_diagnostics("policy.a.limit = \"100 per min\"", &["1:18: error: ...\"5/30s\""]);
+    assert_diagnostics("policy.a.shadow = true", &["1:8: error: missing `limit` in [policy.a] | add `limit = \"100/min\"`"]);
+    assert_diagnostics("[policy.a]\n\n[policy.a.override]\nk = \"1/s\"", &["1:1: error: missing `limit` in [policy.a]..."]);
+    assert_diagnostics("[policy.a]\nlimit = \"1/s\"\nlimits = [\"2/x\"]", &[
+        "3:10: error: [policy.a] has both `limit` and `limits` | move all limits into `limits`",
+        "3:14: error: invalid limit `2/x`: ...",
+    ]);
+    assert_diagnostics("policy.a.limits = []", &["1:19: error: `limits` must have 1 to 4 limits, not 0"]);
+    assert_diagnostics("policy.a.limits = [\"1/s\", \"2/min\", \"3/hour\", \"4/day\", \"5/30d\"]", &[
+        "1:19: error: `limits` must have 1 to 4 limits, not 5",
+    ]);
+    assert_diagnostics("policy.a.limits = [\"10/min\", \"20/min\"]", &[
+        "1:30: warning: `20/min` has no effect because `10/min` is always reached first | remove it, or check the numbers",
+    ]);
+    assert_diagnostics("policy.a.limits = [\"10/min\", \"10/60s\"]", &["1:30: warning: duplicate limit `10/min`..."]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_invalid_names_and_overrides() {
+    assert_diagnostics("[policy.\"my api\"]\nlimit = \"1/s\"", &[
+        "1:9: error: invalid policy name `my api` | use 1 to 64 ASCII letters, digits, `-`, `_`, `.` or `:`",
+    ]);
+    assert_diagnostics("max_policies = 1\npolicy.b.limit = \"1/s\"\npolicy.a.limit = \"1/s\"\npolicy.c.limit = \"1/s\"", &[
+        "3:8: error: policy `a` exceeds `max_policies` (1) | raise `max_policies` at the top level",
+    ]);
+    assert_diagnostics("[policy.api]\nlimit = \"1/s\"\n[policy.api.v2]\nlimit = \"1/s\"", &[
+        "3:13: error: unknown key `v2` in [policy.api] | quote a name that contains dots: [policy.\"api.v2\"]",
+    ]);
+    let overrides = |lines: &str| format!("[policy.a]\nlimit = \"1/s\"\n[policy.a.override]\n{lines}");
+    assert_diagnostics(&overrides("\"\" = \"1/s\"\n\"*\" = \"2/s\"\nx = 3\ny = \"1/sek\""), &[
+        "4:1: error: invalid override: the pattern is empty",
+        "5:1: error: invalid override: `*` matches every key; change the policy's own limits instead",
+        "6:5: error: `override` must be a limit or an array of limits, not an integer | add quotes",
+        "7:8: error: invalid limit `1/sek`: ... | did you mean `sec`?",
+    ]);
+    assert_diagnostics(&overrides("10.0.0.1 = \"1/s\"\nmax_policies = 9"), &[
+        "4:1: error: `override` must be a limit or an array of limits, not a table | quote a key that contains dots: \"10.0.0.1\"",
+        "5:16: error: `override` must be a limit or an array of limits, not an integer | `max_policies` belongs at the top level",
+    ]);
+    assert_diagnostics(&overrides("\"ip:10.*.7\" = \"2/s\"\n\"ip:10.*\" = \"2/s\"\n'5\\*' = \"2/s\""), &[
+        "4:1: warning: a `*` inside a pattern matches only a literal `*` | only a final `*` is a wildcard",
+    ]);
+    assert_diagnostics(&overrides(&format!("{} = \"1/s\"", "k".repeat(257))), &[
+        "4:1: error: invalid override: the pattern is 257 bytes long; the maximum is 256",
+    ]);
+}
+
+#[test]
+fn errors_are_rendered_with_an_excerpt_and_a_hint() {
+    let error = parse_text("[policy.api]\nlimt = \"100/min\"\nlimit = 1\n").unwrap_err();
+    let expected = "\
+f:2:1: error: unknown key `limt` in [policy.api]
+  |
+2 | limt = \"100/min\"
+  | ^^^^
+  hint: did you mean `limit`?
+f:3:9: error: `limit` must be a string, not an integer
+  |
+3 | limit = 1
+  |         ^
+  hint: add quotes";
+    assert_eq!(error.to_string(), expected);
+}
+
+#[test]
+fn the_number_of_diagnostics_is_bounded() {
+    let lines: Vec<String> = (0..5000)
+        .map(|n| format!("policy.p{n}.limit = \"x\""))
+        .collect();
+    let Err(ConfigError::Invalid {
+        diagnostics,
+        omitted,
+    }) = parse_text(&lines.join("\n"))
+    else {
+        panic!("expected an invalid file");
+    };
+    assert!(diagnostics.len() <= 100);
+    assert!(diagnostics.iter().all(|d| d.severity == Severity::Error));
+    // One error per limit, and one for the first policy beyond `max_policies`.
+    assert_eq!(diagnostics.len() + omitted, 5001);
+}
+
+/// Prepends four lines that define the policies `login` and `address`.
+fn with_policies(text: &str) -> String {
+    format!("[policy.login]\nlimit = \"5/min\"\n[policy.address]\nlimit = \"9/s\"\n{text}")
+}
+
+#[test]
+fn envoy_rules_map_descriptors_to_actions() {
+    let text = with_policies(
+        r#"
+        [[envoy]]
+        domain = "edge"
+        headers = "ietf"
+        [[envoy.rule]]
+        match = [{ key = "generic_key", value = "login" }, { key = "remote_address" }]
+        policy = "login"
+        key = "{remote_address}"
+        [[envoy.rule]]
+        match = [{ key = "path", value = "/api/*" }]
+        policy = "address"
+        [[envoy.rule]]
+        match = [{ key = "path", value = "*" }]
+        unlimited = true
+        [[envoy.rule]]
+        match = [{ key = "bot", value = 'yes\*' }]
+        blocked = true
+        [[envoy]]
+        domain = "empty"
+        "#,
+    );
+    let domains = parse_text(&text).unwrap().value.descriptors;
+    let edge = domains.domain("edge").unwrap();
+    assert_eq!(edge.headers(), HeaderStyle::Ietf);
+    let resolve = |entries: &[(&str, &str)]| {
+        let rule = edge.find(entries)?;
+        let action = match &rule.action {
+            RuleAction::Limit { policy, .. } => policy.as_str(),
+            RuleAction::Unlimited => "unlimited",
+            RuleAction::Blocked => "blocked",
+        };
+        Some((action, rule.key(entries)))
+    };
+    let login = [("generic_key", "login"), ("remote_address", "1.2.3.4")];
+    assert_eq!(resolve(&login), Some(("login", Some("1.2.3.4".into()))));
+    let path = [("path", "/api/a")];
+    assert_eq!(resolve(&path), Some(("address", Some("/api/a".into()))));
+    assert_eq!(resolve(&[("path", "/")]), Some(("unlimited", None)));
+    assert_eq!(resolve(&[("bot", "yes*")]), Some(("blocked", None)));
+    assert_eq!(resolve(&[("bot", "yes")]), None);
+    assert!(domains.domain("empty").unwrap().rules().is_empty());
+    assert!(domains.domain("other").is_none());
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_invalid_envoy_domains() {
+    assert_diagnostics(&with_policies("[envoy]\ndomain = \"a\""), &[
+        "5:1: error: `envoy` must be an array of tables ([[envoy]]), not a table",
+    ]);
+    assert_diagnostics(&with_policies("[[envoy]]\nheaders = \"iet\""), &[
+        "5:1: error: missing `domain` in [envoy] | add `domain = \"…\"`",
+        "6:11: error: `headers` must be ..., not \"iet\" | did you mean `ietf`?",
+    ]);
+    assert_diagnostics(&with_policies("[[envoy]]\ndomain = \"\"\nrules = 1\nmax_policies = 9"), &[
+        "6:10: error: `domain` is empty",
+        "7:1: error: unknown key `rules` in [envoy] | did you mean `rule`?",
+        "8:1: error: unknown key `max_policies` in [envoy] | `max_policies` belongs at the top level",
+    ]);
+    assert_diagnostics(&with_policies("[[envoy]]\ndomain = \"a\"\n[[envoy]]\ndomain = \"a\""), &[
+        "8:10: error: duplicate domain `a` | move all its rules under one [[envoy]]",
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_invalid_envoy_rules() {
+    let rule = |lines: &str| with_policies(&format!("[[envoy]]\ndomain = \"a\"\n[[envoy.rule]]\n{lines}"));
+    assert_diagnostics(&rule("match = [{ key = \"k\" }]\npolicy = \"logn\""), &[
+        "9:10: error: unknown policy `logn` | did you mean `login`?",
+    ]);
+    assert_diagnostics(&rule("match = [{ key = \"k\" }]"), &[
+        "7:1: error: missing `policy` in [envoy.rule] | add `policy = \"…\"`",
+    ]);
+    assert_diagnostics(&rule("match = [{ key = \"k\" }]\npolicy = \"login\"\nblocked = true"), &[
+        "7:1: error: a rule must have only one of...",
+    ]);
+    assert_diagnostics(&rule("match = [{ keys = \"k\" }, { key = \"\" }, { key = \"a\", value = 3 }]\nunlimited = true\nkey = \"x\""), &[
+        "8:10: error: missing `key` in [envoy.rule.match]...",
+        "8:12: error: unknown key `keys` in [envoy.rule.match] | did you mean `key`?",
+        "8:34: error: `key` is empty",
+        "8:61: error: `value` must be a string, not an integer | add quotes",
+    ]);
+    assert_diagnostics(&rule("match = [{ key = \"remote_address\" }]\npolicy = \"login\"\nkey = \"x-{remote_adress}\""), &[
+        "10:11: error: `match` has no entry `remote_adress` | did you mean `remote_address`?",
+    ]);
+    assert_diagnostics(&rule("match = [{ key = \"a\" }]\npolicy = \"login\"\nkey = \"{a\""), &["10:7: error: ..."]);
+    assert_diagnostics(&rule("match = [{ key = \"a\" }]\nblocked = true\nkey = \"{a}\""), &[
+        "10:7: error: `key` is allowed only in a rule with `policy`",
+    ]);
+    assert_diagnostics(&rule("match = []\npolicy = \"login\""), &["8:9: error: `match` must have 1 to 32 entries, not 0"]);
+    assert_diagnostics(&rule("match = \"a\"\npolicy = \"login\"\n[[envoy.rule]]\npolicy = \"login\""), &[
+        "8:9: error: `match` must be an array of ...",
+        "10:1: error: missing `match` in [envoy.rule] | add `match...",
+    ]);
+    assert_diagnostics(&rule("match = [{ key = \"a\" }]\nunlimited = true\n[[envoy.rule]]\nmatch = [{ key = \"a\", value = \"*\" }]\nunlimited = true"), &[
+        "11:9: error: an earlier rule of this domain matches the same entries...",
+    ]);
+    assert_diagnostics(&rule("match = [{ key = \"path\", value = \"/api/*/login\" }, { key = \"path\", value = \"/api/*\" }]\nblocked = true"), &[
+        "8:34: warning: a `*` inside a pattern...",
+    ]);
+}
+
+fn any_limits() -> impl Strategy<Value = Limits> {
+    let limit = (1..u64::MAX, 1..=MAX_WINDOW_MS)
+        .prop_map(|(permits, window_ms)| Limit::from_millis(permits, window_ms).unwrap());
+    vec(limit, 1..=MAX_LIMITS).prop_map(|limits| Limits::new(limits).unwrap())
+}
+
+prop_compose! {
+    fn any_policy()(
+        limits in any_limits(),
+        exact in btree_map("[^\u{0}]{1,8}|[ab\\\\*\"]{1,5}", any_limits(), 0..3),
+        prefixes in btree_map("[ab\\\\*\"\n]{1,5}", any_limits(), 0..3),
+        on_failure in select(vec![OnFailure::Deny, OnFailure::Allow]),
+        durability in select(vec![Durability::None, Durability::Process, Durability::Fsync]),
+        shadow: bool,
+    ) -> Policy {
+        Policy { limits, on_failure, durability, shadow, exact, prefixes }
+    }
+}
+
+fn any_rule() -> impl Strategy<Value = DescriptorRule> {
+    let value = prop_oneof![
+        Just(ValueMatch::Any),
+        "[a*\\\\\"\n]{1,4}".prop_map(ValueMatch::Exact),
+        "[a*\\\\\"é]{1,4}".prop_map(ValueMatch::Prefix),
+    ];
+    let entry = ("[ab\"{\\\\]{1,3}", value).prop_map(|(key, value)| EntryMatch { key, value });
+    let action = prop_oneof![
+        Just(RuleAction::Unlimited),
+        Just(RuleAction::Blocked),
+        prop::option::of("[x\"é]{0,2}\\{\\{\\}\\}").prop_map(|key| RuleAction::Limit {
+            policy: "api".into(),
+            key: key.map(|key| KeyTemplate::parse(&key).unwrap()),
+        }),
+    ];
+    (vec(entry, 1..4), action).prop_map(|(entries, action)| DescriptorRule { entries, action })
+}
+
+/// Generates arbitrary text, or TOML fragments in random order.
+fn any_text() -> impl Strategy<Value = String> {
+    #[rustfmt::skip]
+    let fragment = select(vec![
+        "[policy.a]\n", "[policy.a.override]\n", "[[policy.a]]\n", "[policy]\n", "limit", "limits",
+        "policy", "override", ".", " = ", "\"1/s\"", "\"", "'''", "\"\"\"", "[", "]", "{", "}", ",",
+        "\n", "1", "-", "1979-05-27", "true", "\\", "#", "\"ä\\u00", "*", "\r", "\u{feff}", "é",
+    ]);
+    prop_oneof![
+        ".{0,60}",
+        vec(fragment, 0..25).prop_map(|fragments| fragments.concat()),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn rendered_policies_round_trip(
+        policies in btree_map("[a-zA-Z0-9_.:-]{1,10}", any_policy(), 0..4),
+        max_policies in 4_usize..1000,
+        allow_request_limits: bool,
+    ) {
+        let set = PolicySet { policies, max_policies, allow_request_limits, ..PolicySet::default() };
+        let text = render_policies(&set);
+        prop_assert_eq!(parse_text(&text).expect(&text).value, set);
+    }
+
+    #[test]
+    fn rendered_envoy_rules_round_trip(
+        domains in btree_map("[^\u{0}]{1,5}", vec(any_rule(), 0..5), 0..3),
+        headers in select(HeaderStyle::ALL.to_vec()),
+    ) {
+        let mut set = PolicySet::default();
+        set.policies.insert("api".into(), Policy::new(limits("1/s")));
+        for (name, mut rules) in domains {
+            let mut seen = BTreeSet::new();
+            rules.retain(|rule| seen.insert(rule.entries.clone()));
+            set.descriptors.insert(name, DomainRules::new(headers, rules));
+        }
+        let text = render_policies(&set);
+        prop_assert_eq!(parse_text(&text).expect(&text).value, set);
+    }
+
+    #[test]
+    fn errors_in_arbitrary_text_have_valid_positions(text in any_text()) {
+        if let Err(error) = parse_text(&text) {
+            prop_assert!(!error.diagnostics().is_empty());
+            prop_assert!(!error.to_string().is_empty());
+            for diagnostic in error.diagnostics() {
+                let location = diagnostic.location.as_ref().unwrap();
+                let line = text.split('\n').nth(location.line - 1).unwrap();
+                prop_assert!((1..=line.chars().count() + 1).contains(&location.column));
+            }
+        }
+    }
+}
