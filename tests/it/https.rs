@@ -173,9 +173,9 @@ fn unusable_tls_files_prevent_the_start_and_are_named() {
             &["--http-cert", &cert, "--http-key", &cert],
             "no private key in",
         ),
-        (&["--http-cert", &cert], "set `tls_key` too"),
-        (&["--http-key", &key], "set `tls_cert` too"),
-        (&["--http-client-ca", &cert], "would let anybody in"),
+        (&["--http-cert", &cert], "`tls_cert` requires `tls_key`"),
+        (&["--http-key", &key], "`tls_key` requires `tls_cert`"),
+        (&["--http-client-ca", &cert], "`tls_client_ca` requires"),
     ] {
         let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
         command.args(["--http", "127.0.0.1:0"]).args(arguments);

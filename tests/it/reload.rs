@@ -223,7 +223,7 @@ fn errors_before_logging_starts_use_the_configured_log_format() {
     without_file.args(["serve", "--config", "missing.toml", "--log-format", "json"]);
     without_file.env_remove("RUST_LOG");
     for (command, reason) in [
-        (invalid.command(anywhere), "`levl` is not a key"),
+        (invalid.command(anywhere), "unknown key `levl`"),
         (filtered, "RUST_LOG=`a=b=c` cannot be read"),
         (without_file, "cannot read missing.toml"),
     ] {
@@ -246,14 +246,14 @@ fn invalid_settings_from_a_pipe_do_not_hang_the_start() {
     sandbox.write_settings("[log]\nlevl = \"info\"\n");
     assert_eq!(node.wait(), Some(1));
     let printed = node.log().wait_for_end();
-    assert!(printed.contains("`levl` is not a key"), "{printed}");
+    assert!(printed.contains("unknown key `levl`"), "{printed}");
 }
 
 #[test]
 fn a_node_without_policies_logs_a_warning() {
     let sandbox = Sandbox::new("");
     let mut node = sandbox.start();
-    let line = node.log().wait_for("it has no policy").unwrap();
+    let line = node.log().wait_for("defines no policies").unwrap();
     assert!(line.contains("\"WARN\""), "{line}");
     node.stop();
 }

@@ -41,7 +41,7 @@ fn sighup_reloads_the_password_and_keeps_the_old_one_if_the_file_is_invalid() {
 
     std::fs::write(&file, "").unwrap();
     let line = log_after_sighup("cannot reload the [resp] password");
-    assert!(line.contains("must have 1 to 512 bytes"), "{line}");
+    assert!(line.contains("must be 1 to 512 bytes"), "{line}");
     assert!(!accepts("first") && accepts("second"));
     node.stop();
 }

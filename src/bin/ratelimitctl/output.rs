@@ -1,131 +1,141 @@
-//! What is written: results as a page for people or as JSON for scripts, on stdout; remarks on
-//! stderr. The one place that writes to either.
+//! Prints results to stdout, as text or JSON, and messages to stderr.
 
-use std::env;
 use std::io::{self, IsTerminal, Write as _};
 
+use anstream::adapter::strip_str;
+use anstream::{AutoStream, ColorChoice};
+use anstyle::{AnsiColor, Style};
 use comfy_table::{CellAlignment, Table, presets};
 use ratatui::crossterm::terminal;
 use serde::Serialize;
 
-use crate::cli::Format;
-pub(crate) use crate::figures::{bar, bar_within, bytes, number, percent, printable, time};
-use crate::fit::{Column, fitting};
+pub(crate) const GREEN: Style = AnsiColor::Green.on_default();
+pub(crate) const RED: Style = AnsiColor::Red.on_default();
+pub(crate) const BOLD: Style = Style::new().bold();
+const DIM: Style = Style::new().dimmed();
 
-/// Stdout could not be written.
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
+const CLEAR_LINE: &str = "\r\x1b[K";
+
+/// Spaces between table columns.
+const COLUMN_GAP: u16 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+pub(crate) enum OutputFormat {
+    /// Human-readable text
+    #[default]
+    Table,
+    /// One JSON object per line
+    Json,
+}
+
+/// The result of a command. Its serialized form is the JSON output, so scripts depend on the names
+/// of its fields.
+pub(crate) trait Render: Serialize {
+    /// Writes the human-readable form.
+    fn render(&self, page: &mut Page);
+
+    /// Returns the human-readable form without colors.
+    fn to_plain_text(&self, width: Option<usize>) -> String {
+        let mut page = Page::new(false, width);
+        self.render(&mut page);
+        page.text
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 #[error("cannot write to stdout")]
 pub(crate) struct StdoutError(#[source] pub(crate) io::Error);
 
 impl StdoutError {
-    /// Whether its reader has gone away.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub(crate) fn is_broken_pipe(&self) -> bool {
         self.0.kind() == io::ErrorKind::BrokenPipe
     }
 }
 
-/// A result that can be shown both ways: serialized for scripts, to whom the names of its fields
-/// are a promise, and as a page for people.
-pub(crate) trait View: Serialize {
-    /// Writes it for people.
-    fn page(&self, page: &mut Page);
-}
-
-/// Where results go, and how.
+/// Prints results in the format that the user selected.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
-    format: Format,
-    painted: bool,
-    /// Characters in a line of the terminal; absent if stdout is none, or if that is not known.
-    width: Option<usize>,
+    format: OutputFormat,
+    color: bool,
 }
-
-/// Moves to the top left and clears what is below: a page is written over the last one.
-const OVER: &str = "\x1b[H\x1b[J";
 
 impl Output {
-    /// Writes in `format`; in colour if stdout is a terminal and `NO_COLOR` is not set.
-    pub(crate) fn new(format: Format) -> Self {
-        let refused = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        let dumb = env::var_os("TERM").is_some_and(|term| term == "dumb");
-        let terminal = io::stdout().is_terminal();
+    /// Enables colors if stdout is a terminal, honoring `NO_COLOR` and `CLICOLOR_FORCE`.
+    pub(crate) fn new(format: OutputFormat) -> Self {
         Self {
             format,
-            painted: !refused && !dumb && terminal,
-            width: terminal.then(size).and_then(|(columns, _)| columns),
+            color: AutoStream::choice(&io::stdout()) != ColorChoice::Never,
         }
     }
 
-    /// Writes `view` to stdout. That nobody reads it any more is no fault: what the command has found out
-    /// still decides its exit code.
-    pub(crate) fn show(self, view: &impl View) -> Result<(), StdoutError> {
-        match write_stdout(&self.text(view)?) {
-            Err(error) if error.is_closed() => Ok(()),
-            written => written,
+    /// Returns whether the output is text on a terminal.
+    pub(crate) fn is_interactive(self) -> bool {
+        self.format == OutputFormat::Table && io::stdout().is_terminal()
+    }
+
+    /// Prints `value`. A broken pipe is ignored, so that the result still decides the exit code.
+    pub(crate) fn print(self, value: &impl Render) -> Result<(), StdoutError> {
+        match write_stdout(&self.format(value)?) {
+            Err(error) if error.is_broken_pipe() => Ok(()),
+            result => result,
         }
     }
 
-    /// Writes `view` to stdout; on a terminal over what stands there, since it will be written
-    /// again, and only what fits it, whose size may have changed.
-    pub(crate) fn show_over(self, view: &impl View) -> Result<(), StdoutError> {
-        match self.format {
-            Format::Table if io::stdout().is_terminal() => {
-                let (width, rows) = size();
-                let text = Self { width, ..self }.text(view)?;
-                write_stdout(&(OVER.to_owned() + &cut(&text, width, rows.unwrap_or(usize::MAX))))
-            }
-            Format::Table => write_stdout(&(self.text(view)? + "\n")),
-            Format::Json => write_stdout(&self.text(view)?),
-        }
-    }
-
-    fn text(self, view: &impl View) -> Result<String, StdoutError> {
-        Ok(match self.format {
-            Format::Json => serde_json::to_string(view)
-                .map(|json| json + "\n")
-                .map_err(|error| StdoutError(error.into()))?,
-            Format::Table => {
-                let mut page = Page::new(self.painted, self.width);
-                view.page(&mut page);
-                page.text
-            }
+    /// Prints one update of `--watch`. On a terminal it replaces the previous one and is cut to
+    /// the terminal's height.
+    pub(crate) fn redraw(self, value: &impl Render) -> Result<(), StdoutError> {
+        let text = self.format(value)?;
+        write_stdout(&if self.is_interactive() {
+            let (width, height) = terminal_size();
+            let height = height.unwrap_or(usize::MAX);
+            format!("{CLEAR_SCREEN}{}", fit_to_screen(&text, width, height))
+        } else if self.format == OutputFormat::Table {
+            text + "\n"
+        } else {
+            text
         })
     }
+
+    fn format(self, value: &impl Render) -> Result<String, StdoutError> {
+        if self.format == OutputFormat::Json {
+            let json = serde_json::to_string(value).map_err(|error| StdoutError(error.into()))?;
+            return Ok(json + "\n");
+        }
+        let width = self.is_interactive().then(|| terminal_size().0).flatten();
+        let mut page = Page::new(self.color, width);
+        value.render(&mut page);
+        Ok(page.text)
+    }
 }
 
-/// Columns and rows of the terminal, as far as they are known: some terminals report 0.
-fn size() -> (Option<usize>, Option<usize>) {
-    let (columns, rows) = terminal::size().unwrap_or_default();
-    let known = |length: u16| Some(usize::from(length)).filter(|length| *length > 0);
-    (known(columns), known(rows))
+/// Returns the terminal's width and height. Some terminals report 0 for unknown.
+fn terminal_size() -> (Option<usize>, Option<usize>) {
+    let (width, height) = terminal::size().unwrap_or_default();
+    let non_zero = |length: u16| (length > 0).then_some(usize::from(length));
+    (non_zero(width), non_zero(height))
 }
 
-/// As much of the top of `text` as a terminal of this size shows; its last row is the cursor's.
-pub(crate) fn cut(text: &str, width: Option<usize>, rows: usize) -> String {
-    let room = rows.saturating_sub(1);
-    let taken = text.lines().map(|line| rows_of(line, width));
-    if taken.clone().sum::<usize>() <= room {
+/// Keeps the leading lines of `text` that fit on the screen, leaving the last row for the cursor.
+pub(crate) fn fit_to_screen(text: &str, width: Option<usize>, height: usize) -> String {
+    let available = height.saturating_sub(1);
+    let rows = |line| width.map_or(1, |width| display_width(line).div_ceil(width).max(1));
+    if text.lines().map(rows).sum::<usize>() <= available {
         return text.to_owned();
     }
-    let filled = taken.scan(0, |filled, rows| {
-        *filled += rows;
-        Some(*filled)
-    });
-    let kept = filled.take_while(|filled| *filled < room).count();
-    let top: String = text.split_inclusive('\n').take(kept).collect();
-    top + &format!("… {} more lines\n", text.lines().count() - kept)
+    let mut used = 0;
+    let fits = |line: &&str| {
+        used += rows(line);
+        used < available
+    };
+    let kept = text.lines().take_while(fits).count();
+    let head: String = text.split_inclusive('\n').take(kept).collect();
+    format!("{head}… {} more lines\n", text.lines().count() - kept)
 }
 
-/// Rows that a line takes up on a terminal of this width. Its colours take up nothing.
-fn rows_of(line: &str, width: Option<usize>) -> usize {
-    let mut in_escape = false;
-    let shown = line.chars().filter(|&character| {
-        let hidden = in_escape || character == '\x1b';
-        in_escape = hidden && character != 'm';
-        !hidden
-    });
-    let shown = shown.count();
-    width.map_or(1, |width| shown.div_ceil(width).max(1))
+/// Counts the characters of `text`, ignoring color codes.
+fn display_width(text: &str) -> usize {
+    strip_str(text).map(|part| part.chars().count()).sum()
 }
 
 fn write_stdout(text: &str) -> Result<(), StdoutError> {
@@ -136,132 +146,158 @@ fn write_stdout(text: &str) -> Result<(), StdoutError> {
         .map_err(StdoutError)
 }
 
-/// Writes a remark to stderr; if nobody reads it there is nobody to tell.
-pub(crate) fn say(line: &str) {
-    writeln!(io::stderr().lock(), "{line}").ok();
+/// Prints a line to stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
+pub(crate) fn eprint_line(line: &str) {
+    writeln!(io::stderr(), "{line}").ok();
 }
 
-/// Writes `line` to stderr over the last line that was written so; nothing clears it.
-pub(crate) fn say_over(line: &str) {
-    let mut stderr = io::stderr().lock();
-    write!(stderr, "\r\x1b[K{line}")
-        .and_then(|()| stderr.flush())
-        .ok();
+/// Overwrites the current line of stderr with `text`, if stderr is a terminal. An empty `text`
+/// clears the line.
+pub(crate) fn eprint_status(text: &str) {
+    if io::stderr().is_terminal() {
+        write!(io::stderr(), "{CLEAR_LINE}{text}").ok();
+    }
 }
 
-/// Text for people, built from top to bottom.
+/// A column of a table.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Column<'a> {
+    header: &'a str,
+    alignment: CellAlignment,
+    drop_priority: Option<u8>,
+}
+
+impl<'a> Column<'a> {
+    pub(crate) const fn left(header: &'a str) -> Self {
+        Self {
+            header,
+            alignment: CellAlignment::Left,
+            drop_priority: None,
+        }
+    }
+
+    pub(crate) const fn right(header: &'a str) -> Self {
+        Self {
+            alignment: CellAlignment::Right,
+            ..Self::left(header)
+        }
+    }
+
+    /// Lets a narrow terminal hide this column. Higher priorities are hidden first.
+    pub(crate) const fn optional(mut self, drop_priority: u8) -> Self {
+        self.drop_priority = Some(drop_priority);
+        self
+    }
+}
+
+/// Builds human-readable output line by line.
 #[derive(Debug)]
 pub(crate) struct Page {
     text: String,
-    painted: bool,
+    color: bool,
+    /// The terminal's width, if known.
     width: Option<usize>,
 }
 
-/// Why a piece of text stands out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tone {
-    /// Allowed, healthy.
-    Good,
-    /// Denied, failed.
-    Bad,
-    /// A heading.
-    Strong,
-    /// Less important than the rest.
-    Faint,
-}
-
 impl Page {
-    /// An empty page; lines of tables are at most `width` characters long, if there is one.
-    pub(crate) const fn new(painted: bool, width: Option<usize>) -> Self {
+    const fn new(color: bool, width: Option<usize>) -> Self {
         Self {
             text: String::new(),
-            painted,
+            color,
             width,
         }
     }
 
-    /// What stands on it.
-    pub(crate) fn text(&self) -> &str {
-        &self.text
-    }
-
-    /// Characters in a line, if there is a bound.
-    pub(crate) const fn width(&self) -> Option<usize> {
-        self.width
-    }
-
-    /// A table as wide as fits; what is left out is named below it.
-    pub(crate) fn fitting_table(&mut self, columns: &[Column], rows: &[Vec<String>]) {
-        let kept = fitting(self.width, columns, rows);
-        let names: Vec<_> = kept
-            .iter()
-            .map(|&n| (columns[n].name, columns[n].alignment))
-            .collect();
-        let rows = rows.iter().map(|row| {
-            let cells = kept.iter().filter_map(|&n| row.get(n).cloned());
-            cells.collect()
-        });
-        self.table(&names, rows.collect());
-        let left_out = (0..columns.len()).filter(|n| !kept.contains(n));
-        let left_out = left_out.map(|n| columns[n].name);
-        let left_out: Vec<_> = left_out.filter(|name| !name.is_empty()).collect();
-        if !left_out.is_empty() {
-            let remark = format!("(no room for {})", left_out.join(", "));
-            self.line(&self.tone(Tone::Faint, &remark));
+    /// Applies `style` to `text` if colors are enabled.
+    pub(crate) fn paint(&self, style: Style, text: &str) -> String {
+        if self.color {
+            format!("{style}{text}{style:#}")
+        } else {
+            text.to_owned()
         }
     }
 
-    /// A line of text.
     pub(crate) fn line(&mut self, text: &str) {
         self.text.push_str(text.trim_end());
         self.text.push('\n');
     }
 
-    /// An empty line and a heading.
+    pub(crate) fn styled_line(&mut self, style: Style, text: &str) {
+        self.line(&self.paint(style, text));
+    }
+
+    /// Starts a section, separated from the previous one by a blank line.
     pub(crate) fn heading(&mut self, text: &str) {
-        let heading = self.tone(Tone::Strong, text);
         if !self.text.is_empty() {
             self.text.push('\n');
         }
-        self.line(&heading);
+        self.styled_line(BOLD, text);
     }
 
-    /// Names and values below each other.
+    /// Writes one labeled value per line, with the values aligned.
     pub(crate) fn fields(&mut self, fields: &[(&str, String)]) {
-        let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-        for (name, value) in fields {
-            let name = self.tone(Tone::Faint, &format!("{name:width$}"));
-            self.line(&format!("{name}  {value}"));
+        let widths = fields.iter().map(|(label, _)| label.len());
+        let width = widths.max().unwrap_or(0);
+        for (label, value) in fields {
+            let label = self.paint(DIM, &format!("{label:width$}"));
+            self.line(&format!("{label}  {value}"));
         }
     }
 
-    /// A table without rules; `columns` name each column and say where its numbers stand.
-    pub(crate) fn table(&mut self, columns: &[(&str, CellAlignment)], rows: Vec<Vec<String>>) {
+    /// Writes a table. Optional columns that do not fit are hidden and listed below it.
+    pub(crate) fn table(
+        &mut self,
+        columns: &[Column<'_>],
+        rows: impl IntoIterator<Item = Vec<String>>,
+    ) {
+        let rows: Vec<_> = rows.into_iter().collect();
+        let visible = self.visible_columns(columns, &rows);
         let mut table = Table::new();
         table.load_preset(presets::NOTHING);
-        table.set_header(columns.iter().map(|(name, _)| *name));
-        table.add_rows(rows);
-        for ((_, alignment), column) in columns.iter().zip(table.column_iter_mut()) {
-            column.set_padding((0, 2)).set_cell_alignment(*alignment);
+        table.set_header(visible.iter().map(|&index| columns[index].header));
+        for row in &rows {
+            table.add_row(visible.iter().map(|&index| &row[index]));
+        }
+        for (&index, column) in visible.iter().zip(table.column_iter_mut()) {
+            column
+                .set_padding((0, COLUMN_GAP))
+                .set_cell_alignment(columns[index].alignment);
         }
         for line in table.lines() {
             self.line(&line);
         }
+        let hidden: Vec<&str> = (0..columns.len())
+            .filter(|index| !visible.contains(index))
+            .map(|index| columns[index].header)
+            .filter(|header| !header.is_empty())
+            .collect();
+        if !hidden.is_empty() {
+            self.styled_line(DIM, &format!("(hidden: {})", hidden.join(", ")));
+        }
     }
 
-    /// `text` in the colour of `tone`, if colours are wanted.
-    pub(crate) fn tone(&self, tone: Tone, text: &str) -> String {
-        let code = match tone {
-            Tone::Good => "32",
-            Tone::Bad => "31",
-            Tone::Strong => "1",
-            Tone::Faint => "2",
+    /// Returns the indices of the columns that [`Self::table`] would show.
+    pub(crate) fn visible_columns(
+        &self,
+        columns: &[Column<'_>],
+        rows: &[Vec<String>],
+    ) -> Vec<usize> {
+        let gap = usize::from(COLUMN_GAP);
+        let padded_width = |&index: &usize| {
+            let cells = rows.iter().map(|row| display_width(&row[index]));
+            cells.fold(display_width(columns[index].header), usize::max) + gap
         };
-        if self.painted {
-            format!("\x1b[{code}m{text}\x1b[0m")
-        } else {
-            text.to_owned()
+        let mut visible: Vec<usize> = (0..columns.len()).collect();
+        while let Some(width) = self.width
+            && visible.iter().map(padded_width).sum::<usize>() > width + gap
+            && let Some((_, dropped)) = visible
+                .iter()
+                .filter_map(|&index| Some((columns[index].drop_priority?, index)))
+                .max()
+        {
+            visible.retain(|&index| index != dropped);
         }
+        visible
     }
 }
 
@@ -270,13 +306,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_without_colour_holds_no_escapes_and_no_trailing_blanks() {
+    fn a_plain_page_has_no_color_codes_or_trailing_spaces() {
         let mut page = Page::new(false, None);
         page.heading("keys");
         page.fields(&[("a", "1".into()), ("bcd", "2".into())]);
         page.table(
-            &[("KEY", CellAlignment::Left), ("N", CellAlignment::Right)],
-            vec![vec!["x".into(), "10".into()], vec!["yy".into(), "9".into()]],
+            &[Column::left("KEY"), Column::right("N")],
+            [vec!["x".into(), "10".into()], vec!["yy".into(), "9".into()]],
         );
         assert_eq!(
             page.text,
@@ -285,27 +321,46 @@ mod tests {
     }
 
     #[test]
-    fn a_page_taller_than_the_terminal_keeps_its_top_and_tells_what_is_missing() {
-        for (rows, expected) in [
+    fn optional_columns_are_hidden_until_the_table_fits() {
+        let columns = [
+            Column::left("AAAA"),
+            Column::left("B").optional(1),
+            Column::left("C").optional(2),
+            Column::left("D"),
+        ];
+        let rows = [vec!["a".into(), "bbbb".into(), "ccccc".into(), "d".into()]];
+        for (width, expected) in [
+            (None, &[0, 1, 2, 3][..]),
+            (Some(20), &[0, 1, 2, 3]),
+            (Some(19), &[0, 1, 3]),
+            (Some(12), &[0, 3]),
+            (Some(1), &[0, 3]),
+        ] {
+            let visible = Page::new(false, width).visible_columns(&columns, &rows);
+            assert_eq!(visible, expected, "{width:?}");
+        }
+    }
+
+    #[test]
+    fn text_taller_than_the_screen_is_cut_with_a_note() {
+        for (height, expected) in [
             (usize::MAX, "a\nb\nc\nd\n"),
             (5, "a\nb\nc\nd\n"),
             (4, "a\nb\n… 2 more lines\n"),
             (2, "… 4 more lines\n"),
         ] {
-            assert_eq!(cut("a\nb\nc\nd\n", None, rows), expected, "{rows}");
+            assert_eq!(fit_to_screen("a\nb\nc\nd\n", None, height), expected);
         }
     }
 
     #[test]
-    fn a_line_that_is_wrapped_takes_up_several_rows_and_colours_none() {
-        let painted = "\x1b[31mabc\x1b[0m\n".repeat(2);
-        let text = painted.clone() + "abcd\n\n";
-        for (rows, expected) in [
-            (6, text.clone()),
-            (5, painted.clone() + "… 2 more lines\n"),
-            (4, painted + "… 2 more lines\n"),
-        ] {
-            assert_eq!(cut(&text, Some(3), rows), expected, "{rows}");
+    fn wrapped_lines_take_extra_rows_and_color_codes_do_not() {
+        let colored = "\x1b[31mabc\x1b[0m\n".repeat(2);
+        let text = format!("{colored}abcd\n\n");
+        assert_eq!(fit_to_screen(&text, Some(3), 6), text);
+        for height in [4, 5] {
+            let expected = format!("{colored}… 2 more lines\n");
+            assert_eq!(fit_to_screen(&text, Some(3), height), expected);
         }
     }
 }

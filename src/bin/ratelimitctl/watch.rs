@@ -1,4 +1,4 @@
-//! `--watch`: shows a result again and again.
+//! The `--watch` flag.
 
 use std::time::Duration;
 
@@ -6,13 +6,12 @@ use tokio::select;
 use tokio::signal::ctrl_c;
 use tokio::time::sleep;
 
-use crate::outcome::{Exit, Failure};
-use crate::output::{self, Output, View};
+use crate::error::{CliError, Exit};
+use crate::output::{self, Output, Render};
 
-/// The option, for the commands that have it.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct Watch {
-    /// Show it again every so many seconds, until Ctrl-C; 2 if no number is given
+pub(crate) struct WatchArgs {
+    /// Refresh every SECONDS (2 if omitted) until Ctrl-C
     #[arg(
         long,
         value_name = "SECONDS",
@@ -23,33 +22,33 @@ pub(crate) struct Watch {
     watch: Option<u64>,
 }
 
-impl Watch {
-    /// Shows what `look` gives, once or as often as is asked. Later looks may fail: it says so, and
-    /// looks again.
-    pub(crate) async fn show<V: View>(
+impl WatchArgs {
+    /// Prints the result of `fetch` once, or repeatedly with `--watch`. Only an error of the first
+    /// call ends the command; later errors are printed.
+    pub(crate) async fn print<R: Render>(
         self,
         output: Output,
-        mut look: impl AsyncFnMut() -> Result<V, Failure>,
-    ) -> Result<Exit, Failure> {
+        mut fetch: impl AsyncFnMut() -> Result<R, CliError>,
+    ) -> Result<Exit, CliError> {
         let Some(seconds) = self.watch else {
-            output.show(&look().await?)?;
-            return Ok(Exit::Ok);
+            output.print(&fetch().await?)?;
+            return Ok(Exit::Success);
         };
-        let mut first = true;
+        let mut is_first = true;
         loop {
-            let looked = select! {
-                looked = look() => looked,
-                _ = ctrl_c() => return Ok(Exit::Ok),
+            let result = select! {
+                result = fetch() => result,
+                _ = ctrl_c() => return Ok(Exit::Success),
             };
-            match looked {
-                Ok(view) => output.show_over(&view)?,
-                Err(failure) if first => return Err(failure),
-                Err(failure) => output::say(&format!("error: {}", failure.reason())),
+            match result {
+                Ok(value) => output.redraw(&value)?,
+                Err(error) if is_first => return Err(error),
+                Err(error) => output::eprint_line(&format!("error: {error}")),
             }
-            first = false;
+            is_first = false;
             select! {
                 () = sleep(Duration::from_secs(seconds)) => {}
-                _ = ctrl_c() => return Ok(Exit::Ok),
+                _ = ctrl_c() => return Ok(Exit::Success),
             }
         }
     }

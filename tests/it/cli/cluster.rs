@@ -13,20 +13,23 @@ fn invalid_arguments_are_rejected_before_connecting() {
     std::fs::write(&bad, "[policy.a]\nlimt = \"1/s\"\n").unwrap();
     let bad = bad.to_str().unwrap();
     for (arguments, expected) in [
-        (&["top"][..], "there is none"),
+        (&["top"][..], "requires a terminal"),
         (&["ring", "--slots", "--diff"], "cannot be used with"),
         (&["ring", "--watch", "0"], "1..=3600"),
         (&["node", "weight", "17"], "1..=16"),
         (&["slot"], "<SLOT>"),
         (&["slot", "4096"], "0..4096"),
         (&["slot", "1", "--key", "a"], "cannot be used with"),
-        (&["cluster", "set", "replicas", "2"], "a slot has 1 or 3"),
-        (&["cluster", "end-quarantine", "1"], "number and a unit"),
+        (&["cluster", "set", "replicas", "2"], "must be 1 or 3"),
+        (
+            &["cluster", "end-quarantine", "1"],
+            "integer followed by a unit",
+        ),
         (
             &["policy", "diff", "no-such-file"],
             "cannot read no-such-file",
         ),
-        (&["policy", "apply", bad], "2:1: error: `limt` is not a key"),
+        (&["policy", "apply", bad], "2:1: error: unknown key `limt`"),
     ] {
         let output = ctl(arguments);
         let stderr = text(&output.stderr);
@@ -42,12 +45,12 @@ fn invalid_cluster_options_prevent_the_start() {
     for (arguments, expected) in [
         (
             &["--create", "--join", "127.0.0.1:7401"][..],
-            "the first node is started with --create, all others with --join",
+            "start the first node with --create and all others with --join",
         ),
-        (&["--join", "127.0.0.1:7400"], "names only this node itself"),
+        (&["--join", "127.0.0.1:7400"], "lists only this node"),
         (&["--join", "127.0.0.1"], "write \"127.0.0.1:7400\""),
         (&["--join", "127.0.0.1:7401"], "certs node NAME --host HOST"),
-        (&["--create", "--weight", "0"], "it must be from 1 to 16"),
+        (&["--create", "--weight", "0"], "must be from 1 to 16"),
     ] {
         let output = Command::new(env!("CARGO_BIN_EXE_ratelimitd"))
             .args(["serve", "--data-dir"])

@@ -70,7 +70,7 @@ fn a_file_without_any_policy_is_valid_with_a_warning() {
     let valid = ctl(&["config", "validate", file.to_str().unwrap()]);
     let printed = text(&valid.stdout);
     assert_eq!(valid.status.code(), Some(0), "{printed}");
-    assert!(printed.contains("warning: it has no policy"), "{printed}");
+    assert!(printed.contains("warning: the file defines no policies"), "{printed}");
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn unusable_policies_are_a_warning_if_the_node_has_stored_ones() {
         printed
     };
     assert!(!printed().contains("warning"), "{}", printed());
-    let stored = "warning: the node would start with the policies that it has stored: ";
+    let stored = "warning: the node would start with its stored policies: ";
     fs::write(
         sandbox.policies(),
         "[policy.api]\nlimit = \"9/fortnight\"\n",

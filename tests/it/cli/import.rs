@@ -31,18 +31,14 @@ fn the_output_is_valid_and_unconverted_settings_are_reported() {
     let (yaml, limits) = (dir.path().join("f.yaml"), dir.path().join("limits.toml"));
     let (yaml, limits) = (yaml.to_str().unwrap(), limits.to_str().unwrap());
     for (from, written, notes) in [
-        (
-            "envoy",
-            ENVOY,
-            &["f.yaml:4: `detailed_metric` is not carried over"][..],
-        ),
+        ("envoy", ENVOY, &["f.yaml:4: ignored `detailed_metric`"][..]),
         (
             "limitador",
             LIMITADOR,
             &[
-                "f.yaml:1: not carried over: without that condition",
-                "f.yaml:4: cannot be said in a rule: descriptors[0].method != 'GET'",
-                "f.yaml:5: holds for descriptors of just these entries, in this order: remote_address",
+                "f.yaml:1: skipped: without the unsupported expression",
+                "f.yaml:4: unsupported expression: descriptors[0].method != 'GET'",
+                "f.yaml:5: applies only to descriptors with exactly these entries, in this order: remote_address",
             ],
         ),
     ] {
@@ -94,7 +90,7 @@ fn several_files_are_merged_and_notes_name_their_file() {
     for domain in domains {
         let rules = format!("domain = \"{domain}\"");
         assert!(limits.contains(&rules), "{limits}");
-        let note = format!("{domain}.yaml:4: `detailed_metric` is not carried over");
+        let note = format!("{domain}.yaml:4: ignored `detailed_metric`");
         assert!(notes.contains(&note), "{notes}");
     }
 }

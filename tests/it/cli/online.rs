@@ -270,33 +270,33 @@ fn changing_the_replica_count_explains_its_effect() {
         let all = text(&output.stdout).to_owned() + text(&output.stderr);
         (output.status.code(), all)
     };
-    let alone = "the loss of a node stops its keys until it is back";
+    let alone = "if a node fails, its keys are unavailable until it returns";
     for (arguments, exit, expected) in [
         (
             &["cluster", "status"][..],
             1,
-            format!("1 replica: {alone}\n"),
+            format!("1 replica per slot: {alone}\n"),
         ),
         (
             &["cluster", "set", "replicas", "3"],
             0,
-            "each slot is now to be on 3 nodes, but only 1 node takes slots".to_owned(),
+            "the replica count is now 3, but the cluster has only 1 active node".to_owned(),
         ),
         (
             &["cluster", "status"],
             1,
-            format!("3 replicas are wanted, but only 1 node takes slots: {alone}\n"),
+            format!("but with only 1 active node each slot has one: {alone}\n"),
         ),
-        (&["ring"], 0, "under-replicated: 4,096".to_owned()),
+        (&["ring"], 0, "4,096 slots under-replicated".to_owned()),
         (
             &["cluster", "set", "replicas", "1"],
             2,
-            "give --yes if you are sure".to_owned(),
+            "pass --yes to confirm".to_owned(),
         ),
         (
             &["cluster", "set", "replicas", "1", "--yes"],
             0,
-            "each slot is now to be on 1 node;".to_owned(),
+            "the replica count is now 1;".to_owned(),
         ),
     ] {
         // The node acknowledges a change before it has applied it.
@@ -320,7 +320,7 @@ fn slot_shows_the_consensus_state() {
     let shown = server.json(&["slot", "--key", "user-7"]);
     assert_eq!(shown["slot"], owner["slot"]);
     let node = &shown["nodes"][0];
-    assert_eq!(node["part"], "owner");
+    assert_eq!(node["role"], "owner");
     assert_eq!(
         (&node["serves"], &node["holds"]),
         (&json!(true), &json!(true))

@@ -30,13 +30,13 @@ fn verify_detects_a_single_flipped_bit() {
     }
     let (code, shown) = wal("verify", &dir);
     assert_eq!(
-        (code, &shown["whole"], &shown["closed"]),
+        (code, &shown["intact"], &shown["closed"]),
         (Some(0), &true.into(), &false.into())
     );
     server.stop();
     let (code, shown) = wal("verify", &dir);
     assert_eq!(
-        (code, &shown["whole"], &shown["closed"]),
+        (code, &shown["intact"], &shown["closed"]),
         (Some(0), &true.into(), &true.into())
     );
     assert_eq!(shown["synced"], shown["last_commit"], "{shown}");
@@ -44,7 +44,11 @@ fn verify_detects_a_single_flipped_bit() {
     assert!(kept >= 3, "{shown}");
     damage_one_byte(&dir);
     let (code, shown) = wal("verify", &dir);
-    assert_eq!((code, &shown["whole"]), (Some(1), &false.into()), "{shown}");
+    assert_eq!(
+        (code, &shown["intact"]),
+        (Some(1), &false.into()),
+        "{shown}"
+    );
     assert!(!shown["damage"].as_array().unwrap().is_empty());
     assert_eq!(wal("status", &dir), (Some(0), shown));
 }

@@ -1,166 +1,183 @@
-//! Whose the slots are.
+//! The assignment of slots to nodes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use distributed_rate_limiter::client::RingStatus;
+use serde::Serialize;
 
-/// Most slots that a node is believed to have: ten times as many as there are.
-const SLOTS_MAX: usize = 40_960;
+use crate::format::NodeId;
 
-/// Of each slot, in order, who owns it and who should.
+/// Bounds the memory that a bogus response can claim. It is ten times the real number of slots.
+const MAX_SLOTS: usize = 40_960;
+
+/// The owner and the target of each slot. The target is the node that the hash ring selects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Slots {
-    pub(crate) owners: Vec<Option<u128>>,
-    pub(crate) targets: Vec<Option<u128>>,
+pub(crate) struct SlotAssignment {
+    pub(crate) owners: Vec<Option<NodeId>>,
+    pub(crate) targets: Vec<Option<NodeId>>,
 }
 
-impl Slots {
-    /// The slots as one node sees them. Places that are not in its list of nodes are nobody's.
-    pub(crate) fn of(ring: &RingStatus) -> Self {
-        let node = |place: u16| ring.nodes.get(usize::from(place)).map(|node| node.node);
+/// Consecutive slots with the same owner and target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(crate) struct SlotRange {
+    pub(crate) first: usize,
+    pub(crate) last: usize,
+    pub(crate) owner: Option<NodeId>,
+    pub(crate) target: Option<NodeId>,
+}
+
+/// A number of slots whose owner is not their target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(crate) struct SlotMove {
+    pub(crate) from: Option<NodeId>,
+    pub(crate) to: NodeId,
+    pub(crate) slots: u64,
+}
+
+impl SlotAssignment {
+    /// Expands the run-length encoding in one node's view.
+    pub(crate) fn from_ring(ring: &RingStatus) -> Self {
+        let node = |index: u16| Some(NodeId(ring.nodes.get(usize::from(index))?.node));
         let mut slots = Self::default();
         for &(count, owner, target) in &ring.runs {
-            let count = usize::from(count).min(SLOTS_MAX - slots.owners.len());
-            let length = slots.owners.len() + count;
-            slots.owners.resize(length, node(owner));
-            slots.targets.resize(length, node(target));
+            let len = (slots.owners.len() + usize::from(count)).min(MAX_SLOTS);
+            slots.owners.resize(len, node(owner));
+            slots.targets.resize(len, node(target));
         }
         slots
     }
 
-    /// What most of `views` say of each slot; of equally many the one that comes first.
-    pub(crate) fn of_most(views: &[Self]) -> Self {
-        let count = views.iter().map(|view| view.owners.len()).max();
-        let each = |of: fn(&Self) -> &Vec<Option<u128>>| {
-            let said = |slot| views.iter().filter_map(move |view| *of(view).get(slot)?);
-            (0..count.unwrap_or(0))
-                .map(|slot| most(&said(slot)))
+    /// Takes the most common owner and target of each slot.
+    pub(super) fn merge(views: &[Self]) -> Self {
+        let len = views.iter().map(|view| view.owners.len()).max();
+        let merge = |field: fn(&Self) -> &[Option<NodeId>]| {
+            (0..len.unwrap_or(0))
+                .map(|slot| most_common(views.iter().filter_map(|view| *field(view).get(slot)?)))
                 .collect()
         };
         Self {
-            owners: each(|view| &view.owners),
-            targets: each(|view| &view.targets),
+            owners: merge(|view| &view.owners),
+            targets: merge(|view| &view.targets),
         }
     }
 
-    /// How many slots there are.
-    pub(crate) fn count(&self) -> usize {
-        self.owners.len()
+    pub(crate) fn slot_count(&self) -> u64 {
+        self.owners.len() as u64
+    }
+
+    pub(crate) fn owned_by(&self, node: NodeId) -> u64 {
+        count_equal(&self.owners, Some(node))
+    }
+
+    pub(super) fn targeted_at(&self, node: NodeId) -> u64 {
+        count_equal(&self.targets, Some(node))
+    }
+
+    pub(crate) fn unowned(&self) -> u64 {
+        count_equal(&self.owners, None)
+    }
+
+    pub(crate) fn ranges(&self) -> Vec<SlotRange> {
+        let mut ranges: Vec<SlotRange> = Vec::new();
+        for (slot, (&owner, &target)) in self.owners.iter().zip(&self.targets).enumerate() {
+            match ranges.last_mut() {
+                Some(range) if (range.owner, range.target) == (owner, target) => range.last = slot,
+                _ => ranges.push(SlotRange {
+                    first: slot,
+                    last: slot,
+                    owner,
+                    target,
+                }),
+            }
+        }
+        ranges
+    }
+
+    /// Returns the pending moves, largest first.
+    pub(crate) fn moves(&self) -> Vec<SlotMove> {
+        let mut counts = BTreeMap::new();
+        for (&owner, &target) in self.owners.iter().zip(&self.targets) {
+            if let Some(target) = target
+                && owner != Some(target)
+            {
+                *counts.entry((owner, target)).or_default() += 1;
+            }
+        }
+        let mut moves: Vec<_> = counts
+            .into_iter()
+            .map(|((from, to), slots)| SlotMove { from, to, slots })
+            .collect();
+        moves.sort_by_key(|m| Reverse(m.slots));
+        moves
     }
 }
 
-/// The one that is there most often; of equally many the first.
-pub(crate) fn most<T: PartialEq + Copy>(said: &(impl Iterator<Item = T> + Clone)) -> Option<T> {
-    let often = |it: &T| said.clone().filter(|other| other == it).count();
-    let mut best: Option<(usize, T)> = None;
-    for it in said.clone() {
-        if best.is_some_and(|(_, best)| best == it) {
-            continue;
-        }
-        let count = often(&it);
-        if best.is_none_or(|(most, _)| count > most) {
-            best = Some((count, it));
-        }
-    }
-    best.map(|(_, it)| it)
+fn count_equal(nodes: &[Option<NodeId>], wanted: Option<NodeId>) -> u64 {
+    nodes.iter().filter(|node| **node == wanted).count() as u64
 }
 
-/// Slots that lie side by side and are alike.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Range {
-    pub(crate) first: usize,
-    pub(crate) last: usize,
-    pub(crate) owner: Option<u128>,
-    pub(crate) target: Option<u128>,
-}
-
-/// All slots, as few ranges as can be.
-pub(crate) fn ranges(slots: &Slots) -> Vec<Range> {
-    let mut ranges: Vec<Range> = Vec::new();
-    for (slot, (&owner, &target)) in slots.owners.iter().zip(&slots.targets).enumerate() {
-        match ranges.last_mut() {
-            Some(range) if (range.owner, range.target) == (owner, target) => range.last = slot,
-            _ => ranges.push(Range {
-                first: slot,
-                last: slot,
-                owner,
-                target,
-            }),
+/// Returns the most frequent item. In a tie, the one that appears first wins.
+pub(super) fn most_common<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Option<T> {
+    let mut counts: Vec<(T, usize)> = Vec::new();
+    for item in items {
+        match counts.iter_mut().find(|(seen, _)| *seen == item) {
+            Some((_, count)) => *count += 1,
+            None => counts.push((item, 1)),
         }
     }
-    ranges
-}
-
-/// How many slots are to move, by who has them and who should; the most first.
-pub(crate) fn moves(slots: &Slots) -> Vec<(Option<u128>, u128, u64)> {
-    let mut moves: BTreeMap<(Option<u128>, u128), u64> = BTreeMap::new();
-    for (&owner, &target) in slots.owners.iter().zip(&slots.targets) {
-        if let Some(target) = target
-            && owner != Some(target)
-        {
-            *moves.entry((owner, target)).or_default() += 1;
-        }
-    }
-    let mut moves: Vec<_> = moves
-        .into_iter()
-        .map(|((from, to), count)| (from, to, count))
-        .collect();
-    moves.sort_by_key(|&(from, to, count)| (std::cmp::Reverse(count), from, to));
-    moves
+    let best = counts.into_iter().min_by_key(|(_, count)| Reverse(*count));
+    best.map(|(item, _)| item)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::tests::ring;
+    use crate::cluster::fixtures::{NONE, node_id, ring};
 
-    #[test]
-    fn a_nodes_runs_become_its_slots_whatever_they_say() {
-        for (runs, owners) in [
-            (&[][..], vec![]),
-            (&[(2, 0, 0), (1, 1, 0)], vec![Some(7), Some(7), Some(8)]),
-            (&[(1, 65_535, 0), (1, 5, 1)], vec![None, None]),
-        ] {
-            let slots = Slots::of(&ring(7, &[7, 8], runs));
-            assert_eq!(slots.owners, owners, "{runs:?}");
-        }
-        let endless = Slots::of(&ring(7, &[7], &[(u16::MAX, 0, 0); 100]));
-        assert_eq!(endless.count(), SLOTS_MAX);
+    const A: NodeId = NodeId(node_id(1));
+    const B: NodeId = NodeId(node_id(2));
+
+    fn assignment(runs: &[(u16, u16, u16)]) -> SlotAssignment {
+        SlotAssignment::from_ring(&ring(1, &[1, 2], runs))
     }
 
     #[test]
-    fn of_several_views_most_are_believed() {
-        for (said, expected) in [
+    fn runs_are_expanded_and_bogus_values_are_tolerated() {
+        for (runs, owners) in [
+            (&[][..], vec![]),
+            (&[(2, 0, 0), (1, 1, 0)], vec![Some(A), Some(A), Some(B)]),
+            (&[(1, NONE, 0), (1, 5, 1)], vec![None, None]),
+        ] {
+            assert_eq!(assignment(runs).owners, owners, "{runs:?}");
+        }
+        let huge = assignment(&[(u16::MAX, 0, 0); 100]);
+        assert_eq!(huge.owners.len(), MAX_SLOTS);
+    }
+
+    #[test]
+    fn merging_takes_the_most_common_opinion() {
+        for (items, expected) in [
             (&[][..], None),
             (&[1], Some(1)),
             (&[1, 2], Some(1)),
             (&[1, 2, 2], Some(2)),
             (&[3, 1, 2, 2, 1], Some(1)),
         ] {
-            assert_eq!(most(&said.iter().copied()), expected, "{said:?}");
+            assert_eq!(most_common(items).copied(), expected, "{items:?}");
         }
-        let views = [&[(4, 0, 1)][..], &[(4, 1, 1)], &[(2, 1, 1), (2, 65_535, 1)]]
-            .map(|runs| Slots::of(&ring(7, &[7, 8], runs)));
-        let slots = Slots::of_most(&views);
-        assert_eq!(slots.owners, [Some(8), Some(8), Some(7), Some(7)]);
-        assert_eq!(slots.targets, [Some(8); 4]);
+        let views = [&[(4, 0, 1)][..], &[(4, 1, 1)], &[(2, 1, 1), (2, NONE, 1)]];
+        let merged = SlotAssignment::merge(&views.map(assignment));
+        assert_eq!(merged.owners, [B, B, A, A].map(Some));
+        assert_eq!(merged.targets, [Some(B); 4]);
     }
 
     #[test]
-    fn what_is_to_move_is_counted_by_from_and_to() {
-        let runs = [
-            (5, 0, 0),
-            (3, 0, 1),
-            (1, 65_535, 1),
-            (2, 1, 65_535),
-            (4, 0, 1),
-        ];
-        let slots = Slots::of(&ring(7, &[7, 8], &runs));
-        assert_eq!(moves(&slots), [(Some(7), 8, 7), (None, 8, 1)]);
-        let ends: Vec<_> = ranges(&slots)
-            .iter()
-            .map(|it| (it.first, it.last))
-            .collect();
-        assert_eq!(ends, [(0, 4), (5, 7), (8, 8), (9, 10), (11, 14)]);
+    fn moves_are_grouped_by_source_and_destination() {
+        let slots = assignment(&[(5, 0, 0), (3, 0, 1), (1, NONE, 1), (2, 1, NONE), (4, 0, 1)]);
+        let to_b = |from, slots| SlotMove { from, to: B, slots };
+        assert_eq!(slots.moves(), [to_b(Some(A), 7), to_b(None, 1)]);
+        let bounds: Vec<_> = slots.ranges().iter().map(|r| (r.first, r.last)).collect();
+        assert_eq!(bounds, [(0, 4), (5, 7), (8, 8), (9, 10), (11, 14)]);
     }
 }

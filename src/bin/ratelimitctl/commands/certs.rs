@@ -1,16 +1,16 @@
-//! `certs`: the cluster's authority, and certificates for nodes, clients and admins.
+//! `certs`: creates the cluster's certificate authority and issues certificates.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Subcommand;
-use distributed_rate_limiter::transport::certs::{CertificateAuthority, IfExists};
+use distributed_rate_limiter::transport::certs::{CertificateAuthority, Existing};
 use distributed_rate_limiter::transport::{CertError, Role};
 use serde::Serialize;
 
-use crate::outcome::{Exit, Failure};
-use crate::output::{Output, Page, View};
+use crate::error::{CliError, Exit};
+use crate::output::{Output, Page, Render};
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
 Examples:
   ratelimitctl certs init --dir certs
   ratelimitctl certs node node-1 --dir certs --host limits.example.org --host 10.0.0.7
@@ -18,137 +18,120 @@ Examples:
   ratelimitctl certs admin ops --dir certs
   ratelimitctl certs node node-2 --ca certs --dir node-2 --host limits-2.example.org
 
-`init` makes ca.pem and ca.key; the others sign with them. With --ca the authority is in another
-directory, so that each node of a cluster has one of its own to be copied to its machine. A node needs ca.pem, node.pem and
-node.key; a client ca.pem, client.pem and client.key; this program ca.pem, admin.pem and admin.key.
-Whoever has ca.key can make a certificate of any role: keep it off the nodes.";
+`init` creates ca.pem and ca.key, which the other commands use for signing. For a cluster, use --ca
+to write each node's files to a separate directory that you can copy to its machine.
 
-/// Arguments of `certs`.
+  A node needs        ca.pem, node.pem and node.key
+  A client needs      ca.pem, client.pem and client.key
+  ratelimitctl needs  ca.pem, admin.pem and admin.key
+
+Anyone who has ca.key can issue a certificate for any role. Keep it off the nodes.";
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
+#[command(after_help = HELP)]
+pub(crate) struct CertsArgs {
     #[command(subcommand)]
-    action: Action,
+    command: CertsCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
-    /// Make a certificate authority
-    Init {
-        #[command(flatten)]
-        place: Place,
-    },
-    /// Make a node's certificate
+enum CertsCommand {
+    /// Create a certificate authority (CA)
+    Init(Destination),
+    /// Issue a node certificate
     Node {
-        /// Name of the node, for people; at most 64 bytes
-        name: String,
-        /// DNS name or IP address that clients reach it by, besides loopback; may be repeated
+        #[command(flatten)]
+        issue: IssueArgs,
+        /// DNS name or IP address of the node, in addition to loopback; may be repeated
         #[arg(long, value_name = "HOST")]
         host: Vec<String>,
-        #[command(flatten)]
-        issue: Issue,
     },
-    /// Make a client's certificate: checks, refunds, reservations and resets
-    Client {
-        /// Name of the client, for people; at most 64 bytes
-        name: String,
-        #[command(flatten)]
-        issue: Issue,
-    },
-    /// Make an admin's certificate: all that a client may, and looking into the node
-    Admin {
-        /// Name of the admin, for people; at most 64 bytes
-        name: String,
-        #[command(flatten)]
-        issue: Issue,
-    },
+    /// Issue a client certificate, which permits checks, refunds, reservations and resets
+    Client(IssueArgs),
+    /// Issue an admin certificate, which permits client requests and all admin commands
+    Admin(IssueArgs),
 }
 
-/// Where the files are.
 #[derive(Debug, clap::Args)]
-struct Place {
-    /// Directory of the new files, and of the authority; made if it is not there
+struct Destination {
+    /// Output directory; created if it does not exist
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Replace files that are there already
+    /// Overwrite existing files
     #[arg(long)]
     force: bool,
 }
 
-/// Where a certificate is made, and by whose authority.
-#[derive(Debug, clap::Args)]
-struct Issue {
-    /// Directory of the authority, if it is another one; its ca.pem is put beside the new files
-    #[arg(long, value_name = "DIR")]
-    ca: Option<PathBuf>,
-    #[command(flatten)]
-    place: Place,
-}
-
-impl Place {
-    const fn existing(&self) -> IfExists {
+impl Destination {
+    const fn existing(&self) -> Existing {
         if self.force {
-            IfExists::Replace
+            Existing::Replace
         } else {
-            IfExists::Refuse
+            Existing::Refuse
         }
     }
 }
 
-/// Runs `certs`.
-pub(crate) fn run(args: &Args, output: Output) -> Result<Exit, Failure> {
-    let made = match &args.action {
-        Action::Init { place } => CertificateAuthority::create("distributed-rate-limiter")
-            .and_then(|authority| authority.save(&place.dir, place.existing())),
-        Action::Node { name, host, issue } => issue.make(Role::Node, name, host),
-        Action::Client { name, issue } => issue.make(Role::Client, name, &[]),
-        Action::Admin { name, issue } => issue.make(Role::Admin, name, &[]),
-    };
-    let files = made.map_err(failure)?;
-    output.show(&Made::of(&files))?;
-    Ok(Exit::Ok)
+#[derive(Debug, clap::Args)]
+struct IssueArgs {
+    /// Descriptive name for the certificate, at most 64 bytes
+    name: String,
+    /// Directory of the CA; its ca.pem is copied to the output directory [default: same as --dir]
+    #[arg(long, value_name = "DIR")]
+    ca: Option<PathBuf>,
+    #[command(flatten)]
+    destination: Destination,
 }
 
-impl Issue {
-    fn make(&self, role: Role, name: &str, hosts: &[String]) -> Result<Vec<PathBuf>, CertError> {
-        let Self { ca, place } = self;
-        let authority = CertificateAuthority::load(ca.as_ref().unwrap_or(&place.dir))?;
-        let issued = authority.issue(role, name, hosts)?;
+impl IssueArgs {
+    /// Issues and saves a certificate, and returns the paths of the files written.
+    fn issue(&self, role: Role, hosts: &[String]) -> Result<Vec<PathBuf>, CertError> {
+        let (dir, existing) = (&self.destination.dir, self.destination.existing());
+        let ca = CertificateAuthority::load(self.ca.as_ref().unwrap_or(dir))?;
+        let cert = ca.issue(role, &self.name, hosts)?;
         let mut files = Vec::new();
-        if ca.is_some() {
-            files.extend(authority.save_cert(&place.dir, place.existing())?);
+        if self.ca.is_some() {
+            files.extend(ca.save_cert(dir, existing)?);
         }
-        files.extend(issued.save(&place.dir, place.existing())?);
+        files.extend(cert.save(dir, existing)?);
         Ok(files)
     }
 }
 
-fn failure(error: CertError) -> Failure {
-    match &error {
-        CertError::Exists { .. } => Failure::usage(error)
-            .hint("--force replaces it, and what a replaced ca.key has signed is worthless then; for one more node, give a directory of its own with --dir, and --ca"),
-        CertError::Generate(_) | CertError::Tls(_) => Failure::internal(error),
-        _ => Failure::usage(error),
+impl CertsArgs {
+    pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
+        let result = match self.command {
+            CertsCommand::Init(destination) => {
+                CertificateAuthority::create("distributed-rate-limiter")
+                    .and_then(|ca| ca.save(&destination.dir, destination.existing()))
+            }
+            CertsCommand::Node { issue, host } => issue.issue(Role::Node, &host),
+            CertsCommand::Client(issue) => issue.issue(Role::Client, &[]),
+            CertsCommand::Admin(issue) => issue.issue(Role::Admin, &[]),
+        };
+        let paths = result.map_err(|error| match error {
+            CertError::Exists { .. } => CliError::usage(error).hint(
+                "--force overwrites it, but replacing ca.key invalidates every certificate it \
+                 signed; for an additional node, pass --ca and a separate --dir",
+            ),
+            CertError::Generate(_) | CertError::Tls(_) => CliError::internal(error),
+            _ => CliError::usage(error),
+        })?;
+        let files = paths.iter().map(|path| path.display().to_string());
+        output.print(&CertsOutput {
+            files: files.collect(),
+        })?;
+        Ok(Exit::Success)
     }
 }
 
-/// The files that were written.
 #[derive(Debug, Serialize)]
-struct Made {
+struct CertsOutput {
     files: Vec<String>,
 }
 
-impl Made {
-    fn of(files: &[PathBuf]) -> Self {
-        let shown = |path: &PathBuf| Path::display(path).to_string();
-        Self {
-            files: files.iter().map(shown).collect(),
-        }
-    }
-}
-
-impl View for Made {
-    fn page(&self, page: &mut Page) {
+impl Render for CertsOutput {
+    fn render(&self, page: &mut Page) {
         for file in &self.files {
             page.line(file);
         }

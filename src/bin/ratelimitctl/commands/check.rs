@@ -1,17 +1,15 @@
-//! `check`: one decision, as a program would get it.
+//! `check`: requests one decision, as an application would.
 
-use std::time::Duration;
-
-use distributed_rate_limiter::client::{Check, Limit, Limits};
 use distributed_rate_limiter::policy::MAX_LIMITS;
-use distributed_rate_limiter::{Decision, Source};
+use distributed_rate_limiter::{Decision, Limit, Limits};
 use serde::Serialize;
 
-use crate::nodes::{self, ANSWER_WAIT, Nodes};
-use crate::outcome::{Exit, Failure};
-use crate::output::{self, Output, Page, Tone, View, number, time};
+use crate::connect::{Connector, REQUEST_TIMEOUT};
+use crate::error::{CliError, Exit};
+use crate::format::{duration, millis, number};
+use crate::output::{self, GREEN, Output, Page, RED, Render};
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
 Examples:
   ratelimitctl check api user-7
   ratelimitctl check upload-bytes user-7 --cost 20000
@@ -19,68 +17,60 @@ Examples:
   ratelimitctl check signup user-7 --limit 5/min
   if ratelimitctl check api nightly; then run-backup; fi
 
-It counts, unless --peek is given. The exit code is 0 if it is allowed and 1 if it is denied.";
+An allowed check consumes permits unless you pass --peek. Exits with 0 if allowed and 1 if denied.";
 
-/// Arguments of `check`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
-    /// Policy that decides
+#[command(after_help = HELP)]
+pub(crate) struct CheckArgs {
+    /// Policy name
     policy: String,
-    /// Key that is limited
+    /// Key to check, such as a user ID
     key: String,
-    /// Permits asked for; 0 only looks
+    /// Number of permits to request; 0 consumes nothing
     #[arg(long, default_value_t = 1, value_name = "N")]
     cost: u64,
-    /// Only look: count nothing
+    /// Show the decision without consuming permits
     #[arg(long)]
     peek: bool,
-    /// Limit that the request brings along, counted under POLICY as its name, which must not be a
-    /// configured policy's; needs `allow_request_limits`; may be repeated
+    /// Define POLICY inline with this limit, such as 5/min; may be repeated. Requires
+    /// `allow_request_limits`, and POLICY must not be the name of a configured policy
     #[arg(short, long, value_name = "LIMIT")]
     limit: Vec<Limit>,
 }
 
-/// Runs `check`.
-pub(crate) fn run(args: &Args, nodes: &Nodes, output: Output) -> Result<Exit, Failure> {
-    let decision = nodes::wait_for(decide(args, nodes))?;
-    output.show(&Shown::from(&decision))?;
-    if decision.shadow_denied {
-        output::say("note: the policy is in shadow mode; without it this would be denied");
+impl CheckArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let decision = connector
+            .with_client(REQUEST_TIMEOUT, async |client| {
+                let mut call = if self.peek {
+                    client.peek(&self.policy, &self.key)
+                } else {
+                    client.check(&self.policy, &self.key)
+                };
+                if !self.limit.is_empty() {
+                    call = call.limits(limits_from_flags(&self.limit)?);
+                }
+                Ok::<_, CliError>(call.cost(self.cost).await?)
+            })
+            .await?;
+        output.print(&CheckOutput::from(decision))?;
+        if decision.shadow_denied {
+            output::eprint_line("note: this would be denied, but the policy is in shadow mode");
+        }
+        Ok(Exit::success_if(decision.allowed))
     }
-    Ok(if decision.allowed {
-        Exit::Ok
-    } else {
-        Exit::Denied
+}
+
+/// Combines the values of a repeated `--limit` flag.
+pub(super) fn limits_from_flags(limits: &[Limit]) -> Result<Limits, CliError> {
+    Limits::new(limits.to_vec()).ok_or_else(|| {
+        let message = format!("--limit can be given at most {MAX_LIMITS} times");
+        CliError::message(Exit::Usage, message)
     })
 }
 
-async fn decide(args: &Args, nodes: &Nodes) -> Result<Decision, Failure> {
-    let client = nodes.client(ANSWER_WAIT).await?;
-    let mut check = Check::new(&args.policy, &args.key).cost(args.cost);
-    if !args.limit.is_empty() {
-        check = check.limits(limits(&args.limit)?);
-    }
-    if args.peek {
-        let mut peek = client.peek(&args.policy, &args.key).cost(args.cost);
-        if let Some(limits) = check.inline_limits() {
-            peek = peek.limits(limits.clone());
-        }
-        return Ok(peek.await?);
-    }
-    let answer = client.check_batch([check]).await.pop();
-    let answer = answer.ok_or_else(|| Failure::internal(anyhow::anyhow!("no answer came")))?;
-    Ok(answer?)
-}
-
-fn limits(limits: &[Limit]) -> Result<Limits, Failure> {
-    Limits::new(limits.to_vec())
-        .ok_or_else(|| Failure::usage(anyhow::anyhow!("at most {MAX_LIMITS} limits can be given")))
-}
-
-/// A decision as it is shown.
 #[derive(Debug, Serialize)]
-struct Shown {
+struct CheckOutput {
     allowed: bool,
     limit: u64,
     remaining: u64,
@@ -90,36 +80,35 @@ struct Shown {
     shadow_denied: bool,
 }
 
-impl From<&Decision> for Shown {
-    fn from(decision: &Decision) -> Self {
-        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+impl From<Decision> for CheckOutput {
+    fn from(decision: Decision) -> Self {
         Self {
             allowed: decision.allowed,
             limit: decision.limit,
             remaining: decision.remaining,
-            reset_after_ms: ms(decision.reset_after),
-            retry_after_ms: ms(decision.retry_after),
-            source: Source::as_str(decision.source),
+            reset_after_ms: millis(decision.reset_after),
+            retry_after_ms: millis(decision.retry_after),
+            source: decision.source.as_str(),
             shadow_denied: decision.shadow_denied,
         }
     }
 }
 
-impl View for Shown {
-    fn page(&self, page: &mut Page) {
-        let (tone, word) = if self.allowed {
-            (Tone::Good, "yes")
+impl Render for CheckOutput {
+    fn render(&self, page: &mut Page) {
+        let allowed = if self.allowed {
+            page.paint(GREEN, "yes")
         } else {
-            (Tone::Bad, "no")
+            page.paint(RED, "no")
         };
         let mut fields = vec![
-            ("allowed", page.tone(tone, word)),
+            ("allowed", allowed),
             ("limit", number(self.limit)),
             ("remaining", number(self.remaining)),
-            ("reset after", time(self.reset_after_ms)),
+            ("reset after", duration(self.reset_after_ms)),
         ];
         if self.retry_after_ms > 0 {
-            fields.push(("retry after", time(self.retry_after_ms)));
+            fields.push(("retry after", duration(self.retry_after_ms)));
         }
         fields.push(("source", self.source.to_owned()));
         page.fields(&fields);

@@ -1,4 +1,4 @@
-//! `config`: whether a configuration file is in order.
+//! `config`: validates a configuration file.
 
 use std::path::{Path, PathBuf};
 
@@ -11,203 +11,172 @@ use distributed_rate_limiter::transport::tls::Credentials;
 use distributed_rate_limiter::transport::{CertError, Role};
 use serde::Serialize;
 
-use crate::outcome::{Exit, Failure};
-use crate::output::{Output, Page, Tone, View};
+use crate::error::{CliError, Exit};
+use crate::output::{GREEN, Output, Page, RED, Render};
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
 Examples:
   ratelimitctl config validate limits.toml
   ratelimitctl config validate /etc/ratelimit/node.toml && systemctl restart ratelimitd
 
-It reads a file as ratelimitd does, tells every mistake at once, and changes nothing. Whether it is
-limits.toml or node.toml shows in its keys. The files that a node.toml names are tried too, as the user
-who runs this; on another machine than the node's, give --no-files. The exit code is 1 if the file would
-be refused; warnings alone leave it 0.";
+Reads the file as ratelimitd would, without changing anything. The kind of file is detected from its
+keys. For a node.toml, the certificates and other files that it refers to are also checked, with the
+permissions of the current user. Pass --no-files if you are not on the node's machine.
 
-/// What to do about a file that is named and cannot be used.
-const FILE_HINT: &str = "mend it, or give --no-files if this is not the node's machine";
+Exits with 1 if the file is invalid. Warnings do not affect the exit code.";
 
-/// Arguments of `config`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
+#[command(after_help = HELP)]
+pub(crate) struct ConfigArgs {
     #[command(subcommand)]
-    action: Action,
+    command: ConfigCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
-    /// Tell every mistake of a limits.toml or node.toml
-    #[command(after_help = EXAMPLES)]
+enum ConfigCommand {
+    /// Report errors and warnings in a limits.toml or node.toml
+    #[command(after_help = HELP)]
     Validate {
-        /// File to read
+        /// File to validate
         file: PathBuf,
-        /// Do not look at the files that a node.toml names
+        /// Do not check the files that a node.toml refers to
         #[arg(long)]
         no_files: bool,
     },
 }
 
-/// Runs `config`.
-pub(crate) fn run(args: &Args, output: Output) -> Result<Exit, Failure> {
-    let Action::Validate { file, no_files } = &args.action;
-    let shown = match check(file, *no_files) {
-        Ok((kind, found)) => {
-            let usable = found.iter().all(|it| it.severity != Severity::Error);
-            Shown::new(file, usable.then_some(kind), &found, 0)
-        }
-        Err(ConfigError::Invalid {
-            diagnostics,
-            omitted: left_out,
-        }) => Shown::new(file, None, &diagnostics, left_out),
-        Err(error) => return Err(Failure::usage(error)),
-    };
-    output.show(&shown)?;
-    Ok(if shown.valid { Exit::Ok } else { Exit::Denied })
+impl ConfigArgs {
+    pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
+        let ConfigCommand::Validate { file, no_files } = self.command;
+        let (kind, diagnostics, omitted) = match validate(&file, no_files) {
+            Ok((kind, diagnostics)) => (Some(kind), diagnostics, 0),
+            Err(ConfigError::Invalid {
+                diagnostics,
+                omitted,
+            }) => (None, diagnostics, omitted),
+            Err(error) => return Err(CliError::usage(error)),
+        };
+        let valid = diagnostics.iter().all(|d| d.severity != Severity::Error);
+        output.print(&ValidateOutput {
+            file: file.display().to_string(),
+            kind: kind.filter(|_| valid).map(|kind| match kind {
+                ConfigFileKind::Limits => "limits",
+                ConfigFileKind::Node => "node",
+            }),
+            valid,
+            diagnostics: diagnostics.into_iter().map(Into::into).collect(),
+            omitted,
+        })?;
+        Ok(Exit::success_if(valid))
+    }
 }
 
-/// What the file is, and what is wrong or odd about it and the files that it names.
-fn check(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnostic>), ConfigError> {
-    let checked = config::validate(file)?;
-    if no_files || checked.value != ConfigFileKind::Node {
-        return Ok((checked.value, checked.warnings));
+/// Returns the kind of the file, its warnings, and the problems with the files that it refers to.
+fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnostic>), ConfigError> {
+    let validated = config::validate(file)?;
+    if no_files || validated.value != ConfigFileKind::Node {
+        return Ok((validated.value, validated.warnings));
     }
-    let loaded = NodeConfig::load(NodeOverrides {
+    let node = NodeConfig::load(NodeOverrides {
         config: Some(file.to_owned()),
         ..NodeOverrides::default()
     })?;
-    let mut found = loaded.warnings;
-    found.extend(unusable(file, &loaded.value));
-    found.extend(policies(file, &loaded.value));
-    Ok((checked.value, found))
-}
-
-/// The files, but for the policies, that `ratelimitd serve` could not use, or would complain of. Certificates
-/// that it would make are not missed.
-fn unusable(file: &Path, config: &NodeConfig) -> Vec<Diagnostic> {
-    let dir = config.certs_dir();
-    let makes_them = config.create || config.certs.is_none();
-    let certs = (!makes_them || dir.join("node.pem").exists())
-        .then(|| Credentials::load(&dir, Role::Node).err())
-        .flatten();
-    // A node starts with an expired certificate, but not if that is not all.
-    let beside_expiry = matches!(certs, Some(CertError::Expired { .. }))
-        .then(|| Credentials::load_allow_expired(&dir, Role::Node).err())
-        .flatten();
-    let password = config.resp.load_password().err();
-    let http = check_http_files(&config.http).into_iter();
-    let errors = certs.into_iter().chain(beside_expiry);
-    let errors = errors.map(anyhow::Error::new);
-    let errors = errors.chain(password.map(anyhow::Error::new));
-    let errors = errors.chain(http.map(anyhow::Error::new));
-    let severity = |error: &anyhow::Error| match error.downcast_ref::<CertError>() {
-        Some(CertError::Expired { .. }) => Severity::Warning,
-        _ => Severity::Error,
-    };
-    errors
-        .map(|error| diagnostic(file, severity(&error), &error))
-        .collect()
-}
-
-/// What is wrong or odd about the policies. A node that has counts has stored policies too, and starts with
-/// those if it cannot use the file.
-fn policies(file: &Path, config: &NodeConfig) -> Vec<Diagnostic> {
-    let error = match PolicyFile::new(&config.policies).load() {
-        Ok(checked) => return checked.warnings,
-        Err(error) => anyhow::Error::new(error),
-    };
-    let found = if is_initialized(&config.data_dir) {
-        let error = error.context("the node would start with the policies that it has stored");
-        diagnostic(file, Severity::Warning, &error)
-    } else {
-        diagnostic(file, Severity::Error, &error)
-    };
-    vec![found]
-}
-
-/// What is wrong with a file that `file` names.
-fn diagnostic(file: &Path, severity: Severity, error: &anyhow::Error) -> Diagnostic {
-    Diagnostic {
+    let (config, mut diagnostics) = (node.value, node.warnings);
+    let mut problems = credential_problems(&config);
+    match PolicyFile::new(&config.policies).load() {
+        Ok(policies) => diagnostics.extend(policies.warnings),
+        Err(error) if is_initialized(&config.data_dir) => {
+            let context = "the node would start with its stored policies";
+            let error = anyhow::Error::new(error).context(context);
+            problems.push((Severity::Warning, error));
+        }
+        Err(error) => problems.push((Severity::Error, error.into())),
+    }
+    diagnostics.extend(problems.into_iter().map(|(severity, error)| Diagnostic {
         severity,
         file: file.display().to_string(),
         location: None,
         message: format!("{error:#}"),
-        hint: Some(FILE_HINT.to_owned()),
-    }
+        hint: Some("fix it, or pass --no-files if this is not the node's machine".to_owned()),
+    }));
+    Ok((ConfigFileKind::Node, diagnostics))
 }
 
-/// What was found.
+/// Loads the certificates, password and token as `ratelimitd serve` would.
+fn credential_problems(config: &NodeConfig) -> Vec<(Severity, anyhow::Error)> {
+    let mut problems = Vec::new();
+    let dir = config.certs_dir();
+    let will_be_generated =
+        (config.create || config.certs.is_none()) && !dir.join("node.pem").exists();
+    if !will_be_generated && let Err(error) = Credentials::load(&dir, Role::Node) {
+        // A node starts with an expired certificate, provided that nothing else is wrong with it.
+        if matches!(error, CertError::Expired { .. }) {
+            problems.push((Severity::Warning, error.into()));
+            if let Err(error) = Credentials::load_allow_expired(&dir, Role::Node) {
+                problems.push((Severity::Error, error.into()));
+            }
+        } else {
+            problems.push((Severity::Error, error.into()));
+        }
+    }
+    if let Err(error) = config.resp.load_password() {
+        problems.push((Severity::Error, error.into()));
+    }
+    for error in check_http_files(&config.http) {
+        problems.push((Severity::Error, error.into()));
+    }
+    problems
+}
+
 #[derive(Debug, Serialize)]
-struct Shown {
+struct ValidateOutput {
     file: String,
-    /// `limits` or `node`; null if the file is not valid.
+    /// `limits` or `node`, or null if the file is invalid.
     kind: Option<&'static str>,
     valid: bool,
-    diagnostics: Vec<ShownDiagnostic>,
-    /// How many diagnostics more there are.
-    left_out: usize,
+    diagnostics: Vec<DiagnosticOutput>,
+    /// The number of further diagnostics.
+    omitted: usize,
 }
 
 #[derive(Debug, Serialize)]
-struct ShownDiagnostic {
+struct DiagnosticOutput {
     severity: &'static str,
-    /// Where its line is: the file, or one that it names.
+    /// The validated file, or a file that it refers to.
     file: String,
     line: Option<usize>,
     column: Option<usize>,
     message: String,
     hint: Option<String>,
-    /// With the place and its line, for people.
     #[serde(skip)]
-    text: String,
+    rendered: String,
 }
 
-impl Shown {
-    fn new(
-        file: &Path,
-        kind: Option<ConfigFileKind>,
-        diagnostics: &[Diagnostic],
-        left_out: usize,
-    ) -> Self {
+impl From<Diagnostic> for DiagnosticOutput {
+    fn from(diagnostic: Diagnostic) -> Self {
         Self {
-            file: file.display().to_string(),
-            kind: kind.map(|kind| match kind {
-                ConfigFileKind::Limits => "limits",
-                ConfigFileKind::Node => "node",
-                _ => "other",
-            }),
-            valid: kind.is_some(),
-            diagnostics: diagnostics.iter().map(ShownDiagnostic::from).collect(),
-            left_out,
+            rendered: diagnostic.to_string(),
+            severity: diagnostic.severity.as_str(),
+            line: diagnostic.location.as_ref().map(|at| at.line),
+            column: diagnostic.location.as_ref().map(|at| at.column),
+            file: diagnostic.file,
+            message: diagnostic.message,
+            hint: diagnostic.hint,
         }
     }
 }
 
-impl From<&Diagnostic> for ShownDiagnostic {
-    fn from(diagnostic: &Diagnostic) -> Self {
-        Self {
-            severity: Severity::as_str(diagnostic.severity),
-            file: diagnostic.file.clone(),
-            line: diagnostic.location.as_ref().map(|place| place.line),
-            column: diagnostic.location.as_ref().map(|place| place.column),
-            message: diagnostic.message.clone(),
-            hint: diagnostic.hint.clone(),
-            text: diagnostic.to_string(),
-        }
-    }
-}
-
-impl View for Shown {
-    fn page(&self, page: &mut Page) {
+impl Render for ValidateOutput {
+    fn render(&self, page: &mut Page) {
         for diagnostic in &self.diagnostics {
-            page.line(&diagnostic.text);
+            page.line(&diagnostic.rendered);
         }
-        if self.left_out > 0 {
-            page.line(&format!("… and {} more", self.left_out));
+        if self.omitted > 0 {
+            page.line(&format!("… and {} more", self.omitted));
         }
         let verdict = match self.kind {
-            Some(kind) => page.tone(Tone::Good, &format!("valid as {kind}.toml")),
-            None => page.tone(Tone::Bad, "not valid"),
+            Some(kind) => page.paint(GREEN, &format!("valid as {kind}.toml")),
+            None => page.paint(RED, "not valid"),
         };
         page.line(&format!("{}: {verdict}", self.file));
     }

@@ -1,4 +1,4 @@
-//! `hot`: the keys that are asked for most, over all nodes.
+//! `hot`: shows the most requested and most denied keys of the cluster.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,155 +6,150 @@ use std::collections::BTreeMap;
 use distributed_rate_limiter::client::{HotKey, HotKeys};
 use serde::Serialize;
 
-use crate::cluster::{Cluster, Silence, Told};
-use crate::fit::{left, right};
-use crate::nodes::{self, Nodes};
-use crate::outcome::{Exit, Failure};
-use crate::output::{Output, Page, Tone, View, number, printable, time};
-use crate::watch::Watch;
+use crate::cluster::{ClusterClient, NodeReply, UnreachableNode};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{duration, escape, escape_truncated, number, per_second, plural};
+use crate::output::{Column, Output, Page, RED, Render};
+use crate::watch::WatchArgs;
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
 Examples:
   ratelimitctl hot
   ratelimitctl hot --limit 5 --watch
   ratelimitctl hot -o json | jq -r '.denied[0].key'
 
-The figures are estimates: each node looks at one of 128 checks that it decides, and remembers the few
-keys that it meets most, for 10 to 20 seconds. Keys that it has met less than four times are not shown.
-A client library that remembers a denial does not ask again until it ends, so that its later attempts are
-not seen. It needs an admin's certificate.";
+The rates are estimates. Each node samples 1 in 128 checks and tracks the most frequent keys of the
+last 10 to 20 seconds. Keys sampled fewer than four times are not shown. Checks that a client denies
+from its denial cache never reach a node, so they are not included.
 
-/// Longest part of a key that is shown to people.
-const KEY_WIDTH: usize = 48;
+Requires an admin certificate.";
 
-/// Arguments of `hot`.
+/// Longer keys are truncated in the table.
+const MAX_KEY_CHARS: usize = 48;
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
-    /// Show at most this many keys of each list
+#[command(after_help = HELP)]
+pub(crate) struct HotArgs {
+    /// Maximum number of keys in each list
     #[arg(long, value_name = "N", default_value_t = 10)]
     limit: usize,
     #[command(flatten)]
-    watch: Watch,
+    watch: WatchArgs,
 }
 
-/// Runs `hot`.
-pub(crate) fn run(args: &Args, nodes: &Nodes, output: Output) -> Result<Exit, Failure> {
-    nodes::wait_for(async {
-        let mut cluster = Cluster::new(nodes);
-        let look = async || {
-            let told = cluster.hot().await?;
-            Ok(Hot::of(&told, args.limit))
-        };
-        args.watch.show(output, look).await
-    })
+impl HotArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        ClusterClient::scope(connector, async |cluster| {
+            let fetch = async || {
+                let replies = cluster.broadcast(async |admin| admin.hot_keys().await);
+                Ok(HotOutput::new(&replies.await?, self.limit))
+            };
+            self.watch.print(output, fetch).await
+        })
+        .await
+    }
 }
 
 #[derive(Debug, Serialize)]
-struct Hot {
-    /// Nodes that answered.
+struct HotOutput {
+    /// The number of nodes that responded.
     nodes: usize,
-    /// The longest time that one of them sampled.
+    /// The longest sampling period of any node.
     span_ms: u64,
-    /// The keys asked for most.
-    asked: Vec<Line>,
-    /// The keys denied most.
-    denied: Vec<Line>,
-    /// Nodes that are left out, since they did not answer.
-    silent: Vec<Silence>,
+    requested: Vec<KeyRate>,
+    denied: Vec<KeyRate>,
+    unreachable: Vec<UnreachableNode>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-struct Line {
+struct KeyRate {
     policy: String,
     key: String,
-    /// About; in the list of denied keys these are denials.
+    /// Checks, or denials in the list of denied keys.
     per_second: u64,
-    /// By how much others that had the key's place may have raised it. For the order alone: by how much the
-    /// sample is off is not in it.
+    /// The most by which the top-k sketch can have overestimated `per_second`. Used for ranking.
     #[serde(skip)]
     error_per_second: u64,
     denied_per_second: u64,
 }
 
-impl Hot {
-    /// What all nodes tell, at most `limit` keys of each list.
-    fn of(told: &[Told<HotKeys>], limit: usize) -> Self {
-        let silent = told.iter().filter_map(Told::silence).collect();
-        let told = told.iter().filter_map(|it| it.answer.as_ref().ok());
-        let told: Vec<&HotKeys> = told.collect();
-        let merged = |list: fn(&HotKeys) -> &Vec<HotKey>| {
-            let mut lines: BTreeMap<(&str, &str), Line> = BTreeMap::new();
-            for keys in &told {
-                let rate = |count: u64| {
-                    let rate = u128::from(count) * 1000 / u128::from(keys.span_ms.max(1000));
-                    u64::try_from(rate).unwrap_or(u64::MAX)
-                };
-                for key in list(keys) {
-                    let line = lines.entry((&key.policy, &key.key)).or_default();
-                    line.per_second = line.per_second.saturating_add(rate(key.checks));
-                    line.error_per_second = line.error_per_second.saturating_add(rate(key.error));
-                    line.denied_per_second =
-                        line.denied_per_second.saturating_add(rate(key.denied));
-                }
-            }
-            let lines = lines.into_iter().map(|((policy, key), line)| Line {
-                policy: policy.to_owned(),
-                key: key.to_owned(),
-                ..line
-            });
-            let mut lines: Vec<Line> = lines.collect();
-            lines
-                .sort_by_key(|line| Reverse(line.per_second.saturating_sub(line.error_per_second)));
-            lines.truncate(limit);
-            lines
-        };
+impl HotOutput {
+    fn new(replies: &[NodeReply<HotKeys>], limit: usize) -> Self {
+        let samples: Vec<&HotKeys> = replies.iter().filter_map(NodeReply::response).collect();
         Self {
-            nodes: told.len(),
-            span_ms: told.iter().map(|keys| keys.span_ms).max().unwrap_or(0),
-            asked: merged(|keys| &keys.requested),
-            denied: merged(|keys| &keys.denied),
-            silent,
+            nodes: samples.len(),
+            span_ms: samples.iter().map(|s| s.span_ms).max().unwrap_or(0),
+            requested: top_keys(&samples, |sample| &sample.requested, limit),
+            denied: top_keys(&samples, |sample| &sample.denied, limit),
+            unreachable: replies.iter().filter_map(NodeReply::unreachable).collect(),
         }
     }
 }
 
-impl View for Hot {
-    fn page(&self, page: &mut Page) {
-        for it in &self.silent {
-            page.line(&page.tone(Tone::Bad, &it.sentence("is left out")));
+/// Sums the rates in each node's `list` and returns the `limit` highest.
+fn top_keys(samples: &[&HotKeys], list: fn(&HotKeys) -> &[HotKey], limit: usize) -> Vec<KeyRate> {
+    let mut rates = BTreeMap::new();
+    for sample in samples {
+        let add = |total: &mut u64, count| {
+            *total = total.saturating_add(per_second(count, sample.span_ms.max(1000)));
+        };
+        for hot in list(sample) {
+            let rate = rates
+                .entry((&hot.policy, &hot.key))
+                .or_insert_with(|| KeyRate {
+                    policy: hot.policy.clone(),
+                    key: hot.key.clone(),
+                    ..KeyRate::default()
+                });
+            add(&mut rate.per_second, hot.checks);
+            add(&mut rate.error_per_second, hot.error);
+            add(&mut rate.denied_per_second, hot.denied);
         }
-        if self.asked.is_empty() && self.denied.is_empty() {
-            page.line("nothing is asked often: no key was sampled more than a few times lately");
+    }
+    let mut rates: Vec<KeyRate> = rates.into_values().collect();
+    rates.sort_by_key(|rate| Reverse(rate.per_second.saturating_sub(rate.error_per_second)));
+    rates.truncate(limit);
+    rates
+}
+
+impl Render for HotOutput {
+    fn render(&self, page: &mut Page) {
+        for node in &self.unreachable {
+            page.styled_line(RED, &node.to_string());
+        }
+        if self.requested.is_empty() && self.denied.is_empty() {
+            page.line("no hot keys: no key was sampled often enough recently");
             return;
         }
-        let about = format!(
-            "about, by a sample of one check in 128 in the last {} on {} of the nodes",
-            time(self.span_ms),
-            self.nodes
-        );
-        page.line(&about);
-        for (title, lines) in [("ASKED MOST", &self.asked), ("DENIED MOST", &self.denied)] {
-            if lines.is_empty() {
+        page.line(&format!(
+            "estimated from 1 in 128 checks over the last {} on {}",
+            duration(self.span_ms),
+            plural(self.nodes as u64, "node")
+        ));
+        for (title, rates) in [
+            ("MOST REQUESTED", &self.requested),
+            ("MOST DENIED", &self.denied),
+        ] {
+            if rates.is_empty() {
                 continue;
             }
-            page.line("");
             let columns = [
-                left(title, 0),
-                left("POLICY", 0),
-                right("A SECOND", 0),
-                right("DENIED", 1),
+                Column::left(title),
+                Column::left("POLICY"),
+                Column::right("PER SECOND"),
+                Column::right("DENIED/S").optional(1),
             ];
-            let row = |line: &Line| {
+            let rows = rates.iter().map(|rate| {
                 vec![
-                    printable(&line.key, KEY_WIDTH),
-                    printable(&line.policy, 64),
-                    number(line.per_second),
-                    number(line.denied_per_second),
+                    escape_truncated(&rate.key, MAX_KEY_CHARS),
+                    escape(&rate.policy),
+                    number(rate.per_second),
+                    number(rate.denied_per_second),
                 ]
-            };
-            let rows: Vec<_> = lines.iter().map(row).collect();
-            page.fitting_table(&columns, &rows);
+            });
+            page.line("");
+            page.table(&columns, rows);
         }
     }
 }
@@ -162,61 +157,57 @@ impl View for Hot {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::fixtures::failed_reply;
 
-    fn told(span_ms: u64, asked: &[(&str, u64, u64)]) -> Told<HotKeys> {
+    /// Builds a reply from `(key, checks, denied)` triples.
+    fn sample(span_ms: u64, requested: &[(&str, u64, u64)]) -> NodeReply<HotKeys> {
         let mut keys = HotKeys::default();
         keys.span_ms = span_ms;
-        for (name, checks, denied) in asked {
+        for &(name, checks, denied) in requested {
             let mut key = HotKey::default();
-            (key.policy, key.key) = ("api".into(), (*name).into());
-            (key.checks, key.denied) = (*checks, *denied);
+            (key.policy, key.key) = ("api".into(), name.into());
+            (key.checks, key.denied) = (checks, denied);
             keys.requested.push(key);
         }
-        Told {
-            node: 1 << 96,
-            address: "10.0.0.1:7400".into(),
-            answer: Ok(keys),
+        NodeReply {
+            result: Ok(keys),
+            ..failed_reply(1)
         }
     }
 
     #[test]
-    fn what_all_nodes_tell_is_added_up_by_the_second() {
-        let told = [
-            told(10_000, &[("a", 1000, 500), ("b", 3000, 0)]),
-            told(20_000, &[("a", 8000, 2000), ("c", 20, 0)]),
+    fn rates_are_summed_over_all_nodes() {
+        let replies = [
+            sample(10_000, &[("a", 1000, 500), ("b", 3000, 0)]),
+            sample(20_000, &[("a", 8000, 2000), ("c", 20, 0)]),
         ];
-        let hot = Hot::of(&told, 2);
-        let lines = hot
-            .asked
-            .iter()
-            .map(|line| (line.key.as_str(), line.per_second, line.denied_per_second));
-        assert_eq!(lines.collect::<Vec<_>>(), [("a", 500, 150), ("b", 300, 0)]);
+        let hot = HotOutput::new(&replies, 2);
+        let rates = hot.requested.iter();
+        let rates: Vec<_> = rates
+            .map(|rate| (rate.key.as_str(), rate.per_second, rate.denied_per_second))
+            .collect();
+        assert_eq!(rates, [("a", 500, 150), ("b", 300, 0)]);
         assert_eq!((hot.nodes, hot.span_ms, hot.denied.len()), (2, 20_000, 0));
     }
 
     #[test]
-    fn a_key_that_is_denied_often_is_shown_though_none_is_asked_often() {
-        let mut only_denied = told(10_000, &[("a", 1000, 1000)]);
-        if let Ok(keys) = &mut only_denied.answer {
-            keys.denied = std::mem::take(&mut keys.requested);
-        }
-        let mut page = Page::new(false, None);
-        Hot::of(&[only_denied], 1).page(&mut page);
-        assert!(page.text().contains("DENIED MOST"), "{}", page.text());
+    fn denied_keys_are_shown_even_without_requested_keys() {
+        let mut reply = sample(10_000, &[("a", 1000, 1000)]);
+        let keys = reply.result.as_mut().unwrap();
+        keys.denied = std::mem::take(&mut keys.requested);
+        let text = HotOutput::new(&[reply], 1).to_plain_text(None);
+        assert!(text.contains("MOST DENIED"), "{text}");
     }
 
     #[test]
-    fn a_node_that_is_left_out_is_named_on_the_page_and_for_scripts() {
-        let mut silent = told(0, &[]);
-        silent.answer = Err("no answer within 2000 ms".into());
-        for told in [told(10_000, &[("a", 1000, 0)]), told(10_000, &[])] {
-            let hot = Hot::of(&[told, silent.clone()], 2);
-            let mut page = Page::new(false, None);
-            hot.page(&mut page);
-            let said = "00000001 at 10.0.0.1:7400 is left out: no answer within 2000 ms\n";
-            assert!(page.text().starts_with(said), "{}", page.text());
+    fn unreachable_nodes_are_listed_in_text_and_json() {
+        for reply in [sample(10_000, &[("a", 1000, 0)]), sample(10_000, &[])] {
+            let hot = HotOutput::new(&[reply, failed_reply(2)], 2);
+            let text = hot.to_plain_text(None);
+            let expected = "00000002 at 10.0.0.99:7400 is unreachable: timeout\n";
+            assert!(text.starts_with(expected), "{text}");
             let json = serde_json::to_value(&hot).unwrap();
-            assert_eq!(json["silent"][0]["reason"], "no answer within 2000 ms");
+            assert_eq!(json["unreachable"][0]["reason"], "timeout");
         }
     }
 }

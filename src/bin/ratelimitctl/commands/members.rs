@@ -1,116 +1,109 @@
-//! `members`: the nodes of the cluster, as one of them sees them.
+//! `members`: lists the cluster's members as one node sees them.
 
-use distributed_rate_limiter::client::RingStatus;
+use distributed_rate_limiter::client::{RingNode, RingStatus};
 use serde::Serialize;
 
-use crate::cluster::{id, policies_id, short};
-use crate::fit::{left, right};
-use crate::nodes::{self, Nodes};
-use crate::outcome::{Exit, Failure};
-use crate::output::{Output, Page, View, number, printable};
-use crate::watch::Watch;
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, PolicyHash, escape, number};
+use crate::output::{Column, Output, Page, Render};
+use crate::watch::WatchArgs;
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
 Examples:
   ratelimitctl members
   ratelimitctl members --endpoint limits-2.example:7400
   ratelimitctl members -o json | jq -r '.members[] | select(.state == \"down\") | .address'
 
-It is what the first endpoint that answers believes; `ring` asks all nodes and compares. BOOTS is how
-often a node has started, POLICIES the hash of its policy set, which `policy diff` and the log tell
-too. It needs an admin's certificate.";
+Shows the view of the first endpoint that responds. To compare the views of all nodes, use `ring`.
 
-/// Arguments of `members`.
+Columns:
+  BOOTS     how many times the node has started
+  POLICIES  hash of the node's policies, as also shown by `policy diff` and in the log
+
+Requires an admin certificate.";
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
+#[command(after_help = HELP)]
+pub(crate) struct MembersArgs {
     #[command(flatten)]
-    watch: Watch,
+    watch: WatchArgs,
 }
 
-/// Runs `members`.
-pub(crate) fn run(args: &Args, nodes: &Nodes, output: Output) -> Result<Exit, Failure> {
-    nodes::wait_for(async {
-        let look = async || {
-            let ring = nodes.admin().await?.ring().await?;
-            Ok(Members::of(&ring))
+impl MembersArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let fetch = async || {
+            let ring = connector.with_admin(async |admin| admin.ring().await);
+            Ok(MembersOutput::new(&ring.await?))
         };
-        args.watch.show(output, look).await
-    })
+        self.watch.print(output, fetch).await
+    }
 }
 
 #[derive(Debug, Serialize)]
-struct Members {
-    /// The node that was asked.
-    asked: String,
-    members: Vec<Member>,
+struct MembersOutput {
+    /// The node whose view this is.
+    queried: NodeId,
+    members: Vec<MemberRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct Member {
-    node: String,
-    #[serde(skip)]
-    name: String,
+struct MemberRow {
+    node: NodeId,
     address: String,
-    state: String,
+    state: &'static str,
     boots: u64,
     weight: u32,
-    /// Null if it is not known.
-    policies: Option<String>,
+    policies: Option<PolicyHash>,
 }
 
-impl Members {
-    fn of(ring: &RingStatus) -> Self {
-        let members = ring.nodes.iter().map(|line| Member {
-            node: id(line.node),
-            name: short(line.node),
-            address: printable(&line.address, 253),
-            state: line.state.to_string(),
-            boots: line.boot_counter,
-            weight: line.weight,
-            policies: (line.policies != 0).then(|| policies_id(line.policies)),
-        });
+impl MembersOutput {
+    fn new(ring: &RingStatus) -> Self {
+        let row = |member: &RingNode| MemberRow {
+            node: NodeId(member.node),
+            address: escape(&member.address),
+            state: member.state.as_str(),
+            boots: member.boot_counter,
+            weight: member.weight,
+            policies: Some(PolicyHash(member.policies)).filter(|hash| hash.is_known()),
+        };
         Self {
-            asked: id(ring.node),
-            members: members.collect(),
+            queried: NodeId(ring.node),
+            members: ring.nodes.iter().map(row).collect(),
         }
     }
 }
 
-impl View for Members {
-    fn page(&self, page: &mut Page) {
+impl Render for MembersOutput {
+    fn render(&self, page: &mut Page) {
         if self.members.is_empty() {
-            page.line("the node knows of no cluster");
+            page.line("the node is not part of a cluster");
             return;
         }
         let columns = [
-            left("NODE", 0),
-            left("ADDRESS", 0),
-            left("STATE", 0),
-            right("BOOTS", 2),
-            right("WEIGHT", 3),
-            left("POLICIES", 1),
-            left("", 0),
+            Column::left("NODE"),
+            Column::left("ADDRESS"),
+            Column::left("STATE"),
+            Column::right("BOOTS").optional(2),
+            Column::right("WEIGHT").optional(3),
+            Column::left("POLICIES").optional(1),
+            Column::left(""),
         ];
-        let row = |member: &Member| {
-            let asked = if member.node == self.asked {
-                "asked"
-            } else {
-                ""
-            };
-            let policies = member.policies.as_deref().unwrap_or("?");
+        let rows = self.members.iter().map(|member| {
+            let marker = (member.node == self.queried).then_some("queried");
             vec![
-                member.name.clone(),
+                member.node.to_string(),
                 member.address.clone(),
-                member.state.clone(),
+                member.state.to_owned(),
                 number(member.boots),
-                member.weight.to_string(),
-                policies.chars().take(8).collect(),
-                asked.to_owned(),
+                number(member.weight),
+                member
+                    .policies
+                    .map_or_else(|| "?".into(), |h| h.to_string()),
+                marker.unwrap_or_default().to_owned(),
             ]
-        };
-        let rows: Vec<_> = self.members.iter().map(row).collect();
-        page.fitting_table(&columns, &rows);
+        });
+        page.table(&columns, rows);
     }
 }
 
@@ -119,33 +112,26 @@ mod tests {
     use distributed_rate_limiter::client::NodeState;
 
     use super::*;
-    use crate::cluster::tests::ring;
-
-    fn page(ring: &RingStatus, width: Option<usize>) -> String {
-        let mut page = Page::new(false, width);
-        Members::of(ring).page(&mut page);
-        page.text().to_owned()
-    }
+    use crate::cluster::fixtures::ring;
 
     #[test]
-    fn members_are_shown_as_the_asked_node_sees_them() {
-        let mut ring = ring(2 << 96, &[1 << 96, 2 << 96], &[]);
+    fn lists_members_as_the_queried_node_sees_them() {
+        let mut ring = ring(2, &[1, 2], &[]);
         ring.nodes[0].state = NodeState::Down;
         ring.nodes[0].policies = 0;
+        let members = MembersOutput::new(&ring);
         assert_eq!(
-            page(&ring, None),
+            members.to_plain_text(None),
             "NODE      ADDRESS        STATE  BOOTS  WEIGHT  POLICIES\n\
              00000001  10.0.0.1:7400  down       1       1  ?\n\
-             00000002  10.0.0.2:7400  alive      1       1  abcd0000  asked\n"
+             00000002  10.0.0.2:7400  alive      1       1  abcd0000  queried\n"
         );
-        let narrow = page(&ring, Some(45));
-        assert!(
-            !narrow.contains("WEIGHT  ") && narrow.contains("00000002"),
-            "{narrow}"
-        );
+        let narrow = members.to_plain_text(Some(45));
+        assert!(!narrow.contains("WEIGHT  "), "{narrow}");
+        assert!(narrow.contains("00000002"), "{narrow}");
         assert_eq!(
-            page(&RingStatus::default(), None),
-            "the node knows of no cluster\n"
+            MembersOutput::new(&RingStatus::default()).to_plain_text(None),
+            "the node is not part of a cluster\n"
         );
     }
 }

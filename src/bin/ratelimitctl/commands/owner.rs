@@ -1,224 +1,195 @@
-//! `owner`: which node decides for a key.
+//! `owner`: shows which node owns a key, and its replicas.
 
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{KeyOwner, RingStatus};
+use distributed_rate_limiter::client::{Admin, KeyOwner, RingStatus};
 use serde::Serialize;
 
-use crate::cluster::id;
-use crate::nodes::{self, Nodes};
-use crate::outcome::{Exit, Failure};
-use crate::output::{Output, Page, Tone, View, printable};
-use crate::watch::Watch;
+use crate::cluster::find_member;
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, escape};
+use crate::output::{Output, Page, RED, Render};
+use crate::watch::WatchArgs;
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
 Examples:
   ratelimitctl owner user-7
   ratelimitctl owner user-7 -o json | jq -r '.owner_address'
 
-All policies of a key have one owner. The target is the node that should own it by the ring: where
-it is another, the key is about to move. The other nodes that hold the key are its replicas: one that
-is not in sync has yet to catch up with the owner, which alone knows. `slot --key KEY` tells more. It
-needs an admin's certificate.";
+A key has the same owner under all policies. The target is the node that the hash ring selects; if
+it differs from the owner, the key is about to move. A replica that is not in sync is still catching
+up with the owner. For more detail, use `slot --key KEY`.
 
-/// Arguments of `owner`.
+Requires an admin certificate.";
+
+const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
-    /// Key that is limited
+#[command(after_help = HELP)]
+pub(crate) struct OwnerArgs {
+    /// Key to look up
     key: String,
     #[command(flatten)]
-    watch: Watch,
+    watch: WatchArgs,
 }
 
-/// Runs `owner`.
-pub(crate) fn run(args: &Args, nodes: &Nodes, output: Output) -> Result<Exit, Failure> {
-    nodes::wait_for(async {
-        let look = async || {
-            let admin = nodes.admin().await?;
-            let told = admin.owner(&args.key).await?;
-            let own = if told.served || told.owner_address.is_empty() {
-                None
-            } else {
-                own_word(&told, &args.key, nodes).await
-            };
-            // Whoever cannot be asked for addresses leaves the ids.
-            let ring = admin.ring().await.unwrap_or_default();
-            Ok(Shown::new(args.key.clone(), &own.unwrap_or(told), &ring))
+impl OwnerArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let fetch = async || {
+            let lookup = async |admin: &Admin| lookup(connector, admin, &self.key).await;
+            connector.with_admin(lookup).await
         };
-        args.watch.show(output, look).await
-    })
+        self.watch.print(output, fetch).await
+    }
 }
 
-/// How long an owner may take to be connected, and to say who is in sync.
-const OWNER_WAIT: Duration = Duration::from_secs(2);
-
-/// What the owner itself says, if it still is and can be reached.
-async fn own_word(told: &KeyOwner, key: &str, nodes: &Nodes) -> Option<KeyOwner> {
-    let admin = nodes.admin_at(&told.owner_address, OWNER_WAIT).await.ok()?;
-    let own = admin.owner(key).await.ok()?;
-    own.served.then_some(own)
+async fn lookup(connector: &Connector, admin: &Admin, key: &str) -> Result<OwnerOutput, CliError> {
+    let mut owner = admin.owner(key).await?;
+    // Only the owner knows which replicas are in sync, so prefer its response.
+    if !owner.served && !owner.owner_address.is_empty() {
+        let query = async |admin: &Admin| admin.owner(key).await;
+        let response = connector.with_admin_at(&owner.owner_address, OWNER_TIMEOUT, query);
+        if let Ok(response) = response.await
+            && response.served
+        {
+            owner = response;
+        }
+    }
+    // The ring only adds the replicas' addresses.
+    let ring = admin.ring().await.unwrap_or_default();
+    Ok(OwnerOutput::new(key, &owner, &ring))
 }
 
-/// An owner as it is shown.
+/// Fields are null if unknown.
 #[derive(Debug, Serialize)]
-struct Shown {
+struct OwnerOutput {
     key: String,
     slot: u16,
-    /// What follows is null if it is not known.
-    owner: Option<String>,
+    owner: Option<NodeId>,
     owner_address: Option<String>,
     epoch: u64,
     version: u64,
-    target: Option<String>,
-    /// The nodes that hold the key, the owner included.
-    replicas: Vec<Replica>,
+    target: Option<NodeId>,
+    /// Includes the owner.
+    replicas: Vec<ReplicaOutput>,
 }
 
-/// A node that holds the key.
 #[derive(Debug, Serialize)]
-struct Replica {
-    node: String,
+struct ReplicaOutput {
+    node: NodeId,
     address: Option<String>,
     owner: bool,
-    /// Null if the owner could not be asked.
+    /// Null if the owner did not respond.
     in_sync: Option<bool>,
 }
 
-impl Shown {
-    fn new(key: String, owner: &KeyOwner, ring: &RingStatus) -> Self {
-        let node = |node: u128| (node != 0).then(|| id(node));
-        let address = printable(&owner.owner_address, 253);
-        let replicas = owner.replicas.iter();
-        Self {
-            key,
-            slot: owner.slot,
-            owner: node(owner.owner),
-            owner_address: (!address.is_empty()).then_some(address),
-            epoch: owner.epoch,
-            version: owner.version,
-            target: node(owner.target),
-            replicas: replicas.map(|it| Replica::of(*it, owner, ring)).collect(),
-        }
-    }
-}
-
-impl Replica {
-    fn of(node: u128, owner: &KeyOwner, ring: &RingStatus) -> Self {
-        let line = ring.nodes.iter().find(|line| line.node == node);
-        let is_owner = node == owner.owner;
-        Self {
-            node: id(node),
-            address: line.map(|line| printable(&line.address, 253)),
-            owner: is_owner,
+impl OwnerOutput {
+    fn new(key: &str, owner: &KeyOwner, ring: &RingStatus) -> Self {
+        let known = |node| (node != 0).then_some(NodeId(node));
+        let replica = |&node: &u128| ReplicaOutput {
+            node: NodeId(node),
+            address: find_member(ring, NodeId(node)).map(|member| escape(&member.address)),
+            owner: node == owner.owner,
             in_sync: owner
                 .served
-                .then(|| is_owner || owner.in_sync.contains(&node)),
+                .then(|| node == owner.owner || owner.in_sync.contains(&node)),
+        };
+        Self {
+            key: key.to_owned(),
+            slot: owner.slot,
+            owner: known(owner.owner),
+            owner_address: Some(escape(&owner.owner_address)).filter(|a| !a.is_empty()),
+            epoch: owner.epoch,
+            version: owner.version,
+            target: known(owner.target),
+            replicas: owner.replicas.iter().map(replica).collect(),
         }
-    }
-
-    fn line(&self, page: &Page) -> String {
-        let node = match &self.address {
-            Some(address) => format!("{} at {address}", self.node),
-            None => self.node.clone(),
-        };
-        let state = match self.in_sync {
-            Some(true) => "in sync".to_owned(),
-            Some(false) => page.tone(Tone::Bad, "not in sync"),
-            None => "not known whether in sync: the owner does not say".to_owned(),
-        };
-        format!("{node}, {state}")
     }
 }
 
-impl View for Shown {
-    fn page(&self, page: &mut Page) {
-        let owner = match (&self.owner, &self.owner_address) {
-            (Some(owner), Some(address)) => format!("{owner} at {address}"),
-            (Some(owner), None) => owner.clone(),
-            (None, _) => page.tone(Tone::Bad, "none is known"),
+impl Render for OwnerOutput {
+    fn render(&self, page: &mut Page) {
+        let describe = |node: NodeId, address: &Option<String>| match address {
+            Some(address) => format!("{} at {address}", node.uuid()),
+            None => node.uuid(),
         };
-        let target = match &self.target {
-            target if *target == self.owner && target.is_some() => "the owner".to_owned(),
-            Some(target) => format!("{target}: the slot is about to move there"),
-            None => "none is known".to_owned(),
+        let owner = match self.owner {
+            Some(owner) => describe(owner, &self.owner_address),
+            None => page.paint(RED, "unknown"),
         };
-        page.fields(&[
-            ("key", printable(&self.key, usize::MAX)),
+        let target = match self.target {
+            None => "unknown".to_owned(),
+            target if target == self.owner => "same as owner".to_owned(),
+            Some(target) => format!("{} (the slot is about to move)", target.uuid()),
+        };
+        let mut fields = vec![
+            ("key", escape(&self.key)),
             ("slot", self.slot.to_string()),
             ("owner", owner),
             ("epoch", self.epoch.to_string()),
             ("version", self.version.to_string()),
             ("target", target),
-        ]);
-        if self.replicas.len() > 1 {
-            let others = self.replicas.iter().filter(|it| !it.owner);
-            let others: Vec<_> = others.map(|it| ("replica", it.line(page))).collect();
-            page.fields(&others);
+        ];
+        for replica in self.replicas.iter().filter(|replica| !replica.owner) {
+            let state = match replica.in_sync {
+                Some(true) => "in sync".to_owned(),
+                Some(false) => page.paint(RED, "not in sync"),
+                None => "sync state unknown (the owner did not respond)".to_owned(),
+            };
+            let node = describe(replica.node, &replica.address);
+            fields.push(("replica", format!("{node}, {state}")));
         }
+        page.fields(&fields);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::tests::ring;
+    use crate::cluster::fixtures::{node_id, ring};
 
     #[test]
-    fn owners_that_are_not_known_and_slots_that_move_are_said_so() {
-        let (one, two) = (1_u128 << 96, 2_u128 << 96);
-        for (owner, target, said) in [
-            (
-                one,
-                one,
-                "owner    00000001-0000-0000-0000-000000000000 at a:1\nepoch    5\n",
-            ),
-            (one, one, "target   the owner\n"),
-            (
-                one,
-                two,
-                "target   00000002-0000-0000-0000-000000000000: the slot is about to move there\n",
-            ),
-            (0, two, "owner    none is known\n"),
-            (0, 0, "target   none is known\n"),
-        ] {
-            let mut found = KeyOwner::default();
-            (found.slot, found.epoch, found.owner, found.target) = (7, 5, owner, target);
-            if owner != 0 {
-                found.owner_address = "a:1".into();
-            }
-            let mut page = Page::new(false, None);
-            Shown::new("user-7".into(), &found, &RingStatus::default()).page(&mut page);
-            assert!(page.text().contains(said), "{said} in {}", page.text());
+    fn shows_unknown_owners_and_pending_moves() {
+        #[rustfmt::skip]
+        let cases = [
+            (1, 1, "owner    00000001-0000-0000-0000-000000000000 at a:1\nepoch    5\n"),
+            (1, 1, "target   same as owner\n"),
+            (1, 2, "target   00000002-0000-0000-0000-000000000000 (the slot is about to move)\n"),
+            (0, 2, "owner    unknown\n"),
+            (0, 0, "target   unknown\n"),
+        ];
+        for (node, target, expected) in cases {
+            let mut owner = KeyOwner::default();
+            (owner.epoch, owner.owner, owner.target) = (5, node_id(node), node_id(target));
+            owner.owner_address = "a:1".into();
+            let output = OwnerOutput::new("user-7", &owner, &RingStatus::default());
+            let text = output.to_plain_text(None);
+            assert!(text.contains(expected), "{text}");
         }
     }
 
     #[test]
-    fn replicas_are_named_and_whether_they_lag() {
-        let ids = [1_u128 << 96, 2 << 96, 3 << 96];
-        let mut found = KeyOwner::default();
-        (found.owner, found.target) = (ids[0], ids[0]);
-        found.replicas = ids.to_vec();
-        found.in_sync = vec![ids[2]];
-        let ring = ring(ids[0], &ids[..2], &[]);
-        for (served, said) in [
+    fn shows_whether_replicas_are_in_sync() {
+        let mut owner = KeyOwner::default();
+        (owner.owner, owner.target) = (node_id(1), node_id(1));
+        owner.replicas = [1, 2, 3].map(node_id).to_vec();
+        owner.in_sync = vec![node_id(3)];
+        for (served, expected) in [
             (
                 true,
                 "replica  00000002-0000-0000-0000-000000000000 at 10.0.0.2:7400, not in sync\n\
                  replica  00000003-0000-0000-0000-000000000000, in sync\n",
             ),
-            (false, "10.0.0.2:7400, not known whether in sync"),
+            (false, "10.0.0.2:7400, sync state unknown"),
         ] {
-            found.served = served;
-            let shown = Shown::new("user-7".into(), &found, &ring);
-            let mut page = Page::new(false, None);
-            shown.page(&mut page);
-            assert!(page.text().contains(said), "{said} in {}", page.text());
-            let json = serde_json::to_value(&shown).unwrap();
-            assert_eq!(
-                json["replicas"][1]["in_sync"].as_bool(),
-                served.then_some(false)
-            );
+            owner.served = served;
+            let output = OwnerOutput::new("user-7", &owner, &ring(1, &[1, 2], &[]));
+            let text = output.to_plain_text(None);
+            assert!(text.contains(expected), "{text}");
+            let json = serde_json::to_value(&output).unwrap();
+            let in_sync = json["replicas"][1]["in_sync"].as_bool();
+            assert_eq!(in_sync, served.then_some(false));
         }
     }
 }

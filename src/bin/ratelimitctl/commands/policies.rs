@@ -1,64 +1,69 @@
-//! `policies`: the policies that a node has in force.
+//! `policies`: lists a node's active policies.
 
-use comfy_table::CellAlignment::{Left, Right};
 use distributed_rate_limiter::client::PolicySummary;
 use serde::Serialize;
 
-use crate::nodes::{self, Nodes};
-use crate::outcome::{Exit, Failure};
-use crate::output::{Output, Page, View, number};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{join, number};
+use crate::output::{Column, Output, Page, Render};
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
 Examples:
   ratelimitctl policies
   ratelimitctl policies -o json | jq -r '.policies[].name'
 
-A policy that is \"carried\" came with a request, not from the node's file.
-It needs an admin's certificate.";
+A policy marked \"inline\" was defined by a request instead of the policy file.
 
-/// Arguments of `policies`.
+Requires an admin certificate.";
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {}
+#[command(after_help = HELP)]
+pub(crate) struct PoliciesArgs {}
 
-/// Runs `policies`.
-pub(crate) fn run(_args: &Args, nodes: &Nodes, output: Output) -> Result<Exit, Failure> {
-    let policies = nodes::wait_for(async { Ok(nodes.admin().await?.policies().await?) })?;
-    output.show(&Policies { policies })?;
-    Ok(Exit::Ok)
+impl PoliciesArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let policies = connector
+            .with_admin(async |admin| admin.policies().await)
+            .await?;
+        output.print(&PoliciesOutput { policies })?;
+        Ok(Exit::Success)
+    }
 }
 
 #[derive(Debug, Serialize)]
-struct Policies {
+struct PoliciesOutput {
     policies: Vec<PolicySummary>,
 }
 
-impl View for Policies {
-    fn page(&self, page: &mut Page) {
+impl Render for PoliciesOutput {
+    fn render(&self, page: &mut Page) {
         if self.policies.is_empty() {
             page.line("no policies");
             return;
         }
         let columns = [
-            ("POLICY", Left),
-            ("LIMITS", Left),
-            ("DURABILITY", Left),
-            ("ON FAILURE", Left),
-            ("OVERRIDES", Right),
-            ("", Left),
+            Column::left("POLICY"),
+            Column::left("LIMITS"),
+            Column::left("DURABILITY"),
+            Column::left("ON FAILURE"),
+            Column::right("OVERRIDES"),
+            Column::left(""),
         ];
         let rows = self.policies.iter().map(|policy| {
-            let marks = [(policy.shadow, "shadow"), (policy.inline, "carried")];
-            let marks = marks.iter().filter(|(set, _)| *set).map(|(_, word)| *word);
+            let tags = [
+                policy.shadow.then_some("shadow"),
+                policy.inline.then_some("inline"),
+            ];
             vec![
                 policy.name.clone(),
                 policy.limits.join(", "),
                 policy.durability.clone(),
                 policy.on_failure.clone(),
-                number(policy.overrides.into()),
-                marks.collect::<Vec<_>>().join(", "),
+                number(policy.overrides),
+                join(tags.into_iter().flatten(), ", "),
             ]
         });
-        page.table(&columns, rows.collect());
+        page.table(&columns, rows);
     }
 }

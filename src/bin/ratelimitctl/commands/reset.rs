@@ -1,52 +1,53 @@
-//! `reset`: forgets what was counted for a key.
+//! `reset`: clears a key's usage.
 
 use serde::Serialize;
 
-use crate::nodes::{self, ANSWER_WAIT, Nodes};
-use crate::outcome::{Exit, Failure};
-use crate::output::{Output, Page, View, printable};
+use crate::connect::{Connector, REQUEST_TIMEOUT};
+use crate::error::{CliError, Exit};
+use crate::format::escape;
+use crate::output::{Output, Page, Render};
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
 Examples:
   ratelimitctl reset api user-7
 
-The key may at once use its whole limit again, so that more than the limit may pass in the window
-around this moment. Its open reservations are forgotten too.
+The key can use its full limit again at once, so it may exceed the limit in a window that spans the
+reset. Its open reservations are dropped too.
 
-Where the counts of many keys may be lost, all of them are denied until their window has passed. A
-reset does not end that: it is refused, and says for how long.";
+A reset cannot lift the quarantine of a whole slot or node. In that case it fails and reports the
+remaining time; see `cluster end-quarantine`.";
 
-/// Arguments of `reset`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
-    /// Policy whose counts are forgotten
+#[command(after_help = HELP)]
+pub(crate) struct ResetArgs {
+    /// Policy name
     policy: String,
-    /// Key whose counts are forgotten
+    /// Key to reset
     key: String,
 }
 
-/// Runs `reset`.
-pub(crate) fn run(args: Args, nodes: &Nodes, output: Output) -> Result<Exit, Failure> {
-    nodes::wait_for(async {
-        let client = nodes.client(ANSWER_WAIT).await?;
-        Ok(client.reset(&args.policy, &args.key).await?)
-    })?;
-    let Args { policy, key } = args;
-    output.show(&Reset { policy, key })?;
-    Ok(Exit::Ok)
+impl ResetArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let Self { policy, key } = self;
+        connector
+            .with_client(REQUEST_TIMEOUT, async |client| {
+                client.reset(&policy, &key).await
+            })
+            .await?;
+        output.print(&ResetOutput { policy, key })?;
+        Ok(Exit::Success)
+    }
 }
 
-/// What was forgotten.
 #[derive(Debug, Serialize)]
-struct Reset {
+struct ResetOutput {
     policy: String,
     key: String,
 }
 
-impl View for Reset {
-    fn page(&self, page: &mut Page) {
-        let key = printable(&self.key, usize::MAX);
-        page.line(&format!("forgotten: {key} under {}", self.policy));
+impl Render for ResetOutput {
+    fn render(&self, page: &mut Page) {
+        let key = escape(&self.key);
+        page.line(&format!("reset key {key} under policy {}", self.policy));
     }
 }

@@ -1,4 +1,4 @@
-//! `wal`: what a data directory holds, and whether it is in order.
+//! `wal`: inspects and verifies a data directory.
 
 use std::path::PathBuf;
 
@@ -6,118 +6,106 @@ use clap::Subcommand;
 use distributed_rate_limiter::node::{DataReport, read_data_dir};
 use serde::Serialize;
 
-use crate::outcome::{Exit, Failure};
-use crate::output::{Output, Page, Tone, View, bytes, number};
+use crate::error::{CliError, Exit};
+use crate::format::{bytes, number, plural};
+use crate::output::{GREEN, Output, Page, RED, Render};
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
 Examples:
   ratelimitctl wal status /var/lib/ratelimit
   ratelimitctl wal verify /var/lib/ratelimit
   ratelimitctl wal verify backup -o json | jq '.damage'
 
-Nothing in the directory is changed, and a node may use it meanwhile. Of a damaged log it reads a
-copy. Both read every record; `verify` ends with 1 if anything that was acknowledged is lost or damaged.";
+Both commands read every record and print the same report. `verify` also exits with 1 if any
+acknowledged data is missing or corrupt.
 
-/// Arguments of `wal`.
+The directory is never modified, and a node may be running on it. A damaged log is read from a
+temporary copy.";
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
+#[command(after_help = HELP)]
+pub(crate) struct WalArgs {
     #[command(subcommand)]
-    action: Action,
+    command: WalCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
-    /// Show what a data directory holds
-    #[command(after_help = EXAMPLES)]
+enum WalCommand {
+    /// Summarize the contents of a data directory
+    #[command(after_help = HELP)]
     Status {
         /// Data directory
         dir: PathBuf,
     },
-    /// Check every record of a data directory
-    #[command(after_help = EXAMPLES)]
+    /// Check every record of a data directory and fail if any is damaged
+    #[command(after_help = HELP)]
     Verify {
         /// Data directory
         dir: PathBuf,
     },
 }
 
-/// Runs `wal`.
-pub(crate) fn run(args: &Args, output: Output) -> Result<Exit, Failure> {
-    let (dir, verify) = match &args.action {
-        Action::Status { dir } => (dir, false),
-        Action::Verify { dir } => (dir, true),
-    };
-    let report = read_data_dir(dir).map_err(Failure::usage)?;
-    let shown = Shown {
-        dir: dir.display().to_string(),
-        whole: report.damage.is_empty(),
-        report,
-    };
-    output.show(&shown)?;
-    Ok(if shown.whole || !verify {
-        Exit::Ok
-    } else {
-        Exit::Denied
-    })
+impl WalArgs {
+    pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
+        let (dir, must_be_intact) = match self.command {
+            WalCommand::Status { dir } => (dir, false),
+            WalCommand::Verify { dir } => (dir, true),
+        };
+        let report = read_data_dir(&dir).map_err(CliError::usage)?;
+        let intact = report.damage.is_empty();
+        output.print(&WalOutput {
+            dir: dir.display().to_string(),
+            intact,
+            report,
+        })?;
+        Ok(Exit::success_if(intact || !must_be_intact))
+    }
 }
 
-/// What was found.
 #[derive(Debug, Serialize)]
-struct Shown {
+struct WalOutput {
     dir: String,
-    /// Whether all that was acknowledged can be read.
-    whole: bool,
+    /// Whether all acknowledged data is readable.
+    intact: bool,
     #[serde(flatten)]
     report: DataReport,
 }
 
-impl View for Shown {
-    fn page(&self, page: &mut Page) {
+impl Render for WalOutput {
+    fn render(&self, page: &mut Page) {
         let report = &self.report;
-        let known = |value: Option<u64>| value.map_or_else(|| "unknown".to_owned(), number);
-        let closed = if report.closed {
-            "in order"
+        let or_unknown = |value: Option<String>| value.unwrap_or_else(|| "unknown".to_owned());
+        let state = if self.intact {
+            page.paint(GREEN, "intact")
         } else {
-            "no: in use, or the last node was killed"
+            page.paint(RED, "damaged")
         };
-        let (tone, state) = if self.whole {
-            (Tone::Good, "in order")
+        let shutdown = if report.closed {
+            "yes"
         } else {
-            (Tone::Bad, "damaged")
+            "no: the node is running or was killed"
         };
+        let files = format!("{} ({})", number(report.files), bytes(report.bytes));
+        let changes = plural(report.changes, "change");
+        let records = format!("{} ({changes})", number(report.records));
         page.fields(&[
             ("directory", self.dir.clone()),
-            ("state", page.tone(tone, state)),
-            (
-                "node",
-                report.node.clone().unwrap_or_else(|| "unknown".to_owned()),
-            ),
-            ("format", known(report.format.map(u64::from))),
-            ("starts", known(report.boot_counter)),
-            ("closed", closed.to_owned()),
-            (
-                "files",
-                format!("{} of {}", number(report.files), bytes(report.bytes)),
-            ),
+            ("state", state),
+            ("node", or_unknown(report.node.clone())),
+            ("format version", or_unknown(report.format.map(number))),
+            ("boots", or_unknown(report.boot_counter.map(number))),
+            ("clean shutdown", shutdown.to_owned()),
+            ("files", files),
             ("state rows", number(report.rows)),
-            (
-                "commit records",
-                format!(
-                    "{} of {} changes",
-                    number(report.records),
-                    number(report.changes)
-                ),
-            ),
-            ("last commit", known(report.last_commit)),
-            ("last synced", known(report.synced)),
+            ("commit records", records),
+            ("last commit", or_unknown(report.last_commit.map(number))),
+            ("last synced", or_unknown(report.synced.map(number))),
         ]);
-        if report.damage.is_empty() {
-            return;
-        }
-        page.heading("damage");
-        for sentence in &report.damage {
-            page.line(sentence);
+        if !self.intact {
+            page.heading("damage");
+            for problem in &report.damage {
+                page.line(problem);
+            }
         }
     }
 }

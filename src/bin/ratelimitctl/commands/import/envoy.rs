@@ -1,20 +1,18 @@
-//! A file of envoyproxy/ratelimit: each document a domain and its tree of descriptors.
+//! Imports envoyproxy/ratelimit files, in which each document is a domain with a descriptor tree.
 //!
-//! Each descriptor with a limit becomes a policy and a rule; a descriptor that ends without one
-//! becomes a rule that lets all pass, since there it keeps more general ones from matching. Its
-//! windows are fixed, and slide here.
+//! A descriptor with a limit becomes a policy and a rule. A leaf without a limit becomes an
+//! `unlimited` rule, because in envoyproxy/ratelimit it shadows more general descriptors. Fixed
+//! windows become sliding windows.
 
-use distributed_rate_limiter::policy::descriptors::{
-    DescriptorRule, EntryMatch, MAX_ENTRIES, RuleAction, ValueMatch,
-};
-use distributed_rate_limiter::policy::{Limit, Policy};
+use distributed_rate_limiter::policy::descriptors::{EntryMatch, MAX_ENTRIES, ValueMatch};
+use distributed_rate_limiter::{Limit, Policy};
 
-use super::draft::{Draft, Step, entries_name, shared_key};
-use super::yaml::Node;
+use super::builder::{DescriptorEntry, ImportedAction, PolicySetBuilder};
+use super::yaml::{YamlField, YamlNode};
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Units and their milliseconds, as envoyproxy/ratelimit counts them.
+/// The units of envoyproxy/ratelimit, in milliseconds.
 const UNITS: [(&str, u64); 7] = [
     ("second", 1000),
     ("minute", 60_000),
@@ -25,277 +23,217 @@ const UNITS: [(&str, u64); 7] = [
     ("year", 365 * DAY_MS),
 ];
 
-/// A descriptor as it is written.
-#[derive(Debug, Default)]
-struct Descriptor<'y> {
-    key: String,
-    value: Option<String>,
-    limit: Option<(usize, Node<'y>)>,
-    below: Vec<Node<'y>>,
-    shadow: bool,
-    shared: bool,
-}
-
-/// A limit as it is written.
-#[derive(Debug, Default)]
-struct Written {
-    unit: Option<String>,
-    permits: Option<String>,
-    multiplier: Option<String>,
-    unlimited: bool,
-}
-
-/// Carries one document over.
-pub(super) fn import(document: &Node<'_>, draft: &mut Draft) {
+pub(super) fn import(document: YamlNode<'_>, builder: &mut PolicySetBuilder) {
     if document.is_null() {
         return;
     }
     let Some(fields) = document.fields() else {
-        draft.note(
-            document.line(),
-            "not carried over: a domain and its descriptors are wanted",
-        );
-        return;
+        return builder.skip(document.line(), "expected `domain` and `descriptors`");
     };
     let (mut domain, mut descriptors) = (None, Vec::new());
-    for (name, line, node) in fields {
+    for YamlField { name, line, value } in fields {
         match name.as_str() {
-            "domain" => domain = node.text().filter(|text| !text.is_empty()),
-            "descriptors" => match node.items() {
+            "domain" => domain = value.text().filter(|text| !text.is_empty()),
+            "descriptors" => match value.items() {
                 Some(items) => descriptors = items,
-                None => draft.note(line, "not carried over: `descriptors` must be a list"),
+                None => builder.ignore_field(line, &name, "expected a list"),
             },
-            _ => draft.note(line, format!("not carried over: `{name}` is not known")),
+            _ => builder.ignore_field(line, &name, "unknown field"),
         }
     }
     let Some(domain) = domain else {
-        draft.note(
-            document.line(),
-            "not carried over: the document has no `domain`",
-        );
-        return;
+        return builder.skip(document.line(), "the document has no `domain`");
     };
-    draft.domain(&domain);
-    level(descriptors, &domain, &[], draft);
+    builder.add_domain(&domain);
+    import_siblings(descriptors, &domain, &[], builder);
 }
 
-/// Carries descriptors over that stand side by side.
-fn level(nodes: Vec<Node<'_>>, domain: &str, above: &[Step], draft: &mut Draft) {
-    let mut prefixes = Vec::new();
+/// Imports the descriptors under `parents`, and their subtrees.
+fn import_siblings(
+    nodes: Vec<YamlNode<'_>>,
+    domain: &str,
+    parents: &[DescriptorEntry],
+    builder: &mut PolicySetBuilder,
+) {
+    let mut earlier_prefixes = Vec::new();
     for node in nodes {
-        let Some(read) = fields(node, draft) else {
+        let line = node.line();
+        let Some(descriptor) = EnvoyDescriptor::parse(node, builder) else {
             continue;
         };
-        match value(&read, &mut prefixes) {
-            Ok(value) => descriptor((node, read), value, domain, above, draft),
-            Err(why) => draft.note(node.line(), format!("not carried over: {why}")),
-        }
-    }
-}
-
-/// What the value must be, or why that cannot be said. `prefixes` are those of the descriptors before it,
-/// by their keys: of several that match, the first is taken there, and the longest here.
-fn value(
-    descriptor: &Descriptor<'_>,
-    prefixes: &mut Vec<(String, String)>,
-) -> Result<ValueMatch, String> {
-    let Some(value) = descriptor.value.as_deref().filter(|it| !it.is_empty()) else {
-        return Ok(ValueMatch::Any);
-    };
-    let prefix = value.strip_suffix('*');
-    if prefix.unwrap_or(value).contains('*') {
-        return Err("a rule can have a `*` only at the end of a value".to_owned());
-    }
-    let Some(prefix) = prefix else {
-        return Ok(ValueMatch::Exact(value.to_owned()));
-    };
-    let mut earlier = prefixes.iter().filter(|(key, _)| *key == descriptor.key);
-    if let Some((_, first)) = earlier.find(|(_, it)| prefix.starts_with(it.as_str())) {
-        return Err(format!("`{first}*` before it matches all that it does"));
-    }
-    prefixes.push((descriptor.key.clone(), prefix.to_owned()));
-    Ok(if prefix.is_empty() {
-        ValueMatch::Any
-    } else {
-        ValueMatch::Prefix(prefix.to_owned())
-    })
-}
-
-fn descriptor(
-    (node, read): (Node<'_>, Descriptor<'_>),
-    value: ValueMatch,
-    domain: &str,
-    above: &[Step],
-    draft: &mut Draft,
-) {
-    let mut path = above.to_vec();
-    path.push(Step {
-        entry: EntryMatch {
-            key: read.key.clone(),
-            value,
-        },
-        shared: read.shared,
-    });
-    let then = match read.limit {
-        Some((line, limit)) => limit_of((line, limit), &read, draft),
-        // Nothing is below it, so nothing else would keep its place.
-        None if read.below.is_empty() => Some(Limited::Unlimited),
-        None => None,
-    };
-    if let Some(then) = then {
-        put(node.line(), domain, &path, then, draft);
-    }
-    if path.len() >= MAX_ENTRIES && !read.below.is_empty() {
-        let message = format!("what is below is not carried over: more than {MAX_ENTRIES} entries");
-        draft.note(node.line(), message);
-        return;
-    }
-    level(read.below, domain, &path, draft);
-}
-
-fn fields<'y>(node: Node<'y>, draft: &mut Draft) -> Option<Descriptor<'y>> {
-    let Some(fields) = node.fields() else {
-        draft.note(
-            node.line(),
-            "not carried over: a descriptor with a `key` is wanted",
-        );
-        return None;
-    };
-    let mut read = Descriptor::default();
-    for (name, line, value) in fields {
-        match name.as_str() {
-            "key" => read.key = value.text().unwrap_or_default(),
-            "value" => read.value = value.text(),
-            "rate_limit" if !value.is_null() => read.limit = Some((line, value)),
-            "descriptors" => match value.items() {
-                Some(items) => read.below = items,
-                None => draft.note(line, "not carried over: `descriptors` must be a list"),
+        let value = match descriptor.value_match(&mut earlier_prefixes) {
+            Ok(value) => value,
+            Err(reason) => {
+                builder.skip(line, &reason);
+                continue;
+            }
+        };
+        let mut path = parents.to_vec();
+        path.push(DescriptorEntry {
+            matcher: EntryMatch {
+                key: descriptor.key,
+                value,
             },
-            "shadow_mode" => read.shadow = value.flag().unwrap_or_default(),
-            "share_threshold" => read.shared = value.flag().unwrap_or_default(),
-            "detailed_metric" | "value_to_metric" => draft.note(
-                line,
-                format!("`{name}` is not carried over: no metric here has a descriptor's values"),
-            ),
-            "quota_mode" if value.flag() == Some(true) => draft.note(
-                line,
-                "`quota_mode` is not carried over: the limit denies as any other does",
-            ),
-            "rate_limit" | "quota_mode" => {}
-            _ => draft.note(
-                line,
-                format!("`{name}` is not carried over: it is not known"),
-            ),
+            shared: descriptor.share_threshold,
+        });
+        let action = match &descriptor.rate_limit {
+            Some(field) => parse_rate_limit(field, descriptor.shadow_mode, builder),
+            None if descriptor.children.is_empty() => Some(ImportedAction::Unlimited),
+            None => None,
+        };
+        if let Some(action) = action {
+            builder.add_rule(line, domain, &path, action);
+        }
+        if path.len() < MAX_ENTRIES {
+            import_siblings(descriptor.children, domain, &path, builder);
+        } else if !descriptor.children.is_empty() {
+            let reason = format!("its nested descriptors have more than {MAX_ENTRIES} entries");
+            builder.skip(line, &reason);
         }
     }
-    if read.key.is_empty() {
-        draft.note(node.line(), "not carried over: the descriptor has no `key`");
-        return None;
-    }
-    if read.key.ends_with('*') && read.value.is_none() {
-        let message = "a `*` at the end of a key is not carried over: it is taken as it is";
-        draft.note(node.line(), message);
-    }
-    Some(read)
 }
 
-/// What a limit comes to.
-enum Limited {
-    To(Policy),
-    Unlimited,
-    Blocked,
+#[derive(Debug, Default)]
+struct EnvoyDescriptor<'y> {
+    key: String,
+    value: Option<String>,
+    rate_limit: Option<YamlField<'y>>,
+    children: Vec<YamlNode<'y>>,
+    shadow_mode: bool,
+    share_threshold: bool,
 }
 
-fn limit_of(
-    (line, node): (usize, Node<'_>),
-    descriptor: &Descriptor<'_>,
-    draft: &mut Draft,
-) -> Option<Limited> {
-    let written = written(node, line, draft)?;
-    if written.unlimited {
-        return Some(Limited::Unlimited);
-    }
-    let permits: Option<u64> = written.permits.as_deref().unwrap_or("0").parse().ok();
-    let Some(permits) = permits else {
-        draft.note(
-            line,
-            "not carried over: `requests_per_unit` is not a whole number",
-        );
-        return None;
-    };
-    if permits == 0 {
-        if descriptor.shadow {
-            draft.note(
-                line,
-                "in shadow mode a limit of 0 is carried over as unlimited",
+impl<'y> EnvoyDescriptor<'y> {
+    fn parse(node: YamlNode<'y>, builder: &mut PolicySetBuilder) -> Option<Self> {
+        let Some(fields) = node.fields() else {
+            builder.skip(node.line(), "expected a descriptor with a `key`");
+            return None;
+        };
+        let mut descriptor = Self::default();
+        for field in fields {
+            let mut ignore = |reason| builder.ignore_field(field.line, &field.name, reason);
+            let value = field.value;
+            match field.name.as_str() {
+                "key" => descriptor.key = value.text().unwrap_or_default(),
+                "value" => descriptor.value = value.text(),
+                "rate_limit" if !value.is_null() => descriptor.rate_limit = Some(field),
+                "descriptors" => match value.items() {
+                    Some(items) => descriptor.children = items,
+                    None => ignore("expected a list"),
+                },
+                "shadow_mode" => descriptor.shadow_mode = value.is_true(),
+                "share_threshold" => descriptor.share_threshold = value.is_true(),
+                "detailed_metric" | "value_to_metric" => {
+                    ignore("metrics never include descriptor values");
+                }
+                "quota_mode" if value.is_true() => ignore("the limit is enforced like any other"),
+                "rate_limit" | "quota_mode" => {}
+                _ => ignore("unknown field"),
+            }
+        }
+        if descriptor.key.is_empty() {
+            builder.skip(node.line(), "the descriptor has no `key`");
+            return None;
+        }
+        if descriptor.key.ends_with('*') && descriptor.value.is_none() {
+            builder.note(
+                node.line(),
+                "a `*` at the end of a key is imported literally",
             );
-            return Some(Limited::Unlimited);
         }
-        return Some(Limited::Blocked);
+        Some(descriptor)
     }
-    let unit = written.unit.unwrap_or_default();
-    let word = unit.to_lowercase();
-    let known = UNITS.iter().find(|(name, _)| *name == word);
-    let times: Option<u64> = written.multiplier.as_deref().unwrap_or("1").parse().ok();
-    let window_ms = known.and_then(|(_, ms)| ms.checked_mul(times?.max(1)));
-    let Some(limit) = window_ms.and_then(|window_ms| Limit::from_millis(permits, window_ms)) else {
-        let message = format!("not carried over: `{unit}` gives no window of 1 ms to 366 days");
-        draft.note(line, message);
-        return None;
-    };
-    let mut policy = Policy::new(limit);
-    policy.shadow = descriptor.shadow;
-    Some(Limited::To(policy))
+
+    /// Converts `value`, or returns why a rule cannot express it.
+    ///
+    /// Among matching wildcards, envoyproxy/ratelimit takes the first and we take the longest. So a
+    /// wildcard that an earlier sibling covers must be dropped. `earlier_prefixes` holds the key and
+    /// prefix of those siblings.
+    fn value_match(
+        &self,
+        earlier_prefixes: &mut Vec<(String, String)>,
+    ) -> Result<ValueMatch, String> {
+        let Some(value) = self.value.as_deref().filter(|value| !value.is_empty()) else {
+            return Ok(ValueMatch::Any);
+        };
+        let prefix = value.strip_suffix('*');
+        if prefix.unwrap_or(value).contains('*') {
+            return Err("`*` is supported only at the end of a value".to_owned());
+        }
+        let Some(prefix) = prefix else {
+            return Ok(ValueMatch::Exact(value.to_owned()));
+        };
+        let covering = earlier_prefixes
+            .iter()
+            .find(|(key, earlier)| *key == self.key && prefix.starts_with(earlier.as_str()));
+        if let Some((_, earlier)) = covering {
+            return Err(format!("the earlier `{earlier}*` always matches first"));
+        }
+        earlier_prefixes.push((self.key.clone(), prefix.to_owned()));
+        Ok(match prefix {
+            "" => ValueMatch::Any,
+            prefix => ValueMatch::Prefix(prefix.to_owned()),
+        })
+    }
 }
 
-fn written(node: Node<'_>, line: usize, draft: &mut Draft) -> Option<Written> {
-    let Some(fields) = node.fields() else {
-        draft.note(line, "not carried over: `rate_limit` has no fields");
+fn parse_rate_limit(
+    field: &YamlField<'_>,
+    shadow: bool,
+    builder: &mut PolicySetBuilder,
+) -> Option<ImportedAction> {
+    let Some(fields) = field.value.fields() else {
+        builder.skip(field.line, "`rate_limit` has no fields");
         return None;
     };
-    let mut read = Written::default();
-    for (name, line, value) in fields {
+    let (mut unit, mut permits, mut multiplier, mut unlimited) = (None, None, None, false);
+    for YamlField { name, line, value } in fields {
+        let mut ignore = |reason| builder.ignore_field(line, &name, reason);
         match name.as_str() {
-            "unit" => read.unit = value.text(),
-            "requests_per_unit" => read.permits = value.text(),
-            "unit_multiplier" => read.multiplier = value.text(),
-            "unlimited" => read.unlimited = value.flag().unwrap_or_default(),
-            "name" => draft.note(
-                line,
-                "`name` is not carried over: the policy is named after the descriptor",
-            ),
-            "replaces" => draft.note(
-                line,
-                "`replaces` is not carried over: where both match, both limits hold",
-            ),
-            _ => draft.note(
-                line,
-                format!("`{name}` is not carried over: it is not known"),
-            ),
+            "unit" => unit = value.text(),
+            "requests_per_unit" => permits = value.text(),
+            "unit_multiplier" => multiplier = value.text(),
+            "unlimited" => unlimited = value.is_true(),
+            "name" => ignore("the policy is named after the descriptor"),
+            "replaces" => ignore("if both limits match, both apply"),
+            _ => ignore("unknown field"),
         }
     }
-    Some(read)
+    if unlimited {
+        return Some(ImportedAction::Unlimited);
+    }
+    let permits = match permits.as_deref().unwrap_or("0").parse::<u64>() {
+        Ok(0) if shadow => {
+            builder.note(
+                field.line,
+                "a limit of 0 in shadow mode is imported as unlimited",
+            );
+            return Some(ImportedAction::Unlimited);
+        }
+        Ok(0) => return Some(ImportedAction::Blocked),
+        Ok(permits) => permits,
+        Err(_) => {
+            builder.skip(field.line, "`requests_per_unit` must be an integer");
+            return None;
+        }
+    };
+    let unit = unit.unwrap_or_default();
+    let limit = window_ms(&unit, multiplier.as_deref())
+        .and_then(|window_ms| Limit::from_millis(permits, window_ms));
+    let Some(limit) = limit else {
+        let reason = format!("the unit `{unit}` does not give a window of 1 ms to 366 days");
+        builder.skip(field.line, &reason);
+        return None;
+    };
+    let mut policy = Box::new(Policy::new(limit));
+    policy.shadow = shadow;
+    Some(ImportedAction::Limit { policy, name: None })
 }
 
-fn put(line: usize, domain: &str, path: &[Step], then: Limited, draft: &mut Draft) {
-    let entries: Vec<EntryMatch> = path.iter().map(|step| step.entry.clone()).collect();
-    let counts = matches!(then, Limited::To(_));
-    if !draft.has_room(domain, path, (line, counts)) {
-        return;
-    }
-    let then = match then {
-        Limited::Unlimited => RuleAction::Unlimited,
-        Limited::Blocked => RuleAction::Blocked,
-        Limited::To(policy) => RuleAction::Limit {
-            policy: draft.policy(&entries_name(domain, &entries), policy),
-            key: shared_key(path),
-        },
-    };
-    draft.rule(
-        domain,
-        DescriptorRule {
-            entries,
-            action: then,
-        },
-    );
+fn window_ms(unit: &str, multiplier: Option<&str>) -> Option<u64> {
+    let (_, unit_ms) = UNITS
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    let multiplier: u64 = multiplier.unwrap_or("1").parse().ok()?;
+    unit_ms.checked_mul(multiplier.max(1))
 }

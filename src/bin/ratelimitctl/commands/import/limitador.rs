@@ -1,221 +1,169 @@
-//! A limits file of Limitador: a list of limits, each for a namespace, with conditions and variables.
+//! Imports Limitador files: lists of limits, each with a namespace, conditions and variables.
 //!
-//! There a limit holds for every request that has what its conditions and variables name, whatever
-//! else the request says. Here a rule holds for a descriptor of just these entries, in the order of
-//! the limit's conditions and then its variables; so Envoy must send such a descriptor, which is
-//! noted. A limit whose conditions cannot be said so is left out, as it would hold for more. Only the
-//! variables part those who are counted: all that a condition lets through count as one.
+//! In Limitador, a limit applies to every request that satisfies its conditions and has its
+//! variables, whatever else the request contains. Here a rule matches only a descriptor with
+//! exactly those entries, conditions first. Each imported limit gets a note saying so.
+//!
+//! Only variables create separate counters: all values that satisfy a condition share one.
 
-use distributed_rate_limiter::policy::descriptors::{
-    DescriptorRule, EntryMatch, RuleAction, ValueMatch,
-};
-use distributed_rate_limiter::policy::{Limit, Limits, Policy};
+use distributed_rate_limiter::policy::MAX_LIMITS;
+use distributed_rate_limiter::policy::descriptors::{EntryMatch, ValueMatch};
+use distributed_rate_limiter::{Limit, Limits, Policy};
 
-use super::condition::{condition, variable};
-use super::draft::{Draft, Step, entries_name, shared_key};
-use super::yaml::Node;
+use super::builder::{DescriptorEntry, ImportedAction, PolicySetBuilder};
+use super::yaml::{YamlField, YamlNode};
+use crate::format::{descriptor_entries, escape_truncated};
 
-/// A limit as it is written.
-#[derive(Debug, Default)]
-struct Written {
-    namespace: Option<String>,
-    name: Option<String>,
-    permits: Option<String>,
-    seconds: Option<String>,
-    /// `None` if one of them cannot be said here.
-    steps: Option<Vec<Step>>,
-}
-
-/// Carries one document over.
-pub(super) fn import(document: &Node<'_>, draft: &mut Draft) {
+pub(super) fn import(document: YamlNode<'_>, builder: &mut PolicySetBuilder) {
     let Some(items) = document.items() else {
-        draft.note(
-            document.line(),
-            "not carried over: a list of limits is wanted",
-        );
-        return;
+        return builder.skip(document.line(), "expected a list of limits");
     };
     for item in items {
-        limit(item, draft);
+        if let Err(reason) = import_limit(item, builder) {
+            builder.skip(item.line(), &reason);
+        }
     }
 }
 
-fn limit(node: Node<'_>, draft: &mut Draft) {
-    let line = node.line();
-    let Some(written) = written(node, draft) else {
-        return;
-    };
-    let Some(namespace) = written.namespace.filter(|text| !text.is_empty()) else {
-        draft.note(line, "not carried over: the limit has no `namespace`");
-        return;
-    };
-    let Some(steps) = written.steps else {
-        draft.note(
-            line,
-            "not carried over: without that condition it would hold for more",
-        );
-        return;
-    };
-    if steps.is_empty() {
-        let message = "not carried over: it holds for all requests of the namespace; have Envoy send \
-                       an entry for it, and write a rule for that";
-        draft.note(line, message);
-        return;
+/// Returns the reason if the limit cannot be imported.
+fn import_limit(node: YamlNode<'_>, builder: &mut PolicySetBuilder) -> Result<(), String> {
+    let (mut namespace, mut name, mut permits, mut seconds) = (None, None, None, None);
+    let (mut conditions, mut variables) = (Some(Vec::new()), Some(Vec::new()));
+    for field in node.fields().ok_or("expected a limit with its fields")? {
+        let integer = || field.value.text()?.parse::<u64>().ok();
+        match field.name.as_str() {
+            "namespace" => namespace = field.value.text().filter(|text| !text.is_empty()),
+            "max_value" => permits = integer(),
+            "seconds" => seconds = integer(),
+            "name" | "id" => name = name.or_else(|| field.value.text()),
+            "conditions" => conditions = parse_list(&field, parse_condition, builder),
+            "variables" => variables = parse_list(&field, parse_variable, builder),
+            _ => builder.ignore_field(field.line, &field.name, "unknown field"),
+        }
     }
-    let number = |text: Option<String>| text.and_then(|text| text.parse::<u64>().ok());
-    let (Some(permits), Some(seconds)) = (number(written.permits), number(written.seconds)) else {
-        let message = "not carried over: `max_value` and `seconds` must be whole numbers";
-        draft.note(line, message);
-        return;
-    };
+    let namespace = namespace.ok_or("the limit has no `namespace`")?;
+    let (conditions, variables) = conditions
+        .zip(variables)
+        .ok_or("without the unsupported expression, the limit would apply too broadly")?;
+    let descriptor = build_descriptor(conditions, variables);
+    if descriptor.is_empty() {
+        let reason = "the limit applies to the whole namespace; make Envoy send a constant entry \
+                      and write a rule for that";
+        return Err(reason.to_owned());
+    }
+    let (permits, seconds) = permits
+        .zip(seconds)
+        .ok_or("`max_value` and `seconds` must be integers")?;
     let limit = seconds
         .checked_mul(1000)
-        .and_then(|ms| Limit::from_millis(permits.max(1), ms));
-    let Some(limit) = limit else {
-        draft.note(
-            line,
-            "not carried over: its window must be 1 second to 366 days",
-        );
-        return;
-    };
-    let place = (namespace, steps);
-    if let Some(name) = draft.made.get(&place).cloned()
-        && permits > 0
-    {
-        join(&name, limit, line, draft);
-        return;
-    }
-    let (namespace, steps) = &place;
-    let entries: Vec<EntryMatch> = steps.iter().map(|step| step.entry.clone()).collect();
-    let (namespace, key) = (namespace.clone(), shared_key(steps));
-    if !draft.has_room(&namespace, steps, (line, permits > 0)) {
-        return;
-    }
-    let then = if permits == 0 {
-        RuleAction::Blocked
+        .and_then(|window_ms| Limit::from_millis(permits.max(1), window_ms))
+        .ok_or("the window must be from 1 second to 366 days")?;
+
+    let action = if permits == 0 {
+        ImportedAction::Blocked
+    } else if let Some(policy) = builder.policy_for(&namespace, &descriptor) {
+        let limits = [policy.limits.as_slice(), &[limit]].concat();
+        policy.limits = Limits::new(limits)
+            .ok_or_else(|| format!("more than {MAX_LIMITS} limits have the same entries"))?;
+        return Ok(());
     } else {
-        let wanted = written
-            .name
-            .unwrap_or_else(|| entries_name(&namespace, &entries));
-        let policy = draft.policy(&wanted, Policy::new(limit));
-        draft.made.insert(place, policy.clone());
-        RuleAction::Limit { policy, key }
+        let policy = Box::new(Policy::new(limit));
+        ImportedAction::Limit { policy, name }
     };
-    draft.note(
-        line,
-        format!(
-            "holds for descriptors of just these entries, in this order: {}",
-            told(&entries)
-        ),
-    );
-    draft.rule(
-        &namespace,
-        DescriptorRule {
-            entries,
-            action: then,
-        },
-    );
-}
-
-/// One limit more for entries that have a policy.
-fn join(name: &str, limit: Limit, line: usize, draft: &mut Draft) {
-    let joined = draft.policy_mut(name).and_then(|policy| {
-        let mut limits = policy.limits.as_slice().to_vec();
-        limits.push(limit);
-        policy.limits = Limits::new(limits)?;
-        Some(())
-    });
-    if joined.is_none() {
-        draft.note(
-            line,
-            "not carried over: at most 4 limits hold for the same entries",
+    if builder.add_rule(node.line(), &namespace, &descriptor, action) {
+        let entries: Vec<_> = descriptor.into_iter().map(|entry| entry.matcher).collect();
+        let message = format!(
+            "applies only to descriptors with exactly these entries, in this order: {}",
+            descriptor_entries(&entries)
         );
+        builder.note(node.line(), message);
     }
+    Ok(())
 }
 
-fn written(node: Node<'_>, draft: &mut Draft) -> Option<Written> {
-    let Some(fields) = node.fields() else {
-        draft.note(
-            node.line(),
-            "not carried over: a limit with its fields is wanted",
-        );
-        return None;
+/// Returns the entries of the conditions, followed by the variables that have no condition.
+fn build_descriptor(conditions: Vec<EntryMatch>, variables: Vec<String>) -> Vec<DescriptorEntry> {
+    let condition_entry = |matcher: EntryMatch| DescriptorEntry {
+        shared: matches!(matcher.value, ValueMatch::Prefix(_)) && !variables.contains(&matcher.key),
+        matcher,
     };
-    let mut read = Written::default();
-    let (mut conditions, mut variables) = (Some(Vec::new()), Some(Vec::new()));
-    for (name, line, value) in fields {
-        match name.as_str() {
-            "namespace" => read.namespace = value.text(),
-            "max_value" => read.permits = value.text(),
-            "seconds" => read.seconds = value.text(),
-            "name" | "id" => read.name = read.name.or_else(|| value.text()),
-            "conditions" => conditions = entries((line, value), condition, draft),
-            "variables" => {
-                let any = |text: &str| {
-                    let value = ValueMatch::Any;
-                    variable(text).map(|key| EntryMatch { key, value })
-                };
-                variables = entries((line, value), any, draft);
-            }
-            _ => draft.note(
-                line,
-                format!("`{name}` is not carried over: it is not known"),
-            ),
-        }
-    }
-    read.steps = conditions.zip(variables).map(|it| steps(it.0, it.1));
-    Some(read)
-}
-
-/// The entries of a limit's conditions, and those of its variables that have no condition.
-fn steps(conditions: Vec<EntryMatch>, variables: Vec<EntryMatch>) -> Vec<Step> {
-    let step = |entry: EntryMatch| {
-        let is_prefix = matches!(entry.value, ValueMatch::Prefix(_));
-        let shared = is_prefix && !variables.iter().any(|variable| variable.key == entry.key);
-        Step { entry, shared }
-    };
-    let mut steps: Vec<Step> = conditions.into_iter().map(step).collect();
-    for entry in variables {
-        // One of a condition is there already.
-        if !steps.iter().any(|step| step.entry.key == entry.key) {
-            let shared = false;
-            steps.push(Step { entry, shared });
-        }
-    }
-    steps
-}
-
-fn entries(
-    (line, node): (usize, Node<'_>),
-    read: impl Fn(&str) -> Option<EntryMatch>,
-    draft: &mut Draft,
-) -> Option<Vec<EntryMatch>> {
-    let Some(items) = node.items() else {
-        draft.note(line, "a list is wanted");
-        return None;
-    };
-    let mut entries = Some(Vec::new());
-    for item in items {
-        let text = item.text().unwrap_or_default();
-        let Some(entry) = read(&text) else {
-            let shown: String = text.chars().take(80).collect();
-            draft.note(item.line(), format!("cannot be said in a rule: {shown}"));
-            entries = None;
-            continue;
-        };
-        if let Some(entries) = &mut entries {
-            entries.push(entry);
+    let mut entries: Vec<_> = conditions.into_iter().map(condition_entry).collect();
+    for key in variables {
+        if !entries.iter().any(|entry| entry.matcher.key == key) {
+            let value = ValueMatch::Any;
+            entries.push(DescriptorEntry {
+                matcher: EntryMatch { key, value },
+                shared: false,
+            });
         }
     }
     entries
 }
 
-fn told(entries: &[EntryMatch]) -> String {
-    let one = |entry: &EntryMatch| match &entry.value {
-        ValueMatch::Exact(value) => format!("{}={value}", entry.key),
-        ValueMatch::Prefix(prefix) => format!("{}={prefix}*", entry.key),
-        ValueMatch::Any => entry.key.clone(),
+/// Parses a list of expressions. If any is unsupported, notes each such one and returns `None`.
+fn parse_list<T>(
+    field: &YamlField<'_>,
+    parse: fn(&str) -> Option<T>,
+    builder: &mut PolicySetBuilder,
+) -> Option<Vec<T>> {
+    let Some(items) = field.value.items() else {
+        builder.note(field.line, format!("`{}` must be a list", field.name));
+        return None;
     };
-    let entries: Vec<String> = entries.iter().map(one).collect();
-    entries.join(", ")
+    let mut parsed = Vec::new();
+    for item in &items {
+        let text = item.text().unwrap_or_default();
+        if let Some(value) = parse(&text) {
+            parsed.push(value);
+        } else {
+            let text = escape_truncated(&text, 80);
+            builder.note(item.line(), format!("unsupported expression: {text}"));
+        }
+    }
+    (parsed.len() == items.len()).then_some(parsed)
+}
+
+/// Parses the subset of CEL that a rule can express: `VARIABLE == 'GET'`, `VARIABLE == GET` and
+/// `VARIABLE.startsWith('/api')`.
+fn parse_condition(text: &str) -> Option<EntryMatch> {
+    if let Some((variable, literal)) = text.split_once("==") {
+        let literal = literal.trim();
+        let value = unquote(literal).or_else(|| bare_word(literal))?;
+        return Some(EntryMatch {
+            key: parse_variable(variable)?,
+            value: ValueMatch::Exact(value.to_owned()),
+        });
+    }
+    let (variable, argument) = text.trim().split_once(".startsWith(")?;
+    let prefix = unquote(argument.strip_suffix(')')?).filter(|prefix| !prefix.is_empty())?;
+    Some(EntryMatch {
+        key: parse_variable(variable)?,
+        value: ValueMatch::Prefix(prefix.to_owned()),
+    })
+}
+
+/// Returns the entry name in `name`, `descriptors[0].name` or `descriptors[0]['name']`. Other
+/// indices are unsupported, because a rule does not know a descriptor's position in the request.
+fn parse_variable(text: &str) -> Option<String> {
+    let text = text.trim();
+    let name = match text.strip_prefix("descriptors[0]") {
+        None => bare_word(text)?,
+        Some(accessor) => match accessor.strip_prefix('.') {
+            Some(name) => bare_word(name)?,
+            None => unquote(accessor.strip_prefix('[')?.strip_suffix(']')?)?,
+        },
+    };
+    (!name.is_empty()).then(|| name.to_owned())
+}
+
+fn bare_word(text: &str) -> Option<&str> {
+    let is_word_char = |c: char| c.is_alphanumeric() || "_-.".contains(c);
+    (!text.is_empty() && text.chars().all(is_word_char)).then_some(text)
+}
+
+/// Strips single or double quotes from a string that contains no escapes or further quotes.
+fn unquote(text: &str) -> Option<&str> {
+    let strip = |quote: char| text.trim().strip_prefix(quote)?.strip_suffix(quote);
+    let inner = strip('\'').or_else(|| strip('"'))?;
+    (!inner.contains(['\'', '"', '\\'])).then_some(inner)
 }

@@ -1,30 +1,37 @@
-//! What is printed reads as a set with the expected rules, and what is lost is told with its line.
-
+use distributed_rate_limiter::PolicySet;
 use distributed_rate_limiter::config::PolicyFile;
-use distributed_rate_limiter::policy::PolicySet;
 use distributed_rate_limiter::policy::descriptors::RuleAction;
 
-use super::command::{Import, Shown, imported};
-use super::{envoy, limitador};
+use super::InputFormat::{Envoy, Limitador};
+use super::{InputFile, InputFormat, convert};
 
-fn made(text: &str, import: Import) -> anyhow::Result<Shown> {
-    imported(&[("f.yaml".to_owned(), text.to_owned())], import)
+fn file(text: &str) -> InputFile {
+    InputFile {
+        name: "f.yaml".to_owned(),
+        text: text.to_owned(),
+    }
 }
 
-fn import(text: &str, import: Import) -> (PolicySet, Vec<(usize, String)>) {
-    let Shown { limits, notes, .. } = made(text, import).unwrap();
-    let set = PolicyFile::parse("limits.toml", &limits)
-        .expect(&limits)
-        .value;
-    let notes = notes.into_iter().map(|note| (note.line, note.message));
-    (set, notes.collect())
+/// Converts `files`, and returns the parsed output and the line and message of each note.
+fn import_files(files: &[InputFile], format: InputFormat) -> (PolicySet, Vec<(usize, String)>) {
+    let output = convert(files, format).unwrap();
+    let parsed = PolicyFile::parse("limits.toml", &output.limits).expect(&output.limits);
+    let notes = output
+        .notes
+        .into_iter()
+        .map(|note| (note.line, note.message));
+    (parsed.value, notes.collect())
 }
 
-/// What a descriptor is held to: the policy's limits and the key, or `unlimited`, `blocked`, `none`.
-fn held(set: &PolicySet, domain: &str, text: &str) -> String {
+fn import(text: &str, format: InputFormat) -> (PolicySet, Vec<(usize, String)>) {
+    import_files(&[file(text)], format)
+}
+
+/// Describes the limits and key that apply to a descriptor written as `name=value name=value`.
+fn resolve(set: &PolicySet, domain: &str, text: &str) -> String {
     let entries: Vec<_> = text
         .split(' ')
-        .map(|it| it.split_once('=').unwrap())
+        .map(|entry| entry.split_once('=').unwrap())
         .collect();
     let Some(rule) = set
         .descriptors
@@ -98,8 +105,8 @@ descriptors:
 ";
 
 #[test]
-fn a_file_of_envoys_own_service_is_carried_over() {
-    let (set, notes) = import(ENVOY, envoy::import);
+fn imports_an_envoy_file() {
+    let (set, notes) = import(ENVOY, Envoy);
     let cases = [
         ("generic_key=login remote_address=1", "5/min by login|1"),
         ("generic_key=login remote_address=10.0.0.1", "unlimited"),
@@ -113,24 +120,24 @@ fn a_file_of_envoys_own_service_is_carried_over() {
         ("bad=1", "none"),
     ];
     for (text, expected) in cases {
-        assert_eq!(held(&set, "edge", text), expected, "{text}");
+        assert_eq!(resolve(&set, "edge", text), expected, "{text}");
     }
-    assert_eq!(held(&set, "other", "a=1"), "100/30day by 1");
-    assert_eq!(held(&set, "other", "a=1 a=2"), "7/365day by 1|2");
-    let told: Vec<(usize, &str)> = notes
+    assert_eq!(resolve(&set, "other", "a=1"), "100/30day by 1");
+    assert_eq!(resolve(&set, "other", "a=1 a=2"), "7/365day by 1|2");
+    let summaries: Vec<(usize, &str)> = notes
         .iter()
         .map(|(line, text)| (*line, text.split(':').next().unwrap()))
         .collect();
     assert_eq!(
-        told,
+        summaries,
         [
-            (6, "`detailed_metric` is not carried over"),
-            (18, "`replaces` is not carried over"),
-            (23, "`name` is not carried over"),
-            (36, "not carried over"),
-            (37, "not carried over"),
-            (39, "not carried over"),
-            (40, "`colour` is not carried over"),
+            (6, "ignored `detailed_metric`"),
+            (18, "ignored `replaces`"),
+            (23, "ignored `name`"),
+            (36, "skipped"),
+            (37, "skipped"),
+            (39, "skipped"),
+            (40, "ignored `colour`"),
         ]
     );
     assert!(
@@ -140,12 +147,12 @@ fn a_file_of_envoys_own_service_is_carried_over() {
 }
 
 #[test]
-fn characters_of_several_bytes_change_no_other_value() {
-    let (set, _) = import(&format!("# ü\n{ENVOY}"), envoy::import);
-    assert_eq!(set, import(ENVOY, envoy::import).0);
+fn multibyte_characters_do_not_shift_other_values() {
+    let (set, _) = import(&format!("# ü\n{ENVOY}"), Envoy);
+    assert_eq!(set, import(ENVOY, Envoy).0);
 }
 
-const MERGED: &str = "\
+const MERGE_KEYS: &str = "\
 domain: edge
 descriptors:
   - &first
@@ -161,15 +168,15 @@ descriptors:
 ";
 
 #[test]
-fn merge_keys_and_aliases_bring_what_they_name() {
-    let (set, notes) = import(MERGED, envoy::import);
-    assert_eq!(held(&set, "edge", "b=1"), "5/min shadow by 1");
-    assert_eq!(held(&set, "edge", "c=1"), "7/min by 1");
-    assert_eq!(held(&set, "edge", "d=1"), "5/hour by 1");
+fn expands_merge_keys_and_aliases() {
+    let (set, notes) = import(MERGE_KEYS, Envoy);
+    assert_eq!(resolve(&set, "edge", "b=1"), "5/min shadow by 1");
+    assert_eq!(resolve(&set, "edge", "c=1"), "7/min by 1");
+    assert_eq!(resolve(&set, "edge", "d=1"), "5/hour by 1");
     assert_eq!(notes, []);
 }
 
-const STARS: &str = "\
+const WILDCARDS: &str = "\
 domain: edge
 descriptors:
   - { key: path, value: /api/*/action, rate_limit: { unit: minute, requests_per_unit: 1 } }
@@ -180,15 +187,15 @@ descriptors:
 ";
 
 #[test]
-fn a_star_is_carried_over_only_where_it_means_the_same() {
-    let (set, notes) = import(STARS, envoy::import);
+fn imports_only_wildcards_that_keep_their_meaning() {
+    let (set, notes) = import(WILDCARDS, Envoy);
     for (text, expected) in [
         ("path=/api/*/action", "3/min by /api/*/action"),
         ("path=/api/v1/a", "2/min by /api/v1/a"),
         ("path=/api/v2/a", "3/min by /api/v2/a"),
         ("host=/api/v2/a", "5/min by /api/v2/a"),
     ] {
-        assert_eq!(held(&set, "edge", text), expected, "{text}");
+        assert_eq!(resolve(&set, "edge", text), expected, "{text}");
     }
     let lines: Vec<usize> = notes.iter().map(|(line, _)| *line).collect();
     assert_eq!(lines, [3, 6], "{notes:#?}");
@@ -238,8 +245,8 @@ const LIMITADOR: &str = r#"
 "#;
 
 #[test]
-fn a_file_of_limitador_is_carried_over() {
-    let (set, notes) = import(LIMITADOR, limitador::import);
+fn imports_a_limitador_file() {
+    let (set, notes) = import(LIMITADOR, Limitador);
     let cases = [
         ("req_method=POST user_id=7", "10/min, 100/hour by POST|7"),
         ("req_method=GET user_id=7", "none"),
@@ -248,7 +255,7 @@ fn a_file_of_limitador_is_carried_over() {
         ("banned=yes", "blocked"),
     ];
     for (text, expected) in cases {
-        assert_eq!(held(&set, "shop", text), expected, "{text}");
+        assert_eq!(resolve(&set, "shop", text), expected, "{text}");
     }
     let lines: Vec<usize> = notes.iter().map(|(line, _)| *line).collect();
     assert_eq!(lines, [2, 14, 20, 26, 32, 37, 40, 41], "{notes:#?}");
@@ -258,30 +265,24 @@ fn a_file_of_limitador_is_carried_over() {
         notes[0].1
     );
     assert!(
-        notes[6].1.starts_with("cannot be said in a rule"),
+        notes[6].1.starts_with("unsupported expression"),
         "{}",
         notes[6].1
     );
 }
 
 #[test]
-fn limits_of_several_limitador_files_for_the_same_entries_all_hold() {
-    let file = |name: &str, permits: u32, seconds: u32| {
-        let limit = format!(
+fn merges_limits_for_the_same_entries_across_files() {
+    let files = [(100, 60), (1000, 3600)].map(|(permits, seconds)| {
+        file(&format!(
             "- {{ namespace: shop, max_value: {permits}, seconds: {seconds}, variables: [user] }}"
-        );
-        (name.to_owned(), limit)
-    };
-    let files = [file("a.yaml", 100, 60), file("b.yaml", 1000, 3600)];
-    let shown = imported(&files, limitador::import).unwrap();
-    let set = PolicyFile::parse("limits.toml", &shown.limits).unwrap();
-    assert_eq!(
-        held(&set.value, "shop", "user=7"),
-        "100/min, 1000/hour by 7"
-    );
+        ))
+    });
+    let (set, _) = import_files(&files, Limitador);
+    assert_eq!(resolve(&set, "shop", "user=7"), "100/min, 1000/hour by 7");
 }
 
-const UNNAMED: &str = "\
+const ODD_VARIABLE_NAME: &str = "\
 - namespace: shop
   max_value: 5
   seconds: 1
@@ -290,20 +291,24 @@ const UNNAMED: &str = "\
 ";
 
 #[test]
-fn a_limit_whose_key_cannot_name_its_entries_is_left_out_and_told() {
+fn skips_a_limit_whose_entries_cannot_form_a_key_template() {
     for name in ["a{b}", "a}}", "a#2"] {
-        let (set, notes) = import(&UNNAMED.replace("NAME", name), limitador::import);
-        assert_eq!(held(&set, "shop", &format!("path=/api/x {name}=1")), "none");
+        let (set, notes) = import(&ODD_VARIABLE_NAME.replace("NAME", name), Limitador);
+        assert_eq!(
+            resolve(&set, "shop", &format!("path=/api/x {name}=1")),
+            "none"
+        );
         assert_eq!(notes.len(), 1, "{notes:#?}");
-        assert!(notes[0].1.starts_with("not carried over"), "{notes:#?}");
+        assert!(notes[0].1.starts_with("skipped"), "{notes:#?}");
     }
 }
 
 #[test]
-fn what_is_no_such_file_is_told_and_does_no_harm() {
-    for import in [envoy::import as Import, limitador::import] {
-        assert!(made("a: [", import).is_err());
-        assert!(made("a: 1\na: 2", import).is_err());
+fn malformed_input_is_rejected_or_skipped() {
+    for format in [Envoy, Limitador] {
+        for invalid_yaml in ["a: [", "a: 1\na: 2"] {
+            assert!(convert(&[file(invalid_yaml)], format).is_err());
+        }
         for text in [
             "",
             "3",
@@ -312,19 +317,14 @@ fn what_is_no_such_file_is_told_and_does_no_harm() {
             "domain: x\ndescriptors: 3",
             "- namespace: [a]",
         ] {
-            let shown = made(text, import).unwrap();
-            PolicyFile::parse("limits.toml", &shown.limits).unwrap();
+            assert!(import(text, format).0.policies.is_empty(), "{text}");
         }
     }
-    let deep = format!(
+    let deeply_nested = format!(
         "domain: d\ndescriptors: {}1{}",
         "[{key: k, descriptors: ".repeat(60),
         "}]".repeat(60)
     );
-    let shown = made(&deep, envoy::import).unwrap();
-    assert!(
-        shown.notes[0].message.contains("more than 32 entries"),
-        "{:?}",
-        shown.notes
-    );
+    let (_, notes) = import(&deeply_nested, Envoy);
+    assert!(notes[0].1.contains("more than 32 entries"), "{notes:?}");
 }

@@ -1,121 +1,97 @@
-//! YAML with the lines that it stands in. Plain scalars are taken as they are written, so that a value
-//! `0123` stays one.
+//! YAML nodes with line numbers. Scalars keep their source text, so `0123` does not become `123`.
 
-use saphyr::{LoadableYamlNode, MarkedYaml, Scalar, ScanError, YamlData};
+use saphyr::{MarkedYaml, Scalar, YamlData};
 
-/// A node of a document.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Node<'y> {
+pub(super) struct YamlNode<'y> {
     yaml: &'y MarkedYaml<'y>,
-    /// In characters, as places in it are counted.
+    /// The text of the file. Spans count characters, not bytes.
     source: &'y [char],
 }
 
-/// The documents of a text.
-pub(super) fn parse(text: &str) -> Result<Vec<MarkedYaml<'_>>, ScanError> {
-    MarkedYaml::load_from_str(text)
+/// An entry of a mapping.
+#[derive(Debug)]
+pub(super) struct YamlField<'y> {
+    pub(super) name: String,
+    /// The line of the name.
+    pub(super) line: usize,
+    pub(super) value: YamlNode<'y>,
 }
 
-impl<'y> Node<'y> {
-    /// A document of `source`.
+impl<'y> YamlNode<'y> {
     pub(super) const fn new(yaml: &'y MarkedYaml<'y>, source: &'y [char]) -> Self {
         Self { yaml, source }
     }
 
-    /// Its first line.
     pub(super) fn line(self) -> usize {
         self.yaml.span.start.line()
     }
 
-    /// Whether nothing is there.
     pub(super) const fn is_null(self) -> bool {
         matches!(self.yaml.data, YamlData::Value(Scalar::Null))
     }
 
-    /// The text of a scalar; `None` of what is none, or null.
+    /// Returns the text of a scalar other than null.
     pub(super) fn text(self) -> Option<String> {
-        match &self.yaml.data {
+        let normalized = match &self.yaml.data {
             YamlData::Value(Scalar::String(text)) | YamlData::Representation(text, ..) => {
-                Some(text.to_string())
+                return Some(text.to_string());
             }
-            YamlData::Value(scalar) if *scalar != Scalar::Null => {
-                Some(self.written().unwrap_or_else(|| plain(scalar)))
-            }
-            YamlData::Tagged(_, inner) => Node {
-                yaml: inner,
-                ..self
-            }
-            .text(),
-            YamlData::Value(_)
-            | YamlData::Sequence(_)
-            | YamlData::Mapping(_)
-            | YamlData::Alias(_)
-            | YamlData::BadValue => None,
-        }
+            YamlData::Tagged(_, inner) => return self.child(inner).text(),
+            YamlData::Value(Scalar::Boolean(value)) => value.to_string(),
+            YamlData::Value(Scalar::Integer(value)) => value.to_string(),
+            YamlData::Value(Scalar::FloatingPoint(value)) => value.to_string(),
+            _ => return None,
+        };
+        Some(self.source_text().unwrap_or(normalized))
     }
 
-    /// As a number or flag is written, behind its anchor if it has one; `None` where an alias stands for it.
-    fn written(self) -> Option<String> {
-        let span = &self.yaml.span;
-        let text = self.source.get(span.start.index()..span.end.index())?;
-        let text: String = text.iter().collect();
-        let word = text.split_whitespace().next_back()?;
-        (!word.starts_with('*')).then(|| word.to_owned())
+    /// Also accepts the spellings of YAML 1.1.
+    pub(super) fn is_true(self) -> bool {
+        let text = self.text().unwrap_or_default().to_lowercase();
+        matches!(text.as_str(), "true" | "yes" | "on" | "y")
     }
 
-    /// Whether it is true, in the words of YAML 1.1 as well; `None` of what is neither.
-    pub(super) fn flag(self) -> Option<bool> {
-        match self.text()?.to_lowercase().as_str() {
-            "true" | "yes" | "on" | "y" => Some(true),
-            "false" | "no" | "off" | "n" => Some(false),
-            _ => None,
-        }
-    }
-
-    /// Its items; `None` of what is no list. Null is an empty list.
+    /// Returns the items of a list. Null counts as an empty list.
     pub(super) fn items(self) -> Option<Vec<Self>> {
         match &self.yaml.data {
             YamlData::Value(Scalar::Null) => Some(Vec::new()),
-            YamlData::Sequence(items) => {
-                let items = items.iter().map(|yaml| Self { yaml, ..self });
-                Some(items.collect())
-            }
+            YamlData::Sequence(items) => Some(items.iter().map(|item| self.child(item)).collect()),
             _ => None,
         }
     }
 
-    /// Its fields by name, each with its line; `None` of what has none. Those that a merge key (`<<`) brings
-    /// stand in its place: of several of one name the last counts, as envoyproxy/ratelimit reads them.
-    pub(super) fn fields(self) -> Option<Vec<(String, usize, Self)>> {
-        let YamlData::Mapping(fields) = &self.yaml.data else {
+    /// Returns the entries of a mapping, with merge keys (`<<`) expanded in place. If a name occurs
+    /// twice, the caller should let the last one win, as envoyproxy/ratelimit does.
+    pub(super) fn fields(self) -> Option<Vec<YamlField<'y>>> {
+        let YamlData::Mapping(mapping) = &self.yaml.data else {
             return None;
         };
-        let mut all = Vec::new();
-        for (name, value) in fields {
-            let name = Self { yaml: name, ..self };
-            let value = Self {
-                yaml: value,
-                ..self
-            };
-            let text = name.text().unwrap_or_default();
-            if text == "<<" {
-                // Of a list the first counts.
+        let mut fields = Vec::new();
+        for (key, value) in mapping {
+            let (key, value) = (self.child(key), self.child(value));
+            let (name, line) = (key.text().unwrap_or_default(), key.line());
+            if name == "<<" {
+                // In a list of merged mappings the first has precedence, so it goes last.
                 let merged = value.items().unwrap_or_else(|| vec![value]);
-                all.extend(merged.into_iter().rev().filter_map(Self::fields).flatten());
+                fields.extend(merged.into_iter().rev().filter_map(Self::fields).flatten());
             } else {
-                all.push((text, name.line(), value));
+                fields.push(YamlField { name, line, value });
             }
         }
-        Some(all)
+        Some(fields)
     }
-}
 
-fn plain(scalar: &Scalar<'_>) -> String {
-    match scalar {
-        Scalar::Null => String::new(),
-        Scalar::Boolean(flag) => flag.to_string(),
-        Scalar::Integer(number) => number.to_string(),
-        Scalar::FloatingPoint(number) => number.to_string(),
-        Scalar::String(text) => text.to_string(),
+    const fn child(self, yaml: &'y MarkedYaml<'y>) -> Self {
+        Self { yaml, ..self }
+    }
+
+    /// Returns a number or boolean as written, without its anchor. Returns `None` for an alias.
+    fn source_text(self) -> Option<String> {
+        let span = &self.yaml.span;
+        let chars = self.source.get(span.start.index()..span.end.index())?;
+        let text = String::from_iter(chars);
+        let last_word = text.split_whitespace().next_back()?;
+        (!last_word.starts_with('*')).then(|| last_word.to_owned())
     }
 }

@@ -1,182 +1,145 @@
-//! The history of a load: one JSON line a check, written by a thread of its own.
+//! `--history`: writes one JSON line per check, from a background thread.
 //!
-//! `{"policy","key","cost","sent_ns","received_ns","allowed","source","error"}`; times are of a
-//! clock that all processes of the machine share. `allowed` and `source` are null when there
-//! was an error, `error` when there was none. The lines stand in no particular order. A line that
-//! cannot be written ends the load, since a history with holes proves nothing.
+//! A line has either `allowed` and `source`, or `error`; the other fields are null. Lines are
+//! unordered. A write error ends the run, because an incomplete history cannot be verified.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
+use std::mem;
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
-use distributed_rate_limiter::Source;
 use tokio::sync::mpsc;
 
-use super::keys;
+use super::keys::write_key_name;
+use super::stats::CheckOutcome;
 
-/// Records that travel to the writer together.
-const CHUNK_RECORDS: usize = 512;
+const RECORDS_PER_CHUNK: usize = 512;
 
-/// Chunks that wait for the writer; behind them the load waits too.
-const CHUNKS_MAX: usize = 64;
+/// When this many chunks are queued, the workers wait for the writer.
+const MAX_QUEUED_CHUNKS: usize = 64;
 
-/// Bytes written to the file at once.
-const WRITE_BYTES: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
-/// What became of one check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
-    /// It was decided.
-    Decided { allowed: bool, source: Source },
-    /// It was not; the word says why.
-    Error(&'static str),
-}
-
-/// One check.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Record {
-    /// Number of its key.
+pub(super) struct HistoryRecord {
     pub(super) key: u64,
-    /// Just before it was handed to the client library.
+    /// Taken just before the call to the client.
     pub(super) sent_ns: u64,
-    /// Just after its answer came out.
+    /// Taken just after the call returned.
     pub(super) received_ns: u64,
-    /// The answer.
-    pub(super) outcome: Outcome,
+    pub(super) outcome: CheckOutcome,
 }
 
-/// The writer cannot write any more; [`History::finish`] tells why.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct WriterGone;
-
-/// One thread's end of the history: gathers records until they are worth a way to the writer.
-#[derive(Debug)]
-pub(super) struct Recorder {
-    records: Vec<Record>,
-    writer: mpsc::Sender<Vec<Record>>,
-}
-
-/// Records on their way to the writer.
-#[derive(Debug)]
-#[must_use = "records that are not sent are lost"]
-pub(super) struct Chunk {
-    records: Vec<Record>,
-    writer: mpsc::Sender<Vec<Record>>,
-}
-
-impl Recorder {
-    /// Adds records; when enough are there, gives them all, to be sent.
-    pub(super) fn add(&mut self, records: impl Iterator<Item = Record>) -> Option<Chunk> {
-        self.records.extend(records);
-        (self.records.len() >= CHUNK_RECORDS).then(|| self.take())
-    }
-
-    /// What was added since the last chunk.
-    pub(super) fn take(&mut self) -> Chunk {
-        let empty = Vec::with_capacity(CHUNK_RECORDS);
-        Chunk {
-            records: std::mem::replace(&mut self.records, empty),
-            writer: self.writer.clone(),
-        }
-    }
-}
-
-impl Chunk {
-    /// Waits for the writer to take it.
-    pub(super) async fn send(self) -> Result<(), WriterGone> {
-        self.writer.send(self.records).await.map_err(|_| WriterGone)
-    }
-}
-
-/// The file and the thread that writes it.
-#[derive(Debug)]
-pub(super) struct History {
-    path: PathBuf,
-    chunks: mpsc::Sender<Vec<Record>>,
-    writer: JoinHandle<io::Result<()>>,
-}
-
-/// The file cannot be made or written.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot write the history {path}")]
+#[error("cannot write the history {}", path.display())]
 pub(super) struct HistoryError {
-    path: String,
-    #[source]
+    path: PathBuf,
     source: io::Error,
 }
 
-impl History {
-    /// Makes the file anew. `policy` and `cost` stand in every line.
-    pub(super) fn create(path: &Path, policy: &str, cost: u64) -> Result<Self, HistoryError> {
-        let failed = |source| HistoryError {
-            path: path.display().to_string(),
-            source,
-        };
-        let file = BufWriter::with_capacity(WRITE_BYTES, File::create(path).map_err(failed)?);
-        let policy = serde_json::to_string(policy).map_err(|error| failed(error.into()))?;
-        let (chunks, received) = mpsc::channel(CHUNKS_MAX);
-        let writer = thread::Builder::new()
-            .name("history".to_owned())
-            .spawn(move || write_all(file, &policy, cost, received))
-            .map_err(failed)?;
-        Ok(Self {
-            path: path.to_owned(),
-            chunks,
-            writer,
-        })
-    }
+/// The writer thread has failed. [`HistoryWriter::finish`] returns the reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct WriterStopped;
 
-    /// Another thread's end.
-    pub(super) fn recorder(&self) -> Recorder {
-        Recorder {
-            records: Vec::with_capacity(CHUNK_RECORDS),
-            writer: self.chunks.clone(),
+/// The history file and the thread that writes it.
+#[derive(Debug)]
+pub(super) struct HistoryWriter {
+    path: PathBuf,
+    sender: mpsc::Sender<Vec<HistoryRecord>>,
+    thread: JoinHandle<io::Result<()>>,
+}
+
+impl HistoryWriter {
+    /// Creates or truncates the file. `policy` and `cost` are the same in every line.
+    pub(super) fn create(path: &Path, policy: &str, cost: u64) -> Result<Self, HistoryError> {
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let spawn = || {
+            let file = BufWriter::with_capacity(WRITE_BUFFER_BYTES, File::create(path)?);
+            let policy_json = serde_json::to_string(policy)?;
+            thread::Builder::new()
+                .name("history".to_owned())
+                .spawn(move || write_lines(file, &policy_json, cost, receiver))
+        };
+        let path = path.to_owned();
+        match spawn() {
+            Ok(thread) => Ok(Self {
+                path,
+                sender,
+                thread,
+            }),
+            Err(source) => Err(HistoryError { path, source }),
         }
     }
 
-    /// Waits until all is written; every recorder and sender must be gone.
+    /// Creates the buffer for one load thread.
+    pub(super) fn recorder(&self) -> HistoryRecorder {
+        HistoryRecorder {
+            buffer: Vec::with_capacity(RECORDS_PER_CHUNK),
+            sender: self.sender.clone(),
+        }
+    }
+
+    /// Waits until everything is written. All recorders must have been dropped.
     pub(super) fn finish(self) -> Result<(), HistoryError> {
-        drop(self.chunks);
-        let written = self
-            .writer
+        drop(self.sender);
+        let path = self.path;
+        self.thread
             .join()
-            .unwrap_or_else(|_| Err(io::Error::other("its thread has failed")));
-        written.map_err(|source| HistoryError {
-            path: self.path.display().to_string(),
-            source,
-        })
+            .unwrap_or_else(|_| Err(io::Error::other("the writer thread panicked")))
+            .map_err(|source| HistoryError { path, source })
     }
 }
 
-fn write_all(
+/// Buffers the records of one load thread and sends them to the writer in chunks.
+#[derive(Debug)]
+pub(super) struct HistoryRecorder {
+    buffer: Vec<HistoryRecord>,
+    sender: mpsc::Sender<Vec<HistoryRecord>>,
+}
+
+impl HistoryRecorder {
+    /// Buffers `records`, and returns whether it is time to [`flush`](Self::flush).
+    pub(super) fn push(&mut self, records: impl IntoIterator<Item = HistoryRecord>) -> bool {
+        self.buffer.extend(records);
+        self.buffer.len() >= RECORDS_PER_CHUNK
+    }
+
+    /// Takes the buffered records and sends them. The future does not borrow the recorder, so other
+    /// workers can keep recording while it waits.
+    pub(super) fn flush(&mut self) -> impl Future<Output = Result<(), WriterStopped>> + use<> {
+        let chunk = mem::replace(&mut self.buffer, Vec::with_capacity(RECORDS_PER_CHUNK));
+        let sender = self.sender.clone();
+        async move { sender.send(chunk).await.map_err(|_| WriterStopped) }
+    }
+}
+
+fn write_lines(
     mut file: impl Write,
-    policy: &str,
+    policy_json: &str,
     cost: u64,
-    mut chunks: mpsc::Receiver<Vec<Record>>,
+    mut chunks: mpsc::Receiver<Vec<HistoryRecord>>,
 ) -> io::Result<()> {
     let mut key = String::new();
     while let Some(chunk) = chunks.blocking_recv() {
-        for record in &chunk {
-            keys::write_name(record.key, &mut key);
+        for record in chunk {
+            write_key_name(record.key, &mut key);
             write!(
                 file,
-                r#"{{"policy":{policy},"key":"{key}","cost":{cost},"sent_ns":{},"received_ns":{},"#,
+                r#"{{"policy":{policy_json},"key":"{key}","cost":{cost},"sent_ns":{},"received_ns":{},"#,
                 record.sent_ns, record.received_ns
             )?;
             match record.outcome {
-                Outcome::Decided { allowed, source } => {
-                    writeln!(
-                        file,
-                        r#""allowed":{allowed},"source":"{source}","error":null}}"#
-                    )?;
-                }
-                Outcome::Error(word) => {
-                    writeln!(file, r#""allowed":null,"source":null,"error":"{word}"}}"#)?;
+                CheckOutcome::Decided { allowed, source } => writeln!(
+                    file,
+                    r#""allowed":{allowed},"source":"{source}","error":null}}"#
+                )?,
+                CheckOutcome::Failed(label) => {
+                    writeln!(file, r#""allowed":null,"source":null,"error":"{label}"}}"#)?;
                 }
             }
         }
-        // What waits for nothing else is not held back, so that a reader can follow.
+        // Flush when idle, so that the file can be followed with `tail -f`.
         if chunks.is_empty() {
             file.flush()?;
         }
@@ -186,86 +149,72 @@ fn write_all(
 
 #[cfg(test)]
 mod tests {
+    use distributed_rate_limiter::Source;
+
     use super::*;
 
-    const DECIDED: Outcome = Outcome::Decided {
+    const ALLOWED: CheckOutcome = CheckOutcome::Decided {
         allowed: true,
         source: Source::Owner,
     };
 
-    fn record(key: u64, outcome: Outcome) -> Record {
-        Record {
-            key,
-            sent_ns: 10,
-            received_ns: 25,
-            outcome,
-        }
-    }
-
-    /// Writes `records` to `path`.
-    async fn write(path: &Path, records: Vec<Record>) -> Result<(), HistoryError> {
-        let history = History::create(path, "a\"b", 3).unwrap();
-        let mut recorder = history.recorder();
-        for record in records {
-            if let Some(chunk) = recorder.add([record].into_iter()) {
-                assert_eq!(chunk.records.len(), CHUNK_RECORDS);
-                if chunk.send().await.is_err() {
-                    break;
-                }
+    /// Writes a record for each outcome, with the keys 0, 1, ….
+    async fn write_history(path: &Path, outcomes: &[CheckOutcome]) -> Result<(), HistoryError> {
+        let writer = HistoryWriter::create(path, "a\"b", 3).unwrap();
+        let mut recorder = writer.recorder();
+        for (key, &outcome) in (0..).zip(outcomes) {
+            let record = HistoryRecord {
+                key,
+                sent_ns: 10,
+                received_ns: 25,
+                outcome,
+            };
+            if recorder.push([record]) && recorder.flush().await.is_err() {
+                break;
             }
         }
-        let last = recorder.take().send().await;
+        let last_flush = recorder.flush().await;
         drop(recorder);
-        let written = tokio::task::spawn_blocking(|| history.finish())
-            .await
-            .unwrap();
+        let result = writer.finish();
         assert!(
-            last.is_ok() || written.is_err(),
-            "a chunk was lost in silence"
+            last_flush.is_ok() || result.is_err(),
+            "records were lost without an error"
         );
-        written
+        result
     }
 
     #[tokio::test]
-    async fn lines_hold_what_was_asked_and_answered() {
+    async fn lines_contain_the_request_and_its_outcome() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let records = vec![record(1, DECIDED), record(2, Outcome::Error("timeout"))];
-        write(file.path(), records).await.unwrap();
-        let text = std::fs::read_to_string(file.path()).unwrap();
+        let outcomes = [ALLOWED, CheckOutcome::Failed("timeout")];
+        write_history(file.path(), &outcomes).await.unwrap();
         let expected = concat!(
-            r#"{"policy":"a\"b","key":"key-1","cost":3,"sent_ns":10,"received_ns":25,"allowed":true,"source":"owner","error":null}"#,
+            r#"{"policy":"a\"b","key":"key-0","cost":3,"sent_ns":10,"received_ns":25,"allowed":true,"source":"owner","error":null}"#,
             "\n",
-            r#"{"policy":"a\"b","key":"key-2","cost":3,"sent_ns":10,"received_ns":25,"allowed":null,"source":null,"error":"timeout"}"#,
+            r#"{"policy":"a\"b","key":"key-1","cost":3,"sent_ns":10,"received_ns":25,"allowed":null,"source":null,"error":"timeout"}"#,
             "\n"
         );
-        assert_eq!(text, expected);
+        assert_eq!(std::fs::read_to_string(file.path()).unwrap(), expected);
     }
 
     #[tokio::test]
     async fn every_record_becomes_a_line() {
-        let count = 5 * CHUNK_RECORDS as u64 + 7;
+        let outcomes = vec![ALLOWED; 5 * RECORDS_PER_CHUNK + 7];
         let file = tempfile::NamedTempFile::new().unwrap();
-        let records = (0..count).map(|key| record(key, DECIDED)).collect();
-        write(file.path(), records).await.unwrap();
+        write_history(file.path(), &outcomes).await.unwrap();
         let text = std::fs::read_to_string(file.path()).unwrap();
-        let keys = text.lines().map(|line| {
-            let line: serde_json::Value = serde_json::from_str(line).unwrap();
-            line["key"].as_str().unwrap().to_owned()
-        });
-        let expected: Vec<_> = (0..count).map(|key| format!("key-{key}")).collect();
-        assert_eq!(keys.collect::<Vec<_>>(), expected);
+        assert_eq!(text.lines().count(), outcomes.len());
+        for (index, line) in text.lines().enumerate() {
+            let json: serde_json::Value = serde_json::from_str(line).unwrap();
+            assert_eq!(json["key"], format!("key-{index}"));
+        }
     }
 
     #[tokio::test]
-    async fn a_full_disk_is_told() {
-        let many = (0..200 * CHUNK_RECORDS as u64)
-            .map(|key| record(key, DECIDED))
-            .collect();
-        assert!(write(Path::new("/dev/full"), many).await.is_err());
-        assert!(
-            write(Path::new("/dev/full"), vec![record(1, DECIDED)])
-                .await
-                .is_err()
-        );
+    async fn a_full_disk_is_an_error() {
+        for count in [1, 200 * RECORDS_PER_CHUNK] {
+            let result = write_history(Path::new("/dev/full"), &vec![ALLOWED; count]).await;
+            assert!(result.is_err(), "{count} records");
+        }
     }
 }

@@ -1,230 +1,259 @@
-//! One call after another: the closed loop of a load.
+//! A worker sends one request at a time until the run stops.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distributed_rate_limiter::Decision;
-use distributed_rate_limiter::client::{Check, Client, Error};
 use distributed_rate_limiter::node::clock::mono_now;
+use distributed_rate_limiter::{Check, Client};
 use tokio::sync::watch;
 
-use super::history::{Outcome, Record, Recorder, WriterGone};
-use super::keys::{self, Keys};
-use super::tally::{Counters, Tally};
-use crate::refusal;
+use super::args::LoadArgs;
+use super::history::{HistoryRecord, HistoryRecorder, WriterStopped};
+use super::keys::{KeyGenerator, write_key_name};
+use super::stats::{CheckOutcome, LiveCounters, LoadStats};
 
-/// Wait after a call that failed, so that a node that is away is not asked in a busy loop.
-const ERROR_WAIT: Duration = Duration::from_millis(10);
+/// The pause after a failed request, which avoids a busy loop while a node is down.
+const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
-/// What all calls of one thread share.
+/// A worker that is at most this late is not behind schedule: timers are imprecise.
+const TIMER_SLACK_NS: u64 = 10_000_000;
+
+/// Reads a monotonic clock that all processes on the machine share.
+pub(super) fn now_ns() -> u64 {
+    mono_now().as_ns()
+}
+
+/// The state that the workers of one thread share.
 #[derive(Debug)]
-pub(super) struct Desk {
-    pub(super) policy: String,
-    pub(super) cost: u64,
-    pub(super) batch: usize,
-    pub(super) counters: Arc<Counters>,
-    pub(super) tally: RefCell<Tally>,
-    pub(super) recorder: Option<RefCell<Recorder>>,
+pub(super) struct ThreadContext {
+    policy: String,
+    cost: u64,
+    counters: Arc<LiveCounters>,
+    stats: RefCell<LoadStats>,
+    recorder: Option<RefCell<HistoryRecorder>>,
 }
 
-/// When a call is to be sent, if a rate was asked for.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Pace {
-    pub(super) next_ns: u64,
-    pub(super) step_ns: u64,
-}
-
-/// By how much a caller may be late for its turn though no earlier call held it up: timers are.
-const LATE_NS: u64 = 10_000_000;
-
-impl Pace {
-    /// How many turns had come when the load ended and were not taken.
-    fn due_by(self, end_ns: u64) -> u64 {
-        let late_ns = end_ns.checked_sub(self.next_ns);
-        let late_ns = late_ns.filter(|late_ns| *late_ns > LATE_NS);
-        late_ns.map_or(0, |late_ns| late_ns / self.step_ns.max(1) + 1)
-    }
-}
-
-/// One caller.
-#[derive(Debug)]
-pub(super) struct Worker {
-    pub(super) desk: Rc<Desk>,
-    pub(super) client: Client,
-    pub(super) keys: Keys,
-    pub(super) pace: Option<Pace>,
-    /// Changes to the time, or loses its sender, when the load is over.
-    pub(super) over: watch::Receiver<u64>,
-}
-
-/// When a call began.
-#[derive(Debug, Clone, Copy)]
-struct Turn {
-    /// From when on it is timed: later calls wait for earlier ones that are slow.
-    begin_ns: u64,
-    sent_ns: u64,
-}
-
-impl Worker {
-    /// Calls until the load is over; the last call is still waited for and counted.
-    pub(super) async fn run(mut self) -> Result<(), WriterGone> {
-        let mut batch = Batch::new(self.desk.batch);
-        while let Some(turn) = self.turn().await {
-            batch.draw(&mut self.keys);
-            batch.ask(&self.client, &self.desk).await;
-            let failed = batch
-                .outcomes
-                .iter()
-                .any(|outcome| matches!(outcome, Outcome::Error(_)));
-            self.desk.note(turn, &batch).await?;
-            if failed {
-                self.wait(ERROR_WAIT).await;
-            }
-        }
-        if let Some(pace) = self.pace {
-            self.desk.leave_out(pace.due_by(*self.over.borrow()));
-        }
-        Ok(())
-    }
-
-    /// Waits until the next call is to be sent, or gives `None` when the load is over.
-    async fn turn(&mut self) -> Option<Turn> {
-        if self.is_over() {
-            // What was due while the last call still waited stays so, and is counted.
-            return None;
-        }
-        let mut sent_ns = now_ns();
-        let mut begin_ns = sent_ns;
-        if let Some(pace) = &mut self.pace {
-            let due_ns = pace.next_ns;
-            pace.next_ns += pace.step_ns;
-            if due_ns > sent_ns {
-                self.wait(Duration::from_nanos(due_ns - sent_ns)).await;
-                sent_ns = now_ns();
-                begin_ns = sent_ns;
-            } else {
-                begin_ns = due_ns;
-            }
-        }
-        (!self.is_over()).then_some(Turn { begin_ns, sent_ns })
-    }
-
-    fn is_over(&self) -> bool {
-        !matches!(self.over.has_changed(), Ok(false))
-    }
-
-    /// Waits, but not past the end of the load.
-    async fn wait(&self, wait: Duration) {
-        let mut over = self.over.clone();
-        tokio::select! {
-            () = tokio::time::sleep(wait) => {}
-            _ = over.changed() => {}
-        }
-    }
-}
-
-/// The checks of a call, and what became of them.
-#[derive(Debug)]
-struct Batch {
-    keys: Vec<u64>,
-    names: Vec<String>,
-    outcomes: Vec<Outcome>,
-}
-
-impl Batch {
-    fn new(checks: usize) -> Self {
+impl ThreadContext {
+    pub(super) fn new(
+        args: &LoadArgs,
+        counters: Arc<LiveCounters>,
+        recorder: Option<HistoryRecorder>,
+    ) -> Self {
         Self {
-            keys: vec![0; checks],
-            names: vec![String::new(); checks],
-            outcomes: Vec::with_capacity(checks),
+            policy: args.policy.clone(),
+            cost: args.cost,
+            counters,
+            stats: RefCell::new(LoadStats::new()),
+            recorder: recorder.map(RefCell::new),
         }
     }
 
-    fn draw(&mut self, keys: &mut Keys) {
-        for (key, name) in self.keys.iter_mut().zip(&mut self.names) {
-            *key = keys.next();
-            keys::write_name(*key, name);
+    /// Flushes the history and returns the thread's measurements.
+    pub(super) async fn finish(self) -> LoadStats {
+        if let Some(recorder) = self.recorder {
+            // `HistoryWriter::finish` reports a failure.
+            recorder.into_inner().flush().await.ok();
         }
+        self.stats.into_inner()
     }
 
-    async fn ask(&mut self, client: &Client, desk: &Desk) {
-        self.outcomes.clear();
-        if let [name] = &self.names[..] {
-            let answer = client.check(&desk.policy, name).cost(desk.cost).await;
-            self.outcomes.push(outcome(&answer));
-            return;
-        }
-        let check = |name| Check::new(&desk.policy, name).cost(desk.cost);
-        let answers = client
-            .check_batch(self.names.iter().map(|name| check(name)))
-            .await;
-        self.outcomes.extend(answers.iter().map(outcome));
-    }
-}
-
-fn outcome(answer: &Result<Decision, Error>) -> Outcome {
-    match answer {
-        Ok(Decision {
-            allowed, source, ..
-        }) => Outcome::Decided {
-            allowed: *allowed,
-            source: *source,
-        },
-        Err(error) => Outcome::Error(refusal::word(error)),
-    }
-}
-
-impl Desk {
-    /// Counts the checks of turns that had come, and were not sent before the load was over.
-    fn leave_out(&self, turns: u64) {
-        let batch = u64::try_from(self.batch).unwrap_or(u64::MAX);
-        let mut tally = self.tally.borrow_mut();
-        tally.not_sent = tally.not_sent.saturating_add(turns.saturating_mul(batch));
-    }
-
-    /// Counts and records a call that has just ended.
-    async fn note(&self, turn: Turn, batch: &Batch) -> Result<(), WriterGone> {
+    /// Records a request that has just completed.
+    async fn record(&self, start: RequestStart, batch: &CheckBatch) -> Result<(), WriterStopped> {
         let received_ns = now_ns();
-        {
-            let mut tally = self.tally.borrow_mut();
-            for outcome in &batch.outcomes {
-                tally.count(*outcome, &self.counters);
+        for &outcome in &batch.outcomes {
+            self.counters.record(outcome);
+            if let CheckOutcome::Failed(label) = outcome {
+                self.stats.borrow_mut().record_error(label);
             }
-            // Without the calls that waited in vain, an outage would make the others look fast.
-            let waited = |outcome: &Outcome| match outcome {
-                Outcome::Decided { .. } => true,
-                Outcome::Error(word) => refusal::is_late(word),
-            };
-            if batch.outcomes.iter().any(waited) {
-                tally.time(received_ns.saturating_sub(turn.begin_ns));
-            }
+        }
+        if batch.outcomes.iter().any(|outcome| outcome.has_latency()) {
+            let latency_ns = received_ns - start.intended_ns;
+            self.stats.borrow_mut().record_latency(latency_ns);
         }
         let Some(recorder) = &self.recorder else {
             return Ok(());
         };
-        let records = batch
-            .keys
-            .iter()
-            .zip(&batch.outcomes)
-            .map(|(key, outcome)| Record {
-                key: *key,
-                sent_ns: turn.sent_ns,
-                received_ns,
-                outcome: *outcome,
-            });
-        let full = recorder.borrow_mut().add(records);
-        match full {
-            Some(chunk) => chunk.send().await,
-            None => Ok(()),
+        let checks = batch.keys.iter().zip(&batch.outcomes);
+        let records = checks.map(|(&key, &outcome)| HistoryRecord {
+            key,
+            sent_ns: start.sent_ns,
+            received_ns,
+            outcome,
+        });
+        if recorder.borrow_mut().push(records) {
+            let flush = recorder.borrow_mut().flush();
+            flush.await?;
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Worker {
+    context: Rc<ThreadContext>,
+    client: Client,
+    keys: KeyGenerator,
+    batch: CheckBatch,
+    /// `None` without `--rate`.
+    schedule: Option<Schedule>,
+    /// Changes to the stop time when the run ends.
+    stopped: watch::Receiver<u64>,
+}
+
+impl Worker {
+    /// `index` is unique across all threads.
+    pub(super) fn new(
+        args: &LoadArgs,
+        index: usize,
+        client: Client,
+        context: Rc<ThreadContext>,
+        stopped: watch::Receiver<u64>,
+    ) -> Self {
+        let mut keys = KeyGenerator::new(args.dist, args.keys, args.seed ^ ((index as u64) << 32));
+        let schedule = args.request_interval_ns().map(|interval_ns| Schedule {
+            // Spread the workers over the interval.
+            next_ns: now_ns() + keys.jitter(interval_ns),
+            interval_ns,
+        });
+        Self {
+            context,
+            client,
+            keys,
+            batch: CheckBatch::new(args.batch),
+            schedule,
+            stopped,
+        }
+    }
+
+    /// Sends requests until the run stops. The request in flight is still awaited and recorded.
+    pub(super) async fn run(mut self) -> Result<(), WriterStopped> {
+        while let Some(start) = self.wait_until_due().await {
+            self.batch.draw_keys(&mut self.keys);
+            self.batch.send(&self.client, &self.context).await;
+            self.context.record(start, &self.batch).await?;
+            let is_error = |outcome: &CheckOutcome| matches!(outcome, CheckOutcome::Failed(_));
+            if self.batch.outcomes.iter().any(is_error) {
+                self.sleep(ERROR_BACKOFF).await;
+            }
+        }
+        if let Some(schedule) = self.schedule {
+            let requests = schedule.overdue_at(*self.stopped.borrow());
+            let checks = requests * self.batch.keys.len() as u64;
+            self.context.stats.borrow_mut().record_not_sent(checks);
+        }
+        Ok(())
+    }
+
+    /// Waits until the next request is due. Returns `None` if the run has stopped.
+    async fn wait_until_due(&mut self) -> Option<RequestStart> {
+        // Checked first so that the schedule does not advance past an overdue request.
+        if self.is_stopped() {
+            return None;
+        }
+        let mut start = RequestStart::now();
+        if let Some(due_ns) = self.schedule.as_mut().map(Schedule::advance) {
+            if due_ns > start.sent_ns {
+                self.sleep(Duration::from_nanos(due_ns - start.sent_ns))
+                    .await;
+                start = RequestStart::now();
+            } else {
+                start.intended_ns = due_ns;
+            }
+        }
+        (!self.is_stopped()).then_some(start)
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.stopped.has_changed().unwrap_or(true)
+    }
+
+    /// Sleeps, but not past the end of the run.
+    async fn sleep(&self, duration: Duration) {
+        let mut stopped = self.stopped.clone();
+        tokio::time::timeout(duration, stopped.changed()).await.ok();
+    }
+}
+
+/// The times at which a worker should send, given `--rate`.
+#[derive(Debug, Clone, Copy)]
+struct Schedule {
+    next_ns: u64,
+    interval_ns: u64,
+}
+
+impl Schedule {
+    /// Returns the time of the next request and moves past it.
+    const fn advance(&mut self) -> u64 {
+        let due_ns = self.next_ns;
+        self.next_ns += self.interval_ns;
+        due_ns
+    }
+
+    /// Returns the number of requests that should have been sent by `time_ns`.
+    fn overdue_at(self, time_ns: u64) -> u64 {
+        match time_ns.saturating_sub(self.next_ns) {
+            0..=TIMER_SLACK_NS => 0,
+            late_ns => late_ns / self.interval_ns.max(1) + 1,
         }
     }
 }
 
-/// The time now, on a clock that all processes of the machine share.
-pub(super) fn now_ns() -> u64 {
-    mono_now().as_ns()
+#[derive(Debug, Clone, Copy)]
+struct RequestStart {
+    /// Latency is measured from here. It precedes `sent_ns` if the worker is behind schedule.
+    intended_ns: u64,
+    sent_ns: u64,
+}
+
+impl RequestStart {
+    fn now() -> Self {
+        let now_ns = now_ns();
+        Self {
+            intended_ns: now_ns,
+            sent_ns: now_ns,
+        }
+    }
+}
+
+/// The checks of one request. The buffers are reused for the next.
+#[derive(Debug)]
+struct CheckBatch {
+    keys: Vec<u64>,
+    key_names: Vec<String>,
+    outcomes: Vec<CheckOutcome>,
+}
+
+impl CheckBatch {
+    fn new(size: usize) -> Self {
+        Self {
+            keys: vec![0; size],
+            key_names: vec![String::new(); size],
+            outcomes: Vec::with_capacity(size),
+        }
+    }
+
+    fn draw_keys(&mut self, generator: &mut KeyGenerator) {
+        for (key, name) in self.keys.iter_mut().zip(&mut self.key_names) {
+            *key = generator.next_key();
+            write_key_name(*key, name);
+        }
+    }
+
+    async fn send(&mut self, client: &Client, context: &ThreadContext) {
+        let (policy, cost) = (&context.policy, context.cost);
+        self.outcomes.clear();
+        if let [key] = &self.key_names[..] {
+            let result = client.check(policy, key).cost(cost).await;
+            self.outcomes.push(CheckOutcome::new(&result));
+        } else {
+            let keys = self.key_names.iter();
+            let checks = keys.map(|key| Check::new(policy, key).cost(cost));
+            let results = client.check_batch(checks).await;
+            self.outcomes.extend(results.iter().map(CheckOutcome::new));
+        }
+    }
 }
 
 #[cfg(test)]
@@ -232,16 +261,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_caller_whose_timer_was_late_owes_nothing_and_one_that_was_held_up_does() {
-        const END_NS: u64 = 5_000_000_000;
-        let due = |late_ns| {
-            let pace = Pace {
-                next_ns: END_NS - late_ns,
-                step_ns: 320_000,
-            };
-            pace.due_by(END_NS)
+    fn timer_slack_does_not_count_as_overdue() {
+        let schedule = Schedule {
+            next_ns: 5_000_000_000,
+            interval_ns: 320_000,
         };
-        assert_eq!(due(1_000_000), 0);
-        assert_eq!(due(320_000_000), 1001);
+        assert_eq!(schedule.overdue_at(schedule.next_ns + 1_000_000), 0);
+        assert_eq!(schedule.overdue_at(schedule.next_ns + 320_000_000), 1001);
     }
 }

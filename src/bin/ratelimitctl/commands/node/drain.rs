@@ -1,237 +1,193 @@
-//! Waits until a node has given all its slots away, or has left.
+//! Waits until a node has handed off its slots.
 
-use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{Error, RingStatus};
+use distributed_rate_limiter::client::{Error, NodeCommand, NodeState, RingStatus};
 use tokio::time::sleep;
 
-use crate::cluster::short;
-use crate::outcome::{Exit, Failure};
-use crate::output::{self, number};
+use crate::cluster::find_member;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, number};
+use crate::output;
 
-/// Time between two looks.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Looks without any change after which it is said that nothing moves: a minute. The longest that a
-/// healthy hand-off stands still is one bounded step of a few seconds.
-const LOOKS_MAX: u32 = 240;
+/// One minute without progress counts as stalled. A healthy hand-off pauses for seconds at most.
+const MAX_IDLE_POLLS: u32 = 240;
 
-/// What to do if a node that leaves does not answer any more.
-const MAY_BE_PART: &str =
-    "it may not have left; see `ratelimitctl ring`, and start it again if it has not";
+const INTERRUPTED_LEAVE_HINT: &str =
+    "the node may not have left; check `ratelimitctl ring`, and restart it if it is still a member";
 
-/// What is waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Until {
-    /// The node owns nothing.
+pub(super) enum DrainGoal {
+    /// The node owns no slots.
     Drained,
-    /// It has left, since no slot counts on it any more. It goes on answering then.
-    Gone,
+    /// No slot depends on the node, not even as a replica. It still responds in this state.
+    Left,
 }
 
-impl Until {
+impl DrainGoal {
+    pub(super) const fn command(self) -> NodeCommand {
+        match self {
+            Self::Drained => NodeCommand::Drain,
+            Self::Left => NodeCommand::Leave,
+        }
+    }
+
+    pub(super) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Drained => "drained",
+            Self::Left => "left",
+        }
+    }
+
     fn is_reached(self, ring: &RingStatus) -> bool {
         match self {
             Self::Drained => ring.owned() == 0,
-            Self::Gone => {
-                let own = ring.nodes.iter().find(|it| it.node == ring.node);
-                own.is_none_or(|own| own.state.as_str() == "left")
+            Self::Left => {
+                find_member(ring, NodeId(ring.node)).is_none_or(|own| own.state == NodeState::Left)
             }
         }
     }
 }
 
-/// How the wait ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
-    /// It is done.
+pub(super) enum DrainOutcome {
     Done,
-    /// It was not waited for.
-    NotAwaited {
-        /// Slots that the node owned when it was told.
-        slots: u32,
-    },
-    /// Nothing has moved for long.
-    Stuck {
-        /// Slots that the node still owns.
+    /// There was no progress for a minute, and the node still owns `slots`.
+    Stalled {
         slots: u32,
     },
 }
 
-/// Whether somebody is there to take the slots of the node that gave this answer.
-pub(super) fn possible(ring: &RingStatus) -> Result<(), Failure> {
-    let takes = |state: &str| !["down", "draining", "stopping", "left", "removed"].contains(&state);
-    let mut others = ring.nodes.iter().filter(|node| node.node != ring.node);
-    if others.any(|node| takes(node.state.as_str())) {
+/// Fails unless another node can take the slots of the node whose view `ring` is.
+pub(super) fn check_other_node_exists(ring: &RingStatus) -> Result<(), CliError> {
+    let mut others = ring.nodes.iter().filter(|other| other.node != ring.node);
+    if others.any(|other| matches!(other.state, NodeState::Alive | NodeState::Suspect)) {
         return Ok(());
     }
-    let node = short(ring.node);
-    let alone = anyhow::anyhow!("no other node is there to take the slots of {node}");
-    let hint = "a node that is stopped keeps its counts and serves them again after its restart";
-    Err(Failure::new(Exit::Refused, alone).hint(hint))
+    let message = format!("no other node can take the slots of {}", NodeId(ring.node));
+    let hint = "you can still stop the node: it keeps its counts and serves them after a restart";
+    Err(CliError::message(Exit::Rejected, message).hint(hint))
 }
 
-/// Waits until it is done, with a line that tells how far it is. `look` asks the node how it is, and
-/// `began` is how it was when it was told.
+/// Polls the draining node until it reaches `goal` or stalls, and shows the progress on stderr.
 pub(super) async fn wait(
-    mut look: impl AsyncFnMut() -> Result<RingStatus, Error>,
-    began: &RingStatus,
-    no_wait: bool,
-    until: Until,
-) -> Result<End, Failure> {
-    let total = began.owned();
-    if no_wait {
-        return Ok(End::NotAwaited { slots: total });
-    }
-    let shown = io::stderr().is_terminal();
-    let mut still = Still::default();
-    let end = loop {
-        let ring = match look().await {
-            Ok(ring) => ring,
-            Err(error) => {
-                clear(shown);
-                let failure = Failure::from(error);
-                return Err(match until {
-                    Until::Drained => failure,
-                    Until::Gone => failure.hint(MAY_BE_PART),
-                });
+    mut fetch_ring: impl AsyncFnMut() -> Result<RingStatus, Error>,
+    initial_slots: u32,
+    goal: DrainGoal,
+) -> Result<DrainOutcome, CliError> {
+    let mut stall_detector = StallDetector::default();
+    let outcome = loop {
+        let ring = match (fetch_ring().await, goal) {
+            (Ok(ring), _) => ring,
+            (Err(error), DrainGoal::Drained) => break Err(error.into()),
+            (Err(error), DrainGoal::Left) => {
+                break Err(CliError::from(error).hint(INTERRUPTED_LEAVE_HINT));
             }
         };
-        if until.is_reached(&ring) {
-            break End::Done;
+        if goal.is_reached(&ring) {
+            break Ok(DrainOutcome::Done);
         }
-        if shown {
-            output::say_over(&line(&ring, total, until));
+        output::eprint_status(&progress_line(&ring, initial_slots, goal));
+        if stall_detector.observe(&ring) >= MAX_IDLE_POLLS {
+            let slots = ring.owned();
+            break Ok(DrainOutcome::Stalled { slots });
         }
-        if still.for_looks(&ring) >= LOOKS_MAX {
-            break End::Stuck {
-                slots: ring.owned(),
-            };
-        }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     };
-    clear(shown);
-    Ok(end)
+    output::eprint_status("");
+    outcome
 }
 
-fn clear(shown: bool) {
-    if shown {
-        output::say_over("");
+fn progress_line(ring: &RingStatus, initial_slots: u32, goal: DrainGoal) -> String {
+    let owned = ring.owned();
+    let (remaining, total) = (number(owned), number(initial_slots.max(owned)));
+    let line = format!("{}: {remaining} of {total} slots left", NodeId(ring.node));
+    match goal {
+        DrainGoal::Drained => line,
+        DrainGoal::Left => format!("{line}; replicas left: {}", number(ring.replicas.held)),
     }
 }
 
-/// How far it is. Hand-offs are not told: only the nodes that take know of them.
-fn line(ring: &RingStatus, total: u32, until: Until) -> String {
-    let (left, total) = (u64::from(ring.owned()), u64::from(total));
-    let slots = format!(
-        "{}: {} of {} slots left",
-        short(ring.node),
-        number(left),
-        number(total.max(left))
-    );
-    match until {
-        Until::Drained => slots,
-        Until::Gone => format!(
-            "{slots}; copies left: {}",
-            number(ring.replicas.held.into())
-        ),
-    }
-}
-
-/// Counts the looks in which nothing has changed.
 #[derive(Debug, Default)]
-struct Still {
-    /// Slots that it owned, and copies that it held.
-    last: Option<(u32, u32)>,
-    looks: u32,
+struct StallDetector {
+    /// The numbers of owned and of replicated slots at the previous poll.
+    previous: Option<(u32, u32)>,
+    idle_polls: u32,
 }
 
-impl Still {
-    fn for_looks(&mut self, ring: &RingStatus) -> u32 {
-        let now = Some((ring.owned(), ring.replicas.held));
-        self.looks = if self.last == now { self.looks + 1 } else { 0 };
-        self.last = now;
-        self.looks
+impl StallDetector {
+    /// Returns the number of consecutive polls without progress.
+    fn observe(&mut self, ring: &RingStatus) -> u32 {
+        let current = (ring.owned(), ring.replicas.held);
+        if self.previous.replace(current) == Some(current) {
+            self.idle_polls += 1;
+        } else {
+            self.idle_polls = 0;
+        }
+        self.idle_polls
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use distributed_rate_limiter::client::NodeState;
-
     use super::*;
-    use crate::cluster::tests::ring;
-    use crate::nodes::wait_for;
+    use crate::cluster::fixtures::ring;
 
     #[test]
-    fn a_node_can_only_be_drained_if_another_takes_its_slots() {
-        let own = 1 << 96;
-        for (states, can) in [
+    fn draining_requires_another_node_that_takes_slots() {
+        use NodeState::{Alive, Down, Draining, Left, Removed, Stopping, Suspect};
+        for (others, allowed) in [
             (&[][..], false),
-            (&[NodeState::Alive], true),
-            (&[NodeState::Suspect], true),
-            (
-                &[
-                    NodeState::Down,
-                    NodeState::Draining,
-                    NodeState::Stopping,
-                    NodeState::Left,
-                    NodeState::Removed,
-                ],
-                false,
-            ),
-            (&[NodeState::Down, NodeState::Alive], true),
+            (&[Alive], true),
+            (&[Suspect], true),
+            (&[Down, Draining, Stopping, Left, Removed], false),
+            (&[Down, Alive], true),
         ] {
-            let ids: Vec<u128> = (1..)
-                .take(states.len() + 1)
-                .map(|n: u128| n << 96)
-                .collect();
-            let mut ring = ring(own, &ids, &[]);
-            for (line, state) in ring.nodes[1..].iter_mut().zip(states) {
-                line.state = *state;
+            let mut ring = ring(1, &[1, 2, 3, 4, 5, 6][..=others.len()], &[]);
+            for (node, state) in ring.nodes[1..].iter_mut().zip(others) {
+                node.state = *state;
             }
-            assert_eq!(possible(&ring).is_ok(), can, "{states:?}");
+            assert_eq!(
+                check_other_node_exists(&ring).is_ok(),
+                allowed,
+                "{others:?}"
+            );
         }
     }
 
     #[test]
-    fn the_line_tells_how_far_it_is_and_a_wait_without_change_ends() {
-        let mut ring = ring(1 << 96, &[1 << 96], &[(1365, 0, 0)]);
-        // Some are sealed, and still its own.
+    fn progress_and_stalls_cover_slots_and_replicas() {
+        let mut ring = ring(1, &[1], &[(1365, 0, 0)]);
+        // Frozen slots are owned but not served.
         ring.load.slots = 0;
         ring.replicas.held = 1200;
         let slots = "00000001: 1,365 of 2,000 slots left";
-        assert_eq!(line(&ring, 2000, Until::Drained), slots);
+        assert_eq!(progress_line(&ring, 2000, DrainGoal::Drained), slots);
         assert_eq!(
-            line(&ring, 2000, Until::Gone),
-            format!("{slots}; copies left: 1,200")
+            progress_line(&ring, 2000, DrainGoal::Left),
+            format!("{slots}; replicas left: 1,200")
         );
-        let mut still = Still::default();
-        assert_eq!([0; 3].map(|_: u8| still.for_looks(&ring)), [0, 1, 2]);
+        let mut detector = StallDetector::default();
+        assert_eq!([(); 3].map(|()| detector.observe(&ring)), [0, 1, 2]);
         ring.replicas.held -= 1;
-        assert_eq!(still.for_looks(&ring), 0);
+        assert_eq!(detector.observe(&ring), 0);
     }
 
     #[test]
-    fn a_node_is_drained_once_its_last_slots_have_another_owner() {
-        let ids = [1 << 96, 2 << 96];
-        let mut sealed = ring(ids[0], &ids, &[(64, 0, 1), (4032, 1, 1)]);
-        sealed.load.slots = 0;
-        assert!(!Until::Drained.is_reached(&sealed));
-        let given_away = ring(ids[0], &ids, &[(4096, 1, 1)]);
-        assert!(Until::Drained.is_reached(&given_away));
+    fn a_node_is_drained_only_once_its_frozen_slots_have_a_new_owner() {
+        let mut frozen = ring(1, &[1, 2], &[(64, 0, 1), (4032, 1, 1)]);
+        frozen.load.slots = 0;
+        assert!(!DrainGoal::Drained.is_reached(&frozen));
+        assert!(DrainGoal::Drained.is_reached(&ring(1, &[1, 2], &[(4096, 1, 1)])));
     }
 
-    #[test]
-    fn a_node_that_dies_half_way_is_not_said_to_have_left() {
-        let began = ring(1 << 96, &[1 << 96], &[(4096, 0, 0)]);
-        let lost = async || Err::<RingStatus, _>(Error::ConnectionLost);
-        let failure = wait_for(wait(lost, &began, false, Until::Gone)).unwrap_err();
-        let said = format!("{failure:?}");
-        assert!(
-            said.contains("Unreachable") && said.contains(MAY_BE_PART),
-            "{said}"
-        );
+    #[tokio::test]
+    async fn a_node_that_fails_while_leaving_is_an_error() {
+        let lost = async || Err(Error::ConnectionLost);
+        let error = format!("{:?}", wait(lost, 4096, DrainGoal::Left).await.unwrap_err());
+        assert!(error.contains("Unreachable"), "{error}");
+        assert!(error.contains(INTERRUPTED_LEAVE_HINT), "{error}");
     }
 }

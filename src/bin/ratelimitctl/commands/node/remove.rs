@@ -1,273 +1,231 @@
-//! What an operator must know before a node is given up.
+//! Safety checks and warnings for `node remove`.
 
-use distributed_rate_limiter::client::{RingNode, RingStatus};
+use distributed_rate_limiter::client::{NodeState, RingNode, RingStatus};
 
-use crate::cluster::{Seen, Slots, short};
-use crate::outcome::{Exit, Failure};
-use crate::output::number;
+use crate::cluster::{NodeReply, SlotAssignment, find_member, has_departed};
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, join, plural};
 
-/// What to ask before `gone` is removed by the node of `ring`; `seen` is what all nodes said, `force`
-/// whether the operator vouches against what they say.
-///
-/// # Errors
-/// It is the node that is asked, or one that this sees: what serves must not be replaced. Or, without
-/// `force`, one that answers, or that another node sees.
-pub(super) fn question(
-    ring: &RingStatus,
-    gone: &RingNode,
-    seen: &[Seen],
-    force: bool,
-) -> Result<String, Failure> {
-    let node = short(gone.node);
-    let there = |message: String, hint: String| {
-        Err(Failure::new(Exit::Refused, anyhow::anyhow!(message)).hint(hint))
-    };
-    let leave = format!("it can be taken out without loss: ratelimitctl node leave --node {node}");
-    if gone.node == ring.node {
-        return there(
-            format!("{node} is the node that is asked: it is not gone"),
-            leave,
-        );
-    }
-    if is_there(gone) {
-        let message = format!(
-            "{node} at {} is {}: it is not gone",
-            gone.address, gone.state
-        );
-        return there(message, leave);
-    }
-    if !force && let Some(sign) = sign_of_life(gone, seen) {
-        let hint = "stop it first; with --force it is removed although it may still grant".into();
-        return there(format!("{node} at {} {sign}", gone.address), hint);
-    }
-    let not_asked = not_asked(gone, seen);
-    let address = &gone.address;
-    let lost = match Loss::of(ring, gone) {
-        Loss::Nothing => format!("{node} at {address} owns no slot: no count is lost by this."),
-        Loss::Replicas => {
-            format!("{node} at {address} owns no slot: other nodes hold what it held.")
-        }
-        Loss::Perhaps(slots) => format!(
-            "{node} at {address} owns {} slots still. Those that enough other nodes hold keep their counts; \
-             all others start empty, and every key in them is denied until its window has passed.",
-            number(slots)
-        ),
-        Loss::Counts(slots) => {
-            let slots = number(slots);
-            return Ok(format!(
-                "The counts of {node} at {address} are lost by this: its {slots} slots start empty at \
-                 other nodes, and every key in them is denied until its window has passed.\n\
-                 {not_asked}It must never run again; if it does now, limits will be exceeded. Is it \
-                 gone for good?"
-            ));
-        }
-    };
-    Ok(format!(
-        "{lost}\n{not_asked}It must never run again. Is it gone for good?"
-    ))
+/// A planned removal of `member`.
+#[derive(Debug)]
+pub(super) struct Removal<'a> {
+    /// The view of the node that will execute the removal.
+    ring: &'a RingStatus,
+    member: &'a RingNode,
+    /// The views of all nodes.
+    replies: &'a [NodeReply],
 }
 
-/// What to say first if too few nodes are left without `gone` for the copies that are wanted.
-pub(super) fn too_few_left(ring: &RingStatus, gone: &RingNode) -> Option<String> {
-    let stays = |it: &&RingNode| {
-        it.node != gone.node && !["draining", "left", "removed"].contains(&it.state.as_str())
-    };
-    let left = ring.nodes.iter().filter(stays).count();
-    let wanted = ring.replicas.wanted;
-    (wanted > 1 && left < usize::from(wanted)).then(|| {
-        format!(
-            "warning: fewer than {wanted} nodes are left by this, and each slot will be on ONE node; \
-             start the replacement first"
-        )
-    })
-}
-
-/// What is lost with a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Loss {
-    /// It has no slot, and no slot is on several nodes.
-    Nothing,
-    /// It has no slot of its own any more, since others that held its slots too have taken them over.
-    Replicas,
-    /// So many slots are its own, and other nodes may hold them too: it died a moment ago, or too many of
-    /// those died with it. The ring does not tell which.
-    Perhaps(u64),
-    /// The counts of so many slots that nobody else has.
-    Counts(u64),
-}
-
-impl Loss {
-    /// What is lost with `gone`, as the node of `ring` sees it.
-    pub(super) fn of(ring: &RingStatus, gone: &RingNode) -> Self {
-        match owned(ring, gone) {
-            0 if ring.replicas.wanted > 1 => Self::Replicas,
-            0 => Self::Nothing,
-            slots if ring.replicas.wanted > 1 => Self::Perhaps(slots),
-            slots => Self::Counts(slots),
+impl<'a> Removal<'a> {
+    pub(super) const fn new(
+        ring: &'a RingStatus,
+        member: &'a RingNode,
+        replies: &'a [NodeReply],
+    ) -> Self {
+        Self {
+            ring,
+            member,
+            replies,
         }
     }
-}
 
-fn owned(ring: &RingStatus, node: &RingNode) -> u64 {
-    let slots = Slots::of(ring);
-    let owned = slots.owners.iter().filter(|it| **it == Some(node.node));
-    u64::try_from(owned.count()).unwrap_or(u64::MAX)
-}
-
-fn is_there(node: &RingNode) -> bool {
-    ["alive", "draining", "stopping"].contains(&node.state.as_str())
-}
-
-/// What tells that a node still runs.
-fn sign_of_life(gone: &RingNode, seen: &[Seen]) -> Option<String> {
-    for it in seen {
-        let Ok(answer) = &it.answer else {
-            continue;
+    /// Fails if the node seems to be running. `force` overrides the evidence of other nodes, but
+    /// not that of the executing node.
+    pub(super) fn check(&self, force: bool) -> Result<(), CliError> {
+        let (id, address) = (self.id(), &self.member.address);
+        let reject = |reason: &str, hint: &str| {
+            let message = format!("cannot remove {id} at {address}: {reason}");
+            Err(CliError::message(Exit::Rejected, message).hint(hint))
         };
-        if it.node == gone.node {
-            return Some("answers: it is not gone".to_owned());
+        if self.member.node == self.ring.node || is_running(self.member) {
+            let hint = format!("to take it out without loss: ratelimitctl node leave --node {id}");
+            return reject("it is still running", &hint);
         }
-        let by = answer.ring.nodes.iter().find(|by| by.node == gone.node);
-        if by.is_some_and(is_there) {
-            let by = short(it.node);
-            return Some(format!(
-                "is seen by {by}, though not by the node that is asked"
+        match self.evidence_of_life() {
+            Some(evidence) if !force => reject(
+                &evidence,
+                "stop it first; --force removes it even though it may still grant permits",
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the text of the confirmation prompt.
+    pub(super) fn question(&self) -> String {
+        let (id, address) = (self.id(), &self.member.address);
+        let mut lines = vec![format!(
+            "Removing {id} at {address}. {}",
+            self.consequence()
+        )];
+        let others = self.replies.iter().filter(|reply| reply.node != id);
+        let unreachable = others.filter(|reply| reply.result.is_err());
+        let unreachable = join(unreachable.map(|reply| &reply.address), ", ");
+        if !unreachable.is_empty() {
+            lines.push(format!(
+                "These nodes are unreachable and may still see it: {unreachable}."
             ));
         }
+        lines.push(
+            "It must never run again, or limits may be exceeded. Has it failed permanently?".into(),
+        );
+        lines.join("\n")
     }
-    None
+
+    /// Describes what happens to the node's counts.
+    pub(super) fn consequence(&self) -> String {
+        let owned = SlotAssignment::from_ring(self.ring).owned_by(self.id());
+        let (slots, is_replicated) = (plural(owned, "slot"), self.ring.replicas.wanted > 1);
+        match (owned, is_replicated) {
+            (0, false) => "It owns no slots, so no counts are lost.".to_owned(),
+            (0, true) => "It owns no slots, and other nodes hold its replicas.".to_owned(),
+            // Either the failover is still in progress or the slots have lost their quorum. The ring
+            // does not show which.
+            (_, true) => format!(
+                "It still owns {slots}. Those with enough other replicas keep their counts. The \
+                 rest restart empty, and their keys are denied for one window."
+            ),
+            (_, false) => format!(
+                "Its counts are lost: its {slots} restart empty on other nodes, and their keys \
+                 are denied for one window."
+            ),
+        }
+    }
+
+    /// Warns if too few nodes will remain for the configured number of replicas.
+    pub(super) fn replica_warning(&self) -> Option<String> {
+        let remains = |node: &&RingNode| {
+            node.node != self.member.node
+                && node.state != NodeState::Draining
+                && !has_departed(node.state)
+        };
+        let remaining = self.ring.nodes.iter().filter(remains).count();
+        let wanted = self.ring.replicas.wanted;
+        (wanted > 1 && remaining < usize::from(wanted)).then(|| {
+            format!(
+                "warning: fewer than {wanted} nodes will remain, so each slot will have only ONE \
+                 replica; start the replacement node first"
+            )
+        })
+    }
+
+    const fn id(&self) -> NodeId {
+        NodeId(self.member.node)
+    }
+
+    fn evidence_of_life(&self) -> Option<String> {
+        self.replies.iter().find_map(|reply| {
+            let report = reply.response()?;
+            if reply.node == self.id() {
+                return Some("it still responds".to_owned());
+            }
+            is_running(find_member(&report.ring, self.id())?)
+                .then(|| format!("{} still sees it as alive", reply.node))
+        })
+    }
 }
 
-/// The line that says who could not be asked, if anybody could not.
-fn not_asked(gone: &RingNode, seen: &[Seen]) -> String {
-    let silent = seen
-        .iter()
-        .filter(|it| it.answer.is_err() && it.node != gone.node);
-    let silent: Vec<&str> = silent.map(|it| it.address.as_str()).collect();
-    if silent.is_empty() {
-        return String::new();
-    }
-    format!(
-        "Nobody answers at {}: whether they see it is not known.\n",
-        silent.join(", ")
+const fn is_running(node: &RingNode) -> bool {
+    matches!(
+        node.state,
+        NodeState::Alive | NodeState::Draining | NodeState::Stopping
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use distributed_rate_limiter::client::NodeState;
+    use NodeState::{Alive, Down, Draining, Removed, Suspect};
 
     use super::*;
-    use crate::cluster::Answer;
-    use crate::cluster::tests::ring;
+    use crate::cluster::fixtures::{failed_reply, reply, ring};
 
-    const IDS: [u128; 3] = [1 << 96, 2 << 96, 3 << 96];
-
-    fn ring_with(state: NodeState, place: usize) -> RingStatus {
-        let mut ring = ring(IDS[0], &IDS, &[(1000, 0, 0), (3096, 1, 0)]);
-        ring.nodes[place].state = state;
+    /// The view of `observer` on three nodes, in which node 2 owns 3,096 slots and is in `state`.
+    fn view(observer: u16, state: NodeState) -> RingStatus {
+        let mut ring = ring(observer, &[1, 2, 3], &[(1000, 0, 0), (3096, 1, 0)]);
+        ring.nodes[1].state = state;
         ring
     }
 
-    fn seen(node: u128, state: Option<NodeState>) -> Seen {
-        let answer = state.map(|state| {
-            let ring = ring_with(state, 1);
-            Box::new(Answer {
-                ring,
-                ..Answer::default()
-            })
-        });
-        Seen {
-            node,
-            address: "limits-3:7400".to_owned(),
-            answer: answer.ok_or_else(|| "silence".to_owned()),
-        }
+    fn remove_node_2<'a>(ring: &'a RingStatus, replies: &'a [NodeReply]) -> Removal<'a> {
+        Removal::new(ring, &ring.nodes[1], replies)
     }
 
     #[test]
-    fn only_a_node_that_is_gone_can_be_removed_and_what_is_lost_is_said() {
-        for (place, state, can) in [
-            (0, NodeState::Alive, false),
-            (1, NodeState::Alive, false),
-            (1, NodeState::Draining, false),
-            (1, NodeState::Suspect, true),
-            (1, NodeState::Down, true),
+    fn a_node_that_the_executing_node_sees_cannot_be_removed_even_by_force() {
+        for (observer, state, allowed) in [
+            (2, Down, false),
+            (1, Alive, false),
+            (1, Draining, false),
+            (1, Suspect, true),
+            (1, Down, true),
         ] {
             for force in [false, true] {
-                let ring = ring_with(state, place);
-                let asked = question(&ring, &ring.nodes[place], &[], force);
-                assert_eq!(asked.is_ok(), can, "{state}");
-                if let Ok(question) = asked {
-                    assert!(
-                        question.contains("its 3,096 slots start empty"),
-                        "{question}"
-                    );
-                }
+                let result = remove_node_2(&view(observer, state), &[]).check(force);
+                assert_eq!(result.is_ok(), allowed, "{state:?}");
             }
         }
     }
 
     #[test]
-    fn a_node_whose_slots_others_hold_costs_no_count() {
-        let mut ring = ring(IDS[0], &IDS, &[(4096, 0, 0)]);
-        ring.nodes[1].state = NodeState::Down;
-        for (wanted, said) in [
-            (1, "owns no slot: no count is lost"),
-            (3, "owns no slot: other nodes hold"),
+    fn a_node_that_responds_or_that_another_node_sees_requires_force() {
+        let ring = view(1, Down);
+        for (reply, allowed) in [
+            (reply(view(2, Alive)), false),
+            (reply(view(3, Alive)), false),
+            (reply(view(3, Draining)), false),
+            (reply(view(3, Suspect)), true),
+            (failed_reply(2), true),
+            (failed_reply(3), true),
         ] {
-            ring.replicas.wanted = wanted;
-            let asked = question(&ring, &ring.nodes[1], &[], false).unwrap();
-            assert!(asked.contains(said), "{asked}");
+            let replies = [reply];
+            let removal = remove_node_2(&ring, &replies);
+            assert_eq!(removal.check(false).is_ok(), allowed, "{replies:?}");
+            assert!(removal.check(true).is_ok());
+        }
+        let question = remove_node_2(&ring, &[failed_reply(3)]).question();
+        assert!(question.contains("see it: 10.0.0.99:7400"), "{question}");
+    }
+
+    #[test]
+    fn the_prompt_describes_which_counts_are_lost() {
+        for (owns_slots, replicas, expected) in [
+            (false, 1, "owns no slots, so no counts are lost"),
+            (false, 3, "owns no slots, and other nodes hold"),
+            (true, 1, "its 3,096 slots restart empty"),
+            (
+                true,
+                3,
+                "owns 3,096 slots. Those with enough other replicas keep",
+            ),
+        ] {
+            let mut ring = view(1, Down);
+            ring.replicas.wanted = replicas;
+            if !owns_slots {
+                ring.runs = vec![(4096, 0, 0)];
+            }
+            let question = remove_node_2(&ring, &[]).question();
+            assert!(question.contains(expected), "{question}");
         }
     }
 
     #[test]
-    fn slots_that_others_may_hold_are_not_told_to_start_empty() {
-        let mut ring = ring_with(NodeState::Down, 1);
-        ring.replicas.wanted = 3;
-        let asked = question(&ring, &ring.nodes[1], &[], false).unwrap();
-        let said = "owns 3,096 slots still. Those that enough other nodes hold keep their counts";
-        assert!(asked.contains(said), "{asked}");
-        assert_eq!(Loss::of(&ring, &ring.nodes[1]), Loss::Perhaps(3096));
-    }
-
-    #[test]
-    fn who_leaves_too_few_nodes_for_the_copies_is_told_that_each_slot_will_be_on_one() {
-        let ids = [IDS[0], IDS[1], IDS[2], 4 << 96];
-        for (count, wanted, other, few) in [
-            (4, 3, NodeState::Alive, false),
-            (4, 3, NodeState::Down, false),
-            (4, 3, NodeState::Draining, true),
-            (4, 3, NodeState::Removed, true),
-            (3, 3, NodeState::Alive, true),
-            (3, 1, NodeState::Alive, false),
+    fn warns_if_too_few_nodes_remain_for_replication() {
+        for (nodes, replicas, third_node, warns) in [
+            (4, 3, Alive, false),
+            (4, 3, Down, false),
+            (4, 3, Draining, true),
+            (4, 3, Removed, true),
+            (3, 3, Alive, true),
+            (3, 1, Alive, false),
         ] {
-            let mut ring = ring(IDS[0], &ids[..count], &[(4096, 0, 0)]);
-            ring.replicas.wanted = wanted;
-            ring.nodes[2].state = other;
-            let said = too_few_left(&ring, &ring.nodes[1]);
-            assert_eq!(said.is_some(), few, "{count} {wanted} {other}: {said:?}");
+            let mut ring = ring(1, &[1, 2, 3, 4][..nodes], &[(4096, 0, 0)]);
+            ring.replicas.wanted = replicas;
+            ring.nodes[2].state = third_node;
+            let warning = remove_node_2(&ring, &[]).replica_warning();
+            assert_eq!(
+                warning.is_some(),
+                warns,
+                "{nodes} {replicas} {third_node:?}"
+            );
         }
-    }
-
-    #[test]
-    fn a_node_that_answers_or_that_another_one_sees_is_removed_by_force_only() {
-        let ring = ring_with(NodeState::Down, 1);
-        for (seen, can) in [
-            (seen(IDS[1], Some(NodeState::Alive)), false),
-            (seen(IDS[2], Some(NodeState::Alive)), false),
-            (seen(IDS[2], Some(NodeState::Draining)), false),
-            (seen(IDS[2], Some(NodeState::Suspect)), true),
-            (seen(IDS[1], None), true),
-            (seen(IDS[2], None), true),
-        ] {
-            let seen = [seen];
-            let asked = question(&ring, &ring.nodes[1], &seen, false);
-            assert_eq!(asked.is_ok(), can, "{seen:?}");
-            assert!(question(&ring, &ring.nodes[1], &seen, true).is_ok());
-        }
-        let silent = [seen(IDS[2], None)];
-        let asked = question(&ring, &ring.nodes[1], &silent, false).unwrap();
-        assert!(asked.contains("Nobody answers at limits-3:7400"), "{asked}");
     }
 }

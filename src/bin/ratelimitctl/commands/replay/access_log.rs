@@ -1,10 +1,12 @@
-//! A line of a web server's access log, and the key that a limit would see in it.
+//! Parses the timestamp and the rate limit key from a line of an access log.
 //!
-//! Read are the common and the combined format of Apache and nginx:
-//! `HOST IDENT USER [17/May/2015:10:05:03 +0200] "GET /path?query HTTP/1.1" STATUS BYTES …`,
-//! and Apache's `vhost_combined`, in which the server's name stands before that.
-//! What stands behind the request does not matter. A key by regular expression needs nothing but
-//! the time, so that it reads other formats too.
+//! Supports the common and combined formats of Apache and nginx, and Apache's `vhost_combined`,
+//! which prepends the server name. A regex key needs only the timestamp, so it works with other
+//! formats too.
+//!
+//! ```text
+//! HOST IDENT USER [17/May/2015:10:05:03 +0200] "GET /path?query HTTP/1.1" STATUS BYTES …
+//! ```
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -15,77 +17,70 @@ use distributed_rate_limiter::node::address_key;
 use regex::bytes::Regex;
 use time::{Date, Month, PrimitiveDateTime, Time, UtcOffset};
 
-/// Bytes of a time without its brackets: `17/May/2015:10:05:03 +0000`.
-const TIME_BYTES: usize = 26;
+/// The length of `17/May/2015:10:05:03 +0000`.
+const TIMESTAMP_BYTES: usize = 26;
 
 const MONTHS: [&[u8; 3]; 12] = [
     b"Jan", b"Feb", b"Mar", b"Apr", b"May", b"Jun", b"Jul", b"Aug", b"Sep", b"Oct", b"Nov", b"Dec",
 ];
 
-/// What of a request is its key.
+/// The part of a request that is used as its key.
 #[derive(Debug, Clone)]
-pub(super) enum KeyBy {
-    /// The address that the request came from, as a node would have it for a key.
+pub(super) enum KeySource {
+    /// The client address, normalized as a node would.
     Ip,
-    /// The name that it was authenticated by.
+    /// The authenticated user.
     User,
-    /// The path that it asked for, without the query.
+    /// The path without the query.
     Path,
-    /// The first group of the expression in the line, or all that it matches.
+    /// The first capture group, or else the whole match.
     Regex(Box<Regex>),
 }
 
-/// Why a line does not count as a request.
+/// Why a line is skipped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum LineError {
-    /// Not a time of the two formats, or one before 1970 or after 2106.
-    #[error("no time such as [17/May/2015:10:05:03 +0000]")]
-    NoTime,
-    /// The line begins with a blank or with the time.
-    #[error("no client address at its beginning")]
+    /// The timestamp is missing, malformed, or outside of 1970 to 2106.
+    #[error("no timestamp such as [17/May/2015:10:05:03 +0000]")]
+    NoTimestamp,
+    #[error("no client address")]
     NoAddress,
-    /// The user is `-`, or there is none.
     #[error("no user")]
     NoUser,
-    /// There is no request, or it is not of the form `METHOD PATH PROTOCOL`.
-    #[error("no path in its request")]
+    #[error("no request path")]
     NoPath,
-    /// The expression matches nothing, or nothing but the empty text.
     #[error("no match for the regular expression")]
     NoMatch,
-    /// A node would refuse this key.
-    #[error("its key has {bytes} bytes, at most {MAX_KEY_BYTES} are allowed")]
+    #[error("the key is {bytes} bytes long; the maximum is {MAX_KEY_BYTES}")]
     KeyTooLong { bytes: usize },
 }
 
-/// A request: when, and whose.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Request {
-    /// Seconds since 1970 in UTC.
-    pub(super) second: u32,
-    /// Its key; bytes that are no UTF-8 stand in it as `\xNN`.
+pub(super) struct LogRequest {
+    /// Unix time in seconds.
+    pub(super) timestamp: u32,
+    /// Bytes that are not valid UTF-8 are escaped as `\xNN`.
     pub(super) key: String,
 }
 
-impl Request {
-    /// Reads the request in `line`.
-    pub(super) fn read(line: &[u8], by: &KeyBy) -> Result<Self, LineError> {
-        let (before, second, after) = split_at_time(line).ok_or(LineError::NoTime)?;
-        let before = without_server(before);
-        let key = match by {
-            KeyBy::Ip => address(before)?,
-            KeyBy::User => user(before)?,
-            KeyBy::Path => path(after)?,
-            KeyBy::Regex(regex) => first_match(regex, line)?,
-        };
-        let key = text(key)?;
-        let address = key.parse().ok().filter(|_| matches!(by, KeyBy::Ip));
-        let key = address.map_or(key, address_key);
-        Ok(Self { second, key })
+impl LogRequest {
+    pub(super) fn parse(line: &[u8], source: &KeySource) -> Result<Self, LineError> {
+        let (before, timestamp, after) = split_at_timestamp(line).ok_or(LineError::NoTimestamp)?;
+        let before = strip_vhost(before);
+        let mut key = decode_key(match source {
+            KeySource::Ip => address(before)?,
+            KeySource::User => user(before)?,
+            KeySource::Path => path(after)?,
+            KeySource::Regex(regex) => first_match(regex, line)?,
+        })?;
+        if let (KeySource::Ip, Ok(ip)) = (source, key.parse()) {
+            key = address_key(ip);
+        }
+        Ok(Self { timestamp, key })
     }
 }
 
-impl FromStr for KeyBy {
+impl FromStr for KeySource {
     type Err = String;
 
     fn from_str(word: &str) -> Result<Self, String> {
@@ -97,13 +92,13 @@ impl FromStr for KeyBy {
                 Some(pattern) => Regex::new(pattern)
                     .map(|regex| Self::Regex(Box::new(regex)))
                     .map_err(|error| error.to_string()),
-                None => Err("known are ip, user, path and regex:PATTERN".to_owned()),
+                None => Err("expected ip, user, path or regex:PATTERN".to_owned()),
             },
         }
     }
 }
 
-impl std::fmt::Display for KeyBy {
+impl std::fmt::Display for KeySource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Ip => f.write_str("ip"),
@@ -114,21 +109,21 @@ impl std::fmt::Display for KeyBy {
     }
 }
 
-/// The first time in `line`, with what stands before and behind its brackets.
-fn split_at_time(line: &[u8]) -> Option<(&[u8], u32, &[u8])> {
+/// Finds the first bracketed timestamp, and returns it with the text before and after it.
+fn split_at_timestamp(line: &[u8]) -> Option<(&[u8], u32, &[u8])> {
     let brackets = line.iter().enumerate().filter(|(_, byte)| **byte == b'[');
-    brackets.map(|(n, _)| n).find_map(|open| {
-        let close = open + 1 + TIME_BYTES;
-        let written = line.get(open + 1..close)?;
+    brackets.map(|(index, _)| index).find_map(|open| {
+        let close = open + 1 + TIMESTAMP_BYTES;
+        let text = line.get(open + 1..close)?;
         if line.get(close) != Some(&b']') {
             return None;
         }
-        Some((&line[..open], unix_second(written)?, &line[close + 1..]))
+        Some((&line[..open], parse_timestamp(text)?, &line[close + 1..]))
     })
 }
 
-/// Seconds since 1970 of `17/May/2015:10:05:03 +0000`.
-fn unix_second(written: &[u8]) -> Option<u32> {
+/// Converts `17/May/2015:10:05:03 +0000` to Unix time. `text` has [`TIMESTAMP_BYTES`] bytes.
+fn parse_timestamp(text: &[u8]) -> Option<u32> {
     let separators = [
         (2, b'/'),
         (6, b'/'),
@@ -137,24 +132,21 @@ fn unix_second(written: &[u8]) -> Option<u32> {
         (17, b':'),
         (20, b' '),
     ];
-    if separators.iter().any(|&(at, byte)| written[at] != byte) {
+    if separators.iter().any(|&(at, byte)| text[at] != byte) {
         return None;
     }
-    let month = MONTHS.iter().position(|name| name[..] == written[3..6])?;
+    let month = MONTHS.iter().position(|name| name[..] == text[3..6])?;
     let month = Month::try_from(u8::try_from(month + 1).ok()?).ok()?;
-    let small = |at: usize| u8::try_from(digits(&written[at..at + 2])?).ok();
-    let year = i32::try_from(digits(&written[7..11])?).ok()?;
-    let date = Date::from_calendar_date(year, month, small(0)?).ok()?;
-    // A leap second counts as the one before it.
-    let time = Time::from_hms(small(12)?, small(15)?, small(18).map(leapless)?).ok()?;
-    let offset = offset_seconds(written[21], small(22)?, small(24)?)?;
+    let two_digits = |at: usize| u8::try_from(parse_digits(&text[at..at + 2])?).ok();
+    let year = i32::try_from(parse_digits(&text[7..11])?).ok()?;
+    let date = Date::from_calendar_date(year, month, two_digits(0)?).ok()?;
+    // A leap second is folded into the previous second.
+    let second = two_digits(18).map(|second| if second == 60 { 59 } else { second })?;
+    let time = Time::from_hms(two_digits(12)?, two_digits(15)?, second).ok()?;
+    let offset = offset_seconds(text[21], two_digits(22)?, two_digits(24)?)?;
     let offset = UtcOffset::from_whole_seconds(offset).ok()?;
-    let moment = PrimitiveDateTime::new(date, time).assume_offset(offset);
-    u32::try_from(moment.unix_timestamp()).ok()
-}
-
-fn leapless(second: u8) -> u8 {
-    if second == 60 { 59 } else { second }
+    let datetime = PrimitiveDateTime::new(date, time).assume_offset(offset);
+    u32::try_from(datetime.unix_timestamp()).ok()
 }
 
 fn offset_seconds(sign: u8, hours: u8, minutes: u8) -> Option<i32> {
@@ -169,26 +161,26 @@ fn offset_seconds(sign: u8, hours: u8, minutes: u8) -> Option<i32> {
     }
 }
 
-fn digits(written: &[u8]) -> Option<u32> {
-    if !written.iter().all(u8::is_ascii_digit) {
+fn parse_digits(text: &[u8]) -> Option<u32> {
+    if !text.iter().all(u8::is_ascii_digit) {
         return None;
     }
-    str::from_utf8(written).ok()?.parse().ok()
+    str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// What stands before the time, without the server's name if it comes before the client's address.
-fn without_server(before: &[u8]) -> &[u8] {
-    let begins_with_ip = |text: &[u8]| {
+/// Removes the server name that `vhost_combined` puts before the client address.
+fn strip_vhost(before: &[u8]) -> &[u8] {
+    let starts_with_ip = |text: &[u8]| {
         let word = text.split(|byte| *byte == b' ').next().unwrap_or_default();
         str::from_utf8(word).is_ok_and(|word| word.parse::<IpAddr>().is_ok())
     };
     match before.splitn(2, |byte| *byte == b' ').nth(1) {
-        Some(rest) if begins_with_ip(rest) && !begins_with_ip(before) => rest,
+        Some(rest) if starts_with_ip(rest) && !starts_with_ip(before) => rest,
         Some(_) | None => before,
     }
 }
 
-/// The first word before the time.
+/// Returns the first field of the line.
 fn address(before: &[u8]) -> Result<&[u8], LineError> {
     match before.split(|byte| *byte == b' ').next() {
         None | Some([]) => Err(LineError::NoAddress),
@@ -196,7 +188,8 @@ fn address(before: &[u8]) -> Result<&[u8], LineError> {
     }
 }
 
-/// All behind the second blank before the time: a user's name may hold blanks.
+/// Returns everything from the third field up to the timestamp, because a user name may contain
+/// spaces.
 fn user(before: &[u8]) -> Result<&[u8], LineError> {
     match before.splitn(3, |byte| *byte == b' ').nth(2) {
         None => Err(LineError::NoUser),
@@ -207,15 +200,15 @@ fn user(before: &[u8]) -> Result<&[u8], LineError> {
     }
 }
 
-/// The path in the quoted request behind the time.
+/// Returns the path from the quoted request line after the timestamp.
 fn path(after: &[u8]) -> Result<&[u8], LineError> {
     let request = after.trim_ascii_start().strip_prefix(b"\"");
     let request = request.map(until_quote).ok_or(LineError::NoPath)?;
-    let blank = |byte: &u8| *byte == b' ';
-    let method = request.iter().position(blank).ok_or(LineError::NoPath)?;
+    let is_space = |byte: &u8| *byte == b' ';
+    let method = request.iter().position(is_space).ok_or(LineError::NoPath)?;
     let rest = request[method + 1..].trim_ascii();
-    // A path may hold blanks, so that only a protocol at the end is cut off.
-    let target = match rest.iter().rposition(blank) {
+    // The path may contain spaces, so strip only a trailing protocol.
+    let target = match rest.iter().rposition(is_space) {
         Some(at) if rest[at + 1..].starts_with(b"HTTP/") => rest[..at].trim_ascii(),
         _ => rest,
     };
@@ -224,23 +217,23 @@ fn path(after: &[u8]) -> Result<&[u8], LineError> {
         .ok_or(LineError::NoPath)
 }
 
-/// What stands before the first quote that no backslash protects.
+/// Returns the text before the first unescaped quote.
 fn until_quote(quoted: &[u8]) -> &[u8] {
-    let mut protected = false;
+    let mut escaped = false;
     let end = quoted.iter().position(|&byte| {
-        let ends = byte == b'"' && !protected;
-        protected = byte == b'\\' && !protected;
+        let ends = byte == b'"' && !escaped;
+        escaped = byte == b'\\' && !escaped;
         ends
     });
     &quoted[..end.unwrap_or(quoted.len())]
 }
 
 fn first_match<'a>(regex: &Regex, line: &'a [u8]) -> Result<&'a [u8], LineError> {
-    let found = regex.captures(line).ok_or(LineError::NoMatch)?;
-    let part = if found.len() > 1 {
-        found.get(1)
+    let captures = regex.captures(line).ok_or(LineError::NoMatch)?;
+    let part = if captures.len() > 1 {
+        captures.get(1)
     } else {
-        found.get(0)
+        captures.get(0)
     };
     match part.map(|part| part.as_bytes()) {
         None | Some([]) => Err(LineError::NoMatch),
@@ -248,7 +241,7 @@ fn first_match<'a>(regex: &Regex, line: &'a [u8]) -> Result<&'a [u8], LineError>
     }
 }
 
-fn text(key: &[u8]) -> Result<String, LineError> {
+fn decode_key(key: &[u8]) -> Result<String, LineError> {
     if key.len() > MAX_KEY_BYTES {
         return Err(LineError::KeyTooLong { bytes: key.len() });
     }
@@ -273,34 +266,38 @@ mod tests {
         r#""http://example.org/[01/Jan/2020:00:00:00 +0000]" "Mozilla/5.0""#
     );
 
-    fn key(line: &[u8], by: &str) -> Result<String, LineError> {
-        Request::read(line, &by.parse().unwrap()).map(|request| request.key)
+    fn key(line: &[u8], source: &str) -> Result<String, LineError> {
+        LogRequest::parse(line, &source.parse().unwrap()).map(|request| request.key)
     }
 
     #[test]
-    fn a_combined_line_gives_its_address_user_and_path() {
-        for (by, expected) in [
+    fn extracts_each_kind_of_key_from_a_combined_line() {
+        for (source, expected) in [
             ("ip", "83.149.9.216"),
             ("user", "Anna Lee"),
             ("path", "/a%20b"),
             ("regex:\"(Mozilla)/", "Mozilla"),
             ("regex:Mozilla/[0-9]", "Mozilla/5"),
         ] {
-            assert_eq!(key(COMBINED.as_bytes(), by).unwrap(), expected, "{by}");
+            assert_eq!(
+                key(COMBINED.as_bytes(), source).unwrap(),
+                expected,
+                "{source}"
+            );
         }
     }
 
     #[test]
-    fn a_server_s_name_before_the_address_is_passed_over() {
+    fn skips_the_vhost_prefix() {
         let line = format!("www.example.com:443 {COMBINED}");
-        for (by, expected) in [("ip", "83.149.9.216"), ("user", "Anna Lee")] {
-            assert_eq!(key(line.as_bytes(), by).unwrap(), expected);
+        for (source, expected) in [("ip", "83.149.9.216"), ("user", "Anna Lee")] {
+            assert_eq!(key(line.as_bytes(), source).unwrap(), expected);
         }
     }
 
     #[test]
-    fn times_count_in_utc_whatever_their_zone() {
-        for (written, expected) in [
+    fn converts_timestamps_to_utc() {
+        for (text, expected) in [
             ("17/May/2015:10:05:03 +0000", Some(1_431_857_103)),
             ("17/May/2015:12:05:03 +0200", Some(1_431_857_103)),
             ("17/May/2015:04:35:03 -0530", Some(1_431_857_103)),
@@ -319,12 +316,12 @@ mod tests {
             ("1x/May/2015:10:05:03 +0000", None),
             ("+7/May/2015:10:05:03 +0000", None),
         ] {
-            assert_eq!(unix_second(written.as_bytes()), expected, "{written}");
+            assert_eq!(parse_timestamp(text.as_bytes()), expected, "{text}");
         }
     }
 
     #[test]
-    fn odd_requests_still_have_a_time_and_an_address() {
+    fn malformed_request_lines_still_have_an_address() {
         let time = "[17/May/2015:10:05:03 +0000]";
         let cases = [
             ("h - - {} \"GET / HTTP/1.1\" 200 1", Ok("/")),
@@ -338,8 +335,8 @@ mod tests {
             ("h - - {} \"GET ?x HTTP/1.1\" 400 0", Err(LineError::NoPath)),
             ("h - - {}", Err(LineError::NoPath)),
         ];
-        for (form, path) in cases {
-            let line = form.replace("{}", time);
+        for (template, path) in cases {
+            let line = template.replace("{}", time);
             assert_eq!(key(line.as_bytes(), "ip").unwrap(), "h");
             assert_eq!(
                 key(line.as_bytes(), "path"),
@@ -351,11 +348,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_says_why() {
+    fn reports_why_a_line_is_skipped() {
         let long = format!("{} - - [17/May/2015:10:05:03 +0000]", "h".repeat(257));
         let cases: [(&[u8], &str, LineError); 7] = [
-            (b"", "ip", LineError::NoTime),
-            (b"h - - [yesterday]", "ip", LineError::NoTime),
+            (b"", "ip", LineError::NoTimestamp),
+            (b"h - - [yesterday]", "ip", LineError::NoTimestamp),
             (b"[17/May/2015:10:05:03 +0000]", "ip", LineError::NoAddress),
             (b"h [17/May/2015:10:05:03 +0000]", "user", LineError::NoUser),
             (
@@ -370,13 +367,13 @@ mod tests {
             ),
             (long.as_bytes(), "ip", LineError::KeyTooLong { bytes: 257 }),
         ];
-        for (line, by, expected) in cases {
-            assert_eq!(key(line, by), Err(expected), "{}", line.escape_ascii());
+        for (line, source, expected) in cases {
+            assert_eq!(key(line, source), Err(expected), "{}", line.escape_ascii());
         }
     }
 
     #[test]
-    fn bytes_that_are_no_text_keep_keys_apart() {
+    fn invalid_utf8_keeps_keys_distinct() {
         let line = |byte: u8| [b"h", &[byte][..], b" - - [17/May/2015:10:05:03 +0000]"].concat();
         assert_eq!(key(&line(0xff), "ip").unwrap(), "h\\xff");
         assert_eq!(key(&line(0xfe), "ip").unwrap(), "h\\xfe");
@@ -384,14 +381,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_line_can_do_harm(mut line: Vec<u8>, at: usize) {
-            for by in ["ip", "user", "path", "regex:(.)"] {
-                Request::read(&line, &by.parse().unwrap()).ok();
+        fn arbitrary_lines_never_panic(mut line: Vec<u8>, at: usize) {
+            for source in ["ip", "user", "path", "regex:(.)"] {
+                LogRequest::parse(&line, &source.parse().unwrap()).ok();
             }
             let at = at % (line.len() + 1);
             line.splice(at..at, *b"[17/May/2015:10:05:03 +0000]");
-            for by in ["ip", "user", "path", "regex:(.)"] {
-                prop_assert_ne!(Request::read(&line, &by.parse().unwrap()), Err(LineError::NoTime));
+            for source in ["ip", "user", "path", "regex:(.)"] {
+                prop_assert_ne!(LogRequest::parse(&line, &source.parse().unwrap()), Err(LineError::NoTimestamp));
             }
         }
     }

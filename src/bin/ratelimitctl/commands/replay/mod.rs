@@ -1,13 +1,262 @@
-//! `replay`: what would this limit have done to yesterday's traffic?
+//! `replay`: shows what a limit would have done to the traffic in an access log.
 //!
-//! The requests of a log are sorted by time, since servers write them as they end, and decided by
-//! the limiter's own window on the log's time. Nothing is asked of a node.
+//! The requests are decided offline by the server's own algorithm, using the log's timestamps.
 
 mod access_log;
-mod bounded_lines;
-mod command;
-mod decide;
-mod report;
+mod lines;
 mod traffic;
 
-pub(crate) use command::{Args, run};
+use std::cmp::Reverse;
+use std::path::PathBuf;
+
+use access_log::KeySource;
+use distributed_rate_limiter::algorithm::KeyState;
+use distributed_rate_limiter::{Limit, Limits, SlotTime};
+use serde::Serialize;
+use time::OffsetDateTime;
+use traffic::Traffic;
+
+use super::check::limits_from_flags;
+use crate::error::{CliError, Exit};
+use crate::format::{escape_truncated, number, with_percent};
+use crate::output::{Column, GREEN, Output, Page, RED, Render};
+
+const HELP: &str = r#"Examples:
+  ratelimitctl replay access.log.gz --limit 30/hour
+  ratelimitctl replay access.log --limit 10/s --limit 1000/hour --by user
+  zcat *.gz | ratelimitctl replay - --limit 5/min --by 'regex:"POST /login.* "([^"]*)"$'
+  ratelimitctl replay access.log --limit 100/min -o json | jq '.top[0].key'
+
+As in a policy, a request must pass all limits, and a denied request counts against none. Lines
+without a timestamp or without the selected key are skipped. The log is held in memory and may have
+up to 268 million requests.
+
+The result is an estimate. A real client might have backed off after its first denial. Also, log
+timestamps are whole seconds and a request exactly one window old still counts, so short windows
+appear stricter than they are: a one-second limit up to twice as strict."#;
+
+/// Longer keys are truncated in the table, but not in JSON.
+const MAX_KEY_CHARS: usize = 60;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct ReplayArgs {
+    /// Apache or nginx access log (common or combined format), plain or gzip; `-` reads stdin
+    log: PathBuf,
+    /// Limit to evaluate, such as 30/hour, 100/min or 5/30s; may be repeated
+    #[arg(short, long, required = true, value_name = "LIMIT")]
+    limit: Vec<Limit>,
+    /// The rate limit key: ip (for IPv6, the /64 prefix), user, path (without the query), or
+    /// regex:PATTERN (its first capture group, or else the whole match)
+    #[arg(short, long, default_value = "ip", value_name = "KEY")]
+    by: KeySource,
+    /// Number of most denied keys to list
+    #[arg(long, default_value_t = 10, value_name = "N")]
+    top: usize,
+}
+
+impl ReplayArgs {
+    pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
+        let limits = limits_from_flags(&self.limit)?;
+        let traffic = Traffic::read(&self.log, &self.by)?;
+        traffic.report_skipped_lines();
+        let counts = replay(&limits, &traffic)?;
+        output.print(&ReplayOutput::new(&self, &limits, &traffic, &counts))?;
+        Ok(Exit::Success)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+struct RequestCounts {
+    requests: u64,
+    allowed: u64,
+    denied: u64,
+}
+
+impl RequestCounts {
+    fn record(&mut self, allowed: bool) {
+        self.requests += 1;
+        self.allowed += u64::from(allowed);
+        self.denied += u64::from(!allowed);
+    }
+}
+
+/// Decides all requests in order, and returns the counts of each key in [`Traffic::keys`].
+fn replay(limits: &Limits, traffic: &Traffic) -> Result<Vec<RequestCounts>, CliError> {
+    let mut states = vec![KeyState::new(); traffic.keys().len()];
+    let mut counts = vec![RequestCounts::default(); traffic.keys().len()];
+    let first_second = traffic.requests().first().map_or(0, |r| r.timestamp);
+    // Start one window after zero, so that no bucket is clamped to the start of the clock.
+    let start = SlotTime::from_ms(limits.longest_window_ms());
+    for request in traffic.requests() {
+        let now = start.plus_ms(u64::from(request.timestamp - first_second) * 1000);
+        let key = request.key_index as usize;
+        let verdict = states[key]
+            .check(limits, 1, now)
+            .map_err(CliError::internal)?;
+        counts[key].record(verdict.granted);
+    }
+    Ok(counts)
+}
+
+#[derive(Debug, Serialize)]
+struct ReplayOutput {
+    /// The limits and the key source.
+    #[serde(skip)]
+    description: String,
+    /// The first and last timestamp of the log.
+    #[serde(skip)]
+    period: Option<(u32, u32)>,
+    requests: u64,
+    keys: u64,
+    allowed: u64,
+    denied: u64,
+    skipped_lines: u64,
+    /// The keys with the most denied requests.
+    top: Vec<DeniedKey>,
+}
+
+#[derive(Debug, Serialize)]
+struct DeniedKey {
+    key: String,
+    #[serde(flatten)]
+    counts: RequestCounts,
+}
+
+impl ReplayOutput {
+    fn new(
+        args: &ReplayArgs,
+        limits: &Limits,
+        traffic: &Traffic,
+        counts: &[RequestCounts],
+    ) -> Self {
+        let keys = traffic.keys().iter().zip(counts);
+        let mut denied_keys: Vec<_> = keys.filter(|(_, counts)| counts.denied > 0).collect();
+        denied_keys.sort_by_key(|&(key, counts)| (Reverse((counts.denied, counts.requests)), key));
+        let top = denied_keys.into_iter().take(args.top);
+        let requests = traffic.requests();
+        let ends = requests.first().zip(requests.last());
+        Self {
+            description: format!("{limits} by {}", args.by),
+            period: ends.map(|(first, last)| (first.timestamp, last.timestamp)),
+            requests: requests.len() as u64,
+            keys: traffic.keys().len() as u64,
+            allowed: counts.iter().map(|counts| counts.allowed).sum(),
+            denied: counts.iter().map(|counts| counts.denied).sum(),
+            skipped_lines: traffic.skipped_lines(),
+            top: top
+                .map(|(key, &counts)| DeniedKey {
+                    key: key.to_string(),
+                    counts,
+                })
+                .collect(),
+        }
+    }
+}
+
+impl Render for ReplayOutput {
+    fn render(&self, page: &mut Page) {
+        let share = |count| with_percent(&number(count), count, self.requests);
+        let mut fields = vec![("limit", self.description.clone())];
+        if let Some((first, last)) = self.period {
+            fields.extend([("from", format_utc(first)), ("to", format_utc(last))]);
+        }
+        fields.extend([
+            ("requests", number(self.requests)),
+            ("keys", number(self.keys)),
+            ("allowed", page.paint(GREEN, &share(self.allowed))),
+            ("denied", page.paint(RED, &share(self.denied))),
+            ("skipped lines", number(self.skipped_lines)),
+        ]);
+        page.fields(&fields);
+        if self.top.is_empty() {
+            return;
+        }
+        page.heading("most denied keys");
+        let columns = [
+            Column::left("KEY"),
+            Column::right("REQUESTS"),
+            Column::right("ALLOWED"),
+            Column::right("DENIED"),
+        ];
+        let rows = self.top.iter().map(|DeniedKey { key, counts }| {
+            vec![
+                escape_truncated(key, MAX_KEY_CHARS),
+                number(counts.requests),
+                number(counts.allowed),
+                number(counts.denied),
+            ]
+        });
+        page.table(&columns, rows);
+    }
+}
+
+/// Formats a Unix time as `2015-05-17 10:05:03 UTC`.
+fn format_utc(timestamp: u32) -> String {
+    let time = OffsetDateTime::UNIX_EPOCH + time::Duration::seconds(timestamp.into());
+    let (hour, minute, second) = time.to_hms();
+    format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Replays `(timestamp, key)` pairs, and returns the allowed and denied counts of each key.
+    fn allowed_and_denied(limits: &[&str], requests: &[(u32, &str)]) -> Vec<(u64, u64)> {
+        let limits = Limits::new(limits.iter().map(|text| text.parse().unwrap()).collect());
+        let counts = replay(&limits.unwrap(), &Traffic::from_requests(requests)).unwrap();
+        counts.iter().map(|c| (c.allowed, c.denied)).collect()
+    }
+
+    /// The reference model: keeps the time of every grant.
+    fn replay_with_exact_log(limits: &Limits, traffic: &Traffic) -> Vec<RequestCounts> {
+        let mut counts = vec![RequestCounts::default(); traffic.keys().len()];
+        let mut grants: Vec<Vec<u64>> = vec![Vec::new(); traffic.keys().len()];
+        for request in traffic.requests() {
+            let (key, now) = (
+                request.key_index as usize,
+                u64::from(request.timestamp) * 1000,
+            );
+            let allowed = limits.as_slice().iter().all(|limit| {
+                let in_window = grants[key]
+                    .iter()
+                    .filter(|&at| at + limit.window_ms() >= now);
+                (in_window.count() as u64) < limit.permits()
+            });
+            grants[key].extend(allowed.then_some(now));
+            counts[key].record(allowed);
+        }
+        counts
+    }
+
+    #[test]
+    fn a_request_exactly_one_window_old_still_counts() {
+        let requests = [(0, "a"), (60, "a"), (61, "a"), (60, "b")];
+        assert_eq!(allowed_and_denied(&["1/min"], &requests), [(2, 1), (1, 0)]);
+    }
+
+    #[test]
+    fn a_request_denied_by_one_limit_does_not_count_against_the_others() {
+        let requests = [0, 0, 0, 2, 4, 6].map(|second| (second, "a"));
+        assert_eq!(allowed_and_denied(&["1/s", "3/min"], &requests), [(3, 3)]);
+    }
+
+    proptest! {
+        #[test]
+        fn small_limits_agree_with_an_exact_log(
+            requests in prop::collection::vec(
+                (1_000_000_u32..1_000_200, prop::sample::select(&["a", "b", "c"][..])),
+                0..300,
+            ),
+            limits in prop::collection::vec((1_u64..20, 1_u64..90), 1..4),
+        ) {
+            let limit = |(permits, seconds): (u64, u64)| Limit::from_millis(permits, seconds * 1000).unwrap();
+            let limits = Limits::new(limits.into_iter().map(limit).collect()).unwrap();
+            let traffic = Traffic::from_requests(&requests);
+            prop_assert_eq!(replay(&limits, &traffic).unwrap(), replay_with_exact_log(&limits, &traffic));
+        }
+    }
+}

@@ -1,74 +1,69 @@
-//! All requests of a log in memory, and the lines that were none.
+//! Loads all requests of an access log into memory.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::access_log::{KeyBy, LineError, Request};
-use super::bounded_lines::{self, LINE_BYTES_MAX, Line, OpenError};
-use crate::outcome::Failure;
+use super::access_log::{KeySource, LogRequest};
+use super::lines::{self, Line, MAX_LINE_BYTES, OpenError};
+use crate::error::{CliError, Exit};
+use crate::format::{escape_truncated, plural};
 use crate::output;
 
-/// Most requests of one log: 2 GB of memory.
-const REQUESTS_MAX: usize = 1 << 28;
+/// This many requests take 2 GiB.
+const MAX_REQUESTS: usize = 1 << 28;
 
-/// Most keys of one log: about as much again.
-const KEYS_MAX: usize = 1 << 24;
+/// This many keys take about another 2 GiB.
+const MAX_KEYS: u32 = 1 << 24;
 
-/// Skipped lines that are shown.
-const SHOWN_LINES: usize = 3;
+/// The number of skipped lines that are quoted on stderr.
+const MAX_SKIPPED_EXAMPLES: usize = 3;
 
-/// One request, as small as it can be.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Moment {
-    /// Seconds since 1970.
-    pub(super) second: u32,
-    /// Index of its key.
-    pub(super) key: u32,
+pub(super) struct CompactRequest {
+    /// Unix time in seconds.
+    pub(super) timestamp: u32,
+    /// An index into [`Traffic::keys`].
+    pub(super) key_index: u32,
 }
 
-/// All requests of a log.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
-    /// The requests in order of time; those of one second in the log's.
-    pub(super) moments: Vec<Moment>,
-    /// The keys in order of appearance.
-    pub(super) keys: Vec<Arc<str>>,
-    key_numbers: HashMap<Arc<str>, u32>,
-    pub(super) skipped: Skipped,
-}
-
-/// Why a log is more than this program takes.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum TooMuch {
-    #[error("the log holds more than {REQUESTS_MAX} requests; replay it in parts")]
-    Requests,
-    #[error("the log holds more than {KEYS_MAX} keys; replay it in parts or choose another --by")]
-    Keys,
+    requests: Vec<CompactRequest>,
+    keys: Vec<Arc<str>>,
+    key_indices: HashMap<Arc<str>, u32>,
+    skipped_lines: u64,
+    skipped_examples: Vec<String>,
 }
 
 impl Traffic {
-    /// Reads the log at `path`, or stdin for `-`.
-    pub(super) fn read(path: &Path, by: &KeyBy) -> Result<Self, Failure> {
-        let mut lines = bounded_lines::open(path).map_err(unreadable)?;
+    /// Reads the log at `path`, or stdin for `-`. A read error after the first line is a warning.
+    pub(super) fn read(path: &Path, key_source: &KeySource) -> Result<Self, CliError> {
+        let mut lines = lines::open(path).map_err(open_error)?;
         let mut traffic = Self::default();
-        let mut number = 0;
-        loop {
+        for number in 1_u64.. {
             match lines.next() {
                 Ok(None) => break,
-                Ok(Some(line)) => {
-                    number += 1;
-                    traffic.add_line(number, line, by).map_err(Failure::usage)?;
+                Ok(Some(Line::Text(line))) => match LogRequest::parse(line, key_source) {
+                    Ok(request) => traffic.add(request.timestamp, &request.key)?,
+                    Err(error) => traffic.skip(|| {
+                        let line = escape_truncated(&String::from_utf8_lossy(line), 60);
+                        format!("line {number}: {error}: {line}")
+                    }),
+                },
+                Ok(Some(Line::TooLong)) => {
+                    traffic.skip(|| format!("line {number}: longer than {MAX_LINE_BYTES} bytes"));
                 }
-                Err(source) if number == 0 => {
+                Err(source) if number == 1 => {
                     let path = path.display().to_string();
-                    return Err(unreadable(OpenError::Io { path, source }));
+                    return Err(open_error(OpenError::Io { path, source }));
                 }
                 Err(error) => {
-                    let path = path.display();
-                    let what = format!("{path} breaks off after line {number}: {error}");
-                    output::say(&format!("warning: {what}; only what is before it counts"));
+                    output::eprint_line(&format!(
+                        "warning: cannot read {} past line {}: {error}; ignoring the rest",
+                        path.display(),
+                        number - 1
+                    ));
                     break;
                 }
             }
@@ -77,86 +72,92 @@ impl Traffic {
         Ok(traffic)
     }
 
-    fn add_line(&mut self, number: u64, line: Line<'_>, by: &KeyBy) -> Result<(), TooMuch> {
-        let skipped = &mut self.skipped;
-        match line {
-            Line::Text(text) => match Request::read(text, by) {
-                Ok(request) => return self.add(request),
-                Err(why) => skipped.add(number, || describe(text, &why)),
-            },
-            Line::TooLong => skipped.add(number, || format!("longer than {LINE_BYTES_MAX} bytes")),
+    #[cfg(test)]
+    pub(super) fn from_requests(requests: &[(u32, &str)]) -> Self {
+        let mut traffic = Self::default();
+        for &(timestamp, key) in requests {
+            traffic.add(timestamp, key).unwrap();
         }
+        traffic.sort();
+        traffic
+    }
+
+    /// Returns the requests sorted by time. Those of the same second keep their order in the log.
+    pub(super) fn requests(&self) -> &[CompactRequest] {
+        &self.requests
+    }
+
+    /// Returns the distinct keys in order of first appearance.
+    pub(super) fn keys(&self) -> &[Arc<str>] {
+        &self.keys
+    }
+
+    pub(super) const fn skipped_lines(&self) -> u64 {
+        self.skipped_lines
+    }
+
+    /// Prints the number of skipped lines and a few examples to stderr.
+    pub(super) fn report_skipped_lines(&self) {
+        if self.skipped_lines == 0 {
+            return;
+        }
+        let count = plural(self.skipped_lines, "line");
+        output::eprint_line(&format!("{count} skipped, starting with:"));
+        for example in &self.skipped_examples {
+            output::eprint_line(&format!("  {example}"));
+        }
+        if self.requests.is_empty() {
+            output::eprint_line(
+                "hint: every line was skipped; check that this is an access log and that --by matches it",
+            );
+        }
+    }
+
+    fn add(&mut self, timestamp: u32, key: &str) -> Result<(), CliError> {
+        if self.requests.len() == MAX_REQUESTS {
+            let message = format!("the log has more than {MAX_REQUESTS} requests");
+            return Err(CliError::message(Exit::Usage, message).hint("replay it in parts"));
+        }
+        let key_index = self.intern(key)?;
+        self.requests.push(CompactRequest {
+            timestamp,
+            key_index,
+        });
         Ok(())
     }
 
-    /// Stable, so that requests of one second keep the log's order.
-    pub(super) fn sort(&mut self) {
-        self.moments.sort_by_key(|moment| moment.second);
-    }
-
-    pub(super) fn add(&mut self, request: Request) -> Result<(), TooMuch> {
-        if self.moments.len() == REQUESTS_MAX {
-            return Err(TooMuch::Requests);
+    fn intern(&mut self, key: &str) -> Result<u32, CliError> {
+        if let Some(&index) = self.key_indices.get(key) {
+            return Ok(index);
         }
-        let key = match self.key_numbers.entry(request.key.into()) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(_) if self.keys.len() == KEYS_MAX => return Err(TooMuch::Keys),
-            Entry::Vacant(new) => {
-                let number = u32::try_from(self.keys.len()).map_err(|_| TooMuch::Keys)?;
-                self.keys.push(Arc::clone(new.key()));
-                *new.insert(number)
-            }
+        let Ok(index @ ..MAX_KEYS) = u32::try_from(self.keys.len()) else {
+            let message = format!("the log has more than {MAX_KEYS} keys");
+            let hint = "replay it in parts, or choose a different --by";
+            return Err(CliError::message(Exit::Usage, message).hint(hint));
         };
-        let second = request.second;
-        self.moments.push(Moment { second, key });
-        Ok(())
+        let key = Arc::<str>::from(key);
+        self.keys.push(Arc::clone(&key));
+        self.key_indices.insert(key, index);
+        Ok(index)
     }
-}
 
-/// Lines that were not counted as requests.
-#[derive(Debug, Default)]
-pub(super) struct Skipped {
-    pub(super) lines: u64,
-    first: Vec<String>,
-}
-
-impl Skipped {
-    fn add(&mut self, number: u64, why: impl FnOnce() -> String) {
-        self.lines += 1;
-        if self.first.len() < SHOWN_LINES {
-            self.first.push(format!("line {number}: {}", why()));
+    fn skip(&mut self, describe: impl FnOnce() -> String) {
+        self.skipped_lines += 1;
+        if self.skipped_examples.len() < MAX_SKIPPED_EXAMPLES {
+            self.skipped_examples.push(describe());
         }
     }
 
-    /// Says on stderr how many, and why the first of them.
-    pub(super) fn tell(&self) {
-        let shown = match self.lines {
-            0 => return,
-            1 => "1 line skipped:".to_owned(),
-            lines => format!("{} lines skipped, the first:", output::number(lines)),
-        };
-        output::say(&shown);
-        for line in &self.first {
-            output::say(&format!("  {line}"));
-        }
+    /// Servers log a request when it ends but with its start time, so logs are not in order.
+    fn sort(&mut self) {
+        self.requests.sort_by_key(|request| request.timestamp);
     }
 }
 
-fn describe(line: &[u8], why: &LineError) -> String {
-    let line = String::from_utf8_lossy(line);
-    format!("{why}: {}", output::printable(&line, 60))
-}
-
-fn unreadable(error: OpenError) -> Failure {
-    let hint = match &error {
-        OpenError::Io { .. } => None,
-        OpenError::Compressed { path, program } => {
-            Some(format!("{program} -dc {path} | ratelimitctl replay - …"))
-        }
-    };
-    let failure = Failure::usage(error);
-    match hint {
-        Some(hint) => failure.hint(hint),
-        None => failure,
+fn open_error(error: OpenError) -> CliError {
+    if let OpenError::Compressed { path, program } = &error {
+        let hint = format!("{program} -dc {path} | ratelimitctl replay - …");
+        return CliError::usage(error).hint(hint);
     }
+    CliError::usage(error)
 }

@@ -1,0 +1,514 @@
+//! `cluster`: reports fault tolerance and changes cluster-wide settings.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use distributed_rate_limiter::client::{Admin, NodeCommand, RingReplicas};
+use distributed_rate_limiter::config::parse_duration;
+use serde::Serialize;
+
+use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, NodeSummary};
+use crate::connect::Connector;
+use crate::error::{CliError, Exit};
+use crate::format::{NodeId, duration, escape, millis, number, plural};
+use crate::output::{GREEN, Output, Page, RED, Render};
+use crate::prompt::confirm;
+use crate::watch::WatchArgs;
+
+const HELP: &str = "\
+Examples:
+  ratelimitctl cluster status
+  ratelimitctl cluster status --watch
+  ratelimitctl cluster status && sudo reboot
+  ratelimitctl cluster set replicas 3
+  ratelimitctl cluster end-quarantine 1h
+
+Requires an admin certificate.";
+
+/// `cluster status` warns when fewer new nodes than this can still join.
+const LOW_NODE_IDS: u64 = 1024;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct ClusterArgs {
+    #[command(subcommand)]
+    command: ClusterCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ClusterCommand {
+    /// Check whether the cluster can tolerate losing a node; exits with 1 if it cannot
+    ///
+    /// Queries every node. A slot survives the loss of a node if a quorum of in-sync replicas
+    /// remains. Lagging replicas do not count, even if they are about to catch up.
+    Status(WatchArgs),
+    /// Change a cluster-wide setting
+    #[command(subcommand)]
+    Set(ClusterSetting),
+    /// End quarantines that have lasted at least WINDOW
+    ///
+    /// When a slot's counts are lost, for example because its only replica was removed, its keys are
+    /// denied until one window of their policy has passed since the loss. This includes policies
+    /// added or lengthened later, because the cluster does not know which windows were active then.
+    ///
+    /// Pass the longest window that was active at the time of the loss, and every node ends the
+    /// quarantines that are older. This never exceeds a limit, unless WINDOW is too short.
+    ///
+    /// Exits with 1 if any keys are still quarantined.
+    EndQuarantine {
+        /// The longest window that was active when the counts were lost, such as 1h or 30d
+        #[arg(value_parser = parse_duration)]
+        window: Duration,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+enum ClusterSetting {
+    /// Set the number of replicas per slot; the cluster keeps serving during the change
+    ///
+    /// With 3 replicas, losing any one node loses no counts, and its keys fail over to another node.
+    /// This needs three active nodes. With fewer, each slot has a single replica.
+    Replicas {
+        /// Replicas per slot, 1 or 3
+        #[arg(value_name = "N", value_parser = parse_replicas)]
+        replicas: u8,
+        /// Do not prompt before dropping replicas
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+fn parse_replicas(text: &str) -> Result<u8, &'static str> {
+    match text {
+        "1" => Ok(1),
+        "3" => Ok(3),
+        _ => Err("must be 1 or 3; with 2, losing either node loses the quorum"),
+    }
+}
+
+impl ClusterArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        match self.command {
+            ClusterCommand::Status(watch) => {
+                let status = async |cluster: &mut ClusterClient<'_>| {
+                    let mut tolerant = false;
+                    let fetch = async || {
+                        let status = FaultTolerance::new(&cluster.poll().await?);
+                        tolerant = status.may_lose_one;
+                        Ok(status)
+                    };
+                    watch.print(output, fetch).await?;
+                    Ok(Exit::success_if(tolerant))
+                };
+                ClusterClient::scope(connector, status).await
+            }
+            ClusterCommand::Set(ClusterSetting::Replicas { replicas, yes }) => {
+                let set = async |admin: &Admin| set_replicas(admin, replicas, yes).await;
+                output.print(&connector.with_admin(set).await?)?;
+                Ok(Exit::Success)
+            }
+            ClusterCommand::EndQuarantine { window } => {
+                let end = async |cluster: &mut ClusterClient<'_>| {
+                    end_quarantine(cluster, millis(window)).await
+                };
+                let result = ClusterClient::scope(connector, end).await?;
+                output.print(&result)?;
+                Ok(Exit::success_if(result.is_complete()))
+            }
+        }
+    }
+}
+
+/// The output of `cluster status`.
+#[derive(Debug, Serialize)]
+struct FaultTolerance {
+    may_lose_one: bool,
+    summary: String,
+    /// Names the nodes between which replication is down, if any.
+    broken_links: Option<String>,
+    replicas_wanted: u8,
+    replicas_possible: u8,
+    slot_count: u64,
+    under_replicated: u64,
+    unserved: u64,
+    without_majority: u64,
+    /// How many more distinct nodes can ever join.
+    new_nodes_possible: Option<u64>,
+    nodes: Vec<NodeHealth>,
+}
+
+#[derive(Debug, Serialize)]
+struct NodeHealth {
+    node: NodeId,
+    address: String,
+    /// The error, if the node did not respond.
+    unreachable: Option<String>,
+    /// The number of slots that the loss of this node would stop.
+    stops: u64,
+    disk_is_slow: bool,
+}
+
+impl FaultTolerance {
+    fn new(replies: &[NodeReply]) -> Self {
+        let cluster = ClusterSnapshot::new(replies);
+        let redundancy = &cluster.redundancy;
+        let address = |id: NodeId| {
+            let mut nodes = cluster.nodes.iter();
+            let node = nodes.find(|node| node.id == id && !node.address.is_empty());
+            node.map_or_else(|| id.to_string(), |node| escape(&node.address))
+        };
+        let health = |node: &NodeSummary<'_>| {
+            let reply = replies.iter().find(|reply| reply.node == node.id);
+            let status = node.report.and_then(|report| report.status.as_ref());
+            NodeHealth {
+                node: node.id,
+                address: escape(&node.address),
+                unreachable: reply.and_then(|reply| Some(escape(reply.result.as_ref().err()?))),
+                stops: redundancy
+                    .critical_slots
+                    .get(&node.id)
+                    .copied()
+                    .unwrap_or(0),
+                disk_is_slow: status.is_some_and(|status| status.disk_is_slow),
+            }
+        };
+        let node_ids = cluster.reports.iter().map(|r| r.ring.remaining_node_ids());
+        Self {
+            may_lose_one: redundancy.tolerates_node_loss(),
+            summary: redundancy.summary(address),
+            broken_links: redundancy.disconnection_warning(address),
+            replicas_wanted: redundancy.wanted,
+            replicas_possible: redundancy.possible,
+            slot_count: cluster.slots.slot_count(),
+            under_replicated: redundancy.under_replicated,
+            unserved: redundancy.unserved,
+            without_majority: redundancy.without_quorum,
+            new_nodes_possible: node_ids.min(),
+            nodes: cluster.nodes.iter().map(health).collect(),
+        }
+    }
+}
+
+impl Render for FaultTolerance {
+    fn render(&self, page: &mut Page) {
+        page.styled_line(if self.may_lose_one { GREEN } else { RED }, &self.summary);
+        if let Some(warning) = &self.broken_links {
+            page.line(warning);
+        }
+        for node in &self.nodes {
+            let address = &node.address;
+            if let Some(reason) = &node.unreachable {
+                page.line(&format!("{address} is unreachable: {reason}"));
+            }
+            if node.disk_is_slow {
+                page.line(&format!(
+                    "{address}: the disk is slow; requests that wait for it may fail"
+                ));
+            }
+        }
+        if let Some(count) = self.new_nodes_possible.filter(|&n| n < LOW_NODE_IDS) {
+            page.line(&format!(
+                "only {} new nodes can join, because the cluster remembers every former member; \
+                 reuse data directories when you replace machines",
+                number(count)
+            ));
+        }
+    }
+}
+
+async fn set_replicas(admin: &Admin, replicas: u8, yes: bool) -> Result<ReplicasOutput, CliError> {
+    let current = admin.ring().await?.replicas;
+    let result = ReplicasOutput::new(&current, replicas);
+    if result.may_drop_replicas() {
+        let question = "Each slot will keep only one replica. If a node then fails, its keys are \
+                        unavailable until it returns. Continue?";
+        confirm(question, yes).await?;
+    }
+    if result.changed {
+        admin.node_command(NodeCommand::Replicas(replicas)).await?;
+    }
+    Ok(result)
+}
+
+/// The output of `cluster set replicas`.
+#[derive(Debug, Serialize)]
+struct ReplicasOutput {
+    replicas: u8,
+    changed: bool,
+    /// The number of nodes that accept slots.
+    nodes: u32,
+}
+
+impl ReplicasOutput {
+    const fn new(current: &RingReplicas, replicas: u8) -> Self {
+        Self {
+            replicas,
+            changed: current.wanted != replicas,
+            nodes: current.members,
+        }
+    }
+
+    const fn may_drop_replicas(&self) -> bool {
+        self.changed && self.replicas == 1
+    }
+}
+
+impl Render for ReplicasOutput {
+    fn render(&self, page: &mut Page) {
+        let replicas = self.replicas;
+        let when = if self.changed { "now" } else { "already" };
+        let setting = format!("the replica count is {when} {replicas}");
+        page.line(&if replicas > 1 && self.nodes < u32::from(replicas) {
+            format!(
+                "{setting}, but the cluster has only {}: until it has {replicas}, each slot has \
+                 one replica and is unavailable while its node is down",
+                plural(self.nodes, "active node")
+            )
+        } else {
+            format!("{setting}; `ratelimitctl cluster status` shows the progress")
+        });
+    }
+}
+
+async fn end_quarantine(
+    cluster: &mut ClusterClient<'_>,
+    window_ms: u64,
+) -> Result<EndQuarantineOutput, CliError> {
+    let command = NodeCommand::EndQuarantines(window_ms);
+    let acks = cluster
+        .broadcast(async |admin| admin.node_command(command).await)
+        .await?;
+    let after = cluster.poll().await?;
+    Ok(EndQuarantineOutput::new(window_ms, acks, &after))
+}
+
+#[derive(Debug, Serialize)]
+struct EndQuarantineOutput {
+    window_ms: u64,
+    /// The number of nodes that executed the command.
+    nodes: usize,
+    /// The nodes that did not, or whose state afterwards is unknown.
+    missed: Vec<MissedNode>,
+    /// Quarantines that are younger than the window.
+    remaining: Vec<RemainingQuarantine>,
+}
+
+#[derive(Debug, Serialize)]
+struct MissedNode {
+    address: String,
+    reason: String,
+}
+
+#[derive(Debug, Serialize)]
+struct RemainingQuarantine {
+    address: String,
+    /// A whole slot counts as one key.
+    quarantined_keys: u64,
+    /// The remaining time of a node-wide quarantine.
+    quarantine_ms: u64,
+}
+
+impl EndQuarantineOutput {
+    fn new(window_ms: u64, acks: Vec<NodeReply<()>>, after: &[NodeReply]) -> Self {
+        let total = acks.len();
+        let status_error = |node: NodeId| match &after.iter().find(|r| r.node == node)?.result {
+            Ok(report) if report.status.is_some() => None,
+            Ok(_) => Some("cannot read its quarantine status".to_owned()),
+            Err(reason) => Some(reason.clone()),
+        };
+        let missed: Vec<_> = acks
+            .into_iter()
+            .filter_map(|ack| {
+                Some(MissedNode {
+                    reason: ack.result.err().or_else(|| status_error(ack.node))?,
+                    address: ack.address,
+                })
+            })
+            .collect();
+        let remaining = after.iter().filter_map(|reply| {
+            let status = reply.response()?.status.as_ref()?;
+            (status.quarantined_keys > 0 || status.quarantine_ms > 0).then(|| RemainingQuarantine {
+                address: reply.address.clone(),
+                quarantined_keys: status.quarantined_keys,
+                quarantine_ms: status.quarantine_ms,
+            })
+        });
+        Self {
+            window_ms,
+            nodes: total - missed.len(),
+            missed,
+            remaining: remaining.collect(),
+        }
+    }
+
+    const fn is_complete(&self) -> bool {
+        self.missed.is_empty() && self.remaining.is_empty()
+    }
+}
+
+impl Render for EndQuarantineOutput {
+    fn render(&self, page: &mut Page) {
+        let window = duration(self.window_ms);
+        let (done, total) = (self.nodes, self.nodes + self.missed.len());
+        page.line(&format!(
+            "ended quarantines older than {window} on {done} of {total} nodes"
+        ));
+        for MissedNode { address, reason } in &self.missed {
+            page.line(&format!(
+                "failed on {}: {}",
+                escape(address),
+                escape(reason)
+            ));
+        }
+        if !self.missed.is_empty() {
+            page.line("run this again when those nodes are reachable or have been removed");
+        }
+        for node in &self.remaining {
+            let scope = match node.quarantine_ms {
+                0 => format!("{} keys or slots", number(node.quarantined_keys)),
+                ms => format!("all keys for another {}", duration(ms)),
+            };
+            page.line(&format!("{} still denies {scope}", escape(&node.address)));
+        }
+        if !self.remaining.is_empty() {
+            page.line(&format!(
+                "run this again when those quarantines are {window} old; the quarantine of a \
+                 single key expires by itself or ends with `reset`"
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use distributed_rate_limiter::client::{NodeState, RingNode};
+
+    use super::*;
+    use crate::cluster::fixtures::{
+        disconnect, failed_reply, healthy, replicated, ring_mut, status_mut,
+    };
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    #[test]
+    fn status_names_nodes_by_address() {
+        let mut replies = replicated(4);
+        assert!(FaultTolerance::new(&replies).may_lose_one);
+        ring_mut(&mut replies[1]).replicas.sets[0].in_sync = 0b011;
+        disconnect(&mut replies[1], &[1]);
+        status_mut(&mut replies[1]).disk_is_slow = true;
+        replies[3].result = Err("timeout".into());
+        let status = FaultTolerance::new(&replies);
+        assert_eq!(
+            status.to_plain_text(None),
+            "1,024 slots not served by any reachable node; 1,024 slots under-replicated (fewer \
+             than 3 in-sync replicas); losing 10.0.0.2:7400 would stop 1,024 slots, losing \
+             10.0.0.3:7400 would stop 1,024 slots\n\
+             replication is down between 10.0.0.1:7400 and 10.0.0.2:7400; see their logs\n\
+             10.0.0.2:7400: the disk is slow; requests that wait for it may fail\n\
+             10.0.0.4:7400 is unreachable: timeout\n"
+        );
+        let json = serde_json::to_value(&status).unwrap();
+        assert_eq!(json["may_lose_one"], false);
+        assert_eq!(json["under_replicated"], 1024);
+        assert_eq!(json["nodes"][1]["stops"], 1024);
+        assert_eq!(json["nodes"][3]["unreachable"], "timeout");
+    }
+
+    #[test]
+    fn status_warns_before_node_ids_run_out() {
+        for (known_nodes, warns) in [(3072, false), (3073, true)] {
+            let mut replies = replicated(3);
+            let mut removed = RingNode::default();
+            removed.state = NodeState::Removed;
+            ring_mut(&mut replies[1]).nodes.resize(known_nodes, removed);
+            let text = FaultTolerance::new(&replies).to_plain_text(None);
+            assert_eq!(text.contains("new nodes can join"), warns, "{text}");
+            assert_eq!(text.contains("only 1,023 new"), warns, "{text}");
+        }
+    }
+
+    fn set(from: u8, to: u8, members: u32) -> ReplicasOutput {
+        let mut current = RingReplicas::default();
+        (current.wanted, current.members) = (from, members);
+        ReplicasOutput::new(&current, to)
+    }
+
+    #[test]
+    fn dropping_replicas_requires_confirmation() {
+        // 0 means that the node did not report its setting.
+        for (from, to, expected) in [(1, 3, false), (3, 1, true), (0, 1, true), (0, 3, false)] {
+            assert_eq!(
+                set(from, to, 3).may_drop_replicas(),
+                expected,
+                "{from} to {to}"
+            );
+        }
+    }
+
+    #[test]
+    fn set_replicas_warns_about_too_few_nodes() {
+        for (output, expected) in [
+            (set(1, 3, 3), "is now 3; `ratelimitctl cluster status`"),
+            (set(3, 3, 5), "is already 3; "),
+            (
+                set(1, 3, 2),
+                "now 3, but the cluster has only 2 active nodes",
+            ),
+            (
+                set(3, 3, 1),
+                "already 3, but the cluster has only 1 active node:",
+            ),
+            (set(3, 1, 3), "is now 1; "),
+        ] {
+            let text = output.to_plain_text(None);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_replica_count_must_be_one_or_three() {
+        assert_eq!((parse_replicas("1"), parse_replicas("3")), (Ok(1), Ok(3)));
+        for text in ["0", "2", "5", "03", "three", ""] {
+            assert!(parse_replicas(text).is_err(), "{text}");
+        }
+    }
+
+    fn ack(node: u16) -> NodeReply<()> {
+        NodeReply {
+            result: Ok(()),
+            ..failed_reply(node)
+        }
+    }
+
+    #[test]
+    fn end_quarantine_lists_younger_quarantines() {
+        for (keys, ms, expected) in [
+            (0, 0, "ended quarantines older than 1 h on 1 of 1 nodes"),
+            (12, 0, "still denies 12 keys or slots\nrun this again"),
+            (1, 60_000, "still denies all keys for another 1 min"),
+        ] {
+            let mut after = healthy(1);
+            let status = status_mut(&mut after[0]);
+            (status.quarantined_keys, status.quarantine_ms) = (keys, ms);
+            let output = EndQuarantineOutput::new(HOUR_MS, vec![ack(1)], &after);
+            assert_eq!(output.is_complete(), keys == 0);
+            let text = output.to_plain_text(None);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn end_quarantine_lists_nodes_that_fail_during_or_after_the_command() {
+        for (acks, after) in [
+            (vec![ack(1), failed_reply(2)], vec![]),
+            (vec![ack(1), ack(2)], vec![failed_reply(2)]),
+        ] {
+            let output = EndQuarantineOutput::new(HOUR_MS, acks, &after);
+            assert!(!output.is_complete());
+            let text = output.to_plain_text(None);
+            let expected = "on 1 of 2 nodes\nfailed on 10.0.0.99:7400: timeout\nrun this again";
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+}

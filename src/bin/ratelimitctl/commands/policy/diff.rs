@@ -1,0 +1,280 @@
+//! Describes the differences between two policy sets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+
+use distributed_rate_limiter::policy::descriptors::{
+    DescriptorRules, DomainRules, EntryMatch, RuleAction,
+};
+use distributed_rate_limiter::policy::{Durability, OnFailure, Policy, PolicySet};
+use serde::Serialize;
+
+use crate::format::{descriptor_entries, escape_truncated, plural};
+
+const MAX_KEY_CHARS: usize = 60;
+const MAX_ENTRIES_CHARS: usize = 120;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ChangeKind {
+    Added,
+    Removed,
+    Changed,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(super) struct PolicyChange {
+    /// `None` for the global settings and the Envoy rules.
+    pub(super) policy: Option<String>,
+    pub(super) change: ChangeKind,
+    pub(super) details: Vec<String>,
+}
+
+/// Returns the changes to the global settings, then those to each policy by name.
+pub(super) fn diff(old: &PolicySet, new: &PolicySet) -> Vec<PolicyChange> {
+    let mut changes = Vec::new();
+    let details = diff_settings(old, new);
+    if !details.is_empty() {
+        changes.push(PolicyChange {
+            policy: None,
+            change: ChangeKind::Changed,
+            details,
+        });
+    }
+    let names: BTreeSet<&String> = old.policies.keys().chain(new.policies.keys()).collect();
+    for name in names {
+        let (change, details) = match (old.policies.get(name), new.policies.get(name)) {
+            (None, Some(new)) => (ChangeKind::Added, describe_policy(new)),
+            (Some(old), None) => {
+                let mut details = describe_policy(old);
+                details.push("checks against it will fail; its counts expire normally".to_owned());
+                (ChangeKind::Removed, details)
+            }
+            (Some(old), Some(new)) if old != new => (ChangeKind::Changed, diff_policy(old, new)),
+            _ => continue,
+        };
+        changes.push(PolicyChange {
+            policy: Some(name.clone()),
+            change,
+            details,
+        });
+    }
+    changes
+}
+
+fn diff_settings(old: &PolicySet, new: &PolicySet) -> Vec<String> {
+    let mut details = Vec::new();
+    details.extend(diff_value(
+        "max_policies",
+        &old.max_policies,
+        &new.max_policies,
+    ));
+    details.extend(diff_value(
+        "allow_request_limits",
+        &old.allow_request_limits,
+        &new.allow_request_limits,
+    ));
+    details.extend(diff_domains(&old.descriptors, &new.descriptors));
+    details
+}
+
+fn diff_domains(old: &DescriptorRules, new: &DescriptorRules) -> Vec<String> {
+    let domains = old.domains().chain(new.domains());
+    let names: BTreeSet<&str> = domains.map(|(name, _)| name).collect();
+    let count = |domain: &DomainRules| plural(domain.rules().len() as u64, "rule");
+    let mut details = Vec::new();
+    for name in names {
+        let label = format!("envoy \"{}\"", escape_truncated(name, MAX_KEY_CHARS));
+        match (old.domain(name), new.domain(name)) {
+            (None, Some(new)) => details.push(format!("{label} added: {}", count(new))),
+            (Some(old), None) => details.push(format!("{label} removed: {}", count(old))),
+            (Some(old), Some(new)) if old != new => details.extend(diff_rules(&label, old, new)),
+            _ => {}
+        }
+    }
+    details
+}
+
+fn diff_rules(domain: &str, old: &DomainRules, new: &DomainRules) -> Vec<String> {
+    let mut details = Vec::from_iter(diff_value(
+        &format!("{domain} headers"),
+        old.headers().as_str(),
+        new.headers().as_str(),
+    ));
+    details.extend(diff_map(&actions(old), &actions(new), |entries| {
+        let entries = escape_truncated(&descriptor_entries(entries), MAX_ENTRIES_CHARS);
+        format!("{domain} ({entries})")
+    }));
+    if details.is_empty() {
+        details.push(format!("{domain} rules reordered, which has no effect"));
+    }
+    details
+}
+
+/// Describes the action of each rule, by the entries that the rule matches.
+fn actions(domain: &DomainRules) -> BTreeMap<&[EntryMatch], String> {
+    let describe = |action: &RuleAction| match action {
+        RuleAction::Limit { policy, key } => match key {
+            Some(key) => {
+                let key = escape_truncated(key.as_str(), MAX_KEY_CHARS);
+                format!("policy {policy} by {key}")
+            }
+            None => format!("policy {policy}"),
+        },
+        RuleAction::Unlimited => "unlimited".to_owned(),
+        RuleAction::Blocked => "blocked".to_owned(),
+    };
+    let rules = domain.rules().iter();
+    rules
+        .map(|rule| (rule.entries.as_slice(), describe(&rule.action)))
+        .collect()
+}
+
+/// Lists the limits of a policy and the settings that differ from their defaults.
+fn describe_policy(policy: &Policy) -> Vec<String> {
+    let mut details = vec![format!("limit {}", policy.limits)];
+    if policy.on_failure != OnFailure::default() {
+        details.push(format!("on_failure {}", policy.on_failure.as_str()));
+    }
+    if policy.durability != Durability::default() {
+        details.push(format!("durability {}", policy.durability.as_str()));
+    }
+    if policy.shadow {
+        details.push(format!("shadow {}", describe_shadow(policy)));
+    }
+    let overrides = policy.exact.len() + policy.prefixes.len();
+    if overrides > 0 {
+        details.push(plural(overrides as u64, "override"));
+    }
+    details
+}
+
+const fn describe_shadow(policy: &Policy) -> &'static str {
+    if policy.shadow {
+        "true (never denies)"
+    } else {
+        "false"
+    }
+}
+
+fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
+    let mut details = Vec::from_iter(diff_value("limit", &old.limits, &new.limits));
+    if new.limits.longest_window_ms() > old.limits.longest_window_ms() {
+        details.push("the longer window starts with only the shorter window's counts".to_owned());
+    }
+    let settings = [
+        diff_value(
+            "on_failure",
+            old.on_failure.as_str(),
+            new.on_failure.as_str(),
+        ),
+        diff_value(
+            "durability",
+            old.durability.as_str(),
+            new.durability.as_str(),
+        ),
+        diff_value("shadow", describe_shadow(old), describe_shadow(new)),
+    ];
+    details.extend(settings.into_iter().flatten());
+    details.extend(diff_map(&old.exact, &new.exact, |key| {
+        format!("override \"{}\"", escape_truncated(key, MAX_KEY_CHARS))
+    }));
+    details.extend(diff_map(&old.prefixes, &new.prefixes, |prefix| {
+        format!("override \"{}*\"", escape_truncated(prefix, MAX_KEY_CHARS))
+    }));
+    details
+}
+
+fn diff_value<T: PartialEq + Display + ?Sized>(label: &str, old: &T, new: &T) -> Option<String> {
+    (old != new).then(|| format!("{label} {old} → {new}"))
+}
+
+/// Returns one line for each key that was added, removed or changed.
+fn diff_map<K: Ord, V: PartialEq + Display>(
+    old: &BTreeMap<K, V>,
+    new: &BTreeMap<K, V>,
+    label: impl Fn(&K) -> String,
+) -> Vec<String> {
+    let keys: BTreeSet<&K> = old.keys().chain(new.keys()).collect();
+    keys.into_iter()
+        .filter_map(|key| match (old.get(key), new.get(key)) {
+            (Some(old), Some(new)) => diff_value(&label(key), old, new),
+            (Some(old), None) => Some(format!("{} removed: was {old}", label(key))),
+            (None, new) => Some(format!("{} added: {}", label(key), new?)),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use distributed_rate_limiter::config::PolicyFile;
+
+    use super::*;
+
+    /// Formats each change as `kind name: detail; detail`.
+    fn changes(old: &str, new: &str) -> Vec<String> {
+        let [old, new] = [old, new].map(|text| PolicyFile::parse("f", text).unwrap().value);
+        let format = |change: PolicyChange| {
+            let policy = change.policy.as_deref().unwrap_or("-");
+            format!(
+                "{:?} {policy}: {}",
+                change.change,
+                change.details.join("; ")
+            )
+        };
+        diff(&old, &new).into_iter().map(format).collect()
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn lists_changes_per_policy() {
+        let api = "[policy.api]\nlimit = \"100/min\"\n";
+        assert!(changes(api, "# reformatted\npolicy.api.limits = [\"100/60s\"]").is_empty());
+        assert_eq!(changes("", api), ["Added api: limit 100/min"]);
+        assert_eq!(
+            changes("", "[policy.b]\nlimit = \"1/s\"\ndurability = \"fsync\"\nshadow = true\noverride.x = \"2/s\""),
+            ["Added b: limit 1/s; durability fsync; shadow true (never denies); 1 override"]
+        );
+        assert_eq!(
+            changes(api, ""),
+            ["Removed api: limit 100/min; checks against it will fail; its counts expire normally"]
+        );
+        assert_eq!(
+            changes(api, "[policy.api]\nlimits = [\"50/min\", \"900/hour\"]\non_failure = \"allow\""),
+            ["Changed api: limit 100/min → 50/min, 900/hour; the longer window starts with only \
+              the shorter window's counts; on_failure deny → allow"]
+        );
+        let policy = "[policy.a]\nlimit = \"1/s\"\n[policy.a.override]";
+        assert_eq!(
+            changes(
+                &format!("max_policies = 5\n{policy}\nx = \"2/s\"\ny = \"3/s\"\n\"ip:*\" = \"4/s\""),
+                &format!("allow_request_limits = true\n{policy}\nx = \"5/s\"\nz = \"6/s\""),
+            ),
+            [
+                "Changed -: max_policies 5 → 1024; allow_request_limits false → true",
+                "Changed a: override \"x\" 2/s → 5/s; override \"y\" removed: was 3/s; \
+                 override \"z\" added: 6/s; override \"ip:*\" removed: was 4/s",
+            ]
+        );
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn lists_changes_per_envoy_rule() {
+        let domain = "policy.a.limit = \"1/s\"\n[[envoy]]\ndomain = \"edge\"\n";
+        let ip_rule = "[[envoy.rule]]\nmatch = [{ key = \"ip\" }]\npolicy = \"a\"\n";
+        let path_rule = "[[envoy.rule]]\nmatch = [{ key = \"path\", value = \"/x*\" }]\nblocked = true\n";
+        let new_rule = "[[envoy.rule]]\nmatch = [{ key = \"b\", value = \"1\" }, { key = \"ip\" }]\nunlimited = true\n";
+        let old = [domain, ip_rule, path_rule].concat();
+        let new = [domain, "headers = \"both\"\n", ip_rule, "key = \"{ip}\"\n", new_rule].concat();
+        assert_eq!(
+            changes(&old, &new),
+            ["Changed -: envoy \"edge\" headers none → both; envoy \"edge\" (b=1, ip) added: unlimited; \
+              envoy \"edge\" (ip) policy a → policy a by {ip}; envoy \"edge\" (path=/x*) removed: was blocked"]
+        );
+        assert_eq!(
+            changes(&old, &[domain, path_rule, ip_rule].concat()),
+            ["Changed -: envoy \"edge\" rules reordered, which has no effect"]
+        );
+    }
+}

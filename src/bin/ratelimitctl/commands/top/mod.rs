@@ -1,7 +1,0 @@
-//! `top`: the cluster, live.
-
-mod command;
-mod screen;
-mod scroll;
-
-pub(crate) use command::{Args, run};
