@@ -25,7 +25,7 @@ const EXCERPT_CONTEXT_BYTES: usize = 200;
 /// Excerpts never show the value of these keys, or of misspellings of them.
 const SECRET_KEYS: [&str; 5] = ["password", "pass", "requirepass", "secret", "token"];
 
-/// A byte range in a [`Source`].
+/// A byte range in a [`SourceFile`].
 pub(super) type Span = Range<usize>;
 
 /// The name of a TOML table (empty for the top level) and the keys that it accepts.
@@ -33,12 +33,12 @@ pub(super) type TableKeys<'a> = (&'a str, &'a [&'a str]);
 
 /// The name and contents of a configuration file.
 #[derive(Debug, Clone)]
-pub(super) struct Source {
+pub(super) struct SourceFile {
     name: String,
     text: String,
 }
 
-impl Source {
+impl SourceFile {
     pub(super) fn new(name: &str, text: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -187,7 +187,7 @@ fn excerpt(line: &str, highlight: &Span) -> Excerpt {
 /// Collects the diagnostics of one file.
 #[derive(Debug)]
 pub(super) struct Reporter<'s> {
-    source: &'s Source,
+    source: &'s SourceFile,
     pending: Vec<PendingDiagnostic>,
     /// Start offsets of the lines with a syntax error. The values recovered from such a line are
     /// meaningless, so it gets no further diagnostics.
@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     fn render(text: &str, span: &Span) -> String {
-        let source = Source::new("f", text);
+        let source = SourceFile::new("f", text);
         source
             .diagnostic(Severity::Error, span, "bad", None)
             .to_string()
@@ -374,7 +374,7 @@ mod tests {
 
     #[test]
     fn invalid_utf8_is_reported_with_its_position() {
-        let error = Source::from_bytes("f", b"a = 1\nb\xff = 2\n").unwrap_err();
+        let error = SourceFile::from_bytes("f", b"a = 1\nb\xff = 2\n").unwrap_err();
         assert_eq!(
             error.to_string(),
             "f:2:2: error: invalid UTF-8 byte 0xff\n  |\n2 | b\u{fffd} = 2\n  |  ^\n  \
@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn the_number_of_suggestions_is_bounded() {
-        let source = Source::new("f", "");
+        let source = SourceFile::new("f", "");
         let (_, mut reporter) = source.parse();
         let mut comparisons = 0;
         for _ in 0..5000 {

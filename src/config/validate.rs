@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::diagnostic::{ConfigError, Validated};
-use super::source::Source;
+use super::source::SourceFile;
 use super::{node, policies};
 
 /// The two kinds of configuration file.
@@ -21,7 +21,7 @@ pub enum ConfigFileKind {
 /// # Errors
 /// Returns [`ConfigError`] if the file cannot be read or is invalid.
 pub fn validate(path: &Path) -> Result<Validated<ConfigFileKind>, ConfigError> {
-    let source = Source::read(path)?;
+    let source = SourceFile::read(path)?;
     let kind = detect_kind(&source);
     let warnings = match kind {
         ConfigFileKind::Limits => policies::parse(&source)?.warnings,
@@ -30,7 +30,7 @@ pub fn validate(path: &Path) -> Result<Validated<ConfigFileKind>, ConfigError> {
     Validated::new(kind, warnings)
 }
 
-fn detect_kind(source: &Source) -> ConfigFileKind {
+fn detect_kind(source: &SourceFile) -> ConfigFileKind {
     let (root, _) = source.parse();
     let count_present = |keys: &[&str]| {
         keys.iter()
@@ -58,7 +58,7 @@ mod tests {
             ("listen = \n", Node),
             ("max_policies = 1\n[policy.a]\n[log]", Limits),
         ] {
-            assert_eq!(detect_kind(&Source::new("f", text)), expected, "{text}");
+            assert_eq!(detect_kind(&SourceFile::new("f", text)), expected, "{text}");
         }
     }
 

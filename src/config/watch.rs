@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::diagnostic::{ConfigError, Diagnostic, Validated};
 use super::policies::{self, PolicyFile};
-use super::source::{Source, read_file};
+use super::source::{SourceFile, read_file};
 use crate::policy::PolicySet;
 
 /// The file is read only after this long without events, because editors write in several steps.
@@ -91,7 +91,7 @@ impl PolicyFileWatcher {
         let path = self.file.path();
         let bytes = read_file(path);
         self.last_hash = bytes.as_deref().ok().map(xxh3_128);
-        let source = Source::from_bytes(&path.display().to_string(), &bytes?)
+        let source = SourceFile::from_bytes(&path.display().to_string(), &bytes?)
             .map_err(ConfigError::without_excerpts)?;
         let mut set = policies::parse(&source).map_err(ConfigError::without_excerpts)?;
         set.warnings.iter_mut().for_each(Diagnostic::remove_excerpt);

@@ -119,7 +119,7 @@ fn terminal_size() -> (Option<usize>, Option<usize>) {
 /// Keeps the leading lines of `text` that fit on the screen, leaving the last row for the cursor.
 pub(crate) fn fit_to_screen(text: &str, width: Option<usize>, height: usize) -> String {
     let available = height.saturating_sub(1);
-    let rows = |line| width.map_or(1, |width| display_width(line).div_ceil(width).max(1));
+    let rows = |line: &str| width.map_or(1, |width| display_width(line).div_ceil(width).max(1));
     if text.lines().map(rows).sum::<usize>() <= available {
         return text.to_owned();
     }

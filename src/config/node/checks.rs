@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::sections::{ClusterConfig, HttpConfig, RespConfig};
 use crate::config::diagnostic::{Diagnostic, Severity};
-use crate::config::source::{Source, Span};
+use crate::config::source::{SourceFile, Span};
 use crate::types::{KeyFrom, MAX_WEIGHT, parse_host_port};
 
 const MAX_SEEDS: usize = 32;
@@ -15,14 +15,14 @@ const MAX_ZONE_BYTES: usize = 64;
 
 /// An error or warning about the setting with a dotted `key`, such as `cluster.join`.
 #[derive(Debug)]
-pub(super) struct Problem {
+pub(super) struct SettingProblem {
     severity: Severity,
     key: String,
     message: String,
     hint: Option<String>,
 }
 
-impl Problem {
+impl SettingProblem {
     pub(super) fn error(key: &str, message: impl Into<String>) -> Self {
         Self {
             severity: Severity::Error,
@@ -45,17 +45,17 @@ impl Problem {
     }
 }
 
-/// Records where each setting came from, so that a [`Problem`] can point to its line or flag.
+/// Records where each setting came from, so that a [`SettingProblem`] can point to its line or flag.
 #[derive(Debug, Default)]
 pub(super) struct Origins {
-    source: Option<Source>,
+    source: Option<SourceFile>,
     /// By dotted key. Array elements are keyed by index, as in `cluster.join.0`.
     spans: BTreeMap<String, Span>,
     flags: BTreeMap<&'static str, &'static str>,
 }
 
 impl Origins {
-    pub(super) fn from_file(source: Source, spans: BTreeMap<String, Span>) -> Self {
+    pub(super) fn from_file(source: SourceFile, spans: BTreeMap<String, Span>) -> Self {
         Self {
             source: Some(source),
             spans,
@@ -68,8 +68,8 @@ impl Origins {
         self.flags.insert(key, flag);
     }
 
-    pub(super) fn diagnose(&self, problems: Vec<Problem>) -> Vec<Diagnostic> {
-        let diagnose = |problem: Problem| {
+    pub(super) fn diagnose(&self, problems: Vec<SettingProblem>) -> Vec<Diagnostic> {
+        let diagnose = |problem: SettingProblem| {
             let (message, hint) = (&problem.message, problem.hint.as_deref());
             let without_index = problem.key.trim_end_matches(|c: char| c.is_ascii_digit());
             let flag = self.flags.get(without_index.trim_end_matches('.'));
@@ -88,12 +88,12 @@ impl Origins {
 }
 
 /// Checks each value of `[cluster]` on its own.
-pub(super) fn check_cluster_values(cluster: &ClusterConfig) -> Vec<Problem> {
+pub(super) fn check_cluster_values(cluster: &ClusterConfig) -> Vec<SettingProblem> {
     let mut problems = Vec::new();
     if cluster.join.len() > MAX_SEEDS {
         let count = cluster.join.len();
         let message = format!("`join` has {count} addresses; the maximum is {MAX_SEEDS}");
-        problems.push(Problem::error("cluster.join", message));
+        problems.push(SettingProblem::error("cluster.join", message));
     }
     for (index, seed) in cluster.join.iter().enumerate().take(MAX_SEEDS) {
         problems.extend(check_address(&format!("cluster.join.{index}"), seed));
@@ -103,36 +103,36 @@ pub(super) fn check_cluster_values(cluster: &ClusterConfig) -> Vec<Problem> {
         if ip_and_port(address).is_some_and(|address| address.ip().is_unspecified()) {
             let message = format!("cannot advertise the wildcard address \"{address}\"");
             let hint = "use a host name or address that other machines can reach";
-            problems.push(Problem::error("cluster.advertise", message).hint(hint));
+            problems.push(SettingProblem::error("cluster.advertise", message).hint(hint));
         }
     }
     if !(1..=MAX_WEIGHT).contains(&cluster.weight) {
         let message = format!("`weight` must be from 1 to {MAX_WEIGHT}");
-        problems.push(Problem::error("cluster.weight", message));
+        problems.push(SettingProblem::error("cluster.weight", message));
     }
     if !matches!(cluster.replicas, 1 | 3) {
         let message = "`replicas` must be 1 or 3; with 2, losing either node loses the quorum";
-        problems.push(Problem::error("cluster.replicas", message));
+        problems.push(SettingProblem::error("cluster.replicas", message));
     }
     if cluster.zone.len() > MAX_ZONE_BYTES || cluster.zone.contains(char::is_control) {
         let message =
             format!("`zone` must be at most {MAX_ZONE_BYTES} bytes without control characters");
-        problems.push(Problem::error("cluster.zone", message));
+        problems.push(SettingProblem::error("cluster.zone", message));
     }
     problems
 }
 
-fn check_address(key: &str, address: &str) -> Option<Problem> {
+fn check_address(key: &str, address: &str) -> Option<SettingProblem> {
     if parse_host_port(address).is_some_and(|(host, _)| !host.contains(['/', ' ', ','])) {
         return None;
     }
     let is_bare_host =
         !address.is_empty() && !address.contains(|c: char| c == ':' || c.is_whitespace());
     Some(if is_bare_host {
-        Problem::error(key, format!("address \"{address}\" has no port"))
+        SettingProblem::error(key, format!("address \"{address}\" has no port"))
             .hint(format!("for the default port, write \"{address}:7400\""))
     } else {
-        Problem::error(key, format!("invalid address \"{address}\""))
+        SettingProblem::error(key, format!("invalid address \"{address}\""))
             .hint("expected host:port, such as \"limits-2.example:7400\" or \"10.0.0.2:7400\"")
     })
 }
@@ -142,7 +142,7 @@ pub(super) fn check_join(
     cluster: &ClusterConfig,
     listen: SocketAddr,
     advertised: Option<&str>,
-) -> Vec<Problem> {
+) -> Vec<SettingProblem> {
     let mut problems = Vec::new();
     let loopback = |address: &str| ip_and_port(address).map(is_loopback);
     match advertised {
@@ -150,14 +150,14 @@ pub(super) fn check_join(
             let message =
                 format!("other nodes cannot reach this node: `listen` is the wildcard {listen}");
             let hint = "set `advertise`, or pass --advertise HOST:PORT";
-            problems.push(Problem::error("listen", message).hint(hint));
+            problems.push(SettingProblem::error("listen", message).hint(hint));
         }
         Some(advertised) if loopback(advertised) == Some(true) => {
             let is_remote = |seed: &&String| loopback(seed) == Some(false);
             if let Some(seed) = cluster.join.iter().find(is_remote) {
                 let message = format!("{seed} cannot reach this node at {advertised}");
                 let hint = "listen on a non-loopback address, or set `advertise` to one";
-                problems.push(Problem::error("listen", message).hint(hint));
+                problems.push(SettingProblem::error("listen", message).hint(hint));
             }
         }
         Some(_) => {}
@@ -169,7 +169,7 @@ pub(super) fn check_join(
     if cluster.join.iter().all(is_this_node) {
         let message = format!("`join` lists only this node: {}", cluster.join.join(", "));
         let hint = "add a running node, or start a new cluster with --create";
-        problems.push(Problem::error("cluster.join", message).hint(hint));
+        problems.push(SettingProblem::error("cluster.join", message).hint(hint));
     }
     problems
 }
@@ -202,7 +202,7 @@ pub(super) fn has_data(data_dir: &Path) -> bool {
     files.any(|file| file.path().extension().is_some_and(|ext| ext == "sst"))
 }
 
-pub(super) fn check_http(http: &HttpConfig) -> Vec<Problem> {
+pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
     let mut problems = Vec::from_iter(check_http_tls(http));
     if let Some(listen) = http.listen
         && !is_loopback(listen)
@@ -218,51 +218,53 @@ pub(super) fn check_http(http: &HttpConfig) -> Vec<Problem> {
              refund permits"
         );
         let hint = "restrict access to your proxies, listen on 127.0.0.1, or set `tls_client_ca`";
-        problems.push(Problem::warning("http.listen", message).hint(hint));
+        problems.push(SettingProblem::warning("http.listen", message).hint(hint));
     }
     if http.trusted_proxies > 0 && http.key_from != KeyFrom::ClientAddress {
         let message = "`trusted_proxies` has no effect unless `key_from` is \"client-address\"";
-        problems.push(Problem::warning("http.trusted_proxies", message));
+        problems.push(SettingProblem::warning("http.trusted_proxies", message));
     }
     problems
 }
 
-fn check_http_tls(http: &HttpConfig) -> Option<Problem> {
+fn check_http_tls(http: &HttpConfig) -> Option<SettingProblem> {
     let both_or_neither = "set both for HTTPS, or neither for plain HTTP";
     Some(match (&http.tls_cert, &http.tls_key, &http.tls_client_ca) {
         (Some(_), None, _) => {
-            Problem::error("http.tls_cert", "`tls_cert` requires `tls_key`").hint(both_or_neither)
+            SettingProblem::error("http.tls_cert", "`tls_cert` requires `tls_key`")
+                .hint(both_or_neither)
         }
         (None, Some(_), _) => {
-            Problem::error("http.tls_key", "`tls_key` requires `tls_cert`").hint(both_or_neither)
+            SettingProblem::error("http.tls_key", "`tls_key` requires `tls_cert`")
+                .hint(both_or_neither)
         }
         (None, None, Some(_)) => {
             let message = "`tls_client_ca` requires `tls_cert` and `tls_key`";
-            Problem::error("http.tls_client_ca", message)
+            SettingProblem::error("http.tls_client_ca", message)
                 .hint("client certificates can be checked only over HTTPS")
         }
         (Some(_), Some(_), _) if http.listen.is_none() => {
             let message = "`tls_cert` has no effect unless `http.listen` is set";
-            Problem::warning("http.tls_cert", message)
+            SettingProblem::warning("http.tls_cert", message)
                 .hint("set it to an address such as \"0.0.0.0:7480\", or pass --http")
         }
         (Some(_), Some(_), _) | (None, None, None) => return None,
     })
 }
 
-pub(super) fn check_resp(resp: &RespConfig, insecure: bool) -> Option<Problem> {
+pub(super) fn check_resp(resp: &RespConfig, insecure: bool) -> Option<SettingProblem> {
     let listen = resp.listen?;
     if is_loopback(listen) || resp.password.is_some() || resp.password_file.is_some() {
         return None;
     }
     let problem = if insecure {
         let message = format!("`insecure` lets anyone who can reach {listen} consume permits");
-        Problem::warning("resp.listen", message)
+        SettingProblem::warning("resp.listen", message)
     } else {
         let message = format!(
             "`resp.listen` ({listen}) is not a loopback address, so a password is required"
         );
-        Problem::error("resp.listen", message)
+        SettingProblem::error("resp.listen", message)
     };
     Some(problem.hint("set `password_file` in [resp], or listen on 127.0.0.1"))
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use checks::{Origins, Problem};
+use checks::{Origins, SettingProblem};
 pub use overrides::NodeOverrides;
 pub use sections::{
     ClockConfig, ClusterConfig, HttpConfig, LogConfig, Password, PasswordError, RespConfig,
@@ -24,7 +24,7 @@ use serde::{Deserialize, Deserializer};
 use toml::de::{DeTable, DeValue};
 
 use super::diagnostic::{ConfigError, Diagnostic, Validated};
-use super::source::{Reporter, Source, Span, TableKeys};
+use super::source::{Reporter, SourceFile, Span, TableKeys};
 use crate::telemetry::check_level;
 
 #[rustfmt::skip]
@@ -134,7 +134,7 @@ impl NodeConfig {
     pub fn load(overrides: NodeOverrides) -> Result<Validated<Self>, ConfigError> {
         let (mut config, mut origins) = (Self::default(), Origins::default());
         if let Some(path) = &overrides.config {
-            (config, origins) = parse(&Source::read(path)?)?;
+            (config, origins) = parse(&SourceFile::read(path)?)?;
             config.resolve_paths(path.parent().unwrap_or_else(|| Path::new("")));
         }
         config.apply(overrides, &mut origins);
@@ -215,10 +215,10 @@ impl NodeConfig {
         set!(resp.listen, "--resp", flags.resp);
     }
 
-    fn problems(&self) -> Vec<Problem> {
+    fn problems(&self) -> Vec<SettingProblem> {
         let mut problems = checks::check_cluster_values(&self.cluster);
         if let Err(error) = check_level(&self.log.level) {
-            problems.push(Problem::error("log.level", error.to_string()));
+            problems.push(SettingProblem::error("log.level", error.to_string()));
         }
         problems.extend(self.check_first_start());
         problems.extend(self.check_authentication());
@@ -226,7 +226,7 @@ impl NodeConfig {
         problems
     }
 
-    fn check_first_start(&self) -> Vec<Problem> {
+    fn check_first_start(&self) -> Vec<SettingProblem> {
         // A node that has data already knows its cluster.
         if self.cluster.join.is_empty() || checks::has_data(&self.data_dir) {
             return Vec::new();
@@ -235,7 +235,7 @@ impl NodeConfig {
         if self.create {
             let message = "`create` and `join` cannot be used together";
             let hint = "start the first node with --create and all others with --join";
-            problems.push(Problem::error("cluster.join", message).hint(hint));
+            problems.push(SettingProblem::error("cluster.join", message).hint(hint));
         }
         let advertised = self.advertised_address();
         problems.extend(checks::check_join(
@@ -246,7 +246,7 @@ impl NodeConfig {
         problems
     }
 
-    fn check_authentication(&self) -> Option<Problem> {
+    fn check_authentication(&self) -> Option<SettingProblem> {
         if !self.is_public() {
             return None;
         }
@@ -255,7 +255,7 @@ impl NodeConfig {
             let message =
                 format!("`insecure` lets anyone who can reach {listen} consume and refund permits");
             let hint = "issue client certificates with `ratelimitctl certs client`";
-            return Some(Problem::warning("insecure", message).hint(hint));
+            return Some(SettingProblem::warning("insecure", message).hint(hint));
         }
         if certs.read_dir().is_ok_and(|mut dir| dir.next().is_some()) {
             return None;
@@ -276,10 +276,10 @@ impl NodeConfig {
              ca.key, and copy the files here"
                 .to_owned()
         };
-        Some(Problem::error("listen", message).hint(hint))
+        Some(SettingProblem::error("listen", message).hint(hint))
     }
 
-    fn check_frontends(&self) -> Vec<Problem> {
+    fn check_frontends(&self) -> Vec<SettingProblem> {
         let mut problems = checks::check_http(&self.http);
         problems.extend(checks::check_resp(&self.resp, self.insecure));
         problems
@@ -315,13 +315,13 @@ impl<'de> Deserialize<'de> for AfterPowerLoss {
 }
 
 /// Runs the checks that do not depend on the machine, and returns the warnings.
-pub(super) fn validate(source: &Source) -> Result<Vec<Diagnostic>, ConfigError> {
+pub(super) fn validate(source: &SourceFile) -> Result<Vec<Diagnostic>, ConfigError> {
     let (config, origins) = parse(source)?;
     Ok(Validated::new((), origins.diagnose(config.check_frontends()))?.warnings)
 }
 
 /// Deserializes a `node.toml` and checks each value on its own. Paths are left unresolved.
-fn parse(source: &Source) -> Result<(NodeConfig, Origins), ConfigError> {
+fn parse(source: &SourceFile) -> Result<(NodeConfig, Origins), ConfigError> {
     let (root, mut reporter) = source.parse();
     let spans = value_spans(root.get_ref());
     // Serde would accept an array in place of a struct.

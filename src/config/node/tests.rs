@@ -22,7 +22,7 @@ fn write_config(text: &str) -> (TempDir, NodeOverrides) {
 }
 
 fn parse_text(text: &str) -> Result<NodeConfig, ConfigError> {
-    parse(&Source::new("f", text)).map(|(config, _)| config)
+    parse(&SourceFile::new("f", text)).map(|(config, _)| config)
 }
 
 fn file_diagnostics(text: &str) -> Vec<String> {
@@ -193,7 +193,7 @@ fn the_sample_shows_every_key_with_its_default() {
                 .unwrap_or(line)
         })
         .collect();
-    let source = Source::new("node.toml", &uncommented.join("\n"));
+    let source = SourceFile::new("node.toml", &uncommented.join("\n"));
     assert_eq!(validate(&source).unwrap(), []);
     let (config, default) = (parse(&source).unwrap().0, NodeConfig::default());
     assert_eq!(config.certs_dir(), default.certs_dir());

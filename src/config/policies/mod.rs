@@ -16,7 +16,7 @@ pub(super) use parse::{TOP_LEVEL_KEYS, parse};
 pub use render::render_policies;
 
 use super::diagnostic::{ConfigError, Validated};
-use super::source::Source;
+use super::source::SourceFile;
 use crate::policy::PolicySet;
 
 /// The path of a `limits.toml`.
@@ -41,7 +41,7 @@ impl PolicyFile {
     /// # Errors
     /// Returns [`ConfigError`] if the file is unreadable or invalid.
     pub fn load(&self) -> Result<Validated<PolicySet>, ConfigError> {
-        parse(&Source::read(&self.path)?)
+        parse(&SourceFile::read(&self.path)?)
     }
 
     /// Parses the text of a `limits.toml`. Diagnostics use `name` as the file name.
@@ -49,6 +49,6 @@ impl PolicyFile {
     /// # Errors
     /// Returns [`ConfigError`] if the text is invalid.
     pub fn parse(name: &str, text: &str) -> Result<Validated<PolicySet>, ConfigError> {
-        parse(&Source::new(name, text))
+        parse(&SourceFile::new(name, text))
     }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use toml::de::DeValue;
 
 use super::pattern::{KeyPattern, PatternError};
-use super::reader::{Field, TomlTable};
+use super::reader::{TomlField, TomlTable};
 use crate::config::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
-use crate::config::source::{Reporter, Source, Span};
+use crate::config::source::{Reporter, SourceFile, Span};
 use crate::policy::descriptors::{
     DescriptorRule, DescriptorRules, DomainRules, EntryMatch, KeyTemplate, MAX_ENTRIES, RuleAction,
     ValueMatch,
@@ -35,7 +35,7 @@ const DOMAIN_KEYS: &[&str] = &["domain", "headers", "rule"];
 const RULE_KEYS: &[&str] = &["match", "policy", "key", "unlimited", "blocked"];
 const ENTRY_KEYS: &[&str] = &["key", "value"];
 
-pub(in crate::config) fn parse(source: &Source) -> Result<Validated<PolicySet>, ConfigError> {
+pub(in crate::config) fn parse(source: &SourceFile) -> Result<Validated<PolicySet>, ConfigError> {
     let (root, reporter) = source.parse();
     let mut parser = PolicyParser {
         reporter,
@@ -189,7 +189,7 @@ impl<'a> PolicyParser<'a> {
     }
 
     /// Reads one limit or an array of limits.
-    fn limits(&mut self, field: &Field<'a>) -> Option<Limits> {
+    fn limits(&mut self, field: &TomlField<'a>) -> Option<Limits> {
         let Some(elements) = field.elements() else {
             let limit = self.limit(field, "a limit or an array of limits");
             return limit.map(Limits::from);
@@ -221,7 +221,7 @@ impl<'a> PolicyParser<'a> {
         Limits::new(limits)
     }
 
-    fn limit(&mut self, field: &Field<'a>, expected: &str) -> Option<Limit> {
+    fn limit(&mut self, field: &TomlField<'a>, expected: &str) -> Option<Limit> {
         let text = field.string_expecting(&mut self.reporter, expected)?;
         let error = match text.parse::<Limit>() {
             Ok(limit) => return Some(limit),
@@ -246,7 +246,7 @@ impl<'a> PolicyParser<'a> {
     }
 
     /// Reads the `[[envoy]]` tables.
-    fn descriptor_rules(&mut self, root: &TomlTable<'a>, field: &Field<'a>) -> DescriptorRules {
+    fn descriptor_rules(&mut self, root: &TomlTable<'a>, field: &TomlField<'a>) -> DescriptorRules {
         let mut domains = DescriptorRules::default();
         for table in field.tables(&mut self.reporter, root, "an array of tables ([[envoy]])") {
             let rules = self.domain_rules(&table);
@@ -333,7 +333,7 @@ impl<'a> PolicyParser<'a> {
     }
 
     /// Reads a reference to a policy of this file.
-    fn policy_name(&mut self, field: &Field<'a>) -> Option<&'a str> {
+    fn policy_name(&mut self, field: &TomlField<'a>) -> Option<&'a str> {
         let name = field.string(&mut self.reporter)?;
         if !self.policy_names.contains(name) {
             let message = format!("unknown policy `{}`", truncate(name));
@@ -347,7 +347,11 @@ impl<'a> PolicyParser<'a> {
         Some(name)
     }
 
-    fn key_template(&mut self, field: &Field<'a>, entries: &[EntryMatch]) -> Option<KeyTemplate> {
+    fn key_template(
+        &mut self,
+        field: &TomlField<'a>,
+        entries: &[EntryMatch],
+    ) -> Option<KeyTemplate> {
         let template = KeyTemplate::parse(field.string(&mut self.reporter)?)
             .inspect_err(|error| self.reporter.error(&field.span, error, None))
             .ok()?;
@@ -387,7 +391,7 @@ impl<'a> PolicyParser<'a> {
         })
     }
 
-    fn value_match(&mut self, field: &Field<'a>) -> Option<ValueMatch> {
+    fn value_match(&mut self, field: &TomlField<'a>) -> Option<ValueMatch> {
         let text = field.string(&mut self.reporter)?;
         self.warn_about_inner_asterisk(&field.span, text);
         match KeyPattern::parse(text) {

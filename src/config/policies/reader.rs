@@ -30,8 +30,10 @@ impl<'a> TomlTable<'a> {
         }
     }
 
-    pub(super) fn get(&self, key: &'static str) -> Option<Field<'a>> {
-        self.entries.get(key).map(|value| Field::new(key, value))
+    pub(super) fn get(&self, key: &'static str) -> Option<TomlField<'a>> {
+        self.entries
+            .get(key)
+            .map(|value| TomlField::new(key, value))
     }
 
     /// Like [`Self::get`], but reports a missing key. `example` is a sample value for the hint.
@@ -40,7 +42,7 @@ impl<'a> TomlTable<'a> {
         reporter: &mut Reporter<'_>,
         key: &'static str,
         example: &str,
-    ) -> Option<Field<'a>> {
+    ) -> Option<TomlField<'a>> {
         let field = self.get(key);
         // The key may be on a line that failed to parse.
         if field.is_none() && !reporter.has_syntax_errors() {
@@ -52,11 +54,11 @@ impl<'a> TomlTable<'a> {
     }
 
     /// Returns the keys and values in file order.
-    pub(super) fn entries(&self) -> Vec<(&'a Spanned<DeString<'a>>, Field<'a>)> {
+    pub(super) fn entries(&self) -> Vec<(&'a Spanned<DeString<'a>>, TomlField<'a>)> {
         let mut entries: Vec<_> = self
             .entries
             .iter()
-            .map(|(key, value)| (key, Field::new(key.get_ref(), value)))
+            .map(|(key, value)| (key, TomlField::new(key.get_ref(), value)))
             .collect();
         entries.sort_by_key(|(key, _)| key.span().start);
         entries
@@ -86,14 +88,14 @@ impl<'a> TomlTable<'a> {
 
 /// A value with its key and position.
 #[derive(Debug, Clone)]
-pub(super) struct Field<'a> {
+pub(super) struct TomlField<'a> {
     /// The key that diagnostics mention.
     pub(super) key: &'a str,
     pub(super) value: &'a DeValue<'a>,
     pub(super) span: Span,
 }
 
-impl<'a> Field<'a> {
+impl<'a> TomlField<'a> {
     fn new(key: &'a str, value: &'a Spanned<DeValue<'a>>) -> Self {
         Self {
             key,

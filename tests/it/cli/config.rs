@@ -70,7 +70,10 @@ fn a_file_without_any_policy_is_valid_with_a_warning() {
     let valid = ctl(&["config", "validate", file.to_str().unwrap()]);
     let printed = text(&valid.stdout);
     assert_eq!(valid.status.code(), Some(0), "{printed}");
-    assert!(printed.contains("warning: the file defines no policies"), "{printed}");
+    assert!(
+        printed.contains("warning: the file defines no policies"),
+        "{printed}"
+    );
 }
 
 #[test]

@@ -40,7 +40,11 @@ fn applying_to_a_single_node_warns_if_its_file_differs() {
         let output = server.ctl(&["policy", "apply", "--yes", applied]);
         let stderr = text(&output.stderr);
         assert_eq!(output.status.code(), Some(0), "{stderr}");
-        assert_eq!(stderr.contains("this is a single node"), differs, "{stderr}");
+        assert_eq!(
+            stderr.contains("this is a single node"),
+            differs,
+            "{stderr}"
+        );
     }
 }
 

@@ -14,7 +14,7 @@ mod snapshot;
 mod warnings;
 
 pub(crate) use client::ClusterClient;
-pub(crate) use report::{NodeReply, NodeReport, UnreachableNode, find_member, has_departed};
+pub(crate) use report::{NodeReply, UnreachableNode, find_member, has_departed};
 pub(crate) use slots::{SlotAssignment, SlotMove, SlotRange};
 pub(crate) use snapshot::{ClusterSnapshot, NodeSummary};
 pub(crate) use warnings::warnings;

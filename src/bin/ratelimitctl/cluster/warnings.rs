@@ -16,7 +16,11 @@ const MAX_PER_KIND: usize = 8;
 /// Returns one line per problem, most severe first.
 pub(crate) fn warnings(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     let kinds = [
-        cluster.unreachable.iter().map(|n| n.to_string()).collect(),
+        cluster
+            .unreachable
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         failed_storage(cluster),
         unowned_slots(cluster),
         replication(cluster),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use distributed_rate_limiter::transport::certs::{CertificateAuthority, Existing};
+use distributed_rate_limiter::transport::certs::{CertificateAuthority, IfExists};
 use distributed_rate_limiter::transport::{CertError, Role};
 use serde::Serialize;
 
@@ -63,11 +63,11 @@ struct Destination {
 }
 
 impl Destination {
-    const fn existing(&self) -> Existing {
+    const fn if_exists(&self) -> IfExists {
         if self.force {
-            Existing::Replace
+            IfExists::Replace
         } else {
-            Existing::Refuse
+            IfExists::Refuse
         }
     }
 }
@@ -86,14 +86,14 @@ struct IssueArgs {
 impl IssueArgs {
     /// Issues and saves a certificate, and returns the paths of the files written.
     fn issue(&self, role: Role, hosts: &[String]) -> Result<Vec<PathBuf>, CertError> {
-        let (dir, existing) = (&self.destination.dir, self.destination.existing());
+        let (dir, if_exists) = (&self.destination.dir, self.destination.if_exists());
         let ca = CertificateAuthority::load(self.ca.as_ref().unwrap_or(dir))?;
         let cert = ca.issue(role, &self.name, hosts)?;
         let mut files = Vec::new();
         if self.ca.is_some() {
-            files.extend(ca.save_cert(dir, existing)?);
+            files.extend(ca.save_cert(dir, if_exists)?);
         }
-        files.extend(cert.save(dir, existing)?);
+        files.extend(cert.save(dir, if_exists)?);
         Ok(files)
     }
 }
@@ -103,7 +103,7 @@ impl CertsArgs {
         let result = match self.command {
             CertsCommand::Init(destination) => {
                 CertificateAuthority::create("distributed-rate-limiter")
-                    .and_then(|ca| ca.save(&destination.dir, destination.existing()))
+                    .and_then(|ca| ca.save(&destination.dir, destination.if_exists()))
             }
             CertsCommand::Node { issue, host } => issue.issue(Role::Node, &host),
             CertsCommand::Client(issue) => issue.issue(Role::Client, &[]),

@@ -213,9 +213,9 @@ impl Dashboard {
                 Line::from(escape_truncated(text, width - ellipsis)).alignment(column.alignment)
             }))
         };
-        let rows = nodes.map(|node| match node.reachable {
-            true => row(&node.cells),
-            false => row(&node.cells).dim(),
+        let rows = nodes.map(|node| {
+            let row = row(&node.cells);
+            if node.reachable { row } else { row.dim() }
         });
         let header = row(&COLUMNS.map(|column| column.header.to_owned())).dim();
         let widths = COLUMNS.iter().filter(|c| fits(c)).map(|c| c.width);

@@ -128,9 +128,9 @@ async fn apply(
         check_not_superseded(&applied, &active)?;
     }
     if !outdated.is_empty() {
-        let names = outdated.iter().map(|node| match node.reachable {
-            true => node.id.to_string(),
-            false => format!("{} (unreachable)", node.id),
+        let names = outdated.iter().map(|node| {
+            let suffix = if node.reachable { "" } else { " (unreachable)" };
+            format!("{}{suffix}", node.id)
         });
         output::eprint_line(&format!(
             "note: not yet active on {}; the change reaches them by gossip",
