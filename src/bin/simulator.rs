@@ -1,9 +1,10 @@
-//! Runs or replays seeds of the simulator: whole clusters in a world in which everything goes
-//! wrong, judged by true time. Exit code 1 when a promise was broken, or a fault never happened.
+//! Command line of the deterministic cluster simulator.
+//!
+//! Exits with 1 if an invariant is violated, or if a full run fails to exercise some fault.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a program that reports on its terminal"
+    reason = "the report goes to the terminal"
 )]
 
 use std::io::IsTerminal;
@@ -15,63 +16,63 @@ use anyhow::{Context, bail, ensure};
 use clap::Parser;
 use distributed_rate_limiter::internals::{Coverage, Outcome, Plan, mutations};
 
-/// Fewer seeds than this need not exercise everything.
+/// Runs with fewer seeds are not required to exercise every fault.
 const SEEDS_FOR_COVERAGE: u64 = 200;
 
-/// Runs whole clusters in a world in which everything goes wrong.
+/// Simulate clusters under random faults and check the safety and liveness invariants
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// How many seeds to run.
+    /// Number of seeds to run
     #[arg(long, default_value_t = 200)]
     seeds: u64,
-    /// The first of them.
+    /// First seed
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Run just this seed.
+    /// Run only this seed
     #[arg(long)]
     seed: Option<u64>,
-    /// How many nodes: a number, or a range such as 3..7, both ends included.
+    /// Number of nodes, or an inclusive range such as 3..7
     #[arg(long, default_value = "3..7")]
-    nodes: Nodes,
-    /// Let every fault happen, and often.
+    nodes: NodeRange,
+    /// Enable all faults, at a high rate
     #[arg(long)]
     harsh: bool,
-    /// How many replicas of each slot, 1 or 3; else each seed says how many.
+    /// Replicas per slot, 1 or 3 [default: chosen by the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
     replicas: Option<u8>,
-    /// Switch this protection off; the run then has to fail.
+    /// Disable this safeguard; the run is then expected to fail
     #[arg(long)]
     mutation: Option<String>,
-    /// Print everything that happens (with --seed).
+    /// Print every event (requires --seed)
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// List the protections that can be switched off.
+    /// List the mutations, which are the safeguards that can be disabled
     #[arg(long)]
     list: bool,
 }
 
-/// From so many nodes to so many.
+/// An inclusive range of cluster sizes.
 #[derive(Debug, Clone, Copy)]
-struct Nodes {
-    least: u64,
-    most: u64,
+struct NodeRange {
+    min: u64,
+    max: u64,
 }
 
-impl std::str::FromStr for Nodes {
+impl std::str::FromStr for NodeRange {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Self> {
-        let (least, most) = text.split_once("..").unwrap_or((text, text));
+        let (min, max) = text.split_once("..").unwrap_or((text, text));
         let number = |text: &str| {
             text.parse()
-                .with_context(|| format!("`{text}` is no number"))
+                .with_context(|| format!("`{text}` is not a number"))
         };
-        let (least, most) = (number(least)?, number(most)?);
+        let (min, max) = (number(min)?, number(max)?);
         ensure!(
-            2 <= least && least <= most && most <= 16,
-            "from 2 to 16 nodes can be simulated"
+            2 <= min && min <= max && max <= 16,
+            "the number of nodes must be between 2 and 16"
         );
-        Ok(Self { least, most })
+        Ok(Self { min, max })
     }
 }
 
@@ -84,7 +85,7 @@ fn main() -> anyhow::Result<ExitCode> {
     if let Some(name) = &arguments.mutation
         && !mutations().iter().any(|(known, ..)| known == name)
     {
-        bail!("there is no protection called `{name}`; --list shows them");
+        bail!("unknown mutation `{name}`; see --list");
     }
     match arguments.seed {
         Some(seed) => Ok(replay(&arguments, seed)),
@@ -93,15 +94,15 @@ fn main() -> anyhow::Result<ExitCode> {
 }
 
 fn list() {
-    for (name, seeds, breaks) in mutations() {
-        let breaks = breaks.join(" or ");
-        println!("{name:<30} noticed within {seeds} seeds by: {breaks}");
+    for (name, seeds, invariants) in mutations() {
+        let invariants = invariants.join(" or ");
+        println!("{name:<30} detected within {seeds} seeds by: {invariants}");
     }
 }
 
 fn plan(arguments: &Arguments, seed: u64) -> Plan {
-    let Nodes { least, most } = arguments.nodes;
-    let nodes = least + seed % (most - least + 1);
+    let NodeRange { min, max } = arguments.nodes;
+    let nodes = min + seed % (max - min + 1);
     let plan = Plan::new(seed, usize::try_from(nodes).unwrap_or(3));
     let plan = if arguments.harsh { plan.harsh() } else { plan };
     let plan = plan.replicas(arguments.replicas.map(usize::from));
@@ -123,18 +124,18 @@ fn replay(arguments: &Arguments, seed: u64) -> ExitCode {
     }
 }
 
-/// What became of all seeds together.
+/// The combined results of all seeds.
 #[derive(Default)]
-struct Tally {
+struct Summary {
     coverage: Coverage,
     steps: u64,
     grants: usize,
-    /// The longest time until all was well again.
+    /// The longest recovery time after the last fault.
     settled_ms: u64,
     failed: Vec<(Plan, Outcome)>,
 }
 
-impl Tally {
+impl Summary {
     fn add(&mut self, plan: Plan, outcome: Outcome) {
         self.coverage.add(&outcome.coverage);
         self.steps += outcome.steps;
@@ -160,62 +161,61 @@ fn run_all(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         .from
         .checked_add(arguments.seeds)
         .context("too many seeds")?;
-    let shown = std::io::stderr().is_terminal();
+    let show_progress = std::io::stderr().is_terminal();
     let work = || {
-        let mut tally = Tally::default();
+        let mut summary = Summary::default();
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= end {
-                return tally;
+                return summary;
             }
             let plan = plan(arguments, seed);
             let outcome = plan.run();
-            if shown {
-                eprint!("\rseed {seed}, to {end}");
+            if show_progress {
+                eprint!("\rseed {seed} of {end}");
             }
             if let Some(violation) = &outcome.violation {
                 eprintln!("\rfailed: {}: {}", plan.command(), violation.invariant);
             }
-            tally.add(plan, outcome);
+            summary.add(plan, outcome);
         }
     };
-    let mut tally = Tally::default();
+    let mut summary = Summary::default();
     thread::scope(|scope| {
         let threads = thread::available_parallelism().map_or(1, usize::from);
         let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         for worker in workers {
             match worker.join() {
-                Ok(part) => tally.merge(part),
+                Ok(part) => summary.merge(part),
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         }
     });
-    if shown {
+    if show_progress {
         eprintln!();
     }
-    Ok(conclude(arguments, &mut tally))
+    Ok(print_summary(arguments, &mut summary))
 }
 
-fn conclude(arguments: &Arguments, tally: &mut Tally) -> ExitCode {
-    tally.failed.sort_by_key(|(plan, _)| plan.command());
-    println!("{}", tally.coverage);
-    if let Some((plan, outcome)) = tally.failed.first() {
+fn print_summary(arguments: &Arguments, summary: &mut Summary) -> ExitCode {
+    summary.failed.sort_by_key(|(plan, _)| plan.command());
+    println!("{}", summary.coverage);
+    if let Some((plan, outcome)) = summary.failed.first() {
         println!("{}\n", plan.report(outcome));
     }
-    let failed = tally.failed.len();
+    let failed = summary.failed.len();
     println!(
-        "{} seeds, {failed} failed; {} grants, {} steps; all was well again at most {} ms after \
-         the last fault",
-        arguments.seeds, tally.grants, tally.steps, tally.settled_ms
+        "{} seeds, {failed} failed; {} grants, {} steps; recovered within {} ms of the last fault",
+        arguments.seeds, summary.grants, summary.steps, summary.settled_ms
     );
     let full = arguments.seeds >= SEEDS_FOR_COVERAGE && arguments.mutation.is_none();
     let missing = if full {
-        tally.coverage.missing()
+        summary.coverage.missing()
     } else {
         Vec::new()
     };
-    for (what, place) in &missing {
-        println!("never happened, so this run proves nothing about it: {what}: {place}");
+    for (category, event) in &missing {
+        println!("not exercised by this run: {category}: {event}");
     }
     if failed > 0 || !missing.is_empty() {
         return ExitCode::FAILURE;

@@ -216,7 +216,8 @@ impl World {
                 self.fail(client, true);
             }
             Answer::NotOwner { slot, record } => {
-                self.coverage.note(("client", "told of another owner"));
+                self.coverage
+                    .note(("client", "redirected to another owner"));
                 self.learn(client, slot, record);
                 self.try_again(client);
             }
@@ -279,7 +280,7 @@ impl World {
         }
         for counted in task.counted {
             self.coverage
-                .note(("client", "check of several keys undone"));
+                .note(("client", "multi-key check rolled back"));
             self.see(&Fact::GivenBack { grant: counted.id });
             self.send_refund(client, counted);
             if self.mutated(Mutation::UndoTwice) {

@@ -88,7 +88,7 @@ impl World {
             return;
         }
         if rough && self.random.permille(30) {
-            self.coverage.note(("message", "doubled"));
+            self.coverage.note(("message", "duplicated"));
             self.carry(from, to, connection, wire.clone(), true);
         }
         let reordered = rough && self.random.permille(50);
@@ -118,7 +118,7 @@ impl World {
         }
         if pair.cut[way] {
             pair.held[way].push((connection, wire));
-            self.coverage.note(("message", "held back by a cut"));
+            self.coverage.note(("message", "delayed by a partition"));
             return;
         }
         let mut at_ns = now + delay_ns;

@@ -88,7 +88,7 @@ impl World {
         let fed = asked.iter().filter(|it| serves(&it.0, &it.1));
         let fed: SlotSet = fed.map(|it| it.0).collect();
         let Some(&link) = process.links.get(&peer) else {
-            self.coverage.note(("transfer", "copy refused"));
+            self.coverage.note(("transfer", "catch-up rejected"));
             let slots = Vec::new();
             self.send(node, peer, Wire::CaughtUp { task, slots });
             return;
@@ -160,11 +160,11 @@ impl World {
             }
             if state.fuzzy_below.is_some() {
                 self.coverage
-                    .note(("transfer", "copy newer than its position"));
+                    .note(("transfer", "snapshot newer than its position"));
             }
         }
         copies.retain(|it| it.at != Position::default());
-        self.coverage.note(("transfer", "copy to a replica"));
+        self.coverage.note(("transfer", "catch-up snapshot"));
         let slots = copies;
         self.send(node, peer, Wire::CaughtUp { task, slots });
     }
@@ -254,12 +254,13 @@ impl World {
             if becoming.waiting.is_empty() {
                 let (task, slots) = (becoming.task, becoming.became);
                 let event = ConsensusEvent::EpochAdopted { task, slots };
-                if self.accident(node, ("crash before sync", "become")) {
+                if self.accident(node, ("crash before sync", "adopt-epoch")) {
                     return;
                 }
                 self.sync(node, AfterSync::Report(event, Vec::new()));
             } else {
-                self.coverage.note(("rule", "become waits for commits"));
+                self.coverage
+                    .note(("rule", "epoch adoption waits for commits"));
                 let Some(process) = self.process(node) else {
                     return;
                 };
@@ -305,7 +306,7 @@ impl World {
             return;
         }
         self.coverage
-            .note(("rule", "state of another reign without a copy"));
+            .note(("rule", "epoch adopted without a transfer"));
         for (slot, state) in &ready {
             becoming.became.insert(*slot);
             let (slot, all) = (*slot, false);

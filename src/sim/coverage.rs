@@ -9,49 +9,58 @@ type Exercise = (&'static str, &'static str);
 
 /// Steps of a hand-off at which it can be cut, by what the node was about to do.
 pub(super) const STEPS: [&str; 11] = [
-    "send", "persist", "freeze", "pre-copy", "fetch", "install", "serve", "drop", "catch-up",
-    "become", "follow",
+    "send",
+    "persist",
+    "freeze",
+    "pre-copy",
+    "fetch",
+    "install",
+    "serve",
+    "drop",
+    "catch-up",
+    "adopt-epoch",
+    "follow",
 ];
 
 /// Writes at which a node can crash: before, between the write and its sync, and between the sync
 /// and its report.
-const WRITES: [&str; 3] = ["registers", "install", "commit"];
+const WRITES: [&str; 3] = ["acceptor state", "install", "commit"];
 
 /// Everything else that must happen.
 #[rustfmt::skip]
 const OTHERS: [Exercise; 71] = [
-    ("fault", "kill -9"), ("fault", "power loss"), ("fault", "power loss that costs writes"),
+    ("fault", "kill -9"), ("fault", "power loss"), ("fault", "power loss with lost writes"),
     ("fault", "failed sync"), ("fault", "pause"), ("fault", "pause between two effects"),
-    ("fault", "one-way cut"), ("fault", "network partition"), ("fault", "connection reset"),
-    ("fault", "wall clock steps"), ("fault", "nodes disagree about a weight"), ("fault", "wall clock falls far back"),
-    ("message", "lost with its connection"), ("message", "held back by a cut"),
-    ("message", "dropped"), ("message", "doubled"), ("message", "reordered"),
-    ("hand-off cut at", "seal"), ("hand-off cut at", "sealed"), ("hand-off cut at", "accept"),
-    ("hand-off cut at", "accepted"),
+    ("fault", "one-way partition"), ("fault", "network partition"), ("fault", "connection reset"),
+    ("fault", "wall clock step"), ("fault", "nodes disagree about a weight"), ("fault", "large backward wall clock step"),
+    ("message", "lost with its connection"), ("message", "delayed by a partition"),
+    ("message", "dropped"), ("message", "duplicated"), ("message", "reordered"),
+    ("hand-off interrupted at", "prepare"), ("hand-off interrupted at", "promise"), ("hand-off interrupted at", "accept"),
+    ("hand-off interrupted at", "accepted"),
     ("operator", "join"), ("operator", "drain"), ("operator", "weight change"),
     ("operator", "stop after a drain"), ("operator", "policy change"),
-    ("operator", "removal by force"),
-    ("crash of", "a candidate that alone has accepted"),
-    ("crash of", "a candidate that alone knows of its choice"),
-    ("fault", "link reset"), ("fault", "loss of a replica for good"),
-    ("operator", "other number of replicas"),
-    ("hand-off cut at", "become"), ("hand-off cut at", "became"),
-    ("crash before write", "group"), ("crash before report", "group"), ("crash before sync", "become"),
-    ("rule", "start with incomplete states (R5)"), ("rule", "state of another reign without a copy"),
-    ("rule", "become waits for commits"), ("rule", "kept commit taken in"), ("rule", "replica in sync"),
-    ("rule", "commits wait for the journal"),
-    ("rule", "owner told that a replica is deaf"), ("rule", "grant without a majority"),
-    ("rule", "no grant without a majority"), ("rule", "install of a lost state"), ("rule", "grant in memory only"),
-    ("rule", "gap behind a copy"), ("rule", "accept refused"), ("transfer", "copy refused"),
-    ("transfer", "copy to a replica"), ("transfer", "copy newer than its position"),
-    ("rule", "seal refused"),
-    ("rule", "accepted configuration finished (T4)"), ("rule", "start with slots of its own (O5)"),
-    ("rule", "install from a transfer"), ("rule", "install of an own state"),
-    ("rule", "install of a state that was cut short"),
-    ("transfer", "dirty remainder after a pre-copy"), ("transfer", "cut"),
-    ("member", "suspected"), ("member", "down"), ("member", "renewed"), ("member", "alone"),
-    ("client", "proxied answer"), ("client", "told of another owner"), ("client", "timeout"),
-    ("client", "refund"), ("client", "check of several keys undone"),
+    ("operator", "forced removal"),
+    ("crash of", "a proposer that is the only one to have accepted"),
+    ("crash of", "a proposer that is the only one to know it was chosen"),
+    ("fault", "replication stream reset"), ("fault", "permanent loss of a replica"),
+    ("operator", "replica count change"),
+    ("hand-off interrupted at", "adopt-epoch"), ("hand-off interrupted at", "epoch-adopted"),
+    ("crash before write", "replicated commit"), ("crash before report", "replicated commit"), ("crash before sync", "adopt-epoch"),
+    ("rule", "restart with incomplete data (R5)"), ("rule", "epoch adopted without a transfer"),
+    ("rule", "epoch adoption waits for commits"), ("rule", "buffered commit applied"), ("rule", "replica in sync"),
+    ("rule", "commits wait for the WAL"),
+    ("rule", "stale epoch reported to the owner"), ("rule", "grant without a quorum"),
+    ("rule", "no grant without a quorum"), ("rule", "install after data loss"), ("rule", "grant in memory only"),
+    ("rule", "gap after a snapshot"), ("rule", "accept rejected"), ("transfer", "catch-up rejected"),
+    ("transfer", "catch-up snapshot"), ("transfer", "snapshot newer than its position"),
+    ("rule", "prepare rejected"),
+    ("rule", "accepted configuration finished (T4)"), ("rule", "restart with owned slots (O5)"),
+    ("rule", "install from a transfer"), ("rule", "install of local data"),
+    ("rule", "install of truncated data"),
+    ("transfer", "final delta after a pre-copy"), ("transfer", "interrupted"),
+    ("member", "suspected"), ("member", "down"), ("member", "renewed"), ("member", "isolated"),
+    ("client", "proxied response"), ("client", "redirected to another owner"), ("client", "timeout"),
+    ("client", "refund"), ("client", "multi-key check rolled back"),
     ("client", "denied from its cache"),
 ];
 
@@ -79,7 +88,7 @@ impl Coverage {
             places.iter().map(move |&place| (kind, place))
         };
         let mut all: Vec<Exercise> = OTHERS.to_vec();
-        all.extend(at("cut before", &STEPS));
+        all.extend(at("crash before effect", &STEPS));
         all.extend(at("crash before write", &WRITES));
         all.extend(at("crash before sync", &WRITES));
         all.extend(at("crash before report", &WRITES));
@@ -99,7 +108,7 @@ impl fmt::Display for Coverage {
             writeln!(f, "{count:>10}  {place}")?;
         }
         for (what, place) in self.missing() {
-            writeln!(f, "     NEVER  {what}: {place}")?;
+            writeln!(f, "   MISSING  {what}: {place}")?;
         }
         Ok(())
     }

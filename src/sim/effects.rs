@@ -38,7 +38,7 @@ impl World {
                 return;
             }
             let step = name(&effect);
-            if STEPS.contains(&step) && self.accident(node, ("cut before", step)) {
+            if STEPS.contains(&step) && self.accident(node, ("crash before effect", step)) {
                 return;
             }
             if self.may_stumble() {
@@ -60,8 +60,10 @@ impl World {
             ConsensusEffect::Send {
                 message: ConsensusMessage::Accept { .. },
                 ..
-            } => "a candidate that alone has accepted",
-            ConsensusEffect::Serve { .. } => "a candidate that alone knows of its choice",
+            } => "a proposer that is the only one to have accepted",
+            ConsensusEffect::Serve { .. } => {
+                "a proposer that is the only one to know it was chosen"
+            }
             _ => return false,
         };
         if self.calm
@@ -143,7 +145,7 @@ impl World {
                     .note(("rule", "accepted configuration finished (T4)"));
             }
         }
-        if self.accident(node, ("crash before write", "registers")) {
+        if self.accident(node, ("crash before write", "acceptor state")) {
             return;
         }
         let write = Write::Registers(registers.clone());
@@ -151,7 +153,7 @@ impl World {
         let after = AfterSync::Report(ConsensusEvent::Persisted { task }, registers);
         if self.mutated(Mutation::PromiseNotSynced) {
             self.plan_node(node, 1, NodeEvent::Synced { upto: 0, after });
-        } else if !self.accident(node, ("crash before sync", "registers")) {
+        } else if !self.accident(node, ("crash before sync", "acceptor state")) {
             self.sync(node, after);
         }
     }
@@ -327,7 +329,7 @@ const fn name(effect: &ConsensusEffect) -> &'static str {
         ConsensusEffect::Install { .. } => "install",
         ConsensusEffect::Serve { .. } => "serve",
         ConsensusEffect::CatchUp { .. } => "catch-up",
-        ConsensusEffect::AdoptEpoch { .. } => "become",
+        ConsensusEffect::AdoptEpoch { .. } => "adopt-epoch",
         ConsensusEffect::Follow { .. } => "follow",
         ConsensusEffect::Drop { .. } => "drop",
         ConsensusEffect::Announce { .. } => "announce",
@@ -337,7 +339,7 @@ const fn name(effect: &ConsensusEffect) -> &'static str {
 
 const fn reported(event: &ConsensusEvent) -> &'static str {
     match event {
-        ConsensusEvent::Persisted { .. } => "registers",
+        ConsensusEvent::Persisted { .. } => "acceptor state",
         ConsensusEvent::Frozen { .. } => "freeze",
         ConsensusEvent::Installed { .. } => "install",
         _ => "other",

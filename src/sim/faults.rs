@@ -75,7 +75,7 @@ impl World {
 
     fn apply(&mut self, fault: Fault, node: usize, other: usize) {
         let for_ns = self.random.between(50, 5000) * MS;
-        self.say(|| format!("fault: {fault:?} of {node} (and {other})"));
+        self.say(|| format!("fault: {fault:?} on node {node} (other node: {other})"));
         match fault {
             Fault::Kill => self.crash(node, End::Kill),
             Fault::LosePower => self.crash(node, End::PowerLoss),
@@ -85,7 +85,7 @@ impl World {
                 self.pause(node);
             }
             Fault::CutOneWay => {
-                self.coverage.note(("fault", "one-way cut"));
+                self.coverage.note(("fault", "one-way partition"));
                 self.cut(node, other, for_ns);
             }
             Fault::CutOff => {
@@ -100,9 +100,10 @@ impl World {
                 self.break_connection(node, other);
             }
             Fault::StepWall => {
-                self.coverage.note(("fault", "wall clock steps"));
+                self.coverage.note(("fault", "wall clock step"));
                 if self.machines[node].clocks.step_wall(&mut self.random) {
-                    self.coverage.note(("fault", "wall clock falls far back"));
+                    self.coverage
+                        .note(("fault", "large backward wall clock step"));
                 }
             }
             Fault::Reweigh => {
@@ -200,7 +201,7 @@ impl World {
         if !self.options.resized {
             return;
         }
-        self.coverage.note(("operator", "other number of replicas"));
+        self.coverage.note(("operator", "replica count change"));
         self.replicas = if self.replicas == 1 { 3 } else { 1 };
         let replicas = self.replicas;
         for node in 0..self.machines.len() {
@@ -275,9 +276,9 @@ impl World {
             .values()
             .any(|it| it.replicas.quorum() > 1 && it.replicas.contains(node_id(node)));
         if shared {
-            self.coverage.note(("fault", "loss of a replica for good"));
+            self.coverage.note(("fault", "permanent loss of a replica"));
         }
-        self.coverage.note(("operator", "removal by force"));
+        self.coverage.note(("operator", "forced removal"));
         self.crash(node, End::PowerLoss);
         self.machines[node].removed = true;
         self.weigh(node, 0);

@@ -20,7 +20,7 @@ impl World {
             let held = process.held.get_mut(&slot);
             let held = held.filter(|it| it.state.at.epoch == epoch && it.serving.is_none());
             let Some(held) = held.filter(|_| peer != node) else {
-                self.coverage.note(("rule", "follow of another state"));
+                self.coverage.note(("rule", "follow with different data"));
                 self.fall_behind(node, peer, one(slot));
                 continue;
             };
@@ -33,7 +33,7 @@ impl World {
                 visit.follower.forget_unapplied(slot);
             }
             let Ok(kept) = visit.follower.follow(slot, at) else {
-                self.coverage.note(("rule", "gap behind a copy"));
+                self.coverage.note(("rule", "gap after a snapshot"));
                 continue;
             };
             self.follow_on(node, peer, slot, kept);
@@ -54,7 +54,7 @@ impl World {
             let Some(group) = id.and_then(|it| self.groups.get(it).cloned()) else {
                 continue;
             };
-            self.coverage.note(("rule", "kept commit taken in"));
+            self.coverage.note(("rule", "buffered commit applied"));
             let Some(process) = self.machines[node].process.as_mut() else {
                 return;
             };

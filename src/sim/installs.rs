@@ -74,9 +74,11 @@ impl World {
         };
         if new.epoch == old.epoch && new.index < old.index {
             let (epoch, from, to) = (new.epoch, old.index, new.index);
-            let what = format!("slot {slot} at node {node} falls from {from} to {to} of {epoch}");
+            let what = format!(
+                "slot {slot} at node {node} goes back from {from} to {to} in epoch {epoch}"
+            );
             self.judge
-                .report(self.now, "a state never falls back within a reign", what);
+                .report(self.now, "data never goes backwards within an epoch", what);
         }
     }
 
@@ -106,19 +108,17 @@ impl World {
         if complete >= base.quorum() {
             return;
         }
-        self.coverage
-            .note(("rule", "install of a state that was cut short"));
+        self.coverage.note(("rule", "install of truncated data"));
         let others = machines.filter(|it| it.has_synced(slot));
         let others = others.filter_map(|it| it.disk.read().states.get(&slot));
         let others = others.map(|it| it.at).filter(|it| it.epoch < ballot);
         let further = others.max().filter(|it| *it > at);
         if let Some(further) = further {
-            let what = format!("slot {slot} of {base:?}: {at:?} is taken, and one has {further:?}");
-            self.judge.report(
-                self.now,
-                "of states that were cut short the longest is taken",
-                what,
+            let what = format!(
+                "slot {slot} of {base:?}: {at:?} was selected, but a replica has {further:?}"
             );
+            self.judge
+                .report(self.now, "the longest truncated data is selected", what);
         }
         for grant in self.judge.ledger().unsynced_behind(slot, at) {
             let quarantined = false;
@@ -133,10 +133,14 @@ impl World {
         let found = nodes.filter(|it| self.machines[node_of(**it)].has_synced(slot));
         let found = found.count();
         if found >= replicas.quorum() {
-            let what =
-                format!("slot {slot} of {replicas:?} is taken for lost, and {found} have it");
-            self.judge
-                .report(self.now, "only what may be lost is taken for lost", what);
+            let what = format!(
+                "slot {slot} of {replicas:?} was declared lost, but {found} replicas have it"
+            );
+            self.judge.report(
+                self.now,
+                "data is declared lost only if no quorum has it",
+                what,
+            );
         }
         self.see(&Fact::Gone { slot });
     }
@@ -165,14 +169,14 @@ impl World {
         };
         let own_clock = process.own_clock.read(mono);
         self.coverage.note(match it.source {
-            DataSource::Local => ("rule", "install of an own state"),
+            DataSource::Local => ("rule", "install of local data"),
             DataSource::Fetched => ("rule", "install from a transfer"),
-            DataSource::Lost => ("rule", "install of a lost state"),
+            DataSource::Lost => ("rule", "install after data loss"),
         });
         let Some(mut state) = state else {
-            let what = format!("node {node} is to install slot {slot} and has no state of it");
+            let what = format!("node {node} must install slot {slot} but has no data for it");
             self.judge
-                .report(self.now, "a state is there before it is installed", what);
+                .report(self.now, "data exists before it is installed", what);
             return None;
         };
         if epoch.node == node_id(node) && it.source != DataSource::Lost {
@@ -198,9 +202,9 @@ impl World {
         };
         let held = process.held.get_mut(&slot);
         let Some(held) = held.filter(|held| held.state.at.epoch == epoch) else {
-            let what = format!("node {node} is to serve slot {slot} at {epoch} without a state");
+            let what = format!("node {node} must serve slot {slot} at {epoch} but has no data");
             self.judge
-                .report(self.now, "served is what is installed", what);
+                .report(self.now, "only installed data is served", what);
             return;
         };
         if held.serving.is_some_and(|it| it.epoch == epoch) {
@@ -275,7 +279,7 @@ mod tests {
 
     #[test]
     fn a_state_is_lost_only_with_those_who_have_it() {
-        let wrong = "only what may be lost is taken for lost";
+        let wrong = "data is declared lost only if no quorum has it";
         assert_eq!(wrong_without(1), Some(wrong));
         assert_eq!(wrong_without(0), None);
     }

@@ -189,7 +189,7 @@ impl Ledger {
                     if there < permits {
                         return Some(format!(
                             "key {n} of slot {slot}: {permits} granted at {start} are \
-                             acknowledged, {there} are in the state at {}/{} of clock {}",
+                             acknowledged, {there} are in the data at {}/{} of clock {}",
                             state.at.epoch, state.at.index, state.clock
                         ));
                     }

@@ -65,14 +65,14 @@ impl World {
     fn what_is_wrong(&self) -> Option<String> {
         for (node, machine) in self.machines.iter().enumerate() {
             if machine.process.is_none() && !machine.removed {
-                return Some(format!("node {node} does not run"));
+                return Some(format!("node {node} is not running"));
             }
         }
         let there = |it: &usize| !self.machines[*it].removed;
         let there: Vec<usize> = (0..self.machines.len()).filter(there).collect();
         for &node in &there {
             if let Some(peer) = there.iter().find(|&&peer| !self.sees(node, peer)) {
-                return Some(format!("node {node} takes node {peer} for dead"));
+                return Some(format!("node {node} considers node {peer} down"));
             }
         }
         let wrong = self.options.slots.iter().find_map(|&slot| {
@@ -83,7 +83,7 @@ impl World {
             if held.is_none_or(|it| it.serving.is_none()) {
                 let standing = process.ownership.role(slot);
                 return Some(format!(
-                    "slot {slot} is not served by its target, node {target}, to which it is \
+                    "slot {slot} is not served by its target, node {target}, whose role is \
                      {standing:?}"
                 ));
             }
@@ -101,7 +101,7 @@ impl World {
             let (node, it) = running.find(|(_, it)| disagrees(it))?;
             let owner = known(it);
             Some(format!(
-                "node {node} takes {owner:?} for the owner of slot {slot}"
+                "node {node} considers {owner:?} the owner of slot {slot}"
             ))
         });
         wrong.or_else(|| {
@@ -113,7 +113,7 @@ impl World {
     /// Whether a slot's owner grants nothing: one that denies for ever answers too.
     fn is_not_granted(&self, slot: Slot, owner: &Process) -> Option<String> {
         if !owner.tracker.has_quorum(slot) {
-            return Some(format!("slot {slot} has no majority at its owner"));
+            return Some(format!("slot {slot} has no quorum at its owner"));
         }
         let epoch = owner.held.get(&slot)?.state.at.epoch;
         let ledger = self.judge.ledger();

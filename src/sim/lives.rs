@@ -49,7 +49,7 @@ impl World {
         let Some(process) = self.machines[node].process.take() else {
             return false;
         };
-        self.say(|| format!("node {node} ends: {end:?}"));
+        self.say(|| format!("node {node} stops: {end:?}"));
         for (&slot, held) in &process.held {
             if held.serving.is_some() {
                 self.judge.see(self.now, &Fact::Stopped { node, slot });
@@ -80,11 +80,11 @@ impl World {
         machine.lost_power = true;
         machine.clocks.reboot(self.now, &mut self.random);
         if self.random.permille(400) && machine.clocks.step_wall(&mut self.random) {
-            self.coverage.note(("fault", "wall clock falls far back"));
+            self.coverage
+                .note(("fault", "large backward wall clock step"));
         }
         if !lost.is_empty() {
-            self.coverage
-                .note(("fault", "power loss that costs writes"));
+            self.coverage.note(("fault", "power loss with lost writes"));
         }
         let commits = lost.into_iter().filter_map(|write| match write {
             Write::Commit(_, grants) => Some(grants),
@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    /// The process stands still for a while.
+    /// The process pauses for a while.
     pub(super) fn pause(&mut self, node: usize) {
         let machine = &mut self.machines[node];
         if machine.process.is_none() || machine.paused.is_some() {
@@ -104,7 +104,7 @@ impl World {
         }
         machine.paused = Some(VecDeque::new());
         let for_ns = self.random.between(50, 4000) * MS;
-        self.say(|| format!("node {node} stands still for {} ms", for_ns / MS));
+        self.say(|| format!("node {node} pauses for {} ms", for_ns / MS));
         self.plan(for_ns, Happening::Resume { node });
         for peer in (0..self.machines.len()).filter(|&it| it != node) {
             if for_ns > 1500 * MS && self.random.permille(700) {
@@ -118,7 +118,7 @@ impl World {
         let Some(waiting) = self.machines[node].paused.take() else {
             return;
         };
-        self.say(|| format!("node {node} goes on"));
+        self.say(|| format!("node {node} resumes"));
         self.carry_out(node);
         for event in waiting {
             self.plan_node(node, 0, event);

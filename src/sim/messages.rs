@@ -19,7 +19,7 @@ impl World {
                 ..
             } => {
                 if !refused.is_empty() {
-                    self.coverage.note(("rule", "seal refused"));
+                    self.coverage.note(("rule", "prepare rejected"));
                 }
                 let ignored = self.mutated(Mutation::AcceptedIgnored);
                 slots
@@ -30,7 +30,7 @@ impl World {
             ConsensusMessage::Accepted {
                 rejected: refused, ..
             } if !refused.is_empty() => {
-                self.coverage.note(("rule", "accept refused"));
+                self.coverage.note(("rule", "accept rejected"));
             }
             ConsensusMessage::Accept { ballot, slots }
                 if self.mutated(Mutation::ServeOnOwnAcceptance) =>
@@ -78,8 +78,8 @@ impl World {
         if self.calm || self.random.below(1_000_000) >= self.options.crash_ppm * 25 {
             return false;
         }
-        self.coverage.note(("hand-off cut at", step));
-        self.say(|| format!("the hand-off between {node} and {to} is cut at {step}"));
+        self.coverage.note(("hand-off interrupted at", step));
+        self.say(|| format!("the hand-off between {node} and {to} is interrupted at {step}"));
         let for_ns = self.random.between(100, 4000) * MS;
         match self.random.below(4) {
             0 => {
@@ -98,7 +98,12 @@ impl World {
 
     /// A message about slots arrives.
     pub(super) fn received(&mut self, node: usize, peer: usize, mut message: ConsensusMessage) {
-        self.say(|| format!("node {node} hears from {peer}: {}", brief_message(&message)));
+        self.say(|| {
+            format!(
+                "node {node} receives from {peer}: {}",
+                brief_message(&message)
+            )
+        });
         match &mut message {
             ConsensusMessage::Promise { slots, .. } => {
                 slots.iter_mut().for_each(|it| self.misread(node, it))
@@ -144,12 +149,12 @@ impl World {
 /// The step of a hand-off that a message belongs to.
 const fn hand_off_step(message: &ConsensusMessage) -> Option<&'static str> {
     match message {
-        ConsensusMessage::Prepare { .. } => Some("seal"),
-        ConsensusMessage::Promise { .. } => Some("sealed"),
+        ConsensusMessage::Prepare { .. } => Some("prepare"),
+        ConsensusMessage::Promise { .. } => Some("promise"),
         ConsensusMessage::Accept { .. } => Some("accept"),
         ConsensusMessage::Accepted { .. } => Some("accepted"),
-        ConsensusMessage::AdoptEpoch { .. } => Some("become"),
-        ConsensusMessage::EpochAdopted { .. } => Some("became"),
+        ConsensusMessage::AdoptEpoch { .. } => Some("adopt-epoch"),
+        ConsensusMessage::EpochAdopted { .. } => Some("epoch-adopted"),
         ConsensusMessage::Digest { .. }
         | ConsensusMessage::Chosen { .. }
         | ConsensusMessage::PreVote { .. }

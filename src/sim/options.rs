@@ -315,28 +315,28 @@ impl fmt::Display for Options {
         let durability = self.durability.map(Durability::as_str).join(", ");
         write!(
             f,
-            "seed {}: {} nodes of which {} found the cluster, {}{} replicas, {} clients, slots {slots:?}, keys kept by {durability}, \
-             {} after a power loss, {} who is out of sight, {} network with delays to {} us, {} s of faults every {} ms \
-             ({:x}), {} crashes a million steps, {} per mille of the candidates fall, \
-             journals are late in {} per mille, clients lose {} per mille and know better in {} \
-             per mille",
+            "seed {}: {} nodes ({} at bootstrap), {} replicas{}, {} clients, slots {slots:?}, \
+             durability {durability}, {} after a power loss, {}, {} network with delays up to {} us, \
+             {} s of faults, one every {} ms (mask {:x}), {} crashes per million steps; \
+             per 1,000: {} proposer crashes, {} delayed WAL writes, {} lost client messages, \
+             {} proxied requests",
             self.seed,
             self.nodes,
             self.founders,
             self.replicas,
-            if self.resized { " or other" } else { "" },
+            if self.resized { " initially" } else { "" },
             self.clients,
             if self.quarantine {
                 "quarantine"
             } else {
-                "accept"
+                "no quarantine"
             },
             if self.steadfast {
-                "waiting for"
+                "unreachable nodes keep their slots"
             } else {
-                "going on without"
+                "unreachable nodes lose their slots"
             },
-            if self.rough { "a rough" } else { "an ordered" },
+            if self.rough { "unordered" } else { "ordered" },
             self.delay_us,
             self.safety_ns / 1_000_000_000,
             self.fault_every_ms,

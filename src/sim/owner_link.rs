@@ -75,7 +75,7 @@ impl World {
             .process(node)
             .and_then(|it| it.links.get(&peer).copied());
         if let (Some(link), Some(connection)) = (link, self.connections.open(node, peer)) {
-            self.coverage.note(("fault", "link reset"));
+            self.coverage.note(("fault", "replication stream reset"));
             self.say_to_replica(node, peer, link, OwnerSaid::End);
             self.unlink(node, peer);
             self.dial_soon(node, peer, connection);
@@ -142,9 +142,12 @@ impl World {
             }
         };
         if !honest {
-            let what = format!("node {node} takes {said:?} of node {peer} for forged");
-            self.judge
-                .report(self.now, "no replica is taken for a liar", what);
+            let what = format!("node {node} rejects {said:?} from node {peer} as invalid");
+            self.judge.report(
+                self.now,
+                "no correct replica is accused of a protocol violation",
+                what,
+            );
         }
         self.report(node);
         self.release(node);
@@ -338,7 +341,7 @@ impl World {
                 .process(node)
                 .is_some_and(|process| process.tracker.is_in_doubt(it.slot, it.ticket, it.goal));
             let answer = if lost && !early {
-                self.coverage.note(("rule", "grant without a majority"));
+                self.coverage.note(("rule", "grant without a quorum"));
                 Answer::Unavailable
             } else {
                 it.answer

@@ -176,7 +176,8 @@ impl World {
     /// A commit has come, of which these slots were taken in. It is acknowledged once the journal has all
     /// that came before, also if there was nothing new in it.
     fn append(&mut self, node: usize, peer: usize, number: u64, taken_in: &SlotSet) {
-        if !taken_in.is_empty() && self.accident(node, ("crash before write", "group")) {
+        if !taken_in.is_empty() && self.accident(node, ("crash before write", "replicated commit"))
+        {
             return;
         }
         let Some(process) = self.process(node) else {
@@ -200,7 +201,7 @@ impl World {
 
     /// Most turns come in a moment, and some after seconds, unless a commit of the node's own is sooner.
     fn journal_soon(&mut self, node: usize) {
-        self.coverage.note(("rule", "commits wait for the journal"));
+        self.coverage.note(("rule", "commits wait for the WAL"));
         let long = !self.calm && self.random.permille(self.options.late_permille);
         let most_ns = if long { 3000 * MS } else { 2 * MS };
         let after_ns = self.random.between(20_000, most_ns);
@@ -223,7 +224,7 @@ impl World {
             self.machines[node]
                 .disk
                 .write(Write::Commit(states, Vec::new()));
-            if self.accident(node, ("crash before report", "group")) {
+            if self.accident(node, ("crash before report", "replicated commit")) {
                 return;
             }
         }
@@ -294,7 +295,7 @@ impl World {
         }
         if !deaf.is_empty() {
             self.coverage
-                .note(("rule", "owner told that a replica is deaf"));
+                .note(("rule", "stale epoch reported to the owner"));
             let said = ReplicaSaid::Deaf(deaf);
             self.send(node, peer, Wire::FromReplica { link, said });
         }

@@ -92,12 +92,12 @@ impl Plan {
     /// the command that runs it again.
     pub fn report(self, outcome: &Outcome) -> String {
         let Some(violation) = &outcome.violation else {
-            return format!("nothing is wrong; {}", outcome.options);
+            return format!("no violation; {}", outcome.options);
         };
         let lines = self.trace();
         let last = lines.len().saturating_sub(TRACE_LINES);
         format!(
-            "{}\n\n{}\n\n{}: {} (at {} ms)\nrun it again: {}",
+            "{}\n\n{}\n\n{}: {} (at {} ms)\nto reproduce: {}",
             lines[last..].join("\n"),
             outcome.options,
             violation.invariant,

@@ -77,7 +77,7 @@ impl World {
             .and_then(|it| it.forwarded.remove(&request));
         if let Some((asker, asked)) = waiting {
             if let Asker::Client(_) = asker {
-                self.coverage.note(("client", "proxied answer"));
+                self.coverage.note(("client", "proxied response"));
             }
             self.reply(node, asker, asked, answer);
         }
@@ -116,7 +116,7 @@ impl World {
             return;
         }
         if lacking {
-            self.coverage.note(("rule", "no grant without a majority"));
+            self.coverage.note(("rule", "no grant without a quorum"));
             self.reply(node, from.0, from.1, Answer::Unavailable);
             return;
         }

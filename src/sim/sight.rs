@@ -37,7 +37,7 @@ impl World {
                 self.retarget_soon(node);
             }
             SwimEffect::Renewed { .. } => self.coverage.note(("member", "renewed")),
-            SwimEffect::Alone => self.coverage.note(("member", "alone")),
+            SwimEffect::Alone => self.coverage.note(("member", "isolated")),
             SwimEffect::Joined => {}
             SwimEffect::WakeAt(at) => self.look_again_at(node, at),
         }

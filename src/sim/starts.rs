@@ -43,7 +43,7 @@ impl World {
         let states = self.recovered(node, &image, &clocks, lost_power);
         let registers = self.registers_at_start(node, &image);
         let process = self.new_process(node, &registers, states);
-        self.say(|| format!("node {node} starts its life {boots}"));
+        self.say(|| format!("node {node} starts incarnation {boots}"));
         self.machines[node].process = Some(process);
         self.plan_node(node, 1, NodeEvent::Tick);
         self.plan_node(node, 0, NodeEvent::Upkeep);
@@ -66,7 +66,7 @@ impl World {
             .any(|it| it.chosen.is_some_and(|it| it.owner == node_id(node)))
         {
             self.coverage
-                .note(("rule", "start with slots of its own (O5)"));
+                .note(("rule", "restart with owned slots (O5)"));
         }
         self.sight(node, SwimEvent::Tick);
         self.step(node, ConsensusEvent::Start);
@@ -101,7 +101,7 @@ impl World {
             return;
         }
         self.coverage
-            .note(("rule", "start with incomplete states (R5)"));
+            .note(("rule", "restart with incomplete data (R5)"));
         let disk = &mut self.machines[node].disk;
         let write = disk.write(Write::Registers(doubted));
         disk.synced(write);

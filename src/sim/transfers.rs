@@ -141,14 +141,14 @@ impl World {
             let held = process.held.get(slot);
             let frozen = held.filter(|it| ignored || (it.serving.is_none() && it.state.at == *at));
             let Some(held) = frozen else {
-                self.coverage.note(("transfer", "rest refused"));
+                self.coverage.note(("transfer", "final delta rejected"));
                 continue;
             };
             let wanted = changed.unwrap_or([true; KEYS_PER_SLOT]);
             let rest = Rest::of(*slot, &held.state, wanted);
             if changed.is_some() && !rest.keys.is_empty() {
                 self.coverage
-                    .note(("transfer", "dirty remainder after a pre-copy"));
+                    .note(("transfer", "final delta after a pre-copy"));
             }
             rests.push(rest);
         }
@@ -212,7 +212,7 @@ impl World {
         process.transfers.retain(|_, it| !of_it(it));
         process.staged.retain(|_, it| it.whole || it.from != peer);
         for (task, kind) in cut {
-            self.coverage.note(("transfer", "cut"));
+            self.coverage.note(("transfer", "interrupted"));
             self.step(node, nothing_came(task, kind));
         }
     }

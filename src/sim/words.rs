@@ -54,7 +54,7 @@ pub(super) fn brief(effect: &ConsensusEffect) -> String {
         }
         ConsensusEffect::AdoptEpoch { task, epoch, slots } => {
             let slots = numbers(slots.iter().map(|it| it.slot));
-            format!("become {} {epoch}: {slots}", task.0)
+            format!("adopt epoch {} at {epoch}: {slots}", task.0)
         }
         ConsensusEffect::Follow { slots } => format!("follow {slots:?}"),
         ConsensusEffect::Drop { slots } => format!("drop {slots:?}"),
@@ -62,7 +62,7 @@ pub(super) fn brief(effect: &ConsensusEffect) -> String {
             let all = records.iter().map(|it| {
                 let chosen = it.chosen;
                 format!(
-                    "{} is node {}'s since {}",
+                    "slot {} is owned by node {} at epoch {}",
                     it.slot,
                     node_of(chosen.owner),
                     chosen.epoch
@@ -76,14 +76,14 @@ pub(super) fn brief(effect: &ConsensusEffect) -> String {
 
 pub(super) fn brief_message(message: &ConsensusMessage) -> String {
     match message {
-        ConsensusMessage::Prepare { ballot, slots } => format!("Seal {ballot} {slots:?}"),
+        ConsensusMessage::Prepare { ballot, slots } => format!("Prepare {ballot} {slots:?}"),
         ConsensusMessage::Promise {
             ballot,
             slots,
             rejected: refused,
         } => {
             let slots = numbers(slots.iter().map(|it| it.slot));
-            format!("Sealed {ballot} [{slots}], {} refused", refused.len())
+            format!("Promise {ballot} [{slots}], {} rejected", refused.len())
         }
         ConsensusMessage::Accept { ballot, slots } => {
             let slots = numbers(slots.iter().map(|it| it.slot));
@@ -93,24 +93,27 @@ pub(super) fn brief_message(message: &ConsensusMessage) -> String {
             ballot,
             slots,
             rejected: refused,
-        } => format!("Accepted {ballot} {slots:?}, {} refused", refused.len()),
+        } => format!("Accepted {ballot} {slots:?}, {} rejected", refused.len()),
         ConsensusMessage::Digest { .. } => "Digest".to_owned(),
         ConsensusMessage::Chosen { records } => {
             format!("Chosen [{}]", numbers(records.iter().map(|it| it.slot)))
         }
         ConsensusMessage::AdoptEpoch { ballot, slots } => {
             let slots = numbers(slots.iter().map(|it| it.slot));
-            format!("Become {ballot} [{slots}]")
+            format!("AdoptEpoch {ballot} [{slots}]")
         }
         ConsensusMessage::EpochAdopted {
             ballot,
             slots,
             rejected: refused,
-        } => format!("Became {ballot} {slots:?}, {} refused", refused.len()),
-        ConsensusMessage::PreVote { owner } => format!("AskHeard {}", node_of(*owner)),
+        } => format!(
+            "EpochAdopted {ballot} {slots:?}, {} rejected",
+            refused.len()
+        ),
+        ConsensusMessage::PreVote { owner } => format!("PreVote {}", node_of(*owner)),
         ConsensusMessage::PreVoteReply {
             owner,
             owner_alive: lately,
-        } => format!("Heard {} lately: {lately}", node_of(*owner)),
+        } => format!("PreVoteReply {} alive: {lately}", node_of(*owner)),
     }
 }

@@ -1,5 +1,5 @@
-//! What goes wrong: losses of power and damaged disks. All else, like a message that is lost or a process that
-//! is killed, is an event that does not happen.
+//! The faults: power loss and disk damage. A lost message or a killed process needs no event,
+//! because it is the same as a step that never happens.
 
 use std::ops::Range;
 
@@ -8,24 +8,24 @@ use super::world::{
 };
 
 impl World {
-    /// What was not synced is gone.
-    pub(super) fn lose_power(&self, places: Range<usize>) -> Option<Self> {
+    /// Discards the unsynced commits of the given replicas.
+    pub(super) fn lose_power(&self, nodes: Range<usize>) -> Option<Self> {
         let mut next = *self;
         next.budget.power_losses = self.budget.power_losses.checked_sub(1)?;
-        next.end_processes(places.clone());
-        for replica in &mut next.replicas[places] {
-            let had = replica.state;
+        next.kill_processes(nodes.clone());
+        for replica in &mut next.replicas[nodes] {
+            let before = replica.state;
             replica.state.at.n = replica.synced;
-            replica.state.grants &= !grants(had.at.epoch, replica.synced..had.at.n);
+            replica.state.grants &= !grants(before.at.epoch, replica.synced..before.at.n);
             replica.completeness = replica.completeness.max(Completeness::Truncated);
-            next.lost |= had.grants & !replica.state.grants;
-            let attempt = &mut next.epochs[usize::from(replica.promised)].round;
-            if let Round::Preparing(sealing) = attempt
+            next.lost |= before.grants & !replica.state.grants;
+            let round = &mut next.epochs[usize::from(replica.promised)].round;
+            if let Round::Preparing(preparing) = round
                 && self.mutated(Mutation::FetchUnchecked)
             {
-                for answers in [&mut sealing.complete, &mut sealing.with_state] {
-                    if answers.best == had {
-                        answers.best.grants = replica.state.grants;
+                for promises in [&mut preparing.complete, &mut preparing.with_data] {
+                    if promises.best == before {
+                        promises.best.grants = replica.state.grants;
                     }
                 }
             }
@@ -33,12 +33,12 @@ impl World {
         Some(next)
     }
 
-    /// All but the register is gone.
-    pub(super) fn damage(&self, place: usize) -> Option<Self> {
+    /// Discards everything except the acceptor state.
+    pub(super) fn damage(&self, node: usize) -> Option<Self> {
         let mut next = *self;
         next.budget.damages = self.budget.damages.checked_sub(1)?;
-        next.end_processes(place..place + 1);
-        let replica = &mut next.replicas[place];
+        next.kill_processes(node..node + 1);
+        let replica = &mut next.replicas[node];
         next.lost |= replica.state.grants;
         replica.state = SlotState::default();
         replica.synced = 0;
@@ -46,36 +46,35 @@ impl World {
         Some(next)
     }
 
-    /// R5: what the next processes ask for is sent by owners that still live, as it is then or later.
-    fn end_processes(&mut self, places: Range<usize>) {
-        for replica in &mut self.replicas[places.clone()] {
+    /// Kills the processes. Their successors can only install snapshots that a live owner sends
+    /// from now on (R5).
+    fn kill_processes(&mut self, nodes: Range<usize>) {
+        for replica in &mut self.replicas[nodes.clone()] {
             replica.is_owner = false;
         }
         let mut installable = [NEVER; EPOCHS];
         for (epoch, earliest) in (0..).zip(&mut installable) {
             let Epoch {
-                tenure: reign,
-                commits,
-                ..
+                tenure, commits, ..
             } = *self.epoch(epoch);
-            if reign == Tenure::NotStarted || self.has_owner(epoch) {
+            if tenure == Tenure::NotStarted || self.has_owner(epoch) {
                 *earliest = commits;
             }
         }
-        for replica in &mut self.replicas[places] {
+        for replica in &mut self.replicas[nodes] {
             replica.installable = installable;
         }
     }
 
-    /// The power fails while a state is installed.
-    pub(super) fn install_half(&self, place: usize, epoch: u8) -> Option<Self> {
+    /// The power fails in the middle of an install.
+    pub(super) fn torn_install(&self, node: usize, epoch: u8) -> Option<Self> {
         if !self.mutated(Mutation::InstallTorn) {
             return None;
         }
-        let at = self.install(place, epoch)?.replicas[place].state.at;
-        let mut next = self.lose_power(place..place + 1)?;
-        next.replicas[place].state.at = at;
-        next.replicas[place].synced = at.n;
+        let at = self.install(node, epoch)?.replicas[node].state.at;
+        let mut next = self.lose_power(node..node + 1)?;
+        next.replicas[node].state.at = at;
+        next.replicas[node].synced = at.n;
         Some(next)
     }
 }

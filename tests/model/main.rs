@@ -1,17 +1,19 @@
-//! WHAT STILL COUNTS AFTER A LOSS OF POWER: a small model of one slot on three nodes, in which every order
-//! of events is tried. It is about T5 of `src/ownership/mod.rs`, and about the rules that T5 relies on.
+//! An exhaustive model check of one slot on three replicas. It verifies which data a proposer may
+//! use
+//! after a power loss (rule T5 in `src/cluster/consensus/mod.rs`), and the rules that T5 relies on.
 //!
-//! - Epoch 0 is served at the start. Any replica may try to take the slot over, several at the same time.
-//! - A message may be late, lost or out of order: each disk takes in what its owner has committed at any time
-//!   later, or never. That holds for the owner's own disk too.
-//! - A grant counts as acknowledged once a majority has it on disk, whoever lives to hear of it.
-//! - A process that is killed loses nothing on disk. To the others it is one that does no more, so there is
-//!   no event for it.
-//! - The power fails at one node or, as one event, at all.
-//! - A grant is a bit, and a slot that denies all keys has every bit.
+//! - Epoch 0 is being served initially. Any replica may attempt a failover, several concurrently.
+//! - Messages may be delayed, lost or reordered: each disk, including the owner's, applies a commit
+//!   at
+//!   any later time, or never.
+//! - A grant counts as acknowledged once a quorum has it on disk, even if no live node knows that.
+//! - A killed process loses nothing on disk and simply takes no more steps, so it needs no event.
+//! - The power fails on one node, or on all at once.
+//! - A grant is one bit. A quarantined slot has all bits set.
 //!
-//! Left out are other numbers of replicas, changes of the replicas, refunds, clocks, damaged registers, and
-//! nodes that an operator has removed. The simulator has most of these, but tries only some orders.
+//! Not modelled: other replica counts, replica set changes, refunds, clocks, damaged acceptor state
+//! and
+//! removed nodes. The simulator covers most of these, but only samples the possible orders.
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod faults;
@@ -22,8 +24,8 @@ mod world;
 use search::{Invariant, search};
 use world::{Mutation, World};
 
-/// Of takeovers, grants, losses of power and damages: as the environment says, or all that it takes to notice
-/// the mutations.
+/// Bounds as `[failovers, grants, power losses, damages]`: from the environment, or else just
+/// enough to detect every mutation.
 fn bounds() -> Vec<[u8; 4]> {
     let Ok(given) = std::env::var("RATELIMIT_MODEL_BOUNDS") else {
         return vec![
@@ -34,34 +36,49 @@ fn bounds() -> Vec<[u8; 4]> {
             [1, 1, 1, 1],
         ];
     };
-    let given: Vec<u8> = given.split(',').map(|it| it.parse().unwrap()).collect();
+    let given: Vec<u8> = given
+        .split(',')
+        .map(|bound| bound.parse().unwrap())
+        .collect();
     vec![given.try_into().unwrap()]
 }
 
 #[test]
-fn every_order_of_events_keeps_the_invariants() {
+fn the_invariants_hold_in_every_reachable_state() {
     for bounds in bounds() {
         let worlds = search(World::new(bounds, None), &Invariant::ALL).unwrap();
-        println!("{bounds:?}: {worlds} worlds");
+        println!("{bounds:?}: {worlds} states");
     }
 }
 
-/// Each by the invariant that the protection is there for: what else breaks does not show that this one is
-/// judged.
+/// Each mutation must break the specific invariant that its safeguard protects, which proves that
+/// this invariant is checked.
 #[test]
-fn each_mutation_is_noticed() {
-    use Invariant::{OneChoice, SyncedGrantsStay, WrittenGrantsStay};
+fn every_mutation_is_detected() {
+    use Invariant::{OneConfigPerVersion, SyncedGrantsSurvive, WrittenGrantsSurvive};
     for (mutation, bounds, invariant) in [
-        (Mutation::InstallTorn, [1, 1, 3, 0], WrittenGrantsStay),
-        (Mutation::TruncatedFollows, [1, 2, 1, 0], WrittenGrantsStay),
-        (Mutation::AcceptedIgnored, [2, 0, 0, 0], OneChoice),
-        (Mutation::HighestNumberWins, [2, 1, 0, 0], WrittenGrantsStay),
-        (Mutation::TruncatedTrusted, [1, 1, 1, 0], WrittenGrantsStay),
-        (Mutation::DamagedTrusted, [1, 1, 0, 2], SyncedGrantsStay),
-        (Mutation::FetchUnchecked, [1, 1, 1, 0], SyncedGrantsStay),
+        (Mutation::InstallTorn, [1, 1, 3, 0], WrittenGrantsSurvive),
+        (
+            Mutation::TruncatedFollows,
+            [1, 2, 1, 0],
+            WrittenGrantsSurvive,
+        ),
+        (Mutation::AcceptedIgnored, [2, 0, 0, 0], OneConfigPerVersion),
+        (
+            Mutation::HighestIndexWins,
+            [2, 1, 0, 0],
+            WrittenGrantsSurvive,
+        ),
+        (
+            Mutation::TruncatedTrusted,
+            [1, 1, 1, 0],
+            WrittenGrantsSurvive,
+        ),
+        (Mutation::DamagedTrusted, [1, 1, 0, 2], SyncedGrantsSurvive),
+        (Mutation::FetchUnchecked, [1, 1, 1, 0], SyncedGrantsSurvive),
     ] {
         let found = search(World::new(bounds, Some(mutation)), &[invariant]);
         println!("{mutation:?}: {found:?}");
-        assert!(found.is_err(), "{mutation:?} breaks nothing");
+        assert!(found.is_err(), "{mutation:?} was not detected");
     }
 }

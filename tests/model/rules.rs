@@ -1,138 +1,142 @@
-//! What can happen next, and what follows from it by the rules of `src/ownership/mod.rs`.
+//! The transitions, following the rules in `src/cluster/consensus/mod.rs`.
 //!
-//! Each event is a function that returns the world after it, or none where it cannot happen.
+//! Each transition returns the next state, or `None` if it is not enabled.
 
 use super::world::{
     Completeness, Epoch, GRANTS, Grants, Mutation, NEVER, Position, Preparing, Promises, Proposal,
     QUORUM, REPLICAS, Replica, Round, SlotState, Tenure, World, grants,
 };
 
-/// What happened, at which replica, and for which epoch, if that matters.
+/// A transition's name, replica and epoch.
 pub(super) type Event = (&'static str, usize, u8);
 
 impl World {
-    /// All that can happen, each with the world after it.
+    /// All enabled transitions, each with its resulting state.
     pub(super) fn next(&self) -> Vec<(Event, Self)> {
         let mut all = Vec::new();
-        let mut add = |what, place, epoch, next: Option<Self>| {
-            all.extend(next.map(|next| ((what, place, epoch), next.tidy())));
+        let mut add = |name, node, epoch, next: Option<Self>| {
+            all.extend(next.map(|next| ((name, node, epoch), next.normalize())));
         };
         add("all lose power", 0, 0, self.lose_power(0..REPLICAS));
-        for place in 0..REPLICAS {
-            add("loses power", place, 0, self.lose_power(place..place + 1));
-            add("is damaged", place, 0, self.damage(place));
-            add("syncs a commit", place, 0, self.sync(place));
-            add("hears what is chosen", place, 0, self.hear(place));
+        for node in 0..REPLICAS {
+            add("loses power", node, 0, self.lose_power(node..node + 1));
+            add("is damaged", node, 0, self.damage(node));
+            add("syncs a commit", node, 0, self.sync(node));
+            add("learns the chosen configuration", node, 0, self.learn(node));
             for epoch in 0..=self.budget.failovers {
-                let mut add = |what, next| add(what, place, epoch, next);
-                add("promises", self.promise(place, epoch));
-                add("decides", self.decide(place, epoch));
-                add("accepts", self.accept(place, epoch));
-                add("serves", self.serve(place, epoch));
-                add("grants", self.grant(place, epoch));
-                add("takes in a commit", self.replicate(place, epoch));
-                add("installs", self.install(place, epoch));
-                add("installs half", self.install_half(place, epoch));
+                let mut add = |name, next| add(name, node, epoch, next);
+                add("promises", self.promise(node, epoch));
+                add("decides", self.decide(node, epoch));
+                add("accepts", self.accept(node, epoch));
+                add("serves", self.serve(node, epoch));
+                add("grants", self.grant(node, epoch));
+                add("applies a commit", self.replicate(node, epoch));
+                add("installs", self.install(node, epoch));
+                add("installs partially", self.torn_install(node, epoch));
             }
         }
         all
     }
 
-    /// In the background, as with the durability `process`.
-    fn sync(&self, place: usize) -> Option<Self> {
-        let Replica { state, synced, .. } = self.replicas[place];
+    /// Syncs one commit in the background, as with `process` durability.
+    fn sync(&self, node: usize) -> Option<Self> {
+        let Replica { state, synced, .. } = self.replicas[node];
         if synced == state.at.n {
             return None;
         }
         let mut next = *self;
-        next.replicas[place].write(state.at.n, synced + 1);
+        next.replicas[node].write(state.at.n, synced + 1);
         Some(next)
     }
 
-    /// Of the newest configuration that was chosen.
-    fn hear(&self, place: usize) -> Option<Self> {
+    /// Learns the newest chosen configuration.
+    fn learn(&self, node: usize) -> Option<Self> {
         let versions = (0..).zip(self.chosen);
-        let newest = versions.filter(|it| it.1 != 0).map(|it| it.0).max()?;
-        if self.replicas[place].version == newest {
+        let newest = versions
+            .filter(|(_, epoch)| *epoch != 0)
+            .map(|(version, _)| version)
+            .max()?;
+        if self.replicas[node].version == newest {
             return None;
         }
         let mut next = *self;
-        let replica = &mut next.replicas[place];
+        let replica = &mut next.replicas[node];
         replica.version = newest;
         replica.accepted = Proposal::default();
         Some(next)
     }
 
-    /// R3, and the answer arrives. The first to promise a ballot is its candidate (T1).
-    fn promise(&self, place: usize, epoch: u8) -> Option<Self> {
-        let replica = &self.replicas[place];
+    /// Promises a ballot and delivers the promise (R3). The first replica to promise is the
+    /// proposer (T1).
+    fn promise(&self, node: usize, epoch: u8) -> Option<Self> {
+        let replica = &self.replicas[node];
         if replica.promised > epoch || replica.promised == epoch && replica.has_replied {
             return None;
         }
-        let (mut sealing, is_first) = match self.epoch(epoch).round {
+        let (mut preparing, is_first) = match self.epoch(epoch).round {
             Round::NotStarted => (Preparing::default(), true),
-            Round::Preparing(sealing) => (sealing, false),
+            Round::Preparing(preparing) => (preparing, false),
             Round::Proposing { .. } | Round::Finished => return None,
         };
-        self.count(&mut sealing, replica);
+        self.count(&mut preparing, replica);
         let mut next = *self;
-        next.epoch_mut(epoch).round = Round::Preparing(sealing);
-        let replica = &mut next.replicas[place];
+        next.epoch_mut(epoch).round = Round::Preparing(preparing);
+        let replica = &mut next.replicas[node];
         replica.promise(epoch);
         replica.is_owner |= is_first;
         replica.has_replied = true;
         Some(next)
     }
 
-    fn count(&self, sealing: &mut Preparing, replica: &Replica) {
-        if replica.version > sealing.version {
-            // T3
-            sealing.version = replica.version;
-            sealing.found = Proposal::default();
+    fn count(&self, preparing: &mut Preparing, replica: &Replica) {
+        if replica.version > preparing.version {
+            // A newer chosen configuration becomes the base (T3).
+            preparing.version = replica.version;
+            preparing.highest_accepted = Proposal::default();
         }
-        if replica.version == sealing.version {
-            sealing.found = sealing.found.max(replica.accepted);
+        if replica.version == preparing.version {
+            preparing.highest_accepted = preparing.highest_accepted.max(replica.accepted);
         }
-        sealing.answers += 1;
+        preparing.replies += 1;
         if replica.completeness == Completeness::Complete {
-            self.add(&mut sealing.complete, replica.state);
+            self.add(&mut preparing.complete, replica.state);
         }
         if replica.completeness != Completeness::Damaged || self.mutated(Mutation::DamagedTrusted) {
-            self.add(&mut sealing.with_state, replica.state);
+            self.add(&mut preparing.with_data, replica.state);
         }
     }
 
-    fn add(&self, answers: &mut Promises, state: SlotState) {
-        let is_better = if self.mutated(Mutation::HighestNumberWins) {
-            state.at.n > answers.best.at.n
+    fn add(&self, promises: &mut Promises, state: SlotState) {
+        let is_better = if self.mutated(Mutation::HighestIndexWins) {
+            state.at.n > promises.best.at.n
         } else {
-            state.at > answers.best.at
+            state.at > promises.best.at
         };
-        if answers.count == 0 || is_better {
-            answers.best = state;
+        if promises.count == 0 || is_better {
+            promises.best = state;
         }
-        answers.count += 1;
+        promises.count += 1;
     }
 
-    /// T4 to T6, as far as the answers allow.
-    fn decide(&self, place: usize, epoch: u8) -> Option<Self> {
-        let Round::Preparing(sealing) = self.epoch(epoch).round else {
+    /// Leaves phase 1 if the promises allow it (T4 to T6).
+    fn decide(&self, node: usize, epoch: u8) -> Option<Self> {
+        let Round::Preparing(preparing) = self.epoch(epoch).round else {
             return None;
         };
-        if !self.replicas[place].owns(epoch) || sealing.answers < QUORUM {
+        if !self.replicas[node].owns(epoch) || preparing.replies < QUORUM {
             return None;
         }
         let mut next = *self;
-        let mut configuration = sealing.found.configuration;
-        if sealing.found.ballot == 0 || self.mutated(Mutation::AcceptedIgnored) {
-            let grants = self.choose_state(&sealing, epoch)?;
+        let mut configuration = preparing.highest_accepted.configuration;
+        if preparing.highest_accepted.ballot == 0 || self.mutated(Mutation::AcceptedIgnored) {
+            let grants = self.select_data(&preparing, epoch)?;
             let at = Position { epoch, n: 0 };
-            next.replicas[place].install(SlotState { at, grants });
+            next.replicas[node].install(SlotState { at, grants });
             next.epoch_mut(epoch).installed = grants;
             configuration = epoch;
         }
         next.epoch_mut(epoch).round = Round::Proposing {
-            version: sealing.version,
+            version: preparing.version,
             proposal: Proposal {
                 ballot: epoch,
                 configuration,
@@ -142,24 +146,24 @@ impl World {
         Some(next)
     }
 
-    /// T5, as `Candidate::next` has it.
-    fn choose_state(&self, sealing: &Preparing, epoch: u8) -> Option<Grants> {
-        if sealing.complete.count >= QUORUM {
-            return Some(sealing.complete.best.grants);
+    /// Selects the data (T5), like `evaluate_promises` in the real proposer.
+    fn select_data(&self, preparing: &Preparing, epoch: u8) -> Option<Grants> {
+        if preparing.complete.count >= QUORUM {
+            return Some(preparing.complete.best.grants);
         }
-        let have_all_answered = usize::from(sealing.answers) == REPLICAS;
-        if !have_all_answered && !self.mutated(Mutation::TruncatedTrusted) {
+        let all_replied = usize::from(preparing.replies) == REPLICAS;
+        if !all_replied && !self.mutated(Mutation::TruncatedTrusted) {
             return None;
         }
-        if sealing.with_state.count >= QUORUM {
-            return Some(sealing.with_state.best.grants);
+        if preparing.with_data.count >= QUORUM {
+            return Some(preparing.with_data.best.grants);
         }
-        // To deny all keys for a window is to count whatever may have been granted.
-        have_all_answered.then(|| grants(0, 0..epoch * GRANTS))
+        // A quarantine is equivalent to counting every grant that could have been made.
+        all_replied.then(|| grants(0, 0..epoch * GRANTS))
     }
 
-    /// R4, and the answer arrives: what a majority has accepted is chosen (T4, T7).
-    fn accept(&self, place: usize, epoch: u8) -> Option<Self> {
+    /// Accepts a proposal and delivers the reply (R4). A quorum of acceptances chooses it (T4, T7).
+    fn accept(&self, node: usize, epoch: u8) -> Option<Self> {
         let Round::Proposing {
             version,
             proposal,
@@ -168,11 +172,11 @@ impl World {
         else {
             return None;
         };
-        if !self.may_accept(place, epoch) {
+        if !self.may_accept(node, epoch) {
             return None;
         }
         let mut next = *self;
-        let replica = &mut next.replicas[place];
+        let replica = &mut next.replicas[node];
         replica.promise(epoch);
         replica.version = version;
         replica.accepted = proposal;
@@ -188,17 +192,17 @@ impl World {
         Some(next)
     }
 
-    /// Whether a replica would accept what an epoch's candidate proposes, and has not yet.
-    fn may_accept(&self, place: usize, epoch: u8) -> bool {
+    /// Whether the replica may accept the epoch's proposal and has not done so yet.
+    fn may_accept(&self, node: usize, epoch: u8) -> bool {
         let Round::Proposing {
             version, proposal, ..
         } = self.epoch(epoch).round
         else {
             return false;
         };
-        let replica = &self.replicas[place];
-        let may = replica.promised <= epoch && replica.version <= version;
-        may && (replica.version, replica.accepted) != (version, proposal)
+        let replica = &self.replicas[node];
+        let enabled = replica.promised <= epoch && replica.version <= version;
+        enabled && (replica.version, replica.accepted) != (version, proposal)
     }
 
     fn choose(&mut self, version: u8, proposal: Proposal) {
@@ -210,23 +214,23 @@ impl World {
         self.chose_twice |= *chosen != 0 && *chosen != configuration;
         *chosen = configuration;
         if configuration != ballot && self.has_owner(ballot) {
-            // T4: that is the new base, and the candidate asks again.
-            let sealing = Preparing {
+            // The finished proposal becomes the base, and phase 1 restarts (T4).
+            let preparing = Preparing {
                 version,
                 ..Preparing::default()
             };
-            self.epoch_mut(ballot).round = Round::Preparing(sealing);
+            self.epoch_mut(ballot).round = Round::Preparing(preparing);
         }
     }
 
-    /// T8.
-    fn serve(&self, place: usize, epoch: u8) -> Option<Self> {
-        let may = self.replicas[place].may_serve(epoch) && self.chosen.contains(&epoch);
-        if !may || self.epoch(epoch).tenure != Tenure::NotStarted {
+    /// Starts serving a chosen epoch (T8).
+    fn serve(&self, node: usize, epoch: u8) -> Option<Self> {
+        let enabled = self.replicas[node].may_serve(epoch) && self.chosen.contains(&epoch);
+        if !enabled || self.epoch(epoch).tenure != Tenure::NotStarted {
             return None;
         }
         let mut higher = self.epochs[usize::from(epoch)..].iter();
-        let is_late = higher.any(|it| it.tenure != Tenure::NotStarted);
+        let is_late = higher.any(|higher| higher.tenure != Tenure::NotStarted);
         let mut next = *self;
         next.epoch_mut(epoch).tenure = if is_late {
             Tenure::StartedLate
@@ -236,16 +240,14 @@ impl World {
         Some(next)
     }
 
-    /// O1, O2: the commit is on its way to all disks, the owner's own among them.
-    fn grant(&self, place: usize, epoch: u8) -> Option<Self> {
+    /// Grants and sends the commit to all disks, including the owner's (O1, O2).
+    fn grant(&self, node: usize, epoch: u8) -> Option<Self> {
         let Epoch {
-            tenure: reign,
-            commits,
-            ..
+            tenure, commits, ..
         } = *self.epoch(epoch);
-        let may = self.replicas[place].may_serve(epoch) && reign != Tenure::NotStarted;
-        // Nobody comes after the last epoch who could miss a grant of it.
-        if !may || commits == GRANTS || epoch == self.budget.failovers {
+        let enabled = self.replicas[node].may_serve(epoch) && tenure != Tenure::NotStarted;
+        // Grants of the last epoch are irrelevant, because no later epoch can lose them.
+        if !enabled || commits == GRANTS || epoch == self.budget.failovers {
             return None;
         }
         let mut next = *self;
@@ -254,9 +256,9 @@ impl World {
         Some(next)
     }
 
-    /// R1.
-    fn replicate(&self, place: usize, epoch: u8) -> Option<Self> {
-        let replica = &self.replicas[place];
+    /// Applies the next commit (R1).
+    fn replicate(&self, node: usize, epoch: u8) -> Option<Self> {
+        let replica = &self.replicas[node];
         let SlotState { at, .. } = replica.state;
         let commits = self.epoch(epoch).commits;
         if replica.promised > epoch || at.epoch != epoch || at.n >= commits {
@@ -268,46 +270,46 @@ impl World {
             Completeness::Truncated | Completeness::Damaged => return None,
         };
         let mut next = *self;
-        let replica = &mut next.replicas[place];
+        let replica = &mut next.replicas[node];
         replica.state.grants |= grants(epoch, written - 1..written);
         replica.write(written, replica.synced);
         Some(next)
     }
 
-    /// R2, with the earliest state that may come: a later one is the same as this one and some commits.
-    pub(super) fn install(&self, place: usize, epoch: u8) -> Option<Self> {
+    /// Installs the earliest possible snapshot (R2). A later one equals this one plus some commits.
+    pub(super) fn install(&self, node: usize, epoch: u8) -> Option<Self> {
         let sender = self.epoch(epoch);
-        let replica = &self.replicas[place];
+        let replica = &self.replicas[node];
         let n = replica.installable[usize::from(epoch)];
         let is_sent = sender.tenure != Tenure::NotStarted && n != NEVER && !replica.owns(epoch);
         let at = Position { epoch, n };
         let is_repair = at == replica.state.at && replica.completeness != Completeness::Complete;
-        let is_news = at > replica.state.at || is_repair;
-        if !is_sent || !is_news || replica.promised > epoch {
+        let is_ahead = at > replica.state.at || is_repair;
+        if !is_sent || !is_ahead || replica.promised > epoch {
             return None;
         }
         let grants = sender.installed | grants(epoch, 0..n);
         let mut next = *self;
-        next.replicas[place].install(SlotState { at, grants });
+        next.replicas[node].install(SlotState { at, grants });
         Some(next)
     }
 
-    /// Without what can no longer matter, so that fewer worlds differ.
-    fn tidy(mut self) -> Self {
+    /// Discards irrelevant detail, which shrinks the state space.
+    fn normalize(mut self) -> Self {
         for replica in &self.replicas {
-            // Another disk has these.
+            // These grants survive on another disk.
             self.lost &= !replica.state.grants;
         }
         for epoch in 0..=self.budget.failovers {
-            let may_go_on =
-                self.has_owner(epoch) || (0..REPLICAS).any(|place| self.may_accept(place, epoch));
-            let attempt = &mut self.epoch_mut(epoch).round;
-            if !may_go_on && *attempt != Round::NotStarted {
-                *attempt = Round::Finished;
+            let is_live =
+                self.has_owner(epoch) || (0..REPLICAS).any(|node| self.may_accept(node, epoch));
+            let round = &mut self.epoch_mut(epoch).round;
+            if !is_live && *round != Round::NotStarted {
+                *round = Round::Finished;
             }
-            if !matches!(attempt, Round::Preparing(_)) {
+            if !matches!(round, Round::Preparing(_)) {
                 let replicas = self.replicas.iter_mut();
-                for replica in replicas.filter(|it| it.promised == epoch) {
+                for replica in replicas.filter(|replica| replica.promised == epoch) {
                     replica.has_replied = false;
                 }
             }

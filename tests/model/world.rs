@@ -1,24 +1,24 @@
-//! What there is: three replicas of a slot, and what became of each epoch.
+//! The model's state: three replicas of one slot, and the progress of each epoch.
 //!
-//! A configuration goes by the epoch of its owner.
+//! A configuration is identified by its owner's epoch.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
 pub(super) const REPLICAS: usize = 3;
 pub(super) const QUORUM: u8 = 2;
-/// The one that is served at the start, and three takeovers.
+/// The initial epoch and up to three failovers.
 pub(super) const EPOCHS: usize = 4;
-/// How many grants an epoch has room for.
+/// Maximum grants per epoch.
 pub(super) const GRANTS: u8 = 3;
 
-/// In place of a number of commits: no state of that epoch can come any more.
+/// A commit count that means that no snapshot of the epoch can arrive any more.
 pub(super) const NEVER: u8 = u8::MAX;
 
 /// A set of grants: [`GRANTS`] bits for each epoch.
 pub(super) type Grants = u16;
 
-/// The grants of an epoch with these numbers, counted from 0.
+/// The set of an epoch's grants with these zero-based numbers.
 pub(super) fn grants(epoch: u8, numbers: Range<u8>) -> Grants {
     numbers.map(|n| 1 << (epoch * GRANTS + n)).sum()
 }
@@ -35,18 +35,18 @@ pub(super) struct SlotState {
     pub(super) grants: Grants,
 }
 
-/// What a replica's state is worth.
+/// How much of its data a replica has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(super) enum Completeness {
     #[default]
     Complete,
-    /// By a loss of power: it is what the replica had at an earlier position of the same epoch.
+    /// After a power loss: the data of an earlier position in the same epoch.
     Truncated,
-    /// It may lack anything.
+    /// Anything may be missing.
     Damaged,
 }
 
-/// None, if the ballot is 0.
+/// Ballot 0 means no proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(super) struct Proposal {
     pub(super) ballot: u8,
@@ -56,25 +56,25 @@ pub(super) struct Proposal {
 /// A replica and its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(super) struct Replica {
-    /// This and the next two are synced before anybody hears of them.
+    /// `promised`, `version` and `accepted` are synced before any reply reveals them.
     pub(super) promised: u8,
-    /// Of the newest configuration that it knows to be chosen.
+    /// The version of the newest configuration known to be chosen.
     pub(super) version: u8,
-    /// For the version after that.
+    /// The proposal accepted for the next version.
     pub(super) accepted: Proposal,
     pub(super) completeness: Completeness,
     pub(super) state: SlotState,
-    /// So many of the state's commits outlast a loss of power.
+    /// The number of commits that survive a power loss.
     pub(super) synced: u8,
-    /// By epoch: the most commits that were ever on the disk.
+    /// Per epoch, the most commits that were ever written.
     pub(super) ever_written: [u8; EPOCHS],
-    /// By epoch: the most commits that were ever synced.
+    /// Per epoch, the most commits that were ever synced.
     pub(super) ever_synced: [u8; EPOCHS],
-    /// By epoch: how many commits the earliest state has that can still be installed here (R5).
+    /// Per epoch, the commit count of the earliest snapshot that can still be installed (R5).
     pub(super) installable: [u8; EPOCHS],
-    /// Whether this life of its process is the candidate or the owner of the epoch it has promised.
+    /// Whether this incarnation is the proposer or owner of the promised epoch.
     pub(super) is_owner: bool,
-    /// Whether it has answered the candidate of the epoch it has promised.
+    /// Whether it has sent its promise for that epoch.
     pub(super) has_replied: bool,
 }
 
@@ -91,14 +91,14 @@ impl Replica {
         self.is_owner && self.promised == epoch
     }
 
-    /// Whether it may serve an epoch, as far as its own disk says.
+    /// Whether its local state allows it to serve the epoch.
     pub(super) fn may_serve(&self, epoch: u8) -> bool {
         self.owns(epoch)
             && self.state.at.epoch == epoch
             && self.completeness == Completeness::Complete
     }
 
-    /// Has so many of its epoch's commits on the disk, and so many of these synced.
+    /// Sets the number of written and synced commits in the current epoch.
     pub(super) fn write(&mut self, written: u8, synced: u8) {
         self.state.at.n = written;
         self.synced = synced;
@@ -107,7 +107,7 @@ impl Replica {
         self.ever_synced[epoch] = self.ever_synced[epoch].max(synced);
     }
 
-    /// R2, T6: state, position and promise in one synced write.
+    /// Writes data, position and promise atomically (R2, T6).
     pub(super) fn install(&mut self, state: SlotState) {
         self.promise(state.at.epoch);
         self.state = state;
@@ -117,50 +117,51 @@ impl Replica {
     }
 }
 
-/// Answers to a candidate whose states count alike.
+/// A summary of the promises whose data has some minimum completeness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Promises {
     pub(super) count: u8,
-    /// Of the highest position.
+    /// The data with the highest position.
     pub(super) best: SlotState,
 }
 
-/// What a candidate knows from the answers to its seal.
+/// A proposer's phase 1 state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Preparing {
-    /// Of the base.
+    /// The version of the base.
     pub(super) version: u8,
-    /// What was accepted on top of it with the highest ballot.
-    pub(super) found: Proposal,
-    pub(super) answers: u8,
+    /// The proposal with the highest ballot that was accepted for the next version.
+    pub(super) highest_accepted: Proposal,
+    pub(super) replies: u8,
     pub(super) complete: Promises,
-    /// The complete ones and those that were cut short.
-    pub(super) with_state: Promises,
+    /// Complete or truncated data.
+    pub(super) with_data: Promises,
 }
 
-/// How far a candidate is.
+/// A proposer's progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) enum Round {
     #[default]
     NotStarted,
-    /// T1 to T5.
+    /// Phase 1 (T1 to T5).
     Preparing(Preparing),
-    /// T4 with the configuration that was found, T7 with its own.
+    /// Phase 2, with an earlier proposal (T4) or its own (T7).
     Proposing {
-        /// Of the base.
+        /// The version of the base.
         version: u8,
         proposal: Proposal,
         votes: u8,
     },
-    /// Nothing more can come of it.
+    /// No further progress is possible.
     Finished,
 }
 
+/// Whether an epoch's owner has started serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) enum Tenure {
     #[default]
     NotStarted,
-    /// It began when a higher epoch had been served: no majority will take its grants.
+    /// It started after a higher epoch, so no quorum will acknowledge its grants.
     StartedLate,
     Started,
 }
@@ -169,35 +170,35 @@ pub(super) enum Tenure {
 pub(super) struct Epoch {
     pub(super) round: Round,
     pub(super) tenure: Tenure,
-    /// The state that its owner began with (T6).
+    /// The data that its owner installed (T6).
     pub(super) installed: Grants,
-    /// How many grants its owner has committed since, in memory.
+    /// The number of grants that its owner has committed in memory since.
     pub(super) commits: u8,
 }
 
-/// A protection that is switched off, to see that the search notices.
+/// A disabled safeguard, which the search must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Mutation {
-    /// R2: the position of an installed state may reach the disk without it.
+    /// R2: an install may write the position without the data.
     InstallTorn,
-    /// R5: a replica whose state was cut short takes in the owner's newest commit.
+    /// R5: a truncated replica applies the owner's newest commit.
     TruncatedFollows,
-    /// T4: what a replica has accepted is not looked at.
+    /// T4: accepted proposals are ignored.
     AcceptedIgnored,
-    /// T5: of two states that with more commits wins, whatever their epochs.
-    HighestNumberWins,
-    /// T5: a state that was cut short counts before all have answered.
+    /// T5: the higher commit index wins, regardless of epoch.
+    HighestIndexWins,
+    /// T5: truncated data counts before all replicas have replied.
     TruncatedTrusted,
-    /// T5: a damaged state counts like one that was cut short.
+    /// T5: damaged data counts like truncated data.
     DamagedTrusted,
-    /// T5: a state is taken for what the answer told of, though the power has failed since.
+    /// T5: fetched data is not checked against the promised position after a power loss.
     FetchUnchecked,
 }
 
-/// How often each of these may still happen.
+/// How many more times each event may happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Budget {
-    /// Not counted down: each has its epoch.
+    /// Never decremented, because each failover has its own epoch.
     pub(super) failovers: u8,
     pub(super) grants: u8,
     pub(super) power_losses: u8,
@@ -208,28 +209,25 @@ pub(super) struct Budget {
 pub(super) struct World {
     pub(super) replicas: [Replica; REPLICAS],
     pub(super) epochs: [Epoch; EPOCHS],
-    /// By version; 0 where none is.
+    /// The chosen epoch by version, or 0 if there is none.
     pub(super) chosen: [u8; EPOCHS + 1],
     /// Whether two configurations were chosen for one version.
     pub(super) chose_twice: bool,
-    /// Grants that were on a disk and are on none now.
+    /// Grants that were on some disk but are now on none.
     pub(super) lost: Grants,
     pub(super) budget: Budget,
     pub(super) mutation: Option<Mutation>,
 }
 
 impl World {
-    /// The first replica serves the slot. `bounds` are those of takeovers, grants, losses of power and
-    /// damages.
+    /// The initial state, in which the first replica serves. `bounds` is `[failovers, grants, power
+    /// losses, damages]`.
     pub(super) fn new(bounds: [u8; 4], mutation: Option<Mutation>) -> Self {
-        let [takeovers, grants, power_losses, damages] = bounds;
-        assert!(
-            usize::from(takeovers) < EPOCHS,
-            "there are too many takeovers"
-        );
+        let [failovers, grants, power_losses, damages] = bounds;
+        assert!(usize::from(failovers) < EPOCHS, "too many failovers");
         let mut world = Self {
             budget: Budget {
-                failovers: takeovers,
+                failovers,
                 grants,
                 power_losses,
                 damages,
@@ -256,10 +254,10 @@ impl World {
     }
 
     pub(super) fn has_owner(&self, epoch: u8) -> bool {
-        self.replicas.iter().any(|it| it.owns(epoch))
+        self.replicas.iter().any(|replica| replica.owns(epoch))
     }
 
-    /// Enough to tell some 10^8 worlds apart. Which replica is which makes no difference.
+    /// A hash that is invariant under permuting the replicas. It suffices for about 10^8 states.
     pub(super) fn fingerprint(&self) -> u64 {
         let mut sorted = *self;
         sorted.replicas.sort_unstable();

@@ -14,7 +14,7 @@ pub(super) struct Answers {
 
 impl Invariant for Answers {
     fn name(&self) -> &'static str {
-        "an answer belongs to its request"
+        "a response matches its request"
     }
 
     fn see(&mut self, ledger: &Ledger, _: u64, fact: &Fact<'_>) -> Result<(), String> {

@@ -46,7 +46,7 @@ impl Invariant for OneChoice {
             || later.take(1).any(|(_, it)| it.epoch <= chosen.epoch);
         if falls {
             return Err(format!(
-                "slot {slot}: version {} is at epoch {}, out of order with its neighbours",
+                "slot {slot}: version {} is at epoch {}, out of order with the adjacent versions",
                 chosen.version, chosen.epoch
             ));
         }

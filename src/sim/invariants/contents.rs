@@ -32,7 +32,7 @@ impl Invariant for OneContent {
         if *known != digest {
             let at = state.at;
             return Err(format!(
-                "slot {slot} at {}/{} is {digest:?} and was {known:?}",
+                "slot {slot} at {}/{} is {digest:?} but was {known:?}",
                 at.epoch, at.index
             ));
         }

@@ -15,7 +15,7 @@ pub(super) struct Denials {
 
 impl Invariant for Denials {
     fn name(&self) -> &'static str {
-        "a raised limit is felt at once"
+        "a raised limit takes effect immediately"
     }
 
     fn see(&mut self, _: &Ledger, _: u64, fact: &Fact<'_>) -> Result<(), String> {
@@ -28,8 +28,8 @@ impl Invariant for Denials {
                 let told = self.told.get(client).copied().unwrap_or(0);
                 if *version < told {
                     return Err(format!(
-                        "client {client} denied by version {version} of the policies, and knows \
-                         of version {told}"
+                        "client {client} denied using policy version {version}, but knows \
+                         version {told}"
                     ));
                 }
             }

@@ -298,14 +298,14 @@ fn an_answer_to_another_request_is_found() {
         grant: 0,
         key: key(),
     };
-    history.tell(2, &twice).breaks("an answer");
+    history.tell(2, &twice).breaks("a response");
     let mut history = History::new();
     history.grant(1, 1, 1);
     let other = Fact::Acknowledged {
         grant: 0,
         key: Key { n: 2, ..key() },
     };
-    history.tell(2, &other).breaks("an answer");
+    history.tell(2, &other).breaks("a response");
 }
 
 #[test]

@@ -35,7 +35,7 @@ impl Invariant for OneOwner {
                 let reign = *self.reigns.entry((*slot, *epoch)).or_insert((*node, *life));
                 if reign != (*node, *life) {
                     return Err(format!(
-                        "slot {slot}: epoch {epoch} of life {} of node {} is served by life \
+                        "slot {slot}: epoch {epoch} of incarnation {} of node {} is served by incarnation \
                          {life} of node {node}",
                         reign.1, reign.0
                     ));
@@ -53,7 +53,7 @@ impl Invariant for OneOwner {
                 }
                 if state.at.epoch != *epoch {
                     return Err(format!(
-                        "slot {slot}: node {node} serves epoch {epoch} on a state of {}",
+                        "slot {slot}: node {node} serves epoch {epoch} with data of {}",
                         state.at.epoch
                     ));
                 }

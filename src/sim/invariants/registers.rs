@@ -16,7 +16,7 @@ pub(super) struct RegistersRise {
 
 impl Invariant for RegistersRise {
     fn name(&self) -> &'static str {
-        "I4: promises and chosen versions never fall on a node"
+        "I4: promises and chosen versions never decrease"
     }
 
     fn see(&mut self, _: &Ledger, _: u64, fact: &Fact<'_>) -> Result<(), String> {
@@ -33,12 +33,12 @@ impl Invariant for RegistersRise {
         if register.promised < *promised {
             let now = register.promised;
             return Err(format!(
-                "node {node} had promised {promised} of slot {slot}, and now {now}"
+                "node {node} had promised {promised} for slot {slot}, but now has {now}"
             ));
         }
         if version < *chosen {
             return Err(format!(
-                "node {node} knew version {chosen} of slot {slot}, and now {version}"
+                "node {node} knew version {chosen} of slot {slot}, but now has {version}"
             ));
         }
         (*promised, *chosen) = (register.promised, version);

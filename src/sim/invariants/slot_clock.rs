@@ -67,7 +67,9 @@ fn judge(slot: Slot, earlier: (u64, SlotTime), later: (u64, SlotTime)) -> Result
     let advanced = later.1.ms_since(earlier.1);
     if later.1 < earlier.1 {
         let (from, to) = (earlier.1, later.1);
-        return Err(format!("the clock of slot {slot} fell from {from} to {to}"));
+        return Err(format!(
+            "the clock of slot {slot} went back from {from} to {to}"
+        ));
     }
     if advanced > real_ms {
         return Err(format!(

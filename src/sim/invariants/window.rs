@@ -15,7 +15,7 @@ pub(super) struct Window;
 
 impl Invariant for Window {
     fn name(&self) -> &'static str {
-        "I1: never above the limit in a window of true time"
+        "I1: no window of real time exceeds the limit"
     }
 
     fn see(&mut self, ledger: &Ledger, _: u64, fact: &Fact<'_>) -> Result<(), String> {
