@@ -182,7 +182,7 @@ impl World {
         if epoch.node == node_id(node) && it.source != DataSource::Lost {
             self.note_source(slot, (state.at, epoch), &base);
         }
-        state.become_of(epoch, it.n);
+        state.become_of(epoch, it.index);
         state.clock = it.clock;
         if it.source == DataSource::Fetched && self.mutated(Mutation::NoClockInHandOff) {
             state.clock = own_clock;

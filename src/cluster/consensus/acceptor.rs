@@ -1,12 +1,10 @@
-//! What this node does as a replica: R3 (seal) and R4 (accept), many slots at a time, one synced
-//! write for a message, and no answer before it.
+//! The Paxos acceptor: handles `Prepare` (R3) and `Accept` (R4).
 //!
-//! It leaves out who asks and why. The node's own procedure asks in the same way, and is answered
-//! as late. Invariant: an answer leaves after the write that it rests on is synced, and a seal's
-//! also after granting has stopped and what was granted is in the state (so that below the ballot
-//! it can not change any more).
+//! A reply is sent only after the write that it depends on is synced. A `Promise` also waits until
+//! the slots are frozen, so that no lower ballot can change the data that it describes. The local
+//! proposer goes through the same acceptor and waits for the same writes.
 
-use super::config::MAX_PENDING_REPLIES;
+use super::context::Context;
 use super::event::TaskId;
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
@@ -14,209 +12,224 @@ use super::slot_table::SlotTable;
 use super::state::is_well_formed;
 use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotPosition, SlotSet};
 
-/// An answer that waits for the disk.
-#[derive(Debug)]
-pub(super) struct PendingReply {
-    to: NodeId,
-    ballot: Epoch,
-    granted: SlotSet,
-    refused: Vec<SlotRejection>,
-    persist: Option<TaskId>,
-    /// Only a seal waits for a freeze too.
-    freeze: Option<TaskId>,
-    /// What the freeze reported, of a seal.
-    frozen: Option<Vec<SlotPosition>>,
+/// Maximum replies waiting for the disk. Further requests are dropped, and their senders retry.
+pub(super) const MAX_PENDING_REPLIES: usize = 1024;
+
+/// Applies requests to the slot table and holds each reply until it is safe to send.
+#[derive(Debug, Default)]
+pub(super) struct Acceptor {
+    pending: Vec<PendingReply>,
 }
 
-impl SlotTable {
-    /// R3: promise, sync, freeze, then answer.
-    pub(super) fn seal_for(&mut self, to: NodeId, ballot: Epoch, slots: &SlotSet) {
-        if self.is_busy(to) {
+#[derive(Debug)]
+struct PendingReply {
+    to: NodeId,
+    ballot: Epoch,
+    kind: ReplyKind,
+    granted: SlotSet,
+    rejected: Vec<SlotRejection>,
+    /// The unfinished write of the acceptor states.
+    persist: Option<TaskId>,
+    /// The unfinished freeze. Only promises have one.
+    freeze: Option<TaskId>,
+    /// The positions that the freeze reported, sorted by slot.
+    frozen: Vec<SlotPosition>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum ReplyKind {
+    Promise,
+    Accepted,
+}
+
+impl Acceptor {
+    /// Promises `ballot` for each slot where it is the highest so far, and freezes those slots.
+    pub(super) fn on_prepare(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        ballot: Epoch,
+        slots: &SlotSet,
+    ) {
+        if !self.admit(cx, from) {
             return;
         }
-        let mut owed = PendingReply {
-            to,
-            ballot,
-            granted: SlotSet::EMPTY,
-            refused: Vec::new(),
-            persist: None,
-            freeze: None,
-            frozen: Some(Vec::new()),
-        };
+        let mut reply = PendingReply::new(from, ballot, ReplyKind::Promise);
         for slot in slots.iter() {
-            if let Some(task) = self.promise(slot, ballot) {
-                owed.granted.insert(slot);
-                owed.persist = Some(task);
-                owed.freeze = Some(self.out.freeze(slot));
+            if let Some(task) = cx.promise(slot, ballot) {
+                reply.granted.insert(slot);
+                reply.persist = Some(task);
+                reply.freeze = Some(cx.outbox().freeze(slot));
             } else {
-                owed.refused.push(self.refused(slot));
+                reply.rejected.push(cx.slots().rejection(slot));
             }
         }
-        self.owed.push(owed);
+        self.pending.push(reply);
     }
 
-    /// R4: accept, sync, then answer.
-    pub(super) fn accept_for(&mut self, to: NodeId, ballot: Epoch, proposals: &[Proposal]) {
-        if self.is_busy(to) {
+    /// Accepts each valid proposal that R4 allows. Invalid proposals get no reply.
+    pub(super) fn on_accept(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        ballot: Epoch,
+        proposals: &[Proposal],
+    ) {
+        if !self.admit(cx, from) {
             return;
         }
-        let mut owed = PendingReply {
+        let mut reply = PendingReply::new(from, ballot, ReplyKind::Accepted);
+        for proposal in proposals {
+            let slot = proposal.slot;
+            if let Err(reason) = validate_proposal(cx, ballot, proposal) {
+                cx.ignore(reason);
+            } else if cx.accept(slot, ballot, proposal.base, proposal.proposed) {
+                reply.granted.insert(slot);
+                reply.persist = Some(cx.outbox().persist(slot));
+            } else {
+                reply.rejected.push(cx.slots().rejection(slot));
+            }
+        }
+        self.pending.push(reply);
+    }
+
+    /// Whether there is capacity for another request. The local proposer is always admitted.
+    fn admit(&self, cx: &mut Context, from: NodeId) -> bool {
+        let admitted = from == cx.me() || self.pending.len() < MAX_PENDING_REPLIES;
+        if !admitted {
+            cx.ignore(IgnoreReason::Busy);
+        }
+        admitted
+    }
+
+    pub(super) fn on_persisted(&mut self, task: TaskId) {
+        for reply in &mut self.pending {
+            reply.persist.take_if(|pending| *pending == task);
+        }
+    }
+
+    pub(super) fn on_frozen(&mut self, task: TaskId, positions: &[SlotPosition]) {
+        for reply in &mut self.pending {
+            if reply.freeze == Some(task) {
+                reply.freeze = None;
+                reply.frozen = positions.to_vec();
+                reply
+                    .frozen
+                    .retain(|frozen| reply.granted.contains(frozen.slot));
+                reply.frozen.sort_unstable_by_key(|frozen| frozen.slot);
+            }
+        }
+    }
+
+    /// Discards the replies to `peer`, which must not be sent on a later connection (R6).
+    pub(super) fn on_disconnected(&mut self, peer: NodeId) {
+        self.pending.retain(|reply| reply.to != peer);
+    }
+
+    /// Sends the replies that are ready, and returns those addressed to the local proposer.
+    pub(super) fn flush_replies(&mut self, cx: &mut Context) -> Vec<ConsensusMessage> {
+        let is_ready = |reply: &mut PendingReply| reply.persist.is_none() && reply.freeze.is_none();
+        let mut local = Vec::new();
+        for reply in self.pending.extract_if(.., is_ready) {
+            let to = reply.to;
+            let is_empty = reply.granted.is_empty() && reply.rejected.is_empty();
+            let message = reply.into_message(cx.slots());
+            if to == cx.me() {
+                local.push(message);
+            } else if !is_empty {
+                cx.outbox().send(to, message);
+            }
+        }
+        local
+    }
+}
+
+/// Checks that a correct proposer can have sent `proposal`. Its epoch may be below `ballot`, because
+/// a proposer completes earlier proposals unchanged (T4).
+fn validate_proposal(cx: &Context, ballot: Epoch, proposal: &Proposal) -> Result<(), IgnoreReason> {
+    let Proposal { base, proposed, .. } = proposal;
+    let state = cx.slots().state(proposal.slot);
+    if !is_well_formed(base) || !is_well_formed(proposed) {
+        Err(IgnoreReason::MalformedConfiguration)
+    } else if base.version.checked_add(1) != Some(proposed.version)
+        || proposed.epoch > ballot
+        || base.epoch >= proposed.epoch
+    {
+        Err(IgnoreReason::OutOfSequence)
+    } else if !base.replicas.contains(cx.me()) {
+        Err(IgnoreReason::NotAnAcceptor)
+    } else if !state.agrees_with(base) {
+        Err(IgnoreReason::Contradiction)
+    } else if base.replicas == Replicas::single(cx.me()) && state.promised < ballot {
+        // As the only replica, this node is the quorum whose promise the proposer needed (T2).
+        Err(IgnoreReason::NotPrepared)
+    } else {
+        Ok(())
+    }
+}
+
+impl PendingReply {
+    const fn new(to: NodeId, ballot: Epoch, kind: ReplyKind) -> Self {
+        Self {
             to,
             ballot,
+            kind,
             granted: SlotSet::EMPTY,
-            refused: Vec::new(),
+            rejected: Vec::new(),
             persist: None,
             freeze: None,
-            frozen: None,
-        };
-        for it in proposals {
-            if !self.may_be_proposed(ballot, it) {
-                continue;
-            }
-            if self.accept(it.slot, ballot, it.base, it.proposed) {
-                owed.granted.insert(it.slot);
-                owed.persist = Some(self.out.persist(it.slot));
-            } else {
-                owed.refused.push(self.refused(it.slot));
-            }
-        }
-        self.owed.push(owed);
-    }
-
-    /// Whether a proposal can be one: of the next version, by its own ballot, or by an older one
-    /// that was found (T4), for replicas that this node is one of.
-    fn may_be_proposed(&mut self, ballot: Epoch, it: &Proposal) -> bool {
-        let register = self.register(it.slot);
-        let wrong = if !is_well_formed(&it.base) || !is_well_formed(&it.proposed) {
-            IgnoreReason::MalformedConfiguration
-        } else if it.base.version.checked_add(1) != Some(it.proposed.version)
-            || it.proposed.epoch > ballot
-            || it.base.epoch >= it.proposed.epoch
-        {
-            IgnoreReason::OutOfSequence
-        } else if !it.base.replicas.contains(self.me) {
-            IgnoreReason::NotAnAcceptor
-        } else if !register.agrees_with(&it.base) {
-            IgnoreReason::Contradiction
-        } else if it.base.replicas == Replicas::single(self.me) && register.promised < ballot {
-            // T2: alone it is the majority that must have promised first.
-            IgnoreReason::NotPrepared
-        } else {
-            return true;
-        };
-        self.refusals.record(wrong);
-        false
-    }
-
-    fn is_busy(&mut self, to: NodeId) -> bool {
-        let busy = to != self.me && self.owed.len() >= MAX_PENDING_REPLIES;
-        if busy {
-            self.refusals.record(IgnoreReason::Busy);
-        }
-        busy
-    }
-
-    fn refused(&self, slot: Slot) -> SlotRejection {
-        let register = self.register(slot);
-        SlotRejection {
-            slot,
-            promised: register.promised,
-            chosen: register.chosen,
+            frozen: Vec::new(),
         }
     }
 
-    /// A write is synced.
-    pub(super) fn note_persisted(&mut self, task: TaskId) {
-        for owed in self.owed.iter_mut().filter(|it| it.persist == Some(task)) {
-            owed.persist = None;
-        }
-    }
-
-    /// Granting has stopped, and this is how far the state is.
-    pub(super) fn note_frozen(&mut self, task: TaskId, slots: &[SlotPosition]) {
-        for owed in self.owed.iter_mut().filter(|it| it.freeze == Some(task)) {
-            owed.freeze = None;
-            let granted = &owed.granted;
-            let asked = slots.iter().filter(|it| granted.contains(it.slot));
-            let mut frozen: Vec<_> = asked.copied().collect();
-            frozen.sort_unstable_by_key(|it| it.slot);
-            owed.frozen = Some(frozen);
-        }
-    }
-
-    /// R6: answers to a connection that is gone are not given.
-    pub(super) fn forget_owed(&mut self, peer: NodeId) {
-        self.owed.retain(|it| it.to != peer);
-    }
-
-    /// Gives the answers that wait for nothing any more, and returns those to this node itself.
-    pub(super) fn give_answers(&mut self) -> Vec<ConsensusMessage> {
-        let ready = |it: &mut PendingReply| it.persist.is_none() && it.freeze.is_none();
-        let ready: Vec<PendingReply> = self.owed.extract_if(.., ready).collect();
-        let mut own = Vec::new();
-        for owed in ready {
-            let to = owed.to;
-            // Of what cannot be proposed nothing is said.
-            let is_empty = owed.granted.is_empty() && owed.refused.is_empty();
-            let answer = self.answer(owed);
-            if to == self.me {
-                own.push(answer);
-            } else if !is_empty {
-                self.out.answer(to, answer);
-            }
-        }
-        own
-    }
-
-    fn answer(&self, owed: PendingReply) -> ConsensusMessage {
-        let PendingReply {
-            ballot,
-            granted,
-            mut refused,
-            frozen,
-            ..
-        } = owed;
-        let Some(frozen) = frozen else {
-            let slots = granted;
-            return ConsensusMessage::Accepted {
+    fn into_message(mut self, table: &SlotTable) -> ConsensusMessage {
+        let ballot = self.ballot;
+        match self.kind {
+            ReplyKind::Accepted => ConsensusMessage::Accepted {
                 ballot,
-                slots,
-                rejected: refused,
-            };
-        };
-        let mut slots = Vec::with_capacity(granted.len());
-        for slot in granted.iter() {
-            // A higher promise has been made while the disk was busy.
-            if self.register(slot).promised != ballot {
-                refused.push(self.refused(slot));
-                continue;
+                slots: self.granted,
+                rejected: self.rejected,
+            },
+            ReplyKind::Promise => {
+                let mut slots = Vec::with_capacity(self.granted.len());
+                for slot in self.granted.iter() {
+                    if table.state(slot).promised == ballot {
+                        slots.push(self.promise(table, slot));
+                    } else {
+                        // A higher ballot was promised while the write was in progress.
+                        self.rejected.push(table.rejection(slot));
+                    }
+                }
+                ConsensusMessage::Promise {
+                    ballot,
+                    slots,
+                    rejected: self.rejected,
+                }
             }
-            slots.push(self.sealed(slot, &frozen));
-        }
-        ConsensusMessage::Promise {
-            ballot,
-            slots,
-            rejected: refused,
         }
     }
 
-    fn sealed(&self, slot: Slot, frozen: &[SlotPosition]) -> SlotPromise {
-        let register = self.register(slot);
-        let found = frozen.binary_search_by_key(&slot, |it| it.slot).ok();
-        let found = found.and_then(|place| frozen.get(place));
-        let (at, clock) = found.map(|it| (it.position, it.clock)).unwrap_or_default();
+    fn promise(&self, table: &SlotTable, slot: Slot) -> SlotPromise {
+        let state = table.state(slot);
+        let index = self
+            .frozen
+            .binary_search_by_key(&slot, |frozen| frozen.slot);
+        let frozen = index.ok().map(|index| self.frozen[index]);
+        let (position, clock) = frozen
+            .map(|frozen| (frozen.position, frozen.clock))
+            .unwrap_or_default();
         SlotPromise {
             slot,
-            chosen: register.chosen,
-            accepted: register.accepted,
-            position: if register.has_data() {
-                at
+            chosen: state.chosen,
+            accepted: state.accepted,
+            position: if state.has_data() {
+                position
             } else {
                 Position::default()
             },
             clock,
-            // What is not reported is not there.
-            complete: register.is_complete() && found.is_some(),
+            // A slot that the freeze did not report has no data.
+            complete: state.is_complete() && frozen.is_some(),
         }
     }
 }

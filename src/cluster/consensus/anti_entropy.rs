@@ -1,140 +1,76 @@
-//! How records spread: who has been told nothing for a while is told hashes of all records, and
-//! answers with the records where its own differ. Newer ones are learned, older ones ignored, so
-//! that all nodes end with the newest whoever speaks first.
+//! Spreads chosen configurations to nodes that missed their broadcast.
+//!
+//! Each node sends a digest to one peer at a time, round-robin. The peer replies with its
+//! configurations for the groups of slots that differ, and the node learns those that are newer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use xxhash_rust::xxh3::xxh3_64;
-
+use super::context::Context;
 use super::ignored::IgnoreReason;
-use super::message::ConsensusMessage;
-use super::slot_table::SlotTable;
-use super::state::AcceptorState;
-use crate::types::{MonoTime, NodeId, SLOT_COUNT, Slot, SlotRecord};
+use super::message::{ConsensusMessage, DIGEST_GROUP_SLOTS, DIGEST_GROUPS};
+use crate::types::{MonoTime, NodeId, Slot};
 
-/// Slots under one hash.
-const GROUP_SLOTS: usize = 64;
-const GROUPS: usize = SLOT_COUNT as usize / GROUP_SLOTS;
+/// The time to transmit one record: about 100 bytes at 20 kB/s.
+const RECORD_TRANSMISSION_TIME: Duration = Duration::from_millis(5);
 
-/// How long a record may be on its way: a hundred bytes, where a path carries 20 KB a second.
-const RECORD_TRANSMISSION: Duration = Duration::from_millis(5);
-
-/// Whose turn it is, and when.
+/// Schedules digests and throttles the replies to them.
 #[derive(Debug, Default)]
-pub(super) struct Gossip {
-    next_at: MonoTime,
-    last: Option<NodeId>,
-    /// Until when the records that a peer was told may be on their way, where they were many.
-    on_their_way: BTreeMap<NodeId, MonoTime>,
+pub(super) struct AntiEntropy {
+    next_digest_at: MonoTime,
+    last_peer: Option<NodeId>,
+    /// Until when the last reply to each peer may still be in flight.
+    reply_in_flight_until: BTreeMap<NodeId, MonoTime>,
 }
 
-impl Gossip {
-    /// Tells the next peer in turn, if it is time.
-    pub(super) fn on_tick(&mut self, ledger: &mut SlotTable) {
-        if ledger.now < self.next_at {
+impl AntiEntropy {
+    /// Sends a digest to the next peer, if one is due.
+    pub(super) fn on_tick(&mut self, cx: &mut Context) {
+        if cx.now() < self.next_digest_at {
             return;
         }
-        self.next_at = ledger.now.plus(ledger.settings.digest_interval);
-        let after = |it: &&NodeId| self.last.is_none_or(|last| **it > last);
-        let next = ledger.peers.iter().find(after);
-        let Some(&peer) = next.or_else(|| ledger.peers.first()) else {
-            return;
-        };
-        self.last = Some(peer);
-        tell_digest(ledger, peer);
+        self.next_digest_at = cx.now().plus(cx.config().digest_interval);
+        let next = cx.peers().iter().find(|&&peer| Some(peer) > self.last_peer);
+        if let Some(&peer) = next.or_else(|| cx.peers().first()) {
+            self.last_peer = Some(peer);
+            send_digest(cx, peer);
+        }
     }
 
-    /// Answers a digest with the records of all groups that differ. Not while earlier ones may be on their
-    /// way: told again each second, they would hold up all that comes after them.
-    pub(super) fn on_digest(&mut self, ledger: &mut SlotTable, from: NodeId, groups: &[u64]) {
-        if groups.len() != GROUPS {
-            ledger.refusals.record(IgnoreReason::WrongSize);
+    /// Replies with the configurations of all groups that differ.
+    ///
+    /// Digests are ignored while a large reply may still be in flight. On a slow path, repeating it
+    /// every second would delay all other messages.
+    pub(super) fn on_digest(&mut self, cx: &mut Context, from: NodeId, remote: &[u64]) {
+        if remote.len() != DIGEST_GROUPS {
+            cx.ignore(IgnoreReason::WrongSize);
             return;
         }
-        let until = self.on_their_way.get(&from);
-        if until.is_some_and(|until| ledger.now < *until) {
+        let in_flight_until = self.reply_in_flight_until.get(&from);
+        if in_flight_until.is_some_and(|&until| cx.now() < until) {
             return;
         }
-        let own = ledger.digest();
-        let mut told: usize = 0;
+        let local = cx.slots_mut().digest();
+        let mut sent: usize = 0;
         for slot in Slot::all() {
-            let group = slot.index() / GROUP_SLOTS;
-            if own.get(group) != groups.get(group) && ledger.chosen(slot).is_some() {
-                ledger.out.tell_one(from, slot);
-                told = told.saturating_add(1);
+            let group = slot.index() / DIGEST_GROUP_SLOTS;
+            if local[group] != remote[group] && cx.slots().chosen(slot).is_some() {
+                cx.outbox().send_chosen(from, slot);
+                sent += 1;
             }
         }
-        let many = told.saturating_sub(GROUP_SLOTS);
-        let many = u32::try_from(many).unwrap_or(u32::MAX);
-        let until = ledger.now.plus(RECORD_TRANSMISSION.saturating_mul(many));
-        self.on_their_way.insert(from, until);
+        // A reply of up to one group is not throttled.
+        let excess = u32::try_from(sent.saturating_sub(DIGEST_GROUP_SLOTS)).unwrap_or(u32::MAX);
+        let until = cx.now().plus(RECORD_TRANSMISSION_TIME * excess);
+        self.reply_in_flight_until.insert(from, until);
     }
 
-    /// R6: what was on its way to a peer is lost with the connection.
-    pub(super) fn lose(&mut self, peer: NodeId) {
-        self.on_their_way.remove(&peer);
-    }
-}
-
-/// The hashes of all records, each worked out when it is asked for and its records have changed.
-#[derive(Debug)]
-pub(super) struct Digest([Option<u64>; GROUPS]);
-
-impl Default for Digest {
-    fn default() -> Self {
-        Self([None; GROUPS])
+    pub(super) fn on_disconnected(&mut self, peer: NodeId) {
+        self.reply_in_flight_until.remove(&peer);
     }
 }
 
-impl Digest {
-    /// The record of the slot has changed.
-    pub(super) fn forget(&mut self, slot: Slot) {
-        if let Some(group) = self.0.get_mut(slot.index() / GROUP_SLOTS) {
-            *group = None;
-        }
-    }
-
-    /// Of each group of slots, in order, its hash.
-    pub(super) fn of(&mut self, registers: &[AcceptorState]) -> Vec<u64> {
-        let groups = self.0.iter_mut().zip(registers.chunks(GROUP_SLOTS));
-        let groups = groups.zip((0..).step_by(GROUP_SLOTS));
-        let groups = groups.map(|((group, registers), first)| {
-            *group.get_or_insert_with(|| hash(Slot::all().skip(first).zip(registers)))
-        });
-        groups.collect()
-    }
-}
-
-/// Tells a peer the hashes of all records.
-pub(super) fn tell_digest(ledger: &mut SlotTable, peer: NodeId) {
-    let groups = ledger.digest();
-    ledger.out.answer(peer, ConsensusMessage::Digest { groups });
-}
-
-/// Learns what is newer.
-pub(super) fn on_chosen(ledger: &mut SlotTable, records: &[SlotRecord]) {
-    if records.len() > usize::from(SLOT_COUNT) {
-        ledger.refusals.record(IgnoreReason::WrongSize);
-        return;
-    }
-    for it in records {
-        ledger.hear(it.slot, it.chosen);
-    }
-}
-
-/// Of the records of a group one hash: xxh3 over slot (u16), version (u64), counter (u64) and node
-/// (u128) of the epoch, little-endian, of each slot of which something is known.
-fn hash<'r>(registers: impl Iterator<Item = (Slot, &'r AcceptorState)>) -> u64 {
-    let mut bytes = Vec::with_capacity(GROUP_SLOTS * 34);
-    for (slot, register) in registers {
-        let Some(chosen) = &register.chosen else {
-            continue;
-        };
-        bytes.extend(slot.number().to_le_bytes());
-        bytes.extend(chosen.version.to_le_bytes());
-        bytes.extend(chosen.epoch.counter.to_le_bytes());
-        bytes.extend(chosen.epoch.node.0.to_le_bytes());
-    }
-    xxh3_64(&bytes)
+pub(super) fn send_digest(cx: &mut Context, peer: NodeId) {
+    let groups = cx.slots_mut().digest();
+    cx.outbox().send(peer, ConsensusMessage::Digest { groups });
 }

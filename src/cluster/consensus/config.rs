@@ -1,59 +1,50 @@
-//! The bounds and waits of ownership, each with its reason; and jitter.
+//! Timeouts and batch sizes. None of them affects safety.
 
 use std::time::Duration;
 
-use crate::types::SplitMix64;
-
-/// Most answers that are owed at a time, while they wait for the disk; beyond, a request is refused
-/// unheard and its sender tries again.
-pub(super) const MAX_PENDING_REPLIES: usize = 1024;
-/// No honest counter gets so far, so up to here a node takes any, also one that has just joined and seen none.
-/// What raises them most is the operator's word: by 2^28 at most for each node that is removed.
-pub(super) const MAX_PLAUSIBLE_COUNTER: u64 = 1 << 48;
-/// Beyond that, how far above all that was seen a counter in a message may be: a liar shall not use up the
-/// numbers.
-pub(super) const MAX_COUNTER_JUMP: u64 = 1 << 32;
-
-/// How long and how much.
+/// Tuning parameters of [`super::Consensus`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ConsensusConfig {
-    /// Most slots that move in one batch: small enough that a seal lasts a few milliseconds, and that
-    /// each of its messages is one frame.
+    /// Maximum slots per hand-off or replica set change. Small enough that the slots are frozen for
+    /// a few milliseconds only, and that each message fits in one frame.
     pub(crate) max_batch_slots: usize,
-    /// Most batches that move to this node at a time, each from another owner.
+    /// Maximum concurrent hand-offs to this node, each from a different owner.
     pub(crate) max_concurrent_moves: usize,
-    /// After a change of targets, until the first move: several nodes often come and go at once.
+    /// Delay between a change of targets and the first move, because nodes often join or leave in
+    /// groups.
     pub(crate) rebalance_delay: Duration,
-    /// How long the answer to a seal or accept may take: a few synced writes of a busy disk.
+    /// Timeout for a reply to `Prepare` or `Accept`. Allows for a few fsyncs on a busy disk.
     pub(crate) reply_timeout: Duration,
-    /// How long in a move the owner alone is asked to seal, before the other replicas are too: as long as
-    /// its answer may take, since what it grants after they have promised is lost. Zero asks all at once.
+    /// In a hand-off, how long to wait for the owner's promise before sending `Prepare` to the other
+    /// replicas. Grants that the owner makes after they have promised cannot reach a quorum. Zero
+    /// prepares all replicas at once.
     pub(crate) owner_first_timeout: Duration,
-    /// How long a slot that has its answers waits for others of its batch, in each phase: together less than
-    /// checks wait for a sealed slot, and longer than a node takes for a synced write.
+    /// How long a slot with a quorum waits for the rest of its batch, in each phase. Longer than an
+    /// fsync, and in total shorter than checks wait for a frozen slot.
     pub(crate) batch_linger: Duration,
-    /// How long an owner stays sealed without a newer configuration before it takes the slot back.
+    /// How long an owner that was preempted by a higher ballot waits for a newer configuration
+    /// before it re-elects itself.
     pub(crate) preempted_timeout: Duration,
-    /// How long an owner that does not serve waits before it runs the procedure.
+    /// How long an owner that is not serving waits before it re-elects itself.
     pub(crate) reelection_delay: Duration,
-    /// Wait after a first failure; doubled at each further one.
+    /// Backoff after the first failure. It doubles with each further failure.
     pub(crate) min_backoff: Duration,
-    /// Longest such wait.
+    /// Upper limit of the backoff.
     pub(crate) max_backoff: Duration,
-    /// How long an owner of which this node is a replica may be silent, before others are asked.
+    /// How long an owner may be silent before its replicas start a pre-vote.
     pub(crate) failure_timeout: Duration,
-    /// How long those who are asked about a silent owner may take.
+    /// Timeout for pre-vote replies.
     pub(crate) pre_vote_timeout: Duration,
-    /// How much later the next replica by rank takes over: time for the one before to be done.
+    /// Failover delay per replica rank, which gives the preceding replica time to finish.
     pub(crate) rank_delay: Duration,
-    /// How much longer that, or an answer, may take for each slot beyond a batch: what nodes say of one is
-    /// some 500 bytes, and a long path that loses packets may carry 25 KB a second.
+    /// Added to `rank_delay` and `reply_timeout` for each slot beyond `max_batch_slots`. A slot takes
+    /// about 500 bytes of messages, and a long, lossy path may carry only 25 kB/s.
     pub(crate) transmission_per_slot: Duration,
-    /// Most slots of one copy to a replica.
+    /// Maximum slots per catch-up.
     pub(crate) max_catch_up_slots: usize,
-    /// Most copies to this node at a time, each from another owner.
+    /// Maximum concurrent catch-ups of this node, each from a different owner.
     pub(crate) max_concurrent_catch_ups: usize,
-    /// How often one peer is told what this node knows.
+    /// Interval between anti-entropy digests. Each goes to one peer.
     pub(crate) digest_interval: Duration,
 }
 
@@ -82,37 +73,18 @@ impl Default for ConsensusConfig {
 }
 
 impl ConsensusConfig {
-    /// The wait after so many failures in a row.
+    /// The backoff after `failures` consecutive failures.
     pub(super) fn backoff(&self, failures: u8) -> Duration {
-        let doubled = 1u32
-            .checked_shl(u32::from(failures.saturating_sub(1)))
-            .unwrap_or(u32::MAX);
+        let factor = 2u32.saturating_pow(u32::from(failures.saturating_sub(1)));
         self.min_backoff
-            .saturating_mul(doubled)
+            .saturating_mul(factor)
             .min(self.max_backoff)
     }
 
-    /// How much longer than for a batch to wait where so many slots are taken at once.
+    /// The extra time that messages about `slots` slots need, compared with one batch.
     pub(super) fn transmission_allowance(&self, slots: usize) -> Duration {
-        let beyond = slots.saturating_sub(self.max_batch_slots);
-        let beyond = u32::try_from(beyond).unwrap_or(u32::MAX);
-        self.transmission_per_slot.saturating_mul(beyond)
-    }
-}
-
-/// Keeps nodes from trying at the same time.
-#[derive(Debug, Clone)]
-pub(super) struct Jitter(SplitMix64);
-
-impl Jitter {
-    pub(super) const fn new(seed: u64) -> Self {
-        Self(SplitMix64::new(seed))
-    }
-
-    /// `wait` and up to half as much again.
-    pub(super) fn add_to(&mut self, wait: Duration) -> Duration {
-        let half_ms = u64::try_from(wait.as_millis() / 2).unwrap_or(u64::MAX);
-        let extra_ms = self.0.next().checked_rem(half_ms).unwrap_or(0);
-        wait.saturating_add(Duration::from_millis(extra_ms))
+        let extra_slots = slots.saturating_sub(self.max_batch_slots);
+        self.transmission_per_slot
+            .saturating_mul(u32::try_from(extra_slots).unwrap_or(u32::MAX))
     }
 }

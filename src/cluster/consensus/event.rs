@@ -1,7 +1,7 @@
-//! What can happen to a node's ownership of slots, and what it wants done about it.
+//! The inputs and outputs of the consensus state machine.
 //!
-//! The edge (`node`, or the simulator) carries out effects in the order given and reports back by
-//! events. Durable effects are reported only when they survive a power loss.
+//! The driver (the controller or the simulator) executes effects in order and reports their
+//! completion as events. It reports a write only once the write would survive a power loss.
 
 use std::collections::BTreeSet;
 
@@ -12,284 +12,228 @@ use crate::types::{
     SlotSet, SlotTime,
 };
 
-/// Names a write, freeze, or transfer from its effect to the event that reports it done. Never used
-/// twice in the life of a process.
+/// Matches an effect with the event that reports its completion. Unique within an incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TaskId(pub(crate) u64);
 
-/// What can happen.
+/// An input to [`super::Consensus::step`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "few at a time, each consumed at once"
-)]
+#[expect(clippy::large_enum_variant, reason = "events are few and short-lived")]
 pub(crate) enum ConsensusEvent {
-    /// The process has started and recovered: run the procedure on its own slots (O5).
+    /// The node has recovered its storage and should re-elect itself for the slots it owns (O5).
     Start,
-    /// Time has passed; sent at least every 100 ms, and when [`ConsensusEffect::WakeAt`] asked for it.
+    /// Sent at least every 100 ms, and when requested by [`ConsensusEffect::WakeAt`].
     Tick,
-    /// A connection to `peer` works in both directions; messages sent before are gone (R6).
-    Connected {
-        /// Who.
-        peer: NodeId,
-    },
-    /// The connection to `peer` is lost, and with it all messages on their way.
-    Disconnected {
-        /// Who.
-        peer: NodeId,
-    },
-    /// A message arrived; `from` is the node that its connection belongs to.
+    /// A bidirectional connection to `peer` is up. Messages from earlier connections are lost (R6).
+    Connected { peer: NodeId },
+    /// The connection to `peer` is down, and messages in flight are lost.
+    Disconnected { peer: NodeId },
+    /// A message arrived on the authenticated connection from `from`.
     Received {
-        /// Who sent it.
         from: NodeId,
-        /// What it says.
         message: ConsensusMessage,
     },
-    /// The members or their weights have changed: who should hold each slot now.
+    /// The desired placement of slots, or the set of reachable nodes, has changed.
     TargetsChanged {
-        /// Of each slot, in order, who should hold it; the first should own it.
+        /// The desired replicas of every slot, indexed by slot. The first is the desired owner.
         targets: Vec<Replicas>,
-        /// Nodes that can be talked to now, this one included; none if it is to take no slots from others.
+        /// Nodes that this node may take slots from. Empty to suspend hand-offs to this node.
         reachable: Vec<NodeId>,
     },
-    /// These nodes, and no others, an operator has taken out for good: nobody waits for what they may
-    /// know.
-    NodesRemoved {
-        /// Who.
-        nodes: BTreeSet<NodeId>,
-    },
+    /// The full set of nodes that an operator has removed. Proposers do not wait for them.
+    NodesRemoved { nodes: BTreeSet<NodeId> },
     /// [`ConsensusEffect::Persist`] is synced.
-    Persisted {
-        /// Which.
-        task: TaskId,
-    },
-    /// [`ConsensusEffect::Freeze`] is done: nothing is granted in these slots any more, and all that was is
-    /// in their state, committed and synced.
+    Persisted { task: TaskId },
+    /// [`ConsensusEffect::Freeze`] is done: granting has stopped and all grants are synced.
     Frozen {
-        /// Which.
         task: TaskId,
-        /// Of each slot of the effect how far its state is.
+        /// The final position of each frozen slot.
         slots: Vec<SlotPosition>,
     },
-    /// [`ConsensusEffect::Fetch`] has ended.
+    /// [`ConsensusEffect::PreCopy`] or [`ConsensusEffect::Fetch`] has ended.
     Fetched {
-        /// Which.
         task: TaskId,
-        /// The slots whose state is here, whole and as its digest says. All others failed.
+        /// The slots that were received and verified. All others failed.
         slots: SlotSet,
     },
     /// [`ConsensusEffect::Install`] is synced.
-    Installed {
-        /// Which.
-        task: TaskId,
-    },
-    /// What a node commits of these slots does not reach their state here: a commit was missing, or could
-    /// not be taken in. Also told when the link from it is made anew.
-    FellBehind {
-        /// Whose commits. Another may own the slots by now.
-        owner: NodeId,
-        /// Which slots.
-        slots: SlotSet,
-    },
+    Installed { task: TaskId },
+    /// This replica missed or failed to apply a commit from `owner`, or the replication stream from
+    /// `owner` was re-established. The slots may have a different owner by now.
+    FellBehind { owner: NodeId, slots: SlotSet },
     /// [`ConsensusEffect::CatchUp`] has ended.
     CaughtUp {
-        /// Which.
         task: TaskId,
-        /// The slots whose state is here, whole. All others failed.
+        /// The slots with a complete snapshot. All others failed.
         slots: Vec<CaughtUpSlot>,
     },
     /// [`ConsensusEffect::AdoptEpoch`] is synced.
     EpochAdopted {
-        /// Which.
         task: TaskId,
-        /// The slots whose state was exactly as told. All others are as they were.
+        /// The slots whose data was at the expected position. All others are unchanged.
         slots: SlotSet,
     },
-    /// A replica or learner has all of what this owner has committed of these slots in the reigns in
-    /// which they are served here, and follows.
-    InSync {
-        /// Who.
-        peer: NodeId,
-        /// Which slots.
-        slots: SlotSet,
-    },
-    /// It does not any more. A lost connection says so for all its slots.
-    OutOfSync {
-        /// Who.
-        peer: NodeId,
-        /// Which slots.
-        slots: SlotSet,
-    },
-    /// A replica takes no commits of this owner's reign any more: it has promised these.
+    /// A replica or learner has every commit of the epochs that this node serves these slots in.
+    InSync { peer: NodeId, slots: SlotSet },
+    /// `peer` is no longer in sync. A disconnect implies this for all slots.
+    OutOfSync { peer: NodeId, slots: SlotSet },
+    /// A replica rejects this owner's commits because it has promised a higher ballot.
     StaleEpoch {
-        /// Who.
         peer: NodeId,
-        /// Each slot and what was promised.
+        /// Each slot with the ballot that the replica has promised.
         slots: Vec<(Slot, Epoch)>,
     },
-    /// These nodes were heard of directly since this was said last.
-    HeardFrom {
-        /// Who.
-        peers: Vec<NodeId>,
-    },
-    /// The operator vouches that `gone` is gone for good: slots of which all replicas are, this
-    /// node perhaps excepted, start empty, in quarantine, at this node. Only one node is told, and the
-    /// same one again if need be.
-    ForceRecover {
-        /// Who is gone.
-        gone: NodeId,
-    },
+    /// These peers have sent something since the previous such event. Feeds the failure detector.
+    HeardFrom { peers: Vec<NodeId> },
+    /// The operator declares `gone` permanently lost. Slots that have no other replica left restart
+    /// on this node, empty and quarantined. Must be sent to one node only, and may be repeated.
+    ForceRecover { gone: NodeId },
 }
 
-/// Where the state comes from that is installed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DataSource {
-    /// The node's own frozen state.
-    Local,
-    /// What was fetched.
-    Fetched,
-    /// Nobody has it any more: empty, and denied for one window.
-    Lost,
-}
-
-/// What is to be done.
+/// An output of [`super::Consensus::step`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "few at a time, each consumed at once"
-)]
+#[expect(clippy::large_enum_variant, reason = "effects are few and short-lived")]
 pub(crate) enum ConsensusEffect {
-    /// Send a message if there is a connection; else drop it.
+    /// Send a message to another node, or drop it if there is no connection.
     Send {
-        /// To whom; never this node itself.
         to: NodeId,
-        /// What.
         message: ConsensusMessage,
     },
-    /// Write these registers and sync; [`ConsensusEvent::Persisted`] follows. Registers of one slot reach the
-    /// disk in the order of the effects, those of [`ConsensusEffect::Install`] included: each holds all that
-    /// the ones before it hold, and an older one on top of a newer would take a promise back.
+    /// Write and sync acceptor states, then report [`ConsensusEvent::Persisted`].
+    ///
+    /// Writes of one slot's state, including those of [`ConsensusEffect::Install`], must reach the
+    /// disk in effect order. An older state overwriting a newer one would revoke a promise.
     Persist {
-        /// Names it.
         task: TaskId,
-        /// The whole register of each slot.
         states: Vec<(Slot, AcceptorState)>,
     },
-    /// Stop granting in these slots at once. Then commit and sync what was granted, and report
-    /// [`ConsensusEvent::Frozen`]. Checks of these slots wait a while for a new owner. A slot that is not
-    /// served is just reported.
-    Freeze {
-        /// Names it.
-        task: TaskId,
-        /// Which slots.
-        slots: SlotSet,
-    },
-    /// Copy the state of these slots from `from`, which goes on serving them; what it changes
-    /// meanwhile comes with the `Fetch` that has the same slots. [`ConsensusEvent::Fetched`] follows, and is
-    /// not the end of it. The copy is kept beside what the node holds of the slots and replaces
-    /// nothing: that may be the only state of a configuration whose fate is not known yet.
+    /// Stop granting immediately, commit and sync all grants, then report
+    /// [`ConsensusEvent::Frozen`]. Checks for these slots wait briefly for a new owner. A slot that
+    /// is not being served is only reported.
+    Freeze { task: TaskId, slots: SlotSet },
+    /// Copy these slots while `from` keeps serving them, then report [`ConsensusEvent::Fetched`]. A
+    /// later `Fetch` transfers the remaining changes.
+    ///
+    /// The copy is staged and must not replace local data, which may be the only data of a
+    /// configuration that is possibly chosen.
     PreCopy {
-        /// Names it.
         task: TaskId,
-        /// Who has them.
         from: NodeId,
-        /// Which slots.
         slots: SlotSet,
     },
-    /// Fetch the frozen state of these slots, as far as no pre-copy has it, and check it against
-    /// the holder's digest; [`ConsensusEvent::Fetched`] follows.
+    /// Fetch frozen slots, or what a pre-copy lacks of them, verify them against the sender's
+    /// digest, then report [`ConsensusEvent::Fetched`].
     Fetch {
-        /// Names it.
         task: TaskId,
-        /// Who has it.
         from: NodeId,
-        /// Under which ballot it was sealed.
+        /// The ballot that `from` has promised.
         ballot: Epoch,
-        /// Each slot and the position that its state must have.
+        /// Each slot with the position that its data must have.
         slots: Vec<(Slot, Position)>,
     },
-    /// Make these states the node's own, whole, at `(epoch, n)`, replacing what it held of the slot
-    /// (R2); write them with their registers, all or nothing, and sync; [`ConsensusEvent::SlotInstall`] follows.
+    /// Replace the slots' data (R2) and write it atomically with their acceptor states. Sync, then
+    /// report [`ConsensusEvent::Installed`].
     Install {
-        /// Names it.
         task: TaskId,
-        /// The new epoch.
+        /// The epoch of the installed data.
         epoch: Epoch,
-        /// What to install.
         slots: Vec<SlotInstall>,
     },
-    /// R2, for a replica or learner that lacks what the owner has: copy the state of these slots from
-    /// `from`, which goes on serving them at these epochs; [`ConsensusEvent::CaughtUp`] follows. The copy is
-    /// kept beside what the node holds, until [`ConsensusEffect::Install`]. What the owner commits meanwhile is
-    /// kept too, and taken in at [`ConsensusEffect::Follow`].
+    /// Fetch a snapshot from the owner `from`, which keeps serving, then report
+    /// [`ConsensusEvent::CaughtUp`]. The snapshot is staged until [`ConsensusEffect::Install`], and
+    /// the owner's commits are buffered until [`ConsensusEffect::Follow`].
     CatchUp {
-        /// Names it.
         task: TaskId,
-        /// The owner.
         from: NodeId,
-        /// Each slot and the reign it is served in.
+        /// Each slot with the epoch that the owner must be serving.
         slots: Vec<(Slot, Epoch)>,
     },
-    /// R2, for a replica that has exactly what the candidate has: where the state is at the position
-    /// told, write and sync that it is now at `(epoch, 0)`; [`ConsensusEvent::EpochAdopted`] follows. Where commits of
-    /// that reign are still on their way here it waits for them, a little.
+    /// Relabel each slot that is exactly at the given position as `(epoch, 0)`. Sync, then report
+    /// [`ConsensusEvent::EpochAdopted`]. Wait briefly for commits that are still in flight.
     AdoptEpoch {
-        /// Names it.
         task: TaskId,
-        /// The new epoch.
         epoch: Epoch,
-        /// Each slot, the position that it must be at, and the highest slot time that counts.
+        /// Each slot with its expected position and its new slot clock.
         slots: Vec<SlotPosition>,
     },
-    /// R1: take in what the owner of these slots commits in these reigns. Their state is installed.
-    Follow {
-        /// Which slots.
-        slots: Vec<(Slot, Epoch)>,
-    },
-    /// T8: serve these slots from now on, each as chosen, at its epoch, and replicate what is
-    /// committed to its replicas. Their state is installed.
-    Serve {
-        /// Which slots.
-        slots: Vec<(Slot, SlotConfig)>,
-    },
-    /// R8: these slots are another node's; their state may go. Their registers stay.
-    Drop {
-        /// Which slots.
-        slots: SlotSet,
-    },
-    /// These configurations are newly known to be chosen: route by them, and tell clients.
-    Announce {
-        /// Newer than what was announced before for their slots.
-        records: Vec<SlotRecord>,
-    },
-    /// Send [`ConsensusEvent::Tick`] at this time, if none comes before.
+    /// Start applying the owner's commits of these epochs (R1). The data is already installed.
+    Follow { slots: Vec<(Slot, Epoch)> },
+    /// Start serving and replicating these slots under their chosen configurations (T8). The data is
+    /// already installed.
+    Serve { slots: Vec<(Slot, SlotConfig)> },
+    /// Delete the data of slots that this node no longer holds. Their acceptor states stay (R8).
+    Drop { slots: SlotSet },
+    /// Update the slot map with newly learned configurations, and notify clients.
+    Announce { records: Vec<SlotRecord> },
+    /// Send [`ConsensusEvent::Tick`] no later than this.
     WakeAt(MonoTime),
 }
 
-/// One slot's part of [`ConsensusEffect::Install`].
+/// Where the data to install comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DataSource {
+    /// The data that this node already has.
+    Local,
+    /// The staged snapshot.
+    Fetched,
+    /// No replica has the data. The slot starts empty and is quarantined for one window.
+    Lost,
+}
+
+/// One slot of a [`ConsensusEffect::Install`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SlotInstall {
-    /// Which slot.
     pub(crate) slot: Slot,
-    /// Where its state comes from.
     pub(crate) source: DataSource,
-    /// The commits of the epoch that are part of it: none where a candidate installs.
-    pub(crate) n: u64,
-    /// What the slot clock shows when it is served first: the highest that the state has seen (T5).
+    /// The data's commit index within the epoch. It is 0 when a proposer installs.
+    pub(crate) index: u64,
+    /// Where the slot clock resumes: the highest slot time that the data has seen (T5).
     pub(crate) clock: SlotTime,
-    /// The register to write with it.
+    /// Written atomically with the data.
     pub(crate) acceptor_state: AcceptorState,
 }
 
-/// One slot's part of [`ConsensusEvent::CaughtUp`].
+/// One slot of a [`ConsensusEvent::CaughtUp`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CaughtUpSlot {
-    /// Which slot.
     pub(crate) slot: Slot,
-    /// [`DataSource::Local`] where the node had it all already, else [`DataSource::Fetched`].
+    /// [`DataSource::Local`] if the node was already up to date, otherwise [`DataSource::Fetched`].
     pub(crate) source: DataSource,
-    /// How far it is.
     pub(crate) position: Position,
-    /// The highest slot time that it has seen.
+    /// The highest slot time that the data has seen.
     pub(crate) clock: SlotTime,
+}
+
+/// The status of a batch of slots that is moving to this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MoveProgress {
+    /// The current owner.
+    pub(crate) from: NodeId,
+    /// This node.
+    pub(crate) to: NodeId,
+    /// The number of unfinished slots.
+    pub(crate) slots: usize,
+    /// The stage of the slowest slot.
+    pub(crate) stage: MoveStage,
+}
+
+/// The stages of a move, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum MoveStage {
+    /// A replica fetches a snapshot. The owner does not change.
+    CatchUp,
+    /// The future owner copies the data while the current owner keeps serving.
+    PreCopy,
+    /// Waiting for promises (T1, T2).
+    Prepare,
+    /// Completing an earlier proposal (T4).
+    Finish,
+    /// Fetching the newest data (T5).
+    Fetch,
+    /// Installing the data locally (T6).
+    Install,
+    /// Waiting for a quorum of the new replicas to adopt the epoch (T6).
+    AdoptEpoch,
+    /// Waiting for a quorum of the old replicas to accept (T7).
+    Accept,
 }

@@ -1,153 +1,147 @@
-//! What the operator's word does: slots of a node that is gone for good start empty, in
-//! quarantine, at the node that is told; from there they move to their targets like any others.
+//! Unsafe recovery of slots whose replicas are permanently lost.
 //!
-//! One node is told, and takes them all, whatever its targets are. Were several told, each for the
-//! slots that it thinks are its own, two whose targets differ would both take a slot, with no
-//! majority to decide between them. Only a node that sees all others is told. If two such are told at the
-//! same moment, both take it, and one yields when it hears of the other: they do not jump equally far.
+//! The operator's declaration replaces the quorum that can no longer reply, and nothing verifies it.
+//! If a "lost" node is merely partitioned, it keeps granting until it learns the new configuration,
+//! and the two owners together may exceed a limit. To contain that risk:
+//! - A node that is connected cannot be declared lost.
+//! - A slot is recovered only when all of its other replicas were declared lost in this incarnation.
+//! - The new version and ballot are far above anything that the lost node can reach by restarting on
+//!   its own, so it steps down as soon as it sees them.
+//! - The slot starts empty and is quarantined for one window, which covers the forgotten grants.
 //!
-//! The operator stands in for the majority that cannot answer any more, and nothing checks the word. If
-//! the node is not gone but only out of sight, it goes on granting what it owns until it hears of the new
-//! configuration, and both together may grant more than a limit. So: only a node that is not connected,
-//! only slots whose replicas are all gone (of several each must have been vouched for in this life, but
-//! this node itself, which alone is no majority), and a version and a ballot far above all that the node
-//! may reach by restarting alone, so that it yields as soon as it hears of them. Grants that it knew of
-//! are forgotten; the quarantine of one window makes up for them.
+//! One node, which must be connected to all remaining ones, recovers all such slots regardless of the
+//! targets. The rebalancer spreads them afterwards. If each node recovered its own targets, two nodes
+//! with different views could claim the same slot, with no quorum to decide between them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::event::{DataSource, TaskId};
+use super::context::Context;
+use super::event::TaskId;
 use super::ignored::IgnoreReason;
-use super::machine::Consensus;
-use super::outbox::ToInstall;
-use crate::types::{Epoch, NodeId, Replicas, Slot, SlotConfig, SlotSet, SlotTime};
+use super::owner::OwnerRole;
+use super::proposer::Proposer;
+use super::state::Completeness;
+use crate::types::{NodeId, Replicas, Slot, SlotConfig};
 
-/// How far above the last known the version and the ballot are at least: far more than a lone node uses
-/// up by restarting.
-pub(super) const FORCED_JUMP: u64 = 1 << 20;
+/// The minimum increase of version and ballot counter: far more than a lone node uses by restarting.
+const FORCED_JUMP: u64 = 1 << 20;
 
-/// Slots that are being installed on the operator's word.
-#[derive(Debug)]
-pub(super) struct Vouched {
-    pub(super) ballot: Epoch,
-    pub(super) slots: SlotSet,
-    chosen: Vec<(Slot, SlotConfig)>,
+/// The nodes declared lost, and the forced configurations being installed.
+#[derive(Debug, Default)]
+pub(super) struct ForceRecovery {
+    /// Nodes declared lost in this incarnation that are still replicas of some slot.
+    lost_nodes: BTreeSet<NodeId>,
+    installs: BTreeMap<TaskId, BTreeMap<Slot, SlotConfig>>,
 }
 
-impl Consensus {
-    /// The operator vouches that `gone` is gone.
-    pub(super) fn vouch(&mut self, gone: NodeId) {
-        if gone == self.ledger.me || self.ledger.peers.contains(&gone) {
-            self.ledger.refusals.record(IgnoreReason::NodeAlive);
+impl ForceRecovery {
+    pub(super) fn is_idle(&self) -> bool {
+        self.installs.is_empty()
+    }
+
+    pub(super) fn is_installing(&self, slot: Slot) -> bool {
+        self.installs
+            .values()
+            .any(|configs| configs.contains_key(&slot))
+    }
+
+    #[cfg(test)]
+    pub(super) fn lost_node_count(&self) -> usize {
+        self.lost_nodes.len()
+    }
+
+    /// A node that connects is not lost after all.
+    pub(super) fn on_connected(&mut self, peer: NodeId) {
+        self.lost_nodes.remove(&peer);
+    }
+
+    /// Declares `lost` permanently lost, and starts to recover the slots that this orphans.
+    pub(super) fn declare_lost(&mut self, cx: &mut Context, proposer: &mut Proposer, lost: NodeId) {
+        let me = cx.me();
+        if lost == me || cx.is_connected(lost) {
+            cx.ignore(IgnoreReason::NodeAlive);
             return;
         }
-        self.gone.insert(gone);
-        self.forget_gone_without_slots();
-        let orphaned = |slot: &Slot| {
-            let chosen = self.ledger.chosen(*slot);
-            chosen.is_some_and(|it| {
-                it.replicas.contains(gone) && self.is_orphaned(&it.replicas, &self.gone)
+        self.lost_nodes.insert(lost);
+        self.prune_lost_nodes(cx);
+        let orphaned: Vec<(Slot, u64)> = chosen_configs(cx)
+            .filter(|(_, config)| {
+                config.replicas.contains(lost) && is_orphaned(config, &self.lost_nodes, me)
             })
-        };
-        let orphaned: Vec<Slot> = Slot::all().filter(orphaned).collect();
+            .map(|(slot, config)| (slot, config.version))
+            .collect();
         if orphaned.is_empty() {
             return;
         }
-        // Of two that are told at once one must be ahead by version and by epoch, whatever moves since.
-        let before = self.ledger.peers.range(..self.ledger.me);
-        let jump = before.fold(FORCED_JUMP, |jump, _| jump.saturating_add(FORCED_JUMP));
-        self.ledger.skip_ballots(jump);
-        let ballot = self.ledger.next_ballot();
-        let mut vouched: Option<(TaskId, Vouched)> = None;
-        for slot in orphaned {
-            self.coordinator.abandon(slot);
-            if let Some((task, configuration)) = self.install_vouched(slot, ballot) {
-                let (_, vouched) = vouched.get_or_insert_with(|| (task, Vouched::new(ballot)));
-                vouched.slots.insert(slot);
-                vouched.chosen.push((slot, configuration));
+        // The jump depends on this node's rank by id. If two nodes recover at once, one is then far
+        // ahead in both version and epoch, and the other steps down when it learns that.
+        let rank = cx.peers().range(..me).count() as u64;
+        cx.skip_ballots((rank + 1) * FORCED_JUMP);
+        let ballot = cx.next_ballot();
+        for (slot, version) in orphaned {
+            proposer.abort(slot);
+            let Some(min_version) = version.checked_add(FORCED_JUMP) else {
+                continue;
+            };
+            let config = SlotConfig {
+                // Tied to the ballot, so that versions and epochs order two recoveries the same way.
+                version: min_version.max(ballot.counter),
+                epoch: ballot,
+                owner: me,
+                replicas: Replicas::single(me),
+            };
+            if cx.promise(slot, ballot).is_some() {
+                let task = cx.outbox().install_forced(slot, config);
+                self.installs.entry(task).or_default().insert(slot, config);
             }
         }
-        self.vouched.extend(vouched);
     }
 
-    /// Who is gone is remembered while a slot names it, since the slot's other replicas may go later. Nobody else
-    /// is: in a long life thousands go.
-    fn forget_gone_without_slots(&mut self) {
-        let chosen = Slot::all().filter_map(|slot| self.ledger.chosen(slot));
-        let named = chosen.flat_map(|it| it.replicas.as_slice());
-        let named: BTreeSet<NodeId> = named.copied().collect();
-        self.gone.retain(|it| named.contains(it));
+    /// Bounds the set over a long uptime. A lost node only matters while it is a replica of some
+    /// slot, whose other replicas may be declared lost later.
+    fn prune_lost_nodes(&mut self, cx: &Context) {
+        let replicas: BTreeSet<NodeId> = chosen_configs(cx)
+            .flat_map(|(_, config)| config.replicas.as_slice())
+            .copied()
+            .collect();
+        self.lost_nodes.retain(|node| replicas.contains(node));
     }
 
-    /// Whether any slot would start empty here if the operator vouched that all these are gone.
-    pub(crate) fn would_force_recover(&self, gone: &BTreeSet<NodeId>) -> bool {
-        let mut chosen = Slot::all().filter_map(|slot| self.ledger.chosen(slot));
-        chosen.any(|it| self.is_orphaned(&it.replicas, gone))
-    }
-
-    /// Whether nobody is left of a slot's replicas but perhaps this node, which is no majority: as long
-    /// as another is left, that one may know more.
-    fn is_orphaned(&self, replicas: &Replicas, gone: &BTreeSet<NodeId>) -> bool {
-        let nodes = replicas.as_slice();
-        let lost = nodes.iter().filter(|it| gone.contains(it)).count();
-        let left = nodes.iter().filter(|it| !gone.contains(it));
-        lost >= replicas.quorum() && left.into_iter().all(|it| *it == self.ledger.me)
-    }
-
-    fn install_vouched(&mut self, slot: Slot, ballot: Epoch) -> Option<(TaskId, SlotConfig)> {
-        let ledger = &mut self.ledger;
-        let base = *ledger.chosen(slot)?;
-        let configuration = SlotConfig {
-            // By the ballot, so that the newer of two is so by both.
-            version: base.version.checked_add(FORCED_JUMP)?.max(ballot.counter),
-            epoch: ballot,
-            owner: ledger.me,
-            replicas: Replicas::single(ledger.me),
-        };
-        ledger.promise(slot, ballot)?;
-        let task = ledger.out.install(
-            ballot,
-            ToInstall {
-                slot,
-                origin: DataSource::Lost,
-                n: 0,
-                clock: SlotTime::ZERO,
-                vouched: Some(configuration),
-            },
-        );
-        Some((task, configuration))
-    }
-
-    /// What was vouched for is installed: only now it is known as chosen, told, and served.
-    pub(super) fn on_vouched_installed(&mut self, task: TaskId) {
-        let Some(vouched) = self.vouched.remove(&task) else {
-            return;
-        };
-        for (slot, chosen) in vouched.chosen {
-            let ledger = &mut self.ledger;
-            ledger.changed.insert(slot);
-            // T8 holds here too.
-            let register = ledger.register(slot);
-            if register.promised != vouched.ballot
-                || !register.agrees_with(&chosen)
-                || !ledger.learn(slot, chosen)
+    /// Learns, broadcasts and serves forced configurations once they are durable.
+    pub(super) fn on_installed(&mut self, cx: &mut Context, owner: &mut OwnerRole, task: TaskId) {
+        for (slot, config) in self.installs.remove(&task).unwrap_or_default() {
+            cx.slots_mut().mark_changed(slot);
+            // As in T8, serve only if no higher ballot or newer configuration has intervened.
+            let state = cx.slots().state(slot);
+            if state.promised == config.epoch
+                && state.agrees_with(&config)
+                && cx.learn(slot, config)
             {
-                continue;
+                cx.slots_mut()
+                    .set_completeness(slot, Completeness::Complete);
+                cx.outbox().broadcast_chosen(slot);
+                owner.start_serving(cx, slot, config.epoch);
             }
-            ledger.set_complete(slot, true);
-            ledger.out.tell(slot);
-            ledger.out.serve(slot, chosen.epoch);
-            self.owner.serve(slot, chosen.epoch);
         }
     }
 }
 
-impl Vouched {
-    const fn new(ballot: Epoch) -> Self {
-        Self {
-            ballot,
-            slots: SlotSet::EMPTY,
-            chosen: Vec::new(),
-        }
-    }
+/// Whether declaring all of `lost` lost would orphan any slot.
+pub(super) fn has_orphaned_slots(cx: &Context, lost: &BTreeSet<NodeId>) -> bool {
+    chosen_configs(cx).any(|(_, config)| is_orphaned(config, lost, cx.me()))
+}
+
+/// Whether a quorum is lost and no replica other than `me` survives. Another survivor might have
+/// newer data.
+fn is_orphaned(config: &SlotConfig, lost: &BTreeSet<NodeId>, me: NodeId) -> bool {
+    let replicas = config.replicas.as_slice();
+    let lost_count = replicas.iter().filter(|node| lost.contains(node)).count();
+    lost_count >= config.replicas.quorum()
+        && replicas
+            .iter()
+            .all(|node| lost.contains(node) || *node == me)
+}
+
+fn chosen_configs(cx: &Context) -> impl Iterator<Item = (Slot, &SlotConfig)> {
+    Slot::all().filter_map(|slot| Some((slot, cx.slots().chosen(slot)?)))
 }

@@ -1,52 +1,51 @@
-//! What was refused of what other nodes said. A peer is a node of the cluster, but it may be wrong,
-//! old, or broken: what cannot be is left aside and counted, and changes nothing.
+//! Counters for input that failed validation.
+//!
+//! Peers are authenticated, but may be buggy or outdated. Invalid input is counted and otherwise
+//! has no effect.
 
-/// Why.
+/// Why a message or event was ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum IgnoreReason {
-    /// It claims to come from this node.
+    /// The sender claims to be this node.
     FromSelf,
-    /// Its ballot is another node's than the sender's, or the answer's is not of this node.
+    /// A request carries a ballot that is not its sender's, or a reply one that is not this node's.
     ForeignBallot,
-    /// Its counter is far above all seen.
+    /// The ballot's counter is far above every counter seen so far.
     ImplausibleCounter,
-    /// Its configuration cannot be: an owner that is no replica, or reigns by another's ballot.
+    /// The configuration's owner is not a replica, or does not own the epoch.
     MalformedConfiguration,
-    /// It does not follow on its base, or its epoch is not above that of the base.
+    /// The proposal's version or epoch does not follow its base.
     OutOfSequence,
-    /// It contradicts what is known to be chosen.
+    /// The configuration contradicts one that is known to be chosen.
     Contradiction,
-    /// It asks this node to accept for replicas that it is none of.
+    /// An `Accept` whose base does not have this node as a replica.
     NotAnAcceptor,
-    /// It answers nothing that was asked; also normal after a timeout.
+    /// A reply without a matching request. This is normal after a timeout.
     Unsolicited,
-    /// Too many answers are owed already.
+    /// Too many replies are already waiting for the disk.
     Busy,
-    /// It has too many or too few parts.
+    /// A list has the wrong length or repeats a slot.
     WrongSize,
-    /// The operator vouches for a node that is connected, or for this one.
+    /// Forced recovery names this node or a connected peer as lost.
     NodeAlive,
-    /// It proposes for a slot that it has not sealed here, though only this node could have told it
-    /// the state.
+    /// An `Accept` without a preceding `Prepare`, although this node is the only replica.
     NotPrepared,
 }
 
 impl IgnoreReason {
-    /// Whether only a node says so that is wrong, old, or broken: an answer may also be late, and a node busy.
+    /// Whether a correct peer never causes this. Late replies and overload are not violations.
     pub(crate) const fn is_protocol_violation(self) -> bool {
         !matches!(self, Self::Unsolicited | Self::Busy)
     }
 }
 
-const KINDS: usize = 12;
-
-/// How often each was.
+/// How often input was ignored, per [`IgnoreReason`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct IgnoredCounts([u64; KINDS]);
+pub(crate) struct IgnoredCounts([u64; Self::ALL.len()]);
 
 impl IgnoredCounts {
-    /// All kinds, in order.
-    pub(crate) const ALL: [IgnoreReason; KINDS] = [
+    /// Every reason, in declaration order.
+    pub(crate) const ALL: [IgnoreReason; 12] = [
         IgnoreReason::FromSelf,
         IgnoreReason::ForeignBallot,
         IgnoreReason::ImplausibleCounter,
@@ -61,15 +60,11 @@ impl IgnoredCounts {
         IgnoreReason::NotPrepared,
     ];
 
-    /// Counts one.
-    pub(super) fn record(&mut self, refusal: IgnoreReason) {
-        if let Some(count) = self.0.get_mut(refusal as usize) {
-            *count = count.saturating_add(1);
-        }
+    pub(super) fn record(&mut self, reason: IgnoreReason) {
+        self.0[reason as usize] += 1;
     }
 
-    /// How often it was.
-    pub(crate) fn count(&self, refusal: IgnoreReason) -> u64 {
-        self.0.get(refusal as usize).copied().unwrap_or(0)
+    pub(crate) fn count(&self, reason: IgnoreReason) -> u64 {
+        self.0[reason as usize]
     }
 }

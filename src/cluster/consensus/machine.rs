@@ -1,406 +1,719 @@
-//! A node's part in who owns the slots: all rules put together behind one `step`.
-//!
-//! It leaves out how effects are carried out. Invariant: when a step returns, no slot is served
-//! whose register promises or chooses something else than the epoch it is served at (O4).
+//! The consensus state machine of one node: dispatches events to the roles and reconciles them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::adoption::Pending;
-use super::anti_entropy as gossip;
-use super::anti_entropy::Gossip;
-use super::at_rest::AtRest;
-use super::catch_up::CatchUps;
+use super::acceptor::Acceptor;
+use super::anti_entropy::{AntiEntropy, send_digest};
 use super::config::ConsensusConfig;
-use super::event::{ConsensusEffect, ConsensusEvent, TaskId};
-use super::failure_detector::Takeover;
-use super::following::Following;
-use super::force_recovery::Vouched;
+use super::context::Context;
+use super::event::{ConsensusEffect, ConsensusEvent, MoveProgress, TaskId};
+use super::failure_detector::{FailureDetector, monitored_owners};
+use super::follower::FollowerRole;
+use super::force_recovery::{ForceRecovery, has_orphaned_slots};
 use super::ignored::{IgnoreReason, IgnoredCounts};
-use super::message::ConsensusMessage;
-use super::owner::Owner;
-use super::proposer::{Coordinator, MoveProgress};
-use super::rebalancer::Rebalance;
-use super::reconfigure::Reconfigure;
-use super::round::End;
+use super::message::{ConsensusMessage, SlotRejection};
+use super::owner::OwnerRole;
+use super::proposal::{ProposalOutcome, ProposalReason};
+use super::proposer::{Proposer, RoundPlan};
+use super::rebalancer::Rebalancer;
+use super::replica_set::ReplicaSetPlanner;
 use super::slot_table::SlotTable;
-use super::state::AcceptorState;
+use super::state::{AcceptorState, Completeness};
 use crate::types::{Epoch, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet};
 
-/// What a slot is to this node.
+/// No re-election starts while this many rounds are running on this node's own slots.
+const MAX_OWN_ROUNDS: usize = 4;
+
+const MAX_FAILOVER_ROUNDS: usize = 8;
+
+/// One node's part in deciding who owns each slot.
+///
+/// Invariant (O4): when [`Consensus::step`] returns, every served slot is served at the epoch of its
+/// chosen configuration, and no higher ballot is promised for it.
+#[derive(Debug)]
+pub(crate) struct Consensus {
+    cx: Context,
+    acceptor: Acceptor,
+    proposer: Proposer,
+    owner: OwnerRole,
+    follower: FollowerRole,
+    failure_detector: FailureDetector,
+    rebalancer: Rebalancer,
+    replica_sets: ReplicaSetPlanner,
+    anti_entropy: AntiEntropy,
+    force_recovery: ForceRecovery,
+    /// Slots whose data is dropped once the write of their tombstone is synced (R8).
+    pending_drops: BTreeMap<TaskId, SlotSet>,
+    /// Whether to look for hand-offs before the step ends.
+    rebalance_requested: bool,
+    quiescence: Option<Quiescence>,
+}
+
+/// Present while scanning the slots cannot find work, however much time passes. Ticks then skip the
+/// scans, which would otherwise take over half the CPU time of an idle cluster.
+#[derive(Debug)]
+struct Quiescence {
+    /// The cached result of [`monitored_owners`].
+    monitored_owners: BTreeSet<NodeId>,
+}
+
+/// This node's relation to a slot.
 #[cfg(any(test, feature = "internals"))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SlotRole {
-    /// This node decides.
-    Serving {
-        /// At this epoch.
-        epoch: Epoch,
-    },
-    /// This node owns it but may not decide: it has just started, or another is taking it over.
+    /// It serves the slot.
+    Serving { epoch: Epoch },
+    /// It owns the slot, but has just restarted or has promised a higher ballot.
     Suspended,
-    /// Another decides.
-    Remote {
-        /// Who.
-        owner: NodeId,
-    },
-    /// Nobody has said yet who decides.
+    /// Another node owns the slot.
+    Remote { owner: NodeId },
+    /// No configuration is known yet.
     Unknown,
 }
 
-/// How the replicas of a slot stand, as this node knows it.
+/// This node's view of a slot's replication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplicaStatus {
-    /// The slot's register at this node.
     pub(crate) acceptor_state: AcceptorState,
-    /// The reign whose commits this node takes in as a replica or learner.
+    /// On a replica or learner, the epoch whose commits it applies.
     pub(crate) followed: Option<Epoch>,
-    /// Who has all that this node has committed as the owner, and follows.
+    /// On the owner, the peers that have all of its commits.
     pub(crate) in_sync: Vec<NodeId>,
 }
 
-/// See the module.
-#[derive(Debug)]
-pub(crate) struct Consensus {
-    pub(super) ledger: SlotTable,
-    pub(super) coordinator: Coordinator,
-    pub(super) owner: Owner,
-    pub(super) rebalance: Rebalance,
-    gossip: Gossip,
-    pub(super) following: Following,
-    pub(super) catch_ups: CatchUps,
-    pub(super) reconfigure: Reconfigure,
-    pub(super) takeover: Takeover,
-    /// What becomes a candidate's.
-    pub(super) becoming: Vec<Pending>,
-    /// Whether there may be something new to move.
-    pub(super) replan: bool,
-    /// Whether there may be something to copy, or replicas to change.
-    pub(super) recheck: bool,
-    /// Set while a look at all slots would find nothing to do, whatever the time is.
-    pub(super) at_rest: Option<AtRest>,
-    /// R8: states to drop once the registers that say so are synced.
-    pub(super) drops: Vec<(TaskId, SlotSet)>,
-    /// Who is gone for good, as the operator has said in this life, and still named by a slot.
-    pub(super) gone: BTreeSet<NodeId>,
-    /// What is being installed on the operator's word.
-    pub(super) vouched: BTreeMap<TaskId, Vouched>,
-}
-
 impl Consensus {
-    /// The ownership of node `me` in a new life of its process. `registers` are those of all slots
-    /// as recovered, not complete where state was lost (R5); `seed` only spreads waits.
+    /// Creates the state machine for a new incarnation of node `me`.
+    ///
+    /// `states` are the recovered acceptor states by slot index, already marked where data was lost
+    /// (R5). `seed` only affects jitter.
     pub(crate) fn new(
         me: NodeId,
-        registers: Vec<Option<AcceptorState>>,
-        settings: ConsensusConfig,
+        states: Vec<Option<AcceptorState>>,
+        config: ConsensusConfig,
         seed: u64,
     ) -> Self {
         Self {
-            ledger: SlotTable::new(me, registers, settings, seed),
-            coordinator: Coordinator::new(),
-            owner: Owner::new(),
-            rebalance: Rebalance::default(),
-            gossip: Gossip::default(),
-            following: Following::new(),
-            catch_ups: CatchUps::new(),
-            reconfigure: Reconfigure::new(),
-            takeover: Takeover::default(),
-            becoming: Vec::new(),
-            replan: false,
-            recheck: false,
-            at_rest: None,
-            drops: Vec::new(),
-            gone: BTreeSet::new(),
-            vouched: BTreeMap::new(),
+            cx: Context::new(me, SlotTable::new(me, states), config, seed),
+            acceptor: Acceptor::default(),
+            proposer: Proposer::default(),
+            owner: OwnerRole::default(),
+            follower: FollowerRole::default(),
+            failure_detector: FailureDetector::default(),
+            rebalancer: Rebalancer::default(),
+            replica_sets: ReplicaSetPlanner::default(),
+            anti_entropy: AntiEntropy::default(),
+            force_recovery: ForceRecovery::default(),
+            pending_drops: BTreeMap::new(),
+            rebalance_requested: false,
+            quiescence: None,
         }
     }
 
-    /// The registers of a node that creates a cluster, and so owns all slots.
+    /// The acceptor states of a node that creates a cluster and therefore owns all slots.
     pub(crate) fn bootstrap_states(me: NodeId) -> Vec<Option<AcceptorState>> {
         vec![Some(AcceptorState::bootstrap(me)); usize::from(SLOT_COUNT)]
     }
 
-    /// Takes an event; what is to be done about it, in order.
+    /// Handles one event and returns the effects to execute, in order.
     pub(crate) fn step(&mut self, now: MonoTime, event: ConsensusEvent) -> Vec<ConsensusEffect> {
-        self.ledger.now = self.ledger.now.max(now);
-        self.stir(&event);
-        self.take(event);
-        self.draw_consequences();
-        self.begin_what_is_due();
-        self.draw_consequences();
-        let SlotTable {
-            out,
-            registers,
-            peers,
-            ..
-        } = &mut self.ledger;
-        out.take(registers, peers)
-    }
-
-    fn take(&mut self, event: ConsensusEvent) {
-        let ledger = &mut self.ledger;
-        match event {
-            ConsensusEvent::Start => self.start(),
-            ConsensusEvent::Tick => {
-                self.coordinator.on_tick(ledger);
-                self.gossip.on_tick(ledger);
-                self.look_unless_at_rest();
-                self.watch_owners();
-            }
-            ConsensusEvent::Connected { peer } => self.on_connected(peer),
-            ConsensusEvent::Disconnected { peer } => self.on_lost(peer),
-            ConsensusEvent::Received { from, message } => self.on_message(from, &message),
-            ConsensusEvent::TargetsChanged { targets, reachable } => {
-                self.on_retargeted(targets, reachable)
-            }
-            ConsensusEvent::NodesRemoved { nodes } => self.coordinator.on_removed(ledger, nodes),
-            ConsensusEvent::Persisted { task } => {
-                ledger.note_persisted(task);
-                self.note_persisted_promise(task);
-                self.on_persisted(task);
-            }
-            ConsensusEvent::Frozen { task, slots } => ledger.note_frozen(task, &slots),
-            ConsensusEvent::Fetched { task, slots } => {
-                self.coordinator.on_fetched(ledger, task, &slots)
-            }
-            ConsensusEvent::Installed { task } => {
-                self.coordinator.on_installed(ledger, task);
-                self.on_vouched_installed(task);
-                self.on_caught_up_installed(task);
-            }
-            ConsensusEvent::ForceRecover { gone } => self.vouch(gone),
-            ConsensusEvent::FellBehind { owner, slots } => self.on_behind(owner, &slots),
-            ConsensusEvent::CaughtUp { task, slots } => self.on_caught_up(task, &slots),
-            ConsensusEvent::EpochAdopted { task, slots } => self.on_became(task, &slots),
-            ConsensusEvent::InSync { peer, slots } => self.on_in_sync(peer, &slots),
-            ConsensusEvent::OutOfSync { peer, slots } => self.on_out_of_sync(peer, &slots),
-            ConsensusEvent::StaleEpoch { peer, slots } => self.on_deaf(peer, slots.into_iter()),
-            ConsensusEvent::HeardFrom { peers } => {
-                let now = ledger.now;
-                for peer in peers {
-                    self.takeover.hear(now, peer);
-                }
-            }
+        self.cx.begin_step(now);
+        if !preserves_quiescence(&event) {
+            self.quiescence = None;
         }
+        self.dispatch(event);
+        self.run_to_fixpoint();
+        self.start_due_work();
+        self.run_to_fixpoint();
+        self.cx.end_step()
     }
 
-    fn on_connected(&mut self, peer: NodeId) {
-        if peer == self.ledger.me {
-            return;
-        }
-        // R6: a new connection is the end of an earlier one.
-        self.on_lost(peer);
-        self.ledger.peers.insert(peer);
-        self.gone.remove(&peer);
-        self.takeover.hear(self.ledger.now, peer);
-        self.recheck = true;
-        self.coordinator.on_connected(&mut self.ledger);
-        gossip::tell_digest(&mut self.ledger, peer);
-    }
+    // Queries.
 
-    fn on_lost(&mut self, peer: NodeId) {
-        self.ledger.peers.remove(&peer);
-        self.ledger.forget_owed(peer);
-        self.coordinator.on_lost(&mut self.ledger, peer);
-        self.following.lose(peer);
-        self.catch_ups.lose(peer);
-        self.reconfigure.lose(peer);
-        self.takeover.lose(peer);
-        self.gossip.lose(peer);
-        self.becoming.iter_mut().for_each(|it| it.forget(peer));
-    }
-
-    fn on_retargeted(&mut self, targets: Vec<Replicas>, reachable: Vec<NodeId>) {
-        let ledger = &mut self.ledger;
-        if targets.len() != usize::from(SLOT_COUNT) {
-            ledger.refusals.record(IgnoreReason::WrongSize);
-            return;
-        }
-        let me = ledger.me;
-        // All of which something is known to be chosen.
-        let replicated = ledger.replicated.iter();
-        let learned = replicated.filter(|it| ledger.wanted_replicas(*it).contains(me));
-        let learned: SlotSet = learned.collect();
-        let at = self.rebalance.retarget(ledger, targets, reachable);
-        ledger.out.wake(at);
-        self.drop_what_nobody_wants(&learned);
-        self.recheck = true;
-    }
-
-    fn on_message(&mut self, from: NodeId, message: &ConsensusMessage) {
-        let ledger = &mut self.ledger;
-        if from == ledger.me {
-            ledger.refusals.record(IgnoreReason::FromSelf);
-            return;
-        }
-        self.takeover.hear(ledger.now, from);
-        match message {
-            ConsensusMessage::Prepare { ballot, slots } => {
-                if ledger.is_ballot_of(from, *ballot) {
-                    ledger.seal_for(from, *ballot, slots);
-                }
-            }
-            ConsensusMessage::Accept { ballot, slots } => {
-                if slots.len() > usize::from(SLOT_COUNT) {
-                    ledger.refusals.record(IgnoreReason::WrongSize);
-                } else if ledger.is_ballot_of(from, *ballot) {
-                    ledger.accept_for(from, *ballot, slots);
-                }
-            }
-            ConsensusMessage::Promise {
-                ballot,
-                rejected: refused,
-                ..
-            } => {
-                let deaf = self.on_refused_by_deaf(from, *ballot, refused);
-                if !deaf || self.coordinator.is_running(*ballot) {
-                    self.coordinator.on_answer(&mut self.ledger, from, message);
-                }
-            }
-            ConsensusMessage::Accepted { .. } => self.coordinator.on_answer(ledger, from, message),
-            ConsensusMessage::Digest { groups } => self.gossip.on_digest(ledger, from, groups),
-            ConsensusMessage::Chosen { records } => gossip::on_chosen(ledger, records),
-            ConsensusMessage::AdoptEpoch { ballot, slots } => self.on_become(from, *ballot, slots),
-            ConsensusMessage::EpochAdopted {
-                ballot,
-                slots,
-                rejected: refused,
-            } => self.on_others_became(from, *ballot, (slots, refused)),
-            ConsensusMessage::PreVote { owner } => self.on_ask_heard(from, *owner),
-            ConsensusMessage::PreVoteReply {
-                owner,
-                owner_alive: lately,
-            } => self.on_heard(from, *owner, *lately),
-        }
-    }
-
-    /// What is known to be chosen of a slot.
+    /// The newest configuration known to be chosen.
     pub(crate) fn chosen(&self, slot: Slot) -> Option<SlotConfig> {
-        self.ledger.chosen(slot).copied()
+        self.cx.slots().chosen(slot).copied()
     }
 
-    /// The register of a slot, as it is or is about to be stored.
+    /// The slot's acceptor state, which may not be synced yet.
     pub(crate) fn acceptor_state(&self, slot: Slot) -> AcceptorState {
-        *self.ledger.register(slot)
+        *self.cx.slots().state(slot)
     }
 
-    /// What a slot is to this node.
     #[cfg(any(test, feature = "internals"))]
     pub(crate) fn role(&self, slot: Slot) -> SlotRole {
         if let Some(epoch) = self.owner.serving(slot) {
             return SlotRole::Serving { epoch };
         }
-        match self.ledger.chosen(slot) {
+        match self.chosen(slot).map(|chosen| chosen.owner) {
             None => SlotRole::Unknown,
-            Some(it) if it.owner == self.ledger.me => SlotRole::Suspended,
-            Some(it) => SlotRole::Remote { owner: it.owner },
+            Some(owner) if owner == self.cx.me() => SlotRole::Suspended,
+            Some(owner) => SlotRole::Remote { owner },
         }
     }
 
-    /// How the replicas of a slot stand.
     pub(crate) fn replica_status(&self, slot: Slot) -> ReplicaStatus {
         ReplicaStatus {
             acceptor_state: self.acceptor_state(slot),
-            followed: self.following.epoch(slot),
-            in_sync: self.reconfigure.in_sync(slot),
+            followed: self.follower.epoch(slot),
+            in_sync: self.replica_sets.in_sync_peers(slot),
         }
     }
 
-    /// The batches that move to this node now, or are copied to it.
+    /// The running rounds and catch-ups.
     pub(crate) fn progress(&self) -> Vec<MoveProgress> {
-        let mut progress = self.coordinator.progress(self.ledger.me);
-        progress.extend(self.catch_ups.progress(self.ledger.me));
-        progress
+        let me = self.cx.me();
+        let rounds = self.proposer.progress(me);
+        rounds.chain(self.follower.progress(me)).collect()
     }
 
-    /// Whether there is nothing to do: all that this node owns is served, and all that the targets
-    /// give it and that can be moved is its own.
+    /// Whether nothing is in progress and nothing is left to start: this node serves what it owns,
+    /// follows what it should hold, and has no hand-off or replica set change to make.
     pub(crate) fn is_settled(&self) -> bool {
-        let ledger = &self.ledger;
-        let settled = |slot: Slot| {
-            let serves = self.owner.serving(slot).is_some();
-            let moves = self.rebalance.move_of(ledger, &self.following, slot);
-            let served = serves || !(ledger.is_owner(slot) || moves.is_some());
-            let follows =
-                serves || !ledger.should_hold(slot) || self.following.is_current(ledger, slot);
-            served && follows && self.wanted_by_owner(slot).is_none()
-        };
-        self.coordinator.is_idle()
-            && self.catch_ups.is_idle()
-            && self.becoming.is_empty()
-            && self.vouched.is_empty()
-            && Slot::all().all(settled)
+        self.proposer.is_idle()
+            && self.follower.is_idle()
+            && self.force_recovery.is_idle()
+            && Slot::all().all(|slot| self.is_slot_settled(slot))
     }
 
-    /// How many slots this node owns, served or not.
+    fn is_slot_settled(&self, slot: Slot) -> bool {
+        let cx = &self.cx;
+        if self.owner.serving(slot).is_none() {
+            let should_serve = cx.slots().owned().contains(slot)
+                || self.rebalancer.wants_hand_off(cx, &self.follower, slot);
+            let is_behind = cx.slots().should_hold(slot) && !self.follower.follows_owner(cx, slot);
+            if should_serve || is_behind {
+                return false;
+            }
+        }
+        self.replica_sets.next_replicas(cx, slot).is_none()
+    }
+
+    /// The number of slots that this node owns, whether or not it serves them.
     pub(crate) fn owned_count(&self) -> usize {
-        self.ledger.owned.len()
+        self.cx.slots().owned().len()
     }
 
-    /// What was refused so far.
+    /// How much invalid input was ignored so far.
     pub(crate) const fn ignored(&self) -> &IgnoredCounts {
-        &self.ledger.refusals
+        self.cx.ignored()
     }
 
-    /// O5: nothing is served from the memory of having been owner.
-    fn start(&mut self) {
-        let (ledger, busy) = (&self.ledger, self.coordinator.busy());
-        let own = |slot: &Slot| {
-            self.owner.serving(*slot).is_none()
-                && !busy.contains(*slot)
-                && ledger.can_reach_majority(*slot)
-        };
-        let (now, own): (Vec<Slot>, Vec<Slot>) = ledger.owned.iter().partition(own);
-        self.coordinator.take_back(&mut self.ledger, &now);
-        for slot in own {
-            self.ledger.changed.insert(slot);
+    /// When `node` was last heard from. Always known for a connected peer.
+    pub(crate) fn last_heard(&self, node: NodeId) -> Option<MonoTime> {
+        self.failure_detector.last_heard(node)
+    }
+
+    /// Whether declaring all of `lost` lost would restart any slot empty on this node.
+    pub(crate) fn would_force_recover(&self, lost: &BTreeSet<NodeId>) -> bool {
+        has_orphaned_slots(&self.cx, lost)
+    }
+
+    #[cfg(test)]
+    pub(super) const fn is_quiescent(&self) -> bool {
+        self.quiescence.is_some()
+    }
+
+    #[cfg(test)]
+    pub(super) fn lost_node_count(&self) -> usize {
+        self.force_recovery.lost_node_count()
+    }
+
+    /// Whether a proposal, a forced recovery or a snapshot install is working on the slot.
+    fn is_busy(&self, slot: Slot) -> bool {
+        self.proposer.is_busy(slot)
+            || self.force_recovery.is_installing(slot)
+            || self.follower.is_installing(slot)
+    }
+
+    // Events.
+
+    fn dispatch(&mut self, event: ConsensusEvent) {
+        let cx = &mut self.cx;
+        match event {
+            ConsensusEvent::Start => self.on_start(),
+            ConsensusEvent::Tick => self.on_tick(),
+            ConsensusEvent::Connected { peer } => self.on_connected(peer),
+            ConsensusEvent::Disconnected { peer } => self.on_disconnected(peer),
+            ConsensusEvent::Received { from, message } => {
+                if from == cx.me() {
+                    cx.ignore(IgnoreReason::FromSelf);
+                } else {
+                    self.failure_detector.record_heartbeat(from, cx.now());
+                    self.on_message(from, &message);
+                }
+            }
+            ConsensusEvent::TargetsChanged { targets, reachable } => {
+                self.on_targets_changed(targets, reachable);
+            }
+            ConsensusEvent::NodesRemoved { nodes } => {
+                if cx.set_removed(nodes) {
+                    self.proposer.on_nodes_removed(cx);
+                }
+            }
+            ConsensusEvent::Persisted { task } => {
+                self.acceptor.on_persisted(task);
+                self.follower.on_persisted(cx, task);
+                self.drop_tombstoned_data(task);
+            }
+            ConsensusEvent::Frozen { task, slots } => self.acceptor.on_frozen(task, &slots),
+            ConsensusEvent::Fetched { task, slots } => {
+                self.proposer
+                    .on_fetched(cx, &mut self.acceptor, task, &slots);
+            }
+            ConsensusEvent::Installed { task } => {
+                self.proposer.on_installed(cx, task);
+                self.force_recovery.on_installed(cx, &mut self.owner, task);
+                self.follower.on_installed(cx, task);
+            }
+            ConsensusEvent::FellBehind { owner, slots } => {
+                self.follower.on_fell_behind(cx, owner, &slots);
+            }
+            ConsensusEvent::CaughtUp { task, slots } => {
+                self.follower.on_caught_up(cx, task, &slots, |slot| {
+                    self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)
+                });
+            }
+            ConsensusEvent::EpochAdopted { task, slots } => {
+                self.follower.on_epoch_adopted(cx, task, &slots);
+            }
+            ConsensusEvent::InSync { peer, slots } => {
+                self.replica_sets.on_in_sync(cx, &self.owner, peer, &slots);
+            }
+            ConsensusEvent::OutOfSync { peer, slots } => {
+                self.replica_sets.on_out_of_sync(peer, &slots);
+            }
+            ConsensusEvent::StaleEpoch { peer, slots } => {
+                self.owner.on_stale_epoch(cx, peer, &slots);
+            }
+            ConsensusEvent::HeardFrom { peers } => {
+                for peer in peers {
+                    self.failure_detector.record_heartbeat(peer, cx.now());
+                }
+            }
+            ConsensusEvent::ForceRecover { gone } => {
+                self.force_recovery
+                    .declare_lost(cx, &mut self.proposer, gone);
+            }
         }
     }
 
-    /// Until nothing changes any more: what follows from changed registers, answers that are ready,
-    /// and slots that left their attempts.
-    fn draw_consequences(&mut self) {
-        loop {
-            let changed = std::mem::take(&mut self.ledger.changed);
-            let proposals = self.ledger.out.take_own_accepts(self.ledger.me);
-            let answers = self.ledger.give_answers();
-            let quiet = changed.is_empty() && proposals.is_empty() && answers.is_empty();
-            for (ballot, proposals) in proposals {
-                self.ledger.accept_for(self.ledger.me, ballot, &proposals);
+    /// Re-elects this node for the slots that it owned before the restart (O5). Slots without a
+    /// reachable quorum get a re-election timer when they are reconciled.
+    fn on_start(&mut self) {
+        let owned = self.cx.slots().owned().iter();
+        let (ready, deferred): (Vec<Slot>, Vec<Slot>) = owned.partition(|&slot| {
+            self.owner.serving(slot).is_none()
+                && !self.proposer.is_busy(slot)
+                && self.cx.can_reach_quorum(slot)
+        });
+        self.start_reelection(&ready);
+        for slot in deferred {
+            self.cx.slots_mut().mark_changed(slot);
+        }
+    }
+
+    fn on_tick(&mut self) {
+        self.proposer.on_tick(&mut self.cx);
+        self.anti_entropy.on_tick(&mut self.cx);
+        let owners = if let Some(quiescence) = &self.quiescence {
+            debug_assert!(self.can_quiesce(), "work appeared during quiescence");
+            quiescence.monitored_owners.clone()
+        } else {
+            self.rebalance_requested = true;
+            self.cx.request_replica_scan();
+            monitored_owners(&self.cx)
+        };
+        for suspect in self.failure_detector.on_tick(&mut self.cx, &owners) {
+            self.start_failover(suspect);
+        }
+    }
+
+    fn on_connected(&mut self, peer: NodeId) {
+        if peer == self.cx.me() {
+            return;
+        }
+        // A new connection ends the previous one (R6).
+        self.on_disconnected(peer);
+        let cx = &mut self.cx;
+        cx.add_peer(peer);
+        cx.request_replica_scan();
+        self.force_recovery.on_connected(peer);
+        self.failure_detector.record_heartbeat(peer, cx.now());
+        self.proposer.on_connected(cx);
+        send_digest(cx, peer);
+    }
+
+    fn on_disconnected(&mut self, peer: NodeId) {
+        self.cx.remove_peer(peer);
+        self.acceptor.on_disconnected(peer);
+        self.proposer.on_disconnected(&mut self.cx, peer);
+        self.follower.on_disconnected(peer);
+        self.replica_sets.on_disconnected(peer);
+        self.failure_detector.on_disconnected(peer);
+        self.anti_entropy.on_disconnected(peer);
+    }
+
+    fn on_targets_changed(&mut self, targets: Vec<Replicas>, reachable: Vec<NodeId>) {
+        let cx = &mut self.cx;
+        if targets.len() != usize::from(SLOT_COUNT) {
+            cx.ignore(IgnoreReason::WrongSize);
+            return;
+        }
+        let table = cx.slots();
+        let previously_targeted: SlotSet = table
+            .replicated()
+            .iter()
+            .filter(|&slot| table.replication_targets(slot).contains(cx.me()))
+            .collect();
+        self.rebalancer.on_targets_changed(cx, targets, reachable);
+        cx.request_replica_scan();
+        self.release_learner_data(&previously_targeted);
+    }
+
+    fn on_message(&mut self, from: NodeId, message: &ConsensusMessage) {
+        let cx = &mut self.cx;
+        match message {
+            ConsensusMessage::Prepare { ballot, slots } => {
+                if cx.validate_ballot(from, *ballot) {
+                    self.acceptor.on_prepare(cx, from, *ballot, slots);
+                }
             }
-            for answer in answers {
-                let me = self.ledger.me;
-                self.coordinator.on_answer(&mut self.ledger, me, &answer);
+            ConsensusMessage::Accept { ballot, slots } => {
+                if validate_length(cx, slots) && cx.validate_ballot(from, *ballot) {
+                    self.acceptor.on_accept(cx, from, *ballot, slots);
+                }
+            }
+            ConsensusMessage::Promise {
+                ballot, rejected, ..
+            } => {
+                let is_stale_report = self.handle_stale_report(from, *ballot, rejected);
+                if !is_stale_report || self.proposer.has_round(*ballot) {
+                    self.on_acceptor_reply(from, message);
+                }
+            }
+            ConsensusMessage::Accepted { .. } => self.on_acceptor_reply(from, message),
+            ConsensusMessage::Digest { groups } => self.anti_entropy.on_digest(cx, from, groups),
+            ConsensusMessage::Chosen { records } => {
+                if validate_length(cx, records) {
+                    for record in records {
+                        cx.learn_from_peer(record.slot, record.chosen);
+                    }
+                }
+            }
+            ConsensusMessage::AdoptEpoch { ballot, slots } => {
+                if validate_length(cx, slots) && cx.validate_ballot(from, *ballot) {
+                    self.follower.on_adopt_epoch(cx, from, *ballot, slots);
+                }
+            }
+            ConsensusMessage::EpochAdopted {
+                ballot,
+                slots,
+                rejected,
+            } => self.on_adoption_reply(from, *ballot, slots, rejected),
+            ConsensusMessage::PreVote { owner } => {
+                self.failure_detector.on_pre_vote(cx, from, *owner);
+            }
+            ConsensusMessage::PreVoteReply { owner, owner_alive } => {
+                self.failure_detector
+                    .on_pre_vote_reply(cx, from, *owner, *owner_alive);
+            }
+        }
+    }
+
+    /// Passes a `Promise` or `Accepted`, from a peer or the local acceptor, to the proposer.
+    fn on_acceptor_reply(&mut self, from: NodeId, reply: &ConsensusMessage) {
+        let cx = &mut self.cx;
+        if let ConsensusMessage::Promise {
+            ballot,
+            slots,
+            rejected,
+        } = reply
+        {
+            self.proposer.on_promise(cx, from, *ballot, slots, rejected);
+        } else if let ConsensusMessage::Accepted {
+            ballot,
+            slots,
+            rejected,
+        } = reply
+        {
+            self.proposer
+                .on_accepted(cx, from, *ballot, slots, rejected);
+        }
+    }
+
+    /// Treats rejections of a ballot that is already being served as reports of a stale epoch.
+    /// Returns whether there were any.
+    fn handle_stale_report(
+        &mut self,
+        from: NodeId,
+        ballot: Epoch,
+        rejections: &[SlotRejection],
+    ) -> bool {
+        let promises: Vec<(Slot, Epoch)> = rejections
+            .iter()
+            .filter(|rejection| self.owner.serving(rejection.slot) == Some(ballot))
+            .map(|rejection| (rejection.slot, rejection.promised))
+            .collect();
+        self.owner.on_stale_epoch(&mut self.cx, from, &promises);
+        !promises.is_empty()
+    }
+
+    fn on_adoption_reply(
+        &mut self,
+        from: NodeId,
+        ballot: Epoch,
+        adopted: &SlotSet,
+        rejected: &SlotSet,
+    ) {
+        let cx = &mut self.cx;
+        if ballot.node != cx.me() {
+            cx.ignore(IgnoreReason::ForeignBallot);
+            return;
+        }
+        let unmatched = self
+            .proposer
+            .on_epoch_adopted(cx, from, ballot, adopted, rejected);
+        // Replies also arrive after the proposal has ended, even in a later epoch.
+        let is_late_reply = |slot: Slot| {
+            self.owner.serving(slot) == Some(ballot)
+                || (cx.may_have_issued(ballot) && cx.slots().state(slot).promised >= ballot)
+        };
+        if !unmatched.iter().all(is_late_reply) {
+            cx.ignore(IgnoreReason::Unsolicited);
+        }
+    }
+
+    // Reconciliation.
+
+    /// Delivers local messages and reconciles changed slots until nothing changes any more.
+    fn run_to_fixpoint(&mut self) {
+        let me = self.cx.me();
+        loop {
+            let changed = self.cx.slots_mut().take_changed();
+            let accepts = self.cx.outbox().take_local_accepts(me);
+            let replies = self.acceptor.flush_replies(&mut self.cx);
+            for (ballot, proposals) in &accepts {
+                self.acceptor
+                    .on_accept(&mut self.cx, me, *ballot, proposals);
+            }
+            for reply in &replies {
+                self.on_acceptor_reply(me, reply);
             }
             for slot in changed.iter() {
-                self.coordinator.reconcile(&mut self.ledger, slot);
+                self.proposer.reconcile(&mut self.cx, slot);
             }
-            let ended = self.coordinator.take_ended();
-            self.note_ended(&ended);
+            let outcomes = self.proposer.take_outcomes();
+            self.apply_outcomes(&outcomes);
             self.reconcile(&changed);
-            if quiet && ended.is_empty() {
+            if changed.is_empty() && accepts.is_empty() && replies.is_empty() && outcomes.is_empty()
+            {
                 break;
             }
         }
     }
 
-    fn note_ended(&mut self, ended: &[(Slot, End)]) {
-        if ended.is_empty() {
+    fn apply_outcomes(&mut self, outcomes: &[(Slot, ProposalOutcome)]) {
+        if outcomes.is_empty() {
             return;
         }
-        self.replan = true;
-        let stretch = self.stretch();
-        for &(slot, end) in ended {
-            self.ledger.changed.insert(slot);
-            match end {
-                End::Served(epoch) => {
-                    self.reconfigure.forget(slot);
-                    self.following.clear(slot);
-                    self.owner.serve(slot, epoch);
-                    self.ledger.out.serve(slot, epoch);
+        self.rebalance_requested = true;
+        let jitter = self.cx.retry_jitter();
+        for &(slot, outcome) in outcomes {
+            self.cx.slots_mut().mark_changed(slot);
+            match outcome {
+                ProposalOutcome::Chosen(epoch) => {
+                    self.replica_sets.clear_in_sync(slot);
+                    self.follower.stop_following(slot);
+                    self.owner.start_serving(&mut self.cx, slot, epoch);
                 }
-                End::Failed => self.owner.failed(&self.ledger, slot, stretch),
-                End::Over => self.owner.calm(slot),
+                ProposalOutcome::Failed => self.owner.back_off(&self.cx, slot, jitter),
+                ProposalOutcome::Superseded => self.owner.reset_timers(slot),
             }
         }
     }
+
+    /// Brings the owner and follower roles in line with the acceptor states of the `changed` slots.
+    fn reconcile(&mut self, changed: &SlotSet) {
+        if changed.is_empty() {
+            return;
+        }
+        self.quiescence = None;
+        let jitter = self.cx.retry_jitter();
+        for slot in changed.iter() {
+            self.follower.reconcile(&self.cx, slot);
+            self.replica_sets.reconcile(&self.cx, slot);
+            // O4: granting stops in the same step that writes the higher promise.
+            if self.owner.step_down_if_superseded(&mut self.cx, slot) {
+                self.replica_sets.clear_in_sync(slot);
+            }
+            self.write_tombstone_if_obsolete(slot);
+            let is_busy = self.is_busy(slot);
+            self.owner
+                .update_reelection_timer(&mut self.cx, slot, is_busy, jitter);
+        }
+        self.cx.request_replica_scan();
+    }
+
+    // Dropping data (R8).
+
+    /// Marks as obsolete the data that this node holds as a learner, now or from an earlier
+    /// incarnation, if the targets no longer include it.
+    ///
+    /// Data is kept while a ballot above the chosen epoch is promised, because it may belong to a
+    /// configuration that is chosen without this node knowing.
+    fn release_learner_data(&mut self, previously_targeted: &SlotSet) {
+        let table = self.cx.slots_mut();
+        let replicated = table.replicated().clone();
+        for slot in previously_targeted.iter().chain(replicated.iter()) {
+            let state = table.state(slot);
+            let Some(chosen) = state.chosen else {
+                continue;
+            };
+            let may_be_learner = previously_targeted.contains(slot) || chosen.replicas.quorum() > 1;
+            if may_be_learner
+                && state.promised <= chosen.epoch
+                && state.has_data()
+                && !table.should_hold(slot)
+            {
+                table.set_obsolete(slot, true);
+                table.mark_changed(slot);
+            }
+        }
+    }
+
+    /// Durably marks obsolete data as invalid, which must happen before it is dropped.
+    fn write_tombstone_if_obsolete(&mut self, slot: Slot) {
+        if self.cx.slots().should_hold(slot) {
+            // A former replica may still need the data as a learner.
+            self.cx.slots_mut().set_obsolete(slot, false);
+        }
+        if !self.cx.slots().is_obsolete(slot) || self.is_busy(slot) {
+            return;
+        }
+        let table = self.cx.slots_mut();
+        table.set_obsolete(slot, false);
+        table.set_completeness(slot, Completeness::Invalid);
+        self.follower.on_data_dropped(slot);
+        let task = self.cx.outbox().persist(slot);
+        self.pending_drops.entry(task).or_default().insert(slot);
+    }
+
+    /// Drops the data of slots whose tombstone is synced, unless they are needed again by now.
+    fn drop_tombstoned_data(&mut self, task: TaskId) {
+        let Some(slots) = self.pending_drops.remove(&task) else {
+            return;
+        };
+        for slot in slots.iter() {
+            let table = self.cx.slots();
+            let is_needed =
+                table.state(slot).is_complete() || table.is_replica(slot) || self.is_busy(slot);
+            if !is_needed {
+                self.cx.outbox().drop_data(slot);
+            }
+        }
+    }
+
+    // Starting new work.
+
+    fn start_due_work(&mut self) {
+        let me = self.cx.me();
+        let own_rounds = self.proposer.previous_owners().filter(|&owner| owner == me);
+        if own_rounds.count() < MAX_OWN_ROUNDS {
+            let due = self.owner.take_due_reelections(&self.cx);
+            self.start_reelection(&due);
+        }
+        if std::mem::take(&mut self.rebalance_requested) {
+            self.start_hand_offs();
+        }
+        if self.cx.take_replica_scan_request() {
+            self.follower.start_catch_ups(&mut self.cx, |slot| {
+                self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)
+            });
+            self.start_replica_change();
+            if self.quiescence.is_none() && self.can_quiesce() {
+                self.quiescence = Some(Quiescence {
+                    monitored_owners: monitored_owners(&self.cx),
+                });
+            }
+        }
+    }
+
+    fn can_quiesce(&self) -> bool {
+        self.rebalancer.are_targets_stable(self.cx.now()) && self.is_settled()
+    }
+
+    /// Whether the slot is not backing off, not busy, and has a reachable quorum.
+    fn can_propose(&self, slot: Slot) -> bool {
+        self.owner.may_propose(self.cx.now(), slot)
+            && !self.is_busy(slot)
+            && self.cx.can_reach_quorum(slot)
+    }
+
+    fn start_round(&mut self, plan: RoundPlan) {
+        self.proposer.start(&mut self.cx, &mut self.acceptor, plan);
+    }
+
+    fn start_reelection(&mut self, slots: &[Slot]) {
+        let reason = ProposalReason::Reelection;
+        self.start_round(RoundPlan::same_replicas(reason, self.cx.me(), slots));
+    }
+
+    fn start_failover(&mut self, suspect: NodeId) {
+        let reason = ProposalReason::Failover;
+        if self.proposer.round_count(reason) < MAX_FAILOVER_ROUNDS {
+            let mut slots = self.failure_detector.slots_to_fail_over(&self.cx, suspect);
+            slots.retain(|&slot| self.can_propose(slot));
+            self.start_round(RoundPlan::same_replicas(reason, suspect, &slots));
+        }
+    }
+
+    fn start_hand_offs(&mut self) {
+        let plans = self
+            .rebalancer
+            .plan(&self.cx, &self.owner, &self.follower, &self.proposer);
+        for plan in plans {
+            self.start_round(plan);
+        }
+    }
+
+    /// Starts one batch of replica set changes, unless one is already running.
+    fn start_replica_change(&mut self) {
+        let reason = ProposalReason::ReplicaChange;
+        if !self.rebalancer.are_targets_stable(self.cx.now())
+            || self.proposer.round_count(reason) > 0
+        {
+            return;
+        }
+        let changes = self
+            .replica_sets
+            .ready_changes(&self.cx, &self.owner, |slot| self.can_propose(slot));
+        for &(slot, _) in &changes {
+            self.replica_sets.record_attempt(&self.cx, slot);
+        }
+        self.start_round(RoundPlan::new(reason, self.cx.me(), changes));
+    }
+}
+
+/// Whether `event` only conveys the passage of time or the liveness of peers.
+const fn preserves_quiescence(event: &ConsensusEvent) -> bool {
+    matches!(
+        event,
+        ConsensusEvent::Tick
+            | ConsensusEvent::HeardFrom { .. }
+            | ConsensusEvent::Received {
+                message: ConsensusMessage::Digest { .. }
+                    | ConsensusMessage::PreVote { .. }
+                    | ConsensusMessage::PreVoteReply { .. },
+                ..
+            }
+    )
+}
+
+/// Checks that a list in a message has at most one item per slot.
+fn validate_length<T>(cx: &mut Context, items: &[T]) -> bool {
+    let is_valid = items.len() <= usize::from(SLOT_COUNT);
+    if !is_valid {
+        cx.ignore(IgnoreReason::WrongSize);
+    }
+    is_valid
 }

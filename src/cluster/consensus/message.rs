@@ -178,10 +178,6 @@ pub(crate) struct SlotPromise {
 }
 
 impl SlotPromise {
-    pub(super) const fn is_complete(&self) -> bool {
-        self.complete
-    }
-
     /// Whether the data is complete or truncated.
     pub(crate) fn has_data(&self) -> bool {
         self.complete || self.position != Position::default()

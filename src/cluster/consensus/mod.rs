@@ -1,82 +1,111 @@
-//! WHO MAY DECIDE: the registers that say who owns each slot, and the one procedure seal, install,
-//! accept that moves a slot, takes it back after a start, and takes it over from an owner that is silent.
+//! Slot ownership, decided by one Paxos instance per slot and configuration version.
 //!
-//! `step(now, event) -> effects`, and nothing else: no socket, disk, clock or thread. A slot's owner is
-//! what a majority of its replicas has accepted; with one replica that is the owner alone, and the
-//! procedure is a plain hand-off.
+//! A slot's configuration is `{version, epoch, owner, replicas}`. Version `v + 1` is chosen by
+//! single-decree Paxos, with the replicas of version `v` as acceptors. One *reconfiguration*
+//! (prepare, install, accept) implements hand-off, failover, re-election after a restart and
+//! changes of the replica set. With one replica the owner alone is the quorum, and reconfiguration
+//! is a plain hand-off. Counts do not pass through Paxos: the owner ships them to the other
+//! replicas by primary-backup replication ([`crate::cluster::replication`]).
 //!
-//! - [`register`]: what a replica keeps of who owns a slot, what it decides by that, and its bytes.
-//! - [`message`]: what nodes tell each other.
-//! - [`event`]: what can happen to a node, and what it wants done.
-//! - [`member`]: R3 and R4, as a replica.
-//! - [`candidate`], [`attempt`], [`together`], [`spread`], [`interrupt`], [`coordinator`]: T1 to T9, for a
-//!   slot, a batch, what keeps it together, its replicas, what comes between, and all batches.
-//! - [`owner`]: O1, O4, O5: what is served in this life of the process.
-//! - [`following`], [`becoming`], [`catch_up`]: R1 and R2, how a replica comes to have what its owner
-//!   has.
-//! - [`reconfigure`], [`takeover`]: when the replicas of a slot change, and when a silent owner's slots
-//!   are taken over.
-//! - [`rebalance`], [`gossip`], [`vouch`]: why a slot moves, how others hear of it, and what the
-//!   operator's word does.
-//! - [`ledger`], [`outbox`]: what all of these share, and what a step wants done.
-//! - [`ownership`]: the one door, `step`; [`reconcile`]: what follows when a register has changed;
-//!   [`at_rest`]: when there is nothing to look for.
+//! ```text
+//! proposer                                       acceptors (the old replicas)
+//!    | ---- Prepare(ballot) ---------------------> | stop granting, sync the promise
+//!    | <--- Promise(accepted, data position) ----- |
+//!    | fetch the newest data, install it at (ballot, 0)
+//!    | ---- Accept(ballot, new configuration) ---> | sync
+//!    | <--- Accepted ----------------------------- |
+//!    | a quorum has accepted: the configuration is chosen, and the proposer serves
+//! ```
 //!
-//! # The rules
+//! The module is sans-IO. [`Consensus::step`] takes the time and a [`ConsensusEvent`] and returns
+//! [`ConsensusEffect`]s, which the controller (or the simulator) executes.
 //!
-//! They were checked with a model before they were written as code, and the simulator must notice when
-//! one is broken (`sim/mutations.rs`). Comments name them by letter and number. An *epoch*, or ballot, is
-//! a counter above all that were seen, with the id of the node that made it. A *reign* is the time in which
-//! a node owns a slot at one epoch; `n` numbers the slot's commits in it.
+//! **A slot is served only once its configuration is chosen.** This is enforced by
+//! [`proposal::SlotProposal::conclude_if_chosen`], and checked again by
+//! [`outbox::Outbox::serve_effect`] when the step ends.
 //!
-//! The owner:
-//! - **O1** grants only at an epoch that it serves in this life of its process, with nothing higher promised.
-//! - **O2** sends each commit to the replicas. It may leave before it is written here, because of O5.
-//! - **O3** answers a grant when a majority of the replicas, itself among them, has the commit.
-//! - **O4** stops granting once a higher epoch is promised. Denials wait for nothing.
-//! - **O5** never serves from the memory of an earlier life: after a start it runs the procedure.
+//! | file | role |
+//! |---|---|
+//! | [`machine`] | [`Consensus`]: dispatches events to the roles below |
+//! | [`acceptor`], [`state`] | replies to `Prepare` and `Accept`; the durable [`AcceptorState`] |
+//! | [`proposal`], [`proposer`] | the proposer's rules for one slot; batching slots into rounds |
+//! | [`owner`] | which slots are served, stepping down, re-election |
+//! | [`follower`] | how a replica gets the owner's data: catch-up and epoch adoption |
+//! | [`failure_detector`] | pre-vote and failover |
+//! | [`rebalancer`], [`replica_set`] | which hand-offs and replica set changes to start |
+//! | [`anti_entropy`] | spreads chosen configurations to all nodes |
+//! | [`force_recovery`] | unsafe recovery after a quorum is lost for good |
+//! | [`context`], [`slot_table`], [`outbox`] | state that the roles share |
 //!
-//! A replica:
-//! - **R1** takes in a commit only if it is the very next one of the reign that its state is of.
-//! - **R2** replaces its state by a whole one that is further, never merges, and only if nothing higher is
-//!   promised.
-//! - **R3** seals: it promises a ballot above all before, syncs that, and only then says what it holds.
-//! - **R4** accepts a configuration if nothing higher is promised and nothing newer chosen; it syncs that,
-//!   then says so.
-//! - **R5** counts for nothing once its state may lack something, until it is copied anew in this life. Only
-//!   one that was cut short by a loss of power still counts in the last resort (T5).
-//! - **R6** believes a message only on the connection, between one life of each end, that it was sent on.
-//! - **R7** is another node after its disk was wiped.
-//! - **R8** may drop the state of a slot that it is no replica of any more, never the register.
+//! # Rules
 //!
-//! The procedure, by which a node takes a slot with a new ballot:
-//! - **T1** It promises the ballot itself, and has the replicas of the newest chosen configuration, the
-//!   *base*, seal.
-//! - **T2** It waits for a majority of them.
-//! - **T3** If one knows a newer chosen configuration, that is the base.
-//! - **T4** What one has accepted on top of the base may be chosen: it is finished first, unchanged.
-//! - **T5** Of a majority of complete states the one of the highest `(epoch, n)` is taken, whole, with the
-//!   highest clock of that epoch. If all have answered and no majority is complete, those that were cut short
-//!   count too; if these are no majority either, the slot starts empty, and its keys are denied for a window.
-//! - **T6** A majority of the new replicas has that state; if the set stays the same, the new owner is
-//!   enough.
-//! - **T7** A majority of the *old* replicas accepts the new configuration: now it is chosen.
-//! - **T8** Only then is the slot served, if nothing higher was promised meanwhile.
-//! - **T9** A refusal for a higher promise ends the attempt. Nothing need be undone.
+//! An *epoch* (or *ballot*, until it is chosen) is a pair `(counter, node id)` and is never reused.
+//! A *position* `(epoch, index)` counts a slot's commits within an epoch. An *incarnation* is one
+//! run of a node's process. Timeouts affect liveness only.
+//!
+//! The rules were model-checked, and the simulator's mutations verify that breaking one is
+//! detected. Change a rule only with a model that shows the change to be safe. Comments cite the
+//! rules by their codes.
+//!
+//! Owner:
+//! - **O1** It grants only at an epoch that it started to serve in this incarnation, and only while
+//!   it has promised no higher ballot.
+//! - **O2** It sends each commit to the replicas, possibly before its own write has finished. O5
+//!   makes this safe.
+//! - **O3** It acknowledges a grant once a quorum, including itself, has the commit.
+//! - **O4** It stops granting as soon as it promises a higher ballot. Denials need no quorum.
+//! - **O5** After a restart it never resumes an old epoch: it reconfigures all of its slots.
+//!
+//! Replica and acceptor:
+//! - **R1** It applies a commit only if it is the next one in the epoch of its data.
+//! - **R2** It installs a snapshot only if that is ahead of its data and it has promised no higher
+//!   ballot. A snapshot replaces the data and is never merged.
+//! - **R3** On `Prepare` with a ballot above its promise, it syncs the new promise and only then
+//!   replies with `Promise`.
+//! - **R4** On `Accept`, unless it has promised a higher ballot or knows a newer chosen
+//!   configuration, it syncs the proposal and only then replies with `Accepted`.
+//! - **R5** If it may have lost data, it still promises and accepts, but its data does not count
+//!   until it installs a snapshot that it requested in this incarnation. Data that was only
+//!   truncated by a power loss counts as a last resort (T5).
+//! - **R6** A message belongs to one connection between two incarnations and never outlives it.
+//! - **R7** A node whose disk was wiped gets a new id.
+//! - **R8** A node that is no longer a replica may delete the slot's data, but never its acceptor
+//!   state.
+//!
+//! Proposer:
+//! - **T1** It takes the newest chosen configuration as the *base*, promises its new ballot itself,
+//!   and then sends `Prepare` to the base's replicas.
+//! - **T2** It waits for promises from a quorum of them.
+//! - **T3** If a promise reports a newer chosen configuration, that becomes the base.
+//! - **T4** If a promise reports an accepted configuration of the next version, that one may already
+//!   be chosen. The proposer first completes the one with the highest ballot, unchanged.
+//! - **T5** From a quorum of replicas with complete data, it takes the data with the highest
+//!   position, and the highest slot clock of that epoch. If all have replied and no quorum is
+//!   complete, truncated data counts too. Failing that, the slot starts empty and quarantined.
+//! - **T6** It installs that data at a quorum of the new replicas. If the replica set does not
+//!   change, installing it locally is enough.
+//! - **T7** It sends `Accept` to the *old* replicas. The configuration is chosen once a quorum of
+//!   them has accepted it.
+//! - **T8** It serves only after that, and only if it has promised no higher ballot meanwhile.
+//! - **T9** A rejection with a higher promise aborts the proposal. Nothing needs to be undone.
+//!
+//! # References
+//!
+//! - Lamport, "Paxos Made Simple", 2001: single-decree Paxos.
+//! - Lamport, Malkhi and Zhou, "Vertical Paxos and Primary-Backup Replication", PODC 2009:
+//!   consensus on configurations, with state transfer between them.
+//! - Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 9.6: pre-vote.
 #![warn(clippy::wildcard_enum_match_arm)]
 
 mod acceptor;
-mod adoption;
 mod anti_entropy;
-mod at_rest;
-mod catch_up;
 mod config;
+mod context;
 pub(crate) mod event;
 mod failure_detector;
-mod following;
+mod follower;
 mod force_recovery;
 mod ignored;
-mod interrupt;
 mod machine;
 pub(crate) mod message;
 mod outbox;
@@ -84,31 +113,24 @@ mod owner;
 mod proposal;
 mod proposer;
 mod rebalancer;
-#[expect(
-    clippy::module_inception,
-    reason = "the struct that the room is named after is in the file named after it"
-)]
-mod reconcile;
-mod reconfigure;
-mod round;
+mod replica_set;
 mod slot_table;
-mod spread;
 pub(crate) mod state;
-mod together;
 
 #[cfg(test)]
 mod tests;
 
 pub(crate) use config::ConsensusConfig;
+pub(crate) use event::{
+    CaughtUpSlot, ConsensusEffect, ConsensusEvent, DataSource, MoveStage, SlotInstall, TaskId,
+};
 pub(crate) use ignored::{IgnoreReason, IgnoredCounts};
 pub(crate) use machine::Consensus;
+pub(crate) use message::ConsensusMessage;
 #[cfg(test)]
-pub(crate) use machine::SlotRole;
-pub(crate) use proposer::MoveStage;
-#[allow(unused_imports, reason = "callers still use the submodule paths")]
-pub(crate) use {
-    event::{CaughtUpSlot, ConsensusEffect, ConsensusEvent, DataSource, SlotInstall, TaskId},
-    message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection},
-    proposer::MoveProgress,
-    state::{AcceptorState, Completeness},
-};
+pub(crate) use message::SlotRejection;
+#[cfg(any(test, feature = "internals"))]
+pub(crate) use message::{Proposal, SlotPromise};
+pub(crate) use state::AcceptorState;
+#[cfg(test)]
+pub(crate) use state::Completeness;

@@ -1,95 +1,188 @@
-//! What one step wants done, gathered so that a batch of slots costs one effect of each kind, and
-//! put in order: stop granting, write, install, copy, serve, drop, announce, and only then speak.
-//!
-//! Registers are looked up when the step is over, so that all writes of a step hold the same.
+//! Collects the effects of one step, batches them and puts them in a safe order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::event::{ConsensusEffect, DataSource, SlotInstall, TaskId};
+use super::event::{CaughtUpSlot, ConsensusEffect, DataSource, SlotInstall, TaskId};
 use super::message::{ConsensusMessage, Proposal};
-use super::state::{AcceptorState, Completeness};
+use super::slot_table::SlotTable;
+use super::state::Completeness;
 use crate::types::{
     Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotPosition, SlotRecord, SlotSet,
     SlotTime,
 };
 
-/// One slot to install; its register is looked up at the end of the step.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ToInstall {
-    pub(super) slot: Slot,
-    pub(super) origin: DataSource,
-    pub(super) n: u64,
-    pub(super) clock: SlotTime,
-    /// Written as chosen with it, although it is not known to be: the operator says so.
-    pub(super) vouched: Option<SlotConfig>,
-}
-
-/// What to take for what a candidate has: where each slot must be.
-type ToBecome = (TaskId, Vec<SlotPosition>);
-
-/// What to copy from an owner that goes on serving: each slot and its reign.
-type ToCopy = (TaskId, NodeId, Vec<(Slot, Epoch)>);
-
-/// What to fetch from one node: each slot at the position that it must have.
-type ToFetch = (TaskId, Vec<(Slot, Position)>);
-
-/// See the module.
+/// The effects requested during the current step.
+///
+/// Requests of the same kind are merged into one effect. Acceptor states are read only when the
+/// step ends, so all writes of a step contain the same state.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    last_task: u64,
-    freeze: Option<(TaskId, SlotSet)>,
-    persist: Option<(TaskId, SlotSet)>,
-    install: BTreeMap<Epoch, (TaskId, Vec<ToInstall>)>,
-    pre_copy: Vec<(TaskId, NodeId, SlotSet)>,
-    fetch: BTreeMap<(NodeId, Epoch), ToFetch>,
-    catch_up: Vec<ToCopy>,
-    becoming: BTreeMap<Epoch, ToBecome>,
+    task_ids: TaskIds,
+
+    freeze: Option<Task<SlotSet>>,
+    persist: Option<Task<SlotSet>>,
+    installs: BTreeMap<Epoch, Task<Vec<PendingInstall>>>,
+    adoptions: BTreeMap<Epoch, Task<Vec<SlotPosition>>>,
+    catch_ups: Vec<ConsensusEffect>,
     follow: Vec<(Slot, Epoch)>,
+    pre_copies: Vec<ConsensusEffect>,
+    fetches: BTreeMap<Recipient, Task<Vec<(Slot, Position)>>>,
     serve: Vec<(Slot, Epoch)>,
     drop: Option<SlotSet>,
     announce: Option<SlotSet>,
-    seal: BTreeMap<(NodeId, Epoch), SlotSet>,
-    accept: BTreeMap<(NodeId, Epoch), Vec<Proposal>>,
-    become_at: BTreeMap<(NodeId, Epoch), Vec<SlotPosition>>,
-    answers: Vec<(NodeId, ConsensusMessage)>,
-    tell: Option<SlotSet>,
-    tell_one: BTreeMap<NodeId, SlotSet>,
-    wake: Option<MonoTime>,
+
+    prepares: BTreeMap<Recipient, SlotSet>,
+    accepts: BTreeMap<Recipient, Vec<Proposal>>,
+    adopt_requests: BTreeMap<Recipient, Vec<SlotPosition>>,
+    messages: Vec<(NodeId, ConsensusMessage)>,
+    chosen_broadcast: Option<SlotSet>,
+    chosen_by_peer: BTreeMap<NodeId, SlotSet>,
+
+    wake_at: Option<MonoTime>,
+}
+
+/// Requests to the same node with the same ballot are batched.
+type Recipient = (NodeId, Epoch);
+
+/// An effect under construction.
+#[derive(Debug)]
+struct Task<T> {
+    id: TaskId,
+    slots: T,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct TaskIds {
+    last: u64,
+}
+
+impl TaskIds {
+    const fn next(&mut self) -> TaskId {
+        self.last += 1;
+        TaskId(self.last)
+    }
+
+    fn new_task<T: Default>(&mut self) -> Task<T> {
+        Task {
+            id: self.next(),
+            slots: T::default(),
+        }
+    }
+}
+
+/// A [`SlotInstall`] whose acceptor state has not been read yet.
+#[derive(Debug, Clone, Copy)]
+struct PendingInstall {
+    slot: Slot,
+    source: DataSource,
+    index: u64,
+    clock: SlotTime,
+    /// In forced recovery, the configuration to store as chosen.
+    forced: Option<SlotConfig>,
+}
+
+impl PendingInstall {
+    fn resolve(&self, table: &SlotTable) -> SlotInstall {
+        let mut acceptor_state = *table.state(self.slot);
+        if let Some(forced) = self.forced {
+            acceptor_state.chosen = Some(forced);
+            acceptor_state.accepted = None;
+            acceptor_state.completeness = Completeness::Complete;
+        }
+        SlotInstall {
+            slot: self.slot,
+            source: self.source,
+            index: self.index,
+            clock: self.clock,
+            acceptor_state,
+        }
+    }
 }
 
 impl Outbox {
-    fn task(last: &mut u64) -> TaskId {
-        *last = last.saturating_add(1);
-        TaskId(*last)
-    }
-
-    fn joined(last: &mut u64, set: &mut Option<(TaskId, SlotSet)>, slot: Slot) -> TaskId {
-        let (task, slots) = set.get_or_insert_with(|| (Self::task(last), SlotSet::EMPTY));
-        slots.insert(slot);
-        *task
-    }
-
     pub(super) fn freeze(&mut self, slot: Slot) -> TaskId {
-        Self::joined(&mut self.last_task, &mut self.freeze, slot)
+        let task = self.freeze.get_or_insert_with(|| self.task_ids.new_task());
+        task.slots.insert(slot);
+        task.id
     }
 
     pub(super) fn persist(&mut self, slot: Slot) -> TaskId {
-        Self::joined(&mut self.last_task, &mut self.persist, slot)
+        let task = self.persist.get_or_insert_with(|| self.task_ids.new_task());
+        task.slots.insert(slot);
+        task.id
     }
 
-    pub(super) fn install(&mut self, epoch: Epoch, it: ToInstall) -> TaskId {
-        let last = &mut self.last_task;
-        let (task, slots) = self
-            .install
-            .entry(epoch)
-            .or_insert_with(|| (Self::task(last), Vec::new()));
-        slots.push(it);
-        *task
+    /// Installs a proposer's data at `(ballot, 0)`.
+    pub(super) fn install(
+        &mut self,
+        slot: Slot,
+        ballot: Epoch,
+        source: DataSource,
+        clock: SlotTime,
+    ) -> TaskId {
+        let install = PendingInstall {
+            slot,
+            source,
+            index: 0,
+            clock,
+            forced: None,
+        };
+        self.push_install(ballot, &install)
+    }
+
+    /// Installs the snapshot of a catch-up.
+    pub(super) fn install_snapshot(&mut self, snapshot: &CaughtUpSlot) -> TaskId {
+        let install = PendingInstall {
+            slot: snapshot.slot,
+            source: snapshot.source,
+            index: snapshot.position.index,
+            clock: snapshot.clock,
+            forced: None,
+        };
+        self.push_install(snapshot.position.epoch, &install)
+    }
+
+    /// Installs an empty slot and stores `config` as chosen, without a quorum.
+    pub(super) fn install_forced(&mut self, slot: Slot, config: SlotConfig) -> TaskId {
+        let install = PendingInstall {
+            slot,
+            source: DataSource::Lost,
+            index: 0,
+            clock: SlotTime::ZERO,
+            forced: Some(config),
+        };
+        self.push_install(config.epoch, &install)
+    }
+
+    fn push_install(&mut self, epoch: Epoch, install: &PendingInstall) -> TaskId {
+        let entry = self.installs.entry(epoch);
+        let task = entry.or_insert_with(|| self.task_ids.new_task());
+        task.slots.push(*install);
+        task.id
+    }
+
+    pub(super) fn adopt_epoch(&mut self, epoch: Epoch, expected: SlotPosition) -> TaskId {
+        let entry = self.adoptions.entry(epoch);
+        let task = entry.or_insert_with(|| self.task_ids.new_task());
+        task.slots.push(expected);
+        task.id
+    }
+
+    pub(super) fn catch_up(&mut self, from: NodeId, slots: Vec<(Slot, Epoch)>) -> TaskId {
+        let task = self.task_ids.next();
+        self.catch_ups
+            .push(ConsensusEffect::CatchUp { task, from, slots });
+        task
+    }
+
+    pub(super) fn follow(&mut self, slot: Slot, epoch: Epoch) {
+        self.follow.push((slot, epoch));
     }
 
     pub(super) fn pre_copy(&mut self, from: NodeId, slots: SlotSet) -> TaskId {
-        let task = Self::task(&mut self.last_task);
-        self.pre_copy.push((task, from, slots));
+        let task = self.task_ids.next();
+        self.pre_copies
+            .push(ConsensusEffect::PreCopy { task, from, slots });
         task
     }
 
@@ -98,270 +191,201 @@ impl Outbox {
         from: NodeId,
         ballot: Epoch,
         slot: Slot,
-        at: Position,
+        position: Position,
     ) -> TaskId {
-        let last = &mut self.last_task;
-        let (task, slots) = self
-            .fetch
-            .entry((from, ballot))
-            .or_insert_with(|| (Self::task(last), Vec::new()));
-        slots.push((slot, at));
-        *task
-    }
-
-    pub(super) fn catch_up(&mut self, from: NodeId, slots: Vec<(Slot, Epoch)>) -> TaskId {
-        let task = Self::task(&mut self.last_task);
-        self.catch_up.push((task, from, slots));
-        task
-    }
-
-    /// This node's own state becomes that of an epoch.
-    pub(super) fn become_here(&mut self, epoch: Epoch, it: SlotPosition) -> TaskId {
-        let last = &mut self.last_task;
-        let (task, slots) = self
-            .becoming
-            .entry(epoch)
-            .or_insert_with(|| (Self::task(last), Vec::new()));
-        slots.push(it);
-        *task
-    }
-
-    pub(super) fn follow(&mut self, slot: Slot, epoch: Epoch) {
-        self.follow.push((slot, epoch));
+        let entry = self.fetches.entry((from, ballot));
+        let task = entry.or_insert_with(|| self.task_ids.new_task());
+        task.slots.push((slot, position));
+        task.id
     }
 
     pub(super) fn serve(&mut self, slot: Slot, epoch: Epoch) {
         self.serve.push((slot, epoch));
     }
 
-    pub(super) fn drop(&mut self, slot: Slot) {
-        self.drop.get_or_insert(SlotSet::EMPTY).insert(slot);
+    pub(super) fn drop_data(&mut self, slot: Slot) {
+        self.drop.get_or_insert_default().insert(slot);
     }
 
     pub(super) fn announce(&mut self, slot: Slot) {
-        self.announce.get_or_insert(SlotSet::EMPTY).insert(slot);
+        self.announce.get_or_insert_default().insert(slot);
     }
 
-    pub(super) fn seal(&mut self, to: NodeId, ballot: Epoch, slot: Slot) {
-        let slots = self.seal.entry((to, ballot)).or_insert(SlotSet::EMPTY);
-        slots.insert(slot);
+    pub(super) fn send_prepare(&mut self, to: NodeId, ballot: Epoch, slot: Slot) {
+        self.prepares.entry((to, ballot)).or_default().insert(slot);
     }
 
-    pub(super) fn accept(&mut self, to: NodeId, ballot: Epoch, proposal: &Proposal) {
-        self.accept.entry((to, ballot)).or_default().push(*proposal);
+    /// Queues a proposal. `to` may be this node: see [`Outbox::take_local_accepts`].
+    pub(super) fn send_accept(&mut self, to: NodeId, ballot: Epoch, proposal: &Proposal) {
+        let proposals = self.accepts.entry((to, ballot)).or_default();
+        proposals.push(*proposal);
     }
 
-    /// Tells `to` that its state may become that of a ballot.
-    pub(super) fn become_at(&mut self, to: NodeId, ballot: Epoch, it: SlotPosition) {
-        self.become_at.entry((to, ballot)).or_default().push(it);
-    }
-
-    /// What is asked of node `me` itself goes to its own register instead of out.
-    pub(super) fn take_own_accepts(&mut self, me: NodeId) -> Vec<(Epoch, Vec<Proposal>)> {
-        let ballots = self.accept.keys().filter(|it| it.0 == me);
-        let ballots: Vec<_> = ballots.copied().collect();
-        let own = ballots
-            .iter()
-            .filter_map(|key| self.accept.remove_entry(key));
-        own.map(|((_, ballot), proposals)| (ballot, proposals))
+    /// Removes the proposals addressed to `me`, which go to the local acceptor.
+    pub(super) fn take_local_accepts(&mut self, me: NodeId) -> Vec<(Epoch, Vec<Proposal>)> {
+        self.accepts
+            .extract_if(.., |&(to, _), _| to == me)
+            .map(|((_, ballot), proposals)| (ballot, proposals))
             .collect()
     }
 
-    pub(super) fn answer(&mut self, to: NodeId, message: ConsensusMessage) {
-        self.answers.push((to, message));
+    pub(super) fn send_adopt_epoch(&mut self, to: NodeId, ballot: Epoch, expected: SlotPosition) {
+        let slots = self.adopt_requests.entry((to, ballot)).or_default();
+        slots.push(expected);
     }
 
-    /// Tells all peers what is chosen of a slot.
-    pub(super) fn tell(&mut self, slot: Slot) {
-        self.tell.get_or_insert(SlotSet::EMPTY).insert(slot);
+    /// Sends a message without batching.
+    pub(super) fn send(&mut self, to: NodeId, message: ConsensusMessage) {
+        self.messages.push((to, message));
     }
 
-    /// Tells one peer.
-    pub(super) fn tell_one(&mut self, to: NodeId, slot: Slot) {
-        self.tell_one
-            .entry(to)
-            .or_insert(SlotSet::EMPTY)
-            .insert(slot);
+    /// Sends the slot's chosen configuration to all peers.
+    pub(super) fn broadcast_chosen(&mut self, slot: Slot) {
+        self.chosen_broadcast.get_or_insert_default().insert(slot);
     }
 
-    pub(super) fn wake(&mut self, at: MonoTime) {
-        self.wake = Some(self.wake.map_or(at, |earlier| earlier.min(at)));
+    /// Sends the slot's chosen configuration to one peer.
+    pub(super) fn send_chosen(&mut self, to: NodeId, slot: Slot) {
+        self.chosen_by_peer.entry(to).or_default().insert(slot);
     }
 
-    /// The effects of the step, in order; what was gathered is gone.
-    pub(super) fn take(
+    pub(super) fn wake_at(&mut self, at: MonoTime) {
+        self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    /// Empties the outbox and returns its effects in execution order: stop granting, write, transfer,
+    /// serve, drop, announce, and only then send messages.
+    pub(super) fn take_effects(
         &mut self,
-        registers: &[AcceptorState],
+        table: &SlotTable,
         peers: &BTreeSet<NodeId>,
     ) -> Vec<ConsensusEffect> {
+        let empty = Self {
+            task_ids: self.task_ids,
+            ..Self::default()
+        };
+        let mut step = std::mem::replace(self, empty);
         let mut effects = Vec::new();
-        let gathered = std::mem::replace(
-            self,
-            Self {
-                last_task: self.last_task,
-                ..Self::default()
-            },
-        );
-        gathered.local(registers, &mut effects);
-        gathered.spoken(registers, peers, &mut effects);
-        effects.extend(gathered.wake.map(ConsensusEffect::WakeAt));
+        if let Some(Task { id: task, slots }) = step.freeze.take() {
+            effects.push(ConsensusEffect::Freeze { task, slots });
+        }
+        step.drain_writes(table, &mut effects);
+        step.drain_transfers(&mut effects);
+        effects.extend(step.serve_effect(table));
+        if let Some(slots) = step.drop.take() {
+            effects.push(ConsensusEffect::Drop { slots });
+        }
+        if let Some(slots) = &step.announce {
+            let records = chosen_records(table, slots);
+            effects.push(ConsensusEffect::Announce { records });
+        }
+        let wake_at = step.wake_at;
+        step.drain_messages(table, peers, &mut effects);
+        effects.extend(wake_at.map(ConsensusEffect::WakeAt));
         effects
     }
 
-    fn local(&self, registers: &[AcceptorState], effects: &mut Vec<ConsensusEffect>) {
-        let register = |slot: Slot| registers.get(slot.index()).copied().unwrap_or_default();
-        if let Some((task, slots)) = self.freeze.clone() {
-            effects.push(ConsensusEffect::Freeze { task, slots });
+    fn drain_writes(&mut self, table: &SlotTable, effects: &mut Vec<ConsensusEffect>) {
+        let (forced, regular): (Vec<_>, Vec<_>) = std::mem::take(&mut self.installs)
+            .into_iter()
+            .partition(|(_, task)| task.slots.iter().any(|slot| slot.forced.is_some()));
+        let install_effect = |(epoch, task): (Epoch, Task<Vec<PendingInstall>>)| {
+            let slots = task.slots.iter().map(|slot| slot.resolve(table)).collect();
+            let task = task.id;
+            ConsensusEffect::Install { task, epoch, slots }
+        };
+        // Installs go first. An acceptor state that marks the data complete, or accepts a
+        // configuration for it, must not reach the disk before the data.
+        effects.extend(regular.into_iter().map(install_effect));
+        if let Some(Task { id: task, slots }) = self.persist.take() {
+            let states = slots.iter().map(|slot| (slot, *table.state(slot)));
+            let states = states.collect();
+            effects.push(ConsensusEffect::Persist { task, states });
         }
-        // What goes with an installed state must not be on the disk without it: a register that
-        // says that the state is whole, or that this node has accepted a configuration for it.
-        self.installs(false, registers, effects);
-        if let Some((task, slots)) = &self.persist {
-            let registers = slots.iter().map(|slot| (slot, register(slot))).collect();
-            effects.push(ConsensusEffect::Persist {
-                task: *task,
-                states: registers,
-            });
+        // Forced installs go last, because the other writes lack the forced configuration.
+        effects.extend(forced.into_iter().map(install_effect));
+        for (epoch, Task { id: task, slots }) in std::mem::take(&mut self.adoptions) {
+            effects.push(ConsensusEffect::AdoptEpoch { task, epoch, slots });
         }
-        // What the operator vouches for comes last: no other write may hold less.
-        self.installs(true, registers, effects);
-        self.replicas(effects);
-        for (task, from, slots) in self.pre_copy.clone() {
-            effects.push(ConsensusEffect::PreCopy { task, from, slots });
+    }
+
+    fn drain_transfers(&mut self, effects: &mut Vec<ConsensusEffect>) {
+        effects.append(&mut self.catch_ups);
+        if !self.follow.is_empty() {
+            let slots = std::mem::take(&mut self.follow);
+            effects.push(ConsensusEffect::Follow { slots });
         }
-        for (&(from, ballot), (task, slots)) in &self.fetch {
+        effects.append(&mut self.pre_copies);
+        for ((from, ballot), Task { id: task, slots }) in std::mem::take(&mut self.fetches) {
             effects.push(ConsensusEffect::Fetch {
-                task: *task,
+                task,
                 from,
                 ballot,
-                slots: slots.clone(),
+                slots,
             });
-        }
-        if !self.serve.is_empty() {
-            let slots = self.serve.iter().filter_map(|(slot, epoch)| {
-                // What the same step has promised away is never served.
-                let register = register(*slot);
-                let chosen = register.chosen?;
-                let current = chosen.epoch == *epoch && register.promised <= *epoch;
-                current.then_some((*slot, chosen))
-            });
-            effects.push(ConsensusEffect::Serve {
-                slots: slots.collect(),
-            });
-        }
-        if let Some(slots) = self.drop.clone() {
-            effects.push(ConsensusEffect::Drop { slots });
-        }
-        if let Some(slots) = &self.announce {
-            let records = records(registers, slots);
-            effects.push(ConsensusEffect::Announce { records });
         }
     }
 
-    fn installs(
-        &self,
-        vouched: bool,
-        registers: &[AcceptorState],
+    /// The only place that creates [`ConsensusEffect::Serve`].
+    ///
+    /// It includes a slot only if the epoch is that of the chosen configuration and no higher ballot
+    /// is promised (T8). Either may have changed since serving was requested earlier in the step.
+    pub(super) fn serve_effect(&self, table: &SlotTable) -> Option<ConsensusEffect> {
+        if self.serve.is_empty() {
+            return None;
+        }
+        let slots = self.serve.iter().filter_map(|&(slot, epoch)| {
+            let state = table.state(slot);
+            let chosen = state.chosen?;
+            (chosen.epoch == epoch && state.promised <= epoch).then_some((slot, chosen))
+        });
+        Some(ConsensusEffect::Serve {
+            slots: slots.collect(),
+        })
+    }
+
+    fn drain_messages(
+        self,
+        table: &SlotTable,
+        peers: &BTreeSet<NodeId>,
         effects: &mut Vec<ConsensusEffect>,
     ) {
-        let register = |slot: Slot| registers.get(slot.index()).copied().unwrap_or_default();
-        for (&epoch, (task, slots)) in &self.install {
-            if slots.iter().any(|it| it.vouched.is_some()) != vouched {
-                continue;
-            }
-            let slots = slots.iter().map(|it| it.with(&register(it.slot)));
-            effects.push(ConsensusEffect::Install {
-                task: *task,
-                epoch,
-                slots: slots.collect(),
-            });
-        }
-    }
-
-    /// What a replica does to follow its owner.
-    fn replicas(&self, effects: &mut Vec<ConsensusEffect>) {
-        for (&epoch, (task, slots)) in &self.becoming {
-            effects.push(ConsensusEffect::AdoptEpoch {
-                task: *task,
-                epoch,
-                slots: slots.clone(),
-            });
-        }
-        for (task, from, slots) in self.catch_up.clone() {
-            effects.push(ConsensusEffect::CatchUp { task, from, slots });
-        }
-        if !self.follow.is_empty() {
-            effects.push(ConsensusEffect::Follow {
-                slots: self.follow.clone(),
-            });
-        }
-    }
-
-    fn spoken(
-        &self,
-        registers: &[AcceptorState],
-        peers: &BTreeSet<NodeId>,
-        out: &mut Vec<ConsensusEffect>,
-    ) {
-        let mut send = |to, message| out.push(ConsensusEffect::Send { to, message });
-        for (&(to, ballot), slots) in &self.seal {
-            let slots = slots.clone();
+        let mut send = |to, message| effects.push(ConsensusEffect::Send { to, message });
+        for ((to, ballot), slots) in self.prepares {
             send(to, ConsensusMessage::Prepare { ballot, slots });
         }
-        for (&(to, ballot), proposals) in &self.accept {
-            let slots = proposals.clone();
+        for ((to, ballot), slots) in self.accepts {
             send(to, ConsensusMessage::Accept { ballot, slots });
         }
-        for (&(to, ballot), becoming) in &self.become_at {
-            let slots = becoming.clone();
+        for ((to, ballot), slots) in self.adopt_requests {
             send(to, ConsensusMessage::AdoptEpoch { ballot, slots });
         }
-        for (to, message) in self.answers.clone() {
+        for (to, message) in self.messages {
             send(to, message);
         }
-        let mut chosen = |to, slots: &SlotSet| {
-            let records = records(registers, slots);
+        let mut send_chosen = |to, slots: &SlotSet| {
+            let records = chosen_records(table, slots);
             if !records.is_empty() {
                 send(to, ConsensusMessage::Chosen { records });
             }
         };
-        if let Some(slots) = &self.tell {
-            for to in peers {
-                chosen(*to, slots);
+        if let Some(slots) = &self.chosen_broadcast {
+            for &to in peers {
+                send_chosen(to, slots);
             }
         }
-        for (to, slots) in &self.tell_one {
-            chosen(*to, slots);
+        for (&to, slots) in &self.chosen_by_peer {
+            send_chosen(to, slots);
         }
     }
 }
 
-impl ToInstall {
-    fn with(&self, register: &AcceptorState) -> SlotInstall {
-        let register = match self.vouched {
-            None => *register,
-            Some(chosen) => AcceptorState {
-                chosen: Some(chosen),
-                accepted: None,
-                completeness: Completeness::Complete,
-                ..*register
-            },
-        };
-        SlotInstall {
-            slot: self.slot,
-            source: self.origin,
-            n: self.n,
-            clock: self.clock,
-            acceptor_state: register,
-        }
-    }
-}
-
-fn records(registers: &[AcceptorState], slots: &SlotSet) -> Vec<SlotRecord> {
-    let chosen = |slot: Slot| registers.get(slot.index()).and_then(|it| it.chosen);
-    let records = slots.iter().filter_map(|slot| {
-        let chosen = chosen(slot)?;
-        Some(SlotRecord { slot, chosen })
-    });
-    records.collect()
+fn chosen_records(table: &SlotTable, slots: &SlotSet) -> Vec<SlotRecord> {
+    slots
+        .iter()
+        .filter_map(|slot| {
+            let chosen = *table.chosen(slot)?;
+            Some(SlotRecord { slot, chosen })
+        })
+        .collect()
 }

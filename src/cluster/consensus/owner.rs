@@ -1,141 +1,175 @@
-//! What this node serves in this life of the process, and when it takes back what it owns but does
-//! not serve (O1, O4, O5, liveness).
+//! The owner role: which slots this node serves, and when it re-elects itself for slots that it owns
+//! but does not serve.
 //!
-//! Nothing of it is durable: after a start nothing is served before the procedure has run (O5).
+//! None of this is durable. After a restart nothing is served until it is chosen again (O5).
 
 use std::time::Duration;
 
-use super::slot_table::SlotTable;
-use crate::types::{Epoch, MonoTime, SLOT_COUNT, Slot};
+use super::context::Context;
+use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotArray};
 
-/// What a slot waits for.
+/// The serving epoch, proposal backoff and re-election timer of every slot.
+#[derive(Debug, Default)]
+pub(super) struct OwnerRole {
+    serving: SlotArray<Option<Epoch>>,
+    /// The last epoch served in this incarnation. Only used to assert that epochs never decrease.
+    last_served: SlotArray<Epoch>,
+    timers: SlotArray<SlotTimers>,
+    /// A lower bound of all `reelect_at` timers, which avoids scanning them in every step.
+    next_reelection: Option<MonoTime>,
+}
+
 #[derive(Debug, Clone, Copy, Default)]
-struct Wait {
-    /// When the owner that does not serve runs the procedure.
-    due: Option<MonoTime>,
-    /// How often trying has failed in a row.
-    failures: u8,
-    /// No attempt before this time.
-    not_before: MonoTime,
+struct SlotTimers {
+    reelect_at: Option<MonoTime>,
+    consecutive_failures: u8,
+    /// No proposal of any kind starts before this time.
+    backoff_until: MonoTime,
 }
 
-/// See the module.
-#[derive(Debug)]
-pub(super) struct Owner {
-    serving: Vec<Option<Epoch>>,
-    waits: Vec<Wait>,
-    /// The earliest of all that are due.
-    next_due: Option<MonoTime>,
-}
-
-impl Owner {
-    pub(super) fn new() -> Self {
-        Self {
-            serving: vec![None; usize::from(SLOT_COUNT)],
-            waits: vec![Wait::default(); usize::from(SLOT_COUNT)],
-            next_due: None,
-        }
-    }
-
-    /// The epoch at which a slot is served.
+impl OwnerRole {
+    /// The epoch at which this node serves the slot.
     pub(super) fn serving(&self, slot: Slot) -> Option<Epoch> {
-        self.serving.get(slot.index()).copied().flatten()
+        self.serving[slot]
     }
 
-    fn wait(&mut self, slot: Slot) -> Option<&mut Wait> {
-        self.waits.get_mut(slot.index())
+    /// Starts serving a slot whose configuration was chosen with `epoch` (T8).
+    pub(super) fn start_serving(&mut self, cx: &mut Context, slot: Slot, epoch: Epoch) {
+        let previous = std::mem::replace(&mut self.last_served[slot], epoch);
+        assert!(
+            epoch >= previous,
+            "slot {slot} would be served at epoch {epoch} after epoch {previous}"
+        );
+        self.serving[slot] = Some(epoch);
+        self.reset_timers(slot);
+        cx.outbox().serve(slot, epoch);
     }
 
-    /// T8.
-    pub(super) fn serve(&mut self, slot: Slot, epoch: Epoch) {
-        if let Some(serving) = self.serving.get_mut(slot.index()) {
-            *serving = Some(epoch);
-        }
-        self.calm(slot);
-    }
-
-    /// O4: stops granting where a higher epoch was promised, or another configuration was chosen.
+    /// Stops granting if a higher ballot was promised or another configuration was chosen (O4).
     /// Returns whether it did.
-    pub(super) fn obey(&mut self, ledger: &SlotTable, slot: Slot) -> bool {
-        let Some(epoch) = self.serving(slot) else {
+    pub(super) fn step_down_if_superseded(&mut self, cx: &mut Context, slot: Slot) -> bool {
+        let Some(epoch) = self.serving[slot] else {
             return false;
         };
-        let register = ledger.register(slot);
-        let chosen = register.chosen.map(|it| it.epoch);
-        let superseded = register.promised > epoch || chosen != Some(epoch);
-        if superseded && let Some(serving) = self.serving.get_mut(slot.index()) {
-            *serving = None;
+        let state = cx.slots().state(slot);
+        let chosen_epoch = state.chosen.map(|chosen| chosen.epoch);
+        let superseded = state.promised > epoch || chosen_epoch != Some(epoch);
+        if superseded {
+            self.serving[slot] = None;
+            cx.outbox().freeze(slot);
         }
         superseded
     }
 
-    /// Forgets failures and what was due.
-    pub(super) fn calm(&mut self, slot: Slot) {
-        if let Some(wait) = self.wait(slot) {
-            *wait = Wait::default();
-        }
+    /// Clears the backoff and cancels any scheduled re-election.
+    pub(super) fn reset_timers(&mut self, slot: Slot) {
+        self.timers[slot] = SlotTimers::default();
     }
 
-    /// An attempt on the slot has failed: the next comes later, `stretch` longer.
-    pub(super) fn failed(&mut self, ledger: &SlotTable, slot: Slot, stretch: Duration) {
-        if let Some(wait) = self.wait(slot) {
-            wait.failures = wait.failures.saturating_add(1);
-            let after = ledger.settings.backoff(wait.failures);
-            wait.not_before = ledger.now.plus(after.saturating_add(stretch));
-        }
+    /// Extends the slot's backoff after a failed proposal.
+    pub(super) fn back_off(&mut self, cx: &Context, slot: Slot, jitter: Duration) {
+        let timers = &mut self.timers[slot];
+        timers.consecutive_failures = timers.consecutive_failures.saturating_add(1);
+        let backoff = cx.config().backoff(timers.consecutive_failures);
+        timers.backoff_until = cx.now().plus(backoff + jitter);
     }
 
-    /// Whether an attempt on the slot may begin.
-    pub(super) fn may_try(&self, now: MonoTime, slot: Slot) -> bool {
-        let wait = self.waits.get(slot.index());
-        wait.is_none_or(|it| it.not_before <= now)
+    /// Whether the slot's backoff has expired.
+    pub(super) fn may_propose(&self, now: MonoTime, slot: Slot) -> bool {
+        self.timers[slot].backoff_until <= now
     }
 
-    /// Whether taking it back is on the agenda.
-    pub(super) fn is_due_some_time(&self, slot: Slot) -> bool {
-        self.waits
-            .get(slot.index())
-            .is_some_and(|it| it.due.is_some())
-    }
-
-    /// Puts taking a slot back on the agenda, unless it is; returns when.
-    pub(super) fn take_back_at(&mut self, slot: Slot, at: MonoTime) -> Option<MonoTime> {
-        let wait = self.waits.get_mut(slot.index())?;
-        if wait.due.is_some() {
-            return None;
-        }
-        let at = at.max(wait.not_before);
-        wait.due = Some(at);
-        self.next_due = Some(self.next_due.map_or(at, |earlier| earlier.min(at)));
-        Some(at)
-    }
-
-    /// The slots that are due and for which `may_begin`; they leave the agenda. The others stay
-    /// due, and are looked at again `later`.
-    pub(super) fn take_due(
+    /// Schedules a re-election if this node owns the slot but neither serves it nor is busy with it.
+    /// Cancels the re-election if another node owns the slot.
+    pub(super) fn update_reelection_timer(
         &mut self,
-        now: MonoTime,
-        later: MonoTime,
-        may_begin: impl Fn(Slot) -> bool,
-    ) -> Vec<Slot> {
-        if self.next_due.is_none_or(|due| due > now) {
-            return Vec::new();
+        cx: &mut Context,
+        slot: Slot,
+        is_busy: bool,
+        jitter: Duration,
+    ) {
+        let state = cx.slots().state(slot);
+        let Some(chosen) = &state.chosen else {
+            return;
+        };
+        if chosen.owner != cx.me() {
+            if self.timers[slot].reelect_at.is_some() {
+                self.reset_timers(slot);
+            }
+            return;
         }
-        let mut taken = Vec::new();
-        self.next_due = None;
-        for (slot, wait) in Slot::all().zip(&mut self.waits) {
-            let Some(due) = wait.due else {
+        if is_busy || self.serving[slot].is_some() {
+            return;
+        }
+        // Another proposer may be about to finish, so give it more time.
+        let preempted = state.promised > chosen.epoch && state.promised.node != cx.me();
+        let delay = if preempted {
+            cx.config().preempted_timeout
+        } else {
+            cx.config().reelection_delay
+        };
+        self.schedule_reelection(cx, slot, delay + jitter);
+    }
+
+    /// Handles a replica that has promised ballots above the epochs served here.
+    ///
+    /// It will accept no more commits until there is a newer epoch. The node that it made the promise
+    /// to may be about to start one, so the re-election is delayed.
+    pub(super) fn on_stale_epoch(
+        &mut self,
+        cx: &mut Context,
+        peer: NodeId,
+        promises: &[(Slot, Epoch)],
+    ) {
+        let delay = cx.config().preempted_timeout + cx.retry_jitter();
+        for &(slot, promised) in promises {
+            let table = cx.slots();
+            let should_replicate = table.replication_targets(slot).contains(peer)
+                || table
+                    .chosen(slot)
+                    .is_some_and(|chosen| chosen.replicas.contains(peer));
+            let is_stale = self.serving[slot].is_some_and(|epoch| epoch < promised);
+            if should_replicate && is_stale && cx.observe_ballot(promised) {
+                self.schedule_reelection(cx, slot, delay);
+            }
+        }
+    }
+
+    /// Sets the re-election timer unless it is already running.
+    fn schedule_reelection(&mut self, cx: &mut Context, slot: Slot, delay: Duration) {
+        let timers = &self.timers[slot];
+        if timers.reelect_at.is_none() {
+            let at = cx.now().plus(delay).max(timers.backoff_until);
+            self.set_reelection_timer(slot, at);
+            cx.outbox().wake_at(at);
+        }
+    }
+
+    fn set_reelection_timer(&mut self, slot: Slot, at: MonoTime) {
+        self.timers[slot].reelect_at = Some(at);
+        self.next_reelection = Some(self.next_reelection.map_or(at, |next| next.min(at)));
+    }
+
+    /// Returns the slots whose re-election is due, and clears their timers. Slots without a
+    /// reachable quorum are postponed instead.
+    pub(super) fn take_due_reelections(&mut self, cx: &Context) -> Vec<Slot> {
+        let now = cx.now();
+        let mut due = Vec::new();
+        if self.next_reelection.take_if(|next| *next <= now).is_none() {
+            return due;
+        }
+        for slot in Slot::all() {
+            let Some(at) = self.timers[slot].reelect_at.take() else {
                 continue;
             };
-            if due <= now && may_begin(slot) {
-                wait.due = None;
-                taken.push(slot);
-                continue;
+            if at > now {
+                self.set_reelection_timer(slot, at);
+            } else if cx.can_reach_quorum(slot) {
+                due.push(slot);
+            } else {
+                self.set_reelection_timer(slot, now.plus(cx.config().min_backoff));
             }
-            let next = if due <= now { later } else { due };
-            wait.due = Some(next);
-            self.next_due = Some(self.next_due.map_or(next, |earlier| earlier.min(next)));
         }
-        taken
+        due
     }
 }

@@ -1,372 +1,918 @@
-//! One slot's part of an attempt: what its replicas answered, and what follows from it (T2 to T7).
+//! The Paxos proposer for one slot (T1 to T9).
 //!
-//! It decides and does nothing. Answers are kept for each node, counted against majorities of the
-//! base's replicas, and the state is the one of the highest (epoch, n) among the complete ones.
+//! ```text
+//! Preparing -> [Fetching] -> Installing -> [Adopting] -> Accepting -> chosen, serve
+//!     ^  \
+//!     |   -> Finishing (an earlier proposal, T4)
+//!     +---------/
+//! ```
 //!
-//! Where no majority is complete because the power failed, a majority of states that were cut short will
-//! do, once nobody is left who may know more. Whatever was synced on a majority is in one of them, and
-//! the one of the highest (epoch, n) has all that the others have: only grants that were not yet synced
-//! can be missing. Each node alone would have lost as much. `tests/model` tries this in every order of events.
+//! Replies are only recorded when they arrive. The [proposer](super::proposer) calls
+//! [`SlotProposal::advance`] later, so that the slots of a batch move in step. Methods that return
+//! `Option<ProposalOutcome>` return `Some` when the proposal has ended.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use super::event::{DataSource, TaskId};
-use super::message::SlotPromise;
-use super::state::same_nodes;
-use crate::types::{Epoch, MonoTime, NodeId, Position, Replicas, SlotConfig, SlotTime};
+use super::context::Context;
+use super::event::{DataSource, MoveStage, TaskId};
+use super::ignored::IgnoreReason;
+use super::message::{Proposal, SlotPromise};
+use super::state::{Completeness, is_well_formed, same_nodes};
+use crate::types::{
+    Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotTime,
+};
 
-/// How far a slot of an attempt is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Step {
-    /// T2: waits for the promises of a majority of the base's replicas, and for T5's answers.
-    Sealing,
-    /// T4: has a found configuration accepted, unchanged.
-    Finishing(Vote),
-    /// T5: the state is on its way.
-    Fetching {
-        /// From whom.
-        from: NodeId,
-        /// By which effect.
-        task: TaskId,
-    },
-    /// T6: the state is being installed.
-    Installing {
-        /// By which effect.
-        task: TaskId,
-    },
-    /// T6: the state is here, and is to be at a majority of the new set.
-    Becoming {
-        /// Who has it.
-        by: Vec<NodeId>,
-        /// Who will not.
-        refused_by: Vec<NodeId>,
-    },
-    /// T7: has its own configuration accepted.
-    Accepting(Vote),
-}
-
-/// T6: C', who shall hold the slot.
+/// Why this node proposes itself as the owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wanted {
-    /// The replicas of the base, whichever it will be.
-    Same,
-    /// These.
-    These(Replicas),
+pub(super) enum ProposalReason {
+    /// It owns the slot but is not serving it, or a replica has promised a higher ballot.
+    Reelection,
+    /// The targets assign the slot to it, and the current owner is alive.
+    HandOff,
+    /// It owns the slot and changes the replica set.
+    ReplicaChange,
+    /// The owner is suspected to have failed.
+    Failover,
 }
 
-/// Who has accepted what.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Vote {
-    pub(super) proposed: SlotConfig,
-    pub(super) by: Vec<NodeId>,
-}
-
-/// What follows from the answers that are there.
+/// The replica set to propose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
-    /// There are too few.
+pub(super) enum NewReplicas {
+    /// The replicas of the base, even if the base changes (T3).
+    Unchanged,
+    Exactly(Replicas),
+}
+
+/// How a proposal ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProposalOutcome {
+    /// This node's configuration is chosen, and it may serve at this epoch (T8).
+    Chosen(Epoch),
+    /// It was rejected (T9), lost its quorum or timed out, and may be retried after a backoff.
+    Failed,
+    /// A configuration with another owner was chosen.
+    Superseded,
+}
+
+/// One attempt to make this node the owner of one slot.
+#[derive(Debug)]
+pub(super) struct SlotProposal {
+    slot: Slot,
+    reason: ProposalReason,
+    /// [`Epoch::ZERO`] until [`SlotProposal::start`].
+    ballot: Epoch,
+    /// The newest configuration known to be chosen. Its replicas are the acceptors (T1).
+    base: SlotConfig,
+    new_replicas: NewReplicas,
+    phase: ProposalPhase,
+    /// When the requests of the current phase were sent.
+    waiting_since: MonoTime,
+
+    /// Peers that were sent `Prepare`.
+    prepared: Vec<NodeId>,
+    /// Peers that disconnected before replying to `Prepare`. They only reply to a new ballot (R3).
+    interrupted: Vec<NodeId>,
+    promises: Vec<(NodeId, SlotPromise)>,
+
+    /// The position of the selected data (T5), or `None` if the slot starts empty.
+    data_position: Option<Position>,
+    /// The slot clock to resume from (T5).
+    clock: SlotTime,
+    /// Whether the local acceptance was written together with the data.
+    accepted_with_install: bool,
+    /// Peers that were sent `AdoptEpoch`.
+    adopt_requested: Vec<NodeId>,
+
+    /// Unacknowledged `Accept`s as `(acceptor, version)`, in the order sent. Replies carry no
+    /// version, and a late reply to one proposal must not count for the next.
+    accepts_in_flight: Vec<(NodeId, u64)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum ProposalPhase {
+    /// Waiting for enough promises to select a value and the data (T2, T5).
+    Preparing,
+    /// Completing an earlier proposal, unchanged (T4).
+    Finishing(Tally),
+    /// Fetching the selected data (T5).
+    Fetching { from: NodeId, task: TaskId },
+    /// Installing the data locally (T6).
+    Installing { task: TaskId },
+    /// Waiting for a quorum of the new replicas to adopt the epoch (T6).
+    Adopting {
+        adopted: Vec<NodeId>,
+        rejected: Vec<NodeId>,
+    },
+    /// Waiting for a quorum of the old replicas to accept this node's configuration (T7).
+    Accepting(Tally),
+}
+
+/// A proposed configuration and the acceptors that have accepted it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Tally {
+    proposed: SlotConfig,
+    accepted_by: Vec<NodeId>,
+}
+
+/// The result of Paxos phase 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PrepareResult {
+    /// More promises are needed.
     Wait,
-    /// T4.
+    /// This earlier proposal may be chosen and must be completed first (T4).
     Finish(SlotConfig),
-    /// T5: the state is here already, or nowhere.
-    Install {
-        origin: DataSource,
-        at: Position,
-        clock: SlotTime,
-    },
-    /// T5.
+    /// This node has the newest data.
+    UseLocal { position: Position, clock: SlotTime },
+    /// Another replica has the newest data.
     Fetch {
         from: NodeId,
-        at: Position,
+        position: Position,
         clock: SlotTime,
     },
+    /// No quorum has usable data. The slot starts empty and quarantined.
+    DataLost { clock: SlotTime },
 }
 
-/// Whether the state of an answer counts.
-type Counts = fn(&SlotPromise) -> bool;
-
-/// See the module.
-#[derive(Debug)]
-pub(super) struct Candidate {
-    /// T1: the newest configuration known to be chosen.
-    pub(super) base: SlotConfig,
-    wanted: Wanted,
-    pub(super) step: Step,
-    /// Since when it waits for an answer.
-    pub(super) since: MonoTime,
-    /// T5, of the best answer.
-    pub(super) clock: SlotTime,
-    /// T6: what the installed state was made of, which others may hold too; none where it is empty.
-    pub(super) made_of: Option<Position>,
-    /// Whether this node's own acceptance is written together with the state.
-    pub(super) accepts_itself: bool,
-    /// Whom the ballot was sent to.
-    pub(super) sealed: Vec<NodeId>,
-    /// Who was lost before it answered the ballot.
-    mute: Vec<NodeId>,
-    /// Who was told to become what this node has installed.
-    told: Vec<NodeId>,
-    answers: Vec<(NodeId, SlotPromise)>,
-    /// Proposals that are not answered, in the order in which they were sent: a late answer to one
-    /// must not count for the next.
-    asked: Vec<(NodeId, u64)>,
-}
-
-impl Candidate {
-    pub(super) fn new(base: SlotConfig, wanted: Wanted) -> Self {
-        Self {
-            base,
-            wanted,
-            step: Step::Sealing,
-            since: MonoTime::default(),
-            clock: SlotTime::ZERO,
-            made_of: None,
-            accepts_itself: false,
-            sealed: Vec::new(),
-            mute: Vec::new(),
-            told: Vec::new(),
-            answers: Vec::new(),
-            asked: Vec::new(),
-        }
+/// Evaluates the promises received so far (T2, T4, T5).
+///
+/// If no quorum has complete data, this waits for every replica that was not `removed`, and then
+/// settles for a quorum with truncated data. Whatever a quorum synced is in one of those replicas,
+/// and the one with the highest position has everything that the others have. So only unsynced
+/// grants can be missing, which a single node would have lost too. `tests/model` checks this for
+/// every order of events.
+fn evaluate_promises(
+    base: &SlotConfig,
+    promises: &[(NodeId, SlotPromise)],
+    me: NodeId,
+    removed: &BTreeSet<NodeId>,
+) -> PrepareResult {
+    let quorum = base.replicas.quorum();
+    let from_acceptors = || {
+        promises
+            .iter()
+            .filter(|(node, _)| base.replicas.contains(*node))
+    };
+    if from_acceptors().count() < quorum {
+        return PrepareResult::Wait;
     }
 
-    /// T6: C'.
-    pub(super) const fn wanted(&self) -> Replicas {
-        match self.wanted {
-            Wanted::Same => self.base.replicas,
-            Wanted::These(replicas) => replicas,
-        }
+    // T4: the accepted proposal with the highest ballot takes precedence over our own.
+    let earlier_proposal = from_acceptors()
+        .filter_map(|(_, promise)| promise.accepted)
+        .filter(|(_, config)| Some(config.version) == base.version.checked_add(1))
+        .max_by_key(|(ballot, _)| *ballot);
+    if let Some((_, config)) = earlier_proposal {
+        return PrepareResult::Finish(config);
     }
 
-    /// T6: whether the new set's majority has the state as soon as this node alone has it: when the
-    /// set stays, or is this node. (Another set needs the state at other replicas first.)
-    pub(super) fn one_install_is_enough(&self) -> bool {
-        let wanted = self.wanted();
-        wanted.quorum() == 1 || same_nodes(&wanted, &self.base.replicas)
+    let complete = from_acceptors().filter(|(_, promise)| promise.complete);
+    let has_complete_quorum = complete.count() >= quorum;
+    let may_still_reply = |replica: &NodeId| {
+        !promises.iter().any(|(node, _)| node == replica) && !removed.contains(replica)
+    };
+    if !has_complete_quorum && base.replicas.as_slice().iter().any(may_still_reply) {
+        return PrepareResult::Wait;
     }
-
-    /// Nobody can become what nobody has: an empty state needs the replicas that there are. Whether
-    /// that will do.
-    pub(super) fn settle_for_same(&mut self, me: NodeId) -> bool {
-        if !self.one_install_is_enough() && self.base.replicas.contains(me) {
-            self.wanted = Wanted::Same;
-        }
-        self.one_install_is_enough()
-    }
-
-    /// Keeps an answer to the seal.
-    pub(super) fn answer(&mut self, from: NodeId, answer: &SlotPromise) {
-        self.answers.retain(|it| it.0 != from);
-        self.answers.push((from, *answer));
-    }
-
-    pub(super) fn has_answered(&self, node: NodeId) -> bool {
-        self.answers.iter().any(|it| it.0 == node)
-    }
-
-    /// Whether `node` has answered the ballot, or never will.
-    pub(super) fn is_done_with(&self, node: NodeId) -> bool {
-        self.has_answered(node) || self.mute.contains(&node)
-    }
-
-    /// Whether all whom the ballot was sent to are done with, and one of them was lost before it answered
-    /// but is among `peers` again: it will answer only a new ballot (R3).
-    pub(super) fn needs_new_ballot(&self, peers: &BTreeSet<NodeId>) -> bool {
-        self.mute.iter().any(|it| peers.contains(it))
-            && self.sealed.iter().all(|it| self.is_done_with(*it))
-    }
-
-    /// T2 to T5: what to do now. Where too few of those who have answered know the counts, the others
-    /// may, and are waited for, unless an operator has `removed` them.
-    pub(super) fn next(&self, me: NodeId, removed: &BTreeSet<NodeId>) -> Next {
-        let replicas = &self.base.replicas;
-        let of_base = self.answers.iter().filter(|it| replicas.contains(it.0));
-        let of_base: Vec<&(NodeId, SlotPromise)> = of_base.collect();
-        if of_base.len() < replicas.quorum() {
-            return Next::Wait;
-        }
-        if let Some(found) = self.found(&of_base) {
-            return Next::Finish(found);
-        }
-        let is_majority = |counts: Counts| {
-            let states = of_base.iter().filter(|it| counts(&it.1));
-            states.count() >= replicas.quorum()
-        };
-        let counts: Counts = if is_majority(SlotPromise::is_complete) {
-            SlotPromise::is_complete
+    let is_usable = |promise: &SlotPromise| {
+        if has_complete_quorum {
+            promise.complete
         } else {
-            let may_answer = |it: &NodeId| !self.has_answered(*it) && !removed.contains(it);
-            if replicas.as_slice().iter().any(may_answer) {
-                return Next::Wait;
-            }
-            SlotPromise::has_data
-        };
-        let states: Vec<_> = of_base.iter().filter(|it| counts(&it.1)).collect();
-        let best = states.iter().map(|it| it.1.position).max();
-        let Some(best) = best.filter(|_| is_majority(counts)) else {
-            // Nobody is left who may know more: start empty, denied for a window.
-            let clock = of_base.iter().map(|it| it.1.clock).max();
-            let clock = clock.unwrap_or(SlotTime::ZERO);
-            return Next::Install {
-                origin: DataSource::Lost,
-                at: Position::default(),
-                clock,
-            };
-        };
-        // T5: never a clock of a lower epoch, which may have run ahead of this one.
-        let of_epoch = states.iter().filter(|it| it.1.position.epoch == best.epoch);
-        let clock = of_epoch.map(|it| it.1.clock).max();
-        let clock = clock.unwrap_or(SlotTime::ZERO);
-        let here =
-            |it: &(NodeId, SlotPromise)| it.0 == me && counts(&it.1) && it.1.position == best;
-        if self.answers.iter().any(here) {
-            return Next::Install {
-                origin: DataSource::Local,
-                at: best,
-                clock,
-            };
+            promise.has_data()
         }
-        let holder = states.iter().find(|it| it.1.position == best);
-        holder.map_or(Next::Wait, |it| Next::Fetch {
-            from: it.0,
-            at: best,
+    };
+    let usable = || from_acceptors().filter(|(_, promise)| is_usable(promise));
+
+    // T5: take the highest position within a quorum of usable replicas.
+    let newest = usable().map(|(_, promise)| promise.position).max();
+    let Some(position) = newest.filter(|_| usable().count() >= quorum) else {
+        let clock = from_acceptors().map(|(_, promise)| promise.clock).max();
+        return PrepareResult::DataLost {
+            clock: clock.unwrap_or(SlotTime::ZERO),
+        };
+    };
+    // Clocks of lower epochs are ignored, because they may have run ahead of this epoch's clock.
+    let clock = usable()
+        .filter(|(_, promise)| promise.position.epoch == position.epoch)
+        .map(|(_, promise)| promise.clock)
+        .max()
+        .unwrap_or(SlotTime::ZERO);
+    let is_newest = |promise: &SlotPromise| is_usable(promise) && promise.position == position;
+    // Local data will do even if this node is not an acceptor.
+    if promises
+        .iter()
+        .any(|(node, promise)| *node == me && is_newest(promise))
+    {
+        return PrepareResult::UseLocal { position, clock };
+    }
+    from_acceptors()
+        .find(|(_, promise)| is_newest(promise))
+        .map_or(PrepareResult::Wait, |&(from, _)| PrepareResult::Fetch {
+            from,
+            position,
             clock,
         })
-    }
+}
 
-    /// Whether it has the answers that it waits for; nothing where it waits for none.
-    pub(super) fn is_answered(&self, me: NodeId, removed: &BTreeSet<NodeId>) -> Option<bool> {
-        match &self.step {
-            Step::Sealing => Some(self.next(me, removed) != Next::Wait),
-            Step::Becoming { by, .. } => Some(by.len() >= self.wanted().quorum()),
-            Step::Finishing(_) | Step::Accepting(_) => Some(self.chosen().is_some()),
-            Step::Fetching { .. } | Step::Installing { .. } => None,
+impl SlotProposal {
+    pub(super) fn new(
+        slot: Slot,
+        reason: ProposalReason,
+        base: SlotConfig,
+        new_replicas: NewReplicas,
+    ) -> Self {
+        Self {
+            slot,
+            reason,
+            ballot: Epoch::ZERO,
+            base,
+            new_replicas,
+            phase: ProposalPhase::Preparing,
+            waiting_since: MonoTime::default(),
+            prepared: Vec::new(),
+            interrupted: Vec::new(),
+            promises: Vec::new(),
+            data_position: None,
+            clock: SlotTime::ZERO,
+            accepted_with_install: false,
+            adopt_requested: Vec::new(),
+            accepts_in_flight: Vec::new(),
         }
     }
 
-    /// T4: of the configurations behind the base that were accepted, the one of the highest ballot.
-    fn found(&self, of_base: &[&(NodeId, SlotPromise)]) -> Option<SlotConfig> {
-        let version = self.base.version.checked_add(1)?;
-        let accepted = of_base.iter().filter_map(|it| it.1.accepted);
-        let behind = accepted.filter(|it| it.1.version == version);
-        behind.max_by_key(|it| it.0).map(|it| it.1)
+    /// Assigns the ballot. The proposal then waits for the local acceptor's promise.
+    pub(super) const fn start(&mut self, ballot: Epoch, now: MonoTime) {
+        self.ballot = ballot;
+        self.waiting_since = now;
     }
 
-    /// T7: this node's own proposal.
-    pub(super) fn own_proposal(&self, me: NodeId, ballot: Epoch) -> Option<SlotConfig> {
+    pub(super) const fn stage(&self) -> MoveStage {
+        match self.phase {
+            ProposalPhase::Preparing => MoveStage::Prepare,
+            ProposalPhase::Finishing(_) => MoveStage::Finish,
+            ProposalPhase::Fetching { .. } => MoveStage::Fetch,
+            ProposalPhase::Installing { .. } => MoveStage::Install,
+            ProposalPhase::Adopting { .. } => MoveStage::AdoptEpoch,
+            ProposalPhase::Accepting(_) => MoveStage::Accept,
+        }
+    }
+
+    /// Whether the current phase has enough replies, or `None` if it does not wait for replies.
+    pub(super) fn has_quorum(&self, cx: &Context) -> Option<bool> {
+        match &self.phase {
+            ProposalPhase::Preparing => Some(self.prepare_result(cx) != PrepareResult::Wait),
+            ProposalPhase::Adopting { adopted, .. } => {
+                Some(adopted.len() >= self.new_replicas().quorum())
+            }
+            ProposalPhase::Finishing(_) | ProposalPhase::Accepting(_) => {
+                Some(self.chosen().is_some())
+            }
+            ProposalPhase::Fetching { .. } | ProposalPhase::Installing { .. } => None,
+        }
+    }
+
+    /// Enters the next phase if the current one has enough replies.
+    pub(super) fn advance(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+        if self.has_quorum(cx) != Some(true) {
+            return None;
+        }
+        match self.phase {
+            ProposalPhase::Preparing => self.act_on_promises(cx),
+            ProposalPhase::Adopting { .. } => self.propose_own_config(cx),
+            ProposalPhase::Finishing(_) | ProposalPhase::Accepting(_) => {
+                self.conclude_if_chosen(cx)
+            }
+            ProposalPhase::Fetching { .. } | ProposalPhase::Installing { .. } => None,
+        }
+    }
+
+    // Phase 1: prepare.
+
+    /// Sends `Prepare` to the connected acceptors that have not received it yet (T1).
+    ///
+    /// A hand-off prepares the owner first, and the others only if its promise is late or not
+    /// enough. They keep acknowledging its commits until it has stopped granting, so no grant fails
+    /// for lack of a quorum.
+    pub(super) fn send_prepares(&mut self, cx: &mut Context) {
+        if self.phase != ProposalPhase::Preparing || self.has_quorum(cx) == Some(true) {
+            return;
+        }
+        let owner = self.base.owner;
+        let timeout = cx.config().owner_first_timeout;
+        let owner_is_late =
+            self.prepared.contains(&owner) && cx.now().since(self.waiting_since) >= timeout;
+        let owner_only = self.reason == ProposalReason::HandOff
+            && cx.is_connected(owner)
+            && !(timeout.is_zero() || owner_is_late || self.is_prepare_resolved(owner));
+        let mut restart_timer = self.prepared.is_empty();
+        for &node in self.base.replicas.as_slice() {
+            let is_eligible = cx.is_connected(node) && (!owner_only || node == owner);
+            if is_eligible && !self.prepared.contains(&node) {
+                self.prepared.push(node);
+                cx.outbox().send_prepare(node, self.ballot, self.slot);
+                restart_timer = true;
+            }
+        }
+        if restart_timer {
+            self.waiting_since = cx.now();
+        }
+    }
+
+    /// Records a promise. The local one proves that the ballot is synced, so `Prepare` can be sent.
+    pub(super) fn on_promise(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        promise: &SlotPromise,
+    ) -> Option<ProposalOutcome> {
+        let is_local = from == cx.me();
+        let was_requested = is_local || self.prepared.contains(&from);
+        // An acceptor with data at or above the ballot could not have promised it.
+        if !was_requested || self.has_promised(from) || promise.position.epoch >= self.ballot {
+            cx.ignore(IgnoreReason::Unsolicited);
+            return None;
+        }
+        // We may have to get the accepted configuration chosen (T4), so it must be valid.
+        if let Some((_, accepted)) = &promise.accepted
+            && !is_well_formed(accepted)
+        {
+            cx.ignore(IgnoreReason::MalformedConfiguration);
+            return None;
+        }
+        self.promises.push((from, *promise));
+        if !is_local {
+            // A newer configuration becomes the base when the slot is reconciled (T3).
+            if let Some(chosen) = promise.chosen {
+                cx.learn_from_peer(self.slot, chosen);
+            }
+            return None;
+        }
+        let sync_time = cx.now().since(self.waiting_since);
+        if self.reason == ProposalReason::HandOff && sync_time > cx.config().reply_timeout {
+            // With a disk this slow, the owner would re-elect itself before our install finishes.
+            // Do not freeze it for nothing.
+            return Some(ProposalOutcome::Failed);
+        }
+        self.send_prepares(cx);
+        None
+    }
+
+    fn has_promised(&self, node: NodeId) -> bool {
+        self.promise_from(node).is_some()
+    }
+
+    fn promise_from(&self, node: NodeId) -> Option<&SlotPromise> {
+        self.promises
+            .iter()
+            .find_map(|(from, promise)| (*from == node).then_some(promise))
+    }
+
+    /// Whether `node` has promised this ballot, or never will.
+    fn is_prepare_resolved(&self, node: NodeId) -> bool {
+        self.has_promised(node) || self.interrupted.contains(&node)
+    }
+
+    fn prepare_result(&self, cx: &Context) -> PrepareResult {
+        evaluate_promises(&self.base, &self.promises, cx.me(), cx.removed())
+    }
+
+    /// Leaves phase 1 if the promises allow it: finishes an earlier proposal (T4), or gets the
+    /// newest data (T5).
+    pub(super) fn act_on_promises(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+        // If a newer configuration is known, the proposal must be rebased first (T3).
+        if self.phase != ProposalPhase::Preparing
+            || cx.slots().state(self.slot).version() > self.base.version
+        {
+            return None;
+        }
+        match self.prepare_result(cx) {
+            PrepareResult::Wait => None,
+            PrepareResult::Finish(proposed) => {
+                self.phase = ProposalPhase::Finishing(Tally {
+                    proposed,
+                    accepted_by: Vec::new(),
+                });
+                cx.slots_mut().set_obsolete(self.slot, false);
+                self.send_accepts(cx, proposed);
+                None
+            }
+            PrepareResult::UseLocal { position, clock } => {
+                self.data_position = Some(position);
+                self.clock = clock;
+                self.install(cx, DataSource::Local)
+            }
+            PrepareResult::Fetch {
+                from,
+                position,
+                clock,
+            } => {
+                self.data_position = Some(position);
+                self.clock = clock;
+                let task = cx.outbox().fetch(from, self.ballot, self.slot, position);
+                self.phase = ProposalPhase::Fetching { from, task };
+                None
+            }
+            PrepareResult::DataLost { clock } => {
+                // New replicas have no data to adopt, so keep the current replica set if possible.
+                if !self.is_local_install_enough() && self.base.replicas.contains(cx.me()) {
+                    self.new_replicas = NewReplicas::Unchanged;
+                }
+                if !self.is_local_install_enough() {
+                    return Some(ProposalOutcome::Failed);
+                }
+                self.data_position = None;
+                self.clock = clock;
+                self.install(cx, DataSource::Lost)
+            }
+        }
+    }
+
+    // Between the phases: install the data at a quorum of the new replicas (T6).
+
+    const fn new_replicas(&self) -> Replicas {
+        match self.new_replicas {
+            NewReplicas::Unchanged => self.base.replicas,
+            NewReplicas::Exactly(replicas) => replicas,
+        }
+    }
+
+    /// Whether T6 needs no other replica: the set is unchanged, or consists of this node alone.
+    fn is_local_install_enough(&self) -> bool {
+        let new_replicas = self.new_replicas();
+        new_replicas.quorum() == 1 || same_nodes(&new_replicas, &self.base.replicas)
+    }
+
+    /// The configuration that this node proposes, or `None` if versions are exhausted.
+    fn own_config(&self, me: NodeId) -> Option<SlotConfig> {
         Some(SlotConfig {
             version: self.base.version.checked_add(1)?,
-            epoch: ballot,
+            epoch: self.ballot,
             owner: me,
-            replicas: self.wanted(),
+            replicas: self.new_replicas(),
         })
     }
 
-    pub(super) const fn vote(&self) -> Option<&Vote> {
-        match &self.step {
-            Step::Finishing(vote) | Step::Accepting(vote) => Some(vote),
-            Step::Sealing
-            | Step::Fetching { .. }
-            | Step::Installing { .. }
-            | Step::Becoming { .. } => None,
-        }
-    }
-
-    /// Notes that a proposal of `version` was sent to `node`.
-    pub(super) fn ask(&mut self, node: NodeId, version: u64) {
-        self.asked.push((node, version));
-    }
-
-    /// The version of the proposal that an answer of `node` belongs to.
-    pub(super) fn answered_proposal(&mut self, node: NodeId) -> Option<u64> {
-        let place = self.asked.iter().position(|it| it.0 == node)?;
-        Some(self.asked.remove(place).1)
-    }
-
-    /// Counts an acceptance of `version`.
-    pub(super) fn accepted_by(&mut self, node: NodeId, version: u64) {
-        let replicas = self.base.replicas;
-        if let Step::Finishing(vote) | Step::Accepting(vote) = &mut self.step
-            && vote.proposed.version == version
-            && replicas.contains(node)
-            && !vote.by.contains(&node)
-        {
-            vote.by.push(node);
-        }
-    }
-
-    /// T4, T7: what is chosen by a majority of the *old* set, if anything.
-    pub(super) fn chosen(&self) -> Option<SlotConfig> {
-        let vote = self.vote()?;
-        (vote.by.len() >= self.base.replicas.quorum()).then_some(vote.proposed)
-    }
-
-    /// Nothing more will come of what was sent to `peer` (R6).
-    pub(super) fn forget(&mut self, peer: NodeId) {
-        self.asked.retain(|it| it.0 != peer);
-        self.told.retain(|it| *it != peer);
-        if self.sealed.contains(&peer) && !self.has_answered(peer) {
-            self.mute.push(peer);
-        }
-    }
-
-    /// T6: notes that `node` is told to become what is installed here, if that can be: not again,
-    /// and not if it has told of another state.
-    pub(super) fn tell(&mut self, node: NodeId) -> Option<Position> {
-        let at = self.made_of?;
-        let answer = self.answers.iter().find(|it| it.0 == node);
-        let may = answer.is_none_or(|it| it.1.complete && it.1.position == at);
-        if !may || self.told.contains(&node) {
+    /// Installs the data if `task` is this proposal's fetch and it succeeded.
+    pub(super) fn on_fetched(
+        &mut self,
+        cx: &mut Context,
+        task: TaskId,
+        succeeded: bool,
+    ) -> Option<ProposalOutcome> {
+        if !matches!(self.phase, ProposalPhase::Fetching { task: own, .. } if own == task) {
             return None;
         }
-        self.told.push(node);
-        Some(at)
+        if succeeded {
+            self.install(cx, DataSource::Fetched)
+        } else {
+            Some(ProposalOutcome::Failed)
+        }
     }
 
-    /// Whether `node` was told to become what is installed here.
-    pub(super) fn was_told(&self, node: NodeId) -> bool {
-        self.told.contains(&node)
+    /// Installs the data locally at `(ballot, 0)`.
+    ///
+    /// If this node is an acceptor and no other replica needs the data first, its acceptance (T7)
+    /// goes into the same atomic write.
+    fn install(&mut self, cx: &mut Context, source: DataSource) -> Option<ProposalOutcome> {
+        let (slot, ballot) = (self.slot, self.ballot);
+        let proposed = self.own_config(cx.me())?;
+        // R2: never install below a promise or a chosen epoch.
+        if cx.slots().state(slot).promised > ballot || ballot <= self.base.epoch {
+            return Some(ProposalOutcome::Failed);
+        }
+        let accept_now = self.base.replicas.contains(cx.me()) && self.is_local_install_enough();
+        if accept_now && !cx.accept(slot, ballot, self.base, proposed) {
+            return Some(ProposalOutcome::Failed);
+        }
+        self.accepted_with_install = accept_now;
+        cx.slots_mut()
+            .set_completeness(slot, Completeness::Complete);
+        let task = cx.outbox().install(slot, ballot, source, self.clock);
+        self.phase = ProposalPhase::Installing { task };
+        None
     }
 
-    /// Whether it can still succeed, given who can be `reached`.
-    pub(super) fn has_hope(&self, me: NodeId, reached: impl Fn(NodeId) -> bool) -> bool {
-        let replicas = self.base.replicas.as_slice().iter();
-        let may_answer = match &self.step {
-            Step::Installing { .. } => return true,
-            Step::Fetching { from, .. } => return reached(*from),
-            Step::Becoming { by, refused_by } => {
-                let wanted = self.wanted();
-                let nodes = wanted.as_slice().iter();
-                let may = nodes.filter(|it| {
-                    by.contains(it)
-                        || (reached(**it) && self.told.contains(it) && !refused_by.contains(it))
-                });
-                return may.count() >= wanted.quorum();
-            }
-            Step::Sealing => replicas
-                .filter(|it| {
-                    **it == me
-                        || self.has_answered(**it)
-                        || (reached(**it) && !self.mute.contains(it))
-                })
-                .count(),
-            Step::Finishing(vote) | Step::Accepting(vote) => replicas
-                .filter(|it| {
-                    **it == me
-                        || vote.by.contains(it)
-                        || self.asked.iter().any(|asked| asked.0 == **it)
-                })
-                .count(),
+    /// Continues if `task` is this proposal's install.
+    pub(super) fn on_installed(
+        &mut self,
+        cx: &mut Context,
+        task: TaskId,
+    ) -> Option<ProposalOutcome> {
+        if self.phase != (ProposalPhase::Installing { task }) {
+            return None;
+        }
+        if self.is_local_install_enough() {
+            return self.propose_own_config(cx);
+        }
+        self.phase = ProposalPhase::Adopting {
+            adopted: vec![cx.me()],
+            rejected: Vec::new(),
         };
-        may_answer >= self.base.replicas.quorum()
+        self.request_adoption(cx)
     }
 
-    /// T3: starts again from a newer base, with the same ballot; answers stay.
-    pub(super) fn rebase(&mut self, base: SlotConfig) {
+    fn request_adoption(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+        self.send_adopt_epoch(cx);
+        self.waiting_since = cx.now();
+        self.fail_unless_viable(cx)
+    }
+
+    /// Sends `AdoptEpoch`, once, to each connected new replica that may have the selected data. A
+    /// replica that has promised with different data is skipped and catches up later.
+    fn send_adopt_epoch(&mut self, cx: &mut Context) {
+        let Some(position) = self.data_position else {
+            return;
+        };
+        let expected = SlotPosition {
+            slot: self.slot,
+            position,
+            clock: self.clock,
+        };
+        for &node in self.new_replicas().as_slice() {
+            let may_match = self
+                .promise_from(node)
+                .is_none_or(|promise| promise.complete && promise.position == position);
+            if cx.is_connected(node) && may_match && !self.adopt_requested.contains(&node) {
+                self.adopt_requested.push(node);
+                cx.outbox().send_adopt_epoch(node, self.ballot, expected);
+            }
+        }
+    }
+
+    /// Records a reply to `AdoptEpoch`.
+    pub(super) fn on_adoption_reply(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        succeeded: bool,
+    ) -> Option<ProposalOutcome> {
+        if !self.adopt_requested.contains(&from) {
+            cx.ignore(IgnoreReason::Unsolicited);
+            return None;
+        }
+        let is_new_replica = self.new_replicas().contains(from);
+        let ProposalPhase::Adopting { adopted, rejected } = &mut self.phase else {
+            return None;
+        };
+        if adopted.contains(&from) {
+            return None;
+        }
+        if !succeeded {
+            rejected.push(from);
+            return self.fail_unless_viable(cx);
+        }
+        if is_new_replica {
+            adopted.push(from);
+        }
+        None
+    }
+
+    // Phase 2: accept.
+
+    /// Proposes this node's configuration (T7). A quorum of the new replicas has the data.
+    fn propose_own_config(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+        let proposed = self.own_config(cx.me())?;
+        let accepted_by = if self.accepted_with_install {
+            vec![cx.me()]
+        } else {
+            Vec::new()
+        };
+        self.phase = ProposalPhase::Accepting(Tally {
+            proposed,
+            accepted_by,
+        });
+        // From now on the local data may be the only data of a chosen configuration.
+        cx.slots_mut().set_obsolete(self.slot, false);
+        self.send_accepts(cx, proposed);
+        self.conclude_if_chosen(cx)
+    }
+
+    /// Sends `Accept` to the reachable acceptors that have not accepted yet, including this node.
+    fn send_accepts(&mut self, cx: &mut Context, proposed: SlotConfig) {
+        let proposal = Proposal {
+            slot: self.slot,
+            base: self.base,
+            proposed,
+        };
+        for &node in proposal.base.replicas.as_slice() {
+            let has_accepted = self
+                .tally()
+                .is_some_and(|tally| tally.accepted_by.contains(&node));
+            if !has_accepted && (node == cx.me() || cx.is_connected(node)) {
+                self.accepts_in_flight.push((node, proposed.version));
+                cx.outbox().send_accept(node, self.ballot, &proposal);
+            }
+        }
+        self.waiting_since = cx.now();
+    }
+
+    /// Matches a reply from `node` with its oldest unacknowledged `Accept`, and returns the version
+    /// that was proposed there.
+    pub(super) fn take_accept_in_flight(&mut self, node: NodeId) -> Option<u64> {
+        let index = self
+            .accepts_in_flight
+            .iter()
+            .position(|(to, _)| *to == node)?;
+        let (_, version) = self.accepts_in_flight.remove(index);
+        Some(version)
+    }
+
+    /// Counts an acceptance towards the current proposal, if it is for that proposal.
+    pub(super) fn on_accepted(&mut self, cx: &mut Context, from: NodeId) {
+        let Some(version) = self.take_accept_in_flight(from) else {
+            cx.ignore(IgnoreReason::Unsolicited);
+            return;
+        };
+        if let ProposalPhase::Finishing(tally) | ProposalPhase::Accepting(tally) = &mut self.phase
+            && tally.proposed.version == version
+            && self.base.replicas.contains(from)
+            && !tally.accepted_by.contains(&from)
+        {
+            tally.accepted_by.push(from);
+        }
+    }
+
+    const fn tally(&self) -> Option<&Tally> {
+        match &self.phase {
+            ProposalPhase::Finishing(tally) | ProposalPhase::Accepting(tally) => Some(tally),
+            ProposalPhase::Preparing
+            | ProposalPhase::Fetching { .. }
+            | ProposalPhase::Installing { .. }
+            | ProposalPhase::Adopting { .. } => None,
+        }
+    }
+
+    /// The proposed configuration, once a quorum of the *old* replicas has accepted it (T7).
+    pub(super) fn chosen(&self) -> Option<SlotConfig> {
+        let tally = self.tally()?;
+        (tally.accepted_by.len() >= self.base.replicas.quorum()).then_some(tally.proposed)
+    }
+
+    /// Enforces "serve only once chosen" (T8). This is the only source of
+    /// [`ProposalOutcome::Chosen`].
+    pub(super) fn conclude_if_chosen(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+        let chosen = self.chosen()?;
+        cx.learn(self.slot, chosen);
+        cx.outbox().broadcast_chosen(self.slot);
+        if !matches!(self.phase, ProposalPhase::Accepting(_)) {
+            // An earlier proposal (T4) is never served, even if it names this node. It becomes the
+            // base when the slot is reconciled.
+            return None;
+        }
+        if cx.slots().state(self.slot).promised > self.ballot {
+            return Some(ProposalOutcome::Failed);
+        }
+        // Spares the remaining replicas a catch-up. Learners still need one, because only a catch-up
+        // subscribes them to the commits.
+        self.send_adopt_epoch(cx);
+        Some(ProposalOutcome::Chosen(self.ballot))
+    }
+
+    // Interruptions.
+
+    /// The version of the base.
+    pub(super) const fn base_version(&self) -> u64 {
+        self.base.version
+    }
+
+    /// Restarts phase 1 from a newer base, keeping the ballot and the promises (T3). Fails if the
+    /// proposal has already selected its data.
+    pub(super) fn rebase(&mut self, cx: &mut Context, base: SlotConfig) -> Option<ProposalOutcome> {
+        if !matches!(
+            self.phase,
+            ProposalPhase::Preparing | ProposalPhase::Finishing(_)
+        ) {
+            return Some(ProposalOutcome::Failed);
+        }
         self.base = base;
-        self.step = Step::Sealing;
-        self.accepts_itself = false;
-        self.made_of = None;
-        self.told.clear();
+        self.phase = ProposalPhase::Preparing;
+        self.accepted_with_install = false;
+        self.data_position = None;
+        self.adopt_requested.clear();
+        self.send_prepares(cx);
+        self.act_on_promises(cx)
+    }
+
+    /// Sends the requests of the current phase to peers that have just become reachable.
+    pub(super) fn on_connected(&mut self, cx: &mut Context) -> Option<ProposalOutcome> {
+        self.send_prepares(cx);
+        if matches!(self.phase, ProposalPhase::Adopting { .. }) {
+            return self.request_adoption(cx);
+        }
+        None
+    }
+
+    /// Forgets the requests to `peer`, which will get no reply (R6).
+    pub(super) fn on_disconnected(
+        &mut self,
+        cx: &Context,
+        peer: NodeId,
+    ) -> Option<ProposalOutcome> {
+        self.accepts_in_flight.retain(|(to, _)| *to != peer);
+        self.adopt_requested.retain(|to| *to != peer);
+        if self.prepared.contains(&peer) && !self.has_promised(peer) {
+            self.interrupted.push(peer);
+        }
+        self.fail_unless_viable(cx)
+    }
+
+    fn fail_unless_viable(&self, cx: &Context) -> Option<ProposalOutcome> {
+        (!self.is_viable(cx)).then_some(ProposalOutcome::Failed)
+    }
+
+    /// Whether the current phase can still complete with the peers that are connected.
+    fn is_viable(&self, cx: &Context) -> bool {
+        match &self.phase {
+            ProposalPhase::Preparing => is_quorum(&self.base.replicas, |node| {
+                node == cx.me()
+                    || self.has_promised(node)
+                    || (cx.is_connected(node) && !self.interrupted.contains(&node))
+            }),
+            ProposalPhase::Fetching { from, .. } => cx.is_connected(*from),
+            ProposalPhase::Installing { .. } => true,
+            ProposalPhase::Adopting { adopted, rejected } => {
+                is_quorum(&self.new_replicas(), |node| {
+                    adopted.contains(&node)
+                        || (cx.is_connected(node)
+                            && self.adopt_requested.contains(&node)
+                            && !rejected.contains(&node))
+                })
+            }
+            ProposalPhase::Finishing(tally) | ProposalPhase::Accepting(tally) => {
+                is_quorum(&self.base.replicas, |node| {
+                    node == cx.me()
+                        || tally.accepted_by.contains(&node)
+                        || self.accepts_in_flight.iter().any(|(to, _)| *to == node)
+                })
+            }
+        }
+    }
+
+    /// Whether the replies of the current phase are overdue, or can only be had with a new ballot.
+    pub(super) fn is_stalled(&self, cx: &Context, timeout: Duration) -> bool {
+        let timed_out = cx.now().since(self.waiting_since) > timeout;
+        (timed_out || self.needs_new_ballot(cx)) && self.has_quorum(cx) == Some(false)
+    }
+
+    /// Whether no promise is outstanding and an interrupted acceptor has reconnected.
+    fn needs_new_ballot(&self, cx: &Context) -> bool {
+        self.phase == ProposalPhase::Preparing
+            && self.interrupted.iter().any(|&node| cx.is_connected(node))
+            && self
+                .prepared
+                .iter()
+                .all(|&node| self.is_prepare_resolved(node))
+    }
+}
+
+/// Whether the replicas that satisfy `predicate` form a quorum.
+fn is_quorum(replicas: &Replicas, predicate: impl Fn(NodeId) -> bool) -> bool {
+    let matching = replicas.as_slice().iter().filter(|&&node| predicate(node));
+    matching.count() >= replicas.quorum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::consensus::tests::{epoch, node, slot};
+
+    fn config(version: u64, epoch: Epoch) -> SlotConfig {
+        SlotConfig {
+            version,
+            epoch,
+            owner: epoch.node,
+            replicas: Replicas::from_nodes(&[node(1), node(2), node(3)]),
+        }
+    }
+
+    /// A promise with complete data at position `((counter, 1), index)`.
+    fn promise(counter: u64, index: u64, clock: u64) -> SlotPromise {
+        SlotPromise {
+            slot: slot(0),
+            chosen: None,
+            accepted: None,
+            position: Position {
+                epoch: epoch(counter, 1),
+                index,
+            },
+            clock: SlotTime::from_ms(clock),
+            complete: true,
+        }
+    }
+
+    fn truncated(promise: &SlotPromise) -> SlotPromise {
+        SlotPromise {
+            complete: false,
+            ..*promise
+        }
+    }
+
+    fn damaged(promise: &SlotPromise) -> SlotPromise {
+        SlotPromise {
+            position: Position::default(),
+            ..truncated(promise)
+        }
+    }
+
+    fn with_accepted(promise: &SlotPromise, counter: u64, version: u64) -> SlotPromise {
+        let ballot = epoch(counter, 2);
+        SlotPromise {
+            accepted: Some((ballot, config(version, ballot))),
+            ..*promise
+        }
+    }
+
+    /// Evaluates promises at node 1, with version 5 as the base.
+    fn evaluate(promises: &[(u128, SlotPromise)], removed: &[u128]) -> PrepareResult {
+        let promises: Vec<_> = promises
+            .iter()
+            .map(|&(from, promise)| (node(from), promise))
+            .collect();
+        let removed = removed.iter().copied().map(node).collect();
+        evaluate_promises(&config(5, epoch(9, 1)), &promises, node(1), &removed)
+    }
+
+    fn local(clock: u64) -> PrepareResult {
+        PrepareResult::UseLocal {
+            position: promise(9, 4, 0).position,
+            clock: SlotTime::from_ms(clock),
+        }
+    }
+
+    fn fetch(from: u128, promise: &SlotPromise) -> PrepareResult {
+        PrepareResult::Fetch {
+            from: node(from),
+            position: promise.position,
+            clock: promise.clock,
+        }
+    }
+
+    fn lost(clock: u64) -> PrepareResult {
+        PrepareResult::DataLost {
+            clock: SlotTime::from_ms(clock),
+        }
+    }
+
+    #[test]
+    fn removed_replicas_are_not_waited_for() {
+        let newest = promise(9, 4, 70);
+        for (other, expected) in [
+            (truncated(&newest), local(70)),
+            (damaged(&newest), lost(70)),
+        ] {
+            let promises = [(1, newest), (2, other)];
+            assert_eq!(evaluate(&promises, &[]), PrepareResult::Wait);
+            assert_eq!(evaluate(&promises, &[3]), expected);
+        }
+        assert_eq!(
+            evaluate(&[(1, newest)], &[2, 3]),
+            PrepareResult::Wait,
+            "one of three is still not a quorum"
+        );
+    }
+
+    #[test]
+    fn a_quorum_of_promises_selects_the_value_and_the_data() {
+        use PrepareResult::{Finish, Wait};
+        let newest = promise(9, 4, 70);
+        #[rustfmt::skip]
+        let cases = [
+            ("one of three is not a quorum", vec![(1, newest)], Wait),
+            ("a non-replica does not count", vec![(1, newest), (7, newest)], Wait),
+            ("local data is used if it is the newest", vec![(1, newest), (2, promise(9, 3, 60))], local(70)),
+            ("the highest index is fetched", vec![(1, promise(9, 3, 60)), (2, newest)], fetch(2, &newest)),
+            ("the epoch outranks the index", vec![(1, promise(8, 99, 60)), (2, newest)], fetch(2, &newest)),
+            ("clocks of lower epochs are ignored", vec![(1, promise(8, 99, 900)), (2, newest)], fetch(2, &newest)),
+            ("the highest clock of the epoch is used", vec![(1, newest), (2, promise(9, 3, 80))], local(80)),
+            ("one complete replica is not enough", vec![(1, newest), (2, truncated(&newest))], Wait),
+            ("two complete replicas are enough", vec![(1, truncated(&newest)), (2, newest), (3, newest)], fetch(2, &newest)),
+            ("a complete quorum outranks truncated data",
+                vec![(1, truncated(&promise(9, 9, 90))), (2, newest), (3, newest)], fetch(2, &newest)),
+            ("truncated data counts once all have replied",
+                vec![(1, truncated(&promise(9, 3, 60))), (2, truncated(&newest)), (3, promise(9, 2, 50))], fetch(2, &newest)),
+            ("local truncated data counts too",
+                vec![(1, truncated(&newest)), (2, damaged(&newest)), (3, promise(9, 3, 60))], local(70)),
+            ("data is lost if no quorum has any", vec![(1, damaged(&newest)), (2, damaged(&newest)), (3, newest)], lost(70)),
+            ("an accepted proposal is finished", vec![(1, newest), (2, with_accepted(&newest, 11, 6))],
+                Finish(config(6, epoch(11, 2)))),
+            ("the highest accepted ballot wins", vec![(1, with_accepted(&newest, 12, 6)), (2, with_accepted(&newest, 11, 6))],
+                Finish(config(6, epoch(12, 2)))),
+            ("an accepted proposal of an old version is ignored", vec![(1, with_accepted(&newest, 4, 5)), (2, newest)], local(70)),
+            ("nothing is finished without a quorum", vec![(1, with_accepted(&newest, 11, 6))], Wait),
+        ];
+        for (name, promises, expected) in cases {
+            assert_eq!(evaluate(&promises, &[]), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_late_reply_to_one_accept_does_not_count_for_the_next() {
+        let base = config(5, epoch(9, 1));
+        let reason = ProposalReason::Reelection;
+        let mut proposal = SlotProposal::new(slot(0), reason, base, NewReplicas::Unchanged);
+        proposal.accepts_in_flight = vec![(node(3), 6), (node(3), 7)];
+        assert_eq!(proposal.take_accept_in_flight(node(3)), Some(6));
+        assert_eq!(proposal.take_accept_in_flight(node(3)), Some(7));
+        assert_eq!(proposal.take_accept_in_flight(node(3)), None);
     }
 }

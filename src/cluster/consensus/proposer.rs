@@ -1,329 +1,520 @@
-//! The attempts that run now, and which message is for which.
+//! Runs [`SlotProposal`]s in rounds and routes replies to them.
 //!
-//! Invariant: a slot is in at most one of them.
+//! A round is a batch of slots that share one ballot, and therefore one message and one fsync per
+//! phase. Each slot still succeeds or fails on its own.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use super::event::TaskId;
+use super::acceptor::Acceptor;
+use super::context::Context;
+use super::event::{MoveProgress, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
-use super::message::ConsensusMessage;
-use super::proposal::{Candidate, Step, Wanted};
-use super::round::{Attempt, End, Phase, Why};
-use super::slot_table::SlotTable;
-use crate::types::{Epoch, NodeId, Slot, SlotSet};
+use super::message::{SlotPromise, SlotRejection};
+use super::proposal::{NewReplicas, ProposalOutcome, ProposalReason, SlotProposal};
+use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotSet};
 
-/// How far a batch is, by its slowest slot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum MoveStage {
-    /// A replica copies the state while its owner goes on serving; no owner changes.
-    CatchUp,
-    /// The state is copied while its owner goes on serving.
-    PreCopy,
-    /// T1, T2.
-    Prepare,
-    /// T4.
-    Finish,
-    /// T5.
-    Fetch,
-    /// T6.
-    Install,
-    /// T6, at others.
-    AdoptEpoch,
-    /// T7.
-    Accept,
-}
-
-/// A batch of slots on its way.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MoveProgress {
-    /// Whose they were, or are.
-    pub(crate) from: NodeId,
-    /// Whose they become, or who gets a copy; this node.
-    pub(crate) to: NodeId,
-    /// How many are not done.
-    pub(crate) slots: usize,
-    /// How far.
-    pub(crate) stage: MoveStage,
-}
-
-/// See the module.
+/// A request to start a round.
 #[derive(Debug)]
-pub(super) struct Coordinator {
-    attempts: Vec<Attempt>,
-    /// The slots of all attempts.
+pub(super) struct RoundPlan {
+    reason: ProposalReason,
+    owner: NodeId,
+    pre_copy: bool,
+    slots: Vec<(Slot, NewReplicas)>,
+}
+
+impl RoundPlan {
+    /// Plans a round for slots that `owner`, which may be this node, currently owns.
+    pub(super) const fn new(
+        reason: ProposalReason,
+        owner: NodeId,
+        slots: Vec<(Slot, NewReplicas)>,
+    ) -> Self {
+        Self {
+            reason,
+            owner,
+            pre_copy: false,
+            slots,
+        }
+    }
+
+    /// Plans a round that leaves the replica sets unchanged.
+    pub(super) fn same_replicas(reason: ProposalReason, owner: NodeId, slots: &[Slot]) -> Self {
+        let slots = slots.iter().map(|&slot| (slot, NewReplicas::Unchanged));
+        Self::new(reason, owner, slots.collect())
+    }
+
+    /// Sets whether to copy the data before the owner is frozen.
+    pub(super) const fn with_pre_copy(mut self, pre_copy: bool) -> Self {
+        self.pre_copy = pre_copy;
+        self
+    }
+}
+
+/// All running rounds. A slot is in at most one of them.
+#[derive(Debug, Default)]
+pub(super) struct Proposer {
+    rounds: Vec<ProposerRound>,
+    /// The slots of all rounds, including those whose outcome has not been taken yet.
     busy: SlotSet,
 }
 
-impl Coordinator {
-    pub(super) const fn new() -> Self {
-        Self {
-            attempts: Vec::new(),
-            busy: SlotSet::EMPTY,
-        }
+impl Proposer {
+    pub(super) fn is_busy(&self, slot: Slot) -> bool {
+        self.busy.contains(slot)
     }
 
-    pub(super) const fn busy(&self) -> &SlotSet {
-        &self.busy
+    pub(super) const fn is_idle(&self) -> bool {
+        self.rounds.is_empty()
     }
 
-    pub(super) fn is_idle(&self) -> bool {
-        self.attempts.is_empty()
+    pub(super) fn has_round(&self, ballot: Epoch) -> bool {
+        self.rounds.iter().any(|round| round.ballot == ballot)
     }
 
-    /// From whom slots are moved now.
-    pub(super) fn moving(&self, me: NodeId) -> Vec<NodeId> {
-        let moves = self.attempts.iter().filter(|it| it.from != me);
-        moves.map(|it| it.from).collect()
+    /// The number of rounds that were started for `reason`.
+    pub(super) fn round_count(&self, reason: ProposalReason) -> usize {
+        let rounds = self.rounds.iter();
+        rounds.filter(|round| round.reason == reason).count()
     }
 
-    /// How many attempts run on slots of this node itself.
-    pub(super) fn take_backs(&self, me: NodeId) -> usize {
-        self.attempts.iter().filter(|it| it.from == me).count()
+    /// For each round, the node that owned its slots when it started.
+    pub(super) fn previous_owners(&self) -> impl Iterator<Item = NodeId> {
+        self.rounds.iter().map(|round| round.owner)
     }
 
-    /// Whether a ballot is of an attempt that runs.
-    pub(super) fn is_running(&self, ballot: Epoch) -> bool {
-        self.attempts.iter().any(|it| it.ballot == ballot)
+    pub(super) fn progress(&self, me: NodeId) -> impl Iterator<Item = MoveProgress> {
+        self.rounds
+            .iter()
+            .filter_map(move |round| round.progress(me))
     }
 
-    /// How many attempts run for a reason.
-    pub(super) fn running(&self, why: Why) -> usize {
-        self.attempts.iter().filter(|it| it.why == why).count()
-    }
-
-    /// Runs the procedure on slots of this node itself, whose replicas stay.
-    pub(super) fn take_back(&mut self, ledger: &mut SlotTable, slots: &[Slot]) {
-        let slots: Vec<_> = slots.iter().map(|slot| (*slot, Wanted::Same)).collect();
-        self.run(ledger, (ledger.me, Why::TakeBack), &slots);
-    }
-
-    /// Runs the procedure on slots of which nothing need be copied first.
-    pub(super) fn run(
-        &mut self,
-        ledger: &mut SlotTable,
-        (from, why): (NodeId, Why),
-        slots: &[(Slot, Wanted)],
-    ) {
-        let mut attempt = self.attempt(ledger, (from, why), slots);
-        if !attempt.slots.is_empty() {
-            attempt.begin(ledger);
-            self.attempts.push(attempt);
-        }
-    }
-
-    /// Moves slots from `from` to this node, with a pre-copy first.
-    pub(super) fn start_move(
-        &mut self,
-        ledger: &mut SlotTable,
-        from: NodeId,
-        slots: &[(Slot, Wanted)],
-    ) {
-        let mut attempt = self.attempt(ledger, (from, Why::Move), slots);
-        if !attempt.slots.is_empty() {
-            let slots = attempt.slots.keys().copied().collect();
-            let task = ledger.out.pre_copy(from, slots);
-            attempt.phase = Phase::PreCopying { task };
-            self.attempts.push(attempt);
-        }
-    }
-
-    fn attempt(
-        &mut self,
-        ledger: &SlotTable,
-        (from, why): (NodeId, Why),
-        slots: &[(Slot, Wanted)],
-    ) -> Attempt {
-        let mut candidates = BTreeMap::new();
-        for &(slot, wanted) in slots {
-            if let Some(base) = ledger.chosen(slot)
+    /// Starts a round for the planned slots that have a chosen configuration and are not busy.
+    pub(super) fn start(&mut self, cx: &mut Context, acceptor: &mut Acceptor, plan: RoundPlan) {
+        let mut proposals = BTreeMap::new();
+        for (slot, new_replicas) in plan.slots {
+            if let Some(&base) = cx.slots().chosen(slot)
                 && !self.busy.contains(slot)
             {
-                candidates.insert(slot, Candidate::new(*base, wanted));
+                let proposal = SlotProposal::new(slot, plan.reason, base, new_replicas);
+                proposals.insert(slot, proposal);
                 self.busy.insert(slot);
             }
         }
-        let settings = &ledger.settings;
-        let transmission = settings.transmission_allowance(candidates.len());
-        Attempt {
-            ballot: Epoch::ZERO,
-            from,
-            why,
-            phase: Phase::Promising,
-            patience: settings.reply_timeout.saturating_add(transmission),
-            slots: candidates,
-            waits_since: None,
-            ended: Vec::new(),
-        }
-    }
-
-    /// Gives up a slot.
-    pub(super) fn abandon(&mut self, slot: Slot) {
-        for attempt in &mut self.attempts {
-            attempt.end(slot, End::Failed);
-        }
-    }
-
-    /// A slot's register has changed.
-    pub(super) fn reconcile(&mut self, ledger: &mut SlotTable, slot: Slot) {
-        if self.busy.contains(slot) {
-            for attempt in &mut self.attempts {
-                attempt.reconcile(ledger, slot);
-            }
-        }
-    }
-
-    /// The slots that have left, and how; attempts without slots are gone.
-    pub(super) fn take_ended(&mut self) -> Vec<(Slot, End)> {
-        let mut ended = Vec::new();
-        for attempt in &mut self.attempts {
-            ended.append(&mut attempt.ended);
-        }
-        self.attempts.retain(|it| !it.slots.is_empty());
-        for (slot, _) in &ended {
-            self.busy.remove(*slot);
-        }
-        ended
-    }
-
-    /// An answer, of another node or this one.
-    pub(super) fn on_answer(
-        &mut self,
-        ledger: &mut SlotTable,
-        from: NodeId,
-        message: &ConsensusMessage,
-    ) {
-        match message {
-            ConsensusMessage::Promise {
-                ballot,
-                slots,
-                rejected: refused,
-            } => {
-                if let Some(attempt) = self.answered(ledger, from, *ballot) {
-                    attempt.on_seal_refused(ledger, refused);
-                    attempt.on_sealed(ledger, from, slots);
-                }
-            }
-            ConsensusMessage::Accepted {
-                ballot,
-                slots,
-                rejected: refused,
-            } => {
-                if let Some(attempt) = self.answered(ledger, from, *ballot) {
-                    attempt.on_accept_refused(ledger, from, refused);
-                    attempt.on_accepted(ledger, from, slots);
-                }
-            }
-            ConsensusMessage::Prepare { .. }
-            | ConsensusMessage::Accept { .. }
-            | ConsensusMessage::Digest { .. }
-            | ConsensusMessage::Chosen { .. }
-            | ConsensusMessage::AdoptEpoch { .. }
-            | ConsensusMessage::EpochAdopted { .. }
-            | ConsensusMessage::PreVote { .. }
-            | ConsensusMessage::PreVoteReply { .. } => {}
-        }
-    }
-
-    /// The attempt that an answer is for, if it runs still.
-    fn answered(
-        &mut self,
-        ledger: &mut SlotTable,
-        from: NodeId,
-        ballot: Epoch,
-    ) -> Option<&mut Attempt> {
-        if ballot.node != ledger.me {
-            ledger.refusals.record(IgnoreReason::ForeignBallot);
-            return None;
-        }
-        let attempt = self.attempts.iter_mut().find(|it| it.ballot == ballot);
-        // Two answers of three are enough, and the third comes when the attempt has ended.
-        if attempt.is_none() && from != ledger.me && !ledger.has_made(ballot) {
-            ledger.refusals.record(IgnoreReason::Unsolicited);
-        }
-        attempt
-    }
-
-    /// Answers to being told to become. Returns those slots that no attempt knows.
-    pub(super) fn on_became(
-        &mut self,
-        ledger: &mut SlotTable,
-        from: NodeId,
-        (ballot, slots, refused): (Epoch, &SlotSet, &SlotSet),
-    ) -> SlotSet {
-        let (mut slots, mut refused) = (slots.clone(), refused.clone());
-        for attempt in self.attempts.iter_mut().filter(|it| it.ballot == ballot) {
-            attempt.on_became(ledger, from, &mut slots, &mut refused);
-        }
-        slots.extend(refused.iter());
-        slots
-    }
-
-    pub(super) fn on_fetched(&mut self, ledger: &mut SlotTable, task: TaskId, slots: &SlotSet) {
-        for attempt in &mut self.attempts {
-            attempt.on_fetched(ledger, task, slots);
-        }
-    }
-
-    pub(super) fn on_installed(&mut self, ledger: &mut SlotTable, task: TaskId) {
-        for attempt in &mut self.attempts {
-            attempt.on_installed(ledger, task);
-        }
-    }
-
-    pub(super) fn on_connected(&mut self, ledger: &mut SlotTable) {
-        for attempt in &mut self.attempts {
-            attempt.on_connected(ledger);
-        }
-    }
-
-    pub(super) fn on_lost(&mut self, ledger: &mut SlotTable, peer: NodeId) {
-        for attempt in &mut self.attempts {
-            attempt.on_lost(ledger, peer);
-        }
-    }
-
-    /// These were taken out for good: what waited for their answers goes on at once.
-    pub(super) fn on_removed(&mut self, ledger: &mut SlotTable, nodes: BTreeSet<NodeId>) {
-        if ledger.removed == nodes {
+        if proposals.is_empty() {
             return;
         }
-        ledger.removed = nodes;
-        for attempt in &mut self.attempts {
-            attempt.on_removed(ledger);
+        let config = cx.config();
+        let mut round = ProposerRound {
+            ballot: Epoch::ZERO,
+            reason: plan.reason,
+            owner: plan.owner,
+            phase: RoundPhase::LocalPromise,
+            reply_timeout: config.reply_timeout + config.transmission_allowance(proposals.len()),
+            proposals,
+            lingering_since: None,
+            outcomes: Vec::new(),
+        };
+        if plan.pre_copy {
+            let task = cx.outbox().pre_copy(plan.owner, round.slots());
+            round.phase = RoundPhase::PreCopy { task };
+        } else {
+            round.prepare_locally(cx, acceptor);
+        }
+        self.rounds.push(round);
+    }
+
+    /// Fails the slot's proposal, if there is one.
+    pub(super) fn abort(&mut self, slot: Slot) {
+        for round in &mut self.rounds {
+            round.update(slot, |_| Some(ProposalOutcome::Failed));
         }
     }
 
-    pub(super) fn on_tick(&mut self, ledger: &mut SlotTable) {
-        for attempt in &mut self.attempts {
-            attempt.on_tick(ledger);
+    /// Returns the outcomes of the proposals that have ended, and removes empty rounds.
+    pub(super) fn take_outcomes(&mut self) -> Vec<(Slot, ProposalOutcome)> {
+        let mut outcomes = Vec::new();
+        for round in &mut self.rounds {
+            outcomes.append(&mut round.outcomes);
+        }
+        self.rounds.retain(|round| !round.proposals.is_empty());
+        for &(slot, _) in &outcomes {
+            self.busy.remove(slot);
+        }
+        outcomes
+    }
+
+    /// Reacts to a change of the slot's acceptor state.
+    pub(super) fn reconcile(&mut self, cx: &mut Context, slot: Slot) {
+        if self.busy.contains(slot) {
+            for round in &mut self.rounds {
+                round.reconcile(cx, slot);
+            }
         }
     }
 
-    pub(super) fn progress(&self, me: NodeId) -> Vec<MoveProgress> {
-        let running = self.attempts.iter().filter(|it| !it.slots.is_empty());
-        let progress = running.map(|it| MoveProgress {
-            from: it.from,
-            to: me,
-            slots: it.slots.len(),
-            stage: stage(it),
-        });
-        progress.collect()
+    pub(super) fn on_promise(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        ballot: Epoch,
+        promises: &[SlotPromise],
+        rejections: &[SlotRejection],
+    ) {
+        if let Some(round) = self.round_for_reply(cx, from, ballot) {
+            round.on_prepare_rejected(cx, rejections);
+            round.on_promises(cx, from, promises);
+        }
+    }
+
+    pub(super) fn on_accepted(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        ballot: Epoch,
+        accepted: &SlotSet,
+        rejections: &[SlotRejection],
+    ) {
+        if let Some(round) = self.round_for_reply(cx, from, ballot) {
+            round.on_accept_rejected(cx, from, rejections);
+            round.on_accepted(cx, from, accepted);
+        }
+    }
+
+    fn round_for_reply(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        ballot: Epoch,
+    ) -> Option<&mut ProposerRound> {
+        if ballot.node != cx.me() {
+            cx.ignore(IgnoreReason::ForeignBallot);
+            return None;
+        }
+        let round = self.rounds.iter_mut().find(|round| round.ballot == ballot);
+        // Late replies are normal: a round ends after two replies out of three.
+        if round.is_none() && from != cx.me() && !cx.may_have_issued(ballot) {
+            cx.ignore(IgnoreReason::Unsolicited);
+        }
+        round
+    }
+
+    /// Handles a reply to `AdoptEpoch`. Returns the slots that have no proposal with this ballot.
+    pub(super) fn on_epoch_adopted(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        ballot: Epoch,
+        adopted: &SlotSet,
+        rejected: &SlotSet,
+    ) -> SlotSet {
+        let mut unmatched: SlotSet = adopted.iter().chain(rejected.iter()).collect();
+        for round in &mut self.rounds {
+            if round.ballot != ballot {
+                continue;
+            }
+            round.update_all(|slot, proposal| {
+                if !unmatched.contains(slot) {
+                    return None;
+                }
+                unmatched.remove(slot);
+                proposal.on_adoption_reply(cx, from, !rejected.contains(slot))
+            });
+            round.advance(cx);
+        }
+        unmatched
+    }
+
+    /// Handles the end of a pre-copy or fetch. `fetched` holds the slots that succeeded.
+    pub(super) fn on_fetched(
+        &mut self,
+        cx: &mut Context,
+        acceptor: &mut Acceptor,
+        task: TaskId,
+        fetched: &SlotSet,
+    ) {
+        for round in &mut self.rounds {
+            if round.phase == (RoundPhase::PreCopy { task }) {
+                round.fail_where(|slot, _| !fetched.contains(slot));
+                if !round.proposals.is_empty() {
+                    round.prepare_locally(cx, acceptor);
+                }
+            } else {
+                round.update_all(|slot, proposal| {
+                    proposal.on_fetched(cx, task, fetched.contains(slot))
+                });
+            }
+        }
+    }
+
+    pub(super) fn on_installed(&mut self, cx: &mut Context, task: TaskId) {
+        for round in &mut self.rounds {
+            round.update_all(|_, proposal| proposal.on_installed(cx, task));
+        }
+    }
+
+    pub(super) fn on_connected(&mut self, cx: &mut Context) {
+        for round in self.running_rounds() {
+            round.update_all(|_, proposal| proposal.on_connected(cx));
+        }
+    }
+
+    pub(super) fn on_disconnected(&mut self, cx: &mut Context, peer: NodeId) {
+        for round in &mut self.rounds {
+            round.on_disconnected(cx, peer);
+        }
+    }
+
+    /// Resumes the proposals that were waiting for a replica that has now been removed (T5).
+    pub(super) fn on_nodes_removed(&mut self, cx: &mut Context) {
+        for round in self.running_rounds() {
+            round.update_all(|_, proposal| proposal.act_on_promises(cx));
+        }
+    }
+
+    pub(super) fn on_tick(&mut self, cx: &mut Context) {
+        for round in self.running_rounds() {
+            round.widen_hand_off(cx);
+            let timeout = round.reply_timeout;
+            round.fail_where(|_, proposal| proposal.is_stalled(cx, timeout));
+            round.advance(cx);
+        }
+    }
+
+    fn running_rounds(&mut self) -> impl Iterator<Item = &mut ProposerRound> {
+        self.rounds
+            .iter_mut()
+            .filter(|round| round.phase == RoundPhase::Running)
     }
 }
 
-fn stage(attempt: &Attempt) -> MoveStage {
-    match attempt.phase {
-        Phase::PreCopying { .. } => return MoveStage::PreCopy,
-        Phase::Promising => return MoveStage::Prepare,
-        Phase::Running => {}
+/// A batch of proposals with one ballot.
+#[derive(Debug)]
+struct ProposerRound {
+    /// [`Epoch::ZERO`] during the pre-copy.
+    ballot: Epoch,
+    reason: ProposalReason,
+    /// The owner of the slots when the round started. May be this node.
+    owner: NodeId,
+    phase: RoundPhase,
+    /// Grows with the batch, because a slot's reply may be queued behind all the others.
+    reply_timeout: Duration,
+    proposals: BTreeMap<Slot, SlotProposal>,
+    /// Since when proposals with a quorum have been waiting for the rest of the batch.
+    lingering_since: Option<MonoTime>,
+    /// Proposals that have ended since [`Proposer::take_outcomes`] was last called.
+    outcomes: Vec<(Slot, ProposalOutcome)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RoundPhase {
+    /// Copying the data while the owner keeps serving. There is no ballot yet.
+    PreCopy { task: TaskId },
+    /// Syncing the local promise, which must be durable before any peer sees the ballot (T1).
+    LocalPromise,
+    /// Each proposal is in its own phase.
+    Running,
+}
+
+impl ProposerRound {
+    fn slots(&self) -> SlotSet {
+        self.proposals.keys().copied().collect()
     }
-    let stages = attempt.slots.values().map(|it| match it.step {
-        Step::Sealing => MoveStage::Prepare,
-        Step::Finishing(_) => MoveStage::Finish,
-        Step::Fetching { .. } => MoveStage::Fetch,
-        Step::Installing { .. } => MoveStage::Install,
-        Step::Becoming { .. } => MoveStage::AdoptEpoch,
-        Step::Accepting(_) => MoveStage::Accept,
-    });
-    stages.min().unwrap_or(MoveStage::Accept)
+
+    fn progress(&self, me: NodeId) -> Option<MoveProgress> {
+        let slowest = self.proposals.values().map(SlotProposal::stage).min()?;
+        Some(MoveProgress {
+            from: self.owner,
+            to: me,
+            slots: self.proposals.len(),
+            stage: match self.phase {
+                RoundPhase::PreCopy { .. } => MoveStage::PreCopy,
+                RoundPhase::LocalPromise => MoveStage::Prepare,
+                RoundPhase::Running => slowest,
+            },
+        })
+    }
+
+    /// Runs `step` on the slot's proposal, if any, and removes the proposal if it has ended.
+    fn update(
+        &mut self,
+        slot: Slot,
+        step: impl FnOnce(&mut SlotProposal) -> Option<ProposalOutcome>,
+    ) {
+        if let Some(outcome) = self.proposals.get_mut(&slot).and_then(step) {
+            self.proposals.remove(&slot);
+            self.outcomes.push((slot, outcome));
+        }
+    }
+
+    /// Like [`ProposerRound::update`], for every proposal in slot order.
+    fn update_all(
+        &mut self,
+        mut step: impl FnMut(Slot, &mut SlotProposal) -> Option<ProposalOutcome>,
+    ) {
+        self.proposals.retain(|&slot, proposal| {
+            let outcome = step(slot, proposal);
+            self.outcomes.extend(outcome.map(|outcome| (slot, outcome)));
+            outcome.is_none()
+        });
+    }
+
+    fn fail_where(&mut self, should_fail: impl Fn(Slot, &SlotProposal) -> bool) {
+        self.update_all(|slot, proposal| {
+            should_fail(slot, proposal).then_some(ProposalOutcome::Failed)
+        });
+    }
+
+    /// Issues the ballot and asks the local acceptor to promise it (T1).
+    fn prepare_locally(&mut self, cx: &mut Context, acceptor: &mut Acceptor) {
+        self.ballot = cx.next_ballot();
+        self.phase = RoundPhase::LocalPromise;
+        for proposal in self.proposals.values_mut() {
+            proposal.start(self.ballot, cx.now());
+        }
+        acceptor.on_prepare(cx, cx.me(), self.ballot, &self.slots());
+    }
+
+    /// Advances the proposals that have a quorum.
+    ///
+    /// A proposal lingers briefly while others in the same phase still wait for replies. Otherwise a
+    /// batch with different replica sets would fragment, and every fragment would cost each node its
+    /// own fsyncs. Lingering is safe: to the proposal it looks like a slower reply.
+    fn advance(&mut self, cx: &mut Context) {
+        if self.phase != RoundPhase::Running {
+            return;
+        }
+        let mut ready = Vec::new();
+        let mut waiting_stages = Vec::new();
+        for (&slot, proposal) in &self.proposals {
+            let stage = proposal.stage();
+            match proposal.has_quorum(cx) {
+                Some(true) => ready.push((slot, stage)),
+                Some(false) if !waiting_stages.contains(&stage) => waiting_stages.push(stage),
+                Some(false) | None => {}
+            }
+        }
+        let lingering_since = *self.lingering_since.get_or_insert(cx.now());
+        let deadline = lingering_since.plus(cx.config().batch_linger);
+        let should_linger = |(_, stage): &(Slot, MoveStage)| waiting_stages.contains(stage);
+        if cx.now() < deadline && ready.iter().any(should_linger) {
+            cx.outbox().wake_at(deadline);
+            ready.retain(|entry| !should_linger(entry));
+        } else {
+            self.lingering_since = None;
+        }
+        for (slot, _) in ready {
+            self.update(slot, |proposal| proposal.advance(cx));
+        }
+    }
+
+    fn on_promises(&mut self, cx: &mut Context, from: NodeId, promises: &[SlotPromise]) {
+        for promise in promises {
+            self.update(promise.slot, |proposal| {
+                proposal.on_promise(cx, from, promise)
+            });
+        }
+        if from == cx.me() {
+            self.phase = RoundPhase::Running;
+        }
+        self.advance(cx);
+        if from == self.owner {
+            // Where the owner's promise was not enough, prepare the other replicas now.
+            for promise in promises {
+                if let Some(proposal) = self.proposals.get_mut(&promise.slot) {
+                    proposal.send_prepares(cx);
+                }
+            }
+        }
+    }
+
+    fn on_accepted(&mut self, cx: &mut Context, from: NodeId, slots: &SlotSet) {
+        for slot in slots.iter() {
+            if let Some(proposal) = self.proposals.get_mut(&slot) {
+                proposal.on_accepted(cx, from);
+            }
+        }
+        self.advance(cx);
+    }
+
+    /// Fails the proposals that a higher ballot has preempted (T9). A proposal that is already
+    /// chosen, and only lingering, is unaffected.
+    fn on_prepare_rejected(&mut self, cx: &mut Context, rejections: &[SlotRejection]) {
+        for rejection in rejections {
+            let preempted = self.learn_from_rejection(cx, rejection);
+            self.update(rejection.slot, |proposal| {
+                (preempted && proposal.chosen().is_none()).then_some(ProposalOutcome::Failed)
+            });
+        }
+    }
+
+    /// Like [`ProposerRound::on_prepare_rejected`], but a rejected `Accept` fails its proposal even
+    /// without a higher ballot.
+    fn on_accept_rejected(&mut self, cx: &mut Context, from: NodeId, rejections: &[SlotRejection]) {
+        for rejection in rejections {
+            let preempted = self.learn_from_rejection(cx, rejection);
+            self.update(rejection.slot, |proposal| {
+                let was_requested = proposal.take_accept_in_flight(from).is_some();
+                ((preempted || was_requested) && proposal.chosen().is_none())
+                    .then_some(ProposalOutcome::Failed)
+            });
+        }
+    }
+
+    /// Learns the ballot and configuration in a rejection. Returns whether that ballot is higher.
+    fn learn_from_rejection(&self, cx: &mut Context, rejection: &SlotRejection) -> bool {
+        let is_plausible = cx.observe_ballot(rejection.promised);
+        if let Some(chosen) = rejection.chosen {
+            cx.learn_from_peer(rejection.slot, chosen);
+        }
+        is_plausible && rejection.promised > self.ballot
+    }
+
+    /// Ends or rebases a proposal after a higher local promise (T9) or a newer configuration (T3).
+    fn reconcile(&mut self, cx: &mut Context, slot: Slot) {
+        let state = *cx.slots().state(slot);
+        let (phase, reason, owner) = (self.phase, self.reason, self.owner);
+        let has_ballot = !matches!(phase, RoundPhase::PreCopy { .. });
+        let preempted = has_ballot && state.promised > self.ballot;
+        self.update(slot, |proposal| {
+            if preempted {
+                return Some(ProposalOutcome::Failed);
+            }
+            let newer = state
+                .chosen
+                .filter(|chosen| chosen.version > proposal.base_version())?;
+            if reason == ProposalReason::HandOff && newer.owner == owner {
+                // The owner has re-elected itself, for example. Back off, because an immediate retry
+                // would freeze it for just as long again.
+                Some(ProposalOutcome::Failed)
+            } else if newer.owner != cx.me() {
+                // This is also how finishing another node's proposal (T4) ends.
+                Some(ProposalOutcome::Superseded)
+            } else if phase == RoundPhase::Running {
+                proposal.rebase(cx, newer)
+            } else {
+                Some(ProposalOutcome::Failed)
+            }
+        });
+    }
+
+    fn on_disconnected(&mut self, cx: &mut Context, peer: NodeId) {
+        if self.owner == peer && matches!(self.phase, RoundPhase::PreCopy { .. }) {
+            self.fail_where(|_, _| true);
+            return;
+        }
+        self.update_all(|_, proposal| proposal.on_disconnected(cx, peer));
+        if self.owner == peer && self.phase == RoundPhase::Running {
+            self.widen_hand_off(cx);
+        }
+    }
+
+    /// In a hand-off, prepares the other replicas if the owner is late or disconnected.
+    fn widen_hand_off(&mut self, cx: &mut Context) {
+        if self.reason == ProposalReason::HandOff {
+            for proposal in self.proposals.values_mut() {
+                proposal.send_prepares(cx);
+            }
+        }
+    }
 }

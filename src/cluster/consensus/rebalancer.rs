@@ -1,127 +1,141 @@
-//! Which slots this node should move to itself: those that the targets give to it and another
-//! reachable node owns. Gossip proposes, records decide: this only starts attempts.
+//! Plans hand-offs of the slots that the targets assign to this node.
+//!
+//! Targets are advisory. The rebalancer only starts proposals, and Paxos decides ownership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::following::Following;
-use super::owner::Owner;
-use super::proposal::Wanted;
-use super::slot_table::SlotTable;
-use crate::types::{MonoTime, NodeId, Replicas, Slot, SlotSet};
+use super::context::Context;
+use super::follower::FollowerRole;
+use super::owner::OwnerRole;
+use super::proposal::{NewReplicas, ProposalReason};
+use super::proposer::{Proposer, RoundPlan};
+use crate::types::{MonoTime, NodeId, Replicas, Slot};
 
-/// The targets of this node, as last told.
+/// Decides which slots to take from which owner, and when.
 #[derive(Debug, Default)]
-pub(super) struct Rebalance {
-    /// The slots that this node should own.
-    mine: Vec<Slot>,
+pub(super) struct Rebalancer {
+    /// The slots whose target owner is this node.
+    assigned: Vec<Slot>,
+    /// The nodes that slots may be taken from.
     reachable: BTreeSet<NodeId>,
-    /// No move before the targets have settled.
-    settled_at: MonoTime,
+    /// Nothing moves before this time.
+    stable_at: MonoTime,
 }
 
-/// How a slot comes to this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Move {
-    /// From this owner.
-    pub(super) from: NodeId,
-    /// Whether its state is here already, as that of a replica.
-    pub(super) held: bool,
-    wanted: Wanted,
+/// A possible hand-off of one slot.
+#[derive(Debug, Clone, Copy)]
+struct HandOff {
+    owner: NodeId,
+    /// False if this node already has the data, as a replica.
+    needs_pre_copy: bool,
+    new_replicas: NewReplicas,
 }
 
-/// Slots to move from one owner, each with who shall hold it then.
-#[derive(Debug)]
-pub(super) struct Batch {
-    pub(super) from: NodeId,
-    pub(super) held: bool,
-    pub(super) slots: Vec<(Slot, Wanted)>,
-}
-
-impl Rebalance {
-    /// Takes new targets; returns when they count.
-    pub(super) fn retarget(
+impl Rebalancer {
+    pub(super) fn on_targets_changed(
         &mut self,
-        ledger: &mut SlotTable,
+        cx: &mut Context,
         targets: Vec<Replicas>,
         reachable: Vec<NodeId>,
-    ) -> MonoTime {
-        // The same ones again need not settle again.
-        if targets != ledger.targets {
-            let is_mine = |it: &(Slot, &Replicas)| it.1.as_slice().first() == Some(&ledger.me);
-            let mine = Slot::all().zip(&targets).filter(is_mine);
-            self.mine = mine.map(|it| it.0).collect();
-            self.settled_at = ledger.now.plus(ledger.settings.rebalance_delay);
-            ledger.retarget(targets);
+    ) {
+        if cx.slots_mut().set_targets(targets) {
+            self.assigned = Slot::all().filter(|&slot| is_assigned(cx, slot)).collect();
+            self.stable_at = cx.now().plus(cx.config().rebalance_delay);
         }
         self.reachable = reachable.into_iter().collect();
-        self.settled_at
+        cx.outbox().wake_at(self.stable_at);
     }
 
-    /// Whether the targets are as they were for a while.
-    pub(super) fn is_settled(&self, now: MonoTime) -> bool {
-        now >= self.settled_at
+    /// Whether the targets have been unchanged for `rebalance_delay`.
+    pub(super) fn are_targets_stable(&self, now: MonoTime) -> bool {
+        now >= self.stable_at
     }
 
-    /// How this node should move a slot to itself, if it should: one of a single replica whole, and
-    /// one of several once it is one of them itself and has all that the owner has. (Before, it
-    /// learns, until the owner makes it a replica.)
-    pub(super) fn move_of(
-        &self,
-        ledger: &SlotTable,
-        following: &Following,
-        slot: Slot,
-    ) -> Option<Move> {
-        let targets = *ledger.targets.get(slot.index())?;
-        let first = targets.as_slice().first().copied();
-        if first != Some(ledger.me) || ledger.is_owner(slot) {
+    /// Whether this node should take the slot from its owner, and is able to.
+    pub(super) fn wants_hand_off(&self, cx: &Context, follower: &FollowerRole, slot: Slot) -> bool {
+        self.hand_off(cx, follower, slot).is_some()
+    }
+
+    /// A slot with a single target can move at any time. With several targets, this node must first
+    /// be an up-to-date replica: it is a learner until the owner adds it to the replica set.
+    fn hand_off(&self, cx: &Context, follower: &FollowerRole, slot: Slot) -> Option<HandOff> {
+        let table = cx.slots();
+        if !is_assigned(cx, slot) || table.owned().contains(slot) {
             return None;
         }
-        let base = ledger.chosen(slot)?;
-        let from = base.owner;
-        let reached = self.reachable.contains(&from) && ledger.peers.contains(&from);
-        let held = base.replicas.contains(ledger.me) && following.is_current(ledger, slot);
-        let alone = targets.as_slice().len() == 1;
-        let wanted = if alone {
-            Wanted::These(targets)
-        } else {
-            Wanted::Same
-        };
-        (reached && (held || alone)).then_some(Move { from, held, wanted })
+        let owner = table.chosen(slot)?.owner;
+        let targets = table.targets(slot);
+        let is_reachable = self.reachable.contains(&owner) && cx.is_connected(owner);
+        let has_data = table.is_replica(slot) && follower.follows_owner(cx, slot);
+        let is_only_target = targets.as_slice().len() == 1;
+        (is_reachable && (has_data || is_only_target)).then_some(HandOff {
+            owner,
+            needs_pre_copy: !has_data,
+            new_replicas: if is_only_target {
+                NewReplicas::Exactly(targets)
+            } else {
+                NewReplicas::Unchanged
+            },
+        })
     }
 
-    /// The next batches: one from each owner that none is `moving` from, at most `batches`.
+    /// Plans the next hand-offs: one batch from each owner that no round is taking slots from yet.
     pub(super) fn plan(
         &self,
-        ledger: &SlotTable,
-        (owner, following): (&Owner, &Following),
-        busy: &SlotSet,
-        moving: &[NodeId],
-    ) -> Vec<Batch> {
-        let batches = ledger
-            .settings
+        cx: &Context,
+        owner_role: &OwnerRole,
+        follower: &FollowerRole,
+        proposer: &Proposer,
+    ) -> Vec<RoundPlan> {
+        struct Batch {
+            needs_pre_copy: bool,
+            slots: Vec<(Slot, NewReplicas)>,
+        }
+
+        let config = cx.config();
+        let active_sources: Vec<NodeId> = proposer
+            .previous_owners()
+            .filter(|&owner| owner != cx.me())
+            .collect();
+        let capacity = config
             .max_concurrent_moves
-            .saturating_sub(moving.len());
-        if !self.is_settled(ledger.now) || batches == 0 {
+            .saturating_sub(active_sources.len());
+        if !self.are_targets_stable(cx.now()) || capacity == 0 {
             return Vec::new();
         }
-        let mut planned: BTreeMap<NodeId, Batch> = BTreeMap::new();
-        for &slot in &self.mine {
-            let Some(Move { from, held, wanted }) = self.move_of(ledger, following, slot) else {
+        let mut batches: BTreeMap<NodeId, Batch> = BTreeMap::new();
+        for &slot in &self.assigned {
+            let Some(hand_off) = self.hand_off(cx, follower, slot) else {
                 continue;
             };
-            if busy.contains(slot) || moving.contains(&from) || !owner.may_try(ledger.now, slot) {
+            if proposer.is_busy(slot)
+                || active_sources.contains(&hand_off.owner)
+                || !owner_role.may_propose(cx.now(), slot)
+            {
                 continue;
             }
-            let batch = planned.entry(from).or_insert_with(|| Batch {
-                from,
-                held,
+            let batch = batches.entry(hand_off.owner).or_insert_with(|| Batch {
+                needs_pre_copy: hand_off.needs_pre_copy,
                 slots: Vec::new(),
             });
-            let room = batch.slots.len() < ledger.settings.max_batch_slots;
-            if room && batch.held == held {
-                batch.slots.push((slot, wanted));
+            if batch.slots.len() < config.max_batch_slots
+                && batch.needs_pre_copy == hand_off.needs_pre_copy
+            {
+                batch.slots.push((slot, hand_off.new_replicas));
             }
         }
-        planned.into_values().take(batches).collect()
+        batches
+            .into_iter()
+            .take(capacity)
+            .map(|(owner, batch)| {
+                RoundPlan::new(ProposalReason::HandOff, owner, batch.slots)
+                    .with_pre_copy(batch.needs_pre_copy)
+            })
+            .collect()
     }
+}
+
+/// Whether this node is the slot's target owner.
+fn is_assigned(cx: &Context, slot: Slot) -> bool {
+    cx.slots().targets(slot).as_slice().first() == Some(&cx.me())
 }

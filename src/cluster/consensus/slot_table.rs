@@ -1,150 +1,123 @@
-//! What all parts of the room share: the registers of this node, the highest counter seen, who is
-//! connected, and what is to be done.
-//!
-//! A register changes in memory at once, since a promise that is not yet synced only refuses more;
-//! but what rests on it is said only when its write is synced (R3, R4). Every change marks its slot,
-//! and the step is not over before `ownership` has drawn the consequences for all that are marked.
+//! The in-memory acceptor state and placement target of every slot.
 
-use std::collections::BTreeSet;
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::acceptor::PendingReply;
-use super::anti_entropy::Digest;
-use super::config::{ConsensusConfig, Jitter, MAX_COUNTER_JUMP, MAX_PLAUSIBLE_COUNTER};
-use super::event::TaskId;
-use super::ignored::{IgnoreReason, IgnoredCounts};
-use super::outbox::Outbox;
-use super::state::{AcceptorState, Completeness, is_well_formed};
-use crate::types::{Epoch, MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet};
+use super::message::{DIGEST_GROUP_SLOTS, DIGEST_GROUPS, SlotRejection};
+use super::state::{AcceptorState, Completeness};
+use crate::types::{Epoch, NodeId, Replicas, Slot, SlotArray, SlotConfig, SlotSet};
 
-const UNKNOWN: &AcceptorState = &AcceptorState {
-    promised: Epoch::ZERO,
-    chosen: None,
-    accepted: None,
-    completeness: Completeness::Invalid,
-};
-
-/// See the module.
+/// Acceptor states and targets, with indexes derived from them.
+///
+/// A state changes in memory before it is synced. That is safe because an unsynced promise only
+/// makes the node reject more; replies that depend on it wait for the sync (R3, R4).
 #[derive(Debug)]
 pub(super) struct SlotTable {
-    pub(super) me: NodeId,
-    pub(super) now: MonoTime,
-    pub(super) settings: ConsensusConfig,
-    pub(super) out: Outbox,
-    pub(super) refusals: IgnoredCounts,
-    pub(super) jitter: Jitter,
-    /// Who is connected.
-    pub(super) peers: BTreeSet<NodeId>,
-    /// Who was taken out for good.
-    pub(super) removed: BTreeSet<NodeId>,
-    /// Answers that wait for the disk.
-    pub(super) owed: Vec<PendingReply>,
-    /// Slots of which something has changed in this step.
-    pub(super) changed: SlotSet,
-    /// Slots whose newest configuration names others, and whose state has not been dropped yet.
-    pub(super) leaving: SlotSet,
-    pub(super) registers: Vec<AcceptorState>,
-    /// Of each slot, who should hold it; the first should own it. None before that was told.
-    pub(super) targets: Vec<Replicas>,
-    /// Slots that several nodes hold, or should hold: all others have no replicas to look after.
-    pub(super) replicated: SlotSet,
-    /// Slots that this node owns, as far as it knows.
-    pub(super) owned: SlotSet,
-    /// Slots that others own and this node should hold, too.
-    pub(super) held: SlotSet,
-    digest: Digest,
-    counter: u64,
-    /// Those of the first and the last ballot of this life.
-    made: Option<(u64, u64)>,
+    me: NodeId,
+    states: SlotArray<AcceptorState>,
+    /// The desired replicas by slot index, owner first. Empty until the first targets arrive.
+    targets: Vec<Replicas>,
+    // Scanning all slots instead of these three indexes would be a quarter of the cost of a move.
+    owned: SlotSet,
+    followed: SlotSet,
+    replicated: SlotSet,
+    /// Slots that must be reconciled before the current step ends.
+    changed: SlotSet,
+    /// Slots whose local data is no longer needed and has not been dropped yet (R8).
+    obsolete: SlotSet,
+    /// Cached hash per digest group, or `None` if it must be recomputed.
+    digest: [Option<u64>; DIGEST_GROUPS],
 }
 
 impl SlotTable {
-    pub(super) fn new(
-        me: NodeId,
-        registers: Vec<Option<AcceptorState>>,
-        settings: ConsensusConfig,
-        seed: u64,
-    ) -> Self {
-        let stored = registers.into_iter().map(Option::unwrap_or_default);
-        let mut registers: Vec<AcceptorState> = stored.collect();
-        registers.resize(usize::from(SLOT_COUNT), AcceptorState::default());
-        let counter = registers.iter().map(Self::counter_in).max().unwrap_or(0);
-        let mut ledger = Self {
+    /// Creates the table from the recovered states, indexed by slot.
+    pub(super) fn new(me: NodeId, recovered: Vec<Option<AcceptorState>>) -> Self {
+        let mut states = SlotArray::<AcceptorState>::default();
+        for (slot, state) in Slot::all().zip(recovered) {
+            states[slot] = state.unwrap_or_default();
+        }
+        let mut table = Self {
             me,
-            now: MonoTime::default(),
-            settings,
-            out: Outbox::default(),
-            refusals: IgnoredCounts::default(),
-            jitter: Jitter::new(seed),
-            peers: BTreeSet::new(),
-            removed: BTreeSet::new(),
-            owed: Vec::new(),
-            changed: SlotSet::EMPTY,
-            leaving: SlotSet::EMPTY,
-            registers,
+            states,
             targets: Vec::new(),
-            replicated: SlotSet::EMPTY,
             owned: SlotSet::EMPTY,
-            held: SlotSet::EMPTY,
-            digest: Digest::default(),
-            counter,
-            made: None,
+            followed: SlotSet::EMPTY,
+            replicated: SlotSet::EMPTY,
+            changed: SlotSet::EMPTY,
+            obsolete: SlotSet::EMPTY,
+            digest: [None; DIGEST_GROUPS],
         };
-        Slot::all().for_each(|slot| ledger.note_replicas(slot));
-        ledger
+        Slot::all().for_each(|slot| table.reindex(slot));
+        table
     }
 
-    fn counter_in(register: &AcceptorState) -> u64 {
-        let chosen = register.chosen.map_or(0, |it| it.epoch.counter);
-        let accepted = register.accepted.map_or(0, |it| it.0.counter);
-        register.promised.counter.max(chosen).max(accepted)
+    pub(super) fn state(&self, slot: Slot) -> &AcceptorState {
+        &self.states[slot]
     }
 
-    /// The hashes by which other nodes see whether their records differ.
-    pub(super) fn digest(&mut self) -> Vec<u64> {
-        self.digest.of(&self.registers)
-    }
-
-    pub(super) fn register(&self, slot: Slot) -> &AcceptorState {
-        self.registers.get(slot.index()).unwrap_or(UNKNOWN)
-    }
-
-    /// What is known to be chosen of a slot.
+    /// The newest configuration known to be chosen.
     pub(super) fn chosen(&self, slot: Slot) -> Option<&SlotConfig> {
-        self.register(slot).chosen.as_ref()
+        self.states[slot].chosen.as_ref()
     }
 
-    /// Whether this node is the owner, as far as it knows.
-    pub(super) fn is_owner(&self, slot: Slot) -> bool {
-        self.owned.contains(slot)
-    }
-
-    /// Takes new targets of all slots.
-    pub(super) fn retarget(&mut self, targets: Vec<Replicas>) {
-        let old = std::mem::replace(&mut self.targets, targets);
-        for slot in Slot::all() {
-            if old.get(slot.index()) != self.targets.get(slot.index()) {
-                self.note_replicas(slot);
-            }
+    /// Builds a rejection from the slot's current state.
+    pub(super) fn rejection(&self, slot: Slot) -> SlotRejection {
+        let state = self.state(slot);
+        SlotRejection {
+            slot,
+            promised: state.promised,
+            chosen: state.chosen,
         }
     }
 
-    /// Draws from a slot's register and targets in which sets it is: most looks are for slots of one of
-    /// them, and a look at all slots for each message would be a quarter of what it costs to move them.
-    fn note_replicas(&mut self, slot: Slot) {
-        let wanted = !self.wanted_replicas(slot).as_slice().is_empty();
-        let chosen = self.chosen(slot);
-        let replicated = chosen.is_some_and(|it| wanted || it.replicas.quorum() > 1);
-        let owned = chosen.is_some_and(|it| it.owner == self.me);
-        let held = !owned && self.should_hold(slot);
-        self.replicated.set(slot, replicated);
-        self.owned.set(slot, owned);
-        self.held.set(slot, held);
+    /// The highest ballot counter in any acceptor state.
+    pub(super) fn max_counter(&self) -> u64 {
+        let max_of = |state: &AcceptorState| {
+            let chosen = state.chosen.map_or(0, |chosen| chosen.epoch.counter);
+            let accepted = state.accepted.map_or(0, |(ballot, _)| ballot.counter);
+            state.promised.counter.max(chosen).max(accepted)
+        };
+        Slot::all()
+            .map(|slot| max_of(self.state(slot)))
+            .max()
+            .unwrap_or(0)
     }
 
-    /// Who should hold a slot beside its owner: nobody where one replica is wanted, since a slot of
-    /// one replica is moved whole.
-    pub(super) fn wanted_replicas(&self, slot: Slot) -> Replicas {
-        let targets = self.targets.get(slot.index()).copied().unwrap_or_default();
+    /// Slots that this node owns as far as it knows, whether or not it serves them.
+    pub(super) const fn owned(&self) -> &SlotSet {
+        &self.owned
+    }
+
+    /// Slots that another node owns and that this node should hold as a replica or learner.
+    pub(super) const fn followed(&self) -> &SlotSet {
+        &self.followed
+    }
+
+    /// Slots that have, or should have, more than one replica.
+    pub(super) const fn replicated(&self) -> &SlotSet {
+        &self.replicated
+    }
+
+    /// Whether this node is a replica in the slot's chosen configuration.
+    pub(super) fn is_replica(&self, slot: Slot) -> bool {
+        self.chosen(slot)
+            .is_some_and(|chosen| chosen.replicas.contains(self.me))
+    }
+
+    /// Whether this node should hold the slot's data, as a replica or as a learner.
+    pub(super) fn should_hold(&self, slot: Slot) -> bool {
+        self.is_replica(slot)
+            || (self.chosen(slot).is_some() && self.replication_targets(slot).contains(self.me))
+    }
+
+    /// The desired replicas, owner first. Empty until the first targets arrive.
+    pub(super) fn targets(&self, slot: Slot) -> Replicas {
+        self.targets.get(slot.index()).copied().unwrap_or_default()
+    }
+
+    /// The nodes that should receive the slot's commits. Empty if the target is a single node, which
+    /// gets the slot by pre-copy and hand-off instead.
+    pub(super) fn replication_targets(&self, slot: Slot) -> Replicas {
+        let targets = self.targets(slot);
         if targets.as_slice().len() > 1 {
             targets
         } else {
@@ -152,59 +125,26 @@ impl SlotTable {
         }
     }
 
-    /// Whether this node should hold the state of a slot: it is one of its replicas, or shall be.
-    pub(super) fn should_hold(&self, slot: Slot) -> bool {
-        let chosen = self.chosen(slot);
-        let named = chosen.is_some_and(|it| it.replicas.contains(self.me));
-        named || (chosen.is_some() && self.wanted_replicas(slot).contains(self.me))
-    }
-
-    /// A ballot above all seen. Its promise to this node itself is synced before it is told to
-    /// anyone, so that it is never used twice.
-    pub(super) fn next_ballot(&mut self) -> Epoch {
-        self.counter = self.counter.saturating_add(1);
-        let (first, _) = self.made.unwrap_or((self.counter, self.counter));
-        self.made = Some((first, self.counter));
-        Epoch {
-            counter: self.counter,
-            node: self.me,
+    /// Replaces the targets of all slots, and returns whether any changed.
+    pub(super) fn set_targets(&mut self, targets: Vec<Replicas>) -> bool {
+        if targets == self.targets {
+            return false;
         }
-    }
-
-    /// Whether a ballot of this node may be one that it has made in this life: answers to it that nobody
-    /// waits for are late.
-    pub(super) fn has_made(&self, ballot: Epoch) -> bool {
-        self.made
-            .is_some_and(|(first, last)| (first..=last).contains(&ballot.counter))
-    }
-
-    /// Leaves out numbers, so that the next ballot is above what others may have used unheard.
-    pub(super) fn skip_ballots(&mut self, count: u64) {
-        self.counter = self.counter.saturating_add(count);
-    }
-
-    /// Takes note of a counter that was heard, if it can be.
-    pub(super) fn heard(&mut self, epoch: Epoch) -> bool {
-        let near = self.counter.saturating_add(MAX_COUNTER_JUMP);
-        let may = epoch.counter <= near.max(MAX_PLAUSIBLE_COUNTER);
-        if may {
-            self.counter = self.counter.max(epoch.counter);
-        } else {
-            self.refusals.record(IgnoreReason::ImplausibleCounter);
+        let old = std::mem::replace(&mut self.targets, targets);
+        for slot in Slot::all() {
+            if old.get(slot.index()) != self.targets.get(slot.index()) {
+                self.reindex(slot);
+            }
         }
-        may
+        true
     }
 
-    /// R3, on one register; the write that must be synced before it counts.
-    pub(super) fn promise(&mut self, slot: Slot, ballot: Epoch) -> Option<TaskId> {
-        let register = self.registers.get_mut(slot.index())?;
-        register.promise(ballot).then(|| {
-            self.changed.insert(slot);
-            self.out.persist(slot)
-        })
+    /// Applies [`AcceptorState::promise`]. The caller persists the result.
+    pub(super) fn promise(&mut self, slot: Slot, ballot: Epoch) -> bool {
+        self.update(slot, |state| state.promise(ballot))
     }
 
-    /// R4, on one register, without the write: the caller sees to it.
+    /// Applies [`AcceptorState::accept`]. The caller persists the result.
     pub(super) fn accept(
         &mut self,
         slot: Slot,
@@ -212,81 +152,116 @@ impl SlotTable {
         base: SlotConfig,
         proposed: SlotConfig,
     ) -> bool {
-        let was_replica = self.is_one_of_several(slot);
-        let Some(register) = self.registers.get_mut(slot.index()) else {
-            return false;
-        };
-        let news = register.version() < base.version;
-        let accepted = register.accept(ballot, base, proposed);
-        if accepted {
-            self.changed.insert(slot);
-            if news {
-                self.note_chosen(slot, base, was_replica);
-            }
-        }
-        accepted
+        self.update(slot, |state| state.accept(ballot, base, proposed))
     }
 
-    /// Takes note of a configuration that is chosen, if it is news.
+    /// Applies [`AcceptorState::learn`]. The caller persists the result.
     pub(super) fn learn(&mut self, slot: Slot, chosen: SlotConfig) -> bool {
-        let was_replica = self.is_one_of_several(slot);
-        let Some(register) = self.registers.get_mut(slot.index()) else {
-            return false;
-        };
-        let news = register.learn(chosen);
-        if news {
-            self.changed.insert(slot);
-            self.out.persist(slot);
-            self.note_chosen(slot, chosen, was_replica);
-        }
-        news
+        self.update(slot, |state| state.learn(chosen))
     }
 
-    /// Whether this node is one of several replicas: it may hold something even if it is not whole.
-    fn is_one_of_several(&self, slot: Slot) -> bool {
+    /// Records that a complete snapshot of `epoch` is being installed (R2). The install persists it.
+    pub(super) fn install_snapshot(&mut self, slot: Slot, epoch: Epoch) {
+        self.update(slot, |state| {
+            state.promised = state.promised.max(epoch);
+            state.completeness = Completeness::Complete;
+            true
+        });
+    }
+
+    /// Sets the completeness of the slot's data. The caller persists it.
+    pub(super) fn set_completeness(&mut self, slot: Slot, completeness: Completeness) {
+        self.states[slot].completeness = completeness;
+    }
+
+    /// Runs `change`, which returns whether it modified the state, and updates what depends on it.
+    fn update(&mut self, slot: Slot, change: impl FnOnce(&mut AcceptorState) -> bool) -> bool {
+        let old = self.states[slot];
+        if !change(&mut self.states[slot]) {
+            return false;
+        }
+        let new = self.states[slot];
+        assert!(
+            new.promised >= old.promised && new.version() >= old.version(),
+            "acceptor state of slot {slot} went backwards: from {old:?} to {new:?}"
+        );
+        self.changed.insert(slot);
+        if new.version() > old.version() {
+            self.on_new_config(slot, old.chosen);
+        }
+        true
+    }
+
+    fn on_new_config(&mut self, slot: Slot, previous: Option<SlotConfig>) {
+        self.digest[slot.index() / DIGEST_GROUP_SLOTS] = None;
+        self.reindex(slot);
+        // One of several replicas may have data on disk even if that data is invalid.
+        let was_one_of_several = previous.is_some_and(|config| {
+            config.replicas.quorum() > 1 && config.replicas.contains(self.me)
+        });
+        // R8: data becomes obsolete only when a chosen configuration excludes this node. Until then
+        // it may be the only data of a configuration that this node proposed.
+        if self.is_replica(slot) {
+            self.obsolete.remove(slot);
+        } else if was_one_of_several || self.state(slot).has_data() {
+            self.obsolete.insert(slot);
+        }
+    }
+
+    fn reindex(&mut self, slot: Slot) {
+        let wants_replicas = !self.replication_targets(slot).as_slice().is_empty();
         let chosen = self.chosen(slot);
-        chosen.is_some_and(|it| it.replicas.quorum() > 1 && it.replicas.contains(self.me))
+        let replicated =
+            chosen.is_some_and(|config| wants_replicas || config.replicas.quorum() > 1);
+        let owned = chosen.is_some_and(|config| config.owner == self.me);
+        let followed = !owned && self.should_hold(slot);
+        self.replicated.set(slot, replicated);
+        self.owned.set(slot, owned);
+        self.followed.set(slot, followed);
     }
 
-    fn note_chosen(&mut self, slot: Slot, chosen: SlotConfig, was_replica: bool) {
-        self.out.announce(slot);
-        self.digest.forget(slot);
-        self.note_replicas(slot);
-        // R8: another's now. Until then the state may be the only one of a configuration that this
-        // node proposed and does not know the fate of.
-        if chosen.replicas.contains(self.me) {
-            self.leaving.remove(slot);
-        } else if was_replica || self.register(slot).has_data() {
-            self.leaving.insert(slot);
-        }
+    /// Schedules the slot to be reconciled before the current step ends.
+    pub(super) fn mark_changed(&mut self, slot: Slot) {
+        self.changed.insert(slot);
     }
 
-    /// Like [`SlotTable::learn`], for what another node says.
-    pub(super) fn hear(&mut self, slot: Slot, chosen: SlotConfig) -> bool {
-        if !is_well_formed(&chosen) {
-            self.refusals.record(IgnoreReason::MalformedConfiguration);
-            return false;
-        }
-        if !self.register(slot).agrees_with(&chosen) {
-            self.refusals.record(IgnoreReason::Contradiction);
-            return false;
-        }
-        self.heard(chosen.epoch) && self.learn(slot, chosen)
+    pub(super) fn take_changed(&mut self) -> SlotSet {
+        std::mem::take(&mut self.changed)
     }
 
-    /// R2: a whole state of `epoch` is being installed. The write is that of the install.
-    pub(super) fn take_in(&mut self, slot: Slot, epoch: Epoch) {
-        if let Some(register) = self.registers.get_mut(slot.index()) {
-            register.promised = register.promised.max(epoch);
-            register.set_complete(true);
-            self.changed.insert(slot);
-        }
+    /// Whether the slot's local data is waiting to be dropped.
+    pub(super) fn is_obsolete(&self, slot: Slot) -> bool {
+        self.obsolete.contains(slot)
     }
 
-    /// Says whether the state that goes with a register is whole, and returns its write.
-    pub(super) fn set_complete(&mut self, slot: Slot, complete: bool) {
-        if let Some(register) = self.registers.get_mut(slot.index()) {
-            register.set_complete(complete);
-        }
+    pub(super) fn set_obsolete(&mut self, slot: Slot, obsolete: bool) {
+        self.obsolete.set(slot, obsolete);
     }
+
+    /// One hash of the chosen configurations per group of slots, for anti-entropy.
+    pub(super) fn digest(&mut self) -> Vec<u64> {
+        let states = &self.states;
+        self.digest
+            .iter_mut()
+            .enumerate()
+            .map(|(group, hash)| *hash.get_or_insert_with(|| hash_group(states, group)))
+            .collect()
+    }
+}
+
+/// Hashes the slot number, version and epoch of each chosen configuration in a group. The input
+/// layout is part of the wire protocol.
+fn hash_group(states: &SlotArray<AcceptorState>, group: usize) -> u64 {
+    let mut bytes = Vec::with_capacity(DIGEST_GROUP_SLOTS * 34);
+    let first = group * DIGEST_GROUP_SLOTS;
+    for slot in Slot::all().skip(first).take(DIGEST_GROUP_SLOTS) {
+        let Some(chosen) = &states[slot].chosen else {
+            continue;
+        };
+        bytes.extend(slot.number().to_le_bytes());
+        bytes.extend(chosen.version.to_le_bytes());
+        bytes.extend(chosen.epoch.counter.to_le_bytes());
+        bytes.extend(chosen.epoch.node.0.to_le_bytes());
+    }
+    xxh3_64(&bytes)
 }

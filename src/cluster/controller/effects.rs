@@ -125,7 +125,7 @@ impl Controller {
             };
             installations.push(Installation {
                 slot: it.slot,
-                n: it.n,
+                n: it.index,
                 acceptor_state: it.acceptor_state.encode(),
                 clock: it.clock,
                 state,

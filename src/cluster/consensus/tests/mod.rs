@@ -1,25 +1,28 @@
-//! The promises of the room.
+//! Tests of [`Consensus`](super::Consensus). Most run on the in-memory cluster in [`harness`].
+//!
+//! Assertion messages cite the protocol rules (O1 to T9, see the parent module) and these invariants:
+//! - **I2** A new epoch starts with every grant that was acknowledged before.
+//! - **I3** A grant that a deposed owner acknowledges late is contained in all later epochs.
+//! - **I4** One configuration is chosen per version, and promises and versions never decrease.
 
-mod accepted;
-mod answers;
-mod arbitrary;
-mod at_rest;
-mod copies;
-mod disk;
-mod forged;
-mod gossip;
-mod judge;
-mod moves;
-mod outside;
-mod register;
+mod accepted_values;
+mod acceptor_state;
+mod anti_entropy;
+mod arbitrary_input;
+mod batching;
+mod catch_up;
+mod force_recovery;
+mod forged_messages;
+mod hand_off;
+mod harness;
+mod missing_replica;
+mod quiescence;
 mod replica_schedules;
-mod replicas;
 mod replicated;
-mod sayings;
 mod schedules;
-mod slow_path;
+mod slow_network;
 mod steps;
-mod together;
-mod vouched;
-mod waiting;
-mod world;
+mod strategies;
+mod test_node;
+
+pub(super) use harness::{epoch, node, slot};

@@ -1,22 +1,21 @@
-//! Any order of writes, messages, commits, crashes, power losses, pauses, lost connections and changes
-//! of mind among nodes with three replicas: nothing that was given is forgotten, and when it stops
-//! all is served again, by whom it should be.
+//! Random schedules of writes, messages, commits, faults and target changes with three replicas. No
+//! acknowledged grant is lost, and once the faults stop every slot is served by its target.
 
 use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
-use super::world::{SLOTS, World, node};
+use super::harness::{SLOTS, World, node};
 
 const NODES: u128 = 4;
 
 #[derive(Debug, Clone)]
-enum Happening {
+enum Action {
     Step(usize),
     Grant,
     Wait(u64),
-    Cut(u128, u128),
+    Disconnect(u128, u128),
     Connect,
     Crash(u128),
     LosePower(u128),
@@ -34,55 +33,53 @@ fn targets() -> impl Strategy<Value = Vec<u128>> {
     })
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        60 => any::<usize>().prop_map(Happening::Step),
-        8 => Just(Happening::Grant),
-        8 => (1u64..15).prop_map(Happening::Wait),
-        2 => (1..=NODES, 1..=NODES).prop_map(|(a, b)| Happening::Cut(a, b)),
-        3 => Just(Happening::Connect),
-        2 => (1..=NODES).prop_map(Happening::Crash),
-        2 => (1..=NODES).prop_map(Happening::LosePower),
-        1 => (1..=NODES).prop_map(Happening::Damage),
-        1 => (1..=NODES).prop_map(Happening::Pause),
-        2 => (0..SLOTS, targets()).prop_map(|(slot, nodes)| Happening::Target(slot, nodes)),
+        60 => any::<usize>().prop_map(Action::Step),
+        8 => Just(Action::Grant),
+        8 => (1u64..15).prop_map(Action::Wait),
+        2 => (1..=NODES, 1..=NODES).prop_map(|(a, b)| Action::Disconnect(a, b)),
+        3 => Just(Action::Connect),
+        2 => (1..=NODES).prop_map(Action::Crash),
+        2 => (1..=NODES).prop_map(Action::LosePower),
+        1 => (1..=NODES).prop_map(Action::Damage),
+        1 => (1..=NODES).prop_map(Action::Pause),
+        2 => (0..SLOTS, targets()).prop_map(|(slot, nodes)| Action::Target(slot, nodes)),
     ]
 }
 
-fn happen(world: &mut World, happening: &Happening) {
-    match happening {
-        Happening::Step(choice) => {
+fn apply(world: &mut World, action: &Action) {
+    match action {
+        Action::Step(choice) => {
             world.micro_step_of(*choice);
         }
-        Happening::Grant => world.grant(),
-        Happening::Wait(ticks) => world.tick(*ticks),
-        Happening::Cut(a, b) if a == b => {}
-        Happening::Cut(a, b) => world.cut_between(*a, *b),
-        Happening::Connect => world.connect_all(),
-        // Down and up again: what happens in between is the others' alone.
-        Happening::Crash(n) | Happening::LosePower(n) | Happening::Damage(n)
-            if !world.at(*n).up =>
-        {
+        Action::Grant => world.grant(),
+        Action::Wait(ticks) => world.tick(*ticks),
+        Action::Disconnect(a, b) if a == b => {}
+        Action::Disconnect(a, b) => world.disconnect(*a, *b),
+        Action::Connect => world.connect_all(),
+        // A fault on a node that is down restarts it.
+        Action::Crash(n) | Action::LosePower(n) | Action::Damage(n) if !world.node(*n).up => {
             world.start(*n);
         }
-        Happening::Crash(n) => world.crash(*n),
-        Happening::LosePower(n) => {
-            // Just after a sync: else a loss at two nodes may cost what was given.
-            let it = world.node_mut(node(*n));
-            it.synced = it.states.clone();
+        Action::Crash(n) => world.crash(*n),
+        Action::LosePower(n) => {
+            // Sync first. Otherwise a power loss on two nodes may legitimately lose grants.
+            let node = world.node_mut(node(*n));
+            node.synced = node.data.clone();
             world.lose_power(*n);
         }
-        Happening::Damage(n) => world.damage(*n),
-        Happening::Pause(n) => {
+        Action::Damage(n) => world.damage(*n),
+        Action::Pause(n) => {
             if !world.paused.remove(&node(*n)) {
                 world.paused.insert(node(*n));
             }
         }
-        Happening::Target(slot, nodes) => world.target_all(&[*slot], nodes),
+        Action::Target(slot, nodes) => world.target_all(&[*slot], nodes),
     }
 }
 
-/// Faults stop: all becomes available again, at its targets.
+/// Ends all faults and checks that the cluster converges.
 fn heal(world: &mut World) {
     world.paused.clear();
     for n in 1..=NODES {
@@ -99,18 +96,18 @@ fn heal(world: &mut World) {
 proptest! {
     #![proptest_config(ProptestConfig {
         cases: 24,
-        // Beside this file: what has failed once is tried first.
+        // Stored next to this file, so that past failures are replayed first.
         failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("seeds"))),
         ..ProptestConfig::default()
     })]
     #[test]
-    fn nothing_given_is_forgotten_and_there_is_a_way_on(
-        happenings in prop::collection::vec(happening(), 0..400),
+    fn no_grant_is_lost_and_the_cluster_recovers(
+        actions in prop::collection::vec(action(), 0..400),
     ) {
         let mut world = World::replicated_among(NODES);
         world.connect_all();
-        for it in &happenings {
-            happen(&mut world, it);
+        for action in &actions {
+            apply(&mut world, action);
         }
         heal(&mut world);
     }

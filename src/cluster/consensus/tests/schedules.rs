@@ -1,54 +1,54 @@
-//! Any order of writes, messages, crashes, lost connections and changes of mind: never two that
-//! serve, nothing forgotten, and when it stops all is served again.
+//! Random schedules of writes, messages, faults and target changes with one replica. A slot never
+//! has two servers, no grant is lost, and once the faults stop every slot is served again.
 
 use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::world::{SLOTS, World, node};
+use super::harness::{SLOTS, World, node};
 
 #[derive(Debug, Clone)]
-enum Happening {
+enum Action {
     Step(usize),
     Grant,
     Wait(u64),
-    Cut(u128),
+    Disconnect(u128),
     Connect,
     Crash(u128),
     Target(u16, u128),
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        40 => any::<usize>().prop_map(Happening::Step),
-        5 => Just(Happening::Grant),
-        6 => (1u64..15).prop_map(Happening::Wait),
-        1 => (1u128..=3).prop_map(Happening::Cut),
-        2 => Just(Happening::Connect),
-        1 => (1u128..=3).prop_map(Happening::Crash),
-        3 => (0..SLOTS, 1u128..=3).prop_map(|(slot, node)| Happening::Target(slot, node)),
+        40 => any::<usize>().prop_map(Action::Step),
+        5 => Just(Action::Grant),
+        6 => (1u64..15).prop_map(Action::Wait),
+        1 => (1u128..=3).prop_map(Action::Disconnect),
+        2 => Just(Action::Connect),
+        1 => (1u128..=3).prop_map(Action::Crash),
+        3 => (0..SLOTS, 1u128..=3).prop_map(|(slot, node)| Action::Target(slot, node)),
     ]
 }
 
-fn happen(world: &mut World, happening: &Happening) {
-    match *happening {
-        Happening::Step(choice) => {
+fn apply(world: &mut World, action: &Action) {
+    match *action {
+        Action::Step(choice) => {
             world.micro_step_of(choice);
         }
-        Happening::Grant => world.grant(),
-        Happening::Wait(ticks) => {
+        Action::Grant => world.grant(),
+        Action::Wait(ticks) => {
             world.tick(ticks);
         }
-        Happening::Cut(n) => world.cut(n),
-        Happening::Connect => world.connect_all(),
-        // Down and up again: what happens in between is the others' alone.
-        Happening::Crash(n) if world.at(n).up => world.crash(n),
-        Happening::Crash(n) => world.start(n),
-        Happening::Target(slot, n) => world.target(&[slot], n),
+        Action::Disconnect(n) => world.isolate(n),
+        Action::Connect => world.connect_all(),
+        // Crashing a node that is down restarts it.
+        Action::Crash(n) if world.node(n).up => world.crash(n),
+        Action::Crash(n) => world.start(n),
+        Action::Target(slot, n) => world.target(&[slot], n),
     }
 }
 
-/// Faults stop: all becomes available again, at its target.
+/// Ends all faults and checks that the cluster converges.
 fn heal(world: &mut World) {
     for n in 1..=3 {
         if !world.nodes[&node(n)].up {
@@ -64,10 +64,10 @@ fn heal(world: &mut World) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
     #[test]
-    fn one_owner_at_most_and_a_way_on(happenings in prop::collection::vec(happening(), 0..250)) {
+    fn a_slot_has_at_most_one_owner_and_the_cluster_recovers(actions in prop::collection::vec(action(), 0..250)) {
         let mut world = World::new(3);
-        for it in &happenings {
-            happen(&mut world, it);
+        for action in &actions {
+            apply(&mut world, action);
         }
         heal(&mut world);
     }

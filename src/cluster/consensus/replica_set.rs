@@ -1,0 +1,148 @@
+//! Plans changes to the replica sets of the slots that this node serves.
+//!
+//! Only the owner changes a replica set, and only once all new replicas are in sync as learners, so
+//! that they can adopt the new epoch without a transfer (T6). If another node should own the slot,
+//! it takes over afterwards, by a hand-off.
+
+use std::collections::BTreeMap;
+
+use super::context::Context;
+use super::owner::OwnerRole;
+use super::proposal::NewReplicas;
+use super::state::same_nodes;
+use crate::types::{MonoTime, NodeId, Replicas, Slot, SlotArray, SlotSet};
+
+/// Tracks which peers are in sync, and decides when a replica set can change.
+#[derive(Debug, Default)]
+pub(super) struct ReplicaSetPlanner {
+    /// An entry holds only for the epoch being served, and only while the peer is connected (R6).
+    in_sync: BTreeMap<NodeId, SlotSet>,
+    backoff: SlotArray<ChangeBackoff>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct ChangeBackoff {
+    attempts: u8,
+    until: MonoTime,
+}
+
+impl ReplicaSetPlanner {
+    fn is_in_sync(&self, peer: NodeId, slot: Slot) -> bool {
+        self.in_sync
+            .get(&peer)
+            .is_some_and(|slots| slots.contains(slot))
+    }
+
+    pub(super) fn in_sync_peers(&self, slot: Slot) -> Vec<NodeId> {
+        let peers = self.in_sync.keys().copied();
+        peers.filter(|&peer| self.is_in_sync(peer, slot)).collect()
+    }
+
+    pub(super) fn on_in_sync(
+        &mut self,
+        cx: &mut Context,
+        owner_role: &OwnerRole,
+        peer: NodeId,
+        slots: &SlotSet,
+    ) {
+        if !cx.is_connected(peer) {
+            return;
+        }
+        let served = slots
+            .iter()
+            .filter(|&slot| owner_role.serving(slot).is_some());
+        self.in_sync.entry(peer).or_default().extend(served);
+        cx.request_replica_scan();
+    }
+
+    pub(super) fn on_out_of_sync(&mut self, peer: NodeId, slots: &SlotSet) {
+        if let Some(in_sync) = self.in_sync.get_mut(&peer) {
+            in_sync.remove_all(slots);
+        }
+    }
+
+    pub(super) fn on_disconnected(&mut self, peer: NodeId) {
+        self.in_sync.remove(&peer);
+    }
+
+    /// Forgets who is in sync, because the epoch being served has started or ended.
+    pub(super) fn clear_in_sync(&mut self, slot: Slot) {
+        for slots in self.in_sync.values_mut() {
+            slots.remove(slot);
+        }
+    }
+
+    /// Clears the slot's backoff once it needs no change any more.
+    pub(super) fn reconcile(&mut self, cx: &Context, slot: Slot) {
+        if self.next_replicas(cx, slot).is_none() {
+            self.backoff[slot] = ChangeBackoff::default();
+        }
+    }
+
+    /// The replica set that this node should change to next, if it owns the slot and one is needed.
+    ///
+    /// That is the target set if it includes this node. Otherwise it is an intermediate set with
+    /// this node and the target owner. No change is needed if the target owner can already take over.
+    pub(super) fn next_replicas(&self, cx: &Context, slot: Slot) -> Option<Replicas> {
+        let me = cx.me();
+        let chosen = cx.slots().chosen(slot)?;
+        if chosen.owner != me {
+            return None;
+        }
+        let targets = cx.slots().targets(slot);
+        let target_owner = *targets.as_slice().first()?;
+        let target_count = targets.as_slice().len();
+        let can_take_over = target_count == 1
+            || (chosen.replicas.contains(target_owner) && self.is_in_sync(target_owner, slot));
+        if target_owner != me && can_take_over {
+            return None;
+        }
+        let next = if targets.contains(me) {
+            targets
+        } else {
+            // Fill the remaining places with targets that already have the data first.
+            let (current, new): (Vec<NodeId>, Vec<NodeId>) = targets
+                .as_slice()
+                .iter()
+                .partition(|&&node| chosen.replicas.contains(node));
+            let ranked = Replicas::from_nodes(&[vec![me, target_owner], current, new].concat());
+            Replicas::from_nodes(&ranked.as_slice()[..target_count])
+        };
+        (!same_nodes(&next, &chosen.replicas)).then_some(next)
+    }
+
+    /// Up to one batch of the changes that can start now.
+    pub(super) fn ready_changes(
+        &self,
+        cx: &Context,
+        owner_role: &OwnerRole,
+        can_propose: impl Fn(Slot) -> bool,
+    ) -> Vec<(Slot, NewReplicas)> {
+        let table = cx.slots();
+        table
+            .owned()
+            .iter()
+            .filter(|&slot| table.replicated().contains(slot) && owner_role.serving(slot).is_some())
+            .filter_map(|slot| {
+                let next = self.next_replicas(cx, slot)?;
+                (self.is_ready(cx, slot, &next) && can_propose(slot))
+                    .then_some((slot, NewReplicas::Exactly(next)))
+            })
+            .take(cx.config().max_batch_slots)
+            .collect()
+    }
+
+    /// Starts the backoff that applies if this attempt does not bring about the change.
+    pub(super) fn record_attempt(&mut self, cx: &Context, slot: Slot) {
+        let backoff = &mut self.backoff[slot];
+        backoff.attempts = backoff.attempts.saturating_add(1);
+        backoff.until = cx.now().plus(cx.config().backoff(backoff.attempts));
+    }
+
+    fn is_ready(&self, cx: &Context, slot: Slot, next: &Replicas) -> bool {
+        let has_data = |&node: &NodeId| {
+            node == cx.me() || (cx.is_connected(node) && self.is_in_sync(node, slot))
+        };
+        next.as_slice().iter().all(has_data) && self.backoff[slot].until <= cx.now()
+    }
+}
