@@ -118,7 +118,7 @@ impl World {
                 task, from, slots, ..
             } => self.ask_for_rest(node, node_of(from), task, &slots),
             ConsensusEffect::Install { task, epoch, slots } => {
-                self.install(node, task, epoch, &slots)
+                self.install(node, task, epoch, &slots);
             }
             ConsensusEffect::Serve { slots } => {
                 for (slot, chosen) in slots {
@@ -129,7 +129,7 @@ impl World {
                 self.catch_up(node, node_of(from), task, &slots);
             }
             ConsensusEffect::AdoptEpoch { task, epoch, slots } => {
-                self.begin_become(node, task, epoch, slots)
+                self.begin_become(node, task, epoch, slots);
             }
             ConsensusEffect::Follow { slots } => self.follow(node, &slots),
             ConsensusEffect::Drop { slots } => self.drop_states(node, &slots),

@@ -106,7 +106,9 @@ impl World {
         });
         match &mut message {
             ConsensusMessage::Promise { slots, .. } => {
-                slots.iter_mut().for_each(|it| self.misread(node, it))
+                for promise in slots {
+                    self.misread(node, promise);
+                }
             }
             ConsensusMessage::EpochAdopted { ballot, slots, .. } => {
                 let (ballot, slots) = (*ballot, slots.clone());

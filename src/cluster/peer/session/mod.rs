@@ -90,6 +90,7 @@ pub(super) struct InboundControl<C = Connection> {
 
 /// An output of a [`ControlSession`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "almost all events are frames")]
 pub(super) enum SessionEvent {
     Ended,
     Established(MemberId),
