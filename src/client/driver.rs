@@ -243,9 +243,12 @@ impl CallDriver {
         let shares = join_all(shares.map(|share| self.run_batch_share(share, peek))).await;
         for (index, result) in shares.into_iter().flatten() {
             let check = &checks[index];
-            results[index] = Some(result.map(|decision| match peek {
-                true => decision.decision(check.permits()),
-                false => self.record_decision(check, routes[index], now, decision),
+            results[index] = Some(result.map(|decision| {
+                if peek {
+                    decision.decision(check.permits())
+                } else {
+                    self.record_decision(check, routes[index], now, decision)
+                }
             }));
         }
         let results = results.into_iter();

@@ -27,7 +27,8 @@ mod route_table;
 mod route_watch;
 mod router;
 mod tasks;
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests;
 mod topology;
 

@@ -31,6 +31,9 @@ const RESPONSE_LOST_BACKOFF_MS: u32 = 50;
 /// during one check.
 const MAX_RESPONSE_LOST_RESENDS: u8 = 2;
 
+/// The maximum number of resends after a lost connection, apart from that for a cluster restart.
+const MAX_CONNECTION_LOST_RESENDS: u8 = 1;
+
 /// How a request may be retried and shed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestClass {
@@ -47,15 +50,14 @@ pub(super) struct RetryState {
     params: SendParams,
     started_at: Duration,
     timeout: Duration,
-    is_repeatable: bool,
+    class: RequestClass,
     /// An earlier attempt may have been counted.
     maybe_counted: bool,
     /// The last retry followed a redirect.
     redirected: bool,
     backoffs: u8,
     response_lost_resends: u8,
-    /// The one resend after a lost connection has been used.
-    used_resend: bool,
+    connection_lost_resends: u8,
     /// The additional resend after a suspected cluster restart has been used.
     used_restart_resend: bool,
 }
@@ -78,12 +80,12 @@ impl RetryState {
             },
             started_at: now,
             timeout,
-            is_repeatable: matches!(class, RequestClass::Repeatable),
+            class,
             maybe_counted: false,
             redirected: false,
             backoffs: 0,
             response_lost_resends: 0,
-            used_resend: false,
+            connection_lost_resends: 0,
             used_restart_resend: false,
         }
     }
@@ -117,7 +119,8 @@ impl RetryState {
                 self.next_backoff(retry_ms, jitter)
             }
             CallFailure::Refused(WireError::ResponseLost)
-                if self.is_repeatable && self.response_lost_resends < MAX_RESPONSE_LOST_RESENDS =>
+                if self.class == RequestClass::Repeatable
+                    && self.response_lost_resends < MAX_RESPONSE_LOST_RESENDS =>
             {
                 self.maybe_counted = true;
                 self.response_lost_resends += 1;
@@ -145,12 +148,14 @@ impl RetryState {
         // the call, it gets one extra resend, on a connection that is known to be alive.
         let suspects_restart = self.maybe_counted && last_heard < self.started_at;
         self.maybe_counted = true;
-        if !self.is_repeatable {
+        if self.class != RequestClass::Repeatable {
             return false;
         }
         if suspects_restart && !self.used_restart_resend {
             self.used_restart_resend = true;
-        } else if std::mem::replace(&mut self.used_resend, true) {
+        } else if self.connection_lost_resends < MAX_CONNECTION_LOST_RESENDS {
+            self.connection_lost_resends += 1;
+        } else {
             return false;
         }
         self.params.stale_filter = Some(if self.used_restart_resend {

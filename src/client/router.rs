@@ -261,7 +261,9 @@ impl ClientRouter {
         let topology = Topology::new(hasher, pools, node_pools, state.routes.slots());
         self.topology.store(Arc::new(topology));
         // Retired last, so that a call which they hand back finds their replacements.
-        obsolete.values().for_each(|pool| pool.retire());
+        for pool in obsolete.values() {
+            pool.retire();
+        }
     }
 }
 
@@ -319,7 +321,8 @@ impl Connector for SeedConnector {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests {
     use super::*;
     use crate::client::tests::fake_node::pool_context;

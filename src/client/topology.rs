@@ -243,7 +243,8 @@ const fn rank(error: &EnqueueError) -> u8 {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests {
     use super::*;
     use crate::client::tests::fake_node::pool_context;

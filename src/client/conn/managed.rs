@@ -173,13 +173,14 @@ impl ManagedConnection {
         let mut log = ConnectionLog::default();
         let now = || self.multiplexer.now();
         loop {
-            let attempt = match first.take() {
-                Some(session) => Ok(session),
-                None => tokio::select! {
+            let attempt = if let Some(session) = first.take() {
+                Ok(session)
+            } else {
+                tokio::select! {
                     biased;
                     () = self.retired.wait() => return,
                     attempt = connector.connect() => attempt,
-                },
+                }
             };
             let delay = match attempt {
                 Ok(session) => {

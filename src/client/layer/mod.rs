@@ -1,6 +1,7 @@
 //! Tower middleware that checks each HTTP request before it is served.
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests;
 
 use std::borrow::Cow;

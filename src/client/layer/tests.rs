@@ -86,7 +86,7 @@ async fn summary(service: &mut impl TestService, key: Option<&str>) -> [String; 
     let mut retry_after = header("retry-after");
     if status == "429" {
         assert!(retry_after.parse::<u64>().unwrap() > 0, "{retry_after}");
-        retry_after = "_".to_owned();
+        "_".clone_into(&mut retry_after);
     }
     assert_eq!(response.body() == "served", status == "200");
     [
@@ -124,7 +124,14 @@ async fn requests_are_limited_by_key_and_rejected_without_a_valid_one() {
 #[tokio::test]
 async fn a_closure_can_give_anonymous_requests_a_shared_key() {
     let (_server, client) = start().await;
-    let key = |request: &Parts| Some(API_KEY.extract(request).unwrap_or("anon".into()).into());
+    let key = |request: &Parts| {
+        Some(
+            API_KEY
+                .extract(request)
+                .unwrap_or(Cow::Borrowed("anon"))
+                .into(),
+        )
+    };
     let mut service = RateLimitLayer::new(client, "api", key).layer(CountingService::default());
     for expected in ["200", "200", "429"] {
         assert_eq!(summary(&mut service, None).await[0], expected);

@@ -253,12 +253,12 @@ async fn the_cache_is_bypassed_while_the_route_watch_is_down() {
         ..
     } = &mut fixture;
     watch.refuse(2).await;
-    let mut again = stream.watch().await;
+    let mut new_watch = stream.watch().await;
     let (decision, ()) = tokio::join!(async { client.check("api", "user").cost(5).await }, async {
         let frame = stream.frame().await;
         stream.decide(&frame, |_| Ok(granted(1))).await;
     });
     assert!(decision.unwrap().allowed);
-    again.send_routes(1, &routes(1, &[node])).await;
+    new_watch.send_routes(1, &routes(1, &[node])).await;
     fixture.assert_cached(5).await;
 }

@@ -156,7 +156,7 @@ async fn a_lazy_client_uses_the_fallback_until_a_node_is_reachable() {
         node.accept_client()
             .await
             .decide_all(|_| Ok(granted(6)))
-            .await
+            .await;
     };
     let recovered = async {
         loop {
@@ -191,9 +191,9 @@ async fn an_undecodable_handshake_response_is_reported() {
 
 #[tokio::test]
 async fn an_unresponsive_seed_does_not_block_the_next_one() {
-    let (gone, node) = (FakeNode::start(), FakeNode::start());
+    let (unresponsive, node) = (FakeNode::start(), FakeNode::start());
     let seeds = [
-        gone.endpoint.local_addr().unwrap(),
+        unresponsive.endpoint.local_addr().unwrap(),
         node.endpoint.local_addr().unwrap(),
     ];
     let dialer = node.client().seeds(seeds).dialer(ALPN_CLIENT).unwrap();
@@ -266,7 +266,7 @@ async fn a_client_of_a_partitioned_node_gets_its_routes_from_another_one() {
             .accept_client()
             .await
             .decide_all(|_| Ok(granted(2)))
-            .await
+            .await;
     });
     // The first node acts as a proxy until the new connection is up.
     while client.check("api", "user").await.unwrap().remaining != 2 {}
