@@ -1,114 +1,58 @@
-//! A distributed rate limiter that never lets more through than the limit: true sliding windows,
-//! counts that outlive the process and move with their owner, over QUIC.
+//! A distributed rate limiter that never admits more than the limit, with true sliding windows and
+//! durable, replicated counts.
 //!
-//! This page is the map. It tells the way of one check, which room answers which question, and
-//! what always holds. `README.md` tells how to use it.
+//! Use [`Client`] to check limits in a cluster, or [`Limiter`] to embed the limiter in one process.
+//! Both implement [`RateLimiter`]. The manual is in [`docs`]. For the client alone, without RocksDB,
+//! set `default-features = false, features = ["client"]`.
 //!
-//! # Promises
+//! # Architecture
 //!
-//! 1. **Never over-admits.** The permits granted to a key in *any* real interval as long as the
-//!    window are at most the limit, through crashes, restarts, hand-offs, cut networks and retries.
-//!    Over-counting is always safe, under-counting never: that settles most doubts about failures.
-//! 2. **Wastes little.** At a steady rate above the limit at least 98 % of the limit is granted; a
-//!    limit of at most 64 is exact to a millisecond.
-//! 3. **Remembers.** A granted permit is kept as the policy's durability says before its answer
-//!    leaves.
-//! 4. **Always answers**, with a decision or a typed error, before the deadline.
-//! 5. **Says what it did**: every decision carries its limit, what is left, when to come back, and
-//!    who decided.
+//! Keys are hashed into 4,096 slots. Each slot has one owner, chosen by Paxos, which decides all of
+//! its checks. A module may import only those below it:
 //!
-//! # The way of a check
+//! | module | responsibility |
+//! |---|---|
+//! | [`node`] | builds a node from its configuration, starts it and shuts it down |
+//! | [`server`] | QUIC, HTTP, gRPC and Redis frontends |
+//! | [`cluster`] | forwarding, consensus, replication, slot transfer and gossip |
+//! | [`client`] | sends each request to the owner of its key |
+//! | [`engine`] | one node's limiter: checks, quarantine and recovery |
+//! | [`storage`] | write-ahead log (WAL), group commit and checkpoints on RocksDB |
+//! | [`table`] | lock-striped hash table of key states |
+//! | [`config`], [`api`] | configuration files; the types that `Client` and `Limiter` share |
+//! | [`transport`], [`protocol`] | QUIC endpoints and TLS; wire messages |
+//! | [`algorithm`] | the sliding window and the slot clock |
+//! | [`policy`], [`routing`] | limits and rules; key hash, ring and slot map |
+//! | [`telemetry`], [`types`] | logging; shared value types |
 //!
-//! 1. [`server`] reads all frames that are there, decodes them ([`protocol`]) and hands their
-//!    checks on as one batch.
-//! 2. The engine (`node/engine.rs`, `batch.rs`, `decide.rs`) finds each check's policy and hashes its key.
-//! 3. [`limiter`]'s table locks the key's stripe and, if its slot is served here, decides by the
-//!    sliding window. What is granted is marked dirty and gets a *ticket*: the number of the
-//!    commit it will be in. What is not served here waits a moment while its slot moves, or is passed
-//!    on to its owner: [`routing`] says to whom, `node/forward` asks it over a connection of the
-//!    [`client`]'s kind, and that one never passes it on: if it is not the owner, it says who is.
-//!    If the owner cannot be reached from here, another replica is asked to pass the check on, once.
-//! 4. [`storage`]'s committer sweeps all that is dirty into one commit record and writes it; the
-//!    first task that waits does it for all.
-//! 5. When the ticket's commit is kept as the policy asks, [`server`] sends the answers, many in
-//!    one write. A denial waits for nothing itself, but leaves with what came with it.
+//! ## A check, from the socket to the WAL and back
 //!
-//! # The way of a grant with replicas
+//! 1. [`server::quic`] reads a stream and passes all checks that have arrived to the
+//!    [`Dispatcher`](server::dispatch::Dispatcher), as every other frontend does.
+//! 2. [`Router::decide`](cluster::proxy::Router::decide) tries the local engine, and defers checks
+//!    that must be forwarded to another owner.
+//! 3. [`Engine::check_batch`](engine::Engine::check_batch) finds each policy and hashes each key.
+//! 4. [`table::decide`] locks the key's stripe and applies [`algorithm::window`]. A grant marks the
+//!    key dirty and gets the sequence number of the commit that will contain it.
+//! 5. [`Engine::wait_durable`](engine::Engine::wait_durable) waits for that commit. In
+//!    [`storage::committer`], the first waiter appends all dirty keys to the WAL as one record.
+//!    [`cluster::replication`] ships the same record to the replicas and waits for a quorum.
+//! 6. [`PendingDecision::release`](engine::PendingDecision::release) yields the decision, or an error
+//!    if the commit failed, and the frontend writes the response.
 //!
-//! Where a slot is on three nodes, a grant waits for one thing more than its own commit.
-//! 1. When the committer takes a commit, `node/journal.rs` hands it to `node/replication` before it is
-//!    written; the tracker ([`replication`]) says which peer gets which of its groups, and `node/links`
-//!    sends them.
-//! 2. The replica applies each group to its table if it is the next one of the reign that it follows,
-//!    appends what it applied to its own journal as one record, and then acknowledges.
-//! 3. The tracker counts: a commit is *replicated* when each of its slots is on a majority. The answer
-//!    leaves when the ticket's commit is kept here and replicated; a slot that has had no majority for
-//!    too long is left out, and what waits for it is told to be lost.
+//! ## How a slot gets its owner
 //!
-//! A replica that lacks something is *behind*: it copies the slot while the owner goes on serving it
-//! (`node/cluster/pull.rs`), applies what came meanwhile, and is then *in sync*. When an owner is
-//! silent, a replica asks the others, and runs the procedure on its slots.
-//!
-//! # The way of a slot
-//!
-//! 1. [`membership`] says which nodes there are (the roster) and which answer (gossip); the ring
-//!    ([`routing`]) says by that who *should* own each slot. Both are advice.
-//! 2. [`ownership`] of a node that should own a slot runs the procedure *seal, install, accept* with
-//!    the slot's owner: copy while it serves, freeze, fetch the rest, install, and serve once the
-//!    old owner has accepted, synced, that it does not own the slot any more.
-//! 3. `node/cluster` carries out what they want: one thread, one step after the other. The table and
-//!    the store do the work, and every client that asked for routes is told of the new owner.
-//!
-//! # Rooms
-//!
-//! | room | question | kind |
-//! |---|---|---|
-//! | [`types`] | what are the words? | pure |
-//! | [`protocol`] | what is said? | pure |
-//! | [`server`] | how does a request come in? | edge |
-//! | [`routing`] | whose is it? key to slot to owner; the ring | pure; its map has a lock |
-//! | [`limiter`] | may it pass? | pure; its table has locks |
-//! | [`storage`] | is it written? | edge |
-//! | [`ownership`] | who may decide? | pure |
-//! | [`replication`] | is it on enough nodes? | pure; who waits has a lock |
-//! | [`membership`] | who is there? | pure |
-//! | [`transport`] | QUIC endpoints, TLS, certificates, roles | edge |
-//! | [`client`] | how do programs ask? | edge |
-//! | [`config`] | what does the operator want? | edge |
-//! | [`telemetry`] | what do logs show? | edge |
-//! | [`node`] | the one place that knows every room, the clock, and all tasks | edge |
-//! | [`testing`] | an in-process server for users' tests | edge |
-//! | `sim` | does it hold when everything goes wrong? (tests, and the binary `simulator`) | pure |
-//!
-//! Pure rooms use [`types`] and nothing else of ours (`sim` uses them all), no clock, socket, disk, thread
-//! or random number: time comes in as an argument. Edges turn the outside into types and back. They use
-//! the pure rooms and [`telemetry`], and not each other, but for [`server`] and [`client`], which use
-//! [`transport`], and [`testing`], which starts a node. A test keeps these rules (`tests/it/tidy.rs`).
-//!
-//! # What always holds
-//!
-//! - One stripe is locked at a time, and nothing waits, writes or calls back under its lock.
-//! - A state is changed only under its stripe's lock, and is then dirty until a commit took it.
-//! - A ticket is read under the same lock, so the commit of that number, or an earlier one, holds
-//!   the change.
-//! - A slot is served only under an epoch that its register, synced, has chosen, and never again
-//!   once a higher one was promised.
-//! - A row in the store is never newer than the journal behind it lets it be: the journal is
-//!   dropped only up to the commit that was complete before the checkpoint began.
-//! - What another node has committed is in the table before it is in the journal, so that this holds
-//!   of it too (`limiter/table/follow.rs`).
-//! - How far a slot is said to be after a restart is never more than the store has of it.
-//!
-//! # Reading order
-//!
-//! `limiter/window.rs`, `limiter/key_state`, `limiter/table/mod.rs`, `storage/committer.rs`,
-//! `node/engine.rs`, `server/round.rs`; then `ownership/mod.rs`, `ownership/attempt.rs`,
-//! `node/cluster/control.rs`, `node/forward/checks.rs`.
+//! 1. [`cluster::gossip`] tracks the members, and [`routing`] computes who *should* hold each slot.
+//! 2. [`cluster::consensus`] runs Paxos to choose the new configuration. [`cluster::controller`]
+//!    executes its effects, and [`cluster::transfer`] copies the counts.
+//! 3. **A slot is served only once its configuration is chosen.** This is enforced by
+//!    [`SlotProposal::conclude_if_chosen`](cluster::consensus::proposal::SlotProposal::conclude_if_chosen)
+//!    in `src/cluster/consensus/proposal.rs`.
 #![cfg_attr(
     not(feature = "server"),
     allow(
         rustdoc::broken_intra_doc_links,
-        reason = "the map shows rooms that a client alone does not have"
+        reason = "the overview links to modules that a client-only build lacks"
     )
 )]
 
@@ -120,6 +64,8 @@ pub mod client;
 mod cluster;
 #[cfg(feature = "server")]
 pub mod config;
+#[cfg(all(any(doc, doctest), feature = "server"))]
+pub mod docs;
 #[cfg(feature = "server")]
 mod engine;
 #[cfg(all(feature = "internals", feature = "server"))]
@@ -161,7 +107,7 @@ pub use types::{Allowed, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Reser
 #[doc(hidden)]
 pub use types::{MonoTime, SlotTime};
 
-/// The programs that the README shows, compiled by the documentation tests.
+/// Compiles the README's examples as doctests.
 #[cfg(all(doctest, feature = "server"))]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -22,13 +22,13 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/*
 COPY . .
 # The repository's compiler wrappers fall back to the plain compiler, since ccache is not installed.
-RUN cargo build --release --locked --bin ratelimitd --bin ratelimitctl
+RUN cargo build --profile dist --locked --bin ratelimitd --bin ratelimitctl
 
 FROM debian:bookworm-slim
 RUN useradd --system --uid 10001 --home-dir /var/lib/ratelimit --shell /usr/sbin/nologin ratelimit \
  && install -d -o ratelimit -g ratelimit -m 0700 /var/lib/ratelimit \
  && install -d /etc/ratelimit
-COPY --from=build /src/target/release/ratelimitd /src/target/release/ratelimitctl /usr/local/bin/
+COPY --from=build /src/target/dist/ratelimitd /src/target/dist/ratelimitctl /usr/local/bin/
 COPY config/limits.toml /etc/ratelimit/limits.toml
 USER 10001:10001
 WORKDIR /var/lib/ratelimit

@@ -1,0 +1,55 @@
+// The manual is Markdown that is also readable in the repository. Including it here makes rustdoc
+// compile its examples. Markdown uses the first definition of a link label, so `rustdoc-links.txt`
+// overrides the relative paths at the end of each page.
+#![doc = include_str!("rustdoc-links.txt")]
+#![doc = include_str!("README.md")]
+
+macro_rules! pages {
+    ($($name:ident: $path:literal,)*) => {$(
+        #[doc = include_str!("rustdoc-links.txt")]
+        #[doc = include_str!($path)]
+        pub mod $name {}
+    )*};
+}
+
+pages! {
+    clustering: "concepts/clustering.md",
+    durability: "concepts/durability.md",
+    guarantees: "concepts/guarantees.md",
+    policies: "concepts/policies.md",
+    getting_started: "getting-started.md",
+    choosing_limits: "guides/choosing-limits.md",
+    embedded: "guides/embedded.md",
+    envoy: "guides/envoy.md",
+    failure_handling: "guides/failure-handling.md",
+    http: "guides/http.md",
+    redis: "guides/redis.md",
+    reverse_proxies: "guides/reverse-proxies.md",
+    rust_client: "guides/rust-client.md",
+    tower: "guides/tower.md",
+    architecture: "internals/architecture.md",
+    consensus: "internals/consensus.md",
+    dependencies: "internals/dependencies.md",
+    design_decisions: "internals/design-decisions.md",
+    storage: "internals/storage.md",
+    testing: "internals/testing.md",
+    building: "operations/building.md",
+    capacity: "operations/capacity.md",
+    certificates: "operations/certificates.md",
+    changing_policies: "operations/changing-policies.md",
+    cluster: "operations/cluster.md",
+    lost_nodes: "operations/lost-nodes.md",
+    monitoring: "operations/monitoring.md",
+    replication: "operations/replication.md",
+    restarting: "operations/restarting.md",
+    scaling: "operations/scaling.md",
+    securing_http: "operations/securing-http.md",
+    single_node: "operations/single-node.md",
+    benchmarks: "reference/benchmarks.md",
+    caveats: "reference/caveats.md",
+    cli: "reference/cli.md",
+    configuration: "reference/configuration.md",
+    failure_modes: "reference/failure-modes.md",
+    grpc: "reference/grpc.md",
+    http_api: "reference/http-api.md",
+}
