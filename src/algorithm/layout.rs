@@ -209,7 +209,9 @@ impl LayoutRegistry {
 
         for ids in ids_per_stripe {
             let inner = self.inner.read();
-            ids.into_iter().for_each(|id| inner.mark(id));
+            for id in ids {
+                inner.mark(id);
+            }
         }
 
         let inner = &mut *self.inner.write();

@@ -164,7 +164,7 @@ impl Limit {
 
     /// Like [`Limit::new`], with the window in milliseconds. Returns `None` if the limit is
     /// invalid.
-    pub const fn from_millis(permits: u64, window_ms: u64) -> Option<Self> {
+    pub(crate) const fn from_millis(permits: u64, window_ms: u64) -> Option<Self> {
         let bucket_ms = if permits <= MAX_EXACT_PERMITS {
             1
         } else {

@@ -149,7 +149,9 @@ impl Evictor {
             .filter(|record| self.can_drop(stripe, record))
             .map(|record| record.id)
             .collect();
-        expired.iter().for_each(|&id| stripe.remove(id));
+        for &id in &expired {
+            stripe.remove(id);
+        }
         Some(expired.len() as u64)
     }
 

@@ -307,7 +307,8 @@ impl Table {
             let group = group?;
             if filter(group.slot) {
                 let mut stripe = self.stripes.lock(group.slot);
-                result = result.and(replay_group(&mut stripe, &group, &mut fetch_row));
+                let replayed = replay_group(&mut stripe, &group, &mut fetch_row);
+                result = result.and(replayed);
             }
         }
         result
@@ -446,7 +447,9 @@ impl Table {
         let ids = self.stripes.lock(slot).detach_slot(slot);
         for batch in ids.chunks(MAX_ROWS_PER_LOCK) {
             let mut stripe = self.stripes.lock(slot);
-            batch.iter().for_each(|&id| stripe.remove(id));
+            for &id in batch {
+                stripe.remove(id);
+            }
         }
         self.stripes.lock(slot).shrink_if_sparse();
     }

@@ -272,7 +272,9 @@ impl Stripe {
         std::mem::swap(&mut self.dirty, scratch);
         // Sorting by id makes each slot's keys adjacent.
         scratch.sort_unstable_by_key(|dirty| dirty.id);
-        scratch.iter().for_each(|dirty| prefetch(dirty.id));
+        for dirty in &*scratch {
+            prefetch(dirty.id);
+        }
 
         let (mut layout_id, mut layout) = (None, WindowLayout::default());
         for DirtyKey { id, since } in scratch.drain(..) {

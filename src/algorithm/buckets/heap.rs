@@ -35,7 +35,9 @@ impl HeapBuckets {
         let len = lists.iter().map(|list| list.len()).sum();
         let mut heap = Self::with_capacity(capacity_for(len));
         for (list, buckets) in lists.into_iter().enumerate() {
-            buckets.iter().for_each(|&bucket| heap.set(list, bucket));
+            for &bucket in buckets {
+                heap.set(list, bucket);
+            }
         }
         heap
     }

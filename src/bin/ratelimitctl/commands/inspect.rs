@@ -1,5 +1,7 @@
 //! `inspect`: shows a key's buckets and reservations.
 
+use std::time::Duration;
+
 use distributed_rate_limiter::Limit;
 use distributed_rate_limiter::client::{Admin, KeyInspection, LimitInspection};
 use serde::Serialize;
@@ -147,7 +149,7 @@ impl LimitUsage {
         };
         let buckets: Vec<_> = limit.buckets.iter().map(bucket).collect();
         Self {
-            limit: Limit::from_millis(limit.permits, limit.window_ms)
+            limit: Limit::new(limit.permits, Duration::from_millis(limit.window_ms))
                 .map(|limit| limit.to_string())
                 .unwrap_or_default(),
             permits: limit.permits,

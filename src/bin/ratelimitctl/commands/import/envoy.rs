@@ -4,6 +4,8 @@
 //! `unlimited` rule, because in envoyproxy/ratelimit it shadows more general descriptors. Fixed
 //! windows become sliding windows.
 
+use std::time::Duration;
+
 use distributed_rate_limiter::policy::descriptors::{EntryMatch, MAX_ENTRIES, ValueMatch};
 use distributed_rate_limiter::{Limit, Policy};
 
@@ -219,7 +221,7 @@ fn parse_rate_limit(
     };
     let unit = unit.unwrap_or_default();
     let limit = window_ms(&unit, multiplier.as_deref())
-        .and_then(|window_ms| Limit::from_millis(permits, window_ms));
+        .and_then(|window_ms| Limit::new(permits, Duration::from_millis(window_ms)).ok());
     let Some(limit) = limit else {
         let reason = format!("the unit `{unit}` does not give a window of 1 ms to 366 days");
         builder.skip(field.line, &reason);

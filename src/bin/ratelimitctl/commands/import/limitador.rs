@@ -6,6 +6,8 @@
 //!
 //! Only variables create separate counters: all values that satisfy a condition share one.
 
+use std::time::Duration;
+
 use distributed_rate_limiter::policy::MAX_LIMITS;
 use distributed_rate_limiter::policy::descriptors::{EntryMatch, ValueMatch};
 use distributed_rate_limiter::{Limit, Limits, Policy};
@@ -54,10 +56,8 @@ fn import_limit(node: YamlNode<'_>, builder: &mut PolicySetBuilder) -> Result<()
     let (permits, seconds) = permits
         .zip(seconds)
         .ok_or("`max_value` and `seconds` must be integers")?;
-    let limit = seconds
-        .checked_mul(1000)
-        .and_then(|window_ms| Limit::from_millis(permits.max(1), window_ms))
-        .ok_or("the window must be from 1 second to 366 days")?;
+    let limit = Limit::new(permits.max(1), Duration::from_secs(seconds))
+        .map_err(|_| "the window must be from 1 second to 366 days")?;
 
     let action = if permits == 0 {
         ImportedAction::Blocked

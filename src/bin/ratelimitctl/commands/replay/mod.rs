@@ -253,7 +253,7 @@ mod tests {
             ),
             limits in prop::collection::vec((1_u64..20, 1_u64..90), 1..4),
         ) {
-            let limit = |(permits, seconds): (u64, u64)| Limit::from_millis(permits, seconds * 1000).unwrap();
+            let limit = |(permits, seconds): (u64, u64)| format!("{permits}/{seconds}s").parse::<Limit>().unwrap();
             let limits = Limits::new(limits.into_iter().map(limit).collect()).unwrap();
             let traffic = Traffic::from_requests(&requests);
             prop_assert_eq!(replay(&limits, &traffic).unwrap(), replay_with_exact_log(&limits, &traffic));
