@@ -60,8 +60,9 @@ impl World {
             };
             let found = found(process.held.get(&slot), &group, false);
             if let Some(visit) = process.visits.get_mut(&peer) {
-                let told = (group.at, group.clock, &kept.bytes[..]);
-                visit.follower.on_apply_outcome(slot, told, found);
+                visit
+                    .follower
+                    .on_apply_outcome(slot, group.at, group.clock, &kept.bytes, found);
             }
             if found == ApplyOutcome::Applied {
                 written.extend(self.put_in(node, &group));

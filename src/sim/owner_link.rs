@@ -13,9 +13,9 @@ use super::wire::{Answer, GroupId, OwnerSaid, ReplicaSaid, Wire};
 use super::world::{MS, World};
 use crate::algorithm::KeyState;
 use crate::cluster::consensus::event::ConsensusEvent;
-use crate::cluster::replication::ReplicaReport;
+use crate::cluster::replication::{ReplicaReport, SyncRequest};
 use crate::policy::Durability;
-use crate::types::{DurabilityLevel, NodeId, Position, Slot, SlotSet, SlotTime};
+use crate::types::{DurabilityLevel, Position, Slot, SlotSet, SlotTime};
 
 /// How often the tracker is told that time has passed.
 const TICK_NS: u64 = 50 * MS;
@@ -158,7 +158,7 @@ impl World {
         let Some(process) = self.process(node) else {
             return;
         };
-        for report in process.tracker.reports() {
+        for report in process.tracker.take_reports() {
             let event = match report {
                 ReplicaReport::Behind {
                     peer,
@@ -312,9 +312,14 @@ impl World {
             .waiting
             .iter()
             .any(|it| it.goal == DurabilityLevel::Synced);
-        let mut ask: Vec<(NodeId, u64, u64)> = Vec::new();
-        process.tracker.collect_sync_requests(waits, &mut ask);
-        for (peer, link, through) in ask {
+        let mut requests = Vec::new();
+        process.tracker.collect_sync_requests(waits, &mut requests);
+        for SyncRequest {
+            peer,
+            stream_id: link,
+            through,
+        } in requests
+        {
             self.say_to_replica(node, node_of(peer), link, OwnerSaid::Sync { through });
         }
     }

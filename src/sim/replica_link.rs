@@ -164,8 +164,9 @@ impl World {
                 continue;
             }
             let found = found(process.held.get(&group.slot), &group, gaps);
-            let told = (group.at, group.clock, &bytes[..]);
-            visit.follower.on_apply_outcome(group.slot, told, found);
+            visit
+                .follower
+                .on_apply_outcome(group.slot, group.at, group.clock, &bytes, found);
             if found == ApplyOutcome::Applied && self.put_in(node, &group).is_some() {
                 taken_in.insert(group.slot);
             }
@@ -281,7 +282,7 @@ impl World {
             return;
         };
         let link = visit.link;
-        let behind = visit.follower.behind();
+        let behind = visit.follower.take_behind();
         visit.forget(&behind);
         let deaf = std::mem::take(&mut visit.deaf);
         let followed = std::mem::take(&mut visit.followed);
@@ -358,7 +359,7 @@ pub(super) fn found(held: Option<&Held>, group: &Group, gaps: bool) -> ApplyOutc
     if group.at.index <= n + 1 || gaps {
         ApplyOutcome::Applied
     } else {
-        ApplyOutcome::BacklogGap
+        ApplyOutcome::Gap
     }
 }
 

@@ -1,225 +1,203 @@
-//! The replica's side of one link: what of an owner's commits is applied, kept for later, or refused.
+//! The replica's side of one replication stream: decides whether each incoming group is applied,
+//! buffered or rejected. Sans-IO.
 //!
-//! A slot *follows* or is *behind*. What comes of a slot that is behind is kept, of the newest reign
-//! seen, until its state has caught up; then [`Follower::follow`] hands it back in order. What is kept
-//! is bounded; where there is no more room a slot's commits are refused until it catches up anew.
+//! A slot is either *following* or *behind*. While it is behind, the groups of the newest epoch are
+//! buffered until a snapshot is installed; [`Follower::follow`] then returns them for replay. The
+//! buffer is bounded: when it is full, the slot's groups are rejected until catch-up restarts.
 //!
-//! An acknowledgement says that all is applied but what it names as refused; so what is only kept is
-//! named there too, lest an owner that takes the slot for in sync count it. And what came and was
-//! given up again is remembered: a state that lacks it never follows.
+//! An acknowledgement covers every group except those of the slots that it lists as rejected. Slots
+//! with buffered groups are listed too, or an owner that believes the slot to be in sync would count
+//! them. Groups that were received and then dropped are remembered, so that a state that lacks them
+//! can never start following.
 //!
-//! Whether a group may be applied is decided by the table (R1), under its lock. The follower keeps
-//! order, and says nothing is whole that is not.
+//! The table has the final word on whether a group applies (R1), under its own lock.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::types::{Epoch, NodeId, Position, SLOT_COUNT, Slot, SlotSet, SlotTime};
+use crate::types::{Epoch, NodeId, Position, Slot, SlotArray, SlotSet, SlotTime};
 
-/// Most bytes that are kept for later, of one link: what an owner commits in some seconds.
-pub(crate) const MAX_BUFFERED_BYTES: usize = 16 * 1024 * 1024;
+/// Limit on the groups buffered for one stream: a few seconds of an owner's commits.
+const MAX_BUFFERED_BYTES: usize = 16 * 1024 * 1024;
 
-/// Bytes that a kept group takes besides its own.
+/// Memory that a buffered group takes in addition to its payload.
 const GROUP_OVERHEAD_BYTES: usize = 96;
 
-/// One slot's part of a commit.
+/// One slot's share of a commit, buffered while the slot catches up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BufferedGroup {
-    /// What it brings the slot's state to.
-    pub(crate) at: Position,
-    /// The slot's clock at the commit.
+    /// The slot's position once the group is applied.
+    pub(crate) position: Position,
+    /// The slot clock at the time of the commit.
     pub(crate) clock: SlotTime,
-    /// The group as it came.
     pub(crate) bytes: Vec<u8>,
 }
 
-/// What is to be done with a group.
+/// What the caller has to do with an incoming group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupAction {
-    /// Give it to the table, and say what it found by [`Follower::applied`].
+    /// Apply it to the table, and report a failure to [`Follower::on_apply_outcome`].
     Apply,
-    /// Nothing: it is kept until the slot has caught up, or is known already. Until then it is told as
-    /// refused.
+    /// Nothing: it is buffered until the slot has caught up, or was buffered before.
     Buffered,
-    /// Nothing: it is refused.
+    /// Nothing: it was dropped.
     Rejected,
 }
 
-/// What the table found.
+/// The result of applying a group to the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ApplyOutcome {
-    /// It is applied, now or before.
+    /// Applied, now or earlier.
     #[cfg_attr(
         not(any(test, feature = "internals")),
-        expect(dead_code, reason = "a link tells only of what was not")
+        expect(dead_code, reason = "the stream receiver reports failures only")
     )]
     Applied,
-    /// A commit before it is missing, or it is of another reign.
-    BacklogGap,
-    /// The slot takes nothing in: it is not held, or was sealed.
+    /// An earlier commit is missing, or the group belongs to another epoch.
+    Gap,
+    /// The slot accepts no groups: it is frozen, or not held by this node.
     Closed,
 }
 
-/// A commit is missing between the state and what was kept.
+/// A commit is missing between the slot's state and its backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("slot {slot} has a gap behind its commit {at:?}; it catches up anew")]
+#[error("slot {slot} is missing commits after {position:?} and must catch up again")]
 pub(crate) struct BacklogGap {
-    /// Of which slot.
     pub(crate) slot: Slot,
-    /// How far its state is.
-    pub(crate) at: Position,
+    pub(crate) position: Position,
 }
 
-/// How a slot stands.
 #[derive(Debug)]
 enum FollowState {
-    /// Its state is here, in this reign, and takes in what comes.
+    /// The slot's state is complete in this epoch, and groups are applied as they arrive.
     Following(Epoch),
-    /// Its state lacks something.
     Behind(Box<Backlog>),
 }
 
-/// What was kept of a slot: commits of one reign, without a gap.
-#[derive(Debug, Default)]
-struct Backlog {
-    epoch: Epoch,
-    groups: VecDeque<BufferedGroup>,
-    /// Something of this reign was not kept.
-    has_gap: bool,
-}
-
-/// How each slot stands that a group came of: looked up for every group.
-#[derive(Debug)]
-struct Standings(Vec<Option<FollowState>>);
-
-/// See the module.
+/// Ordering state for the groups that arrive on one stream.
 #[derive(Debug)]
 pub(crate) struct Follower {
     owner: NodeId,
-    slots: Standings,
-    /// The last commit of each slot that came since it last followed.
+    slots: SlotArray<Option<FollowState>>,
+    /// Per slot, the highest position received since the slot last followed.
     unapplied: BTreeMap<Slot, Position>,
     buffered_bytes: usize,
-    max_buffered_bytes: usize,
-    /// To be told to the ownership.
+    /// Slots that fell behind; to be reported to consensus, which starts the catch-up.
     behind: SlotSet,
-    /// To be told to the owner.
+    /// Slots to list as rejected in the next acknowledgement.
     rejected: SlotSet,
-    /// See [`Follower::take_handed_back`].
+    /// Whether buffered groups were replayed since the last acknowledgement.
     replayed: bool,
 }
 
 impl Follower {
-    /// A new link from `owner`. All slots of its that are here are behind, whatever was followed on
-    /// an earlier link (R6).
+    /// Creates the follower for a new stream from `owner`. `behind` must hold all of the owner's
+    /// slots on this node: nothing carries over from an earlier stream (R6).
     pub(crate) fn new(owner: NodeId, behind: SlotSet) -> Self {
         Self {
             owner,
-            slots: Standings::default(),
+            slots: SlotArray::default(),
             unapplied: BTreeMap::new(),
             buffered_bytes: 0,
-            max_buffered_bytes: MAX_BUFFERED_BYTES,
             behind,
             rejected: SlotSet::EMPTY,
             replayed: false,
         }
     }
 
-    /// A group has arrived.
+    /// Classifies an incoming group, and buffers it if its slot is behind.
     pub(crate) fn on_group(
         &mut self,
         slot: Slot,
-        at: Position,
+        position: Position,
         clock: SlotTime,
         bytes: &[u8],
     ) -> GroupAction {
-        if at.epoch.node != self.owner {
-            return self.refuse(slot);
+        if position.epoch.node != self.owner {
+            return self.reject(slot);
         }
-        match self.slots.get(slot) {
-            Some(FollowState::Following(epoch)) if at.epoch == *epoch => GroupAction::Apply,
-            // The owner has given that reign up itself, and need not be told.
-            Some(FollowState::Following(epoch)) if at.epoch < *epoch => GroupAction::Rejected,
-            Some(FollowState::Behind(_)) => self.keep(slot, at, clock, bytes),
+        match &self.slots[slot] {
+            Some(FollowState::Following(epoch)) if position.epoch == *epoch => GroupAction::Apply,
+            // The owner ended that epoch itself, so it needs no notification.
+            Some(FollowState::Following(epoch)) if position.epoch < *epoch => GroupAction::Rejected,
+            Some(FollowState::Behind(_)) => self.buffer(slot, position, clock, bytes),
             Some(FollowState::Following(_)) | None => {
                 self.fall_behind(slot);
-                self.keep(slot, at, clock, bytes)
+                self.buffer(slot, position, clock, bytes)
             }
         }
     }
 
-    /// What the table found about a group that was to be applied. Where it could not be, it is kept
-    /// or refused as [`Follower::take`] says; true if the slot's state has all up to it.
+    /// Records the result of applying a group. On failure the slot falls behind. Returns whether the
+    /// group was applied.
     pub(crate) fn on_apply_outcome(
         &mut self,
         slot: Slot,
-        group: (Position, SlotTime, &[u8]),
-        found: ApplyOutcome,
+        position: Position,
+        clock: SlotTime,
+        bytes: &[u8],
+        outcome: ApplyOutcome,
     ) -> bool {
-        let (at, clock, bytes) = group;
-        match found {
+        match outcome {
             ApplyOutcome::Applied => return true,
-            ApplyOutcome::BacklogGap => {
+            ApplyOutcome::Gap => {
                 self.fall_behind(slot);
-                self.keep(slot, at, clock, bytes);
+                self.buffer(slot, position, clock, bytes);
             }
             ApplyOutcome::Closed => {
                 self.fall_behind(slot);
-                self.note_unapplied(slot, at);
+                self.record_unapplied(slot, position);
             }
         }
         self.rejected.insert(slot);
         false
     }
 
-    /// The slot's state is here, at this position. Hands back what was kept above it, in order, to be
-    /// applied before anything else of the slot; from then on the slot follows.
+    /// Starts following a slot whose local state is at `position`. Returns the buffered groups after
+    /// that position, which the caller must apply in order before any other group of the slot.
     ///
     /// # Errors
-    /// [`BacklogGap`]; the slot is behind still.
+    /// [`BacklogGap`] if the state and the backlog together lack a commit. The slot stays behind.
     pub(crate) fn follow(
         &mut self,
         slot: Slot,
-        at: Position,
+        position: Position,
     ) -> Result<Vec<BufferedGroup>, BacklogGap> {
-        let backlog = match self.slots.take(slot) {
-            Some(FollowState::Behind(backlog)) => backlog,
-            Some(FollowState::Following(epoch)) if epoch == at.epoch => {
-                self.slots.put(slot, FollowState::Following(epoch));
-                return Ok(Vec::new());
-            }
-            Some(FollowState::Following(_)) | None => Box::default(),
-        };
-        self.buffered_bytes = self.buffered_bytes.saturating_sub(backlog.bytes());
-        let unapplied = self.unapplied.get(&slot).copied().unwrap_or_default();
-        if !backlog.continues(at) || !backlog.reaches(at, unapplied) {
+        if self.is_following(slot, position.epoch) {
+            return Ok(Vec::new());
+        }
+        let backlog = self.clear_state(slot).unwrap_or_default();
+        let received = self.unapplied.get(&slot).copied().unwrap_or_default();
+        if !backlog.continues_from(position) || !backlog.covers(position, received) {
             self.fall_behind(slot);
-            return Err(BacklogGap { slot, at });
+            return Err(BacklogGap { slot, position });
         }
         self.unapplied.remove(&slot);
         self.behind.remove(slot);
         self.rejected.remove(slot);
-        self.slots.put(slot, FollowState::Following(at.epoch));
-        let kept = backlog.groups.into_iter();
-        let above = kept.filter(|group| group.at.epoch == at.epoch && group.at.index > at.index);
-        let above: Vec<BufferedGroup> = above.collect();
-        self.replayed |= !above.is_empty();
-        Ok(above)
+        self.slots[slot] = Some(FollowState::Following(position.epoch));
+        let replay: Vec<BufferedGroup> = backlog
+            .groups
+            .into_iter()
+            .filter(|group| {
+                group.position.epoch == position.epoch && group.position.index > position.index
+            })
+            .collect();
+        self.replayed |= !replay.is_empty();
+        Ok(replay)
     }
 
-    /// These slots are about to catch up: what comes from here on is kept, whatever was refused
-    /// before. The owner is told of those that followed, as of what was refused: what is only kept
-    /// must not count.
+    /// Starts an empty backlog for slots whose snapshots are about to be requested. Slots that were
+    /// following are listed as rejected in the next acknowledgement.
     pub(crate) fn begin_catch_up(&mut self, slots: &SlotSet) {
         for slot in slots.iter() {
             self.stop_following(slot);
             self.behind.remove(slot);
-            let backlog = FollowState::Behind(Box::default());
-            self.slots.put(slot, backlog);
+            self.slots[slot] = Some(FollowState::Behind(Box::default()));
         }
     }
 
-    /// These slots were sealed or dropped: they follow no more. The ownership knows; the owner is told
-    /// as of what was refused.
+    /// Stops following slots that were frozen or dropped. They are listed as rejected in the next
+    /// acknowledgement, but not reported as behind, since consensus ordered the change.
     pub(crate) fn close(&mut self, slots: &SlotSet) {
         for slot in slots.iter() {
             self.stop_following(slot);
@@ -227,170 +205,152 @@ impl Follower {
         }
     }
 
-    /// The slots that have fallen behind since this was asked last.
-    pub(crate) fn behind(&mut self) -> SlotSet {
+    /// Returns the slots that fell behind since the last call.
+    pub(crate) fn take_behind(&mut self) -> SlotSet {
         std::mem::take(&mut self.behind)
     }
 
-    /// The slots of which something was not applied since this was asked last, for the next
-    /// acknowledgement.
+    /// Returns the slots that the next acknowledgement must list as rejected.
     pub(crate) fn take_rejected(&mut self) -> SlotSet {
         std::mem::take(&mut self.rejected)
     }
 
-    /// Whether anything that was kept was handed back since this was asked last. It is not refused any
-    /// more: the next acknowledgement may cover it, and so waits until it is appended.
+    /// Returns whether buffered groups were replayed since the last call. The next acknowledgement
+    /// covers them, so it must wait until they are in the WAL.
     pub(crate) fn take_replayed(&mut self) -> bool {
         std::mem::take(&mut self.replayed)
     }
 
-    /// Whether the slot follows in this reign.
     pub(crate) fn is_following(&self, slot: Slot, epoch: Epoch) -> bool {
-        matches!(self.slots.get(slot), Some(FollowState::Following(of)) if *of == epoch)
+        matches!(self.slots[slot], Some(FollowState::Following(followed)) if followed == epoch)
     }
 
-    /// Bytes that are kept for later.
     #[cfg(test)]
     pub(crate) const fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
 
-    fn note_unapplied(&mut self, slot: Slot, at: Position) {
-        let last = self.unapplied.entry(slot).or_default();
-        *last = at.max(*last);
-    }
-
-    /// For the simulator, which must notice that this is done.
+    /// Disables the check for dropped groups. Used by a mutation that the simulator must catch.
     #[cfg(any(test, feature = "internals"))]
     pub(crate) fn forget_unapplied(&mut self, slot: Slot) {
         self.unapplied.remove(&slot);
     }
 
-    /// Keeps a group of a slot that is behind, if there is room and it goes on from the last.
-    fn keep(&mut self, slot: Slot, at: Position, clock: SlotTime, bytes: &[u8]) -> GroupAction {
-        self.note_unapplied(slot, at);
+    fn record_unapplied(&mut self, slot: Slot, position: Position) {
+        let highest = self.unapplied.entry(slot).or_default();
+        *highest = position.max(*highest);
+    }
+
+    /// Appends a group to the backlog of a slot that is behind, if it is the next one and fits.
+    fn buffer(
+        &mut self,
+        slot: Slot,
+        position: Position,
+        clock: SlotTime,
+        bytes: &[u8],
+    ) -> GroupAction {
+        self.record_unapplied(slot, position);
         self.rejected.insert(slot);
-        let Some(FollowState::Behind(backlog)) = self.slots.get_mut(slot) else {
-            return self.refuse(slot);
+        let Some(FollowState::Behind(backlog)) = &mut self.slots[slot] else {
+            unreachable!("only a slot that is behind buffers groups");
         };
-        if at.epoch > backlog.epoch {
-            self.buffered_bytes = self.buffered_bytes.saturating_sub(backlog.bytes());
+        if position.epoch > backlog.epoch {
+            self.buffered_bytes -= backlog.size();
             **backlog = Backlog {
-                epoch: at.epoch,
+                epoch: position.epoch,
                 ..Backlog::default()
             };
         }
-        if at.epoch < backlog.epoch {
+        if position.epoch < backlog.epoch || backlog.has_gap {
             return GroupAction::Rejected;
         }
-        if backlog.has_gap {
-            return self.refuse(slot);
+        let is_next = match backlog.groups.back().map(|last| last.position.index) {
+            Some(last) if position.index <= last => return GroupAction::Buffered,
+            Some(last) => position.index - 1 == last,
+            None => true,
+        };
+        let size = bytes.len() + GROUP_OVERHEAD_BYTES;
+        if !is_next || self.buffered_bytes + size > MAX_BUFFERED_BYTES {
+            // A backlog with a gap is useless: free it and start another catch-up.
+            self.buffered_bytes -= backlog.size();
+            backlog.groups = VecDeque::new();
+            backlog.has_gap = true;
+            self.behind.insert(slot);
+            return GroupAction::Rejected;
         }
-        match backlog.groups.back().map(|last| last.at.index) {
-            Some(last) if at.index <= last => return GroupAction::Buffered,
-            Some(last) if at.index.checked_sub(1) != Some(last) => return self.give_up(slot),
-            Some(_) | None => {}
-        }
-        let size = bytes.len().saturating_add(GROUP_OVERHEAD_BYTES);
-        if self.buffered_bytes.saturating_add(size) > self.max_buffered_bytes {
-            return self.give_up(slot);
-        }
-        self.buffered_bytes = self.buffered_bytes.saturating_add(size);
+        self.buffered_bytes += size;
         backlog.groups.push_back(BufferedGroup {
-            at,
+            position,
             clock,
             bytes: bytes.to_vec(),
         });
         GroupAction::Buffered
     }
 
-    /// Keeps nothing more of the reign: it would have a gap.
-    fn give_up(&mut self, slot: Slot) -> GroupAction {
-        if let Some(FollowState::Behind(backlog)) = self.slots.get_mut(slot) {
-            self.buffered_bytes = self.buffered_bytes.saturating_sub(backlog.bytes());
-            backlog.groups = VecDeque::new();
-            backlog.has_gap = true;
-        }
-        self.behind.insert(slot);
-        self.refuse(slot)
-    }
-
-    fn refuse(&mut self, slot: Slot) -> GroupAction {
+    fn reject(&mut self, slot: Slot) -> GroupAction {
         self.rejected.insert(slot);
         GroupAction::Rejected
     }
 
     fn stop_following(&mut self, slot: Slot) {
-        if let Some(FollowState::Following(_)) = self.slots.get(slot) {
+        if let Some(FollowState::Following(_)) = self.slots[slot] {
             self.rejected.insert(slot);
         }
-        self.forget(slot);
+        self.clear_state(slot);
     }
 
     fn fall_behind(&mut self, slot: Slot) {
         self.stop_following(slot);
         self.behind.insert(slot);
-        let backlog = FollowState::Behind(Box::default());
-        self.slots.put(slot, backlog);
+        self.slots[slot] = Some(FollowState::Behind(Box::default()));
     }
 
-    fn forget(&mut self, slot: Slot) {
-        if let Some(FollowState::Behind(backlog)) = self.slots.take(slot) {
-            self.buffered_bytes = self.buffered_bytes.saturating_sub(backlog.bytes());
+    /// Removes the slot's state, and returns its backlog if it was behind.
+    fn clear_state(&mut self, slot: Slot) -> Option<Box<Backlog>> {
+        match self.slots[slot].take()? {
+            FollowState::Following(_) => None,
+            FollowState::Behind(backlog) => {
+                self.buffered_bytes -= backlog.size();
+                Some(backlog)
+            }
         }
     }
 }
 
-impl Default for Standings {
-    fn default() -> Self {
-        Self((0..SLOT_COUNT).map(|_| None).collect())
-    }
-}
-
-impl Standings {
-    fn get(&self, slot: Slot) -> Option<&FollowState> {
-        self.0.get(slot.index())?.as_ref()
-    }
-
-    fn get_mut(&mut self, slot: Slot) -> Option<&mut FollowState> {
-        self.0.get_mut(slot.index())?.as_mut()
-    }
-
-    fn put(&mut self, slot: Slot, standing: FollowState) {
-        if let Some(place) = self.0.get_mut(slot.index()) {
-            *place = Some(standing);
-        }
-    }
-
-    fn take(&mut self, slot: Slot) -> Option<FollowState> {
-        self.0.get_mut(slot.index())?.take()
-    }
+/// Consecutive groups of one slot and one epoch.
+#[derive(Debug, Default)]
+struct Backlog {
+    epoch: Epoch,
+    groups: VecDeque<BufferedGroup>,
+    /// Set once a group of this epoch was dropped.
+    has_gap: bool,
 }
 
 impl Backlog {
-    fn bytes(&self) -> usize {
-        self.groups.iter().fold(0, |sum: usize, group| {
-            sum.saturating_add(group.bytes.len())
-                .saturating_add(GROUP_OVERHEAD_BYTES)
-        })
+    fn size(&self) -> usize {
+        self.groups
+            .iter()
+            .map(|group| group.bytes.len() + GROUP_OVERHEAD_BYTES)
+            .sum()
     }
 
-    /// Whether nothing is missing between a state at this position and what was kept.
-    fn continues(&self, at: Position) -> bool {
-        // What was kept of an earlier reign is part of the state, or was given up with it.
-        if self.epoch < at.epoch {
+    /// Whether no commit is missing between a state at `position` and the first buffered group.
+    fn continues_from(&self, position: Position) -> bool {
+        // Groups of an earlier epoch are either part of the state or were discarded with that epoch.
+        if self.epoch < position.epoch {
             return true;
         }
-        if self.epoch > at.epoch || self.has_gap {
+        if self.epoch > position.epoch || self.has_gap {
             return false;
         }
-        let first = self.groups.front().map(|first| first.at.index);
-        first.is_none_or(|first| first <= at.index.saturating_add(1))
+        self.groups
+            .front()
+            .is_none_or(|first| first.position.index <= position.index.saturating_add(1))
     }
 
-    /// Whether a state at this position has, with what was kept, all up to a commit that came.
-    fn reaches(&self, at: Position, came: Position) -> bool {
-        let last = self.groups.back().map(|last| last.at);
-        came <= at || last.is_some_and(|last| last >= came)
+    /// Whether a state at `position`, plus this backlog, includes the commit at `received`.
+    fn covers(&self, position: Position, received: Position) -> bool {
+        let last = self.groups.back();
+        received <= position || last.is_some_and(|last| last.position >= received)
     }
 }

@@ -13,9 +13,7 @@
 #![warn(clippy::wildcard_enum_match_arm)]
 
 mod follower;
-mod rejection;
 pub(crate) mod replicator;
-mod report;
 pub(crate) mod streams;
 mod tracker;
 mod waiters;
@@ -27,8 +25,9 @@ mod tests;
 #[cfg(any(test, feature = "internals"))]
 pub(crate) use follower::BufferedGroup;
 pub(crate) use follower::{ApplyOutcome, Follower, GroupAction};
-pub(crate) use rejection::{AckRejection, AckRejectionCounts};
-pub(crate) use report::ReplicaReport;
-pub(crate) use tracker::{CommitFanout, QuorumTracker, ReplicaLag};
+pub(crate) use tracker::{
+    AckRejection, AckRejectionCounts, CommitFanout, QuorumTracker, ReplicaLag, ReplicaReport,
+    SyncRequest,
+};
 pub(crate) use waiters::{Queue, Waiters};
 pub(crate) use watermarks::Watermarks;

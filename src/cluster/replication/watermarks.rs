@@ -1,69 +1,59 @@
-//! How far commits are kept, as numbers of commits, in each of the two ways to keep one.
+//! A pair of commit sequence numbers, one per durability level.
 
 use crate::types::DurabilityLevel;
 
-/// Up to which commit all are kept.
+/// The highest sequence numbers up to which every commit is appended, and synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Watermarks {
-    /// Up to here they are appended.
     pub(crate) appended: u64,
-    /// Up to here they are synced; never above `appended`.
+    /// Never above `appended`.
     pub(crate) synced: u64,
 }
 
 impl Watermarks {
-    /// Above all commits.
-    pub(super) const MAX: Self = Self::both(u64::MAX);
+    /// Above every commit: the identity of [`Watermarks::min`].
+    pub(crate) const MAX: Self = Self::both(u64::MAX);
 
-    /// The same for both.
-    pub(super) const fn both(number: u64) -> Self {
+    pub(crate) const fn both(seq: u64) -> Self {
         Self {
-            appended: number,
-            synced: number,
+            appended: seq,
+            synced: seq,
         }
     }
 
-    /// The mark of a goal.
-    pub(crate) const fn get(self, goal: DurabilityLevel) -> u64 {
-        match goal {
+    pub(crate) const fn get(self, level: DurabilityLevel) -> u64 {
+        match level {
             DurabilityLevel::Appended => self.appended,
             DurabilityLevel::Synced => self.synced,
         }
     }
 
-    /// The lower of each.
+    /// The component-wise minimum.
     #[must_use]
-    pub(super) fn min(self, other: Self) -> Self {
+    pub(crate) fn min(self, other: Self) -> Self {
         Self {
             appended: self.appended.min(other.appended),
             synced: self.synced.min(other.synced),
         }
     }
 
-    /// The higher of each.
+    /// The component-wise maximum.
     #[must_use]
-    pub(super) fn max(self, other: Self) -> Self {
+    pub(crate) fn max(self, other: Self) -> Self {
         Self {
             appended: self.appended.max(other.appended),
             synced: self.synced.max(other.synced),
         }
     }
 
-    /// These marks where `number` is above them, else no bound.
+    /// The bound on the node's watermarks that is imposed by slots which are replicated up to `self`
+    /// and last changed in `last_commit`. A level that has reached that commit imposes no bound.
     #[must_use]
-    pub(super) const fn bound_for(self, number: u64) -> Self {
-        let all = Self::MAX;
+    pub(crate) fn bound_for(self, last_commit: u64) -> Self {
+        let bound = |mark| if last_commit > mark { mark } else { u64::MAX };
         Self {
-            appended: if number > self.appended {
-                self.appended
-            } else {
-                all.appended
-            },
-            synced: if number > self.synced {
-                self.synced
-            } else {
-                all.synced
-            },
+            appended: bound(self.appended),
+            synced: bound(self.synced),
         }
     }
 }

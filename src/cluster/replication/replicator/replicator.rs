@@ -194,12 +194,12 @@ impl Replicator {
 
     /// What the ownership is to be told.
     pub(crate) fn take_reports(&self) -> Vec<ReplicaReport> {
-        self.side.lock().tracker.reports()
+        self.side.lock().tracker.take_reports()
     }
 
     /// The peers that commits go to, for the status.
     pub(crate) fn replica_lags(&self) -> Vec<ReplicaLag> {
-        self.side.lock().tracker.peers().collect()
+        self.side.lock().tracker.replica_lags().collect()
     }
 
     /// As [`QuorumTracker::followers`].

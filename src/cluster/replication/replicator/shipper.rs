@@ -1,7 +1,7 @@
 //! A commit as frames: to each link the groups of the slots that its peer gets, as they stand in the
 //! record. Never waits: a link that takes no more is given up, and its peer catches up.
 
-use crate::cluster::replication::{CommitFanout, QuorumTracker};
+use crate::cluster::replication::{CommitFanout, QuorumTracker, SyncRequest};
 use crate::protocol::frame::encode_within;
 use crate::protocol::replication::{MAX_GROUPS_BYTES, MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
 use crate::table::codec::CodecError;
@@ -24,7 +24,7 @@ pub(super) struct LogShipper {
     positions: Vec<(Slot, Position)>,
     parts: CommitFanout,
     bytes: Vec<u8>,
-    ask: Vec<(NodeId, u64, u64)>,
+    ask: Vec<SyncRequest>,
     failed: Vec<(NodeId, u64)>,
     oversized: Vec<(NodeId, u64, Slot)>,
 }
@@ -65,7 +65,12 @@ impl LogShipper {
         outgoing: Option<&dyn FrameSink>,
     ) {
         tracker.collect_sync_requests(somebody_waits, &mut self.ask);
-        for (peer, link, through) in self.ask.drain(..) {
+        for SyncRequest {
+            peer,
+            stream_id: link,
+            through,
+        } in self.ask.drain(..)
+        {
             let mut frame = Vec::new();
             let message = OwnerFrame::Sync { through };
             if !(encode(&message, &mut frame) && send(outgoing, peer, link, frame)) {

@@ -175,7 +175,7 @@ impl InboundStream {
         let mut state = self.state.lock();
         let state = &mut *state;
         let follower = state.follower.as_mut().ok_or(Replaced)?;
-        let behind = follower.behind();
+        let behind = follower.take_behind();
         state.to_say.forget(&behind);
         let mut to_say = std::mem::take(&mut state.to_say);
         to_say.behind = (!behind.is_empty()).then_some(behind);
@@ -215,8 +215,13 @@ fn apply<'e>(
     let (refused, appending) = engine.slots().apply_replicated(owner, groups);
     for (place, why) in refused {
         if let Some(group) = groups.get(place) {
-            let told = (group.position, group.clock, group.raw());
-            follower.on_apply_outcome(group.slot, told, found(why));
+            follower.on_apply_outcome(
+                group.slot,
+                group.position,
+                group.clock,
+                group.raw(),
+                found(why),
+            );
         }
     }
     Some(appending)
@@ -225,7 +230,7 @@ fn apply<'e>(
 const fn found(why: ApplyRejection) -> ApplyOutcome {
     match why {
         // Where there is no room now, there may be when it is told again.
-        ApplyRejection::Gap | ApplyRejection::Full => ApplyOutcome::BacklogGap,
+        ApplyRejection::Gap | ApplyRejection::Full => ApplyOutcome::Gap,
         ApplyRejection::Closed | ApplyRejection::Unusable => ApplyOutcome::Closed,
     }
 }

@@ -1,7 +1,7 @@
-//! The room against models of itself.
+//! Tests of the tracker and the follower, without I/O.
 
 mod follower;
-mod heard;
-mod promise;
+mod replica_messages;
 mod waiters;
+mod watermark;
 mod world;

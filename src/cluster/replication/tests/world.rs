@@ -1,5 +1,5 @@
-//! An owner with its tracker, replicas with their followers, and links that lose what is on them; and
-//! beside them the plain truth: who has had which commit.
+//! A model cluster: an owner with its tracker, replicas with their followers, and streams that lose
+//! their frames on a disconnect. It also records which replica really had which commit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -27,24 +27,23 @@ pub(super) const fn epoch(counter: u64) -> Epoch {
     Epoch { counter, node: ME }
 }
 
-/// What a replica says, on its way.
+/// A replica's message that is in flight to the owner.
 #[derive(Debug, Clone)]
 #[expect(clippy::large_enum_variant, reason = "few at a time")]
-enum Word {
+enum Reply {
     Applied(u64, SlotSet),
     Synced(u64),
     InSync(Slot, Position),
 }
 
-/// One replica.
 pub(super) struct Replica {
-    pub(super) link: Option<u64>,
+    pub(super) stream_id: Option<u64>,
     follower: Follower,
     frames: VecDeque<(u64, Vec<(Slot, Position)>)>,
-    words: VecDeque<Word>,
-    at: BTreeMap<Slot, Position>,
-    /// Sealed: it takes nothing in.
-    closed: BTreeSet<Slot>,
+    replies: VecDeque<Reply>,
+    positions: BTreeMap<Slot, Position>,
+    /// Frozen slots, which reject all groups.
+    frozen: BTreeSet<Slot>,
     applied: u64,
     catching_up: Option<(Slot, Position)>,
 }
@@ -52,40 +51,40 @@ pub(super) struct Replica {
 impl Default for Replica {
     fn default() -> Self {
         Self {
-            link: None,
+            stream_id: None,
             follower: Follower::new(ME, SlotSet::EMPTY),
             frames: VecDeque::new(),
-            words: VecDeque::new(),
-            at: BTreeMap::new(),
-            closed: BTreeSet::new(),
+            replies: VecDeque::new(),
+            positions: BTreeMap::new(),
+            frozen: BTreeSet::new(),
             applied: 0,
             catching_up: None,
         }
     }
 }
 
-/// One reign that was ever served.
+/// An epoch that is or was served.
 #[derive(Debug, Clone, Copy)]
-struct Reign {
+struct EpochRecord {
     replicas: Replicas,
-    n: u64,
+    index: u64,
 }
 
 pub(super) struct World {
     pub(super) tracker: QuorumTracker,
-    parts: CommitFanout,
-    pub(super) number: u64,
-    links: u64,
+    fanout: CommitFanout,
+    pub(super) seq: u64,
+    last_stream_id: u64,
     now_ms: u64,
     counter: u64,
     pub(super) serving: BTreeMap<Slot, Epoch>,
-    reigns: BTreeMap<Epoch, (Slot, Reign)>,
-    /// What each commit brought slots to.
+    epochs: BTreeMap<Epoch, (Slot, EpochRecord)>,
+    /// The groups of each commit, by the lowest sequence number that it covers.
     commits: BTreeMap<u64, Vec<(Slot, Position)>>,
     pub(super) replicas: BTreeMap<NodeId, Replica>,
-    /// Who has ever had, and synced, which commits of which reign: all up to this number.
-    had: BTreeMap<(NodeId, Epoch), u64>,
-    had_synced: BTreeMap<(NodeId, Epoch), u64>,
+    /// The highest index that each replica has ever appended, and synced, in each epoch.
+    appended: BTreeMap<(NodeId, Epoch), u64>,
+    synced: BTreeMap<(NodeId, Epoch), u64>,
 }
 
 impl World {
@@ -93,35 +92,35 @@ impl World {
         let peers = (1..=PEERS).map(|n| (NodeId(n), Replica::default()));
         Self {
             tracker: QuorumTracker::new(ME),
-            parts: CommitFanout::default(),
-            number: 0,
-            links: 0,
+            fanout: CommitFanout::default(),
+            seq: 0,
+            last_stream_id: 0,
             now_ms: 0,
             counter: 0,
             serving: BTreeMap::new(),
-            reigns: BTreeMap::new(),
+            epochs: BTreeMap::new(),
             commits: BTreeMap::new(),
             replicas: peers.collect(),
-            had: BTreeMap::new(),
-            had_synced: BTreeMap::new(),
+            appended: BTreeMap::new(),
+            synced: BTreeMap::new(),
         }
     }
 
-    /// Freezes the slot, commits what was granted, and serves it in a new reign, for which the
-    /// replicas `became` are in place.
-    pub(super) fn serve(&mut self, slot: Slot, others: &[NodeId], became: &[NodeId]) {
+    /// Freezes the slot, commits its last grants, and serves it in a new epoch that `adopters` have
+    /// adopted.
+    pub(super) fn serve(&mut self, slot: Slot, others: &[NodeId], adopters: &[NodeId]) {
         self.stop(slot);
         self.counter += 1;
         let epoch = epoch(self.counter);
         let mut nodes = vec![ME];
         nodes.extend_from_slice(others);
         let replicas = Replicas::from_nodes(&nodes);
-        for peer in became {
+        for peer in adopters {
             let replica = self.replicas.get_mut(peer).unwrap();
-            replica.closed.remove(&slot);
-            replica.at.insert(slot, Position { epoch, index: 0 });
-            let kept = replica.follower.follow(slot, Position { epoch, index: 0 });
-            assert_eq!(kept, Ok(Vec::new()));
+            replica.frozen.remove(&slot);
+            replica.positions.insert(slot, Position { epoch, index: 0 });
+            let backlog = replica.follower.follow(slot, Position { epoch, index: 0 });
+            assert_eq!(backlog, Ok(Vec::new()));
         }
         let chosen = SlotConfig {
             version: self.counter,
@@ -129,83 +128,83 @@ impl World {
             owner: ME,
             replicas,
         };
-        self.reigns.insert(epoch, (slot, Reign { replicas, n: 0 }));
+        self.epochs
+            .insert(epoch, (slot, EpochRecord { replicas, index: 0 }));
         self.serving.insert(slot, epoch);
-        self.tracker.start_serving(slot, &chosen, became);
+        self.tracker.start_serving(slot, &chosen, adopters);
     }
 
     pub(super) fn stop(&mut self, slot: Slot) {
         if self.serving.contains_key(&slot) {
             self.tracker.stop_serving(&set(&[slot]));
-            // What was granted before the freeze is in the next commit, whose group the tracker must
-            // not mistake for replicated.
+            // Grants made just before the freeze are in the next commit. The tracker must not treat
+            // that group as replicated.
             self.commit(&[slot], 1);
             self.serving.remove(&slot);
         }
     }
 
-    /// A commit of those of the slots that are served; `ahead` numbers further on.
-    pub(super) fn commit(&mut self, slots: &[Slot], ahead: u64) {
-        let before = self.number;
-        self.number += ahead;
+    /// Commits those of `slots` that are served, advancing the sequence number by `seq_step`.
+    pub(super) fn commit(&mut self, slots: &[Slot], seq_step: u64) {
+        let before = self.seq;
+        self.seq += seq_step;
         let mut groups = Vec::new();
         for slot in slots {
             if let Some(epoch) = self.serving.get(slot) {
-                let reign = &mut self.reigns.get_mut(epoch).unwrap().1;
-                reign.n += 1;
+                let record = &mut self.epochs.get_mut(epoch).unwrap().1;
+                record.index += 1;
                 groups.push((
                     *slot,
                     Position {
                         epoch: *epoch,
-                        index: reign.n,
+                        index: record.index,
                     },
                 ));
             }
         }
         if groups.is_empty() {
-            return self.tracker.on_empty_commit(self.number);
+            return self.tracker.on_empty_commit(self.seq);
         }
-        self.tracker
-            .on_commit(self.number, &groups, &mut self.parts);
-        for part in self.parts.iter() {
-            let replica = self.replicas.get_mut(&part.peer).unwrap();
+        self.tracker.on_commit(self.seq, &groups, &mut self.fanout);
+        for batch in self.fanout.iter() {
+            let replica = self.replicas.get_mut(&batch.peer).unwrap();
             assert_eq!(
-                replica.link,
-                Some(part.stream_id),
-                "sent on a link that is gone"
+                replica.stream_id,
+                Some(batch.stream_id),
+                "sent on a closed stream"
             );
-            let groups = part.groups.iter().map(|&n| groups[n]).collect();
-            replica.frames.push_back((self.number, groups));
+            let groups = batch.groups.iter().map(|&n| groups[n]).collect();
+            replica.frames.push_back((self.seq, groups));
         }
-        // A change may hold any number behind the commit before as its ticket.
+        // A change may wait for any sequence number after the previous commit.
         self.commits.insert(before + 1, groups);
     }
 
     pub(super) fn connect(&mut self, peer: NodeId) {
-        self.links += 1;
+        self.last_stream_id += 1;
         let replica = self.replicas.get_mut(&peer).unwrap();
-        let behind = replica.at.keys().copied().collect();
-        replica.link = Some(self.links);
+        let behind = replica.positions.keys().copied().collect();
+        replica.stream_id = Some(self.last_stream_id);
         replica.follower = Follower::new(ME, behind);
         replica.frames.clear();
-        replica.words.clear();
+        replica.replies.clear();
         replica.applied = 0;
-        self.tracker.on_connected(peer, self.links);
+        self.tracker.on_connected(peer, self.last_stream_id);
     }
 
-    pub(super) fn lose(&mut self, peer: NodeId) {
+    pub(super) fn disconnect(&mut self, peer: NodeId) {
         let replica = self.replicas.get_mut(&peer).unwrap();
         replica.frames.clear();
-        replica.words.clear();
-        if let Some(link) = replica.link.take() {
-            self.tracker.on_disconnected(peer, link);
+        replica.replies.clear();
+        if let Some(stream_id) = replica.stream_id.take() {
+            self.tracker.on_disconnected(peer, stream_id);
         }
     }
 
-    /// The replica gets one frame.
+    /// Delivers one frame to the replica. Returns `false` if there was none.
     pub(super) fn deliver(&mut self, peer: NodeId) -> bool {
         let replica = self.replicas.get_mut(&peer).unwrap();
-        let Some((number, groups)) = replica.frames.pop_front() else {
+        let Some((seq, groups)) = replica.frames.pop_front() else {
             return false;
         };
         for (slot, at) in groups {
@@ -214,173 +213,182 @@ impl World {
                 .on_group(slot, at, SlotTime::ZERO, b"group")
             {
                 GroupAction::Apply => {
-                    let found = replica.apply(slot, at);
-                    let group = (at, SlotTime::ZERO, &b"group"[..]);
-                    replica.follower.on_apply_outcome(slot, group, found);
+                    let outcome = replica.apply(slot, at);
+                    replica
+                        .follower
+                        .on_apply_outcome(slot, at, SlotTime::ZERO, b"group", outcome);
                 }
                 GroupAction::Buffered | GroupAction::Rejected => {}
             }
         }
-        let refused = replica.follower.take_rejected();
-        replica.applied = number;
-        replica.words.push_back(Word::Applied(number, refused));
-        self.note(peer, false);
+        let rejected = replica.follower.take_rejected();
+        replica.applied = seq;
+        replica.replies.push_back(Reply::Applied(seq, rejected));
+        self.record_positions(peer, false);
         true
     }
 
-    /// The replica syncs, and says so.
+    /// The replica syncs its WAL and reports that.
     pub(super) fn sync(&mut self, peer: NodeId) {
         let replica = self.replicas.get_mut(&peer).unwrap();
         let applied = replica.applied;
-        replica.words.push_back(Word::Synced(applied));
-        self.note(peer, true);
+        replica.replies.push_back(Reply::Synced(applied));
+        self.record_positions(peer, true);
     }
 
-    /// The owner hears one word.
-    pub(super) fn hear(&mut self, peer: NodeId) -> bool {
+    /// Delivers one of the replica's messages to the owner. Returns `false` if there was none.
+    pub(super) fn deliver_reply(&mut self, peer: NodeId) -> bool {
         let replica = self.replicas.get_mut(&peer).unwrap();
-        let (Some(link), Some(word)) = (replica.link, replica.words.pop_front()) else {
+        let (Some(stream_id), Some(reply)) = (replica.stream_id, replica.replies.pop_front())
+        else {
             return false;
         };
-        match word {
-            Word::Applied(through, refused) => {
-                assert!(self.tracker.on_applied(peer, link, through, &refused));
+        match reply {
+            Reply::Applied(through, rejected) => {
+                assert!(self.tracker.on_applied(peer, stream_id, through, &rejected));
             }
-            Word::Synced(through) => assert!(self.tracker.on_synced(peer, link, through)),
-            Word::InSync(slot, at) => self.tracker.on_in_sync(peer, link, &[(slot, at)]),
+            Reply::Synced(through) => assert!(self.tracker.on_synced(peer, stream_id, through)),
+            Reply::InSync(slot, at) => self.tracker.on_in_sync(peer, stream_id, &[(slot, at)]),
         }
         true
     }
 
-    /// The replica begins to catch up: it will get every commit behind the copy.
-    pub(super) fn begin_copy(&mut self, peer: NodeId, slot: Slot) {
+    /// Subscribes the replica and takes the snapshot.
+    pub(super) fn begin_catch_up(&mut self, peer: NodeId, slot: Slot) {
         let replica = self.replicas.get_mut(&peer).unwrap();
-        let (Some(link), Some(epoch)) = (replica.link, self.serving.get(&slot)) else {
+        let (Some(stream_id), Some(epoch)) = (replica.stream_id, self.serving.get(&slot)) else {
             return;
         };
         replica.follower.begin_catch_up(&set(&[slot]));
-        self.tracker.add_learner(peer, link, &set(&[slot]));
-        let n = self.reigns[epoch].1.n;
+        self.tracker.add_learner(peer, stream_id, &set(&[slot]));
+        let index = self.epochs[epoch].1.index;
         replica.catching_up = Some((
             slot,
             Position {
                 epoch: *epoch,
-                index: n,
+                index,
             },
         ));
     }
 
-    /// The copy is here and installed. The link may be another one by now.
-    pub(super) fn end_copy(&mut self, peer: NodeId) {
+    /// Installs the snapshot. The stream may have been replaced in the meantime.
+    pub(super) fn finish_catch_up(&mut self, peer: NodeId) {
         let replica = self.replicas.get_mut(&peer).unwrap();
         let Some((slot, at)) = replica.catching_up.take() else {
             return;
         };
-        if replica.at.get(&slot).is_some_and(|own| *own > at) {
+        if replica
+            .positions
+            .get(&slot)
+            .is_some_and(|local| *local > at)
+        {
             return;
         }
-        replica.at.insert(slot, at);
-        replica.closed.remove(&slot);
-        if let Ok(kept) = replica.follower.follow(slot, at) {
-            for group in kept {
-                assert_eq!(replica.apply(slot, group.at), ApplyOutcome::Applied);
+        replica.positions.insert(slot, at);
+        replica.frozen.remove(&slot);
+        if let Ok(backlog) = replica.follower.follow(slot, at) {
+            for group in backlog {
+                assert_eq!(replica.apply(slot, group.position), ApplyOutcome::Applied);
             }
-            let at = replica.at[&slot];
-            self.note(peer, true);
+            let at = replica.positions[&slot];
+            self.record_positions(peer, true);
             let replica = self.replicas.get_mut(&peer).unwrap();
-            replica.words.push_back(Word::InSync(slot, at));
+            replica.replies.push_back(Reply::InSync(slot, at));
         } else {
-            self.note(peer, true);
+            self.record_positions(peer, true);
         }
     }
 
-    /// The replica promises another reign: it takes nothing in.
-    pub(super) fn seal(&mut self, peer: NodeId, slot: Slot) {
+    /// The replica promises a higher ballot, and rejects the slot's groups from now on.
+    pub(super) fn freeze(&mut self, peer: NodeId, slot: Slot) {
         let replica = self.replicas.get_mut(&peer).unwrap();
-        replica.closed.insert(slot);
+        replica.frozen.insert(slot);
     }
 
-    pub(super) fn pass(&mut self, ms: u64) {
+    pub(super) fn advance_time(&mut self, ms: u64) {
         self.now_ms += ms;
         self.tracker
             .tick(MonoTime::from_ns(self.now_ms * 1_000_000));
     }
 
-    fn note(&mut self, peer: NodeId, synced: bool) {
-        let lists = [Some(&mut self.had), synced.then_some(&mut self.had_synced)];
+    fn record_positions(&mut self, peer: NodeId, synced: bool) {
+        let lists = [Some(&mut self.appended), synced.then_some(&mut self.synced)];
         for list in lists.into_iter().flatten() {
-            for at in self.replicas[&peer].at.values() {
-                let n = list.entry((peer, at.epoch)).or_default();
-                *n = (*n).max(at.index);
+            for at in self.replicas[&peer].positions.values() {
+                let highest = list.entry((peer, at.epoch)).or_default();
+                *highest = at.index.max(*highest);
             }
         }
     }
 
-    /// The promise: whatever the watermark has passed has been on a majority, or is lost.
+    /// Checks the invariant: every commit below the watermark has been on a quorum, or is in doubt.
     pub(super) fn check(&self) {
         let marks = self.tracker.replicated();
-        for (goal, had) in [
-            (DurabilityLevel::Appended, &self.had),
-            (DurabilityLevel::Synced, &self.had_synced),
+        for (level, appended) in [
+            (DurabilityLevel::Appended, &self.appended),
+            (DurabilityLevel::Synced, &self.synced),
         ] {
-            for (number, groups) in self.commits.range(..=marks.get(goal)) {
+            for (seq, groups) in self.commits.range(..=marks.get(level)) {
                 for (slot, at) in groups {
-                    let replicas = self.reigns[&at.epoch].1.replicas;
-                    let others = replicas.as_slice().iter().filter(|it| **it != ME);
-                    let have = others
-                        .filter(|it| had.get(&(**it, at.epoch)).is_some_and(|n| *n >= at.index))
+                    let replicas = self.epochs[&at.epoch].1.replicas;
+                    let others = replicas.as_slice().iter().filter(|node| **node != ME);
+                    let acks = others
+                        .filter(|node| {
+                            appended
+                                .get(&(**node, at.epoch))
+                                .is_some_and(|n| *n >= at.index)
+                        })
                         .count();
                     assert!(
-                        have + 1 >= replicas.quorum()
-                            || self.tracker.is_in_doubt(*slot, *number, goal),
-                        "the commit of ticket {number} of slot {slot} at {at:?} was passed for {goal:?} and is \
-                         on {have} others of {replicas:?}"
+                        acks + 1 >= replicas.quorum()
+                            || self.tracker.is_in_doubt(*slot, *seq, level),
+                        "the {level:?} watermark passed commit {seq} of slot {slot} at {at:?}, which only {acks} peers of {replicas:?} have"
                     );
                 }
             }
         }
     }
 
-    /// No more faults: everything is delivered, and everybody catches up.
+    /// Stops injecting faults: every replica catches up and all messages are delivered.
     pub(super) fn settle(&mut self) {
         let peers: Vec<NodeId> = self.replicas.keys().copied().collect();
         for &peer in &peers {
-            if self.replicas[&peer].link.is_none() {
+            if self.replicas[&peer].stream_id.is_none() {
                 self.connect(peer);
             }
             self.replicas.get_mut(&peer).unwrap().catching_up = None;
             for (slot, epoch) in self.serving.clone() {
-                if self.reigns[&epoch].1.replicas.contains(peer) {
-                    self.begin_copy(peer, slot);
-                    self.end_copy(peer);
+                if self.epochs[&epoch].1.replicas.contains(peer) {
+                    self.begin_catch_up(peer, slot);
+                    self.finish_catch_up(peer);
                 }
             }
         }
-        self.pass(10);
+        self.advance_time(10);
         for &peer in &peers {
             while self.deliver(peer) {}
             self.sync(peer);
-            while self.hear(peer) {}
+            while self.deliver_reply(peer) {}
             self.check();
         }
     }
 }
 
 impl Replica {
-    /// R1, as the table does it.
+    /// Rule R1, as the table implements it.
     fn apply(&mut self, slot: Slot, at: Position) -> ApplyOutcome {
-        if self.closed.contains(&slot) {
+        if self.frozen.contains(&slot) {
             return ApplyOutcome::Closed;
         }
-        match self.at.get_mut(&slot) {
+        match self.positions.get_mut(&slot) {
             None => ApplyOutcome::Closed,
-            Some(own) if own.epoch != at.epoch => ApplyOutcome::BacklogGap,
-            Some(own) if at.index <= own.index => ApplyOutcome::Applied,
-            Some(own) if at.index == own.index + 1 => {
-                *own = at;
+            Some(local) if local.epoch != at.epoch => ApplyOutcome::Gap,
+            Some(local) if at.index <= local.index => ApplyOutcome::Applied,
+            Some(local) if at.index == local.index + 1 => {
+                *local = at;
                 ApplyOutcome::Applied
             }
-            Some(_) => ApplyOutcome::BacklogGap,
+            Some(_) => ApplyOutcome::Gap,
         }
     }
 }

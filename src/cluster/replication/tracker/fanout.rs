@@ -1,63 +1,80 @@
-//! A commit by the peers that its groups go to.
+//! The split of one commit by destination.
 
+use super::progress::PeerIndex;
 use crate::types::NodeId;
 
-/// What of a commit goes to whom; kept from commit to commit for its memory.
-#[derive(Debug, Default)]
-pub(crate) struct CommitFanout {
-    list: Vec<PeerBatch>,
-    used: usize,
-    pub(super) overflowed: Vec<(NodeId, u64)>,
-}
-
-/// One peer's part.
+/// The groups of a commit that go to one peer.
 #[derive(Debug)]
 pub(crate) struct PeerBatch {
-    /// Who.
     pub(crate) peer: NodeId,
-    /// On which link.
     pub(crate) stream_id: u64,
-    /// Places of its groups in the commit, in order.
+    /// Indices into the commit's groups, ascending.
     pub(crate) groups: Vec<usize>,
 }
 
+/// Which groups of a commit go to which peer. Reused between commits to avoid allocations.
+#[derive(Debug, Default)]
+pub(crate) struct CommitFanout {
+    /// The first `len` entries belong to the current commit.
+    batches: Vec<PeerBatch>,
+    len: usize,
+    /// Index into `batches`, by peer index.
+    batch_of_peer: Vec<Option<usize>>,
+    overflowed: Vec<(NodeId, u64)>,
+}
+
 impl CommitFanout {
-    /// The parts of the commit that was told last.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &PeerBatch> {
-        self.list.iter().take(self.used)
+        self.batches[..self.len].iter()
     }
 
-    /// Links that must be closed: too much is owed on them. The tracker has given them up.
+    /// The peers and streams with too many unsynced commits. The tracker already treats them as
+    /// disconnected; the caller must close them instead of sending their batches.
     pub(crate) fn overflowed(&self) -> &[(NodeId, u64)] {
         &self.overflowed
     }
 
     pub(super) fn clear(&mut self) {
-        self.used = 0;
+        self.len = 0;
+        self.batch_of_peer.fill(None);
         self.overflowed.clear();
     }
 
-    pub(super) fn begin(&mut self, peer: NodeId, link: u64) -> usize {
-        let place = self.used;
-        match self.list.get_mut(place) {
-            Some(part) => {
-                part.peer = peer;
-                part.stream_id = link;
-                part.groups.clear();
+    /// Adds `group` to the batch of the peer at `index`.
+    pub(super) fn add(&mut self, index: PeerIndex, peer: NodeId, stream_id: u64, group: usize) {
+        if index >= self.batch_of_peer.len() {
+            self.batch_of_peer.resize(index + 1, None);
+        }
+        let batch = match self.batch_of_peer[index] {
+            Some(batch) => batch,
+            None => self.start_batch(peer, stream_id),
+        };
+        self.batch_of_peer[index] = Some(batch);
+        self.batches[batch].groups.push(group);
+    }
+
+    fn start_batch(&mut self, peer: NodeId, stream_id: u64) -> usize {
+        match self.batches.get_mut(self.len) {
+            Some(batch) => {
+                batch.peer = peer;
+                batch.stream_id = stream_id;
+                batch.groups.clear();
             }
-            None => self.list.push(PeerBatch {
+            None => self.batches.push(PeerBatch {
                 peer,
-                stream_id: link,
+                stream_id,
                 groups: Vec::new(),
             }),
         }
-        self.used = self.used.saturating_add(1);
-        place
+        self.len += 1;
+        self.len - 1
     }
 
-    pub(super) fn add(&mut self, place: usize, group: usize) {
-        if let Some(part) = self.list.get_mut(place) {
-            part.groups.push(group);
-        }
+    pub(super) fn has_batch_for(&self, index: PeerIndex) -> bool {
+        matches!(self.batch_of_peer.get(index), Some(Some(_)))
+    }
+
+    pub(super) fn mark_overflowed(&mut self, peer: NodeId, stream_id: u64) {
+        self.overflowed.push((peer, stream_id));
     }
 }

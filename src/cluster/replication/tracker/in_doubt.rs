@@ -1,167 +1,141 @@
-//! Tickets that are lost: their slot was sealed, or had no majority for too long, before a majority
-//! had their commits. Nobody may be told that they are granted, although they stay counted.
+//! In-doubt commits: their slot was frozen, or lost its quorum, before a quorum had acknowledged them.
+//! Their grants stay counted, but must not be reported to callers as granted.
 //!
-//! They are remembered for the life of the process: an answer may be looked at long after it was
-//! decided, when the process was stopped in between.
+//! They are remembered for the lifetime of the process, because a paused process may examine a
+//! response long after it was decided.
 
 use std::collections::BTreeMap;
 
 use crate::cluster::replication::watermarks::Watermarks;
 use crate::types::{DurabilityLevel, Slot, SlotSet};
 
-/// Most spans of lost tickets that are told apart, of one slot. With more the oldest two become one,
-/// and what was kept between them is called lost, which is safe.
-const SPANS_MAX: usize = 4;
+/// Ranges kept per slot. Beyond that the two oldest are merged, which puts the commits between them
+/// in doubt as well. That errs on the safe side.
+const MAX_RANGES: usize = 4;
 
-/// Tickets above `above`, up to `through`.
+/// The end of a range that includes all future commits.
+const OPEN: u64 = u64::MAX;
+
+/// The commits in `(after, through]`.
 #[derive(Debug, Clone, Copy)]
-struct Span {
-    above: Watermarks,
-    /// The last one; `u64::MAX` while it goes on.
+struct CommitRange {
+    after: Watermarks,
     through: u64,
 }
 
-/// The lost tickets of all slots.
+/// The in-doubt commits of every slot.
 #[derive(Debug, Default)]
-pub(super) struct Losses {
-    spans: BTreeMap<Slot, Vec<Span>>,
-    /// Slots of which something has changed since this was asked for.
-    touched: SlotSet,
-    is_touched: bool,
+pub(super) struct InDoubtCommits {
+    ranges: BTreeMap<Slot, Vec<CommitRange>>,
+    changed: SlotSet,
+    /// Saves scanning `changed` after every commit and acknowledgement.
+    has_changes: bool,
 }
 
-impl Losses {
-    /// All tickets of the slot above `above` are lost from here on, until [`Losses::close`].
-    pub(super) fn open(&mut self, slot: Slot, above: Watermarks) {
-        self.touch(slot);
-        let spans = self.spans.entry(slot).or_default();
-        match spans.last_mut() {
-            Some(last) if last.through == u64::MAX => last.above = last.above.min(above),
-            Some(_) | None => push(
-                spans,
-                Span {
-                    above,
-                    through: u64::MAX,
-                },
-            ),
+impl InDoubtCommits {
+    /// Puts all of the slot's commits after `after` in doubt, including future ones, until
+    /// [`InDoubtCommits::close`] is called.
+    pub(super) fn open(&mut self, slot: Slot, after: Watermarks) {
+        self.mark_changed(slot);
+        let ranges = self.ranges.entry(slot).or_default();
+        match ranges.last_mut() {
+            Some(last) if last.through == OPEN => last.after = last.after.min(after),
+            Some(_) | None => push_range(ranges, after, OPEN),
         }
     }
 
-    /// Tickets above `through` are not lost any more.
+    /// Ends the slot's open range, if it has one, at commit `through`.
     pub(super) fn close(&mut self, slot: Slot, through: u64) {
-        let Some(spans) = self.spans.get_mut(&slot) else {
+        let Some(ranges) = self.ranges.get_mut(&slot) else {
             return;
         };
-        self.touched.insert(slot);
-        self.is_touched = true;
-        if let Some(last) = spans.last_mut()
-            && last.through == u64::MAX
+        if let Some(last) = ranges.last_mut()
+            && last.through == OPEN
         {
             last.through = through;
-            if last.above.synced >= through {
-                spans.pop();
+            if last.after.synced >= through {
+                ranges.pop();
             }
         }
-        if spans.is_empty() {
-            self.spans.remove(&slot);
+        if ranges.is_empty() {
+            self.ranges.remove(&slot);
+        }
+        self.mark_changed(slot);
+    }
+
+    /// Puts the slot's commits in `(after, through]` in doubt.
+    pub(super) fn add(&mut self, slot: Slot, after: u64, through: u64) {
+        self.mark_changed(slot);
+        let ranges = self.ranges.entry(slot).or_default();
+        if ranges.last().is_none_or(|last| last.through < through) {
+            push_range(ranges, Watermarks::both(after), through);
         }
     }
 
-    /// The slot's tickets above `before`, up to `number`, are lost.
-    pub(super) fn add(&mut self, slot: Slot, before: u64, number: u64) {
-        self.touch(slot);
-        let above = Watermarks::both(before);
-        let spans = self.spans.entry(slot).or_default();
-        if spans.last().is_some_and(|last| last.through >= number) {
-            return;
-        }
-        push(
-            spans,
-            Span {
-                above,
-                through: number,
-            },
-        );
+    /// Whether commit `seq` of the slot is in doubt for a caller that requires `level`.
+    pub(super) fn contains(&self, slot: Slot, seq: u64, level: DurabilityLevel) -> bool {
+        let mut ranges = self.ranges.get(&slot).into_iter().flatten();
+        ranges.any(|range| range.after.get(level) < seq && seq <= range.through)
     }
 
-    /// Whether the slot's ticket is lost for who waits for `goal`.
-    pub(super) fn has(&self, slot: Slot, ticket: u64, goal: DurabilityLevel) -> bool {
-        let spans = self.spans.get(&slot).map_or(&[][..], Vec::as_slice);
-        spans
-            .iter()
-            .any(|span| span.above.get(goal) < ticket && ticket <= span.through)
+    /// The slot's last commit that may be in doubt, or 0 if there is none.
+    pub(super) fn last(&self, slot: Slot) -> u64 {
+        let last = self.ranges.get(&slot).and_then(|ranges| ranges.last());
+        last.map_or(0, |range| range.through)
     }
 
-    /// Notes that something about the slot has changed.
-    pub(super) fn touch(&mut self, slot: Slot) {
-        self.touched.insert(slot);
-        self.is_touched = true;
+    pub(super) fn mark_changed(&mut self, slot: Slot) {
+        self.changed.insert(slot);
+        self.has_changes = true;
     }
 
-    /// The slots of which something has changed since this was asked last.
-    pub(super) fn take_touched(&mut self) -> Option<SlotSet> {
-        let touched = std::mem::take(&mut self.is_touched);
-        touched.then(|| std::mem::take(&mut self.touched))
-    }
-
-    /// The slot's last ticket that may be lost; 0 if none is.
-    pub(super) fn through(&self, slot: Slot) -> u64 {
-        let last = self.spans.get(&slot).and_then(|spans| spans.last());
-        last.map_or(0, |span| span.through)
+    /// Returns the slots that changed since the last call, if any did.
+    pub(super) fn take_changed(&mut self) -> Option<SlotSet> {
+        std::mem::take(&mut self.has_changes).then(|| std::mem::take(&mut self.changed))
     }
 }
 
-fn push(spans: &mut Vec<Span>, span: Span) {
-    spans.push(span);
-    if spans.len() > SPANS_MAX {
-        let first = spans.remove(0);
-        if let Some(second) = spans.first_mut() {
-            second.above = second.above.min(first.above);
-        }
+fn push_range(ranges: &mut Vec<CommitRange>, after: Watermarks, through: u64) {
+    ranges.push(CommitRange { after, through });
+    if ranges.len() > MAX_RANGES {
+        let oldest = ranges.remove(0);
+        ranges[0].after = ranges[0].after.min(oldest.after);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::DurabilityLevel::{Appended, Synced};
 
     #[test]
-    fn what_was_lost_stays_lost_and_what_came_after_is_not() {
+    fn in_doubt_commits_stay_in_doubt_and_later_commits_are_unaffected() {
         let slot = Slot::new(7).unwrap();
-        let mut losses = Losses::default();
-        let marks = |appended, synced| Watermarks { appended, synced };
-        losses.open(slot, marks(10, 8));
-        assert!(
-            losses.has(slot, 9, DurabilityLevel::Synced)
-                && !losses.has(slot, 9, DurabilityLevel::Appended)
-        );
-        assert!(losses.has(slot, 999, DurabilityLevel::Appended));
-        losses.close(slot, 12);
-        assert!(
-            losses.has(slot, 12, DurabilityLevel::Appended)
-                && !losses.has(slot, 13, DurabilityLevel::Synced)
-        );
+        let mut in_doubt = InDoubtCommits::default();
+        let replicated = Watermarks {
+            appended: 10,
+            synced: 8,
+        };
+        in_doubt.open(slot, replicated);
+        assert!(in_doubt.contains(slot, 9, Synced) && !in_doubt.contains(slot, 9, Appended));
+        assert!(in_doubt.contains(slot, 999, Appended));
+        in_doubt.close(slot, 12);
+        assert!(in_doubt.contains(slot, 12, Appended) && !in_doubt.contains(slot, 13, Synced));
         for n in 1..9 {
-            losses.open(slot, Watermarks::both(100 * n));
-            losses.close(slot, 100 * n + 1);
+            in_doubt.open(slot, Watermarks::both(100 * n));
+            in_doubt.close(slot, 100 * n + 1);
         }
-        assert!(
-            losses.has(slot, 12, DurabilityLevel::Appended)
-                && losses.has(slot, 101, DurabilityLevel::Appended)
-        );
-        assert!(
-            losses.has(slot, 801, DurabilityLevel::Appended)
-                && !losses.has(slot, 799, DurabilityLevel::Appended)
-        );
-        assert_eq!(losses.through(slot), 801);
+        assert!(in_doubt.contains(slot, 12, Appended) && in_doubt.contains(slot, 101, Appended));
+        assert!(in_doubt.contains(slot, 801, Appended) && !in_doubt.contains(slot, 799, Appended));
+        assert_eq!(in_doubt.last(slot), 801);
     }
 
     #[test]
-    fn where_nothing_was_outstanding_nothing_is_lost() {
+    fn nothing_is_in_doubt_if_nothing_was_outstanding() {
         let slot = Slot::new(7).unwrap();
-        let mut losses = Losses::default();
-        losses.open(slot, Watermarks::both(10));
-        losses.close(slot, 10);
-        assert!(losses.spans.is_empty());
+        let mut in_doubt = InDoubtCommits::default();
+        in_doubt.open(slot, Watermarks::both(10));
+        in_doubt.close(slot, 10);
+        assert!(in_doubt.ranges.is_empty());
     }
 }

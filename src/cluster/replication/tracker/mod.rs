@@ -1,28 +1,795 @@
-//! The owner's side: what goes to whom, who has it, and how far all of it is on a majority.
+//! The owner's side of replication: which commits go to which peer, and how far all of them are on a
+//! quorum. Sans-IO.
 //!
-//! - [`peers`]: each peer's link, and how far it has acknowledged what was sent on it.
-//! - [`classes`]: slots by the peers that are in sync for them: what holds for one of a class holds
-//!   for all, so that an acknowledgement costs the classes and not the slots.
-//! - [`served`]: a slot that is served, and who gets its commits.
-//! - [`parts`]: a commit by the peers that its groups go to.
-//! - [`losses`]: tickets whose commits no majority has.
-//! - [`tracker`]: the door; [`standing`]: how a slot stands and moves; [`heard`]: what replicas say.
+//! **Invariant.** The watermarks pass a commit only when, for each slot in it, the commit is either on
+//! a quorum in the epoch in which it was made, or marked as in doubt.
 //!
-//! **The invariant.** The watermark passes a commit only when each of its slots is on a majority at
-//! the reign that the commit was made in, or is lost for that ticket.
+//! The caller must report commits in sequence order, call [`QuorumTracker::start_serving`] before the
+//! table serves a slot, and call [`QuorumTracker::stop_serving`] after the table has frozen it. Every
+//! commit of an epoch is then reported while the tracker serves the slot in that epoch.
+//!
+//! Messages from replicas are validated first. Invalid ones are counted and change nothing.
 
 mod fanout;
-mod heard;
 mod in_doubt;
 mod progress;
 mod quorum;
-mod served;
-mod standing;
-#[expect(
-    clippy::module_inception,
-    reason = "the struct that the room is named after is in the file named after it"
-)]
-mod tracker;
+mod report;
 
-pub(crate) use fanout::CommitFanout;
-pub(crate) use tracker::{QuorumTracker, ReplicaLag};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use smallvec::SmallVec;
+
+pub(crate) use self::fanout::CommitFanout;
+use self::in_doubt::InDoubtCommits;
+use self::progress::{PeerIndex, PeerTable};
+pub(crate) use self::progress::{ReplicaLag, SyncRequest};
+use self::quorum::{GroupIndex, QuorumGroups, Voters};
+use self::report::PendingReports;
+pub(crate) use self::report::{AckRejection, AckRejectionCounts, ReplicaReport};
+use super::watermarks::Watermarks;
+use crate::types::{
+    DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig, SlotSet,
+};
+
+/// How long a slot may lack a quorum before its outstanding commits are declared in doubt. A replica
+/// that only has to adopt a new epoch, or to reconnect, is back sooner.
+const GRACE_PERIOD: Duration = Duration::from_millis(500);
+
+/// Limit on the peers that receive one slot's commits: its replicas, and as many learners again.
+const MAX_SUBSCRIBERS: usize = 10;
+
+/// A replica or learner of a served slot.
+#[derive(Debug, Clone, Copy)]
+struct Subscriber {
+    peer: PeerIndex,
+    /// `false` for a learner, whose acknowledgements do not count.
+    is_voter: bool,
+    /// Whether the slot's commits are being sent to the peer. A voter's are while it is connected.
+    is_streaming: bool,
+    /// The index of the slot's last commit that the peer's current stream did not deliver. `None`
+    /// until the next commit, if the slot's index was unknown when streaming began.
+    streamed_after: Option<u64>,
+    in_sync: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum QuorumState {
+    /// The owner is a quorum by itself.
+    Unreplicated,
+    /// Enough replicas are in sync.
+    Healthy(GroupIndex),
+    /// Too few replicas are in sync. Commits wait for up to [`GRACE_PERIOD`].
+    Grace {
+        /// The slot's commits up to here are on a quorum.
+        replicated: Watermarks,
+        /// Set by the first tick in this state.
+        since: Option<MonoTime>,
+    },
+    /// The grace period has expired. The slot's commits are in doubt until a quorum is back.
+    Lost,
+}
+
+#[derive(Debug)]
+struct ServedSlot {
+    epoch: Epoch,
+    /// The index of the slot's last commit within the epoch. Unknown for an unreplicated slot until
+    /// the tracker sees one of its commits.
+    index: Option<u64>,
+    /// How many replicas besides the owner make a quorum.
+    acks_needed: usize,
+    /// Inline for three replicas, because every commit scans this.
+    subscribers: SmallVec<[Subscriber; 2]>,
+    /// The sequence number of the last commit that touched the slot.
+    last_commit: u64,
+    state: QuorumState,
+}
+
+impl ServedSlot {
+    fn voters(&self) -> Voters {
+        let in_sync = self.subscribers.iter().filter(|s| s.is_voter && s.in_sync);
+        Voters::new(in_sync.map(|s| s.peer), self.acks_needed)
+    }
+
+    fn subscriber(&self, peer: PeerIndex) -> Option<&Subscriber> {
+        self.subscribers.iter().find(|s| s.peer == peer)
+    }
+
+    fn subscriber_mut(&mut self, peer: PeerIndex) -> Option<&mut Subscriber> {
+        self.subscribers.iter_mut().find(|s| s.peer == peer)
+    }
+
+    /// The slot's last commit if `replicated` does not cover it, otherwise 0.
+    const fn outstanding_after(&self, replicated: Watermarks) -> u64 {
+        if self.last_commit > replicated.synced {
+            self.last_commit
+        } else {
+            0
+        }
+    }
+
+    /// Whether the slot has had no quorum since at least the last tick.
+    const fn lacks_quorum(&self) -> bool {
+        match self.state {
+            QuorumState::Unreplicated | QuorumState::Healthy(_) => false,
+            QuorumState::Grace { since, .. } => since.is_some(),
+            QuorumState::Lost => true,
+        }
+    }
+}
+
+/// Tracks, for all slots that this node serves, which commits a quorum has acknowledged.
+#[derive(Debug)]
+pub(crate) struct QuorumTracker {
+    local_node: NodeId,
+    /// The highest sequence number reported so far.
+    last_seq: u64,
+    replicated: Watermarks,
+    slots: SlotArray<Option<ServedSlot>>,
+    /// The occupied entries of `slots`.
+    served: SlotSet,
+    peers: PeerTable,
+    groups: QuorumGroups,
+    /// Slots in [`QuorumState::Grace`].
+    in_grace: SlotSet,
+    /// The bound that those slots put on the watermarks; `None` if it must be recomputed.
+    grace_bound: Option<Watermarks>,
+    /// Slots in [`QuorumState::Lost`].
+    without_quorum: SlotSet,
+    in_doubt: InDoubtCommits,
+    reports: PendingReports,
+    rejections: AckRejectionCounts,
+}
+
+impl QuorumTracker {
+    pub(crate) fn new(local_node: NodeId) -> Self {
+        Self {
+            local_node,
+            last_seq: 0,
+            replicated: Watermarks::default(),
+            slots: SlotArray::default(),
+            served: SlotSet::EMPTY,
+            peers: PeerTable::default(),
+            groups: QuorumGroups::default(),
+            in_grace: SlotSet::EMPTY,
+            grace_bound: None,
+            without_quorum: SlotSet::EMPTY,
+            in_doubt: InDoubtCommits::default(),
+            reports: PendingReports::default(),
+            rejections: AckRejectionCounts::default(),
+        }
+    }
+
+    // Slots and peers.
+
+    /// Starts tracking a slot under a newly chosen configuration. All commits reported so far belong
+    /// to earlier epochs. The replicas in `in_sync` have adopted the new epoch and are following it.
+    pub(crate) fn start_serving(&mut self, slot: Slot, chosen: &SlotConfig, in_sync: &[NodeId]) {
+        self.remove_slot(slot);
+        self.in_doubt.close(slot, self.last_seq);
+        if chosen.owner != self.local_node {
+            return;
+        }
+        let mut subscribers = SmallVec::new();
+        for &node in chosen.replicas.as_slice() {
+            if node != self.local_node {
+                let peer = self.peers.get_or_insert(node);
+                let is_connected = self.peers[peer].stream_id().is_some();
+                subscribers.push(Subscriber {
+                    peer,
+                    is_voter: true,
+                    is_streaming: is_connected,
+                    streamed_after: Some(0),
+                    in_sync: is_connected && in_sync.contains(&node),
+                });
+            }
+        }
+        let acks_needed = chosen.replicas.quorum() - 1;
+        let state = if acks_needed == 0 {
+            QuorumState::Unreplicated
+        } else {
+            self.in_grace.insert(slot);
+            self.grace_bound = None;
+            QuorumState::Grace {
+                replicated: Watermarks::both(self.last_seq),
+                since: None,
+            }
+        };
+        self.slots[slot] = Some(ServedSlot {
+            epoch: chosen.epoch,
+            index: (acks_needed > 0).then_some(0),
+            acks_needed,
+            subscribers: subscribers.clone(),
+            last_commit: 0,
+            state,
+        });
+        self.served.insert(slot);
+        for subscriber in subscribers {
+            let early = self.peers[subscriber.peer].take_early_report(slot);
+            let reported_early = early
+                .is_some_and(|position| self.mark_in_sync(subscriber.peer, slot, position).is_ok());
+            if subscriber.in_sync || reported_early {
+                self.reports
+                    .in_sync(self.peers[subscriber.peer].node(), slot);
+            }
+        }
+        self.recompute_quorum(slot);
+        self.advance_watermarks();
+    }
+
+    /// Stops tracking slots that were frozen or dropped. Their outstanding commits are in doubt.
+    pub(crate) fn stop_serving(&mut self, slots: &SlotSet) {
+        for slot in slots.iter() {
+            self.remove_slot(slot);
+        }
+        self.advance_watermarks();
+    }
+
+    /// Starts sending `node` the commits of every slot of which it is a replica. Nothing that it
+    /// acknowledged on an earlier stream counts any longer (R6).
+    pub(crate) fn on_connected(&mut self, node: NodeId, stream_id: u64) {
+        if !self.peers.contains(node) {
+            // Inserted one by one: `collect` would sort thousands of entries to find a few peers.
+            let mut in_use = BTreeSet::new();
+            for (_, served) in self.served_slots() {
+                in_use.extend(served.subscribers.iter().map(|s| s.peer));
+            }
+            self.peers.recycle(node, &in_use);
+        }
+        let peer = self.peers.get_or_insert(node);
+        if let Some(old_stream) = self.peers[peer].stream_id() {
+            self.on_disconnected(node, old_stream);
+        }
+        self.peers[peer].reset(Some(stream_id));
+        for slot in self.served.iter() {
+            let served = self.slots[slot].as_mut().expect("slot is served");
+            let index = served.index;
+            if let Some(subscriber) = served.subscriber_mut(peer) {
+                subscriber.is_streaming = true;
+                subscriber.streamed_after = index;
+            }
+        }
+    }
+
+    /// Takes `node` out of sync for all slots, and forgets it as a learner.
+    pub(crate) fn on_disconnected(&mut self, node: NodeId, stream_id: u64) {
+        let Ok(peer) = self.peers.on_stream(node, stream_id) else {
+            return;
+        };
+        for slot in self.served.clone().iter() {
+            let served = self.slots[slot].as_mut().expect("slot is served");
+            let Some(subscriber) = served.subscriber_mut(peer) else {
+                continue;
+            };
+            subscriber.is_streaming = false;
+            let was_in_sync = std::mem::take(&mut subscriber.in_sync);
+            served.subscribers.retain(|s| s.is_voter || s.is_streaming);
+            if was_in_sync {
+                self.reports.out_of_sync(node, slot);
+                // This needs the peer's acknowledgements, so it must precede the reset below.
+                self.recompute_quorum(slot);
+            }
+        }
+        self.peers[peer].reset(None);
+        self.advance_watermarks();
+    }
+
+    /// Sends `node` all further commits of `slots`, so that it can catch up. It becomes a learner of
+    /// those slots of which it is not a replica.
+    pub(crate) fn add_learner(&mut self, node: NodeId, stream_id: u64, slots: &SlotSet) {
+        let Some(peer) = self.current_peer(node, stream_id) else {
+            return;
+        };
+        for slot in slots.iter() {
+            let Some(served) = &mut self.slots[slot] else {
+                self.rejections.record(AckRejection::NotServed);
+                continue;
+            };
+            let index = served.index;
+            let is_full = served.subscribers.len() >= MAX_SUBSCRIBERS;
+            match served.subscriber_mut(peer) {
+                Some(subscriber) if subscriber.is_streaming => {}
+                Some(subscriber) => {
+                    subscriber.is_streaming = true;
+                    subscriber.streamed_after = index;
+                }
+                None if is_full => self.rejections.record(AckRejection::TooManyLearners),
+                None => served.subscribers.push(Subscriber {
+                    peer,
+                    is_voter: false,
+                    is_streaming: true,
+                    streamed_after: index,
+                    in_sync: false,
+                }),
+            }
+        }
+    }
+
+    /// Expires grace periods. Must be called at least every 100 ms.
+    pub(crate) fn tick(&mut self, now: MonoTime) {
+        for slot in self.in_grace.clone().iter() {
+            let served = self.slots[slot].as_mut().expect("slot is served");
+            let QuorumState::Grace { replicated, since } = &mut served.state else {
+                unreachable!("slot is in its grace period");
+            };
+            if now.since(*since.get_or_insert(now)) > GRACE_PERIOD {
+                self.in_doubt.open(slot, *replicated);
+                self.in_grace.remove(slot);
+                self.grace_bound = None;
+                self.without_quorum.insert(slot);
+                served.state = QuorumState::Lost;
+            }
+        }
+        self.advance_watermarks();
+    }
+
+    // Commits.
+
+    /// Records commit `seq`, which advances each slot in `groups` to the given position, and fills
+    /// `fanout` with the groups to send to each peer (O2). Groups of slots that are not served in the
+    /// group's epoch are not sent.
+    pub(crate) fn on_commit(
+        &mut self,
+        seq: u64,
+        groups: &[(Slot, Position)],
+        fanout: &mut CommitFanout,
+    ) {
+        fanout.clear();
+        let previous = self.last_seq;
+        // A separate, tight pass lets the CPU overlap the cache misses on the slots.
+        for &(slot, position) in groups {
+            if let Some(served) = &self.slots[slot]
+                && served.epoch != position.epoch
+                && served.acks_needed > 0
+            {
+                // The group's epoch has ended, so it can never reach a quorum.
+                self.in_doubt.add(slot, previous, seq);
+            }
+        }
+        for (group, &(slot, position)) in groups.iter().enumerate() {
+            let Some(served) = &mut self.slots[slot] else {
+                continue;
+            };
+            if position.epoch != served.epoch {
+                continue;
+            }
+            served.index = Some(position.index);
+            for subscriber in served.subscribers.iter_mut().filter(|s| s.is_streaming) {
+                subscriber
+                    .streamed_after
+                    .get_or_insert(position.index.saturating_sub(1));
+                let peer = &self.peers[subscriber.peer];
+                if let Some(stream_id) = peer.stream_id() {
+                    fanout.add(subscriber.peer, peer.node(), stream_id, group);
+                }
+            }
+            match &mut served.state {
+                QuorumState::Unreplicated | QuorumState::Lost => {}
+                QuorumState::Healthy(index) => self.groups.record_commit(*index, seq),
+                QuorumState::Grace { replicated, .. } => {
+                    // If nothing was outstanding, the slot holds back only this commit and later ones.
+                    if served.last_commit <= replicated.appended {
+                        replicated.appended = previous;
+                    }
+                    if served.last_commit <= replicated.synced {
+                        replicated.synced = previous;
+                    }
+                    self.grace_bound = self.grace_bound.map(|bound| bound.min(*replicated));
+                }
+            }
+            served.last_commit = seq;
+        }
+        self.last_seq = previous.max(seq);
+        self.record_sent(seq, previous, fanout);
+        self.advance_watermarks();
+    }
+
+    /// Records the commit on each stream that has a batch, and disconnects peers that lag too far.
+    fn record_sent(&mut self, seq: u64, previous: u64, fanout: &mut CommitFanout) {
+        for (index, peer) in self.peers.iter_mut().enumerate() {
+            if fanout.has_batch_for(index)
+                && !peer.record_sent(seq, previous)
+                && let Some(stream_id) = peer.stream_id()
+            {
+                fanout.mark_overflowed(peer.node(), stream_id);
+            }
+        }
+        for &(node, stream_id) in fanout.overflowed() {
+            self.on_disconnected(node, stream_id);
+        }
+    }
+
+    /// Records that all sequence numbers up to `seq` have been used, with nothing new to replicate.
+    pub(crate) fn on_empty_commit(&mut self, seq: u64) {
+        self.last_seq = self.last_seq.max(seq);
+        self.advance_watermarks();
+    }
+
+    /// Records that the last commit's group for `slot` could not be sent to `node`, which must
+    /// therefore catch up.
+    pub(crate) fn on_group_skipped(&mut self, node: NodeId, stream_id: u64, slot: Slot) {
+        let Ok(peer) = self.peers.on_stream(node, stream_id) else {
+            return;
+        };
+        if let Some(served) = &mut self.slots[slot] {
+            let index = served.index;
+            if let Some(subscriber) = served.subscriber_mut(peer) {
+                subscriber.streamed_after = index;
+            }
+        }
+        self.mark_out_of_sync(peer, slot);
+        self.reports.behind(node, stream_id, slot);
+        self.advance_watermarks();
+    }
+
+    /// Appends the sync requests that are due: for every peer with unsynced commits if `has_waiters`,
+    /// otherwise only for peers with very many.
+    pub(crate) fn collect_sync_requests(&mut self, has_waiters: bool, out: &mut Vec<SyncRequest>) {
+        let peers = self.peers.iter_mut();
+        out.extend(peers.filter_map(|peer| peer.next_sync_request(has_waiters)));
+    }
+
+    // Messages from replicas.
+
+    /// Handles an acknowledgement (O3): the peer has appended all commits up to `through`, except for
+    /// the `rejected` slots and slots for which it is not in sync.
+    ///
+    /// Returns `false` if the message violates the protocol. The caller must then close the stream.
+    pub(crate) fn on_applied(
+        &mut self,
+        node: NodeId,
+        stream_id: u64,
+        through: u64,
+        rejected: &SlotSet,
+    ) -> bool {
+        let Some(peer) = self.current_peer(node, stream_id) else {
+            return true;
+        };
+        if let Err(rejection) = self.peers[peer].validate_applied(through) {
+            self.rejections.record(rejection);
+            return false;
+        }
+        // Rejections come first, so that the acknowledgement never counts for those slots.
+        for slot in rejected.iter() {
+            self.mark_out_of_sync(peer, slot);
+        }
+        self.peers[peer].record_applied(through);
+        self.advance_watermarks();
+        true
+    }
+
+    /// Handles the peer's confirmation that it has synced what it appended up to `through`.
+    ///
+    /// Returns `false` if the message violates the protocol. The caller must then close the stream.
+    pub(crate) fn on_synced(&mut self, node: NodeId, stream_id: u64, through: u64) -> bool {
+        let Some(peer) = self.current_peer(node, stream_id) else {
+            return true;
+        };
+        if let Err(rejection) = self.peers[peer].record_synced(through) {
+            self.rejections.record(rejection);
+            return false;
+        }
+        self.advance_watermarks();
+        true
+    }
+
+    /// Handles the peer's report that it has synced each slot up to the given position and is
+    /// following it. From now on its acknowledgements count for those slots, unless it is a learner.
+    pub(crate) fn on_in_sync(&mut self, node: NodeId, stream_id: u64, slots: &[(Slot, Position)]) {
+        let Some(peer) = self.current_peer(node, stream_id) else {
+            return;
+        };
+        for &(slot, position) in slots {
+            match self.mark_in_sync(peer, slot, position) {
+                Ok(()) => {
+                    self.recompute_quorum(slot);
+                    self.reports.in_sync(node, slot);
+                }
+                Err(AckRejection::NotServed | AckRejection::WrongEpoch)
+                    if self.is_upcoming_epoch(slot, position) =>
+                {
+                    self.peers[peer].add_early_report(slot, position);
+                }
+                Err(rejection) => {
+                    self.rejections.record(rejection);
+                    // A learner is not subscribed if its stream reconnected during its catch-up.
+                    if matches!(
+                        rejection,
+                        AckRejection::InvalidPosition | AckRejection::NotSubscribed
+                    ) {
+                        self.reports.behind(node, stream_id, slot);
+                    }
+                }
+            }
+        }
+        self.advance_watermarks();
+    }
+
+    /// Handles the peer's report that it has stopped following `slots`.
+    pub(crate) fn on_out_of_sync(&mut self, node: NodeId, stream_id: u64, slots: &SlotSet) {
+        let Some(peer) = self.current_peer(node, stream_id) else {
+            return;
+        };
+        for slot in slots.iter() {
+            self.mark_out_of_sync(peer, slot);
+        }
+        self.advance_watermarks();
+    }
+
+    /// Handles the peer's report that it has promised the given ballots, and so rejects commits of
+    /// lower epochs.
+    pub(crate) fn on_stale_epoch(&mut self, node: NodeId, stream_id: u64, slots: &[(Slot, Epoch)]) {
+        let Some(peer) = self.current_peer(node, stream_id) else {
+            return;
+        };
+        for &(slot, promised) in slots {
+            let early = self.peers[peer].early_report(slot);
+            if early.is_some_and(|position| position.epoch < promised) {
+                self.peers[peer].take_early_report(slot);
+            }
+            // Ignore a promise that our epoch has already reached, and one from a peer to which we
+            // do not replicate the slot (it is the next owner).
+            let blocks_replication = self.slots[slot]
+                .as_ref()
+                .is_some_and(|served| promised > served.epoch && served.subscriber(peer).is_some());
+            if blocks_replication {
+                self.mark_out_of_sync(peer, slot);
+                self.reports.stale_epoch(node, slot, promised);
+            }
+        }
+        self.advance_watermarks();
+    }
+
+    // Queries.
+
+    /// The commits up to which everything is on a quorum or in doubt.
+    pub(crate) const fn replicated(&self) -> Watermarks {
+        self.replicated
+    }
+
+    /// The last commit that is synced on a quorum that excludes this node, for all slots that have a
+    /// quorum. 0 if there are no such slots.
+    pub(crate) fn synced_elsewhere(&self) -> u64 {
+        self.groups.synced_without_owner(&self.peers)
+    }
+
+    /// Whether the slot has a quorum, or is still within its grace period.
+    pub(crate) fn has_quorum(&self, slot: Slot) -> bool {
+        !self.without_quorum.contains(slot)
+    }
+
+    /// The slots whose grace period has expired.
+    pub(crate) const fn slots_without_quorum(&self) -> &SlotSet {
+        &self.without_quorum
+    }
+
+    /// Whether any of `slots` has a commit that is still waiting for a quorum at `level`.
+    pub(crate) fn has_outstanding(&self, slots: &SlotSet, level: DurabilityLevel) -> bool {
+        let mut served = slots.iter().filter_map(|slot| self.slots[slot].as_ref());
+        served.any(|served| {
+            let replicated = match served.state {
+                QuorumState::Unreplicated | QuorumState::Lost => return false,
+                QuorumState::Healthy(group) => self.groups.watermarks(group, &self.peers),
+                QuorumState::Grace { replicated, .. } => replicated,
+            };
+            served.last_commit > replicated.get(level)
+        })
+    }
+
+    /// Whether this node serves replicated slots and none of them had a quorum at the last tick. Other
+    /// nodes may then have taken them over. Becomes true before the grace period expires.
+    pub(crate) fn is_partitioned(&self) -> bool {
+        if self.in_grace.is_empty() && self.without_quorum.is_empty() {
+            return false;
+        }
+        self.served_slots()
+            .all(|(_, served)| served.acks_needed == 0 || served.lacks_quorum())
+    }
+
+    /// Whether commit `seq` of the slot is in doubt for a caller that requires `level`.
+    pub(crate) fn is_in_doubt(&self, slot: Slot, seq: u64, level: DurabilityLevel) -> bool {
+        self.in_doubt.contains(slot, seq, level)
+    }
+
+    /// The slot's last commit that may be in doubt, or 0 if there is none.
+    pub(crate) fn in_doubt_through(&self, slot: Slot) -> u64 {
+        self.in_doubt.last(slot)
+    }
+
+    /// Returns the slots for which [`Self::has_quorum`] or [`Self::in_doubt_through`] may have changed
+    /// since the last call.
+    pub(crate) fn take_changed_slots(&mut self) -> Option<SlotSet> {
+        self.in_doubt.take_changed()
+    }
+
+    pub(crate) fn take_reports(&mut self) -> Vec<ReplicaReport> {
+        self.reports.take()
+    }
+
+    /// The slots whose commits are sent on this stream, with their epochs.
+    pub(crate) fn subscribed_slots(&self, node: NodeId, stream_id: u64) -> Vec<(Slot, Epoch)> {
+        let Ok(peer) = self.peers.on_stream(node, stream_id) else {
+            return Vec::new();
+        };
+        self.served_slots()
+            .filter(|(_, served)| served.subscriber(peer).is_some_and(|s| s.is_streaming))
+            .map(|(slot, served)| (slot, served.epoch))
+            .collect()
+    }
+
+    /// For each peer, the slots for which it is in sync.
+    pub(crate) fn in_sync_slots(&self) -> Vec<(NodeId, SlotSet)> {
+        let peers = self.peers.iter();
+        let mut by_peer: Vec<_> = peers.map(|peer| (peer.node(), SlotSet::EMPTY)).collect();
+        for (slot, served) in self.served_slots() {
+            for subscriber in served.subscribers.iter().filter(|s| s.in_sync) {
+                by_peer[subscriber.peer].1.insert(slot);
+            }
+        }
+        by_peer
+    }
+
+    pub(crate) fn replica_lags(&self) -> impl Iterator<Item = ReplicaLag> {
+        self.peers.iter().map(progress::PeerProgress::lag)
+    }
+
+    pub(crate) const fn rejections(&self) -> AckRejectionCounts {
+        self.rejections
+    }
+
+    // State transitions.
+
+    fn served_slots(&self) -> impl Iterator<Item = (Slot, &ServedSlot)> {
+        self.served
+            .iter()
+            .map(|slot| (slot, self.slots[slot].as_ref().expect("slot is served")))
+    }
+
+    /// Looks up the sender of a message. Counts the message as rejected if its stream is stale.
+    fn current_peer(&mut self, node: NodeId, stream_id: u64) -> Option<PeerIndex> {
+        self.peers
+            .on_stream(node, stream_id)
+            .inspect_err(|&rejection| self.rejections.record(rejection))
+            .ok()
+    }
+
+    /// Whether `position` is the start of an epoch that this node may be about to serve. A replica
+    /// can adopt an epoch, and report it, before this node learns that the epoch is chosen.
+    fn is_upcoming_epoch(&self, slot: Slot, position: Position) -> bool {
+        let served = self.slots[slot].as_ref();
+        position.epoch.node == self.local_node
+            && position.index == 0
+            && served.is_none_or(|served| served.epoch < position.epoch)
+    }
+
+    /// Marks the peer as in sync if its state at `position` and its stream together leave no gap.
+    /// The caller must then recompute the slot's quorum.
+    fn mark_in_sync(
+        &mut self,
+        peer: PeerIndex,
+        slot: Slot,
+        position: Position,
+    ) -> Result<(), AckRejection> {
+        let served = self.slots[slot].as_mut().ok_or(AckRejection::NotServed)?;
+        if position.epoch != served.epoch {
+            return Err(AckRejection::WrongEpoch);
+        }
+        let is_ahead = served.index.is_some_and(|index| position.index > index);
+        let subscriber = served
+            .subscriber_mut(peer)
+            .filter(|s| s.is_streaming)
+            .ok_or(AckRejection::NotSubscribed)?;
+        let has_gap = (subscriber.streamed_after).is_some_and(|after| position.index < after);
+        if has_gap || is_ahead {
+            return Err(AckRejection::InvalidPosition);
+        }
+        subscriber.in_sync = true;
+        Ok(())
+    }
+
+    /// Stops counting the peer's acknowledgements for the slot.
+    fn mark_out_of_sync(&mut self, peer: PeerIndex, slot: Slot) {
+        self.peers[peer].take_early_report(slot);
+        // Not an error: former replicas of a slot that has moved reject it in their next
+        // acknowledgement, however late that is.
+        let Some(served) = &mut self.slots[slot] else {
+            return;
+        };
+        let Some(subscriber) = served.subscriber_mut(peer) else {
+            return self.rejections.record(AckRejection::NotSubscribed);
+        };
+        if std::mem::take(&mut subscriber.in_sync) {
+            self.reports.out_of_sync(self.peers[peer].node(), slot);
+            self.recompute_quorum(slot);
+        }
+    }
+
+    /// Updates a served slot's [`QuorumState`] after its set of in-sync replicas has changed.
+    fn recompute_quorum(&mut self, slot: Slot) {
+        let served = self.slots[slot].as_mut().expect("slot is served");
+        let voters = served.voters();
+        served.state = match served.state {
+            QuorumState::Unreplicated => return,
+            QuorumState::Healthy(group) if self.groups.voters(group) == voters => return,
+            QuorumState::Grace { .. } | QuorumState::Lost if !voters.has_quorum() => return,
+            QuorumState::Healthy(group) => {
+                let replicated = self.groups.watermarks(group, &self.peers);
+                let replicated = replicated.min(Watermarks::both(self.last_seq));
+                self.groups.leave(group);
+                if voters.has_quorum() {
+                    let outstanding = served.outstanding_after(replicated);
+                    QuorumState::Healthy(self.groups.join(voters, outstanding))
+                } else {
+                    self.in_grace.insert(slot);
+                    self.grace_bound = None;
+                    QuorumState::Grace {
+                        replicated,
+                        since: None,
+                    }
+                }
+            }
+            QuorumState::Grace { replicated, .. } => {
+                self.in_grace.remove(slot);
+                self.grace_bound = None;
+                let outstanding = served.outstanding_after(replicated);
+                QuorumState::Healthy(self.groups.join(voters, outstanding))
+            }
+            QuorumState::Lost => {
+                // Commits so far stay in doubt, and later ones are not. The slot's last commit must
+                // still reach the quorum: it may hold a change that waits for the next number.
+                self.in_doubt.close(slot, self.last_seq);
+                self.in_doubt.mark_changed(slot);
+                self.without_quorum.remove(slot);
+                QuorumState::Healthy(self.groups.join(voters, served.last_commit))
+            }
+        };
+    }
+
+    /// Stops tracking a slot, if it is served, and puts its outstanding commits in doubt.
+    fn remove_slot(&mut self, slot: Slot) {
+        let Some(served) = self.slots[slot].take() else {
+            return;
+        };
+        self.served.remove(slot);
+        match served.state {
+            QuorumState::Unreplicated => {}
+            QuorumState::Healthy(group) => {
+                let replicated = self.groups.watermarks(group, &self.peers);
+                self.groups.leave(group);
+                self.in_doubt
+                    .open(slot, replicated.min(Watermarks::both(self.last_seq)));
+            }
+            QuorumState::Grace { replicated, .. } => {
+                self.in_grace.remove(slot);
+                self.grace_bound = None;
+                self.in_doubt.open(slot, replicated);
+            }
+            QuorumState::Lost => {
+                self.without_quorum.remove(slot);
+                self.in_doubt.mark_changed(slot);
+            }
+        }
+    }
+
+    /// Raises the watermarks as far as the invariant allows.
+    fn advance_watermarks(&mut self) {
+        let bound = (self.groups.min_watermarks(&self.peers))
+            .min(self.grace_bound())
+            .min(Watermarks::both(self.last_seq));
+        self.replicated = self.replicated.max(bound);
+    }
+
+    fn grace_bound(&mut self) -> Watermarks {
+        *self.grace_bound.get_or_insert_with(|| {
+            let bounds = self.in_grace.iter().map(|slot| {
+                let served = self.slots[slot].as_ref().expect("slot is served");
+                let QuorumState::Grace { replicated, .. } = served.state else {
+                    unreachable!("slot is in its grace period");
+                };
+                replicated.bound_for(served.last_commit)
+            });
+            bounds.fold(Watermarks::MAX, Watermarks::min)
+        })
+    }
+}

@@ -1,237 +1,270 @@
-//! The nodes that get commits: each one's link, and how far it has acknowledged what was sent on it.
+//! Per-peer replication progress: which commits were sent on the peer's stream, and which of them it
+//! has acknowledged.
 //!
-//! A peer that has acknowledged the last number sent to it has all commits, also those in which there
-//! was nothing for it. One that owes an acknowledgement has all up to the one before that number.
+//! A peer that has acknowledged the last commit sent to it is up to date, including on commits that
+//! had nothing for it. Otherwise it has everything before its first unacknowledged commit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Index, IndexMut};
 
-use crate::cluster::replication::rejection::AckRejection;
+use super::report::AckRejection;
 use crate::cluster::replication::watermarks::Watermarks;
 use crate::types::{NodeId, Position, Slot};
 
-/// A peer's place in the list.
-pub(super) type PeerNo = u16;
+/// Index of a peer in [`PeerTable`].
+pub(super) type PeerIndex = usize;
 
-/// Most commits that were sent to a peer and are not synced there: some seconds at ten thousand
-/// commits a second, for which replicas sync once a second. A peer with more is connected anew and
-/// catches up.
-pub(super) const UNSYNCED_MAX: usize = 1 << 16;
+/// Limit on the commits that were sent to a peer and are not known to be synced there: a few seconds
+/// at 10,000 commits per second. A peer that exceeds it is disconnected and has to catch up.
+const MAX_UNSYNCED: usize = 1 << 16;
 
-/// With so many commits not synced at a peer it is asked to sync although nobody waits for it.
-pub(super) const UNSYNCED_ASK: usize = UNSYNCED_MAX / 2;
+/// With this many unsynced commits, a sync is requested even if no caller is waiting for one.
+const SYNC_REQUEST_THRESHOLD: usize = MAX_UNSYNCED / 2;
 
-/// A commit that was sent.
+/// A peer's replication lag, for the node status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReplicaLag {
+    pub(crate) node: NodeId,
+    pub(crate) connected: bool,
+    /// Commits that were sent and are not acknowledged yet.
+    pub(crate) unacked: usize,
+    /// Commits whose sync was requested and is not confirmed yet. Other syncs are never reported by
+    /// the replica, so they would only inflate this number.
+    pub(crate) unsynced: usize,
+}
+
+/// A request that a peer sync its WAL up to commit `through`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SyncRequest {
+    pub(crate) peer: NodeId,
+    pub(crate) stream_id: u64,
+    pub(crate) through: u64,
+}
+
 #[derive(Debug, Clone, Copy)]
-struct Sent {
-    number: u64,
-    /// The commit that was taken before it. Numbers between the two are of no commit of this owner, but
-    /// a change may hold one of them as its ticket, and is in this commit then.
-    before: u64,
+struct SentCommit {
+    seq: u64,
+    /// This node's previous commit. The numbers in between went to records replicated from other
+    /// owners, but a local change may wait for one of them, and is then part of this commit.
+    previous: u64,
 }
 
-/// One peer.
+/// Progress of one peer on its current stream.
 #[derive(Debug)]
-pub(super) struct Peer {
-    pub(super) node: NodeId,
-    /// Its link; none while there is no connection.
-    pub(super) link: Option<u64>,
+pub(super) struct PeerProgress {
+    node: NodeId,
+    /// `None` while disconnected.
+    stream_id: Option<u64>,
     /// Commits that were sent and are not synced, in order.
-    unsynced: VecDeque<Sent>,
-    /// The last number sent on this link.
-    pub(super) sent: u64,
-    /// The last number that is applied.
-    pub(super) applied: u64,
-    /// The last number that is synced.
-    pub(super) synced: u64,
-    /// The last number that it was asked to sync.
-    pub(super) sync_asked: u64,
-    /// Its place in the parts of the commit that is being told.
-    pub(super) part: Option<usize>,
-    /// Slots of which it said on this link that it has all of a reign that is not told here yet.
-    pub(super) early: BTreeMap<Slot, Position>,
+    unsynced: VecDeque<SentCommit>,
+    sent: u64,
+    applied: u64,
+    synced: u64,
+    sync_requested: u64,
+    /// In-sync reports that arrived for an epoch before this node began to serve it.
+    early_reports: BTreeMap<Slot, Position>,
 }
 
-impl Peer {
+impl PeerProgress {
     const fn new(node: NodeId) -> Self {
         Self {
             node,
-            link: None,
+            stream_id: None,
             unsynced: VecDeque::new(),
             sent: 0,
             applied: 0,
             synced: 0,
-            sync_asked: 0,
-            part: None,
-            early: BTreeMap::new(),
+            sync_requested: 0,
+            early_reports: BTreeMap::new(),
         }
     }
 
-    /// Begins or ends a link: nothing was sent on it yet.
-    pub(super) fn relink(&mut self, link: Option<u64>) {
+    pub(super) const fn node(&self) -> NodeId {
+        self.node
+    }
+
+    pub(super) const fn stream_id(&self) -> Option<u64> {
+        self.stream_id
+    }
+
+    /// Forgets all progress, because a stream has opened or closed.
+    pub(super) fn reset(&mut self, stream_id: Option<u64>) {
         *self = Self {
-            link,
+            stream_id,
             ..Self::new(self.node)
         };
     }
 
-    /// Up to which commit the peer has all that was sent to it.
-    pub(super) fn through(&self) -> Watermarks {
-        let before = |sent: Option<&Sent>| sent.map_or(u64::MAX, |it| it.before);
+    /// The commits up to which the peer has everything that was sent to it.
+    pub(super) fn watermarks(&self) -> Watermarks {
+        let before =
+            |commit: Option<&SentCommit>| commit.map_or(u64::MAX, |commit| commit.previous);
         Watermarks {
-            appended: before(self.unsynced.get(self.owed_from())),
+            appended: before(self.unsynced.get(self.first_unacked())),
             synced: before(self.unsynced.front()),
         }
     }
 
-    /// Notes that a number was sent, and which was taken before it; false if too many are owed.
-    pub(super) fn send(&mut self, number: u64, before: u64) -> bool {
-        if self.unsynced.len() >= UNSYNCED_MAX {
+    /// Records that commit `seq` is being sent. Returns `false` if too many commits are unsynced.
+    pub(super) fn record_sent(&mut self, seq: u64, previous: u64) -> bool {
+        if self.unsynced.len() >= MAX_UNSYNCED {
             return false;
         }
-        self.unsynced.push_back(Sent { number, before });
-        self.sent = number;
+        self.unsynced.push_back(SentCommit { seq, previous });
+        self.sent = seq;
         true
     }
 
-    /// Whether an acknowledgement of `through` can be.
-    pub(super) fn may_apply(&self, through: u64) -> Result<(), AckRejection> {
+    /// Checks an acknowledgement without recording it.
+    pub(super) fn validate_applied(&self, through: u64) -> Result<(), AckRejection> {
         if through < self.applied {
             return Err(AckRejection::Regressed);
         }
-        if through == self.applied || self.has_sent(through) {
+        let was_sent = || {
+            self.unsynced
+                .binary_search_by_key(&through, |commit| commit.seq)
+                .is_ok()
+        };
+        if through == self.applied || was_sent() {
             Ok(())
         } else {
             Err(AckRejection::NeverSent)
         }
     }
 
-    fn has_sent(&self, number: u64) -> bool {
-        let found = self.unsynced.binary_search_by_key(&number, |it| it.number);
-        found.is_ok()
+    /// Records an acknowledgement that passed [`PeerProgress::validate_applied`].
+    pub(super) fn record_applied(&mut self, through: u64) {
+        assert!(through >= self.applied, "acknowledgement was not validated");
+        self.applied = through;
     }
 
-    /// Takes an acknowledgement that can be.
-    pub(super) fn apply(&mut self, through: u64) {
-        self.applied = self.applied.max(through);
-    }
-
-    /// Takes an acknowledgement of a sync.
-    pub(super) fn sync(&mut self, through: u64) -> Result<(), AckRejection> {
+    pub(super) fn record_synced(&mut self, through: u64) -> Result<(), AckRejection> {
         if through < self.synced {
             return Err(AckRejection::Regressed);
         }
         if through > self.applied {
             return Err(AckRejection::NotApplied);
         }
-        let synced = self.unsynced.partition_point(|it| it.number <= through);
-        self.unsynced.drain(..synced);
+        self.unsynced.drain(..self.unsynced_through(through));
         self.synced = through;
         Ok(())
     }
 
-    /// How many numbers are not known to be synced.
-    pub(super) fn unsynced(&self) -> usize {
-        self.unsynced.len()
+    /// Returns a sync request if one is due. Each commit is requested at most once.
+    pub(super) fn next_sync_request(&mut self, has_waiters: bool) -> Option<SyncRequest> {
+        let stream_id = self.stream_id?;
+        let is_needed = has_waiters || self.unsynced.len() >= SYNC_REQUEST_THRESHOLD;
+        if !is_needed || self.unsynced.is_empty() || self.sent <= self.sync_requested {
+            return None;
+        }
+        self.sync_requested = self.sent;
+        Some(SyncRequest {
+            peer: self.node,
+            stream_id,
+            through: self.sent,
+        })
     }
 
-    /// How many of them it was asked to sync. Of the others it does not say when they are, so that they may
-    /// be many for as long as nobody waits for one.
-    pub(super) fn owed_syncs(&self) -> usize {
-        self.unsynced
-            .partition_point(|it| it.number <= self.sync_asked)
+    pub(super) fn add_early_report(&mut self, slot: Slot, position: Position) {
+        self.early_reports.insert(slot, position);
     }
 
-    /// How many numbers are not acknowledged.
-    pub(super) fn owed(&self) -> usize {
-        self.unsynced.len().saturating_sub(self.owed_from())
+    pub(super) fn early_report(&self, slot: Slot) -> Option<Position> {
+        self.early_reports.get(&slot).copied()
     }
 
-    /// Place of the first number that is not acknowledged.
-    fn owed_from(&self) -> usize {
+    pub(super) fn take_early_report(&mut self, slot: Slot) -> Option<Position> {
+        self.early_reports.remove(&slot)
+    }
+
+    pub(super) fn lag(&self) -> ReplicaLag {
+        ReplicaLag {
+            node: self.node,
+            connected: self.stream_id.is_some(),
+            unacked: self.unsynced.len() - self.first_unacked(),
+            unsynced: self.unsynced_through(self.sync_requested),
+        }
+    }
+
+    /// Index in `unsynced` of the first unacknowledged commit, or its length if there is none.
+    fn first_unacked(&self) -> usize {
         match self.unsynced.back() {
-            Some(last) if last.number > self.applied => self
-                .unsynced
-                .partition_point(|it| it.number <= self.applied),
+            Some(last) if last.seq > self.applied => self.unsynced_through(self.applied),
             Some(_) | None => self.unsynced.len(),
         }
     }
+
+    /// The number of unsynced commits up to and including `seq`.
+    fn unsynced_through(&self, seq: u64) -> usize {
+        self.unsynced.partition_point(|commit| commit.seq <= seq)
+    }
 }
 
-/// All peers that have a link or that a served slot names, and others that did, until new ones take their
-/// places.
+/// Every peer that is connected or is a replica of a served slot. Entries of other peers stay until
+/// they are recycled, so that indices remain valid.
 #[derive(Debug, Default)]
-pub(super) struct Peers {
-    list: Vec<Peer>,
-    by_node: BTreeMap<NodeId, PeerNo>,
+pub(super) struct PeerTable {
+    peers: Vec<PeerProgress>,
+    by_node: BTreeMap<NodeId, PeerIndex>,
 }
 
-impl Peers {
-    /// The place of a node, made if need be; none if there are 65,535 others.
-    pub(super) fn place(&mut self, node: NodeId) -> Option<PeerNo> {
-        if let Some(&place) = self.by_node.get(&node) {
-            return Some(place);
-        }
-        let place = PeerNo::try_from(self.list.len()).ok()?;
-        self.list.push(Peer::new(node));
-        self.by_node.insert(node, place);
-        Some(place)
+impl PeerTable {
+    pub(super) fn get_or_insert(&mut self, node: NodeId) -> PeerIndex {
+        *self.by_node.entry(node).or_insert_with(|| {
+            self.peers.push(PeerProgress::new(node));
+            self.peers.len() - 1
+        })
     }
 
-    /// Whether the node has a place.
-    pub(super) fn has_place(&self, node: NodeId) -> bool {
+    pub(super) fn contains(&self, node: NodeId) -> bool {
         self.by_node.contains_key(&node)
     }
 
-    /// Gives a node that has no place that of a peer without a link that is not `named`, if there is one.
-    /// Every commit looks at all places, and nodes come and go for as long as the process lives.
-    pub(super) fn reuse(&mut self, node: NodeId, named: &BTreeSet<PeerNo>) {
-        let mut places = (0..=PeerNo::MAX).zip(&mut self.list);
-        let gone = places.find(|(place, peer)| peer.link.is_none() && !named.contains(place));
-        if let Some((place, peer)) = gone {
+    /// Gives the new peer `node` the entry of a disconnected peer that is not `in_use`, if there is
+    /// one. This keeps the table small while nodes come and go: every commit scans it.
+    pub(super) fn recycle(&mut self, node: NodeId, in_use: &BTreeSet<PeerIndex>) {
+        let unused = (self.peers.iter_mut().enumerate())
+            .find(|(index, peer)| peer.stream_id.is_none() && !in_use.contains(index));
+        if let Some((index, peer)) = unused {
             self.by_node.remove(&peer.node);
-            *peer = Peer::new(node);
-            self.by_node.insert(node, place);
+            *peer = PeerProgress::new(node);
+            self.by_node.insert(node, index);
         }
     }
 
-    /// The place of a node whose current link this is.
-    pub(super) fn linked(&self, node: NodeId, link: u64) -> Result<PeerNo, AckRejection> {
-        let place = self.by_node.get(&node).ok_or(AckRejection::StaleStream)?;
-        match self.get(*place) {
-            Some(peer) if peer.link == Some(link) => Ok(*place),
-            Some(_) | None => Err(AckRejection::StaleStream),
-        }
+    /// Looks up `node`, provided that `stream_id` is its current stream.
+    pub(super) fn on_stream(
+        &self,
+        node: NodeId,
+        stream_id: u64,
+    ) -> Result<PeerIndex, AckRejection> {
+        self.by_node
+            .get(&node)
+            .copied()
+            .filter(|&index| self.peers[index].stream_id == Some(stream_id))
+            .ok_or(AckRejection::StaleStream)
     }
 
-    pub(super) fn get(&self, place: PeerNo) -> Option<&Peer> {
-        self.list.get(usize::from(place))
+    /// Iterates in index order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &PeerProgress> {
+        self.peers.iter()
     }
 
-    pub(super) fn get_mut(&mut self, place: PeerNo) -> Option<&mut Peer> {
-        self.list.get_mut(usize::from(place))
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut PeerProgress> {
+        self.peers.iter_mut()
     }
+}
 
-    /// Whether the peer has a link.
-    pub(super) fn is_linked(&self, place: PeerNo) -> bool {
-        self.get(place).is_some_and(|peer| peer.link.is_some())
+impl Index<PeerIndex> for PeerTable {
+    type Output = PeerProgress;
+
+    fn index(&self, index: PeerIndex) -> &PeerProgress {
+        &self.peers[index]
     }
+}
 
-    /// See [`Peer::through`].
-    pub(super) fn through(&self, place: PeerNo) -> Watermarks {
-        self.get(place).map_or(Watermarks::both(0), Peer::through)
-    }
-
-    /// The name of a peer.
-    pub(super) fn node(&self, place: PeerNo) -> NodeId {
-        self.get(place)
-            .map_or_else(NodeId::default, |peer| peer.node)
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Peer> {
-        self.list.iter()
-    }
-
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Peer> {
-        self.list.iter_mut()
+impl IndexMut<PeerIndex> for PeerTable {
+    fn index_mut(&mut self, index: PeerIndex) -> &mut PeerProgress {
+        &mut self.peers[index]
     }
 }

@@ -1,189 +1,166 @@
-//! Slots by the peers that are in sync for them.
+//! Quorum groups: slots grouped by the set of peers that are in sync for them.
 //!
-//! All slots of a class have a commit on a majority as soon as enough of the class's peers have
-//! acknowledged its number. So it is enough to know of a class the last commit that one of its slots
-//! was in.
+//! A commit is on a quorum for all slots of a group as soon as enough of the group's peers have
+//! acknowledged it. An acknowledgement therefore costs O(groups) instead of O(slots).
 
 use std::collections::BTreeMap;
 
-use super::progress::{PeerNo, Peers};
+use super::progress::{PeerIndex, PeerTable};
 use crate::cluster::replication::watermarks::Watermarks;
 use crate::types::MAX_REPLICAS;
 
-/// Most replicas besides the owner.
-const OTHERS_MAX: usize = MAX_REPLICAS - 1;
+const MAX_VOTERS: usize = MAX_REPLICAS - 1;
 
-/// A class's place in the list.
-pub(super) type ClassNo = u32;
+/// Index of a group in [`QuorumGroups`].
+pub(super) type GroupIndex = usize;
 
-/// The peers whose acknowledgements count, and how many are needed, the owner left out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+/// The in-sync replicas of a slot, and how many of them a quorum needs. Both exclude the owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Voters {
-    peers: [PeerNo; OTHERS_MAX],
+    /// The first `len` entries are used. They are sorted, so that equal sets compare equal.
+    peers: [PeerIndex; MAX_VOTERS],
     len: usize,
     needed: usize,
 }
 
 impl Voters {
-    /// Nobody, of whom `needed` are needed.
-    pub(super) fn needing(needed: usize) -> Self {
-        Self {
-            needed,
-            ..Self::default()
+    pub(super) fn new(in_sync: impl Iterator<Item = PeerIndex>, needed: usize) -> Self {
+        let mut peers = [0; MAX_VOTERS];
+        let mut len = 0;
+        for peer in in_sync {
+            peers[len] = peer;
+            len += 1;
         }
+        peers[..len].sort_unstable();
+        Self { peers, len, needed }
     }
 
-    /// Adds a peer; in order of their places they make equal classes equal.
-    pub(super) fn add(&mut self, peer: PeerNo) {
-        if let Some(place) = self.peers.get_mut(self.len) {
-            *place = peer;
-            self.len = self.len.saturating_add(1);
-            if let Some(peers) = self.peers.get_mut(..self.len) {
-                peers.sort_unstable();
-            }
-        }
-    }
-
-    /// Whether there are as many as are needed.
-    pub(super) const fn are_enough(&self) -> bool {
+    pub(super) const fn has_quorum(&self) -> bool {
         self.len >= self.needed
     }
 
-    /// Up to which commit as many as are needed have all.
-    fn reached(&self, peers: &Peers) -> Watermarks {
-        let mut appended = [0; OTHERS_MAX];
-        let mut synced = [0; OTHERS_MAX];
-        let voters = self.peers.iter().take(self.len);
-        for ((place, appended), synced) in voters.zip(&mut appended).zip(&mut synced) {
-            Watermarks {
-                appended: *appended,
-                synced: *synced,
-            } = peers.through(*place);
+    /// The commits that at least `needed` voters have.
+    fn watermarks(&self, peers: &PeerTable) -> Watermarks {
+        let Some(rank) = self.needed.checked_sub(1) else {
+            return Watermarks::MAX;
+        };
+        if !self.has_quorum() {
+            return Watermarks::both(0);
         }
-        let highest = |mut of: [u64; OTHERS_MAX]| {
-            of.sort_unstable_by(|a, b| b.cmp(a));
-            let last = self.needed.checked_sub(1);
-            last.map_or(u64::MAX, |last| of.get(last).copied().unwrap_or(0))
+        let mut appended = [0; MAX_VOTERS];
+        let mut synced = [0; MAX_VOTERS];
+        for (i, &peer) in self.peers[..self.len].iter().enumerate() {
+            let marks = peers[peer].watermarks();
+            appended[i] = marks.appended;
+            synced[i] = marks.synced;
+        }
+        let nth_highest = |mut marks: [u64; MAX_VOTERS]| {
+            marks.sort_unstable_by(|a, b| b.cmp(a));
+            marks[rank]
         };
         Watermarks {
-            appended: highest(appended),
-            synced: highest(synced),
+            appended: nth_highest(appended),
+            synced: nth_highest(synced),
         }
     }
 }
 
 #[derive(Debug)]
-struct Class {
+struct QuorumGroup {
     voters: Voters,
-    /// Slots in it.
-    slots: usize,
-    /// The last commit that one of them was in.
-    last: u64,
+    slot_count: usize,
+    /// The last commit that touched one of the group's slots; 0 if none can be outstanding.
+    last_commit: u64,
 }
 
-/// The classes that have slots.
+/// All quorum groups. A group exists while it has slots; its index is then reused.
 #[derive(Debug, Default)]
-pub(super) struct Classes {
-    list: Vec<Class>,
-    by_voters: BTreeMap<Voters, ClassNo>,
-    free: Vec<ClassNo>,
+pub(super) struct QuorumGroups {
+    groups: Vec<QuorumGroup>,
+    by_voters: BTreeMap<Voters, GroupIndex>,
+    free: Vec<GroupIndex>,
 }
 
-impl Classes {
-    /// Puts a slot, whose last commit that may be outstanding is `last`, into the class of these
-    /// voters.
-    pub(super) fn enter(&mut self, voters: Voters, last: u64) -> ClassNo {
-        let place = match self.by_voters.get(&voters) {
-            Some(place) => *place,
-            None => self.make(voters),
+impl QuorumGroups {
+    /// Adds a slot to the group of `voters`. `last_commit` is the slot's last commit that may still
+    /// be outstanding.
+    pub(super) fn join(&mut self, voters: Voters, last_commit: u64) -> GroupIndex {
+        let index = match self.by_voters.get(&voters) {
+            Some(&index) => index,
+            None => self.create(voters),
         };
-        if let Some(class) = self.get_mut(place) {
-            class.slots = class.slots.saturating_add(1);
-            class.last = class.last.max(last);
-        }
-        place
+        self.groups[index].slot_count += 1;
+        self.record_commit(index, last_commit);
+        index
     }
 
-    fn make(&mut self, voters: Voters) -> ClassNo {
-        let class = Class {
+    fn create(&mut self, voters: Voters) -> GroupIndex {
+        let group = QuorumGroup {
             voters,
-            slots: 0,
-            last: 0,
+            slot_count: 0,
+            last_commit: 0,
         };
-        let place = self.free.pop().unwrap_or_else(|| {
-            // There are no more classes than slots.
-            ClassNo::try_from(self.list.len()).unwrap_or(ClassNo::MAX)
-        });
-        match self.get_mut(place) {
-            Some(free) => *free = class,
-            None => self.list.push(class),
-        }
-        self.by_voters.insert(voters, place);
-        place
-    }
-
-    /// Takes a slot out.
-    pub(super) fn leave(&mut self, place: ClassNo) {
-        let Some(class) = self.get_mut(place) else {
-            return;
+        let index = if let Some(index) = self.free.pop() {
+            self.groups[index] = group;
+            index
+        } else {
+            self.groups.push(group);
+            self.groups.len() - 1
         };
-        class.slots = class.slots.saturating_sub(1);
-        if class.slots == 0 {
-            class.last = 0;
-            let voters = class.voters;
-            self.by_voters.remove(&voters);
-            self.free.push(place);
+        self.by_voters.insert(voters, index);
+        index
+    }
+
+    /// Removes one slot from the group.
+    pub(super) fn leave(&mut self, index: GroupIndex) {
+        let group = &mut self.groups[index];
+        assert!(group.slot_count > 0, "a slot left an empty quorum group");
+        group.slot_count -= 1;
+        if group.slot_count == 0 {
+            group.last_commit = 0;
+            self.by_voters.remove(&group.voters);
+            self.free.push(index);
         }
     }
 
-    /// Notes that a slot of the class is in a commit.
-    pub(super) fn note(&mut self, place: ClassNo, number: u64) {
-        if let Some(class) = self.get_mut(place) {
-            class.last = class.last.max(number);
-        }
+    /// Records that commit `seq` touches a slot of the group.
+    pub(super) fn record_commit(&mut self, index: GroupIndex, seq: u64) {
+        let group = &mut self.groups[index];
+        group.last_commit = group.last_commit.max(seq);
     }
 
-    /// Whose class it is.
-    pub(super) fn voters(&self, place: ClassNo) -> Voters {
-        self.get(place)
-            .map(|class| class.voters)
-            .unwrap_or_default()
+    pub(super) fn voters(&self, index: GroupIndex) -> Voters {
+        self.groups[index].voters
     }
 
-    /// Up to which commit a majority has all of the class's slots.
-    pub(super) fn reached(&self, place: ClassNo, peers: &Peers) -> Watermarks {
-        let class = self.get(place);
-        class.map_or(Watermarks::both(0), |class| class.voters.reached(peers))
+    /// The commits that are on a quorum for the slots of one group.
+    pub(super) fn watermarks(&self, index: GroupIndex, peers: &PeerTable) -> Watermarks {
+        self.groups[index].voters.watermarks(peers)
     }
 
-    /// Up to which commit a majority has all of all classes' slots.
-    pub(super) fn all_reached(&self, peers: &Peers) -> Watermarks {
-        let owing = self.list.iter().filter(|class| class.last > 0);
-        owing.fold(Watermarks::MAX, |bound, class| {
-            let reached = class.voters.reached(peers);
-            bound.min(reached.bound_for(class.last))
-        })
+    /// The commits that are on a quorum for the slots of every group.
+    pub(super) fn min_watermarks(&self, peers: &PeerTable) -> Watermarks {
+        self.groups
+            .iter()
+            .filter(|group| group.last_commit > 0)
+            .map(|group| group.voters.watermarks(peers).bound_for(group.last_commit))
+            .fold(Watermarks::MAX, Watermarks::min)
     }
 
-    /// Up to which commit a majority without the owner has synced all of all classes' slots; 0 if there are
-    /// no classes.
-    pub(super) fn synced_elsewhere(&self, peers: &Peers) -> u64 {
-        let classes = self.list.iter().filter(|class| class.slots > 0);
-        let synced = classes.map(|class| {
-            let one_more = Voters {
-                needed: class.voters.needed.saturating_add(1),
-                ..class.voters
-            };
-            one_more.reached(peers).synced
-        });
-        synced.min().unwrap_or(0)
-    }
-
-    fn get(&self, place: ClassNo) -> Option<&Class> {
-        self.list.get(usize::try_from(place).ok()?)
-    }
-
-    fn get_mut(&mut self, place: ClassNo) -> Option<&mut Class> {
-        self.list.get_mut(usize::try_from(place).ok()?)
+    /// The last commit that every group has synced on a quorum that excludes the owner, or 0 if there
+    /// are no groups.
+    pub(super) fn synced_without_owner(&self, peers: &PeerTable) -> u64 {
+        self.groups
+            .iter()
+            .filter(|group| group.slot_count > 0)
+            .map(|group| {
+                let without_owner = Voters {
+                    needed: group.voters.needed + 1,
+                    ..group.voters
+                };
+                without_owner.watermarks(peers).synced
+            })
+            .min()
+            .unwrap_or(0)
     }
 }

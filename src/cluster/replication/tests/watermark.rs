@@ -1,4 +1,5 @@
-//! The watermark never passes what no majority has, and gets everywhere once acknowledgements come.
+//! The watermark never passes a commit that is neither on a quorum nor in doubt, and reaches every
+//! commit once the faults stop.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -12,38 +13,38 @@ enum Op {
     Stop(u16),
     Commit(u8, u64),
     Connect(u128),
-    Lose(u128),
+    Disconnect(u128),
     Deliver(u128),
     Sync(u128),
-    Hear(u128),
-    BeginCopy(u128, u16),
-    EndCopy(u128),
-    Seal(u128, u16),
-    Pass(u64),
+    DeliverReply(u128),
+    BeginCatchUp(u128, u16),
+    FinishCatchUp(u128),
+    Freeze(u128, u16),
+    AdvanceTime(u64),
     Forge(u128, u64, u64),
 }
 
 fn op() -> impl Strategy<Value = Op> {
     let peer = 1..=PEERS;
-    let on = 0..3u16;
+    let slot_number = 0..3u16;
     prop_oneof![
-        2 => (on.clone(), 0..16u8, 0..16u8).prop_map(|(s, c, b)| Op::Serve(s, c, b)),
-        1 => on.clone().prop_map(Op::Stop),
-        10 => (0..8u8, 1..3u64).prop_map(|(slots, ahead)| Op::Commit(slots, ahead)),
+        2 => (slot_number.clone(), 0..16u8, 0..16u8).prop_map(|(s, c, b)| Op::Serve(s, c, b)),
+        1 => slot_number.clone().prop_map(Op::Stop),
+        10 => (0..8u8, 1..3u64).prop_map(|(slots, seq_step)| Op::Commit(slots, seq_step)),
         2 => peer.clone().prop_map(Op::Connect),
-        1 => peer.clone().prop_map(Op::Lose),
+        1 => peer.clone().prop_map(Op::Disconnect),
         10 => peer.clone().prop_map(Op::Deliver),
         3 => peer.clone().prop_map(Op::Sync),
-        12 => peer.clone().prop_map(Op::Hear),
-        4 => (peer.clone(), on.clone()).prop_map(|(p, s)| Op::BeginCopy(p, s)),
-        4 => peer.clone().prop_map(Op::EndCopy),
-        1 => (peer.clone(), on).prop_map(|(p, s)| Op::Seal(p, s)),
-        2 => (0..400u64).prop_map(Op::Pass),
-        1 => (peer, 1..5u64, 1..50u64).prop_map(|(p, link, n)| Op::Forge(p, link, n)),
+        12 => peer.clone().prop_map(Op::DeliverReply),
+        4 => (peer.clone(), slot_number.clone()).prop_map(|(p, s)| Op::BeginCatchUp(p, s)),
+        4 => peer.clone().prop_map(Op::FinishCatchUp),
+        1 => (peer.clone(), slot_number).prop_map(|(p, s)| Op::Freeze(p, s)),
+        2 => (0..400u64).prop_map(Op::AdvanceTime),
+        1 => (peer, 1..5u64, 1..50u64).prop_map(|(p, stream_id, n)| Op::Forge(p, stream_id, n)),
     ]
 }
 
-/// At most four of the peers, by the bits of `mask`.
+/// The peers selected by the bits of `mask`.
 fn nodes(mask: u8) -> Vec<NodeId> {
     let bits = (0..PEERS).filter(|bit| mask & (1 << bit) != 0);
     bits.map(|bit| NodeId(bit + 1)).collect()
@@ -51,43 +52,45 @@ fn nodes(mask: u8) -> Vec<NodeId> {
 
 fn run(world: &mut World, op: &Op) {
     match *op {
-        Op::Serve(on, replicas, became) => {
+        Op::Serve(slot_number, replicas, adopters) => {
             let replicas = nodes(replicas);
-            let linked = |peer: &NodeId| world.replicas[peer].link.is_some();
-            let became: Vec<NodeId> = nodes(became)
+            let is_connected = |peer: &NodeId| world.replicas[peer].stream_id.is_some();
+            let adopters: Vec<NodeId> = nodes(adopters)
                 .into_iter()
-                .filter(|peer| replicas.contains(peer) && linked(peer))
+                .filter(|peer| replicas.contains(peer) && is_connected(peer))
                 .collect();
-            world.serve(slot(on), &replicas, &became);
+            world.serve(slot(slot_number), &replicas, &adopters);
         }
-        Op::Stop(on) => world.stop(slot(on)),
-        Op::Commit(slots, ahead) => {
-            let on = (0..3u16).filter(|n| slots & (1 << n) != 0).map(slot);
-            world.commit(&on.collect::<Vec<_>>(), ahead);
+        Op::Stop(slot_number) => world.stop(slot(slot_number)),
+        Op::Commit(slots, seq_step) => {
+            let slot_number = (0..3u16).filter(|n| slots & (1 << n) != 0).map(slot);
+            world.commit(&slot_number.collect::<Vec<_>>(), seq_step);
         }
         Op::Connect(peer) => world.connect(NodeId(peer)),
-        Op::Lose(peer) => world.lose(NodeId(peer)),
+        Op::Disconnect(peer) => world.disconnect(NodeId(peer)),
         Op::Deliver(peer) => {
             world.deliver(NodeId(peer));
         }
         Op::Sync(peer) => world.sync(NodeId(peer)),
-        Op::Hear(peer) => {
-            world.hear(NodeId(peer));
+        Op::DeliverReply(peer) => {
+            world.deliver_reply(NodeId(peer));
         }
-        Op::BeginCopy(peer, on) => world.begin_copy(NodeId(peer), slot(on)),
-        Op::EndCopy(peer) => world.end_copy(NodeId(peer)),
-        Op::Seal(peer, on) => world.seal(NodeId(peer), slot(on)),
-        Op::Pass(ms) => world.pass(ms),
-        Op::Forge(peer, link, ahead) => {
-            let (peer, through) = (NodeId(peer), world.number + ahead);
-            let link = world.replicas[&peer].link.unwrap_or(link);
+        Op::BeginCatchUp(peer, slot_number) => {
+            world.begin_catch_up(NodeId(peer), slot(slot_number))
+        }
+        Op::FinishCatchUp(peer) => world.finish_catch_up(NodeId(peer)),
+        Op::Freeze(peer, slot_number) => world.freeze(NodeId(peer), slot(slot_number)),
+        Op::AdvanceTime(ms) => world.advance_time(ms),
+        Op::Forge(peer, stream_id, seq_step) => {
+            let (peer, through) = (NodeId(peer), world.seq + seq_step);
+            let stream_id = world.replicas[&peer].stream_id.unwrap_or(stream_id);
             let marks = world.tracker.replicated();
             world
                 .tracker
-                .on_applied(peer, link, through, &super::world::set(&[]));
-            world.tracker.on_synced(peer, link, through);
-            world.tracker.on_synced(NodeId(9), link, 1);
-            world.tracker.on_synced(ME, link, 1);
+                .on_applied(peer, stream_id, through, &super::world::set(&[]));
+            world.tracker.on_synced(peer, stream_id, through);
+            world.tracker.on_synced(NodeId(9), stream_id, 1);
+            world.tracker.on_synced(ME, stream_id, 1);
             assert_eq!(world.tracker.replicated(), marks);
         }
     }
@@ -101,29 +104,29 @@ fn explore(ops: &[Op]) {
     }
     world.settle();
     let marks = world.tracker.replicated();
-    assert_eq!((marks.appended, marks.synced), (world.number, world.number));
-    // The next commits are not lost, and get there as well.
+    assert_eq!((marks.appended, marks.synced), (world.seq, world.seq));
+    // New commits are not in doubt, and reach a quorum too.
     let slots: Vec<_> = world.serving.keys().copied().collect();
     world.commit(&slots, 1);
     world.settle();
     for slot in slots {
         assert!(world.tracker.has_quorum(slot));
-        for goal in [DurabilityLevel::Appended, DurabilityLevel::Synced] {
-            assert!(!world.tracker.is_in_doubt(slot, world.number, goal));
+        for level in [DurabilityLevel::Appended, DurabilityLevel::Synced] {
+            assert!(!world.tracker.is_in_doubt(slot, world.seq, level));
         }
     }
-    assert_eq!(world.tracker.replicated().synced, world.number);
+    assert_eq!(world.tracker.replicated().synced, world.seq);
 }
 
 proptest! {
     #[test]
-    fn what_the_watermark_passes_is_on_a_majority_or_lost(ops in vec(op(), 1..150)) {
+    fn the_watermark_passes_only_commits_that_are_on_a_quorum_or_in_doubt(ops in vec(op(), 1..150)) {
         explore(&ops);
     }
 }
 
 #[test]
-fn a_commit_is_replicated_when_one_of_two_others_has_it() {
+fn a_commit_is_replicated_once_one_of_two_replicas_has_it() {
     let mut world = World::new();
     let peers = [NodeId(1), NodeId(2)];
     for peer in peers {
@@ -133,16 +136,16 @@ fn a_commit_is_replicated_when_one_of_two_others_has_it() {
     world.commit(&[slot(0)], 1);
     assert_eq!(world.tracker.replicated().appended, 0);
     world.deliver(NodeId(2));
-    world.hear(NodeId(2));
+    world.deliver_reply(NodeId(2));
     let marks = world.tracker.replicated();
     assert_eq!((marks.appended, marks.synced), (1, 0));
     world.sync(NodeId(2));
-    world.hear(NodeId(2));
+    world.deliver_reply(NodeId(2));
     assert_eq!(world.tracker.replicated().synced, 1);
 }
 
 #[test]
-fn without_the_owner_two_others_must_have_synced_a_commit() {
+fn a_quorum_without_the_owner_needs_both_replicas_to_sync() {
     let mut world = World::new();
     let peers = [NodeId(1), NodeId(2)];
     for peer in peers {
@@ -154,22 +157,26 @@ fn without_the_owner_two_others_must_have_synced_a_commit() {
     for (peer, synced) in [(NodeId(1), 0), (NodeId(2), u64::MAX)] {
         world.deliver(peer);
         world.sync(peer);
-        while world.hear(peer) {}
+        while world.deliver_reply(peer) {}
         assert_eq!(world.tracker.synced_elsewhere(), synced, "after {peer}");
     }
-    world.lose(NodeId(2));
-    assert_eq!(world.tracker.synced_elsewhere(), 0, "one is left");
+    world.disconnect(NodeId(2));
+    assert_eq!(
+        world.tracker.synced_elsewhere(),
+        0,
+        "only one replica is left"
+    );
 }
 
 #[test]
-fn a_ticket_between_two_commits_is_of_the_later_one() {
+fn a_sequence_number_between_two_commits_belongs_to_the_later_one() {
     let mut world = World::new();
     world.connect(NodeId(1));
     world.serve(slot(0), &[NodeId(1)], &[NodeId(1)]);
     world.commit(&[slot(0)], 1);
     world.settle();
     assert_eq!(world.tracker.replicated().appended, 1);
-    // Numbers 2 and 3 were given to what other owners have committed.
+    // Numbers 2 and 3 went to records replicated from other owners.
     world.commit(&[slot(0)], 3);
     assert_eq!(world.tracker.replicated().appended, 1);
     world.settle();
@@ -177,7 +184,7 @@ fn a_ticket_between_two_commits_is_of_the_later_one() {
 }
 
 #[test]
-fn a_slot_without_a_majority_holds_others_back_for_a_moment_only() {
+fn a_slot_without_quorum_holds_back_other_slots_only_for_the_grace_period() {
     let mut world = World::new();
     let peers = [NodeId(1), NodeId(2)];
     for peer in peers {
@@ -186,14 +193,14 @@ fn a_slot_without_a_majority_holds_others_back_for_a_moment_only() {
     world.serve(slot(0), &peers, &peers);
     world.serve(slot(1), &[], &[]);
     for peer in peers {
-        world.lose(peer);
+        world.disconnect(peer);
     }
     world.commit(&[slot(0), slot(1)], 1);
-    world.pass(0);
-    world.pass(500);
+    world.advance_time(0);
+    world.advance_time(500);
     assert_eq!(world.tracker.replicated().appended, 0);
     assert!(world.tracker.has_quorum(slot(0)));
-    world.pass(1);
+    world.advance_time(1);
     assert_eq!(world.tracker.replicated().appended, 1);
     assert!(!world.tracker.has_quorum(slot(0)));
     assert!(
@@ -221,7 +228,7 @@ fn a_slot_without_a_majority_holds_others_back_for_a_moment_only() {
 }
 
 #[test]
-fn what_is_outstanding_when_a_slot_is_sealed_is_lost() {
+fn outstanding_commits_are_in_doubt_when_their_slot_is_frozen() {
     let mut world = World::new();
     let peers = [NodeId(1), NodeId(2)];
     for peer in peers {
@@ -230,14 +237,14 @@ fn what_is_outstanding_when_a_slot_is_sealed_is_lost() {
     world.serve(slot(0), &peers, &peers);
     world.commit(&[slot(0)], 1);
     world.deliver(NodeId(1));
-    world.hear(NodeId(1));
+    world.deliver_reply(NodeId(1));
     world.commit(&[slot(0)], 1);
     world.stop(slot(0));
-    let is_lost = |ticket| {
+    let is_in_doubt = |seq| {
         world
             .tracker
-            .is_in_doubt(slot(0), ticket, DurabilityLevel::Appended)
+            .is_in_doubt(slot(0), seq, DurabilityLevel::Appended)
     };
-    assert_eq!([1, 2, 3, 4].map(is_lost), [false, true, true, true]);
-    assert_eq!(world.tracker.replicated().appended, world.number);
+    assert_eq!([1, 2, 3, 4].map(is_in_doubt), [false, true, true, true]);
+    assert_eq!(world.tracker.replicated().appended, world.seq);
 }
