@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::controller::{self, ClusterHandle};
 use super::gossip::policies::selector::{PolicyApplyError, PolicyFileState};
-use super::replication::replicator::Replicator;
-use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag};
+use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag, Replicator};
 use crate::engine::Engine;
 use crate::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode,

@@ -1,4 +1,32 @@
-//! Everything that involves more than one node.
+//! Everything that turns single-node engines into one cluster.
+//!
+//! Keys hash to 4,096 slots. Each slot has one *owner*, which decides its checks, and with three
+//! replicas two more nodes that hold its counts.
+//!
+//! | module | responsibility | I/O |
+//! |---|---|---|
+//! | [`proxy`] | forwards a check to the owner of its slot | yes |
+//! | [`admin`] | admin requests and node status | yes |
+//! | [`controller`] | one thread that drives the state machines below and executes their effects | yes |
+//! | [`transfer`] | slot snapshots, for hand-off and catch-up | yes |
+//! | [`replication`] | ships commits to replicas and tracks quorums | streams only |
+//! | [`peer`] | authenticated connections between nodes | yes |
+//! | [`consensus`] | per-slot Paxos: chooses each slot's owner and replicas | no |
+//! | [`gossip`] | SWIM membership, the roster, policy distribution | no |
+//!
+//! # How a slot moves
+//!
+//! 1. [`gossip`] maintains the roster, from which the controller computes each slot's *target*
+//!    replicas on the consistent-hash ring. Both are advisory: only consensus changes an owner.
+//! 2. [`consensus`] on the target owner starts a reconfiguration. The controller copies the slot while
+//!    the old owner still serves it ([`transfer`]).
+//! 3. The proposer sends `Prepare`. Each acceptor freezes the slot, syncs its promise, and replies.
+//! 4. The proposer installs the newest state that a quorum reported, and sends `Accept`.
+//! 5. Once a quorum has accepted, the configuration is chosen and consensus emits `Serve`. That effect
+//!    is the only way for a cluster node to start granting in a slot.
+//!
+//! A failover runs steps 3 to 5 from a replica, after a pre-vote has confirmed that a quorum has lost
+//! contact with the owner.
 
 pub(crate) mod admin;
 pub(crate) mod consensus;
@@ -11,8 +39,8 @@ pub(crate) mod transfer;
 
 use std::sync::Arc;
 
-use self::consensus::state::AcceptorState;
-use self::replication::replicator::Replicator;
+use self::consensus::AcceptorState;
+use self::replication::Replicator;
 use crate::engine::{ClusterHooks, Engine, EngineError, EngineOptions, StoredSlotState};
 use crate::policy::PolicySet;
 use crate::types::{Epoch, NodeId};

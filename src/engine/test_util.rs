@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::slots::{ApplyRejection, Installation, SlotSource};
 use super::{CheckMode, Engine, EngineError, EngineOptions, NodeRole, OnEvicted};
-use crate::cluster::replication::replicator::Replicator;
+use crate::cluster::replication::Replicator;
 use crate::config::AfterPowerLoss;
 use crate::policy::{Durability, Limit, Policy, PolicySet};
 use crate::protocol::client::{CheckRequest, WireSource};

@@ -1,5 +1,6 @@
 //! Why a node does not start.
 
+use crate::cluster::controller::ClusterStartError;
 use crate::config::PasswordError;
 use crate::engine::EngineError;
 use crate::storage::store::{REINITIALIZE_HINT, StoreError};
@@ -59,7 +60,7 @@ pub enum StartError {
     #[error("the node could not take up its slots; see the log")]
     NotReady,
     /// The cluster does not let this node grant any more.
-    #[error("the cluster has shut this node out: {reason}")]
+    #[error("this node was evicted from the cluster: {reason}")]
     Evicted {
         /// Why, and what to do about it.
         reason: String,
@@ -89,6 +90,25 @@ impl From<EngineError> for StartError {
             EngineError::Policies(source) => Self::Policies(source),
             EngineError::Thread(source) => Self::Thread(source),
             error @ EngineError::ClusterDataDirectory => Self::DataDirectory(Box::new(error)),
+        }
+    }
+}
+
+impl From<ClusterStartError> for StartError {
+    fn from(error: ClusterStartError) -> Self {
+        match error {
+            ClusterStartError::Advertise { advertise } => Self::Advertise { advertise },
+            ClusterStartError::BadSeed { seed } => Self::BadSeed { seed },
+            ClusterStartError::BadReplicas { replicas } => Self::BadReplicas { replicas },
+            ClusterStartError::Credentials(source) => Self::Credentials(source),
+            ClusterStartError::Join(source) => Self::Join(source),
+            ClusterStartError::Storage(source) => Self::Storage(source),
+            ClusterStartError::Damaged { what } => Self::Damaged { what },
+            ClusterStartError::Policies(source) => Self::Policies(source),
+            ClusterStartError::NoStoredPolicies => Self::NoStoredPolicies,
+            ClusterStartError::Evicted { reason } => Self::Evicted { reason },
+            ClusterStartError::NotReady => Self::NotReady,
+            ClusterStartError::Thread(source) => Self::Thread(source),
         }
     }
 }

@@ -183,7 +183,7 @@ impl Node {
     /// Reports in the log and the status that the policy file is unusable. The active policies stay.
     pub fn report_policy_file_error(&self, error: &str) {
         let cluster = &self.controller.cluster;
-        cluster.policies(&self.engine, |selector| {
+        cluster.update_policies(&self.engine, |selector| {
             selector.on_file_invalid(error.into())
         });
     }
@@ -200,7 +200,7 @@ impl Node {
     pub fn set_policies(&self, policies: &PolicySet) -> Result<bool, StartError> {
         let file = to_versioned_set(policies)?;
         let cluster = &self.controller.cluster;
-        cluster.policies(&self.engine, |selector| selector.on_file_loaded(file));
+        cluster.update_policies(&self.engine, |selector| selector.on_file_loaded(file));
         Ok(cluster.policy_file_state() == PolicyFileState::Same)
     }
 

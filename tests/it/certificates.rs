@@ -141,6 +141,6 @@ fn dev_nodes_join_each_other_on_any_address() {
     command.args(["dev", "--nodes", "2", "--listen", "127.0.0.2:0"]);
     command.env_remove("RUST_LOG");
     let mut node = Node::spawn(command, SocketAddr::from(([127, 0, 0, 2], 0)));
-    assert!(node.log().wait_for("lets this node join").is_some());
+    assert!(node.log().wait_for("joined the cluster").is_some());
     node.stop();
 }

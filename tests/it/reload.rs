@@ -103,8 +103,8 @@ fn the_log_names_removed_policies() {
     let more = "[policy.login]\nlimit = \"1/s\"\n";
     let sandbox = Sandbox::new(&(policy("5/hour") + more));
     let node = sandbox.start();
-    let before = node.log().wait_for("policies in force").unwrap();
-    let after = log_after(&node, "policies in force", || {
+    let before = node.log().wait_for("policies activated").unwrap();
+    let after = log_after(&node, "policies activated", || {
         write(&sandbox, &policy("5/hour"));
     });
     assert_eq!(field(&after, "from"), "file", "{after}");
@@ -168,7 +168,7 @@ async fn an_invalid_file_at_restart_is_reported_and_the_stored_policies_are_used
     node.stop();
     write(&sandbox, "[policy.api]\nlimit = \"9/fortnight\"\n");
     let node = sandbox.start();
-    let line = node.log().wait_for("policy file cannot be used").unwrap();
+    let line = node.log().wait_for("policy file is invalid").unwrap();
     for expected in ["\"ERROR\"", "limits.toml:2:", "fortnight"] {
         assert!(
             line.contains(expected),
@@ -284,7 +284,7 @@ async fn reloads_never_cause_over_admission() {
             };
             write(&sandbox, &format!("[policy.api]\n{limits}\n"));
             node.signal("HUP");
-            reloads = node.log().snapshot().matches("policies in force").count();
+            reloads = node.log().snapshot().matches("policies activated").count();
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }

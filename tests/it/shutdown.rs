@@ -132,10 +132,7 @@ fn waits_to_join(options: &[&str]) -> (Sandbox, Node) {
     joins.args(["--join", "127.0.0.1:9"]).env_remove("RUST_LOG");
     joins.args(options);
     let node = Node::spawn(joins, listen);
-    let line = node
-        .log()
-        .wait_for("waiting for one of these nodes")
-        .unwrap();
+    let line = node.log().wait_for("joining the cluster").unwrap();
     assert_eq!(field(&line, "seeds"), "127.0.0.1:9");
     (sandbox, node)
 }
@@ -163,7 +160,7 @@ fn a_dev_cluster_can_be_stopped_during_start_up() {
     command.env_remove("RUST_LOG");
     let mut node = Node::spawn(command, ([127, 0, 0, 1], 0).into());
     // The second node logs this, so seven have yet to start.
-    let joins = node.log().wait_for("waiting for one of these nodes");
+    let joins = node.log().wait_for("joining the cluster");
     assert!(joins.is_some());
     node.stop();
     assert!(node.log().wait_for("startup interrupted").is_some());
@@ -178,7 +175,7 @@ fn a_dev_cluster_exits_on_sighup_unless_the_signal_is_ignored() {
         env.arg(option);
         let node = Node::spawn(wrap_command(env, &dev), ([127, 0, 0, 1], 0).into());
         // The second node logs this, so the signal handlers are installed.
-        let joins = node.log().wait_for("waiting for one of these nodes");
+        let joins = node.log().wait_for("joining the cluster");
         assert!(joins.is_some());
         node.signal("HUP");
         node

@@ -1,5 +1,5 @@
-//! The cluster as the rest of the node sees it: what is known is read here, what is wanted is sent to
-//! the control loop.
+//! The controller's interface for other threads: read its last published view, send it commands, and
+//! change the cluster's policies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::commands::CommandError;
-use super::status::ClusterView;
+use crate::cluster::gossip::cluster_settings::InvalidReplicaCount;
 use crate::cluster::gossip::policies::change::PolicyChange;
 use crate::cluster::gossip::policies::selector::{
     PolicyApplyError, PolicyEffect, PolicyFileState, PolicySelector,
@@ -20,85 +19,130 @@ use crate::cluster::gossip::policies::versioned::{
 };
 use crate::cluster::proxy::Forwarder;
 use crate::engine::{Engine, clock};
-use crate::protocol::admin::{ActivePolicies, NodeCommand};
+use crate::protocol::admin::{ActivePolicies, HandOff, NodeCommand, RingNode};
 use crate::protocol::error::WireError;
 use crate::protocol::replicas::{RingReplicas, SlotView};
-use crate::types::Slot;
+use crate::storage::fail_stop::StorageFailed;
+use crate::types::{MAX_WEIGHT, NodeId, Replicas, Slot};
 
-/// Commands that may wait for the control loop; it takes them within milliseconds.
-pub(super) const MAX_QUEUED_COMMANDS: usize = 64;
+/// Capacity of the command queue. The controller normally drains it within milliseconds.
+const MAX_QUEUED_COMMANDS: usize = 64;
 
-/// How long the control loop may take to tell something: it may be in the middle of a synced write.
+/// How long a query waits for the controller, which may be in the middle of a synced write.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the control loop is asked to do.
+/// A request to the controller.
 #[derive(Debug)]
-pub(crate) enum ControllerCommand {
-    /// An operator's change of a node's part in the cluster; answered when it is carried out.
+pub(super) enum ControllerCommand {
+    /// An operator's command. The reply is sent once it has been executed.
     Node(NodeCommand, oneshot::Sender<Result<(), CommandError>>),
-    /// The policy set in force is another one: tell all other nodes.
+    /// The active policy set has changed: announce it to all peers.
     PoliciesChanged,
-    /// Tell how the replicas of a slot stand, and what is here of it.
+    /// Reports the consensus and replication state of one slot.
     Slot(Slot, oneshot::Sender<SlotView>),
-    /// Tell how the replicas of all slots stand, as far as this node serves or holds them.
+    /// Reports the replication state of all slots on this node.
     Replicas(oneshot::Sender<RingReplicas>),
-    /// Hand all slots to other nodes; answered with whether this node owns none, when it does not, or
-    /// cannot hand any over.
+    /// Hands all slots to other nodes before a shutdown. Replies `true` once this node owns none, or
+    /// `false` if it cannot hand them over.
     Drain(Sender<bool>),
-    /// The node closes its connections next: tell the others that it goes, and make nothing of their silence.
+    /// Announces that this node is about to close its connections.
     AnnounceLeave,
 }
 
-/// See the module.
+/// Why an operator's command failed. Nothing has changed, except after
+/// [`CommandError::PeerUnreachable`] and [`CommandError::Storage`].
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CommandError {
+    #[error("a node cannot remove itself; use `node leave`, or send the command to another node")]
+    RemoveSelf,
+    /// The node to be removed may still be granting.
+    #[error(
+        "node {node} is connected; use `node leave`, or stop it and retry once it is down, which \
+         takes a few seconds"
+    )]
+    StillConnected { node: NodeId },
+    /// The node to be removed may be alive, or its slots may have moved, without this node knowing yet.
+    #[error(
+        "this node has just started or connected to a peer, so its view of the cluster may be out of \
+         date; try again in a few seconds"
+    )]
+    RecentlyConnected,
+    #[error(
+        "node {node} was removed, but its slots were not recovered: node {unreachable} is unreachable \
+         and may own them by now; remove that node too if it is gone for good, or repeat this command \
+         once it is back"
+    )]
+    PeerUnreachable { node: NodeId, unreachable: NodeId },
+    #[error(
+        "too few nodes would remain for {0} replicas per slot; add a node first, or turn replication \
+         off (`ratelimitctl cluster set replicas 1`)"
+    )]
+    TooFewNodes(usize),
+    #[error("this node has left the cluster; restart it to rejoin")]
+    AlreadyLeft,
+    #[error("weight must be between 1 and {MAX_WEIGHT}, got {0}")]
+    InvalidWeight(u32),
+    #[error(transparent)]
+    InvalidReplicas(#[from] InvalidReplicaCount),
+    #[error(transparent)]
+    Storage(#[from] StorageFailed),
+}
+
+/// A snapshot of the controller's knowledge, for admin requests.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ClusterView {
+    /// Every node in the roster, ordered by id.
+    pub(crate) nodes: Vec<RingNode>,
+    /// Hand-offs to this node that are in progress.
+    pub(crate) hand_offs: Vec<HandOff>,
+    /// How many messages and connections from peers were rejected.
+    pub(crate) rejected_messages: u64,
+    /// The number of completed slot freezes, and the longest of them.
+    pub(crate) freezes: (u64, Duration),
+    /// Set if the cluster has evicted this node.
+    pub(crate) eviction_reason: Option<String>,
+    /// The target replicas by slot, with the target owner first. Empty until first computed.
+    pub(crate) targets: Arc<Vec<Replicas>>,
+}
+
+/// Shared between the controller and the rest of the node.
 #[derive(Debug)]
 pub(crate) struct ClusterHandle {
-    /// The way of checks to other nodes.
     pub(crate) forwarder: Arc<Forwarder>,
-    /// Which policy set is in force. Locked while a change of it is written to disk: only for who changes
-    /// it.
+    /// For writers only. Held while a change is written to disk.
     policies: Mutex<PolicySelector>,
-    /// The same after the last change that was carried out, for who reads: a worker must not wait for the
-    /// disk.
-    known_policies: RwLock<PolicySelector>,
+    /// A copy as of the last completed change, so that readers never wait for the disk.
+    published_policies: RwLock<PolicySelector>,
     view: RwLock<Arc<ClusterView>>,
     commands: mpsc::Sender<ControllerCommand>,
     stepped_down: watch::Sender<bool>,
 }
 
 impl ClusterHandle {
+    /// Creates the handle and the controller's end of the command queue, and executes the policy
+    /// selector's `initial_effects`.
     pub(super) fn new(
+        engine: &Engine,
         forwarder: Arc<Forwarder>,
         policies: PolicySelector,
-        view: ClusterView,
-        commands: mpsc::Sender<ControllerCommand>,
-    ) -> Self {
-        Self {
+        initial_effects: Vec<PolicyEffect>,
+    ) -> (Self, mpsc::Receiver<ControllerCommand>) {
+        let (commands, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        let policy_hash = policies.active().hash;
+        let handle = Self {
             forwarder,
-            known_policies: RwLock::new(policies.clone()),
+            published_policies: RwLock::new(policies.clone()),
             policies: Mutex::new(policies),
-            view: RwLock::new(Arc::new(view)),
+            view: RwLock::default(),
             commands,
             stepped_down: watch::Sender::new(false),
-        }
+        };
+        handle.update_policies(engine, |_| initial_effects);
+        handle.forwarder.set_policies(policy_hash);
+        (handle, receiver)
     }
 
-    /// The control loop ends, and other nodes take over what this one has.
-    pub(super) fn notify_stepped_down(&self) {
-        self.stepped_down.send_replace(true);
-    }
-
-    /// Resolves when it has ended so. Cancel safe.
-    pub(crate) fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut stood_down = self.stepped_down.subscribe();
-        async move {
-            if stood_down.wait_for(|it| *it).await.is_err() {
-                // It has ended otherwise.
-                std::future::pending::<()>().await;
-            }
-        }
-    }
-
-    /// What the control loop last saw of the cluster.
+    /// The view that the controller published last.
     pub(crate) fn view(&self) -> Arc<ClusterView> {
         Arc::clone(&self.view.read())
     }
@@ -107,188 +151,201 @@ impl ClusterHandle {
         *self.view.write() = Arc::new(view);
     }
 
-    /// Asks the control loop for something.
-    ///
-    /// # Errors
-    /// [`WireError::Unavailable`] if it has ended, or has too much to do.
-    pub(crate) fn send_command(&self, command: ControllerCommand) -> Result<(), WireError> {
-        let sent = self.commands.try_send(command);
-        sent.map_err(|_full_or_ended| WireError::Unavailable)
+    /// Resolves if the controller exits after a storage failure, to let other nodes take over. Stays
+    /// pending if it exits for any other reason. Cancel safe.
+    pub(crate) fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut receiver = self.stepped_down.subscribe();
+        async move {
+            if receiver
+                .wait_for(|&stepped_down| stepped_down)
+                .await
+                .is_err()
+            {
+                std::future::pending::<()>().await;
+            }
+        }
     }
 
-    /// How the replicas of a slot stand, and what is here of it.
+    pub(super) fn notify_stepped_down(&self) {
+        self.stepped_down.send_replace(true);
+    }
+
+    // Commands.
+
+    /// Queues a command without waiting.
     ///
     /// # Errors
-    /// [`WireError::Unavailable`] if the control loop has ended, or has too much to do.
+    /// [`WireError::Unavailable`] if the queue is full or the controller has exited.
+    pub(super) fn send_command(&self, command: ControllerCommand) -> Result<(), WireError> {
+        self.commands
+            .try_send(command)
+            .map_err(|_| WireError::Unavailable)
+    }
+
+    /// Executes an operator's command.
+    ///
+    /// # Errors
+    /// - [`WireError::CommandRefused`] with the reason.
+    /// - [`WireError::Unavailable`] if the controller is overloaded or has exited.
+    /// - [`WireError::ResponseLost`] if it exits before it replies.
+    pub(crate) async fn node_command(&self, command: NodeCommand) -> Result<(), WireError> {
+        let (reply, result) = oneshot::channel();
+        self.send_command(ControllerCommand::Node(command, reply))?;
+        let result = result.await.map_err(|_| WireError::ResponseLost)?;
+        result.map_err(|error| WireError::CommandRefused {
+            reason: error.to_string(),
+        })
+    }
+
+    /// The consensus and replication state of a slot on this node.
+    ///
+    /// # Errors
+    /// [`WireError::Unavailable`] if the controller is overloaded or has exited.
     pub(crate) async fn slot_view(&self, slot: Slot) -> Result<SlotView, WireError> {
-        let (told, view) = oneshot::channel();
-        self.send_command(ControllerCommand::Slot(slot, told))?;
-        answered(view).await
+        self.query(|reply| ControllerCommand::Slot(slot, reply))
+            .await
     }
 
-    /// How the replicas of all slots stand.
-    ///
-    /// # Errors
-    /// As [`ClusterHandle::slot`].
     pub(super) async fn ring_replicas(&self) -> Result<RingReplicas, WireError> {
-        let (told, replicas) = oneshot::channel();
-        self.send_command(ControllerCommand::Replicas(told))?;
-        answered(replicas).await
+        self.query(ControllerCommand::Replicas).await
     }
 
-    /// The set in force.
+    async fn query<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> ControllerCommand,
+    ) -> Result<T, WireError> {
+        let (reply, response) = oneshot::channel();
+        self.send_command(command(reply))?;
+        match timeout(QUERY_TIMEOUT, response).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(_)) | Err(_) => Err(WireError::Unavailable),
+        }
+    }
+
+    // Policies.
+
     pub(crate) fn active_policies(&self) -> VersionedPolicies {
-        self.known_policies.read().active().clone()
+        self.published_policies.read().active().clone()
     }
 
-    /// What the node's own file is to the set in force.
+    /// How this node's policy file compares to the active set.
     pub(crate) fn policy_file_state(&self) -> PolicyFileState {
-        self.known_policies.read().file_state()
+        self.published_policies.read().file_state()
     }
 
-    /// Whether a set that another node has told of is worth fetching.
-    pub(super) fn lacks_policies(&self, version: u64, hash: u64) -> bool {
-        self.known_policies.read().should_fetch(version, hash)
+    /// Whether a set that a peer has announced would replace the active one.
+    pub(super) fn should_fetch_policies(&self, version: u64, hash: u64) -> bool {
+        self.published_policies.read().should_fetch(version, hash)
     }
 
-    /// Has the policy room take notice of something, and does what it wants. Blocks for a synced
-    /// write where the set in force changes.
-    pub(crate) fn policies(
+    /// Runs `update` on the policy selector and executes its effects. Blocks for a synced write if the
+    /// active set changes.
+    pub(crate) fn update_policies(
         &self,
         engine: &Engine,
-        notice: impl FnOnce(&mut PolicySelector) -> Vec<PolicyEffect>,
+        update: impl FnOnce(&mut PolicySelector) -> Vec<PolicyEffect>,
     ) {
-        // Under the lock, so that sets are stored and enforced in the order in which they won.
+        // The lock covers the effects, so that sets are stored and activated in the order of selection.
         let mut policies = self.policies.lock();
-        let effects = notice(&mut policies);
-        self.carry_out(engine, &policies, effects);
+        let effects = update(&mut policies);
+        self.execute_policy_effects(engine, &policies, effects);
     }
 
-    /// As [`ClusterHandle::policies`], for an admin's text; only in the place of the set of the version and hash
-    /// that were `seen`, if any. Blocks as that does.
+    /// Activates an admin's policy text. If `expected` is given, the active set must have that version and
+    /// hash. Blocks for a synced write.
     ///
     /// # Errors
     /// [`PolicyApplyError`]; nothing has changed.
     pub(crate) fn apply_policies(
         &self,
         engine: &Engine,
-        seen: Option<(u64, u64)>,
+        expected: Option<(u64, u64)>,
         text: &str,
     ) -> Result<ActivePolicies, PolicyApplyError> {
         let mut policies = self.policies.lock();
         let now_s = clock::wall_now_ms() / 1000;
-        let effects = match seen {
-            Some(seen) => policies.replace(seen, text, now_s)?,
+        let effects = match expected {
+            Some(expected) => policies.replace(expected, text, now_s)?,
             None => policies.apply(text, now_s)?,
         };
-        self.carry_out(engine, &policies, effects);
+        self.execute_policy_effects(engine, &policies, effects);
         Ok(policies.active().to_admin())
     }
 
-    /// Does what the policy room wants at the start.
-    pub(super) fn begin_policies(&self, engine: &Engine, effects: Vec<PolicyEffect>) {
-        let policies = self.policies.lock();
-        self.carry_out(engine, &policies, effects);
-        self.forwarder.set_policies(policies.active().hash);
-    }
-
-    /// Does what `policies` want, and only then lets others see them: what is told to other nodes is
-    /// stored. If it cannot be, nobody hears of it.
-    fn carry_out(&self, engine: &Engine, policies: &PolicySelector, effects: Vec<PolicyEffect>) {
-        let spreads = effects
-            .iter()
-            .any(|it| matches!(it, PolicyEffect::Broadcast(_)));
-        if !self.enforce(engine, effects) {
-            return;
-        }
-        *self.known_policies.write() = policies.clone();
-        if spreads {
-            // If the loop cannot take it now, the next of its rounds tells the others.
-            self.send_command(ControllerCommand::PoliciesChanged).ok();
-        }
-    }
-
-    /// False, and nothing more is done, if a set cannot be stored.
-    fn enforce(&self, engine: &Engine, effects: Vec<PolicyEffect>) -> bool {
+    /// Executes the effects and then publishes `policies`. A set that cannot be stored is neither
+    /// activated nor published, so peers only ever learn of stored sets.
+    fn execute_policy_effects(
+        &self,
+        engine: &Engine,
+        policies: &PolicySelector,
+        effects: Vec<PolicyEffect>,
+    ) {
+        let mut should_broadcast = false;
         for effect in effects {
             match effect {
                 PolicyEffect::Store(set) => {
                     if engine.put_meta(META_NAME, &set.encode()).is_err() {
-                        return false;
+                        return;
                     }
                 }
                 PolicyEffect::Activate(change) => match engine.activate_policies(&change.set.set) {
-                    Ok(()) => tell(&change),
+                    Ok(()) => log_activation(&change),
                     Err(error) => {
-                        tracing::error!(%error, "policies cannot be enforced; the old ones are");
+                        tracing::error!(%error, "failed to activate policies; keeping the previous ones");
                     }
                 },
                 PolicyEffect::Broadcast(set) => {
-                    let bytes = set.text.len();
-                    if bytes > MAX_POLICY_TEXT_BYTES {
+                    if set.text.len() > MAX_POLICY_TEXT_BYTES {
                         tracing::warn!(
-                            bytes,
-                            most = MAX_POLICY_TEXT_BYTES,
-                            "the policies are too long to be told to other nodes; shorten them before one joins"
+                            bytes = set.text.len(),
+                            max = MAX_POLICY_TEXT_BYTES,
+                            "policies are too large to send to other nodes; shorten them before adding a node"
                         );
                     }
                     self.forwarder.set_policies(set.hash);
+                    should_broadcast = true;
                 }
-                PolicyEffect::LogFileState(PolicyFileState::Differs) => tracing::warn!(
-                    "the policy file differs from the set that is in force in the cluster; \
-                     `ratelimitctl policy diff` shows it, `policy apply` puts it in force"
-                ),
-                PolicyEffect::LogFileState(PolicyFileState::Invalid(why)) => tracing::error!(
-                    %why,
-                    "the policy file cannot be used; the stored set stays in force until the file \
-                     can be"
-                ),
-                PolicyEffect::LogFileState(PolicyFileState::Same) => {
-                    tracing::info!("the policy file says what is in force in the cluster");
-                }
+                PolicyEffect::LogFileState(state) => log_file_state(&state),
                 PolicyEffect::LogReplaced { old, new } => tracing::warn!(
                     replaced = old,
                     policy_version = new,
-                    "the policy file says something else than the set that was in force, and has \
-                     replaced it; what is applied to a node that is alone must be in its file too"
+                    "the policy file replaced the active policies; on a single node, add changes made \
+                     with `policy apply` to the file as well"
                 ),
             }
         }
-        true
-    }
-
-    /// Has an operator's command carried out.
-    ///
-    /// # Errors
-    /// [`WireError::CommandRefused`]; [`WireError::Unavailable`] if the control loop has ended, or has
-    /// too much to do; [`WireError::ResponseLost`] if it ends meanwhile.
-    pub(crate) async fn node_command(&self, command: NodeCommand) -> Result<(), WireError> {
-        let (done, carried_out) = oneshot::channel();
-        self.send_command(ControllerCommand::Node(command, done))?;
-        let carried_out = carried_out
-            .await
-            .map_err(|_ended| WireError::ResponseLost)?;
-        carried_out.map_err(|refused| WireError::CommandRefused {
-            reason: refused.to_string(),
-        })
+        *self.published_policies.write() = policies.clone();
+        if should_broadcast {
+            // If the queue is full, the next periodic digest announces the set.
+            self.send_command(ControllerCommand::PoliciesChanged).ok();
+        }
     }
 }
 
-/// Logs which set is in force now.
-fn tell(change: &PolicyChange) {
+fn log_activation(change: &PolicyChange) {
     tracing::info!(
         policy_version = change.set.version,
         hash = format!("{:016x}", change.set.hash),
         from = %change.origin,
         policies = change.set.set.policies.len(),
-        replaced = change.replaced.as_ref().map(|it| it.version),
-        gone = change.removed_policies(),
-        "policies in force"
+        replaced = change.replaced.as_ref().map(|set| set.version),
+        removed = change.removed_policies(),
+        "policies activated"
     );
 }
 
-/// What the control loop tells, if it does soon.
-async fn answered<T>(told: oneshot::Receiver<T>) -> Result<T, WireError> {
-    let told = timeout(QUERY_TIMEOUT, told).await;
-    told.ok().and_then(Result::ok).ok_or(WireError::Unavailable)
+fn log_file_state(state: &PolicyFileState) {
+    match state {
+        PolicyFileState::Same => {
+            tracing::info!("the policy file matches the cluster's active policies")
+        }
+        PolicyFileState::Differs => tracing::warn!(
+            "the policy file differs from the cluster's active policies; compare them with \
+             `ratelimitctl policy diff`, and activate the file with `ratelimitctl policy apply`"
+        ),
+        PolicyFileState::Invalid(error) => tracing::error!(
+            %error,
+            "the policy file is invalid; the stored policies stay active until it is fixed"
+        ),
+    }
 }

@@ -1,42 +1,35 @@
-//! The node's part in its cluster: the one thread that carries out what membership, ownership and
-//! policies want, and what the rest of the node sees of it.
+//! The controller: one thread that connects the cluster's sans-IO state machines to the network, the
+//! disk and the engine, and executes operator commands.
 //!
-//! - [`mod@birth`]: how a node becomes one of its cluster; [`stored`]: what its store says of that.
-//! - [`control_thread`]: the thread; [`control`]: the loop on it.
-//! - [`talk`] is what peers say to the loop, [`commands`] what operators do, [`members`] who the nodes
-//!   are, [`targets`] who should hold what, [`effects`] what the ownership wants done, [`unsynced`] what of
-//!   that waits for a sync.
-//! - [`judge`]: what peers send and what cannot be; what this node must not do any more.
-//! - [`replicas`]: what the ownership wants of the node as a replica.
-//! - [`pull`] and [`push`]: the two ends of a slot's way from node to node.
-//! - [`seals`]: how long slots that move are without an owner.
-//! - [`stand_down`]: how a node goes whose storage has failed, so that others take its slots over.
-//! - [`handle`], [`view`] and [`standings`]: what the rest of the node reads and asks.
+//! It handles one input at a time and finishes each effect before it starts the next, so effects never
+//! overtake each other. Checks do not pass through it: they only read the slot map and the table.
+//!
+//! - [`thread`] starts and stops it, with the state that [`startup`] loads.
+//! - [`event_loop`] dispatches peer events, commands and timers.
+//! - [`driver`] steps consensus and executes its effects, helped by [`adoption`], [`unsynced`] and
+//!   [`downtime`].
+//! - [`members`] tracks the cluster's nodes, and [`placement`] decides where slots should be.
+//! - [`disk_health`] says when a node with a bad disk must make way for other replicas.
+//! - [`handle`] is the interface for other threads, and [`status`] builds the admin views.
 
-mod bootstrap;
-mod commands;
-mod control;
-#[cfg(test)]
-mod copy_tests;
+mod adoption;
+mod disk_health;
 mod downtime;
-mod effects;
+mod driver;
+mod event_loop;
 mod handle;
-mod judge;
 mod members;
 mod placement;
-mod replicas;
-mod stand_down;
-mod standings;
+mod startup;
 mod status;
-mod stored;
-mod talk;
 #[cfg(test)]
 mod tests;
 mod thread;
 mod unsynced;
 
-pub(crate) use bootstrap::{ClusterOptions, bootstrap};
 pub(crate) use handle::ClusterHandle;
+pub(crate) use startup::{
+    ClusterOptions, ClusterStartError, LoadedPolicyFile, bootstrap, to_versioned_set,
+};
 pub(crate) use status::{key_owner, ring_status};
-pub(crate) use stored::{LoadedPolicyFile, to_versioned_set};
 pub(crate) use thread::ControllerThread;

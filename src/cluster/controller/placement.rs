@@ -1,256 +1,261 @@
-//! Who should hold each slot, by the roster, by what the operator wants of the cluster, and by who has
-//! been down for too long.
+//! Computes each slot's *target* replicas from the roster, the cluster settings, and the nodes that are
+//! down. Targets are advisory: consensus moves slots towards them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::control::Controller;
-use crate::cluster::consensus::event::ConsensusEvent;
-use crate::cluster::gossip::cluster_settings::{ClusterSettings, InvalidReplicaCount};
+use super::members::Members;
+use crate::cluster::consensus::{Consensus, ConsensusEvent};
+use crate::cluster::gossip::cluster_settings::ClusterSettings;
 use crate::cluster::gossip::roster::MemberStatus;
-use crate::cluster::peer::frame::PeerFrame;
 use crate::engine::clock;
-use crate::routing::placement::{self, PlacementNode};
+use crate::routing::placement::{
+    self, MIN_NODES_FOR_REPLICATION, PlacementNode, effective_replicas,
+};
 use crate::types::{NodeId, Replicas, Slot};
 
-/// Name of the cluster's settings in `meta`.
-pub(super) const CLUSTER_SETTINGS_KEY: &str = "cluster_settings";
-
-/// What targets follow from.
+/// Everything that the targets, and the events for consensus, depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Targeted {
-    members: Vec<PlacementNode>,
-    replicas: usize,
-    /// Slots that are left to their owners, which are down.
-    waiting: Vec<(Slot, NodeId)>,
-    /// Whom slots may be taken from.
+struct PlacementInputs {
+    nodes: Vec<PlacementNode>,
+    desired_replicas: usize,
+    /// Unreplicated slots whose owners are down, with those owners. No other node can take them.
+    stranded: Vec<(Slot, NodeId)>,
+    /// The nodes from which this node may take slots.
     reachable: Vec<NodeId>,
     removed: BTreeSet<NodeId>,
 }
 
-impl Targeted {
-    /// How many nodes take slots.
-    pub(super) fn members(&self) -> usize {
-        self.members.len()
-    }
-
-    /// How many replicas each slot should have.
-    pub(super) fn replicas(&self) -> usize {
-        placement::effective_replicas(self.members.len(), self.replicas)
-    }
-
-    /// How many each could have if `node` took none.
-    pub(super) fn replicas_without(&self, node: NodeId) -> usize {
-        let others = self.members.iter().filter(|it| it.node != node);
-        placement::effective_replicas(others.count(), self.replicas)
+impl PlacementInputs {
+    fn replica_count(&self) -> usize {
+        effective_replicas(self.nodes.len(), self.desired_replicas)
     }
 }
 
-impl Controller {
-    /// Works out who should hold each slot, and tells the ownership if that, who can be reached, or who
-    /// was removed has changed. A node that joins takes no slots before it has the cluster's policies:
-    /// it would grant by its own file.
-    pub(super) async fn retarget(&mut self) {
-        let me = self.engine.info().node;
-        if self.cluster.active_policies().version == 0 && !self.holds_any(me) {
-            return;
+/// The current targets, and the inputs from which they were computed.
+#[derive(Debug)]
+pub(super) struct Placement {
+    settings: ClusterSettings,
+    /// How long a node may be down before its replicas are rebuilt elsewhere.
+    repair_after: Duration,
+    inputs: PlacementInputs,
+    /// By slot, with the target owner first. Empty until first computed.
+    targets: Arc<Vec<Replicas>>,
+}
+
+impl Placement {
+    pub(super) fn new(settings: ClusterSettings, repair_after: Duration) -> Self {
+        Self {
+            settings,
+            repair_after,
+            inputs: PlacementInputs::default(),
+            targets: Arc::default(),
         }
-        let replicas = usize::from(self.wanted.replicas());
-        let mut reachable: Vec<NodeId> = self.connected.iter().copied().collect();
-        reachable.push(self.engine.info().node);
-        if self.takes_no_slots() {
-            reachable.clear();
+    }
+
+    pub(super) const fn settings(&self) -> &ClusterSettings {
+        &self.settings
+    }
+
+    /// Adopts `settings` if they are newer than the current ones. Returns whether they were.
+    pub(super) fn merge_settings(&mut self, settings: ClusterSettings) -> bool {
+        self.settings.merge(settings)
+    }
+
+    pub(super) const fn targets(&self) -> &Arc<Vec<Replicas>> {
+        &self.targets
+    }
+
+    /// The number of nodes that take slots.
+    pub(super) const fn node_count(&self) -> usize {
+        self.inputs.nodes.len()
+    }
+
+    /// The number of replicas per slot: the configured number, or 1 if there are too few nodes for it.
+    pub(super) fn replica_count(&self) -> usize {
+        self.inputs.replica_count()
+    }
+
+    /// What [`Self::replica_count`] would be if `node` took no slots.
+    pub(super) fn replica_count_without(&self, node: NodeId) -> usize {
+        let others = self.inputs.nodes.iter().filter(|other| other.node != node);
+        effective_replicas(others.count(), self.inputs.desired_replicas)
+    }
+
+    /// Recomputes the targets. If any input has changed, returns the events that inform consensus.
+    ///
+    /// Unless `can_take_slots`, consensus is given no reachable nodes, so that it starts no moves.
+    pub(super) fn update(
+        &mut self,
+        members: &Members,
+        consensus: &Consensus,
+        can_take_slots: bool,
+    ) -> Option<[ConsensusEvent; 2]> {
+        let inputs = self.gather_inputs(members, consensus, can_take_slots);
+        if inputs == self.inputs {
+            return None;
         }
-        let members = self.members(replicas);
-        let waiting = match placement::effective_replicas(members.len(), replicas) {
-            1 => self.waiting(),
-            _ => Vec::new(),
-        };
-        let targeted = Targeted {
-            members,
-            replicas,
-            waiting,
-            reachable,
-            removed: self.roster.removed().collect(),
-        };
-        if targeted == self.targeted {
-            return;
+        let nodes_changed = inputs.nodes != self.inputs.nodes
+            || inputs.desired_replicas != self.inputs.desired_replicas;
+        if nodes_changed {
+            self.log_replica_count(&inputs);
         }
-        let last = &self.targeted;
-        let same_members = (&targeted.members, targeted.replicas) == (&last.members, last.replicas);
-        let same_waiting = targeted.waiting == last.waiting;
-        if !same_members {
-            self.tell_of_replicas(&targeted);
-        }
-        // Without any member to take them, slots stay where they are.
-        if !(same_members && same_waiting)
-            && let Some(mut targets) = placement::targets(&targeted.members, replicas)
+        // If no node can take slots, the previous targets remain.
+        if (nodes_changed || inputs.stranded != self.inputs.stranded)
+            && let Some(mut targets) = placement::targets(&inputs.nodes, inputs.desired_replicas)
         {
-            for (slot, owner) in &targeted.waiting {
-                if let Some(target) = targets.get_mut(slot.index()) {
-                    *target = Replicas::from_nodes(&[*owner]);
-                }
+            for &(slot, owner) in &inputs.stranded {
+                targets[slot.index()] = Replicas::single(owner);
             }
             self.targets = Arc::new(targets);
         }
-        let reachable = targeted.reachable.clone();
-        let nodes = targeted.removed.clone();
-        self.targeted = targeted;
-        self.changed = true;
-        self.ownership(ConsensusEvent::NodesRemoved { nodes }).await;
-        let targets = self.targets.to_vec();
-        let event = ConsensusEvent::TargetsChanged { targets, reachable };
-        self.ownership(event).await;
+        self.inputs = inputs;
+        Some([
+            ConsensusEvent::NodesRemoved {
+                nodes: self.inputs.removed.clone(),
+            },
+            ConsensusEvent::TargetsChanged {
+                targets: self.targets.to_vec(),
+                reachable: self.inputs.reachable.clone(),
+            },
+        ])
     }
 
-    /// The slots of owners that are down, each with its owner. With one replica nobody else can take them.
-    fn waiting(&self) -> Vec<(Slot, NodeId)> {
-        let members = self.roster.ring_members().map(|it| it.node);
-        let down: BTreeSet<NodeId> = members.filter(|node| self.is_down(*node)).collect();
-        if down.is_empty() {
-            return Vec::new();
-        }
-        let owners =
-            Slot::all().filter_map(|slot| Some((slot, self.ownership.chosen(slot)?.owner)));
-        owners.filter(|(_, owner)| down.contains(owner)).collect()
-    }
-
-    /// The nodes that slots should be on. What is to move goes to none that is down. With one replica
-    /// such a node keeps what it has, since nobody else has that; with more, its replicas are made
-    /// elsewhere once it is given up, if there are nodes enough without it.
-    fn members(&self, replicas: usize) -> Vec<PlacementNode> {
-        let (now, patience) = (clock::mono_now(), self.settings.config.repair_after);
-        let given_up = |node: NodeId| {
-            let down = self.down_since.get(&node);
-            let down_for = down.map(|since| now.since(*since));
-            replicas > 1
-                && down_for.is_some_and(|it| is_given_up(it, patience, || self.holds_any(node)))
-        };
-        let entries = self.roster.ring_members();
-        let members = entries.map(|it| PlacementNode {
-            node: it.node,
-            weight: it.weight,
-            zone: it.zone.clone(),
-            unavailable: it.status == MemberStatus::Stopping || self.is_down(it.node),
+    fn gather_inputs(
+        &self,
+        members: &Members,
+        consensus: &Consensus,
+        can_take_slots: bool,
+    ) -> PlacementInputs {
+        let desired_replicas = usize::from(self.settings.replicas());
+        let now = clock::mono_now();
+        // A node that is down receives no new slots. With one replica it keeps those that it has, since
+        // nobody else has their data. With more, it is eventually replaced.
+        let candidates = members.roster().ring_members().map(|entry| PlacementNode {
+            node: entry.node,
+            weight: entry.weight,
+            zone: entry.zone.clone(),
+            unavailable: entry.status == MemberStatus::Stopping || members.is_down(entry.node),
         });
-        without(members, given_up)
-    }
-
-    fn tell_of_replicas(&self, targeted: &Targeted) {
-        // Nobody waits for more nodes when the whole cluster stops.
-        if targeted.members.iter().all(|it| it.unavailable) {
-            return;
-        }
-        let (wanted, possible) = (targeted.replicas, targeted.replicas());
-        if wanted != possible {
-            tracing::warn!(
-                wanted,
-                nodes = targeted.members.len(),
-                "each slot is on one node only until {} nodes take slots: the loss of a node stops \
-                 its keys",
-                placement::MIN_NODES_FOR_REPLICATION,
-            );
-        } else if possible != self.targeted.replicas() {
-            tracing::info!(replicas = possible, "replicas of each slot");
-        }
-    }
-
-    /// Takes over what the operator wants of the cluster, as another node has told it.
-    pub(super) async fn learn_settings(&mut self, from: NodeId, version: u64, replicas: u8) {
-        match ClusterSettings::new(version, replicas) {
-            Ok(settings) => self.adopt(settings).await,
-            Err(error) => {
-                tracing::warn!(peer = %from, %error, "the cluster's settings are not taken over");
-            }
-        }
-    }
-
-    /// Has each slot on so many nodes, on the operator's word.
-    ///
-    /// # Errors
-    /// [`InvalidReplicaCount`]; nothing has changed.
-    pub(super) async fn set_replicas(&mut self, replicas: u8) -> Result<(), InvalidReplicaCount> {
-        let settings = self.wanted.with_replicas(replicas)?;
-        tracing::info!(replicas, "the operator wants another number of replicas");
-        self.adopt(settings).await;
-        Ok(())
-    }
-
-    async fn adopt(&mut self, settings: ClusterSettings) {
-        if !self.wanted.merge(settings) {
-            return;
-        }
-        let put = self
-            .engine
-            .put_meta(CLUSTER_SETTINGS_KEY, &settings.to_bytes());
-        if put.is_err() {
-            return;
-        }
-        self.tell_settings(None);
-        self.retarget().await;
-    }
-
-    /// Tells one peer, or all, what the operator wants of the cluster.
-    pub(super) fn tell_settings(&mut self, to: Option<NodeId>) {
-        let frame = PeerFrame::Settings {
-            version: self.wanted.version(),
-            replicas: self.wanted.replicas(),
+        let nodes = without_replaced(candidates, |node| {
+            desired_replicas > 1
+                && members.down_for(node, now).is_some_and(|down_for| {
+                    should_replace(down_for, self.repair_after, || holds_slots(consensus, node))
+                })
+        });
+        let stranded = match effective_replicas(nodes.len(), desired_replicas) {
+            1 => slots_owned_by(&members.down_nodes(), consensus),
+            _ => Vec::new(),
         };
-        self.tell(to, &frame);
+        let mut reachable = Vec::new();
+        if can_take_slots {
+            reachable.extend(members.connected());
+            reachable.push(members.local_node());
+        }
+        PlacementInputs {
+            nodes,
+            desired_replicas,
+            stranded,
+            reachable,
+            removed: members.roster().removed().collect(),
+        }
+    }
+
+    fn log_replica_count(&self, new: &PlacementInputs) {
+        // The whole cluster is stopping.
+        if new.nodes.iter().all(|node| node.unavailable) {
+            return;
+        }
+        let replicas = new.replica_count();
+        if replicas != new.desired_replicas {
+            tracing::warn!(
+                desired = new.desired_replicas,
+                nodes = new.nodes.len(),
+                "slots are not replicated until the cluster has {MIN_NODES_FOR_REPLICATION} nodes; \
+                 losing a node makes its keys unavailable"
+            );
+        } else if replicas != self.replica_count() {
+            tracing::info!(replicas, "replica count changed");
+        }
     }
 }
 
-/// Whether nobody waits any more for a node that has been down for so long. One that holds nothing is not
-/// waited for: a node that has just started does not know since when another is down, but so it agrees
-/// with those who gave that one up long ago.
-fn is_given_up(down_for: Duration, patience: Duration, holds_any: impl FnOnce() -> bool) -> bool {
-    down_for >= patience || !holds_any()
+/// Whether `node` is the owner or a replica of any slot.
+pub(super) fn holds_slots(consensus: &Consensus, node: NodeId) -> bool {
+    let mut chosen = Slot::all().filter_map(|slot| consensus.chosen(slot));
+    chosen.any(|config| config.replicas.contains(node))
 }
 
-/// The members but those that are given up, by node id.
-fn without(
-    members: impl Iterator<Item = PlacementNode>,
-    is_given_up: impl Fn(NodeId) -> bool,
+fn slots_owned_by(nodes: &BTreeSet<NodeId>, consensus: &Consensus) -> Vec<(Slot, NodeId)> {
+    if nodes.is_empty() {
+        return Vec::new();
+    }
+    Slot::all()
+        .filter_map(|slot| Some((slot, consensus.chosen(slot)?.owner)))
+        .filter(|(_, owner)| nodes.contains(owner))
+        .collect()
+}
+
+/// Whether to stop waiting for a node that is down.
+///
+/// A node without slots is not waited for. That way a freshly restarted node, which cannot know how long
+/// the other has been down, agrees with the peers that replaced it long ago.
+fn should_replace(
+    down_for: Duration,
+    repair_after: Duration,
+    holds_slots: impl FnOnce() -> bool,
+) -> bool {
+    down_for >= repair_after || !holds_slots()
+}
+
+/// Removes the nodes to be replaced, unless too few would remain for replication: the others would then
+/// drop the replicas that they have. The result is sorted by id.
+fn without_replaced(
+    nodes: impl Iterator<Item = PlacementNode>,
+    is_replaced: impl Fn(NodeId) -> bool,
 ) -> Vec<PlacementNode> {
-    let (gone, there): (Vec<PlacementNode>, Vec<PlacementNode>) =
-        members.partition(|it| is_given_up(it.node));
-    // Without these the others would give up the copies that they have.
-    let too_few = there.len() < placement::MIN_NODES_FOR_REPLICATION;
-    let kept = if too_few { gone } else { Vec::new() };
-    let mut members: Vec<PlacementNode> = there.into_iter().chain(kept).collect();
-    members.sort_by_key(|it| it.node);
-    members
+    let (replaced, mut remaining): (Vec<_>, Vec<_>) =
+        nodes.partition(|node| is_replaced(node.node));
+    if remaining.len() < MIN_NODES_FOR_REPLICATION {
+        remaining.extend(replaced);
+    }
+    remaining.sort_by_key(|node| node.node);
+    remaining
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(600);
+    const REPAIR_AFTER: Duration = Duration::from_secs(600);
 
     #[test]
-    fn a_node_that_restarts_wants_what_those_want_who_gave_up_another_long_ago() {
-        let members = ["a", "a", "b", "c"].into_iter().zip(1..);
-        let members = members.map(|(zone, id)| PlacementNode {
-            node: NodeId(id * 0x9e37_79b9),
-            weight: 1,
-            zone: zone.to_owned(),
-            unavailable: id == 1,
-        });
-        let members: Vec<PlacementNode> = members.collect();
-        let dead = members[0].node;
-        // Who should hold each slot for one that has missed the node for so long, as the slots are now.
-        let wanted = |down_for, now: &[Replicas]| {
-            let holds_any = || now.iter().any(|it| it.contains(dead));
-            let given_up =
-                |node: NodeId| node == dead && is_given_up(down_for, PATIENCE, holds_any);
-            placement::targets(&without(members.iter().cloned(), given_up), 3).unwrap()
+    fn a_restarted_node_agrees_with_peers_that_replaced_a_dead_node_long_ago() {
+        let nodes: Vec<PlacementNode> = (["a", "a", "b", "c"].into_iter().zip(1..))
+            .map(|(zone, id)| PlacementNode {
+                node: NodeId(id * 0x9e37_79b9),
+                weight: 1,
+                zone: zone.to_owned(),
+                unavailable: id == 1,
+            })
+            .collect();
+        let dead = nodes[0].node;
+        // The targets computed by a node that has seen `dead` down for `down_for`.
+        let targets = |down_for, current: &[Replicas]| {
+            let holds_slots = || current.iter().any(|replicas| replicas.contains(dead));
+            let is_replaced =
+                |node: NodeId| node == dead && should_replace(down_for, REPAIR_AFTER, holds_slots);
+            placement::targets(&without_replaced(nodes.iter().cloned(), is_replaced), 3).unwrap()
         };
-        let before = placement::targets(&members, 3).unwrap();
-        assert_eq!(wanted(Duration::ZERO, &before), before, "it may be back");
-        let repaired = wanted(PATIENCE, &before);
+        let before = placement::targets(&nodes, 3).unwrap();
+        assert_eq!(
+            targets(Duration::ZERO, &before),
+            before,
+            "the node may still return"
+        );
+        let repaired = targets(REPAIR_AFTER, &before);
         assert_ne!(repaired, before);
-        assert_eq!(wanted(Duration::ZERO, &repaired), repaired);
+        assert_eq!(targets(Duration::ZERO, &repaired), repaired);
     }
 }

@@ -1,49 +1,23 @@
-//! What the control loop last saw of the cluster, for admins.
+//! Builds the admin views of the ring and of single slots.
+//!
+//! [`ring_status`] and [`key_owner`] run on the thread that serves the admin request. They query the
+//! controller, which replies with [`ring_replicas`] and [`slot_view`].
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use super::handle::ClusterHandle;
-use crate::engine::{Engine, clock};
-use crate::protocol::admin::{HandOff, KeyOwner, NodeLoad, RingNode, RingStatus};
-use crate::protocol::replicas::RingReplicas;
+use super::handle::{ClusterHandle, ClusterView};
+use super::placement::Placement;
+use crate::cluster::consensus::{Consensus, MoveStage};
+use crate::cluster::replication::Replicator;
+use crate::engine::{CommitQuorum, Engine, clock};
+use crate::protocol::admin::{HandOff, KeyOwner, NodeLoad, RingStatus};
+use crate::protocol::replicas::{
+    ReplicaGroup, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
+};
 use crate::protocol::routes::NO_INDEX;
-use crate::types::{NodeId, Replicas, Slot};
-
-/// See the module.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct ClusterView {
-    /// All nodes, by id.
-    pub(crate) nodes: Vec<RingNode>,
-    /// Hand-offs to this node.
-    pub(crate) hand_offs: Vec<HandOff>,
-    /// What was refused of all that other nodes said or claimed.
-    pub(crate) rejected_messages: u64,
-    /// Seals that have ended here, slot by slot, and the longest of them.
-    pub(crate) freezes: (u64, Duration),
-    /// Why the cluster has shut this node out, if it has.
-    pub(crate) eviction_reason: Option<String>,
-    /// Of each slot, who should hold it.
-    pub(crate) targets: Arc<Vec<Replicas>>,
-}
-
-impl ClusterView {
-    fn target(&self, slot: Slot) -> Option<NodeId> {
-        self.targets.get(slot.index())?.as_slice().first().copied()
-    }
-
-    fn place(&self, node: Option<NodeId>) -> u16 {
-        let place = node.and_then(|node| self.nodes.iter().position(|it| it.node == node.0));
-        place
-            .and_then(|at| u16::try_from(at).ok())
-            .unwrap_or(NO_INDEX)
-    }
-}
+use crate::types::{Epoch, NodeId, Slot, SlotConfig, SlotSet, SlotTime};
 
 /// The cluster as this node sees it.
 pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> RingStatus {
-    // A control loop that has no time to tell of replicas hides nothing of the rest. While the disk hangs it
-    // tells nothing.
+    // Report the rest even if the controller is busy, or is paused because the disk is stalled.
     let replicas = if engine.committer().disk_blocks_grants() {
         RingReplicas::default()
     } else {
@@ -51,13 +25,14 @@ pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> Rin
     };
     let view = cluster.view();
     let map = cluster.forwarder.map();
+    // Run-length encoding of (owner, target owner), as indices into the list of nodes.
     let mut runs: Vec<(u16, u16, u16)> = Vec::new();
     for slot in Slot::all() {
-        let owner = view.place(map.owner(slot));
-        let target = view.place(view.target(slot));
+        let owner = node_index(&view, map.owner(slot));
+        let target = node_index(&view, target_owner(&view, slot));
         match runs.last_mut() {
-            Some((slots, of, to)) if (*of, *to) == (owner, target) => {
-                *slots = slots.saturating_add(1);
+            Some((len, run_owner, run_target)) if (*run_owner, *run_target) == (owner, target) => {
+                *len += 1
             }
             Some(_) | None => runs.push((1, owner, target)),
         }
@@ -72,42 +47,240 @@ pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> Rin
     }
 }
 
-/// What this node holds and does.
-pub(crate) fn node_load(engine: &Engine, cluster: &ClusterHandle) -> NodeLoad {
-    let counters = engine.table().counters();
-    let slots = Slot::all()
-        .filter(|slot| engine.table().is_served(*slot))
-        .count();
-    let committer = engine.committer();
+/// The slot, owner and replicas of a key.
+pub(crate) async fn key_owner(engine: &Engine, cluster: &ClusterHandle, key: &str) -> KeyOwner {
+    let slot = engine.slot_of(key);
+    let local = cluster.slot_view(slot).await.unwrap_or_default();
+    let map = cluster.forwarder.map();
+    let owner = map.owner_info(slot);
+    let address = owner.and_then(|owner| map.address(owner.node));
+    KeyOwner {
+        slot: slot.number(),
+        epoch: owner.map_or(0, |owner| owner.epoch.counter),
+        version: owner.map_or(0, |owner| owner.version),
+        owner: owner.map_or(0, |owner| owner.node.0),
+        owner_address: address.map_or_else(String::new, |address| address.to_string()),
+        target: target_owner(&cluster.view(), slot).map_or(0, |node| node.0),
+        replicas: local.chosen.map_or_else(Vec::new, |config| config.replicas),
+        served: local.serves,
+        in_sync: local.in_sync,
+    }
+}
+
+fn node_load(engine: &Engine, cluster: &ClusterHandle) -> NodeLoad {
+    let (table, committer) = (engine.table(), engine.committer());
+    let counters = table.counters();
+    let slots = Slot::all().filter(|&slot| table.is_served(slot)).count();
     let uptime = clock::mono_now().since(engine.info().started);
     NodeLoad {
-        slots: u32::try_from(slots).unwrap_or(u32::MAX),
+        slots: u32::try_from(slots).expect("there are 4,096 slots"),
         keys: counters.keys,
-        checks: counters.grants.saturating_add(counters.denials),
+        checks: counters.grants + counters.denials,
         proxied: cluster.forwarder.counts().proxied,
         degraded: engine.counters().degraded(),
+        // The two values are not read atomically.
         unsynced_commits: committer.committed().saturating_sub(committer.synced()),
         uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
     }
 }
 
-/// Who owns a key.
-pub(crate) async fn key_owner(engine: &Engine, cluster: &ClusterHandle, key: &str) -> KeyOwner {
-    let slot = engine.slot_of(key);
-    let seen = cluster.slot_view(slot).await.unwrap_or_default();
-    let map = cluster.forwarder.map();
-    let known = map.owner_info(slot);
-    let node = known.map(|known| known.node);
-    let address = node.and_then(|node| map.address(node));
-    KeyOwner {
+fn target_owner(view: &ClusterView, slot: Slot) -> Option<NodeId> {
+    view.targets.get(slot.index())?.as_slice().first().copied()
+}
+
+fn node_index(view: &ClusterView, node: Option<NodeId>) -> u16 {
+    node.and_then(|node| view.nodes.iter().position(|entry| entry.node == node.0))
+        .and_then(|index| u16::try_from(index).ok())
+        .unwrap_or(NO_INDEX)
+}
+
+/// The hand-offs to this node that are in progress. `bytes` is the total of all their transfers.
+pub(super) fn hand_offs(consensus: &Consensus, bytes: u64) -> Vec<HandOff> {
+    let moves = consensus.progress().into_iter();
+    moves
+        .filter(|progress| progress.from != progress.to)
+        .map(|progress| HandOff {
+            from: progress.from.0,
+            to: progress.to.0,
+            slots: u32::try_from(progress.slots).unwrap_or(u32::MAX),
+            step: stage_name(progress.stage).to_owned(),
+            bytes,
+        })
+        .collect()
+}
+
+const fn stage_name(stage: MoveStage) -> &'static str {
+    match stage {
+        MoveStage::CatchUp => "catch-up",
+        MoveStage::PreCopy => "pre-copy",
+        MoveStage::Prepare => "prepare",
+        MoveStage::Fetch => "fetch",
+        MoveStage::Install => "install",
+        MoveStage::AdoptEpoch => "adopt-epoch",
+        MoveStage::Accept => "accept",
+        MoveStage::Finish => "finish",
+    }
+}
+
+/// This node's acceptor state, data and replication state for one slot.
+pub(super) fn slot_view(
+    slot: Slot,
+    engine: &Engine,
+    replicator: &Replicator,
+    consensus: &Consensus,
+    placement: &Placement,
+) -> SlotView {
+    let (status, table) = (consensus.replica_status(slot), engine.table());
+    let (state, position) = (status.acceptor_state, table.position(slot));
+    let (holds, serves) = (table.has_slot(slot), table.is_served(slot));
+    let clock = holds.then(|| table.slot_now(slot, engine.now()));
+    let targets = placement.targets().get(slot.index());
+    SlotView {
+        node: engine.info().node.0,
         slot: slot.number(),
-        epoch: known.map_or(0, |known| known.epoch.counter),
-        version: known.map_or(0, |known| known.version),
-        owner: node.map_or(0, |node| node.0),
-        owner_address: address.map_or_else(String::new, |address| address.to_string()),
-        target: cluster.view().target(slot).map_or(0, |node| node.0),
-        replicas: seen.chosen.map_or_else(Vec::new, |it| it.replicas),
-        served: seen.serves,
-        in_sync: seen.in_sync,
+        promised: wire_epoch(state.promised),
+        chosen: state.chosen.as_ref().map(wire_config),
+        accepted: (state.accepted.as_ref())
+            .map(|(ballot, config)| (wire_epoch(*ballot), wire_config(config))),
+        complete: state.is_complete(),
+        holds,
+        serves,
+        at: wire_epoch(position.epoch),
+        n: position.index,
+        clock_ms: clock.map_or(0, SlotTime::as_ms),
+        followed: status.followed.map(wire_epoch),
+        in_sync: wire_ids(&peers_in_sync(&replicator.in_sync_slots(), slot)),
+        without_majority: serves && replicator.lacks_quorum(slot),
+        targets: targets.map_or_else(Vec::new, |replicas| wire_ids(replicas.as_slice())),
+    }
+}
+
+/// The replica groups of the slots that this node serves, and totals for those that it holds for others.
+pub(super) fn ring_replicas(
+    engine: &Engine,
+    replicator: &Replicator,
+    consensus: &Consensus,
+    placement: &Placement,
+) -> RingReplicas {
+    let mut ring = RingReplicas {
+        wanted: placement.settings().replicas(),
+        possible: u8::try_from(placement.replica_count()).unwrap_or(u8::MAX),
+        members: u32::try_from(placement.node_count()).unwrap_or(u32::MAX),
+        ..RingReplicas::default()
+    };
+    let (local, in_sync_slots) = (engine.info().node, replicator.in_sync_slots());
+    for slot in Slot::all() {
+        let status = consensus.replica_status(slot);
+        let group_index = match status.acceptor_state.chosen {
+            Some(chosen) if engine.table().is_served(slot) => {
+                let in_sync = peers_in_sync(&in_sync_slots, slot);
+                intern(&mut ring.sets, replica_group(local, &chosen, &in_sync))
+            }
+            chosen => {
+                let held = chosen.filter(|config| config.replicas.contains(local));
+                // Until the targets are known, any slot may be meant for this node.
+                let targets = placement.targets().get(slot.index());
+                if held.is_some() || targets.is_none_or(|replicas| replicas.contains(local)) {
+                    let is_following =
+                        held.is_some_and(|config| status.followed == Some(config.epoch));
+                    ring.held += 1;
+                    ring.behind += u32::from(!is_following);
+                }
+                NO_INDEX
+            }
+        };
+        match ring.runs.last_mut() {
+            Some((len, run_group)) if *run_group == group_index => *len += 1,
+            Some(_) | None => ring.runs.push((1, group_index)),
+        }
+    }
+    ring
+}
+
+/// A slot's replicas, with a bit set for the `owner` and for each one that is in sync.
+fn replica_group(owner: NodeId, chosen: &SlotConfig, in_sync: &[NodeId]) -> ReplicaGroup {
+    let mut group = ReplicaGroup {
+        replicas: wire_ids(chosen.replicas.as_slice()),
+        in_sync: 0,
+    };
+    for (bit, node) in chosen.replicas.as_slice().iter().enumerate() {
+        if *node == owner || in_sync.contains(node) {
+            group.in_sync |= 1 << bit;
+        }
+    }
+    group
+}
+
+fn peers_in_sync(in_sync_slots: &[(NodeId, SlotSet)], slot: Slot) -> Vec<NodeId> {
+    let peers = in_sync_slots
+        .iter()
+        .filter(|(_, slots)| slots.contains(slot));
+    peers.map(|(node, _)| *node).collect()
+}
+
+/// Returns the index of `group` in `groups`, appending it if it is new.
+fn intern(groups: &mut Vec<ReplicaGroup>, group: ReplicaGroup) -> u16 {
+    let index = groups
+        .iter()
+        .rposition(|known| *known == group)
+        .unwrap_or_else(|| {
+            groups.push(group);
+            groups.len() - 1
+        });
+    u16::try_from(index).expect("there is at most one group per slot")
+}
+
+fn wire_ids(nodes: &[NodeId]) -> Vec<u128> {
+    nodes.iter().map(|node| node.0).collect()
+}
+
+const fn wire_epoch(epoch: Epoch) -> SlotEpoch {
+    SlotEpoch {
+        counter: epoch.counter,
+        node: epoch.node.0,
+    }
+}
+
+fn wire_config(config: &SlotConfig) -> SlotConfiguration {
+    SlotConfiguration {
+        version: config.version,
+        epoch: wire_epoch(config.epoch),
+        owner: config.owner.0,
+        replicas: wire_ids(config.replicas.as_slice()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Replicas;
+
+    #[test]
+    fn the_owner_counts_as_in_sync_and_equal_groups_are_listed_once() {
+        let [a, b, c] = [NodeId(1), NodeId(2), NodeId(3)];
+        let config = |nodes: &[NodeId]| SlotConfig {
+            version: 4,
+            epoch: Epoch {
+                counter: 9,
+                node: b,
+            },
+            owner: b,
+            replicas: Replicas::from_nodes(nodes),
+        };
+        let mut groups = Vec::new();
+        let mut indices = Vec::new();
+        for (replicas, in_sync, expected) in [
+            (&[a, b, c][..], &[][..], 0b010),
+            (&[a, b, c], &[c], 0b110),
+            (&[a, b, c], &[c, a], 0b111),
+            // A learner has no bit.
+            (&[b], &[c], 0b1),
+            (&[a, b, c], &[c], 0b110),
+        ] {
+            let group = replica_group(b, &config(replicas), in_sync);
+            assert_eq!(group.in_sync, expected, "{replicas:?} {in_sync:?}");
+            indices.push(intern(&mut groups, group));
+        }
+        assert_eq!((indices, groups.len()), (vec![0, 1, 2, 3, 1], 4));
     }
 }

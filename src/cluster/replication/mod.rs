@@ -1,33 +1,43 @@
-//! IS IT ON ENOUGH NODES: which commits a majority of their slots' replicas has, and what a replica
-//! takes in.
+//! Primary-backup replication: the owner of a slot ships its WAL records to the slot's other
+//! replicas, and acknowledges a grant once a quorum has it.
 //!
-//! Plain calls that return values: no socket, disk, clock or thread. The rules are those of
-//! [`super::consensus`]: O2 and O3 for the owner, R1 and R6 for the replica.
+//! # The path of a commit
 //!
-//! - [`tracker`]: the owner's side. What goes to whom, who has what, how far all is on a majority,
-//!   and what is lost because there is none.
-//! - [`follower`]: the replica's side of one link: apply, keep for later, or refuse.
-//! - [`waiters`]: who waits until a commit is on a majority.
-//! - [`marks`]: appended or synced, for numbers of commits.
-//! - [`refusal`]: what was refused of what peers said; [`report`]: what the ownership is to be told.
+//! 1. The committer hands each record to the [`Replicator`] before it writes the record locally.
+//!    The [`QuorumTracker`] decides which peer needs which of the record's per-slot groups (O2).
+//! 2. The groups travel over one stream per peer ([`streams`]).
+//! 3. At the replica, the [`Follower`] keeps the groups in order. They are applied to the table,
+//!    appended to the replica's own WAL, and then acknowledged (R1).
+//! 4. The tracker advances the quorum [`Watermarks`], which releases the waiting responses (O3).
+//!
+//! # Terms
+//!
+//! - A replica is *in sync* for a slot if it has every commit of the current epoch and applies new
+//!   ones as they arrive. Only then do its acknowledgements count. Otherwise it is *behind*, and
+//!   catches up from a snapshot (see [`crate::cluster::transfer`]).
+//! - A *learner* receives a slot's commits but is not part of its quorum.
+//! - A commit is *in doubt* if its slot was frozen, or lost its quorum, before a quorum had
+//!   acknowledged it. Its grants stay counted, but their callers get an error.
+//!
+//! The tracker and the follower are sans-IO, and the simulator runs them unchanged. Rule codes such
+//! as O2 refer to the list in [`crate::cluster::consensus`].
 #![warn(clippy::wildcard_enum_match_arm)]
 
 mod follower;
-pub(crate) mod replicator;
-pub(crate) mod streams;
-mod tracker;
-mod waiters;
-mod watermarks;
-
+mod outbox;
+mod replicator;
+pub(super) mod streams;
 #[cfg(test)]
 mod tests;
+mod tracker;
+mod watermarks;
 
 #[cfg(any(test, feature = "internals"))]
 pub(crate) use follower::BufferedGroup;
 pub(crate) use follower::{ApplyOutcome, Follower, GroupAction};
+pub(crate) use replicator::Replicator;
 pub(crate) use tracker::{
     AckRejection, AckRejectionCounts, CommitFanout, QuorumTracker, ReplicaLag, ReplicaReport,
     SyncRequest,
 };
-pub(crate) use waiters::{Queue, Waiters};
 pub(crate) use watermarks::Watermarks;

@@ -1,336 +1,321 @@
-//! Fetching the state of slots from their holder: a pre-copy while it serves them, the rest once it
-//! has sealed them. What has come is staged here, outside the table, until it is known to be whole.
-//! A pre-copy is stored as well, so that only what has changed since must be while the slot is sealed.
+//! The receiving end of one transfer. Rows are staged outside the table until their slot is known to be
+//! complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::cluster::gossip::policies::versioned::{PolicyDecodeError, VersionedPolicies};
-use crate::cluster::peer::{ChunkReader, SnapshotConnection, SnapshotStreamError};
-use crate::protocol::snapshot::{SnapshotChunk, SnapshotRejection, WireRow};
+use crate::cluster::peer::{ChunkReader, SnapshotClient, SnapshotConnection, SnapshotStreamError};
+use crate::protocol::snapshot::{SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow};
 use crate::table::staging::{Row, SlotDigest, StagedSnapshot, StagingError};
-use crate::types::{Epoch, Position, Slot, SlotSet, SlotTime, StateId};
+use crate::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId};
 
-/// Slots as far as they have come.
-pub(crate) type StagedSlots = BTreeMap<Slot, StagedSnapshot>;
+/// The rows received so far, by slot.
+pub(super) type StagedSlots = BTreeMap<Slot, StagedSnapshot>;
 
-/// Slots that are whole.
-pub(crate) type Snapshots = BTreeMap<Slot, SlotSnapshot>;
+/// For each slot to catch up on: the epoch in which it is served, and the position of the replica's own
+/// state if that is complete.
+pub(crate) type CatchUpRequest = BTreeMap<Slot, (Epoch, Option<Position>)>;
 
-/// All that there is of a slot.
+/// The complete, verified state of a slot.
 #[derive(Debug, Default)]
-pub(crate) struct SlotSnapshot {
-    pub(crate) rows: Vec<Row>,
-    /// See [`StagedSnapshot::since_stored`].
-    pub(crate) since_stored: Option<BTreeSet<StateId>>,
+pub(super) struct SlotSnapshot {
+    pub(super) rows: Vec<Row>,
+    /// The keys that changed after the pre-copy was written to disk, if it was.
+    pub(super) changed_since_stored: Option<BTreeSet<StateId>>,
 }
 
-/// What came of sealed slots.
+/// The result of a final delta.
 #[derive(Debug, Default)]
-pub(crate) struct FinalDelta {
-    /// Those that are whole.
-    pub(crate) slots: Snapshots,
-    /// How many were told that are not: not asked for, not where they were sealed, or of another
-    /// digest.
-    pub(crate) rejected: usize,
+pub(super) struct FinalDelta {
+    pub(super) snapshots: BTreeMap<Slot, SlotSnapshot>,
+    /// How many slots were discarded: not requested, not at the promised position, or with a digest
+    /// mismatch.
+    pub(super) rejected: usize,
 }
 
-/// Why a transfer ended early. Nothing of what came is used; the hand-off starts anew by itself.
+/// One slot of a catch-up.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct CatchUpSnapshot {
+    pub(super) slot: Slot,
+    /// The rows include every commit up to here, and possibly later ones.
+    pub(super) position: Position,
+    /// The highest slot time that the state has seen.
+    pub(super) clock: SlotTime,
+    /// `None` if the replica's own state is up to date.
+    pub(super) rows: Option<Vec<Row>>,
+}
+
+/// Why a transfer failed. Consensus retries it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TransferError {
-    /// The holder told why it tells nothing.
-    #[error("the holder refused")]
-    Refused(#[from] SnapshotRejection),
-    /// The connection or stream failed.
-    #[error("the holder was not heard")]
+    #[error("the peer rejected the request")]
+    Rejected(#[from] SnapshotRejection),
+    #[error("the connection to the peer failed")]
     Connection(#[from] SnapshotStreamError),
-    /// The stream ended too early.
-    #[error("the stream was cut off")]
+    #[error("the stream ended early")]
     Truncated,
-    /// What came cannot be.
-    #[error("the holder sent what cannot be: {0}")]
+    #[error("protocol violation: {0}")]
     ProtocolViolation(&'static str),
-    /// Rows do not make up a slot's state.
-    #[error("the rows are not a slot's state")]
+    #[error("the rows do not form a valid snapshot")]
     Staging(#[from] StagingError),
-    /// What came is no policy set.
-    #[error("what came is no policy set")]
+    #[error("the policy set cannot be decoded")]
     Policies(#[from] PolicyDecodeError),
 }
 
-/// A transfer on its way.
+const UNEXPECTED_CHUNK: TransferError =
+    TransferError::ProtocolViolation("chunk type does not match the request");
+
+/// Reads the response to one snapshot request.
 #[derive(Debug)]
-pub(crate) struct SnapshotReceiver {
+pub(super) struct SnapshotReceiver {
     reader: ChunkReader,
-    /// Counts the bytes that came, for who watches.
-    bytes: Arc<AtomicU64>,
-    /// Most bytes of one slot.
-    slot_bytes_max: usize,
+    /// Bytes received so far, shared for progress reports.
+    bytes_received: Arc<AtomicU64>,
+    max_slot_bytes: usize,
 }
 
-/// What a replica asks for of a slot: the reign that it is served in, and how far its own state is,
-/// if it counts for anything.
-pub(crate) type CatchUpRequest = BTreeMap<Slot, (Epoch, Option<Position>)>;
-
-/// A slot that a replica has caught up with.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct CatchUpSnapshot {
-    /// Which.
-    pub(crate) slot: Slot,
-    /// How far its state is.
-    pub(crate) at: Position,
-    /// The highest slot time that it has seen.
-    pub(crate) clock: SlotTime,
-    /// The state; `None` where the replica's own is all that there is.
-    pub(crate) rows: Option<Vec<Row>>,
-}
-
-/// What a slot is as a whole, by its holder's word.
-struct SlotEnd {
-    slot: Slot,
-    at: Position,
-    clock: SlotTime,
-    digest: SlotDigest,
-}
-
-/// What a chunk told.
-enum Told {
+/// A chunk of a hand-off, after its rows have been staged.
+enum HandOffChunk {
     Rows,
-    SlotEnd(SlotEnd),
+    SlotEnd {
+        slot: Slot,
+        position: Position,
+        clock: SlotTime,
+        digest: SlotDigest,
+    },
     End,
 }
 
 impl SnapshotReceiver {
-    /// The transfer behind a request that was sent; `bytes` counts what comes.
-    pub(crate) const fn new(
+    pub(super) const fn new(
         reader: ChunkReader,
-        bytes: Arc<AtomicU64>,
-        slot_bytes_max: usize,
+        bytes_received: Arc<AtomicU64>,
+        max_slot_bytes: usize,
     ) -> Self {
         Self {
             reader,
-            bytes,
-            slot_bytes_max,
+            bytes_received,
+            max_slot_bytes,
         }
     }
 
-    /// Takes a pre-copy in; the connection may be asked for more.
-    ///
-    /// # Errors
-    /// [`TransferError`].
-    pub(crate) async fn receive_pre_copy(
+    /// Receives a pre-copy. Also returns the connection, for reuse.
+    pub(super) async fn receive_pre_copy(
         mut self,
     ) -> Result<(StagedSlots, SnapshotConnection), TransferError> {
         let mut staged = StagedSlots::new();
         loop {
-            match self.next(&mut staged).await? {
-                Told::Rows => {}
-                Told::SlotEnd(_) => {
-                    return Err(TransferError::ProtocolViolation(
-                        "the end of a slot that is still served",
-                    ));
-                }
-                Told::End => return Ok((staged, self.reader.into_connection())),
+            match self.next_hand_off_chunk(&mut staged).await? {
+                HandOffChunk::Rows => {}
+                HandOffChunk::SlotEnd { .. } => return Err(UNEXPECTED_CHUNK),
+                HandOffChunk::End => return Ok((staged, self.reader.into_connection())),
             }
         }
     }
 
-    /// Takes the rest of sealed slots in, on top of what was staged; those that are whole and where
-    /// they were expected to be. The connection may be asked for more.
-    ///
-    /// # Errors
-    /// [`TransferError`].
-    pub(crate) async fn receive_final_delta(
+    /// Receives a final delta on top of `staged`. A slot is accepted only if it ends at its `expected`
+    /// position and its digest matches. Also returns the connection, for reuse.
+    pub(super) async fn receive_final_delta(
         mut self,
         mut staged: StagedSlots,
         expected: &BTreeMap<Slot, Position>,
     ) -> Result<(FinalDelta, SnapshotConnection), TransferError> {
-        let mut rest = FinalDelta::default();
+        let mut delta = FinalDelta::default();
         loop {
-            let end = match self.next(&mut staged).await? {
-                Told::Rows => continue,
-                Told::SlotEnd(end) => end,
-                Told::End => return Ok((rest, self.reader.into_connection())),
-            };
-            if expected.get(&end.slot) != Some(&end.at) {
-                tracing::debug!(slot = %end.slot, "the holder's state is not where it was sealed");
-                rest.rejected = rest.rejected.saturating_add(1);
-                continue;
-            }
-            let staging = staged.remove(&end.slot);
-            let staging =
-                staging.unwrap_or_else(|| StagedSnapshot::new(end.slot, self.slot_bytes_max));
-            let since_stored = staging.changed_since_stored();
-            match staging.finish(end.clock, end.digest) {
-                Ok(rows) => {
-                    let whole = SlotSnapshot { rows, since_stored };
-                    rest.slots.insert(end.slot, whole);
+            match self.next_hand_off_chunk(&mut staged).await? {
+                HandOffChunk::Rows => {}
+                HandOffChunk::End => return Ok((delta, self.reader.into_connection())),
+                HandOffChunk::SlotEnd { slot, position, .. }
+                    if expected.get(&slot) != Some(&position) =>
+                {
+                    tracing::debug!(%slot, "snapshot is not at the promised position");
+                    delta.rejected += 1;
                 }
-                Err(error) => {
-                    tracing::debug!(%error, "a slot's state did not arrive whole");
-                    rest.rejected = rest.rejected.saturating_add(1);
+                HandOffChunk::SlotEnd {
+                    slot,
+                    clock,
+                    digest,
+                    ..
+                } => {
+                    let snapshot = self.take_staged(&mut staged, slot);
+                    let changed_since_stored = snapshot.changed_since_stored();
+                    match snapshot.finish(clock, digest) {
+                        Ok(rows) => {
+                            let snapshot = SlotSnapshot {
+                                rows,
+                                changed_since_stored,
+                            };
+                            delta.snapshots.insert(slot, snapshot);
+                        }
+                        Err(error) => {
+                            tracing::debug!(%slot, %error, "snapshot failed verification");
+                            delta.rejected += 1;
+                        }
+                    }
                 }
             }
         }
     }
 
-    /// Takes slots in that go on being served; each that has come whole goes to `caught_up`, also if
-    /// the transfer fails later. Its rows are all commits up to its position and maybe more.
-    ///
-    /// # Errors
-    /// [`TransferError`].
-    pub(crate) async fn receive_catch_up(
+    /// Receives a catch-up. Each completed slot is appended to `snapshots`, and remains usable if the
+    /// transfer fails later.
+    pub(super) async fn receive_catch_up(
         mut self,
-        asked: &CatchUpRequest,
-        caught_up: &mut Vec<CatchUpSnapshot>,
+        request: &CatchUpRequest,
+        snapshots: &mut Vec<CatchUpSnapshot>,
     ) -> Result<(), TransferError> {
         let mut staged = StagedSlots::new();
-        let mut open: SlotSet = asked.keys().copied().collect();
+        let mut pending: SlotSet = request.keys().copied().collect();
         loop {
-            let told = self.reader.next().await?.ok_or(TransferError::Truncated)?;
-            let ended = match told {
+            match self.reader.next().await?.ok_or(TransferError::Truncated)? {
                 SnapshotChunk::Rows { slot, rows } => {
-                    let slot = still(&open, slot)?;
-                    stage(&mut staged, (slot, self.slot_bytes_max), rows)?;
-                    None
+                    let slot = pending_slot(&pending, slot)?;
+                    stage_rows(&mut staged, slot, self.max_slot_bytes, rows)?;
                 }
                 SnapshotChunk::CatchUpEnd {
                     slot,
-                    at,
+                    at: position,
                     clock_ms,
                     count,
                 } => {
-                    let (slot, at) = (still(&open, slot)?, at);
-                    let clock = SlotTime::from_ms(clock_ms);
-                    if asked.get(&slot).is_none_or(|it| it.0 != at.epoch) {
-                        return Err(TransferError::ProtocolViolation("a slot of another reign"));
-                    }
-                    let staging = staged.remove(&slot);
-                    let staging =
-                        staging.unwrap_or_else(|| StagedSnapshot::new(slot, self.slot_bytes_max));
-                    let rows = Some(staging.finish_fuzzy(clock, count)?);
-                    caught_up.push(CatchUpSnapshot {
-                        slot,
-                        at,
-                        clock,
-                        rows,
-                    });
-                    Some(slot)
-                }
-                SnapshotChunk::UpToDate { slot, at, clock_ms } => {
-                    let (slot, at) = (still(&open, slot)?, at);
-                    let clock = SlotTime::from_ms(clock_ms);
-                    if asked.get(&slot) != Some(&(at.epoch, Some(at))) {
+                    let slot = pending_slot(&pending, slot)?;
+                    let (epoch, _) = request[&slot];
+                    if position.epoch != epoch {
                         return Err(TransferError::ProtocolViolation(
-                            "a state that is not the replica's",
+                            "snapshot of another epoch",
                         ));
                     }
-                    caught_up.push(CatchUpSnapshot {
+                    let clock = SlotTime::from_ms(clock_ms);
+                    let rows = self
+                        .take_staged(&mut staged, slot)
+                        .finish_fuzzy(clock, count)?;
+                    snapshots.push(CatchUpSnapshot {
                         slot,
-                        at,
+                        position,
                         clock,
+                        rows: Some(rows),
+                    });
+                    pending.remove(slot);
+                }
+                SnapshotChunk::UpToDate {
+                    slot,
+                    at: position,
+                    clock_ms,
+                } => {
+                    let slot = pending_slot(&pending, slot)?;
+                    if request[&slot] != (position.epoch, Some(position)) {
+                        return Err(TransferError::ProtocolViolation(
+                            "reported as up to date at a position that the replica does not have",
+                        ));
+                    }
+                    snapshots.push(CatchUpSnapshot {
+                        slot,
+                        position,
+                        clock: SlotTime::from_ms(clock_ms),
                         rows: None,
                     });
-                    Some(slot)
+                    pending.remove(slot);
                 }
                 SnapshotChunk::NotServed { slot } => {
-                    let slot = still(&open, slot)?;
+                    let slot = pending_slot(&pending, slot)?;
                     staged.remove(&slot);
-                    Some(slot)
+                    pending.remove(slot);
                 }
                 SnapshotChunk::End => return Ok(()),
-                SnapshotChunk::Rejected(refusal) => return Err(refusal.into()),
+                SnapshotChunk::Rejected(rejection) => return Err(rejection.into()),
                 SnapshotChunk::SlotEnd { .. } | SnapshotChunk::Policies(_) => {
-                    return Err(OTHER_ANSWER);
+                    return Err(UNEXPECTED_CHUNK);
                 }
-            };
-            if let Some(slot) = ended {
-                open.remove(slot);
             }
-            self.count();
+            self.publish_progress();
         }
     }
 
-    /// Takes the next chunk; rows go to `staged`.
-    async fn next(&mut self, staged: &mut StagedSlots) -> Result<Told, TransferError> {
-        let chunk = self.reader.next().await?.ok_or(TransferError::Truncated)?;
-        let known =
-            |number| Slot::new(number).ok_or(TransferError::ProtocolViolation("no such slot"));
-        let told = match chunk {
+    async fn next_hand_off_chunk(
+        &mut self,
+        staged: &mut StagedSlots,
+    ) -> Result<HandOffChunk, TransferError> {
+        let chunk = match self.reader.next().await?.ok_or(TransferError::Truncated)? {
             SnapshotChunk::Rows { slot, rows } => {
-                stage(staged, (known(slot)?, self.slot_bytes_max), rows)?;
-                Told::Rows
+                stage_rows(staged, parse_slot(slot)?, self.max_slot_bytes, rows)?;
+                HandOffChunk::Rows
             }
             SnapshotChunk::SlotEnd {
                 slot,
                 count,
                 digest,
-                at,
+                at: position,
                 clock_ms,
-            } => Told::SlotEnd(SlotEnd {
-                slot: known(slot)?,
-                at,
+            } => HandOffChunk::SlotEnd {
+                slot: parse_slot(slot)?,
+                position,
                 clock: SlotTime::from_ms(clock_ms),
                 digest: SlotDigest { count, xor: digest },
-            }),
-            SnapshotChunk::End => Told::End,
-            SnapshotChunk::Rejected(refusal) => return Err(refusal.into()),
+            },
+            SnapshotChunk::End => HandOffChunk::End,
+            SnapshotChunk::Rejected(rejection) => return Err(rejection.into()),
             SnapshotChunk::Policies(_)
             | SnapshotChunk::CatchUpEnd { .. }
             | SnapshotChunk::UpToDate { .. }
-            | SnapshotChunk::NotServed { .. } => return Err(OTHER_ANSWER),
+            | SnapshotChunk::NotServed { .. } => return Err(UNEXPECTED_CHUNK),
         };
-        self.count();
-        Ok(told)
+        self.publish_progress();
+        Ok(chunk)
     }
 
-    /// Shows how much has come.
-    fn count(&self) {
-        let bytes = self.reader.received_bytes();
-        self.bytes.store(bytes, Ordering::Relaxed);
+    /// Removes a slot's staged rows. A slot for which none arrived is empty.
+    fn take_staged(&self, staged: &mut StagedSlots, slot: Slot) -> StagedSnapshot {
+        staged
+            .remove(&slot)
+            .unwrap_or_else(|| StagedSnapshot::new(slot, self.max_slot_bytes))
+    }
+
+    fn publish_progress(&self) {
+        self.bytes_received
+            .store(self.reader.received_bytes(), Ordering::Relaxed);
     }
 }
 
-/// Chunks that answer another request.
-const OTHER_ANSWER: TransferError =
-    TransferError::ProtocolViolation("the answer to another request");
-
-/// Takes rows of a slot in, which may have so many bytes in all.
-fn stage(
+fn stage_rows(
     staged: &mut StagedSlots,
-    (slot, bytes_max): (Slot, usize),
+    slot: Slot,
+    max_slot_bytes: usize,
     rows: Vec<WireRow<'_>>,
 ) -> Result<(), StagingError> {
-    let staging = staged.entry(slot);
-    let staging = staging.or_insert_with(|| StagedSnapshot::new(slot, bytes_max));
-    let mut rows = rows.into_iter();
-    rows.try_for_each(|row| staging.insert(StateId(row.id), row.bytes.to_vec()))
+    let snapshot = staged
+        .entry(slot)
+        .or_insert_with(|| StagedSnapshot::new(slot, max_slot_bytes));
+    rows.into_iter()
+        .try_for_each(|row| snapshot.insert(StateId(row.id), row.bytes.to_vec()))
 }
 
-/// A slot that was asked for and of which more may come.
-fn still(open: &SlotSet, number: u16) -> Result<Slot, TransferError> {
-    let slot = Slot::new(number).filter(|slot| open.contains(*slot));
-    slot.ok_or(TransferError::ProtocolViolation(
-        "a slot that was not asked for",
-    ))
+fn parse_slot(number: u16) -> Result<Slot, TransferError> {
+    Slot::new(number).ok_or(TransferError::ProtocolViolation("slot out of range"))
 }
 
-/// Takes a policy set in.
-///
-/// # Errors
-/// [`TransferError`].
-pub(crate) async fn receive_policies(
-    mut reader: ChunkReader,
+/// Checks that a chunk's slot was requested and has not ended yet.
+fn pending_slot(pending: &SlotSet, number: u16) -> Result<Slot, TransferError> {
+    Slot::new(number)
+        .filter(|slot| pending.contains(*slot))
+        .ok_or(TransferError::ProtocolViolation("slot was not requested"))
+}
+
+/// Fetches a peer's active policy set, which uses the same kind of connection as snapshots.
+pub(crate) async fn fetch_policies(
+    client: &SnapshotClient,
+    peer: NodeId,
 ) -> Result<VersionedPolicies, TransferError> {
+    let mut reader = client.fetch(peer, &SnapshotRequest::Policies).await?;
     match reader.next().await?.ok_or(TransferError::Truncated)? {
         SnapshotChunk::Policies(bytes) => Ok(VersionedPolicies::decode(bytes)?),
-        SnapshotChunk::Rejected(refusal) => Err(refusal.into()),
+        SnapshotChunk::Rejected(rejection) => Err(rejection.into()),
         SnapshotChunk::Rows { .. }
         | SnapshotChunk::SlotEnd { .. }
         | SnapshotChunk::End
         | SnapshotChunk::CatchUpEnd { .. }
         | SnapshotChunk::UpToDate { .. }
-        | SnapshotChunk::NotServed { .. } => Err(OTHER_ANSWER),
+        | SnapshotChunk::NotServed { .. } => Err(UNEXPECTED_CHUNK),
     }
 }

@@ -1,7 +1,4 @@
-//! Telling the state of slots to the node that takes them over: a copy while they are served here,
-//! the rest once they are sealed. A copy is remembered until its rest was told, another begins, or nobody
-//! has asked for the rest for long.
-//! A replica is told slots that go on being served, and what happens meanwhile over its link.
+//! The sending end of one transfer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,345 +15,345 @@ use crate::table::staging::Row;
 use crate::table::{ExportError, FuzzySnapshot, SlotExport};
 use crate::types::{MonoTime, Position, Slot, SlotSet};
 
-/// Rows are sent in frames of about so many bytes, so that one is never above the cap.
-const FRAME_ROWS_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;
+/// Target size of a chunk of rows. Leaves enough margin that a chunk never exceeds the frame limit.
+const TARGET_CHUNK_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;
 
-/// Served slots that are copied together.
-const PART_SLOTS: usize = 64;
+/// A catch-up sends this many slots at a time, so that an interrupted transfer still makes progress.
+const CATCH_UP_BATCH_SLOTS: usize = 64;
 
-/// Waits below this add up until they are worth a timer.
-const WAIT_MIN: Duration = Duration::from_millis(2);
+/// Shorter pacing delays accumulate until they are worth a timer.
+const MIN_PACING_DELAY: Duration = Duration::from_millis(2);
 
-/// The holder's end of a transfer.
-#[derive(Debug)]
-pub(crate) struct SnapshotSender {
-    engine: Arc<Engine>,
-    chunks: ChunkWriter,
-    pace: Pacer,
-}
-
-/// Keeps what is sent below a rate.
-#[derive(Debug, Clone, Copy)]
-struct Pacer {
-    bytes_per_second: u64,
-    /// When all that was sent so far may have been sent.
-    due: MonoTime,
-}
-
-/// Served slots that a replica wants to catch up with, each with its position as it was once the
-/// replica was fed: all commits up to there are in the rows.
+/// What to send for each slot of a catch-up request.
+///
+/// The positions are read after the replica was subscribed to the slots' commits. Every commit is
+/// therefore either in the snapshot or on the replication stream.
 #[derive(Debug, Default)]
-pub(crate) struct CatchUpPlan {
-    /// To be copied.
-    pub(crate) copied: Vec<(Slot, Position)>,
-    /// The replica has all of them.
-    pub(crate) same: Vec<(Slot, Position)>,
-    /// Not served here as asked.
-    pub(crate) refused: Vec<Slot>,
+pub(super) struct CatchUpPlan {
+    /// Slots that need a snapshot.
+    outdated: Vec<(Slot, Position)>,
+    up_to_date: Vec<(Slot, Position)>,
+    /// Slots that this node does not serve in the requested epoch.
+    not_served: Vec<Slot>,
 }
 
 impl CatchUpPlan {
-    /// What to tell a replica that asks for this, after `feed` has its commits sent to it. `None` if
-    /// it cannot be fed.
-    pub(crate) fn as_asked(
+    /// Subscribes the replica through `add_learner` and plans the response. Returns `None` if
+    /// `add_learner` fails.
+    pub(super) fn new(
         engine: &Engine,
-        asked: &CatchUpRequest,
-        feed: impl FnOnce(&SlotSet) -> bool,
+        request: &CatchUpRequest,
+        add_learner: impl FnOnce(&SlotSet) -> bool,
     ) -> Option<Self> {
         let table = engine.table();
-        let serves = |slot, epoch| table.is_served(slot) && table.position(slot).epoch == epoch;
-        let fed = asked.iter().filter(|(slot, it)| serves(**slot, it.0));
-        let fed: SlotSet = fed.map(|(slot, _)| *slot).collect();
-        // First fed, and then asked how far each slot is: so all commits behind that go there.
-        if !feed(&fed) {
+        let served: SlotSet = request
+            .iter()
+            .filter(|&(&slot, &(epoch, _))| {
+                table.is_served(slot) && table.position(slot).epoch == epoch
+            })
+            .map(|(&slot, _)| slot)
+            .collect();
+        if !add_learner(&served) {
             return None;
         }
-        let denied = share_quarantine(engine, &fed);
-        let mut served = Self::default();
-        for (&slot, &(epoch, own)) in asked {
-            let at = table.position(slot);
-            if !fed.contains(slot) || at.epoch != epoch {
-                served.refused.push(slot);
-            } else if own == Some(at) && !denied {
-                served.same.push((slot, at));
+        let is_quarantined = copy_node_quarantine_to_slots(engine, &served);
+        let mut plan = Self::default();
+        for (&slot, &(epoch, replica_position)) in request {
+            let position = table.position(slot);
+            if !served.contains(slot) || position.epoch != epoch {
+                plan.not_served.push(slot);
+            } else if replica_position == Some(position) && !is_quarantined {
+                plan.up_to_date.push((slot, position));
             } else {
-                served.copied.push((slot, at));
+                plan.outdated.push((slot, position));
             }
         }
-        Some(served)
+        Some(plan)
+    }
+
+    #[cfg(test)]
+    pub(super) const fn outdated_count(&self) -> usize {
+        self.outdated.len()
     }
 }
 
-/// Why rows are not told any more.
-enum Stop {
-    /// There is a reason to be told.
-    Refuse(SnapshotRejection),
-    /// The other end is gone.
-    Gone(SnapshotStreamError),
+/// If the whole node is quarantined, records that in each of `slots`, so that the quarantine travels
+/// with their snapshots. Returns whether it is.
+fn copy_node_quarantine_to_slots(engine: &Engine, slots: &SlotSet) -> bool {
+    let now = engine.now();
+    let Some(since) = engine.quarantine().since(now) else {
+        return false;
+    };
+    let elapsed_ms = now.ms_since(since);
+    for slot in slots.iter() {
+        let since = engine.table().slot_now(slot, now).minus_ms(elapsed_ms);
+        engine.table().quarantine_slot(slot, since);
+    }
+    true
 }
 
-impl From<SnapshotStreamError> for Stop {
+/// Why a transfer stops early.
+enum SendError {
+    /// The receiver is sent this reason.
+    Rejected(SnapshotRejection),
+    Connection(SnapshotStreamError),
+}
+
+impl From<SnapshotStreamError> for SendError {
     fn from(error: SnapshotStreamError) -> Self {
-        Self::Gone(error)
+        Self::Connection(error)
     }
+}
+
+impl SendError {
+    fn from_export(error: ExportError<StoreError>) -> Self {
+        match error {
+            ExportError::StillServed(slot) | ExportError::Superseded(slot) => {
+                let slot = slot.number();
+                Self::Rejected(SnapshotRejection::NotHeld { slot })
+            }
+            ExportError::Store(error) => Self::from_store(&error),
+        }
+    }
+
+    fn from_store(error: &StoreError) -> Self {
+        tracing::error!(%error, "failed to read rows for a snapshot");
+        Self::Rejected(SnapshotRejection::StorageFailed)
+    }
+}
+
+/// Writes the response to one snapshot request.
+#[derive(Debug)]
+pub(super) struct SnapshotSender {
+    engine: Arc<Engine>,
+    writer: ChunkWriter,
+    pacer: Pacer,
 }
 
 impl SnapshotSender {
-    /// Answers by `chunks`, with a copy of at most so many bytes a second.
-    pub(crate) fn new(engine: Arc<Engine>, chunks: ChunkWriter, bytes_per_second: u64) -> Self {
-        let pace = Pacer {
-            bytes_per_second: bytes_per_second.max(1),
-            due: clock::mono_now(),
-        };
+    /// `bytes_per_second` limits pre-copies and catch-ups. A final delta is not paced, because its slots
+    /// are frozen meanwhile.
+    pub(super) fn new(engine: Arc<Engine>, writer: ChunkWriter, bytes_per_second: u64) -> Self {
         Self {
             engine,
-            chunks,
-            pace,
+            writer,
+            pacer: Pacer::new(bytes_per_second),
         }
     }
 
-    /// Tells all that there is of slots that go on being served; `None` if the copy cannot be gone
-    /// on with.
-    pub(crate) async fn send_pre_copy(mut self, mut export: SlotExport) -> Option<SlotExport> {
-        let told = self.tell_copy(&mut export).await;
+    /// Sends a pre-copy of slots that are still served. On success, returns the export, which keeps
+    /// tracking changes for the final delta.
+    pub(super) async fn send_pre_copy(mut self, mut export: SlotExport) -> Option<SlotExport> {
+        let result = self.write_pre_copy(&mut export).await;
         let engine = Arc::clone(&self.engine);
-        if self.end(told).await {
+        if self.finish(result).await {
             return Some(export);
         }
         engine.table().end_export(&export);
         None
     }
 
-    /// Tells what is left of slots that are sealed now, and how each ends.
-    pub(crate) async fn send_final_delta(mut self, mut export: SlotExport) {
-        let told = self.tell_rest(&mut export).await;
+    /// Sends everything that `export` has not sent yet of its frozen slots, then their digests.
+    pub(super) async fn send_final_delta(mut self, mut export: SlotExport) {
+        let result = self.write_final_delta(&mut export).await;
         self.engine.table().end_export(&export);
-        self.end(told).await;
+        self.finish(result).await;
     }
 
-    /// Tells slots that go on being served, for a replica that is fed their commits from now on. Each
-    /// has its position as it was noted before; a slot that has changed hands since is not served.
-    pub(crate) async fn send_catch_up(mut self, served: CatchUpPlan) {
-        let told = self.tell_served(served).await;
-        self.end(told).await;
+    pub(super) async fn send_catch_up(mut self, plan: CatchUpPlan) {
+        let result = self.write_catch_up(plan).await;
+        self.finish(result).await;
     }
 
-    /// Tells nothing, and why.
-    pub(crate) async fn reject(self, refusal: SnapshotRejection) {
-        self.end(Err(Stop::Refuse(refusal))).await;
-    }
-
-    /// Tells the bytes of a policy set.
-    pub(crate) async fn send_policies(self, bytes: &[u8]) {
-        let told = self.chunks.finish(&SnapshotChunk::Policies(bytes)).await;
-        if let Err(error) = told {
-            tracing::debug!(%error, "policies were not told");
+    pub(super) async fn send_policies(self, encoded: Vec<u8>) {
+        if let Err(error) = self.writer.finish(&SnapshotChunk::Policies(&encoded)).await {
+            tracing::debug!(%error, "failed to send policies");
         }
     }
 
-    /// Ends the transfer; whether it was told whole.
-    async fn end(self, told: Result<(), Stop>) -> bool {
-        let ended = match told {
-            Ok(()) => self.chunks.finish(&SnapshotChunk::End).await,
-            Err(Stop::Gone(error)) => Err(error),
-            Err(Stop::Refuse(refusal)) => {
-                tracing::debug!(%refusal, "a transfer is refused");
-                // Fails only if the other end is gone.
-                self.chunks
-                    .finish(&SnapshotChunk::Rejected(refusal))
+    pub(super) async fn reject(self, rejection: SnapshotRejection) {
+        self.finish(Err(SendError::Rejected(rejection))).await;
+    }
+
+    /// Sends the last chunk. Returns whether the whole transfer succeeded.
+    async fn finish(self, result: Result<(), SendError>) -> bool {
+        let result = match result {
+            Ok(()) => self.writer.finish(&SnapshotChunk::End).await,
+            Err(SendError::Connection(error)) => Err(error),
+            Err(SendError::Rejected(rejection)) => {
+                tracing::debug!(%rejection, "rejected snapshot request");
+                // Fails only if the receiver is gone.
+                self.writer
+                    .finish(&SnapshotChunk::Rejected(rejection))
                     .await
                     .ok();
                 return false;
             }
         };
-        if let Err(error) = &ended {
-            tracing::debug!(%error, "a transfer was cut off");
+        if let Err(error) = &result {
+            tracing::debug!(%error, "snapshot transfer was interrupted");
         }
-        ended.is_ok()
+        result.is_ok()
     }
 
-    async fn tell_copy(&mut self, export: &mut SlotExport) -> Result<(), Stop> {
+    async fn write_pre_copy(&mut self, export: &mut SlotExport) -> Result<(), SendError> {
+        let engine = Arc::clone(&self.engine);
+        let (table, stored) = (engine.table(), engine.slots().stored_rows());
         let mut rows = Vec::new();
-        loop {
-            rows.clear();
-            let more = {
-                let stored = self.engine.slots().stored_rows();
-                self.engine
-                    .table()
-                    .export_snapshot(export, stored, &mut rows)
-            };
-            if !more.map_err(|error| Stop::Refuse(refusal(&error)))? {
-                return Ok(());
-            }
-            let before = self.chunks.sent_bytes();
-            self.rows(&mut rows).await?;
-            let sent = self.chunks.sent_bytes().saturating_sub(before);
-            self.pace.wait(sent).await;
+        while table
+            .export_snapshot(export, stored, &mut rows)
+            .map_err(SendError::from_export)?
+        {
+            self.write_rows_paced(&mut rows).await?;
         }
+        Ok(())
     }
 
-    async fn tell_rest(&mut self, export: &mut SlotExport) -> Result<(), Stop> {
+    async fn write_final_delta(&mut self, export: &mut SlotExport) -> Result<(), SendError> {
+        let engine = Arc::clone(&self.engine);
+        let (table, stored) = (engine.table(), engine.slots().stored_rows());
         let mut rows = Vec::new();
-        loop {
-            rows.clear();
-            let more = {
-                let stored = self.engine.slots().stored_rows();
-                self.engine.table().export_delta(export, stored, &mut rows)
-            };
-            if !more.map_err(|error| Stop::Refuse(refusal(&error)))? {
-                break;
-            }
-            self.rows(&mut rows).await?;
+        while table
+            .export_delta(export, stored, &mut rows)
+            .map_err(SendError::from_export)?
+        {
+            self.write_rows(&mut rows).await?;
         }
         for (slot, digest, clock) in export.digests().unwrap_or_default() {
             let end = SnapshotChunk::SlotEnd {
                 slot: slot.number(),
                 count: digest.count,
                 digest: digest.xor,
-                at: self.engine.table().position(slot),
+                at: table.position(slot),
                 clock_ms: clock.as_ms(),
             };
-            self.chunks.send(&end).await?;
+            self.writer.send(&end).await?;
         }
         Ok(())
     }
 
-    async fn tell_served(&mut self, served: CatchUpPlan) -> Result<(), Stop> {
-        for slot in served.refused {
+    async fn write_catch_up(&mut self, plan: CatchUpPlan) -> Result<(), SendError> {
+        for slot in plan.not_served {
             let slot = slot.number();
-            self.chunks.send(&SnapshotChunk::NotServed { slot }).await?;
+            self.writer.send(&SnapshotChunk::NotServed { slot }).await?;
         }
-        for (slot, at) in served.same {
-            self.end_served(slot, at, None).await?;
+        for (slot, position) in plan.up_to_date {
+            self.end_catch_up_slot(slot, position, None).await?;
         }
-        // Part by part, so that what was told counts although the rest is cut off.
-        for part in served.copied.chunks(PART_SLOTS) {
-            self.tell_part(part).await?;
-        }
-        Ok(())
-    }
-
-    async fn tell_part(&mut self, part: &[(Slot, Position)]) -> Result<(), Stop> {
-        let mut copy = FuzzySnapshot::new(part.iter().map(|(slot, _)| *slot).collect());
-        let mut rows = Vec::new();
-        loop {
-            rows.clear();
-            let more = {
-                let stored = self.engine.slots().stored_rows();
-                let table = self.engine.table();
-                table.export_fuzzy(&mut copy, stored, &mut rows)
-            };
-            if !more.map_err(|error| Stop::Refuse(unreadable(&error)))? {
-                break;
+        let engine = Arc::clone(&self.engine);
+        let (table, stored) = (engine.table(), engine.slots().stored_rows());
+        for batch in plan.outdated.chunks(CATCH_UP_BATCH_SLOTS) {
+            let mut snapshot = FuzzySnapshot::new(batch.iter().map(|(slot, _)| *slot).collect());
+            let mut rows = Vec::new();
+            while table
+                .export_fuzzy(&mut snapshot, stored, &mut rows)
+                .map_err(|error| SendError::from_store(&error))?
+            {
+                self.write_rows_paced(&mut rows).await?;
             }
-            let before = self.chunks.sent_bytes();
-            self.rows(&mut rows).await?;
-            let sent = self.chunks.sent_bytes().saturating_sub(before);
-            self.pace.wait(sent).await;
-        }
-        for &(slot, at) in part {
-            self.end_served(slot, at, Some(copy.row_count(slot)))
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Ends a slot of which so many rows were told, or none because the replica has all.
-    async fn end_served(
-        &mut self,
-        slot: Slot,
-        at: Position,
-        count: Option<u64>,
-    ) -> Result<(), SnapshotStreamError> {
-        let table = self.engine.table();
-        // Read before it is asked who serves: of a slot that has changed hands since, it is not told.
-        let clock_ms = table.slot_now(slot, self.engine.now()).as_ms();
-        let still = table.is_served(slot) && table.position(slot).epoch == at.epoch;
-        let (slot, at) = (slot.number(), at);
-        let chunk = match count {
-            _ if !still => SnapshotChunk::NotServed { slot },
-            None => SnapshotChunk::UpToDate { slot, at, clock_ms },
-            Some(count) => SnapshotChunk::CatchUpEnd {
-                slot,
-                at,
-                clock_ms,
-                count,
-            },
-        };
-        self.chunks.send(&chunk).await
-    }
-
-    /// Sends rows, those of a slot together.
-    async fn rows(&mut self, rows: &mut [Row]) -> Result<(), SnapshotStreamError> {
-        // Stable: of two rows of a state the later one counts.
-        rows.sort_by_key(|(id, _)| id.slot());
-        for of_slot in rows.chunk_by(|(one, _), (other, _)| one.slot() == other.slot()) {
-            let (mut bytes, mut count) = (0usize, 0usize);
-            let parts = of_slot.chunk_by(|(_, row), (_, next)| {
-                bytes = bytes
-                    .saturating_add(row.len())
-                    .saturating_add(ROW_OVERHEAD_BYTES);
-                count = count.saturating_add(1);
-                let fits =
-                    bytes.saturating_add(next.len()) < FRAME_ROWS_BYTES && count < MAX_CHUNK_ROWS;
-                if !fits {
-                    (bytes, count) = (0, 0);
-                }
-                fits
-            });
-            for part in parts {
-                let slot = part.first().map_or(0, |(id, _)| id.slot().number());
-                let rows = part.iter().map(|(id, row)| WireRow {
-                    id: id.0,
-                    bytes: row,
-                });
-                let rows = rows.collect();
-                self.chunks
-                    .send(&SnapshotChunk::Rows { slot, rows })
+            for &(slot, position) in batch {
+                let row_count = snapshot.row_count(slot);
+                self.end_catch_up_slot(slot, position, Some(row_count))
                     .await?;
             }
         }
         Ok(())
     }
+
+    /// Sends a slot's end marker. `row_count` is `None` if the replica was up to date.
+    async fn end_catch_up_slot(
+        &mut self,
+        slot: Slot,
+        position: Position,
+        row_count: Option<u64>,
+    ) -> Result<(), SnapshotStreamError> {
+        let table = self.engine.table();
+        // Read the clock first, so that it is known to belong to the epoch that is checked next.
+        let clock_ms = table.slot_now(slot, self.engine.now()).as_ms();
+        let is_still_served = table.is_served(slot) && table.position(slot).epoch == position.epoch;
+        let slot = slot.number();
+        let chunk = match row_count {
+            _ if !is_still_served => SnapshotChunk::NotServed { slot },
+            None => SnapshotChunk::UpToDate {
+                slot,
+                at: position,
+                clock_ms,
+            },
+            Some(count) => SnapshotChunk::CatchUpEnd {
+                slot,
+                at: position,
+                clock_ms,
+                count,
+            },
+        };
+        self.writer.send(&chunk).await
+    }
+
+    async fn write_rows_paced(&mut self, rows: &mut Vec<Row>) -> Result<(), SnapshotStreamError> {
+        let before = self.writer.sent_bytes();
+        self.write_rows(rows).await?;
+        self.pacer.wait(self.writer.sent_bytes() - before).await;
+        Ok(())
+    }
+
+    /// Sends `rows` in chunks of one slot each, and clears them.
+    async fn write_rows(&mut self, rows: &mut Vec<Row>) -> Result<(), SnapshotStreamError> {
+        // The sort must be stable: of two rows for the same key, the later one wins.
+        rows.sort_by_key(|(id, _)| id.slot());
+        for slot_rows in rows.chunk_by(|(a, _), (b, _)| a.slot() == b.slot()) {
+            let slot = slot_rows[0].0.slot().number();
+            let (mut bytes, mut count) = (0, 0);
+            let chunks = slot_rows.chunk_by(|(_, row), (_, next)| {
+                bytes += row.len() + ROW_OVERHEAD_BYTES;
+                count += 1;
+                let next_fits = bytes + next.len() < TARGET_CHUNK_BYTES && count < MAX_CHUNK_ROWS;
+                if !next_fits {
+                    (bytes, count) = (0, 0);
+                }
+                next_fits
+            });
+            for chunk in chunks {
+                let rows = chunk
+                    .iter()
+                    .map(|(id, bytes)| WireRow { id: id.0, bytes })
+                    .collect();
+                self.writer
+                    .send(&SnapshotChunk::Rows { slot, rows })
+                    .await?;
+            }
+        }
+        rows.clear();
+        Ok(())
+    }
+}
+
+/// Limits the rate at which a transfer sends.
+#[derive(Debug)]
+struct Pacer {
+    bytes_per_second: u64,
+    /// When the bytes sent so far would have been sent at that rate.
+    due: MonoTime,
 }
 
 impl Pacer {
-    /// Waits until so many bytes more may have been sent.
+    fn new(bytes_per_second: u64) -> Self {
+        Self {
+            bytes_per_second: bytes_per_second.max(1),
+            due: clock::mono_now(),
+        }
+    }
+
+    /// Accounts for `bytes` that were just sent, and waits until more may be. Always yields.
     async fn wait(&mut self, bytes: u64) {
         let now = clock::mono_now();
-        let nanos = bytes
-            .saturating_mul(1_000_000_000)
-            .checked_div(self.bytes_per_second);
-        let took = Duration::from_nanos(nanos.unwrap_or(0));
-        self.due = self.due.max(now).plus(took);
-        let ahead = self.due.since(now);
-        if ahead >= WAIT_MIN {
-            tokio::time::sleep(ahead).await;
+        let cost =
+            Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / self.bytes_per_second);
+        self.due = self.due.max(now).plus(cost);
+        let delay = self.due.since(now);
+        if delay >= MIN_PACING_DELAY {
+            tokio::time::sleep(delay).await;
         } else {
             tokio::task::yield_now().await;
         }
     }
-}
-
-/// Has a replica deny the keys of these slots as long as this node does for having lost counts;
-/// whether it does.
-fn share_quarantine(engine: &Engine, slots: &SlotSet) -> bool {
-    let now = engine.now();
-    engine.quarantine().copy_to_slots(slots.iter(), now);
-    engine.quarantine().since(now).is_some()
-}
-
-fn refusal(error: &ExportError<StoreError>) -> SnapshotRejection {
-    let not_held = |slot: Slot| SnapshotRejection::NotHeld {
-        slot: slot.number(),
-    };
-    match error {
-        ExportError::StillServed(slot) | ExportError::Superseded(slot) => not_held(*slot),
-        ExportError::Store(error) => unreadable(error),
-    }
-}
-
-fn unreadable(error: &StoreError) -> SnapshotRejection {
-    tracing::error!(%error, "rows of a slot that is told to another node cannot be read");
-    SnapshotRejection::StorageFailed
 }

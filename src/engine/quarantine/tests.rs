@@ -8,7 +8,7 @@ use crate::engine::slots::ApplyRejection;
 use crate::engine::test_util::{
     ReplicaPair, apply_frames, lose_power, open, open_after, open_with, policies, replicator,
 };
-use crate::engine::{CheckMode, DegradedReason, Engine, NodeRole, OnEvicted};
+use crate::engine::{CheckMode, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted};
 use crate::policy::{Durability, OnFailure, PolicySet};
 use crate::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
@@ -109,12 +109,12 @@ fn a_request_that_persists_a_longer_window_counts_as_a_sync_waiter() {
         scope.spawn(|| check_hourly(&engine, "one"));
         let has_waiter = (0..1000).any(|_| {
             thread::sleep(Duration::from_millis(5));
-            replicator(&engine).has_sync_waiters()
+            replicator(&engine).sync_waiters().any()
         });
         drop(write_guard);
         has_waiter
     });
-    assert!(has_waiter && !replicator(&engine).has_sync_waiters());
+    assert!(has_waiter && !replicator(&engine).sync_waiters().any());
 }
 
 #[tokio::test]

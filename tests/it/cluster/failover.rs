@@ -368,10 +368,7 @@ async fn nodes_that_are_all_stopped_at_once_do_not_wait_for_each_other() {
     for index in 0..3 {
         assert_eq!(cluster.node_mut(index).wait(), Some(0));
         let log = cluster.node(index).log().wait_for_end();
-        assert!(
-            !log.contains("not all slots were handed over in time"),
-            "{log}"
-        );
+        assert!(!log.contains("drain timed out"), "{log}");
     }
     println!("all ended after {} ms", (now_ns() - begun) / 1_000_000);
 }
@@ -402,7 +399,7 @@ async fn the_replica_count_changes_under_load_without_an_error() {
             .await
             .unwrap_err();
         let reason = refused.to_string();
-        assert!(reason.contains("start another node first"), "{reason}");
+        assert!(reason.contains("add a node first"), "{reason}");
     }
     wait_for_decisions(&load, 1_000).await;
     let history = verify_limits(load).await;

@@ -142,7 +142,7 @@ async fn a_planned_shutdown_logs_no_warnings() {
     cluster.node_mut(0).stop();
     let log = cluster.node(0).log().wait_for_end();
     let (_, stop) = log.split_once("stopping: ").unwrap();
-    for alarm in ["does not answer", "is down", "no other node answers"] {
+    for alarm in ["is not responding", "is down", "no other node is reachable"] {
         assert!(!stop.contains(alarm), "{stop}");
     }
     for index in [1, 2] {

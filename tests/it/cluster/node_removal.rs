@@ -47,7 +47,7 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     assert!(!own.is_empty(), "the node owned none of the keys");
 
     cluster.heal();
-    let eviction_message = "the cluster has shut this node out";
+    let eviction_message = "evicted from the cluster";
     let log = || cluster.node(2).log().snapshot();
     eventually_async("the node learns of its removal", || {
         log().contains(eviction_message)

@@ -1,12 +1,41 @@
-//! Real nodes: one with a peer that is let in and does not keep to the protocol, or that turns it away,
-//! or listens to it, and some whose policies change.
+//! Tests of whole nodes, most of them against a scripted peer.
 
-mod bed;
-mod digests;
-mod hostile;
-mod news;
+mod eviction;
+mod fixture;
+mod node_removal;
 mod policies;
-mod removed;
-mod shut_out;
-mod steps;
-mod stopping;
+mod protocol_violations;
+mod roster_relay;
+mod shutdown;
+
+use super::ClusterOptions;
+use crate::cluster::gossip::roster::{MemberStatus, RosterEntry};
+use crate::cluster::peer::tests::free_address;
+use crate::config::ClusterConfig;
+use crate::transport::tls::Credentials;
+use crate::types::{BootCounter, NodeId};
+
+pub(super) fn cluster_options(credentials: &Credentials) -> ClusterOptions<'_> {
+    ClusterOptions {
+        credentials,
+        config: ClusterConfig::default(),
+        advertise: free_address().to_string(),
+        source_ip: None,
+        max_forwarded_checks: 1,
+    }
+}
+
+/// A valid entry, with an address on which nothing listens.
+pub(super) fn roster_entry(node: NodeId, status: MemberStatus) -> RosterEntry {
+    RosterEntry {
+        node,
+        boot: BootCounter(1),
+        revision: 1,
+        status,
+        weight: 1,
+        policy_hash: 0,
+        addresses: vec![free_address()],
+        certificate: String::new(),
+        zone: String::new(),
+    }
+}

@@ -1,4 +1,4 @@
-//! Which policies decide while an operator applies some, changes the file, or has a node join.
+//! Which policies are active after an admin applies some, the file changes, or a node joins.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
@@ -24,8 +24,8 @@ fn policies(limit: &str) -> PolicySet {
     set
 }
 
-/// Policies that have more bytes than can be told to other nodes.
-fn long_policies() -> PolicySet {
+/// Policies that are too large to send to other nodes.
+fn oversized_policies() -> PolicySet {
     let mut set = policies("5/hour");
     let policy = set.policies.get_mut("api").unwrap();
     let limits: Limits = "9/hour".parse::<Limit>().unwrap().into();
@@ -35,16 +35,16 @@ fn long_policies() -> PolicySet {
     set
 }
 
-/// A node with this file that joins these others, and its admin.
+/// Starts a node with this policy file and these seeds, and connects an admin to it.
 async fn start(
     authority: &CertificateAuthority,
     file: &PolicySet,
     join: &[SocketAddr],
 ) -> (Node, Admin) {
     let name = format!("node-{}", join.len());
-    let own = authority.issue(Role::Node, &name, &["127.0.0.1".to_owned()]);
-    let own = Credentials::issued(authority, &own.unwrap()).unwrap();
-    let mut options = NodeOptions::new(own);
+    let certificate = authority.issue(Role::Node, &name, &["127.0.0.1".to_owned()]);
+    let certificate = Credentials::issued(authority, &certificate.unwrap()).unwrap();
+    let mut options = NodeOptions::new(certificate);
     options.workers = 1;
     options.cluster.join = join.iter().map(SocketAddr::to_string).collect();
     let node = Node::start(&options, file).unwrap();
@@ -56,99 +56,105 @@ async fn start(
     (node, admin)
 }
 
-/// Stops nodes at once, where it may block.
-async fn end(nodes: Vec<Node>) {
+/// Stops the nodes on a thread that may block.
+async fn stop_nodes(nodes: Vec<Node>) {
     tokio::task::spawn_blocking(move || drop(nodes))
         .await
         .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_is_read_again_unchanged_does_not_undo_what_was_applied() {
+async fn reloading_an_unchanged_file_does_not_undo_applied_policies() {
     let authority = CertificateAuthority::create("test").unwrap();
     let file = policies("5/hour");
     let (node, admin) = start(&authority, &file, &[]).await;
     assert!(node.set_policies(&file).unwrap());
     let applied = admin.apply_policies("policy.api.limit = \"7/hour\"").await;
     let applied = applied.unwrap();
-    assert!(!node.set_policies(&file).unwrap(), "the file does not hold");
+    assert!(
+        !node.set_policies(&file).unwrap(),
+        "the file must not become active"
+    );
     assert_eq!(admin.policy_file().await.unwrap(), applied);
     assert!(node.set_policies(&policies("6/hour")).unwrap());
     assert!(admin.policy_file().await.unwrap().version > applied.version);
-    end(vec![node]).await;
+    stop_nodes(vec![node]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cluster_is_told_of_a_set_that_came_with_a_changed_file() {
+async fn a_changed_policy_file_is_announced_to_the_cluster() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (node, admin) = start(&authority, &policies("5/hour"), &[]).await;
     assert!(node.set_policies(&policies("6/hour")).unwrap());
-    let in_force = admin.policy_file().await.unwrap();
-    let given_up = clock::mono_now().plus(Duration::from_secs(60));
-    while admin.ring().await.unwrap().nodes[0].policies != in_force.hash {
-        assert!(clock::mono_now() < given_up, "the ring shows the old set");
+    let active = admin.policy_file().await.unwrap();
+    let deadline = clock::mono_now().plus(Duration::from_secs(60));
+    while admin.ring().await.unwrap().nodes[0].policies != active.hash {
+        assert!(clock::mono_now() < deadline, "the ring shows the old set");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    end(vec![node]).await;
+    stop_nodes(vec![node]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_admin_applied_meanwhile_is_not_undone() {
+async fn a_conditional_replace_does_not_undo_another_admins_change() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (node, admin) = start(&authority, &policies("5/hour"), &[]).await;
     let seen = admin.policy_file().await.unwrap();
-    let others = admin.apply_policies("policy.api.limit = \"7/hour\"").await;
-    let others = others.unwrap();
+    let concurrent = admin.apply_policies("policy.api.limit = \"7/hour\"").await;
+    let concurrent = concurrent.unwrap();
     let text = "policy.api.limit = \"9/hour\"";
     let refused = admin.replace_policies(&seen, text).await.unwrap_err();
     assert!(refused.to_string().contains("look again"), "{refused}");
-    assert_eq!(admin.policy_file().await.unwrap(), others);
-    let replaced = admin.replace_policies(&others, text).await.unwrap();
-    assert!(replaced.version > others.version);
-    end(vec![node]).await;
+    assert_eq!(admin.policy_file().await.unwrap(), concurrent);
+    let replaced = admin.replace_policies(&concurrent, text).await.unwrap();
+    assert!(replaced.version > concurrent.version);
+    stop_nodes(vec![node]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policies_that_are_too_long_to_spread_can_be_looked_at_and_replaced() {
+async fn oversized_policies_can_be_read_and_replaced() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (node, admin) = start(&authority, &long_policies(), &[]).await;
+    let (node, admin) = start(&authority, &oversized_policies(), &[]).await;
     let seen = admin.policy_file().await.unwrap();
     assert!(seen.text.len() > MAX_POLICY_TEXT_BYTES);
     let text = "policy.api.limit = \"7/hour\"";
     let replaced = admin.replace_policies(&seen, text).await.unwrap();
     assert!(replaced.version > seen.version);
-    end(vec![node]).await;
+    stop_nodes(vec![node]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_joins_takes_slots_once_it_has_the_clusters_policies() {
+async fn a_new_node_takes_slots_only_once_it_has_the_clusters_policies() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (founder, operator) = start(&authority, &long_policies(), &[]).await;
-    let seeds = [founder.address()];
+    let (bootstrap_node, operator) = start(&authority, &oversized_policies(), &[]).await;
+    let seeds = [bootstrap_node.address()];
     let (joined, admin) = start(&authority, &policies("1000/hour"), &seeds).await;
     let target = admin.owner("key").await.unwrap().target;
     assert_eq!(target, 0, "it would take slots with its own policies");
     let refused = admin.apply_policies("policy.api.limit = \"5/hour\"").await;
     let Error::Refused(WireError::CommandRefused { reason }) = refused.unwrap_err() else {
-        panic!("no refusal of a command");
+        panic!("expected the command to be refused");
     };
     assert!(reason.contains("has just joined"), "{reason}");
     operator
         .apply_policies("policy.api.limit = \"5/hour\"")
         .await
         .unwrap();
-    let given_up = clock::mono_now().plus(Duration::from_secs(60));
+    let deadline = clock::mono_now().plus(Duration::from_secs(60));
     while admin.ring().await.unwrap().load.slots == 0 {
-        assert!(clock::mono_now() < given_up, "it never took any");
+        assert!(
+            clock::mono_now() < deadline,
+            "the new node never took a slot"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let in_force = admin.policy_file().await.unwrap();
-    assert_eq!(in_force, operator.policy_file().await.unwrap());
-    end(vec![joined, founder]).await;
+    let active = admin.policy_file().await.unwrap();
+    assert_eq!(active, operator.policy_file().await.unwrap());
+    stop_nodes(vec![joined, bootstrap_node]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_only_worker_serves_on_while_a_change_of_the_policies_waits_for_the_disk() {
+async fn the_only_worker_keeps_serving_while_a_policy_change_waits_for_the_disk() {
     let authority = CertificateAuthority::create("test").unwrap();
     let (node, admin) = start(&authority, &policies("5/hour"), &[]).await;
     let client = Client::builder()
@@ -158,30 +164,30 @@ async fn the_only_worker_serves_on_while_a_change_of_the_policies_waits_for_the_
     let client = client.connect().await.unwrap();
     let engine = Arc::clone(node.engine());
     let cluster = Arc::clone(node.cluster());
-    let (begins, begun) = oneshot::channel();
-    let (write, written) = mpsc::sync_channel::<()>(1);
-    let hanging = tokio::task::spawn_blocking(move || {
-        cluster.policies(&engine, |_| {
-            begins.send(()).unwrap();
-            written.recv().ok();
+    let (locked_tx, locked) = oneshot::channel();
+    let (release, released) = mpsc::sync_channel::<()>(1);
+    let stalled_change = tokio::task::spawn_blocking(move || {
+        cluster.update_policies(&engine, |_| {
+            locked_tx.send(()).unwrap();
+            released.recv().ok();
             Vec::new()
         });
     });
-    begun.await.unwrap();
+    locked.await.unwrap();
     let meanwhile = async {
-        // The first may be answered before the node has read what is applied.
+        // Several rounds, since the first may finish before the node reads the apply request.
         for _ in 0..10 {
             admin.status().await.unwrap();
             let decision = client.peek("api", "key").await.unwrap();
-            assert_eq!(decision.limit, 5, "nothing else is in force yet");
+            assert_eq!(decision.limit, 5, "the new policies must not be active yet");
         }
-        drop(write);
+        drop(release);
     };
     let apply = admin.apply_policies("policy.api.limit = \"7/hour\"");
     let (applied, ()) = tokio::join!(apply, meanwhile);
     assert_eq!(admin.policy_file().await.unwrap(), applied.unwrap());
     let decision = client.peek("api", "key").await.unwrap();
     assert_eq!(decision.limit, 7);
-    hanging.await.unwrap();
-    end(vec![node]).await;
+    stalled_change.await.unwrap();
+    stop_nodes(vec![node]).await;
 }

@@ -1,154 +1,133 @@
-//! A commit as frames: to each link the groups of the slots that its peer gets, as they stand in the
-//! record. Never waits: a link that takes no more is given up, and its peer catches up.
+//! Turns WAL records into frames: each peer gets the groups of the slots that it subscribes to,
+//! byte for byte. Never blocks. A stream that cannot keep up is closed, and its peer catches up later.
 
-use crate::cluster::replication::{CommitFanout, QuorumTracker, SyncRequest};
-use crate::protocol::frame::encode_within;
-use crate::protocol::replication::{MAX_GROUPS_BYTES, MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
+use crate::cluster::replication::outbox::Outboxes;
+use crate::cluster::replication::tracker::{CommitFanout, QuorumTracker, SyncRequest};
+use crate::protocol::replication::{MAX_GROUPS_BYTES, OwnerFrame};
 use crate::table::codec::CodecError;
 use crate::table::commit_record::{SlotGroup, collect_groups, parse_unchecked};
 use crate::types::{NodeId, Position, Slot};
 
-/// The links, as the commits see them. Called under a lock: it only puts frames into queues.
-pub(crate) trait FrameSink: Send + Sync {
-    /// Queues a whole frame, its length included, behind those before it. False if the link is not
-    /// `peer`'s current one or has no room; then nothing more of it may reach the peer.
-    fn send(&self, peer: NodeId, link: u64, frame: Vec<u8>) -> bool;
+/// The payload buffer shrinks to this capacity after each commit.
+const MAX_RETAINED_BYTES: usize = 1 << 16;
 
-    /// The link is to be closed and made anew: its peer has to catch up.
-    fn close(&self, peer: NodeId, link: u64);
-}
-
-/// What is kept from commit to commit for its memory.
+/// Holds only buffers, which are reused between commits.
 #[derive(Debug, Default)]
 pub(super) struct LogShipper {
     positions: Vec<(Slot, Position)>,
-    parts: CommitFanout,
-    bytes: Vec<u8>,
-    ask: Vec<SyncRequest>,
+    fanout: CommitFanout,
+    payload: Vec<u8>,
+    sync_requests: Vec<SyncRequest>,
+    /// Peers and streams on which a frame was dropped.
     failed: Vec<(NodeId, u64)>,
+    /// Peers, streams and slots for which a group did not fit into a frame.
     oversized: Vec<(NodeId, u64, Slot)>,
 }
 
-/// Bytes above which the buffer of groups is given back after use.
-const BYTES_KEPT: usize = 1 << 16;
-
 impl LogShipper {
-    /// Tells the tracker of a commit and puts its frames on their way.
-    pub(super) fn commit(
+    /// Reports commit `seq` to the tracker and queues its frames.
+    pub(super) fn ship(
         &mut self,
-        (number, record): (u64, &[u8]),
+        seq: u64,
+        record: &[u8],
         tracker: &mut QuorumTracker,
-        outgoing: Option<&dyn FrameSink>,
+        outboxes: &Outboxes,
     ) {
-        let (stamp_ms, groups) = cut(record).unwrap_or_else(|error| {
+        let (stamp_ms, groups) = split_record(record).unwrap_or_else(|error| {
             let error: &dyn std::error::Error = &error;
             tracing::error!(
-                number,
+                seq,
                 error,
-                "a commit record cannot be cut; please report this"
+                "cannot split a commit record; please report this bug"
             );
             (0, Vec::new())
         });
         self.positions.clear();
-        let each = groups.iter().map(|group| (group.slot, group.position));
-        self.positions.extend(each);
-        tracker.on_commit(number, &self.positions, &mut self.parts);
-        self.send_parts((number, stamp_ms), &groups, outgoing);
-        self.give_up_failed(tracker, outgoing);
+        self.positions
+            .extend(groups.iter().map(|group| (group.slot, group.position)));
+        tracker.on_commit(seq, &self.positions, &mut self.fanout);
+        self.send_batches(seq, stamp_ms, &groups, outboxes);
+        self.report_failures(tracker, outboxes);
     }
 
-    /// Asks peers to sync what was sent to them.
-    pub(super) fn ask_sync(
+    /// Sends the sync requests that are due.
+    pub(super) fn request_syncs(
         &mut self,
-        somebody_waits: bool,
+        has_waiters: bool,
         tracker: &mut QuorumTracker,
-        outgoing: Option<&dyn FrameSink>,
+        outboxes: &Outboxes,
     ) {
-        tracker.collect_sync_requests(somebody_waits, &mut self.ask);
-        for SyncRequest {
-            peer,
-            stream_id: link,
-            through,
-        } in self.ask.drain(..)
-        {
-            let mut frame = Vec::new();
-            let message = OwnerFrame::Sync { through };
-            if !(encode(&message, &mut frame) && send(outgoing, peer, link, frame)) {
-                self.failed.push((peer, link));
+        tracker.collect_sync_requests(has_waiters, &mut self.sync_requests);
+        for request in self.sync_requests.drain(..) {
+            let frame = OwnerFrame::Sync {
+                through: request.through,
+            };
+            if !outboxes.send(request.peer, request.stream_id, &frame) {
+                self.failed.push((request.peer, request.stream_id));
             }
         }
-        self.give_up_failed(tracker, outgoing);
+        self.report_failures(tracker, outboxes);
     }
 
-    fn send_parts(
+    /// Queues each peer's batch, split between groups if it exceeds one frame.
+    fn send_batches(
         &mut self,
-        (number, stamp_ms): (u64, u64),
+        seq: u64,
+        stamp_ms: u64,
         groups: &[SlotGroup<'_>],
-        outgoing: Option<&dyn FrameSink>,
+        outboxes: &Outboxes,
     ) {
-        for part in self.parts.iter() {
-            let (peer, link) = (part.peer, part.stream_id);
-            if self.parts.overflowed().contains(&(peer, link)) {
-                self.failed.push((peer, link));
+        for batch in self.fanout.iter() {
+            let (peer, stream_id) = (batch.peer, batch.stream_id);
+            if self.fanout.overflowed().contains(&(peer, stream_id)) {
+                self.failed.push((peer, stream_id));
                 continue;
             }
-            self.bytes.clear();
-            let flush = |bytes: &mut Vec<u8>, last| {
-                let mut frame = Vec::with_capacity(bytes.len().saturating_add(32));
-                let message = OwnerFrame::Commit {
-                    number,
+            let send = |payload: &[u8], last| {
+                let frame = OwnerFrame::Commit {
+                    number: seq,
                     stamp_ms,
                     last,
-                    groups: bytes,
+                    groups: payload,
                 };
-                let is_sent = encode(&message, &mut frame) && send(outgoing, peer, link, frame);
-                bytes.clear();
-                is_sent
+                outboxes.send(peer, stream_id, &frame)
             };
-            let mut is_sent = true;
-            for it in part.groups.iter().filter_map(|&place| groups.get(place)) {
-                let group = it.raw();
-                if group.len() > MAX_GROUPS_BYTES {
-                    self.oversized.push((peer, link, it.slot));
+            self.payload.clear();
+            let mut all_sent = true;
+            for group in batch.groups.iter().map(|&index| &groups[index]) {
+                let bytes = group.raw();
+                if bytes.len() > MAX_GROUPS_BYTES {
+                    self.oversized.push((peer, stream_id, group.slot));
                     continue;
                 }
-                if self.bytes.len().saturating_add(group.len()) > MAX_GROUPS_BYTES {
-                    is_sent = is_sent && flush(&mut self.bytes, false);
+                if self.payload.len() + bytes.len() > MAX_GROUPS_BYTES {
+                    all_sent = all_sent && send(&self.payload, false);
+                    self.payload.clear();
                 }
-                self.bytes.extend_from_slice(group);
+                self.payload.extend_from_slice(bytes);
             }
-            if !(is_sent && flush(&mut self.bytes, true)) {
-                self.failed.push((peer, link));
+            if !(all_sent && send(&self.payload, true)) {
+                self.failed.push((peer, stream_id));
             }
         }
-        self.bytes.shrink_to(BYTES_KEPT);
+        self.payload.shrink_to(MAX_RETAINED_BYTES);
     }
 
-    fn give_up_failed(&mut self, tracker: &mut QuorumTracker, outgoing: Option<&dyn FrameSink>) {
-        for (peer, link, slot) in self.oversized.drain(..) {
-            tracing::warn!(%peer, %slot, "a commit of a slot is too large to send; its replica catches up");
-            tracker.on_group_skipped(peer, link, slot);
+    fn report_failures(&mut self, tracker: &mut QuorumTracker, outboxes: &Outboxes) {
+        for (peer, stream_id, slot) in self.oversized.drain(..) {
+            tracing::warn!(%peer, %slot, "commit is too large to replicate; the replica will catch up from a snapshot");
+            tracker.on_group_skipped(peer, stream_id, slot);
         }
-        for (peer, link) in self.failed.drain(..) {
-            tracing::warn!(%peer, link, "a replica is too slow; its link is made anew");
-            tracker.on_disconnected(peer, link);
-            if let Some(outgoing) = outgoing {
-                outgoing.close(peer, link);
-            }
+        for (peer, stream_id) in self.failed.drain(..) {
+            tracing::warn!(%peer, stream_id, "replica is lagging too far; reconnecting");
+            tracker.on_disconnected(peer, stream_id);
+            outboxes.abort(peer, stream_id);
         }
     }
 }
 
-/// A record's stamp and its groups.
-fn cut(record: &[u8]) -> Result<(u64, Vec<SlotGroup<'_>>), CodecError> {
-    let (head, groups) = parse_unchecked(record)?;
-    Ok((head.stamp.as_ms(), collect_groups(groups)?))
-}
-
-fn encode(message: &OwnerFrame<'_>, frame: &mut Vec<u8>) -> bool {
-    encode_within(MAX_REPLICATION_FRAME_BYTES, message, frame).is_ok()
-}
-
-fn send(outgoing: Option<&dyn FrameSink>, peer: NodeId, link: u64, frame: Vec<u8>) -> bool {
-    outgoing.is_some_and(|outgoing| outgoing.send(peer, link, frame))
+/// Returns a record's timestamp in milliseconds and its groups.
+fn split_record(record: &[u8]) -> Result<(u64, Vec<SlotGroup<'_>>), CodecError> {
+    let (header, groups) = parse_unchecked(record)?;
+    Ok((header.stamp.as_ms(), collect_groups(groups)?))
 }

@@ -1,113 +1,123 @@
-//! What links tell the control loop: who is in sync, who is not, and what is behind here.
-//!
-//! What has not been taken yet is merged: of each slot the newest word counts. So nothing is lost,
-//! nobody waits, and it is never more than a set of slots for each peer.
+//! What the streams report to the controller.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cluster::consensus::event::ConsensusEvent;
-use crate::cluster::replication::ReplicaReport;
+use crate::cluster::consensus::ConsensusEvent;
 use crate::types::{Epoch, NodeId, Slot, SlotSet};
 
-/// See the module.
+/// A coalescing queue of events for consensus.
+///
+/// Only the latest state per peer and slot is kept. Producers therefore never block, and the queue
+/// is bounded by a few slot sets per peer.
 #[derive(Debug, Default)]
 pub(super) struct StreamEvents {
-    waiting: Mutex<Waiting>,
+    pending: Mutex<BTreeMap<NodeId, PeerEvents>>,
     ready: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
-    peers: BTreeMap<NodeId, OfPeer>,
-}
-
-#[derive(Debug, Default)]
-struct OfPeer {
-    /// Slots that do not follow it here.
+struct PeerEvents {
+    /// The peer's slots for which this node is behind.
     behind: SlotSet,
     in_sync: SlotSet,
     out_of_sync: SlotSet,
-    deaf: BTreeMap<Slot, Epoch>,
+    stale_epoch: BTreeMap<Slot, Epoch>,
 }
 
 impl StreamEvents {
-    /// Slots do not follow this owner here.
-    pub(super) fn behind(&self, owner: NodeId, slots: &SlotSet) {
-        let mut waiting = self.waiting.lock();
-        let of_peer = waiting.peers.entry(owner).or_default();
-        of_peer.behind.extend(slots.iter());
-        drop(waiting);
+    /// Reports that this node has stopped following `slots` of `owner`.
+    pub(super) fn fell_behind(&self, owner: NodeId, slots: &SlotSet) {
+        self.update(owner, |events| events.behind.extend(slots.iter()));
+    }
+
+    pub(super) fn in_sync(&self, peer: NodeId, slots: &SlotSet) {
+        self.update(peer, |events| {
+            events.in_sync.extend(slots.iter());
+            events.out_of_sync.remove_all(slots);
+        });
+    }
+
+    pub(super) fn out_of_sync(&self, peer: NodeId, slots: &SlotSet) {
+        self.update(peer, |events| {
+            events.out_of_sync.extend(slots.iter());
+            events.in_sync.remove_all(slots);
+        });
+    }
+
+    pub(super) fn stale_epoch(&self, peer: NodeId, slots: &[(Slot, Epoch)]) {
+        self.update(peer, |events| {
+            for &(slot, promised) in slots {
+                let highest = events.stale_epoch.entry(slot).or_default();
+                *highest = promised.max(*highest);
+            }
+        });
+    }
+
+    fn update(&self, peer: NodeId, update: impl FnOnce(&mut PeerEvents)) {
+        update(self.pending.lock().entry(peer).or_default());
         self.ready.notify_one();
     }
 
-    /// What the replication has to tell; that a peer is behind is for the peer, and ignored here.
-    pub(super) fn report(&self, report: ReplicaReport) {
-        let mut waiting = self.waiting.lock();
-        match report {
-            ReplicaReport::InSync { peer, slots } => {
-                let of_peer = waiting.peers.entry(peer).or_default();
-                of_peer.in_sync.extend(slots.iter());
-                of_peer.out_of_sync.remove_all(&slots);
-            }
-            ReplicaReport::OutOfSync { peer, slots } => {
-                let of_peer = waiting.peers.entry(peer).or_default();
-                of_peer.out_of_sync.extend(slots.iter());
-                of_peer.in_sync.remove_all(&slots);
-            }
-            ReplicaReport::StaleEpoch { peer, slots } => {
-                let deaf = &mut waiting.peers.entry(peer).or_default().deaf;
-                for (slot, promised) in slots {
-                    let known = deaf.entry(slot).or_default();
-                    *known = promised.max(*known);
-                }
-            }
-            ReplicaReport::Behind { .. } => return,
-        }
-        drop(waiting);
-        self.ready.notify_one();
-    }
-
-    /// The next thing to know. For one listener; cancel safe.
+    /// Waits for the next event. Supports a single consumer. Cancel safe.
     pub(super) async fn next(&self) -> ConsensusEvent {
         loop {
-            if let Some(event) = self.waiting.lock().next() {
+            if let Some(event) = self.try_next() {
                 return event;
             }
             self.ready.notified().await;
         }
     }
-}
 
-impl Waiting {
-    fn next(&mut self) -> Option<ConsensusEvent> {
-        while let Some(mut first) = self.peers.first_entry() {
-            let (peer, told) = (*first.key(), first.get_mut());
-            if let Some(slots) = take(&mut told.behind) {
+    fn try_next(&self) -> Option<ConsensusEvent> {
+        let mut pending = self.pending.lock();
+        while let Some(mut entry) = pending.first_entry() {
+            let (peer, events) = (*entry.key(), entry.get_mut());
+            if let Some(slots) = take_non_empty(&mut events.behind) {
                 return Some(ConsensusEvent::FellBehind { owner: peer, slots });
             }
-            if let Some(slots) = take(&mut told.out_of_sync) {
+            if let Some(slots) = take_non_empty(&mut events.out_of_sync) {
                 return Some(ConsensusEvent::OutOfSync { peer, slots });
             }
-            if let Some(slots) = take(&mut told.in_sync) {
+            if let Some(slots) = take_non_empty(&mut events.in_sync) {
                 return Some(ConsensusEvent::InSync { peer, slots });
             }
-            if !told.deaf.is_empty() {
-                let slots = std::mem::take(&mut told.deaf).into_iter().collect();
+            if !events.stale_epoch.is_empty() {
+                let slots = std::mem::take(&mut events.stale_epoch)
+                    .into_iter()
+                    .collect();
                 return Some(ConsensusEvent::StaleEpoch { peer, slots });
             }
-            first.remove();
+            entry.remove();
         }
         None
     }
 }
 
-/// All of the set, if it is not empty; then it is.
-fn take(slots: &mut SlotSet) -> Option<SlotSet> {
-    let taken = std::mem::take(slots);
-    (!taken.is_empty()).then_some(taken)
+fn take_non_empty(slots: &mut SlotSet) -> Option<SlotSet> {
+    (!slots.is_empty()).then(|| std::mem::take(slots))
+}
+
+/// The peers from which this node has received something directly since the last
+/// [`RecentPeers::take`]. This is the input of the failure detector that triggers failovers.
+///
+/// Replication acknowledgements do not count, because a node whose fsyncs hang still sends them.
+#[derive(Debug, Default)]
+pub(crate) struct RecentPeers {
+    peers: Mutex<BTreeSet<NodeId>>,
+}
+
+impl RecentPeers {
+    pub(crate) fn record(&self, peer: NodeId) {
+        self.peers.lock().insert(peer);
+    }
+
+    pub(crate) fn take(&self) -> Vec<NodeId> {
+        let peers = std::mem::take(&mut *self.peers.lock());
+        peers.into_iter().collect()
+    }
 }
 
 #[cfg(test)]
@@ -119,23 +129,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_each_slot_the_newest_word_is_told_once() {
+    async fn the_latest_state_of_each_slot_is_reported_once() {
         let events = StreamEvents::default();
         let peer = NodeId(7);
-        let slots = set(&[1, 2, 3]);
-        events.report(ReplicaReport::InSync { peer, slots });
-        let slots = set(&[2]);
-        events.report(ReplicaReport::OutOfSync { peer, slots });
-        events.behind(peer, &set(&[9]));
-        events.behind(peer, &set(&[10]));
-        for counter in [5, 4] {
+        let promised = |counter| {
             let epoch = Epoch {
                 counter,
                 node: peer,
             };
-            let slots = vec![(Slot::new(1).unwrap(), epoch)];
-            events.report(ReplicaReport::StaleEpoch { peer, slots });
-        }
+            vec![(Slot::new(1).unwrap(), epoch)]
+        };
+        events.in_sync(peer, &set(&[1, 2, 3]));
+        events.out_of_sync(peer, &set(&[2]));
+        events.fell_behind(peer, &set(&[9]));
+        events.fell_behind(peer, &set(&[10]));
+        events.stale_epoch(peer, &promised(5));
+        events.stale_epoch(peer, &promised(4));
+
         let (owner, slots) = (peer, set(&[9, 10]));
         assert_eq!(
             events.next().await,
@@ -148,16 +158,12 @@ mod tests {
         );
         let slots = set(&[1, 3]);
         assert_eq!(events.next().await, ConsensusEvent::InSync { peer, slots });
-        let epoch = Epoch {
-            counter: 5,
-            node: peer,
-        };
-        let slots = vec![(Slot::new(1).unwrap(), epoch)];
+        let slots = promised(5);
         assert_eq!(
             events.next().await,
             ConsensusEvent::StaleEpoch { peer, slots }
         );
-        assert_eq!(events.waiting.lock().next(), None);
-        assert!(events.waiting.lock().peers.is_empty());
+        assert_eq!(events.try_next(), None);
+        assert!(events.pending.lock().is_empty());
     }
 }

@@ -1,148 +1,178 @@
-//! The replica's end of one link, as the control loop and the link's task share it: what follows,
-//! what is kept for later, and what is to be said to the owner.
+//! The state of inbound replication streams, shared between the controller and each stream's
+//! receiver task.
 //!
-//! The invariant: what an owner commits is applied by its newest link only, one group after the
-//! other, under this lock. A link that another one has replaced applies nothing any more (R6).
+//! **Invariant.** An owner's commits are applied only by its newest stream, one group at a time, under
+//! that stream's lock. A stream that has been replaced applies nothing more (R6).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quinn::Connection;
 use tokio::sync::Notify;
 
-use crate::cluster::replication::{ApplyOutcome, Follower, GroupAction};
+use crate::cluster::replication::follower::{ApplyOutcome, Follower, GroupAction};
 use crate::engine::Engine;
 use crate::engine::slots::ApplyRejection;
 use crate::storage::fail_stop::StorageFailed;
+use crate::table::Table;
 use crate::table::commit_record::{SlotGroup, collect_groups, split_groups};
+use crate::transport::CloseCode;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
 
-/// Something on its way to the journal.
-pub(super) trait Appending: Future<Output = Result<u64, StorageFailed>> + Send {}
+/// Resolves when applied groups have been appended to the WAL. Dropping it does not cancel the append.
+pub(super) trait PendingAppend: Future<Output = Result<u64, StorageFailed>> + Send {}
 
-impl<F: Future<Output = Result<u64, StorageFailed>> + Send> Appending for F {}
+impl<F: Future<Output = Result<u64, StorageFailed>> + Send> PendingAppend for F {}
 
-/// See the module.
+/// Why an inbound stream ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReceiverExit {
+    ConnectionLost,
+    /// The owner has opened a newer stream.
+    Replaced,
+    /// Local storage failed, or a blocking task did.
+    Interrupted,
+    /// The owner does not read the acknowledgements.
+    SlowOwner,
+    ProtocolViolation(&'static str),
+}
+
+/// State changes that the receiver task has to send to the owner.
+#[derive(Debug, Default)]
+pub(super) struct StatusUpdates {
+    /// Slots that started following, each with its position at that time. They may be reported as in
+    /// sync only after a WAL sync.
+    pub(super) following: Vec<(Slot, Position)>,
+    /// Slots for which this node has promised a higher ballot.
+    pub(super) stale_epoch: Vec<(Slot, Epoch)>,
+    /// Slots that fell behind.
+    pub(super) behind: SlotSet,
+}
+
+impl StatusUpdates {
+    fn cancel_following(&mut self, slots: &SlotSet) {
+        self.following.retain(|(slot, _)| !slots.contains(*slot));
+    }
+}
+
+/// The replica's end of one stream.
 #[derive(Debug)]
 pub(super) struct InboundStream {
-    /// The link's number.
-    pub(super) link: u64,
-    /// Whose commits it brings.
-    pub(super) owner: NodeId,
-    pub(super) connection: Connection,
-    state: Mutex<State>,
-    /// There is something to say.
-    pub(super) wake: Notify,
+    id: u64,
+    owner: NodeId,
+    connection: Connection,
+    state: Mutex<InboundState>,
+    wake_receiver: Notify,
 }
 
 #[derive(Debug)]
-struct State {
-    /// None once the link is replaced or has ended.
+struct InboundState {
+    /// `None` once the stream has ended or was replaced.
     follower: Option<Follower>,
-    to_say: ToSay,
-}
-
-/// What the link's task is to see to.
-#[derive(Debug, Default)]
-pub(super) struct ToSay {
-    /// Slots that follow from here on, each with how far it was then. It is said once all up to
-    /// there is synced.
-    pub(super) followed: Vec<(Slot, Position)>,
-    /// What was promised.
-    pub(super) deaf: Vec<(Slot, Epoch)>,
-    /// Slots that have fallen behind.
-    pub(super) behind: Option<SlotSet>,
-}
-
-/// The link is another one's place now.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Replaced;
-
-/// Why a commit was not taken in at all.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NotTaken {
-    /// It cannot be read.
-    Malformed,
-    /// See [`Replaced`].
-    Replaced,
+    updates: StatusUpdates,
 }
 
 impl InboundStream {
-    /// A link that begins: all of the owner's slots that are here are behind.
-    pub(super) fn new(link: u64, owner: NodeId, connection: Connection, here: SlotSet) -> Self {
-        let state = State {
-            follower: Some(Follower::new(owner, here)),
-            to_say: ToSay::default(),
+    /// `local_slots` are the owner's slots on this node. They all start out behind.
+    pub(super) fn new(
+        id: u64,
+        owner: NodeId,
+        connection: Connection,
+        local_slots: SlotSet,
+    ) -> Self {
+        let state = InboundState {
+            follower: Some(Follower::new(owner, local_slots)),
+            updates: StatusUpdates::default(),
         };
         Self {
-            link,
+            id,
             owner,
             connection,
             state: Mutex::new(state),
-            wake: Notify::new(),
+            wake_receiver: Notify::new(),
         }
     }
 
-    /// The link applies nothing any more when this returns.
-    pub(super) fn end(&self) {
-        self.state.lock().follower = None;
-        self.wake.notify_one();
+    pub(super) const fn id(&self) -> u64 {
+        self.id
     }
 
-    /// Takes in what belongs to one commit, or a part of it. The future resolves when what was applied
-    /// is appended to the journal; there is none if nothing was.
-    pub(super) fn take<'e>(
+    pub(super) const fn owner(&self) -> NodeId {
+        self.owner
+    }
+
+    /// Once this returns, the stream applies nothing more. Blocks while groups are being applied.
+    pub(super) fn end(&self) {
+        self.state.lock().follower = None;
+        self.wake_receiver.notify_one();
+    }
+
+    pub(super) fn close_connection(&self, code: CloseCode) {
+        self.connection
+            .close(code.number(), code.as_str().as_bytes());
+    }
+
+    /// Resolves when there are status updates to send, or the stream has ended. Cancel safe.
+    pub(super) async fn changed(&self) {
+        self.wake_receiver.notified().await;
+    }
+
+    /// Applies the groups of one commit frame. Returns `None` if none of them went to the table.
+    pub(super) fn apply<'e>(
         &self,
         engine: &'e Engine,
         bytes: &[u8],
-    ) -> Result<Option<impl Appending + use<'e>>, NotTaken> {
+    ) -> Result<Option<impl PendingAppend + use<'e>>, ReceiverExit> {
         let mut groups = collect_groups(split_groups(self.owner, bytes))
-            .map_err(|_garbled| NotTaken::Malformed)?;
+            .map_err(|_| ReceiverExit::ProtocolViolation("malformed commit groups"))?;
         let mut state = self.state.lock();
-        let follower = state.follower.as_mut().ok_or(NotTaken::Replaced)?;
-        // Nearly always. Asked in a loop of its own, which has the slots on their way from memory at a time.
-        let all_follow = groups
+        let follower = state.follower.as_mut().ok_or(ReceiverExit::Replaced)?;
+        // Nearly always true. A separate, tight pass lets the CPU overlap the cache misses.
+        let all_following = groups
             .iter()
-            .all(|it| follower.is_following(it.slot, it.position.epoch));
-        if !all_follow {
-            groups.retain(|it| {
-                follower.on_group(it.slot, it.position, it.clock, it.raw()) == GroupAction::Apply
+            .all(|group| follower.is_following(group.slot, group.position.epoch));
+        if !all_following {
+            groups.retain(|group| {
+                let action =
+                    follower.on_group(group.slot, group.position, group.clock, group.raw());
+                action == GroupAction::Apply
             });
         }
-        Ok(apply(engine, follower, &groups))
+        Ok(apply_groups(engine, follower, &groups))
     }
 
-    /// From here on the slots follow, from where their state is; what was kept of them is applied.
-    /// Those with a gap are behind again.
+    /// Starts following `slots` from their current positions, and replays their buffered groups. A
+    /// slot with a gap falls behind again.
     pub(super) fn follow(&self, engine: &Engine, slots: &[Slot]) {
         for &slot in slots {
-            // For each anew: the link's task may wait for it, while rows are read for what was kept.
-            let mut state = self.state.lock();
-            let state = &mut *state;
+            // Locked per slot: a replay may read from disk while the receiver task waits.
+            let state = &mut *self.state.lock();
             let Some(follower) = state.follower.as_mut() else {
-                // The link that takes its place begins with all slots behind.
+                // The next stream starts with all slots behind.
                 return;
             };
-            let Ok(kept) = follower.follow(slot, engine.table().position(slot)) else {
+            let Ok(backlog) = follower.follow(slot, engine.table().position(slot)) else {
                 continue;
             };
-            for group in &kept {
-                let groups = collect_groups(split_groups(self.owner, &group.bytes));
-                let groups = groups.unwrap_or_default();
-                // In the queue of the journal: who acknowledges it waits until it is appended.
-                drop(apply(engine, follower, &groups));
+            for buffered in &backlog {
+                let groups = collect_groups(split_groups(self.owner, &buffered.bytes))
+                    .expect("a buffered group was parsed when it arrived");
+                // The receiver waits for this append before its next acknowledgement.
+                drop(apply_groups(engine, follower, &groups));
             }
-            let at = engine.table().position(slot);
-            if follower.is_following(slot, at.epoch) {
-                state.to_say.followed.push((slot, at));
+            let position = engine.table().position(slot);
+            if follower.is_following(slot, position.epoch) {
+                state.updates.following.push((slot, position));
             }
         }
-        self.wake.notify_one();
+        self.wake_receiver.notify_one();
     }
 
-    /// Slots are about to be copied: what comes of them from here on is kept. False if nothing comes any
-    /// more, since the link has ended.
-    pub(super) fn restart(&self, slots: &SlotSet) -> bool {
+    /// Starts buffering the groups of `slots`. Returns `false` if the stream has ended.
+    pub(super) fn begin_catch_up(&self, slots: &SlotSet) -> bool {
         let mut state = self.state.lock();
-        state.to_say.forget(slots);
+        state.updates.cancel_following(slots);
         let Some(follower) = state.follower.as_mut() else {
             return false;
         };
@@ -150,87 +180,151 @@ impl InboundStream {
         true
     }
 
-    /// Slots were sealed or dropped: they follow no more.
-    pub(super) fn close(&self, slots: &SlotSet) {
+    /// Stops following slots that were frozen or dropped.
+    pub(super) fn unfollow(&self, slots: &SlotSet) {
         let mut state = self.state.lock();
-        state.to_say.forget(slots);
+        state.updates.cancel_following(slots);
         if let Some(follower) = state.follower.as_mut() {
             follower.close(slots);
         }
     }
 
-    /// Has the owner told what was promised above its reigns.
-    pub(super) fn deaf(&self, slots: &[(Slot, Epoch)]) {
+    /// Queues a notice for the owner that this node has promised these higher ballots.
+    pub(super) fn send_stale_epoch(&self, slots: &[(Slot, Epoch)]) {
         let mut state = self.state.lock();
-        for (slot, promised) in slots {
-            state.to_say.deaf.retain(|(of, _)| of != slot);
-            state.to_say.deaf.push((*slot, *promised));
+        for &(slot, promised) in slots {
+            state
+                .updates
+                .stale_epoch
+                .retain(|(queued, _)| *queued != slot);
+            state.updates.stale_epoch.push((slot, promised));
         }
         drop(state);
-        self.wake.notify_one();
+        self.wake_receiver.notify_one();
     }
 
-    /// Takes what there is to say.
-    pub(super) fn to_say(&self) -> Result<ToSay, Replaced> {
-        let mut state = self.state.lock();
-        let state = &mut *state;
-        let follower = state.follower.as_mut().ok_or(Replaced)?;
+    pub(super) fn take_updates(&self) -> Result<StatusUpdates, ReceiverExit> {
+        let state = &mut *self.state.lock();
+        let follower = state.follower.as_mut().ok_or(ReceiverExit::Replaced)?;
         let behind = follower.take_behind();
-        state.to_say.forget(&behind);
-        let mut to_say = std::mem::take(&mut state.to_say);
-        to_say.behind = (!behind.is_empty()).then_some(behind);
-        Ok(to_say)
+        state.updates.cancel_following(&behind);
+        Ok(StatusUpdates {
+            behind,
+            ..std::mem::take(&mut state.updates)
+        })
     }
 
-    /// The slots of which something was refused since this was asked last, and whether what had been kept
-    /// of others was taken in since: it is on its way to the journal.
-    pub(super) fn refused(&self) -> Result<(SlotSet, bool), Replaced> {
+    /// Returns the slots that the next acknowledgement must list as rejected, and whether it must
+    /// first wait for replayed groups to reach the WAL.
+    pub(super) fn prepare_ack(&self) -> Result<(SlotSet, bool), ReceiverExit> {
         let mut state = self.state.lock();
-        let follower = state.follower.as_mut().ok_or(Replaced)?;
+        let follower = state.follower.as_mut().ok_or(ReceiverExit::Replaced)?;
         Ok((follower.take_rejected(), follower.take_replayed()))
     }
 
-    /// Of these slots those that still follow in the reign that they are at.
-    pub(super) fn still_follow(&self, slots: &mut Vec<(Slot, Position)>) {
+    /// Keeps only the slots that are following in the epoch of their position.
+    pub(super) fn retain_following(&self, slots: &mut Vec<(Slot, Position)>) {
         let state = self.state.lock();
         let follower = state.follower.as_ref();
-        slots.retain(|(slot, at)| follower.is_some_and(|it| it.is_following(*slot, at.epoch)));
+        slots.retain(|&(slot, position)| {
+            follower.is_some_and(|follower| follower.is_following(slot, position.epoch))
+        });
     }
 }
 
-impl ToSay {
-    /// Nothing is said of these slots.
-    fn forget(&mut self, slots: &SlotSet) {
-        self.followed.retain(|(slot, _)| !slots.contains(*slot));
-    }
-}
-
-/// Gives groups to the table, and tells the follower what it found.
-fn apply<'e>(
+/// Applies groups to the table, and reports those that it rejects to the follower.
+fn apply_groups<'e>(
     engine: &'e Engine,
     follower: &mut Follower,
     groups: &[SlotGroup<'_>],
-) -> Option<impl Appending + use<'e>> {
+) -> Option<impl PendingAppend + use<'e>> {
     let owner = groups.first()?.position.epoch.node;
-    let (refused, appending) = engine.slots().apply_replicated(owner, groups);
-    for (place, why) in refused {
-        if let Some(group) = groups.get(place) {
-            follower.on_apply_outcome(
-                group.slot,
-                group.position,
-                group.clock,
-                group.raw(),
-                found(why),
-            );
-        }
+    let (rejected, append) = engine.slots().apply_replicated(owner, groups);
+    for (index, rejection) in rejected {
+        let outcome = match rejection {
+            // A full table may have space by the time the group is replayed.
+            ApplyRejection::Gap | ApplyRejection::Full => ApplyOutcome::Gap,
+            ApplyRejection::Closed | ApplyRejection::Unusable => ApplyOutcome::Closed,
+        };
+        let group = &groups[index];
+        follower.on_apply_outcome(
+            group.slot,
+            group.position,
+            group.clock,
+            group.raw(),
+            outcome,
+        );
     }
-    Some(appending)
+    Some(append)
 }
 
-const fn found(why: ApplyRejection) -> ApplyOutcome {
-    match why {
-        // Where there is no room now, there may be when it is told again.
-        ApplyRejection::Gap | ApplyRejection::Full => ApplyOutcome::Gap,
-        ApplyRejection::Closed | ApplyRejection::Unusable => ApplyOutcome::Closed,
+/// The newest stream from each owner.
+#[derive(Debug, Default)]
+pub(super) struct InboundStreams {
+    /// Lock order: this lock, then a stream's state or the table.
+    by_owner: Mutex<BTreeMap<NodeId, Arc<InboundStream>>>,
+}
+
+impl InboundStreams {
+    /// Registers a stream, and ends and closes the owner's previous one. Returns `None` if a newer
+    /// stream is registered already.
+    pub(super) fn register(
+        &self,
+        id: u64,
+        owner: NodeId,
+        connection: Connection,
+        table: &Table,
+    ) -> Option<InboundGuard<'_>> {
+        // Lock before listing the local slots, so that a slot installed later starts following on the
+        // new stream. Otherwise it could be installed in between and follow on the old one. The new
+        // stream would not know it to be behind, and it would neither catch up nor be reported in sync.
+        let mut by_owner = self.by_owner.lock();
+        if by_owner.get(&owner).is_some_and(|current| current.id > id) {
+            return None;
+        }
+        let local_slots = (table.local_slots().iter())
+            .filter(|&slot| table.position(slot).epoch.node == owner)
+            .collect();
+        let stream = Arc::new(InboundStream::new(id, owner, connection, local_slots));
+        if let Some(old) = by_owner.insert(owner, Arc::clone(&stream)) {
+            old.end();
+            old.close_connection(CloseCode::Replaced);
+        }
+        Some(InboundGuard {
+            streams: self,
+            stream,
+        })
+    }
+
+    pub(super) fn get(&self, owner: NodeId) -> Option<Arc<InboundStream>> {
+        self.by_owner.lock().get(&owner).cloned()
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<InboundStream>> {
+        self.by_owner.lock().values().cloned().collect()
+    }
+}
+
+/// Ends and unregisters a stream when dropped.
+#[derive(Debug)]
+pub(super) struct InboundGuard<'a> {
+    streams: &'a InboundStreams,
+    stream: Arc<InboundStream>,
+}
+
+impl InboundGuard<'_> {
+    pub(super) const fn stream(&self) -> &Arc<InboundStream> {
+        &self.stream
+    }
+}
+
+impl Drop for InboundGuard<'_> {
+    fn drop(&mut self) {
+        self.stream.end();
+        let InboundStream { id, owner, .. } = *self.stream;
+        let mut by_owner = self.streams.by_owner.lock();
+        if by_owner.get(&owner).is_some_and(|current| current.id == id) {
+            by_owner.remove(&owner);
+        }
     }
 }

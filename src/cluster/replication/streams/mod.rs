@@ -1,34 +1,229 @@
-//! Links: the connections that carry commits from an owner to its replicas.
+//! Replication streams: one QUIC stream from each owner to each peer, with commits flowing one way and
+//! acknowledgements the other, both in order.
 //!
-//! A link is dialled by the owner, to each node that it is in session with, and made anew when it is
-//! lost or the session is. What was on its way is then lost, and the replica begins with all slots
-//! behind (R6). It carries commits one way and acknowledgements the other, on one stream, in order.
+//! A node opens a stream to every peer with which it has a control session, and reopens it whenever
+//! the stream or the session is lost. Frames in flight are then lost, and the replica starts the new
+//! stream with all of that owner's slots behind (R6).
 //!
-//! - The owner's side of each link runs on one of the workers ([`keeper`]), where most of the commits
-//!   are made and waited for: commits are put into a peer's [`outbox`] by whoever commits, and written
-//!   many at once; what is acknowledged goes straight to the replication, which wakes who waits. A
-//!   thread of its own begins and ends them, and tells the replication that time passes ([`owner`]).
-//! - The replica's side runs on the worker that has accepted the connection ([`replica`],
-//!   [`visitor`]): all that is there is applied, appended as one record and acknowledged in one
-//!   write. What the control loop and that task share of a link is a [`visit`]; what is said only
-//!   once it is synced is in [`syncs`].
-//! - [`event`] is what the control loop gets to know, [`heard`] who was heard of.
+//! - [`sender`]: the owner's end.
+//! - [`receiver`]: the replica's end. [`inbound`] is the state that it shares with the controller.
+//! - [`events`]: what both ends report to the controller.
 //!
-//! What counts for what is decided by the replication room and by the table; here nothing is.
+//! This module only does I/O. The tracker, the follower and the table make the decisions.
 
 mod events;
-mod handle;
-mod heard;
 mod inbound;
-mod outbox;
-mod owner;
 mod receiver;
-mod replica;
 mod sender;
-mod syncs;
-
-pub(crate) use handle::ReplicationStreams;
-pub(crate) use owner::StreamRuntime;
-
 #[cfg(test)]
 pub(crate) mod tests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use parking_lot::Mutex;
+use tokio::runtime::Builder;
+use tokio::sync::watch;
+
+use self::events::{RecentPeers, StreamEvents};
+use self::inbound::InboundStreams;
+use self::receiver::StreamAcceptor;
+pub(crate) use self::sender::StreamRuntime;
+use self::sender::{DesiredStreams, SenderPool};
+use super::replicator::Replicator;
+use crate::cluster::consensus::ConsensusEvent;
+use crate::cluster::gossip::identity::MemberId;
+use crate::cluster::peer::LinkHandler;
+use crate::engine::Engine;
+use crate::telemetry::join_threads;
+use crate::types::{Epoch, NodeId, Slot, SlotSet};
+
+/// The controller's handle on all replication streams. Dropping it closes the outbound ones.
+#[derive(Debug)]
+pub(crate) struct ReplicationStreams {
+    engine: Arc<Engine>,
+    replicator: Arc<Replicator>,
+    inbound: Arc<InboundStreams>,
+    acceptor: Arc<StreamAcceptor>,
+    events: Arc<StreamEvents>,
+    recent_peers: Arc<RecentPeers>,
+    desired: watch::Sender<DesiredStreams>,
+    pool_thread: Mutex<Option<JoinHandle<()>>>,
+    #[cfg(test)]
+    pool: std::sync::Weak<SenderPool>,
+}
+
+impl ReplicationStreams {
+    /// Starts the thread that supervises the senders. The senders themselves run on `runtimes`.
+    ///
+    /// # Errors
+    /// If the thread cannot be started, or `runtimes` is empty.
+    pub(crate) fn start(
+        engine: &Arc<Engine>,
+        replicator: &Arc<Replicator>,
+        runtimes: Vec<StreamRuntime>,
+    ) -> io::Result<Arc<Self>> {
+        let first = runtimes.first().ok_or(io::ErrorKind::InvalidInput)?;
+        let violations = first.dialer.violation_reporter();
+        let (inbound, events, recent_peers) = (Arc::default(), Arc::default(), Arc::default());
+        let acceptor = StreamAcceptor::new(
+            Arc::clone(engine),
+            Arc::clone(&inbound),
+            violations.clone(),
+            Arc::clone(&events),
+            Arc::clone(&recent_peers),
+        );
+        let pool = Arc::new(SenderPool::new(
+            Arc::clone(engine),
+            Arc::clone(replicator),
+            runtimes,
+            violations,
+            Arc::clone(&events),
+        ));
+        #[cfg(test)]
+        let weak_pool = Arc::downgrade(&pool);
+        let (desired, desired_rx) = watch::channel(DesiredStreams::default());
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let pool_thread = std::thread::Builder::new()
+            .name("replication".to_owned())
+            .spawn(move || runtime.block_on(pool.run(desired_rx)))?;
+        Ok(Arc::new(Self {
+            engine: Arc::clone(engine),
+            replicator: Arc::clone(replicator),
+            inbound,
+            acceptor: Arc::new(acceptor),
+            events,
+            recent_peers,
+            desired,
+            pool_thread: Mutex::new(Some(pool_thread)),
+            #[cfg(test)]
+            pool: weak_pool,
+        }))
+    }
+
+    /// The handler for streams that other nodes open.
+    pub(crate) fn acceptor(&self) -> Arc<dyn LinkHandler> {
+        Arc::clone(&self.acceptor) as _
+    }
+
+    /// Opens a stream to a peer whose control session has begun, replacing any existing one (R6).
+    pub(crate) fn connect(&self, peer: &MemberId) {
+        self.desired.send_modify(|desired| desired.add(peer));
+    }
+
+    /// Closes the stream to a peer whose control session has ended.
+    pub(crate) fn disconnect(&self, peer: NodeId) {
+        self.desired.send_modify(|desired| desired.remove(peer));
+    }
+
+    /// Sends `peer` all further commits of `slots`. Returns `false` if there is no stream to it.
+    pub(crate) fn add_learner(&self, peer: NodeId, slots: &SlotSet) -> bool {
+        let Some(stream_id) = self.replicator.outboxes().stream_id(peer) else {
+            return false;
+        };
+        self.replicator.add_learner(peer, stream_id, slots);
+        true
+    }
+
+    /// Starts applying the commits of each slot in the given epoch, from the slot's current position
+    /// (R1). The owner learns that a slot is in sync once its state is synced. A slot that cannot
+    /// follow is reported as [`ConsensusEvent::FellBehind`].
+    pub(crate) fn follow(&self, slots: &[(Slot, Epoch)]) {
+        let mut by_owner: BTreeMap<NodeId, Vec<Slot>> = BTreeMap::new();
+        for &(slot, epoch) in slots {
+            match self.engine.slots().follow(&[(slot, epoch)]) {
+                Ok(()) => by_owner.entry(epoch.node).or_default().push(slot),
+                Err(error) => {
+                    tracing::warn!(%slot, %error, "cannot follow slot; restarting its catch-up");
+                    let slots = SlotSet::from_iter([slot]);
+                    // Must come first: `next_event` drops this event for slots that are following.
+                    self.begin_catch_up(epoch.node, &slots);
+                    self.events.fell_behind(epoch.node, &slots);
+                }
+            }
+        }
+        for (owner, slots) in by_owner {
+            // Without a stream there is nothing to do: the next one starts with all slots behind.
+            if let Some(stream) = self.inbound.get(owner) {
+                stream.follow(&self.engine, &slots);
+            }
+        }
+    }
+
+    /// Starts buffering the owner's commits of `slots`. Call this before requesting their snapshots.
+    pub(crate) fn begin_catch_up(&self, owner: NodeId, slots: &SlotSet) {
+        if let Some(stream) = self.inbound.get(owner) {
+            stream.begin_catch_up(slots);
+        }
+    }
+
+    /// Stops following slots that are being frozen or dropped. Blocks while commits are being applied.
+    pub(crate) fn unfollow(&self, slots: &SlotSet) {
+        for stream in self.inbound.all() {
+            stream.unfollow(slots);
+        }
+    }
+
+    /// Notifies `owner` that this node has promised these ballots, which are above its epochs.
+    pub(crate) fn send_stale_epoch(&self, owner: NodeId, slots: &[(Slot, Epoch)]) {
+        if let Some(stream) = self.inbound.get(owner) {
+            stream.send_stale_epoch(slots);
+        }
+    }
+
+    /// Waits for the next event for consensus. Only the task that calls [`Self::follow`] may call
+    /// this. Cancel safe.
+    pub(crate) async fn next_event(&self) -> ConsensusEvent {
+        loop {
+            let mut event = self.events.next().await;
+            if let ConsensusEvent::FellBehind { owner, slots } = &mut event {
+                // An epoch's first commits can arrive before its slots start following. For slots
+                // that follow by now, the event is out of date.
+                self.remove_following(*owner, slots);
+                if slots.is_empty() {
+                    continue;
+                }
+            }
+            return event;
+        }
+    }
+
+    fn remove_following(&self, owner: NodeId, slots: &mut SlotSet) {
+        let Some(stream) = self.inbound.get(owner) else {
+            return;
+        };
+        let table = self.engine.table();
+        let mut following = slots
+            .iter()
+            .map(|slot| (slot, table.position(slot)))
+            .collect();
+        stream.retain_following(&mut following);
+        for (slot, _) in following {
+            slots.remove(slot);
+        }
+    }
+
+    pub(crate) fn recent_peers(&self) -> &RecentPeers {
+        &self.recent_peers
+    }
+
+    /// Closes all outbound streams. Blocks until the supervisor thread has exited; the sender tasks
+    /// end when their runtimes next poll them.
+    pub(crate) fn stop(&self) {
+        self.desired.send_modify(DesiredStreams::stop);
+        join_threads(self.pool_thread.lock().take());
+    }
+
+    #[cfg(test)]
+    fn senders_finished(&self) -> bool {
+        self.pool.strong_count() == 0
+    }
+}
+
+impl Drop for ReplicationStreams {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}

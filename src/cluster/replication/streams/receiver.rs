@@ -1,273 +1,296 @@
-//! The task of one link at the replica: reads what the owner sends, has it taken in, and answers.
+//! The replica's end of a replication stream: a task on the worker that accepted the connection.
+//!
+//! Each round applies all frames that have arrived, appends them to the WAL as one record, and
+//! acknowledges them in one write. A round is bounded, so it delays the worker's other streams no more
+//! than a large batch of checks does. A round that may need disk I/O runs on a blocking thread.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{RecvStream, SendStream};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::events::StreamEvents;
-use super::inbound::{Appending, InboundStream, NotTaken, Replaced};
-use super::replica::Replica;
-use super::syncs::{Synced, Syncs};
-use crate::cluster::gossip::identity::MemberId;
-use crate::cluster::peer::InboundLink;
+use super::events::{RecentPeers, StreamEvents};
+use super::inbound::{InboundStream, InboundStreams, PendingAppend, ReceiverExit};
+use crate::cluster::peer::{InboundLink, LinkFuture, LinkHandler, ViolationReporter};
 use crate::engine::Engine;
+use crate::policy::Durability;
 use crate::protocol::frame::{FrameBuffer, decode, encode_within};
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
+use crate::storage::fail_stop::StorageFailed;
 use crate::transport::CloseCode;
-use crate::types::{Epoch, NodeId, Slot, SlotTime};
+use crate::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime};
 
-/// Most bytes that one read takes.
-const READ_BYTES_MAX: usize = 256 << 10;
+/// Limit on one read from the stream.
+const MAX_READ_BYTES: usize = 256 << 10;
 
-/// About how many bytes one turn takes in.
-const TURN_BYTES: usize = 256 << 10;
+/// A round ends after the frame that takes it past this size.
+const ROUND_BYTES: usize = 256 << 10;
 
-/// How long the owner may take to read what is acknowledged.
-const WRITE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long the owner may take to read the acknowledgements.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// See the module.
-pub(super) struct ReplicationReceiver<'a> {
-    replica: &'a Replica,
-    visit: &'a Arc<InboundStream>,
-    peer: MemberId,
-    send: SendStream,
-    stream: RecvStream,
-    arrived: Arrived,
-    /// Frames to be written.
-    out: Vec<u8>,
-    syncs: Syncs,
+/// Accepts replication streams from owners, and runs a [`ReplicationReceiver`] for each.
+#[derive(Debug)]
+pub(super) struct StreamAcceptor {
+    engine: Arc<Engine>,
+    streams: Arc<InboundStreams>,
+    violations: ViolationReporter,
+    events: Arc<StreamEvents>,
+    recent_peers: Arc<RecentPeers>,
 }
 
-/// What has come of the owner.
-#[derive(Debug, Default)]
-struct Arrived {
-    buffer: FrameBuffer,
-    commits: Commits,
-    /// The owner wants the commits up to this one synced.
-    sync: Option<u64>,
-}
-
-/// Why the link ends.
-pub(super) enum End {
-    /// It is lost.
-    Lost,
-    /// It is closed from this side.
-    Close(CloseCode),
-    /// The owner sent what no owner sends.
-    Malformed(&'static str),
-}
-
-impl From<Replaced> for End {
-    fn from(_: Replaced) -> Self {
-        Self::Close(CloseCode::Replaced)
-    }
-}
-
-impl From<NotTaken> for End {
-    fn from(why: NotTaken) -> Self {
-        match why {
-            NotTaken::Malformed => Self::Malformed("groups that cannot be read"),
-            NotTaken::Replaced => Replaced.into(),
-        }
-    }
-}
-
-impl<'a> ReplicationReceiver<'a> {
-    pub(super) fn new(
-        replica: &'a Replica,
-        visit: &'a Arc<InboundStream>,
-        link: InboundLink,
+impl StreamAcceptor {
+    pub(super) const fn new(
+        engine: Arc<Engine>,
+        streams: Arc<InboundStreams>,
+        violations: ViolationReporter,
+        events: Arc<StreamEvents>,
+        recent_peers: Arc<RecentPeers>,
     ) -> Self {
         Self {
-            replica,
-            visit,
-            peer: link.peer,
-            send: link.send,
-            stream: link.stream,
-            arrived: Arrived {
-                buffer: link.buffer.with_limit(MAX_REPLICATION_FRAME_BYTES),
-                ..Arrived::default()
-            },
-            out: Vec::new(),
-            syncs: Syncs::default(),
+            engine,
+            streams,
+            violations,
+            events,
+            recent_peers,
         }
     }
 
-    /// Serves the link to its end.
-    pub(super) async fn serve(mut self) -> Option<CloseCode> {
-        match self.run().await {
-            Err(End::Lost) => None,
-            Err(End::Close(code)) => Some(code),
-            Err(End::Malformed(reason)) => {
-                self.replica.misconduct.malformed(&self.peer, reason);
+    /// Receives from a registered stream until it ends. Returns the code with which to close the
+    /// connection, or `None` if the connection is lost.
+    pub(super) async fn receive(
+        &self,
+        inbound: &Arc<InboundStream>,
+        link: InboundLink,
+    ) -> Option<CloseCode> {
+        let mut receiver = ReplicationReceiver {
+            acceptor: self,
+            inbound,
+            send: link.send,
+            recv: link.stream,
+            input: FrameInput {
+                buffer: link.buffer.with_limit(MAX_REPLICATION_FRAME_BYTES),
+                ..FrameInput::default()
+            },
+            output: Vec::new(),
+            syncs: SyncQueue::default(),
+        };
+        let Err(exit) = receiver.run().await;
+        match exit {
+            ReceiverExit::ConnectionLost => None,
+            ReceiverExit::Replaced => Some(CloseCode::Replaced),
+            ReceiverExit::Interrupted => Some(CloseCode::Interrupted),
+            ReceiverExit::SlowOwner => Some(CloseCode::SlowReader),
+            ReceiverExit::ProtocolViolation(reason) => {
+                self.violations.malformed(&link.peer, reason);
                 Some(CloseCode::BadFrame)
             }
-            Ok(never) => match never {},
         }
     }
+}
 
-    async fn run(&mut self) -> Result<std::convert::Infallible, End> {
+impl LinkHandler for StreamAcceptor {
+    fn serve(&self, link: InboundLink) -> LinkFuture<'_> {
+        Box::pin(async move {
+            let owner = link.peer.node;
+            if let Some(old) = self.streams.get(owner) {
+                if old.id() > link.id {
+                    return Some(CloseCode::Replaced);
+                }
+                // The old stream may be reading from disk under its lock. Wait for that off this
+                // worker, or `register` would block it.
+                drop(tokio::task::spawn_blocking(move || old.end()).await);
+            }
+            // The owner may have opened yet another stream in the meantime.
+            let (connection, table) = (link.connection.clone(), self.engine.table());
+            let Some(guard) = self.streams.register(link.id, owner, connection, table) else {
+                return Some(CloseCode::Replaced);
+            };
+            self.receive(guard.stream(), link).await
+        })
+    }
+}
+
+impl From<StorageFailed> for ReceiverExit {
+    fn from(_: StorageFailed) -> Self {
+        Self::Interrupted
+    }
+}
+
+struct ReplicationReceiver<'a> {
+    acceptor: &'a StreamAcceptor,
+    inbound: &'a Arc<InboundStream>,
+    send: SendStream,
+    recv: RecvStream,
+    input: FrameInput,
+    /// Encoded frames that have not been written yet.
+    output: Vec<u8>,
+    syncs: SyncQueue,
+}
+
+impl ReplicationReceiver<'_> {
+    async fn run(&mut self) -> Result<Infallible, ReceiverExit> {
         loop {
-            let more = self.turn().await?;
-            if more {
+            let has_more = self.run_round().await?;
+            if has_more {
                 tokio::task::yield_now().await;
                 continue;
             }
             // All arms are cancel safe.
             tokio::select! {
-                piece = self.stream.read_chunk(READ_BYTES_MAX, true) => {
-                    let piece = piece.ok().flatten().ok_or(End::Lost)?;
-                    self.arrived.buffer.push(&piece.bytes);
-                    self.replica.heard.record(self.peer.node);
+                read = self.recv.read_chunk(MAX_READ_BYTES, true) => {
+                    let chunk = read.ok().flatten().ok_or(ReceiverExit::ConnectionLost)?;
+                    self.input.buffer.push(&chunk.bytes);
+                    self.acceptor.recent_peers.record(self.inbound.owner());
                 }
-                synced = self.syncs.ended() => self.synced(synced)?,
-                () = self.visit.wake.notified() => {}
+                batch = self.syncs.finished() => self.on_synced(batch?),
+                () = self.inbound.changed() => {}
             }
         }
     }
 
-    /// Takes in what is there, has it appended, and answers; whether more is there.
-    async fn turn(&mut self) -> Result<bool, End> {
-        let replica = self.replica;
-        let acknowledged = self.arrived.commits.through;
-        let may_wait = replica.engine.table().may_need_store() && self.arrived.has_frame();
-        let more = if may_wait {
-            self.take_in_aside().await?
+    /// Applies buffered frames, waits for their append, and replies. Returns whether frames are left.
+    async fn run_round(&mut self) -> Result<bool, ReceiverExit> {
+        let StreamAcceptor { engine, events, .. } = self.acceptor;
+        let acknowledged = self.input.commits.last_complete;
+        let has_more = if engine.table().may_need_store() && self.input.has_frame() {
+            self.apply_on_blocking_thread().await?
         } else {
-            self.take_in().await?
+            self.apply_inline().await?
         };
-        if let Some(through) = self.arrived.sync.take() {
-            self.syncs.ask(through);
+        if let Some(through) = self.input.sync_request.take() {
+            self.syncs.request(through);
         }
-        let through = self.arrived.commits.through;
+        let through = self.input.commits.last_complete;
         if through != acknowledged {
-            let (refused, is_on_its_way) = self.visit.refused()?;
-            if is_on_its_way {
-                // Taken in by the control loop, which waits for nothing.
-                let appended = replica.engine.committer().commit_all().await;
-                appended.map_err(|_fenced| End::Close(CloseCode::Interrupted))?;
+            let (rejected, has_replayed) = self.inbound.prepare_ack()?;
+            if has_replayed {
+                // The controller replayed them without waiting for their append.
+                engine.committer().commit_all().await?;
             }
-            let refused = refused.clone();
-            self.say(&ReplicaFrame::Applied {
-                through,
-                rejected: refused,
-            });
+            self.queue_frame(&ReplicaFrame::Applied { through, rejected });
         }
-        let to_say = self.visit.to_say()?;
-        if let Some(behind) = &to_say.behind {
-            self.syncs.forget(behind);
-            let slots = behind.clone();
-            self.say(&ReplicaFrame::OutOfSync { slots });
-            replica.events.behind(self.visit.owner, behind);
+        let updates = self.inbound.take_updates()?;
+        if !updates.behind.is_empty() {
+            self.syncs.cancel_following(&updates.behind);
+            let slots = updates.behind.clone();
+            self.queue_frame(&ReplicaFrame::OutOfSync { slots });
+            events.fell_behind(self.inbound.owner(), &updates.behind);
         }
-        if !to_say.deaf.is_empty() {
-            let slots = to_say.deaf.iter();
-            let slots = slots.map(|(slot, epoch)| (slot.number(), *epoch));
-            let slots = slots.collect();
-            self.say(&ReplicaFrame::StaleEpoch { slots });
+        if !updates.stale_epoch.is_empty() {
+            let slots = with_slot_numbers(updates.stale_epoch);
+            self.queue_frame(&ReplicaFrame::StaleEpoch { slots });
         }
-        self.syncs.followed(to_say.followed);
-        self.syncs.begin(&replica.engine);
-        self.write().await?;
-        Ok(more)
+        self.syncs.add_following(updates.following);
+        self.syncs.start_if_needed(engine);
+        self.flush().await?;
+        Ok(has_more)
     }
 
-    /// Takes in what is there and has it appended; whether more is there.
-    async fn take_in(&mut self) -> Result<bool, End> {
-        let Replica { engine, events, .. } = self.replica;
-        let (appending, more) = self.arrived.take_in(self.visit, engine, events)?;
-        for appended in appending {
-            // By itself, and not among other things to wait for: it may be the one that commits.
-            appended
-                .await
-                .map_err(|_fenced| End::Close(CloseCode::Interrupted))?;
+    async fn apply_inline(&mut self) -> Result<bool, ReceiverExit> {
+        let StreamAcceptor { engine, events, .. } = self.acceptor;
+        let (appends, has_more) = self.input.apply_frames(self.inbound, engine, events)?;
+        for append in appends {
+            // Not inside a `select!`: this task may be the group-commit leader.
+            append.await?;
         }
-        Ok(more)
+        Ok(has_more)
     }
 
-    /// The same on a thread that may wait for the store: here all else that the worker serves would wait
-    /// too. If this is dropped meanwhile, the thread takes nothing more in once [`InboundStream::end`] has returned.
-    async fn take_in_aside(&mut self) -> Result<bool, End> {
-        let Replica { engine, events, .. } = self.replica;
-        let (of_thread, events) = (Arc::clone(engine), Arc::clone(events));
-        let (visit, mut arrived) = (Arc::clone(self.visit), std::mem::take(&mut self.arrived));
-        let taken = tokio::task::spawn_blocking(move || {
-            let taken = arrived.take_in(&visit, &of_thread, &events);
-            // It is in the queue of the journal, also if nobody waits for it there.
-            let taken = taken.map(|(appending, more)| (!appending.is_empty(), more));
-            (arrived, taken)
+    /// Like [`Self::apply_inline`], but on a thread that may wait for the disk. If this future is
+    /// dropped, the thread applies nothing more once [`InboundStream::end`] has returned.
+    async fn apply_on_blocking_thread(&mut self) -> Result<bool, ReceiverExit> {
+        let engine = Arc::clone(&self.acceptor.engine);
+        let events = Arc::clone(&self.acceptor.events);
+        let inbound = Arc::clone(self.inbound);
+        let mut input = std::mem::take(&mut self.input);
+        let task = tokio::task::spawn_blocking(move || {
+            // The appends stay queued although their futures are dropped.
+            let result = input
+                .apply_frames(&inbound, &engine, &events)
+                .map(|(appends, has_more)| (!appends.is_empty(), has_more));
+            (input, result)
         });
-        let (arrived, taken) = taken
-            .await
-            .map_err(|_panicked| End::Close(CloseCode::Interrupted))?;
-        self.arrived = arrived;
-        let (is_on_its_way, more) = taken?;
-        if is_on_its_way {
-            let appended = engine.committer().commit_all().await;
-            appended.map_err(|_fenced| End::Close(CloseCode::Interrupted))?;
+        let (input, result) = task.await.map_err(|_| ReceiverExit::Interrupted)?;
+        self.input = input;
+        let (has_appends, has_more) = result?;
+        if has_appends {
+            self.acceptor.engine.committer().commit_all().await?;
         }
-        Ok(more)
+        Ok(has_more)
     }
 
-    /// What was waited for is synced.
-    fn synced(&mut self, synced: Option<Synced>) -> Result<(), End> {
-        let mut synced = synced.ok_or(End::Close(CloseCode::Interrupted))?;
-        if let Some(through) = synced.through {
-            self.say(&ReplicaFrame::Synced { through });
+    fn on_synced(&mut self, batch: SyncBatch) {
+        if let Some(through) = batch.through {
+            self.queue_frame(&ReplicaFrame::Synced { through });
         }
-        // What has fallen behind or was sealed meanwhile is not in sync.
-        self.visit.still_follow(&mut synced.followed);
-        if !synced.followed.is_empty() {
-            let slots = synced.followed.iter();
-            let slots = slots.map(|(slot, at)| (slot.number(), *at));
-            let slots = slots.collect();
-            self.say(&ReplicaFrame::InSync { slots });
-        }
-        Ok(())
-    }
-
-    fn say(&mut self, frame: &ReplicaFrame) {
-        if let Err(error) = encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut self.out) {
-            tracing::error!(%error, "an answer to an owner is too long; please report this");
+        // A slot that fell behind, or was frozen, during the sync is not in sync.
+        let mut following = batch.following;
+        self.inbound.retain_following(&mut following);
+        if !following.is_empty() {
+            let slots = with_slot_numbers(following);
+            self.queue_frame(&ReplicaFrame::InSync { slots });
         }
     }
 
-    /// Writes what was said.
-    async fn write(&mut self) -> Result<(), End> {
-        if self.out.is_empty() {
+    fn queue_frame(&mut self, frame: &ReplicaFrame) {
+        if let Err(error) = encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut self.output) {
+            tracing::error!(%error, "replication reply is too large; please report this bug");
+        }
+    }
+
+    async fn flush(&mut self) -> Result<(), ReceiverExit> {
+        if self.output.is_empty() {
             return Ok(());
         }
-        let written = timeout(WRITE_WAIT_MAX, self.send.write_all(&self.out)).await;
-        self.out.clear();
-        match written {
+        let result = timeout(WRITE_TIMEOUT, self.send.write_all(&self.output)).await;
+        self.output.clear();
+        match result {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_gone)) => Err(End::Lost),
-            Err(_late) => Err(End::Close(CloseCode::SlowReader)),
+            Ok(Err(_)) => Err(ReceiverExit::ConnectionLost),
+            Err(_elapsed) => Err(ReceiverExit::SlowOwner),
         }
     }
 }
 
-impl Arrived {
-    /// Whether a whole frame is there.
+fn with_slot_numbers<T>(slots: Vec<(Slot, T)>) -> Vec<(u16, T)> {
+    slots
+        .into_iter()
+        .map(|(slot, value)| (slot.number(), value))
+        .collect()
+}
+
+/// The receiver's read side. Moves to the blocking thread for rounds that run there.
+#[derive(Debug, Default)]
+struct FrameInput {
+    buffer: FrameBuffer,
+    commits: CommitOrder,
+    /// The commit up to which the owner has requested a sync.
+    sync_request: Option<u64>,
+}
+
+impl FrameInput {
     fn has_frame(&self) -> bool {
         self.buffer.frames().next().is_some()
     }
 
-    /// Takes in the frames that are there, up to a bound; what is to be appended, and whether more
-    /// are there.
-    fn take_in<'e>(
+    /// Handles about [`ROUND_BYTES`] of buffered frames. Returns the WAL appends that this started,
+    /// and whether it stopped at the limit.
+    fn apply_frames<'e>(
         &mut self,
-        visit: &InboundStream,
+        inbound: &InboundStream,
         engine: &'e Engine,
         events: &StreamEvents,
-    ) -> Result<(Vec<impl Appending + use<'e>>, bool), End> {
-        let (mut appending, mut more) = (Vec::new(), false);
+    ) -> Result<(Vec<impl PendingAppend + use<'e>>, bool), ReceiverExit> {
+        let (mut appends, mut has_more) = (Vec::new(), false);
         let mut frames = self.buffer.frames();
         while let Some(body) = frames.next() {
-            let frame = body.and_then(decode::<OwnerFrame<'_>>);
-            let frame = frame.map_err(|_bad| End::Malformed("a frame that cannot be read"))?;
+            let frame = body
+                .and_then(decode::<OwnerFrame<'_>>)
+                .map_err(|_| ReceiverExit::ProtocolViolation("malformed replication frame"))?;
             match frame {
                 OwnerFrame::Commit {
                     number,
@@ -275,36 +298,40 @@ impl Arrived {
                     groups,
                     stamp_ms: _,
                 } => {
-                    self.commits.take(number, last)?;
-                    appending.extend(visit.take(engine, groups)?);
+                    self.commits.check_next(number, last)?;
+                    appends.extend(inbound.apply(engine, groups)?);
                 }
                 OwnerFrame::Sync { through } => {
-                    self.sync = self.sync.max(Some(through.min(self.commits.through)));
+                    let through = through.min(self.commits.last_complete);
+                    self.sync_request = self.sync_request.max(Some(through));
                 }
-                OwnerFrame::Clocks { slots } => note_clocks(visit.owner, engine, &slots)?,
+                OwnerFrame::Clocks { slots } => advance_clocks(engine, inbound.owner(), &slots)?,
                 OwnerFrame::Behind { slots } => {
-                    let slots = slots;
-                    // Else a newer link has begun with all slots behind, and may have caught up since.
-                    if visit.restart(&slots) {
-                        events.behind(visit.owner, &slots);
+                    // If this stream was replaced, the new one may have caught up already.
+                    if inbound.begin_catch_up(&slots) {
+                        events.fell_behind(inbound.owner(), &slots);
                     }
                 }
             }
-            if frames.bytes_read() >= TURN_BYTES {
-                more = true;
+            if frames.bytes_read() >= ROUND_BYTES {
+                has_more = true;
                 break;
             }
         }
-        let seen = frames.bytes_read();
-        self.buffer.consume(seen);
-        Ok((appending, more))
+        let bytes_read = frames.bytes_read();
+        self.buffer.consume(bytes_read);
+        Ok((appends, has_more))
     }
 }
 
-/// Raises the clocks of slots that follow.
-fn note_clocks(owner: NodeId, engine: &Engine, slots: &[(u16, u64, u64)]) -> Result<(), End> {
-    for &(number, counter, clock_ms) in slots {
-        let slot = Slot::new(number).ok_or(End::Malformed("there is no such slot"))?;
+/// Advances the clocks of followed slots to those in the owner's heartbeat.
+fn advance_clocks(
+    engine: &Engine,
+    owner: NodeId,
+    clocks: &[(u16, u64, u64)],
+) -> Result<(), ReceiverExit> {
+    for &(number, counter, clock_ms) in clocks {
+        let slot = Slot::new(number).ok_or(ReceiverExit::ProtocolViolation("slot out of range"))?;
         let epoch = Epoch {
             counter,
             node: owner,
@@ -315,26 +342,90 @@ fn note_clocks(owner: NodeId, engine: &Engine, slots: &[(u16, u64, u64)]) -> Res
     Ok(())
 }
 
-/// The numbers of commits as they come.
+/// Checks that sequence numbers rise, and that the frames of different commits do not interleave.
 #[derive(Debug, Default)]
-struct Commits {
-    /// The one that came last as a whole.
-    through: u64,
-    /// The one of which another part is to come.
-    open: Option<u64>,
+struct CommitOrder {
+    last_complete: u64,
+    /// A commit of which more frames are expected.
+    partial: Option<u64>,
 }
 
-impl Commits {
-    /// A part of a commit has come: they rise, and each is whole before the next begins.
-    fn take(&mut self, number: u64, last: bool) -> Result<(), End> {
-        if number <= self.through || self.open.is_some_and(|open| open != number) {
-            return Err(End::Malformed("a commit out of order"));
+impl CommitOrder {
+    fn check_next(&mut self, seq: u64, is_last_frame: bool) -> Result<(), ReceiverExit> {
+        if seq <= self.last_complete || self.partial.is_some_and(|partial| partial != seq) {
+            return Err(ReceiverExit::ProtocolViolation("commit out of order"));
         }
-        if last {
-            (self.through, self.open) = (number, None);
+        if is_last_frame {
+            self.last_complete = seq;
+            self.partial = None;
         } else {
-            self.open = Some(number);
+            self.partial = Some(seq);
         }
         Ok(())
+    }
+}
+
+/// Replies that may be sent only after a WAL sync.
+#[derive(Debug, Default)]
+struct SyncBatch {
+    /// Confirm the sync of the commits up to here.
+    through: Option<u64>,
+    /// Report these slots as in sync.
+    following: Vec<(Slot, Position)>,
+}
+
+/// Runs one WAL sync at a time, for all replies that were queued before it started.
+///
+/// The data behind a reply is queued for the WAL before the reply is queued here, and a sync first
+/// appends everything that is queued. The sync therefore covers its whole batch.
+#[derive(Debug, Default)]
+struct SyncQueue {
+    next: SyncBatch,
+    running: Option<(JoinHandle<Result<(), StorageFailed>>, SyncBatch)>,
+}
+
+impl SyncQueue {
+    fn request(&mut self, through: u64) {
+        self.next.through = self.next.through.max(Some(through));
+    }
+
+    fn add_following(&mut self, slots: Vec<(Slot, Position)>) {
+        self.next.following.extend(slots);
+    }
+
+    fn cancel_following(&mut self, slots: &SlotSet) {
+        let running = self.running.as_mut().map(|(_, batch)| batch);
+        for batch in running.into_iter().chain([&mut self.next]) {
+            batch.following.retain(|(slot, _)| !slots.contains(*slot));
+        }
+    }
+
+    fn start_if_needed(&mut self, engine: &Arc<Engine>) {
+        if self.running.is_some() || (self.next.through.is_none() && self.next.following.is_empty())
+        {
+            return;
+        }
+        let engine = Arc::clone(engine);
+        // A separate task, so that the sync makes progress while the receiver does other work.
+        let task = tokio::spawn(async move {
+            let seq = engine.committer().commit_all().await?;
+            engine
+                .committer()
+                .wait_durable(seq, Durability::Fsync)
+                .await
+        });
+        self.running = Some((task, std::mem::take(&mut self.next)));
+    }
+
+    /// Resolves when the running sync has finished; never, if none is running. Cancel safe.
+    async fn finished(&mut self) -> Result<SyncBatch, ReceiverExit> {
+        let Some((task, batch)) = &mut self.running else {
+            return std::future::pending().await;
+        };
+        let result = task.await;
+        let batch = std::mem::take(batch);
+        self.running = None;
+        result.map_err(|_| ReceiverExit::Interrupted)??;
+        Ok(batch)
     }
 }

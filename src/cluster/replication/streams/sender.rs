@@ -1,86 +1,256 @@
-//! The owner's end of one link: dials the replica, again and again, writes what waits for it, and
-//! hears what it acknowledges. All on one worker.
+//! The owner's end of the replication streams.
+//!
+//! One [`ReplicationSender`] task per peer connects, writes the peer's outbox and reads its
+//! acknowledgements. These tasks run on the worker threads, where most commits are made and awaited.
+//! A [`SenderPool`] on a thread of its own starts and stops them, and drives the replicator's timer.
 
+use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use super::outbox::{MAX_OUTBOX_BYTES, Outbox};
-use super::owner::{Owner, StreamRuntime};
+use super::events::StreamEvents;
 use crate::cluster::gossip::identity::MemberId;
-use crate::cluster::peer::{MAX_REDIAL_BACKOFF, OutboundLink, STABLE_CONNECTION_AGE};
-use crate::engine::clock;
+use crate::cluster::peer::{
+    LinkDialer, MAX_REDIAL_BACKOFF, OutboundLink, STABLE_CONNECTION_AGE, ViolationReporter,
+};
+use crate::cluster::replication::outbox::{MAX_OUTBOX_BYTES, Outbox};
+use crate::cluster::replication::replicator::Replicator;
+use crate::cluster::replication::tracker::ReplicaReport;
+use crate::engine::{CommitQuorum, Engine, clock};
 use crate::policy::Durability;
 use crate::protocol::frame::{FrameBuffer, decode};
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame};
 use crate::transport::endpoint::wait_for_silence;
 use crate::transport::{Backoff, CloseCode};
-use crate::types::{Epoch, Position, Slot};
+use crate::types::{NodeId, Slot};
 
-/// How often a replica is told what the slots' clocks show, which is also the sign of life.
-pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the replicator's timer runs.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A replica from which no packet came for so many times [`HEARTBEAT_INTERVAL`], two seconds, is cut off or
-/// stands still, since each clock is acknowledged at once: what waits for it waits no longer. QUIC
-/// would wait for five seconds; others take over from an owner that they do not hear within two.
-const SILENT_LOOKS_MAX: u32 = 8;
+/// How often a replica is sent the slot clocks. That frame doubles as the owner's heartbeat.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Bytes that one read of acknowledgements takes at most.
-const READ_BYTES_MAX: usize = 64 << 10;
+/// A replica that sends no packet for this many heartbeats (two seconds) is partitioned or paused,
+/// since QUIC acknowledges each heartbeat at once. QUIC's own idle timeout of five seconds is too
+/// long: replicas fail over from an owner after two.
+const MAX_MISSED_HEARTBEATS: u32 = 8;
 
-/// How a link ends that this end gives up, and why.
-enum Fault {
-    /// The replica does not take what it is sent.
-    Slow,
-    /// Nothing comes from it.
-    Silent,
-    /// It says what no replica says.
-    Malformed(&'static str),
-}
+/// Limit on one read of acknowledgements.
+const MAX_READ_BYTES: usize = 64 << 10;
 
-/// Keeps the link to one replica in one life of it, until dropped.
+/// A worker runtime on which sender tasks can run.
 #[derive(Debug)]
-pub(super) struct ReplicationSender {
-    pub(super) peer: MemberId,
-    pub(super) owner: Arc<Owner>,
-    /// The place of its runtime among the owner's.
-    pub(super) runtime: usize,
+pub(crate) struct StreamRuntime {
+    pub(crate) handle: Handle,
+    /// May only be used on that runtime.
+    pub(crate) dialer: LinkDialer,
 }
 
-/// A link that is known to the replication, until dropped.
-struct Known<'a> {
-    keeper: &'a ReplicationSender,
-    link: u64,
+/// The peers that should have a stream, as published to the [`SenderPool`].
+#[derive(Debug, Default)]
+pub(super) struct DesiredStreams {
+    /// Each peer with the number of its control session. A new session gets a new stream (R6).
+    peers: BTreeMap<NodeId, (usize, MemberId)>,
+    session_count: usize,
+    stopped: bool,
 }
 
-impl Drop for Known<'_> {
+impl DesiredStreams {
+    pub(super) fn add(&mut self, peer: &MemberId) {
+        self.session_count += 1;
+        self.peers
+            .insert(peer.node, (self.session_count, peer.clone()));
+    }
+
+    pub(super) fn remove(&mut self, peer: NodeId) {
+        self.peers.remove(&peer);
+    }
+
+    pub(super) const fn stop(&mut self) {
+        self.stopped = true;
+    }
+}
+
+/// Supervises the sender tasks, and holds what they share.
+#[derive(Debug)]
+pub(super) struct SenderPool {
+    engine: Arc<Engine>,
+    replicator: Arc<Replicator>,
+    runtimes: Vec<StreamRuntime>,
+    violations: ViolationReporter,
+    events: Arc<StreamEvents>,
+    /// Serializes [`SenderPool::forward_reports`].
+    report_lock: Mutex<()>,
+}
+
+struct SenderTask {
+    session: usize,
+    handle: AbortHandle,
+}
+
+impl SenderPool {
+    pub(super) fn new(
+        engine: Arc<Engine>,
+        replicator: Arc<Replicator>,
+        runtimes: Vec<StreamRuntime>,
+        violations: ViolationReporter,
+        events: Arc<StreamEvents>,
+    ) -> Self {
+        assert!(!runtimes.is_empty(), "senders need a runtime");
+        Self {
+            engine,
+            replicator,
+            runtimes,
+            violations,
+            events,
+            report_lock: Mutex::default(),
+        }
+    }
+
+    /// Keeps one sender running per desired peer, until stopped.
+    pub(super) async fn run(self: Arc<Self>, mut desired: watch::Receiver<DesiredStreams>) {
+        let mut senders = BTreeMap::new();
+        let mut tasks = JoinSet::new();
+        let mut next_tick = clock::mono_now();
+        loop {
+            // All arms are cancel safe.
+            tokio::select! {
+                changed = desired.changed() => {
+                    let desired = desired.borrow_and_update();
+                    if changed.is_err() || desired.stopped {
+                        return;
+                    }
+                    self.reconcile(&desired, &mut senders, &mut tasks);
+                }
+                () = tokio::time::sleep(next_tick.since(clock::mono_now())) => {
+                    let now = clock::mono_now();
+                    next_tick = now.plus(TICK_INTERVAL);
+                    self.replicator.tick(now);
+                    if self.replicator.sync_waiters().any() {
+                        let synced_elsewhere = self.replicator.synced_elsewhere();
+                        self.engine.committer().record_sync_wait(synced_elsewhere);
+                    }
+                    self.forward_reports();
+                }
+                Some(result) = tasks.join_next() => {
+                    if let Err(error) = result && error.is_panic() {
+                        tracing::error!(%error, "replication sender panicked; please report this bug");
+                    }
+                }
+            }
+        }
+    }
+
+    fn reconcile(
+        self: &Arc<Self>,
+        desired: &DesiredStreams,
+        senders: &mut BTreeMap<NodeId, SenderTask>,
+        tasks: &mut JoinSet<()>,
+    ) {
+        senders.retain(|node, task| {
+            let session = desired.peers.get(node).map(|(session, _)| *session);
+            let is_current = session == Some(task.session) && !task.handle.is_finished();
+            if !is_current {
+                task.handle.abort();
+            }
+            is_current
+        });
+        for (&node, &(session, ref peer)) in &desired.peers {
+            senders.entry(node).or_insert_with(|| {
+                // Round-robin over the workers.
+                let runtime = session % self.runtimes.len();
+                let sender = ReplicationSender {
+                    peer: peer.clone(),
+                    pool: Arc::clone(self),
+                    runtime,
+                };
+                let handle = tasks.spawn_on(sender.run(), &self.runtimes[runtime].handle);
+                SenderTask { session, handle }
+            });
+        }
+    }
+
+    /// Delivers the tracker's reports to the controller, or to the peer that is behind.
+    fn forward_reports(&self) {
+        // The latest report about a slot wins, so reports must be delivered in the order in which
+        // they were taken.
+        let _guard = self.report_lock.lock();
+        for report in self.replicator.take_reports() {
+            match report {
+                ReplicaReport::InSync { peer, slots } => self.events.in_sync(peer, &slots),
+                ReplicaReport::OutOfSync { peer, slots } => self.events.out_of_sync(peer, &slots),
+                ReplicaReport::StaleEpoch { peer, slots } => self.events.stale_epoch(peer, &slots),
+                ReplicaReport::Behind {
+                    peer,
+                    stream_id,
+                    slots,
+                } => {
+                    // If this is dropped the stream is closing, and the next one starts behind.
+                    let frame = OwnerFrame::Behind { slots };
+                    self.replicator.outboxes().send(peer, stream_id, &frame);
+                }
+            }
+        }
+    }
+}
+
+/// Why the sender closes a stream.
+enum SenderExit {
+    ConnectionLost,
+    /// The outbox overflowed.
+    SlowReplica,
+    /// No packet arrived for [`MAX_MISSED_HEARTBEATS`].
+    UnresponsiveReplica,
+    ProtocolViolation(&'static str),
+}
+
+/// Maintains the stream to one incarnation of one peer, until its task is aborted.
+#[derive(Debug)]
+struct ReplicationSender {
+    peer: MemberId,
+    pool: Arc<SenderPool>,
+    /// Index of the runtime on which the task runs.
+    runtime: usize,
+}
+
+/// Unregisters a stream when dropped, which includes the task being aborted.
+struct StreamRegistration<'a> {
+    pool: &'a SenderPool,
+    peer: NodeId,
+    stream_id: u64,
+}
+
+impl Drop for StreamRegistration<'_> {
     fn drop(&mut self) {
-        let (owner, peer) = (&self.keeper.owner, self.keeper.peer.node);
-        owner.outboxes.close(peer, self.link);
-        owner.replicator.on_disconnected(peer, self.link);
-        owner.report();
+        let replicator = &self.pool.replicator;
+        replicator.outboxes().remove(self.peer, self.stream_id);
+        replicator.on_disconnected(self.peer, self.stream_id);
+        self.pool.forward_reports();
     }
 }
 
 impl ReplicationSender {
-    /// Dials and serves, for ever.
-    pub(super) async fn keep(self) {
+    async fn run(self) {
+        let dialer = &self.pool.runtimes[self.runtime].dialer;
         let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
-        let Some(StreamRuntime { dialer, .. }) = self.owner.runtimes.get(self.runtime) else {
-            return;
-        };
         loop {
-            let since = clock::mono_now();
+            let started = clock::mono_now();
             match dialer.dial(&self.peer).await {
                 Ok(link) => self.serve(link).await,
                 Err(error) => {
                     let (peer, error) = (self.peer.node, &error as &dyn std::error::Error);
-                    tracing::debug!(%peer, error, "a replica is not linked");
+                    tracing::debug!(%peer, error, "failed to open replication stream");
                 }
             }
-            if clock::mono_now().since(since) >= STABLE_CONNECTION_AGE {
+            if clock::mono_now().since(started) >= STABLE_CONNECTION_AGE {
                 backoff.reset();
             }
             tokio::time::sleep(backoff.next_delay()).await;
@@ -88,138 +258,160 @@ impl ReplicationSender {
     }
 
     async fn serve(&self, mut link: OutboundLink) {
-        let (peer, number) = (self.peer.node, link.id);
-        let outbox = Arc::new(Outbox::new(number, MAX_OUTBOX_BYTES));
-        self.owner.outboxes.open(peer, &outbox);
-        let known = Known {
-            keeper: self,
-            link: number,
+        let (pool, peer, stream_id) = (&*self.pool, self.peer.node, link.id);
+        let outbox = pool
+            .replicator
+            .outboxes()
+            .open(peer, stream_id, MAX_OUTBOX_BYTES);
+        let registration = StreamRegistration {
+            pool,
+            peer,
+            stream_id,
         };
-        self.owner.replicator.on_connected(peer, number);
-        self.owner.report();
-        tracing::debug!(%peer, link = number, "a replica is linked");
+        pool.replicator.on_connected(peer, stream_id);
+        pool.forward_reports();
+        tracing::debug!(%peer, stream_id, "replication stream opened");
         let buffer = std::mem::take(&mut link.buffer).with_limit(MAX_REPLICATION_FRAME_BYTES);
-        let fault = tokio::select! {
-            fault = self.write(&mut link.send, &outbox) => fault,
-            () = outbox.overflowed() => Some(Fault::Slow),
-            fault = self.hear(&mut link.stream, number, buffer) => fault,
-            () = wait_for_silence(&link.connection, HEARTBEAT_INTERVAL, SILENT_LOOKS_MAX, |_| {}) => Some(Fault::Silent),
-            never = self.tell_clocks(number) => match never {},
+        let silence = wait_for_silence(
+            &link.connection,
+            HEARTBEAT_INTERVAL,
+            MAX_MISSED_HEARTBEATS,
+            |_| {},
+        );
+        let exit = tokio::select! {
+            exit = self.write_outbox(&mut link.send, &outbox) => exit,
+            () = outbox.overflowed() => SenderExit::SlowReplica,
+            exit = self.read_acks(&mut link.stream, stream_id, buffer) => exit,
+            () = silence => SenderExit::UnresponsiveReplica,
+            never = self.send_heartbeats(stream_id) => match never {},
         };
-        drop(known);
-        link.close(match fault {
-            None => CloseCode::Done,
-            Some(Fault::Slow) => {
-                tracing::warn!(
-                    %peer,
-                    "a replica does not take commits as fast as they come; it is linked anew"
-                );
+        drop(registration);
+        link.close(match exit {
+            SenderExit::ConnectionLost => CloseCode::Done,
+            SenderExit::SlowReplica => {
+                tracing::warn!(%peer, "replica cannot keep up with commits; reconnecting");
                 CloseCode::SlowReader
             }
-            Some(Fault::Silent) => {
-                tracing::info!(%peer, link = number, "another node acknowledges nothing; it is linked anew");
+            SenderExit::UnresponsiveReplica => {
+                tracing::info!(%peer, stream_id, "replication stream timed out; reconnecting");
                 CloseCode::Replaced
             }
-            Some(Fault::Malformed(reason)) => {
-                self.owner.misconduct.malformed(&self.peer, reason);
+            SenderExit::ProtocolViolation(reason) => {
+                pool.violations.malformed(&self.peer, reason);
                 CloseCode::BadFrame
             }
         });
     }
 
-    /// Hears what the replica says until the link is lost.
-    async fn hear(
+    /// Writes the outbox to the stream, pausing while the local disk is stalled. If only fsyncs hang,
+    /// commits keep coming, and sending them would stop the replicas from failing over.
+    async fn write_outbox(&self, stream: &mut SendStream, outbox: &Outbox) -> SenderExit {
+        while let Some(chunk) = outbox.next_chunk().await {
+            while self.pool.engine.committer().disk_blocks_grants() {
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            }
+            let len = chunk.len();
+            if stream.write_chunk(chunk.into()).await.is_err() {
+                return SenderExit::ConnectionLost;
+            }
+            outbox.mark_written(len);
+        }
+        SenderExit::SlowReplica
+    }
+
+    async fn read_acks(
         &self,
         stream: &mut RecvStream,
-        link: u64,
+        stream_id: u64,
         mut buffer: FrameBuffer,
-    ) -> Option<Fault> {
+    ) -> SenderExit {
         loop {
             while let Some(body) = buffer.take().transpose() {
-                let frame = body.and_then(decode::<ReplicaFrame>);
-                let taken = frame.map_err(|_unreadable| "a frame that cannot be read");
-                if let Err(reason) = taken.and_then(|frame| self.take(link, frame)) {
-                    return Some(Fault::Malformed(reason));
+                let Ok(frame) = body.and_then(decode::<ReplicaFrame>) else {
+                    return SenderExit::ProtocolViolation("malformed replication frame");
+                };
+                if let Err(reason) = self.on_frame(stream_id, frame) {
+                    return SenderExit::ProtocolViolation(reason);
                 }
             }
-            self.owner.report();
-            let piece = stream.read_chunk(READ_BYTES_MAX, true).await;
-            buffer.push(&piece.ok().flatten()?.bytes);
+            self.pool.forward_reports();
+            let Ok(Some(chunk)) = stream.read_chunk(MAX_READ_BYTES, true).await else {
+                return SenderExit::ConnectionLost;
+            };
+            buffer.push(&chunk.bytes);
         }
     }
 
-    /// Passes on what the replica says; why, if no replica says so.
-    fn take(&self, link: u64, frame: ReplicaFrame) -> Result<(), &'static str> {
-        let (replication, peer) = (&self.owner.replicator, self.peer.node);
-        let known = |number: u16| Slot::new(number).ok_or("there is no such slot");
+    /// Passes a replica's frame to the replicator. The error describes a protocol violation.
+    fn on_frame(&self, stream_id: u64, frame: ReplicaFrame) -> Result<(), &'static str> {
+        let (replicator, peer) = (&self.pool.replicator, self.peer.node);
         match frame {
-            ReplicaFrame::Applied {
-                through,
-                rejected: refused,
-            } => {
-                if !replication.on_applied(peer, link, through, &refused) {
-                    return Err("an acknowledgement of what was not sent");
+            ReplicaFrame::Applied { through, rejected } => {
+                if !replicator.on_applied(peer, stream_id, through, &rejected) {
+                    return Err("acknowledged a commit that was not sent");
                 }
             }
             ReplicaFrame::Synced { through } => {
-                if !replication.on_synced(peer, link, through) {
-                    return Err("a sync of what was not acknowledged");
+                if !replicator.on_synced(peer, stream_id, through) {
+                    return Err("reported a sync of an unacknowledged commit");
                 }
             }
             ReplicaFrame::InSync { slots } => {
-                let slots = slots.into_iter();
-                let slots = slots.map(|(slot, at)| Ok((known(slot)?, at)));
-                let slots: Vec<(Slot, Position)> = slots.collect::<Result<_, &'static str>>()?;
-                replication.on_in_sync(peer, link, &slots);
+                replicator.on_in_sync(peer, stream_id, &parse_slots(slots)?)
             }
-            ReplicaFrame::OutOfSync { slots } => {
-                replication.on_out_of_sync(peer, link, &slots);
-            }
+            ReplicaFrame::OutOfSync { slots } => replicator.on_out_of_sync(peer, stream_id, &slots),
             ReplicaFrame::StaleEpoch { slots } => {
-                let slots = slots.into_iter();
-                let slots = slots.map(|(slot, epoch)| Ok((known(slot)?, epoch)));
-                let slots: Vec<(Slot, Epoch)> = slots.collect::<Result<_, &'static str>>()?;
-                replication.on_stale_epoch(peer, link, &slots);
+                replicator.on_stale_epoch(peer, stream_id, &parse_slots(slots)?)
             }
         }
         Ok(())
     }
 
-    /// Tells what the clocks show, again and again.
-    async fn tell_clocks(&self, link: u64) -> std::convert::Infallible {
+    /// Periodically sends the clocks of the peer's slots, even if there are none. Stays silent while
+    /// this node cannot grant, so that the replicas fail over.
+    async fn send_heartbeats(&self, stream_id: u64) -> Infallible {
+        let (engine, replicator) = (&self.pool.engine, &self.pool.replicator);
+        let (committer, peer) = (engine.committer(), self.peer.node);
         loop {
-            // It is the sign of life: told also if there are none, and not while nothing can be granted.
-            let engine = &self.owner.engine;
-            if !engine.committer().disk_blocks_grants() && !engine.fail_stop().is_tripped() {
-                // Time passes at the replica, and what has expired goes. So what has changed without a grant,
-                // such as the window that a denied key is counted by, must be there: nobody else waits for it.
-                let slots = self.owner.clocks(self.peer.node, link);
-                let next = engine.committer().committed().saturating_add(1);
-                let kept = engine.committer().wait_durable(next, Durability::Process);
-                let slots = match timeout(HEARTBEAT_INTERVAL, kept).await {
-                    Ok(Ok(())) => slots,
-                    Ok(Err(_)) | Err(_) => Vec::new(),
-                };
-                self.owner
-                    .push(self.peer.node, link, &OwnerFrame::Clocks { slots });
+            if !committer.disk_blocks_grants() && !engine.fail_stop().is_tripped() {
+                let mut slots = self.slot_clocks(stream_id);
+                // The replica expires state by these clocks. Changes that involved no grant, such as
+                // a longer window for a denied key, must get there first, and no caller forces their
+                // commit.
+                let flush = committer.wait_durable(committer.committed() + 1, Durability::Process);
+                if !matches!(timeout(HEARTBEAT_INTERVAL, flush).await, Ok(Ok(()))) {
+                    slots.clear();
+                }
+                let frame = OwnerFrame::Clocks { slots };
+                replicator.outboxes().send(peer, stream_id, &frame);
             }
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 
-    /// Writes what waits until the link is lost, but nothing while the disk hangs: where it only ends no sync
-    /// there still are commits to be sent, and an owner that is heard is not replaced.
-    async fn write(&self, stream: &mut SendStream, outbox: &Outbox) -> Option<Fault> {
-        loop {
-            let Some(piece) = outbox.next().await else {
-                return Some(Fault::Slow);
-            };
-            while self.owner.engine.committer().disk_blocks_grants() {
-                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            }
-            let bytes = piece.len();
-            stream.write_chunk(piece.into()).await.ok()?;
-            outbox.written(bytes);
-        }
+    /// Slot number, epoch counter and clock (in ms) of each slot that is replicated on this stream.
+    fn slot_clocks(&self, stream_id: u64) -> Vec<(u16, u64, u64)> {
+        let (table, now) = (self.pool.engine.table(), self.pool.engine.now());
+        let slots = self
+            .pool
+            .replicator
+            .subscribed_slots(self.peer.node, stream_id);
+        slots
+            .into_iter()
+            .map(|(slot, epoch)| {
+                (
+                    slot.number(),
+                    epoch.counter,
+                    table.slot_now(slot, now).as_ms(),
+                )
+            })
+            .collect()
     }
+}
+
+fn parse_slots<T>(slots: Vec<(u16, T)>) -> Result<Vec<(Slot, T)>, &'static str> {
+    slots
+        .into_iter()
+        .map(|(number, value)| Ok((Slot::new(number).ok_or("slot out of range")?, value)))
+        .collect()
 }

@@ -2,6 +2,5 @@
 
 mod follower;
 mod replica_messages;
-mod waiters;
 mod watermark;
 mod world;

@@ -1,53 +1,51 @@
-//! What the control loop is told of slots that are behind, and of those that were.
+//! When slots are reported as behind, and how a replaced stream is ignored.
 
 use futures_util::FutureExt as _;
 use quinn::Connection;
 
-use super::forged::{GROUP, commit, frame};
+use super::protocol_violations::{GROUP, commit, frame};
 use super::*;
 use crate::cluster::peer::InboundLink;
 use crate::cluster::replication::streams::inbound::InboundStream;
-use crate::cluster::replication::streams::receiver::ReplicationReceiver;
 use crate::protocol::frame::FrameBuffer;
 use crate::protocol::replication::OwnerFrame;
 use crate::transport::CloseCode;
 use crate::types::Position;
 
 #[tokio::test]
-async fn a_slot_that_follows_by_now_is_not_told_as_behind_unless_its_owner_says_so() {
+async fn a_slot_that_is_following_by_now_is_reported_as_behind_only_if_its_owner_says_so() {
     let authority = CertificateAuthority::create("test").unwrap();
     let replica = TestNode::start(&authority, 2);
     let owner = TestNode::start(&authority, 3);
     let dialer = owner.dialer(&authority).await;
     let mut link = dialer.dial(&replica.identity).await.unwrap();
-    // The first commit of a reign that the replica does not follow yet.
+    // The first commit of an epoch that the replica does not follow yet.
     link.send.write_all(&commit(1, &GROUP)).await.unwrap();
-    // It is kept, and told as behind, before it is answered.
+    // By the time of the acknowledgement, the commit is buffered and the event is queued.
     assert!(link.stream.read_chunk(1, true).await.unwrap().is_some());
-    let (slot, epoch) = (Slot::new(5).unwrap(), reign(owner.id()));
+    let (slot, epoch) = (Slot::new(5).unwrap(), epoch_of(owner.id()));
     replica.install(epoch, vec![(slot, 0, Some(Vec::new()))]);
-    replica.links.follow(&[(slot, epoch)]);
-    let at = replica.engine.table().position(slot);
-    assert_eq!(at, Position { epoch, index: 1 });
-    assert_eq!(replica.links.next_event().now_or_never(), None);
+    replica.streams.follow(&[(slot, epoch)]);
+    let position = replica.engine.table().position(slot);
+    assert_eq!(position, Position { epoch, index: 1 });
+    assert_eq!(replica.streams.next_event().now_or_never(), None);
 
     let slots: SlotSet = std::iter::once(slot).collect();
-    let said = OwnerFrame::Behind {
+    let notice = OwnerFrame::Behind {
         slots: slots.clone(),
     };
-    link.send.write_all(&frame(&said)).await.unwrap();
-    let told = replica.links.next_event().await;
+    link.send.write_all(&frame(&notice)).await.unwrap();
+    let event = replica.streams.next_event().await;
     let behind = ConsensusEvent::FellBehind {
         owner: owner.id(),
         slots,
     };
-    assert_eq!(told, behind);
+    assert_eq!(event, behind);
     owner.stop().await;
     replica.stop().await;
 }
 
-/// A link that the owner had dialled before all others. Of it only what had come before it ended matters: its
-/// streams may be any.
+/// A link that is older than all others. Only its buffer is read, so any QUIC stream will do.
 async fn old_link(owner: &TestNode, connection: &Connection) -> InboundLink {
     let (send, stream) = connection.open_bi().await.unwrap();
     InboundLink {
@@ -61,7 +59,7 @@ async fn old_link(owner: &TestNode, connection: &Connection) -> InboundLink {
 }
 
 #[tokio::test]
-async fn what_an_owner_said_on_a_link_that_was_replaced_is_not_heard_any_more() {
+async fn frames_of_a_replaced_stream_are_ignored() {
     let authority = CertificateAuthority::create("test").unwrap();
     let replica = TestNode::start(&authority, 2);
     let owner = TestNode::start(&authority, 3);
@@ -71,29 +69,29 @@ async fn what_an_owner_said_on_a_link_that_was_replaced_is_not_heard_any_more() 
     let slots = Slot::all().collect::<SlotSet>();
     old.buffer.push(&frame(&OwnerFrame::Behind { slots }));
     let connection = old.connection.clone();
-    let visit = InboundStream::new(old.id, owner.id(), connection, SlotSet::EMPTY);
-    visit.end();
-    let visit = Arc::new(visit);
-    let ended = ReplicationReceiver::new(&replica.links.replica, &visit, old).serve();
-    assert_eq!(ended.await, Some(CloseCode::Replaced));
-    assert_eq!(replica.links.next_event().now_or_never(), None);
+    let inbound = InboundStream::new(old.id, owner.id(), connection, SlotSet::EMPTY);
+    inbound.end();
+    let inbound = Arc::new(inbound);
+    let close_code = replica.streams.acceptor.receive(&inbound, old);
+    assert_eq!(close_code.await, Some(CloseCode::Replaced));
+    assert_eq!(replica.streams.next_event().now_or_never(), None);
     owner.stop().await;
     replica.stop().await;
 }
 
 #[tokio::test]
-async fn a_link_that_is_late_does_not_end_the_one_that_has_taken_its_place() {
+async fn a_stream_that_arrives_late_does_not_end_its_replacement() {
     let authority = CertificateAuthority::create("test").unwrap();
     let replica = TestNode::start(&authority, 2);
     let owner = TestNode::start(&authority, 3);
     let dialer = owner.dialer(&authority).await;
     let mut newest = dialer.dial(&replica.identity).await.unwrap();
-    while replica.links.replica.visit(owner.id()).is_none() {
+    while replica.streams.inbound.get(owner.id()).is_none() {
         tokio::task::yield_now().await;
     }
     let late = old_link(&owner, &newest.connection).await;
-    let ended = replica.links.replica.serve(late).await;
-    assert_eq!(ended, Some(CloseCode::Replaced));
+    let close_code = replica.streams.acceptor.serve(late).await;
+    assert_eq!(close_code, Some(CloseCode::Replaced));
     newest.send.write_all(&commit(1, &GROUP)).await.unwrap();
     assert!(newest.stream.read_chunk(1, true).await.unwrap().is_some());
     owner.stop().await;

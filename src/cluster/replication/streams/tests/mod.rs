@@ -1,10 +1,10 @@
-//! Engines that are linked over real connections on loopback, each with the part of a control loop
-//! that matters here.
+//! Engines that replicate over real loopback connections. Each has a minimal stand-in for the
+//! controller.
 
+mod acknowledgement;
 mod behind;
-mod forged;
-mod linked;
-mod lost;
+mod faults;
+mod protocol_violations;
 mod rows;
 
 use std::path::Path;
@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::{ReplicationStreams, StreamRuntime};
-use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::consensus::ConsensusEvent;
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::Roster;
 use crate::cluster::peer::tests::{CLUSTER, credentials, name};
@@ -25,8 +25,8 @@ use crate::cluster::peer::{
     ChunkWriter, LinkDialer, LinkHandler, LocalPeer, PeerEvent, PeerNetwork,
 };
 use crate::engine::slots::{Installation, SlotSource};
-use crate::engine::test_util::options;
-use crate::engine::{CheckMode, CommitBarrier, Engine, NodeRole, OnEvicted, clock};
+use crate::engine::test_util::{open_engine, options, replicator};
+use crate::engine::{CheckMode, CommitBarrier, CommitQuorum, Engine, NodeRole, OnEvicted, clock};
 use crate::policy::{Durability, Limit, Policy, PolicySet};
 use crate::protocol::client::CheckRequest;
 use crate::protocol::snapshot::SnapshotRequest;
@@ -39,13 +39,12 @@ use crate::transport::tls::ClientAuth;
 use crate::types::{BootCounter, Epoch, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotSet};
 
 type Command = Box<dyn FnOnce(&mut PeerNetwork) + Send>;
-type Bulk = (NodeId, SnapshotRequest, ChunkWriter);
+type IncomingRequest = (NodeId, SnapshotRequest, ChunkWriter);
 
-/// A node of the cluster.
 pub(crate) struct TestNode {
     pub(crate) engine: Arc<Engine>,
-    pub(crate) links: Arc<ReplicationStreams>,
-    pub(crate) bulk: mpsc::Receiver<Bulk>,
+    pub(crate) streams: Arc<ReplicationStreams>,
+    pub(crate) snapshot_requests: mpsc::Receiver<IncomingRequest>,
     pub(crate) identity: MemberId,
     commands: mpsc::Sender<Command>,
     server: Arc<Server>,
@@ -62,75 +61,80 @@ fn policies() -> PolicySet {
     set
 }
 
-fn open(dir: Option<&Path>, node: u128) -> Arc<Engine> {
-    let birth = NodeRole::Join {
+pub(crate) const fn join_as(node: u128) -> NodeRole {
+    NodeRole::Join {
         node: NodeId(node),
         cluster: CLUSTER.cluster,
         key_secret: CLUSTER.key_secret,
         slot_count: CLUSTER.slot_count,
-    };
-    let mut options = options(dir, birth);
+    }
+}
+
+fn open(dir: Option<&Path>, node: u128) -> Arc<Engine> {
+    let mut options = options(dir, join_as(node));
     options.max_keys = 100_000;
-    crate::engine::test_util::open_engine(&options, &policies()).unwrap()
+    open_engine(&options, &policies()).unwrap()
 }
 
 impl TestNode {
     pub(crate) fn start(authority: &CertificateAuthority, node: u128) -> Self {
-        Self::with(authority, open(None, node), None)
+        Self::start_with(authority, open(None, node), None)
     }
 
-    /// A node with a directory.
+    /// Starts a node with a data directory.
     pub(crate) fn start_in(authority: &CertificateAuthority, node: u128, dir: &Path) -> Self {
-        Self::with(authority, open(Some(dir), node), None)
+        Self::start_with(authority, open(Some(dir), node), None)
     }
 
-    /// A node with this engine, whose links from others go to `door` if there is one.
-    fn with(
+    /// Starts a node around `engine`. If there is a `handler`, it replaces the node's own stream
+    /// acceptor.
+    fn start_with(
         authority: &CertificateAuthority,
         engine: Arc<Engine>,
-        links_to: Option<Arc<dyn LinkHandler>>,
+        handler: Option<Arc<dyn LinkHandler>>,
     ) -> Self {
         let node = engine.info().node;
         let credentials = credentials(authority, Role::Node, &name(node.0));
         let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
         let address = Address::new(&socket.local_addr().unwrap().to_string()).unwrap();
         let identity = MemberId::new(node, address, BootCounter(1));
-        let own = LocalPeer {
+        let local = LocalPeer {
             cluster: CLUSTER,
             identity: identity.clone(),
             source_ip: None,
             max_in_flight: 100,
         };
-        let net = PeerNetwork::new(own, Roster::default(), &credentials).unwrap();
+        let network = PeerNetwork::new(local, Roster::default(), &credentials).unwrap();
         let runtime = StreamRuntime {
             handle: Handle::current(),
-            dialer: net.link_dialer(&credentials).unwrap(),
+            dialer: network.link_dialer(&credentials).unwrap(),
         };
-        let links = ReplicationStreams::start(
-            &engine,
-            &crate::engine::test_util::replicator(&engine),
-            vec![runtime],
-        )
-        .unwrap();
+        let streams =
+            ReplicationStreams::start(&engine, &replicator(&engine), vec![runtime]).unwrap();
         let server = Server::new(
             Arc::new(FakeBackend::default()),
             ServerLimits::default(),
             clock::mono_now,
         );
-        let door = net.listener();
-        door.set_replication_handler(links_to.unwrap_or_else(|| links.acceptor()));
-        server.set_peer_acceptor(door);
+        let listener = network.listener();
+        listener.set_replication_handler(handler.unwrap_or_else(|| streams.acceptor()));
+        server.set_peer_acceptor(listener);
         let setup = ServerEndpointConfig::new(&credentials, ClientAuth::Optional).unwrap();
         let endpoint = setup.endpoint(socket).unwrap();
         let serving = Arc::clone(&server).serve_quic(endpoint);
         let mut running = vec![tokio::spawn(async move { drop(serving.await) })];
-        let (commands, told) = mpsc::channel(1);
-        let (asked, bulk) = mpsc::channel(4);
-        running.push(tokio::spawn(control(net, Arc::clone(&links), told, asked)));
+        let (commands, commands_rx) = mpsc::channel(1);
+        let (requests_tx, snapshot_requests) = mpsc::channel(4);
+        running.push(tokio::spawn(run_network(
+            network,
+            Arc::clone(&streams),
+            commands_rx,
+            requests_tx,
+        )));
         Self {
             engine,
-            links,
-            bulk,
+            streams,
+            snapshot_requests,
             identity,
             commands,
             server,
@@ -142,38 +146,43 @@ impl TestNode {
         self.identity.node
     }
 
-    /// Has the control task do something.
-    pub(crate) async fn tell<T: Send + 'static>(
+    /// Runs `command` on the task that owns the node's network.
+    pub(crate) async fn with_network<T: Send + 'static>(
         &self,
         command: impl FnOnce(&mut PeerNetwork) -> T + Send + 'static,
     ) -> T {
-        let (answer, mut answered) = mpsc::channel(1);
-        let command: Command = Box::new(move |net| {
-            assert!(answer.try_send(command(net)).is_ok());
+        let (result_tx, mut result_rx) = mpsc::channel(1);
+        let command: Command = Box::new(move |network| {
+            assert!(result_tx.try_send(command(network)).is_ok());
         });
         self.commands.send(command).await.ok().unwrap();
-        answered.recv().await.unwrap()
+        result_rx.recv().await.unwrap()
     }
 
-    pub(crate) async fn knows(&self, others: &[&Self]) {
-        let others = others.iter().map(|it| &it.identity);
-        let targets = others.map(|it| (it.node, it.address.clone())).collect();
-        self.tell(|net| net.set_targets(targets)).await;
+    pub(crate) async fn connect_to(&self, others: &[&Self]) {
+        let others = others.iter().map(|peer| &peer.identity);
+        let targets = others
+            .map(|peer| (peer.node, peer.address.clone()))
+            .collect();
+        self.with_network(|network| network.set_targets(targets))
+            .await;
     }
 
-    /// Makes links of its own.
+    /// A dialer for opening streams by hand.
     async fn dialer(&self, authority: &CertificateAuthority) -> LinkDialer {
         let credentials = credentials(authority, Role::Node, &name(self.id().0));
-        let dialer = self.tell(move |net| net.link_dialer(&credentials)).await;
+        let dialer = self
+            .with_network(move |network| network.link_dialer(&credentials))
+            .await;
         dialer.unwrap()
     }
 
-    /// What was refused of what others said.
-    async fn refused(&self) -> u64 {
-        self.tell(|net| net.rejected_count()).await
+    /// The number of peer messages that the node has rejected.
+    async fn rejected_count(&self) -> u64 {
+        self.with_network(|network| network.rejected_count()).await
     }
 
-    /// Installs rows of all slots, in a reign and as many of its commits.
+    /// Installs each `(slot, index, rows)` in `epoch`. Without rows, the local state is kept.
     fn install(&self, epoch: Epoch, slots: Vec<(Slot, u64, Option<Vec<Row>>)>) {
         let slots = slots.into_iter().map(|(slot, n, rows)| Installation {
             slot,
@@ -185,7 +194,7 @@ impl TestNode {
         self.engine.slots().install(epoch, slots.collect()).unwrap();
     }
 
-    /// Owns all slots from here on, with these nodes as replicas.
+    /// Serves all slots in `epoch`, with these replicas.
     pub(crate) fn serve(&self, epoch: Epoch, replicas: &[NodeId]) {
         self.install(epoch, Slot::all().map(|slot| (slot, 0, None)).collect());
         let chosen = SlotConfig {
@@ -195,45 +204,50 @@ impl TestNode {
             replicas: Replicas::from_nodes(replicas),
         };
         for slot in Slot::all() {
-            crate::engine::test_util::replicator(&self.engine).start_serving(slot, &chosen, &[]);
+            replicator(&self.engine).start_serving(slot, &chosen, &[]);
             self.engine.slots().serve(&[(slot, epoch)]).unwrap();
         }
     }
 
-    /// Holds an empty state of all slots, in a reign of another node.
-    pub(crate) fn hold(&self, epoch: Epoch) {
+    /// Installs an empty state for all slots, in another node's epoch.
+    pub(crate) fn install_empty(&self, epoch: Epoch) {
         let empty = |slot| (slot, 0, Some(Vec::new()));
         self.install(epoch, Slot::all().map(empty).collect());
     }
 
-    /// Copies all slots from their owner, as bulk does, and follows.
+    /// Copies all slots directly from the owner's table, and follows them.
     async fn catch_up(&self, owner: &Self, epoch: Epoch) {
         let slots = Slot::all().collect();
-        self.links.begin_catch_up(owner.id(), &slots);
-        while !owner.links.add_learner(self.id(), &slots) {
-            // The link is known at this end first.
+        self.streams.begin_catch_up(owner.id(), &slots);
+        while !owner.streams.add_learner(self.id(), &slots) {
+            // The replica's end of the stream is registered before the owner's.
             tokio::task::yield_now().await;
         }
         let table = owner.engine.table();
-        let noted = Slot::all().map(|slot| (slot, table.position(slot)));
-        let noted: Vec<_> = noted.collect();
+        let positions = Slot::all().map(|slot| (slot, table.position(slot)));
+        let positions: Vec<_> = positions.collect();
         let mut rows = rows_of(&owner.engine);
-        let copied = noted.into_iter().map(|(slot, at)| {
-            assert_eq!(at.epoch, epoch);
-            (slot, at.index, Some(rows.remove(&slot).unwrap_or_default()))
+        let snapshots = positions.into_iter().map(|(slot, position)| {
+            assert_eq!(position.epoch, epoch);
+            (
+                slot,
+                position.index,
+                Some(rows.remove(&slot).unwrap_or_default()),
+            )
         });
-        self.install(epoch, copied.collect());
+        self.install(epoch, snapshots.collect());
         let all: Vec<_> = Slot::all().map(|slot| (slot, epoch)).collect();
-        self.links.follow(&all);
+        self.streams.follow(&all);
     }
 
-    /// Follows `owner`, catching up whenever it is behind, until the owner has all in sync.
+    /// Catches up whenever this node falls behind, until `owner` considers it in sync for all
+    /// slots.
     pub(crate) async fn follow(&self, owner: &Self, epoch: Epoch) {
-        let in_sync = self.all_in_sync(owner);
+        let in_sync = self.wait_until_in_sync(owner);
         let mut in_sync = std::pin::pin!(in_sync);
         loop {
             tokio::select! {
-                event = self.links.next_event() => match event {
+                event = self.streams.next_event() => match event {
                     ConsensusEvent::FellBehind { .. } => self.catch_up(owner, epoch).await,
                     other => panic!("{other:?}"),
                 },
@@ -242,11 +256,11 @@ impl TestNode {
         }
     }
 
-    /// Resolves when `owner` has been told that this node is in sync for all slots.
-    pub(crate) async fn all_in_sync(&self, owner: &Self) {
+    /// Resolves when `owner` considers this node in sync for all slots.
+    pub(crate) async fn wait_until_in_sync(&self, owner: &Self) {
         let mut in_sync = SlotSet::EMPTY;
         while in_sync.len() < usize::from(SLOT_COUNT) {
-            match owner.links.next_event().await {
+            match owner.streams.next_event().await {
                 ConsensusEvent::InSync { peer, slots } => {
                     assert_eq!(peer, self.id());
                     in_sync.extend(slots.iter());
@@ -257,63 +271,76 @@ impl TestNode {
         }
     }
 
-    /// Asks for a check of each key; what is to be waited for of those that are granted.
+    /// Checks each key once, and returns the barriers of the grants.
     pub(crate) fn grant(&self, keys: &[String], durability: Durability) -> Vec<CommitBarrier> {
         let policy = format!("{durability:?}");
-        let asks = keys.iter().map(|key| CheckRequest::named(&policy, key, 1));
-        let asks: Vec<_> = asks.collect();
-        let mut answers = Vec::new();
+        let checks = keys.iter().map(|key| CheckRequest::named(&policy, key, 1));
+        let checks: Vec<_> = checks.collect();
+        let mut decisions = Vec::new();
         self.engine
-            .check_batch(&asks, CheckMode::Consume, OnEvicted::Load, &mut answers);
-        let waits = answers.into_iter().zip(keys).filter_map(|(answer, key)| {
-            // Without a majority for long, nothing is granted.
-            let granted = answer.decision.unwrap().allowed;
-            let ticket = answer.barrier.filter(|_| granted)?.commit;
-            let slot = self.engine.slot_of(key);
-            Some(CommitBarrier {
-                commit: ticket,
-                durability,
-                slot,
-            })
-        });
-        waits.collect()
+            .check_batch(&checks, CheckMode::Consume, OnEvicted::Load, &mut decisions);
+        let barriers = decisions
+            .into_iter()
+            .zip(keys)
+            .filter_map(|(pending, key)| {
+                // After the grace period, a slot without a quorum grants nothing.
+                let allowed = pending.decision.unwrap().allowed;
+                let commit = pending.barrier.filter(|_| allowed)?.commit;
+                let slot = self.engine.slot_of(key);
+                Some(CommitBarrier {
+                    commit,
+                    durability,
+                    slot,
+                })
+            });
+        barriers.collect()
     }
 
-    /// Grants a check of each key and waits until all are kept here and by a majority; those that are
-    /// not lost may be answered.
-    pub(crate) async fn granted(&self, keys: &[String], durability: Durability) -> Vec<String> {
-        let waits = self.grant(keys, durability);
-        // Nothing is granted meanwhile, so the last wait is all.
-        if let Some(wait) = waits.last() {
-            let kept = self
-                .engine
-                .committer()
-                .wait_durable(wait.commit, wait.durability);
-            kept.await.unwrap();
-            crate::engine::test_util::replicator(&self.engine)
-                .wait_replicated(*wait)
-                .await;
+    /// Checks each key once, and waits for the local commit only.
+    pub(crate) async fn grant_and_commit_locally(&self, keys: &[String]) {
+        let barriers = self.grant(keys, Durability::Process);
+        let committer = self.engine.committer();
+        committer
+            .wait_durable(barriers[0].commit, Durability::Process)
+            .await
+            .unwrap();
+    }
+    /// Checks each key once, and waits for the local commit and the quorum. Returns the keys whose
+    /// grants may be acknowledged to a client.
+    pub(crate) async fn grant_and_replicate(
+        &self,
+        keys: &[String],
+        durability: Durability,
+    ) -> Vec<String> {
+        let barriers = self.grant(keys, durability);
+        // Nothing else is granted meanwhile, so the last barrier covers all others.
+        if let Some(barrier) = barriers.last() {
+            let committer = self.engine.committer();
+            committer
+                .wait_durable(barrier.commit, barrier.durability)
+                .await
+                .unwrap();
+            replicator(&self.engine).wait_replicated(*barrier).await;
         }
-        if waits.len() < keys.len() {
+        if barriers.len() < keys.len() {
             return Vec::new();
         }
-        let kept = keys.iter().zip(waits);
-        let kept = kept.filter(|(_, wait)| {
-            !crate::engine::test_util::replicator(&self.engine).is_in_doubt(*wait)
-        });
-        kept.map(|(key, _)| key.clone()).collect()
+        let acknowledged = keys.iter().zip(barriers);
+        let acknowledged =
+            acknowledged.filter(|(_, barrier)| !replicator(&self.engine).is_in_doubt(*barrier));
+        acknowledged.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Ends the node, as a crash does.
+    /// Stops the node abruptly, like a crash.
     pub(crate) async fn stop(mut self) {
         self.server.shutdown(Duration::ZERO);
         drop(self.commands);
         for task in self.running.drain(..) {
             task.await.unwrap();
         }
-        self.links.stop();
-        // Its tasks are of this runtime, and hold the engine.
-        while !self.links.senders_finished() {
+        self.streams.stop();
+        // The sender tasks run on this runtime, and hold references to the engine.
+        while !self.streams.senders_finished() {
             tokio::task::yield_now().await;
         }
     }
@@ -323,54 +350,58 @@ pub(crate) fn keys(names: std::ops::Range<usize>) -> Vec<String> {
     names.map(|n| format!("key-{n}")).collect()
 }
 
-pub(crate) const fn reign(owner: NodeId) -> Epoch {
+pub(crate) const fn epoch_of(owner: NodeId) -> Epoch {
     Epoch {
         counter: 7,
         node: owner,
     }
 }
 
-async fn control(
-    mut net: PeerNetwork,
-    links: Arc<ReplicationStreams>,
-    mut told: mpsc::Receiver<Command>,
-    bulk: mpsc::Sender<Bulk>,
+/// The controller's stand-in: opens and closes streams, and passes on snapshot requests.
+async fn run_network(
+    mut network: PeerNetwork,
+    streams: Arc<ReplicationStreams>,
+    mut commands_rx: mpsc::Receiver<Command>,
+    snapshot_requests: mpsc::Sender<IncomingRequest>,
 ) {
     loop {
         tokio::select! {
             biased;
-            command = told.recv() => match command {
-                Some(command) => command(&mut net),
-                None => return net.shut_down(),
+            command = commands_rx.recv() => match command {
+                Some(command) => command(&mut network),
+                None => return network.shut_down(),
             },
-            event = net.next() => match event {
-                PeerEvent::Connected { peer } => links.connect(&peer),
-                PeerEvent::Disconnected { peer } => links.disconnect(peer),
+            event = network.next() => match event {
+                PeerEvent::Connected { peer } => streams.connect(&peer),
+                PeerEvent::Disconnected { peer } => streams.disconnect(peer),
                 PeerEvent::SnapshotRequested { from, request, chunks } => {
-                    bulk.send((from, request, chunks)).await.ok().unwrap();
+                    snapshot_requests.send((from, request, chunks)).await.ok().unwrap();
                 }
                 PeerEvent::Frame { .. } | PeerEvent::Datagram { .. } => {}
-                PeerEvent::Rejected { reason: refusal, .. } | PeerEvent::RejectedBySeed { reason: refusal, .. } => {
-                    panic!("{refusal}")
+                PeerEvent::Rejected { reason, .. } | PeerEvent::RejectedBySeed { reason, .. } => {
+                panic!("{reason}")
                 }
             },
         }
     }
 }
 
-/// An owner of all slots and a replica that is in sync.
-pub(crate) async fn couple(authority: &CertificateAuthority) -> (TestNode, TestNode) {
-    couple_with(authority, TestNode::start(authority, 2)).await
+/// An owner of all slots, and a replica that is in sync.
+pub(crate) async fn start_pair(authority: &CertificateAuthority) -> (TestNode, TestNode) {
+    start_pair_with(authority, TestNode::start(authority, 2)).await
 }
 
-/// An owner of all slots, and this replica in sync with it.
-async fn couple_with(authority: &CertificateAuthority, replica: TestNode) -> (TestNode, TestNode) {
+/// Like [`start_pair`], with the given replica.
+async fn start_pair_with(
+    authority: &CertificateAuthority,
+    replica: TestNode,
+) -> (TestNode, TestNode) {
     let owner = TestNode::start(authority, 1);
-    let epoch = reign(owner.id());
+    let epoch = epoch_of(owner.id());
     owner.serve(epoch, &[owner.id(), replica.id()]);
-    replica.hold(epoch);
-    owner.knows(&[&replica]).await;
-    replica.knows(&[&owner]).await;
+    replica.install_empty(epoch);
+    owner.connect_to(&[&replica]).await;
+    replica.connect_to(&[&owner]).await;
     replica.follow(&owner, epoch).await;
     (owner, replica)
 }

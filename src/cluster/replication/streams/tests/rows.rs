@@ -1,4 +1,4 @@
-//! What engines hold, row by row.
+//! Compares the contents of engines, row by row.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use crate::types::Slot;
 
 /// All rows that an engine holds in memory, by slot.
 pub(crate) fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
-    let mut copy = FuzzySnapshot::new(Slot::all().collect());
+    let mut snapshot = FuzzySnapshot::new(Slot::all().collect());
     let mut rows = Vec::new();
     let stored = engine.slots().stored_rows();
     while engine
         .table()
-        .export_fuzzy(&mut copy, stored, &mut rows)
+        .export_fuzzy(&mut snapshot, stored, &mut rows)
         .unwrap()
     {}
     let mut staged = BTreeMap::new();
@@ -27,13 +27,15 @@ pub(crate) fn rows_of(engine: &Engine) -> BTreeMap<Slot, Vec<Row>> {
         let clock = engine.table().slot_now(slot, engine.now());
         (
             slot,
-            staging.finish_fuzzy(clock, copy.row_count(slot)).unwrap(),
+            staging
+                .finish_fuzzy(clock, snapshot.row_count(slot))
+                .unwrap(),
         )
     };
     staged.into_iter().map(finish).collect()
 }
 
-/// Both hold the same of all slots, up to the same commits.
+/// Asserts that both engines have the same rows and positions in every slot.
 pub(crate) fn assert_same(owner: &Engine, replica: &Engine) {
     for slot in Slot::all() {
         assert_eq!(owner.table().position(slot), replica.table().position(slot));

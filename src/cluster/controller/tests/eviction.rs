@@ -1,4 +1,4 @@
-//! A node that is none of the cluster any more hears of it, and heeds it for ever.
+//! A node that peers reject as removed, or as a stale copy, stops granting for good.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::types::{BootCounter, NodeId};
 
-/// Starts node 2 on `dir`; it knows of the others by `seed` alone.
+/// Starts node 2 on `dir`, with `seed` as its only contact.
 async fn start(
     authority: &CertificateAuthority,
     dir: &Path,
@@ -34,7 +34,7 @@ async fn stop(node: Node) {
     tokio::task::spawn_blocking(stop).await.unwrap();
 }
 
-/// Has the node join the cluster of `seed` and stop; its id.
+/// Starts the node, lets it join the cluster of `seed`, and stops it. Returns its id.
 async fn join_once(authority: &CertificateAuthority, dir: &Path, seed: &mut TestNode) -> NodeId {
     let node = start(authority, dir, &seed.address).await.unwrap();
     let id = loop {
@@ -46,14 +46,14 @@ async fn join_once(authority: &CertificateAuthority, dir: &Path, seed: &mut Test
     id
 }
 
-/// Waits until the node says why it is shut out.
-async fn shut_out(authority: &CertificateAuthority, node: &Node) -> String {
+/// Waits until the node reports that it was evicted, and returns the reason.
+async fn eviction_reason(authority: &CertificateAuthority, node: &Node) -> String {
     let admin = Client::builder()
         .seeds([node.address()])
         .tls(credentials(authority, Role::Admin, "someone"))
         .timeout(Duration::from_secs(60));
     let admin = admin.connect_admin().await.unwrap();
-    let told = async {
+    let reason = async {
         loop {
             let status = admin.status().await.unwrap();
             if !status.evicted_from_cluster.is_empty() {
@@ -62,55 +62,58 @@ async fn shut_out(authority: &CertificateAuthority, node: &Node) -> String {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let told = tokio::time::timeout(Duration::from_secs(60), told).await;
-    told.expect("the node takes no notice")
+    let reason = tokio::time::timeout(Duration::from_secs(60), reason).await;
+    reason.expect("the node was not evicted")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_only_a_seed_turns_away_grants_nothing_and_does_not_start_again() {
+async fn a_node_that_a_seed_rejects_is_evicted_and_does_not_start_again() {
     let authority = CertificateAuthority::create("test").unwrap();
-    // The second one is believed to have started as often as it will have when it starts once more.
-    for (standing, boot, told) in [
+    // In the second case, the seed has seen the boot counter that the node reaches on its third
+    // start.
+    for (status, boot, expected) in [
         (MemberStatus::Removed, 1, "was removed"),
         (MemberStatus::Active, 3, "was seen with 3"),
     ] {
-        let at = free_address();
-        let mut seed = TestNode::start_in(CLUSTER, &authority, (1, 1), &at, Roster::default());
+        let address = free_address();
+        let mut seed = TestNode::start_in(CLUSTER, &authority, (1, 1), &address, Roster::default());
         let dir = tempfile::tempdir().unwrap();
         let id = join_once(&authority, dir.path(), &mut seed).await;
         let mut roster = Roster::default();
-        roster.merge(entry(id, boot, standing)).unwrap();
+        roster.merge(entry(id, boot, status)).unwrap();
         seed.tell(|net| net.set_roster(roster)).await;
 
-        let node = start(&authority, dir.path(), &at).await.unwrap();
-        let reason = shut_out(&authority, &node).await;
-        assert!(reason.contains(told), "{reason}");
+        let node = start(&authority, dir.path(), &address).await.unwrap();
+        let reason = eviction_reason(&authority, &node).await;
+        assert!(reason.contains(expected), "{reason}");
         stop(node).await;
-        let again = start(&authority, dir.path(), &at).await;
+        let again = start(&authority, dir.path(), &address).await;
         let Err(StartError::Evicted { reason }) = again else {
-            panic!("it starts again: {again:?}");
+            panic!("the node started again: {again:?}");
         };
-        assert!(reason.contains(told), "{reason}");
+        assert!(reason.contains(expected), "{reason}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_on_a_copied_data_directory_grants_nothing_once_the_first_one_answers() {
+async fn a_node_on_a_copied_data_directory_is_evicted_once_it_reaches_the_original() {
     let authority = CertificateAuthority::create("test").unwrap();
     let start_in = |id: u128| {
-        let at = free_address();
-        TestNode::start_in(CLUSTER, &authority, (id, 1), &at, Roster::default())
+        let address = free_address();
+        TestNode::start_in(CLUSTER, &authority, (id, 1), &address, Roster::default())
     };
     let dir = tempfile::tempdir().unwrap();
     let id = join_once(&authority, dir.path(), &mut start_in(1)).await;
 
-    let first = start_in(id.0);
-    let copy = start(&authority, dir.path(), &first.address).await.unwrap();
-    let reason = shut_out(&authority, &copy).await;
-    let told = "from a copy of the same data directory";
-    assert!(reason.contains(told), "{reason}");
+    let original = start_in(id.0);
+    let copy = start(&authority, dir.path(), &original.address)
+        .await
+        .unwrap();
+    let reason = eviction_reason(&authority, &copy).await;
+    let expected = "from a copy of the same data directory";
+    assert!(reason.contains(expected), "{reason}");
     stop(copy).await;
-    let again = start(&authority, dir.path(), &first.address).await;
+    let again = start(&authority, dir.path(), &original.address).await;
     assert!(
         matches!(again, Err(StartError::Evicted { .. })),
         "{again:?}"
@@ -118,11 +121,11 @@ async fn a_node_on_a_copied_data_directory_grants_nothing_once_the_first_one_ans
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_shut_out_leaves_those_that_have_let_it_in() {
+async fn an_evicted_node_disconnects_from_peers_that_still_accept_it() {
     let authority = CertificateAuthority::create("test").unwrap();
     let start_in = |id| {
-        let at = free_address();
-        TestNode::start_in(CLUSTER, &authority, (id, 1), &at, Roster::default())
+        let address = free_address();
+        TestNode::start_in(CLUSTER, &authority, (id, 1), &address, Roster::default())
     };
     let (mut one, mut three) = (start_in(1), start_in(3));
     let dir = tempfile::tempdir().unwrap();
@@ -132,10 +135,10 @@ async fn a_node_that_is_shut_out_leaves_those_that_have_let_it_in() {
     three.tell(|net| net.set_roster(roster)).await;
 
     let node = start(&authority, dir.path(), &one.address).await.unwrap();
-    let is_second_life =
+    let is_second_incarnation =
         |event| matches!(event, PeerEvent::Connected { peer } if peer.boot == BootCounter(2));
-    while !is_second_life(one.event().await) {}
-    // It hears of a node that takes it for an old copy.
+    while !is_second_incarnation(one.event().await) {}
+    // Introduces a node that considers it a stale copy.
     let other = RosterEntry {
         addresses: vec![three.address.clone()],
         certificate: name(3),
@@ -144,24 +147,20 @@ async fn a_node_that_is_shut_out_leaves_those_that_have_let_it_in() {
     let frames = roster_frames([&other]);
     let sent = one.tell(move |net| frames.iter().all(|frame| net.send(id, frame)));
     assert!(sent.await);
-    let left = async { while !matches!(one.event().await, PeerEvent::Disconnected { .. }) {} };
-    let left = tokio::time::timeout(Duration::from_secs(60), left).await;
-    left.expect("it stays with a node that has let it in");
-    let reason = shut_out(&authority, &node).await;
+    let disconnected =
+        async { while !matches!(one.event().await, PeerEvent::Disconnected { .. }) {} };
+    let disconnected = tokio::time::timeout(Duration::from_secs(60), disconnected).await;
+    disconnected.expect("the evicted node stayed connected");
+    let reason = eviction_reason(&authority, &node).await;
     assert!(reason.contains("was seen with 9"), "{reason}");
     stop(node).await;
 }
 
-pub(super) fn entry(node: NodeId, boot: u64, standing: MemberStatus) -> RosterEntry {
+/// An entry with the certificate of node 2.
+fn entry(node: NodeId, boot: u64, status: MemberStatus) -> RosterEntry {
     RosterEntry {
-        node,
         boot: BootCounter(boot),
-        revision: 1,
-        status: standing,
-        weight: 1,
-        policy_hash: 0,
-        addresses: vec![free_address()],
         certificate: name(2),
-        zone: String::new(),
+        ..super::roster_entry(node, status)
     }
 }

@@ -1,37 +1,43 @@
-//! What is answered as replicated is in the replica's table and journal.
+//! An acknowledged grant is in the replica's table and WAL.
 
 use super::*;
 
 #[tokio::test]
-async fn what_is_answered_is_in_the_replicas_table() {
+async fn acknowledged_grants_are_in_the_replicas_table() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (owner, replica) = couple(&authority).await;
+    let (owner, replica) = start_pair(&authority).await;
     for round in 0..6 {
         let keys = keys(round * 10..round * 10 + 30);
         let durability = [Durability::Process, Durability::Fsync][round % 2];
         let before: Vec<_> = Slot::all()
             .map(|slot| owner.engine.table().position(slot))
             .collect();
-        assert_eq!(owner.granted(&keys, durability).await, keys);
+        assert_eq!(owner.grant_and_replicate(&keys, durability).await, keys);
         for (slot, before) in Slot::all().zip(before) {
             assert!(replica.engine.table().position(slot) >= before);
         }
         assert_same(&owner.engine, &replica.engine);
     }
-    assert_eq!(owner.refused().await + replica.refused().await, 0);
+    assert_eq!(
+        owner.rejected_count().await + replica.rejected_count().await,
+        0
+    );
     owner.stop().await;
     replica.stop().await;
 }
 
 #[tokio::test]
-async fn what_is_answered_is_in_the_replicas_journal() {
+async fn acknowledged_grants_are_in_the_replicas_wal() {
     let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let replica = TestNode::with(&authority, open(Some(dir.path()), 2), None);
-    let (owner, replica) = couple_with(&authority, replica).await;
+    let replica = TestNode::start_with(&authority, open(Some(dir.path()), 2), None);
+    let (owner, replica) = start_pair_with(&authority, replica).await;
     let keys = keys(0..300);
-    for part in keys.chunks(20) {
-        assert_eq!(owner.granted(part, Durability::Process).await, part);
+    for batch in keys.chunks(20) {
+        assert_eq!(
+            owner.grant_and_replicate(batch, Durability::Process).await,
+            batch
+        );
     }
     assert_same(&owner.engine, &replica.engine);
     replica.stop().await;
@@ -41,22 +47,24 @@ async fn what_is_answered_is_in_the_replicas_journal() {
 }
 
 #[tokio::test]
-async fn what_the_replicas_journal_does_not_take_is_never_answered() {
+async fn grants_that_the_replica_cannot_append_are_never_acknowledged() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (owner, replica) = couple(&authority).await;
+    let (owner, replica) = start_pair(&authority).await;
     replica.engine.committer().close().await.unwrap();
-    let answered = owner.granted(&keys(0..20), Durability::Process).await;
-    assert_eq!(answered, Vec::<String>::new());
-    // Although it is all in the replica's table.
+    let acknowledged = owner
+        .grant_and_replicate(&keys(0..20), Durability::Process)
+        .await;
+    assert_eq!(acknowledged, Vec::<String>::new());
+    // The replica did apply them to its table.
     assert_same(&owner.engine, &replica.engine);
     owner.stop().await;
     replica.stop().await;
 }
 
 #[tokio::test]
-async fn clocks_of_the_replica_follow_and_both_are_heard_although_nothing_is_granted() {
+async fn heartbeats_advance_the_replicas_clocks_and_show_both_nodes_alive() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (owner, replica) = couple(&authority).await;
+    let (owner, replica) = start_pair(&authority).await;
     let slot = Slot::new(5).unwrap();
     let clock = |node: &TestNode| node.engine.table().slot_now(slot, node.engine.now());
     let before = clock(&owner);
@@ -64,11 +72,11 @@ async fn clocks_of_the_replica_follow_and_both_are_heard_although_nothing_is_gra
         tokio::task::yield_now().await;
     }
     assert!(clock(&replica) <= clock(&owner));
-    assert_eq!(replica.links.heard().take(), [owner.id()]);
-    while !replica.links.heard().take().contains(&owner.id()) {
+    assert_eq!(replica.streams.recent_peers().take(), [owner.id()]);
+    while !replica.streams.recent_peers().take().contains(&owner.id()) {
         tokio::task::yield_now().await;
     }
-    while !owner.links.heard().take().contains(&replica.id()) {
+    while !owner.streams.recent_peers().take().contains(&replica.id()) {
         tokio::task::yield_now().await;
     }
     owner.stop().await;

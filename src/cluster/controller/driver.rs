@@ -1,0 +1,473 @@
+//! Steps the consensus state machine and executes its effects, strictly in order.
+//!
+//! A durable effect is reported to consensus only after it is synced. One that fails trips the
+//! fail-stop latch, which logs the cause, and is never reported. Consensus then waits forever, which is
+//! safe for a node that cannot write.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::adoption::{Adopters, PendingAdoption};
+use super::downtime::Downtime;
+use super::unsynced::UnsyncedWrites;
+use crate::cluster::consensus::{
+    AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoredCounts,
+    SlotInstall, TaskId,
+};
+use crate::cluster::peer::PeerNetwork;
+use crate::cluster::peer::frame::consensus_frames;
+use crate::cluster::proxy::Forwarder;
+use crate::cluster::replication::Replicator;
+use crate::cluster::replication::streams::ReplicationStreams;
+use crate::cluster::transfer::{CatchUpRequest, FinishedTransfer, IncomingTransfers};
+use crate::engine::slots::Installation;
+use crate::engine::{Engine, clock};
+use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet};
+
+/// How long a freeze waits for replicas to acknowledge the slots' last commits. That takes one round
+/// trip if a quorum is reachable. Equal to the time for which checks wait for a frozen slot.
+const FREEZE_REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How often a pending adoption checks whether its commits have arrived.
+const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Owns the [`Consensus`] state machine and the state of its effects that are in progress.
+pub(super) struct ConsensusDriver {
+    consensus: Consensus,
+    engine: Arc<Engine>,
+    replicator: Arc<Replicator>,
+    streams: Arc<ReplicationStreams>,
+    forwarder: Arc<Forwarder>,
+    transfers: IncomingTransfers,
+    unsynced: UnsyncedWrites,
+    adoptions: Vec<PendingAdoption>,
+    adopters: Adopters,
+    downtime: Downtime,
+    /// The earliest tick requested since the last one.
+    wake_at: Option<MonoTime>,
+    /// Set once the cluster has evicted this node. `Serve` effects are ignored from then on.
+    is_evicted: bool,
+    owners_changed: bool,
+}
+
+impl ConsensusDriver {
+    pub(super) fn new(
+        consensus: Consensus,
+        engine: Arc<Engine>,
+        replicator: Arc<Replicator>,
+        streams: Arc<ReplicationStreams>,
+        forwarder: Arc<Forwarder>,
+    ) -> Self {
+        Self {
+            consensus,
+            transfers: IncomingTransfers::new(Arc::clone(&engine)),
+            engine,
+            replicator,
+            streams,
+            forwarder,
+            unsynced: UnsyncedWrites::default(),
+            adoptions: Vec::new(),
+            adopters: Adopters::default(),
+            downtime: Downtime::default(),
+            wake_at: None,
+            is_evicted: false,
+            owners_changed: false,
+        }
+    }
+
+    // Inputs.
+
+    /// Delivers `event` and executes the resulting effects. Effects that complete at once produce further
+    /// events, which are delivered in turn.
+    pub(super) async fn step(&mut self, event: ConsensusEvent, network: &mut PeerNetwork) {
+        let mut events = VecDeque::from([event]);
+        while let Some(event) = events.pop_front() {
+            for effect in self.consensus.step(clock::mono_now(), event) {
+                let completion = self.execute(effect, network).await;
+                if let Some(ConsensusEvent::Installed { .. }) = completion {
+                    // The install has synced all earlier writes too.
+                    events.extend(self.unsynced.take());
+                }
+                events.extend(completion);
+            }
+        }
+    }
+
+    /// Delivers a peer's message, and reports the peer if consensus finds the message invalid.
+    pub(super) async fn on_message(
+        &mut self,
+        from: NodeId,
+        message: ConsensusMessage,
+        network: &mut PeerNetwork,
+    ) {
+        if let ConsensusMessage::EpochAdopted { ballot, slots, .. } = &message
+            && ballot.node == self.engine.info().node
+        {
+            self.adopters.record(from, *ballot, slots);
+        }
+        let (invalid_before, stale_before) = self.ignored_messages();
+        self.step(ConsensusEvent::Received { from, message }, network)
+            .await;
+        let (invalid, stale) = self.ignored_messages();
+        if invalid > invalid_before {
+            network.report_violation(from, "invalid consensus message");
+        } else if stale > stale_before {
+            // Expected after a restart, when replies to the previous incarnation arrive.
+            tracing::debug!(peer = %from, "ignored a late or excess consensus message");
+        }
+    }
+
+    /// How many messages consensus has ignored so far: protocol violations, and all others.
+    fn ignored_messages(&self) -> (u64, u64) {
+        let (mut invalid, mut stale) = (0, 0);
+        for reason in IgnoredCounts::ALL {
+            let count = self.consensus.ignored().count(reason);
+            if reason.is_protocol_violation() {
+                invalid += count;
+            } else {
+                stale += count;
+            }
+        }
+        (invalid, stale)
+    }
+
+    pub(super) async fn on_disconnected(&mut self, peer: NodeId, network: &mut PeerNetwork) {
+        self.adopters.forget(peer);
+        self.transfers.on_disconnected(peer);
+        self.step(ConsensusEvent::Disconnected { peer }, network)
+            .await;
+    }
+
+    /// Waits for an incoming transfer to finish. Cancel safe.
+    pub(super) async fn next_finished_transfer(&mut self) -> FinishedTransfer {
+        self.transfers.next_finished().await
+    }
+
+    pub(super) async fn on_transfer_finished(
+        &mut self,
+        finished: FinishedTransfer,
+        network: &mut PeerNetwork,
+    ) {
+        let event = self
+            .transfers
+            .on_finished(finished, &self.consensus, network);
+        let caught_up: SlotSet = match &event {
+            ConsensusEvent::CaughtUp { slots, .. } => slots.iter().map(|s| s.slot).collect(),
+            _ => SlotSet::EMPTY,
+        };
+        self.step(event, network).await;
+        // Consensus installs a catch-up snapshot at once or never.
+        self.transfers.discard_snapshots(&caught_up);
+    }
+
+    /// Feeds the failure detector, runs the consensus timers, and polls pending adoptions.
+    pub(super) async fn tick(&mut self, network: &mut PeerNetwork) {
+        self.wake_at = None;
+        let peers = self.streams.recent_peers().take();
+        if !peers.is_empty() {
+            self.step(ConsensusEvent::HeardFrom { peers }, network)
+                .await;
+        }
+        self.step(ConsensusEvent::Tick, network).await;
+        let now = clock::mono_now();
+        for adoption in std::mem::take(&mut self.adoptions) {
+            if let Some(event) = self.poll_adoption(adoption, now) {
+                self.step(event, network).await;
+            }
+        }
+    }
+
+    /// Syncs the acceptor state written so far, and reports it as persisted.
+    pub(super) async fn sync(&mut self, network: &mut PeerNetwork) {
+        let persisted = self.unsynced.take();
+        let (fail_stop, store) = (self.engine.fail_stop(), self.engine.store());
+        let result = fail_stop
+            .check()
+            .and_then(|()| store.sync().map_err(|error| fail_stop.trip(error)));
+        if result.is_ok() {
+            for event in persisted {
+                self.step(event, network).await;
+            }
+        }
+    }
+
+    /// Stops serving and following all slots for the rest of this incarnation.
+    pub(super) async fn evict(&mut self) {
+        self.is_evicted = true;
+        let all: SlotSet = Slot::all().collect();
+        // If this fails, the fail-stop latch has tripped, which also stops all grants.
+        self.engine.slots().freeze(&all).await.ok();
+        self.replicator.stop_serving(&all);
+        self.streams.unfollow(&all);
+    }
+
+    // Effects.
+
+    /// Executes one effect. Returns its completion event if that is available immediately.
+    async fn execute(
+        &mut self,
+        effect: ConsensusEffect,
+        network: &mut PeerNetwork,
+    ) -> Option<ConsensusEvent> {
+        match effect {
+            ConsensusEffect::Persist { task, states } => self.persist(task, &states),
+            ConsensusEffect::Freeze { task, slots } => return self.freeze(task, &slots).await,
+            ConsensusEffect::Install { task, epoch, slots } => {
+                return self.install(task, epoch, slots);
+            }
+            ConsensusEffect::AdoptEpoch { task, epoch, slots } => {
+                let now = clock::mono_now();
+                return self.poll_adoption(PendingAdoption::new(task, epoch, slots, now), now);
+            }
+            ConsensusEffect::Send { to, message } => {
+                for frame in consensus_frames(&message) {
+                    network.send(to, &frame);
+                }
+            }
+            ConsensusEffect::PreCopy { task, from, slots } => {
+                self.transfers
+                    .start_pre_copy(task, from, slots, network.snapshot_client());
+            }
+            ConsensusEffect::Fetch {
+                task,
+                from,
+                ballot,
+                slots,
+            } => {
+                let client = network.snapshot_client();
+                self.transfers
+                    .start_final_delta(task, from, ballot, &slots, client);
+            }
+            ConsensusEffect::CatchUp { task, from, slots } => {
+                self.catch_up(task, from, &slots, network)
+            }
+            ConsensusEffect::Serve { slots } => self.serve(&slots),
+            ConsensusEffect::Follow { slots } => self.streams.follow(&slots),
+            ConsensusEffect::Drop { slots } => {
+                self.transfers.discard_pre_copies(&slots);
+                self.streams.unfollow(&slots);
+                self.engine.slots().drop_slots(&slots).ok();
+            }
+            ConsensusEffect::Announce { records } => {
+                let slots = records.iter().map(|record| record.slot);
+                self.downtime.end_freeze(slots, clock::mono_now());
+                self.forwarder.apply(&records);
+                self.owners_changed = true;
+            }
+            ConsensusEffect::WakeAt(at) => self.request_tick(at),
+        }
+        None
+    }
+
+    /// Writes acceptor states. [`Self::sync`] reports them later.
+    fn persist(&mut self, task: TaskId, states: &[(Slot, AcceptorState)]) {
+        let encoded: Vec<_> = states
+            .iter()
+            .map(|(slot, state)| (*slot, state.encode()))
+            .collect();
+        let (fail_stop, store) = (self.engine.fail_stop(), self.engine.store());
+        let result = fail_stop.check().and_then(|()| {
+            store
+                .put_acceptor_states_unsynced(&encoded)
+                .map_err(|error| fail_stop.trip(error))
+        });
+        if result.is_ok() {
+            self.unsynced.add(task, clock::mono_now());
+        }
+    }
+
+    /// Stops granting in `slots` and applying commits to them, then reports their final positions.
+    async fn freeze(&mut self, task: TaskId, slots: &SlotSet) -> Option<ConsensusEvent> {
+        let served = slots
+            .iter()
+            .filter(|&slot| self.engine.table().is_served(slot));
+        self.downtime.begin_freeze(served, clock::mono_now());
+        // This waits for commits that are being applied, so the WAL flush below covers every commit
+        // up to the reported positions.
+        self.streams.unfollow(slots);
+        let frozen = self.engine.slots().freeze(slots).await;
+        // Give the last grants a chance to reach a quorum. Those that do not are in doubt: their
+        // callers get an error, and they stay counted.
+        let replicated = self.replicator.wait_slots_replicated(slots);
+        tokio::time::timeout(FREEZE_REPLICATION_TIMEOUT, replicated)
+            .await
+            .ok();
+        self.replicator.stop_serving(slots);
+        self.notify_superseded_owners(slots);
+        self.forwarder.notify_changed();
+        frozen
+            .ok()
+            .map(|slots| ConsensusEvent::Frozen { task, slots })
+    }
+
+    /// Notifies the owners of `slots` if this node has promised a ballot above their epoch.
+    fn notify_superseded_owners(&self, slots: &SlotSet) {
+        for slot in slots.iter() {
+            let state = self.consensus.acceptor_state(slot);
+            if let Some(chosen) = state.chosen
+                && chosen.owner != self.engine.info().node
+                && state.promised > chosen.epoch
+            {
+                self.streams
+                    .send_stale_epoch(chosen.owner, &[(slot, state.promised)]);
+            }
+        }
+    }
+
+    /// Replaces the slots' data and acceptor states, atomically per slot, and syncs.
+    fn install(
+        &mut self,
+        task: TaskId,
+        epoch: Epoch,
+        slots: Vec<SlotInstall>,
+    ) -> Option<ConsensusEvent> {
+        let mut installations = Vec::with_capacity(slots.len());
+        for install in slots {
+            let Some(state) = self
+                .transfers
+                .take_for_install(install.slot, install.source)
+            else {
+                self.engine
+                    .slots()
+                    .cannot_install(install.slot, &"its snapshot is missing");
+                return None;
+            };
+            installations.push(Installation {
+                slot: install.slot,
+                n: install.index,
+                acceptor_state: install.acceptor_state.encode(),
+                clock: install.clock,
+                state,
+            });
+        }
+        self.engine.slots().install(epoch, installations).ok()?;
+        Some(ConsensusEvent::Installed { task })
+    }
+
+    /// Returns the adoption's result if it is complete, and otherwise keeps it for a later tick.
+    fn poll_adoption(
+        &mut self,
+        mut adoption: PendingAdoption,
+        now: MonoTime,
+    ) -> Option<ConsensusEvent> {
+        let promised = |slot| self.consensus.acceptor_state(slot).promised;
+        match adoption.poll(&self.engine, promised, now) {
+            Ok(Some(event)) => return Some(event),
+            Ok(None) => self.request_tick(now.plus(ADOPTION_POLL_INTERVAL)),
+            Err(_storage_failed) => {}
+        }
+        self.adoptions.push(adoption);
+        None
+    }
+
+    fn catch_up(
+        &mut self,
+        task: TaskId,
+        owner: NodeId,
+        slots: &[(Slot, Epoch)],
+        network: &PeerNetwork,
+    ) {
+        // Start buffering first: each commit is then either in the snapshot or in the buffer.
+        self.streams
+            .begin_catch_up(owner, &slots.iter().map(|(slot, _)| *slot).collect());
+        let request: CatchUpRequest = slots
+            .iter()
+            .map(|&(slot, epoch)| (slot, (epoch, self.complete_position(slot))))
+            .collect();
+        self.transfers
+            .start_catch_up(task, owner, request, network.snapshot_client());
+    }
+
+    /// The position of the local state, unless that state is missing or may have lost data (R5).
+    fn complete_position(&self, slot: Slot) -> Option<Position> {
+        let table = self.engine.table();
+        let is_complete = self.consensus.acceptor_state(slot).is_complete() && table.has_slot(slot);
+        is_complete.then(|| table.position(slot))
+    }
+
+    /// Starts granting in slots. Consensus emits this effect only once their configurations are chosen
+    /// and this node has promised no higher ballot (T8).
+    fn serve(&mut self, slots: &[(Slot, SlotConfig)]) {
+        self.downtime
+            .end_freeze(slots.iter().map(|(slot, _)| *slot), clock::mono_now());
+        if self.is_evicted {
+            return;
+        }
+        // The replicator must know a slot before the table grants in it.
+        for (slot, chosen) in slots {
+            let in_sync = self.adopters.take(*slot, chosen.epoch);
+            self.replicator.start_serving(*slot, chosen, &in_sync);
+        }
+        let epochs: Vec<_> = slots
+            .iter()
+            .map(|(slot, chosen)| (*slot, chosen.epoch))
+            .collect();
+        if let Err(error) = self.engine.slots().serve(&epochs) {
+            tracing::error!(%error, "failed to serve a chosen slot; please report this bug");
+        }
+        self.forwarder.notify_changed();
+    }
+
+    fn request_tick(&mut self, at: MonoTime) {
+        self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    // Housekeeping and queries.
+
+    /// Finds the slots that this node owns but has not served for a long time, and has the proxy answer
+    /// their checks by `on_failure`. Returns whether there are any.
+    pub(super) fn update_ownerless_slots(&mut self, now: MonoTime) -> bool {
+        let (map, table) = (self.forwarder.map(), self.engine.table());
+        let unserved: SlotSet = Slot::all()
+            .filter(|&slot| map.is_local(slot) && !table.is_served(slot))
+            .collect();
+        let ownerless = self.downtime.update_ownerless(&unserved, now);
+        let has_ownerless = !ownerless.is_empty();
+        self.forwarder.set_ownerless(ownerless);
+        has_ownerless
+    }
+
+    /// Closes the cached snapshot connections unless slots are moving.
+    pub(super) fn close_idle_connections(&mut self) {
+        if self.consensus.progress().is_empty() {
+            self.transfers.close_idle_connections();
+        }
+    }
+
+    pub(super) const fn consensus(&self) -> &Consensus {
+        &self.consensus
+    }
+
+    /// When [`Self::tick`] is next needed, apart from the regular ticks.
+    pub(super) const fn wake_at(&self) -> Option<MonoTime> {
+        self.wake_at
+    }
+
+    pub(super) const fn unsynced(&self) -> &UnsyncedWrites {
+        &self.unsynced
+    }
+
+    pub(super) const fn downtime(&self) -> &Downtime {
+        &self.downtime
+    }
+
+    pub(super) fn transfer_bytes_received(&self) -> u64 {
+        self.transfers.bytes_received()
+    }
+
+    /// Returns whether a new configuration was chosen since the last call.
+    pub(super) fn take_owners_changed(&mut self) -> bool {
+        std::mem::take(&mut self.owners_changed)
+    }
+
+    #[cfg(test)]
+    pub(super) fn replace_consensus(&mut self, consensus: Consensus) {
+        self.consensus = consensus;
+    }
+
+    #[cfg(test)]
+    pub(super) const fn transfers_mut(&mut self) -> &mut IncomingTransfers {
+        &mut self.transfers
+    }
+}

@@ -1,0 +1,367 @@
+//! What happens before the controller runs: joining a cluster, and loading the cluster state from disk.
+
+use std::error::Error;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::runtime::Builder;
+
+use crate::cluster::consensus::{AcceptorState, Consensus};
+use crate::cluster::gossip::cluster_settings::ClusterSettings;
+use crate::cluster::gossip::identity::Address;
+use crate::cluster::gossip::policies::selector::{ClusterSize, PolicyEffect, PolicySelector};
+use crate::cluster::gossip::policies::versioned::{META_NAME, VersionedPolicies};
+use crate::cluster::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster};
+use crate::cluster::peer::{JoiningNode, join};
+use crate::config::{ClusterConfig, render_policies};
+use crate::engine::{Engine, NodeInfo, NodeRole, clock};
+use crate::policy::PolicySet;
+use crate::protocol::peer::PeerRejection;
+use crate::storage::data_dir::is_new;
+use crate::storage::store::StoreError;
+use crate::transport::tls::Credentials;
+use crate::transport::{CertError, certs};
+use crate::types::{BootCounter, NodeId, SLOT_COUNT, Slot};
+
+// Every certificate name must fit into a roster entry.
+const _: () = assert!(certs::MAX_NAME_BYTES <= MAX_NAME_BYTES);
+
+/// How long a new node keeps trying its seeds.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Metadata key of the roster.
+pub(super) const ROSTER_KEY: &str = "roster";
+
+/// Metadata key of the cluster settings.
+pub(super) const CLUSTER_SETTINGS_KEY: &str = "cluster_settings";
+
+/// Metadata key of the reason for which peers rejected this data directory as a stale copy.
+pub(super) const EVICTED_KEY: &str = "evicted";
+
+/// Stands in for the file name in diagnostics about a rendered policy set.
+const POLICY_SOURCE_NAME: &str = "the policies";
+
+/// The node's policy file, or the reason why it is invalid.
+pub(crate) type LoadedPolicyFile<'a> = Result<&'a PolicySet, &'a str>;
+
+/// Why a node cannot take part in its cluster. Each variant converts to the `StartError` variant of the
+/// same name, which has the message for the user.
+#[derive(Debug)]
+pub(crate) enum ClusterStartError {
+    Advertise { advertise: String },
+    BadSeed { seed: String },
+    BadReplicas { replicas: u8 },
+    Credentials(CertError),
+    Join(Box<dyn Error + Send + Sync>),
+    Storage(Box<dyn Error + Send + Sync>),
+    Damaged { what: String },
+    Policies(Box<dyn Error + Send + Sync>),
+    NoStoredPolicies,
+    Evicted { reason: String },
+    NotReady,
+    Thread(std::io::Error),
+}
+
+impl From<StoreError> for ClusterStartError {
+    fn from(error: StoreError) -> Self {
+        Self::Storage(Box::new(error))
+    }
+}
+
+impl From<CertError> for ClusterStartError {
+    fn from(error: CertError) -> Self {
+        Self::Credentials(error)
+    }
+}
+
+/// The node's cluster-related configuration.
+#[derive(Debug, Clone)]
+pub(crate) struct ClusterOptions<'a> {
+    pub(crate) credentials: &'a Credentials,
+    pub(crate) config: ClusterConfig,
+    /// The address at which peers reach this node: the configured one, or else the listen address.
+    pub(crate) advertise: String,
+    /// The source address of outbound connections. `None` if the node listens on all interfaces.
+    pub(crate) source_ip: Option<IpAddr>,
+    /// Limit on the checks that are in flight to any one peer.
+    pub(crate) max_forwarded_checks: usize,
+}
+
+impl ClusterOptions<'_> {
+    pub(super) fn address(&self) -> Result<Address, ClusterStartError> {
+        Address::new(&self.advertise).ok_or_else(|| ClusterStartError::Advertise {
+            advertise: self.advertise.clone(),
+        })
+    }
+
+    pub(super) fn seeds(&self) -> Result<Vec<Address>, ClusterStartError> {
+        let parse = |seed: &String| {
+            Address::new(seed).ok_or_else(|| ClusterStartError::BadSeed { seed: seed.clone() })
+        };
+        self.config.join.iter().map(parse).collect()
+    }
+}
+
+/// Determines how a new data directory is to be initialized. If the directory is new and seeds are
+/// configured, this blocks until a seed has admitted the node.
+///
+/// # Errors
+/// If an address is invalid or joining fails. Nothing has changed on any node.
+pub(crate) fn bootstrap(
+    options: &ClusterOptions<'_>,
+    data_dir: Option<&Path>,
+) -> Result<NodeRole, ClusterStartError> {
+    if !data_dir.is_none_or(is_new) || options.config.join.is_empty() {
+        return Ok(NodeRole::Bootstrap);
+    }
+    let local = JoiningNode {
+        node: NodeId(rand::random()),
+        address: options.address()?,
+        boot: BootCounter(1),
+    };
+    let seeds = options.seeds()?;
+    tracing::info!(seeds = %options.config.join.join(", "), timeout = ?JOIN_TIMEOUT, "joining the cluster");
+    let join_blocking = || {
+        Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(ClusterStartError::Thread)?
+            .block_on(join(&seeds, options.credentials, &local, JOIN_TIMEOUT))
+            .map_err(|error| ClusterStartError::Join(Box::new(error)))
+    };
+    // A separate thread, because the caller may be inside a runtime, where `block_on` panics.
+    let joined = std::thread::scope(|scope| scope.spawn(join_blocking).join())
+        .unwrap_or(Err(ClusterStartError::NotReady))?;
+    tracing::info!(peer = %joined.seed.node, "joined the cluster");
+    Ok(NodeRole::Join {
+        node: local.node,
+        cluster: joined.cluster.cluster,
+        key_secret: joined.cluster.key_secret,
+        slot_count: joined.cluster.slot_count,
+    })
+}
+
+/// Loads each slot's acceptor state. On its first start, the bootstrap node creates and stores them.
+pub(super) fn load_acceptor_states(
+    engine: &Engine,
+) -> Result<Vec<Option<AcceptorState>>, ClusterStartError> {
+    let stored = engine.stored_acceptor_states();
+    if stored.is_empty() && engine.info().is_bootstrap_node {
+        let states = Consensus::bootstrap_states(engine.info().node);
+        let encoded: Vec<_> = Slot::all()
+            .zip(&states)
+            .filter_map(|(slot, state)| Some((slot, state.as_ref()?.encode())))
+            .collect();
+        engine.store().put_acceptor_states(&encoded)?;
+        return Ok(states);
+    }
+    let mut states = vec![None; usize::from(SLOT_COUNT)];
+    for (slot, bytes) in stored {
+        let state = AcceptorState::decode(bytes).map_err(|_| ClusterStartError::Damaged {
+            what: format!("the acceptor state of slot {slot}"),
+        })?;
+        states[slot.index()] = Some(state);
+    }
+    record_data_loss(engine, &mut states)?;
+    Ok(states)
+}
+
+/// Marks replicated slots that may have lost counts as incomplete, and syncs that before the node does
+/// anything else (R5).
+fn record_data_loss(
+    engine: &Engine,
+    states: &mut [Option<AcceptorState>],
+) -> Result<(), ClusterStartError> {
+    let incomplete = engine.incomplete_slots();
+    let mut changed = Vec::new();
+    for slot in incomplete.slots.iter() {
+        if let Some(state) = &mut states[slot.index()] {
+            state.mark_data_loss(!incomplete.truncated.contains(slot));
+            changed.push((slot, state.encode()));
+        }
+    }
+    if !changed.is_empty() {
+        engine.store().put_acceptor_states(&changed)?;
+    }
+    engine
+        .clear_incomplete_slots()
+        .map_err(|error| ClusterStartError::Storage(Box::new(error)))
+}
+
+/// Loads the cluster settings. `initial_replicas` applies only when this node creates the cluster.
+pub(super) fn load_cluster_settings(
+    engine: &Engine,
+    initial_replicas: u8,
+) -> Result<ClusterSettings, ClusterStartError> {
+    if let Some(bytes) = engine.store().meta(CLUSTER_SETTINGS_KEY)? {
+        return ClusterSettings::from_bytes(&bytes).ok_or_else(|| ClusterStartError::Damaged {
+            what: "the cluster settings".to_owned(),
+        });
+    }
+    if !engine.info().is_bootstrap_node {
+        return Ok(ClusterSettings::default());
+    }
+    let settings =
+        ClusterSettings::new(1, initial_replicas).map_err(|_| ClusterStartError::BadReplicas {
+            replicas: initial_replicas,
+        })?;
+    engine
+        .store()
+        .put_meta(CLUSTER_SETTINGS_KEY, &settings.to_bytes())?;
+    Ok(settings)
+}
+
+pub(super) fn load_roster(engine: &Engine) -> Result<Roster, ClusterStartError> {
+    let Some(bytes) = engine.store().meta(ROSTER_KEY)? else {
+        return Ok(Roster::default());
+    };
+    Roster::from_bytes(&bytes).ok_or_else(|| ClusterStartError::Damaged {
+        what: "the roster".to_owned(),
+    })
+}
+
+/// Fails if an earlier incarnation learned that this node was removed, or runs on a stale copy of a data
+/// directory.
+pub(super) fn ensure_not_evicted(
+    engine: &Engine,
+    roster: &Roster,
+) -> Result<(), ClusterStartError> {
+    if let Some(reason) = engine.store().meta(EVICTED_KEY)? {
+        let reason = String::from_utf8_lossy(&reason).into_owned();
+        return Err(ClusterStartError::Evicted { reason });
+    }
+    let local = engine.info().node;
+    let mut entries = roster.entries();
+    if entries.any(|entry| entry.node == local && entry.status == MemberStatus::Removed) {
+        let reason = PeerRejection::Removed { node: local.0 }.to_string();
+        return Err(ClusterStartError::Evicted { reason });
+    }
+    Ok(())
+}
+
+/// Selects between the stored policies and the policy file. The caller must execute the effects.
+pub(super) fn load_policies(
+    engine: &Engine,
+    roster: &Roster,
+    file: LoadedPolicyFile<'_>,
+) -> Result<(PolicySelector, Vec<PolicyEffect>), ClusterStartError> {
+    let stored = (engine.store().meta(META_NAME)?)
+        .map(|bytes| VersionedPolicies::decode(&bytes))
+        .transpose()
+        .map_err(|error| ClusterStartError::Policies(Box::new(error)))?;
+    let size = cluster_size(roster, engine.info());
+    match (file, stored) {
+        (Ok(file), stored) => Ok(PolicySelector::start(size, stored, to_versioned_set(file)?)),
+        (Err(error), Some(stored)) => Ok(PolicySelector::start_without_file(
+            size,
+            stored,
+            error.into(),
+        )),
+        (Err(_), None) => Err(ClusterStartError::NoStoredPolicies),
+    }
+}
+
+/// Whether the cluster has other members. A node that has joined but has not received a roster yet assumes
+/// so. Otherwise it would activate its own policy file, and might spread that to the whole cluster.
+pub(super) fn cluster_size(roster: &Roster, local: &NodeInfo) -> ClusterSize {
+    let others = || roster.entries().filter(|entry| entry.node != local.node);
+    let knows_roster = local.is_bootstrap_node || others().next().is_some();
+    if knows_roster && !others().any(|entry| entry.is_member()) {
+        ClusterSize::SingleNode
+    } else {
+        ClusterSize::MultiNode
+    }
+}
+
+/// Renders a freshly loaded policy file as a set that is versioned by the current time.
+///
+/// # Errors
+/// [`ClusterStartError::Policies`] if the rendered text is not a valid policy set.
+pub(crate) fn to_versioned_set(file: &PolicySet) -> Result<VersionedPolicies, ClusterStartError> {
+    VersionedPolicies::parse(
+        clock::wall_now_ms() / 1000,
+        POLICY_SOURCE_NAME,
+        &render_policies(file),
+    )
+    .map_err(|error| ClusterStartError::Policies(Box::new(error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::controller::tests::roster_entry;
+    use crate::engine::test_util::{lose_power, open};
+    use crate::types::Replicas;
+
+    /// The cluster size as seen by node 1, whose roster lists other nodes with these statuses.
+    fn size_with(is_bootstrap_node: bool, others: &[MemberStatus]) -> ClusterSize {
+        let local = NodeInfo {
+            node: NodeId(1),
+            cluster: 1,
+            key_secret: [0; 16],
+            is_bootstrap_node,
+            boot_counter: 1,
+            started: clock::mono_now(),
+            data_dir: String::new(),
+            max_in_flight: 0,
+            persistent: true,
+        };
+        let mut roster = Roster::default();
+        for (id, &status) in (1..).zip([MemberStatus::Active].iter().chain(others)) {
+            roster.merge(roster_entry(NodeId(id), status)).unwrap();
+        }
+        cluster_size(&roster, &local)
+    }
+
+    #[test]
+    fn a_node_is_single_only_if_it_knows_that_there_are_no_other_members() {
+        assert_eq!(size_with(true, &[]), ClusterSize::SingleNode);
+        assert_eq!(
+            size_with(false, &[]),
+            ClusterSize::MultiNode,
+            "it has just joined"
+        );
+        for is_bootstrap_node in [true, false] {
+            assert_eq!(
+                size_with(is_bootstrap_node, &[MemberStatus::Left]),
+                ClusterSize::SingleNode
+            );
+            for status in [
+                MemberStatus::Active,
+                MemberStatus::Draining,
+                MemberStatus::Stopping,
+            ] {
+                assert_eq!(
+                    size_with(is_bootstrap_node, &[status]),
+                    ClusterSize::MultiNode,
+                    "{status:?}"
+                );
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_replica_that_may_have_lost_counts_records_that_at_startup() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path(), NodeRole::Bootstrap);
+        let (local, slot) = (engine.info().node, Slot::new(9).unwrap());
+        let mut state = AcceptorState::bootstrap(local);
+        state.chosen.as_mut().unwrap().replicas = Replicas::from_nodes(&[local, NodeId(2)]);
+        engine
+            .store()
+            .put_acceptor_states(&[(slot, state.encode())])
+            .unwrap();
+        drop(engine);
+        lose_power(dir.path());
+
+        let engine = open(dir.path(), NodeRole::Bootstrap);
+        let loaded = load_acceptor_states(&engine).unwrap();
+        state.mark_data_loss(false);
+        assert_eq!(loaded[slot.index()], Some(state));
+        assert_eq!(
+            engine.store().acceptor_states().unwrap(),
+            [(slot, state.encode())]
+        );
+    }
+}

@@ -1,0 +1,254 @@
+//! A real node, connected to a scripted peer that has a valid certificate.
+
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use crate::client::{Admin, Client};
+use crate::cluster::consensus::ConsensusMessage;
+use crate::cluster::gossip::identity::{Address, MemberId};
+use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::cluster::gossip::swim::{Swim, SwimConfig, SwimEffect, SwimEvent};
+use crate::cluster::peer::frame::PeerFrame;
+use crate::cluster::peer::tests::{TestNode, credentials, free_address, name};
+use crate::cluster::peer::{ClusterIdentity, JoiningNode, PeerEvent, PeerNetwork, join};
+use crate::engine::clock;
+use crate::node::{Node, NodeOptions};
+use crate::policy::{Limit, Policy, PolicySet};
+use crate::transport::Role;
+use crate::transport::certs::CertificateAuthority;
+use crate::transport::tls::Credentials;
+use crate::types::{BootCounter, Epoch, NodeId, Replicas, Slot, SlotConfig};
+
+/// The id of the scripted peer.
+pub(super) const PEER: NodeId = NodeId(66);
+
+/// A node that owns all slots, and a peer that need not follow the protocol.
+pub(super) struct Fixture {
+    authority: CertificateAuthority,
+    cluster: ClusterIdentity,
+    node: Node,
+    pub(super) admin: Admin,
+    client: Client,
+    pub(super) peer: TestNode,
+    pub(super) peer_address: Address,
+    /// The consensus messages that the node sends to the peer.
+    pub(super) messages: mpsc::Receiver<ConsensusMessage>,
+    /// The node ids in each roster frame that the node sends to the peer.
+    pub(super) rosters: mpsc::Receiver<Vec<u128>>,
+    pub(super) owner: NodeId,
+}
+
+impl Fixture {
+    pub(super) async fn start() -> Self {
+        let authority = CertificateAuthority::create("test").unwrap();
+        let certificate = authority.issue(Role::Node, "honest", &["127.0.0.1".to_owned()]);
+        let certificate = Credentials::issued(&authority, &certificate.unwrap()).unwrap();
+        let mut options = NodeOptions::new(certificate);
+        options.workers = 1;
+        let mut policies = PolicySet::default();
+        let limit: Limit = "1000/hour".parse().unwrap();
+        let policy = Policy::new(limit);
+        policies.policies.insert("api".to_owned(), policy);
+        let node = Node::start(&options, &policies).unwrap();
+        let node_address = Address::new(&node.address().to_string()).unwrap();
+        let connect = |role| {
+            Client::builder()
+                .seeds([node.address()])
+                .tls(credentials(&authority, role, "someone"))
+                .timeout(Duration::from_secs(60))
+        };
+        let client = connect(Role::Client).connect().await.unwrap();
+        let admin = connect(Role::Admin).connect_admin().await.unwrap();
+        let joiner = JoiningNode {
+            node: PEER,
+            address: free_address(),
+            boot: BootCounter(1),
+        };
+        let certificate = credentials(&authority, Role::Node, &name(PEER.0));
+        let seeds = [node_address.clone()];
+        let joined = join(&seeds, &certificate, &joiner, Duration::from_secs(60)).await;
+        let joined = joined.unwrap();
+        let incarnation = (PEER.0, 1);
+        let cluster = joined.cluster;
+        let address = &joiner.address;
+        let mut peer =
+            TestNode::start_in(cluster, &authority, incarnation, address, Roster::default());
+        let owner = joined.seed.node;
+        peer.tell(move |net| net.set_targets(vec![(owner, node_address)]))
+            .await;
+        let (messages, rosters) = listen(&mut peer).await;
+        Self {
+            authority,
+            cluster,
+            node,
+            admin,
+            client,
+            peer,
+            peer_address: joiner.address,
+            messages,
+            rosters,
+            owner,
+        }
+    }
+
+    /// Connects another peer to the node.
+    pub(super) async fn connect_peer(&self, id: u128) -> TestNode {
+        let (incarnation, address) = ((id, 1), free_address());
+        let roster = Roster::default();
+        let mut peer =
+            TestNode::start_in(self.cluster, &self.authority, incarnation, &address, roster);
+        let address = Address::new(&self.node.address().to_string()).unwrap();
+        let targets = vec![(self.owner, address)];
+        peer.tell(move |net| net.set_targets(targets)).await;
+        // The node sends its first frame once it considers the session established.
+        while !matches!(peer.event().await, PeerEvent::Frame { .. }) {}
+        peer
+    }
+
+    pub(super) async fn stop(self) {
+        let node = self.node;
+        let stop = move || node.stop(Duration::ZERO).unwrap();
+        tokio::task::spawn_blocking(stop).await.unwrap();
+    }
+
+    pub(super) async fn send(&mut self, frames: Vec<PeerFrame>) {
+        let owner = self.owner;
+        let sent = self
+            .peer
+            .tell(move |net: &mut PeerNetwork| frames.iter().all(|frame| net.send(owner, frame)));
+        assert!(sent.await, "the session has ended");
+    }
+
+    pub(super) async fn rejected_count(&self) -> u64 {
+        self.admin.status().await.unwrap().peers_refused
+    }
+
+    /// The chosen configuration of the test key's slot, according to the node.
+    pub(super) async fn chosen(&self) -> SlotConfig {
+        let info = self.admin.owner("key").await.unwrap();
+        let owner = NodeId(info.owner);
+        SlotConfig {
+            version: info.version,
+            epoch: Epoch {
+                counter: info.epoch,
+                node: owner,
+            },
+            owner,
+            replicas: Replicas::single(owner),
+        }
+    }
+
+    /// The slot of the test key.
+    pub(super) async fn slot(&self) -> Slot {
+        Slot::new(self.admin.owner("key").await.unwrap().slot).unwrap()
+    }
+
+    /// Waits until the node's count of rejected messages exceeds `before`.
+    pub(super) async fn wait_for_rejection(&self, what: &str, before: u64) {
+        let deadline = clock::mono_now().plus(Duration::from_secs(60));
+        while self.rejected_count().await <= before {
+            assert!(clock::mono_now() < deadline, "{what} was not rejected");
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Asserts that the node still owns all slots, and grants.
+    pub(super) async fn assert_unaffected(&self, what: &str) {
+        let ring = self.admin.ring().await.unwrap();
+        let index = ring
+            .nodes
+            .iter()
+            .position(|entry| entry.node == self.owner.0);
+        let index = u16::try_from(index.unwrap()).unwrap();
+        let owned = ring.runs.iter().filter(|run| run.1 == index);
+        let owned: u32 = owned.map(|run| u32::from(run.0)).sum();
+        assert_eq!(owned, 4096, "{what} moved slots");
+        let decision = self.client.check("api", "key").await.unwrap();
+        assert!(decision.allowed, "{what}");
+    }
+
+    /// The number of quarantined slots and keys.
+    pub(super) async fn quarantined(&self) -> u64 {
+        self.admin.status().await.unwrap().quarantined_keys
+    }
+
+    /// The peer's own roster entry.
+    pub(super) fn peer_entry(&self) -> RosterEntry {
+        RosterEntry {
+            addresses: vec![self.peer_address.clone()],
+            certificate: name(PEER.0),
+            ..super::roster_entry(PEER, MemberStatus::Active)
+        }
+    }
+
+    /// Sends a single gossip packet, and waits until the node reports the peer as alive.
+    pub(super) async fn gossip_once(&mut self) {
+        let (owner, packet) = (self.owner, gossip_packet(PEER, self.owner));
+        let sent = self.peer.tell(move |net| net.send_datagram(owner, packet));
+        assert!(sent.await);
+        self.wait_for_peer_state("alive").await;
+    }
+
+    /// Waits until the node reports the peer in this state.
+    pub(super) async fn wait_for_peer_state(&self, state: &str) {
+        let deadline = clock::mono_now().plus(Duration::from_secs(60));
+        loop {
+            let nodes = self.admin.ring().await.unwrap().nodes;
+            let peer = nodes.iter().find(|node| node.node == PEER.0);
+            if peer.is_some_and(|peer| peer.state.as_str() == state) {
+                return;
+            }
+            assert!(
+                clock::mono_now() < deadline,
+                "the peer never became {state}: {nodes:?}"
+            );
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+/// Waits for the session, and then forwards the node's consensus messages and roster frames to
+/// channels.
+async fn listen(
+    peer: &mut TestNode,
+) -> (mpsc::Receiver<ConsensusMessage>, mpsc::Receiver<Vec<u128>>) {
+    while !matches!(peer.event().await, PeerEvent::Connected { .. }) {}
+    let closed = mpsc::channel(1).1;
+    let mut events = std::mem::replace(&mut peer.events, closed);
+    let (messages_tx, messages) = mpsc::channel(256);
+    let (rosters_tx, rosters) = mpsc::channel(256);
+    tokio::spawn(async move {
+        while let Some(event) = events.recv().await {
+            let PeerEvent::Frame { frame, .. } = event else {
+                continue;
+            };
+            // A test that does not read a channel lets it fill up.
+            match frame {
+                PeerFrame::Consensus(message) => {
+                    messages_tx.try_send(message).ok();
+                }
+                PeerFrame::Roster(nodes) => {
+                    let nodes = nodes.iter().map(|entry| entry.node.0).collect();
+                    rosters_tx.try_send(nodes).ok();
+                }
+                _ => {}
+            }
+        }
+    });
+    (messages, rosters)
+}
+
+/// The first gossip packet that a newly started `node` sends to `to`.
+pub(super) fn gossip_packet(node: NodeId, to: NodeId) -> Vec<u8> {
+    let address = |port| Address::new(&format!("127.0.0.1:{port}")).unwrap();
+    let identity = MemberId::new(node, address(1), BootCounter(1));
+    let mut swim = Swim::new(identity, SwimConfig::default(), 1);
+    let to = MemberId::new(to, address(2), BootCounter(1));
+    let effects = swim.step(clock::mono_now(), SwimEvent::Announce { to });
+    let sent = effects.into_iter().find_map(|effect| match effect {
+        SwimEffect::Send { bytes, .. } => Some(bytes),
+        _ => None,
+    });
+    sent.unwrap()
+}

@@ -1,0 +1,4 @@
+//! Transfers over real connections.
+
+mod catch_up;
+mod verification;
