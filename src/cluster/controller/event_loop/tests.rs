@@ -9,10 +9,10 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
-use super::Controller;
-use crate::cluster::consensus::event::{ConsensusEvent, TaskId};
-use crate::cluster::consensus::message::ConsensusMessage;
-use crate::cluster::consensus::{Consensus, ConsensusConfig};
+use super::{Controller, Input};
+use crate::cluster::consensus::{
+    Consensus, ConsensusConfig, ConsensusEvent, ConsensusMessage, TaskId,
+};
 use crate::cluster::controller::handle::ControllerCommand;
 use crate::cluster::controller::tests::{cluster_options, roster_entry};
 use crate::cluster::gossip::roster::MemberStatus;
@@ -186,4 +186,20 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
         assert_eq!(controller.members.status(), MemberStatus::Left);
     };
     LocalSet::new().run_until(Box::pin(test)).await;
+}
+
+#[tokio::test]
+#[ignore = "known defect: the timer starves"]
+async fn an_overdue_timer_and_pending_events_take_turns() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut controller = new_controller(&authority, dir.path(), join_as(2));
+    let (_stop, stop_rx) = oneshot::channel();
+    controller.stop = stop_rx;
+    // Following a slot that is not installed fails, which queues a replication event.
+    controller
+        .streams
+        .follow(&[(Slot::new(9).unwrap(), epoch_of(OTHER))]);
+    // The first housekeeping is due at once.
+    assert!(matches!(controller.next_input().await, Input::Timer));
 }

@@ -21,6 +21,7 @@ use crate::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotSet, SlotTime,
 };
 
+mod corrupt_record;
 mod engine;
 
 const ME: NodeId = NodeId(7);

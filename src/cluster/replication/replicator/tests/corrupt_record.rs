@@ -1,0 +1,72 @@
+//! A commit record that cannot be split for replication, as an encoder bug would produce.
+
+use futures_util::future::BoxFuture;
+
+use super::*;
+use crate::cluster::decode_slot_state;
+use crate::engine::test_util::policies;
+use crate::engine::{ClusterHooks, SyncWaiters};
+
+/// A replicator that is handed every record without its last byte.
+#[derive(Debug)]
+struct TruncatingReplicator(Replicator);
+
+impl CommitQuorum for TruncatingReplicator {
+    fn on_commit(&self, seq: u64, record: &[u8], empty: bool) {
+        self.0
+            .on_commit(seq, &record[..record.len().saturating_sub(1)], empty)
+    }
+
+    fn is_active(&self) -> bool {
+        self.0.is_active()
+    }
+
+    fn any_slot_without_quorum(&self) -> bool {
+        self.0.any_slot_without_quorum()
+    }
+
+    fn lacks_quorum(&self, slot: Slot) -> bool {
+        self.0.lacks_quorum(slot)
+    }
+
+    fn sync_waiters(&self) -> &SyncWaiters {
+        self.0.sync_waiters()
+    }
+
+    fn wait_replicated(&self, barrier: CommitBarrier) -> BoxFuture<'_, CommitOutcome> {
+        self.0.wait_replicated(barrier)
+    }
+
+    fn is_in_doubt(&self, barrier: CommitBarrier) -> bool {
+        self.0.is_in_doubt(barrier)
+    }
+}
+
+#[tokio::test]
+#[ignore = "known defect: the commit is acknowledged"]
+async fn a_commit_that_cannot_be_split_stops_the_node_and_is_not_acknowledged() {
+    let hooks = ClusterHooks {
+        new_quorum: |node, slots| TruncatingReplicator(Replicator::new(node, slots)),
+        decode_slot_state,
+    };
+    let (options, policies) = (
+        options(None, NodeRole::Standalone),
+        policies(Durability::Process),
+    );
+    let (engine, quorum) = Engine::open_in_cluster(&options, &policies, &hooks).unwrap();
+    let (owner, slot) = (engine.info().node, engine.slot_of("key"));
+    let chosen = SlotConfig {
+        version: 1,
+        epoch: engine.table().position(slot).epoch,
+        owner,
+        replicas: Replicas::from_nodes(&[owner, A, B]),
+    };
+    let outbox = connect(&quorum.0, MAX_OUTBOX_BYTES);
+    quorum.0.start_serving(slot, &chosen, &[A]);
+
+    let barrier = engine.check_one("api", "key", 1).barrier.unwrap();
+    engine.wait_durable(barrier).await.unwrap_err();
+    assert!(engine.fail_stop().is_tripped());
+    assert_eq!(try_wait(&quorum.0, barrier), None);
+    assert!(sent(&outbox).is_empty());
+}
