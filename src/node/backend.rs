@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 
 use crate::cluster::admin::AdminApi;
 use crate::cluster::proxy::{
-    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, Router,
+    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, RequestRouter,
 };
 use crate::engine::{
     CheckMode, CommitBarrier, CommitOutcome, Engine, GrantTracker, PendingDecision,
@@ -25,12 +25,12 @@ use crate::types::SLOT_COUNT;
 #[derive(Debug)]
 pub(crate) struct NodeBackend {
     engine: Arc<Engine>,
-    router: Router,
+    router: RequestRouter,
     admin: Arc<AdminApi>,
 }
 
 impl NodeBackend {
-    pub(super) fn new(engine: Arc<Engine>, router: Router, admin: AdminApi) -> Self {
+    pub(super) fn new(engine: Arc<Engine>, router: RequestRouter, admin: AdminApi) -> Self {
         Self {
             engine,
             router,
@@ -42,7 +42,7 @@ impl NodeBackend {
         &self.engine
     }
 
-    pub(super) const fn router(&self) -> &Router {
+    pub(super) const fn router(&self) -> &RequestRouter {
         &self.router
     }
 }

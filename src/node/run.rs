@@ -17,7 +17,7 @@ use crate::cluster::admin::AdminApi;
 use crate::cluster::controller::{ControllerThread, LoadedPolicyFile, bootstrap, to_versioned_set};
 use crate::cluster::gossip::policies::selector::PolicyFileState;
 use crate::cluster::open_engine;
-use crate::cluster::proxy::Router;
+use crate::cluster::proxy::RequestRouter;
 use crate::engine::maintenance::MaintenanceThread;
 use crate::engine::{Engine, clock};
 use crate::policy::PolicySet;
@@ -126,7 +126,7 @@ impl Node {
         )?;
         let cluster = cluster_cell.get_or_init(|| Arc::clone(&controller.cluster));
 
-        let router = Router::new(
+        let router = RequestRouter::new(
             Arc::<Engine>::clone(&engine),
             Arc::clone(&cluster.forwarder),
         );

@@ -1,6 +1,6 @@
 //! Routes requests that this node cannot answer immediately.
 //!
-//! [`Router`] tries the local engine first. Whatever that defers takes one of three paths:
+//! [`RequestRouter`] tries the local engine first. Whatever that defers takes one of three paths:
 //!
 //! - **Another node owns the slot.** The request is forwarded to the owner ([`forwarder`]), and
 //!   retried once if the owner has changed. If the owner is unreachable, the policy's `on_failure`
@@ -44,14 +44,14 @@ use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 /// Answers requests from the local limiter where it can, and from other nodes otherwise. No method
 /// blocks.
 #[derive(Debug)]
-pub(crate) struct Router {
+pub(crate) struct RequestRouter {
     limiter: Arc<dyn LocalLimiter>,
     forwarder: Arc<Forwarder>,
     checks: Arc<CheckProxy>,
     commands: Arc<CommandProxy>,
 }
 
-impl Router {
+impl RequestRouter {
     pub(crate) fn new(limiter: Arc<dyn LocalLimiter>, forwarder: Arc<Forwarder>) -> Self {
         let local = LocalExecutor::new(Arc::clone(&limiter));
         Self {
@@ -63,7 +63,7 @@ impl Router {
     }
 
     /// Appends one decision per request. Returns the indices of the requests that cannot be decided
-    /// immediately; pass those to [`Router::defer`].
+    /// immediately; pass those to [`RequestRouter::defer`].
     pub(crate) fn decide(
         &self,
         requests: &[CheckRequest<'_>],

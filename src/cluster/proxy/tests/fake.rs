@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::cluster::proxy::{
-    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, LocalLimiter, Router,
+    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, LocalLimiter, RequestRouter,
 };
 use crate::engine::{
     CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, OnEvicted, PendingDecision,
@@ -234,10 +234,10 @@ impl LocalLimiter for FakeLimiter {
     }
 }
 
-/// Serves a [`Router`] to clients and peers.
+/// Serves a [`RequestRouter`] to clients and peers.
 #[derive(Debug)]
 pub(super) struct RouterBackend {
-    pub(super) router: Router,
+    pub(super) router: RequestRouter,
     pub(super) limiter: Arc<FakeLimiter>,
 }
 

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 
 use self::fake::{FakeLimiter, RouterBackend};
 use super::deferred::{DeferredCheck, Hop};
-use super::{Forwarder, ProxyOptions, Router};
+use super::{Forwarder, ProxyOptions, RequestRouter};
 use crate::client::Handshake;
 use crate::client::peer::PeerClientConfig;
 use crate::engine::{CheckMode, CheckResult, clock};
@@ -108,7 +108,7 @@ impl Node {
         };
         let forwarder = Arc::new(Forwarder::new(id, peer_setup.clone(), peer_setup, options));
         let backend = Arc::new(RouterBackend {
-            router: Router::new(Arc::<FakeLimiter>::clone(&limiter), Arc::clone(&forwarder)),
+            router: RequestRouter::new(Arc::<FakeLimiter>::clone(&limiter), Arc::clone(&forwarder)),
             limiter: Arc::clone(&limiter),
         });
         let server = Server::new(
