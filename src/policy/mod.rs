@@ -47,8 +47,8 @@ const MAX_EXACT_PERMITS: u64 = 64;
 /// use std::time::Duration;
 /// use distributed_rate_limiter::policy::Limit;
 ///
-/// assert_eq!(Limit::per_minute(100), "100/min".parse()?);
-/// assert_eq!(Limit::new(5, Duration::from_secs(30))?, "5/30s".parse()?);
+/// assert_eq!(Limit::per_minute(100), "100/min".parse::<Limit>()?);
+/// assert_eq!(Limit::new(5, Duration::from_secs(30))?, "5/30s".parse::<Limit>()?);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
