@@ -29,7 +29,7 @@
 //!
 //! 1. [`server::quic`] reads a stream and passes all checks that have arrived to the
 //!    [`Dispatcher`](server::dispatch::Dispatcher), as every other frontend does.
-//! 2. [`Router::decide`](cluster::proxy::Router::decide) tries the local engine, and defers checks
+//! 2. [`RequestRouter::decide`](cluster::proxy::RequestRouter::decide) tries the local engine, and defers checks
 //!    that must be forwarded to another owner.
 //! 3. [`Engine::check_batch`](engine::Engine::check_batch) finds each policy and hashes each key.
 //! 4. [`table::decide`] locks the key's stripe and applies [`algorithm::window`]. A grant marks the

@@ -24,7 +24,7 @@ use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTim
 pub(crate) struct Installation {
     pub(crate) slot: Slot,
     /// How many commits of the epoch the state includes.
-    pub(crate) n: u64,
+    pub(crate) index: u64,
     /// The encoded acceptor state, written atomically with the slot's state.
     pub(crate) acceptor_state: Vec<u8>,
     /// The highest slot time that the state has seen.
@@ -52,7 +52,7 @@ pub(crate) enum ApplyRejection {
     /// Earlier commits of the slot are missing.
     Gap,
     /// The slot does not follow the group's epoch.
-    Closed,
+    NotFollowing,
     /// The table is full. The maintenance thread is freeing capacity.
     Full,
     /// The group or the local state is corrupt, so the slot needs a new snapshot.
@@ -148,7 +148,7 @@ impl SlotManager {
     ) -> Result<(SlotInstall, PendingInstall), StorageFailed> {
         let Installation {
             slot,
-            n: index,
+            index,
             acceptor_state,
             clock,
             state,
@@ -313,7 +313,7 @@ impl SlotManager {
                 }
                 Ok(GroupOutcome::Duplicate) => has_duplicates = true,
                 Ok(GroupOutcome::Gap { .. }) => reject(ApplyRejection::Gap),
-                Ok(GroupOutcome::NotFollowing { .. }) => reject(ApplyRejection::Closed),
+                Ok(GroupOutcome::NotFollowing { .. }) => reject(ApplyRejection::NotFollowing),
                 Ok(GroupOutcome::Full) => {
                     self.states.maintenance().request_eviction();
                     reject(ApplyRejection::Full);

@@ -179,10 +179,10 @@ pub(crate) fn joins(owner: &Engine) -> NodeRole {
     }
 }
 
-pub(crate) fn install(engine: &Engine, epoch: Epoch, n: u64, state: impl Fn() -> SlotSource) {
+pub(crate) fn install(engine: &Engine, epoch: Epoch, index: u64, state: impl Fn() -> SlotSource) {
     let installations = all().map(|slot| Installation {
         slot,
-        n,
+        index,
         acceptor_state: Vec::new(),
         clock: engine.table().slot_now(slot, engine.now()),
         state: state(),

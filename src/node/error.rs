@@ -1,4 +1,4 @@
-//! Why a node does not start.
+//! Errors from starting or reconfiguring a node.
 
 use crate::cluster::controller::ClusterStartError;
 use crate::config::PasswordError;
@@ -6,73 +6,74 @@ use crate::engine::EngineError;
 use crate::storage::store::{REINITIALIZE_HINT, StoreError};
 use crate::transport::{CertError, TransportError};
 
-/// Why a node, or a limiter in this process, does not start. Nothing serves then, and no count
-/// has changed.
+/// Why a node could not start, or could not reload part of its configuration. No count has changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The data directory cannot be opened.
     #[error(transparent)]
     DataDirectory(Box<dyn std::error::Error + Send + Sync>),
-    /// The data directory can be opened but not read or written.
-    #[error("the data directory cannot be used")]
+    /// The data directory was opened, but a read or write failed.
+    #[error("cannot read or write the data directory")]
     Storage(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The configured policies have more combinations of windows than a node can hold.
-    #[error("the policies cannot be put in force")]
+    /// The policies are invalid, or use more distinct combinations of windows than a node supports.
+    #[error("cannot activate the policies")]
     Policies(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The policy file cannot be used, and no policies are stored that the node could start with.
+    /// The policy file is unusable, and there are no stored policies to fall back on.
     #[error("no policies are stored in the data directory; correct the policy file")]
     NoStoredPolicies,
-    /// The credentials are not a node's.
+    /// The credentials are invalid or do not have the node role.
     #[error("the node's certificate cannot be used")]
     Credentials(#[source] CertError),
-    /// The address cannot be listened on.
+    /// A listen address cannot be bound.
     #[error("cannot listen")]
     Listen(#[source] TransportError),
-    /// No address is known by which other nodes could reach this one.
+    /// The advertised address is malformed.
     #[error("`{advertise}` cannot be advertised: it is not of the form host:port")]
     Advertise {
-        /// What was to be advertised.
+        /// The malformed address.
         advertise: String,
     },
-    /// An address to join is not one.
+    /// A join address is malformed.
     #[error("`{seed}` cannot be joined: it is not of the form host:port")]
     BadSeed {
-        /// The address.
+        /// The malformed address.
         seed: String,
     },
-    /// A cluster cannot be created with so many replicas.
-    #[error("a slot has 1 or 3 replicas, not {replicas}: with 2, the loss of either stops grants")]
+    /// The replica count of a new cluster is not supported.
+    #[error(
+        "replicas must be 1 or 3, not {replicas}; with 2, losing either replica would stop all grants"
+    )]
     BadReplicas {
-        /// How many were asked for.
+        /// The configured count.
         replicas: u8,
     },
-    /// The node could not become one of the cluster.
+    /// No seed admitted the node to the cluster.
     #[error("cannot join the cluster")]
     Join(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// What the node has stored about its cluster cannot be read.
-    #[error("what is stored about the cluster ({what}) is damaged; {REINITIALIZE_HINT}")]
+    /// The stored cluster state is corrupt.
+    #[error("the stored cluster state ({what}) is corrupt; {REINITIALIZE_HINT}")]
     Damaged {
-        /// Which part.
+        /// The corrupt part.
         what: String,
     },
-    /// The slots that the node owns could not be taken up again in time.
-    #[error("the node could not take up its slots; see the log")]
+    /// The node did not start serving its own slots in time.
+    #[error("the node could not start serving its slots; see the log")]
     NotReady,
-    /// The cluster does not let this node grant any more.
+    /// The cluster has evicted this node, which must not grant any more.
     #[error("this node was evicted from the cluster: {reason}")]
     Evicted {
-        /// Why, and what to do about it.
+        /// The cause, and what to do about it.
         reason: String,
     },
-    /// The node cannot answer HTTP so.
-    #[error("cannot answer HTTP")]
+    /// The HTTP settings, certificate or token are unusable.
+    #[error("cannot set up the HTTP frontend")]
     Http(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// There is no password to use for the Redis protocol.
+    /// The password for the Redis protocol is missing or unreadable.
     #[error(transparent)]
     Password(#[from] PasswordError),
     /// A thread or runtime could not be started.
-    #[error("cannot start a thread; check the limits of the process")]
+    #[error("cannot start a thread; check the process's resource limits")]
     Thread(#[source] std::io::Error),
 }
 

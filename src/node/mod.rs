@@ -18,7 +18,7 @@ mod listener;
 mod options;
 mod resp;
 mod run;
-pub(crate) mod workers;
+mod workers;
 
 pub use self::error::StartError;
 #[doc(hidden)]

@@ -172,6 +172,6 @@ impl Drop for ServingGuard<'_> {
 }
 
 /// Builds a single-threaded runtime. Fails if the process is out of file descriptors.
-pub(crate) fn runtime() -> std::io::Result<Runtime> {
+pub(super) fn runtime() -> std::io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }

@@ -335,7 +335,7 @@ impl ConsensusDriver {
             };
             installations.push(Installation {
                 slot: install.slot,
-                n: install.index,
+                index: install.index,
                 acceptor_state: install.acceptor_state.encode(),
                 clock: install.clock,
                 state,

@@ -108,7 +108,10 @@ async fn only_the_next_group_is_applied_despite_duplicates_gaps_and_wrong_owners
     assert!(rejected.is_empty());
     assert!(appended.await.unwrap() >= seq, "acknowledged again");
     let (rejected, _) = apply_frames(replica, NodeId(3), &[&frames[1]]);
-    assert!(matches!(rejected[..], [(_, _, ApplyRejection::Closed)]));
+    assert!(matches!(
+        rejected[..],
+        [(_, _, ApplyRejection::NotFollowing)]
+    ));
     let (rejected, appended) = apply_frames(replica, owner, &[&frames[1]]);
     assert!(rejected.is_empty());
     let seq = appended.await.unwrap();
@@ -202,7 +205,7 @@ async fn an_installed_snapshot_continues_from_its_position_after_a_restart() {
     {}
     let installation = Installation {
         slot,
-        n: 2,
+        index: 2,
         acceptor_state: Vec::new(),
         clock: SlotTime::from_ms(1234),
         state: SlotSource::Rows(rows),

@@ -108,7 +108,7 @@ fn install_and_serve(
         let (state, clock) = state(slot);
         Installation {
             slot,
-            n: 0,
+            index: 0,
             acceptor_state: b"register".to_vec(),
             clock,
             state,
@@ -345,7 +345,7 @@ async fn a_failed_install_trips_the_fail_stop_latch_and_stores_nothing() {
     let slot = Slot::new(9).unwrap();
     let installation = Installation {
         slot,
-        n: 0,
+        index: 0,
         acceptor_state: b"register".to_vec(),
         clock: SlotTime::ZERO,
         state: SlotSource::Rows(vec![(StateId::first_in_slot(slot), b"no row".to_vec())]),

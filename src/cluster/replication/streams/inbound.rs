@@ -244,7 +244,7 @@ fn apply_groups<'e>(
         let outcome = match rejection {
             // A full table may have space by the time the group is replayed.
             ApplyRejection::Gap | ApplyRejection::Full => ApplyOutcome::Gap,
-            ApplyRejection::Closed | ApplyRejection::Unusable => ApplyOutcome::Closed,
+            ApplyRejection::NotFollowing | ApplyRejection::Unusable => ApplyOutcome::Closed,
         };
         let group = &groups[index];
         follower.on_apply_outcome(

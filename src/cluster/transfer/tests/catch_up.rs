@@ -57,7 +57,7 @@ async fn fetch(replica: &TestNode, owner: NodeId, slots: CatchUpRequest) -> Vec<
 fn install_and_follow(replica: &TestNode, epoch: Epoch, snapshots: Vec<CatchUpSnapshot>) {
     let installations = snapshots.into_iter().map(|snapshot| Installation {
         slot: snapshot.slot,
-        n: snapshot.position.index,
+        index: snapshot.position.index,
         acceptor_state: vec![1],
         clock: snapshot.clock,
         state: snapshot.rows.map_or(SlotSource::Local, SlotSource::Rows),

@@ -184,9 +184,9 @@ impl TestNode {
 
     /// Installs each `(slot, index, rows)` in `epoch`. Without rows, the local state is kept.
     fn install(&self, epoch: Epoch, slots: Vec<(Slot, u64, Option<Vec<Row>>)>) {
-        let slots = slots.into_iter().map(|(slot, n, rows)| Installation {
+        let slots = slots.into_iter().map(|(slot, index, rows)| Installation {
             slot,
-            n,
+            index,
             acceptor_state: vec![1],
             clock: self.engine.table().slot_now(slot, self.engine.now()),
             state: rows.map_or(SlotSource::Local, SlotSource::Rows),
