@@ -20,10 +20,10 @@ use crate::transport::{CloseCode, Role};
 #[tokio::test]
 async fn checks_above_the_in_flight_limit_get_a_retry_delay() {
     let overloaded = ResponseBody::Failed(WireError::Overloaded { retry_ms: 20 });
-    for (in_flight_max, in_flight_total_max) in [(4, 1000), (1000, 4)] {
+    for (max_in_flight, max_total_in_flight) in [(4, 1000), (1000, 4)] {
         let node = TestNode::start(ServerLimits {
-            max_in_flight: in_flight_max,
-            max_total_in_flight: in_flight_total_max,
+            max_in_flight,
+            max_total_in_flight,
             ..ServerLimits::default()
         });
         node.backend.update_progress(|progress| progress.synced = 0);

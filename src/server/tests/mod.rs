@@ -41,12 +41,12 @@ fn advance_ms(ms: u64) {
 /// Serves `frontend` on a free port until the server shuts down.
 pub(super) async fn serve_on_loopback(
     server: &Arc<Server>,
-    protocol: impl TcpFrontend,
+    frontend: impl TcpFrontend,
 ) -> (SocketAddr, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (protocol, shutdown) = (Arc::new(protocol), server.shutdown_signal());
-    let serving = Arc::clone(server).serve_tcp(listener, protocol, shutdown);
+    let (frontend, shutdown) = (Arc::new(frontend), server.shutdown_signal());
+    let serving = Arc::clone(server).serve_tcp(listener, frontend, shutdown);
     (address, tokio::spawn(serving))
 }
 

@@ -222,13 +222,13 @@ async fn mass_cancellation_does_not_affect_other_requests_on_the_connection() {
     frames.extend(cancelled(5000));
     frames.extend(get(20_001, "/v1/check/free?key=another"));
     connection.send(&frames).await;
-    let mut awaited = vec!["other".len(), "another".len()];
-    while !awaited.is_empty() {
+    let mut expected_limits = vec!["other".len(), "another".len()];
+    while !expected_limits.is_empty() {
         let (kind, _, payload) = next_frame(&mut connection).await;
         assert_ne!(kind, 7, "received GOAWAY: {payload:?}");
         if kind == 0 && !payload.is_empty() {
             let body: Value = serde_json::from_slice(&payload).unwrap();
-            awaited.retain(|limit| body["limit"] != *limit);
+            expected_limits.retain(|limit| body["limit"] != *limit);
         }
     }
 }

@@ -85,14 +85,14 @@ fn every_problem_is_described_with_its_status() {
             let described = document.pointer(&pointer).unwrap();
             assert_eq!(described["title"], problem.info().title);
         }
-        let everywhere = [
+        let global_problems = [
             Problem::Denied,
             Problem::NotFound,
             Problem::MethodNotAllowed,
             Problem::Internal,
         ];
         assert!(
-            listed.contains(code) || everywhere.contains(&problem),
+            listed.contains(code) || global_problems.contains(&problem),
             "no operation lists {code}"
         );
     }
