@@ -20,30 +20,31 @@ const _: () = assert!(MAX_BATCH_SIZE <= DEFAULT_MAX_IN_FLIGHT);
 /// The server's limits and timeouts. All but `max_in_flight` apply to the node as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ServerLimits {
-    /// Client connections over QUIC. An idle one costs about 50 KiB, or 10 KiB over TCP, so the default of 20,000
-    /// of each needs at most 1.2 GB.
+    /// Client connections over QUIC. An idle one costs about 50 KiB, or 10 KiB over TCP, so the
+    /// default of 20,000 of each needs at most 1.2 GB.
     pub(crate) max_connections: usize,
     /// TCP connections, each of which also needs a file descriptor.
     pub(crate) max_tcp_connections: usize,
-    /// Peer and admin connections. Each of up to 255 peers opens one for control, one for replication and one per
-    /// worker, so the default allows 250 workers per node.
+    /// Peer and admin connections. Each of up to 255 peers opens one for control, one for
+    /// replication and one per worker, so the default allows 250 workers per node.
     pub(crate) max_cluster_connections: usize,
-    /// Concurrent handshakes above which a client must first validate its address with a stateless QUIC Retry.
-    /// The default is about 50 ms of work for one core.
+    /// Concurrent handshakes above which a client must first validate its address with a stateless
+    /// QUIC Retry. The default is about 50 ms of work for one core.
     pub(crate) handshakes_before_retry: usize,
-    /// Concurrent handshakes. Larger than `handshakes_before_retry`, to leave capacity for validated clients.
+    /// Concurrent handshakes. Larger than `handshakes_before_retry`, to leave capacity for
+    /// validated clients.
     pub(crate) max_handshakes: usize,
     pub(crate) handshake_timeout: Duration,
     /// Time for a new connection to send its hello, or its password over RESP.
     pub(crate) hello_timeout: Duration,
-    /// Checks of one stream that await their response. With a 2 ms fsync the default allows 4 million grants per
-    /// second.
+    /// Checks of one stream that await their response. With a 2 ms fsync the default allows 4
+    /// million grants per second.
     pub(crate) max_in_flight: usize,
-    /// Checks of all streams that await their response. With a 10 ms fsync the default allows 6 million grants per
-    /// second.
+    /// Checks of all streams that await their response. With a 10 ms fsync the default allows 6
+    /// million grants per second.
     pub(crate) max_total_in_flight: usize,
-    /// Response bytes that slow readers have not consumed, counted separately for QUIC and TCP. A connection that
-    /// would exceed it is closed.
+    /// Response bytes that slow readers have not consumed, counted separately for QUIC and TCP. A
+    /// connection that would exceed it is closed.
     pub(crate) max_unread_bytes: usize,
     /// Time for a client to read its responses before its connection is closed.
     pub(crate) slow_reader_timeout: Duration,
@@ -71,19 +72,20 @@ impl Default for ServerLimits {
 }
 
 impl ServerLimits {
-    /// Checks and commands that wait for another node or a disk read. Half of the total, so that a stalled peer or
-    /// disk leaves capacity for requests that do not depend on it.
+    /// Checks and commands that wait for another node or a disk read. Half of the total, so that a
+    /// stalled peer or disk leaves capacity for requests that do not depend on it.
     pub(super) const fn max_deferred(&self) -> usize {
         self.max_total_in_flight.div_ceil(2)
     }
 
-    /// Deferred checks that wait for a single owner, so that one unresponsive node leaves capacity for the others.
+    /// Deferred checks that wait for a single owner, so that one unresponsive node leaves capacity
+    /// for the others.
     pub(crate) const fn max_deferred_per_owner(&self) -> usize {
         self.max_deferred().div_ceil(4)
     }
 
-    /// Decisions buffered because another check of the same request is deferred. This allows 128 per deferred
-    /// check, or about 340 MB by default.
+    /// Decisions buffered because another check of the same request is deferred. This allows 128
+    /// per deferred check, or about 340 MB by default.
     pub(super) const fn max_buffered_decisions(&self) -> usize {
         self.max_total_in_flight.saturating_mul(64)
     }
@@ -150,13 +152,15 @@ impl Admission {
             .try_acquire(from, self.limits.max_connections)
     }
 
-    /// Peers and admins have their own limit, so that clients cannot partition a node from its cluster.
+    /// Peers and admins have their own limit, so that clients cannot partition a node from its
+    /// cluster.
     pub(super) fn admit_peer_or_admin(&self) -> Option<Permit> {
         self.cluster_connections
             .try_add(1, self.limits.max_cluster_connections)
     }
 
-    /// TCP connections have their own limit, so that unauthenticated ones cannot lock out QUIC clients.
+    /// TCP connections have their own limit, so that unauthenticated ones cannot lock out QUIC
+    /// clients.
     pub(super) fn admit_tcp(&self, from: IpAddr) -> Option<ConnectionPermit> {
         self.tcp_connections
             .try_acquire(from, self.limits.max_tcp_connections)
@@ -183,7 +187,8 @@ impl Admission {
             && self.buffered_decisions.get() < self.limits.max_buffered_decisions()
     }
 
-    /// Counts checks that wait for a commit. This may exceed the limit, since they are already decided.
+    /// Counts checks that wait for a commit. This may exceed the limit, since they are already
+    /// decided.
     pub(super) fn track_in_flight(&self, checks: usize) -> Permit {
         self.in_flight.add(checks)
     }
@@ -195,7 +200,8 @@ impl Admission {
 
     /// Counts the decisions of a request that contains a deferred check.
     ///
-    /// A request with one check buffers nothing, which saves the common case a write to a shared cache line.
+    /// A request with one check buffers nothing, which saves the common case a write to a shared
+    /// cache line.
     pub(super) fn track_buffered(&self, decisions: usize) -> Option<Permit> {
         (decisions > 1).then(|| self.buffered_decisions.add(decisions))
     }
@@ -206,8 +212,8 @@ impl Admission {
             .try_add(bytes, self.limits.max_unread_bytes)
     }
 
-    /// Accounts for response bytes that a TCP client has not read. Returns `None` if its host has used up its
-    /// share, which is enforced here because TCP clients need no certificate.
+    /// Accounts for response bytes that a TCP client has not read. Returns `None` if its host has
+    /// used up its share, which is enforced here because TCP clients need no certificate.
     pub(super) fn reserve_unread_tcp(&self, reader: IpAddr, bytes: usize) -> Option<QuotaPermit> {
         let mut permit = self.unread_tcp_bytes.permit(reader);
         permit.try_grow(bytes).then_some(permit)

@@ -21,9 +21,9 @@ use crate::protocol::hello::Welcome;
 pub(crate) trait Backend: GrantTracker + Debug + 'static {
     /// Decides `checks` as one batch and appends one decision per check, in order.
     ///
-    /// Returns the ascending indices of the checks that cannot be decided immediately, because another node owns
-    /// the key, its slot is moving or its state is on disk. Their decisions are placeholders, and the caller passes
-    /// them to [`Backend::defer`].
+    /// Returns the ascending indices of the checks that cannot be decided immediately, because
+    /// another node owns the key, its slot is moving or its state is on disk. Their decisions are
+    /// placeholders, and the caller passes them to [`Backend::defer`].
     fn decide(
         &self,
         checks: &[CheckRequest<'_>],
@@ -34,7 +34,8 @@ pub(crate) trait Backend: GrantTracker + Debug + 'static {
     /// Returns independent tasks that together decide each of `checks` exactly once.
     fn defer(&self, checks: &[DeferredCheck<'_>], hop: Hop) -> Vec<BoxedTask<DeferredResults>>;
 
-    /// Executes a request other than a check or a peek, for which it returns [`WireError::Malformed`].
+    /// Executes a request other than a check or a peek, for which it returns
+    /// [`WireError::Malformed`].
     fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse;
 
     /// Waits until the commit of `barrier` is durable, locally and on a quorum. Cancel safe.

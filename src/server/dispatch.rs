@@ -26,9 +26,9 @@ use crate::types::MonoTime;
 
 /// Selects a latency histogram.
 ///
-/// QUIC records one sample per request, from the arrival of its frame until its response is ready; long polls are
-/// excluded. The others record one sample per call of [`Dispatcher::decide`]. Rejected requests are never recorded,
-/// because their low latency would hide an overload.
+/// QUIC records one sample per request, from the arrival of its frame until its response is ready;
+/// long polls are excluded. The others record one sample per call of [`Dispatcher::decide`].
+/// Rejected requests are never recorded, because their low latency would hide an overload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Frontend {
     Quic,
@@ -42,9 +42,9 @@ const FRONTEND_COUNT: usize = Frontend::Resp as usize + 1;
 
 /// Applies admission control, calls the backend and records latencies. Cheap to clone.
 ///
-/// HTTP, gRPC and RESP call [`decide`](Self::decide) and [`command`](Self::command), which resolve when the result
-/// may be sent. A QUIC stream keeps reading while responses are pending, so it calls
-/// [`decide_local`](Self::decide_local) and does its own waiting.
+/// HTTP, gRPC and RESP call [`decide`](Self::decide) and [`command`](Self::command), which resolve
+/// when the result may be sent. A QUIC stream keeps reading while responses are pending, so it
+/// calls [`decide_local`](Self::decide_local) and does its own waiting.
 #[derive(Debug, Clone)]
 pub(crate) struct Dispatcher {
     inner: Arc<DispatcherInner>,
@@ -57,7 +57,8 @@ struct DispatcherInner {
     admission: Admission,
     clock: fn() -> MonoTime,
     latencies: [StripedHistogram; FRONTEND_COUNT],
-    /// Serializes updates of the connection count, so that a stale count cannot overwrite a newer one.
+    /// Serializes updates of the connection count, so that a stale count cannot overwrite a newer
+    /// one.
     connection_count_lock: Mutex<()>,
 }
 
@@ -111,8 +112,8 @@ impl Dispatcher {
 
     /// Decides `checks` as one batch, locally or on their owners, and returns one result per check.
     ///
-    /// Resolves once every grant is durable. Dropping the future does not refund anything. Keep polling it: group
-    /// commit is driven by the tasks that wait for it.
+    /// Resolves once every grant is durable. Dropping the future does not refund anything. Keep
+    /// polling it: group commit is driven by the tasks that wait for it.
     pub(crate) async fn decide(
         &self,
         checks: &[CheckRequest<'_>],
@@ -175,7 +176,8 @@ impl Dispatcher {
             .collect()
     }
 
-    /// Runs `tasks` to completion and stores their results in `decisions`, at the `deferred` indices.
+    /// Runs `tasks` to completion and stores their results in `decisions`, at the `deferred`
+    /// indices.
     async fn run_deferred(
         &self,
         tasks: Vec<BoxedTask<DeferredResults>>,
@@ -194,10 +196,12 @@ impl Dispatcher {
         }
     }
 
-    /// Calls [`Backend::decide`] with an empty `decisions` and returns the indices of the deferred checks.
+    /// Calls [`Backend::decide`] with an empty `decisions` and returns the indices of the deferred
+    /// checks.
     ///
-    /// Deferred checks are preset to `Unavailable`, so that nothing is granted unless they are resolved. If the
-    /// node cannot defer any more, they fail with `Overloaded` instead and no indices are returned.
+    /// Deferred checks are preset to `Unavailable`, so that nothing is granted unless they are
+    /// resolved. If the node cannot defer any more, they fail with `Overloaded` instead and no
+    /// indices are returned.
     pub(super) fn decide_local(
         &self,
         checks: &[CheckRequest<'_>],
@@ -239,7 +243,8 @@ impl Dispatcher {
         }
     }
 
-    /// Executes a refund without waiting for it to become durable, which is safe: losing it only over-counts.
+    /// Executes a refund without waiting for it to become durable, which is safe: losing it only
+    /// over-counts.
     ///
     /// A forwarded refund continues in the background if this future is dropped.
     pub(super) async fn roll_back(
@@ -276,7 +281,8 @@ impl Dispatcher {
         };
         let _permit = self.admission().track_in_flight(checks);
         let mut durable = self.backend().wait_durable(barrier);
-        // Most commits finish once the other tasks of this thread have run, so avoid the cost of a timer.
+        // Most commits finish once the other tasks of this thread have run, so avoid the cost of a
+        // timer.
         if let Some(outcome) = poll_once(&mut durable).await {
             return outcome;
         }
@@ -290,7 +296,8 @@ impl Dispatcher {
             .unwrap_or(Err(WireError::ResponseLost))
     }
 
-    /// Returns the filter that replaces grants with errors unless `outcome` says that they are durable.
+    /// Returns the filter that replaces grants with errors unless `outcome` says that they are
+    /// durable.
     pub(super) fn grant_filter<'a>(
         &'a self,
         outcome: &'a Result<CommitOutcome, WireError>,
@@ -316,7 +323,8 @@ impl Dispatcher {
         self.inner.latencies[frontend as usize].snapshot()
     }
 
-    /// Registers a connection that obtained `permit` from [`Admission`], or counts its rejection if it has none.
+    /// Registers a connection that obtained `permit` from [`Admission`], or counts its rejection if
+    /// it has none.
     pub(super) fn register_connection<P>(&self, permit: Option<P>) -> Option<OpenConnection<P>> {
         if permit.is_none() {
             self.backend().record_overload();

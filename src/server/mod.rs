@@ -7,12 +7,13 @@
 //! | [`grpc`] | Envoy's rate limit service and Gubernator's API, on the HTTP listener |
 //! | [`resp`] | the Redis protocol |
 //!
-//! A frontend only decodes requests and encodes responses; it never decides, counts or caches. All frontends share
-//! one [`Dispatcher`], which applies [`admission`] control and calls the [`Backend`] with one batch of checks at a
-//! time. A grant is never sent before its commit is as durable as its policy requires.
+//! A frontend only decodes requests and encodes responses; it never decides, counts or caches. All
+//! frontends share one [`Dispatcher`], which applies [`admission`] control and calls the
+//! [`Backend`] with one batch of checks at a time. A grant is never sent before its commit is as
+//! durable as its policy requires.
 //!
-//! Every queue and buffer is bounded by [`ServerLimits`], and [`per_host`] keeps a single host from using up a
-//! limit. Invalid input ends the offending stream or connection and affects no other.
+//! Every queue and buffer is bounded by [`ServerLimits`], and [`per_host`] keeps a single host from
+//! using up a limit. Invalid input ends the offending stream or connection and affects no other.
 
 mod admission;
 mod backend;
@@ -49,7 +50,8 @@ pub(crate) use self::tests::fake_backend::FakeBackend;
 use crate::cluster::peer::PeerAcceptor;
 use crate::types::MonoTime;
 
-/// The state that all listeners of a node share. Each worker runtime serves its own sockets with it.
+/// The state that all listeners of a node share. Each worker runtime serves its own sockets with
+/// it.
 #[derive(Debug)]
 pub(crate) struct Server {
     dispatcher: Dispatcher,
@@ -83,14 +85,16 @@ impl Server {
     ///
     /// Must run on the runtime that drives `endpoint`. Dropping the future aborts all connections.
     ///
-    /// Keep the returned endpoint until all others on the same port have finished. Once a socket closes, the kernel
-    /// redistributes packets among the remaining sockets, which reset connections that they do not know.
+    /// Keep the returned endpoint until all others on the same port have finished. Once a socket
+    /// closes, the kernel redistributes packets among the remaining sockets, which reset
+    /// connections that they do not know.
     pub(crate) async fn serve_quic(self: Arc<Self>, endpoint: Endpoint) -> Endpoint {
         self.quic.serve(&endpoint).await;
         endpoint
     }
 
-    /// Accepts TCP connections for `frontend` until `shutdown` is triggered, then drains and closes them.
+    /// Accepts TCP connections for `frontend` until `shutdown` is triggered, then drains and closes
+    /// them.
     ///
     /// Must run on the runtime that drives `listener`. Dropping the future aborts all connections.
     pub(crate) async fn serve_tcp(
@@ -102,7 +106,8 @@ impl Server {
         tcp::serve(listener, frontend, &self.dispatcher, shutdown).await;
     }
 
-    /// Serves a connection on which another node forwards requests, after its hello has been answered.
+    /// Serves a connection on which another node forwards requests, after its hello has been
+    /// answered.
     #[cfg(test)]
     pub(crate) async fn serve_forwarded(
         &self,
@@ -112,7 +117,8 @@ impl Server {
         self.quic.serve_forwarded(connection, first).await
     }
 
-    /// Stops accepting connections and requests. Requests that were already read have `drain` to complete.
+    /// Stops accepting connections and requests. Requests that were already read have `drain` to
+    /// complete.
     ///
     /// A later call can only shorten the drain, and its timeout counts from that call.
     pub(crate) fn shutdown(&self, drain: Duration) {

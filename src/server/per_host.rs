@@ -1,7 +1,7 @@
 //! Fair sharing of node-wide limits between remote hosts.
 //!
-//! An idle connection, an unfinished request or an unread response holds its resources until it times out, so a
-//! single host could otherwise exhaust any limit.
+//! An idle connection, an unfinished request or an unread response holds its resources until it
+//! times out, so a single host could otherwise exhaust any limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -10,7 +10,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Identifies a host by its IPv4 address or its IPv6 /64, since one host may use any address in its /64.
+/// Identifies a host by its IPv4 address or its IPv6 /64, since one host may use any address in its
+/// /64.
 fn host_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => address.into(),
@@ -20,7 +21,8 @@ fn host_of(address: IpAddr) -> IpAddr {
 
 /// Returns the key that `key_from = "client-address"` uses for `address`.
 ///
-/// An IPv6 address maps to its /64 network, because a client could otherwise use a new address for every request.
+/// An IPv6 address maps to its /64 network, because a client could otherwise use a new address for
+/// every request.
 pub fn address_key(address: IpAddr) -> String {
     match host_of(address) {
         IpAddr::V4(address) => address.to_string(),
@@ -30,9 +32,10 @@ pub fn address_key(address: IpAddr) -> String {
 
 /// Limits the number of connections or handshakes.
 ///
-/// At the limit, a new connection evicts the oldest one of the host that has the most, provided that host is left
-/// with at least as many as the new connection's host. Otherwise the new connection is rejected. Always evicting
-/// the oldest would livelock when many clients reconnect at once.
+/// At the limit, a new connection evicts the oldest one of the host that has the most, provided
+/// that host is left with at least as many as the new connection's host. Otherwise the new
+/// connection is rejected. Always evicting the oldest would livelock when many clients reconnect at
+/// once.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionLimiter(Arc<Mutex<Connections>>);
 
@@ -135,7 +138,8 @@ impl Drop for ConnectionPermit {
 
 /// A budget, such as buffered bytes, of which no host may hold more than remains free.
 ///
-/// A single host therefore gets at most half, and however many hosts take their share, some is left for the next.
+/// A single host therefore gets at most half, and however many hosts take their share, some is left
+/// for the next.
 #[derive(Debug)]
 pub(super) struct PerHostQuota(Arc<Mutex<Usage>>);
 
@@ -172,7 +176,8 @@ impl PerHostQuota {
 }
 
 impl QuotaPermit {
-    /// Adds `amount` to the permit. Returns `false`, and adds nothing, if the host would exceed its share.
+    /// Adds `amount` to the permit. Returns `false`, and adds nothing, if the host would exceed its
+    /// share.
     pub(super) fn try_grow(&mut self, amount: usize) -> bool {
         let mut usage = self.usage.lock();
         let Some(free) = usage.free.checked_sub(amount) else {
@@ -208,8 +213,8 @@ mod tests {
 
     use super::*;
 
-    /// Connects once per letter of `hosts`, with a limit of four. In `expected`, a dash marks a connection that
-    /// was rejected or evicted.
+    /// Connects once per letter of `hosts`, with a limit of four. In `expected`, a dash marks a
+    /// connection that was rejected or evicted.
     #[track_caller]
     fn assert_survivors(hosts: &str, expected: &str) {
         let limiter = ConnectionLimiter::default();

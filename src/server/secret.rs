@@ -9,7 +9,8 @@ use subtle::ConstantTimeEq as _;
 
 /// A replaceable secret. Clones share the same value.
 ///
-/// Only its hash is stored and compared, so timing reveals neither the secret's length nor a matching prefix.
+/// Only its hash is stored and compared, so timing reveals neither the secret's length nor a
+/// matching prefix.
 #[derive(Clone)]
 pub(super) struct Secret(Arc<RwLock<Digest>>);
 

@@ -31,7 +31,8 @@ impl ShutdownSignal {
         async move { drop(receiver.wait_for(Option::is_some).await) }
     }
 
-    /// Waits for `connections` to finish, at most for the drain timeout. The caller aborts any that remain.
+    /// Waits for `connections` to finish, at most for the drain timeout. The caller aborts any that
+    /// remain.
     pub(super) async fn drain(&self, connections: &mut JoinSet<()>, protocol: &str) {
         let join_all = async {
             while let Some(result) = connections.join_next().await {

@@ -27,8 +27,8 @@ pub(crate) trait TcpFrontend: Send + Sync + 'static {
 
     /// Serves one connection.
     ///
-    /// After `shutdown` is triggered it must respond to the requests that it has read and then return. The future
-    /// is dropped if the drain times out or the connection is evicted.
+    /// After `shutdown` is triggered it must respond to the requests that it has read and then
+    /// return. The future is dropped if the drain times out or the connection is evicted.
     fn serve(
         self: Arc<Self>,
         stream: TcpStream,
@@ -38,7 +38,8 @@ pub(crate) trait TcpFrontend: Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send;
 }
 
-/// An HTTP request extension with the address of the TCP peer, which is either the client or a proxy.
+/// An HTTP request extension with the address of the TCP peer, which is either the client or a
+/// proxy.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RemoteAddress(pub(crate) IpAddr);
 
@@ -110,7 +111,8 @@ pub(super) async fn serve<F: TcpFrontend>(
 /// Writes and flushes `responses` to the client at `reader`.
 ///
 /// # Errors
-/// Besides I/O errors, fails if the client does not read them in time or its host has too many unread bytes.
+/// Besides I/O errors, fails if the client does not read them in time or its host has too many
+/// unread bytes.
 pub(super) async fn write_responses(
     stream: &mut (impl AsyncWrite + Unpin),
     reader: IpAddr,

@@ -1,7 +1,7 @@
 //! Renders the response headers that describe a rate limit.
 //!
-//! The HTTP API, the Envoy service and the tower layer all use this renderer. The IETF headers follow
-//! `draft-ietf-httpapi-ratelimit-headers-10`.
+//! The HTTP API, the Envoy service and the tower layer all use this renderer. The IETF headers
+//! follow `draft-ietf-httpapi-ratelimit-headers-10`.
 
 use std::fmt::{self, Display, Write as _};
 
@@ -47,7 +47,8 @@ impl<N: Display + Copy> RateLimitHeaders<N> {
         self.render_with_quotas(style, [self.quota], emit);
     }
 
-    /// Like [`Self::render`], but lists `quotas` in `RateLimit-Policy`, or omits that header if there are none.
+    /// Like [`Self::render`], but lists `quotas` in `RateLimit-Policy`, or omits that header if
+    /// there are none.
     pub(crate) fn render_with_quotas(
         &self,
         style: HeaderStyle,
@@ -103,7 +104,8 @@ fn usage_value(name: impl Display, usage: QuotaUsage) -> Result<String, fmt::Err
     Ok(value)
 }
 
-/// Converts milliseconds to seconds, rounding up so that a client that waits this long is not early.
+/// Converts milliseconds to seconds, rounding up so that a client that waits this long is not
+/// early.
 pub(crate) const fn ceil_seconds(ms: u64) -> u64 {
     ms.div_ceil(1000)
 }

@@ -167,7 +167,8 @@ impl GrpcCheck {
             .await
     }
 
-    /// Refunds the check's cost from the key's oldest grants, and returns the number of permits refunded.
+    /// Refunds the check's cost from the key's oldest grants, and returns the number of permits
+    /// refunded.
     pub(super) async fn refund(
         &self,
         dispatcher: &Dispatcher,
@@ -181,7 +182,8 @@ impl GrpcCheck {
         )
     }
 
-    /// Undoes the grant in `decision` with [`Dispatcher::roll_back`], and returns the number of permits refunded.
+    /// Undoes the grant in `decision` with [`Dispatcher::roll_back`], and returns the number of
+    /// permits refunded.
     pub(super) async fn roll_back(
         &self,
         decision: &WireDecision,
@@ -240,8 +242,8 @@ pub(super) fn prefixed_sha256(prefix: &str, text: &str) -> String {
     hashed
 }
 
-/// Converts an error to a gRPC status. Envoy treats every status but `OK` as a failure of the service and applies
-/// its `failure_mode_deny` setting.
+/// Converts an error to a gRPC status. Envoy treats every status but `OK` as a failure of the
+/// service and applies its `failure_mode_deny` setting.
 pub(super) fn to_status(error: &WireError) -> Status {
     let code = match error {
         WireError::KeyEmpty

@@ -1,4 +1,5 @@
-//! The gRPC services: Envoy's rate limit service, Gubernator's API with its JSON gateway, and `grpc.health.v1`.
+//! The gRPC services: Envoy's rate limit service, Gubernator's API with its JSON gateway, and
+//! `grpc.health.v1`.
 //!
 //! They form an axum router that is merged into the HTTP listener's.
 
@@ -82,8 +83,9 @@ pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
     let guard = map_request(move |request: Request| {
         let limiter = Arc::clone(&limiter);
         async move {
-            // Prevents cross-site request forgery. These routes accept a POST of any content type, which a browser
-            // sends for any web page without a preflight, but always with an `Origin` header.
+            // Prevents cross-site request forgery. These routes accept a POST of any content type,
+            // which a browser sends for any web page without a preflight, but always with an
+            // `Origin` header.
             if request.method() == Method::POST && request.headers().contains_key(ORIGIN) {
                 let status = Status::permission_denied(
                     "requests from web pages are not allowed; remove the Origin header",
@@ -104,8 +106,8 @@ pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
 
 /// Limits how long request messages take to arrive and how many bytes they occupy per host.
 ///
-/// tonic limits only the size of each message, so a client that trickles bytes could otherwise hold a megabyte per
-/// stream indefinitely.
+/// tonic limits only the size of each message, so a client that trickles bytes could otherwise hold
+/// a megabyte per stream indefinitely.
 #[derive(Debug)]
 struct MessageLimiter {
     quota: PerHostQuota,
@@ -144,7 +146,8 @@ struct LimitedBody {
     chunks: BodyDataStream,
     permit: QuotaPermit,
     timeout: Duration,
-    /// Started when the body first has to wait. Most bodies are complete by the time they are polled.
+    /// Started when the body first has to wait. Most bodies are complete by the time they are
+    /// polled.
     timer: Option<Pin<Box<Sleep>>>,
 }
 

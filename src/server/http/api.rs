@@ -39,8 +39,9 @@ pub(super) struct CheckApi {
     renderer: ResponseRenderer,
     key_source: KeySource,
     auth: BearerAuth,
-    /// Only the query string can override this. A header must not, because proxies forward their clients' headers,
-    /// and a client could use a tiny timeout to make the node give up on the key's owner.
+    /// Only the query string can override this. A header must not, because proxies forward their
+    /// clients' headers, and a client could use a tiny timeout to make the node give up on the
+    /// key's owner.
     default_timeout: Duration,
     bodies: BodyReader,
 }
@@ -100,8 +101,9 @@ impl CheckApi {
     /// Returns the key of a request that does not specify one.
     fn extract_key(&self, headers: &HeaderMap, remote: IpAddr) -> Result<String, ApiError> {
         let key = self.key_source.extract(headers, remote);
-        // A missing or invalid key header is the fault of the proxy's client. With a custom deny status, reject it
-        // with that status: nginx's `auth_request` treats any other as a failure of the node.
+        // A missing or invalid key header is the fault of the proxy's client. With a custom deny
+        // status, reject it with that status: nginx's `auth_request` treats any other as a failure
+        // of the node.
         let deny_status = self.renderer.deny_status();
         if matches!(self.key_source, KeySource::Header(_))
             && deny_status != StatusCode::TOO_MANY_REQUESTS
@@ -257,8 +259,8 @@ pub(super) enum KeySource {
     /// Requests must specify their key.
     None,
     Header(HeaderName),
-    /// The client's address, as recorded in `X-Forwarded-For` by the outermost trusted proxy, or the address of the
-    /// TCP peer if there are no trusted proxies.
+    /// The client's address, as recorded in `X-Forwarded-For` by the outermost trusted proxy, or
+    /// the address of the TCP peer if there are no trusted proxies.
     Address {
         trusted_proxies: usize,
     },
@@ -268,7 +270,8 @@ impl KeySource {
     fn extract(&self, headers: &HeaderMap, remote: IpAddr) -> Result<String, ApiError> {
         match self {
             Self::None => Err(Problem::KeyEmpty.with_detail(
-                "missing key; pass `key` in the query or the body, or set key_from in [http] of node.toml",
+                "missing key; pass `key` in the query or the body, or set key_from in [http] of \
+                 node.toml",
             )),
             Self::Header(name) => header_key(headers, name),
             Self::Address { trusted_proxies: 0 } => Ok(address_key(remote)),
@@ -297,8 +300,8 @@ fn header_key(headers: &HeaderMap, name: &HeaderName) -> Result<String, ApiError
     Ok(key.to_owned())
 }
 
-/// Returns the `X-Forwarded-For` entry that the outermost of `trusted_proxies` (at least one) appended. Entries to
-/// its left come from the client and may be forged.
+/// Returns the `X-Forwarded-For` entry that the outermost of `trusted_proxies` (at least one)
+/// appended. Entries to its left come from the client and may be forged.
 fn forwarded_address(headers: &HeaderMap, trusted_proxies: usize) -> Result<IpAddr, ApiError> {
     headers
         .get_all(X_FORWARDED_FOR)
@@ -309,7 +312,8 @@ fn forwarded_address(headers: &HeaderMap, trusted_proxies: usize) -> Result<IpAd
         .and_then(|entry| parse_address(std::str::from_utf8(entry).ok()?.trim()))
         .ok_or_else(|| {
             bad_request(format!(
-                "X-Forwarded-For has no valid client address from the outermost of {trusted_proxies} trusted proxies"
+                "X-Forwarded-For has no valid client address from the outermost of \
+                 {trusted_proxies} trusted proxies"
             ))
         })
 }

@@ -1,8 +1,9 @@
 //! Serves one HTTP/1.1 or HTTP/2 connection with hyper, and enforces the limits that hyper lacks.
 //!
-//! A connection is closed when it has been idle, or has left a response unread, for the idle timeout. It is closed
-//! immediately when its host exceeds its quota of unread bytes or cancelled requests. On shutdown the node waits
-//! for its own handlers, but not for a client that does not read.
+//! A connection is closed when it has been idle, or has left a response unread, for the idle
+//! timeout. It is closed immediately when its host exceeds its quota of unread bytes or cancelled
+//! requests. On shutdown the node waits for its own handlers, but not for a client that does not
+//! read.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -44,8 +45,8 @@ const MAX_HEAD_BYTES: u16 = 16 * 1024;
 /// Browsers send about twenty headers, and proxies add about ten.
 const MAX_HEADERS: usize = 64;
 
-/// Concurrent streams per HTTP/2 connection. Each waits for one commit, which allows about 100,000 grants per
-/// second.
+/// Concurrent streams per HTTP/2 connection. Each waits for one commit, which allows about 100,000
+/// grants per second.
 const MAX_STREAMS: u32 = 256;
 
 /// Bytes read in one poll of a connection. This is far more than [`MAX_STREAMS`] checks need.
@@ -57,7 +58,8 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a closing connection stays open after its handlers have finished.
 const CLOSE_GRACE: Duration = Duration::from_secs(1);
 
-/// Added to the size of each unread chunk, because the stream that it keeps open costs more than a short response.
+/// Added to the size of each unread chunk, because the stream that it keeps open costs more than a
+/// short response.
 const CHUNK_OVERHEAD_BYTES: usize = 1024;
 
 /// Serves connections with hyper and the axum router.
@@ -126,7 +128,8 @@ impl HyperServer {
                     Poll::Pending if !activity.charge_cancelled(&mut cancellations) => {
                         Poll::Ready(Err("too many cancelled requests".into()))
                     }
-                    // hyper has written all that it could, so the remaining chunks are waiting for the client.
+                    // hyper has written all that it could, so the remaining chunks are waiting for
+                    // the client.
                     Poll::Pending
                         if !activity.charge_unread(self.dispatcher.admission(), peer.ip()) =>
                     {
@@ -157,7 +160,7 @@ impl HyperServer {
                     if closing && is_idle {
                         return;
                     } else if !closing && is_stalled {
-                        tracing::debug!(address = %peer, "connection closed: the client does not read");
+                        tracing::debug!(address = %peer, "connection closed: slow reader");
                         return;
                     } else if is_idle {
                         closing = true;
@@ -178,7 +181,8 @@ impl HyperServer {
         builder
             .http1()
             .timer(TokioTimer::new())
-            // A client may shut down its sending side after the request and still expect the response.
+            // A client may shut down its sending side after the request and still expect the
+            // response.
             .half_close(true)
             .header_read_timeout(self.limits.idle_timeout)
             .max_buf_size(MAX_HEAD_BYTES.into())
@@ -210,8 +214,8 @@ impl RequestHandler {
         _busy: BusyGuard,
     ) -> Result<Response, Infallible> {
         if self.activity.busy.load(Ordering::Relaxed) > u64::from(MAX_STREAMS) {
-            // Only cancelled requests can exceed the stream limit. hyper drops one when it first yields, so yield
-            // before doing any work.
+            // Only cancelled requests can exceed the stream limit. hyper drops one when it first
+            // yields, so yield before doing any work.
             self.activity.cancelled.fetch_add(1, Ordering::Relaxed);
             yield_now().await;
         }
@@ -253,7 +257,8 @@ struct Activity {
     busy: AtomicU64,
     /// Dropped [`BusyGuard`]s.
     completed: AtomicU64,
-    /// Requests that were probably cancelled before they started, and are not yet charged to the host's quota.
+    /// Requests that were probably cancelled before they started, and are not yet charged to the
+    /// host's quota.
     cancelled: AtomicUsize,
     bytes_this_poll: AtomicUsize,
     next_chunk_id: AtomicU64,
@@ -275,7 +280,8 @@ impl Activity {
         cancelled == 0 || permit.try_grow(cancelled)
     }
 
-    /// Charges new unread chunks to the host of `reader`. Returns `false` if it has exceeded its quota.
+    /// Charges new unread chunks to the host of `reader`. Returns `false` if it has exceeded its
+    /// quota.
     fn charge_unread(&self, admission: &Admission, reader: IpAddr) -> bool {
         self.unread.lock().values_mut().all(|chunk| {
             if chunk.permit.is_none() {
@@ -336,8 +342,8 @@ impl Drop for BusyGuard {
 
 /// Yields after [`MAX_BYTES_PER_POLL`].
 ///
-/// `h2` decodes all available requests before it dispatches the first, and a decoded request can need a hundred
-/// times its size on the wire.
+/// `h2` decodes all available requests before it dispatches the first, and a decoded request can
+/// need a hundred times its size on the wire.
 struct BudgetedReader<R> {
     inner: R,
     activity: Arc<Activity>,

@@ -1,8 +1,10 @@
-//! Serves `GET /v1/check/{policy}?key=…` over HTTP/1.1 without hyper and axum, which cost more than the check.
+//! Serves `GET /v1/check/{policy}?key=…` over HTTP/1.1 without hyper and axum, which cost more than
+//! the check.
 //!
-//! A connection stays here as long as it sends only such requests. Anything else, including an incomplete request,
-//! is handed to hyper together with the rest of the connection. The fast path therefore never rejects a request,
-//! and both paths produce their responses with [`CheckApi::decide`].
+//! A connection stays here as long as it sends only such requests. Anything else, including an
+//! incomplete request, is handed to hyper together with the rest of the connection. The fast path
+//! therefore never rejects a request, and both paths produce their responses with
+//! [`CheckApi::decide`].
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -134,7 +136,8 @@ struct SimpleCheck<'a> {
 }
 
 impl<'a> SimpleCheck<'a> {
-    /// Parses the request at the start of `bytes`, if it is complete and unambiguously a simple check.
+    /// Parses the request at the start of `bytes`, if it is complete and unambiguously a simple
+    /// check.
     fn parse(bytes: &'a [u8]) -> Option<Self> {
         let mut headers = [EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);

@@ -1,5 +1,5 @@
-//! The liveness and readiness endpoints, and the [`StatusProbe`] that they share with the metrics and the status
-//! page.
+//! The liveness and readiness endpoints, and the [`StatusProbe`] that they share with the metrics
+//! and the status page.
 
 use std::fmt::Debug;
 use std::pin::pin;
@@ -38,7 +38,8 @@ const POLICY_SYNC_MS: u64 = 1000;
 pub(crate) trait MetricsSource: Debug + Send + Sync + 'static {
     fn metrics(&self) -> NodeMetrics;
 
-    /// Whether the cluster's policies are active. A joining node uses its own file until it has fetched them.
+    /// Whether the cluster's policies are active. A joining node uses its own file until it has
+    /// fetched them.
     fn has_policies(&self) -> bool;
 }
 
@@ -110,10 +111,11 @@ impl StatusProbe {
         self.source.metrics()
     }
 
-    /// Returns a snapshot taken after this call began, or `None` on timeout, as when the disk is stalled.
+    /// Returns a snapshot taken after this call began, or `None` on timeout, as when the disk is
+    /// stalled.
     ///
-    /// All callers that arrive before a query starts share it, so none waits for more than two queries, and a flood
-    /// of scrapes cannot delay readiness probes.
+    /// All callers that arrive before a query starts share it, so none waits for more than two
+    /// queries, and a flood of scrapes cannot delay readiness probes.
     pub(super) async fn snapshot(&self) -> Option<Arc<StatusSnapshot>> {
         let started_before = self.queries_started.load(Ordering::Relaxed);
         let lock = Arc::clone(&self.latest).lock_owned();
@@ -141,7 +143,8 @@ impl StatusProbe {
     }
 }
 
-/// Counts the slots that this node serves with fewer in-sync replicas than configured, if it reports replication.
+/// Counts the slots that this node serves with fewer in-sync replicas than configured, if it
+/// reports replication.
 pub(super) fn under_replicated_slots(ring: &RingStatus) -> Option<u64> {
     let replicas = &ring.replicas;
     if replicas.wanted == 0 {
@@ -169,7 +172,8 @@ impl Readiness {
         Self { probe, shutdown }
     }
 
-    /// Spawns a task that evaluates readiness until shutdown. The value is `None` until the first result.
+    /// Spawns a task that evaluates readiness until shutdown. The value is `None` until the first
+    /// result.
     pub(super) fn spawn_watcher(self) -> watch::Receiver<Option<bool>> {
         let (sender, receiver) = watch::channel(None);
         tokio::spawn(async move {
@@ -213,7 +217,8 @@ pub(super) async fn healthz() -> Response {
     ok_json(r#"{"status":"alive"}"#)
 }
 
-/// `GET /readyz`: 200, or 503 with the reasons. With `in_sync=1`, all of the node's replicas must also be in sync.
+/// `GET /readyz`: 200, or 503 with the reasons. With `in_sync=1`, all of the node's replicas must
+/// also be in sync.
 pub(super) async fn readyz(
     State(readiness): State<Readiness>,
     uri: Uri,
@@ -264,8 +269,8 @@ fn leaving(ring: &RingStatus) -> Option<String> {
 
 /// A node that starts without reaching any peer may not serve its replicas.
 ///
-/// A node that is partitioned while it serves slots stays ready. All nodes may be in that state, and degraded
-/// decisions are then better than none.
+/// A node that is partitioned while it serves slots stays ready. All nodes may be in that state,
+/// and degraded decisions are then better than none.
 fn isolated(ring: &RingStatus) -> Option<String> {
     let mut peers = peers(ring).peekable();
     let all_down = peers.peek().is_some() && peers.all(|peer| peer.state == NodeState::Down);

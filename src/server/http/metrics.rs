@@ -28,7 +28,8 @@ pub(super) struct MetricsEndpoint {
     dispatcher: Dispatcher,
     http: Arc<HttpCounters>,
     envoy: Arc<EnvoyCounters>,
-    /// Allows one scrape to be encoded at a time, because tens of thousands of policies need much memory.
+    /// Allows one scrape to be encoded at a time, because tens of thousands of policies need much
+    /// memory.
     encoding: Arc<Mutex<()>>,
 }
 
@@ -172,7 +173,8 @@ fn denial_reasons(policy: &PolicyMetrics) -> impl Iterator<Item = (&'static str,
     let degraded = DegradedReason::ALL
         .into_iter()
         .zip(policy.degraded_by_reason)
-        // After a storage failure a check that is not allowed returns an error, and is counted as one.
+        // After a storage failure a check that is not allowed returns an error, and is counted as
+        // one.
         .filter(|(reason, _)| *reason != DegradedReason::StorageFailed)
         .map(|(reason, counts)| (reason.as_str(), counts.denied));
     [("over_limit", policy.denied)].into_iter().chain(degraded)

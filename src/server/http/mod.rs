@@ -1,8 +1,8 @@
 //! The HTTP listener: HTTP/1.1 and HTTP/2, with or without TLS.
 //!
-//! Every connection starts on the [`fast_path`], which handles simple checks, and moves to hyper ([`connection`])
-//! at the first other request. The router serves the REST [`api`], the [`health`] probes, [`metrics`], the
-//! [`status_page`], the [`openapi`] document and the gRPC services.
+//! Every connection starts on the [`fast_path`], which handles simple checks, and moves to hyper
+//! ([`connection`]) at the first other request. The router serves the REST [`api`], the [`health`]
+//! probes, [`metrics`], the [`status_page`], the [`openapi`] document and the gRPC services.
 //!
 //! Checks are not authenticated here. Restrict them with a proxy or with TLS client certificates.
 
@@ -146,8 +146,9 @@ impl HttpFrontend {
         })
     }
 
-    /// Starts the periodic readiness probe on the current runtime, which should not be one that a stalled disk can
-    /// block. Otherwise the probe starts on the worker that accepts the first connection.
+    /// Starts the periodic readiness probe on the current runtime, which should not be one that a
+    /// stalled disk can block. Otherwise the probe starts on the worker that accepts the first
+    /// connection.
     pub(crate) fn start_readiness_probe(&self, dispatcher: &Dispatcher, shutdown: &ShutdownSignal) {
         self.services(dispatcher, shutdown);
     }
@@ -278,7 +279,8 @@ fn router(routes: [Route; 9], grpc: Router) -> Router {
         .with_state(())
 }
 
-/// Responds with 405 to methods that are not in `allowed`. That includes `HEAD`, which axum derives from `GET`.
+/// Responds with 405 to methods that are not in `allowed`. That includes `HEAD`, which axum derives
+/// from `GET`.
 fn reject_other_methods(allowed: &'static str, handlers: MethodRouter) -> MethodRouter {
     let reject = move |method: Method| async move {
         let method = truncate(method.as_str(), 32);

@@ -50,7 +50,8 @@ impl OpenApiDocument {
             .map(|problem| (problem.info().code, self.describe(problem)))
             .collect();
         if self.key_required {
-            // `POST /v1/check/{policy}` is left alone: OpenAPI cannot express "in the query or in the body".
+            // `POST /v1/check/{policy}` is left alone: OpenAPI cannot express "in the query or in
+            // the body".
             let components = &mut document["components"];
             components["parameters"]["Key"]["required"] = json!(true);
             components["schemas"]["Check"]["required"] = json!(["policy", "key"]);

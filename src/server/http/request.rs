@@ -32,16 +32,19 @@ pub(super) struct HttpLimits {
     pub(super) max_total_body_bytes: usize,
     /// Time from the first to the last byte of a body.
     pub(super) body_timeout: Duration,
-    /// Time from a response to the end of the next request head. It exceeds the keep-alive timeouts of nginx (60 s)
-    /// and Go (90 s), so that they close first and never send a request on a closing connection.
+    /// Time from a response to the end of the next request head. It exceeds the keep-alive timeouts
+    /// of nginx (60 s) and Go (90 s), so that they close first and never send a request on a
+    /// closing connection.
     pub(super) idle_timeout: Duration,
     /// Time for the TLS handshake.
     pub(super) handshake_timeout: Duration,
-    /// HTTP/2 requests that may be cancelled before they start, per `idle_timeout` (the "rapid reset" attack).
+    /// HTTP/2 requests that may be cancelled before they start, per `idle_timeout` (the "rapid
+    /// reset" attack).
     ///
-    /// One host may use at most half, and exceeding that closes its connection. The limit is generous because Envoy
-    /// multiplexes all its clients on one connection, lets each cancel about 500 requests at once, and may fail
-    /// open if the connection is lost. The default tolerates forty such clients.
+    /// One host may use at most half, and exceeding that closes its connection. The limit is
+    /// generous because Envoy multiplexes all its clients on one connection, lets each cancel about
+    /// 500 requests at once, and may fail open if the connection is lost. The default tolerates
+    /// forty such clients.
     pub(super) max_cancelled: usize,
 }
 
@@ -88,7 +91,8 @@ pub(super) struct QueryParams<'a> {
 }
 
 impl<'a> QueryParams<'a> {
-    /// Rejects repeated parameters and any that are not `allowed`: ignoring a misspelt `cost` would under-count.
+    /// Rejects repeated parameters and any that are not `allowed`: ignoring a misspelt `cost` would
+    /// under-count.
     pub(super) fn parse(query: Option<&'a str>, allowed: &[Param]) -> Result<Self, ApiError> {
         let mut params = Self::default();
         let pairs = query.unwrap_or_default().split('&');
@@ -151,7 +155,8 @@ fn decode_query(text: &str) -> Result<Cow<'_, str>, ApiError> {
     percent_decode(text, true)
 }
 
-/// Stricter than the usual crates, which accept `%zz` or replace invalid UTF-8 and would thereby merge keys.
+/// Stricter than the usual crates, which accept `%zz` or replace invalid UTF-8 and would thereby
+/// merge keys.
 fn percent_decode(text: &str, plus_is_space: bool) -> Result<Cow<'_, str>, ApiError> {
     let is_escape = |byte| byte == b'%' || (byte == b'+' && plus_is_space);
     if !text.bytes().any(is_escape) {

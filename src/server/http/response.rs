@@ -213,7 +213,8 @@ impl ApiError {
         self.into_http_with(&[], None, None)
     }
 
-    /// Builds the response, with the decision of a single check or the results of a batch in its body.
+    /// Builds the response, with the decision of a single check or the results of a batch in its
+    /// body.
     fn into_http_with(
         self,
         violated_policies: &[&str],
@@ -340,7 +341,8 @@ impl ResponseRenderer {
 
     /// Renders the policy and result of each check in a batch.
     ///
-    /// The status is that of the first error, or else the deny status if any check was denied, or else 200.
+    /// The status is that of the first error, or else the deny status if any check was denied, or
+    /// else 200.
     pub(super) fn batch(self, results: &[(&str, CheckResult)]) -> BufferedResponse {
         let body = BatchResults {
             answers: results
@@ -408,7 +410,8 @@ impl<'a> DecisionView<'a> {
         }
     }
 
-    /// Finds the deciding limit by its permit count, because a decision does not include its window.
+    /// Finds the deciding limit by its permit count, because a decision does not include its
+    /// window.
     fn deciding_quota(self) -> Quota<QuotaName<'a>> {
         let unknown_limit = Quota {
             name: QuotaName {

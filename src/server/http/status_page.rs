@@ -52,7 +52,8 @@ pub(super) async fn page() -> Response {
     (headers, HTML).into_response()
 }
 
-/// `GET /v1/events`: a [`StatusView`] immediately and then every second, until shutdown or `timeout_ms`.
+/// `GET /v1/events`: a [`StatusView`] immediately and then every second, until shutdown or
+/// `timeout_ms`.
 pub(super) async fn events(
     State(feed): State<Arc<StatusFeed>>,
     method: Method,
@@ -89,8 +90,8 @@ fn updates(mut receiver: watch::Receiver<LatestView>) -> impl Stream<Item = Arc<
     })
 }
 
-/// Broadcasts views to all open pages. Views are expensive, so a single task builds them while there are
-/// subscribers.
+/// Broadcasts views to all open pages. Views are expensive, so a single task builds them while
+/// there are subscribers.
 #[derive(Debug)]
 pub(super) struct StatusFeed {
     probe: StatusProbe,
@@ -140,7 +141,8 @@ impl StatusFeed {
         }
     }
 
-    /// Unregisters `sender` if it has no subscribers. The lock keeps a new one from attaching to it meanwhile.
+    /// Unregisters `sender` if it has no subscribers. The lock keeps a new one from attaching to it
+    /// meanwhile.
     fn retire_if_unused(&self, sender: &watch::Sender<LatestView>) -> bool {
         let mut publisher = self.publisher.lock();
         let is_unused = sender.receiver_count() == 0;
@@ -162,7 +164,8 @@ impl StatusFeed {
             };
             let mut view = StatusView::new(status, snapshot.ring(), &current, &previous);
             for policy in &mut view.policies {
-                // The lookup fails for the entry that aggregates inline policies, which then shows no limits.
+                // The lookup fails for the entry that aggregates inline policies, which then shows
+                // no limits.
                 let limits = self.dispatcher.backend().limits(policy.name, "");
                 let limits = limits.iter().flat_map(Limits::as_slice);
                 policy.limits = limits.map(ToString::to_string).collect();
@@ -188,7 +191,8 @@ struct StatusView<'a> {
     version: &'a str,
     uptime_ms: u64,
     nodes: Vec<NodeView<'a>>,
-    /// Runs of consecutive slots: length, owner and target owner, the latter two as indices into `nodes`.
+    /// Runs of consecutive slots: length, owner and target owner, the latter two as indices into
+    /// `nodes`.
     runs: &'a [(u16, u16, u16)],
     hand_offs: Vec<HandOffView<'a>>,
     checks: u64,
@@ -305,7 +309,8 @@ fn node_views(ring: &RingStatus) -> Vec<NodeView<'_>> {
     views
 }
 
-/// Ranks policies by denials since `previous`, then by total denials, then by name. Leaves `limits` empty.
+/// Ranks policies by denials since `previous`, then by total denials, then by name. Leaves `limits`
+/// empty.
 fn top_policies<'a>(current: &'a PolicySample, previous: &PolicySample) -> Vec<PolicyView<'a>> {
     let elapsed_ms = current.uptime_ms.saturating_sub(previous.uptime_ms);
     let allowed = |policy: &PolicyMetrics| policy.allowed + policy.shadow_denied;
@@ -314,7 +319,8 @@ fn top_policies<'a>(current: &'a PolicySample, previous: &PolicySample) -> Vec<P
         .iter()
         .enumerate()
         .map(|(index, now)| {
-            // Indices shift when the policy set changes. The affected policies then show no traffic for one event.
+            // Indices shift when the policy set changes. The affected policies then show no traffic
+            // for one event.
             let before = previous.policies.get(index);
             let before = before
                 .filter(|before| before.policy == now.policy)

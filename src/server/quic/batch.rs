@@ -22,11 +22,13 @@ use crate::types::MonoTime;
 /// Capacity of each vector that an idle stream retains.
 const IDLE_CAPACITY: usize = 256;
 
-/// The input contains an oversized frame or one without a request id, so the stream cannot continue.
+/// The input contains an oversized frame or one without a request id, so the stream cannot
+/// continue.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BadFrame;
 
-/// The current batch of a stream. It is reused, so that a steady stream does not allocate its vectors again.
+/// The current batch of a stream. It is reused, so that a steady stream does not allocate its
+/// vectors again.
 ///
 /// Each call of [`decide`](Self::decide) must be followed by one of [`respond`](Self::respond).
 #[derive(Debug)]
@@ -36,9 +38,11 @@ pub(super) struct RequestBatch {
     remote: RemoteIdentity,
     /// The earliest time at which the batch can have arrived.
     arrived: MonoTime,
-    /// How long the batch may have been queued before it was read. It is deducted from each request's timeout.
+    /// How long the batch may have been queued before it was read. It is deducted from each
+    /// request's timeout.
     queued_ms: u64,
-    /// Empty between batches and kept only for their capacity, because the items borrow from the input.
+    /// Empty between batches and kept only for their capacity, because the items borrow from the
+    /// input.
     spare: Checks<'static>,
     decisions: BatchDecisions,
     requests: Vec<AdmittedRequest>,
@@ -90,7 +94,8 @@ impl RequestBatch {
 
     /// Consumes and decides all complete frames in `input`.
     ///
-    /// Rejections are appended to `output`. Requests that are deferred or need an fsync move to `pending`.
+    /// Rejections are appended to `output`. Requests that are deferred or need an fsync move to
+    /// `pending`.
     ///
     /// # Errors
     /// If a frame is unreadable. The requests before it are still decided.
@@ -154,7 +159,8 @@ impl RequestBatch {
 
     /// Checks authorization, deadline and capacity, and returns the remaining timeout.
     fn admit(&self, request: &BatchedRequest<'_>, in_flight: usize) -> Result<Duration, WireError> {
-        // A reset lets a key exceed its limit, so it needs a certificate, just as it needs the token over HTTP.
+        // A reset lets a key exceed its limit, so it needs a certificate, just as it needs the
+        // token over HTTP.
         let is_reset = matches!(
             request.body,
             BatchedBody::Command(RequestBody::Reset { .. })
@@ -174,7 +180,8 @@ impl RequestBatch {
         Ok(Duration::from_millis(timeout_ms))
     }
 
-    /// Adds an admitted request to the batch, or to `pending` if it is a command that cannot complete immediately.
+    /// Adds an admitted request to the batch, or to `pending` if it is a command that cannot
+    /// complete immediately.
     fn enqueue(
         &mut self,
         request: BatchedRequest<'_>,
@@ -217,7 +224,8 @@ impl RequestBatch {
         self.dispatcher.decide_local(checks, mode, decisions)
     }
 
-    /// Moves every request that contains a deferred check to `pending`, with the tasks that decide those checks.
+    /// Moves every request that contains a deferred check to `pending`, with the tasks that decide
+    /// those checks.
     fn defer(
         &mut self,
         batch: &Checks<'_>,
@@ -286,9 +294,11 @@ impl RequestBatch {
             .push(group, self.arrived, read_at.plus(longest_timeout));
     }
 
-    /// Waits for the commit of the requests still in the batch, appends their responses and clears the batch.
+    /// Waits for the commit of the requests still in the batch, appends their responses and clears
+    /// the batch.
     pub(super) async fn respond(&mut self, output: &mut Vec<u8>) {
-        // Encode first and assume success, so that the responses can be written as soon as the commit is done.
+        // Encode first and assume success, so that the responses can be written as soon as the
+        // commit is done.
         let start = output.len();
         self.encode(GrantFilter::Durable, output);
         let barrier = self

@@ -11,8 +11,8 @@ use crate::protocol::frame::{FrameBuffer, FrameError, encode};
 
 /// Request bytes after which a stream stops reading and decides a batch.
 ///
-/// A check can be four bytes long and needs up to fifty times that while it is decided, so this keeps a batch at a
-/// few megabytes.
+/// A check can be four bytes long and needs up to fifty times that while it is decided, so this
+/// keeps a batch at a few megabytes.
 pub(super) const MAX_READ_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,8 @@ pub(super) async fn read_frame<'a>(
     buffer.take().ok().flatten().ok_or(FrameReadError::TooLarge)
 }
 
-/// Appends the response to a check or peek request, with any grant that `filter` rejects replaced by an error.
+/// Appends the response to a check or peek request, with any grant that `filter` rejects replaced
+/// by an error.
 pub(super) fn encode_decisions(
     id: u64,
     decisions: &[PendingDecision],

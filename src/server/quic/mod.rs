@@ -1,16 +1,17 @@
 //! The native protocol over QUIC.
 //!
-//! This file accepts connections, checks the role in their certificate and exchanges the hello. Each stream then
-//! gets its own task, which repeats these steps:
+//! This file accepts connections, checks the role in their certificate and exchanges the hello.
+//! Each stream then gets its own task, which repeats these steps:
 //!
 //! 1. [`stream`] reads everything that has arrived, without waiting for more.
-//! 2. [`batch`] decodes the complete frames, rejects expired or excess requests, and decides all checks as one
-//!    batch.
+//! 2. [`batch`] decodes the complete frames, rejects expired or excess requests, and decides all
+//!    checks as one batch.
 //! 3. Responses that need no fsync wait for a single commit and are sent in a single write.
-//! 4. Responses that need an fsync, another node or a disk read move to [`pending`], and the stream keeps reading.
+//! 4. Responses that need an fsync, another node or a disk read move to [`pending`], and the stream
+//!    keeps reading.
 //!
-//! Requests on one stream may be executed and answered in any order. Within a batch, commands run before checks.
-//! A client that needs ordering must wait for each response.
+//! Requests on one stream may be executed and answered in any order. Within a batch, commands run
+//! before checks. A client that needs ordering must wait for each response.
 
 mod batch;
 mod framing;
@@ -42,8 +43,8 @@ use crate::protocol::hello::{Hello, HelloResponse, VERSIONS, negotiate_version};
 use crate::transport::tls::{Alpn, RemoteIdentity};
 use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, Role, tls_alert};
 
-/// Time allowed after the drain for close frames to reach the clients. Most need a tenth of it, but quinn keeps a
-/// connection that was abandoned after its first packet for a whole idle timeout.
+/// Time allowed after the drain for close frames to reach the clients. Most need a tenth of it, but
+/// quinn keeps a connection that was abandoned after its first packet for a whole idle timeout.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Longest prefix of a client's user agent that is logged.
@@ -204,7 +205,8 @@ impl QuicFrontend {
         let Some(mut guard) = self.dispatcher.register_connection(permit) else {
             return Some(CloseCode::Full);
         };
-        // A node uses the client protocol to relay requests when it cannot reach their owner itself.
+        // A node uses the client protocol to relay requests when it cannot reach their owner
+        // itself.
         let hop = match RemoteIdentity::of(connection) {
             RemoteIdentity::Authenticated(Role::Node) => Hop::Relayed,
             _ => Hop::Client,
@@ -242,7 +244,8 @@ impl QuicFrontend {
             .await
     }
 
-    /// Hands a connection to the cluster layer, which hands it back if it carries forwarded requests.
+    /// Hands a connection to the cluster layer, which hands it back if it carries forwarded
+    /// requests.
     async fn serve_peer(&self, connection: &Connection) -> Close {
         let permit = self.dispatcher.admission().admit_peer_or_admin();
         let Some(_guard) = self.dispatcher.register_connection(permit) else {
@@ -370,7 +373,8 @@ impl QuicFrontend {
                 }
             }
         }
-        // Each stream responds to the requests that it has read. The drain timeout bounds this wait.
+        // Each stream responds to the requests that it has read. The drain timeout bounds this
+        // wait.
         while let Some(end) = streams.join_next().await {
             if let Some(code) = fatal_close_code(&end) {
                 return Some(code);
@@ -428,7 +432,8 @@ fn fatal_close_code(end: &Result<StreamEnd, JoinError>) -> Option<CloseCode> {
     }
 }
 
-/// Removes control characters and truncates to [`MAX_AGENT_BYTES`], so that the result is safe to log.
+/// Removes control characters and truncates to [`MAX_AGENT_BYTES`], so that the result is safe to
+/// log.
 fn sanitize_agent(agent: &str) -> String {
     let mut sanitized = String::new();
     for c in agent.chars().filter(|c| !c.is_control()) {

@@ -1,6 +1,7 @@
 //! Responses that a stream holds back while it keeps reading.
 //!
-//! Their number is bounded by `ServerLimits::max_in_flight`, which is enforced before requests are decided.
+//! Their number is bounded by `ServerLimits::max_in_flight`, which is enforced before requests are
+//! decided.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -23,8 +24,8 @@ use crate::server::admission::Permit;
 use crate::server::dispatch::{Dispatcher, joint_barrier, poll_once};
 use crate::types::MonoTime;
 
-/// How often deadlines are checked during a slow fsync. This needs one timer per stream instead of one per group,
-/// and a client that has already timed out is not hurt by a late error.
+/// How often deadlines are checked during a slow fsync. This needs one timer per stream instead of
+/// one per group, and a client that has already timed out is not hurt by a late error.
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Long polls per stream. Clients use one, and each can produce a large response at any time.
@@ -38,7 +39,8 @@ pub(super) struct PendingResponses {
     deferred: DeferredRequests,
 }
 
-/// An event from [`PendingResponses::next`], which must be passed straight to [`PendingResponses::complete`].
+/// An event from [`PendingResponses::next`], which must be passed straight to
+/// [`PendingResponses::complete`].
 pub(super) enum ResponseReady {
     /// The first fsync group is durable, has failed or has timed out.
     Fsync(CommitResult),
@@ -161,13 +163,15 @@ impl FsyncGroup {
 
 /// A queue of [`FsyncGroup`]s.
 ///
-/// Commit numbers only increase, so groups become durable in order. A group whose clients have all timed out is
-/// failed out of order, so that a stalled fsync does not hold capacity that other requests could use.
+/// Commit numbers only increase, so groups become durable in order. A group whose clients have all
+/// timed out is failed out of order, so that a stalled fsync does not hold capacity that other
+/// requests could use.
 pub(super) struct AwaitingFsync {
     dispatcher: Dispatcher,
     groups: VecDeque<QueuedGroup>,
-    /// The wait for the first group. It must survive cancellation: a waiter leads the commit only after it has been
-    /// polled several times, which a busy stream would never reach if the wait restarted on every read.
+    /// The wait for the first group. It must survive cancellation: a waiter leads the commit only
+    /// after it has been polled several times, which a busy stream would never reach if the wait
+    /// restarted on every read.
     front_wait: Option<BoxedTask<CommitResult>>,
     in_flight: usize,
     deadline_timer: Pin<Box<Sleep>>,
@@ -207,7 +211,8 @@ impl AwaitingFsync {
         });
     }
 
-    /// Resolves when the first group can be encoded. An expired group is moved to the front first. Cancel safe.
+    /// Resolves when the first group can be encoded. An expired group is moved to the front first.
+    /// Cancel safe.
     async fn wait_front(&mut self) -> CommitResult {
         while let Some(front) = self.groups.front() {
             let barrier = front.barrier;
@@ -261,8 +266,8 @@ impl AwaitingFsync {
 
 /// Requests that wait for another node, a moving slot or a disk read.
 ///
-/// A request completes when all its checks are decided and its local grants are durable. Requests never wait for
-/// each other.
+/// A request completes when all its checks are decided and its local grants are durable. Requests
+/// never wait for each other.
 pub(super) struct DeferredRequests {
     dispatcher: Dispatcher,
     requests: BTreeMap<RequestKey, DeferredRequest>,
@@ -273,7 +278,8 @@ pub(super) struct DeferredRequests {
     long_polls: FuturesUnordered<BoxedTask<DeferredEvent>>,
 }
 
-/// Identifies a deferred request. Request ids are unsuitable, because the client chooses them and may repeat one.
+/// Identifies a deferred request. Request ids are unsuitable, because the client chooses them and
+/// may repeat one.
 type RequestKey = u64;
 
 struct DeferredRequest {
@@ -285,7 +291,8 @@ struct DeferredRequest {
     outstanding: usize,
     /// The result of committing the checks that were granted locally.
     commit: CommitResult,
-    /// Covers `outstanding`. Long polls have none, because idle clients would otherwise use up the limit.
+    /// Covers `outstanding`. Long polls have none, because idle clients would otherwise use up the
+    /// limit.
     permit: Option<Permit>,
     _buffered: Option<Permit>,
 }
@@ -480,7 +487,8 @@ impl DeferredRequests {
             }
         }
         if self.tasks.is_empty() {
-            // Only a backend bug can leave a request without a task. Its checks are still set to `Unavailable`.
+            // Only a backend bug can leave a request without a task. Its checks are still set to
+            // `Unavailable`.
             for key in self.keys_where(|request| !request.is_long_poll()) {
                 tracing::error!("a deferred check was never decided; please report this bug");
                 self.respond(key, output);

@@ -31,7 +31,8 @@ const MAX_CHUNKS: usize = 32;
 /// Capacity of the output buffer that an idle stream retains.
 const IDLE_OUTPUT_CAPACITY: usize = 16 * 1024;
 
-/// A finishing stream considers its client dead after this many consecutive probes go unacknowledged.
+/// A finishing stream considers its client dead after this many consecutive probes go
+/// unacknowledged.
 const MAX_MISSED_PROBES: u32 = 8;
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -50,7 +51,8 @@ pub(super) enum StreamEnd {
 
 /// A long-lived stream of pipelined requests.
 ///
-/// It does not read while a write is blocked, so QUIC flow control pushes back on a client that reads slowly.
+/// It does not read while a write is blocked, so QUIC flow control pushes back on a client that
+/// reads slowly.
 pub(super) struct RequestStream {
     dispatcher: Dispatcher,
     connection: Connection,
@@ -63,7 +65,8 @@ pub(super) struct RequestStream {
     output: Vec<u8>,
     /// Whether `input` holds the beginning of a frame.
     has_partial_frame: bool,
-    /// When the receive side was last polled. Bytes that are available without waiting arrived after this.
+    /// When the receive side was last polled. Bytes that are available without waiting arrived
+    /// after this.
     last_polled: MonoTime,
 }
 
@@ -178,7 +181,8 @@ impl RequestStream {
         }
     }
 
-    /// Appends the `filled` chunks and any others that are available to `input`, up to [`MAX_READ_BYTES`].
+    /// Appends the `filled` chunks and any others that are available to `input`, up to
+    /// [`MAX_READ_BYTES`].
     ///
     /// Returns the earliest time at which they can have arrived.
     async fn fill_input(&mut self, mut filled: usize, waited: bool) -> MonoTime {
@@ -264,10 +268,11 @@ impl RequestStream {
         Ok(())
     }
 
-    /// Writes `bytes`, and closes the connection if the client is too slow or the node has too many unread bytes.
+    /// Writes `bytes`, and closes the connection if the client is too slow or the node has too many
+    /// unread bytes.
     ///
-    /// Pending responses keep completing into `output` while the write is blocked. They hold node-wide permits,
-    /// which a client must not be able to pin by not reading.
+    /// Pending responses keep completing into `output` while the write is blocked. They hold
+    /// node-wide permits, which a client must not be able to pin by not reading.
     async fn write(&mut self, bytes: &[u8]) -> Result<(), StreamEnd> {
         const SLOW_READER: StreamEnd = StreamEnd::Close(CloseCode::SlowReader);
         let mut write = pin!(self.send.write_all(bytes));
@@ -293,7 +298,8 @@ impl RequestStream {
         }
     }
 
-    /// Writes all pending responses, finishes the stream and waits until the client has received everything.
+    /// Writes all pending responses, finishes the stream and waits until the client has received
+    /// everything.
     async fn finish(&mut self) -> StreamEnd {
         if let Err(end) = self.drain_pending().await {
             return end;
@@ -314,8 +320,8 @@ impl RequestStream {
                 Ok(Err(_)) => StreamEnd::Lost,
                 Err(_) => StreamEnd::Close(CloseCode::SlowReader),
             },
-            // A live client acknowledges packets even if it does not read. A dead one must not delay shutdown
-            // for the whole drain timeout.
+            // A live client acknowledges packets even if it does not read. A dead one must not
+            // delay shutdown for the whole drain timeout.
             () = silence => StreamEnd::Lost,
         }
     }

@@ -6,8 +6,8 @@
 //! | `ECHO "h\x69" \r\n` | the same, inline, with the quoting of redis-cli |
 //! | `*0\r\n`, `*-1\r\n`, `\r\n` | empty |
 //!
-//! The result does not depend on how the input is split into reads, and every length is validated before the parser
-//! waits for that many bytes.
+//! The result does not depend on how the input is split into reads, and every length is validated
+//! before the parser waits for that many bytes.
 
 use std::fmt::Display;
 use std::ops::Range;
@@ -21,7 +21,8 @@ pub(super) const MAX_COMMAND_BYTES: usize = 128 * 1024;
 /// Enough for a sign, 20 digits and the line ending.
 const MAX_LENGTH_LINE_BYTES: usize = 24;
 
-/// A protocol error. The connection must be closed, because the start of the next command is unknown.
+/// A protocol error. The connection must be closed, because the start of the next command is
+/// unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ParseError {
     #[error("invalid multibulk length; a command has at most {MAX_ARGUMENTS} arguments")]
@@ -53,7 +54,8 @@ pub(super) struct Parser {
 }
 
 impl Parser {
-    /// Parses the command at the start of `input` and returns its length, or `None` if it is incomplete.
+    /// Parses the command at the start of `input` and returns its length, or `None` if it is
+    /// incomplete.
     ///
     /// An inline command is unquoted in place.
     pub(super) fn next(&mut self, input: &mut [u8]) -> Result<Option<usize>, ParseError> {
@@ -124,8 +126,8 @@ impl Parser {
     }
 }
 
-/// Parses the integer on the line at `start`. Returns it with the start of the next line, or `None` if the line is
-/// incomplete.
+/// Parses the integer on the line at `start`. Returns it with the start of the next line, or `None`
+/// if the line is incomplete.
 fn parse_length(
     input: &[u8],
     start: usize,

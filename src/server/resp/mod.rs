@@ -1,10 +1,12 @@
-//! The Redis protocol, RESP2 and RESP3, with the commands `RATELIMIT` and redis-cell's `CL.THROTTLE`.
+//! The Redis protocol, RESP2 and RESP3, with the commands `RATELIMIT` and redis-cell's
+//! `CL.THROTTLE`.
 //!
-//! A connection reads whatever has arrived, parses it ([`codec`]), decides all checks in it as one batch
-//! ([`pipeline`]) and writes the replies in command order with a single write. Commands that do not need the limiter
-//! are handled by the [`session`].
+//! A connection reads whatever has arrived, parses it ([`codec`]), decides all checks in it as one
+//! batch ([`pipeline`]) and writes the replies in command order with a single write. Commands that
+//! do not need the limiter are handled by the [`session`].
 //!
-//! A connection does not read while a write is blocked, so TCP pushes back on a client that reads slowly.
+//! A connection does not read while a write is blocked, so TCP pushes back on a client that reads
+//! slowly.
 
 mod codec;
 mod pipeline;
@@ -144,14 +146,17 @@ impl RespConnection {
             let bytes_read = tokio::select! {
                 biased;
                 result = self.read() => result?,
-                () = &mut timer, if timer_purpose.is_some() => return Err(io::ErrorKind::TimedOut.into()),
+                () = &mut timer, if timer_purpose.is_some() => {
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
                 () = &mut shutting_down => break,
             };
             let buffered = self.input.len();
             if bytes_read == 0 || self.process_input().await? == Flow::Close {
                 return Ok(());
             }
-            // The timer runs from the first byte of a command, so only a completed command restarts it.
+            // The timer runs from the first byte of a command, so only a completed command restarts
+            // it.
             if self.input.len() < buffered && timer_purpose == Some(Awaiting::RestOfCommand) {
                 timer_purpose = None;
             }
@@ -238,8 +243,8 @@ impl RespConnection {
         Ok(())
     }
 
-    /// Shuts down the sending side and discards input. Closing with unread input would reset the connection, and
-    /// the client might never see the error.
+    /// Shuts down the sending side and discards input. Closing with unread input would reset the
+    /// connection, and the client might never see the error.
     async fn linger(&mut self) -> io::Result<()> {
         self.stream.shutdown().await?;
         let mut discarded = 0;

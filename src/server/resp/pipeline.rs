@@ -7,7 +7,8 @@ use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, WireDecision};
 use crate::protocol::error::WireError;
 use crate::types::ceil_seconds;
 
-/// A pipeline ends once its immediate replies exceed this size, because a short command can have a long reply.
+/// A pipeline ends once its immediate replies exceed this size, because a short command can have a
+/// long reply.
 const MAX_IMMEDIATE_REPLY_BYTES: usize = 64 * 1024;
 
 /// The largest `CL.THROTTLE` parameter. It keeps the derived policy name within 64 bytes.
@@ -38,9 +39,11 @@ struct PipelinedCheck<'a> {
     policy: CheckPolicy<'a>,
     key: &'a str,
     cost: u64,
-    /// The requested quantity exceeds the limit. The key is only read, and the reply says that retrying is futile.
+    /// The requested quantity exceeds the limit. The key is only read, and the reply says that
+    /// retrying is futile.
     never_allowed: bool,
-    /// The length of `immediate_replies` when this check was added, which is where its reply belongs.
+    /// The length of `immediate_replies` when this check was added, which is where its reply
+    /// belongs.
     reply_offset: usize,
 }
 
@@ -52,7 +55,8 @@ enum CheckPolicy<'a> {
 }
 
 impl<'a> Pipeline<'a> {
-    /// Parses commands from `input` until the pipeline has `max_checks` checks, and executes all other commands.
+    /// Parses commands from `input` until the pipeline has `max_checks` checks, and executes all
+    /// other commands.
     ///
     /// Returns the number of bytes consumed, and what to do next.
     pub(super) fn fill(
@@ -81,7 +85,8 @@ impl<'a> Pipeline<'a> {
             if arguments.len() == 0 {
                 continue;
             }
-            // As Redis does, stop before the body of an HTTP request, which a malicious web page could control.
+            // As Redis does, stop before the body of an HTTP request, which a malicious web page
+            // could control.
             if arguments.is(0, "post") || arguments.is(0, "host:") {
                 break NextStep::Invalid(ParseError::Http);
             }
@@ -142,7 +147,8 @@ impl<'a> Pipeline<'a> {
             period_s: parse_u64(arguments.get(4))?,
         };
         let key = parse_str(arguments.get(1))?;
-        // Most pipelines repeat one limit, so reuse the last throttle instead of formatting its name again.
+        // Most pipelines repeat one limit, so reuse the last throttle instead of formatting its
+        // name again.
         if self
             .throttles
             .last()
@@ -209,8 +215,8 @@ fn parse_u64(argument: &[u8]) -> Result<u64, RespError> {
         .ok_or(RespError::NotAnInteger)
 }
 
-/// Appends redis-cell's reply: limited (0 or 1), limit, remaining, seconds until a retry can succeed (-1 if allowed
-/// or never), and seconds until the limit is fully reset.
+/// Appends redis-cell's reply: limited (0 or 1), limit, remaining, seconds until a retry can
+/// succeed (-1 if allowed or never), and seconds until the limit is fully reset.
 ///
 /// RESP3 gets the same array, because many clients negotiate it by default.
 fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, never_allowed: bool) {
@@ -251,7 +257,8 @@ const fn error_prefix(error: &WireError) -> &'static str {
     }
 }
 
-/// redis-cell allows `max_burst + 1` permits at once, and replenishes `count` of them every `period_s` seconds.
+/// redis-cell allows `max_burst + 1` permits at once, and replenishes `count` of them every
+/// `period_s` seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ThrottleParams {
     max_burst: u64,
@@ -261,12 +268,14 @@ struct ThrottleParams {
 
 /// The sliding window that approximates redis-cell's GCRA for some [`ThrottleParams`].
 ///
-/// The limit is `max_burst + 1`, and the window is the time that redis-cell needs to replenish that many permits,
-/// rounded up to a millisecond. Whatever is allowed here, redis-cell would allow too: in any time `t` this grants at
-/// most `limit * (floor(t / window) + 1)` permits, and redis-cell up to `limit + floor(t * count / period)`.
+/// The limit is `max_burst + 1`, and the window is the time that redis-cell needs to replenish that
+/// many permits, rounded up to a millisecond. Whatever is allowed here, redis-cell would allow too:
+/// in any time `t` this grants at most `limit * (floor(t / window) + 1)` permits, and redis-cell up
+/// to `limit + floor(t * count / period)`.
 ///
-/// The converse does not hold. redis-cell replenishes a burst gradually, whereas here each permit returns only when
-/// it is a whole window old. Windows of a few milliseconds also reduce the long-run rate.
+/// The converse does not hold. redis-cell replenishes a burst gradually, whereas here each permit
+/// returns only when it is a whole window old. Windows of a few milliseconds also reduce the
+/// long-run rate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Throttle {
     params: ThrottleParams,

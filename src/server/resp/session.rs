@@ -1,4 +1,5 @@
-//! The command table, and the per-connection state behind the commands that do not need the limiter.
+//! The command table, and the per-connection state behind the commands that do not need the
+//! limiter.
 
 use super::codec::{
     Arguments, RespVersion, write_array, write_bulk, write_empty_set, write_integer, write_map,
@@ -106,7 +107,8 @@ impl RespCommand {
     }
 }
 
-/// An error reply that does not come from the limiter. Messages that clients match on are the same as in Redis.
+/// An error reply that does not come from the limiter. Messages that clients match on are the same
+/// as in Redis.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RespError {
     #[error("ERR unknown command '{0}'; COMMAND lists the supported commands")]
@@ -154,7 +156,8 @@ pub(super) struct RespSession {
     client_id: u64,
     client_name: Vec<u8>,
     version: RespVersion,
-    /// Set between `MULTI` and `EXEC`. Clients look only at the reply to `EXEC`, so nothing in between may count.
+    /// Set between `MULTI` and `EXEC`. Clients look only at the reply to `EXEC`, so nothing in
+    /// between may count.
     in_transaction: bool,
     password: Option<Secret>,
     authenticated: bool,
@@ -245,8 +248,8 @@ impl RespSession {
         Ok(())
     }
 
-    /// The only user is `default`. As in Redis, it accepts any password if none is configured, but `AUTH` without a
-    /// user name then fails.
+    /// The only user is `default`. As in Redis, it accepts any password if none is configured, but
+    /// `AUTH` without a user name then fails.
     fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), RespError> {
         let password_matches = match &self.password {
             Some(secret) => secret.matches(password),

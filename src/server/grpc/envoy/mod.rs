@@ -1,12 +1,15 @@
 //! `envoy.service.ratelimit.v3.RateLimitService`, which Envoy's rate limit filters call.
 //!
-//! Each descriptor of a request is mapped to a [`DescriptorAction`] by the rules of its domain. The actions run in this order:
+//! Each descriptor of a request is mapped to a [`DescriptorAction`] by the rules of its domain. The
+//! actions run in this order:
 //!
-//! 1. Descriptors with their own `hits_addend` are counted independently and never rolled back. Envoy uses them to
-//!    report usage after a response, when nobody reads the result and only later requests can be denied.
+//! 1. Descriptors with their own `hits_addend` are counted independently and never rolled back.
+//!    Envoy uses them to report usage after a response, when nobody reads the result and only later
+//!    requests can be denied.
 //! 2. All other descriptors are counted together or not at all ([`consume_all`]).
-//! 3. If nothing was over its limit and nothing failed, negative hits are refunded from the oldest grants. Callers
-//!    should not refund hits that are older than the window, because newer grants would be refunded instead.
+//! 3. If nothing was over its limit and nothing failed, negative hits are refunded from the oldest
+//!    grants. Callers should not refund hits that are older than the window, because newer grants
+//!    would be refunded instead.
 
 mod response;
 #[cfg(test)]
@@ -124,7 +127,8 @@ impl EnvoyService {
         }
     }
 
-    /// Executes `actions` in the order given in the module documentation, and returns one outcome for each.
+    /// Executes `actions` in the order given in the module documentation, and returns one outcome
+    /// for each.
     async fn execute(
         &self,
         actions: &[DescriptorAction],
@@ -181,7 +185,8 @@ impl EnvoyService {
             };
             let result = result.expect("one result per check");
             if was_peek && is_degraded(result) {
-                // The request was decided without this descriptor, which must not appear to have denied it.
+                // The request was decided without this descriptor, which must not appear to have
+                // denied it.
                 return DescriptorOutcome::allowed();
             }
             DescriptorOutcome::decided(check, result, self.dispatcher.backend())
@@ -189,7 +194,8 @@ impl EnvoyService {
         Ok(outcomes.collect())
     }
 
-    /// Counts a descriptor that has its own `hits_addend`. Zero hits ask whether any permit is left.
+    /// Counts a descriptor that has its own `hits_addend`. Zero hits ask whether any permit is
+    /// left.
     ///
     /// If the hits exceed what is left, the rest is consumed, so that the next request is denied.
     async fn report(&self, check: &GrpcCheck, deadline: MonoTime) -> CheckResult {
@@ -206,7 +212,8 @@ impl EnvoyService {
         if !leaves_permits {
             return result;
         }
-        // Peek again, because another limit of the policy may have less left than the one that denied.
+        // Peek again, because another limit of the policy may have less left than the one that
+        // denied.
         let Ok(mut current) = check.peek(0, dispatcher, deadline).await else {
             return result;
         };
@@ -332,10 +339,11 @@ impl EnvoyService {
 
 /// Consumes all `checks` as one batch, and rolls the grants back unless every check is allowed.
 ///
-/// This never over-admits, but it can over-count. Until a rollback arrives, a concurrent request may be denied that
-/// would otherwise have been allowed, and a grant whose rollback is lost stays counted until it leaves the window.
-/// Reservations would not work here: a key can hold only a few, and every request of a busy service may carry
-/// the same descriptor. If the key was reset meanwhile, its owner does not apply the rollback to newer grants.
+/// This never over-admits, but it can over-count. Until a rollback arrives, a concurrent request
+/// may be denied that would otherwise have been allowed, and a grant whose rollback is lost stays
+/// counted until it leaves the window. Reservations would not work here: a key can hold only a few,
+/// and every request of a busy service may carry the same descriptor. If the key was reset
+/// meanwhile, its owner does not apply the rollback to newer grants.
 async fn consume_all(
     dispatcher: Dispatcher,
     checks: Vec<GrpcCheck>,
@@ -375,8 +383,8 @@ async fn consume_all(
     results
 }
 
-/// Once a request is denied, further work only refines the response. It gets half of the remaining time, because
-/// an unresponsive owner must not make Envoy time out and fail open.
+/// Once a request is denied, further work only refines the response. It gets half of the remaining
+/// time, because an unresponsive owner must not make Envoy time out and fail open.
 fn timeout_after_denial(remaining: Duration) -> Duration {
     remaining / 2
 }
@@ -410,8 +418,9 @@ fn validate(request: &RateLimitRequest) -> Result<(), Status> {
 
 /// Maps a descriptor to its action.
 ///
-/// A descriptor with a limit override bypasses the rules and uses an inline policy, keyed by the domain and all its
-/// entries. If inline policies are disabled the call fails, because ignoring the override could over-admit.
+/// A descriptor with a limit override bypasses the rules and uses an inline policy, keyed by the
+/// domain and all its entries. If inline policies are disabled the call fails, because ignoring the
+/// override could over-admit.
 fn plan(
     request: &RateLimitRequest,
     descriptor: &RateLimitDescriptor,

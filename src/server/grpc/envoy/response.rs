@@ -58,8 +58,8 @@ impl DescriptorOutcome {
         }
     }
 
-    /// Reports a limit of zero, like Envoy's reference service. Its window is a day, because a client that gets no
-    /// reset time retries immediately.
+    /// Reports a limit of zero, like Envoy's reference service. Its window is a day, because a
+    /// client that gets no reset time retries immediately.
     pub(super) fn blocked() -> Self {
         Self {
             over_limit: true,
@@ -100,7 +100,8 @@ impl DescriptorOutcome {
     }
 
     fn into_status(self) -> DescriptorStatus {
-        // Envoy derives its own headers from `current_limit`, which would be wrong if the usage is unknown.
+        // Envoy derives its own headers from `current_limit`, which would be wrong if the usage is
+        // unknown.
         let limit = self.limit.filter(|limit| !limit.degraded);
         // Envoy drops fractions of a second, so round up.
         let duration_until_reset = limit.as_ref().map(|limit| {
@@ -125,7 +126,8 @@ impl DescriptorOutcome {
 }
 
 impl DecidingLimit {
-    /// Finds the deciding limit by its permit count. After an error, it is taken to be the smallest.
+    /// Finds the deciding limit by its permit count. After an error, it is taken to be the
+    /// smallest.
     fn new(policy: &str, limits: &Limits, result: &CheckResult) -> Self {
         let decision = result.as_ref().ok();
         let permits = decision.map_or_else(|| limits.min_permits(), |decision| decision.limit);
@@ -135,7 +137,8 @@ impl DecidingLimit {
             .find(|limit| limit.permits() == permits)
             .map_or(0, |limit| limit.window_ms());
         let reset_after_ms = match decision {
-            // The cost exceeds the limit and the window is empty. A reset time of zero would cause a retry loop.
+            // The cost exceeds the limit and the window is empty. A reset time of zero would cause
+            // a retry loop.
             Some(denial) if !denial.allowed && denial.reset_after_ms == 0 => window_ms,
             Some(decision) => decision.reset_after_ms,
             None => 0,

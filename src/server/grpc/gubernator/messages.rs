@@ -1,7 +1,8 @@
 //! The messages of `gubernator.proto`, without the fields that are ignored, and their JSON form.
 //!
-//! As in Gubernator's gateway, JSON requests may use snake case or camel case, 64-bit integers may be strings, and
-//! enums may be numbers or names. Responses use snake case, write integers as strings and include every field.
+//! As in Gubernator's gateway, JSON requests may use snake case or camel case, 64-bit integers may
+//! be strings, and enums may be numbers or names. Responses use snake case, write integers as
+//! strings and include every field.
 
 use prost::Message;
 use serde::de::Error as _;

@@ -1,7 +1,8 @@
 //! `pb.gubernator.V1` over gRPC and as JSON, for existing Gubernator clients.
 //!
-//! Both of Gubernator's algorithms map to the sliding window: at most `limit` hits in any `duration`. An item's
-//! `name` names an inline policy, so `allow_request_limits` must be enabled. `burst` and `metadata` are ignored.
+//! Both of Gubernator's algorithms map to the sliding window: at most `limit` hits in any
+//! `duration`. An item's `name` names an inline policy, so `allow_request_limits` must be enabled.
+//! `burst` and `metadata` are ignored.
 //!
 //! | item | effect |
 //! |---|---|
@@ -59,17 +60,18 @@ const MAX_ITEMS: usize = 1000;
 const UNSUPPORTED_BEHAVIORS: [(i32, &str); 3] = [
     (
         GLOBAL,
-        "behavior GLOBAL is not supported: the key's owner decides every check, so that the limit is never \
-         exceeded; remove the flag",
+        "behavior GLOBAL is not supported: the key's owner decides every check, so that the \
+         limit is never exceeded; remove the flag",
     ),
     (
         MULTI_REGION,
-        "behavior MULTI_REGION is not supported: each key is counted in one cluster; remove the flag",
+        "behavior MULTI_REGION is not supported: each key is counted in one cluster; remove the \
+         flag",
     ),
     (
         DURATION_IS_GREGORIAN,
-        "behavior DURATION_IS_GREGORIAN is not supported: windows slide and do not follow the calendar; \
-         send the duration in milliseconds",
+        "behavior DURATION_IS_GREGORIAN is not supported: windows slide and do not follow the \
+         calendar; send the duration in milliseconds",
     ),
 ];
 
@@ -147,7 +149,8 @@ impl GubernatorService {
             .map_err(|_| Status::deadline_exceeded(WireError::ResponseLost.to_string()))
     }
 
-    /// Executes the items in order. Consecutive checks, and consecutive peeks, are decided as one batch.
+    /// Executes the items in order. Consecutive checks, and consecutive peeks, are decided as one
+    /// batch.
     async fn execute_all(&self, items: &[Item<'_>], deadline: MonoTime) -> Vec<RateLimitResp> {
         let mut responses = Vec::with_capacity(items.len());
         for batch in items.chunk_by(|first, second| can_batch(&first.action, &second.action)) {
@@ -203,8 +206,9 @@ impl GubernatorService {
                 item.response(&result, Some(LimitStatus::OverLimit))
             }
             ItemAction::Peek(_) => {
-                // Gubernator's leaky bucket never reports a peek as over the limit. Its token bucket does so after
-                // a denied hit, but denials are not recorded here, so an exhausted limit stands in for that.
+                // Gubernator's leaky bucket never reports a peek as over the limit. Its token
+                // bucket does so after a denied hit, but denials are not recorded here, so an
+                // exhausted limit stands in for that.
                 let result = result();
                 let over_limit = item.request.algorithm != LEAKY_BUCKET
                     && result
@@ -246,7 +250,8 @@ impl GubernatorService {
     }
 }
 
-/// Whether two consecutive items can share a batch. A drain must finish before the next item is decided.
+/// Whether two consecutive items can share a batch. A drain must finish before the next item is
+/// decided.
 const fn can_batch(first: &ItemAction, second: &ItemAction) -> bool {
     matches!(
         (first, second),
@@ -269,8 +274,9 @@ impl<'a> Item<'a> {
 
     /// Builds the response from the latest result for the item's key.
     ///
-    /// If `status` is already established it is reported even if `latest` is an error, with no permits remaining.
-    /// An error would make the client retry, and a refund would then be applied twice.
+    /// If `status` is already established it is reported even if `latest` is an error, with no
+    /// permits remaining. An error would make the client retry, and a refund would then be applied
+    /// twice.
     fn response(&self, latest: &CheckResult, status: Option<LimitStatus>) -> RateLimitResp {
         let (remaining, reset_after_ms) = match (latest, status) {
             (Ok(decision), _) => (decision.remaining, saturate_i64(decision.reset_after_ms)),

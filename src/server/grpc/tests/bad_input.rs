@@ -149,7 +149,8 @@ async fn incomplete_messages_of_one_host_do_not_lock_out_others() {
     other_host.check(request).await.unwrap();
 }
 
-/// Reads a body with chunks of these sizes through `limiter`. Unless it `ends`, the body then stalls.
+/// Reads a body with chunks of these sizes through `limiter`. Unless it `ends`, the body then
+/// stalls.
 async fn read_limited(
     limiter: &MessageLimiter,
     chunks: &[usize],
