@@ -13,7 +13,7 @@ use crate::types::{Epoch, Slot, SlotTime};
 /// Something that is written at once, all or nothing.
 #[derive(Debug, Clone)]
 pub(super) enum Write {
-    /// Registers of [`crate::cluster::consensus::event::Effect::Persist`].
+    /// Registers of [`crate::cluster::consensus::ConsensusEffect::Persist`].
     Registers(Vec<(Slot, AcceptorState)>),
     /// Registers and the states that go with them.
     Install(Vec<(Slot, AcceptorState, SlotState)>),

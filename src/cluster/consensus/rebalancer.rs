@@ -24,7 +24,7 @@ pub(super) struct Rebalancer {
 
 /// A possible hand-off of one slot.
 #[derive(Debug, Clone, Copy)]
-struct HandOff {
+struct PlannedHandOff {
     owner: NodeId,
     /// False if this node already has the data, as a replica.
     needs_pre_copy: bool,
@@ -58,7 +58,12 @@ impl Rebalancer {
 
     /// A slot with a single target can move at any time. With several targets, this node must first
     /// be an up-to-date replica: it is a learner until the owner adds it to the replica set.
-    fn hand_off(&self, cx: &Context, follower: &FollowerRole, slot: Slot) -> Option<HandOff> {
+    fn hand_off(
+        &self,
+        cx: &Context,
+        follower: &FollowerRole,
+        slot: Slot,
+    ) -> Option<PlannedHandOff> {
         let table = cx.slots();
         if !is_assigned(cx, slot) || table.owned().contains(slot) {
             return None;
@@ -68,7 +73,7 @@ impl Rebalancer {
         let is_reachable = self.reachable.contains(&owner) && cx.is_connected(owner);
         let has_data = table.is_replica(slot) && follower.follows_owner(cx, slot);
         let is_only_target = targets.as_slice().len() == 1;
-        (is_reachable && (has_data || is_only_target)).then_some(HandOff {
+        (is_reachable && (has_data || is_only_target)).then_some(PlannedHandOff {
             owner,
             needs_pre_copy: !has_data,
             new_replicas: if is_only_target {
