@@ -12,7 +12,7 @@ use super::queue::{AfterSync, NodeEvent};
 use super::state::SlotState;
 use super::wire::{CaughtUp, Wire};
 use super::world::{MS, World};
-use crate::cluster::consensus::event::{CaughtUpSlot, ConsensusEvent, DataSource, TaskId};
+use crate::cluster::consensus::{CaughtUpSlot, ConsensusEvent, DataSource, TaskId};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet};
 
 /// How long a state waits for commits that are on their way.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::judge::GrantId;
 use super::state::SlotState;
 use crate::algorithm::StartupClocks;
-use crate::cluster::consensus::state::AcceptorState;
+use crate::cluster::consensus::AcceptorState;
 use crate::types::{Epoch, Slot, SlotTime};
 
 /// Something that is written at once, all or nothing.

@@ -10,9 +10,9 @@ use super::mutations::Mutation;
 use super::queue::{AfterSync, Happening, NodeEvent};
 use super::words::brief;
 use super::world::{MS, World};
-use crate::cluster::consensus::event::{ConsensusEffect, ConsensusEvent, TaskId};
-use crate::cluster::consensus::message::ConsensusMessage;
-use crate::cluster::consensus::state::AcceptorState;
+use crate::cluster::consensus::{
+    AcceptorState, ConsensusEffect, ConsensusEvent, ConsensusMessage, TaskId,
+};
 use crate::types::{MonoTime, Slot, SlotPosition, SlotRecord, SlotSet};
 
 impl World {

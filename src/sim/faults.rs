@@ -6,7 +6,7 @@ use super::machine::{node_id, node_of};
 use super::mutations::Mutation;
 use super::queue::{Happening, NodeEvent};
 use super::world::{MS, World};
-use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::consensus::ConsensusEvent;
 use crate::types::{NodeId, Replicas, SLOT_COUNT, Slot, mix};
 
 /// Everything that can go wrong or be done.

@@ -5,7 +5,7 @@ use super::machine::{node_id, node_of};
 use super::mutations::Mutation;
 use super::replica_link::{found, one};
 use super::world::World;
-use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::consensus::ConsensusEvent;
 use crate::cluster::replication::{ApplyOutcome, BufferedGroup as Kept};
 use crate::types::{Epoch, Slot, SlotSet};
 

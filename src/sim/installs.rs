@@ -8,7 +8,7 @@ use super::queue::{AfterSync, NodeEvent};
 use super::state::SlotState;
 use super::world::{MS, World};
 use crate::algorithm::SlotClock;
-use crate::cluster::consensus::event::{ConsensusEvent, DataSource, SlotInstall, TaskId};
+use crate::cluster::consensus::{ConsensusEvent, DataSource, SlotInstall, TaskId};
 use crate::types::{Epoch, Position, Replicas, Slot, SlotConfig, SlotSet};
 
 impl World {

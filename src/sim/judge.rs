@@ -3,7 +3,7 @@
 use super::invariants::{self, Invariant};
 use super::ledger::Ledger;
 use super::state::{Key, SlotState};
-use crate::cluster::consensus::state::AcceptorState;
+use crate::cluster::consensus::AcceptorState;
 use crate::policy::Limits;
 use crate::types::{Epoch, Position, Slot, SlotConfig, SlotTime};
 

@@ -10,7 +10,7 @@ use super::machine::node_id;
 use super::queue::{AfterSync, Happening, NodeEvent};
 use super::wire::{Asker, Wire};
 use super::world::{MS, World};
-use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::consensus::ConsensusEvent;
 use crate::cluster::gossip::swim::SwimEvent;
 use crate::types::SlotConfig;
 
@@ -177,7 +177,9 @@ impl World {
                 weight,
             } => self.weighed(node, weighed, weight),
             NodeEvent::Applied { version } => self.applied(node, version),
-            NodeEvent::Vouched { gone } => self.step(node, ConsensusEvent::ForceRecover { gone }),
+            NodeEvent::Vouched { gone } => {
+                self.step(node, ConsensusEvent::ForceRecover { lost: gone })
+            }
             other => self.replicates(node, other),
         }
     }

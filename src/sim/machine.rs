@@ -11,9 +11,7 @@ use super::replica_link::Visit;
 use super::state::{KEYS_PER_SLOT, SlotState};
 use super::wire::{Answer, Asker};
 use crate::algorithm::SlotClock;
-use crate::cluster::consensus::Consensus;
-use crate::cluster::consensus::event::{ConsensusEffect, TaskId};
-use crate::cluster::consensus::state::AcceptorState;
+use crate::cluster::consensus::{AcceptorState, Consensus, ConsensusEffect, TaskId};
 use crate::cluster::gossip::swim::Swim;
 use crate::cluster::replication::{CommitFanout, QuorumTracker, Watermarks};
 use crate::types::{

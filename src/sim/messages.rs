@@ -6,8 +6,7 @@ use super::mutations::Mutation;
 use super::wire::Wire;
 use super::words::brief_message;
 use super::world::{MS, World};
-use crate::cluster::consensus::event::ConsensusEvent;
-use crate::cluster::consensus::message::{ConsensusMessage, Proposal, SlotPromise};
+use crate::cluster::consensus::{ConsensusEvent, ConsensusMessage, Proposal, SlotPromise};
 use crate::types::{Position, SlotSet};
 
 impl World {

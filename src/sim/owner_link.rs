@@ -12,7 +12,7 @@ use super::state::SlotState;
 use super::wire::{Answer, GroupId, OwnerSaid, ReplicaSaid, Wire};
 use super::world::{MS, World};
 use crate::algorithm::KeyState;
-use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::consensus::ConsensusEvent;
 use crate::cluster::replication::{ReplicaReport, SyncRequest};
 use crate::policy::Durability;
 use crate::types::{DurabilityLevel, Position, Slot, SlotSet, SlotTime};

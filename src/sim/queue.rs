@@ -5,8 +5,7 @@ use std::collections::BinaryHeap;
 
 use super::state::SlotState;
 use super::wire::{Answer, Ask, Asker, CaughtUp, Wire};
-use crate::cluster::consensus::event::{ConsensusEvent, TaskId};
-use crate::cluster::consensus::state::AcceptorState;
+use crate::cluster::consensus::{AcceptorState, ConsensusEvent, TaskId};
 use crate::types::{MonoTime, NodeId, Position, Slot, SlotPosition, SlotSet};
 
 /// Something that is going to happen.

@@ -12,7 +12,7 @@ use super::queue::{AfterSync, NodeEvent};
 use super::state::SlotState;
 use super::wire::{GroupId, OwnerSaid, ReplicaSaid, Wire};
 use super::world::{MS, World};
-use crate::cluster::consensus::event::ConsensusEvent;
+use crate::cluster::consensus::ConsensusEvent;
 use crate::cluster::replication::{ApplyOutcome, Follower, GroupAction};
 use crate::types::{Epoch, Position, Slot, SlotSet};
 

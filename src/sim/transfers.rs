@@ -6,7 +6,7 @@ use super::mutations::Mutation;
 use super::state::{KEYS_PER_SLOT, SlotState};
 use super::wire::{Rest, Wire};
 use super::world::World;
-use crate::cluster::consensus::event::{ConsensusEvent, TaskId};
+use crate::cluster::consensus::{ConsensusEvent, TaskId};
 use crate::types::{Position, Slot, SlotSet};
 
 impl World {

@@ -4,8 +4,7 @@ use super::copies::Asked;
 use super::judge::GrantId;
 use super::state::{Digest, KEYS_PER_SLOT, Key, SlotState};
 use crate::algorithm::KeyState;
-use crate::cluster::consensus::event::TaskId;
-use crate::cluster::consensus::message::ConsensusMessage;
+use crate::cluster::consensus::{ConsensusMessage, TaskId};
 use crate::types::{Epoch, Grant, Position, Slot, SlotConfig, SlotSet, SlotTime};
 
 /// Names a part of a commit among those of the whole run.

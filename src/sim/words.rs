@@ -2,8 +2,7 @@
 
 use super::machine::node_of;
 use super::world::MS;
-use crate::cluster::consensus::event::ConsensusEffect;
-use crate::cluster::consensus::message::ConsensusMessage;
+use crate::cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use crate::types::Slot;
 
 fn numbers(slots: impl Iterator<Item = Slot>) -> String {

@@ -25,7 +25,7 @@ use super::queue::{Happening, NodeEvent, Queue};
 use super::random::Random;
 use super::state::SlotState;
 use super::wire::CaughtUp;
-use crate::cluster::consensus::state::AcceptorState;
+use crate::cluster::consensus::AcceptorState;
 use crate::types::{NodeId, Position, Slot, SlotConfig};
 
 pub(super) const MS: u64 = 1_000_000;

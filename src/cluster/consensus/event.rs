@@ -85,9 +85,9 @@ pub(crate) enum ConsensusEvent {
     },
     /// These peers have sent something since the previous such event. Feeds the failure detector.
     HeardFrom { peers: Vec<NodeId> },
-    /// The operator declares `gone` permanently lost. Slots that have no other replica left restart
+    /// The operator declares a node permanently lost. Slots that have no other replica left restart
     /// on this node, empty and quarantined. Must be sent to one node only, and may be repeated.
-    ForceRecover { gone: NodeId },
+    ForceRecover { lost: NodeId },
 }
 
 /// An output of [`super::Consensus::step`].

@@ -290,9 +290,9 @@ impl Consensus {
                     self.failure_detector.record_heartbeat(peer, cx.now());
                 }
             }
-            ConsensusEvent::ForceRecover { gone } => {
+            ConsensusEvent::ForceRecover { lost } => {
                 self.force_recovery
-                    .declare_lost(cx, &mut self.proposer, gone);
+                    .declare_lost(cx, &mut self.proposer, lost);
             }
         }
     }

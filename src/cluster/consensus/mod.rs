@@ -101,13 +101,13 @@ mod acceptor;
 mod anti_entropy;
 mod config;
 mod context;
-pub(crate) mod event;
+mod event;
 mod failure_detector;
 mod follower;
 mod force_recovery;
 mod ignored;
 mod machine;
-pub(crate) mod message;
+mod message;
 mod outbox;
 mod owner;
 mod proposal;
@@ -115,7 +115,7 @@ mod proposer;
 mod rebalancer;
 mod replica_set;
 mod slot_table;
-pub(crate) mod state;
+mod state;
 
 #[cfg(test)]
 mod tests;

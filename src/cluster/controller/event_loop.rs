@@ -572,7 +572,7 @@ impl Controller {
         self.network.set_roster(roster.clone());
         let size = startup::cluster_size(roster, self.engine.info());
         self.handle
-            .update_policies(&self.engine, |policies| policies.peers(size));
+            .update_policies(&self.engine, |policies| policies.set_cluster_size(size));
         self.update_placement().await;
     }
 
@@ -837,13 +837,13 @@ impl Controller {
         {
             return Err(CommandError::PeerUnreachable { node, unreachable });
         }
-        for gone in removed {
+        for lost in removed {
             // The roster change has closed any session that outlived the node. Consensus must learn of that
             // first, because it refuses to force-recover from a connected node.
-            if self.members.is_connected(gone) {
-                self.on_disconnected(gone).await;
+            if self.members.is_connected(lost) {
+                self.on_disconnected(lost).await;
             }
-            self.step_consensus(ConsensusEvent::ForceRecover { gone })
+            self.step_consensus(ConsensusEvent::ForceRecover { lost })
                 .await;
         }
         Ok(())

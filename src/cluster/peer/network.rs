@@ -529,7 +529,7 @@ mod tests {
     use super::*;
     use crate::cluster::gossip::identity::MemberId;
     use crate::cluster::peer::dial_failures::FAILURES_BEFORE_WARNING;
-    use crate::cluster::peer::tests::{TestNode, couple, free_address};
+    use crate::cluster::peer::tests::{TestNode, connected_pair, free_address};
     use crate::transport::certs::CertificateAuthority;
     use crate::types::BootCounter;
 
@@ -543,8 +543,8 @@ mod tests {
         let authority = CertificateAuthority::create("test").unwrap();
         let mut one = TestNode::start(&authority, 1);
         let target = (NodeId(3), one.address.clone());
-        one.tell(|net| net.set_targets(vec![target])).await;
-        assert!(one.tell(|net| net.peers.is_empty()).await);
+        one.with_network(|net| net.set_targets(vec![target])).await;
+        assert!(one.with_network(|net| net.peers.is_empty()).await);
     }
 
     #[tokio::test]
@@ -555,7 +555,7 @@ mod tests {
         let three = TestNode::start(&authority, 3);
         let targets = vec![(NodeId(2), two.address.clone())];
         let wrong = three.address.clone();
-        one.tell(move |net| {
+        one.with_network(move |net| {
             net.set_targets(targets);
             net.on_connection_event(discovered(NodeId(2), &wrong));
             let connector = net.peers[&NodeId(2)].connector.as_ref();
@@ -569,13 +569,13 @@ mod tests {
     async fn dial_failures_accumulate_for_a_peer_known_only_from_discovery() {
         let authority = CertificateAuthority::create("test").unwrap();
         let isolated = TestNode::start(&authority, 4);
-        let (mut connected, two) = couple(&authority).await;
+        let (mut connected, two) = connected_pair(&authority).await;
         // Node 3 is missing, so discovery runs on the connected node too.
         let targets = vec![(two.id, two.address.clone()), (NodeId(3), free_address())];
-        connected.tell(|net| net.set_targets(targets)).await;
+        connected.with_network(|net| net.set_targets(targets)).await;
         for mut one in [isolated, connected] {
             let (node, address) = (NodeId(5), free_address());
-            one.tell(move |net| {
+            one.with_network(move |net| {
                 for failures in 1..=FAILURES_BEFORE_WARNING {
                     net.on_connection_event(discovered(node, &address));
                     assert!(net.peers[&node].connector.is_some());
@@ -598,7 +598,7 @@ mod tests {
         let authority = CertificateAuthority::create("test").unwrap();
         let mut one = TestNode::start(&authority, 1);
         let (node, address) = (NodeId(2), free_address());
-        one.tell(move |net| {
+        one.with_network(move |net| {
             for _ in 0..2 {
                 net.on_connection_event(discovered(node, &address));
                 let error = PeerDialError::RejectedByPeer {

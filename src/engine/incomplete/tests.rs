@@ -1,5 +1,5 @@
 use super::*;
-use crate::cluster::consensus::state::{AcceptorState, Completeness};
+use crate::cluster::consensus::{AcceptorState, Completeness};
 use crate::cluster::decode_slot_state;
 use crate::engine::repair::Repair;
 use crate::engine::test_util::{ReplicaPair, open};

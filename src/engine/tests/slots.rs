@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::cluster::consensus::state::AcceptorState;
+use crate::cluster::consensus::AcceptorState;
 use crate::config::AfterPowerLoss;
 use crate::engine::Engine;
 use crate::engine::slots::{Installation, SlotSource};

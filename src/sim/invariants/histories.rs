@@ -2,7 +2,7 @@
 
 use super::super::judge::{Decided, Fact, Judge};
 use super::super::state::{Key, SlotState};
-use crate::cluster::consensus::state::{AcceptorState, Completeness};
+use crate::cluster::consensus::{AcceptorState, Completeness};
 use crate::policy::{Limit, Limits};
 use crate::types::{Epoch, NodeId, Position, Replicas, Slot, SlotConfig, SlotTime};
 

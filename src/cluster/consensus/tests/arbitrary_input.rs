@@ -406,7 +406,7 @@ impl CheckedNode {
             Action::HeardFrom(n) => self.step(ConsensusEvent::HeardFrom {
                 peers: vec![node(n)],
             }),
-            Action::ForceRecover(n) => self.step(ConsensusEvent::ForceRecover { gone: node(n) }),
+            Action::ForceRecover(n) => self.step(ConsensusEvent::ForceRecover { lost: node(n) }),
             Action::Crash => self.crash(),
         }
     }

@@ -32,7 +32,7 @@ fn with_crashed_owner() -> World {
 #[test]
 fn the_slots_of_a_lost_node_start_empty_and_move_to_their_targets() {
     let mut world = with_crashed_owner();
-    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
+    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
     assert_eq!(
         world.node(2).serves(),
         [0u16; 0],
@@ -57,7 +57,7 @@ fn the_slots_of_a_lost_node_start_empty_and_move_to_their_targets() {
 fn the_recovering_node_takes_all_slots_regardless_of_targets() {
     let mut world = with_crashed_owner();
     world.target(&[0, 1, 2, 3, 4, 5], 3);
-    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
+    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
     world.run();
     assert_eq!(world.node(2).serves(), [0, 1, 2, 3, 4, 5]);
     assert_eq!(
@@ -75,7 +75,7 @@ fn one_of_two_concurrent_recoveries_yields() {
     // Both serve until they hear from each other.
     world.allow_two_servers = true;
     for n in [2, 3] {
-        world.event(n, ConsensusEvent::ForceRecover { gone: node(1) });
+        world.event(n, ConsensusEvent::ForceRecover { lost: node(1) });
     }
     world.run_for(Duration::from_secs(4));
     assert_eq!(world.node(2).serves(), [0, 1, 2, 3]);
@@ -85,7 +85,7 @@ fn one_of_two_concurrent_recoveries_yields() {
 #[test]
 fn a_node_declared_lost_steps_down_when_it_returns() {
     let mut world = with_crashed_owner();
-    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
+    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
     world.run_for(Duration::from_secs(1));
     world.start_unchecked(1);
     world.run();
@@ -101,8 +101,8 @@ fn a_connected_node_cannot_be_declared_lost() {
     let mut world = World::new(2);
     world.run();
     world.target(&[0], 2);
-    for gone in [1, 2] {
-        world.event(2, ConsensusEvent::ForceRecover { gone: node(gone) });
+    for lost in [1, 2] {
+        world.event(2, ConsensusEvent::ForceRecover { lost: node(lost) });
     }
     world.run();
     assert_eq!(world.node(2).serves(), [0u16; 0]);
@@ -119,7 +119,7 @@ fn a_connected_node_cannot_be_declared_lost() {
 #[test]
 fn a_recovery_that_crashes_before_persisting_must_be_repeated() {
     let mut world = with_crashed_owner();
-    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
+    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
     world.crash(2);
     world.start(2);
     world.run_for(Duration::from_secs(2));
@@ -128,7 +128,7 @@ fn a_recovery_that_crashes_before_persisting_must_be_repeated() {
         world.node(3).consensus.chosen(slot(0)).unwrap().owner,
         node(1)
     );
-    world.event(2, ConsensusEvent::ForceRecover { gone: node(1) });
+    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
     world.run_for(Duration::from_secs(4));
     assert_eq!(world.node(2).serves(), [0, 1, 2, 3]);
 }
@@ -143,9 +143,9 @@ fn replicated_slots_start_empty_only_when_all_replicas_are_lost() {
         world.crash(n);
     }
     world.target_all(&[0, 1, 2, 3, 4, 5], &[4]);
-    for gone in 1..=3 {
+    for lost in 1..=3 {
         assert_eq!(world.node(4).serves(), [0u16; 0]);
-        world.event(4, ConsensusEvent::ForceRecover { gone: node(gone) });
+        world.event(4, ConsensusEvent::ForceRecover { lost: node(lost) });
         world.run_for(Duration::from_secs(1));
     }
     assert_eq!(world.node(4).serves(), [0, 1, 2, 3, 4, 5]);
@@ -157,8 +157,8 @@ fn the_only_survivor_of_a_power_loss_can_recover_and_restart() {
     (1..=3).for_each(|n| world.lose_power(n));
     world.start(1);
     world.target_all(&ALL, &[1]);
-    for gone in [2, 3] {
-        world.event(1, ConsensusEvent::ForceRecover { gone: node(gone) });
+    for lost in [2, 3] {
+        world.event(1, ConsensusEvent::ForceRecover { lost: node(lost) });
     }
     while !world.node(1).acceptor_states[0].unwrap().is_complete() {
         assert!(world.micro_step());
@@ -187,7 +187,7 @@ fn any_number_of_nodes_can_be_declared_lost_in_turn() {
     let now = MonoTime::from_ns(1);
     consensus.step(now, ConsensusEvent::Received { from, message });
     for (slot, n) in owners {
-        let effects = consensus.step(now, ConsensusEvent::ForceRecover { gone: node(n) });
+        let effects = consensus.step(now, ConsensusEvent::ForceRecover { lost: node(n) });
         let task = effects.iter().find_map(|effect| match effect {
             ConsensusEffect::Install { task, .. } => Some(*task),
             _ => None,

@@ -16,7 +16,7 @@ use crate::cluster::consensus::{
 use crate::cluster::controller::handle::ControllerCommand;
 use crate::cluster::controller::tests::{cluster_options, roster_entry};
 use crate::cluster::gossip::roster::MemberStatus;
-use crate::cluster::peer::tests::{credentials, name};
+use crate::cluster::peer::tests::{credentials, node_name};
 use crate::cluster::replication::streams::tests::{TestNode, epoch_of, join_as, keys};
 use crate::cluster::transfer::{FinishedTransfer, OutgoingTransfers};
 use crate::engine::NodeRole;
@@ -32,7 +32,7 @@ const OTHER: NodeId = NodeId(3);
 
 fn new_controller(authority: &CertificateAuthority, dir: &Path, role: NodeRole) -> Controller {
     let engine = open(dir, role);
-    let credentials = credentials(authority, Role::Node, &name(2));
+    let credentials = credentials(authority, Role::Node, &node_name(2));
     let (policies, workers) = (PolicySet::default(), vec![Handle::current()]);
     let (options, stop) = (cluster_options(&credentials), oneshot::channel().1);
     Controller::new(

@@ -8,7 +8,7 @@ use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
 use crate::cluster::peer::PeerEvent;
 use crate::cluster::peer::frame::roster_frames;
-use crate::cluster::peer::tests::{CLUSTER, TestNode, credentials, free_address, name};
+use crate::cluster::peer::tests::{CLUSTER, TestNode, credentials, free_address, node_name};
 use crate::node::{Node, NodeOptions, StartError};
 use crate::policy::PolicySet;
 use crate::transport::Role;
@@ -21,7 +21,7 @@ async fn start(
     dir: &Path,
     seed: &Address,
 ) -> Result<Node, StartError> {
-    let mut options = NodeOptions::new(credentials(authority, Role::Node, &name(2)));
+    let mut options = NodeOptions::new(credentials(authority, Role::Node, &node_name(2)));
     options.workers = 1;
     options.data_dir = Some(dir.to_owned());
     options.cluster.join = vec![seed.as_str().to_owned()];
@@ -81,7 +81,7 @@ async fn a_node_that_a_seed_rejects_is_evicted_and_does_not_start_again() {
         let id = join_once(&authority, dir.path(), &mut seed).await;
         let mut roster = Roster::default();
         roster.merge(entry(id, boot, status)).unwrap();
-        seed.tell(|net| net.set_roster(roster)).await;
+        seed.with_network(|net| net.set_roster(roster)).await;
 
         let node = start(&authority, dir.path(), &address).await.unwrap();
         let reason = eviction_reason(&authority, &node).await;
@@ -132,7 +132,7 @@ async fn an_evicted_node_disconnects_from_peers_that_still_accept_it() {
     let id = join_once(&authority, dir.path(), &mut one).await;
     let mut roster = Roster::default();
     roster.merge(entry(id, 9, MemberStatus::Active)).unwrap();
-    three.tell(|net| net.set_roster(roster)).await;
+    three.with_network(|net| net.set_roster(roster)).await;
 
     let node = start(&authority, dir.path(), &one.address).await.unwrap();
     let is_second_incarnation =
@@ -141,11 +141,11 @@ async fn an_evicted_node_disconnects_from_peers_that_still_accept_it() {
     // Introduces a node that considers it a stale copy.
     let other = RosterEntry {
         addresses: vec![three.address.clone()],
-        certificate: name(3),
+        certificate: node_name(3),
         ..entry(three.id, 1, MemberStatus::Active)
     };
     let frames = roster_frames([&other]);
-    let sent = one.tell(move |net| frames.iter().all(|frame| net.send(id, frame)));
+    let sent = one.with_network(move |net| frames.iter().all(|frame| net.send(id, frame)));
     assert!(sent.await);
     let disconnected =
         async { while !matches!(one.event().await, PeerEvent::Disconnected { .. }) {} };
@@ -160,7 +160,7 @@ async fn an_evicted_node_disconnects_from_peers_that_still_accept_it() {
 fn entry(node: NodeId, boot: u64, status: MemberStatus) -> RosterEntry {
     RosterEntry {
         boot: BootCounter(boot),
-        certificate: name(2),
+        certificate: node_name(2),
         ..super::roster_entry(node, status)
     }
 }

@@ -10,7 +10,7 @@ use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
 use crate::cluster::gossip::swim::{Swim, SwimConfig, SwimEffect, SwimEvent};
 use crate::cluster::peer::frame::PeerFrame;
-use crate::cluster::peer::tests::{TestNode, credentials, free_address, name};
+use crate::cluster::peer::tests::{TestNode, credentials, free_address, node_name};
 use crate::cluster::peer::{ClusterIdentity, JoiningNode, PeerEvent, PeerNetwork, join};
 use crate::engine::clock;
 use crate::node::{Node, NodeOptions};
@@ -65,7 +65,7 @@ impl Fixture {
             address: free_address(),
             boot: BootCounter(1),
         };
-        let certificate = credentials(&authority, Role::Node, &name(PEER.0));
+        let certificate = credentials(&authority, Role::Node, &node_name(PEER.0));
         let seeds = [node_address.clone()];
         let joined = join(&seeds, &certificate, &joiner, Duration::from_secs(60)).await;
         let joined = joined.unwrap();
@@ -75,7 +75,7 @@ impl Fixture {
         let mut peer =
             TestNode::start_in(cluster, &authority, incarnation, address, Roster::default());
         let owner = joined.seed.node;
-        peer.tell(move |net| net.set_targets(vec![(owner, node_address)]))
+        peer.with_network(move |net| net.set_targets(vec![(owner, node_address)]))
             .await;
         let (messages, rosters) = listen(&mut peer).await;
         Self {
@@ -100,7 +100,7 @@ impl Fixture {
             TestNode::start_in(self.cluster, &self.authority, incarnation, &address, roster);
         let address = Address::new(&self.node.address().to_string()).unwrap();
         let targets = vec![(self.owner, address)];
-        peer.tell(move |net| net.set_targets(targets)).await;
+        peer.with_network(move |net| net.set_targets(targets)).await;
         // The node sends its first frame once it considers the session established.
         while !matches!(peer.event().await, PeerEvent::Frame { .. }) {}
         peer
@@ -114,9 +114,9 @@ impl Fixture {
 
     pub(super) async fn send(&mut self, frames: Vec<PeerFrame>) {
         let owner = self.owner;
-        let sent = self
-            .peer
-            .tell(move |net: &mut PeerNetwork| frames.iter().all(|frame| net.send(owner, frame)));
+        let sent = self.peer.with_network(move |net: &mut PeerNetwork| {
+            frames.iter().all(|frame| net.send(owner, frame))
+        });
         assert!(sent.await, "the session has ended");
     }
 
@@ -177,7 +177,7 @@ impl Fixture {
     pub(super) fn peer_entry(&self) -> RosterEntry {
         RosterEntry {
             addresses: vec![self.peer_address.clone()],
-            certificate: name(PEER.0),
+            certificate: node_name(PEER.0),
             ..super::roster_entry(PEER, MemberStatus::Active)
         }
     }
@@ -185,7 +185,9 @@ impl Fixture {
     /// Sends a single gossip packet, and waits until the node reports the peer as alive.
     pub(super) async fn gossip_once(&mut self) {
         let (owner, packet) = (self.owner, gossip_packet(PEER, self.owner));
-        let sent = self.peer.tell(move |net| net.send_datagram(owner, packet));
+        let sent = self
+            .peer
+            .with_network(move |net| net.send_datagram(owner, packet));
         assert!(sent.await);
         self.wait_for_peer_state("alive").await;
     }

@@ -23,7 +23,13 @@ async fn a_connected_node_can_be_removed_once_it_is_down_and_silent() {
     let result = fixture.admin.node_command(remove(PEER.0)).await;
     assert!(is_refused(&result), "{result:?}");
     fixture.wait_for_peer_state("down").await;
-    assert!(fixture.peer.tell(|net| net.connected().count()).await > 0);
+    assert!(
+        fixture
+            .peer
+            .with_network(|net| net.connected().count())
+            .await
+            > 0
+    );
     // The peer has stopped gossiping, but it is still alive.
     send_pre_vote(&mut fixture).await;
     let result = fixture.admin.node_command(remove(PEER.0)).await;

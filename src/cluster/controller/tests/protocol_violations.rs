@@ -207,7 +207,7 @@ async fn an_abandoned_prepare_is_undone_and_its_late_accept_is_rejected() {
 async fn a_final_delta_without_a_promise_is_rejected() {
     let mut fixture = Fixture::start().await;
     let (slot, owner) = (fixture.slot().await, fixture.owner);
-    let client = fixture.peer.tell(|net| net.snapshot_client()).await;
+    let client = fixture.peer.with_network(|net| net.snapshot_client()).await;
     for (copied, node) in [(false, PEER), (true, PEER), (false, owner)] {
         let before = fixture.rejected_count().await;
         let request = SnapshotRequest::FinalDelta {
@@ -242,7 +242,7 @@ async fn random_bytes_and_forged_senders_in_gossip_are_rejected() {
         assert!(
             fixture
                 .peer
-                .tell(move |net| net.send_datagram(owner, packet))
+                .with_network(move |net| net.send_datagram(owner, packet))
                 .await
         );
         fixture.wait_for_rejection(&what, before).await;
@@ -257,7 +257,7 @@ async fn random_bytes_and_forged_senders_in_gossip_are_rejected() {
 async fn random_bytes_on_a_snapshot_stream_are_rejected() {
     let mut fixture = Fixture::start().await;
     let owner = fixture.owner;
-    let client = fixture.peer.tell(|net| net.snapshot_client()).await;
+    let client = fixture.peer.with_network(|net| net.snapshot_client()).await;
     for garbage in [&[0xff_u8; 64][..], &[5, 0, 0, 0, 9, 9, 9, 9, 9]] {
         let before = fixture.rejected_count().await;
         client.send_garbage(owner, garbage).await.unwrap();

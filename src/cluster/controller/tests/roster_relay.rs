@@ -68,7 +68,10 @@ async fn a_change_is_relayed_to_some_peers_but_not_all() {
 /// Whether the peer was sent the entry of node 70 before it requested the full roster.
 async fn received_relay(peer: &mut TestNode, node: NodeId) -> bool {
     let wrong_digest = PeerFrame::RosterDigest(0);
-    assert!(peer.tell(move |net| net.send(node, &wrong_digest)).await);
+    assert!(
+        peer.with_network(move |net| net.send(node, &wrong_digest))
+            .await
+    );
     let mut received = false;
     loop {
         let PeerEvent::Frame { frame, .. } = peer.event().await else {

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::cluster_options;
 use crate::cluster::controller::ControllerThread;
 use crate::cluster::controller::handle::ControllerCommand;
-use crate::cluster::peer::tests::{credentials, name};
+use crate::cluster::peer::tests::{credentials, node_name};
 use crate::engine::NodeRole;
 use crate::engine::test_util::{open, replicator};
 use crate::policy::PolicySet;
@@ -22,7 +22,7 @@ async fn the_controller_stops_even_if_its_command_queue_is_always_full() {
     let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), NodeRole::Bootstrap);
-    let credentials = credentials(&authority, Role::Node, &name(1));
+    let credentials = credentials(&authority, Role::Node, &node_name(1));
     let options = cluster_options(&credentials);
     let workers = vec![Handle::current()];
     let policies = PolicySet::default();

@@ -176,7 +176,7 @@ impl PolicySelector {
 
     /// Updates the cluster size. A node that is left alone before it has received the cluster's set
     /// activates its file.
-    pub(crate) fn peers(&mut self, cluster_size: ClusterSize) -> Vec<PolicyEffect> {
+    pub(crate) fn set_cluster_size(&mut self, cluster_size: ClusterSize) -> Vec<PolicyEffect> {
         self.cluster_size = cluster_size;
         if cluster_size == ClusterSize::SingleNode && self.active.version == 0 {
             // Use version 1 instead of the time. There may be members that this node has not heard

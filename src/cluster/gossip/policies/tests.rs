@@ -138,7 +138,7 @@ fn a_changed_file_is_activated_on_a_single_node_and_only_reported_in_a_cluster()
         "logged on every reload"
     );
     assert_eq!(
-        summary(&member.peers(ClusterSize::SingleNode)),
+        summary(&member.set_cluster_size(ClusterSize::SingleNode)),
         "",
         "nodes leaving must not change the policies"
     );
@@ -175,12 +175,18 @@ fn an_invalid_file_changes_nothing_until_it_is_fixed() {
         assert_eq!(summary(&selector.on_file_invalid("line 3".into())), "B");
         assert_eq!(summary(&selector.on_file_loaded(set(0, 20))), after_fix);
         assert_eq!(summary(&selector.on_file_invalid("line 1".into())), "B");
-        assert_eq!(summary(&selector.peers(ClusterSize::SingleNode)), "");
+        assert_eq!(
+            summary(&selector.set_cluster_size(ClusterSize::SingleNode)),
+            ""
+        );
     }
     // A joining node keeps its initial file if all other nodes leave.
     let (mut joining, _) = PolicySelector::start(ClusterSize::MultiNode, None, set(0, 10));
     assert_eq!(summary(&joining.on_file_invalid("line 2".into())), "B");
-    assert_eq!(summary(&joining.peers(ClusterSize::SingleNode)), "S1 E A1");
+    assert_eq!(
+        summary(&joining.set_cluster_size(ClusterSize::SingleNode)),
+        "S1 E A1"
+    );
     assert_eq!(joining.active(), &set(1, 10));
 }
 
@@ -300,7 +306,7 @@ fn a_joining_node_adopts_the_clusters_set_and_cannot_apply_its_own() {
     let (mut left, _) = PolicySelector::start(ClusterSize::MultiNode, None, set(0, 10));
     assert_eq!(summary(&left.on_file_loaded(set(2000, 30))), "D");
     assert_eq!(
-        summary(&left.peers(ClusterSize::SingleNode)),
+        summary(&left.set_cluster_size(ClusterSize::SingleNode)),
         "S1 E A1",
         "version 1, not the time"
     );

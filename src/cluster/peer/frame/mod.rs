@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::consensus::message::ConsensusMessage;
+use crate::cluster::consensus::ConsensusMessage;
 use crate::cluster::gossip::roster::RosterEntry;
 use crate::protocol::bounded;
 

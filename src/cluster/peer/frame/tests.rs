@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::{PeerFrame, consensus_frames, roster_frames};
-use crate::cluster::consensus::message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
+use crate::cluster::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
 use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
 use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};

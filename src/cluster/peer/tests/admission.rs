@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use super::{CLUSTER, PeerNetwork, TestNode, couple, credentials, free_address, name};
+use super::{CLUSTER, PeerNetwork, TestNode, connected_pair, credentials, free_address, node_name};
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
 use crate::cluster::peer::ClusterIdentity;
@@ -43,7 +43,7 @@ fn entry(node: u128, boot: u64, status: MemberStatus) -> RosterEntry {
         weight: 1,
         policy_hash: 0,
         addresses: vec![Address::new("somewhere:7400").unwrap()],
-        certificate: name(node),
+        certificate: node_name(node),
         zone: String::new(),
     }
 }
@@ -82,7 +82,8 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
         roster.merge(known).unwrap();
     }
     let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
-    let dialer = |id| Handshaker::new(&credentials(&authority, Role::Node, &name(id))).unwrap();
+    let dialer =
+        |id| Handshaker::new(&credentials(&authority, Role::Node, &node_name(id))).unwrap();
     let at = free_address();
     let mut other_cluster = hello(2, 5, &at);
     other_cluster.cluster = 78;
@@ -123,8 +124,8 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
     ] {
         assert_eq!(one.rejections(kind).await, count, "{kind:?}");
     }
-    assert_eq!(one.tell(|net| net.rejected_count()).await, 10);
-    assert_eq!(one.tell(|net| net.connected().count()).await, 0);
+    assert_eq!(one.with_network(|net| net.rejected_count()).await, 10);
+    assert_eq!(one.with_network(|net| net.connected().count()).await, 0);
     // A valid identity is admitted.
     let handshake = connect(&dialer(2), &one, hello(2, 6, &at)).await;
     let welcome = handshake.unwrap().welcome;
@@ -134,15 +135,15 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
 #[tokio::test]
 async fn a_clone_is_rejected_while_the_original_is_connected() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (one, mut two) = couple(&authority).await;
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(2))).unwrap();
+    let (one, mut two) = connected_pair(&authority).await;
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(2))).unwrap();
     let second = hello(2, 1, &free_address());
     let rejection = expect_rejection(&dialer, &one, &second).await.to_string();
     assert!(
         rejection.contains("keep that one; stop the one at"),
         "{rejection}"
     );
-    let foreign = Handshaker::new(&credentials(&authority, Role::Node, &name(3))).unwrap();
+    let foreign = Handshaker::new(&credentials(&authority, Role::Node, &node_name(3))).unwrap();
     let rejection = expect_rejection(&foreign, &one, &hello(2, 2, &two.address)).await;
     assert!(
         rejection.to_string().contains("certificate `node-2`"),
@@ -150,16 +151,19 @@ async fn a_clone_is_rejected_while_the_original_is_connected() {
     );
     // The original's session is unaffected.
     let frame = PeerFrame::RosterDigest(1);
-    assert!(two.tell(move |net| net.send(NodeId(1), &frame)).await);
+    assert!(
+        two.with_network(move |net| net.send(NodeId(1), &frame))
+            .await
+    );
 }
 
 #[tokio::test]
 async fn a_clone_with_another_certificate_is_evicted_once_the_original_is_provably_alive() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, two) = couple(&authority).await;
+    let (mut one, two) = connected_pair(&authority).await;
     let mut roster = Roster::default();
     roster.merge(entry(2, 1, MemberStatus::Active)).unwrap();
-    one.tell(move |net| net.set_roster(roster)).await;
+    one.with_network(move |net| net.set_roster(roster)).await;
     let elsewhere = free_address();
     let clone = MemberId::new(NodeId(2), elsewhere.clone(), BootCounter(2));
     // The clone has connected once per second for 40 seconds.
@@ -170,15 +174,15 @@ async fn a_clone_with_another_certificate_is_evicted_once_the_original_is_provab
         times
             .map(|at| {
                 net.admission()
-                    .confirm_clone(&clone, &name(2), at)
+                    .confirm_clone(&clone, &node_name(2), at)
                     .is_some()
             })
             .collect()
     };
     // During the first 10 seconds the original might be dead.
     let expected: Vec<bool> = (0..40).map(|s| s >= 10).collect();
-    assert_eq!(one.tell(check_attempts).await, expected);
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(3))).unwrap();
+    assert_eq!(one.with_network(check_attempts).await, expected);
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(3))).unwrap();
     let rejection = expect_rejection(&dialer, &one, &hello(2, 2, &elsewhere)).await;
     assert!(
         matches!(rejection, PeerRejection::StaleDataDir { .. }),
@@ -196,14 +200,14 @@ async fn a_clone_with_another_certificate_is_evicted_once_the_original_is_provab
 async fn an_evicted_node_does_not_evict_its_clone() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start(&authority, 1);
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(1))).unwrap();
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
     let clone = hello(1, 2, &free_address());
     let rejection = expect_rejection(&dialer, &one, &clone).await;
     assert!(
         matches!(rejection, PeerRejection::StaleDataDir { .. }),
         "{rejection}"
     );
-    one.tell(|net| net.mark_evicted()).await;
+    one.with_network(|net| net.mark_evicted()).await;
     let rejection = expect_rejection(&dialer, &one, &clone).await;
     assert_eq!(rejection, PeerRejection::DuplicateNodeId);
 }
@@ -212,7 +216,7 @@ async fn an_evicted_node_does_not_evict_its_clone() {
 async fn two_clones_that_dial_each_other_at_once_do_not_both_get_evicted() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start(&authority, 1);
-    let same = credentials(&authority, Role::Node, &name(1));
+    let same = credentials(&authority, Role::Node, &node_name(1));
     let at = free_address();
     let socket = bind(at.as_str().parse().unwrap(), 1).unwrap().remove(0);
     let setup = ServerEndpointConfig::new(&same, ClientAuth::Optional).unwrap();
@@ -220,7 +224,7 @@ async fn two_clones_that_dial_each_other_at_once_do_not_both_get_evicted() {
     let dialer = Handshaker::new(&same).unwrap();
     let clone_hello = hello(1, 2, &at);
     let seeds = vec![at.clone()];
-    one.tell(|net| net.set_seeds(seeds)).await;
+    one.with_network(|net| net.set_seeds(seeds)).await;
     let (mut send, _hello, _connection) = loop {
         let connection = clone.accept().await.unwrap().await.unwrap();
         let (send, hello) = connection.accept_bi().await.unwrap();
@@ -254,7 +258,7 @@ async fn a_newer_clone_is_evicted_only_if_the_cluster_does_not_admit_it() {
     let mut roster = Roster::default();
     roster.merge(entry(2, 1, MemberStatus::Active)).unwrap();
     let one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(1))).unwrap();
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
     let elsewhere = free_address();
     let rejection = expect_rejection(&dialer, &one, &hello(1, 1, &elsewhere)).await;
     assert!(
@@ -273,7 +277,7 @@ async fn a_newer_clone_is_evicted_only_if_the_cluster_does_not_admit_it() {
         "{rejection}"
     );
     // Another clone gets its own attempts.
-    let next = Handshaker::new(&credentials(&authority, Role::Node, &name(1))).unwrap();
+    let next = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
     let rejection = expect_rejection(&next, &one, &later).await;
     assert_eq!(rejection, PeerRejection::DuplicateNodeId);
 }
@@ -281,10 +285,10 @@ async fn a_newer_clone_is_evicted_only_if_the_cluster_does_not_admit_it() {
 #[tokio::test]
 async fn a_node_that_has_shut_down_ends_its_sessions_and_admits_nobody() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, _two) = couple(&authority).await;
-    one.tell(PeerNetwork::shut_down).await;
+    let (mut one, _two) = connected_pair(&authority).await;
+    one.with_network(PeerNetwork::shut_down).await;
     assert_eq!(one.describe_next().await, "disconnected 2");
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(3))).unwrap();
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(3))).unwrap();
     let error = connect(&dialer, &one, hello(3, 1, &free_address())).await;
     assert!(
         matches!(error, Err(PeerDialError::ConnectionFailed { .. })),
@@ -312,12 +316,12 @@ async fn untrusted_certificates_and_other_roles_are_rejected() {
     assert_eq!(one.rejections(RejectionKind::Role).await, 3);
 
     // Neither side trusts the other's CA.
-    let dialer = Handshaker::new(&credentials(&foreign, Role::Node, &name(2))).unwrap();
+    let dialer = Handshaker::new(&credentials(&foreign, Role::Node, &node_name(2))).unwrap();
     assert!(connect(&dialer, &one, hello(2, 1, &at)).await.is_err());
     while one.rejections(RejectionKind::Handshake).await == 0 {
         tokio::task::yield_now().await;
     }
-    assert_eq!(one.tell(|net| net.connected().count()).await, 0);
+    assert_eq!(one.with_network(|net| net.connected().count()).await, 0);
 }
 
 #[tokio::test]
@@ -330,12 +334,12 @@ async fn the_dialler_verifies_the_responding_node() {
     let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
     let old = TestNode::start(&authority, 2);
     let targets = vec![(NodeId(2), three.address.clone())];
-    one.tell(|net| net.set_targets(targets)).await;
+    one.with_network(|net| net.set_targets(targets)).await;
     one.set_targets(&[&old]).await;
     let rejection = one.describe_next().await;
     assert!(rejection.starts_with("rejected 2 false"), "{rejection}");
     assert!(rejection.contains("has boot counter 1, but was already seen with 5"));
-    assert_eq!(one.tell(|net| net.connected().count()).await, 0);
+    assert_eq!(one.with_network(|net| net.connected().count()).await, 0);
 }
 
 #[tokio::test]
@@ -352,7 +356,7 @@ async fn a_seed_of_another_cluster_is_reported_once() {
     };
     let (mut two, mut three) = (start(2), start(3));
     let seeds = vec![seed.address.clone()];
-    two.tell(|net| net.set_seeds(seeds)).await;
+    two.with_network(|net| net.set_seeds(seeds)).await;
     let rejection = two.describe_next().await;
     assert!(rejection.starts_with(&format!("rejected by seed {}", seed.address)));
     assert!(rejection.contains("correct the addresses in [cluster] join"));
@@ -366,21 +370,24 @@ async fn a_seed_of_another_cluster_is_reported_once() {
 #[tokio::test]
 async fn an_unconfirmed_connection_does_not_disturb_the_session() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, mut two) = couple(&authority).await;
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(1))).unwrap();
+    let (mut one, mut two) = connected_pair(&authority).await;
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(1))).unwrap();
     // Simulates node 1 dialling a wiped node whose address node 2 has taken over.
     let handshake = connect(&dialer, &two, hello(1, 1, &one.address)).await;
     assert_eq!(handshake.unwrap().welcome.node, 2);
     let frame = PeerFrame::RosterDigest(1);
-    assert!(one.tell(move |net| net.send(NodeId(2), &frame)).await);
+    assert!(
+        one.with_network(move |net| net.send(NodeId(2), &frame))
+            .await
+    );
     assert_eq!(two.describe_next().await, "1 sent RosterDigest(1)");
 }
 
 #[tokio::test]
 async fn a_malformed_frame_closes_only_its_connection() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, two) = couple(&authority).await;
-    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &name(3))).unwrap();
+    let (mut one, two) = connected_pair(&authority).await;
+    let dialer = Handshaker::new(&credentials(&authority, Role::Node, &node_name(3))).unwrap();
     let at = free_address();
     let garbage: [&[u8]; 4] = [
         &[0xff; 4],
@@ -400,5 +407,5 @@ async fn a_malformed_frame_closes_only_its_connection() {
         assert_eq!(one.rejections(RejectionKind::Malformed).await, n);
     }
     let frame = PeerFrame::RosterDigest(1);
-    assert!(one.tell(move |net| net.send(two.id, &frame)).await);
+    assert!(one.with_network(move |net| net.send(two.id, &frame)).await);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{CLUSTER, TestNode, credentials, free_address, name};
+use super::{CLUSTER, TestNode, credentials, free_address, node_name};
 use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
 use crate::cluster::peer::dial::PeerDialError;
@@ -30,7 +30,7 @@ async fn the_first_responding_seed_supplies_the_cluster_identity() {
         free_address(),
         Address::new(&format!("localhost:{port}")).unwrap(),
     ];
-    let credentials = credentials(&authority, Role::Node, &name(2));
+    let credentials = credentials(&authority, Role::Node, &node_name(2));
     let joiner = joiner(2);
     let joined = join(&seeds, &credentials, &joiner, Duration::from_secs(60));
     let joined = joined.await.unwrap();
@@ -62,7 +62,7 @@ async fn a_rejected_join_fails_immediately_with_the_reason() {
     let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
     let seeds = [one.address.clone()];
     let timeout = Duration::from_secs(60);
-    let node = credentials(&authority, Role::Node, &name(2));
+    let node = credentials(&authority, Role::Node, &node_name(2));
     for (id, expected) in [
         (2, "was removed"),
         (1, "from a copy of the same data directory"),
@@ -92,7 +92,7 @@ async fn a_certificate_error_is_reported_in_preference_to_a_timeout() {
     let one = TestNode::start(&CertificateAuthority::create("test").unwrap(), 1);
     let other = CertificateAuthority::create("test").unwrap();
     let seeds = [one.address.clone(), free_address()];
-    let node = credentials(&other, Role::Node, &name(2));
+    let node = credentials(&other, Role::Node, &node_name(2));
     let joined = join(&seeds, &node, &joiner(2), Duration::ZERO).await;
     let Err(JoinError::Unreachable { last, .. }) = joined else {
         panic!("{joined:?}");

@@ -48,7 +48,7 @@ pub(crate) fn credentials(authority: &CertificateAuthority, role: Role, name: &s
 }
 
 /// The certificate name of test node `id`.
-pub(crate) fn name(id: u128) -> String {
+pub(crate) fn node_name(id: u128) -> String {
     format!("node-{id}")
 }
 
@@ -80,7 +80,7 @@ impl TestNode {
         address: &Address,
         roster: Roster,
     ) -> Self {
-        let credentials = credentials(authority, Role::Node, &name(id));
+        let credentials = credentials(authority, Role::Node, &node_name(id));
         let identity = MemberId::new(NodeId(id), address.clone(), BootCounter(boot));
         let local = LocalPeer {
             cluster,
@@ -121,7 +121,7 @@ impl TestNode {
     }
 
     /// Runs `command` on the task that owns the network.
-    pub(crate) async fn tell<T: Send + 'static>(
+    pub(crate) async fn with_network<T: Send + 'static>(
         &mut self,
         command: impl FnOnce(&mut PeerNetwork) -> T + Send + 'static,
     ) -> T {
@@ -138,12 +138,12 @@ impl TestNode {
             .iter()
             .map(|other| (other.id, other.address.clone()))
             .collect();
-        self.tell(|net| net.set_targets(targets)).await;
+        self.with_network(|net| net.set_targets(targets)).await;
     }
 
     /// The number of rejections of this kind.
     async fn rejections(&mut self, kind: RejectionKind) -> u64 {
-        self.tell(move |net| net.admission().counters().count(kind))
+        self.with_network(move |net| net.admission().counters().count(kind))
             .await
     }
 
@@ -220,7 +220,7 @@ async fn drive(
 }
 
 /// Starts nodes 1 and 2 and waits for their session.
-pub(crate) async fn couple(authority: &CertificateAuthority) -> (TestNode, TestNode) {
+pub(crate) async fn connected_pair(authority: &CertificateAuthority) -> (TestNode, TestNode) {
     let mut one = TestNode::start(authority, 1);
     let mut two = TestNode::start(authority, 2);
     one.set_targets(&[&two]).await;

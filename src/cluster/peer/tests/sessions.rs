@@ -1,7 +1,7 @@
 //! Establishing and replacing sessions, discovery, and forwarded requests.
 
-use super::{CLUSTER, PeerEvent, TestNode, couple, credentials, free_address, name};
-use crate::cluster::consensus::message::ConsensusMessage;
+use super::{CLUSTER, PeerEvent, TestNode, connected_pair, credentials, free_address, node_name};
+use crate::cluster::consensus::ConsensusMessage;
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::Roster;
 use crate::cluster::gossip::swim::MAX_PACKET_BYTES;
@@ -19,36 +19,48 @@ use crate::types::{BootCounter, NodeId};
 #[tokio::test]
 async fn frames_and_datagrams_flow_in_both_directions() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, mut two) = couple(&authority).await;
+    let (mut one, mut two) = connected_pair(&authority).await;
     for n in 0..500 {
         let frame = PeerFrame::RosterDigest(n);
-        assert!(one.tell(move |net| net.send(NodeId(2), &frame)).await);
+        assert!(
+            one.with_network(move |net| net.send(NodeId(2), &frame))
+                .await
+        );
         assert_eq!(
             two.describe_next().await,
             format!("1 sent RosterDigest({n})")
         );
     }
     let frame = PeerFrame::RosterDigest(7);
-    assert!(two.tell(move |net| net.send(NodeId(1), &frame)).await);
+    assert!(
+        two.with_network(move |net| net.send(NodeId(1), &frame))
+            .await
+    );
     assert_eq!(one.describe_next().await, "2 sent RosterDigest(7)");
 
     assert!(
-        one.tell(|net| net.send_datagram(NodeId(2), vec![1, 2]))
+        one.with_network(|net| net.send_datagram(NodeId(2), vec![1, 2]))
             .await
     );
     assert_eq!(two.describe_next().await, "1 sent datagram [1, 2]");
     let longest = vec![0; MAX_PACKET_BYTES];
-    assert!(two.tell(|net| net.send_datagram(NodeId(1), longest)).await);
+    assert!(
+        two.with_network(|net| net.send_datagram(NodeId(1), longest))
+            .await
+    );
     assert!(one.describe_next().await.starts_with("2 sent datagram"));
     assert!(
-        !one.tell(|net| net.send_datagram(NodeId(2), vec![0; 60_000]))
+        !one.with_network(|net| net.send_datagram(NodeId(2), vec![0; 60_000]))
             .await
     );
 
-    let round_trips = one.tell(|net| net.round_trips()).await;
+    let round_trips = one.with_network(|net| net.round_trips()).await;
     assert!(matches!(&round_trips[..], [(NodeId(2), rtt)] if !rtt.is_zero()));
     let frame = PeerFrame::RosterDigest(1);
-    assert!(!one.tell(move |net| net.send(NodeId(9), &frame)).await);
+    assert!(
+        !one.with_network(move |net| net.send(NodeId(9), &frame))
+            .await
+    );
 }
 
 #[tokio::test]
@@ -75,22 +87,25 @@ async fn discovery_tolerates_a_dead_seed_and_the_node_itself() {
         two.address.clone(),
         Address::new(&by_name).unwrap(),
     ];
-    two.tell(|net| net.set_seeds(seeds)).await;
+    two.with_network(|net| net.set_seeds(seeds)).await;
     assert_eq!(two.describe_next().await, "connected 1");
     assert_eq!(one.describe_next().await, "connected 2");
-    assert_eq!(two.tell(|net| net.connected().count()).await, 1);
+    assert_eq!(two.with_network(|net| net.connected().count()).await, 1);
     assert_eq!(two.rejections(RejectionKind::Identity).await, 0);
 }
 
 #[tokio::test]
 async fn a_restarted_peer_starts_a_new_session() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, two) = couple(&authority).await;
+    let (mut one, two) = connected_pair(&authority).await;
     let address = two.address.clone();
     two.stop().await;
     assert_eq!(one.describe_next().await, "disconnected 2");
     let frame = PeerFrame::RosterDigest(1);
-    assert!(!one.tell(move |net| net.send(NodeId(2), &frame)).await);
+    assert!(
+        !one.with_network(move |net| net.send(NodeId(2), &frame))
+            .await
+    );
 
     let mut two = TestNode::start_at(&authority, (2, 2), &address, Roster::default());
     let PeerEvent::Connected { peer, .. } = one.event().await else {
@@ -100,14 +115,17 @@ async fn a_restarted_peer_starts_a_new_session() {
     // Node 2 has no targets, so it has dialled back.
     assert_eq!(two.describe_next().await, "connected 1");
     let frame = PeerFrame::RosterDigest(2);
-    assert!(one.tell(move |net| net.send(NodeId(2), &frame)).await);
+    assert!(
+        one.with_network(move |net| net.send(NodeId(2), &frame))
+            .await
+    );
     assert_eq!(two.describe_next().await, "1 sent RosterDigest(2)");
 }
 
 #[tokio::test]
 async fn a_peer_that_changes_address_is_reconnected() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, two) = couple(&authority).await;
+    let (mut one, two) = connected_pair(&authority).await;
     two.stop().await;
     assert_eq!(one.describe_next().await, "disconnected 2");
     let elsewhere = free_address();
@@ -125,10 +143,10 @@ async fn nodes_that_have_all_moved_find_each_other_by_seeds() {
     // Each roster has the other node's old address.
     for (node, other) in [(&mut one, NodeId(2)), (&mut two, NodeId(1))] {
         let before = (other, free_address());
-        node.tell(|net| net.set_targets(vec![before])).await;
+        node.with_network(|net| net.set_targets(vec![before])).await;
     }
     let seeds = vec![two.address.clone()];
-    one.tell(|net| net.set_seeds(seeds)).await;
+    one.with_network(|net| net.set_seeds(seeds)).await;
     assert_eq!(one.describe_next().await, "connected 2");
     assert_eq!(two.describe_next().await, "connected 1");
 }
@@ -136,14 +154,14 @@ async fn nodes_that_have_all_moved_find_each_other_by_seeds() {
 #[tokio::test]
 async fn a_connected_node_discovers_a_moved_peer_through_seeds() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, two) = couple(&authority).await;
+    let (mut one, two) = connected_pair(&authority).await;
     // Node 3 has neither targets nor seeds.
     let mut three = TestNode::start(&authority, 3);
     let before = (three.id, free_address());
     let targets = vec![(two.id, two.address.clone()), before];
     let seeds = vec![three.address.clone()];
-    one.tell(|net| net.set_targets(targets)).await;
-    one.tell(|net| net.set_seeds(seeds)).await;
+    one.with_network(|net| net.set_targets(targets)).await;
+    one.with_network(|net| net.set_seeds(seeds)).await;
     assert_eq!(one.describe_next().await, "connected 3");
     assert_eq!(three.describe_next().await, "connected 1");
 }
@@ -151,7 +169,7 @@ async fn a_connected_node_discovers_a_moved_peer_through_seeds() {
 #[tokio::test]
 async fn removing_a_target_ends_the_session() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, mut two) = couple(&authority).await;
+    let (mut one, mut two) = connected_pair(&authority).await;
     two.set_targets(&[]).await;
     assert_eq!(two.describe_next().await, "disconnected 1");
     assert_eq!(one.describe_next().await, "disconnected 2");
@@ -160,14 +178,17 @@ async fn removing_a_target_ends_the_session() {
 #[tokio::test]
 async fn a_peer_that_stops_reading_gets_a_new_session_with_an_empty_queue() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, mut two) = couple(&authority).await;
+    let (mut one, mut two) = connected_pair(&authority).await;
     let groups = vec![u64::MAX; 64];
     let long = PeerFrame::Consensus(ConsensusMessage::Digest { groups });
     let long = &long;
     let mut sent = 0;
     loop {
         let frame = long.clone();
-        if !one.tell(move |net| net.send(NodeId(2), &frame)).await {
+        if !one
+            .with_network(move |net| net.send(NodeId(2), &frame))
+            .await
+        {
             break;
         }
         sent += 1;
@@ -191,7 +212,10 @@ async fn a_peer_that_stops_reading_gets_a_new_session_with_an_empty_queue() {
         assert_eq!(one.describe_next().await, "disconnected 2");
         assert_eq!(one.describe_next().await, "connected 2");
         let frame = PeerFrame::RosterDigest(1);
-        assert!(one.tell(move |net| net.send(NodeId(2), &frame)).await);
+        assert!(
+            one.with_network(move |net| net.send(NodeId(2), &frame))
+                .await
+        );
     };
     tokio::join!(receiving, sending);
 }
@@ -226,7 +250,7 @@ async fn a_forwarding_peer_is_served_like_a_client() {
         source_ip: None,
         max_in_flight: 1,
     };
-    let config = peer_config(&credentials(&authority, Role::Node, &name(2))).unwrap();
+    let config = peer_config(&credentials(&authority, Role::Node, &node_name(2))).unwrap();
     let to = one.address.as_str().parse().unwrap();
     let endpoint = client_endpoint(to).unwrap();
     let connecting = endpoint.connect_with(config, to, "127.0.0.1").unwrap();

@@ -1,6 +1,6 @@
 //! Snapshot streams: ordering, and detection of aborted transfers.
 
-use super::{PeerEvent, TestNode, couple};
+use super::{PeerEvent, TestNode, connected_pair};
 use crate::cluster::peer::snapshot::SnapshotClient;
 use crate::cluster::peer::{ChunkWriter, SnapshotStreamError};
 use crate::protocol::snapshot::{SnapshotChunk, SnapshotRequest, WireRow};
@@ -22,13 +22,13 @@ async fn next_request(node: &mut TestNode) -> (SnapshotRequest, ChunkWriter) {
 }
 
 async fn snapshot_client(node: &mut TestNode) -> SnapshotClient {
-    node.tell(|net| net.snapshot_client()).await
+    node.with_network(|net| net.snapshot_client()).await
 }
 
 #[tokio::test]
 async fn concurrent_large_transfers_arrive_complete_and_in_order() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, mut two) = couple(&authority).await;
+    let (mut one, mut two) = connected_pair(&authority).await;
     let client = snapshot_client(&mut two).await;
     let sending = async {
         let mut tasks = Vec::new();
@@ -76,7 +76,7 @@ async fn concurrent_large_transfers_arrive_complete_and_in_order() {
 #[tokio::test]
 async fn dropping_the_writer_interrupts_the_transfer() {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut one, mut two) = couple(&authority).await;
+    let (mut one, mut two) = connected_pair(&authority).await;
     let client = snapshot_client(&mut two).await;
     let sending = async {
         let (_, mut chunks) = next_request(&mut one).await;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::cluster::peer::PeerEvent;
-use crate::cluster::peer::tests::couple;
+use crate::cluster::peer::tests::connected_pair;
 use crate::cluster::transfer::receiver::{SnapshotReceiver, StagedSlots, TransferError};
 use crate::protocol::snapshot::{SnapshotChunk, SnapshotRequest, WireRow};
 use crate::table::codec::quarantine_row;
@@ -52,8 +52,8 @@ fn row(number: u16) -> (StateId, Vec<u8>) {
 /// Returns the accepted slots and the number of rejected ones.
 async fn receive(chunks: Vec<SnapshotChunk<'static>>) -> Result<(Vec<u16>, usize), TransferError> {
     let authority = CertificateAuthority::create("test").unwrap();
-    let (mut source, mut destination) = couple(&authority).await;
-    let client = destination.tell(|net| net.snapshot_client()).await;
+    let (mut source, mut destination) = connected_pair(&authority).await;
+    let client = destination.with_network(|net| net.snapshot_client()).await;
     let send = async {
         let PeerEvent::SnapshotRequested {
             chunks: mut writer, ..

@@ -20,7 +20,7 @@ use super::{ReplicationStreams, StreamRuntime};
 use crate::cluster::consensus::ConsensusEvent;
 use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::cluster::gossip::roster::Roster;
-use crate::cluster::peer::tests::{CLUSTER, credentials, name};
+use crate::cluster::peer::tests::{CLUSTER, credentials, node_name};
 use crate::cluster::peer::{
     ChunkWriter, LinkDialer, LinkHandler, LocalPeer, PeerEvent, PeerNetwork,
 };
@@ -94,7 +94,7 @@ impl TestNode {
         handler: Option<Arc<dyn LinkHandler>>,
     ) -> Self {
         let node = engine.info().node;
-        let credentials = credentials(authority, Role::Node, &name(node.0));
+        let credentials = credentials(authority, Role::Node, &node_name(node.0));
         let socket = bind("127.0.0.1:0".parse().unwrap(), 1).unwrap().remove(0);
         let address = Address::new(&socket.local_addr().unwrap().to_string()).unwrap();
         let identity = MemberId::new(node, address, BootCounter(1));
@@ -170,7 +170,7 @@ impl TestNode {
 
     /// A dialer for opening streams by hand.
     async fn dialer(&self, authority: &CertificateAuthority) -> LinkDialer {
-        let credentials = credentials(authority, Role::Node, &name(self.id().0));
+        let credentials = credentials(authority, Role::Node, &node_name(self.id().0));
         let dialer = self
             .with_network(move |network| network.link_dialer(&credentials))
             .await;
