@@ -283,7 +283,7 @@ impl RequestBatch {
                     group.push_decisions(request.id, self.decisions.of(request), barrier);
                 }
                 AdmittedBody::Command(body, _) => {
-                    group.push_command(request.id, body.clone(), barrier)
+                    group.push_command(request.id, body.clone(), barrier);
                 }
             }
             false

@@ -373,7 +373,7 @@ async fn consume_all(
                 match check.roll_back(grant, dispatcher, rollback_timeout).await {
                     Ok(permits) => grant.remaining = grant.remaining.saturating_add(permits),
                     Err(error) => {
-                        tracing::debug!(%error, "rollback failed; the descriptor stays counted")
+                        tracing::debug!(%error, "rollback failed; the descriptor stays counted");
                     }
                 }
             })
