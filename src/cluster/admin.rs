@@ -92,8 +92,8 @@ impl AdminApi {
         })
     }
 
-    /// Runs `work` on the blocking pool. It may visit tens of thousands of policies, which would stall
-    /// all connections of a worker.
+    /// Runs `work` on the blocking pool. It may visit tens of thousands of policies, which would
+    /// stall all connections of a worker.
     async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
@@ -157,7 +157,8 @@ impl AdminApi {
     }
 }
 
-/// The replication streams to peers, except to nodes that have left the cluster and never reconnect.
+/// The replication streams to peers, except to nodes that have left the cluster and never
+/// reconnect.
 fn replica_links(replicas: &[ReplicaLag], nodes: &[RingNode]) -> Vec<ReplicaLink> {
     let has_left = |replica: &ReplicaLag| {
         let node = nodes.iter().find(|node| node.node == replica.node.0);

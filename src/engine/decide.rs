@@ -287,7 +287,7 @@ impl Decider {
             if let CheckOutcome::NotLoaded { evictions } = outcome {
                 query.absent_at = self.states.load_evicted(query.id, evictions, context.now)?;
             } else if outcome == CheckOutcome::Full {
-                self.states.free_capacity_for(query.id)?;
+                self.states.try_free_capacity_for(query.id)?;
             } else {
                 break;
             }
@@ -347,8 +347,8 @@ impl Decider {
         from_verdict(check, mode, verdict, now, None)
     }
 
-    /// Answers according to the policy's `on_failure`. `limits` are those that apply to the key, and
-    /// `retry_after_ms` is in slot time.
+    /// Answers according to the policy's `on_failure`. `limits` are those that apply to the key,
+    /// and `retry_after_ms` is in slot time.
     #[inline(never)]
     pub(super) fn degraded(
         &self,

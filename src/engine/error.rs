@@ -20,8 +20,8 @@ pub enum EngineError {
     /// The policies use more distinct combinations of windows than a node supports.
     #[error("cannot activate the policies")]
     Policies(#[source] Box<dyn Error + Send + Sync>),
-    /// An embedded limiter was given the data directory of a cluster node, whose slots may have moved
-    /// to other nodes since.
+    /// An embedded limiter was given the data directory of a cluster node, whose slots may have
+    /// moved to other nodes since.
     #[error("the data directory belongs to a cluster node; give the limiter its own directory")]
     ClusterDataDirectory,
     /// A background thread could not be started.

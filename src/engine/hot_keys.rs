@@ -58,8 +58,8 @@ pub(super) struct HotKeySampler {
 }
 
 impl HotKeySampler {
-    /// Samples a batch of `len` checks. `describe` is called with the index of each sampled check, and
-    /// returns `None` if that check was not decided here.
+    /// Samples a batch of `len` checks. `describe` is called with the index of each sampled check,
+    /// and returns `None` if that check was not decided here.
     #[inline]
     pub(super) fn sample<'a>(
         &self,

@@ -30,8 +30,8 @@ pub struct LimiterOptions {
     pub data_dir: Option<PathBuf>,
     /// Maximum number of keys in memory. Default: 10 million.
     ///
-    /// Beyond it, keys are evicted to disk, and the next check of such a key blocks its thread while the
-    /// key is read back. Without a data directory, new keys are rejected with
+    /// Beyond it, keys are evicted to disk, and the next check of such a key blocks its thread
+    /// while the key is read back. Without a data directory, new keys are rejected with
     /// [`WireError::Overloaded`].
     pub max_keys: u64,
     /// Maximum memory for key states, in bytes. Default: 2 GiB.
@@ -55,8 +55,8 @@ impl LimiterOptions {
         }
     }
 
-    /// Options for a limiter that stores its counts in `data_dir`. The directory is initialized if it is
-    /// missing or empty.
+    /// Options for a limiter that stores its counts in `data_dir`. The directory is initialized if
+    /// it is missing or empty.
     pub fn at(data_dir: impl Into<PathBuf>, policies: PolicySet) -> Self {
         Self {
             data_dir: Some(data_dir.into()),
@@ -67,11 +67,11 @@ impl LimiterOptions {
 
 /// A rate limiter that runs inside this process, for tests and single-process applications.
 ///
-/// It has the same methods and error type as [`Client`](crate::Client); code that should work with both
-/// can use [`RateLimiter`]. Timeouts set on a call are ignored, because there is no network.
+/// It has the same methods and error type as [`Client`](crate::Client); code that should work with
+/// both can use [`RateLimiter`]. Timeouts set on a call are ignored, because there is no network.
 ///
-/// Clones are cheap and share their counts. Call [`Limiter::close`] at shutdown: a limiter that is only
-/// dropped recovers as if it had crashed.
+/// Clones are cheap and share their counts. Call [`Limiter::close`] at shutdown: a limiter that is
+/// only dropped recovers as if it had crashed.
 ///
 /// ```
 /// use distributed_rate_limiter::{Limit, Limiter, LimiterOptions, Policy, PolicySet};
@@ -124,10 +124,11 @@ impl Limiter {
         })
     }
 
-    /// Checks `key` against `policy`, and counts the request if it is allowed. The cost defaults to 1.
+    /// Checks `key` against `policy`, and counts the request if it is allowed. The cost defaults to
+    /// 1.
     ///
-    /// The call resolves once the grant is as durable as the policy requires. If it is dropped earlier, or
-    /// fails with [`Error::maybe_counted`], the permits may stay counted.
+    /// The call resolves once the grant is as durable as the policy requires. If it is dropped
+    /// earlier, or fails with [`Error::maybe_counted`], the permits may stay counted.
     pub fn check<'a>(&'a self, policy: &'a str, key: &'a str) -> CheckCall<'a> {
         RateLimiter::check(self, policy, key)
     }
@@ -142,8 +143,8 @@ impl Limiter {
         RateLimiter::wait(self, policy, key)
     }
 
-    /// Decides several checks independently, and returns their results in order. This is several times
-    /// faster than one call per check.
+    /// Decides several checks independently, and returns their results in order. This is several
+    /// times faster than one call per check.
     pub async fn check_batch<'a>(
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
@@ -188,7 +189,8 @@ impl Limiter {
         results
     }
 
-    /// Counts all of `checks` or none of them. See [`Client::check_atomic`](crate::Client::check_atomic).
+    /// Counts all of `checks` or none of them. See
+    /// [`Client::check_atomic`](crate::Client::check_atomic).
     ///
     /// # Errors
     /// If a check fails, or there are too many.
@@ -207,11 +209,12 @@ impl Limiter {
         ReserveCall::new(Arc::new(self.clone()), check)
     }
 
-    /// Refunds a [`Decision::grant`] that is still inside its window, and returns the number of permits
-    /// refunded. Not idempotent.
+    /// Refunds a [`Decision::grant`] that is still inside its window, and returns the number of
+    /// permits refunded. Not idempotent.
     ///
     /// # Errors
-    /// If [`Error::maybe_counted`] is true, the refund may have been applied and must not be repeated.
+    /// If [`Error::maybe_counted`] is true, the refund may have been applied and must not be
+    /// repeated.
     pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, Error> {
         self.update(&Check::new(policy, key), KeyUpdate::Refund(grant))
             .await
@@ -220,7 +223,8 @@ impl Limiter {
     /// Clears all counts of `key` under `policy`.
     ///
     /// # Errors
-    /// [`WireError::CommandRefused`] if the limiter is quarantined, so that the key would stay denied.
+    /// [`WireError::CommandRefused`] if the limiter is quarantined, so that the key would stay
+    /// denied.
     pub async fn reset(&self, policy: &str, key: &str) -> Result<(), Error> {
         self.update(&Check::new(policy, key), KeyUpdate::Reset)
             .await
@@ -237,8 +241,8 @@ impl Limiter {
 
     /// Syncs all counts and closes the store. Closing another clone returns the same result.
     ///
-    /// Afterwards, other clones fail whenever they would need the disk. Policies with durability `none`
-    /// keep working for keys that are in memory.
+    /// Afterwards, other clones fail whenever they would need the disk. Policies with durability
+    /// `none` keep working for keys that are in memory.
     ///
     /// # Errors
     /// [`WireError::StorageFailed`]: the latest grants may not survive a power loss.

@@ -12,8 +12,8 @@ use crate::telemetry::join_threads;
 
 const TICK: Duration = Duration::from_secs(1);
 
-/// Pause after an eviction request when nothing can be evicted and only expiry frees memory. It matches
-/// the retry hint that clients receive.
+/// Pause after an eviction request when nothing can be evicted and only expiry frees memory. It
+/// matches the retry hint that clients receive.
 const TABLE_FULL_PAUSE: Duration = Duration::from_millis(100);
 
 const TICKS_PER_SWEEP: u64 = 5;

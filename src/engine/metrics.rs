@@ -37,8 +37,8 @@ impl DegradedReason {
     }
 }
 
-/// The checks of one policy that this node has answered. Forwarded checks are counted by the node that
-/// decides them.
+/// The checks of one policy that this node has answered. Forwarded checks are counted by the node
+/// that decides them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PolicyMetrics {
     pub(crate) policy: String,

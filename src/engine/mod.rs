@@ -6,10 +6,11 @@
 //!
 //! A check passes through:
 //! 1. [`policies`]: policy lookup and key hashing.
-//! 2. [`decide`]: the table lookup, and the fallbacks for quarantine, lost quorum and storage failure.
+//! 2. [`decide`]: the table lookup, and the fallbacks for quarantine, lost quorum and storage
+//!    failure.
 //! 3. [`state_store`]: loading the key from disk, if it was evicted.
-//! 4. [`Engine::wait_durable`]: group commit and replication. [`response`] has the types that hold a
-//!    grant back until then.
+//! 4. [`Engine::wait_durable`]: group commit and replication. [`response`] has the types that hold
+//!    a grant back until then.
 //!
 //! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
 //! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
@@ -52,6 +53,8 @@ use self::incomplete::IncompleteSlots;
 pub(crate) use self::incomplete::StoredSlotState;
 pub use self::limiter::{Limiter, LimiterOptions};
 use self::metrics::CounterBatch;
+#[cfg(test)]
+pub(crate) use self::metrics::DegradedCounts;
 pub(crate) use self::metrics::{
     CommitLatencies, DegradedCounts, DegradedReason, EngineCounters, PolicyMetrics,
 };
@@ -293,7 +296,8 @@ impl Engine {
         &self,
         barrier: CommitBarrier,
     ) -> Result<CommitOutcome, WireError> {
-        // Registered before the commit is taken, so that the replicas sync in parallel with this node.
+        // Registered before the commit is taken, so that the replicas sync in parallel with this
+        // node.
         let needs_sync = self.quorum.is_active() && barrier.durability == Durability::Fsync;
         let _sync_waiter = needs_sync.then(|| self.quorum.sync_waiters().register());
         self.committer()

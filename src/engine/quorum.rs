@@ -1,4 +1,5 @@
-//! The engine's view of replication: which other nodes must have a commit before it is acknowledged.
+//! The engine's view of replication: which other nodes must have a commit before it is
+//! acknowledged.
 
 use std::any::Any;
 use std::fmt::Debug;

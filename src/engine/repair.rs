@@ -1,5 +1,5 @@
-//! Handles damage found by recovery: durably quarantines the narrowest set of keys that may have lost
-//! counts, then repairs the store so that the next start finds it intact.
+//! Handles damage found by recovery: durably quarantines the narrowest set of keys that may have
+//! lost counts, then repairs the store so that the next start finds it intact.
 //!
 //! | Damage | Quarantined | Repair |
 //! |---|---|---|
@@ -45,8 +45,8 @@ impl<'a> Repair<'a> {
         }
     }
 
-    /// Quarantines and repairs whatever `report` lists. If this fails, nothing has been granted and the
-    /// next start tries again.
+    /// Quarantines and repairs whatever `report` lists. If this fails, nothing has been granted and
+    /// the next start tries again.
     pub(super) fn run(
         &self,
         report: &RecoveryReport,
@@ -64,8 +64,8 @@ impl<'a> Repair<'a> {
 
     /// Quarantines every key of which this node has the only counts.
     ///
-    /// If other nodes hold some slots, a node-wide quarantine would be too broad: those slots can later
-    /// arrive here with complete counts (R5).
+    /// If other nodes hold some slots, a node-wide quarantine would be too broad: those slots can
+    /// later arrive here with complete counts (R5).
     fn quarantine_all(&self, reason: &str) -> Result<(), EngineError> {
         let slots = self.held.unreplicated();
         if slots.len() == usize::from(SLOT_COUNT) {
@@ -85,8 +85,8 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Quarantines `slots` in the table and returns the rows that persist this. The rows are part of
-    /// the slots' state, so the quarantine moves with them.
+    /// Quarantines `slots` in the table and returns the rows that persist this. The rows are part
+    /// of the slots' state, so the quarantine moves with them.
     fn quarantine_slots(&self, slots: &SlotSet) -> Vec<StateRow> {
         let quarantine = |slot| {
             let since = self.table().slot_now(slot, self.now);
@@ -117,7 +117,8 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Quarantines the slots whose rows could not be read, either by recovery or by the repair's copy.
+    /// Quarantines the slots whose rows could not be read, either by recovery or by the repair's
+    /// copy.
     fn quarantine_unreadable(&self, gap: RowGap, copied: ScanOutcome<StateId>) -> Vec<StateRow> {
         let copy_gap = match copied {
             ScanOutcome::Complete => None,

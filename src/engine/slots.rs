@@ -39,8 +39,8 @@ pub(crate) enum SlotSource {
     Local,
     /// A complete snapshot.
     Rows(Vec<Row>),
-    /// A complete snapshot that [`SlotManager::store_ahead`] has written, except for the listed states,
-    /// which changed afterwards.
+    /// A complete snapshot that [`SlotManager::store_ahead`] has written, except for the listed
+    /// states, which changed afterwards.
     Prestored(Vec<Row>, BTreeSet<StateId>),
     /// No node has the state. The slot starts empty and its keys are denied for one window.
     Lost,
@@ -137,8 +137,8 @@ impl SlotManager {
             .install(&changed_rows, &writes, update_table)
     }
 
-    /// Decodes an installation and builds its write. Rows of a [`SlotSource::Prestored`] snapshot that
-    /// still need writing are appended to `changed_rows`.
+    /// Decodes an installation and builds its write. Rows of a [`SlotSource::Prestored`] snapshot
+    /// that still need writing are appended to `changed_rows`.
     fn prepare(
         &self,
         epoch: Epoch,
@@ -204,8 +204,8 @@ impl SlotManager {
 
     /// Trips the fail-stop latch because a slot cannot be installed.
     ///
-    /// The in-memory acceptor state already claims the new state. If the node kept running, its next
-    /// promise would persist that claim, and the old state would pass for the new one.
+    /// The in-memory acceptor state already claims the new state. If the node kept running, its
+    /// next promise would persist that claim, and the old state would pass for the new one.
     pub(crate) fn cannot_install(&self, slot: Slot, reason: &dyn Display) -> StorageFailed {
         tracing::error!(%slot, %reason, "cannot install slot state");
         let operation = StoreOp::ReplaceSlots;
@@ -278,11 +278,12 @@ impl SlotManager {
     /// Applies slot groups that `owner` has committed, in order (R1), and queues them for the local
     /// WAL.
     ///
-    /// Returns the indices of the rejected groups, and a future that resolves when all other groups,
-    /// including duplicates, are in the WAL. The future yields the sequence number that a sync must
-    /// reach to cover them. Dropping it does not cancel the append.
+    /// Returns the indices of the rejected groups, and a future that resolves when all other
+    /// groups, including duplicates, are in the WAL. The future yields the sequence number that a
+    /// sync must reach to cover them. Dropping it does not cancel the append.
     ///
-    /// Blocks to load evicted states or free capacity. Only one task per owner may call it at a time.
+    /// Blocks to load evicted states or free capacity. Only one task per owner may call it at a
+    /// time.
     pub(crate) fn apply_replicated<'a>(
         &'a self,
         owner: NodeId,

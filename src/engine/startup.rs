@@ -1,5 +1,5 @@
-//! Startup: opens the store, loads it into the table, resumes the slot clock, and quarantines whatever
-//! may have lost counts.
+//! Startup: opens the store, loads it into the table, resumes the slot clock, and quarantines
+//! whatever may have lost counts.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,8 +41,8 @@ pub(crate) struct EngineOptions {
     pub(crate) max_keys: u64,
     pub(crate) max_bytes: u64,
     pub(crate) sync_interval: Duration,
-    /// Maximum error of the wall clock. With `None`, the downtime of a reboot does not advance the slot
-    /// clock.
+    /// Maximum error of the wall clock. With `None`, the downtime of a reboot does not advance the
+    /// slot clock.
     pub(crate) max_clock_error: Option<Duration>,
     pub(crate) after_power_loss: AfterPowerLoss,
     pub(crate) max_in_flight: u32,
@@ -68,8 +68,8 @@ pub(crate) enum NodeRole {
 /// The cluster layer's part in opening an engine.
 #[derive(Debug)]
 pub(crate) struct ClusterHooks<Q> {
-    /// Creates the quorum from the node's ID and the table's set of replicated slots, which the quorum
-    /// keeps up to date.
+    /// Creates the quorum from the node's ID and the table's set of replicated slots, which the
+    /// quorum keeps up to date.
     pub(crate) new_quorum: fn(NodeId, &Arc<AtomicSlotSet>) -> Q,
     pub(crate) decode_slot_state: DecodeSlotState,
 }

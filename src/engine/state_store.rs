@@ -136,7 +136,9 @@ impl StateStore {
             Ok(row) => match self.table.reload_state(id, row.as_deref(), evictions, now) {
                 Ok(ReloadOutcome::Retry) => return Ok(None),
                 Ok(ReloadOutcome::Absent) => return Ok(Some(evictions)),
-                Ok(ReloadOutcome::TableFull) => return self.free_capacity_for(id).map(|()| None),
+                Ok(ReloadOutcome::TableFull) => {
+                    return self.try_free_capacity_for(id).map(|()| None);
+                }
                 // The row is intact, and can be loaded once fewer window layouts are in use.
                 Err(TableLoadError::Layouts(_)) => return Err(StateUnavailable::TableFull),
                 Err(error) => error.to_string(),
@@ -172,7 +174,7 @@ impl StateStore {
 
     /// Saves dirty states so that one of them can be evicted in favor of `id`: those near its
     /// position in the table, or all of them if that is not enough. Blocks.
-    pub(super) fn free_capacity_for(&self, id: StateId) -> Result<(), StateUnavailable> {
+    pub(super) fn try_free_capacity_for(&self, id: StateId) -> Result<(), StateUnavailable> {
         if !self.persistent {
             return Err(StateUnavailable::TableFull);
         }
@@ -238,7 +240,7 @@ impl RowStore for StateStore {
 
     fn free_capacity_for(&self, id: StateId) {
         // On failure the table stays full, which it reports to its own caller.
-        Self::free_capacity_for(self, id).ok();
+        self.try_free_capacity_for(id).ok();
     }
 }
 

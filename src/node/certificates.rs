@@ -129,11 +129,11 @@ pub(super) fn load_https(config: &HttpConfig) -> Result<Option<Arc<WebTls>>, Sta
     }
 }
 
-/// Keeps the secret for QUIC stateless resets stable across certificate renewals, by storing the one derived
-/// from the first certificate.
+/// Keeps the secret for QUIC stateless resets stable across certificate renewals, by storing the
+/// one derived from the first certificate.
 ///
-/// A client verifies a reset against the secret that the node had when it connected. With a new secret, it
-/// would ignore the resets of a restarted node and have to time out instead.
+/// A client verifies a reset against the secret that the node had when it connected. With a new
+/// secret, it would ignore the resets of a restarted node and have to time out instead.
 pub(super) fn persist_reset_secret(
     config: &mut ServerEndpointConfig,
     credentials: &Credentials,

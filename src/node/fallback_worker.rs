@@ -1,9 +1,10 @@
 //! A spare thread that serves the TCP frontends while the disk is slow.
 //!
-//! The worker that leads a group commit writes it inline, since a healthy disk takes microseconds. If the
-//! disk hangs, so do all connections of that worker, which may be the only one. This thread then accepts on
-//! the same sockets, so that new connections, above all health checks, are still answered. Only one commit is
-//! written at a time, so if this thread is the one that blocks, a worker keeps running.
+//! The worker that leads a group commit writes it inline, since a healthy disk takes microseconds.
+//! If the disk hangs, so do all connections of that worker, which may be the only one. This thread
+//! then accepts on the same sockets, so that new connections, above all health checks, are still
+//! answered. Only one commit is written at a time, so if this thread is the one that blocks, a
+//! worker keeps running.
 
 use std::convert::Infallible;
 use std::sync::Arc;

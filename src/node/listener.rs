@@ -1,4 +1,5 @@
-//! The TCP listeners of the HTTP and Redis frontends. Each worker gets its own socket for each address.
+//! The TCP listeners of the HTTP and Redis frontends. Each worker gets its own socket for each
+//! address.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,8 +11,8 @@ use crate::cluster::proxy::BoxedTask;
 use crate::server::{Server, ShutdownSignal, TcpFrontend};
 use crate::transport::endpoint::bind_tcp;
 
-/// Serves one frontend on one socket until the signal fires. If several threads call it at once, they share
-/// the incoming connections.
+/// Serves one frontend on one socket until the signal fires. If several threads call it at once,
+/// they share the incoming connections.
 pub(super) type ServeFn = Arc<dyn Fn(Arc<Server>, ShutdownSignal) -> BoxedTask<()> + Send + Sync>;
 
 /// Bound sockets that are not being served yet.
@@ -26,7 +27,8 @@ impl Listeners {
         }
     }
 
-    /// Binds `address` for `frontend` and returns the actual address, which differs if the port is 0.
+    /// Binds `address` for `frontend` and returns the actual address, which differs if the port is
+    /// 0.
     pub(super) fn bind<F: TcpFrontend>(
         &mut self,
         address: SocketAddr,

@@ -5,7 +5,9 @@
 //! | Thread | Work |
 //! |---|---|
 //! | `worker-N` | client connections, checks, group commits and replication streams |
-//! | `control` | consensus, gossip and slot transfers |
+//! | `controller` | consensus, gossip and slot transfers |
+//! | `replication` | opens and supervises the replication streams |
+//! | `storage-sync`, `storage-flush` | WAL syncs and RocksDB flushes |
 //! | `maintenance` | checkpoints and eviction |
 //! | `fallback-worker` | TCP frontends while a slow disk blocks the workers |
 

@@ -26,8 +26,8 @@ pub struct NodeOptions {
     pub data_dir: Option<PathBuf>,
     /// Initialize the data directory if it is missing or empty. Default: false.
     pub create: bool,
-    /// How this node and the others find each other. By default a new node creates its own cluster, and a
-    /// restarted one rejoins the cluster recorded in its data directory.
+    /// How this node and the others find each other. By default a new node creates its own cluster,
+    /// and a restarted one rejoins the cluster recorded in its data directory.
     pub cluster: ClusterConfig,
     /// Maximum time for handing slots off at shutdown. Default: 30 s.
     pub drain_timeout: Duration,
@@ -37,8 +37,8 @@ pub struct NodeOptions {
     pub max_memory_bytes: u64,
     /// Sync and checkpoint intervals.
     pub storage: StorageConfig,
-    /// Maximum error of the wall clock. With `None`, windows do not advance during the downtime of a reboot.
-    /// Default: 5 s.
+    /// Maximum error of the wall clock. With `None`, windows do not advance during the downtime of
+    /// a reboot. Default: 5 s.
     pub max_clock_error: Option<Duration>,
     /// What to do when the node starts after a possible power loss.
     pub after_power_loss: AfterPowerLoss,
@@ -80,8 +80,8 @@ impl NodeOptions {
         }
     }
 
-    /// By default one core is left for the network stack, the storage threads and other processes. On two
-    /// cores shared with the clients, a second worker reduced HTTP throughput by 20 %.
+    /// By default one core is left for the network stack, the storage threads and other processes.
+    /// On two cores shared with the clients, a second worker reduced HTTP throughput by 20 %.
     pub(super) fn worker_count(&self) -> usize {
         if self.workers > 0 {
             return self.workers;

@@ -27,9 +27,9 @@ use crate::storage::data_dir::is_new;
 use crate::transport::endpoint::{ServerEndpointConfig, bind};
 use crate::transport::tls::ClientAuth;
 
-/// How long a node with an HTTP frontend keeps serving after shutdown begins, so that load balancers
-/// notice: up to 1 s until its health status changes, 1 s until the next probe (`config/envoy.yaml`), and
-/// the probe's 1 s timeout.
+/// How long a node with an HTTP frontend keeps serving after shutdown begins, so that load
+/// balancers notice: up to 1 s until its health status changes, 1 s until the next probe
+/// (`config/envoy.yaml`), and the probe's 1 s timeout.
 const HEALTH_CHECK_GRACE: Duration = Duration::from_secs(3);
 
 /// A running node. Dropping it stops it immediately, like a crash; see [`Node::stop`].
@@ -51,8 +51,8 @@ pub struct Node {
 impl Node {
     /// Starts a node and blocks until it serves requests.
     ///
-    /// `policies` is the content of its policy file. A single node activates them; in a larger cluster the
-    /// cluster's stored policies apply instead.
+    /// `policies` is the content of its policy file. A single node activates them; in a larger
+    /// cluster the cluster's stored policies apply instead.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -60,8 +60,8 @@ impl Node {
         Self::launch(options, Ok(policies))
     }
 
-    /// Starts a node with the policies stored in its data directory, because its policy file is unusable.
-    /// The log and the status report `file_error` until [`Node::set_policies`] is called.
+    /// Starts a node with the policies stored in its data directory, because its policy file is
+    /// unusable. The log and the status report `file_error` until [`Node::set_policies`] is called.
     ///
     /// # Errors
     /// [`StartError::NoStoredPolicies`] if there are none; otherwise as [`Node::start`].
@@ -79,7 +79,8 @@ impl Node {
         options: &NodeOptions,
         policy_file: LoadedPolicyFile<'_>,
     ) -> Result<Self, StartError> {
-        // Check the credentials and bind first, so that configuration errors surface before recovery.
+        // Check the credentials and bind first, so that configuration errors surface before
+        // recovery.
         let client_auth = if options.insecure {
             ClientAuth::Optional
         } else {
@@ -105,9 +106,9 @@ impl Node {
             &**engine.store(),
         )?;
 
-        // The kernel accepts TCP connections as soon as a port is bound, so that has to wait until the node
-        // has joined and recovered. But it must precede the controller, or a node that cannot bind would
-        // announce itself to the cluster.
+        // The kernel accepts TCP connections as soon as a port is bound, so that has to wait until
+        // the node has joined and recovered. But it must precede the controller, or a node that
+        // cannot bind would announce itself to the cluster.
         let mut listeners = Listeners::new(worker_count);
         let resp = RespHandle::bind(&options.resp, resp_password.as_ref(), &mut listeners)?;
         let cluster_cell = Arc::new(OnceLock::new());
@@ -180,7 +181,8 @@ impl Node {
         self.engine.policies().current().all().len()
     }
 
-    /// Reports in the log and the status that the policy file is unusable. The active policies stay.
+    /// Reports in the log and the status that the policy file is unusable. The active policies
+    /// stay.
     pub fn report_policy_file_error(&self, error: &str) {
         let cluster = &self.controller.cluster;
         cluster.update_policies(&self.engine, |selector| {
@@ -190,10 +192,12 @@ impl Node {
 
     /// Passes the node the new content of its policy file.
     ///
-    /// A single node activates the policies if the file has changed. A larger cluster keeps its policies
-    /// until `ratelimitctl policy apply`. Counts belong to policy names, so they carry over.
+    /// A single node activates the policies if the file has changed. A larger cluster keeps its
+    /// policies until `ratelimitctl policy apply`. Counts belong to policy names, so they carry
+    /// over.
     ///
-    /// Returns whether the file now matches the active policies. If not, the log and the status say why.
+    /// Returns whether the file now matches the active policies. If not, the log and the status say
+    /// why.
     ///
     /// # Errors
     /// [`StartError::Policies`] if the policies are invalid. Nothing has changed.
@@ -204,13 +208,14 @@ impl Node {
         Ok(cluster.policy_file_state() == PolicyFileState::Same)
     }
 
-    /// Logs a warning for each certificate that expires within 30 days, and if the node's certificate is not
-    /// valid for its advertised host.
+    /// Logs a warning for each certificate that expires within 30 days, and if the node's
+    /// certificate is not valid for its advertised host.
     pub fn log_certificate_warnings(&self) {
         self.certificates.log_warnings();
     }
 
-    /// Reloads the node's certificate and key for new connections. Returns whether the certificate changed.
+    /// Reloads the node's certificate and key for new connections. Returns whether the certificate
+    /// changed.
     ///
     /// # Errors
     /// [`StartError::Credentials`]. The old certificate stays in use.
@@ -218,8 +223,8 @@ impl Node {
         self.certificates.reload_node()
     }
 
-    /// Reloads the HTTPS certificate, its key and the client CAs for new connections. Returns false if HTTPS
-    /// is not enabled.
+    /// Reloads the HTTPS certificate, its key and the client CAs for new connections. Returns false
+    /// if HTTPS is not enabled.
     ///
     /// # Errors
     /// [`StartError::Http`]. The old certificate stays in use.
@@ -237,8 +242,8 @@ impl Node {
             .map_or(Ok(false), HttpHandle::reload_token)
     }
 
-    /// Reloads the password of the Redis protocol. Authenticated connections stay open. Returns false if there
-    /// is no password file.
+    /// Reloads the password of the Redis protocol. Authenticated connections stay open. Returns
+    /// false if there is no password file.
     ///
     /// # Errors
     /// [`StartError::Password`]. The old password stays in use.
@@ -248,9 +253,9 @@ impl Node {
             .map_or(Ok(false), RespHandle::reload_password)
     }
 
-    /// Resolves when the node has stepped down: its storage failed, and other replicas are taking over its
-    /// slots. Stop it, and restart it once the disk is fixed. A node with unreplicated slots never steps down.
-    /// Cancel safe.
+    /// Resolves when the node has stepped down: its storage failed, and other replicas are taking
+    /// over its slots. Stop it, and restart it once the disk is fixed. A node with unreplicated
+    /// slots never steps down. Cancel safe.
     pub fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
         self.controller.cluster.stepped_down()
     }

@@ -1,8 +1,10 @@
-//! The worker threads. Each runs a single-threaded runtime with its own sockets, their connections, and a
-//! share of the replication streams, so a commit and its acknowledgement cross no other thread.
+//! The worker threads. Each runs a single-threaded runtime with its own sockets, their connections,
+//! and a share of the replication streams, so a commit and its acknowledgement cross no other
+//! thread.
 //!
-//! No worker exits until all have finished serving. A response may depend on a stream that another worker
-//! drives, and the kernel routes a connection's packets to the right socket only while all sockets are open.
+//! No worker exits until all have finished serving. A response may depend on a stream that another
+//! worker drives, and the kernel routes a connection's packets to the right socket only while all
+//! sockets are open.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -45,8 +47,8 @@ impl Workers {
         workers.map(|worker| worker.runtime.clone()).collect()
     }
 
-    /// Gives each worker one QUIC socket and its TCP listeners to serve until the server shuts down. On error,
-    /// some workers may already be serving.
+    /// Gives each worker one QUIC socket and its TCP listeners to serve until the server shuts
+    /// down. On error, some workers may already be serving.
     pub(super) fn serve(
         &mut self,
         backend: &Arc<NodeBackend>,

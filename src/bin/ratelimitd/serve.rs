@@ -71,9 +71,8 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
 /// The outcome of [`start_interruptible`].
 pub(crate) enum Startup {
     Serving(Node),
-    /// A stop signal arrived first. If the node did not finish starting either, it has granted nothing
-    /// and
-    /// can simply end with the process.
+    /// A stop signal arrived first. If the node did not finish starting either, it has granted
+    /// nothing and can simply end with the process.
     Interrupted(Option<Node>),
 }
 

@@ -19,8 +19,8 @@ use crate::protocol::error::WireError;
 use crate::routing::slot_map::SlotRoute;
 use crate::types::{NodeId, Slot};
 
-/// Evicted keys that one blocking thread reads in sequence. Large enough to amortize the hand-over to the
-/// thread, and small enough to keep several reads in flight on a slow disk.
+/// Evicted keys that one blocking thread reads in sequence. Large enough to amortize the hand-over
+/// to the thread, and small enough to keep several reads in flight on a slow disk.
 const CHECKS_PER_READ: usize = 16;
 
 /// Decides deferred checks by forwarding them, reading their keys, or waiting for their slots.
@@ -185,8 +185,8 @@ impl CheckProxy {
         results.into()
     }
 
-    /// Resolves when a slot of a batch of peeks moves away from `owner`, so that peeks need not wait for
-    /// a dead owner after a failover. Never resolves for checks, or if no retry is left.
+    /// Resolves when a slot of a batch of peeks moves away from `owner`, so that peeks need not
+    /// wait for a dead owner after a failover. Never resolves for checks, or if no retry is left.
     async fn peek_owner_changed(
         &self,
         owner: NodeId,
@@ -310,8 +310,8 @@ impl CheckProxy {
         }
     }
 
-    /// Decides as much of a batch as the local limiter can, waits for durability, and routes the rest.
-    /// Returns `None` if none of its slots is served here.
+    /// Decides as much of a batch as the local limiter can, waits for durability, and routes the
+    /// rest. Returns `None` if none of its slots is served here.
     async fn decide_locally(
         self: &Arc<Self>,
         batch: &CheckBatch,

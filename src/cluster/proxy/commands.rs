@@ -1,7 +1,7 @@
 //! The retry loop for commands (refund, reserve, settle, cancel and reset).
 //!
-//! A command that may have been executed is never sent again: a refund that runs twice would let the key
-//! exceed its limit.
+//! A command that may have been executed is never sent again: a refund that runs twice would let
+//! the key exceed its limit.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -93,7 +93,8 @@ impl CommandProxy {
         }
     }
 
-    /// Sends the command to `owner`. Continues only if it was certainly not executed and a retry is left.
+    /// Sends the command to `owner`. Continues only if it was certainly not executed and a retry is
+    /// left.
     async fn forward(
         &self,
         owner: NodeId,
@@ -164,8 +165,8 @@ impl CommandProxy {
         }
     }
 
-    /// The response when the owner did not answer. A reservation is decided by `on_failure`, and anything
-    /// that the owner may have reserved stays counted. Other commands fail with `error`.
+    /// The response when the owner did not answer. A reservation is decided by `on_failure`, and
+    /// anything that the owner may have reserved stays counted. Other commands fail with `error`.
     fn owner_unreachable(&self, command: &ForwardRequest, error: WireError) -> ResponseBody {
         let Some(RequestBody::Reserve { check, .. }) = decode(&command.encoded) else {
             return ResponseBody::Failed(error);
@@ -179,8 +180,8 @@ impl CommandProxy {
         }
     }
 
-    /// Executes the command on the local limiter and waits for durability. Returns `None` if its slot is
-    /// not served here.
+    /// Executes the command on the local limiter and waits for durability. Returns `None` if its
+    /// slot is not served here.
     async fn execute_locally(&self, command: &ForwardRequest) -> Option<ResponseBody> {
         let limiter = self.local.limiter();
         let mut executed = limiter.execute(&decode(&command.encoded)?, OnEvicted::Defer);

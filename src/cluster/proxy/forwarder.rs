@@ -29,8 +29,8 @@ const MAX_RESPONSE_WAIT: Duration = Duration::from_secs(10);
 /// Minimum interval between two "owner unreachable" log lines about the same node.
 const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Delay of a route update per subscribed client. Routes take up to 26 kB, so this caps the traffic at
-/// 130 MB/s for up to 2,500 clients while slots move.
+/// Delay of a route update per subscribed client. Routes take up to 26 kB, so this caps the traffic
+/// at 130 MB/s for up to 2,500 clients while slots move.
 const ROUTES_DEBOUNCE_PER_CLIENT: Duration = Duration::from_micros(200);
 
 /// Until clients get the update, their checks for moved slots have to be forwarded.
@@ -52,8 +52,8 @@ pub(crate) struct ProxyOptions {
     pub(crate) route_update_wait: Duration,
     /// Minimum delay before clients are sent changed routes, since a rebalance makes many changes.
     pub(crate) routes_debounce: Duration,
-    /// Maximum number of checks in flight to one owner, over all workers. It keeps an unresponsive owner
-    /// from using up the server's in-flight limit.
+    /// Maximum number of checks in flight to one owner, over all workers. It keeps an unresponsive
+    /// owner from using up the server's in-flight limit.
     pub(crate) max_checks_per_owner: usize,
     /// Whether a check that was lost in flight is sent again, at the risk of being counted twice.
     /// Commands never are.
@@ -99,8 +99,8 @@ impl ForwardRequest {
     }
 }
 
-/// Knows who owns each slot and sends requests there. The controller keeps it up to date, and all workers
-/// share it.
+/// Knows who owns each slot and sends requests there. The controller keeps it up to date, and all
+/// workers share it.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
     local_node: NodeId,
@@ -210,7 +210,8 @@ impl Forwarder {
         self.notify_changed();
     }
 
-    /// While partitioned, this node gives clients no routes, because its slots may have failed over.
+    /// While partitioned, this node gives clients no routes, because its slots may have failed
+    /// over.
     pub(crate) fn set_partitioned(&self, partitioned: bool) {
         if self.partitioned.swap(partitioned, Ordering::AcqRel) != partitioned {
             self.notify_changed();
@@ -293,8 +294,8 @@ impl Forwarder {
         is_newer
     }
 
-    /// Sends `request` to `owner`. If it certainly was not sent, tries to relay it through the slot's
-    /// other replicas: when only one network link is down, the owner stays in place.
+    /// Sends `request` to `owner`. If it certainly was not sent, tries to relay it through the
+    /// slot's other replicas: when only one network link is down, the owner stays in place.
     pub(super) async fn forward(
         &self,
         owner: NodeId,
@@ -379,8 +380,8 @@ impl Forwarder {
         self.relays.close_thread_connections();
     }
 
-    /// A client's long poll for routes. Resolves when their tag differs from `known_tag`, or shortly
-    /// before `timeout`.
+    /// A client's long poll for routes. Resolves when their tag differs from `known_tag`, or
+    /// shortly before `timeout`.
     ///
     /// # Errors
     /// [`WireError::Unavailable`] as soon as this node is partitioned or evicted.

@@ -19,14 +19,15 @@ use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::types::Slot;
 
-/// Blocking threads that read evicted keys at once: about what a disk serves well in parallel. The queue
-/// behind them is bounded by the server's in-flight limit.
+/// Blocking threads that read evicted keys at once: about what a disk serves well in parallel. The
+/// queue behind them is bounded by the server's in-flight limit.
 const MAX_CONCURRENT_READS: usize = 8;
 
 /// Retry hint when a request timed out in the queue for a read.
 const READ_QUEUE_RETRY_MS: u32 = 50;
 
-/// The methods of [`Engine`] that the proxy uses; see there for their contracts. Tests substitute a fake.
+/// The methods of [`Engine`] that the proxy uses; see there for their contracts. Tests substitute a
+/// fake.
 pub(crate) trait LocalLimiter: GrantTracker + Debug + 'static {
     fn slot_of(&self, key: &str) -> Slot;
 
@@ -93,8 +94,8 @@ impl LocalLimiter for Engine {
     }
 }
 
-/// Puts timeouts on the local limiter's slow operations: disk reads and durability waits. Clones share
-/// one limit on concurrent reads.
+/// Puts timeouts on the local limiter's slow operations: disk reads and durability waits. Clones
+/// share one limit on concurrent reads.
 #[derive(Debug, Clone)]
 pub(super) struct LocalExecutor {
     limiter: Arc<dyn LocalLimiter>,
@@ -148,8 +149,8 @@ impl LocalExecutor {
         } = self.clone();
         let started = Arc::new(AtomicBool::new(false));
         let set_started = Arc::clone(&started);
-        // A separate task, because the caller may not be polled for a while and must not sit on a permit
-        // meanwhile. The `JoinSet` aborts it if the caller gives up before it starts.
+        // A separate task, because the caller may not be polled for a while and must not sit on a
+        // permit meanwhile. The `JoinSet` aborts it if the caller gives up before it starts.
         let mut task = JoinSet::new();
         task.spawn(async move {
             let permit = read_permits.acquire_owned().await;

@@ -8,12 +8,12 @@
 //! - **The slot has no owner right now**, usually because of a hand-off. The request waits briefly.
 //! - **The key was evicted to disk.** It is decided on a blocking thread ([`local`]).
 //!
-//! A forwarded request is never forwarded again: the receiver decides it, waits for the slot, or names
-//! the owner. If only this node is cut off from the owner, it can relay the request through another
-//! replica, which forwards it to the owner and nowhere else. So there are no loops.
+//! A forwarded request is never forwarded again: the receiver decides it, waits for the slot, or
+//! names the owner. If only this node is cut off from the owner, it can relay the request through
+//! another replica, which forwards it to the owner and nowhere else. So there are no loops.
 //!
-//! Each owner and each waiting slot gets its own task, and each peer its own bounded queue, so a slow
-//! owner delays only its own keys. [`checks`] and [`commands`] hold the two retry loops.
+//! Each owner and each waiting slot gets its own task, and each peer its own bounded queue, so a
+//! slow owner delays only its own keys. [`checks`] and [`commands`] hold the two retry loops.
 
 mod batch;
 mod checks;

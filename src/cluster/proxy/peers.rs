@@ -1,5 +1,5 @@
-//! Connections for forwarded requests. Each worker has its own connection to each node, so a response
-//! wakes only the thread that waits for it.
+//! Connections for forwarded requests. Each worker has its own connection to each node, so a
+//! response wakes only the thread that waits for it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,8 +33,8 @@ pub(crate) fn peer_setup(
     })
 }
 
-/// Configures connections to relays. They use the client protocol, but the node certificate makes their
-/// requests arrive as [`Hop::Relayed`](super::Hop).
+/// Configures connections to relays. They use the client protocol, but the node certificate makes
+/// their requests arrive as [`Hop::Relayed`](super::Hop).
 pub(crate) fn relay_setup(
     credentials: &Credentials,
     local: &LocalPeer,
@@ -70,7 +70,8 @@ impl From<client::Error> for ForwardError {
         match error {
             client::Error::Overloaded => Self::Overloaded,
             client::Error::ConnectionLost => Self::Lost,
-            // A request that was in flight when the client closed fails with `ConnectionLost` instead.
+            // A request that was in flight when the client closed fails with `ConnectionLost`
+            // instead.
             error @ client::Error::Closed => Self::NotSent(error),
             error if error.maybe_counted() => Self::InDoubt(error),
             error => Self::NotSent(error),

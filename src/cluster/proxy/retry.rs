@@ -58,7 +58,8 @@ impl ForwardRetries {
         }
     }
 
-    /// The error to send to the caller. After a lost attempt it must not claim that nothing was counted.
+    /// The error to send to the caller. After a lost attempt it must not claim that nothing was
+    /// counted.
     pub(super) fn caller_error(self, error: WireError) -> WireError {
         match error {
             WireError::Overloaded { .. }
@@ -74,8 +75,8 @@ impl ForwardRetries {
     }
 }
 
-/// Shortens a timeout by 10 % (1 to 50 ms), so that a late result still reaches the caller before its
-/// deadline.
+/// Shortens a timeout by 10 % (1 to 50 ms), so that a late result still reaches the caller before
+/// its deadline.
 pub(super) fn with_margin(timeout: Duration) -> Duration {
     let margin = (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(50));
     timeout.saturating_sub(margin).max(Duration::from_millis(1))

@@ -1,13 +1,13 @@
-//! Finds the replicated slots whose local copy may have lost commits (R5), so that such a copy is never
-//! preferred to a complete one on another node.
+//! Finds the replicated slots whose local copy may have lost commits (R5), so that such a copy is
+//! never preferred to a complete one on another node.
 //!
-//! If this node has the only copy of a slot, lost counts mean a quarantine. If the slot is replicated,
-//! the local copy is marked incomplete in its acceptor state and replaced with a snapshot. The list of
-//! these slots is persisted until the acceptor states are updated, because startup erases the evidence
-//! of the loss.
+//! If this node has the only copy of a slot, lost counts mean a quarantine. If the slot is
+//! replicated, the local copy is marked incomplete in its acceptor state and replaced with a
+//! snapshot. The list of these slots is persisted until the acceptor states are updated, because
+//! startup erases the evidence of the loss.
 //!
-//! After a power loss a copy is merely *truncated*: it lacks only commits that were not synced. It can
-//! still be used if no quorum has a better one, unless `after_power_loss` demands a quarantine.
+//! After a power loss a copy is merely *truncated*: it lacks only commits that were not synced. It
+//! can still be used if no quorum has a better one, unless `after_power_loss` demands a quarantine.
 
 use crate::config::AfterPowerLoss;
 use crate::storage::recovery::RecoveryReport;
@@ -30,8 +30,8 @@ pub(crate) struct StoredSlotState {
     pub(crate) is_complete: bool,
 }
 
-/// Decodes an acceptor state, given the node's ID and the epoch of its copy of the slot. Returns `None`
-/// if it is corrupt.
+/// Decodes an acceptor state, given the node's ID and the epoch of its copy of the slot. Returns
+/// `None` if it is corrupt.
 pub(crate) type DecodeSlotState = fn(&[u8], NodeId, Epoch) -> Option<StoredSlotState>;
 
 /// Replicated slots whose local copy may have lost commits.
@@ -103,7 +103,8 @@ impl HeldSlots {
     ) -> Self {
         let (mut unreplicated, mut replicated) = (table.local_slots(), SlotSet::EMPTY);
         for (slot, bytes) in acceptor_states {
-            // The controller refuses to start with a corrupt acceptor state, before anything is served.
+            // The controller refuses to start with a corrupt acceptor state, before anything is
+            // served.
             let Some(state) = decode(bytes, node, table.position(*slot).epoch) else {
                 continue;
             };

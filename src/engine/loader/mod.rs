@@ -1,5 +1,5 @@
-//! Loads recovered rows and commits into the table. With many keys this dominates startup time, so the
-//! slots are partitioned across several threads.
+//! Loads recovered rows and commits into the table. With many keys this dominates startup time, so
+//! the slots are partitioned across several threads.
 
 use std::ops::RangeInclusive;
 use std::panic::resume_unwind;
@@ -78,7 +78,8 @@ impl<'a> TableLoader<'a> {
         let mut read_row = |id| {
             let row = (0..MAX_READ_ATTEMPTS).find_map(|_| self.store.state(id).ok());
             if row.is_none() {
-                // The commit holds only the changed buckets, so the key would lose its older counts.
+                // The commit holds only the changed buckets, so the key would lose its older
+                // counts.
                 unreadable.push(id);
             }
             row.flatten()
@@ -133,8 +134,8 @@ impl RecoverySink for TableLoader<'_> {
     }
 }
 
-/// Runs `work` on `count` partitions of the ID space in parallel and returns the results in order. The
-/// calling thread takes the first partition, and any for which no thread can be spawned.
+/// Runs `work` on `count` partitions of the ID space in parallel and returns the results in order.
+/// The calling thread takes the first partition, and any for which no thread can be spawned.
 fn for_each_partition<T: Send>(
     count: usize,
     work: impl Fn(RangeInclusive<StateId>) -> T + Sync,

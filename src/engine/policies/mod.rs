@@ -104,8 +104,8 @@ impl ActivePolicy {
 
     /// The barrier for a change under this policy that goes into commit `commit_seq`.
     ///
-    /// A policy with durability `none` gets a commit only if its slot is replicated, and then waits like
-    /// `process`.
+    /// A policy with durability `none` gets a commit only if its slot is replicated, and then waits
+    /// like `process`.
     pub(super) fn barrier(&self, commit_seq: u64, slot: Slot) -> CommitBarrier {
         CommitBarrier {
             commit: commit_seq,
@@ -115,7 +115,8 @@ impl ActivePolicy {
     }
 }
 
-/// A persistent map, because every request may add an inline policy and that must not copy the others.
+/// A persistent map, because every request may add an inline policy and that must not copy the
+/// others.
 type PolicyMap = RedBlackTreeMapSync<String, Arc<ActivePolicy>>;
 
 /// An immutable snapshot of the active policies.
@@ -200,8 +201,8 @@ impl<'a, 'name> PolicyCache<'a, 'name> {
 pub(crate) struct PolicyRegistry {
     hasher: KeyHasher,
     current: ArcSwap<PolicySnapshot>,
-    /// Names of the inline policies, oldest first. This lock also serializes all writers of `current`;
-    /// readers never take it.
+    /// Names of the inline policies, oldest first. This lock also serializes all writers of
+    /// `current`; readers never take it.
     inline_names: Mutex<VecDeque<String>>,
     /// Shared by all inline policies, because there is no bound on their names.
     inline_counters: Arc<PolicyCounters>,
@@ -227,8 +228,8 @@ impl PolicyRegistry {
         &self.hasher
     }
 
-    /// Replaces the configured policies. The newest inline policies stay, as far as the new set leaves
-    /// capacity for them.
+    /// Replaces the configured policies. The newest inline policies stay, as far as the new set
+    /// leaves capacity for them.
     pub(super) fn replace(
         &self,
         set: &PolicySet,
@@ -305,8 +306,8 @@ impl PolicyRegistry {
         self.insert_inline(policy.map_err(too_many_layouts)?)
     }
 
-    /// Activates an inline policy, evicting the oldest one if the limit is reached. The evicted policy's
-    /// counts remain, because they are keyed by the hash of its name.
+    /// Activates an inline policy, evicting the oldest one if the limit is reached. The evicted
+    /// policy's counts remain, because they are keyed by the hash of its name.
     fn insert_inline(&self, mut policy: ActivePolicy) -> Result<Arc<ActivePolicy>, WireError> {
         let mut inline_names = self.inline_names.lock();
         // The configured policies may have changed since the caller checked.
@@ -328,8 +329,8 @@ impl PolicyRegistry {
         Ok(policy)
     }
 
-    /// Evicts the oldest inline policy, so that its layout can be released once its counts expire. A
-    /// policy that is still in use comes back with its next request.
+    /// Evicts the oldest inline policy, so that its layout can be released once its counts expire.
+    /// A policy that is still in use comes back with its next request.
     fn evict_oldest_inline(&self) {
         let mut inline_names = self.inline_names.lock();
         let Some(oldest) = inline_names.pop_front() else {

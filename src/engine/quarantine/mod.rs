@@ -1,8 +1,9 @@
 //! The node-wide quarantine: after a possible loss of counts, every key is denied for one window.
 //!
-//! The quarantine lasts as long as the longest window that was ever active on this node. That includes
-//! inline policies, which are forgotten on restart, so the longest window is persisted before the first
-//! grant under it. Each key is denied only for its own window, so overestimating it is harmless.
+//! The quarantine lasts as long as the longest window that was ever active on this node. That
+//! includes inline policies, which are forgotten on restart, so the longest window is persisted
+//! before the first grant under it. Each key is denied only for its own window, so overestimating
+//! it is harmless.
 //!
 //! Quarantines of single keys and slots live in the table.
 
@@ -40,7 +41,8 @@ pub(crate) struct NodeQuarantine {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
     since_ms: AtomicU64,
-    /// The value in the store. It lags behind `since_ms` until [`NodeQuarantine::purge_expired`] runs.
+    /// The value in the store. It lags behind `since_ms` until [`NodeQuarantine::purge_expired`]
+    /// runs.
     stored_since_ms: AtomicU64,
     longest_window_ms: AtomicU64,
     /// Serializes writes of the longest window.
@@ -100,7 +102,8 @@ impl NodeQuarantine {
     }
 
     /// Must be called before anything is granted under a window of this length, because a later
-    /// quarantine has to outlast those grants. Blocks for a synced write if it is the longest so far.
+    /// quarantine has to outlast those grants. Blocks for a synced write if it is the longest so
+    /// far.
     pub(super) fn record_window(&self, window_ms: u64) -> Result<(), StorageFailed> {
         if window_ms <= self.longest_window_ms() {
             return Ok(());
@@ -118,8 +121,8 @@ impl NodeQuarantine {
         Ok(())
     }
 
-    /// Copies an active node-wide quarantine into the state of `slots`, so that a node that receives
-    /// them keeps denying their keys.
+    /// Copies an active node-wide quarantine into the state of `slots`, so that a node that
+    /// receives them keeps denying their keys.
     pub(crate) fn copy_to_slots(&self, slots: impl Iterator<Item = Slot>, now: SlotTime) {
         let Some(since) = self.since(now) else {
             return;
@@ -131,8 +134,8 @@ impl NodeQuarantine {
         }
     }
 
-    /// Rejects the reset of a key that would stay denied: a reset ends the key's own quarantine, but
-    /// not that of its slot or of the node.
+    /// Rejects the reset of a key that would stay denied: a reset ends the key's own quarantine,
+    /// but not that of its slot or of the node.
     pub(super) fn check_reset_allowed(&self, query: &KeyQuery<'_>) -> Result<(), WireError> {
         let now = self.states.now();
         let window_ms = query.limits.longest_window_ms();
@@ -153,8 +156,8 @@ impl NodeQuarantine {
         })
     }
 
-    /// Removes expired quarantines. The node-wide one is also cleared in the store, or a longer window
-    /// could revive it after a restart.
+    /// Removes expired quarantines. The node-wide one is also cleared in the store, or a longer
+    /// window could revive it after a restart.
     pub(super) fn purge_expired(&self) -> Result<(), StorageFailed> {
         let now = self.states.now();
         self.states.table().purge_expired_quarantines(now);
