@@ -30,5 +30,6 @@ pub(crate) mod routes;
 #[cfg(feature = "server")]
 pub(crate) mod snapshot;
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests;

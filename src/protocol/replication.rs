@@ -20,6 +20,10 @@ pub(crate) const MAX_REPLICATION_FRAME_BYTES: usize = MAX_GROUPS_BYTES + 64;
 
 /// A message from the owner to the replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a message is handled and dropped at once, never stored"
+)]
 pub(crate) enum OwnerFrame<'a> {
     /// The changes to those slots that the replica follows.
     Commit {

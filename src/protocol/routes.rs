@@ -47,7 +47,8 @@ pub(crate) struct RouteNode {
     pub(crate) address: String,
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests {
     use super::*;
     use crate::protocol::client::{RequestBody, Response, ResponseBody};

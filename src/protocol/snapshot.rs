@@ -22,6 +22,10 @@ pub(crate) const MAX_CHUNK_ROWS: usize = 16 * 1024;
 pub(crate) const ROW_OVERHEAD_BYTES: usize = 19 + 3;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a message is handled and dropped at once, never stored"
+)]
 pub(crate) enum SnapshotRequest {
     /// The rows of these slots, while their owner keeps serving them.
     PreCopy { slots: SlotSet },

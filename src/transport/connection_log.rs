@@ -90,7 +90,8 @@ impl ConnectionLog {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests {
     use std::net::{IpAddr, Ipv4Addr};
     use std::ops::Range;

@@ -119,7 +119,8 @@ fn new_socket(
     Ok(socket)
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests {
     use super::*;
 

@@ -8,7 +8,8 @@ mod credentials;
 mod expiry;
 #[cfg(feature = "server")]
 mod server;
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests;
 #[cfg(feature = "server")]
 pub(crate) mod web;
