@@ -114,7 +114,7 @@ fn the_printed_curl_command_works_and_forwarded_checks_are_limited() {
     );
     assert!(
         !page.contains("metrics must not contain keys"),
-        "no key is told"
+        "metrics must not contain keys"
     );
     for path in ["/healthz", "/readyz", "/openapi.json"] {
         assert_eq!(dev.get(path).0, 200, "{path}");

@@ -6,7 +6,7 @@ use super::{
     assert_grants_counted, assert_limits_reached, assert_no_errors, eventually_async, load,
     policies, random, verify_limits, wait_for_decisions,
 };
-use crate::support::http::{get, try_to_ask};
+use crate::support::http::{get, try_send};
 use crate::support::{Cluster, HANG_TIMEOUT, now_ns};
 
 /// The minimum time that a node keeps serving after SIGTERM, so that load balancers can react.
@@ -84,7 +84,7 @@ async fn a_stopping_node_keeps_serving_until_health_checks_can_notice() {
     for n in 0..20 {
         let check = format!("GET /v1/check/long?key=key-{n}&timeout_ms=60000");
         let results = ["GET /readyz", check.as_str()];
-        let results = results.map(|start| try_to_ask(http, start, &[], ""));
+        let results = results.map(|start| try_send(http, start, &[], ""));
         // On a slow machine, the node may close its port before the loop finishes.
         if now_ns() - signalled_ns >= NOTICE_NS {
             break;
