@@ -73,15 +73,14 @@ impl Origins {
             let (message, hint) = (&problem.message, problem.hint.as_deref());
             let without_index = problem.key.trim_end_matches(|c: char| c.is_ascii_digit());
             let flag = self.flags.get(without_index.trim_end_matches('.'));
-            match (flag, &self.source, self.spans.get(&problem.key)) {
-                (None, Some(source), Some(span)) => {
-                    source.diagnostic(problem.severity, span, message, hint)
-                }
-                _ => {
-                    let origin = flag.unwrap_or(&"settings");
-                    Diagnostic::new(problem.severity, origin, None, message, hint)
-                }
+            if flag.is_none()
+                && let Some(source) = &self.source
+                && let Some(span) = self.spans.get(&problem.key)
+            {
+                return source.diagnostic(problem.severity, span, message, hint);
             }
+            let origin = flag.unwrap_or(&"settings");
+            Diagnostic::new(problem.severity, origin, None, message, hint)
         };
         problems.into_iter().map(diagnose).collect()
     }

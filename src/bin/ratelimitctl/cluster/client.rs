@@ -5,8 +5,9 @@ use std::mem;
 use std::time::Duration;
 
 use distributed_rate_limiter::client::{Admin, Error, RingNode};
+use distributed_rate_limiter::node::clock::mono_now;
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::report::{CounterSample, NodeReply, NodeReport, find_member, has_departed};
 use crate::connect::Connector;
@@ -225,9 +226,9 @@ const fn retry_timeout(consecutive_failures: u32) -> Duration {
 }
 
 async fn fetch_report(admin: &Admin) -> Result<NodeReport, Error> {
-    let start = Instant::now();
+    let start = mono_now();
     let ring = admin.ring().await?;
-    let round_trip_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
+    let round_trip_us = u64::try_from(mono_now().since(start).as_micros()).unwrap_or(u64::MAX);
     Ok(NodeReport {
         ring,
         status: admin.status().await.ok(),

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal};
 use std::ops::Range;
-use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
+use std::sync::mpsc::{self, Receiver, SyncSender, TryRecvError};
 use std::thread;
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ pub(crate) fn run(connector: &Connector, output: Output) -> Result<Exit, CliErro
         ClusterClient::poll_with_rates,
     ))?;
     let mut screen = Screen::new(&first);
-    let (updates_tx, updates) = mpsc::channel();
+    let (updates_tx, updates) = mpsc::sync_channel(1);
     let quit = Notify::new();
     thread::scope(|scope| {
         let poller = scope.spawn(|| block_on(poll_until_quit(connector, updates_tx, &quit)));
@@ -74,7 +74,7 @@ pub(crate) fn run(connector: &Connector, output: Output) -> Result<Exit, CliErro
 /// Sends updates until `quit` is notified or a signal arrives. Dropping `updates` ends the UI.
 async fn poll_until_quit(
     connector: &Connector,
-    updates: Sender<Update>,
+    updates: SyncSender<Update>,
     quit: &Notify,
 ) -> Result<Exit, CliError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(CliError::internal)?;
@@ -83,7 +83,8 @@ async fn poll_until_quit(
         let poll_forever = async {
             loop {
                 let replies = cluster.poll_with_rates().await;
-                updates.send(replies.map(|r| Dashboard::new(&r))).ok();
+                // If the UI is behind, it can skip this update.
+                updates.try_send(replies.map(|r| Dashboard::new(&r))).ok();
                 sleep(POLL_INTERVAL).await;
             }
         };
