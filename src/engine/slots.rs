@@ -12,10 +12,9 @@ use super::state_store::StateStore;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotInstall, StoreError, StoreOp};
-use crate::table::codec::quarantine_row;
+use crate::table::codec::{Row, quarantine_row};
 use crate::table::commit_record::{CommitHeader, SlotGroup, write_groups};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
-use crate::table::staging::Row;
 use crate::table::{GroupOutcome, NotInstalled, PreparedSlot, Table};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId};
 

@@ -28,8 +28,7 @@ use crate::storage::watermark::BootId;
 use crate::table::manifest::SlotManifest;
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::{Table, TableCapacity, positions};
-use crate::types::atomic_slot_set::AtomicSlotSet;
-use crate::types::{MonoTime, NodeId, SLOT_COUNT, Slot, SlotTime};
+use crate::types::{AtomicSlotSet, MonoTime, NodeId, SLOT_COUNT, Slot, SlotTime};
 
 /// Options for opening an engine.
 #[derive(Debug, Clone)]

@@ -11,8 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-pub(crate) use super::codec::Row;
-use super::codec::{CodecError, decode_row, is_live_at};
+use super::codec::{CodecError, Row, decode_row, is_live_at};
 use crate::types::{Slot, SlotTime, StateId};
 
 /// The approximate maximum size of a chunk of rows.

@@ -3,7 +3,7 @@
 
 mod address;
 #[cfg(feature = "server")]
-pub(crate) mod atomic_slot_set;
+mod atomic_slot_set;
 #[cfg(feature = "server")]
 mod byte_reader;
 mod decision;

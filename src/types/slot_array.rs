@@ -21,22 +21,9 @@ impl<T> SlotArray<T> {
         Self(vec![value; Slot::all().len()].into())
     }
 
-    /// Iterates over all slots and their elements, in slot order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &T)> {
-        Slot::all().zip(self.values())
-    }
-
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (Slot, &mut T)> {
-        Slot::all().zip(self.values_mut())
-    }
-
     /// Iterates over the elements, in slot order.
     pub(crate) fn values(&self) -> std::slice::Iter<'_, T> {
         self.0.iter()
-    }
-
-    pub(crate) fn values_mut(&mut self) -> std::slice::IterMut<'_, T> {
-        self.0.iter_mut()
     }
 }
 

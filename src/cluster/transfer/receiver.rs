@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::cluster::gossip::policies::versioned::{PolicyDecodeError, VersionedPolicies};
 use crate::cluster::peer::{ChunkReader, SnapshotClient, SnapshotConnection, SnapshotStreamError};
 use crate::protocol::snapshot::{SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow};
-use crate::table::staging::{Row, SlotDigest, StagedSnapshot, StagingError};
+use crate::table::codec::Row;
+use crate::table::staging::{SlotDigest, StagedSnapshot, StagingError};
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId};
 
 /// The rows received so far, by slot.

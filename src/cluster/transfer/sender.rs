@@ -11,7 +11,7 @@ use crate::protocol::snapshot::{
     WireRow,
 };
 use crate::storage::store::StoreError;
-use crate::table::staging::Row;
+use crate::table::codec::Row;
 use crate::table::{ExportError, FuzzySnapshot, SlotExport};
 use crate::types::{MonoTime, Position, Slot, SlotSet};
 

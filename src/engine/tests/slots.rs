@@ -13,7 +13,8 @@ use crate::engine::test_util::{
 };
 use crate::policy::Durability;
 use crate::protocol::error::WireError;
-use crate::table::staging::{Row, StagedSnapshot};
+use crate::table::codec::Row;
+use crate::table::staging::StagedSnapshot;
 use crate::types::{Epoch, NodeId, Slot, SlotSet, SlotTime, StateId};
 
 fn open(dir: &Path, durability: Durability) -> Arc<Engine> {

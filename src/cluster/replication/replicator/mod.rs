@@ -21,9 +21,9 @@ use super::outbox::Outboxes;
 use super::tracker::{AckRejectionCounts, QuorumTracker, ReplicaLag, ReplicaReport};
 use crate::engine::{CommitBarrier, CommitOutcome, CommitQuorum, SyncWaiters};
 use crate::storage::waiter::SequenceWaiter;
-use crate::types::atomic_slot_set::AtomicSlotSet;
 use crate::types::{
-    DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig, SlotSet,
+    AtomicSlotSet, DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig,
+    SlotSet,
 };
 
 /// Ships the engine's commits to replicas, and releases responses once a quorum has them.

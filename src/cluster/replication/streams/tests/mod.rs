@@ -31,7 +31,7 @@ use crate::policy::{Durability, Limit, Policy, PolicySet};
 use crate::protocol::client::CheckRequest;
 use crate::protocol::snapshot::SnapshotRequest;
 use crate::server::{FakeBackend, Server, ServerLimits};
-use crate::table::staging::Row;
+use crate::table::codec::Row;
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::{ServerEndpointConfig, bind};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::engine::Engine;
 use crate::table::FuzzySnapshot;
-use crate::table::staging::{Row, StagedSnapshot};
+use crate::table::codec::Row;
+use crate::table::staging::StagedSnapshot;
 use crate::types::Slot;
 
 /// All rows that an engine holds in memory, by slot.
