@@ -45,7 +45,7 @@ impl FailureDetector {
     }
 
     fn is_silent(&mut self, cx: &Context, node: NodeId) -> bool {
-        let started_at = *self.started_at.get_or_insert(cx.now());
+        let started_at = *self.started_at.get_or_insert_with(|| cx.now());
         let last_heard = self.last_heard(node).unwrap_or(started_at);
         cx.now().since(last_heard) > cx.config().failure_timeout
     }

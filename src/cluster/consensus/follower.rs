@@ -150,11 +150,12 @@ impl FollowerRole {
         for slot in Slot::all() {
             self.stop_following_owner(slot, peer);
         }
-        for (_, fetch) in self.fetches.extract_if(.., |_, fetch| fetch.owner == peer) {
-            for slot in fetch.slots.into_keys() {
+        for fetch in self.fetches.values().filter(|fetch| fetch.owner == peer) {
+            for &slot in fetch.slots.keys() {
                 self.catching_up.remove(slot);
             }
         }
+        self.fetches.retain(|_, fetch| fetch.owner != peer);
         for adoption in &mut self.adoptions {
             adoption.reply_to.take_if(|proposer| *proposer == peer);
         }

@@ -124,7 +124,9 @@ pub(crate) use config::ConsensusConfig;
 pub(crate) use event::{
     CaughtUpSlot, ConsensusEffect, ConsensusEvent, DataSource, MoveStage, SlotInstall, TaskId,
 };
-pub(crate) use ignored::{IgnoreReason, IgnoredCounts};
+#[cfg(test)]
+pub(crate) use ignored::IgnoreReason;
+pub(crate) use ignored::IgnoredCounts;
 pub(crate) use machine::Consensus;
 pub(crate) use message::ConsensusMessage;
 #[cfg(test)]

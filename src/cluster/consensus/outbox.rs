@@ -223,10 +223,14 @@ impl Outbox {
 
     /// Removes the proposals addressed to `me`, which go to the local acceptor.
     pub(super) fn take_local_accepts(&mut self, me: NodeId) -> Vec<(Epoch, Vec<Proposal>)> {
-        self.accepts
-            .extract_if(.., |&(to, _), _| to == me)
-            .map(|((_, ballot), proposals)| (ballot, proposals))
-            .collect()
+        let mut local = Vec::new();
+        self.accepts.retain(|&(to, ballot), proposals| {
+            if to == me {
+                local.push((ballot, std::mem::take(proposals)));
+            }
+            to != me
+        });
+        local
     }
 
     pub(super) fn send_adopt_epoch(&mut self, to: NodeId, ballot: Epoch, expected: SlotPosition) {

@@ -394,7 +394,7 @@ impl ProposerRound {
                 Some(false) | None => {}
             }
         }
-        let lingering_since = *self.lingering_since.get_or_insert(cx.now());
+        let lingering_since = *self.lingering_since.get_or_insert_with(|| cx.now());
         let deadline = lingering_since.plus(cx.config().batch_linger);
         let should_linger = |(_, stage): &(Slot, MoveStage)| waiting_stages.contains(stage);
         if cx.now() < deadline && ready.iter().any(should_linger) {
