@@ -149,8 +149,8 @@ async fn an_operator_can_end_the_quarantine_of_a_lost_slot() {
     drop(engine);
     let engine = open_with(dir.path(), &short_windows());
     assert!(
-        check_hourly(&engine, "the quarantine stays ended").allowed,
-        "it is over for good"
+        check_hourly(&engine, "two").allowed,
+        "the quarantine stays ended"
     );
 }
 

@@ -1,8 +1,10 @@
+//! Requests whose keys must be read from disk.
+
 use super::*;
 use crate::cluster::proxy::deferred::CommandResponse;
 use crate::protocol::client::{RequestBody, ResponseBody};
 
-const EVICTED: &str = "10:cold";
+const EVICTED: &str = "10:evicted";
 
 fn cluster_with_evicted_key() -> Cluster {
     let cluster = Cluster::with_owners(1, ProxyOptions::default());
@@ -17,16 +19,16 @@ async fn a_disk_read_delays_no_other_check() {
     for mode in [CheckMode::Consume, CheckMode::Peek] {
         one.limiter.evict(EVICTED);
         let requests = [request("free", EVICTED), request("held", EVICTED)];
-        let cold = one.decide_all(&requests, mode, LONG, Hop::Client);
+        let evicted = one.decide_all(&requests, mode, LONG, Hop::Client);
         // Everything runs on one thread, like the streams of a worker.
         let other = async {
             tokio::task::yield_now().await;
-            let warm = one.decide(&["10:warm"], LONG, Hop::Client).await;
-            assert_eq!(warm, [granted("10:warm", WireSource::Owner)]);
+            let in_memory = one.decide(&["10:in-memory"], LONG, Hop::Client).await;
+            assert_eq!(in_memory, [granted("10:in-memory", WireSource::Owner)]);
             one.limiter.allow_read();
             one.limiter.release();
         };
-        let (results, ()) = tokio::join!(cold, other);
+        let (results, ()) = tokio::join!(evicted, other);
         let expected = granted(EVICTED, WireSource::Owner);
         assert_eq!(results, [expected.clone(), expected]);
     }
@@ -41,7 +43,7 @@ async fn a_disk_read_delays_no_other_check() {
 async fn evicted_keys_of_many_slots_are_read_in_groups() {
     let cluster = Cluster::with_owners(1, ProxyOptions::default());
     let one = cluster.node(1);
-    let keys: Vec<String> = (11..31).map(|slot| format!("{slot}:cold")).collect();
+    let keys: Vec<String> = (11..31).map(|slot| format!("{slot}:evicted")).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     for (key, slot) in keys.iter().zip(11..) {
         one.serve(slot);
@@ -82,12 +84,12 @@ async fn a_slow_commit_times_out() {
         at_ms: 1,
         cost: 3,
     };
-    let answer = one
+    let response = one
         .backend
         .router
         .commands
         .start(&refund, timeout, Hop::Client);
-    let CommandResponse::Deferred(task) = answer else {
+    let CommandResponse::Deferred(task) = response else {
         panic!("the command was not deferred");
     };
     assert_eq!(task.await, ResponseBody::Failed(WireError::ResponseLost));
@@ -110,12 +112,12 @@ async fn a_command_on_an_evicted_key_is_executed_once() {
     let CommandResponse::Deferred(task) = one.backend.command(&refund, LONG, Hop::Client) else {
         panic!("the command was not deferred");
     };
-    let open = async {
+    let unblock = async {
         tokio::task::yield_now().await;
         assert_eq!(one.limiter.counted("refund"), 0);
         one.limiter.allow_read();
     };
-    let (answer, ()) = tokio::join!(task, open);
-    assert_eq!(answer, ResponseBody::Refunded { permits: 3 });
+    let (response, ()) = tokio::join!(task, unblock);
+    assert_eq!(response, ResponseBody::Refunded { permits: 3 });
     assert_eq!(one.limiter.counted("refund"), 1);
 }

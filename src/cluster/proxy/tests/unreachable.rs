@@ -128,11 +128,7 @@ async fn reconnect_backoff_is_skipped_once_the_owner_is_known_to_be_alive() {
         one.forwarder.set_nodes(&[(NodeId(9), address.to_string())]);
         one.set_owner(50, 1, 9);
         let results = one.decide(&["50:a"], LONG, Hop::Client).await;
-        assert_eq!(
-            results,
-            [degraded("the owner is down")],
-            "nobody results there"
-        );
+        assert_eq!(results, [degraded("50:a")], "the owner is down");
         drop(away);
         let _back = FlakyNode::start_at(address, &cluster.authority, answer);
         if via_new_epoch {
