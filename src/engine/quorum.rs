@@ -8,13 +8,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::future::BoxFuture;
 
 use super::response::{CommitBarrier, CommitOutcome};
+use crate::table::codec::CodecError;
 use crate::types::Slot;
 
 /// Ships commits to the other replicas and tracks when a quorum has them.
 pub(crate) trait CommitQuorum: Any + Debug + Send + Sync {
     /// Called with every commit, in sequence order, before it is written to the local WAL. Must not
     /// block.
-    fn on_commit(&self, seq: u64, record: &[u8], empty: bool);
+    ///
+    /// # Errors
+    /// If `record` is malformed, which takes a bug in the encoder. No replica gets the commit, so the caller
+    /// must stop the node: a later commit would carry the quorum watermark past this one.
+    fn on_commit(&self, seq: u64, record: &[u8], empty: bool) -> Result<(), CodecError>;
 
     /// Whether any slot has ever had another replica. Until then there is nothing to wait for.
     fn is_active(&self) -> bool;
@@ -68,7 +73,9 @@ impl Drop for SyncWaiterGuard<'_> {
 pub(super) struct NoReplicas(SyncWaiters);
 
 impl CommitQuorum for NoReplicas {
-    fn on_commit(&self, _seq: u64, _record: &[u8], _empty: bool) {}
+    fn on_commit(&self, _seq: u64, _record: &[u8], _empty: bool) -> Result<(), CodecError> {
+        Ok(())
+    }
 
     fn is_active(&self) -> bool {
         false

@@ -7,7 +7,7 @@ use super::quorum::CommitQuorum;
 use crate::algorithm::SlotClock;
 use crate::storage::checkpoint::CheckpointSource;
 use crate::storage::committer::CommitSource;
-use crate::storage::store::StateRow;
+use crate::storage::store::{StateRow, StoreError, StoreOp};
 use crate::table::{CheckpointCursor, Table, TakenCommit, positions};
 
 /// Supplies commit records and checkpoint rows, and passes each commit on to replication.
@@ -37,15 +37,21 @@ impl WalSource {
 }
 
 impl CommitSource for WalSource {
-    fn take_commit(&self, record: &mut Vec<u8>) -> TakenCommit {
+    fn take_commit(&self, record: &mut Vec<u8>) -> Result<TakenCommit, StoreError> {
         let start = record.len();
         let now = self.clock.read(clock::mono_now());
         let taken = self.table.take_commit(now, record);
         // Replicas may get the commit before it is written locally (O2). That is safe because a
         // restarted owner never continues its old epoch (O5).
         self.quorum
-            .on_commit(taken.seq, &record[start..], taken.empty);
-        taken
+            .on_commit(taken.seq, &record[start..], taken.empty)
+            .map_err(|error| {
+                tracing::error!(seq = taken.seq, %error, "cannot split a commit for replication");
+                StoreError::Abandoned {
+                    operation: StoreOp::Append,
+                }
+            })?;
+        Ok(taken)
     }
 
     fn reserve_seq(&self) -> u64 {

@@ -44,7 +44,10 @@ pub(crate) trait CommitSource: Send + Sync + 'static {
     /// Closes the open commit, so that later changes get a higher sequence number, and appends to
     /// `record` every change up to the closed one. It may include later changes too. Never called
     /// concurrently.
-    fn take_commit(&self, record: &mut Vec<u8>) -> TakenCommit;
+    ///
+    /// # Errors
+    /// If the commit must not be acknowledged. The committer then trips the fail-stop latch.
+    fn take_commit(&self, record: &mut Vec<u8>) -> Result<TakenCommit, StoreError>;
 
     /// Reserves a sequence number for a replicated record. Local changes may have been given the
     /// same number, so the caller must call [`Self::take_commit`] before it publishes it.
@@ -288,7 +291,7 @@ impl<C: CommitSource> Committer<C> {
             }
         }
         record::begin(buffer);
-        let commit = self.source.take_commit(buffer);
+        let commit = self.source.take_commit(buffer)?;
         if !commit.empty {
             self.write_record(commit.seq, buffer)?;
         }

@@ -38,13 +38,13 @@ impl ByteSource {
 }
 
 impl CommitSource for ByteSource {
-    fn take_commit(&self, record: &mut Vec<u8>) -> TakenCommit {
+    fn take_commit(&self, record: &mut Vec<u8>) -> Result<TakenCommit, StoreError> {
         let mut open = self.0.lock();
         let seq = open.0;
         open.0 += 1;
         let empty = open.1.is_empty();
         record.append(&mut open.1);
-        TakenCommit { seq, empty }
+        Ok(TakenCommit { seq, empty })
     }
 
     fn reserve_seq(&self) -> u64 {

@@ -21,6 +21,7 @@ use super::outbox::Outboxes;
 use super::tracker::{AckRejectionCounts, QuorumTracker, ReplicaLag, ReplicaReport};
 use crate::engine::{CommitBarrier, CommitOutcome, CommitQuorum, SyncWaiters};
 use crate::storage::waiter::SequenceWaiter;
+use crate::table::codec::CodecError;
 use crate::types::{
     AtomicSlotSet, DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig,
     SlotSet,
@@ -257,24 +258,25 @@ impl Replicator {
 }
 
 impl CommitQuorum for Replicator {
-    fn on_commit(&self, seq: u64, record: &[u8], empty: bool) {
+    fn on_commit(&self, seq: u64, record: &[u8], empty: bool) -> Result<(), CodecError> {
         // `activate` accesses the same two atomics in the opposite order, so at least one side sees the
         // other's write.
         self.last_seq.store(seq, Ordering::SeqCst);
         if !self.is_active.load(Ordering::SeqCst) {
-            return;
+            return Ok(());
         }
         let has_waiters = self.sync_waiters.any();
         self.update(|tracker, shipper| {
             if empty {
                 tracker.on_empty_commit(seq);
             } else {
-                shipper.ship(seq, record, tracker, &self.outboxes);
+                shipper.ship(seq, record, tracker, &self.outboxes)?;
             }
             if has_waiters {
                 shipper.request_syncs(true, tracker, &self.outboxes);
             }
-        });
+            Ok(())
+        })
     }
 
     fn is_active(&self) -> bool {

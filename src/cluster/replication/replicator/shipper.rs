@@ -25,29 +25,24 @@ pub(super) struct LogShipper {
 }
 
 impl LogShipper {
-    /// Reports commit `seq` to the tracker and queues its frames.
+    /// Reports commit `seq` to the tracker and queues its frames. Does neither if the record cannot be
+    /// split into groups.
     pub(super) fn ship(
         &mut self,
         seq: u64,
         record: &[u8],
         tracker: &mut QuorumTracker,
         outboxes: &Outboxes,
-    ) {
-        let (stamp_ms, groups) = split_record(record).unwrap_or_else(|error| {
-            let error: &dyn std::error::Error = &error;
-            tracing::error!(
-                seq,
-                error,
-                "cannot split a commit record; please report this bug"
-            );
-            (0, Vec::new())
-        });
+    ) -> Result<(), CodecError> {
+        let (header, groups) = parse_unchecked(record)?;
+        let groups = collect_groups(groups)?;
         self.positions.clear();
         self.positions
             .extend(groups.iter().map(|group| (group.slot, group.position)));
         tracker.on_commit(seq, &self.positions, &mut self.fanout);
-        self.send_batches(seq, stamp_ms, &groups, outboxes);
+        self.send_batches(seq, header.stamp.as_ms(), &groups, outboxes);
         self.report_failures(tracker, outboxes);
+        Ok(())
     }
 
     /// Sends the sync requests that are due.
@@ -124,10 +119,4 @@ impl LogShipper {
             outboxes.abort(peer, stream_id);
         }
     }
-}
-
-/// Returns a record's timestamp in milliseconds and its groups.
-fn split_record(record: &[u8]) -> Result<(u64, Vec<SlotGroup<'_>>), CodecError> {
-    let (header, groups) = parse_unchecked(record)?;
-    Ok((header.stamp.as_ms(), collect_groups(groups)?))
 }

@@ -6,13 +6,14 @@ use super::*;
 use crate::cluster::decode_slot_state;
 use crate::engine::test_util::policies;
 use crate::engine::{ClusterHooks, SyncWaiters};
+use crate::table::codec::CodecError;
 
 /// A replicator that is handed every record without its last byte.
 #[derive(Debug)]
 struct TruncatingReplicator(Replicator);
 
 impl CommitQuorum for TruncatingReplicator {
-    fn on_commit(&self, seq: u64, record: &[u8], empty: bool) {
+    fn on_commit(&self, seq: u64, record: &[u8], empty: bool) -> Result<(), CodecError> {
         self.0
             .on_commit(seq, &record[..record.len().saturating_sub(1)], empty)
     }
@@ -43,7 +44,6 @@ impl CommitQuorum for TruncatingReplicator {
 }
 
 #[tokio::test]
-#[ignore = "known defect: the commit is acknowledged"]
 async fn a_commit_that_cannot_be_split_stops_the_node_and_is_not_acknowledged() {
     let hooks = ClusterHooks {
         new_quorum: |node, slots| TruncatingReplicator(Replicator::new(node, slots)),

@@ -45,7 +45,9 @@ fn each_peer_is_sent_the_groups_of_its_own_slots() {
         };
         replicator.start_serving(slot, &chosen, &nodes[1..]);
     }
-    replicator.on_commit(taken.seq, &record, taken.empty);
+    replicator
+        .on_commit(taken.seq, &record, taken.empty)
+        .unwrap();
     let frames = take_frames(&outbox);
     let [frame] = &frames[..] else {
         panic!("{frames:?}");

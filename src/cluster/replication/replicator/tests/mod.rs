@@ -140,7 +140,9 @@ fn try_wait(replicator: &Replicator, barrier: CommitBarrier) -> Option<CommitOut
 #[tokio::test]
 async fn a_grant_waits_for_a_replica_and_is_released_by_its_acknowledgement() {
     let (replicator, outbox) = setup();
-    replicator.on_commit(1, &record(1, &[(1, 1, 20), (3, 1, 20)]), false);
+    replicator
+        .on_commit(1, &record(1, &[(1, 1, 20), (3, 1, 20)]), false)
+        .unwrap();
     assert_eq!(sent(&outbox), ["commit 1 at 55: 20 bytes"]);
     let granted = barrier(1, 1, Durability::None);
     assert_eq!(try_wait(&replicator, granted), None);
@@ -158,7 +160,9 @@ async fn a_grant_waits_for_a_replica_and_is_released_by_its_acknowledgement() {
 fn replicas_are_sent_a_sync_request_only_while_a_caller_waits_for_one() {
     let (replicator, outbox) = setup();
     let sync_waiter = replicator.sync_waiters().register();
-    replicator.on_commit(1, &record(1, &[(1, 1, 19)]), false);
+    replicator
+        .on_commit(1, &record(1, &[(1, 1, 19)]), false)
+        .unwrap();
     assert_eq!(sent(&outbox), ["commit 1 at 55: 19 bytes", "sync 1"]);
     drop(sync_waiter);
     assert!(replicator.on_applied(A, 5, 1, &SlotSet::EMPTY));
@@ -166,7 +170,9 @@ fn replicas_are_sent_a_sync_request_only_while_a_caller_waits_for_one() {
     assert_eq!(try_wait(&replicator, granted), None);
     assert!(replicator.on_synced(A, 5, 1));
     assert_eq!(try_wait(&replicator, granted), Some(CommitOutcome::Durable));
-    replicator.on_commit(2, &record(2, &[(1, 2, 19)]), false);
+    replicator
+        .on_commit(2, &record(2, &[(1, 2, 19)]), false)
+        .unwrap();
     assert_eq!(sent(&outbox), ["commit 2 at 55: 19 bytes"]);
     assert_eq!(
         try_wait(&replicator, barrier(2, 1, Durability::Fsync)),
@@ -178,7 +184,9 @@ fn replicas_are_sent_a_sync_request_only_while_a_caller_waits_for_one() {
 #[test]
 fn losing_a_quorum_puts_only_that_slots_commits_in_doubt() {
     let (replicator, _outbox) = setup();
-    replicator.on_commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false);
+    replicator
+        .on_commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false)
+        .unwrap();
     assert!(replicator.on_applied(A, 5, 1, &SlotSet::EMPTY));
     let [one, two, three] = [1, 2, 3].map(|n| barrier(1, n, Durability::Process));
     assert_eq!(try_wait(&replicator, one), None);
@@ -221,7 +229,9 @@ fn is_replicated(replicator: &Replicator, slots: &[u16]) -> bool {
 async fn a_freeze_waits_for_the_commits_of_its_own_slots_only() {
     let (replicator, _outbox) = setup();
     assert!(is_replicated(&replicator, &[1, 2, 3]));
-    replicator.on_commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false);
+    replicator
+        .on_commit(1, &record(1, &[(1, 1, 12), (2, 1, 12), (3, 1, 12)]), false)
+        .unwrap();
     assert!(is_replicated(&replicator, &[3]));
     let frozen = SlotSet::from_iter([slot(1)]);
     let acknowledge = async {
@@ -279,12 +289,16 @@ fn a_node_is_partitioned_when_none_of_its_replicated_slots_has_a_quorum() {
 fn a_stream_whose_outbox_is_full_is_closed_without_blocking_commits() {
     let (replicator, _) = setup();
     let full = replicator.outboxes().open(A, 5, 0);
-    replicator.on_commit(1, &record(1, &[(1, 1, 12)]), false);
+    replicator
+        .on_commit(1, &record(1, &[(1, 1, 12)]), false)
+        .unwrap();
     assert_eq!(full.overflowed().now_or_never(), Some(()));
     assert!(replicator.replica_lags().iter().all(|peer| !peer.connected));
     // Nothing more is sent on that stream, even if there is space.
     let empty = replicator.outboxes().open(A, 5, MAX_OUTBOX_BYTES);
-    replicator.on_commit(2, &record(2, &[(1, 2, 12)]), false);
+    replicator
+        .on_commit(2, &record(2, &[(1, 2, 12)]), false)
+        .unwrap();
     assert_eq!(empty.next_chunk().now_or_never(), None);
 }
 
@@ -295,7 +309,9 @@ fn a_stream_with_too_many_unsynced_commits_is_closed() {
     while replicator.replica_lags()[0].connected {
         assert_eq!(outbox.overflowed().now_or_never(), None);
         seq += 1;
-        replicator.on_commit(seq, &record(seq, &[(1, 1, 12)]), false);
+        replicator
+            .on_commit(seq, &record(seq, &[(1, 1, 12)]), false)
+            .unwrap();
     }
     assert_eq!(seq, (1 << 16) + 1);
     assert_eq!(outbox.overflowed().now_or_never(), Some(()));
@@ -306,13 +322,15 @@ fn a_large_commit_is_split_between_groups_and_an_oversized_group_is_skipped() {
     let (replicator, outbox) = setup();
     let half = MAX_GROUPS_BYTES / 2 + 1;
     let groups = [(1, 1, half), (2, 1, half)];
-    replicator.on_commit(1, &record(1, &groups), false);
+    replicator.on_commit(1, &record(1, &groups), false).unwrap();
     let frames = [
         format!("commit 1 at 55: {half} bytes, continued"),
         format!("commit 1 at 55: {half} bytes"),
     ];
     assert_eq!(sent(&outbox), frames);
-    replicator.on_commit(2, &record(2, &[(1, 2, 2 * half)]), false);
+    replicator
+        .on_commit(2, &record(2, &[(1, 2, 2 * half)]), false)
+        .unwrap();
     assert_eq!(sent(&outbox), ["commit 2 at 55: 0 bytes"]);
     assert!(replicator.on_applied(A, 5, 2, &SlotSet::EMPTY));
     assert_eq!(replicator.appended.current(), 0, "A is behind on slot 1");
@@ -322,7 +340,9 @@ fn a_large_commit_is_split_between_groups_and_an_oversized_group_is_skipped() {
 #[test]
 fn nothing_waits_while_no_slot_is_replicated() {
     let replicator = Replicator::new(ME, &Arc::default());
-    replicator.on_commit(1, &record(1, &[(3, 1, 12)]), false);
+    replicator
+        .on_commit(1, &record(1, &[(3, 1, 12)]), false)
+        .unwrap();
     let granted = barrier(9, 3, Durability::Fsync);
     assert_eq!(try_wait(&replicator, granted), Some(CommitOutcome::Durable));
     assert!(!replicator.is_active() && !replicator.is_in_doubt(granted));
