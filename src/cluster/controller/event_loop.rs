@@ -95,6 +95,8 @@ pub(super) struct Controller {
     stop: oneshot::Receiver<Infallible>,
     next_housekeeping: MonoTime,
     next_digest: MonoTime,
+    /// Whether the previous input was [`Input::Timer`].
+    timer_just_ran: bool,
     /// Callers that are waiting until this node owns no slots.
     drain_waiters: Vec<Sender<bool>>,
     /// Whether to leave the cluster once drained.
@@ -192,6 +194,7 @@ impl Controller {
             stop,
             next_housekeeping: now,
             next_digest: now,
+            timer_just_ran: false,
             drain_waiters: Vec::new(),
             is_leaving: false,
             eviction_reason: None,
@@ -273,6 +276,10 @@ impl Controller {
             .into_iter()
             .flatten()
             .fold(self.next_housekeeping, MonoTime::min);
+        // Even an overdue `sleep` is pending on its first poll, so queued events would starve the timer. It
+        // never takes priority twice in a row, or a slow tick would starve them instead.
+        let timer_just_ran = std::mem::take(&mut self.timer_just_ran);
+        let is_timer_overdue = timer_at <= now && !timer_just_ran;
         let needs_sync = !self.driver.unsynced().is_empty();
         let is_sync_overdue = self.driver.unsynced().is_overdue(now);
         tokio::select! {
@@ -282,6 +289,7 @@ impl Controller {
             Some(command) = self.commands.recv() => Input::Command(command),
             finished = self.driver.next_finished_transfer() => Input::TransferFinished(finished),
             sent = self.outgoing.next_sent_pre_copy() => Input::PreCopySent(sent),
+            () = std::future::ready(()), if is_timer_overdue => Input::Timer,
             () = tokio::time::sleep(timer_at.since(now)) => Input::Timer,
             event = self.streams.next_event() => Input::Replication(event),
             event = self.network.next() => Input::Peer(event),
@@ -290,6 +298,7 @@ impl Controller {
     }
 
     async fn on_timer(&mut self) {
+        self.timer_just_ran = true;
         let now = clock::mono_now();
         self.step_swim(SwimEvent::Tick);
         self.driver.tick(&mut self.network).await;

@@ -25,7 +25,7 @@ use crate::policy::{Durability, PolicySet};
 use crate::storage::store::{StoreError, StoreOp};
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
-use crate::types::{NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotSet};
+use crate::types::{MonoTime, NodeId, Replicas, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotSet};
 
 /// An active peer.
 const OTHER: NodeId = NodeId(3);
@@ -189,7 +189,6 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
 }
 
 #[tokio::test]
-#[ignore = "known defect: the timer starves"]
 async fn an_overdue_timer_and_pending_events_take_turns() {
     let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -201,5 +200,13 @@ async fn an_overdue_timer_and_pending_events_take_turns() {
         .streams
         .follow(&[(Slot::new(9).unwrap(), epoch_of(OTHER))]);
     // The first housekeeping is due at once.
+    assert!(matches!(controller.next_input().await, Input::Timer));
+    controller.on_timer().await;
+
+    controller.next_housekeeping = MonoTime::default();
+    assert!(matches!(
+        controller.next_input().await,
+        Input::Replication(_)
+    ));
     assert!(matches!(controller.next_input().await, Input::Timer));
 }
