@@ -240,7 +240,7 @@ impl ConsensusDriver {
                     .start_final_delta(task, from, ballot, &slots, client);
             }
             ConsensusEffect::CatchUp { task, from, slots } => {
-                self.catch_up(task, from, &slots, network)
+                self.catch_up(task, from, &slots, network);
             }
             ConsensusEffect::Serve { slots } => self.serve(&slots),
             ConsensusEffect::Follow { slots } => self.streams.follow(&slots),

@@ -337,7 +337,7 @@ fn log_activation(change: &PolicyChange) {
 fn log_file_state(state: &PolicyFileState) {
     match state {
         PolicyFileState::Same => {
-            tracing::info!("the policy file matches the cluster's active policies")
+            tracing::info!("the policy file matches the cluster's active policies");
         }
         PolicyFileState::Differs => tracing::warn!(
             "the policy file differs from the cluster's active policies; compare them with \

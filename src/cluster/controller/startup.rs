@@ -12,7 +12,7 @@ use crate::cluster::gossip::cluster_settings::ClusterSettings;
 use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::policies::selector::{ClusterSize, PolicyEffect, PolicySelector};
 use crate::cluster::gossip::policies::versioned::{META_NAME, VersionedPolicies};
-use crate::cluster::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster};
+use crate::cluster::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster, RosterEntry};
 use crate::cluster::peer::{JoiningNode, join};
 use crate::config::{ClusterConfig, render_policies};
 use crate::engine::{Engine, NodeInfo, NodeRole, clock};
@@ -267,7 +267,7 @@ pub(super) fn load_policies(
 pub(super) fn cluster_size(roster: &Roster, local: &NodeInfo) -> ClusterSize {
     let others = || roster.entries().filter(|entry| entry.node != local.node);
     let knows_roster = local.is_bootstrap_node || others().next().is_some();
-    if knows_roster && !others().any(|entry| entry.is_member()) {
+    if knows_roster && !others().any(RosterEntry::is_member) {
         ClusterSize::SingleNode
     } else {
         ClusterSize::MultiNode

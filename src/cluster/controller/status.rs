@@ -32,7 +32,7 @@ pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> Rin
         let target = node_index(&view, target_owner(&view, slot));
         match runs.last_mut() {
             Some((len, run_owner, run_target)) if (*run_owner, *run_target) == (owner, target) => {
-                *len += 1
+                *len += 1;
             }
             Some(_) | None => runs.push((1, owner, target)),
         }

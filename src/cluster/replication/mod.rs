@@ -21,7 +21,7 @@
 //!
 //! The tracker and the follower are sans-IO, and the simulator runs them unchanged. Rule codes such
 //! as O2 refer to the list in [`crate::cluster::consensus`].
-#![warn(clippy::wildcard_enum_match_arm)]
+#![cfg_attr(not(test), warn(clippy::wildcard_enum_match_arm))]
 
 mod follower;
 mod outbox;

@@ -305,7 +305,7 @@ impl CommitQuorum for Replicator {
                 DurabilityLevel::Synced => {
                     if self.synced.current() < barrier.commit {
                         self.update(|tracker, shipper| {
-                            shipper.request_syncs(true, tracker, &self.outboxes)
+                            shipper.request_syncs(true, tracker, &self.outboxes);
                         });
                     }
                     &self.synced

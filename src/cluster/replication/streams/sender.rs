@@ -357,11 +357,11 @@ impl ReplicationSender {
                 }
             }
             ReplicaFrame::InSync { slots } => {
-                replicator.on_in_sync(peer, stream_id, &parse_slots(slots)?)
+                replicator.on_in_sync(peer, stream_id, &parse_slots(slots)?);
             }
             ReplicaFrame::OutOfSync { slots } => replicator.on_out_of_sync(peer, stream_id, &slots),
             ReplicaFrame::StaleEpoch { slots } => {
-                replicator.on_stale_epoch(peer, stream_id, &parse_slots(slots)?)
+                replicator.on_stale_epoch(peer, stream_id, &parse_slots(slots)?);
             }
         }
         Ok(())

@@ -76,7 +76,7 @@ fn run(world: &mut World, op: &Op) {
             world.deliver_reply(NodeId(peer));
         }
         Op::BeginCatchUp(peer, slot_number) => {
-            world.begin_catch_up(NodeId(peer), slot(slot_number))
+            world.begin_catch_up(NodeId(peer), slot(slot_number));
         }
         Op::FinishCatchUp(peer) => world.finish_catch_up(NodeId(peer)),
         Op::Freeze(peer, slot_number) => world.freeze(NodeId(peer), slot(slot_number)),

@@ -358,7 +358,7 @@ impl QuorumTracker {
             for subscriber in served.subscribers.iter_mut().filter(|s| s.is_streaming) {
                 subscriber
                     .streamed_after
-                    .get_or_insert(position.index.saturating_sub(1));
+                    .get_or_insert_with(|| position.index.saturating_sub(1));
                 let peer = &self.peers[subscriber.peer];
                 if let Some(stream_id) = peer.stream_id() {
                     fanout.add(subscriber.peer, peer.node(), stream_id, group);

@@ -115,7 +115,7 @@ fn serve(engine: &Engine, key: &str, others: &[NodeId]) {
         owner,
         replicas: Replicas::from_nodes(&[&[owner], others].concat()),
     };
-    replicator(&engine).start_serving(engine.slot_of(key), &chosen, &[]);
+    replicator(engine).start_serving(engine.slot_of(key), &chosen, &[]);
 }
 
 #[tokio::test]

@@ -62,7 +62,6 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const MIN_SILENCE: Duration = Duration::from_secs(2);
 
 /// What the main loop waits for.
-#[expect(clippy::large_enum_variant, reason = "one at a time, moved once")]
 enum Input {
     Peer(PeerEvent),
     Command(ControllerCommand),
@@ -233,7 +232,7 @@ impl Controller {
         self.members.reset_last_contact();
         loop {
             match self.next_input().await {
-                Input::Peer(event) => self.on_peer_event(event).await,
+                Input::Peer(event) => Box::pin(self.on_peer_event(event)).await,
                 Input::Command(command) => self.on_command(command).await,
                 Input::TransferFinished(finished) => {
                     self.driver
@@ -426,7 +425,7 @@ impl Controller {
             PeerFrame::Consensus(message) => {
                 self.driver
                     .on_message(from, message, &mut self.network)
-                    .await
+                    .await;
             }
             PeerFrame::Roster(entries) => {
                 let changed = self.members.merge(from, entries, &self.network);
@@ -446,7 +445,7 @@ impl Controller {
                 match ClusterSettings::new(version, replicas) {
                     Ok(settings) => self.adopt_settings(settings).await,
                     Err(error) => {
-                        tracing::warn!(peer = %from, %error, "ignored invalid cluster settings")
+                        tracing::warn!(peer = %from, %error, "ignored invalid cluster settings");
                     }
                 }
             }
