@@ -55,9 +55,7 @@ pub use self::limiter::{Limiter, LimiterOptions};
 use self::metrics::CounterBatch;
 #[cfg(test)]
 pub(crate) use self::metrics::DegradedCounts;
-pub(crate) use self::metrics::{
-    CommitLatencies, DegradedCounts, DegradedReason, EngineCounters, PolicyMetrics,
-};
+pub(crate) use self::metrics::{CommitLatencies, DegradedReason, EngineCounters, PolicyMetrics};
 use self::policies::{ActivePolicy, PolicyCache, PolicyRegistry};
 use self::quarantine::NodeQuarantine;
 use self::quorum::NoReplicas;
