@@ -56,7 +56,10 @@ impl CatchUpPlan {
         if !add_learner(&served) {
             return None;
         }
-        let is_quarantined = copy_node_quarantine_to_slots(engine, &served);
+        // A node-wide quarantine has to travel with the snapshots.
+        let now = engine.now();
+        let is_quarantined = engine.quarantine().since(now).is_some();
+        engine.quarantine().copy_to_slots(served.iter(), now);
         let mut plan = Self::default();
         for (&slot, &(epoch, replica_position)) in request {
             let position = table.position(slot);
@@ -75,21 +78,6 @@ impl CatchUpPlan {
     pub(super) const fn outdated_count(&self) -> usize {
         self.outdated.len()
     }
-}
-
-/// If the whole node is quarantined, records that in each of `slots`, so that the quarantine travels
-/// with their snapshots. Returns whether it is.
-fn copy_node_quarantine_to_slots(engine: &Engine, slots: &SlotSet) -> bool {
-    let now = engine.now();
-    let Some(since) = engine.quarantine().since(now) else {
-        return false;
-    };
-    let elapsed_ms = now.ms_since(since);
-    for slot in slots.iter() {
-        let since = engine.table().slot_now(slot, now).minus_ms(elapsed_ms);
-        engine.table().quarantine_slot(slot, since);
-    }
-    true
 }
 
 /// Why a transfer stops early.
