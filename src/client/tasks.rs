@@ -61,8 +61,10 @@ impl ClientTasks {
         let mut guard = StopOnDrop(Some(Arc::clone(&stopped)));
         self.runtime.spawn(async move {
             tokio::select! {
-                () = task => guard.disarm(),
+                // A task must not react to the closing of its siblings' connections.
+                biased;
                 () = stopped.wait() => {}
+                () = task => guard.disarm(),
             }
         });
     }
