@@ -73,7 +73,7 @@ async fn a_node_that_a_seed_rejects_is_evicted_and_does_not_start_again() {
     // start.
     for (status, boot, expected) in [
         (MemberStatus::Removed, 1, "was removed"),
-        (MemberStatus::Active, 3, "was seen with 3"),
+        (MemberStatus::Active, 3, "was already seen with 3"),
     ] {
         let address = free_address();
         let mut seed = TestNode::start_in(CLUSTER, &authority, (1, 1), &address, Roster::default());
@@ -152,7 +152,7 @@ async fn an_evicted_node_disconnects_from_peers_that_still_accept_it() {
     let disconnected = tokio::time::timeout(Duration::from_secs(60), disconnected).await;
     disconnected.expect("the evicted node stayed connected");
     let reason = eviction_reason(&authority, &node).await;
-    assert!(reason.contains("was seen with 9"), "{reason}");
+    assert!(reason.contains("was already seen with 9"), "{reason}");
     stop(node).await;
 }
 

@@ -104,7 +104,7 @@ async fn a_conditional_replace_does_not_undo_another_admins_change() {
     let concurrent = concurrent.unwrap();
     let text = "policy.api.limit = \"9/hour\"";
     let refused = admin.replace_policies(&seen, text).await.unwrap_err();
-    assert!(refused.to_string().contains("look again"), "{refused}");
+    assert!(refused.to_string().contains("in the meantime"), "{refused}");
     assert_eq!(admin.policy_file().await.unwrap(), concurrent);
     let replaced = admin.replace_policies(&concurrent, text).await.unwrap();
     assert!(replaced.version > concurrent.version);
