@@ -102,7 +102,7 @@ async fn grant_that_is_not_durable_in_time_is_an_error() {
         .await;
     assert_eq!((reply.status, reply.code().as_str()), (503, "answer-lost"));
     let detail = reply.json()["detail"].to_string();
-    assert!(detail.contains("may have taken effect"), "{detail}");
+    assert!(detail.contains("may have been carried out"), "{detail}");
     server
         .backend
         .update_progress(|progress| progress.failed = true);
