@@ -97,8 +97,8 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
     let mut nowhere = hello(2, 5, &at);
     nowhere.address = "nowhere".to_owned();
     let cases = [
-        (2, other_cluster, "is of cluster 0000"),
-        (2, no_cluster, "is of cluster 0000"),
+        (2, other_cluster, "belongs to cluster 0000"),
+        (2, no_cluster, "belongs to cluster 0000"),
         (2, other_slots, "has 4096 slots"),
         (2, too_new, "upgrade the older one"),
         (2, nowhere, "host:port"),
