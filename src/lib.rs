@@ -2,8 +2,8 @@
 //! durable, replicated counts.
 //!
 //! Use [`Client`] to check limits in a cluster, or [`Limiter`] to embed the limiter in one process.
-//! Both implement [`RateLimiter`]. The manual is in [`docs`]. For the client alone, without RocksDB,
-//! set `default-features = false, features = ["client"]`.
+//! Both implement [`RateLimiter`]. The manual is in [`docs`]. For the client alone, without
+//! RocksDB, set `default-features = false, features = ["client"]`.
 //!
 //! # Architecture
 //!
@@ -27,18 +27,19 @@
 //!
 //! ## A check, from the socket to the WAL and back
 //!
-//! 1. [`server::quic`] reads a stream and passes all checks that have arrived to the
-//!    [`Dispatcher`](server::dispatch::Dispatcher), as every other frontend does.
-//! 2. [`RequestRouter::decide`](cluster::proxy::RequestRouter::decide) tries the local engine, and defers checks
-//!    that must be forwarded to another owner.
+//! 1. [`server::quic`] reads a stream and batches all checks that have arrived. Like every
+//!    frontend, it reaches the node's `Backend` (implemented in `src/node/backend.rs`) through the
+//!    [`Dispatcher`](server::dispatch::Dispatcher).
+//! 2. [`RequestRouter::decide`](cluster::proxy::RequestRouter::decide) tries the local engine. It
+//!    defers checks that must wait for another node, a hand-off or a disk read.
 //! 3. [`Engine::check_batch`](engine::Engine::check_batch) finds each policy and hashes each key.
 //! 4. [`table::decide`] locks the key's stripe and applies [`algorithm::window`]. A grant marks the
 //!    key dirty and gets the sequence number of the commit that will contain it.
 //! 5. [`Engine::wait_durable`](engine::Engine::wait_durable) waits for that commit. In
 //!    [`storage::committer`], the first waiter appends all dirty keys to the WAL as one record.
 //!    [`cluster::replication`] ships the same record to the replicas and waits for a quorum.
-//! 6. [`PendingDecision::release`](engine::PendingDecision::release) yields the decision, or an error
-//!    if the commit failed, and the frontend writes the response.
+//! 6. The frontend writes the response. If the commit failed or missed its quorum,
+//!    [`GrantFilter`](engine::GrantFilter) first replaces the affected grants with errors.
 //!
 //! ## How a slot gets its owner
 //!

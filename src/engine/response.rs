@@ -64,7 +64,7 @@ pub(crate) struct PendingDecision {
 }
 
 impl PendingDecision {
-    /// Fills the position of a deferred check until its real decision is known.
+    /// Stands in for a deferred check until its real decision is known.
     pub(crate) const PLACEHOLDER: Self = Self::failed(WireError::Unavailable);
 
     pub(crate) const fn failed(error: WireError) -> Self {

@@ -12,13 +12,13 @@ use super::stripe::Stripe;
 use super::stripes::{STRIPE_COUNT, Stripes, slots_in_stripe};
 use crate::types::{Slot, SlotTime, StateId};
 
-/// The number of cells searched for a victim when one key needs capacity.
+/// The number of cells searched for a victim when a new key does not fit.
 pub(super) const EVICTION_SCAN_CELLS: usize = 32;
 
 /// The number of cells swept per lock acquisition.
 const SWEEP_CHUNK_CELLS: usize = 1000;
 
-/// The overshoot, in keys or bytes, that replication is always allowed. It exceeds what one group
+/// Replication may always exceed the capacity by this many keys or bytes. It is more than one group
 /// of a commit can add to a small table.
 const MIN_OVERSHOOT: u64 = if cfg!(test) { 16 } else { 4096 };
 
@@ -94,7 +94,7 @@ impl Evictor {
         self.has_evicted.store(true, Ordering::Release);
     }
 
-    /// Evicts a state near `id` if the table is full. Returns `false` if it is, and none can go.
+    /// Evicts a state near `id` if the table is full. Returns `false` if none can be evicted.
     pub(super) fn ensure_capacity(&self, stripe: &mut Stripe, id: StateId) -> bool {
         if !self.is_full(stripe) {
             return true;
@@ -168,7 +168,7 @@ impl Evictor {
         }
     }
 
-    /// Evicts until a sixteenth of the capacity is free or nothing more can go. Recently used
+    /// Evicts until a sixteenth of the capacity is free or no state is evictable. Recently used
     /// states are spared in the first of two passes.
     pub(super) fn evict_to_target(&self, stripes: &Stripes, now: SlotTime) {
         let first = self.next_stripe.load(Ordering::Relaxed);

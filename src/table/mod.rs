@@ -1,4 +1,4 @@
-//! The in-memory table of all key states on a node, and the formats in which they leave it.
+//! The in-memory table of all key states on a node, and their disk and wire formats.
 //!
 //! [`Table`] is the entry point. Keys are spread over 256 lock stripes by the top bits of their
 //! hash, so each slot lies within one stripe.

@@ -419,7 +419,7 @@ impl ProposerRound {
         }
         self.advance(cx);
         if from == self.owner {
-            // Where the owner's promise was not enough, prepare the other replicas now.
+            // If the owner's promise is not enough, send `Prepare` to the other replicas now.
             for promise in promises {
                 if let Some(proposal) = self.proposals.get_mut(&promise.slot) {
                     proposal.send_prepares(cx);
@@ -484,8 +484,8 @@ impl ProposerRound {
                 .chosen
                 .filter(|chosen| chosen.version > proposal.base_version())?;
             if reason == ProposalReason::HandOff && newer.owner == owner {
-                // The owner has re-elected itself, for example. Back off, because an immediate retry
-                // would freeze it for just as long again.
+                // The owner kept the slot, for example by re-electing itself. Back off, because an
+                // immediate retry would pause its grants again.
                 Some(ProposalOutcome::Failed)
             } else if newer.owner != cx.me() {
                 // This is also how finishing another node's proposal (T4) ends.
@@ -509,7 +509,7 @@ impl ProposerRound {
         }
     }
 
-    /// In a hand-off, prepares the other replicas if the owner is late or disconnected.
+    /// In a hand-off, sends `Prepare` to the other replicas if the owner is late or disconnected.
     fn widen_hand_off(&mut self, cx: &mut Context) {
         if self.reason == ProposalReason::HandOff {
             for proposal in self.proposals.values_mut() {

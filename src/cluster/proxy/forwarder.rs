@@ -33,7 +33,7 @@ const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// at 130 MB/s for up to 2,500 clients while slots move.
 const ROUTES_DEBOUNCE_PER_CLIENT: Duration = Duration::from_micros(200);
 
-/// Until clients get the update, their checks for moved slots have to be forwarded.
+/// Maximum delay of a route update. Until it arrives, checks for moved slots must be forwarded.
 const MAX_ROUTES_DEBOUNCE: Duration = Duration::from_millis(500);
 
 /// The error when a slot had no owner for as long as the request could wait.
@@ -56,7 +56,7 @@ pub(crate) struct ProxyOptions {
     /// owner from using up the server's in-flight limit.
     pub(crate) max_checks_per_owner: usize,
     /// Whether a check that was lost in flight is sent again, at the risk of being counted twice.
-    /// Commands never are.
+    /// Commands are never resent.
     pub(crate) resend_lost: RetryPolicy,
 }
 
@@ -295,7 +295,7 @@ impl Forwarder {
     }
 
     /// Sends `request` to `owner`. If it certainly was not sent, tries to relay it through the
-    /// slot's other replicas: when only one network link is down, the owner stays in place.
+    /// slot's other replicas: a single broken link does not trigger a failover.
     pub(super) async fn forward(
         &self,
         owner: NodeId,
@@ -329,7 +329,7 @@ impl Forwarder {
                 | Err(
                     ForwardError::Overloaded | ForwardError::NoAddress | ForwardError::NotSent(_),
                 ) => {}
-                // The relay may have forwarded it, so not even a check is sent again.
+                // The relay may have forwarded it, so do not resend it, even if it is a check.
                 Err(ForwardError::Lost) => {
                     return Err(ForwardError::InDoubt(client::Error::ConnectionLost));
                 }

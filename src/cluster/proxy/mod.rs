@@ -9,7 +9,7 @@
 //! - **The key was evicted to disk.** It is decided on a blocking thread ([`local`]).
 //!
 //! A forwarded request is never forwarded again: the receiver decides it, waits for the slot, or
-//! names the owner. If only this node is cut off from the owner, it can relay the request through
+//! names the owner. If only this node cannot reach the owner, it can relay the request through
 //! another replica, which forwards it to the owner and nowhere else. So there are no loops.
 //!
 //! Each owner and each waiting slot gets its own task, and each peer its own bounded queue, so a

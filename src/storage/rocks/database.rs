@@ -84,7 +84,7 @@ impl Database {
     }
 
     /// Fails if the directory was deleted, moved or replaced. That also stops RocksDB's background
-    /// work, which deletes unknown files from time to time and could hit another node's.
+    /// work, which periodically deletes unknown files and could delete another node's.
     pub(super) fn check_dir(&self) -> Result<(), StoreError> {
         let result = self.lock.as_ref().map_or(Ok(()), DirLock::check);
         if result.is_err() {
@@ -470,7 +470,7 @@ impl Database {
     /// copy.
     ///
     /// Returns `false` if the copy was damaged too. The watermark is then cleared, so that every
-    /// start assumes lost counts until one has dealt with that.
+    /// later start assumes that counts were lost, until a new watermark is written.
     pub(super) fn finish_repair(&mut self) -> Result<bool, StoreError> {
         let mut copy_was_intact = true;
         if self

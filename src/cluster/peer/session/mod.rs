@@ -54,7 +54,7 @@ pub(super) enum ConnectionEvent {
     Discovered {
         identity: MemberId,
     },
-    /// Passed on to the controller unchanged.
+    /// Forwarded to the controller unchanged.
     Event(PeerEvent),
 }
 

@@ -1,8 +1,9 @@
 //! The replica's end of a replication stream: a task on the worker that accepted the connection.
 //!
 //! Each round applies all frames that have arrived, appends them to the WAL as one record, and
-//! acknowledges them in one write. A round is bounded, so it delays the worker's other streams no more
-//! than a large batch of checks does. A round that may need disk I/O runs on a blocking thread.
+//! acknowledges them in one write. A round is bounded, so it delays the worker's other streams no
+//! more than a large batch of checks does. A round that may need disk I/O runs on a blocking
+//! thread.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -168,7 +169,7 @@ impl ReplicationReceiver<'_> {
         if through != acknowledged {
             let (rejected, has_replayed) = self.inbound.prepare_ack()?;
             if has_replayed {
-                // The controller replayed them without waiting for their append.
+                // The controller replayed buffered groups without waiting for the WAL append.
                 engine.committer().commit_all().await?;
             }
             self.queue_frame(&ReplicaFrame::Applied { through, rejected });
