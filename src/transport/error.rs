@@ -35,7 +35,7 @@ pub enum CertError {
         dir: PathBuf,
     },
     /// A file already exists, and replacing it was not requested.
-    #[error("{path} exists already; remove it first, or ask for it to be replaced")]
+    #[error("{path} already exists; remove it or overwrite it")]
     Exists {
         /// The existing file.
         path: PathBuf,
@@ -57,7 +57,7 @@ pub enum CertError {
         source: io::Error,
     },
     /// A file's contents are invalid.
-    #[error("{file} holds no usable {what} ({reason}); recreate it with `ratelimitctl certs`")]
+    #[error("{file} contains no valid {what} ({reason}); recreate it with `ratelimitctl certs`")]
     Unusable {
         /// The file's path, or its conventional name for a certificate that exists only in memory.
         file: String,
@@ -67,7 +67,7 @@ pub enum CertError {
         reason: String,
     },
     /// A certificate has expired.
-    #[error("{file} has expired; make a new one with `ratelimitctl certs`")]
+    #[error("{file} has expired; issue a new one with `ratelimitctl certs`")]
     Expired {
         /// The certificate's file.
         file: String,
@@ -82,22 +82,20 @@ pub enum CertError {
     #[error("a certificate issued now would expire too early; check this machine's clock")]
     ClockNotSet,
     /// A certificate was not signed by the CA in `ca.pem`.
-    #[error(
-        "{file} was not signed by ca.pem beside it; issue it again with this ca.pem and ca.key"
-    )]
+    #[error("{file} was not signed by the ca.pem in its directory; issue it again with that CA")]
     UnknownIssuer {
         /// The certificate's file.
         file: String,
     },
     /// A certificate does not match its private key.
-    #[error("{file} does not belong to the private key beside it; restore or reissue both")]
+    #[error("{file} does not match its private key; restore or reissue both")]
     KeyMismatch {
         /// The certificate's file.
         file: String,
     },
     /// A certificate does not have the required role.
     #[error(
-        "{file} does not have the role `{needed}`; make one with `ratelimitctl certs {needed}`"
+        "{file} does not have the role `{needed}`; issue one with `ratelimitctl certs {needed}`"
     )]
     WrongRole {
         /// The certificate's file.
@@ -106,7 +104,7 @@ pub enum CertError {
         needed: Role,
     },
     /// A reloaded certificate has a different name than the one in use.
-    #[error("{file} has the name `{found}`; make one with the name `{name}`, as before")]
+    #[error("{file} has the name `{found}`; issue one with the name `{name}`, as before")]
     NameChanged {
         /// The certificate's file.
         file: String,

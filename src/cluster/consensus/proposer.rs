@@ -274,7 +274,7 @@ impl Proposer {
 
     pub(super) fn on_tick(&mut self, cx: &mut Context) {
         for round in self.running_rounds() {
-            round.widen_hand_off(cx);
+            round.prepare_others_if_owner_is_late(cx);
             let timeout = round.reply_timeout;
             round.fail_where(|_, proposal| proposal.is_stalled(cx, timeout));
             round.advance(cx);
@@ -505,12 +505,12 @@ impl ProposerRound {
         }
         self.update_all(|_, proposal| proposal.on_disconnected(cx, peer));
         if self.owner == peer && self.phase == RoundPhase::Running {
-            self.widen_hand_off(cx);
+            self.prepare_others_if_owner_is_late(cx);
         }
     }
 
     /// In a hand-off, sends `Prepare` to the other replicas if the owner is late or disconnected.
-    fn widen_hand_off(&mut self, cx: &mut Context) {
+    fn prepare_others_if_owner_is_late(&mut self, cx: &mut Context) {
         if self.reason == ProposalReason::HandOff {
             for proposal in self.proposals.values_mut() {
                 proposal.send_prepares(cx);

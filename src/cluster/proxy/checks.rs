@@ -160,7 +160,7 @@ impl CheckProxy {
             Ok(ResponseBody::Failed(error)) => return fail(&batch, retry, error),
             Ok(_) => ForwardError::InDoubt(client::Error::UnexpectedResponse),
             Err(ForwardError::Lost) => {
-                match retry.retry_after_loss(self.forwarder.options().resend_lost) {
+                match retry.retry_after_loss(self.forwarder.options().retry_policy) {
                     Some(retry) => return self.reroute(&batch, retry),
                     None => ForwardError::Lost,
                 }

@@ -57,7 +57,7 @@ pub(crate) struct ProxyOptions {
     pub(crate) max_checks_per_owner: usize,
     /// Whether a check that was lost in flight is sent again, at the risk of being counted twice.
     /// Commands are never resent.
-    pub(crate) resend_lost: RetryPolicy,
+    pub(crate) retry_policy: RetryPolicy,
 }
 
 impl Default for ProxyOptions {
@@ -67,7 +67,7 @@ impl Default for ProxyOptions {
             route_update_wait: Duration::from_millis(25),
             routes_debounce: Duration::from_millis(20),
             max_checks_per_owner: 8192,
-            resend_lost: RetryPolicy::AtLeastOnce,
+            retry_policy: RetryPolicy::AtLeastOnce,
         }
     }
 }

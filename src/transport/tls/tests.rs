@@ -258,13 +258,13 @@ fn load_errors_name_the_file() {
         ("node.key", "does not exist", |dir, _| {
             std::fs::remove_file(dir.join("node.key")).unwrap();
         }),
-        ("node.pem", "no usable certificate", |dir, _| {
+        ("node.pem", "no valid certificate", |dir, _| {
             std::fs::write(dir.join("node.pem"), "not PEM").unwrap();
         }),
-        ("node.key", "no usable private key", |dir, _| {
+        ("node.key", "no valid private key", |dir, _| {
             std::fs::write(dir.join("node.key"), b"\xff").unwrap();
         }),
-        ("ca.pem", "no usable certificate", |dir, _| {
+        ("ca.pem", "no valid certificate", |dir, _| {
             std::fs::write(dir.join("ca.pem"), "").unwrap();
         }),
         ("node.pem", "not signed by", |dir, _| {
@@ -272,14 +272,10 @@ fn load_errors_name_the_file() {
             let issued = other.issue(Role::Node, "n", &[]).unwrap();
             issued.save(dir, IfExists::Replace).unwrap();
         }),
-        (
-            "node.pem",
-            "does not belong to the private key",
-            |dir, ca| {
-                let issued = ca.issue(Role::Node, "n", &[]).unwrap();
-                std::fs::write(dir.join("node.key"), issued.key_pem()).unwrap();
-            },
-        ),
+        ("node.pem", "does not match its private key", |dir, ca| {
+            let issued = ca.issue(Role::Node, "n", &[]).unwrap();
+            std::fs::write(dir.join("node.key"), issued.key_pem()).unwrap();
+        }),
         ("node.pem", "role `node`", |dir, ca| {
             let issued = ca.issue(Role::Client, "n", &[]).unwrap();
             std::fs::write(dir.join("node.pem"), issued.cert_pem()).unwrap();
@@ -357,10 +353,10 @@ async fn a_reloaded_certificate_applies_to_new_connections_and_leaves_old_ones_o
     let other = CertificateAuthority::create("test").unwrap();
     issue(&ca, "m");
     let renamed = own.reload().unwrap_err().to_string();
-    assert!(renamed.contains("make one with the name `n`"), "{renamed}");
+    assert!(renamed.contains("issue one with the name `n`"), "{renamed}");
     issue(&other, "n");
     let foreign = own.reload().unwrap_err().to_string();
-    assert!(foreign.contains("not signed by ca.pem"), "{foreign}");
+    assert!(foreign.contains("not signed by the ca.pem"), "{foreign}");
     other.save(dir.path(), IfExists::Replace).unwrap();
     let ca_changed = own.reload().unwrap_err().to_string();
     assert!(ca_changed.contains("restart to trust it"), "{ca_changed}");

@@ -87,9 +87,9 @@ fn answer(body: &RequestBody<'_>) -> (&'static str, ResponseBody) {
 }
 
 /// A one-node cluster whose slot 50 belongs to a [`FlakyNode`].
-fn with_flaky_owner(resend_lost: RetryPolicy, answer: Responder) -> (Cluster, FlakyNode) {
+fn with_flaky_owner(retry_policy: RetryPolicy, answer: Responder) -> (Cluster, FlakyNode) {
     let options = ProxyOptions {
-        resend_lost,
+        retry_policy,
         ..ProxyOptions::default()
     };
     let cluster = Cluster::start(1, options);
