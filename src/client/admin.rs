@@ -132,8 +132,9 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// Fails with [`WireError::CommandRefused`], and changes nothing, if the command is not valid in
-    /// the cluster's current state. Commands are idempotent, so it is safe to retry after any error.
+    /// Fails with [`WireError::CommandRefused`], and changes nothing, if the command is not valid
+    /// in the cluster's current state. Commands are idempotent, so it is safe to retry after any
+    /// error.
     pub async fn node_command(&self, command: NodeCommand) -> Result<(), Error> {
         match self.call(&AdminRequest::Node(command)).await? {
             AdminResponse::Done => Ok(()),
@@ -154,8 +155,8 @@ impl Admin {
     ///
     /// # Errors
     /// Fails with [`WireError::Malformed`], listing every problem, if the text is invalid, and with
-    /// [`WireError::CommandRefused`] if the cluster's state does not allow the change. In both cases
-    /// nothing changes.
+    /// [`WireError::CommandRefused`] if the cluster's state does not allow the change. In both
+    /// cases nothing changes.
     pub async fn apply_policies(&self, text: &str) -> Result<ActivePolicies, Error> {
         match self.call(&AdminRequest::PolicyApply(text)).await? {
             AdminResponse::Applied(policies) => Ok(policies),

@@ -68,8 +68,8 @@ impl Default for ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Sets the nodes to contact first, as `host:port` strings or socket addresses. All of them must
-    /// belong to the same cluster.
+    /// Sets the nodes to contact first, as `host:port` strings or socket addresses. All of them
+    /// must belong to the same cluster.
     ///
     /// The client discovers the other nodes from the first seed that responds, and falls back to
     /// those if no seed is reachable later. Host names are resolved on every attempt and may stand

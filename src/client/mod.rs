@@ -81,8 +81,8 @@ use crate::types::{Decision, Grant, ReservationId};
 /// whether it may have been counted.
 ///
 /// The client learns the slot map from a seed and follows its changes. It connects to a node when
-/// one of that node's keys is first used. While an owner is unreachable, requests go through another
-/// node ([`Source::Proxied`](crate::Source::Proxied)). Denials are cached; see
+/// one of that node's keys is first used. While an owner is unreachable, requests go through
+/// another node ([`Source::Proxied`](crate::Source::Proxied)). Denials are cached; see
 /// [`ClientBuilder::denial_cache`].
 ///
 /// ```no_run

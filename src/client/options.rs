@@ -54,8 +54,8 @@ pub enum RetryPolicy {
     /// Resend, so that in the worst case a check is counted five times. This is the default.
     ///
     /// A check is resent once after a lost connection, once more if the second connection turns
-    /// out to have been dead already (as after a cluster restart), and up to twice if a node reports
-    /// [`ResponseLost`](crate::WireError::ResponseLost) while the key's slot is moving.
+    /// out to have been dead already (as after a cluster restart), and up to twice if a node
+    /// reports [`ResponseLost`](crate::WireError::ResponseLost) while the key's slot is moving.
     #[default]
     AtLeastOnce,
     /// Never resend. The call fails, for example with [`Error::ConnectionLost`].

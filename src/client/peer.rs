@@ -40,7 +40,8 @@ pub(crate) struct PeerBacklog {
 }
 
 impl PeerBacklog {
-    /// Creates a backlog that admits a request of any size while fewer than `max_checks` are pending.
+    /// Creates a backlog that admits a request of any size while fewer than `max_checks` are
+    /// pending.
     pub(crate) const fn new(max_checks: usize) -> Self {
         Self {
             checks: AtomicUsize::new(0),

@@ -8,8 +8,8 @@
 //! | connection lost | maybe | once, if repeatable; twice after a cluster restart |
 //! | `ResponseLost` | maybe | after a backoff, up to twice, if repeatable |
 //!
-//! Nothing is retried after the deadline. Resending a check can charge its key twice, which is safe.
-//! Resending a refund could let the key exceed its limit, so refunds are not repeatable.
+//! Nothing is retried after the deadline. Resending a check can charge its key twice, which is
+//! safe. Resending a refund could let the key exceed its limit, so refunds are not repeatable.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! The client's copy of the slot map: which nodes own and replicate each slot.
 //!
 //! It has two sources. Complete routes, pushed by a node, carry no epochs and replace everything.
-//! Between them, `NotOwner` redirects update single slots, and the highest epoch wins. A stale entry
-//! costs a round trip but never a permit, because the node checks ownership itself.
+//! Between them, `NotOwner` redirects update single slots, and the highest epoch wins. A stale
+//! entry costs a round trip but never a permit, because the node checks ownership itself.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! An immutable snapshot of the cluster, which maps a key to its slot and a request to a connection.
+//! An immutable snapshot of the cluster, which maps a key to its slot and a request to a
+//! connection.
 
 use std::fmt;
 use std::sync::Arc;

@@ -18,15 +18,15 @@
 //!
 //! 1. [`gossip`] maintains the roster, from which the controller computes each slot's *target*
 //!    replicas on the consistent-hash ring. Both are advisory: only consensus changes an owner.
-//! 2. [`consensus`] on the target owner starts a reconfiguration. The controller copies the slot while
-//!    the old owner still serves it ([`transfer`]).
+//! 2. [`consensus`] on the target owner starts a reconfiguration. The controller copies the slot
+//!    while the old owner still serves it ([`transfer`]).
 //! 3. The proposer sends `Prepare`. Each acceptor freezes the slot, syncs its promise, and replies.
 //! 4. The proposer installs the newest state that a quorum reported, and sends `Accept`.
-//! 5. Once a quorum has accepted, the configuration is chosen and consensus emits `Serve`. That effect
-//!    is the only way for a cluster node to start granting in a slot.
+//! 5. Once a quorum has accepted, the configuration is chosen and consensus emits `Serve`. That
+//!    effect is the only way for a cluster node to start granting in a slot.
 //!
-//! A failover runs steps 3 to 5 from a replica, after a pre-vote has confirmed that a quorum has lost
-//! contact with the owner.
+//! A failover runs steps 3 to 5 from a replica, after a pre-vote has confirmed that a quorum has
+//! lost contact with the owner.
 
 pub(crate) mod admin;
 pub(crate) mod consensus;

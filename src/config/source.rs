@@ -224,7 +224,8 @@ impl Reporter<'_> {
     ) {
         let (table_name, known) = table;
         let name = key.get_ref().as_ref();
-        // A key that needs quotes may be a misplaced override, and rate limit keys are never logged.
+        // A key that needs quotes may be a misplaced override, and rate limit keys are never
+        // logged.
         let is_bare = name
             .bytes()
             .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');

@@ -17,8 +17,9 @@ pub(crate) trait CommitQuorum: Any + Debug + Send + Sync {
     /// block.
     ///
     /// # Errors
-    /// If `record` is malformed, which takes a bug in the encoder. No replica gets the commit, so the caller
-    /// must stop the node: a later commit would carry the quorum watermark past this one.
+    /// If `record` is malformed, which takes a bug in the encoder. No replica gets the commit, so
+    /// the caller must stop the node: a later commit would carry the quorum watermark past this
+    /// one.
     fn on_commit(&self, seq: u64, record: &[u8], empty: bool) -> Result<(), CodecError>;
 
     /// Whether any slot has ever had another replica. Until then there is nothing to wait for.

@@ -151,8 +151,8 @@ impl InFlight {
 #[derive(Debug, Default)]
 struct LatencyEstimator {
     /// A streaming estimate of the median: each sample moves it by an eighth (Ma, Muthukrishnan and
-    /// Sandler, "Frugal Streaming for Estimating Quantiles", 2013). It ignores a few slow responses,
-    /// such as those that wait for an fsync.
+    /// Sandler, "Frugal Streaming for Estimating Quantiles", 2013). It ignores a few slow
+    /// responses, such as those that wait for an fsync.
     median: Duration,
     /// Approximates the network round-trip time.
     min: Option<Duration>,

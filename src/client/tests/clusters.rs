@@ -88,7 +88,8 @@ pub(super) fn not_owner(owner: &FakeNode, key: &str, epoch: u64) -> WireError {
 /// A key owned by the first node.
 pub(super) const KEY: &str = "user-7";
 
-/// Three nodes that replicate every slot. The first owns nearly all slots, and the third is the seed.
+/// Three nodes that replicate every slot. The first owns nearly all slots, and the third is the
+/// seed.
 pub(super) struct ThreeNodes {
     pub(super) client: Client,
     pub(super) owner: NodeStream,

@@ -144,8 +144,8 @@ impl Acceptor {
     }
 }
 
-/// Checks that a correct proposer can have sent `proposal`. Its epoch may be below `ballot`, because
-/// a proposer completes earlier proposals unchanged (T4).
+/// Checks that a correct proposer can have sent `proposal`. Its epoch may be below `ballot`,
+/// because a proposer completes earlier proposals unchanged (T4).
 fn validate_proposal(cx: &Context, ballot: Epoch, proposal: &Proposal) -> Result<(), IgnoreReason> {
     let Proposal { base, proposed, .. } = proposal;
     let state = cx.slots().state(proposal.slot);

@@ -15,9 +15,9 @@ pub(crate) struct ConsensusConfig {
     pub(crate) rebalance_delay: Duration,
     /// Timeout for a reply to `Prepare` or `Accept`. Allows for a few fsyncs on a busy disk.
     pub(crate) reply_timeout: Duration,
-    /// In a hand-off, how long to wait for the owner's promise before sending `Prepare` to the other
-    /// replicas. Grants that the owner makes after they have promised cannot reach a quorum. Zero
-    /// prepares all replicas at once.
+    /// In a hand-off, how long to wait for the owner's promise before sending `Prepare` to the
+    /// other replicas. Grants that the owner makes after they have promised cannot reach a quorum.
+    /// Zero prepares all replicas at once.
     pub(crate) owner_first_timeout: Duration,
     /// How long a slot with a quorum waits for the rest of its batch, in each phase. Longer than an
     /// fsync, and in total shorter than checks wait for a frozen slot.
@@ -37,8 +37,8 @@ pub(crate) struct ConsensusConfig {
     pub(crate) pre_vote_timeout: Duration,
     /// Failover delay per replica rank, which gives the preceding replica time to finish.
     pub(crate) rank_delay: Duration,
-    /// Added to `rank_delay` and `reply_timeout` for each slot beyond `max_batch_slots`. A slot takes
-    /// about 500 bytes of messages, and a long, lossy path may carry only 25 kB/s.
+    /// Added to `rank_delay` and `reply_timeout` for each slot beyond `max_batch_slots`. A slot
+    /// takes about 500 bytes of messages, and a long, lossy path may carry only 25 kB/s.
     pub(crate) transmission_per_slot: Duration,
     /// Maximum slots per catch-up.
     pub(crate) max_catch_up_slots: usize,

@@ -151,9 +151,9 @@ impl Context {
 
     /// Whether enough replicas are connected for a proposal to succeed.
     ///
-    /// If the local data is incomplete, that takes a quorum without this node, or every replica that
-    /// has not been removed (T5). Proposing earlier would pause the slot clock, and so prolong the
-    /// keys' denials by the time spent waiting.
+    /// If the local data is incomplete, that takes a quorum without this node, or every replica
+    /// that has not been removed (T5). Proposing earlier would pause the slot clock, and so prolong
+    /// the keys' denials by the time spent waiting.
     pub(super) fn can_reach_quorum(&self, slot: Slot) -> bool {
         let state = self.slots.state(slot);
         let Some(chosen) = &state.chosen else {
@@ -199,7 +199,8 @@ impl Context {
             .is_some_and(|issued| issued.contains(&ballot.counter))
     }
 
-    /// Raises the ballot counter to that of `ballot`. Returns `false` if the counter is implausible.
+    /// Raises the ballot counter to that of `ballot`. Returns `false` if the counter is
+    /// implausible.
     pub(super) fn observe_ballot(&mut self, ballot: Epoch) -> bool {
         let limit = self.max_counter.saturating_add(MAX_COUNTER_JUMP);
         if ballot.counter > limit.max(MAX_PLAUSIBLE_COUNTER) {

@@ -158,8 +158,8 @@ pub(crate) enum ConsensusEffect {
     },
     /// Start applying the owner's commits of these epochs (R1). The data is already installed.
     Follow { slots: Vec<(Slot, Epoch)> },
-    /// Start serving and replicating these slots under their chosen configurations (T8). The data is
-    /// already installed.
+    /// Start serving and replicating these slots under their chosen configurations (T8). The data
+    /// is already installed.
     Serve { slots: Vec<(Slot, SlotConfig)> },
     /// Delete the data of slots that this node no longer holds. Their acceptor states stay (R8).
     Drop { slots: SlotSet },

@@ -127,8 +127,8 @@ impl PreVoteState {
         }
     }
 
-    /// Sends `PreVote` to the peers that have not received it, including newly connected ones. Starts
-    /// over when the replies are too old.
+    /// Sends `PreVote` to the peers that have not received it, including newly connected ones.
+    /// Starts over when the replies are too old.
     fn poll(&mut self, cx: &mut Context, owner: NodeId) {
         let now = cx.now();
         if now.since(self.sent_at) > cx.config().failure_timeout {

@@ -1,15 +1,16 @@
-//! The follower role: how a replica or learner gets the owner's data and starts to apply its commits.
+//! The follower role: how a replica or learner gets the owner's data and starts to apply its
+//! commits.
 //!
-//! A slot *follows* an epoch (R1) once its data is complete at that epoch. There are two ways to get
-//! there (R2):
+//! A slot *follows* an epoch (R1) once its data is complete at that epoch. There are two ways to
+//! get there (R2):
 //! - **Catch-up** installs a snapshot from the owner, which keeps serving. The snapshot counts only
 //!   if it was requested in this incarnation (R5) and on this connection (R6), and no commit was
 //!   missed in the meantime.
 //! - **Epoch adoption** needs no transfer. If the local data equals what a proposer has installed,
 //!   it is relabelled as `(ballot, 0)` (T6).
 //!
-//! Following ends with a higher promise, a newer configuration, a missed commit or a disconnect from
-//! the owner. None of this state is durable.
+//! Following ends with a higher promise, a newer configuration, a missed commit or a disconnect
+//! from the owner. None of this state is durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,7 +118,8 @@ impl FollowerRole {
         self.following[slot].take_if(|epoch| epoch.node == owner);
     }
 
-    /// Stops following, and cancels fetches of, epochs that the slot's acceptor state has superseded.
+    /// Stops following, and cancels fetches of, epochs that the slot's acceptor state has
+    /// superseded.
     pub(super) fn reconcile(&mut self, cx: &Context, slot: Slot) {
         let state = cx.slots().state(slot);
         let chosen_epoch = state.chosen.map(|chosen| chosen.epoch);
@@ -126,8 +128,8 @@ impl FollowerRole {
         self.cancel_fetch_if(slot, |epoch| Some(epoch) != chosen_epoch);
     }
 
-    /// Forgets a slot whose data is being dropped. A fetch must be cancelled too, because its result
-    /// may be just "the local data is up to date".
+    /// Forgets a slot whose data is being dropped. A fetch must be cancelled too, because its
+    /// result may be just "the local data is up to date".
     pub(super) fn on_data_dropped(&mut self, slot: Slot) {
         self.stop_following(slot);
         self.cancel_fetch_if(slot, |_| true);
@@ -179,8 +181,8 @@ impl FollowerRole {
 
     // Catch-up.
 
-    /// Starts catch-ups for the slots that should follow a connected owner but do not. Slots for which
-    /// `is_proposing` holds are skipped.
+    /// Starts catch-ups for the slots that should follow a connected owner but do not. Slots for
+    /// which `is_proposing` holds are skipped.
     pub(super) fn start_catch_ups(
         &mut self,
         cx: &mut Context,
@@ -239,7 +241,8 @@ impl FollowerRole {
         is_due
     }
 
-    /// Fetches one batch of `slots`, unless a fetch from `owner` is running or the limit is reached.
+    /// Fetches one batch of `slots`, unless a fetch from `owner` is running or the limit is
+    /// reached.
     fn start_fetch(&mut self, cx: &mut Context, owner: NodeId, mut slots: Vec<(Slot, Epoch)>) {
         let sources: BTreeSet<NodeId> = self.fetches.values().map(|fetch| fetch.owner).collect();
         if sources.contains(&owner) || sources.len() >= cx.config().max_concurrent_catch_ups {
@@ -419,8 +422,8 @@ impl FollowerRole {
             } else {
                 adoption.adopted.remove(slot);
                 adoption.rejected.insert(slot);
-                // The promise stands, so commits of lower epochs must no longer be applied (R3). If a
-                // higher ballot was promised since, the slot is frozen already.
+                // The promise stands, so commits of lower epochs must no longer be applied (R3). If
+                // a higher ballot was promised since, the slot is frozen already.
                 if is_current && self.following[slot] != Some(ballot) {
                     cx.outbox().freeze(slot);
                 }

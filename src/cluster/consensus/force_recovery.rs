@@ -1,17 +1,18 @@
 //! Unsafe recovery of slots whose replicas are permanently lost.
 //!
-//! The operator's declaration replaces the quorum that can no longer reply, and nothing verifies it.
-//! If a "lost" node is merely partitioned, it keeps granting until it learns the new configuration,
-//! and the two owners together may exceed a limit. To contain that risk:
+//! The operator's declaration replaces the quorum that can no longer reply, and nothing verifies
+//! it. If a "lost" node is merely partitioned, it keeps granting until it learns the new
+//! configuration, and the two owners together may exceed a limit. To contain that risk:
 //! - A node that is connected cannot be declared lost.
-//! - A slot is recovered only when all of its other replicas were declared lost in this incarnation.
-//! - The new version and ballot are far above anything that the lost node can reach by restarting on
-//!   its own, so it steps down as soon as it sees them.
+//! - A slot is recovered only when all of its other replicas were declared lost in this
+//!   incarnation.
+//! - The new version and ballot are far above anything that the lost node can reach by restarting
+//!   on its own, so it steps down as soon as it sees them.
 //! - The slot starts empty and is quarantined for one window, which covers the forgotten grants.
 //!
-//! One node, which must be connected to all remaining ones, recovers all such slots regardless of the
-//! targets. The rebalancer spreads them afterwards. If each node recovered its own targets, two nodes
-//! with different views could claim the same slot, with no quorum to decide between them.
+//! One node, which must be connected to all remaining ones, recovers all such slots regardless of
+//! the targets. The rebalancer spreads them afterwards. If each node recovered its own targets, two
+//! nodes with different views could claim the same slot, with no quorum to decide between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,8 @@ use super::proposer::Proposer;
 use super::state::Completeness;
 use crate::types::{NodeId, Replicas, Slot, SlotConfig};
 
-/// The minimum increase of version and ballot counter: far more than a lone node uses by restarting.
+/// The minimum increase of version and ballot counter: far more than a lone node uses by
+/// restarting.
 const FORCED_JUMP: u64 = 1 << 20;
 
 /// The nodes declared lost, and the forced configurations being installed.
@@ -84,7 +86,8 @@ impl ForceRecovery {
                 continue;
             };
             let config = SlotConfig {
-                // Tied to the ballot, so that versions and epochs order two recoveries the same way.
+                // Tied to the ballot, so that versions and epochs order two recoveries the same
+                // way.
                 version: min_version.max(ballot.counter),
                 epoch: ballot,
                 owner: me,

@@ -28,8 +28,8 @@ const MAX_FAILOVER_ROUNDS: usize = 8;
 
 /// One node's part in deciding who owns each slot.
 ///
-/// Invariant (O4): when [`Consensus::step`] returns, every served slot is served at the epoch of its
-/// chosen configuration, and no higher ballot is promised for it.
+/// Invariant (O4): when [`Consensus::step`] returns, every served slot is served at the epoch of
+/// its chosen configuration, and no higher ballot is promised for it.
 #[derive(Debug)]
 pub(crate) struct Consensus {
     cx: Context,

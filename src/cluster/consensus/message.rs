@@ -1,8 +1,8 @@
 //! The messages of the consensus protocol.
 //!
 //! A message covers many slots, so that one fsync serves them all. Each slot is handled on its own:
-//! a rejected slot does not affect the others, and a message can be [split](ConsensusMessage::split)
-//! freely. Deserialization enforces the list limits below.
+//! a rejected slot does not affect the others, and a message can be
+//! [split](ConsensusMessage::split) freely. Deserialization enforces the list limits below.
 
 use serde::{Deserialize, Serialize};
 
@@ -61,8 +61,8 @@ pub(crate) enum ConsensusMessage {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_REJECTIONS>")]
         rejected: Vec<SlotRejection>,
     },
-    /// Anti-entropy: one hash of the sender's chosen configurations per group of slots. The receiver
-    /// replies with `Chosen` for the groups that differ.
+    /// Anti-entropy: one hash of the sender's chosen configurations per group of slots. The
+    /// receiver replies with `Chosen` for the groups that differ.
     Digest {
         #[serde(deserialize_with = "bounded::at_most::<_, _, DIGEST_GROUPS>")]
         groups: Vec<u64>,

@@ -77,8 +77,8 @@
 //!   and then sends `Prepare` to the base's replicas.
 //! - **T2** It waits for promises from a quorum of them.
 //! - **T3** If a promise reports a newer chosen configuration, that becomes the base.
-//! - **T4** If a promise reports an accepted configuration of the next version, that one may already
-//!   be chosen. The proposer first completes the one with the highest ballot, unchanged.
+//! - **T4** If a promise reports an accepted configuration of the next version, that one may
+//!   already be chosen. The proposer first completes the one with the highest ballot, unchanged.
 //! - **T5** From a quorum of replicas with complete data, it takes the data with the highest
 //!   position, and the highest slot clock of that epoch. If all have replied and no quorum is
 //!   complete, truncated data counts too. Failing that, the slot starts empty and quarantined.

@@ -257,8 +257,8 @@ impl Outbox {
         self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Empties the outbox and returns its effects in execution order: stop granting, write, transfer,
-    /// serve, drop, announce, and only then send messages.
+    /// Empties the outbox and returns its effects in execution order: stop granting, write,
+    /// transfer, serve, drop, announce, and only then send messages.
     pub(super) fn take_effects(
         &mut self,
         table: &SlotTable,
@@ -332,8 +332,9 @@ impl Outbox {
 
     /// The only place that creates [`ConsensusEffect::Serve`].
     ///
-    /// It includes a slot only if the epoch is that of the chosen configuration and no higher ballot
-    /// is promised (T8). Either may have changed since serving was requested earlier in the step.
+    /// It includes a slot only if the epoch is that of the chosen configuration and no higher
+    /// ballot is promised (T8). Either may have changed since serving was requested earlier in the
+    /// step.
     pub(super) fn serve_effect(&self, table: &SlotTable) -> Option<ConsensusEffect> {
         if self.serve.is_empty() {
             return None;

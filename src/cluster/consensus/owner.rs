@@ -1,5 +1,5 @@
-//! The owner role: which slots this node serves, and when it re-elects itself for slots that it owns
-//! but does not serve.
+//! The owner role: which slots this node serves, and when it re-elects itself for slots that it
+//! owns but does not serve.
 //!
 //! None of this is durable. After a restart nothing is served until it is chosen again (O5).
 
@@ -79,8 +79,8 @@ impl OwnerRole {
         self.timers[slot].backoff_until <= now
     }
 
-    /// Schedules a re-election if this node owns the slot but neither serves it nor is busy with it.
-    /// Cancels the re-election if another node owns the slot.
+    /// Schedules a re-election if this node owns the slot but neither serves it nor is busy with
+    /// it. Cancels the re-election if another node owns the slot.
     pub(super) fn update_reelection_timer(
         &mut self,
         cx: &mut Context,
@@ -113,8 +113,8 @@ impl OwnerRole {
 
     /// Handles a replica that has promised ballots above the epochs served here.
     ///
-    /// It will accept no more commits until there is a newer epoch. The node that it made the promise
-    /// to may be about to start one, so the re-election is delayed.
+    /// It will accept no more commits until there is a newer epoch. The node that it made the
+    /// promise to may be about to start one, so the re-election is delayed.
     pub(super) fn on_stale_epoch(
         &mut self,
         cx: &mut Context,

@@ -662,8 +662,8 @@ impl SlotProposal {
         if cx.slots().state(self.slot).promised > self.ballot {
             return Some(ProposalOutcome::Failed);
         }
-        // Spares the remaining replicas a catch-up. Learners still need one, because only a catch-up
-        // subscribes them to the commits.
+        // Spares the remaining replicas a catch-up. Learners still need one, because only a
+        // catch-up subscribes them to the commits.
         self.send_adopt_epoch(cx);
         Some(ProposalOutcome::Chosen(self.ballot))
     }

@@ -377,9 +377,9 @@ impl ProposerRound {
 
     /// Advances the proposals that have a quorum.
     ///
-    /// A proposal lingers briefly while others in the same phase still wait for replies. Otherwise a
-    /// batch with different replica sets would fragment, and every fragment would cost each node its
-    /// own fsyncs. Lingering is safe: to the proposal it looks like a slower reply.
+    /// A proposal lingers briefly while others in the same phase still wait for replies. Otherwise
+    /// a batch with different replica sets would fragment, and every fragment would cost each node
+    /// its own fsyncs. Lingering is safe: to the proposal it looks like a slower reply.
     fn advance(&mut self, cx: &mut Context) {
         if self.phase != RoundPhase::Running {
             return;

@@ -82,7 +82,8 @@ impl ReplicaSetPlanner {
     /// The replica set that this node should change to next, if it owns the slot and one is needed.
     ///
     /// That is the target set if it includes this node. Otherwise it is an intermediate set with
-    /// this node and the target owner. No change is needed if the target owner can already take over.
+    /// this node and the target owner. No change is needed if the target owner can already take
+    /// over.
     pub(super) fn next_replicas(&self, cx: &Context, slot: Slot) -> Option<Replicas> {
         let me = cx.me();
         let chosen = cx.slots().chosen(slot)?;

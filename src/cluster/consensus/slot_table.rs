@@ -114,8 +114,8 @@ impl SlotTable {
         self.targets.get(slot.index()).copied().unwrap_or_default()
     }
 
-    /// The nodes that should receive the slot's commits. Empty if the target is a single node, which
-    /// gets the slot by pre-copy and hand-off instead.
+    /// The nodes that should receive the slot's commits. Empty if the target is a single node,
+    /// which gets the slot by pre-copy and hand-off instead.
     pub(super) fn replication_targets(&self, slot: Slot) -> Replicas {
         let targets = self.targets(slot);
         if targets.as_slice().len() > 1 {
@@ -160,7 +160,8 @@ impl SlotTable {
         self.update(slot, |state| state.learn(chosen))
     }
 
-    /// Records that a complete snapshot of `epoch` is being installed (R2). The install persists it.
+    /// Records that a complete snapshot of `epoch` is being installed (R2). The install persists
+    /// it.
     pub(super) fn install_snapshot(&mut self, slot: Slot, epoch: Epoch) {
         self.update(slot, |state| {
             state.promised = state.promised.max(epoch);

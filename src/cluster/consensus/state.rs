@@ -70,7 +70,8 @@ impl From<MalformedBytes> for AcceptorStateError {
 }
 
 impl AcceptorState {
-    /// The initial state of each slot on the bootstrap node, which owns it with empty, complete data.
+    /// The initial state of each slot on the bootstrap node, which owns it with empty, complete
+    /// data.
     pub(crate) fn bootstrap(node: NodeId) -> Self {
         let epoch = Epoch { counter: 1, node };
         Self {
@@ -211,7 +212,8 @@ impl AcceptorState {
     }
 }
 
-/// Whether a correct proposer can have produced `config`: the owner is a replica and owns the epoch.
+/// Whether a correct proposer can have produced `config`: the owner is a replica and owns the
+/// epoch.
 pub(super) fn is_well_formed(config: &SlotConfig) -> bool {
     config.version > 0
         && config.epoch.counter > 0

@@ -1,5 +1,5 @@
-//! Epoch adoption: a replica whose state already equals the one that the proposer installed needs no
-//! snapshot. It only relabels its state with the new epoch.
+//! Epoch adoption: a replica whose state already equals the one that the proposer installed needs
+//! no snapshot. It only relabels its state with the new epoch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,8 +65,8 @@ impl PendingAdoption {
     }
 }
 
-/// The proposer's side: per slot, the replicas that have adopted our proposed epoch. They start in sync
-/// if the proposal is chosen.
+/// The proposer's side: per slot, the replicas that have adopted our proposed epoch. They start in
+/// sync if the proposal is chosen.
 #[derive(Debug, Default)]
 pub(super) struct Adopters(BTreeMap<Slot, (Epoch, Vec<NodeId>)>);
 

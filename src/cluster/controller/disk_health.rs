@@ -1,36 +1,37 @@
 //! What a replica does when its disk misbehaves.
 //!
 //! These rules apply only to a node that shares slots with other replicas. A node with unreplicated
-//! slots always stays up: nobody could take them over, and it can still report the problem and apply
-//! `on_failure`.
+//! slots always stays up: nobody could take them over, and it can still report the problem and
+//! apply `on_failure`.
 
 use crate::cluster::consensus::Consensus;
 use crate::engine::Engine;
 use crate::types::Slot;
 
-/// Whether the controller must exit because storage has failed. The node cannot grant any more, but as
-/// long as its peers hear from it they do not fail over.
+/// Whether the controller must exit because storage has failed. The node cannot grant any more, but
+/// as long as its peers hear from it they do not fail over.
 pub(super) fn must_step_down(engine: &Engine, consensus: &Consensus) -> bool {
     engine.fail_stop().is_tripped() && has_replicated_slots(engine, consensus)
 }
 
-/// Whether the controller must stay silent because the disk is stalled, and may yet recover. To its peers
-/// the node looks paused: they fail over, and it learns of that when it resumes.
+/// Whether the controller must stay silent because the disk is stalled, and may yet recover. To its
+/// peers the node looks paused: they fail over, and it learns of that when it resumes.
 ///
-/// If only fsyncs hang, this applies only while a client is waiting for one and the other replicas have
-/// completed theirs. Otherwise a pause would stop the grants that need no fsync, and gain nothing.
+/// If only fsyncs hang, this applies only while a client is waiting for one and the other replicas
+/// have completed theirs. Otherwise a pause would stop the grants that need no fsync, and gain
+/// nothing.
 pub(super) fn must_pause(engine: &Engine, consensus: &Consensus) -> bool {
     engine.committer().disk_blocks_grants() && has_replicated_slots(engine, consensus)
 }
 
-/// Whether the node may start moving slots to itself. It may not while its disk is stalled or slow, nor
-/// shortly afterwards.
+/// Whether the node may start moving slots to itself. It may not while its disk is stalled or slow,
+/// nor shortly afterwards.
 ///
-/// A disk that has just recovered often stalls again: the node would take its slots back, keep them frozen
-/// during its slow writes, and lose them once more. If each fsync takes seconds, no install finishes in
-/// time, yet each attempt disturbs the owner, because a replica that has promised a higher ballot stops
-/// following and the owner has to start a new epoch. The retry backoff does not help: it is per slot, and
-/// there are hundreds of slots to try.
+/// A disk that has just recovered often stalls again: the node would take its slots back, keep them
+/// frozen during its slow writes, and lose them once more. If each fsync takes seconds, no install
+/// finishes in time, yet each attempt disturbs the owner, because a replica that has promised a
+/// higher ballot stops following and the owner has to start a new epoch. The retry backoff does not
+/// help: it is per slot, and there are hundreds of slots to try.
 pub(super) fn can_take_slots(engine: &Engine, consensus: &Consensus) -> bool {
     !(engine.committer().disk_is_slow() && has_replicated_slots(engine, consensus))
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use crate::types::{MonoTime, Slot, SlotSet};
 
-/// After this long without being served, a slot counts as ownerless and its checks stop waiting for it.
-/// Longer than an owner needs to take a slot back after a failed hand-off.
+/// After this long without being served, a slot counts as ownerless and its checks stop waiting for
+/// it. Longer than an owner needs to take a slot back after a failed hand-off.
 const OWNERLESS_AFTER: Duration = Duration::from_secs(5);
 
 /// Tracks the slots that this node has frozen, or owns without serving them.
 ///
-/// A freeze lasts from the moment this node stops granting in a slot until it knows who grants next.
+/// A freeze lasts from the moment this node stops granting in a slot until it knows who grants
+/// next.
 #[derive(Debug, Default)]
 pub(super) struct Downtime {
     frozen_since: BTreeMap<Slot, MonoTime>,
@@ -46,7 +47,8 @@ impl Downtime {
         (self.completed_freezes, self.longest_freeze)
     }
 
-    /// Records which owned slots are currently `unserved`, and returns those that are now ownerless.
+    /// Records which owned slots are currently `unserved`, and returns those that are now
+    /// ownerless.
     pub(super) fn update_ownerless(&mut self, unserved: &SlotSet, now: MonoTime) -> SlotSet {
         self.unserved_since
             .retain(|slot, _| unserved.contains(*slot));

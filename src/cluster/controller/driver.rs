@@ -1,8 +1,8 @@
 //! Steps the consensus state machine and executes its effects, strictly in order.
 //!
 //! A durable effect is reported to consensus only after it is synced. One that fails trips the
-//! fail-stop latch, which logs the cause, and is never reported. Consensus then waits forever, which is
-//! safe for a node that cannot write.
+//! fail-stop latch, which logs the cause, and is never reported. Consensus then waits forever,
+//! which is safe for a node that cannot write.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use crate::engine::slots::Installation;
 use crate::engine::{Engine, clock};
 use crate::types::{Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet};
 
-/// How long a freeze waits for replicas to acknowledge the slots' last commits. That takes one round
-/// trip if a quorum is reachable. Equal to the time for which checks wait for a frozen slot.
+/// How long a freeze waits for replicas to acknowledge the slots' last commits. That takes one
+/// round trip if a quorum is reachable. Equal to the time for which checks wait for a frozen slot.
 const FREEZE_REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How often a pending adoption checks whether its commits have arrived.
@@ -78,8 +78,8 @@ impl ConsensusDriver {
 
     // Inputs.
 
-    /// Delivers `event` and executes the resulting effects. Effects that complete at once produce further
-    /// events, which are delivered in turn.
+    /// Delivers `event` and executes the resulting effects. Effects that complete at once produce
+    /// further events, which are delivered in turn.
     pub(super) async fn step(&mut self, event: ConsensusEvent, network: &mut PeerNetwork) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
@@ -386,8 +386,8 @@ impl ConsensusDriver {
         is_complete.then(|| table.position(slot))
     }
 
-    /// Starts granting in slots. Consensus emits this effect only once their configurations are chosen
-    /// and this node has promised no higher ballot (T8).
+    /// Starts granting in slots. Consensus emits this effect only once their configurations are
+    /// chosen and this node has promised no higher ballot (T8).
     fn serve(&mut self, slots: &[(Slot, SlotConfig)]) {
         self.downtime
             .end_freeze(slots.iter().map(|(slot, _)| *slot), clock::mono_now());
@@ -415,8 +415,8 @@ impl ConsensusDriver {
 
     // Housekeeping and queries.
 
-    /// Finds the slots that this node owns but has not served for a long time, and has the proxy answer
-    /// their checks by `on_failure`. Returns whether there are any.
+    /// Finds the slots that this node owns but has not served for a long time, and has the proxy
+    /// answer their checks by `on_failure`. Returns whether there are any.
     pub(super) fn update_ownerless_slots(&mut self, now: MonoTime) -> bool {
         let (map, table) = (self.forwarder.map(), self.engine.table());
         let unserved: SlotSet = Slot::all()

@@ -1,5 +1,5 @@
-//! The controller's interface for other threads: read its last published view, send it commands, and
-//! change the cluster's policies.
+//! The controller's interface for other threads: read its last published view, send it commands,
+//! and change the cluster's policies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,8 +42,8 @@ pub(super) enum ControllerCommand {
     Slot(Slot, oneshot::Sender<SlotView>),
     /// Reports the replication state of all slots on this node.
     Replicas(oneshot::Sender<RingReplicas>),
-    /// Hands all slots to other nodes before a shutdown. Replies `true` once this node owns none, or
-    /// `false` if it cannot hand them over.
+    /// Hands all slots to other nodes before a shutdown. Replies `true` once this node owns none,
+    /// or `false` if it cannot hand them over.
     Drain(Sender<bool>),
     /// Announces that this node is about to close its connections.
     AnnounceLeave,
@@ -61,7 +61,8 @@ pub(super) enum CommandError {
          takes a few seconds"
     )]
     StillConnected { node: NodeId },
-    /// The node to be removed may be alive, or its slots may have moved, without this node knowing yet.
+    /// The node to be removed may be alive, or its slots may have moved, without this node knowing
+    /// yet.
     #[error(
         "this node has just started or connected to a peer, so its view of the cluster may be out of \
          date; try again in a few seconds"
@@ -151,8 +152,8 @@ impl ClusterHandle {
         *self.view.write() = Arc::new(view);
     }
 
-    /// Resolves if the controller exits after a storage failure, to let other nodes take over. Stays
-    /// pending if it exits for any other reason. Cancel safe.
+    /// Resolves if the controller exits after a storage failure, to let other nodes take over.
+    /// Stays pending if it exits for any other reason. Cancel safe.
     pub(crate) fn stepped_down(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut receiver = self.stepped_down.subscribe();
         async move {
@@ -238,21 +239,22 @@ impl ClusterHandle {
         self.published_policies.read().should_fetch(version, hash)
     }
 
-    /// Runs `update` on the policy selector and executes its effects. Blocks for a synced write if the
-    /// active set changes.
+    /// Runs `update` on the policy selector and executes its effects. Blocks for a synced write if
+    /// the active set changes.
     pub(crate) fn update_policies(
         &self,
         engine: &Engine,
         update: impl FnOnce(&mut PolicySelector) -> Vec<PolicyEffect>,
     ) {
-        // The lock covers the effects, so that sets are stored and activated in the order of selection.
+        // The lock covers the effects, so that sets are stored and activated in the order of
+        // selection.
         let mut policies = self.policies.lock();
         let effects = update(&mut policies);
         self.execute_policy_effects(engine, &policies, effects);
     }
 
-    /// Activates an admin's policy text. If `expected` is given, the active set must have that version and
-    /// hash. Blocks for a synced write.
+    /// Activates an admin's policy text. If `expected` is given, the active set must have that
+    /// version and hash. Blocks for a synced write.
     ///
     /// # Errors
     /// [`PolicyApplyError`]; nothing has changed.

@@ -1,8 +1,8 @@
-//! This node's view of the cluster's members: the roster (who belongs), SWIM (who responds), and the
-//! control sessions (who is connected).
+//! This node's view of the cluster's members: the roster (who belongs), SWIM (who responds), and
+//! the control sessions (who is connected).
 //!
-//! A node that changes a roster entry sends it to all of its peers, and each of them relays it to a few
-//! more. Periodic digests repair whatever that misses.
+//! A node that changes a roster entry sends it to all of its peers, and each of them relays it to a
+//! few more. Periodic digests repair whatever that misses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -133,7 +133,8 @@ impl Members {
             || self.entry(peer).is_some_and(|entry| !entry.is_member())
     }
 
-    /// Whether a connected peer is willing to take slots. None is when the whole cluster stops at once.
+    /// Whether a connected peer is willing to take slots. None is when the whole cluster stops at
+    /// once.
     pub(super) fn has_active_peer(&self) -> bool {
         let mut entries = self.roster.entries();
         entries.any(|entry| entry.status == MemberStatus::Active && self.is_connected(entry.node))
@@ -164,8 +165,8 @@ impl Members {
         }
     }
 
-    /// Relays entries that another node has changed to a few peers. Relaying to all would take one frame
-    /// per pair of nodes.
+    /// Relays entries that another node has changed to a few peers. Relaying to all would take one
+    /// frame per pair of nodes.
     pub(super) fn relay_entries(&self, nodes: &[NodeId], network: &mut PeerNetwork) {
         let peers = gossip_targets(self.local.node, &self.connected);
         let entries = self
@@ -213,8 +214,9 @@ impl Members {
 
     // Liveness.
 
-    /// Delivers an event to SWIM, sends its packets, and logs what it detects. Returns whether a member's
-    /// liveness changed. `consensus` and `replica_count` only affect the wording of the log.
+    /// Delivers an event to SWIM, sends its packets, and logs what it detects. Returns whether a
+    /// member's liveness changed. `consensus` and `replica_count` only affect the wording of the
+    /// log.
     pub(super) fn step_swim(
         &mut self,
         event: SwimEvent,
@@ -315,7 +317,8 @@ impl Members {
         nodes.filter(|&node| self.is_down(node)).collect()
     }
 
-    /// Starts the downtime clock for nodes that SWIM has never seen, and so will never report as down.
+    /// Starts the downtime clock for nodes that SWIM has never seen, and so will never report as
+    /// down.
     pub(super) fn record_down_nodes(&mut self, now: MonoTime) {
         for node in self.down_nodes() {
             self.down_since.entry(node).or_insert(now);
@@ -373,9 +376,9 @@ impl Members {
     }
 }
 
-/// The peers to which `local` relays roster changes: in id order, starting after its own id and wrapping
-/// around, the 1st, 2nd, 4th, 8th and so on. A change reaches all nodes in a logarithmic number of hops,
-/// even if many connections are down.
+/// The peers to which `local` relays roster changes: in id order, starting after its own id and
+/// wrapping around, the 1st, 2nd, 4th, 8th and so on. A change reaches all nodes in a logarithmic
+/// number of hops, even if many connections are down.
 pub(super) fn gossip_targets(local: NodeId, connected: &BTreeSet<NodeId>) -> Vec<NodeId> {
     (connected.range(local..).chain(connected.range(..local)))
         .zip(1_usize..)

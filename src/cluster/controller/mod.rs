@@ -1,8 +1,9 @@
-//! The controller: one thread that connects the cluster's sans-IO state machines to the network, the
-//! disk and the engine, and executes operator commands.
+//! The controller: one thread that connects the cluster's sans-IO state machines to the network,
+//! the disk and the engine, and executes operator commands.
 //!
-//! It handles one input at a time and finishes each effect before it starts the next, so effects never
-//! overtake each other. Checks do not pass through it: they only read the slot map and the table.
+//! It handles one input at a time and finishes each effect before it starts the next, so effects
+//! never overtake each other. Checks do not pass through it: they only read the slot map and the
+//! table.
 //!
 //! - [`thread`] starts and stops it, with the state that [`startup`] loads.
 //! - [`event_loop`] dispatches peer events, commands and timers.

@@ -1,5 +1,5 @@
-//! Computes each slot's *target* replicas from the roster, the cluster settings, and the nodes that are
-//! down. Targets are advisory: consensus moves slots towards them.
+//! Computes each slot's *target* replicas from the roster, the cluster settings, and the nodes that
+//! are down. Targets are advisory: consensus moves slots towards them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,7 +72,8 @@ impl Placement {
         self.inputs.nodes.len()
     }
 
-    /// The number of replicas per slot: the configured number, or 1 if there are too few nodes for it.
+    /// The number of replicas per slot: the configured number, or 1 if there are too few nodes for
+    /// it.
     pub(super) fn replica_count(&self) -> usize {
         self.inputs.replica_count()
     }
@@ -130,8 +131,8 @@ impl Placement {
     ) -> PlacementInputs {
         let desired_replicas = usize::from(self.settings.replicas());
         let now = clock::mono_now();
-        // A node that is down receives no new slots. With one replica it keeps those that it has, since
-        // nobody else has their data. With more, it is eventually replaced.
+        // A node that is down receives no new slots. With one replica it keeps those that it has,
+        // since nobody else has their data. With more, it is eventually replaced.
         let candidates = members.roster().ring_members().map(|entry| PlacementNode {
             node: entry.node,
             weight: entry.weight,
@@ -199,8 +200,8 @@ fn slots_owned_by(nodes: &BTreeSet<NodeId>, consensus: &Consensus) -> Vec<(Slot,
 
 /// Whether to stop waiting for a node that is down.
 ///
-/// A node without slots is not waited for. That way a freshly restarted node, which cannot know how long
-/// the other has been down, agrees with the peers that replaced it long ago.
+/// A node without slots is not waited for. That way a freshly restarted node, which cannot know how
+/// long the other has been down, agrees with the peers that replaced it long ago.
 fn should_replace(
     down_for: Duration,
     repair_after: Duration,
@@ -209,8 +210,8 @@ fn should_replace(
     down_for >= repair_after || !holds_slots()
 }
 
-/// Removes the nodes to be replaced, unless too few would remain for replication: the others would then
-/// drop the replicas that they have. The result is sorted by id.
+/// Removes the nodes to be replaced, unless too few would remain for replication: the others would
+/// then drop the replicas that they have. The result is sorted by id.
 fn without_replaced(
     nodes: impl Iterator<Item = PlacementNode>,
     is_replaced: impl Fn(NodeId) -> bool,

@@ -1,4 +1,5 @@
-//! What happens before the controller runs: joining a cluster, and loading the cluster state from disk.
+//! What happens before the controller runs: joining a cluster, and loading the cluster state from
+//! disk.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -45,8 +46,8 @@ const POLICY_SOURCE_NAME: &str = "the policies";
 /// The node's policy file, or the reason why it is invalid.
 pub(crate) type LoadedPolicyFile<'a> = Result<&'a PolicySet, &'a str>;
 
-/// Why a node cannot take part in its cluster. Each variant converts to the `StartError` variant of the
-/// same name, which has the message for the user.
+/// Why a node cannot take part in its cluster. Each variant converts to the `StartError` variant of
+/// the same name, which has the message for the user.
 #[derive(Debug)]
 pub(crate) enum ClusterStartError {
     Advertise { advertise: String },
@@ -142,7 +143,8 @@ pub(crate) fn bootstrap(
     })
 }
 
-/// Loads each slot's acceptor state. On its first start, the bootstrap node creates and stores them.
+/// Loads each slot's acceptor state. On its first start, the bootstrap node creates and stores
+/// them.
 pub(super) fn load_acceptor_states(
     engine: &Engine,
 ) -> Result<Vec<Option<AcceptorState>>, ClusterStartError> {
@@ -167,8 +169,8 @@ pub(super) fn load_acceptor_states(
     Ok(states)
 }
 
-/// Marks replicated slots that may have lost counts as incomplete, and syncs that before the node does
-/// anything else (R5).
+/// Marks replicated slots that may have lost counts as incomplete, and syncs that before the node
+/// does anything else (R5).
 fn record_data_loss(
     engine: &Engine,
     states: &mut [Option<AcceptorState>],
@@ -221,8 +223,8 @@ pub(super) fn load_roster(engine: &Engine) -> Result<Roster, ClusterStartError> 
     })
 }
 
-/// Fails if an earlier incarnation learned that this node was removed, or runs on a stale copy of a data
-/// directory.
+/// Fails if an earlier incarnation learned that this node was removed, or runs on a stale copy of a
+/// data directory.
 pub(super) fn ensure_not_evicted(
     engine: &Engine,
     roster: &Roster,
@@ -262,8 +264,9 @@ pub(super) fn load_policies(
     }
 }
 
-/// Whether the cluster has other members. A node that has joined but has not received a roster yet assumes
-/// so. Otherwise it would activate its own policy file, and might spread that to the whole cluster.
+/// Whether the cluster has other members. A node that has joined but has not received a roster yet
+/// assumes so. Otherwise it would activate its own policy file, and might spread that to the whole
+/// cluster.
 pub(super) fn cluster_size(roster: &Roster, local: &NodeInfo) -> ClusterSize {
     let others = || roster.entries().filter(|entry| entry.node != local.node);
     let knows_roster = local.is_bootstrap_node || others().next().is_some();

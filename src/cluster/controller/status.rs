@@ -1,7 +1,7 @@
 //! Builds the admin views of the ring and of single slots.
 //!
-//! [`ring_status`] and [`key_owner`] run on the thread that serves the admin request. They query the
-//! controller, which replies with [`ring_replicas`] and [`slot_view`].
+//! [`ring_status`] and [`key_owner`] run on the thread that serves the admin request. They query
+//! the controller, which replies with [`ring_replicas`] and [`slot_view`].
 
 use super::handle::{ClusterHandle, ClusterView};
 use super::placement::Placement;
@@ -155,7 +155,8 @@ pub(super) fn slot_view(
     }
 }
 
-/// The replica groups of the slots that this node serves, and totals for those that it holds for others.
+/// The replica groups of the slots that this node serves, and totals for those that it holds for
+/// others.
 pub(super) fn ring_replicas(
     engine: &Engine,
     replicator: &Replicator,

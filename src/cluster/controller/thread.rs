@@ -25,8 +25,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Scheduler yields after the controller exits, in which connections send their close frames. Each needs
-/// two or three.
+/// Scheduler yields after the controller exits, in which connections send their close frames. Each
+/// needs two or three.
 const SHUTDOWN_YIELDS: usize = 16;
 
 /// Owns the controller's thread. Dropping it stops the controller.
@@ -41,8 +41,8 @@ pub(crate) struct ControllerThread {
 }
 
 impl ControllerThread {
-    /// Starts the controller, and blocks until the node serves its unreplicated slots. Replicated slots
-    /// need other nodes, and follow later. Replication streams run on `workers`.
+    /// Starts the controller, and blocks until the node serves its unreplicated slots. Replicated
+    /// slots need other nodes, and follow later. Replication streams run on `workers`.
     ///
     /// # Errors
     /// [`ClusterStartError`]; the node then serves nothing.
@@ -98,8 +98,8 @@ impl ControllerThread {
         Ok(())
     }
 
-    /// Hands all slots to other nodes, blocking for at most `timeout`. Returns whether this node now owns
-    /// none. It keeps those that have not moved.
+    /// Hands all slots to other nodes, blocking for at most `timeout`. Returns whether this node
+    /// now owns none. It keeps those that have not moved.
     pub(crate) fn drain(&self, timeout: Duration) -> bool {
         let (reply, drained) = bounded(1);
         if self
@@ -116,8 +116,8 @@ impl ControllerThread {
         result.unwrap_or(false)
     }
 
-    /// Announces that this node is stopping. Call this before its connections close, or it and its peers
-    /// will declare each other down.
+    /// Announces that this node is stopping. Call this before its connections close, or it and its
+    /// peers will declare each other down.
     pub(crate) fn announce_leave(&self) {
         // If the queue is full, the controller makes the announcement when it exits.
         self.cluster

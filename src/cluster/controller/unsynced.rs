@@ -1,8 +1,9 @@
 //! Group commit for acceptor state.
 //!
-//! Consensus messages for different batches of slots keep arriving while the disk syncs. With one sync
-//! per message they would queue up while their slots are frozen. The controller therefore handles
-//! everything that has arrived, and then syncs once. A write is reported to consensus only after a sync.
+//! Consensus messages for different batches of slots keep arriving while the disk syncs. With one
+//! sync per message they would queue up while their slots are frozen. The controller therefore
+//! handles everything that has arrived, and then syncs once. A write is reported to consensus only
+//! after a sync.
 
 use std::time::Duration;
 

@@ -41,8 +41,8 @@ pub(super) struct PeerAdmission {
     seen: Mutex<BTreeMap<NodeId, SeenPeer>>,
     next_connection_id: AtomicU64,
     eviction_inhibitor: EvictionInhibitor,
-    /// Connection attempts per clone. Keyed by source address, because each process has its own port
-    /// but may share its id, advertised address and boot counter with an earlier clone.
+    /// Connection attempts per clone. Keyed by source address, because each process has its own
+    /// port but may share its id, advertised address and boot counter with an earlier clone.
     clone_attempts: Mutex<BTreeMap<SocketAddr, u64>>,
 }
 

@@ -72,8 +72,8 @@ struct PeerState {
 }
 
 impl PeerState {
-    /// The address to dial. The peer's own word takes precedence, because the roster is stale if all
-    /// nodes have moved.
+    /// The address to dial. The peer's own word takes precedence, because the roster is stale if
+    /// all nodes have moved.
     fn address(&self) -> Option<Address> {
         let advertised = self
             .session
@@ -496,8 +496,8 @@ impl PeerNetwork {
             return;
         }
         self.addresses.write().remove(&node);
-        // Discovery will find this peer again while some are missing. Keep its failure history until
-        // then, so that warnings are not repeated, but never crowd out new peers.
+        // Discovery will find this peer again while some are missing. Keep its failure history
+        // until then, so that warnings are not repeated, but never crowd out new peers.
         let keep_history = has_failed
             && self.peers.len() < MAX_NODES / 2
             && *self.connectivity.borrow() != Connectivity::Full;

@@ -1,4 +1,5 @@
-//! The interface through which the QUIC server hands incoming peer connections to the cluster layer.
+//! The interface through which the QUIC server hands incoming peer connections to the cluster
+//! layer.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,8 +13,8 @@ use crate::types::NodeId;
 
 /// Authenticates and serves connections from other nodes.
 pub(crate) trait PeerAcceptor: fmt::Debug + Send + Sync + 'static {
-    /// Serves a `drl-peer/1` connection that presented a node certificate, until it ends or turns out to carry
-    /// forwarded requests.
+    /// Serves a `drl-peer/1` connection that presented a node certificate, until it ends or turns
+    /// out to carry forwarded requests.
     fn accept<'a>(&'a self, connection: &'a Connection) -> PeerSession<'a>;
 
     /// Called for every rejected connection, whichever protocol it requested.
@@ -28,7 +29,8 @@ pub(crate) type PeerSession<'a> = BoxFuture<'a, PeerSessionOutcome>;
 pub(crate) enum PeerSessionOutcome {
     /// The connection carries forwarded requests, which the server must now serve.
     Requests(ForwardingPeer),
-    /// The session is over. Holds the close code to send, or `None` if the connection is already gone.
+    /// The session is over. Holds the close code to send, or `None` if the connection is already
+    /// gone.
     Closed(Option<CloseCode>),
 }
 
@@ -36,7 +38,8 @@ pub(crate) enum PeerSessionOutcome {
 #[derive(Debug)]
 pub(crate) struct ForwardingPeer {
     pub(crate) node: NodeId,
-    /// The stream that carried the hello, with any bytes read past it. It becomes the first request stream.
+    /// The stream that carried the hello, with any bytes read past it. It becomes the first request
+    /// stream.
     pub(crate) stream: (SendStream, RecvStream, FrameBuffer),
 }
 

@@ -6,9 +6,9 @@
 //! buffer is bounded: when it is full, the slot's groups are rejected until catch-up restarts.
 //!
 //! An acknowledgement covers every group except those of the slots that it lists as rejected. Slots
-//! with buffered groups are listed too, or an owner that believes the slot to be in sync would count
-//! them. Groups that were received and then dropped are remembered, so that a state that lacks them
-//! can never start following.
+//! with buffered groups are listed too, or an owner that believes the slot to be in sync would
+//! count them. Groups that were received and then dropped are remembered, so that a state that
+//! lacks them can never start following.
 //!
 //! The table has the final word on whether a group applies (R1), under its own lock.
 
@@ -127,8 +127,8 @@ impl Follower {
         }
     }
 
-    /// Records the result of applying a group. On failure the slot falls behind. Returns whether the
-    /// group was applied.
+    /// Records the result of applying a group. On failure the slot falls behind. Returns whether
+    /// the group was applied.
     pub(crate) fn on_apply_outcome(
         &mut self,
         slot: Slot,
@@ -152,8 +152,9 @@ impl Follower {
         false
     }
 
-    /// Starts following a slot whose local state is at `position`. Returns the buffered groups after
-    /// that position, which the caller must apply in order before any other group of the slot.
+    /// Starts following a slot whose local state is at `position`. Returns the buffered groups
+    /// after that position, which the caller must apply in order before any other group of the
+    /// slot.
     ///
     /// # Errors
     /// [`BacklogGap`] if the state and the backlog together lack a commit. The slot stays behind.
@@ -336,7 +337,8 @@ impl Backlog {
 
     /// Whether no commit is missing between a state at `position` and the first buffered group.
     fn continues_from(&self, position: Position) -> bool {
-        // Groups of an earlier epoch are either part of the state or were discarded with that epoch.
+        // Groups of an earlier epoch are either part of the state or were discarded with that
+        // epoch.
         if self.epoch < position.epoch {
             return true;
         }

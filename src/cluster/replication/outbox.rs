@@ -14,8 +14,8 @@ use crate::protocol::frame::encode_within;
 use crate::protocol::replication::{MAX_REPLICATION_FRAME_BYTES, OwnerFrame};
 use crate::types::NodeId;
 
-/// Limit on the bytes queued for one peer, including those being written: seconds of commits at full
-/// load. A replica that lags further is better served by a snapshot.
+/// Limit on the bytes queued for one peer, including those being written: seconds of commits at
+/// full load. A replica that lags further is better served by a snapshot.
 pub(super) const MAX_OUTBOX_BYTES: usize = 32 << 20;
 
 /// Small frames are coalesced into writes of up to this size.

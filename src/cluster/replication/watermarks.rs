@@ -46,8 +46,9 @@ impl Watermarks {
         }
     }
 
-    /// The bound on the node's watermarks that is imposed by slots which are replicated up to `self`
-    /// and last changed in `last_commit`. A level that has reached that commit imposes no bound.
+    /// The bound on the node's watermarks that is imposed by slots which are replicated up to
+    /// `self` and last changed in `last_commit`. A level that has reached that commit imposes no
+    /// bound.
     #[must_use]
     pub(crate) fn bound_for(self, last_commit: u64) -> Self {
         let bound = |mark| if last_commit > mark { mark } else { u64::MAX };

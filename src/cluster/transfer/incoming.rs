@@ -6,8 +6,8 @@
 //! pre-copy running -> staged (and usually prestored) -> final delta running -> complete -> installed
 //! ```
 //!
-//! A catch-up goes straight to *complete*. Starting a pre-copy discards whatever an earlier transfer
-//! left of its slots.
+//! A catch-up goes straight to *complete*. Starting a pre-copy discards whatever an earlier
+//! transfer left of its slots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ use crate::telemetry::NodeLogThrottle;
 use crate::transport::error_chain;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
 
-/// Minimum interval between warnings about failed catch-ups from one owner. Many batches of slots may
-/// be retrying against an unreachable owner at once.
+/// Minimum interval between warnings about failed catch-ups from one owner. Many batches of slots
+/// may be retrying against an unreachable owner at once.
 const CATCH_UP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A transfer task's result, to be passed to [`IncomingTransfers::on_finished`].
@@ -111,8 +111,8 @@ impl IncomingTransfers {
             }
             TransferOutcome::PreCopy(result)
         });
-        // Consensus has abandoned any earlier pre-copy from this peer, or of one of these slots. If it
-        // still completes, its older rows must not replace the ones that are coming now.
+        // Consensus has abandoned any earlier pre-copy from this peer, or of one of these slots. If
+        // it still completes, its older rows must not replace the ones that are coming now.
         self.running_pre_copies.retain(|_, (source, earlier)| {
             *source != peer && !slots.iter().any(|slot| earlier.contains(slot))
         });
@@ -131,7 +131,8 @@ impl IncomingTransfers {
     ) {
         let expected: BTreeMap<Slot, Position> = slots.iter().copied().collect();
         let slot_set: SlotSet = expected.keys().copied().collect();
-        // A pre-copy is usable only for exactly the same slots. Otherwise the peer sends everything.
+        // A pre-copy is usable only for exactly the same slots. Otherwise the peer sends
+        // everything.
         let has_pre_copy = self.completed_pre_copies.remove(&peer).as_ref() == Some(&slot_set);
         let mut staged = StagedSlots::new();
         for slot in slot_set.iter() {
@@ -161,8 +162,8 @@ impl IncomingTransfers {
         });
     }
 
-    /// Starts fetching fuzzy snapshots from the slots' owner. The caller must already be buffering the
-    /// owner's commits for them.
+    /// Starts fetching fuzzy snapshots from the slots' owner. The caller must already be buffering
+    /// the owner's commits for them.
     pub(crate) fn start_catch_up(
         &mut self,
         task: TaskId,
@@ -290,8 +291,8 @@ impl IncomingTransfers {
         ConsensusEvent::Fetched { task, slots }
     }
 
-    /// Writes pre-copied slots to disk, so that little is left to write while they are frozen. Skips
-    /// slots for which this node has state of its own, since the write would destroy it.
+    /// Writes pre-copied slots to disk, so that little is left to write while they are frozen.
+    /// Skips slots for which this node has state of its own, since the write would destroy it.
     fn prestore(&mut self, slots: &SlotSet, consensus: &Consensus) {
         if !self.engine.info().persistent {
             return;
@@ -343,8 +344,8 @@ impl IncomingTransfers {
         }
     }
 
-    /// Hands over the state with which a slot is to be installed. Returns `None` if consensus expects a
-    /// fetched snapshot and there is none.
+    /// Hands over the state with which a slot is to be installed. Returns `None` if consensus
+    /// expects a fetched snapshot and there is none.
     pub(crate) fn take_for_install(
         &mut self,
         slot: Slot,

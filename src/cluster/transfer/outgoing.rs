@@ -22,8 +22,8 @@ const MAX_CATCH_UPS: usize = 16;
 /// Limit on the pre-copies whose final delta has not been requested yet.
 const MAX_EXPORTS: usize = 32;
 
-/// How long such a pre-copy is remembered. A peer that proceeds with the hand-off requests the final
-/// delta within seconds.
+/// How long such a pre-copy is remembered. A peer that proceeds with the hand-off requests the
+/// final delta within seconds.
 const EXPORT_TTL: Duration = Duration::from_secs(300);
 
 /// A pre-copy that was sent to `peer`. `export` tracks later changes for the final delta.
@@ -70,8 +70,8 @@ impl OutgoingTransfers {
         });
     }
 
-    /// Starts the final delta of `slots` for the proposer of `ballot`. Unless the peer `has_pre_copy`,
-    /// that is their whole state.
+    /// Starts the final delta of `slots` for the proposer of `ballot`. Unless the peer
+    /// `has_pre_copy`, that is their whole state.
     pub(crate) fn send_final_delta(
         &mut self,
         peer: NodeId,
@@ -112,8 +112,8 @@ impl OutgoingTransfers {
         self.spawn(sender.send_final_delta(export));
     }
 
-    /// Starts a catch-up. `add_learner` must subscribe the peer to the commits of the given slots, and
-    /// return whether it could.
+    /// Starts a catch-up. `add_learner` must subscribe the peer to the commits of the given slots,
+    /// and return whether it could.
     pub(crate) fn send_catch_up(
         &mut self,
         slots: Vec<(u16, Epoch, Option<Position>)>,
@@ -170,8 +170,8 @@ impl OutgoingTransfers {
         }
     }
 
-    /// Forgets pre-copies that their peers have silently abandoned. Each one holds memory for the keys
-    /// that it tracks, and counts towards [`MAX_EXPORTS`].
+    /// Forgets pre-copies that their peers have silently abandoned. Each one holds memory for the
+    /// keys that it tracks, and counts towards [`MAX_EXPORTS`].
     pub(crate) fn expire_exports(&mut self, now: MonoTime) {
         self.exports.retain(|_, (export, sent_at)| {
             let is_expired = now.since(*sent_at) > EXPORT_TTL;

@@ -1,5 +1,5 @@
-//! The receiving end of one transfer. Rows are staged outside the table until their slot is known to be
-//! complete.
+//! The receiving end of one transfer. Rows are staged outside the table until their slot is known
+//! to be complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use crate::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId};
 /// The rows received so far, by slot.
 pub(super) type StagedSlots = BTreeMap<Slot, StagedSnapshot>;
 
-/// For each slot to catch up on: the epoch in which it is served, and the position of the replica's own
-/// state if that is complete.
+/// For each slot to catch up on: the epoch in which it is served, and the position of the replica's
+/// own state if that is complete.
 pub(crate) type CatchUpRequest = BTreeMap<Slot, (Epoch, Option<Position>)>;
 
 /// The complete, verified state of a slot.
@@ -116,8 +116,8 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Receives a final delta on top of `staged`. A slot is accepted only if it ends at its `expected`
-    /// position and its digest matches. Also returns the connection, for reuse.
+    /// Receives a final delta on top of `staged`. A slot is accepted only if it ends at its
+    /// `expected` position and its digest matches. Also returns the connection, for reuse.
     pub(super) async fn receive_final_delta(
         mut self,
         mut staged: StagedSlots,
@@ -160,8 +160,8 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Receives a catch-up. Each completed slot is appended to `snapshots`, and remains usable if the
-    /// transfer fails later.
+    /// Receives a catch-up. Each completed slot is appended to `snapshots`, and remains usable if
+    /// the transfer fails later.
     pub(super) async fn receive_catch_up(
         mut self,
         request: &CatchUpRequest,

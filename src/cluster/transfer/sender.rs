@@ -18,7 +18,8 @@ use crate::types::{MonoTime, Position, Slot, SlotSet};
 /// Target size of a chunk of rows. Leaves enough margin that a chunk never exceeds the frame limit.
 const TARGET_CHUNK_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;
 
-/// A catch-up sends this many slots at a time, so that an interrupted transfer still makes progress.
+/// A catch-up sends this many slots at a time, so that an interrupted transfer still makes
+/// progress.
 const CATCH_UP_BATCH_SLOTS: usize = 64;
 
 /// Shorter pacing delays accumulate until they are worth a timer.
@@ -119,8 +120,8 @@ pub(super) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// `bytes_per_second` limits pre-copies and catch-ups. A final delta is not paced, because its slots
-    /// are frozen meanwhile.
+    /// `bytes_per_second` limits pre-copies and catch-ups. A final delta is not paced, because its
+    /// slots are frozen meanwhile.
     pub(super) fn new(engine: Arc<Engine>, writer: ChunkWriter, bytes_per_second: u64) -> Self {
         Self {
             engine,

@@ -45,7 +45,8 @@ impl SettingProblem {
     }
 }
 
-/// Records where each setting came from, so that a [`SettingProblem`] can point to its line or flag.
+/// Records where each setting came from, so that a [`SettingProblem`] can point to its line or
+/// flag.
 #[derive(Debug, Default)]
 pub(super) struct Origins {
     source: Option<SourceFile>,

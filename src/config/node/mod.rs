@@ -160,8 +160,8 @@ impl NodeConfig {
         !checks::is_loopback(self.listen)
     }
 
-    /// Returns `cluster.advertise`, or else `listen` unless that is a wildcard address. With `None`,
-    /// no other node can join this one. Port 0 stands for the port that the node binds.
+    /// Returns `cluster.advertise`, or else `listen` unless that is a wildcard address. With
+    /// `None`, no other node can join this one. Port 0 stands for the port that the node binds.
     pub fn advertised_address(&self) -> Option<String> {
         let listen = (!self.listen.ip().is_unspecified()).then(|| self.listen.to_string());
         self.cluster.advertise.clone().or(listen)

@@ -29,8 +29,8 @@ pub struct NodeOverrides {
     /// there are none
     #[arg(long)]
     pub create: bool,
-    /// Join an existing cluster through these seed nodes, creating the data directory if needed; one
-    /// reachable seed is enough
+    /// Join an existing cluster through these seed nodes, creating the data directory if needed;
+    /// one reachable seed is enough
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
     /// The host:port at which clients and other nodes reach this node [default: same as --listen]

@@ -47,9 +47,10 @@ enum ClusterCommand {
     Set(ClusterSetting),
     /// End quarantines that have lasted at least WINDOW
     ///
-    /// When a slot's counts are lost, for example because its only replica was removed, its keys are
-    /// denied until one window of their policy has passed since the loss. This includes policies
-    /// added or lengthened later, because the cluster does not know which windows were active then.
+    /// When a slot's counts are lost, for example because its only replica was removed, its keys
+    /// are denied until one window of their policy has passed since the loss. This includes
+    /// policies added or lengthened later, because the cluster does not know which windows were
+    /// active then.
     ///
     /// Pass the longest window that was active at the time of the loss, and every node ends the
     /// quarantines that are older. This never exceeds a limit, unless WINDOW is too short.
@@ -66,8 +67,8 @@ enum ClusterCommand {
 enum ClusterSetting {
     /// Set the number of replicas per slot; the cluster keeps serving during the change
     ///
-    /// With 3 replicas, losing any one node loses no counts, and its keys fail over to another node.
-    /// This needs three active nodes. With fewer, each slot has a single replica.
+    /// With 3 replicas, losing any one node loses no counts, and its keys fail over to another
+    /// node. This needs three active nodes. With fewer, each slot has a single replica.
     Replicas {
         /// Replicas per slot, 1 or 3
         #[arg(value_name = "N", value_parser = parse_replicas)]

@@ -1,4 +1,5 @@
-//! `top`: a live dashboard. One thread polls the cluster while the main thread draws and reads keys.
+//! `top`: a live dashboard. One thread polls the cluster while the main thread draws and reads
+//! keys.
 
 use std::io::{self, IsTerminal};
 use std::ops::Range;

@@ -1,6 +1,7 @@
 //! Tests of [`Consensus`](super::Consensus). Most run on the in-memory cluster in [`harness`].
 //!
-//! Assertion messages cite the protocol rules (O1 to T9, see the parent module) and these invariants:
+//! Assertion messages cite the protocol rules (O1 to T9, see the parent module) and these
+//! invariants:
 //! - **I2** A new epoch starts with every grant that was acknowledged before.
 //! - **I3** A grant that a deposed owner acknowledges late is contained in all later epochs.
 //! - **I4** One configuration is chosen per version, and promises and versions never decrease.

@@ -49,16 +49,16 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often peers are sent digests of the roster, the policies and the cluster settings.
 const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Scheduler yields before a sync, so that messages which have already arrived can share it. The QUIC
-/// endpoint, the connection and the stream reader each need one to pass a message along.
+/// Scheduler yields before a sync, so that messages which have already arrived can share it. The
+/// QUIC endpoint, the connection and the stream reader each need one to pass a message along.
 const YIELDS_BEFORE_SYNC: usize = 6;
 
-/// How long this node's view may be out of date after it has started or connected to a peer. Peers find
-/// it within about a second, and then send what they know at once.
+/// How long this node's view may be out of date after it has started or connected to a peer. Peers
+/// find it within about a second, and then send what they know at once.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// How long a connected node must have been silent before it can be removed. A live node sends digests
-/// every second, and SWIM takes longer than this to declare a killed node down.
+/// How long a connected node must have been silent before it can be removed. A live node sends
+/// digests every second, and SWIM takes longer than this to declare a killed node down.
 const MIN_SILENCE: Duration = Duration::from_secs(2);
 
 /// What the main loop waits for.
@@ -275,8 +275,8 @@ impl Controller {
             .into_iter()
             .flatten()
             .fold(self.next_housekeeping, MonoTime::min);
-        // Even an overdue `sleep` is pending on its first poll, so queued events would starve the timer. It
-        // never takes priority twice in a row, or a slow tick would starve them instead.
+        // Even an overdue `sleep` is pending on its first poll, so queued events would starve the
+        // timer. It never takes priority twice in a row, or a slow tick would starve them instead.
         let timer_just_ran = std::mem::take(&mut self.timer_just_ran);
         let is_timer_overdue = timer_at <= now && !timer_just_ran;
         let needs_sync = !self.driver.unsynced().is_empty();
@@ -315,8 +315,8 @@ impl Controller {
 
     async fn housekeeping(&mut self, now: MonoTime) {
         self.view_changed = true;
-        // A replica that restarts alone serves nothing, and its routes may name it as the owner of slots
-        // that have failed over.
+        // A replica that restarts alone serves nothing, and its routes may name it as the owner of
+        // slots that have failed over.
         let has_ownerless_slots = self.driver.update_ownerless_slots(now);
         let is_isolated = has_ownerless_slots && self.members.connected().is_empty();
         self.handle
@@ -600,8 +600,8 @@ impl Controller {
     /// Recomputes the slots' targets, and passes any change to consensus.
     async fn update_placement(&mut self) {
         let consensus = self.driver.consensus();
-        // A new node must not take slots before it has the cluster's policies: it would grant by its own
-        // policy file.
+        // A new node must not take slots before it has the cluster's policies: it would grant by
+        // its own policy file.
         if self.handle.active_policies().version == 0
             && !holds_slots(consensus, self.members.local_node())
         {
@@ -621,8 +621,8 @@ impl Controller {
 
     // Eviction and shutdown.
 
-    /// Handles a peer's refusal to accept this node. If the peer says that this node was removed or is a
-    /// stale copy, other nodes may be granting in its slots by now, so it must stop.
+    /// Handles a peer's refusal to accept this node. If the peer says that this node was removed or
+    /// is a stale copy, other nodes may be granting in its slots by now, so it must stop.
     async fn on_rejected_by(&mut self, peer: &dyn Display, rejection: &PeerRejection) {
         match rejection {
             PeerRejection::Removed { .. } => {
@@ -634,8 +634,9 @@ impl Controller {
             }
             PeerRejection::StaleDataDir { .. } => {
                 let reason = rejection.to_string();
-                // Persisted too: a few more restarts would raise the boot counter far enough for peers to
-                // accept it. But if a peer has accepted this incarnation, the copy is the other process.
+                // Persisted too: a few more restarts would raise the boot counter far enough for
+                // peers to accept it. But if a peer has accepted this incarnation, the copy is the
+                // other process.
                 if !self.members.was_admitted() {
                     self.engine.put_meta(EVICTED_KEY, reason.as_bytes()).ok();
                 }
@@ -658,8 +659,8 @@ impl Controller {
         }
     }
 
-    /// Stops granting for the rest of this incarnation. Also disconnects: some peers may still consider this
-    /// node a member, and would not fail over while they hear from it.
+    /// Stops granting for the rest of this incarnation. Also disconnects: some peers may still
+    /// consider this node a member, and would not fail over while they hear from it.
     async fn evict(&mut self, reason: &str) {
         if self.eviction_reason.is_some() {
             return;
@@ -804,15 +805,15 @@ impl Controller {
 
     /// Removes a dead node, and force-recovers the slots that cannot reach a quorum without it.
     ///
-    /// Forced recovery bypasses consensus, so only the node that received the command does it, and only if
-    /// it is connected to all remaining members. An unreachable member might own those slots by now, or
-    /// receive the same command, and two nodes would then serve them.
+    /// Forced recovery bypasses consensus, so only the node that received the command does it, and
+    /// only if it is connected to all remaining members. An unreachable member might own those
+    /// slots by now, or receive the same command, and two nodes would then serve them.
     async fn remove_node(&mut self, node: NodeId) -> Result<(), CommandError> {
         if node == self.members.local_node() {
             return Err(CommandError::RemoveSelf);
         }
-        // The connection to a killed node outlives it by a few seconds. SWIM alone is not enough either:
-        // packet loss can make it declare a live node down.
+        // The connection to a killed node outlives it by a few seconds. SWIM alone is not enough
+        // either: packet loss can make it declare a live node down.
         let now = clock::mono_now();
         let last_heard = self.consensus().last_heard(node);
         let is_silent = last_heard.is_none_or(|at| now.since(at) >= MIN_SILENCE);
@@ -846,8 +847,8 @@ impl Controller {
             return Err(CommandError::PeerUnreachable { node, unreachable });
         }
         for lost in removed {
-            // The roster change has closed any session that outlived the node. Consensus must learn of that
-            // first, because it refuses to force-recover from a connected node.
+            // The roster change has closed any session that outlived the node. Consensus must learn
+            // of that first, because it refuses to force-recover from a connected node.
             if self.members.is_connected(lost) {
                 self.on_disconnected(lost).await;
             }

@@ -1,8 +1,9 @@
-//! The node's [`QuorumTracker`] behind a lock, with lock-free copies of what the request path reads.
+//! The node's [`QuorumTracker`] behind a lock, with lock-free copies of what the request path
+//! reads.
 //!
 //! Until some slot has a second replica or a learner, a commit costs one atomic store and one load.
-//! After that, the lock is held while a commit's frames are queued, so that they leave in commit order.
-//! Waiters are always woken outside the lock.
+//! After that, the lock is held while a commit's frames are queued, so that they leave in commit
+//! order. Waiters are always woken outside the lock.
 
 mod shipper;
 #[cfg(test)]
@@ -40,8 +41,8 @@ pub(crate) struct Replicator {
     last_seq: AtomicU64,
     /// Whether commits are reported to the tracker. Never reset.
     is_active: AtomicBool,
-    /// Slots with other replicas or learners. Shared with the table, which journals every change to them
-    /// whatever the policy's durability.
+    /// Slots with other replicas or learners. Shared with the table, which journals every change to
+    /// them whatever the policy's durability.
     replicated_slots: Arc<AtomicSlotSet>,
     without_quorum: AtomicSlotSet,
     any_without_quorum: AtomicBool,
@@ -100,8 +101,8 @@ impl Replicator {
         self.update(|tracker, _| tracker.stop_serving(slots));
     }
 
-    /// Resolves when the commits made so far in `slots` are on a quorum or in doubt. They must be synced
-    /// there if any caller is waiting for a sync. Other slots do not delay it. Cancel safe.
+    /// Resolves when the commits made so far in `slots` are on a quorum or in doubt. They must be
+    /// synced there if any caller is waiting for a sync. Other slots do not delay it. Cancel safe.
     pub(crate) async fn wait_slots_replicated(&self, slots: &SlotSet) {
         loop {
             // Created before the check, so that no notification is missed.
@@ -216,15 +217,16 @@ impl Replicator {
         self.without_quorum.len()
     }
 
-    /// Starts reporting commits to the tracker. Earlier commits cannot hold anything back, because no slot
-    /// had another replica then.
+    /// Starts reporting commits to the tracker. Earlier commits cannot hold anything back, because
+    /// no slot had another replica then.
     fn activate(&self, tracker: &mut QuorumTracker) {
         if !self.is_active.swap(true, Ordering::SeqCst) {
             tracker.on_empty_commit(self.last_seq.load(Ordering::SeqCst));
         }
     }
 
-    /// Runs `update` under the lock, publishes the results, and wakes the waiters that they release.
+    /// Runs `update` under the lock, publishes the results, and wakes the waiters that they
+    /// release.
     fn update<R>(&self, update: impl FnOnce(&mut QuorumTracker, &mut LogShipper) -> R) -> R {
         let mut state = self.state.lock();
         let ReplicatorState { tracker, shipper } = &mut *state;
@@ -259,8 +261,8 @@ impl Replicator {
 
 impl CommitQuorum for Replicator {
     fn on_commit(&self, seq: u64, record: &[u8], empty: bool) -> Result<(), CodecError> {
-        // `activate` accesses the same two atomics in the opposite order, so at least one side sees the
-        // other's write.
+        // `activate` accesses the same two atomics in the opposite order, so at least one side sees
+        // the other's write.
         self.last_seq.store(seq, Ordering::SeqCst);
         if !self.is_active.load(Ordering::SeqCst) {
             return Ok(());

@@ -1,5 +1,6 @@
 //! Turns WAL records into frames: each peer gets the groups of the slots that it subscribes to,
-//! byte for byte. Never blocks. A stream that cannot keep up is closed, and its peer catches up later.
+//! byte for byte. Never blocks. A stream that cannot keep up is closed, and its peer catches up
+//! later.
 
 use crate::cluster::replication::outbox::Outboxes;
 use crate::cluster::replication::tracker::{CommitFanout, QuorumTracker, SyncRequest};
@@ -25,8 +26,8 @@ pub(super) struct LogShipper {
 }
 
 impl LogShipper {
-    /// Reports commit `seq` to the tracker and queues its frames. Does neither if the record cannot be
-    /// split into groups.
+    /// Reports commit `seq` to the tracker and queues its frames. Does neither if the record cannot
+    /// be split into groups.
     pub(super) fn ship(
         &mut self,
         seq: u64,

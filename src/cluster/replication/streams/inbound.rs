@@ -1,8 +1,8 @@
 //! The state of inbound replication streams, shared between the controller and each stream's
 //! receiver task.
 //!
-//! **Invariant.** An owner's commits are applied only by its newest stream, one group at a time, under
-//! that stream's lock. A stream that has been replaced applies nothing more (R6).
+//! **Invariant.** An owner's commits are applied only by its newest stream, one group at a time,
+//! under that stream's lock. A stream that has been replaced applies nothing more (R6).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::table::commit_record::{SlotGroup, collect_groups, split_groups};
 use crate::transport::CloseCode;
 use crate::types::{Epoch, NodeId, Position, Slot, SlotSet};
 
-/// Resolves when applied groups have been appended to the WAL. Dropping it does not cancel the append.
+/// Resolves when applied groups have been appended to the WAL. Dropping it does not cancel the
+/// append.
 pub(super) trait PendingAppend: Future<Output = Result<u64, StorageFailed>> + Send {}
 
 impl<F: Future<Output = Result<u64, StorageFailed>> + Send> PendingAppend for F {}
@@ -41,8 +42,8 @@ pub(super) enum ReceiverExit {
 /// State changes that the receiver task has to send to the owner.
 #[derive(Debug, Default)]
 pub(super) struct StatusUpdates {
-    /// Slots that started following, each with its position at that time. They may be reported as in
-    /// sync only after a WAL sync.
+    /// Slots that started following, each with its position at that time. They may be reported as
+    /// in sync only after a WAL sync.
     pub(super) following: Vec<(Slot, Position)>,
     /// Slots for which this node has promised a higher ballot.
     pub(super) stale_epoch: Vec<(Slot, Epoch)>,
@@ -275,9 +276,10 @@ impl InboundStreams {
         connection: Connection,
         table: &Table,
     ) -> Option<InboundGuard<'_>> {
-        // Lock before listing the local slots, so that a slot installed later starts following on the
-        // new stream. Otherwise it could be installed in between and follow on the old one. The new
-        // stream would not know it to be behind, and it would neither catch up nor be reported in sync.
+        // Lock before listing the local slots, so that a slot installed later starts following on
+        // the new stream. Otherwise it could be installed in between and follow on the old one. The
+        // new stream would not know it to be behind, and it would neither catch up nor be reported
+        // in sync.
         let mut by_owner = self.by_owner.lock();
         if by_owner.get(&owner).is_some_and(|current| current.id > id) {
             return None;

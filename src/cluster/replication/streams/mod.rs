@@ -1,9 +1,9 @@
-//! Replication streams: one QUIC stream from each owner to each peer, with commits flowing one way and
-//! acknowledgements the other, both in order.
+//! Replication streams: one QUIC stream from each owner to each peer, with commits flowing one way
+//! and acknowledgements the other, both in order.
 //!
 //! A node opens a stream to every peer with which it has a control session, and reopens it whenever
-//! the stream or the session is lost. Frames in flight are then lost, and the replica starts the new
-//! stream with all of that owner's slots behind (R6).
+//! the stream or the session is lost. Frames in flight are then lost, and the replica starts the
+//! new stream with all of that owner's slots behind (R6).
 //!
 //! - [`sender`]: the owner's end.
 //! - [`receiver`]: the replica's end. [`inbound`] is the state that it shares with the controller.
@@ -127,9 +127,9 @@ impl ReplicationStreams {
         true
     }
 
-    /// Starts applying the commits of each slot in the given epoch, from the slot's current position
-    /// (R1). The owner learns that a slot is in sync once its state is synced. A slot that cannot
-    /// follow is reported as [`ConsensusEvent::FellBehind`].
+    /// Starts applying the commits of each slot in the given epoch, from the slot's current
+    /// position (R1). The owner learns that a slot is in sync once its state is synced. A slot that
+    /// cannot follow is reported as [`ConsensusEvent::FellBehind`].
     pub(crate) fn follow(&self, slots: &[(Slot, Epoch)]) {
         let mut by_owner: BTreeMap<NodeId, Vec<Slot>> = BTreeMap::new();
         for &(slot, epoch) in slots {
@@ -152,14 +152,16 @@ impl ReplicationStreams {
         }
     }
 
-    /// Starts buffering the owner's commits of `slots`. Call this before requesting their snapshots.
+    /// Starts buffering the owner's commits of `slots`. Call this before requesting their
+    /// snapshots.
     pub(crate) fn begin_catch_up(&self, owner: NodeId, slots: &SlotSet) {
         if let Some(stream) = self.inbound.get(owner) {
             stream.begin_catch_up(slots);
         }
     }
 
-    /// Stops following slots that are being frozen or dropped. Blocks while commits are being applied.
+    /// Stops following slots that are being frozen or dropped. Blocks while commits are being
+    /// applied.
     pub(crate) fn unfollow(&self, slots: &SlotSet) {
         for stream in self.inbound.all() {
             stream.unfollow(slots);

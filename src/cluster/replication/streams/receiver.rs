@@ -153,7 +153,8 @@ impl ReplicationReceiver<'_> {
         }
     }
 
-    /// Applies buffered frames, waits for their append, and replies. Returns whether frames are left.
+    /// Applies buffered frames, waits for their append, and replies. Returns whether frames are
+    /// left.
     async fn run_round(&mut self) -> Result<bool, ReceiverExit> {
         let StreamAcceptor { engine, events, .. } = self.acceptor;
         let acknowledged = self.input.commits.last_complete;

@@ -1,8 +1,9 @@
 //! The owner's end of the replication streams.
 //!
 //! One [`ReplicationSender`] task per peer connects, writes the peer's outbox and reads its
-//! acknowledgements. These tasks run on the worker threads, where most commits are made and awaited.
-//! A [`SenderPool`] on a thread of its own starts and stops them, and drives the replicator's timer.
+//! acknowledgements. These tasks run on the worker threads, where most commits are made and
+//! awaited. A [`SenderPool`] on a thread of its own starts and stops them, and drives the
+//! replicator's timer.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -303,8 +304,8 @@ impl ReplicationSender {
         });
     }
 
-    /// Writes the outbox to the stream, pausing while the local disk is stalled. If only fsyncs hang,
-    /// commits keep coming, and sending them would stop the replicas from failing over.
+    /// Writes the outbox to the stream, pausing while the local disk is stalled. If only fsyncs
+    /// hang, commits keep coming, and sending them would stop the replicas from failing over.
     async fn write_outbox(&self, stream: &mut SendStream, outbox: &Outbox) -> SenderExit {
         while let Some(chunk) = outbox.next_chunk().await {
             while self.pool.engine.committer().disk_blocks_grants() {
@@ -367,17 +368,17 @@ impl ReplicationSender {
         Ok(())
     }
 
-    /// Periodically sends the clocks of the peer's slots, even if there are none. Stays silent while
-    /// this node cannot grant, so that the replicas fail over.
+    /// Periodically sends the clocks of the peer's slots, even if there are none. Stays silent
+    /// while this node cannot grant, so that the replicas fail over.
     async fn send_heartbeats(&self, stream_id: u64) -> Infallible {
         let (engine, replicator) = (&self.pool.engine, &self.pool.replicator);
         let (committer, peer) = (engine.committer(), self.peer.node);
         loop {
             if !committer.disk_blocks_grants() && !engine.fail_stop().is_tripped() {
                 let mut slots = self.slot_clocks(stream_id);
-                // The replica expires state by these clocks. Changes that involved no grant, such as
-                // a longer window for a denied key, must get there first, and no caller forces their
-                // commit.
+                // The replica expires state by these clocks. Changes that involved no grant, such
+                // as a longer window for a denied key, must get there first, and no caller forces
+                // their commit.
                 let flush = committer.wait_durable(committer.committed() + 1, Durability::Process);
                 if !matches!(timeout(HEARTBEAT_INTERVAL, flush).await, Ok(Ok(()))) {
                     slots.clear();

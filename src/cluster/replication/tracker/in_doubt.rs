@@ -1,5 +1,5 @@
-//! In-doubt commits: their slot was frozen, or lost its quorum, before a quorum had acknowledged them.
-//! Their grants stay counted, but must not be reported to callers as granted.
+//! In-doubt commits: their slot was frozen, or lost its quorum, before a quorum had acknowledged
+//! them. Their grants stay counted, but must not be reported to callers as granted.
 //!
 //! They are remembered for the lifetime of the process, because a paused process may examine a
 //! response long after it was decided.

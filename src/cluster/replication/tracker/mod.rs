@@ -1,12 +1,12 @@
-//! The owner's side of replication: which commits go to which peer, and how far all of them are on a
-//! quorum. Sans-IO.
+//! The owner's side of replication: which commits go to which peer, and how far all of them are on
+//! a quorum. Sans-IO.
 //!
-//! **Invariant.** The watermarks pass a commit only when, for each slot in it, the commit is either on
-//! a quorum in the epoch in which it was made, or marked as in doubt.
+//! **Invariant.** The watermarks pass a commit only when, for each slot in it, the commit is either
+//! on a quorum in the epoch in which it was made, or marked as in doubt.
 //!
-//! The caller must report commits in sequence order, call [`QuorumTracker::start_serving`] before the
-//! table serves a slot, and call [`QuorumTracker::stop_serving`] after the table has frozen it. Every
-//! commit of an epoch is then reported while the tracker serves the slot in that epoch.
+//! The caller must report commits in sequence order, call [`QuorumTracker::start_serving`] before
+//! the table serves a slot, and call [`QuorumTracker::stop_serving`] after the table has frozen it.
+//! Every commit of an epoch is then reported while the tracker serves the slot in that epoch.
 //!
 //! Messages from replicas are validated first. Invalid ones are counted and change nothing.
 
@@ -33,8 +33,8 @@ use crate::types::{
     DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotArray, SlotConfig, SlotSet,
 };
 
-/// How long a slot may lack a quorum before its outstanding commits are declared in doubt. A replica
-/// that only has to adopt a new epoch, or to reconnect, is back sooner.
+/// How long a slot may lack a quorum before its outstanding commits are declared in doubt. A
+/// replica that only has to adopt a new epoch, or to reconnect, is back sooner.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// Limit on the peers that receive one slot's commits: its replicas, and as many learners again.
@@ -163,8 +163,9 @@ impl QuorumTracker {
 
     // Slots and peers.
 
-    /// Starts tracking a slot under a newly chosen configuration. All commits reported so far belong
-    /// to earlier epochs. The replicas in `in_sync` have adopted the new epoch and are following it.
+    /// Starts tracking a slot under a newly chosen configuration. All commits reported so far
+    /// belong to earlier epochs. The replicas in `in_sync` have adopted the new epoch and are
+    /// following it.
     pub(crate) fn start_serving(&mut self, slot: Slot, chosen: &SlotConfig, in_sync: &[NodeId]) {
         self.remove_slot(slot);
         self.in_doubt.close(slot, self.last_seq);
@@ -275,8 +276,8 @@ impl QuorumTracker {
         self.advance_watermarks();
     }
 
-    /// Sends `node` all further commits of `slots`, so that it can catch up. It becomes a learner of
-    /// those slots of which it is not a replica.
+    /// Sends `node` all further commits of `slots`, so that it can catch up. It becomes a learner
+    /// of those slots of which it is not a replica.
     pub(crate) fn add_learner(&mut self, node: NodeId, stream_id: u64, slots: &SlotSet) {
         let Some(peer) = self.current_peer(node, stream_id) else {
             return;
@@ -327,8 +328,8 @@ impl QuorumTracker {
     // Commits.
 
     /// Records commit `seq`, which advances each slot in `groups` to the given position, and fills
-    /// `fanout` with the groups to send to each peer (O2). Groups of slots that are not served in the
-    /// group's epoch are not sent.
+    /// `fanout` with the groups to send to each peer (O2). Groups of slots that are not served in
+    /// the group's epoch are not sent.
     pub(crate) fn on_commit(
         &mut self,
         seq: u64,
@@ -368,7 +369,8 @@ impl QuorumTracker {
                 QuorumState::Unreplicated | QuorumState::Lost => {}
                 QuorumState::Healthy(index) => self.groups.record_commit(*index, seq),
                 QuorumState::Grace { replicated, .. } => {
-                    // If nothing was outstanding, the slot holds back only this commit and later ones.
+                    // If nothing was outstanding, the slot holds back only this commit and later
+                    // ones.
                     if served.last_commit <= replicated.appended {
                         replicated.appended = previous;
                     }
@@ -423,8 +425,8 @@ impl QuorumTracker {
         self.advance_watermarks();
     }
 
-    /// Appends the sync requests that are due: for every peer with unsynced commits if `has_waiters`,
-    /// otherwise only for peers with very many.
+    /// Appends the sync requests that are due: for every peer with unsynced commits if
+    /// `has_waiters`, otherwise only for peers with very many.
     pub(crate) fn collect_sync_requests(&mut self, has_waiters: bool, out: &mut Vec<SyncRequest>) {
         let peers = self.peers.iter_mut();
         out.extend(peers.filter_map(|peer| peer.next_sync_request(has_waiters)));
@@ -432,8 +434,8 @@ impl QuorumTracker {
 
     // Messages from replicas.
 
-    /// Handles an acknowledgement (O3): the peer has appended all commits up to `through`, except for
-    /// the `rejected` slots and slots for which it is not in sync.
+    /// Handles an acknowledgement (O3): the peer has appended all commits up to `through`, except
+    /// for the `rejected` slots and slots for which it is not in sync.
     ///
     /// Returns `false` if the message violates the protocol. The caller must then close the stream.
     pub(crate) fn on_applied(
@@ -475,7 +477,8 @@ impl QuorumTracker {
     }
 
     /// Handles the peer's report that it has synced each slot up to the given position and is
-    /// following it. From now on its acknowledgements count for those slots, unless it is a learner.
+    /// following it. From now on its acknowledgements count for those slots, unless it is a
+    /// learner.
     pub(crate) fn on_in_sync(&mut self, node: NodeId, stream_id: u64, slots: &[(Slot, Position)]) {
         let Some(peer) = self.current_peer(node, stream_id) else {
             return;
@@ -548,8 +551,8 @@ impl QuorumTracker {
         self.replicated
     }
 
-    /// The last commit that is synced on a quorum that excludes this node, for all slots that have a
-    /// quorum. 0 if there are no such slots.
+    /// The last commit that is synced on a quorum that excludes this node, for all slots that have
+    /// a quorum. 0 if there are no such slots.
     pub(crate) fn synced_elsewhere(&self) -> u64 {
         self.groups.synced_without_owner(&self.peers)
     }
@@ -577,8 +580,8 @@ impl QuorumTracker {
         })
     }
 
-    /// Whether this node serves replicated slots and none of them had a quorum at the last tick. Other
-    /// nodes may then have taken them over. Becomes true before the grace period expires.
+    /// Whether this node serves replicated slots and none of them had a quorum at the last tick.
+    /// Other nodes may then have taken them over. Becomes true before the grace period expires.
     pub(crate) fn is_partitioned(&self) -> bool {
         if self.in_grace.is_empty() && self.without_quorum.is_empty() {
             return false;
@@ -597,8 +600,8 @@ impl QuorumTracker {
         self.in_doubt.last(slot)
     }
 
-    /// Returns the slots for which [`Self::has_quorum`] or [`Self::in_doubt_through`] may have changed
-    /// since the last call.
+    /// Returns the slots for which [`Self::has_quorum`] or [`Self::in_doubt_through`] may have
+    /// changed since the last call.
     pub(crate) fn take_changed_slots(&mut self) -> Option<SlotSet> {
         self.in_doubt.take_changed()
     }

@@ -1,5 +1,5 @@
-//! Per-peer replication progress: which commits were sent on the peer's stream, and which of them it
-//! has acknowledged.
+//! Per-peer replication progress: which commits were sent on the peer's stream, and which of them
+//! it has acknowledged.
 //!
 //! A peer that has acknowledged the last commit sent to it is up to date, including on commits that
 //! had nothing for it. Otherwise it has everything before its first unacknowledged commit.
@@ -14,8 +14,9 @@ use crate::types::{NodeId, Position, Slot};
 /// Index of a peer in [`PeerTable`].
 pub(super) type PeerIndex = usize;
 
-/// Limit on the commits that were sent to a peer and are not known to be synced there: a few seconds
-/// at 10,000 commits per second. A peer that exceeds it is disconnected and has to catch up.
+/// Limit on the commits that were sent to a peer and are not known to be synced there: a few
+/// seconds at 10,000 commits per second. A peer that exceeds it is disconnected and has to catch
+/// up.
 const MAX_UNSYNCED: usize = 1 << 16;
 
 /// With this many unsynced commits, a sync is requested even if no caller is waiting for one.

@@ -147,8 +147,8 @@ impl QuorumGroups {
             .fold(Watermarks::MAX, Watermarks::min)
     }
 
-    /// The last commit that every group has synced on a quorum that excludes the owner, or 0 if there
-    /// are no groups.
+    /// The last commit that every group has synced on a quorum that excludes the owner, or 0 if
+    /// there are no groups.
     pub(super) fn synced_without_owner(&self, peers: &PeerTable) -> u64 {
         self.groups
             .iter()

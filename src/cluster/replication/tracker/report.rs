@@ -1,5 +1,5 @@
-//! The tracker's outputs besides the watermarks: changes in the state of replicas, and counts of the
-//! replica messages that it ignored.
+//! The tracker's outputs besides the watermarks: changes in the state of replicas, and counts of
+//! the replica messages that it ignored.
 
 use std::collections::BTreeMap;
 
@@ -115,8 +115,8 @@ pub(crate) enum AckRejection {
     NotServed,
     /// This node serves the slot in another epoch. Expected just after an epoch change.
     WrongEpoch,
-    /// It claims a position that the slot has not reached, or one that leaves a gap before the first
-    /// commit sent on this stream.
+    /// It claims a position that the slot has not reached, or one that leaves a gap before the
+    /// first commit sent on this stream.
     InvalidPosition,
     /// The peer does not receive the slot's commits.
     NotSubscribed,

@@ -149,8 +149,8 @@ impl<'y> EnvoyDescriptor<'y> {
     /// Converts `value`, or returns why a rule cannot express it.
     ///
     /// Among matching wildcards, envoyproxy/ratelimit takes the first and we take the longest. So a
-    /// wildcard that an earlier sibling covers must be dropped. `earlier_prefixes` holds the key and
-    /// prefix of those siblings.
+    /// wildcard that an earlier sibling covers must be dropped. `earlier_prefixes` holds the key
+    /// and prefix of those siblings.
     fn value_match(
         &self,
         earlier_prefixes: &mut Vec<(String, String)>,

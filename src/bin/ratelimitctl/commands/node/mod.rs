@@ -76,13 +76,13 @@ enum NodeSubcommand {
     },
     /// Remove a node that has failed permanently, giving up any counts that only it had
     ///
-    /// Slots that are replicated on other nodes lose nothing. Slots that only this node held restart
-    /// empty on other nodes. To avoid exceeding a limit, their keys are quarantined for one window:
-    /// they are denied, or decided by the policy's `on_failure`.
+    /// Slots that are replicated on other nodes lose nothing. Slots that only this node held
+    /// restart empty on other nodes. To avoid exceeding a limit, their keys are quarantined for one
+    /// window: they are denied, or decided by the policy's `on_failure`.
     ///
-    /// Use this only for a node that will never return; for a running node, use `leave`. A node that
-    /// responds, or that another node sees as alive, is not removed. If a removed node does return,
-    /// it stops granting permits as soon as it learns of its removal.
+    /// Use this only for a node that will never return; for a running node, use `leave`. A node
+    /// that responds, or that another node sees as alive, is not removed. If a removed node does
+    /// return, it stops granting permits as soon as it learns of its removal.
     Remove {
         /// Address or ID prefix of the failed node
         node: String,

@@ -78,8 +78,8 @@ impl<'a> Removal<'a> {
         match (owned, is_replicated) {
             (0, false) => "It owns no slots, so no counts are lost.".to_owned(),
             (0, true) => "It owns no slots, and other nodes hold its replicas.".to_owned(),
-            // Either the failover is still in progress or the slots have lost their quorum. The ring
-            // does not show which.
+            // Either the failover is still in progress or the slots have lost their quorum. The
+            // ring does not show which.
             (_, true) => format!(
                 "It still owns {slots}. Those with enough other replicas keep their counts. The \
                  rest restart empty, and their keys are denied for one window."
