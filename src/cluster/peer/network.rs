@@ -46,6 +46,7 @@ const ALL_MOVED_HINT: &str =
 #[derive(Debug)]
 pub(crate) struct PeerNetwork {
     admission: Arc<PeerAdmission>,
+    listener: Arc<PeerListener>,
     dialer: Arc<PeerDialer>,
     /// The address being dialled for each peer. Shared with [`SnapshotClient`]s.
     addresses: Arc<RwLock<BTreeMap<NodeId, Address>>>,
@@ -102,8 +103,10 @@ impl PeerNetwork {
             .with_source_ip(admission.local().source_ip)
             .with_inhibitor(admission.eviction_inhibitor());
         let dialer = PeerDialer::new(Arc::clone(&admission), handshaker);
+        let listener = PeerListener::new(Arc::clone(&admission), events_tx.clone());
         Ok(Self {
             admission,
+            listener: Arc::new(listener),
             dialer: Arc::new(dialer),
             addresses: Arc::default(),
             peers: BTreeMap::new(),
@@ -116,10 +119,9 @@ impl PeerNetwork {
         })
     }
 
-    /// Creates the listener to which the QUIC server hands inbound peer connections.
+    /// The listener to which the QUIC server hands inbound peer connections.
     pub(crate) fn listener(&self) -> Arc<PeerListener> {
-        let admission = Arc::clone(&self.admission);
-        Arc::new(PeerListener::new(admission, self.events_tx.clone()))
+        Arc::clone(&self.listener)
     }
 
     /// Creates a link dialer with its own sockets, for use on another runtime.
