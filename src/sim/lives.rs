@@ -178,7 +178,7 @@ impl World {
             } => self.weighed(node, weighed, weight),
             NodeEvent::Applied { version } => self.applied(node, version),
             NodeEvent::Vouched { gone } => {
-                self.step(node, ConsensusEvent::ForceRecover { lost: gone })
+                self.step(node, ConsensusEvent::ForceRecover { lost: gone });
             }
             other => self.replicates(node, other),
         }

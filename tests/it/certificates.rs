@@ -49,7 +49,7 @@ fn expiry_timestamp(http: SocketAddr) -> f64 {
 fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
     let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
     let authority = CertificateAuthority::create("test").unwrap();
-    authority.save(&sandbox.certs(), IfExists::Refuse).unwrap();
+    authority.save(sandbox.certs(), IfExists::Refuse).unwrap();
     write_certificate(&sandbox.certs(), 7);
     let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--http", "127.0.0.1:0"]);
@@ -64,12 +64,12 @@ fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
     }
     let before = expiry_timestamp(http);
     let renewed = authority.issue(Role::Node, "n", &[]).unwrap();
-    renewed.save(&sandbox.certs(), IfExists::Replace).unwrap();
+    renewed.save(sandbox.certs(), IfExists::Replace).unwrap();
     let log_len = node.log().len();
     node.signal("HUP");
     let line = node
         .log()
-        .wait_for_after(log_len, "certificate was read again");
+        .wait_for_after(log_len, "reloaded the node certificate");
     line.expect("the reload is logged");
     assert!(expiry_timestamp(http) > before + 800.0 * 86_400.0);
     node.signal("HUP");
@@ -82,7 +82,7 @@ fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
 fn a_node_with_an_expired_certificate_starts_and_serves_http() {
     let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
     let authority = CertificateAuthority::create("test").unwrap();
-    authority.save(&sandbox.certs(), IfExists::Refuse).unwrap();
+    authority.save(sandbox.certs(), IfExists::Refuse).unwrap();
     write_certificate(&sandbox.certs(), -75);
     let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--http", "127.0.0.1:0"]);
@@ -99,9 +99,9 @@ fn a_node_with_an_expired_certificate_starts_and_serves_http() {
     let line = node.log().wait_for("cannot reload the node certificate");
     assert!(line.unwrap().contains("has expired"));
     let renewed = authority.issue(Role::Node, "n", &[]).unwrap();
-    renewed.save(&sandbox.certs(), IfExists::Replace).unwrap();
+    renewed.save(sandbox.certs(), IfExists::Replace).unwrap();
     node.signal("HUP");
-    let line = node.log().wait_for("the node's certificate was read again");
+    let line = node.log().wait_for("reloaded the node certificate");
     line.expect("the reload is logged");
     node.stop();
 }
@@ -110,7 +110,7 @@ fn a_node_with_an_expired_certificate_starts_and_serves_http() {
 fn config_validate_warns_about_an_expired_certificate() {
     let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
     let authority = CertificateAuthority::create("test").unwrap();
-    authority.save(&sandbox.certs(), IfExists::Refuse).unwrap();
+    authority.save(sandbox.certs(), IfExists::Refuse).unwrap();
     write_certificate(&sandbox.certs(), -75);
     let file = sandbox.certs().join("node.toml");
     std::fs::write(&file, "certs = \".\"\npolicies = \"../limits.toml\"\n").unwrap();

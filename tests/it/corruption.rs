@@ -134,7 +134,7 @@ async fn assert_quarantined(sandbox: &Sandbox) {
     let node = &sandbox.start();
     let line = node.log().wait_for("counts may have been lost").unwrap();
     assert!(
-        line.contains("\"ERROR\"") && line.contains("\"why\""),
+        line.contains("\"ERROR\"") && line.contains("\"reason\""),
         "{line}"
     );
     let client = client(sandbox, node).await;

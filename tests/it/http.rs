@@ -112,10 +112,7 @@ fn the_printed_curl_command_works_and_forwarded_checks_are_limited() {
         page.contains("ratelimit_checks_total{policy=\"api\""),
         "{page}"
     );
-    assert!(
-        !page.contains("metrics must not contain keys"),
-        "metrics must not contain keys"
-    );
+    assert!(!page.contains("user-1"), "metrics must not contain keys");
     for path in ["/healthz", "/readyz", "/openapi.json"] {
         assert_eq!(dev.get(path).0, 200, "{path}");
     }
@@ -160,7 +157,7 @@ fn sighup_reloads_the_token_and_keeps_the_old_one_if_the_file_is_invalid() {
     };
     assert_eq!((status(first), status(second)), (200, 401));
     std::fs::write(&file, second).unwrap();
-    log_after_sighup("the bearer token was read again");
+    log_after_sighup("reloaded the bearer token");
     assert_eq!((status(first), status(second)), (401, 200));
 
     std::fs::write(&file, "short").unwrap();

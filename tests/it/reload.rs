@@ -108,7 +108,7 @@ fn the_log_names_removed_policies() {
         write(&sandbox, &policy("5/hour"));
     });
     assert_eq!(field(&after, "from"), "file", "{after}");
-    assert_eq!(field(&after, "gone"), "login", "{after}");
+    assert_eq!(field(&after, "removed"), "login", "{after}");
     assert_eq!(field(&after, "replaced"), field(&before, "policy_version"));
 }
 

@@ -71,7 +71,7 @@ fn nodes_get_separate_directories_and_share_one_ca() {
     for node in ["node-1", "node-2"] {
         let made = certs(&["node", node, "--ca", &at("ca"), "--dir", &at(node)]);
         assert_eq!(text(&made.stdout).lines().count(), 3);
-        Credentials::load(&sandbox.path().join(node), Role::Node).unwrap();
+        Credentials::load(sandbox.path().join(node), Role::Node).unwrap();
         assert!(!fs::exists(at(&format!("{node}/ca.key"))).unwrap());
     }
     // The directory may already contain this CA's certificate, but not another CA's.

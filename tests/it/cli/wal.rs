@@ -2,14 +2,15 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::ctl::{command, ctl, json_of, text};
 use super::online::InProcessNode;
+use crate::support::wrap_command;
 
 fn wal(action: &str, dir: &Path) -> (Option<i32>, Value) {
     let output = ctl(&["wal", action, dir.to_str().unwrap(), "-o", "json"]);
@@ -84,20 +85,16 @@ fn an_unreadable_file_is_not_reported_as_corrupt() {
         options.create = true;
     });
     server.stop();
-    for path in [sandbox.path(), &dir, &dir.join("db")] {
-        fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
-    }
     let file = largest_file(&dir);
     fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
     let mut verify = command(&["wal", "verify", dir.to_str().unwrap()]);
     if fs::read(&file).is_ok() {
-        // Root can read any file, so run as `nobody`.
-        verify.uid(65534);
+        // Drop the capabilities that let root read any file.
+        let mut setpriv = Command::new("setpriv");
+        setpriv.args(["--inh-caps=-all", "--bounding-set=-all"]);
+        verify = wrap_command(setpriv, &verify);
     }
-    let Ok(output) = verify.output() else {
-        println!("SKIPPED: the binary is not accessible to other users");
-        return;
-    };
+    let output = verify.output().unwrap();
     let stderr = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{stderr}");
     assert!(stderr.contains("Permission denied"), "{stderr}");

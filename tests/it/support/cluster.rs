@@ -375,7 +375,7 @@ impl Cluster {
     }
 
     fn credentials(&self, role: Role) -> Credentials {
-        Credentials::load(&self.dir.path().join("certs"), role).unwrap()
+        Credentials::load(self.dir.path().join("certs"), role).unwrap()
     }
 }
 

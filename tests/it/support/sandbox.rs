@@ -112,7 +112,7 @@ impl Sandbox {
     }
 
     fn credentials(&self, role: Role) -> Credentials {
-        Credentials::load(&self.certs(), role).unwrap()
+        Credentials::load(self.certs(), role).unwrap()
     }
 
     /// Returns a client builder for the node.
