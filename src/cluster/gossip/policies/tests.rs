@@ -73,10 +73,8 @@ fn corrupt_bytes_are_rejected() {
         panic!("{result:?}");
     };
     assert!(
-        !error
-            .to_string()
-            .contains("must not quote the text: {error}"),
-        "for the log: {error}"
+        !error.to_string().contains(" | "),
+        "must not quote the text: {error}"
     );
 }
 

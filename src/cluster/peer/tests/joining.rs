@@ -37,10 +37,7 @@ async fn the_first_responding_seed_supplies_the_cluster_identity() {
     assert_eq!(joined.cluster, CLUSTER);
     assert_eq!(joined.seed, one.identity());
     let debug = format!("{:?}", joined.cluster);
-    assert!(
-        !debug.contains("the secret is printed: {debug}"),
-        "the secret is shown: {debug}"
-    );
+    assert!(!debug.contains("48, 49"), "the secret is shown: {debug}");
 }
 
 #[tokio::test]
