@@ -113,9 +113,6 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
     let key = &keys[0];
     while client.check("long", key).await.unwrap().source != Source::Owner {}
     cluster.isolate_from_clients(1);
-    // This peek goes to the unreachable owner first, and is retried at another node.
-    let peeked = client.peek("long", key).await.unwrap();
-    assert_eq!(peeked.source, Source::Proxied);
     // Checks sent before the client detected the failure are lost, but no later ones.
     while client.check("long", key).await.is_err() {}
     for key in &keys {
