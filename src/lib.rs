@@ -27,14 +27,14 @@
 //!
 //! ## A check, from the socket to the WAL and back
 //!
-//! 1. [`server::quic`] reads a stream and batches all checks that have arrived. Like every
+//! 1. `src/server/quic` reads a stream and batches all checks that have arrived. Like every
 //!    frontend, it reaches the node's `Backend` (implemented in `src/node/backend.rs`) through the
-//!    [`Dispatcher`](server::dispatch::Dispatcher).
+//!    [`Dispatcher`](server::Dispatcher).
 //! 2. [`RequestRouter::decide`](cluster::proxy::RequestRouter::decide) tries the local engine. It
 //!    defers checks that must wait for another node, a hand-off or a disk read.
 //! 3. [`Engine::check_batch`](engine::Engine::check_batch) finds each policy and hashes each key.
-//! 4. [`table::decide`] locks the key's stripe and applies [`algorithm::window`]. A grant marks the
-//!    key dirty and gets the sequence number of the commit that will contain it.
+//! 4. `src/table/decide.rs` locks the key's stripe and applies [`algorithm::window`]. A grant marks
+//!    the key dirty and gets the sequence number of the commit that will contain it.
 //! 5. [`Engine::wait_durable`](engine::Engine::wait_durable) waits for that commit. In
 //!    [`storage::committer`], the first waiter appends all dirty keys to the WAL as one record.
 //!    [`cluster::replication`] ships the same record to the replicas and waits for a quorum.
@@ -47,8 +47,7 @@
 //! 2. [`cluster::consensus`] runs Paxos to choose the new configuration. [`cluster::controller`]
 //!    executes its effects, and [`cluster::transfer`] copies the counts.
 //! 3. **A slot is served only once its configuration is chosen.** This is enforced by
-//!    [`SlotProposal::conclude_if_chosen`](cluster::consensus::proposal::SlotProposal::conclude_if_chosen)
-//!    in `src/cluster/consensus/proposal.rs`.
+//!    `SlotProposal::conclude_if_chosen` in `src/cluster/consensus/proposal.rs`.
 #![cfg_attr(
     not(feature = "server"),
     allow(

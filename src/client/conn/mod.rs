@@ -2,7 +2,7 @@
 //! `PeerClient` are built on it.
 //!
 //! A caller registers in the [`waiters`] slab and appends its encoded request to the
-//! [`send_queue`], both under the [`Multiplexer`]'s lock. The writer task in [`stream`] sends
+//! [`send_queue`], both under the [`multiplexer`]'s lock. The writer task in [`stream`] sends
 //! everything queued in one write and records it as [`in_flight`]; the reader task completes the
 //! waiters. There is no task or channel per call.
 //!
