@@ -1,8 +1,8 @@
 //! Queries every node of a cluster and merges their views.
 //!
-//! [`ClusterClient`] discovers the nodes and collects a [`NodeReport`] from each.
+//! [`ClusterClient`] discovers the nodes and collects a `NodeReport` from each.
 //! [`ClusterSnapshot`] merges the reports, taking the most common opinion where they differ, and
-//! [`warnings`] describes the differences.
+//! [`warnings()`] describes the differences.
 
 mod client;
 #[cfg(test)]
