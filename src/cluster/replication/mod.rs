@@ -32,12 +32,13 @@ mod tests;
 mod tracker;
 mod watermarks;
 
-#[cfg(any(test, feature = "internals"))]
-pub(crate) use follower::BufferedGroup;
-pub(crate) use follower::{ApplyOutcome, Follower, GroupAction};
 pub(crate) use replicator::Replicator;
-pub(crate) use tracker::{
-    AckRejection, AckRejectionCounts, CommitFanout, QuorumTracker, ReplicaLag, ReplicaReport,
-    SyncRequest,
+pub(crate) use tracker::{AckRejection, AckRejectionCounts, ReplicaLag};
+
+// The simulator and the model tests drive the state machines directly.
+#[cfg(any(test, feature = "internals"))]
+pub(crate) use self::{
+    follower::{ApplyOutcome, BufferedGroup, Follower, GroupAction},
+    tracker::{CommitFanout, QuorumTracker, ReplicaReport, SyncRequest},
+    watermarks::Watermarks,
 };
-pub(crate) use watermarks::Watermarks;
