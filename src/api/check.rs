@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::error::Error;
 use crate::policy::{Limits, MAX_POLICY_NAME_BYTES, is_policy_name};
-use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
+use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef};
 use crate::protocol::error::WireError;
 use crate::types::validate_key;
 
@@ -80,6 +80,7 @@ impl<'a> Check<'a> {
         let policy = match &self.limits {
             None => PolicyRef::Named(self.policy),
             Some(limits) => PolicyRef::Inline {
+                namespace: Namespace::Native,
                 name: self.policy,
                 limits: limits
                     .as_slice()

@@ -335,8 +335,11 @@ impl Client {
     pub async fn reset(&self, policy: &str, key: &str) -> Result<(), Error> {
         let check = Check::new(policy, key);
         let target = check.target()?;
-        self.expect_done(&check, RequestBody::Reset { target })
-            .await
+        let (body, timeout) = (RequestBody::Reset { target }, self.options.timeout);
+        match self.driver.return_permits(&check, &body, timeout).await? {
+            ResponseBody::Refunded { .. } => Ok(()),
+            _ => Err(Error::UnexpectedResponse),
+        }
     }
 
     /// Closes the client and all of its clones.

@@ -264,7 +264,7 @@ impl Engine {
         // Not `find_policy`: cloning the `Arc` would make all threads contend on its count.
         let decision = match &request.target.policy {
             PolicyRef::Named(name) => self.policies.current().named(name).and_then(|p| decide(p)),
-            PolicyRef::Inline { name, limits } => {
+            PolicyRef::Inline { name, limits, .. } => {
                 self.inline_policy(name, limits).and_then(|p| decide(&p))
             }
         };
@@ -319,6 +319,10 @@ impl Engine {
             let (_, barrier) = self.update(target, update, on_evicted)?;
             Ok((ResponseBody::Done, barrier))
         };
+        let refund = |target, update| {
+            let (permits, barrier) = self.update(target, update, on_evicted)?;
+            Ok((ResponseBody::Refunded { permits }, barrier))
+        };
         let result = match body {
             RequestBody::Refund {
                 target,
@@ -329,8 +333,7 @@ impl Engine {
                     at: SlotTime::from_ms(*at_ms),
                     cost: *cost,
                 };
-                self.update(target, KeyUpdate::Refund(grant), on_evicted)
-                    .map(|(permits, barrier)| (ResponseBody::Refunded { permits }, barrier))
+                refund(target, KeyUpdate::Refund(grant))
             }
             RequestBody::Reserve { check, ttl_ms } => {
                 self.reserve(check, *ttl_ms, on_evicted)
@@ -357,7 +360,7 @@ impl Engine {
                 target,
                 reservation,
             } => apply(target, KeyUpdate::Settle(ReservationId(*reservation), 0)),
-            RequestBody::Reset { target } => apply(target, KeyUpdate::Reset),
+            RequestBody::Reset { target } => refund(target, KeyUpdate::Reset),
             RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => {
                 let reason = "the request is not a command".into();
                 Err(WireError::Malformed { reason }.into())
@@ -504,7 +507,7 @@ impl Engine {
     fn find_policy(&self, policy: &PolicyRef<'_>) -> Result<Arc<ActivePolicy>, WireError> {
         match policy {
             PolicyRef::Named(name) => self.policies.current().named(name).cloned(),
-            PolicyRef::Inline { name, limits } => self.inline_policy(name, limits),
+            PolicyRef::Inline { name, limits, .. } => self.inline_policy(name, limits),
         }
     }
 
@@ -531,7 +534,7 @@ impl Engine {
         let mut resolved: Vec<Result<_, _>> = Vec::new();
         let mut previous = None;
         for policy in requests.iter().map(|request| &request.target.policy) {
-            let PolicyRef::Inline { name, limits } = policy else {
+            let PolicyRef::Inline { name, limits, .. } = policy else {
                 continue;
             };
             // Most batches repeat a single policy.

@@ -69,7 +69,8 @@ pub(crate) enum RequestBody<'a> {
         target: PolicyKey<'a>,
         reservation: u64,
     },
-    /// Clears a key's counts under one policy. Returns [`ResponseBody::Done`].
+    /// Clears a key's counts under one policy. Returns [`ResponseBody::Refunded`] with the number
+    /// of permits that were still counted.
     Reset {
         #[serde(borrow)]
         target: PolicyKey<'a>,
@@ -121,14 +122,27 @@ impl<'a> PolicyKey<'a> {
 pub(crate) enum PolicyRef<'a> {
     /// A policy configured on the node.
     Named(&'a str),
-    /// Limits supplied by the request, if `allow_request_limits` is set.
+    /// Limits supplied by the request, if `allow_request_limits` is set. The counts belong to the
+    /// namespace and the name, so they carry over when the limits change.
     Inline {
-        /// The name under which the counts are stored.
+        namespace: Namespace,
         name: &'a str,
         /// One to four `(permits, window_ms)` pairs.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         limits: Vec<(u64, u64)>,
     },
+}
+
+/// The frontend that an inline policy belongs to. Each has its own access control, so inline
+/// policies share no counts with those of another frontend, nor with configured policies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum Namespace {
+    /// The QUIC client and the embedded limiter.
+    Native,
+    Http,
+    Envoy,
+    Gubernator,
+    Redis,
 }
 
 /// The response to the request with the same id.

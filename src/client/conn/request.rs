@@ -118,7 +118,7 @@ impl EncodedChecks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::client::{PolicyKey, PolicyRef};
+    use crate::protocol::client::{Namespace, PolicyKey, PolicyRef};
 
     #[test]
     fn the_largest_valid_check_fits_the_buffer() {
@@ -126,6 +126,7 @@ mod tests {
         let largest = CheckRequest {
             target: PolicyKey {
                 policy: PolicyRef::Inline {
+                    namespace: Namespace::Native,
                     name: &name,
                     limits: vec![(u64::MAX, u64::MAX); 4],
                 },

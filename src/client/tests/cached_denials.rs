@@ -157,10 +157,7 @@ async fn a_reset_or_refund_invalidates_the_denial() {
         };
         let script = async {
             let frame = stream.frame().await;
-            let response = match command {
-                0 => ResponseBody::Done,
-                _ => ResponseBody::Refunded { permits: 1 },
-            };
+            let response = ResponseBody::Refunded { permits: 1 };
             stream.respond(frame.request().id, response).await;
         };
         tokio::join!(call, script);

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 
 use super::fake_node::{FakeNode, granted, welcome};
 use crate::client::{Check, Client, Error, Limits, OnUnavailable};
-use crate::protocol::client::{MAX_BATCH_SIZE, PolicyRef, RequestBody, ResponseBody};
+use crate::protocol::client::{MAX_BATCH_SIZE, Namespace, PolicyRef, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::types::{Grant, KeyError, SlotTime, Source};
 
@@ -35,7 +35,11 @@ async fn a_check_is_encoded_and_its_decision_decoded() {
         let frame = stream.frame().await;
         let name = "login";
         let limits = vec![(20, 60_000)];
-        let inline = PolicyRef::Inline { name, limits };
+        let inline = PolicyRef::Inline {
+            namespace: Namespace::Native,
+            name,
+            limits,
+        };
         assert_eq!(frame.checks()[0].target.policy, inline);
         stream.decide(&frame, |_| Ok(granted(19))).await;
     };
@@ -306,7 +310,9 @@ async fn peek_refund_and_reset_are_encoded_and_their_responses_decoded() {
             .await;
         let frame = stream.frame().await;
         assert!(matches!(frame.request().body, RequestBody::Reset { .. }));
-        stream.respond(frame.request().id, ResponseBody::Done).await;
+        stream
+            .respond(frame.request().id, ResponseBody::Refunded { permits: 0 })
+            .await;
     };
     let (reported, ()) = tokio::join!(calls, script);
     assert_eq!(reported, (50, 4));

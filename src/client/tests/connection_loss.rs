@@ -191,7 +191,9 @@ async fn a_call_made_while_reconnecting_waits_for_the_connection() {
     let script = async {
         let mut stream = node.accept_client().await;
         let frame = stream.frame().await;
-        stream.respond(frame.request().id, ResponseBody::Done).await;
+        stream
+            .respond(frame.request().id, ResponseBody::Refunded { permits: 0 })
+            .await;
         stream
     };
     let (outcome, _stream) = tokio::join!(reset, script);

@@ -5,7 +5,7 @@ use super::*;
 use crate::engine::metrics::CounterBatch;
 use crate::engine::test_util::open_with;
 use crate::engine::{CheckMode, OnEvicted};
-use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
+use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -194,6 +194,7 @@ async fn all_inline_policies_share_one_metric_label() {
     for n in 0..20 {
         let name = format!("own-{n}");
         let policy = PolicyRef::Inline {
+            namespace: Namespace::Native,
             name: &name,
             limits: vec![(1, MINUTE_MS)],
         };

@@ -11,7 +11,8 @@ use crate::engine::test_util::{
 use crate::engine::{CheckMode, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted};
 use crate::policy::{Durability, OnFailure, PolicySet};
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
+    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
+    WireSource,
 };
 use crate::storage::store::StateRow;
 use crate::table::Table;
@@ -36,6 +37,7 @@ fn short_windows() -> PolicySet {
 /// Checks `key` under an inline limit of one per hour.
 fn check_hourly(engine: &Engine, key: &str) -> WireDecision {
     let policy = PolicyRef::Inline {
+        namespace: Namespace::Native,
         name: "hourly",
         limits: vec![(1, 3_600_000)],
     };
@@ -213,14 +215,14 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
     engine
         .table()
         .quarantine(id_of(&engine, "key"), engine.now());
-    assert_eq!(reset("api", "key"), ResponseBody::Done);
+    assert_eq!(reset("api", "key"), ResponseBody::Refunded { permits: 0 });
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     quarantine_slot(engine.table(), engine.slot_of("key"), engine.now());
     assert!(stays_denied(reset("api", "key")));
     assert!(!engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.quarantine().begin(engine.now());
     assert!(stays_denied(reset("api", "of another slot")));
-    assert_eq!(reset("open", "key"), ResponseBody::Done);
+    assert_eq!(reset("open", "key"), ResponseBody::Refunded { permits: 0 });
 }
 
 #[tokio::test]

@@ -61,7 +61,7 @@ async fn evicted_keys_are_deferred_and_then_loaded() {
     );
     assert!(engine.table().evict_all(engine.now()) > 0);
     let (done, _) = engine.execute(&reset, OnEvicted::Load).unwrap();
-    assert_eq!(done, ResponseBody::Done);
+    assert!(matches!(done, ResponseBody::Refunded { .. }), "{done:?}");
     // Most new keys are known to be absent without a read.
     let fresh: Vec<String> = (0..400).map(|n| format!("fresh-{n}")).collect();
     assert!(count_deferred(&engine, &fresh) < fresh.len() / 10);

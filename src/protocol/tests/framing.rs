@@ -10,7 +10,7 @@ use crate::protocol::batch::{
     BadRequest, BatchedBody, CheckKind, Decisions, encode_checks, read_request,
 };
 use crate::protocol::client::{
-    CheckRequest, MAX_BATCH_SIZE, PolicyKey, PolicyRef, Request, RequestBody, Response,
+    CheckRequest, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response,
     ResponseBody, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
@@ -195,6 +195,7 @@ fn target((policy, key, limits): &AnyTarget) -> PolicyKey<'_> {
     let policy = match limits {
         None => PolicyRef::Named(policy),
         Some(limits) => PolicyRef::Inline {
+            namespace: Namespace::Native,
             name: policy,
             limits: limits.clone(),
         },

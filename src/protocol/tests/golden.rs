@@ -8,8 +8,8 @@ use crate::protocol::admin::{
     NodeStatus, PolicySummary,
 };
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, Request, RequestBody, Response, ResponseBody, WireDecision,
-    WireSource,
+    CheckRequest, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response, ResponseBody,
+    WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::encode;
@@ -28,6 +28,7 @@ const NAMED: PolicyKey<'static> = PolicyKey::named("api", "k1");
 fn inline_target() -> PolicyKey<'static> {
     PolicyKey {
         policy: PolicyRef::Inline {
+            namespace: Namespace::Redis,
             name: "c",
             limits: vec![(100, 60_000), (1, 2)],
         },
@@ -68,7 +69,7 @@ fn request_encodings_are_stable() {
     let cases = [
         (
             RequestBody::Check(vec![check(NAMED, 1), check(inline_target(), 300)]),
-            "1d000000c8013200020003617069026b31010101630264e0d403010202c3bcac02",
+            "1e000000c8013200020003617069026b3101010401630264e0d403010202c3bcac02",
         ),
         (
             RequestBody::Peek(vec![check(NAMED, 0)]),

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 use crate::engine::{CheckMode, CheckResult};
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
+    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
 };
 use crate::protocol::error::WireError;
 use crate::server::dispatch::Dispatcher;
@@ -68,6 +68,7 @@ pub(super) async fn is_ready(mut ready: watch::Receiver<Option<bool>>) -> bool {
 pub(super) enum GrpcPolicy {
     Named(String),
     Inline {
+        namespace: Namespace,
         name: String,
         permits: u64,
         window_ms: u64,
@@ -121,10 +122,12 @@ impl GrpcCheck {
         let policy = match &self.policy {
             GrpcPolicy::Named(name) => PolicyRef::Named(name),
             GrpcPolicy::Inline {
+                namespace,
                 name,
                 permits,
                 window_ms,
             } => PolicyRef::Inline {
+                namespace: *namespace,
                 name,
                 limits: vec![(*permits, *window_ms)],
             },
@@ -216,13 +219,8 @@ impl GrpcCheck {
         let reset = RequestBody::Reset {
             target: self.target(),
         };
-        match dispatcher
-            .command(&reset, dispatcher.time_until(deadline))
-            .await
-        {
-            ResponseBody::Done => Ok(()),
-            other => Err(other.into_error().unwrap_or(WireError::Unavailable)),
-        }
+        let timeout = dispatcher.time_until(deadline);
+        refunded_permits(dispatcher.command(&reset, timeout).await).map(drop)
     }
 }
 

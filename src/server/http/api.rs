@@ -217,7 +217,7 @@ pub(super) async fn reset(
         .command(&RequestBody::Reset { target }, timeout)
         .await
     {
-        ResponseBody::Done => Ok(StatusCode::NO_CONTENT),
+        ResponseBody::Refunded { .. } => Ok(StatusCode::NO_CONTENT),
         ResponseBody::Failed(error) => Err(error.into()),
         _ => Err(Problem::Internal.with_detail("unexpected response to a reset")),
     }

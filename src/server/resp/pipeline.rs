@@ -3,7 +3,7 @@
 use super::codec::{Arguments, ParseError, Parser, write_array, write_error, write_integer};
 use super::session::{RespCommand, RespError, RespSession};
 use crate::engine::CheckResult;
-use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, WireDecision};
+use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef, WireDecision};
 use crate::protocol::error::WireError;
 use crate::types::ceil_seconds;
 
@@ -313,6 +313,7 @@ impl Throttle {
 
     fn policy(&self) -> PolicyRef<'_> {
         PolicyRef::Inline {
+            namespace: Namespace::Redis,
             name: &self.policy_name,
             limits: vec![(self.permits, self.window_ms)],
         }
@@ -345,7 +346,14 @@ mod tests {
         ] {
             let throttle = throttle(max_burst, count, period_s).unwrap();
             let limits = vec![limit];
-            assert_eq!(throttle.policy(), PolicyRef::Inline { name, limits });
+            assert_eq!(
+                throttle.policy(),
+                PolicyRef::Inline {
+                    namespace: Namespace::Redis,
+                    name,
+                    limits
+                }
+            );
         }
         let max = MAX_THROTTLE_PARAM;
         assert!(throttle(max, max, max).unwrap().policy_name.len() <= 64);

@@ -167,7 +167,10 @@ async fn commands_wait_like_checks() {
     let reset = RequestBody::Reset {
         target: single_check("free", "k").target,
     };
-    assert_eq!(dispatcher.command(&reset, LONG).await, ResponseBody::Done);
+    assert_eq!(
+        dispatcher.command(&reset, LONG).await,
+        ResponseBody::Refunded { permits: 0 }
+    );
     backend.in_doubt_slots.lock().insert(0);
     let lost = ResponseBody::Failed(WireError::ResponseLost);
     assert_eq!(dispatcher.command(&reset, LONG).await, lost);

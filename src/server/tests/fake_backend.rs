@@ -277,6 +277,9 @@ impl Backend for FakeBackend {
                 // In the commit after that of the grant.
                 CommandResponse::Ready(done, Some(barrier(2)))
             }
+            RequestBody::Reset { .. } => {
+                CommandResponse::Ready(ResponseBody::Refunded { permits: 0 }, Some(barrier(1)))
+            }
             _ => CommandResponse::Ready(ResponseBody::Done, Some(barrier(1))),
         }
     }

@@ -3,7 +3,7 @@
 use super::fake_backend::decision;
 use super::{TestClient, TestNode, advance_ms, check, request, single_check};
 use crate::protocol::client::{
-    CheckRequest, MAX_BATCH_SIZE, PolicyKey, PolicyRef, Request, RequestBody, Response,
+    CheckRequest, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response,
     ResponseBody,
 };
 use crate::protocol::error::WireError;
@@ -78,7 +78,7 @@ async fn checks_peeks_and_commands_of_one_batch_get_their_own_responses() {
     responses.sort_by_key(|response| response.id);
     let done = Response {
         id: 3,
-        body: ResponseBody::Done,
+        body: ResponseBody::Refunded { permits: 0 },
     };
     let expected = [
         decisions(1, &[true]),
@@ -179,7 +179,7 @@ async fn only_grants_in_slots_without_quorum_are_withheld() {
         }
         // A command in slot 0, first with a quorum and then without.
         for expected in [
-            ResponseBody::Done,
+            ResponseBody::Refunded { permits: 0 },
             ResponseBody::Failed(WireError::ResponseLost),
         ] {
             let target = single_check("free", "k").target;
@@ -289,6 +289,7 @@ async fn long_error_texts_are_dropped_if_the_response_would_not_fit() {
     let refused = |name| CheckRequest {
         target: PolicyKey {
             policy: PolicyRef::Inline {
+                namespace: Namespace::Native,
                 name,
                 limits: vec![],
             },

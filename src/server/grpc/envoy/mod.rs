@@ -33,7 +33,7 @@ use self::response::{DAY_MS, DescriptorOutcome, build_response, is_degraded, is_
 use super::call::{GrpcCheck, GrpcPolicy, call_timeout, decision_deadline, to_status};
 use crate::engine::{CheckMode, CheckResult};
 use crate::policy::descriptors::{DomainRules, RuleAction, join_values};
-use crate::protocol::client::{MAX_BATCH_SIZE, WireDecision};
+use crate::protocol::client::{MAX_BATCH_SIZE, Namespace, WireDecision};
 use crate::protocol::error::WireError;
 use crate::server::dispatch::Dispatcher;
 use crate::telemetry::LogThrottle;
@@ -471,15 +471,16 @@ fn plan(
 
 /// Returns the inline policy for a limit override, or `None` if the limit is zero.
 ///
-/// The name depends only on the limit, so that there is one policy per distinct limit.
+/// The policy is named after the unit. A new number of requests therefore keeps the usage, while a
+/// descriptor that is sent with limits of two units has two counts, as in envoyproxy/ratelimit.
 fn override_policy(limit: RateLimitOverride) -> Result<Option<GrpcPolicy>, Status> {
-    let window_ms = match RateLimitUnit::try_from(limit.unit) {
-        Ok(RateLimitUnit::Second) => 1000,
-        Ok(RateLimitUnit::Minute) => 60_000,
-        Ok(RateLimitUnit::Hour) => 3_600_000,
-        Ok(RateLimitUnit::Day) => DAY_MS,
-        Ok(RateLimitUnit::Month) => 30 * DAY_MS,
-        Ok(RateLimitUnit::Year) => 365 * DAY_MS,
+    let (name, window_ms) = match RateLimitUnit::try_from(limit.unit) {
+        Ok(RateLimitUnit::Second) => ("second", 1000),
+        Ok(RateLimitUnit::Minute) => ("minute", 60_000),
+        Ok(RateLimitUnit::Hour) => ("hour", 3_600_000),
+        Ok(RateLimitUnit::Day) => ("day", DAY_MS),
+        Ok(RateLimitUnit::Month) => ("month", 30 * DAY_MS),
+        Ok(RateLimitUnit::Year) => ("year", 365 * DAY_MS),
         Ok(RateLimitUnit::Unknown) | Err(_) => {
             let problem = format!("unknown unit {} in a limit override", limit.unit);
             return Err(Status::invalid_argument(problem));
@@ -487,7 +488,8 @@ fn override_policy(limit: RateLimitOverride) -> Result<Option<GrpcPolicy>, Statu
     };
     let permits = u64::from(limit.requests_per_unit);
     Ok((permits > 0).then(|| GrpcPolicy::Inline {
-        name: format!("envoy:{permits}-per-{window_ms}ms"),
+        namespace: Namespace::Envoy,
+        name: name.to_owned(),
         permits,
         window_ms,
     }))

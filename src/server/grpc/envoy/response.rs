@@ -82,6 +82,7 @@ impl DescriptorOutcome {
                 name,
                 permits,
                 window_ms,
+                ..
             } => (
                 name,
                 Limit::from_millis(*permits, *window_ms).map(Limits::from),

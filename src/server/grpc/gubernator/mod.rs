@@ -47,6 +47,7 @@ use super::call::{
 };
 use crate::engine::{CheckMode, CheckResult};
 use crate::policy::{MAX_POLICY_NAME_BYTES, is_policy_name};
+use crate::protocol::client::Namespace;
 use crate::protocol::error::WireError;
 use crate::protocol::object::Object;
 use crate::server::dispatch::Dispatcher;
@@ -313,6 +314,7 @@ fn plan(request: &RateLimitReq, now_ms: i64) -> ItemAction {
         return ItemAction::Respond(stateless_response(request, now_ms));
     }
     let policy = GrpcPolicy::Inline {
+        namespace: Namespace::Gubernator,
         name: policy_name(&request.name),
         permits: request.limit.unsigned_abs(),
         window_ms: request.duration.unsigned_abs(),
