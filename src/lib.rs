@@ -100,7 +100,7 @@ pub use client::{Client, ClientBuilder, OnUnavailable, RetryPolicy};
 #[cfg(feature = "server")]
 pub use engine::{EngineError, Limiter, LimiterOptions};
 pub use policy::{Limit, Limits, Policy, PolicySet};
-pub use protocol::error::WireError;
+pub use protocol::error::{Outage, WireError};
 pub use transport::Role;
 pub use transport::tls::Credentials;
 pub use types::{Allowed, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, ReservationId, Source};

@@ -101,6 +101,7 @@ impl Error {
                 | WireError::Unavailable
                 | WireError::StorageFailed
                 | WireError::NotOwner { .. }
+                | WireError::CountsUnavailable { .. }
                 | WireError::ResponseLost => true,
                 WireError::UnknownPolicy { .. }
                 | WireError::KeyEmpty

@@ -125,6 +125,52 @@ pub enum WireError {
         /// Why the command was refused, and what to do instead.
         reason: String,
     },
+    /// The key's counts are unavailable, so the request was not carried out. A check gets this
+    /// error only if its policy has `on_failure = "deny"`. It says nothing about the key's usage.
+    #[error("the key's counts are unavailable: {cause}; try again in {retry_ms} ms")]
+    CountsUnavailable {
+        /// Why the counts are unavailable.
+        cause: Outage,
+        /// How long to wait before retrying.
+        retry_ms: u64,
+    },
+}
+
+/// The cause of [`WireError::CountsUnavailable`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum Outage {
+    /// The key's slot has no owner that the node can reach.
+    #[error("no owner of the key is reachable")]
+    OwnerUnreachable,
+    /// The owner cannot reach a quorum of the slot's replicas.
+    #[error("the key's owner cannot reach a quorum of replicas")]
+    NoQuorum,
+    /// Counts may have been lost less than one window ago.
+    #[error("the key is quarantined because counts were lost")]
+    Quarantine,
+}
+
+impl WireError {
+    /// Returns whether the key's counts could not be read or stored.
+    ///
+    /// A policy that fails open turns these errors into degraded decisions. So if a check fails
+    /// with one, its policy asks for the request to be rejected.
+    pub const fn is_outage(&self) -> bool {
+        matches!(
+            self,
+            Self::CountsUnavailable { .. } | Self::ResponseLost | Self::StorageFailed
+        )
+    }
+
+    /// Returns how long the node asks the caller to wait before retrying, if it says.
+    pub const fn retry_after_ms(&self) -> Option<u64> {
+        match self {
+            Self::CountsUnavailable { retry_ms, .. } => Some(*retry_ms),
+            Self::Overloaded { retry_ms } => Some(*retry_ms as u64),
+            _ => None,
+        }
+    }
 }
 
 impl From<KeyError> for WireError {

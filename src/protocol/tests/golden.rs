@@ -226,6 +226,13 @@ fn error_encodings_are_stable() {
             WireError::CommandRefused { reason: text() },
             "0400000013027879",
         ),
+        (
+            WireError::CountsUnavailable {
+                cause: crate::Outage::Quarantine,
+                retry_ms: 5,
+            },
+            "03000000140205",
+        ),
     ];
     for (error, golden) in cases {
         assert_golden(&error, golden);

@@ -257,7 +257,9 @@ pub(super) fn to_status(error: &WireError) -> Status {
         WireError::Overloaded { .. }
         | WireError::TooManyPolicies { .. }
         | WireError::TooManyReservations { .. } => Code::ResourceExhausted,
-        WireError::Unavailable | WireError::NotOwner { .. } => Code::Unavailable,
+        WireError::Unavailable
+        | WireError::NotOwner { .. }
+        | WireError::CountsUnavailable { .. } => Code::Unavailable,
         WireError::DeadlineExceeded => Code::DeadlineExceeded,
         WireError::ResponseLost => Code::Unknown,
         WireError::StorageFailed => Code::Internal,

@@ -159,6 +159,7 @@ impl From<&WireError> for Problem {
             WireError::ResponseLost => Self::ResponseLost,
             WireError::CommandRefused { .. } => Self::CommandRefused,
             WireError::Unavailable
+            | WireError::CountsUnavailable { .. }
             | WireError::NotOwner { .. }
             | WireError::VersionMismatch { .. } => Self::Unavailable,
             WireError::Malformed { .. }
@@ -259,12 +260,12 @@ impl From<&WireError> for ApiError {
     fn from(error: &WireError) -> Self {
         let problem = Problem::from(error);
         let api_error = problem.with_detail(error.to_string());
-        match error {
-            WireError::Overloaded { retry_ms } => api_error.with_retry_after(u64::from(*retry_ms)),
-            _ if problem == Problem::Unavailable => {
+        match error.retry_after_ms() {
+            Some(ms) => api_error.with_retry_after(ms),
+            None if problem == Problem::Unavailable => {
                 api_error.with_retry_after(UNAVAILABLE_RETRY_MS)
             }
-            _ => api_error,
+            None => api_error,
         }
     }
 }

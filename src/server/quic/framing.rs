@@ -141,6 +141,7 @@ fn without_text(error: &WireError) -> WireError {
         | WireError::UnknownReservation
         | WireError::BatchTooLarge { .. }
         | WireError::NotOwner { .. }
+        | WireError::CountsUnavailable { .. }
         | WireError::ResponseLost => {}
     }
     error

@@ -241,7 +241,9 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::Overloaded { .. } => "OVERLOADED",
         WireError::DeadlineExceeded => "TIMEOUT",
         // Redis clients know nothing about owners, and can simply retry.
-        WireError::Unavailable | WireError::NotOwner { .. } => "UNAVAILABLE",
+        WireError::Unavailable
+        | WireError::NotOwner { .. }
+        | WireError::CountsUnavailable { .. } => "UNAVAILABLE",
         WireError::StorageFailed => "STORAGEFAILED",
         WireError::InlineLimitsDisabled => "NOREQUESTLIMITS",
         WireError::InvalidInlineLimit { .. } => "BADLIMIT",

@@ -75,6 +75,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::BatchTooLarge { .. } => "batch_too_large",
             WireError::RoleRefused { .. } => "role_refused",
             WireError::NotOwner { .. } => "not_owner",
+            WireError::CountsUnavailable { .. } => "counts_unavailable",
             WireError::ResponseLost => "answer_lost",
             WireError::CommandRefused { .. } => "command_refused",
             _ => "refused",
