@@ -28,6 +28,9 @@ checkpoint_interval = \"1s\"
 format = \"json\"
 ";
 
+/// Added to the settings unless they configure the HTTP listener themselves.
+const HTTP: &str = "\n[http]\nlisten = \"127.0.0.1:0\"\n";
+
 /// The clients' timeout. It is generous because a busy machine can pause for seconds.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -96,9 +99,14 @@ impl Cluster {
         std::fs::write(dir.path().join("limits.toml"), policies).unwrap();
         let level = std::env::var("RATELIMIT_TEST_LOG_LEVEL");
         let level = level.map_or_else(|_| String::new(), |level| format!("level = \"{level}\"\n"));
+        let http = if settings.contains("[http]") {
+            ""
+        } else {
+            HTTP
+        };
         std::fs::write(
             dir.path().join("node.toml"),
-            format!("{SETTINGS}{level}{settings}"),
+            format!("{SETTINGS}{level}{settings}{http}"),
         )
         .unwrap();
         let authority = CertificateAuthority::create("test").unwrap();
@@ -224,7 +232,7 @@ impl Cluster {
         self.members[index].node.as_mut().unwrap()
     }
 
-    /// The address of a node's HTTP and gRPC listener, which the settings must enable.
+    /// The address of a node's HTTP and gRPC listener.
     pub(crate) fn http(&self, index: usize) -> SocketAddr {
         self.logged_address(index, "\"serving HTTP\"")
     }

@@ -1,8 +1,11 @@
-//! A minimal HTTP/1.1 client that opens one connection per request.
+//! Minimal HTTP/1.1 clients: blocking functions that open one connection per request, and an
+//! asynchronous [`Connection`] that is kept alive.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
 use super::HANG_TIMEOUT;
 
@@ -16,6 +19,22 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
+    fn parse(response: &str) -> std::io::Result<Self> {
+        let broken = || std::io::Error::other(format!("invalid HTTP response: {response:?}"));
+        let (head, body) = response.split_once("\r\n\r\n").ok_or_else(broken)?;
+        let status = head.split(' ').nth(1).and_then(|item| item.parse().ok());
+        Ok(Self {
+            status: status.ok_or_else(broken)?,
+            head: head.to_lowercase(),
+            body: body.to_owned(),
+        })
+    }
+
+    /// Parses the body as JSON.
+    pub(crate) fn json(&self) -> serde_json::Value {
+        serde_json::from_str(&self.body).unwrap_or_else(|error| unreachable!("{error} in {self:?}"))
+    }
+
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         let mut lines = self.head.lines().filter_map(|line| line.split_once(':'));
         lines
@@ -57,25 +76,66 @@ pub(crate) fn try_send(
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(HANG_TIMEOUT))?;
     stream.set_write_timeout(Some(HANG_TIMEOUT.max(Duration::from_secs(1))))?;
-    let mut lines = vec![
-        format!("{start} HTTP/1.1"),
-        "Host: test".to_owned(),
-        "Connection: close".to_owned(),
-    ];
+    let headers = [&["Connection: close"], headers].concat();
+    stream.write_all(encode(start, &headers, body).as_bytes())?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    Reply::parse(&String::from_utf8_lossy(&response))
+}
+
+fn encode(start: &str, headers: &[&str], body: &str) -> String {
+    let mut lines = vec![format!("{start} HTTP/1.1"), "Host: test".to_owned()];
     if !body.is_empty() {
         lines.push(format!("Content-Length: {}", body.len()));
     }
     lines.extend(headers.iter().map(|&line| line.to_owned()));
-    stream.write_all(format!("{}\r\n\r\n{body}", lines.join("\r\n")).as_bytes())?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response)?;
-    let response = String::from_utf8_lossy(&response).into_owned();
-    let broken = || std::io::Error::other(format!("invalid HTTP response: {response:?}"));
-    let (head, body) = response.split_once("\r\n\r\n").ok_or_else(broken)?;
-    let status = head.split(' ').nth(1).and_then(|item| item.parse().ok());
-    Ok(Reply {
-        status: status.ok_or_else(broken)?,
-        head: head.to_lowercase(),
-        body: body.to_owned(),
-    })
+    format!("{}\r\n\r\n{body}", lines.join("\r\n"))
+}
+
+/// A persistent connection. Its requests fail once the node has been killed.
+#[derive(Debug)]
+pub(crate) struct Connection(BufReader<tokio::net::TcpStream>);
+
+impl Connection {
+    pub(crate) async fn open(address: SocketAddr) -> Self {
+        let stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        Self(BufReader::new(stream))
+    }
+
+    pub(crate) async fn get(&mut self, path: &str) -> std::io::Result<Reply> {
+        self.send(&format!("GET {path}"), &[], "").await
+    }
+
+    pub(crate) async fn post(
+        &mut self,
+        path: &str,
+        body: &serde_json::Value,
+    ) -> std::io::Result<Reply> {
+        let headers = ["Content-Type: application/json"];
+        self.send(&format!("POST {path}"), &headers, &body.to_string())
+            .await
+    }
+
+    /// Sends a request. `start` is its method and path, such as `"POST /"`.
+    pub(crate) async fn send(
+        &mut self,
+        start: &str,
+        headers: &[&str],
+        body: &str,
+    ) -> std::io::Result<Reply> {
+        let request = encode(start, headers, body);
+        self.0.write_all(request.as_bytes()).await?;
+        tokio::time::timeout(HANG_TIMEOUT, self.read_reply()).await?
+    }
+
+    async fn read_reply(&mut self) -> std::io::Result<Reply> {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") && self.0.read_line(&mut head).await? > 0 {}
+        let mut reply = Reply::parse(&head)?;
+        let length = reply.header("content-length");
+        let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
+        self.0.read_exact(&mut body).await?;
+        reply.body = String::from_utf8_lossy(&body).into_owned();
+        Ok(reply)
+    }
 }
