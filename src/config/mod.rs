@@ -16,7 +16,7 @@ mod watch;
 pub use diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, Validated};
 pub use node::{
     AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, Password,
-    PasswordError, RespConfig, ServerConfig, StorageConfig, TableConfig,
+    PasswordError, RespConfig, ServerConfig, StorageConfig, TableConfig, TokenConfig,
 };
 pub use policies::{PolicyFile, render_policies};
 // Public only for `ratelimitd` and `ratelimitctl`.
@@ -28,4 +28,4 @@ pub use {
     watch::PolicyFileWatcher,
 };
 
-pub use crate::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom};
+pub use crate::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};

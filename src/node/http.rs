@@ -1,18 +1,18 @@
-//! Sets up the HTTP frontend: its settings, its bearer token and the source of its metrics.
+//! Sets up the HTTP frontend: its settings, its bearer tokens and the source of its metrics.
 
 use std::fs::File;
 use std::io::Read as _;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use super::certificates::{Certificates, load_https};
 use super::error::StartError;
 use super::listener::Listeners;
 use crate::cluster::controller::ClusterHandle;
-use crate::config::{BearerToken, HttpConfig, InvalidToken};
+use crate::config::{BearerToken, HttpConfig, InvalidToken, TokenConfig, TokenRole};
 use crate::engine::{Engine, clock};
-use crate::server::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
+use crate::server::{AccessToken, HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
 
 /// The rest of a longer token file is ignored.
 const MAX_TOKEN_FILE_BYTES: u64 = 4096;
@@ -22,7 +22,7 @@ const MAX_TOKEN_FILE_BYTES: u64 = 4096;
 pub(super) struct HttpHandle {
     address: SocketAddr,
     frontend: Arc<HttpFrontend>,
-    token_file: Option<PathBuf>,
+    config: HttpConfig,
 }
 
 impl HttpHandle {
@@ -41,7 +41,7 @@ impl HttpHandle {
             deny_status: config.deny_status,
             key_from: config.key_from.clone(),
             trusted_proxies: config.trusted_proxies,
-            token: load_token(config)?,
+            tokens: load_tokens(config)?,
             timeout: config.timeout,
             tls: certificates.https().cloned(),
             wall_ms: clock::wall_now_ms,
@@ -51,7 +51,7 @@ impl HttpHandle {
         Ok(Some(Self {
             address: listeners.bind(listen, &frontend)?,
             frontend,
-            token_file: config.token_file.clone(),
+            config: config.clone(),
         }))
     }
 
@@ -63,14 +63,10 @@ impl HttpHandle {
         &self.frontend
     }
 
-    /// Returns false if the token does not come from a file.
-    pub(super) fn reload_token(&self) -> Result<bool, StartError> {
-        let Some(file) = &self.token_file else {
-            return Ok(false);
-        };
-        let token = read_token_file(file).map_err(StartError::http)?;
-        self.frontend.set_token(&token);
-        Ok(true)
+    /// Replaces all tokens or none. Returns false if no token comes from a file.
+    pub(super) fn reload_tokens(&self) -> Result<bool, StartError> {
+        self.frontend.set_tokens(&load_tokens(&self.config)?);
+        Ok(self.config.token_file.is_some() || !self.config.tokens.is_empty())
     }
 }
 
@@ -79,7 +75,7 @@ pub fn check_http_files(config: &HttpConfig) -> Vec<StartError> {
     if config.listen.is_none() {
         return Vec::new();
     }
-    let errors = [load_https(config).err(), load_token(config).err()];
+    let errors = [load_https(config).err(), load_tokens(config).err()];
     errors.into_iter().flatten().collect()
 }
 
@@ -92,13 +88,34 @@ enum TokenFileError {
     },
     #[error("there is no token in {path}; generate one with: openssl rand -hex 32")]
     Parse { path: String, source: InvalidToken },
+    #[error("{path} has the same token as {other}; give each entry a token of its own")]
+    Duplicate { path: String, other: String },
 }
 
-fn load_token(config: &HttpConfig) -> Result<Option<BearerToken>, StartError> {
-    match &config.token_file {
-        Some(file) => read_token_file(file).map(Some).map_err(StartError::http),
-        None => Ok(config.token.clone()),
+fn load_tokens(config: &HttpConfig) -> Result<Vec<AccessToken>, StartError> {
+    let embedded = config.token.clone();
+    let mut tokens =
+        Vec::from_iter(embedded.map(|secret| AccessToken::admin("http.token", secret)));
+    let shorthand = config.token_file.as_ref();
+    let shorthand = shorthand.map(|file| TokenConfig::new(file, TokenRole::Admin));
+    for entry in shorthand.iter().chain(&config.tokens) {
+        let name = entry.file.display().to_string();
+        let secret = read_token_file(&entry.file).map_err(StartError::http)?;
+        if let Some(other) = tokens.iter().find(|token| token.secret == secret) {
+            let other = other.name.clone();
+            return Err(StartError::http(TokenFileError::Duplicate {
+                path: name,
+                other,
+            }));
+        }
+        tokens.push(AccessToken {
+            name,
+            secret,
+            role: entry.role,
+            policies: entry.policies.clone(),
+        });
     }
+    Ok(tokens)
 }
 
 fn read_token_file(file: &Path) -> Result<BearerToken, TokenFileError> {

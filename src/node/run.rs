@@ -232,14 +232,14 @@ impl Node {
         self.certificates.reload_https()
     }
 
-    /// Reloads the HTTP bearer token. Returns false if there is no token file.
+    /// Reloads the HTTP bearer tokens. Returns false if there is no token file.
     ///
     /// # Errors
-    /// [`StartError::Http`]. The old token stays in use.
-    pub fn reload_token(&self) -> Result<bool, StartError> {
+    /// [`StartError::Http`]. All old tokens stay in use.
+    pub fn reload_tokens(&self) -> Result<bool, StartError> {
         self.http
             .as_ref()
-            .map_or(Ok(false), HttpHandle::reload_token)
+            .map_or(Ok(false), HttpHandle::reload_tokens)
     }
 
     /// Reloads the password of the Redis protocol. Authenticated connections stay open. Returns

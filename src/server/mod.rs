@@ -16,10 +16,12 @@
 //! using up a limit. Invalid input ends the offending stream or connection and affects no other.
 
 mod admission;
+mod auth;
 mod backend;
 mod dispatch;
 mod grpc;
 mod http;
+mod long_key;
 mod per_host;
 mod quic;
 mod resp;
@@ -37,6 +39,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 pub(crate) use self::admission::ServerLimits;
+pub(crate) use self::auth::AccessToken;
 pub(crate) use self::backend::Backend;
 pub(crate) use self::dispatch::Dispatcher;
 pub(crate) use self::http::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};

@@ -1,4 +1,4 @@
-//! Constant-time verification of the RESP password and the HTTP bearer token.
+//! Constant-time verification of the RESP password and of bearer tokens.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,31 +7,43 @@ use parking_lot::RwLock;
 use ring::digest::{Digest, SHA256, digest};
 use subtle::ConstantTimeEq as _;
 
-/// A replaceable secret. Clones share the same value.
-///
-/// Only its hash is stored and compared, so timing reveals neither the secret's length nor a
-/// matching prefix.
-#[derive(Clone)]
-pub(super) struct Secret(Arc<RwLock<Digest>>);
+/// The hash of a secret. Comparing hashes in constant time reveals neither the secret's length nor
+/// a matching prefix.
+#[derive(Clone, Copy)]
+pub(super) struct SecretHash(Digest);
 
-impl Secret {
-    pub(super) fn new(secret: &[u8]) -> Self {
-        Self(Arc::new(RwLock::new(digest(&SHA256, secret))))
-    }
-
-    pub(super) fn replace(&self, secret: &[u8]) {
-        *self.0.write() = digest(&SHA256, secret);
-    }
-
-    pub(super) fn matches(&self, candidate: &[u8]) -> bool {
-        let candidate = digest(&SHA256, candidate);
-        let secret = *self.0.read();
-        secret.as_ref().ct_eq(candidate.as_ref()).into()
+impl SecretHash {
+    pub(super) fn of(secret: &[u8]) -> Self {
+        Self(digest(&SHA256, secret))
     }
 }
 
-impl fmt::Debug for Secret {
+impl PartialEq for SecretHash {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.as_ref().ct_eq(other.0.as_ref()).into()
+    }
+}
+
+impl fmt::Debug for SecretHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
+        f.write_str("SecretHash(..)")
+    }
+}
+
+/// A replaceable secret. Clones share the same value.
+#[derive(Debug, Clone)]
+pub(super) struct Secret(Arc<RwLock<SecretHash>>);
+
+impl Secret {
+    pub(super) fn new(secret: &[u8]) -> Self {
+        Self(Arc::new(RwLock::new(SecretHash::of(secret))))
+    }
+
+    pub(super) fn replace(&self, secret: &[u8]) {
+        *self.0.write() = SecretHash::of(secret);
+    }
+
+    pub(super) fn matches(&self, candidate: &[u8]) -> bool {
+        SecretHash::of(candidate) == *self.0.read()
     }
 }

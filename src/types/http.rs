@@ -2,21 +2,42 @@
 
 use std::fmt;
 
-/// Where to take the key from when an HTTP request does not specify one.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+/// A source for the key of an HTTP request that does not specify one. Header names are lowercase.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum KeyFrom {
-    /// Every request must specify its key. This is the default.
-    #[default]
-    Request,
-    /// The value of the header with this lowercase name.
+    /// `"header:NAME"`: the value of this header, or its hash if it is too long for a key.
     Header(String),
-    /// The client's IP address. For IPv6 this is the /64 prefix, which usually identifies one
-    /// customer.
+    /// `"address:NAME"`: the IP address that a proxy has written into this header.
+    AddressHeader(String),
+    /// `"client-address"`: the IP address that the outermost trusted proxy has appended to
+    /// `X-Forwarded-For`. Without trusted proxies, the address of the connection.
     ClientAddress,
+    /// `"forwarded"`: like [`Self::ClientAddress`], but from `Forwarded` (RFC 7239).
+    Forwarded,
 }
 
-/// The secret that authorizes HTTP requests which modify counts. Its `Debug` output is redacted.
+/// What a bearer token permits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum TokenRole {
+    /// Check, reserve and read usage.
+    Client,
+    /// Also reset keys, and read and replace the policies.
+    Admin,
+}
+
+impl TokenRole {
+    /// Returns the spelling in `node.toml`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Client => "client",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+/// A secret that authorizes HTTP and gRPC requests. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BearerToken(String);
 

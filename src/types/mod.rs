@@ -48,7 +48,7 @@ pub(crate) use hash::KeyHash;
 pub(crate) use hash::StateId;
 pub use header_style::HeaderStyle;
 #[cfg(feature = "server")]
-pub use http::{BearerToken, InvalidToken, KeyFrom};
+pub use http::{BearerToken, InvalidToken, KeyFrom, TokenRole};
 pub(crate) use key::validate_key;
 pub use key::{KeyError, MAX_KEY_BYTES};
 #[cfg(feature = "server")]

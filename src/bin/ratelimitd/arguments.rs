@@ -35,7 +35,7 @@ const SERVE_HELP: &str = "\
 Every option except --config is also a key in node.toml (see config/node.toml). The command line
 takes precedence.
 
-SIGHUP reloads the policy file, certificates, token and password. Changes to the policy file are
+SIGHUP reloads the policy file, certificates, tokens and password. Changes to the policy file are
 also picked up automatically. SIGTERM or SIGINT shuts the node down gracefully: it hands its slots
 off (for at most `drain_timeout`, 30 s by default), finishes requests in flight, syncs all counts
 and exits with status 0. A second signal makes it exit immediately.

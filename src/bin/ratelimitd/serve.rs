@@ -207,13 +207,13 @@ async fn any_stepped_down(nodes: &[Node]) {
     futures_util::future::select_all(all).await;
 }
 
-/// Reloads certificates, token and password. Whatever fails to load keeps its old value.
+/// Reloads certificates, tokens and password. Whatever fails to load keeps its old value.
 fn reload_secrets(nodes: &[Node]) {
     let results = nodes.iter().flat_map(|node| {
         [
             ("the node certificate", node.reload_certificate()),
             ("the HTTPS certificate", node.reload_http_certificate()),
-            ("the bearer token", node.reload_token()),
+            ("the bearer tokens", node.reload_tokens()),
             ("the [resp] password", node.reload_password()),
         ]
     });

@@ -8,7 +8,7 @@ use std::path::Path;
 use super::sections::{ClusterConfig, HttpConfig, RespConfig};
 use crate::config::diagnostic::{Diagnostic, Severity};
 use crate::config::source::{SourceFile, Span};
-use crate::types::{KeyFrom, MAX_WEIGHT, parse_host_port};
+use crate::types::{KeyFrom, MAX_WEIGHT, TokenRole, parse_host_port};
 
 const MAX_SEEDS: usize = 32;
 const MAX_ZONE_BYTES: usize = 64;
@@ -204,9 +204,11 @@ pub(super) fn has_data(data_dir: &Path) -> bool {
 
 pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
     let mut problems = Vec::from_iter(check_http_tls(http));
+    let needs_token = http.tokens.iter().any(|t| t.role == TokenRole::Client);
     if let Some(listen) = http.listen
         && !is_loopback(listen)
         && http.tls_client_ca.is_none()
+        && !needs_token
     {
         let scheme = if http.tls_cert.is_some() {
             "https"
@@ -214,14 +216,46 @@ pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
             "http"
         };
         let message = format!(
-            "{scheme}://{listen} is unauthenticated: anyone who can reach it can consume and \
-             refund permits"
+            "{scheme}://{listen} is unauthenticated: anyone who can reach it can consume permits"
         );
-        let hint = "restrict access to your proxies, listen on 127.0.0.1, or set `tls_client_ca`";
+        let hint = "add a client token in [[http.tokens]], set `tls_client_ca`, or restrict \
+                    access to your proxies";
         problems.push(SettingProblem::warning("http.listen", message).hint(hint));
     }
-    if http.trusted_proxies > 0 && http.key_from != KeyFrom::ClientAddress {
-        let message = "`trusted_proxies` has no effect unless `key_from` is \"client-address\"";
+    for (index, token) in http.tokens.iter().enumerate() {
+        if token.policies.as_ref().is_some_and(Vec::is_empty) {
+            let key = format!("http.tokens.{index}.policies");
+            let problem = SettingProblem::error(&key, "`policies` is empty");
+            problems.push(problem.hint("remove it to permit all policies"));
+        }
+    }
+    problems.extend(check_key_from(http, needs_token));
+    problems
+}
+
+fn check_key_from(http: &HttpConfig, needs_token: bool) -> Vec<SettingProblem> {
+    let mut problems = Vec::new();
+    let uses = |source| http.key_from.contains(&source);
+    let uses_header = |name: &str| uses(KeyFrom::Header(name.to_owned()));
+    if needs_token && uses_header("authorization") {
+        let message = "the key cannot come from `Authorization`, which carries the client token";
+        let hint =
+            "have the proxy copy its client's header to another, such as \"header:x-api-key\"";
+        problems.push(SettingProblem::error("http.key_from", message).hint(hint));
+    }
+    if uses_header("forwarded") || uses_header("x-forwarded-for") {
+        let message = "clients can choose their own key by sending this header themselves";
+        let hint = "use \"forwarded\" or \"client-address\", with `trusted_proxies`";
+        problems.push(SettingProblem::warning("http.key_from", message).hint(hint));
+    }
+    if http.trusted_proxies == 0 && uses(KeyFrom::Forwarded) {
+        let message = "\"forwarded\" requires `trusted_proxies`";
+        let hint = "set it to the number of your proxies that append to `Forwarded`";
+        problems.push(SettingProblem::error("http.key_from", message).hint(hint));
+    }
+    if http.trusted_proxies > 0 && !uses(KeyFrom::ClientAddress) && !uses(KeyFrom::Forwarded) {
+        let message = "`trusted_proxies` has no effect unless `key_from` is \"client-address\" or \
+                       \"forwarded\"";
         problems.push(SettingProblem::warning("http.trusted_proxies", message));
     }
     problems

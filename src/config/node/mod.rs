@@ -18,7 +18,7 @@ use checks::{Origins, SettingProblem};
 pub use overrides::NodeOverrides;
 pub use sections::{
     ClockConfig, ClusterConfig, HttpConfig, LogConfig, Password, PasswordError, RespConfig,
-    ServerConfig, StorageConfig, TableConfig,
+    ServerConfig, StorageConfig, TableConfig, TokenConfig,
 };
 use serde::{Deserialize, Deserializer};
 use toml::de::{DeTable, DeValue};
@@ -47,8 +47,8 @@ const TABLES: &[TableKeys<'_>] = &[
     ("server", &["max_connections", "max_in_flight", "drain_timeout"]),
     ("log", &["format", "level", "otlp"]),
     ("http", &[
-        "listen", "headers", "deny_status", "key_from", "trusted_proxies", "token_file", "timeout",
-        "tls_cert", "tls_key", "tls_client_ca",
+        "listen", "headers", "deny_status", "key_from", "trusted_proxies", "token_file", "tokens",
+        "timeout", "tls_cert", "tls_key", "tls_client_ca",
     ]),
     ("resp", &["listen", "password", "password_file"]),
 ];
@@ -178,7 +178,8 @@ impl NodeConfig {
             self.http.tls_client_ca.as_mut(),
             self.resp.password_file.as_mut(),
         ];
-        for path in paths.into_iter().flatten() {
+        let token_files = self.http.tokens.iter_mut().map(|token| &mut token.file);
+        for path in paths.into_iter().flatten().chain(token_files) {
             *path = base.join(&path);
         }
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::values::{self, DAY, HOUR, MINUTE, SECOND};
 use crate::telemetry::LogFormat;
-use crate::types::{BearerToken, HeaderStyle, KeyFrom, MAX_WEIGHT};
+use crate::types::{BearerToken, HeaderStyle, KeyFrom, MAX_WEIGHT, TokenRole};
 
 const MAX_PASSWORD_BYTES: usize = 512;
 
@@ -209,21 +209,23 @@ pub struct HttpConfig {
     /// 403. Default: 429.
     #[serde(deserialize_with = "values::integer::<_, _, 400, 599>")]
     pub deny_status: u16,
-    /// Where the key comes from if the request does not specify one: `"request"` (it must),
-    /// `"client-address"` or `"header:NAME"`. Default: `"request"`.
+    /// Where the key comes from if the request does not specify one. The first source that the
+    /// request has is used. Default: none (`"request"`), so every request must specify its key.
     #[serde(deserialize_with = "values::key_from")]
-    pub key_from: KeyFrom,
-    /// The number of reverse proxies whose `X-Forwarded-For` entries are trusted, 0 to 16.
-    /// Default: 0, which uses the address of the connection.
+    pub key_from: Vec<KeyFrom>,
+    /// The number of reverse proxies whose `X-Forwarded-For` or `Forwarded` entries are trusted, 0
+    /// to 16. Default: 0, which uses the address of the connection.
     #[serde(deserialize_with = "values::integer::<_, _, 0, 16>")]
     pub trusted_proxies: usize,
-    /// The bearer token that is required to inspect and reset keys. This is for programs that embed
-    /// a node; `node.toml` accepts only `token_file`.
+    /// An admin token for programs that embed a node. `node.toml` accepts tokens only in files.
     #[serde(skip)]
     pub token: Option<BearerToken>,
-    /// A file that contains the bearer token. Without a token, keys cannot be inspected or reset.
+    /// A file that contains an admin token: shorthand for one entry of `tokens`.
     #[serde(deserialize_with = "values::path")]
     pub token_file: Option<PathBuf>,
+    /// `[[http.tokens]]`. Once any is a client token, every check over HTTP and gRPC needs a token.
+    /// Without an admin token, the admin endpoints are disabled. Default: none.
+    pub tokens: Vec<TokenConfig>,
     /// The timeout of requests that do not specify one, 1 ms to 1 min. Default: 1 s.
     #[serde(deserialize_with = "values::duration::<_, 1, MINUTE>")]
     pub timeout: Duration,
@@ -245,14 +247,43 @@ impl Default for HttpConfig {
             listen: None,
             headers: HeaderStyle::Ietf,
             deny_status: 429,
-            key_from: KeyFrom::default(),
+            key_from: Vec::new(),
             trusted_proxies: 0,
             token: None,
             token_file: None,
+            tokens: Vec::new(),
             timeout: Duration::from_secs(1),
             tls_cert: None,
             tls_key: None,
             tls_client_ca: None,
+        }
+    }
+}
+
+/// `[[http.tokens]]`: a bearer token and what it permits.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table with `file` and `role`")]
+#[non_exhaustive]
+pub struct TokenConfig {
+    /// A file that contains the token.
+    #[serde(deserialize_with = "values::path")]
+    pub file: PathBuf,
+    /// `"client"` or `"admin"`.
+    #[serde(deserialize_with = "values::token_role")]
+    pub role: TokenRole,
+    /// The names of the policies and inline limits that the token may use, in which `*` matches any
+    /// text. An admin token with this setting cannot read or replace the policy file. Default:
+    /// `None`, which permits all.
+    pub policies: Option<Vec<String>>,
+}
+
+impl TokenConfig {
+    /// Returns a token for all policies.
+    pub fn new(file: impl Into<PathBuf>, role: TokenRole) -> Self {
+        Self {
+            file: file.into(),
+            role,
+            policies: None,
         }
     }
 }

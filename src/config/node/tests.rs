@@ -156,9 +156,10 @@ fn a_file_can_set_every_key() {
             listen: Some("127.0.0.1:8".parse().unwrap()),
             headers: HeaderStyle::Both,
             deny_status: 403,
-            key_from: KeyFrom::ClientAddress,
+            key_from: vec![KeyFrom::ClientAddress],
             trusted_proxies: 2,
             token: None,
+            tokens: Vec::new(),
             token_file: Some(dir.path().join("token")),
             timeout: Duration::from_millis(250),
             tls_cert: Some(dir.path().join("tls/own.pem")),
@@ -492,18 +493,26 @@ fn only_loopback_addresses_are_private() {
 }
 
 #[test]
-fn key_from_accepts_request_client_address_or_a_header() {
-    let header = KeyFrom::Header("x-api-key".into());
+fn key_from_accepts_one_source_or_a_list() {
+    let header = || KeyFrom::Header("x-api-key".into());
+    let address = KeyFrom::AddressHeader("x-real-ip".into());
     for (text, expected) in [
-        ("request", Some(KeyFrom::Request)),
-        ("client-address", Some(KeyFrom::ClientAddress)),
-        ("header:X-API-Key", Some(header)),
-        ("header:", None),
-        ("header:a b", None),
-        ("headers:a", None),
-        ("x-api-key", None),
+        ("'request'", Some(vec![])),
+        ("'client-address'", Some(vec![KeyFrom::ClientAddress])),
+        ("'header:X-Api-Key'", Some(vec![header()])),
+        ("'header: x-api-key'", Some(vec![header()])),
+        ("'address:X-Real-IP'", Some(vec![address])),
+        (
+            "['header:x-api-key', 'forwarded']",
+            Some(vec![header(), KeyFrom::Forwarded]),
+        ),
+        ("'header:'", None),
+        ("'header:a b'", None),
+        ("'x-api-key'", None),
+        ("['request', 'forwarded']", None),
+        ("[1]", None),
     ] {
-        let config = parse_text(&format!("http.key_from = \"{text}\"")).ok();
+        let config = parse_text(&format!("http.key_from = {text}")).ok();
         assert_eq!(config.map(|c| c.http.key_from), expected, "{text}");
     }
 }

@@ -13,7 +13,7 @@ use serde::de::{Deserialize, Deserializer, Error, Visitor};
 use crate::config::suggest;
 use crate::config::units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
 use crate::telemetry::{LogFormat, check_level};
-use crate::types::{HeaderStyle, KeyFrom};
+use crate::types::{HeaderStyle, KeyFrom, TokenRole};
 
 // Units for the bounds of `duration`, in milliseconds.
 pub(super) const SECOND: u64 = 1000;
@@ -133,14 +133,45 @@ pub(super) fn log_level<'de, D: Deserializer<'de>>(de: D) -> Result<String, D::E
     Ok(level)
 }
 
-pub(super) fn key_from<'de, D: Deserializer<'de>>(de: D) -> Result<KeyFrom, D::Error> {
-    let expected = "\"request\", \"client-address\" or a header such as \"header:x-api-key\"";
-    let text = string(de, expected)?;
-    match (text.as_str(), text.strip_prefix("header:").map(str::trim)) {
-        ("request", _) => Ok(KeyFrom::Request),
-        ("client-address", _) => Ok(KeyFrom::ClientAddress),
-        (_, Some(name)) if is_header_name(name) => Ok(KeyFrom::Header(name.to_ascii_lowercase())),
-        _ => Err(Error::custom(format!("expected {expected}"))),
+pub(super) fn token_role<'de, D: Deserializer<'de>>(de: D) -> Result<TokenRole, D::Error> {
+    one_of(
+        de,
+        &[TokenRole::Client, TokenRole::Admin],
+        TokenRole::as_str,
+    )
+}
+
+/// Deserializes `"request"`, one source, or a list of sources.
+pub(super) fn key_from<'de, D: Deserializer<'de>>(de: D) -> Result<Vec<KeyFrom>, D::Error> {
+    #[derive(serde::Deserialize)]
+    #[serde(untagged)]
+    enum Sources {
+        One(String),
+        List(Vec<String>),
+    }
+
+    let sources = match Sources::deserialize(de) {
+        Ok(Sources::One(text)) if text == "request" => Some(Vec::new()),
+        Ok(Sources::One(text)) => key_source(&text).map(|source| vec![source]),
+        Ok(Sources::List(texts)) => texts.iter().map(|text| key_source(text)).collect(),
+        Err(_) => None,
+    };
+    sources.ok_or_else(|| {
+        Error::custom(
+            "expected \"request\", or one or a list of \"client-address\", \"forwarded\", \
+             \"header:NAME\" and \"address:NAME\"",
+        )
+    })
+}
+
+fn key_source(text: &str) -> Option<KeyFrom> {
+    let header = |name: &str| is_header_name(name.trim()).then(|| name.trim().to_ascii_lowercase());
+    match text.split_once(':') {
+        Some(("header", name)) => header(name).map(KeyFrom::Header),
+        Some(("address", name)) => header(name).map(KeyFrom::AddressHeader),
+        None if text == "client-address" => Some(KeyFrom::ClientAddress),
+        None if text == "forwarded" => Some(KeyFrom::Forwarded),
+        _ => None,
     }
 }
 

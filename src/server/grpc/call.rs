@@ -1,9 +1,7 @@
 //! Building blocks of the Envoy and Gubernator services: deadlines, owned checks and status codes.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
-use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -14,7 +12,8 @@ use crate::protocol::client::{
 };
 use crate::protocol::error::WireError;
 use crate::server::dispatch::Dispatcher;
-use crate::types::{MAX_KEY_BYTES, MonoTime, SlotTime};
+use crate::server::long_key::shorten;
+use crate::types::{MonoTime, SlotTime};
 
 /// Enough for a thousand checks with the longest keys and policy names.
 pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 20;
@@ -87,11 +86,7 @@ pub(super) struct GrpcCheck {
 impl GrpcCheck {
     /// A key that is too long is replaced by its hash.
     pub(super) fn new(policy: GrpcPolicy, key: String, cost: u64) -> Self {
-        let key = if key.len() > MAX_KEY_BYTES {
-            prefixed_sha256("sha256:", &key)
-        } else {
-            key
-        };
+        let key = shorten(key.into()).into_owned();
         Self { policy, key, cost }
     }
 
@@ -229,15 +224,6 @@ fn refunded_permits(response: ResponseBody) -> Result<u64, WireError> {
         ResponseBody::Refunded { permits } => Ok(permits),
         other => Err(other.into_error().unwrap_or(WireError::Unavailable)),
     }
-}
-
-/// Returns `prefix` followed by the SHA-256 of `text` in hexadecimal.
-pub(super) fn prefixed_sha256(prefix: &str, text: &str) -> String {
-    let mut hashed = prefix.to_owned();
-    for byte in digest(&SHA256, text.as_bytes()).as_ref() {
-        write!(hashed, "{byte:02x}").expect("writing to a String cannot fail");
-    }
-    hashed
 }
 
 /// Converts an error to a gRPC status. Envoy treats every status but `OK` as a failure of the

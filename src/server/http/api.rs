@@ -1,7 +1,6 @@
 //! The REST API: checks, and the token-protected endpoints that peek at or reset a key.
 
 use std::borrow::Cow;
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,10 +8,11 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::Response;
-use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use http::header::AUTHORIZATION;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, Method, StatusCode};
+use http::{Method, StatusCode};
 
+use super::key_source::{HeaderLookup as _, KeySource};
 use super::request::{
     BodyReader, BufferedBody, HttpLimits, Param, QueryParams, bad_request, decode_path, parse_json,
     require_json,
@@ -22,15 +22,11 @@ use crate::engine::CheckMode;
 use crate::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::http::{BatchBody, SingleCheckBody};
+use crate::server::auth::Authenticator;
 use crate::server::dispatch::Dispatcher;
-use crate::server::per_host::address_key;
-use crate::server::secret::Secret;
 use crate::server::tcp::RemoteAddress;
-use crate::types::{BearerToken, MAX_KEY_BYTES};
 
 const DEFAULT_COST: u64 = 1;
-
-const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The state of the REST API's handlers.
 #[derive(Debug)]
@@ -38,7 +34,7 @@ pub(super) struct CheckApi {
     dispatcher: Dispatcher,
     renderer: ResponseRenderer,
     key_source: KeySource,
-    auth: BearerAuth,
+    auth: Authenticator,
     /// Only the query string can override this. A header must not, because proxies forward their
     /// clients' headers, and a client could use a tiny timeout to make the node give up on the
     /// key's owner.
@@ -51,7 +47,7 @@ impl CheckApi {
         dispatcher: Dispatcher,
         renderer: ResponseRenderer,
         key_source: KeySource,
-        auth: BearerAuth,
+        auth: Authenticator,
         default_timeout: Duration,
         limits: &HttpLimits,
     ) -> Self {
@@ -97,21 +93,6 @@ impl CheckApi {
             CheckMode::Peek => self.renderer.peek(view),
         })
     }
-
-    /// Returns the key of a request that does not specify one.
-    fn extract_key(&self, headers: &HeaderMap, remote: IpAddr) -> Result<String, ApiError> {
-        let key = self.key_source.extract(headers, remote);
-        // A missing or invalid key header is the fault of the proxy's client. With a custom deny
-        // status, reject it with that status: nginx's `auth_request` treats any other as a failure
-        // of the node.
-        let deny_status = self.renderer.deny_status();
-        if matches!(self.key_source, KeySource::Header(_))
-            && deny_status != StatusCode::TOO_MANY_REQUESTS
-        {
-            return key.map_err(|error| error.with_status(deny_status));
-        }
-        key
-    }
 }
 
 /// `GET`, `HEAD` and `POST /v1/check/{policy}`.
@@ -147,7 +128,7 @@ pub(super) async fn check(
     let cost = query_or_body("cost", query.cost, fields.cost)?;
     let key = match key {
         Some(key) => key,
-        None => api.extract_key(&head.headers, remote)?.into(),
+        None => api.key_source.extract(&head.headers, remote)?,
     };
     let response = api.decide(&policy, &key, cost, CheckMode::Consume, query.timeout);
     Ok(response.await?.map(Body::from))
@@ -166,9 +147,9 @@ pub(super) async fn check_batch(
     let BatchBody { checks: items } = parse_json(body.bytes())?;
     validate_batch_size(items.len())?;
     let default_key = if items.iter().any(|item| item.key.is_none()) {
-        api.extract_key(&head.headers, remote)?
+        api.key_source.extract(&head.headers, remote)?
     } else {
-        String::new()
+        Cow::default()
     };
     let checks: Vec<_> = items
         .iter()
@@ -195,8 +176,9 @@ pub(super) async fn peek(
     State(api): State<Arc<CheckApi>>,
     head: Parts,
 ) -> Result<Response, ApiError> {
-    api.auth.authorize(&head.headers)?;
+    let caller = api.auth.authenticate(head.headers.first(&AUTHORIZATION))?;
     let (policy, key) = parse_key_path(head.uri.path())?;
+    caller.may_administer(&policy)?;
     let query = QueryParams::parse(head.uri.query(), &[Param::Cost, Param::TimeoutMs])?;
     let response = api.decide(&policy, &key, query.cost, CheckMode::Peek, query.timeout);
     Ok(response.await?.map(Body::from))
@@ -207,8 +189,9 @@ pub(super) async fn reset(
     State(api): State<Arc<CheckApi>>,
     head: Parts,
 ) -> Result<StatusCode, ApiError> {
-    api.auth.authorize(&head.headers)?;
+    let caller = api.auth.authenticate(head.headers.first(&AUTHORIZATION))?;
     let (policy, key) = parse_key_path(head.uri.path())?;
+    caller.may_administer(&policy)?;
     let query = QueryParams::parse(head.uri.query(), &[Param::TimeoutMs])?;
     let timeout = query.timeout.unwrap_or(api.default_timeout);
     let target = PolicyKey::named(&policy, &key);
@@ -251,221 +234,4 @@ fn validate_batch_size(size: usize) -> Result<(), ApiError> {
 
 fn saturate_u32(value: usize) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)
-}
-
-/// Derives the key of a request that does not specify one (the `key_from` setting).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum KeySource {
-    /// Requests must specify their key.
-    None,
-    Header(HeaderName),
-    /// The client's address, as recorded in `X-Forwarded-For` by the outermost trusted proxy, or
-    /// the address of the TCP peer if there are no trusted proxies.
-    Address {
-        trusted_proxies: usize,
-    },
-}
-
-impl KeySource {
-    fn extract(&self, headers: &HeaderMap, remote: IpAddr) -> Result<String, ApiError> {
-        match self {
-            Self::None => Err(Problem::KeyEmpty.with_detail(
-                "missing key; pass `key` in the query or the body, or set key_from in [http] of \
-                 node.toml",
-            )),
-            Self::Header(name) => header_key(headers, name),
-            Self::Address { trusted_proxies: 0 } => Ok(address_key(remote)),
-            Self::Address { trusted_proxies } => {
-                forwarded_address(headers, *trusted_proxies).map(address_key)
-            }
-        }
-    }
-}
-
-fn header_key(headers: &HeaderMap, name: &HeaderName) -> Result<String, ApiError> {
-    let mut values = headers.get_all(name).iter();
-    let value = values.next().map(|value| value.as_bytes().trim_ascii());
-    if values.next().is_some() {
-        return Err(bad_request(format!("duplicate key header {name}")));
-    }
-    let value = value
-        .filter(|value| !value.is_empty())
-        .ok_or_else(|| Problem::KeyEmpty.with_detail(format!("missing key header {name}")))?;
-    let key = std::str::from_utf8(value)
-        .map_err(|_| bad_request(format!("the key header {name} must be UTF-8")))?;
-    if key.len() > MAX_KEY_BYTES {
-        let bytes = saturate_u32(key.len());
-        return Err(WireError::KeyTooLong { bytes }.into());
-    }
-    Ok(key.to_owned())
-}
-
-/// Returns the `X-Forwarded-For` entry that the outermost of `trusted_proxies` (at least one)
-/// appended. Entries to its left come from the client and may be forged.
-fn forwarded_address(headers: &HeaderMap, trusted_proxies: usize) -> Result<IpAddr, ApiError> {
-    headers
-        .get_all(X_FORWARDED_FOR)
-        .iter()
-        .rev()
-        .flat_map(|value| value.as_bytes().rsplit(|&byte| byte == b','))
-        .nth(trusted_proxies - 1)
-        .and_then(|entry| parse_address(std::str::from_utf8(entry).ok()?.trim()))
-        .ok_or_else(|| {
-            bad_request(format!(
-                "X-Forwarded-For has no valid client address from the outermost of \
-                 {trusted_proxies} trusted proxies"
-            ))
-        })
-}
-
-/// Parses an IP address and discards any port or zone (`fe80::1%eth0`).
-fn parse_address(text: &str) -> Option<IpAddr> {
-    if let Some((address, _zone)) = text.split_once('%') {
-        return address.strip_prefix('[').unwrap_or(address).parse().ok();
-    }
-    let unbracketed = text
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
-    let address = unbracketed.unwrap_or(text).parse().ok();
-    address.or_else(|| text.parse::<SocketAddr>().ok().map(|socket| socket.ip()))
-}
-
-/// Guards `/v1/keys` with the node's bearer token. Clones share the token.
-#[derive(Debug, Clone)]
-pub(super) struct BearerAuth(Option<Secret>);
-
-impl BearerAuth {
-    pub(super) fn new(token: Option<&BearerToken>) -> Self {
-        Self(token.map(|token| Secret::new(token.as_bytes())))
-    }
-
-    /// Replaces the token. Has no effect if none was configured.
-    pub(super) fn set_token(&self, token: &BearerToken) {
-        if let Some(secret) = &self.0 {
-            secret.replace(token.as_bytes());
-        }
-    }
-
-    /// Rejects every request if no token is configured.
-    fn authorize(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let Some(secret) = &self.0 else {
-            return Err(Problem::NoToken.with_detail(
-                "this node has no bearer token; set token_file in [http] of node.toml",
-            ));
-        };
-        let presented = headers
-            .get(AUTHORIZATION)
-            .and_then(|value| value.as_bytes().split_at_checked("bearer ".len()))
-            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "))
-            .map(|(_, token)| token.trim_ascii());
-        if secret.matches(presented.unwrap_or_default()) {
-            return Ok(());
-        }
-        Err(Problem::Unauthorized
-            .with_detail("missing or invalid token; send Authorization: Bearer TOKEN")
-            .with_header(WWW_AUTHENTICATE, "Bearer"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use http::HeaderValue;
-
-    use super::*;
-
-    type Expected = Result<&'static str, Problem>;
-
-    /// Extracts the key from a request that has the header `name` once for each of `values`.
-    fn extract(
-        source: &KeySource,
-        remote: &str,
-        name: &'static str,
-        values: &[impl AsRef<[u8]>],
-    ) -> Result<String, Problem> {
-        let mut headers = HeaderMap::new();
-        for value in values {
-            headers.append(name, HeaderValue::from_bytes(value.as_ref()).unwrap());
-        }
-        let key = source.extract(&headers, remote.parse().unwrap());
-        key.map_err(|error| error.problem())
-    }
-
-    #[test]
-    fn client_address_comes_from_the_outermost_trusted_proxy() {
-        #[rustfmt::skip]
-        let cases: &[(usize, &str, &[&str], Expected)] = &[
-            (0, "192.0.2.1", &["203.0.113.9"], Ok("192.0.2.1")),
-            (0, "::ffff:192.0.2.1", &[], Ok("192.0.2.1")),
-            (0, "2001:db8:1:2:3:4:5:6", &[], Ok("2001:db8:1:2::/64")),
-            (1, "10.0.0.1", &["203.0.113.9"], Ok("203.0.113.9")),
-            (1, "10.0.0.1", &["6.6.6.6, 203.0.113.9"], Ok("203.0.113.9")),
-            (1, "10.0.0.1", &["6.6.6.6", "203.0.113.9:4711"], Ok("203.0.113.9")),
-            (2, "10.0.0.1", &["6.6.6.6, 203.0.113.9", "10.0.0.2"], Ok("203.0.113.9")),
-            (1, "10.0.0.1", &["[2001:db8::1]:443"], Ok("2001:db8::/64")),
-            (1, "10.0.0.1", &["[2001:db8::1]"], Ok("2001:db8::/64")),
-            (1, "10.0.0.1", &["fe80::1%eth0"], Ok("fe80::/64")),
-            (1, "10.0.0.1", &["[fe80::1%eth0]"], Ok("fe80::/64")),
-            (1, "10.0.0.1", &["[fe80::1%eth0]:443"], Ok("fe80::/64")),
-            (1, "10.0.0.1", &[], Err(Problem::BadRequest)),
-            (2, "10.0.0.1", &["203.0.113.9"], Err(Problem::BadRequest)),
-            (1, "10.0.0.1", &["6.6.6.6, unknown"], Err(Problem::BadRequest)),
-        ];
-        for &(trusted_proxies, remote, values, expected) in cases {
-            let source = KeySource::Address { trusted_proxies };
-            let key = extract(&source, remote, "x-forwarded-for", values);
-            assert_eq!(
-                key,
-                expected.map(str::to_owned),
-                "{trusted_proxies} {values:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn key_header_must_be_present_unique_and_valid() {
-        let name = "x-api-key";
-        let source = KeySource::Header(HeaderName::from_static(name));
-        let cases: &[(&[&[u8]], Expected)] = &[
-            (&[b"k-1"], Ok("k-1")),
-            (&[b" \xc3\xbc "], Ok("ü")),
-            (&[], Err(Problem::KeyEmpty)),
-            (&[b""], Err(Problem::KeyEmpty)),
-            (&[b"a", b"b"], Err(Problem::BadRequest)),
-            (&[b"\xff"], Err(Problem::BadRequest)),
-            (&[&[b'k'; 257]], Err(Problem::KeyTooLong)),
-        ];
-        for &(values, expected) in cases {
-            let key = extract(&source, "10.0.0.1", name, values);
-            assert_eq!(key, expected.map(str::to_owned), "{values:?}");
-        }
-        let key = extract(&KeySource::None, "10.0.0.1", name, &["k"]);
-        assert_eq!(key, Err(Problem::KeyEmpty));
-    }
-
-    #[test]
-    fn only_the_exact_token_is_authorized() {
-        let token = BearerToken::parse("0123456789abcdef").unwrap();
-        let (enabled, disabled) = (BearerAuth::new(Some(&token)), BearerAuth::new(None));
-        for (value, authorized) in [
-            ("Bearer 0123456789abcdef", true),
-            ("bearer  0123456789abcdef", true),
-            ("Bearer 0123456789abcdeF", false),
-            ("Bearer 0123456789abcde", false),
-            ("Bearer 0123456789abcdef0", false),
-            ("Bearer 0123456789abcdef 0", false),
-            ("Bearer ", false),
-            ("Bearer", false),
-            ("Basic 0123456789abcdef", false),
-            ("0123456789abcdef", false),
-            ("", false),
-        ] {
-            let mut headers = HeaderMap::new();
-            headers.insert(AUTHORIZATION, HeaderValue::from_static(value));
-            assert_eq!(enabled.authorize(&headers).is_ok(), authorized, "{value:?}");
-            let error = disabled.authorize(&headers).unwrap_err();
-            assert_eq!(error.problem(), Problem::NoToken);
-        }
-        let error = enabled.authorize(&HeaderMap::new()).unwrap_err();
-        assert_eq!(error.problem(), Problem::Unauthorized);
-    }
 }

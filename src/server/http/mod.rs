@@ -3,13 +3,12 @@
 //! Every connection starts on the [`fast_path`], which handles simple checks, and moves to hyper
 //! ([`connection`]) at the first other request. The router serves the REST [`api`], the [`health`]
 //! probes, [`metrics`], the [`status_page`], the [`openapi`] document and the gRPC services.
-//!
-//! Checks are not authenticated here. Restrict them with a proxy or with TLS client certificates.
 
 mod api;
 mod connection;
 mod fast_path;
 mod health;
+mod key_source;
 mod metrics;
 mod openapi;
 mod request;
@@ -28,28 +27,30 @@ use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get, post};
 use http::header::{ALLOW, CONTENT_TYPE};
-use http::{HeaderName, Method, StatusCode};
+use http::{Method, StatusCode};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, split};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use self::api::{BearerAuth, CheckApi, KeySource};
+use self::api::CheckApi;
 use self::connection::HyperServer;
 use self::fast_path::FastPath;
 pub(crate) use self::health::{MetricsSource, NodeMetrics};
 use self::health::{Readiness, StatusProbe};
+use self::key_source::KeySource;
 use self::metrics::MetricsEndpoint;
 use self::openapi::OpenApiDocument;
 use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::{ApiError, HttpCounters, Problem, ResponseRenderer};
 use self::status_page::StatusFeed;
+use super::auth::{AccessToken, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
 use super::grpc::{self, EnvoyCounters, GrpcSetup};
 use super::shutdown::ShutdownSignal;
 use super::tcp::TcpFrontend;
 use crate::transport::tls::web::WebTls;
-use crate::types::{BearerToken, HeaderStyle, KeyFrom};
+use crate::types::{HeaderStyle, KeyFrom};
 
 /// The configuration of the HTTP listener.
 #[derive(Debug, Clone)]
@@ -59,11 +60,11 @@ pub(crate) struct HttpSettings {
     /// The status code of a denial.
     pub(crate) deny_status: u16,
     /// Where to find the key if the request has no `key` parameter.
-    pub(crate) key_from: KeyFrom,
-    /// The number of proxies in front of the node whose `X-Forwarded-For` entries are trusted.
+    pub(crate) key_from: Vec<KeyFrom>,
+    /// The number of proxies in front of the node whose forwarding headers are trusted.
     pub(crate) trusted_proxies: usize,
-    /// Required by `/v1/keys`, which is disabled if this is `None`.
-    pub(crate) token: Option<BearerToken>,
+    /// If any of these is a client token, every check needs a token.
+    pub(crate) tokens: Vec<AccessToken>,
     /// The timeout of a request without `timeout_ms`.
     pub(crate) timeout: Duration,
     /// `None` serves plain HTTP.
@@ -86,7 +87,7 @@ pub(crate) struct HttpFrontend {
     limits: HttpLimits,
     renderer: ResponseRenderer,
     key_source: KeySource,
-    auth: BearerAuth,
+    auth: Authenticator,
     default_timeout: Duration,
     tls: Option<Arc<WebTls>>,
     wall_ms: fn() -> u64,
@@ -123,20 +124,13 @@ impl HttpFrontend {
             .ok()
             .filter(|status| status.is_client_error() || status.is_server_error())
             .ok_or(InvalidHttpSettings::DenyStatus { status })?;
-        let key_source = match &settings.key_from {
-            KeyFrom::Request => KeySource::None,
-            KeyFrom::ClientAddress => KeySource::Address {
-                trusted_proxies: settings.trusted_proxies,
-            },
-            KeyFrom::Header(name) => HeaderName::from_bytes(name.as_bytes())
-                .map(KeySource::Header)
-                .map_err(|_| InvalidHttpSettings::Header { name: name.clone() })?,
-        };
+        let key_source = KeySource::new(&settings.key_from, settings.trusted_proxies, deny_status)
+            .map_err(|name| InvalidHttpSettings::Header { name })?;
         Ok(Self {
             limits,
             renderer: ResponseRenderer::new(settings.headers, deny_status),
             key_source,
-            auth: BearerAuth::new(settings.token.as_ref()),
+            auth: Authenticator::new(&settings.tokens),
             default_timeout: settings.timeout.min(MAX_TIMEOUT),
             tls: settings.tls.clone(),
             wall_ms: settings.wall_ms,
@@ -153,9 +147,9 @@ impl HttpFrontend {
         self.services(dispatcher, shutdown);
     }
 
-    /// Replaces the bearer token. Has no effect if none was configured.
-    pub(crate) fn set_token(&self, token: &BearerToken) {
-        self.auth.set_token(token);
+    /// Replaces the bearer tokens.
+    pub(crate) fn set_tokens(&self, tokens: &[AccessToken]) {
+        self.auth.set_tokens(tokens);
     }
 
     fn services(&self, dispatcher: &Dispatcher, shutdown: &ShutdownSignal) -> &Services {
@@ -201,7 +195,7 @@ impl HttpFrontend {
         let counters = Arc::clone(&self.counters);
         let metrics = MetricsEndpoint::new(probe.clone(), dispatcher.clone(), counters, envoy);
         let feed = StatusFeed::new(probe, dispatcher.clone(), shutdown.clone());
-        let key_required = self.key_source == KeySource::None;
+        let key_required = self.key_source.is_empty();
         let document = OpenApiDocument::new(self.renderer.deny_status(), key_required);
 
         let with_api = |methods: MethodRouter<Arc<CheckApi>>| methods.with_state(Arc::clone(api));

@@ -9,7 +9,9 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::StatusCode;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
+use http::header::{
+    CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
+};
 use serde::Serialize;
 
 use crate::engine::CheckResult;
@@ -17,6 +19,7 @@ use crate::policy::{Limit, Limits};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
 use crate::protocol::http::{BatchItemResult, BatchResults, DecisionBody, ErrorBody, ProblemBody};
+use crate::server::auth::AccessError;
 use crate::types::{HeaderStyle, Quota, QuotaUsage, RateLimitHeaders, ceil_seconds};
 
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
@@ -44,6 +47,7 @@ pub(super) enum Problem {
     BatchTooLarge,
     BadRequest,
     Unauthorized,
+    Forbidden,
     NoToken,
     NotFound,
     MethodNotAllowed,
@@ -70,7 +74,7 @@ pub(super) struct ProblemInfo {
 
 impl Problem {
     /// All variants, in declaration order.
-    pub(super) const ALL: [Self; 22] = [
+    pub(super) const ALL: [Self; 23] = [
         Self::Denied,
         Self::UnknownPolicy,
         Self::KeyEmpty,
@@ -79,6 +83,7 @@ impl Problem {
         Self::BatchTooLarge,
         Self::BadRequest,
         Self::Unauthorized,
+        Self::Forbidden,
         Self::NoToken,
         Self::NotFound,
         Self::MethodNotAllowed,
@@ -107,6 +112,7 @@ impl Problem {
             Self::BatchTooLarge => ("batch-too-large", StatusCode::BAD_REQUEST, "Batch too large"),
             Self::BadRequest => ("bad-request", StatusCode::BAD_REQUEST, "Invalid request"),
             Self::Unauthorized => ("unauthorized", StatusCode::UNAUTHORIZED, "Bearer token required"),
+            Self::Forbidden => ("forbidden", StatusCode::FORBIDDEN, "The token does not permit this request"),
             Self::NoToken => ("no-token", StatusCode::FORBIDDEN, "Admin API disabled: no token configured"),
             Self::NotFound => ("not-found", StatusCode::NOT_FOUND, "Not found"),
             Self::MethodNotAllowed => ("method-not-allowed", StatusCode::METHOD_NOT_ALLOWED, "Method not allowed"),
@@ -273,6 +279,19 @@ impl From<&WireError> for ApiError {
 impl From<WireError> for ApiError {
     fn from(error: WireError) -> Self {
         Self::from(&error)
+    }
+}
+
+impl From<AccessError> for ApiError {
+    fn from(error: AccessError) -> Self {
+        let detail = error.to_string();
+        match error {
+            AccessError::NoAdminToken => Problem::NoToken.with_detail(detail),
+            _ if error.is_unauthenticated() => Problem::Unauthorized
+                .with_detail(detail)
+                .with_header(WWW_AUTHENTICATE, "Bearer"),
+            _ => Problem::Forbidden.with_detail(detail),
+        }
     }
 }
 

@@ -43,7 +43,7 @@ use self::messages::{
 };
 use super::call::{
     GrpcCheck, GrpcPolicy, MAX_MESSAGE_BYTES, MAX_TIMEOUT, call_timeout, decision_deadline,
-    is_ready, prefixed_sha256,
+    is_ready,
 };
 use crate::engine::{CheckMode, CheckResult};
 use crate::policy::{MAX_POLICY_NAME_BYTES, is_policy_name};
@@ -51,6 +51,7 @@ use crate::protocol::client::Namespace;
 use crate::protocol::error::WireError;
 use crate::protocol::object::Object;
 use crate::server::dispatch::Dispatcher;
+use crate::server::long_key::prefixed_sha256;
 use crate::types::MonoTime;
 
 pub(super) const SERVICE_NAME: &str = "pb.gubernator.V1";

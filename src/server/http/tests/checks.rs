@@ -124,7 +124,7 @@ async fn invalid_key_header_is_rejected_with_a_custom_deny_status() {
     for (deny_status, rejected) in [(429, 400), (403, 403), (401, 401)] {
         let from_header = HttpSettings {
             deny_status,
-            key_from: KeyFrom::Header("x-api-key".into()),
+            key_from: vec![KeyFrom::Header("x-api-key".into())],
             ..settings()
         };
         let server = TestServer::with(&from_header, HttpLimits::default()).await;
@@ -149,10 +149,10 @@ async fn invalid_key_header_is_rejected_with_a_custom_deny_status() {
 
 #[tokio::test]
 async fn headers_cannot_set_the_timeout() {
-    let from_header = KeyFrom::Header("x-api-key".into());
+    let from_header = vec![KeyFrom::Header("x-api-key".into())];
     for (key_from, start) in [
         (from_header, "GET /v1/check/free"),
-        (KeyFrom::Request, "GET /v1/check/free?key=a"),
+        (Vec::new(), "GET /v1/check/free?key=a"),
     ] {
         let settings = HttpSettings {
             key_from,
@@ -244,7 +244,7 @@ async fn key_endpoints_require_the_token() {
     );
 
     let open = HttpSettings {
-        token: None,
+        tokens: Vec::new(),
         ..settings()
     };
     let server = TestServer::with(&open, HttpLimits::default()).await;
@@ -301,7 +301,7 @@ async fn settings_select_headers_status_and_key_source() {
     let header = HttpSettings {
         headers: HeaderStyle::None,
         deny_status: 403,
-        key_from: KeyFrom::Header("x-api-key".into()),
+        key_from: vec![KeyFrom::Header("x-api-key".into())],
         ..settings()
     };
     let server = TestServer::with(&header, HttpLimits::default()).await;
@@ -330,7 +330,7 @@ async fn settings_select_headers_status_and_key_source() {
     );
 
     let address = HttpSettings {
-        key_from: KeyFrom::ClientAddress,
+        key_from: vec![KeyFrom::ClientAddress],
         ..settings()
     };
     let server = TestServer::with(&address, HttpLimits::default()).await;

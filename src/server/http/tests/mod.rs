@@ -23,7 +23,7 @@ use super::request::HttpLimits;
 use super::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
 use crate::engine::{CommitLatencies, DegradedCounts, PolicyMetrics};
 use crate::server::tests::serve_on_loopback;
-use crate::server::{FakeBackend, Server, ServerLimits};
+use crate::server::{AccessToken, FakeBackend, Server, ServerLimits};
 use crate::telemetry::HistogramSnapshot;
 use crate::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime};
 
@@ -34,9 +34,12 @@ fn settings() -> HttpSettings {
     HttpSettings {
         headers: HeaderStyle::Both,
         deny_status: 429,
-        key_from: KeyFrom::Request,
+        key_from: Vec::new(),
         trusted_proxies: 0,
-        token: Some(BearerToken::parse(TOKEN).unwrap()),
+        tokens: vec![AccessToken::admin(
+            "test",
+            BearerToken::parse(TOKEN).unwrap(),
+        )],
         timeout: Duration::from_secs(30),
         tls: None,
         wall_ms: || 0,

@@ -1,0 +1,417 @@
+//! Derives the key of a request that does not specify one (the `key_from` setting).
+
+use std::borrow::Cow;
+use std::net::{IpAddr, SocketAddr};
+
+use http::header::FORWARDED;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+
+use super::request::bad_request;
+use super::response::{ApiError, Problem};
+use crate::server::long_key::shorten;
+use crate::server::per_host::address_key;
+use crate::types::KeyFrom;
+
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
+/// Starts a key of the form `header:NAME:VALUE`.
+const QUALIFIED_PREFIX: &str = "header:";
+
+/// The headers of a request, as hyper or the fast path has parsed them.
+pub(super) trait HeaderLookup {
+    /// Returns the value of each header line called `name`, in order.
+    fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]>;
+
+    fn first(&self, name: &HeaderName) -> Option<&[u8]> {
+        self.values(name).next()
+    }
+}
+
+impl HeaderLookup for HeaderMap {
+    fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.get_all(name).into_iter().map(HeaderValue::as_bytes)
+    }
+}
+
+impl HeaderLookup for [httparse::Header<'_>] {
+    fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.iter()
+            .filter(move |header| header.name.eq_ignore_ascii_case(name.as_str()))
+            .map(|header| header.value)
+    }
+}
+
+/// Takes the key from the first source that a request has.
+#[derive(Debug, Clone)]
+pub(super) struct KeySource {
+    sources: Vec<Source>,
+    trusted_proxies: usize,
+    deny_status: StatusCode,
+}
+
+#[derive(Debug, Clone)]
+enum Source {
+    Header(HeaderName),
+    AddressHeader(HeaderName),
+    Peer,
+    XForwardedFor,
+    Forwarded,
+}
+
+impl KeySource {
+    /// # Errors
+    /// Returns a header name that is invalid.
+    pub(super) fn new(
+        key_from: &[KeyFrom],
+        trusted_proxies: usize,
+        deny_status: StatusCode,
+    ) -> Result<Self, String> {
+        let header = |name: &String| HeaderName::try_from(name).map_err(|_| name.clone());
+        let sources = key_from.iter().map(|source| match source {
+            KeyFrom::Header(name) => header(name).map(Source::Header),
+            KeyFrom::AddressHeader(name) => header(name).map(Source::AddressHeader),
+            KeyFrom::ClientAddress | KeyFrom::Forwarded if trusted_proxies == 0 => Ok(Source::Peer),
+            KeyFrom::ClientAddress => Ok(Source::XForwardedFor),
+            KeyFrom::Forwarded => Ok(Source::Forwarded),
+        });
+        Ok(Self {
+            sources: sources.collect::<Result<_, _>>()?,
+            trusted_proxies,
+            deny_status,
+        })
+    }
+
+    /// Whether every request must specify its key.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.sources.is_empty()
+    }
+
+    /// # Errors
+    /// Fails if the request has none of the sources, or if the first that it has is invalid.
+    pub(super) fn extract<'a>(
+        &self,
+        headers: &'a (impl HeaderLookup + ?Sized),
+        remote: IpAddr,
+    ) -> Result<Cow<'a, str>, ApiError> {
+        for (index, source) in self.sources.iter().enumerate() {
+            let address = match source {
+                Source::Header(name) => {
+                    match single_value(headers, name).map_err(|e| self.blame_client(e))? {
+                        Some(value) => return Ok(shorten(self.qualify(index, name, value))),
+                        None => continue,
+                    }
+                }
+                Source::AddressHeader(name) => last_entry(headers, name, 1, parse_address)?,
+                Source::Peer => Some(remote),
+                Source::XForwardedFor => last_entry(
+                    headers,
+                    &X_FORWARDED_FOR,
+                    self.trusted_proxies,
+                    parse_address,
+                )?,
+                Source::Forwarded => {
+                    last_entry(headers, &FORWARDED, self.trusted_proxies, parse_forwarded)?
+                }
+            };
+            if let Some(address) = address {
+                return Ok(address_key(address).into());
+            }
+        }
+        Err(self.missing_key())
+    }
+
+    /// Keeps the sources of a list apart, so that nobody can use up the budget of another's address
+    /// by sending it as an API key. Addresses belong to the last source and all other values to the
+    /// first. A value from elsewhere is qualified with the name of its header.
+    fn qualify<'a>(&self, index: usize, name: &HeaderName, value: &'a str) -> Cow<'a, str> {
+        let last = self.sources.len() - 1;
+        let is_plain = last == 0
+            || if resembles_address(value) {
+                index == last
+            } else {
+                index == 0 && !value.starts_with(QUALIFIED_PREFIX)
+            };
+        if is_plain {
+            value.into()
+        } else {
+            format!("{QUALIFIED_PREFIX}{name}:{value}").into()
+        }
+    }
+
+    fn missing_key(&self) -> ApiError {
+        let names = self.sources.iter().filter_map(|source| match source {
+            Source::Header(name) | Source::AddressHeader(name) => Some(name.as_str()),
+            Source::XForwardedFor => Some("x-forwarded-for"),
+            Source::Forwarded => Some("forwarded"),
+            Source::Peer => None,
+        });
+        let names = names.collect::<Vec<_>>().join(" or ");
+        let error = Problem::KeyEmpty.with_detail(format!("missing key header {names}"));
+        match self.sources.last() {
+            Some(Source::Header(_)) => self.blame_client(error),
+            Some(_) => error,
+            None => Problem::KeyEmpty.with_detail(
+                "missing key; pass `key` in the query or the body, or set key_from in [http] of \
+                 node.toml",
+            ),
+        }
+    }
+
+    /// A missing or invalid key header is the fault of the proxy's client. With a custom deny
+    /// status, reject it with that status: nginx's `auth_request` treats any other as a failure of
+    /// the node, and may let the request pass.
+    fn blame_client(&self, error: ApiError) -> ApiError {
+        if self.deny_status == StatusCode::TOO_MANY_REQUESTS {
+            error
+        } else {
+            error.with_status(self.deny_status)
+        }
+    }
+}
+
+/// Returns the value of a header that may occur once, or `None` if it is absent or empty.
+fn single_value<'a>(
+    headers: &'a (impl HeaderLookup + ?Sized),
+    name: &HeaderName,
+) -> Result<Option<&'a str>, ApiError> {
+    let mut values = headers.values(name);
+    let value = values.next().unwrap_or_default().trim_ascii();
+    if values.next().is_some() {
+        return Err(bad_request(format!("duplicate key header {name}")));
+    }
+    let value = std::str::from_utf8(value)
+        .map_err(|_| bad_request(format!("the key header {name} must be UTF-8")))?;
+    Ok(Some(value).filter(|value| !value.is_empty()))
+}
+
+/// Parses the `position`th entry from the end (counting from 1) of a comma-separated header, or
+/// returns `None` if the header is absent.
+///
+/// Each proxy appends one entry. Those further left come from the client, so they are not even
+/// parsed: an unbalanced quote there must not swallow what the proxies wrote.
+fn last_entry(
+    headers: &(impl HeaderLookup + ?Sized),
+    name: &HeaderName,
+    position: usize,
+    parse: fn(&str) -> Option<IpAddr>,
+) -> Result<Option<IpAddr>, ApiError> {
+    if headers.first(name).is_none() {
+        return Ok(None);
+    }
+    let address = headers
+        .values(name)
+        .rev()
+        .flat_map(|value| value.rsplit(|&byte| byte == b','))
+        .nth(position - 1)
+        .and_then(|entry| parse(std::str::from_utf8(entry).ok()?.trim()));
+    address.map(Some).ok_or_else(|| {
+        bad_request(format!(
+            "entry {position} from the end of the header {name} is not an IP address; check \
+             key_from and trusted_proxies in node.toml"
+        ))
+    })
+}
+
+/// Returns the address in the only `for` parameter of a `Forwarded` element (RFC 7239, section 4).
+fn parse_forwarded(element: &str) -> Option<IpAddr> {
+    let mut nodes = element.split(';').filter_map(|pair| {
+        let (name, value) = pair.trim().split_once('=')?;
+        name.eq_ignore_ascii_case("for").then_some(value)
+    });
+    let node = nodes.next().filter(|_| nodes.next().is_none())?;
+    let node = node.trim_matches('"');
+    // The port may be obfuscated, as in `192.0.2.1:_hidden`.
+    parse_address(node.split_once(":_").map_or(node, |(address, _)| address))
+}
+
+/// Parses an IP address and discards any port or zone (`fe80::1%eth0`).
+fn parse_address(text: &str) -> Option<IpAddr> {
+    if let Some((address, _zone)) = text.split_once('%') {
+        return address.strip_prefix('[').unwrap_or(address).parse().ok();
+    }
+    let unbracketed = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    let address = unbracketed.unwrap_or(text).parse().ok();
+    address.or_else(|| text.parse::<SocketAddr>().ok().map(|socket| socket.ip()))
+}
+
+/// Whether `text` is an address or a network, such as the `2001:db8::/64` that addresses are
+/// grouped into.
+fn resembles_address(text: &str) -> bool {
+    parse_address(text.split_once('/').map_or(text, |(address, _)| address)).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Expected = Result<&'static str, Problem>;
+
+    const PEER: &str = "10.0.0.1";
+
+    fn header(name: &str) -> KeyFrom {
+        KeyFrom::Header(name.to_owned())
+    }
+
+    /// Extracts the key from both representations of the headers, which must agree.
+    fn extract(
+        key_from: &[KeyFrom],
+        trusted_proxies: usize,
+        headers: &[(&'static str, impl AsRef<[u8]>)],
+    ) -> Result<String, Problem> {
+        let source = KeySource::new(key_from, trusted_proxies, StatusCode::FORBIDDEN).unwrap();
+        let (mut map, mut list) = (HeaderMap::new(), Vec::new());
+        for (name, value) in headers {
+            let value = value.as_ref();
+            let header_name = HeaderName::try_from(*name).unwrap();
+            map.append(header_name, HeaderValue::from_bytes(value).unwrap());
+            list.push(httparse::Header { name, value });
+        }
+        let remote = PEER.parse().unwrap();
+        let [from_map, from_list] = [
+            source.extract(&map, remote),
+            source.extract(list.as_slice(), remote),
+        ]
+        .map(|key| key.map(Cow::into_owned).map_err(|error| error.problem()));
+        assert_eq!(from_map, from_list);
+        from_map
+    }
+
+    fn assert_addresses(
+        source: &KeyFrom,
+        name: &'static str,
+        cases: &[(usize, &[&str], Expected)],
+    ) {
+        for &(trusted_proxies, values, expected) in cases {
+            let headers: Vec<_> = values.iter().map(|value| (name, value)).collect();
+            let key = extract(std::slice::from_ref(source), trusted_proxies, &headers);
+            let expected = expected.map(|address| address_key(address.parse().unwrap()));
+            assert_eq!(key, expected, "{trusted_proxies} {values:?}");
+        }
+    }
+
+    #[test]
+    fn client_address_comes_from_the_outermost_trusted_proxy() {
+        #[rustfmt::skip]
+        assert_addresses(&KeyFrom::ClientAddress, "X-Forwarded-For", &[
+            (0, &["203.0.113.9"], Ok(PEER)),
+            (1, &["203.0.113.9"], Ok("203.0.113.9")),
+            (1, &["::ffff:192.0.2.1"], Ok("192.0.2.1")),
+            (1, &["6.6.6.6, 203.0.113.9"], Ok("203.0.113.9")),
+            (1, &["6.6.6.6", "203.0.113.9:4711"], Ok("203.0.113.9")),
+            (2, &["6.6.6.6, 203.0.113.9", "10.0.0.2"], Ok("203.0.113.9")),
+            (1, &["[2001:db8::1]:443"], Ok("2001:db8::1")),
+            (1, &["[2001:db8::1]"], Ok("2001:db8::1")),
+            (1, &["fe80::1%eth0"], Ok("fe80::1")),
+            (1, &["[fe80::1%eth0]"], Ok("fe80::1")),
+            (1, &["[fe80::1%eth0]:443"], Ok("fe80::1")),
+            (1, &[], Err(Problem::KeyEmpty)),
+            (2, &["203.0.113.9"], Err(Problem::BadRequest)),
+            (1, &["6.6.6.6, unknown"], Err(Problem::BadRequest)),
+        ]);
+    }
+
+    #[test]
+    fn forwarded_is_read_from_the_outermost_trusted_proxy() {
+        #[rustfmt::skip]
+        assert_addresses(&KeyFrom::Forwarded, "Forwarded", &[
+            (0, &["for=192.0.2.51"], Ok(PEER)),
+            (1, &["for=192.0.2.51"], Ok("192.0.2.51")),
+            (1, &["proto=https; For=\"[2001:db8:cafe::17]:4711\";by=10.0.0.2"], Ok("2001:db8:cafe::17")),
+            (1, &["for=\"192.0.2.51:_hidden\""], Ok("192.0.2.51")),
+            (1, &["for=6.6.6.6, for=192.0.2.51"], Ok("192.0.2.51")),
+            (1, &["for=6.6.6.6;x=\", for=192.0.2.51"], Ok("192.0.2.51")),
+            (2, &["for=6.6.6.6,for=192.0.2.51", "for=10.0.0.2"], Ok("192.0.2.51")),
+            (1, &[], Err(Problem::KeyEmpty)),
+            (1, &["host=\"a;for=6.6.6.6\";for=192.0.2.51"], Err(Problem::BadRequest)),
+            (1, &["for=6.6.6.6, proto=https"], Err(Problem::BadRequest)),
+            (1, &["for=unknown"], Err(Problem::BadRequest)),
+            (2, &["for=192.0.2.51"], Err(Problem::BadRequest)),
+        ]);
+    }
+
+    #[test]
+    fn an_address_source_ignores_the_header_that_the_proxy_does_not_write() {
+        let both = [
+            ("forwarded", "for=192.0.2.1"),
+            ("x-forwarded-for", "192.0.2.2"),
+        ];
+        assert_eq!(
+            extract(&[KeyFrom::Forwarded], 1, &both).unwrap(),
+            "192.0.2.1"
+        );
+        assert_eq!(
+            extract(&[KeyFrom::ClientAddress], 1, &both).unwrap(),
+            "192.0.2.2"
+        );
+    }
+
+    #[test]
+    fn key_header_must_be_present_unique_and_valid() {
+        let cases: &[(&[&[u8]], Expected)] = &[
+            (&[b"k-1"], Ok("k-1")),
+            (&[b" \xc3\xbc "], Ok("ü")),
+            (&[b"192.0.2.1"], Ok("192.0.2.1")),
+            (&[], Err(Problem::KeyEmpty)),
+            (&[b""], Err(Problem::KeyEmpty)),
+            (&[b"a", b"b"], Err(Problem::BadRequest)),
+            (&[b"\xff"], Err(Problem::BadRequest)),
+        ];
+        for &(values, expected) in cases {
+            let headers: Vec<_> = values.iter().map(|value| ("X-Api-Key", value)).collect();
+            let key = extract(&[header("x-api-key")], 0, &headers);
+            assert_eq!(key, expected.map(str::to_owned), "{values:?}");
+        }
+        assert_eq!(
+            extract(&[], 0, &[("x-api-key", "k")]),
+            Err(Problem::KeyEmpty)
+        );
+    }
+
+    #[test]
+    fn the_first_source_that_is_present_gives_the_key() {
+        let sources = [
+            header("x-api-key"),
+            header("x-user"),
+            KeyFrom::AddressHeader("x-real-ip".into()),
+            KeyFrom::ClientAddress,
+        ];
+        #[rustfmt::skip]
+        let cases: &[(&[(&str, &str)], Expected)] = &[
+            (&[("x-user", "ann"), ("x-api-key", "k-1")], Ok("k-1")),
+            (&[("x-user", "ann"), ("x-api-key", "")], Ok("header:x-user:ann")),
+            (&[("x-real-ip", "192.0.2.1:80")], Ok("192.0.2.1")),
+            (&[], Ok(PEER)),
+            (&[("x-api-key", "a"), ("x-api-key", "b")], Err(Problem::BadRequest)),
+            (&[("x-real-ip", "ann")], Err(Problem::BadRequest)),
+        ];
+        for &(headers, expected) in cases {
+            let key = extract(&sources, 0, headers);
+            assert_eq!(key, expected.map(str::to_owned), "{headers:?}");
+        }
+    }
+
+    #[test]
+    fn one_source_cannot_produce_the_keys_of_another() {
+        let sources = [header("x-api-key"), header("cf-connecting-ip")];
+        let key = |name, value| extract(&sources, 0, &[(name, value)]).unwrap();
+        assert_eq!(key("cf-connecting-ip", "192.0.2.1"), "192.0.2.1");
+        assert_eq!(
+            key("cf-connecting-ip", "k-1"),
+            "header:cf-connecting-ip:k-1"
+        );
+        for forged in [
+            "192.0.2.1",
+            "::ffff:192.0.2.1",
+            "[2001:db8::1]:1",
+            "2001:db8::/64",
+            "header:cf-connecting-ip:k-1",
+        ] {
+            assert_eq!(
+                key("x-api-key", forged),
+                format!("header:x-api-key:{forged}")
+            );
+        }
+    }
+}
