@@ -36,6 +36,7 @@ struct CachedDenial {
     retry_at: Duration,
     reset_at: Duration,
     limit: u64,
+    window: Duration,
     remaining: u64,
 }
 
@@ -85,6 +86,7 @@ impl DenialCache {
             return None;
         }
         (self.active.load(Ordering::SeqCst) && cost >= denial.cost).then(|| Decision {
+            window: denial.window,
             reset_after: denial.reset_at.saturating_sub(now),
             retry_after: denial.retry_at.saturating_sub(now),
             ..Decision::new(false, denial.limit, denial.remaining, Source::Cached)
@@ -118,6 +120,7 @@ impl DenialCache {
             retry_at: started_at.saturating_add(decision.retry_after),
             reset_at: started_at.saturating_add(decision.reset_after),
             limit: decision.limit,
+            window: decision.window,
             remaining: decision.remaining,
         };
         entries.insert(id, denial);
@@ -177,6 +180,7 @@ mod tests {
 
     fn denial(retry_ms: u32) -> Decision {
         Decision {
+            window: MS * 60_000,
             retry_after: MS * retry_ms,
             reset_after: MS * (retry_ms + 5),
             ..Decision::new(false, 100, 3, Source::Owner)

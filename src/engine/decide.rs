@@ -239,8 +239,8 @@ impl Decider {
                 commit_seq,
             } => from_verdict(check, context.mode, verdict, at, commit_seq),
             CheckOutcome::NotServed => return None,
-            CheckOutcome::CostAboveLimit(error) if check.policy.policy.shadow => {
-                self.shadow_cost_above_limit(check, context.mode, error.limit)
+            CheckOutcome::CostAboveLimit(_) if check.policy.policy.shadow => {
+                self.shadow_cost_above_limit(check, context.mode)
             }
             // Not `reject`: the metrics count this as a denial, not as an error.
             CheckOutcome::CostAboveLimit(error) => {
@@ -321,7 +321,6 @@ impl Decider {
         &self,
         check: &ResolvedCheck<'_>,
         mode: CheckMode,
-        limit: u64,
     ) -> PendingDecision {
         let now = self.states.now();
         let query = KeyQuery {
@@ -336,10 +335,12 @@ impl Decider {
             }
         } else {
             // The store has been consulted already, so the key has no counts.
+            let limit = query.limits.smallest();
             Verdict {
                 granted: false,
-                limit,
-                remaining: limit,
+                limit: limit.permits(),
+                window_ms: limit.window_ms(),
+                remaining: limit.permits(),
                 reset_after_ms: 0,
                 retry_after_ms: 0,
             }
@@ -367,6 +368,7 @@ impl Decider {
                 allowed,
                 shadow_denied: policy.shadow && policy.on_failure == OnFailure::Deny,
                 limit: limits.min_permits(),
+                window_ms: limits.smallest().window_ms(),
                 remaining: 0,
                 reset_after_ms: retry_after_ms,
                 retry_after_ms: if allowed { 0 } else { retry_after_ms },
@@ -436,6 +438,7 @@ fn from_verdict(
             allowed: verdict.granted || shadow_denied,
             shadow_denied,
             limit: verdict.limit,
+            window_ms: verdict.window_ms,
             remaining: verdict.remaining,
             reset_after_ms: slot_to_real_ms(verdict.reset_after_ms),
             retry_after_ms,

@@ -297,6 +297,12 @@ impl Limits {
         self.min_permits
     }
 
+    /// The limit with the fewest permits. A tie goes to the longest window.
+    pub fn smallest(&self) -> Limit {
+        let rank = |limit: &Limit| (limit.permits(), std::cmp::Reverse(limit.window_ms()));
+        self.all.into_iter().min_by_key(rank).unwrap_or(self.all[0])
+    }
+
     /// The longest of the windows, in milliseconds.
     pub fn longest_window_ms(&self) -> u64 {
         let windows = self.as_slice().iter().map(|limit| limit.window_ms());

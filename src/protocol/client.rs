@@ -195,6 +195,8 @@ pub(crate) struct WireDecision {
     pub(crate) shadow_denied: bool,
     /// The permits per window of the deciding limit.
     pub(crate) limit: u64,
+    /// The window of the deciding limit.
+    pub(crate) window_ms: u64,
     pub(crate) remaining: u64,
     /// The time until the window is empty.
     pub(crate) reset_after_ms: u64,
@@ -210,6 +212,7 @@ impl WireDecision {
     #[inline]
     pub(crate) fn decision(self, cost: u64) -> Decision {
         Decision {
+            window: Duration::from_millis(self.window_ms),
             reset_after: Duration::from_millis(self.reset_after_ms),
             retry_after: Duration::from_millis(self.retry_after_ms),
             shadow_denied: self.shadow_denied,
@@ -228,6 +231,7 @@ impl From<&Decision> for WireDecision {
             allowed: decision.allowed,
             shadow_denied: decision.shadow_denied,
             limit: decision.limit,
+            window_ms: ceil_millis(decision.window),
             remaining: decision.remaining,
             reset_after_ms: ceil_millis(decision.reset_after),
             retry_after_ms: ceil_millis(decision.retry_after),

@@ -17,9 +17,12 @@ use super::SlotTime;
 pub struct Decision {
     /// Whether the request may proceed.
     pub allowed: bool,
-    /// The size of the deciding limit: of the policy's limits, the one with the fewest permits
-    /// remaining.
+    /// The size of the deciding limit: of the policy's limits, the one with the longest wait if the
+    /// request is denied, and otherwise the one with the fewest permits remaining. A tie goes to
+    /// the longest window.
     pub limit: u64,
+    /// The window of that limit. Zero if it is unknown, as when the client could not reach a node.
+    pub window: Duration,
     /// The permits remaining under that limit after this decision.
     pub remaining: u64,
     /// The time until that limit's window is empty, if nothing more is granted.
@@ -42,6 +45,7 @@ impl Decision {
         Self {
             allowed,
             limit,
+            window: Duration::ZERO,
             remaining,
             reset_after: Duration::ZERO,
             retry_after: Duration::ZERO,

@@ -14,8 +14,10 @@ pub struct Verdict {
     /// Whether every limit has enough permits left for the cost.
     pub granted: bool,
     /// The permits of the deciding limit: the one with the longest wait if the request was denied,
-    /// otherwise the one with the fewest permits left.
+    /// otherwise the one with the fewest permits left. A tie goes to the longest window.
     pub limit: u64,
+    /// The window of the deciding limit, in milliseconds.
+    pub window_ms: u64,
     /// Permits left under the deciding limit, after the cost if it was counted.
     pub remaining: u64,
     /// Milliseconds until everything counted under the deciding limit has expired.
@@ -109,6 +111,7 @@ impl KeyState {
         Some(Verdict {
             granted: true,
             limit: limit.permits(),
+            window_ms: limit.window_ms(),
             remaining,
             reset_after_ms: window::bucket_expiry(limit, start).ms_since(now),
             retry_after_ms: 0,
@@ -133,9 +136,8 @@ impl KeyState {
                 self.used(list, limit, now) <= limit.permits(),
                 "a grant exceeded the limit {limit}"
             );
-            if limit.permits() == verdict.limit {
-                let expiry = window::bucket_expiry(limit, window::bucket_start(limit, now));
-                verdict.reset_after_ms = verdict.reset_after_ms.max(expiry.ms_since(now));
+            if (limit.permits(), limit.window_ms()) == (verdict.limit, verdict.window_ms) {
+                verdict.reset_after_ms = self.reset_after_ms(list, limit, now);
             }
         }
         Ok(verdict)
@@ -157,7 +159,14 @@ impl KeyState {
         }
         let strictest = (limits.as_slice().iter().enumerate())
             .map(|(list, &limit)| self.peek_limit(list, limit, cost, now))
-            .min_by_key(|v| (v.granted, Reverse(v.retry_after_ms), v.remaining));
+            .min_by_key(|v| {
+                (
+                    v.granted,
+                    Reverse(v.retry_after_ms),
+                    v.remaining,
+                    Reverse(v.window_ms),
+                )
+            });
         Ok(strictest.expect("there is at least one limit"))
     }
 
@@ -173,15 +182,22 @@ impl KeyState {
             let excess = used - (limit.permits() - cost);
             window::retry_after_ms(limit, self.buckets(list), excess, now)
         };
-        let newest = self.buckets(list).next_back();
-        let reset_at = newest.map_or(now, |newest| window::bucket_expiry(limit, newest.start));
         Verdict {
             granted,
             limit: limit.permits(),
+            window_ms: limit.window_ms(),
             remaining,
-            reset_after_ms: reset_at.ms_since(now),
+            reset_after_ms: self.reset_after_ms(list, limit, now),
             retry_after_ms,
         }
+    }
+
+    /// Milliseconds until the last of one limit's buckets expires.
+    fn reset_after_ms(&self, list: usize, limit: Limit, now: SlotTime) -> u64 {
+        let newest = self.buckets(list).next_back();
+        newest.map_or(0, |newest| {
+            window::bucket_expiry(limit, newest.start).ms_since(now)
+        })
     }
 
     /// The sum of one limit's live buckets.

@@ -421,7 +421,7 @@ fn add_decision_headers(headers: &mut HeaderMap, policy: &str, decision: &Decisi
         quota: Quota {
             name: policy,
             permits: decision.limit,
-            window_ms: None,
+            window_ms: Some(ceil_millis(decision.window)).filter(|&ms| ms > 0),
         },
         usage: Some(QuotaUsage {
             remaining: decision.remaining,

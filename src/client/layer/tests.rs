@@ -105,7 +105,7 @@ async fn requests_are_limited_by_key_and_rejected_without_a_valid_one() {
         ..CountingService::default()
     };
     let mut service = RateLimitLayer::new(client, "api", API_KEY).layer(inner.clone());
-    let policy = "\"api\";q=2";
+    let policy = "\"api\";q=2;w=60";
     let too_long = "k".repeat(300);
     for (key, expected) in [
         (Some("a"), ["200", "\"api\";r=1;t=_", policy, ""]),
@@ -148,8 +148,11 @@ async fn cost_policy_and_exemption_can_depend_on_the_request() {
         .skip_if(move |request| has_key(request, "staff"))
         .layer(CountingService::default());
     for (key, expected) in [
-        ("heavy", ["200", "\"api\";r=0;t=_", "\"api\";q=2", ""]),
-        ("trial", ["200", "\"other\";r=0;t=_", "\"other\";q=1", ""]),
+        ("heavy", ["200", "\"api\";r=0;t=_", "\"api\";q=2;w=60", ""]),
+        (
+            "trial",
+            ["200", "\"other\";r=0;t=_", "\"other\";q=1;w=60", ""],
+        ),
         ("staff", ["200", "", "", ""]),
     ] {
         assert_eq!(summary(&mut service, Some(key)).await, expected, "{key}");
@@ -208,7 +211,10 @@ async fn nested_layers_each_report_their_own_limit() {
             without_times.collect::<Vec<_>>()
         };
         assert_eq!(values("ratelimit"), ["\"other\";r=0", outer]);
-        assert_eq!(values("ratelimit-policy"), ["\"other\";q=1", "\"api\";q=2"]);
+        assert_eq!(
+            values("ratelimit-policy"),
+            ["\"other\";q=1;w=60", "\"api\";q=2;w=60"]
+        );
         assert_eq!(values("retry-after").len(), retry_headers);
     }
 }

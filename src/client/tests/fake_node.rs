@@ -328,6 +328,7 @@ pub(super) fn granted(remaining: u64) -> WireDecision {
         allowed: true,
         shadow_denied: false,
         limit: 100,
+        window_ms: 60_000,
         remaining,
         reset_after_ms: 7,
         retry_after_ms: 0,

@@ -96,6 +96,7 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
         allowed: true,
         shadow_denied: true,
         limit: u64::MAX,
+        window_ms: crate::policy::MAX_WINDOW_MS,
         remaining: u64::MAX,
         reset_after_ms: u64::MAX,
         retry_after_ms: u64::MAX,
@@ -161,6 +162,7 @@ fn batched_encodings_match_the_derived_ones() {
 #[test]
 fn a_decision_round_trips() {
     let sent = Decision {
+        window: Duration::from_secs(60),
         reset_after: Duration::from_micros(1500),
         retry_after: Duration::from_nanos(1),
         shadow_denied: true,

@@ -126,6 +126,7 @@ fn response_encodings_are_stable() {
         allowed: true,
         shadow_denied: false,
         limit: 100,
+        window_ms: 60_000,
         remaining: 99,
         reset_after_ms: 60_000,
         retry_after_ms: 0,
@@ -141,7 +142,7 @@ fn response_encodings_are_stable() {
                 Ok(decision(WireSource::Degraded, None)),
                 Err(WireError::KeyEmpty),
             ]),
-            "34000000c80100050001006463e0d403000001b9600001006463e0d4030001000001006463e0d4030002000001006463e0d4030003000101",
+            "40000000c801000500010064e0d40363e0d403000001b96000010064e0d40363e0d40300010000010064e0d40363e0d40300020000010064e0d40363e0d4030003000101",
         ),
         (ResponseBody::Refunded { permits: 2 }, "04000000c8010102"),
         (
@@ -149,7 +150,7 @@ fn response_encodings_are_stable() {
                 decision: decision(WireSource::Owner, Some(1)),
                 reservation: Some(77),
             },
-            "10000000c8010201006463e0d40300000101014d",
+            "13000000c80102010064e0d40363e0d40300000101014d",
         ),
         (ResponseBody::Done, "03000000c80103"),
         (

@@ -93,6 +93,7 @@ pub(super) fn decision(allowed: bool, limit: u64) -> WireDecision {
         allowed,
         shadow_denied: false,
         limit,
+        window_ms: 60_000,
         remaining: 0,
         reset_after_ms: 0,
         retry_after_ms: 0,

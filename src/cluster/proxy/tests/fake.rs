@@ -72,6 +72,7 @@ pub(super) fn decision(allowed: bool, key: &str) -> WireDecision {
         allowed,
         shadow_denied: false,
         limit: u64::try_from(key.len()).unwrap(),
+        window_ms: 60_000,
         remaining: 0,
         reset_after_ms: 0,
         retry_after_ms: 0,

@@ -189,7 +189,7 @@ impl EnvoyService {
                 // denied it.
                 return DescriptorOutcome::allowed();
             }
-            DescriptorOutcome::decided(check, result, self.dispatcher.backend())
+            DescriptorOutcome::decided(check, result)
         });
         Ok(outcomes.collect())
     }

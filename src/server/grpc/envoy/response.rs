@@ -9,10 +9,8 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{
 use envoy_types::pb::google::protobuf::Duration as ProtoDuration;
 
 use crate::engine::CheckResult;
-use crate::policy::{Limit, Limits};
-use crate::protocol::client::WireSource;
+use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::backend::Backend;
 use crate::server::grpc::call::{GrpcCheck, GrpcPolicy};
 use crate::types::{HeaderStyle, Quota, QuotaUsage, RateLimitHeaders, ceil_seconds};
 
@@ -23,7 +21,7 @@ pub(super) const DAY_MS: u64 = 24 * 3_600_000;
 pub(super) struct DescriptorOutcome {
     over_limit: bool,
     remaining: u64,
-    /// `None` if no limit applies or the policy is unknown.
+    /// `None` if no limit applies or the check failed.
     limit: Option<DecidingLimit>,
 }
 
@@ -75,28 +73,13 @@ impl DescriptorOutcome {
         }
     }
 
-    pub(super) fn decided(check: &GrpcCheck, result: &CheckResult, backend: &dyn Backend) -> Self {
-        let (policy, limits) = match check.policy() {
-            GrpcPolicy::Named(name) => (name, backend.limits(name, check.key()).ok()),
-            GrpcPolicy::Inline {
-                name,
-                permits,
-                window_ms,
-                ..
-            } => (
-                name,
-                Limit::from_millis(*permits, *window_ms).map(Limits::from),
-            ),
-        };
-        let limit = limits.map(|limits| DecidingLimit::new(policy, &limits, result));
-        let remaining = match (result, &limit) {
-            (Ok(decision), Some(limit)) => decision.remaining.min(limit.permits),
-            _ => 0,
-        };
+    pub(super) fn decided(check: &GrpcCheck, result: &CheckResult) -> Self {
+        let (GrpcPolicy::Named(policy) | GrpcPolicy::Inline { name: policy, .. }) = check.policy();
+        let decision = result.as_ref().ok();
         Self {
             over_limit: is_over_limit(result),
-            remaining,
-            limit,
+            remaining: decision.map_or(0, |decision| decision.remaining),
+            limit: decision.map(|decision| DecidingLimit::new(policy, decision)),
         }
     }
 
@@ -127,32 +110,20 @@ impl DescriptorOutcome {
 }
 
 impl DecidingLimit {
-    /// Finds the deciding limit by its permit count. After an error, it is taken to be the
-    /// smallest.
-    fn new(policy: &str, limits: &Limits, result: &CheckResult) -> Self {
-        let decision = result.as_ref().ok();
-        let permits = decision.map_or_else(|| limits.min_permits(), |decision| decision.limit);
-        let window_ms = limits
-            .as_slice()
-            .iter()
-            .find(|limit| limit.permits() == permits)
-            .map_or(0, |limit| limit.window_ms());
-        let reset_after_ms = match decision {
+    fn new(policy: &str, decision: &WireDecision) -> Self {
+        let reset_after_ms = match decision.reset_after_ms {
             // The cost exceeds the limit and the window is empty. A reset time of zero would cause
             // a retry loop.
-            Some(denial) if !denial.allowed && denial.reset_after_ms == 0 => window_ms,
-            Some(decision) => decision.reset_after_ms,
-            None => 0,
+            0 if !decision.allowed => decision.window_ms,
+            ms => ms,
         };
         Self {
             policy: policy.to_owned(),
-            permits,
-            window_ms,
-            degraded: is_degraded(result),
+            permits: decision.limit,
+            window_ms: decision.window_ms,
+            degraded: decision.source == WireSource::Degraded,
             reset_after_ms,
-            retry_after_ms: decision
-                .map(|decision| decision.retry_after_ms)
-                .filter(|&ms| ms > 0),
+            retry_after_ms: Some(decision.retry_after_ms).filter(|&ms| ms > 0),
         }
     }
 }

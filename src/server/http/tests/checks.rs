@@ -52,6 +52,7 @@ fn denial_has_the_same_limit_name_and_retry_time_in_headers_and_body() {
         ),
     ] {
         let decision = WireDecision {
+            window_ms: 60_000,
             allowed: retry_after_ms == 0,
             shadow_denied: false,
             limit: 100,
