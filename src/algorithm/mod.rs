@@ -15,6 +15,7 @@ pub(crate) mod reservation;
 mod slot_clock;
 pub(crate) mod window;
 
+pub(crate) use key_state::LimitUsage;
 pub use key_state::{CostAboveLimit, KeyState, Verdict};
 pub(crate) use slot_clock::{
     ClockStamp, SlotClock, StartupClocks, resume_slot_clock, slot_to_real_ms,

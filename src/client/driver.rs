@@ -101,6 +101,8 @@ impl CallDriver {
         let body = RequestBody::Reserve {
             check: check.to_request()?,
             ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+            id: rand::random(),
+            idempotency_key: None,
         };
         let response = self.command(RequestClass::AtMostOnce, route, &body, timeout);
         let ResponseBody::Reserved {

@@ -286,8 +286,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The same as for [`Client::check`]. In addition, a key can have at most 64 open reservations;
-    /// one more fails with [`TooManyReservations`](crate::WireError::TooManyReservations),
+    /// The same as for [`Client::check`]. In addition, a key can have at most 16,384 open
+    /// reservations; one more fails with [`TooManyReservations`](crate::WireError::TooManyReservations),
     /// regardless of [`OnUnavailable`].
     pub fn reserve<'a>(&'a self, policy: &'a str, key: &'a str, estimate: u64) -> ReserveCall<'a> {
         let check = Check::new(policy, key).cost(estimate);

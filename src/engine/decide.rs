@@ -1,6 +1,7 @@
 //! Turns a table lookup into a decision, with the fallbacks for when the counts cannot be used:
 //! storage failure, quarantine, lost quorum, and evicted keys.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use super::metrics::{DegradedReason, EngineCounters};
@@ -15,14 +16,14 @@ use crate::policy::{Limits, OnFailure};
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
 use crate::table::{CheckOutcome, KeyQuery, ReservationRequest, quarantine_left_ms};
-use crate::types::SlotTime;
+use crate::types::{ReservationId, SlotTime};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
 /// because of another eviction in the stripe, or because another key takes the freed space.
 const MAX_LOAD_ATTEMPTS: usize = 6;
 
 /// Retry hint for a degraded denial when the slot has no quorum.
-const NO_QUORUM_RETRY_MS: u64 = 1000;
+pub(super) const NO_QUORUM_RETRY_MS: u64 = 1000;
 
 /// Retry hint when the table is full.
 const TABLE_FULL_RETRY_MS: u32 = 100;
@@ -51,6 +52,8 @@ pub(super) struct DecisionContext {
     on_evicted: OnEvicted,
     /// If set, granted permits are recorded under this reservation.
     reservation: Option<ReservationRequest>,
+    /// The reservation that the decision opened or repeated.
+    reserved: Cell<Option<ReservationId>>,
     storage_failed: bool,
     /// Start of the node-wide quarantine, if one is active.
     quarantined_since: Option<SlotTime>,
@@ -67,6 +70,10 @@ impl DecisionContext {
             reservation: Some(reservation),
             ..self
         }
+    }
+
+    pub(super) const fn reserved(&self) -> Option<ReservationId> {
+        self.reserved.get()
     }
 
     /// Whether the table alone decides.
@@ -106,6 +113,7 @@ impl Decider {
             mode,
             on_evicted,
             reservation: None,
+            reserved: Cell::new(None),
             storage_failed: self.states.fail_stop().is_tripped(),
             quarantined_since: self.quarantine.since(now),
             any_slot_without_quorum: self.quorum.any_slot_without_quorum(),
@@ -203,6 +211,7 @@ impl Decider {
     ) -> Option<PendingDecision> {
         let peek = DecisionContext {
             mode: CheckMode::Peek,
+            reserved: Cell::new(None),
             ..*context
         };
         let pending = self.decide_from_counts(check, &peek)?;
@@ -265,7 +274,9 @@ impl Decider {
         match (context.mode, context.reservation) {
             (CheckMode::Consume, None) => table.check(context.now, query),
             (CheckMode::Consume, Some(reservation)) => {
-                table.reserve(context.now, query, reservation)
+                let (outcome, id) = table.reserve(context.now, query, reservation);
+                context.reserved.set(id);
+                outcome
             }
             (CheckMode::Peek, _) => table.peek(context.now, query),
         }

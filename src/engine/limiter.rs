@@ -16,7 +16,7 @@ use crate::api::{
 use crate::config::{AfterPowerLoss, StorageConfig};
 use crate::policy::PolicySet;
 use crate::protocol::error::WireError;
-use crate::table::{KeyUpdate, prefetch_str};
+use crate::table::{KeyUpdate, ReservationRequest, prefetch_str};
 use crate::types::{Decision, Grant, ReservationId};
 
 /// Options for [`Limiter::open`].
@@ -319,10 +319,14 @@ impl ReservationBackend for Limiter {
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<(Decision, Option<ReservationId>), Error>> {
         Box::pin(async move {
-            let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+            let request = ReservationRequest {
+                id: ReservationId(rand::random()),
+                idempotency_key: None,
+                ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+            };
             let (pending, reservation) = self
                 .engine
-                .reserve(&check.to_request()?, ttl_ms, OnEvicted::Load)
+                .reserve(&check.to_request()?, request, OnEvicted::Load)
                 .map_err(WireError::from)?;
             self.wait_durable(pending.barrier).await?;
             Ok((pending.decision?.decision(check.permits()), reservation))

@@ -46,7 +46,7 @@ mod tests;
 use std::sync::Arc;
 
 pub(crate) use self::decide::OnEvicted;
-use self::decide::{Decider, ResolvedCheck};
+use self::decide::{Decider, NO_QUORUM_RETRY_MS, ResolvedCheck};
 pub use self::error::EngineError;
 use self::hot_keys::HotKeySampler;
 use self::incomplete::IncompleteSlots;
@@ -69,17 +69,21 @@ use self::startup::OpenedStore;
 pub(crate) use self::startup::{ClusterHooks, EngineOptions, NodeInfo, NodeRole};
 use self::state_store::StateStore;
 use self::wal_source::WalSource;
-use crate::algorithm::slot_to_real_ms;
+use crate::algorithm::{LimitUsage, slot_to_real_ms};
 use crate::policy::{Durability, Limits, PolicySet};
 use crate::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
-use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
+use crate::protocol::client::{
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
+};
+use crate::protocol::error::{Outage, WireError};
 use crate::routing::KeyHasher;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::top_keys::KeySample;
-use crate::table::{KeyQuery, KeyUpdate, ReservationRequest, Table, UpdateError};
+use crate::table::{
+    KeyQuery, KeyUpdate, ReservationRequest, Table, UpdateError, quarantine_left_ms,
+};
 use crate::types::{Grant, ReservationId, Slot, SlotTime, validate_key};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
@@ -308,7 +312,7 @@ impl Engine {
         Ok(self.quorum.wait_replicated(barrier).await)
     }
 
-    /// Executes a refund, reserve, settle, cancel or reset request. Returns `None` if it was
+    /// Executes a [command](RequestBody::command_target). Returns `None` if it was
     /// [deferred](NotExecuted::Deferred).
     pub(crate) fn execute(
         &self,
@@ -335,8 +339,18 @@ impl Engine {
                 };
                 refund(target, KeyUpdate::Refund(grant))
             }
-            RequestBody::Reserve { check, ttl_ms } => {
-                self.reserve(check, *ttl_ms, on_evicted)
+            RequestBody::Reserve {
+                check,
+                ttl_ms,
+                id,
+                idempotency_key,
+            } => {
+                let request = ReservationRequest {
+                    id: ReservationId(*id),
+                    idempotency_key: *idempotency_key,
+                    ttl_ms: *ttl_ms,
+                };
+                self.reserve(check, request, on_evicted)
                     .map(|(pending, reservation)| {
                         let body = match pending.decision {
                             Ok(decision) => ResponseBody::Reserved {
@@ -360,7 +374,18 @@ impl Engine {
                 target,
                 reservation,
             } => apply(target, KeyUpdate::Settle(ReservationId(*reservation), 0)),
+            RequestBody::Rollback {
+                target,
+                reservation,
+            } => apply(target, KeyUpdate::Rollback(ReservationId(*reservation))),
+            RequestBody::Renew {
+                target,
+                reservation,
+            } => apply(target, KeyUpdate::Renew(ReservationId(*reservation))),
             RequestBody::Reset { target } => refund(target, KeyUpdate::Reset),
+            RequestBody::Usage { target } => self
+                .usage(target, on_evicted)
+                .map(|usage| (ResponseBody::Usage(usage), None)),
             RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => {
                 let reason = "the request is not a command".into();
                 Err(WireError::Malformed { reason }.into())
@@ -380,11 +405,11 @@ impl Engine {
     }
 
     /// Decides `request` like a check. If permits were counted, also opens a reservation for them
-    /// and returns its ID.
+    /// and returns its ID. See [`RequestBody::Reserve`] for repeated requests.
     pub(crate) fn reserve(
         &self,
         request: &CheckRequest<'_>,
-        ttl_ms: u64,
+        reservation: ReservationRequest,
         on_evicted: OnEvicted,
     ) -> Result<(PendingDecision, Option<ReservationId>), NotExecuted> {
         // Before the policy lookup, because the owner may know policies that this node does not.
@@ -393,21 +418,19 @@ impl Engine {
         }
         let policy = &*self.find_policy(&request.target.policy)?;
         let query = self.key_query(policy, request.target.key, request.cost)?;
-        let id = ReservationId(rand::random());
         let context = self.decider.context(CheckMode::Consume, on_evicted);
         let context = context.reserving(ReservationRequest {
-            id,
-            ttl_ms: ttl_ms.clamp(1, MAX_RESERVATION_TTL_MS),
+            ttl_ms: reservation.ttl_ms.clamp(1, MAX_RESERVATION_TTL_MS),
+            ..reservation
         });
         let check = ResolvedCheck { query, policy };
         let pending = self.decider.decide(&check, &context);
         let pending = pending.ok_or(NotExecuted::Deferred)?;
         CounterBatch::default().record(&policy.counters, &pending.decision);
-        let counted = matches!(&pending.decision, Ok(decision) if decision.granted_at_ms.is_some());
-        Ok((pending, counted.then_some(id)))
+        Ok((pending, context.reserved()))
     }
 
-    /// Applies a refund, settlement or reset. Returns the number of permits refunded and the commit
+    /// Applies a change other than a check. Returns the number of permits refunded and the commit
     /// to wait for.
     pub(crate) fn update(
         &self,
@@ -415,27 +438,72 @@ impl Engine {
         update: KeyUpdate,
         on_evicted: OnEvicted,
     ) -> Result<(u64, Option<CommitBarrier>), NotExecuted> {
-        let slot = self.slot_of(target.key);
+        let slot = self.healthy_slot(target.key)?;
+        let policy = self.find_policy(&target.policy)?;
+        let query = self.key_query(&policy, target.key, 0)?;
+        if update == KeyUpdate::Reset && !policy.policy.fails_open() {
+            self.quarantine.check_reset_allowed(&query)?;
+        }
+        let (permits, commit_seq) = self.with_loaded_key(query, on_evicted, |now, query| {
+            self.table().update(now, query, update)
+        })?;
+        Ok((permits, commit_seq.map(|seq| policy.barrier(seq, slot))))
+    }
+
+    /// Returns how much of each limit a key has used. Fails if its counts are unavailable.
+    pub(crate) fn usage(
+        &self,
+        target: &PolicyKey<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<Vec<WireUsage>, NotExecuted> {
+        self.healthy_slot(target.key)?;
+        let policy = self.find_policy(&target.policy)?;
+        let query = self.key_query(&policy, target.key, 0)?;
+        let usage = self.with_loaded_key(query, on_evicted, |now, query| {
+            let window_ms = query.limits.longest_window_ms();
+            let since = self.quarantine.since(now);
+            match since.map_or(0, |since| quarantine_left_ms(since, window_ms, now)) {
+                0 => self.table().usage(now, query),
+                retry_after_ms => Err(UpdateError::Quarantined { retry_after_ms }),
+            }
+        })?;
+        let to_wire = |usage: LimitUsage| WireUsage {
+            limit: usage.limit.permits(),
+            window_ms: usage.limit.window_ms(),
+            used: usage.used,
+            remaining: usage.limit.permits().saturating_sub(usage.used),
+            reset_after_ms: slot_to_real_ms(usage.reset_after_ms),
+        };
+        Ok(usage.into_iter().map(to_wire).collect())
+    }
+
+    /// Returns the key's slot if it is served here, has a quorum, and the storage works.
+    fn healthy_slot(&self, key: &str) -> Result<Slot, NotExecuted> {
+        let slot = self.slot_of(key);
         if !self.serves(slot) {
             return Err(NotExecuted::Deferred);
         }
         if self.quorum.lacks_quorum(slot) {
-            return Err(WireError::Unavailable.into());
+            let (cause, retry_ms) = (Outage::NoQuorum, NO_QUORUM_RETRY_MS);
+            return Err(WireError::CountsUnavailable { cause, retry_ms }.into());
         }
         if self.fail_stop().is_tripped() {
             return Err(WireError::StorageFailed.into());
         }
-        let policy = self.find_policy(&target.policy)?;
-        let mut query = self.key_query(&policy, target.key, 0)?;
-        if update == KeyUpdate::Reset && !policy.policy.fails_open() {
-            self.quarantine.check_reset_allowed(&query)?;
-        }
+        Ok(slot)
+    }
+
+    /// Runs a table operation, and runs it again after loading its key if that was evicted.
+    fn with_loaded_key<T>(
+        &self,
+        mut query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+        operation: impl Fn(SlotTime, &KeyQuery<'_>) -> Result<T, UpdateError>,
+    ) -> Result<T, NotExecuted> {
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let now = self.now();
-            match self.table().update(now, &query, update) {
-                Ok((permits, commit_seq)) => {
-                    return Ok((permits, commit_seq.map(|seq| policy.barrier(seq, slot))));
-                }
+            match operation(now, &query) {
+                Ok(result) => return Ok(result),
                 Err(error) => self.prepare_retry(error, &mut query, now, on_evicted)?,
             }
         }
@@ -459,6 +527,10 @@ impl Engine {
             }
             (UpdateError::NotLoaded { .. }, OnEvicted::Defer) | (UpdateError::NotServed, _) => {
                 Err(NotExecuted::Deferred)
+            }
+            (UpdateError::Quarantined { retry_after_ms }, _) => {
+                let (cause, retry_ms) = (Outage::Quarantine, slot_to_real_ms(retry_after_ms));
+                Err(WireError::CountsUnavailable { cause, retry_ms }.into())
             }
             (UpdateError::UnknownReservation(_), _) => Err(WireError::UnknownReservation.into()),
         }

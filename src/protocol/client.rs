@@ -50,11 +50,18 @@ pub(crate) enum RequestBody<'a> {
         cost: u64,
     },
     /// Counts an estimated cost, to be settled later. Returns [`ResponseBody::Reserved`].
+    ///
+    /// If `id` or `idempotency_key` matches an open reservation of the key, nothing more is
+    /// counted. That reservation is renewed, and returned once it is durable.
     Reserve {
         #[serde(borrow)]
         check: CheckRequest<'a>,
         /// How long the reservation stays open. The node caps it at one day.
         ttl_ms: u64,
+        /// The id of the new reservation: random for each attempt, and the same if it is resent.
+        id: u64,
+        /// The same for all attempts to make one reservation, if there may be several.
+        idempotency_key: Option<u64>,
     },
     /// Replaces a reservation's estimate with the actual cost. Returns [`ResponseBody::Done`].
     Settle {
@@ -80,6 +87,44 @@ pub(crate) enum RequestBody<'a> {
         /// The tag of the routes that the client has, or 0.
         known: u64,
     },
+    /// Undoes the `Reserve` with this `id`, after another key of the same attempt has failed. Like
+    /// `Cancel`, but keeps a reservation that has been returned to another attempt, which may have
+    /// succeeded. Returns [`ResponseBody::Done`].
+    Rollback {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        reservation: u64,
+    },
+    /// Restarts the time to live of an open reservation. Returns [`ResponseBody::Done`].
+    Renew {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        reservation: u64,
+    },
+    /// Reads a key's counts. Returns [`ResponseBody::Usage`]. Fails if they are unavailable,
+    /// whatever the policy's `on_failure` says.
+    Usage {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+    },
+}
+
+#[cfg(feature = "server")]
+impl<'a> RequestBody<'a> {
+    /// The key that a command applies to, or `None` if the request is not a command.
+    pub(crate) const fn command_target(&self) -> Option<&PolicyKey<'a>> {
+        match self {
+            Self::Refund { target, .. }
+            | Self::Settle { target, .. }
+            | Self::Cancel { target, .. }
+            | Self::Rollback { target, .. }
+            | Self::Renew { target, .. }
+            | Self::Reset { target }
+            | Self::Usage { target } => Some(target),
+            Self::Reserve { check, .. } => Some(&check.target),
+            Self::Check(_) | Self::Peek(_) | Self::ReplicaRoutes { .. } => None,
+        }
+    }
 }
 
 /// A request for `cost` permits.
@@ -165,7 +210,8 @@ pub(crate) enum ResponseBody {
     },
     Reserved {
         decision: WireDecision,
-        /// The reservation's id; `None` if it was denied.
+        /// The reservation's id, which is an earlier attempt's if the idempotency key matched.
+        /// `None` if no permits are counted for it.
         reservation: Option<u64>,
     },
     /// The change was made, and is as durable as the policy requires.
@@ -173,6 +219,20 @@ pub(crate) enum ResponseBody {
     /// The whole request failed.
     Failed(WireError),
     ReplicaRoutes(Box<ReplicaRoutes>),
+    /// One entry per limit, in the policy's order.
+    Usage(#[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<WireUsage>),
+}
+
+/// How much of one limit a key has used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WireUsage {
+    pub(crate) limit: u64,
+    pub(crate) window_ms: u64,
+    /// Exceeds `limit` if that was lowered, or a reservation was settled above its estimate.
+    pub(crate) used: u64,
+    pub(crate) remaining: u64,
+    /// The time until the window is empty.
+    pub(crate) reset_after_ms: u64,
 }
 
 #[cfg(feature = "server")]

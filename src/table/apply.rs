@@ -260,13 +260,13 @@ fn rejection(stripe: &Stripe, group: &SlotGroup<'_>) -> Option<GroupOutcome> {
     }
 }
 
-/// The keys with a delta whose previous state may exist only in the store.
+/// The keys whose previous state is needed and may exist only in the store.
 fn ids_to_fetch(
     stripe: &Stripe,
     entries: &[InternedEntry],
     fetched: &BTreeMap<StateId, LoadedRow>,
 ) -> Vec<StateId> {
-    let deltas = entries.iter().filter(|(entry, _)| !entry.is_full);
+    let deltas = entries.iter().filter(|(entry, _)| !entry.is_full());
     deltas
         .map(|(entry, _)| entry.id)
         .filter(|&id| !stripe.records().contains(id) && stripe.has_evicted(id.slot()))
@@ -282,7 +282,7 @@ fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
     let Some(since) = stripe.quarantine().since(entry.id) else {
         return true;
     };
-    let is_newer_full_state = entry.is_full && time > since;
+    let is_newer_full_state = entry.is_full() && time > since;
     // A reset may itself have discovered the loss, in the same millisecond.
     let is_reset = entry.state.reservations.was_reset_after(since, time);
     let has_expired = quarantine_left_ms(since, entry.state.layout.longest_window_ms(), time) == 0;
@@ -334,7 +334,7 @@ pub(super) fn replay_group(
         // Decoding errors can be ignored: loading the rows already found them, and quarantines the
         // key.
         if has_evicted
-            && !entry.is_full
+            && !entry.is_full()
             && !stripe.records().contains(entry.id)
             && let Some(row) = fetch_row(entry.id)
             && let Ok(LoadedRow::Live(state)) =

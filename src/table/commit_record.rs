@@ -5,23 +5,24 @@
 //! record = crc32 (4; of the rest) version (1) seq (8) stamp_ms (8) owner (16), then groups to the end
 //! group  = slot (2) epoch counter (varint) index (varint) clock_ms (varint) length (4),
 //!          then `length` bytes of entries
-//! entry  = state id (16, big-endian) kind (1) body [reservations, if kind is FULL]
+//! entry  = state id (16, big-endian) kind (1) body
+//!          [reservations, if kind is FULL] [patch, if kind is PATCH]
 //! ```
 //!
-//! See [`super::codec`] for `body` and `reservations`. A group's epoch is its counter plus the
-//! record's `owner`.
+//! See [`super::codec`] for `body`, `reservations` and `patch`. A group's epoch is its counter plus
+//! the record's `owner`.
 //!
 //! Counts are absolute, so replaying a record twice is harmless. Groups are also the unit of
 //! replication: the owner sends their bytes unchanged, and the replica wraps them in a record of
 //! its own.
 
 use super::codec::{
-    CodecError, DecodedBuckets, DecodedState, put_body, put_reservations, read_body, read_bucket,
-    read_reservations, read_spec,
+    CodecError, DecodedBuckets, DecodedState, put_body, put_patch, put_reservations, read_body,
+    read_bucket, read_patch, read_reservations, read_spec,
 };
 use crate::algorithm::KeyState;
 use crate::algorithm::layout::{WindowLayout, WindowSpec};
-use crate::algorithm::reservation::Reservations;
+use crate::algorithm::reservation::{ReservationPatch, Reservations};
 use crate::algorithm::window::Bucket;
 use crate::types::{
     ByteReader, Epoch, MalformedBytes, NodeId, Position, Slot, SlotTime, StateId, put_varint,
@@ -34,6 +35,8 @@ const HEADER_BYTES: usize = 37;
 const DELTA: u8 = 0;
 /// Entry kind: replaces the whole state.
 const FULL: u8 = 1;
+/// Entry kind: replaces all buckets, and changes some reservations.
+const PATCH: u8 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CommitHeader {
@@ -117,6 +120,19 @@ impl<'a> CommitWriter<'a> {
         put_reservations(self.out, reservations);
     }
 
+    pub(crate) fn write_patch(
+        &mut self,
+        id: StateId,
+        state: &KeyState,
+        layout: &WindowLayout,
+        patch: &ReservationPatch,
+    ) {
+        self.out.extend_from_slice(&id.to_bytes());
+        self.out.push(PATCH);
+        put_body(self.out, state, layout, SlotTime::ZERO);
+        put_patch(self.out, patch);
+    }
+
     /// Writes a complete group, as returned by [`SlotGroup::raw`]. It must have the record's owner.
     pub(crate) fn write_raw_group(&mut self, raw: &[u8]) {
         self.close_group();
@@ -153,9 +169,26 @@ pub(crate) fn write_groups<'g>(
 #[derive(Debug)]
 pub(crate) struct CommitEntry {
     pub(crate) id: StateId,
-    /// Whether it replaces the state. Otherwise it sets only the buckets that it lists.
-    pub(crate) is_full: bool,
+    pub(crate) kind: EntryKind,
     pub(crate) state: DecodedState,
+}
+
+/// How an entry's state is applied to the key.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum EntryKind {
+    /// It sets only the buckets that it lists.
+    Delta,
+    /// It replaces the whole state.
+    Full,
+    /// It replaces all buckets, and the patch is applied to the reservations.
+    Patch(Box<ReservationPatch>),
+}
+
+impl CommitEntry {
+    /// Whether it can be applied without the key's previous state.
+    pub(crate) const fn is_full(&self) -> bool {
+        matches!(self.kind, EntryKind::Full)
+    }
 }
 
 /// The most common group: one bucket of one key with a single limit. It is much cheaper to decode
@@ -173,7 +206,7 @@ impl From<SingleBucketUpdate> for CommitEntry {
         buckets.push(0, update.bucket);
         Self {
             id: update.id,
-            is_full: false,
+            kind: EntryKind::Delta,
             state: DecodedState {
                 layout: WindowLayout::from_specs([update.spec]),
                 buckets,
@@ -339,15 +372,18 @@ fn read_group<'a>(
 fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, MalformedBytes> {
     let id = StateId::from_bytes(reader.array()?);
     let kind = reader.u8()?;
-    if id.slot() != slot || (kind != DELTA && kind != FULL) {
+    if id.slot() != slot {
         return Err(MalformedBytes);
     }
     let (layout, buckets) = read_body(reader)?;
-    let is_full = kind == FULL;
-    let reservations = if is_full {
-        read_reservations(reader)?
-    } else {
-        Reservations::new()
+    let (kind, reservations) = match kind {
+        DELTA => (EntryKind::Delta, Reservations::new()),
+        FULL => (EntryKind::Full, read_reservations(reader)?),
+        PATCH => (
+            EntryKind::Patch(read_patch(reader)?.into()),
+            Reservations::new(),
+        ),
+        _ => return Err(MalformedBytes),
     };
     let state = DecodedState {
         layout,
@@ -355,5 +391,5 @@ fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, Ma
         reservations,
         quarantined_since: None,
     };
-    Ok(CommitEntry { id, is_full, state })
+    Ok(CommitEntry { id, kind, state })
 }

@@ -6,9 +6,11 @@ use super::prefetch::prefetch;
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
 use crate::algorithm::layout::LayoutId;
-use crate::algorithm::reservation::{ReservationEntry, Reservations, UnknownReservation};
+use crate::algorithm::reservation::{
+    ReservationEntry, ReservationRequest, Reservations, UnknownReservation,
+};
 use crate::algorithm::window::{Bucket, live_buckets};
-use crate::algorithm::{CostAboveLimit, KeyState, Verdict};
+use crate::algorithm::{CostAboveLimit, KeyState, LimitUsage, Verdict};
 use crate::policy::Limits;
 use crate::types::{Grant, ReservationId, SlotTime, StateId};
 
@@ -60,15 +62,6 @@ pub(crate) enum CheckOutcome {
     NotServed,
 }
 
-/// The parameters of a new reservation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReservationRequest {
-    /// Must be unique for the key.
-    pub(crate) id: ReservationId,
-    /// How long it can be settled.
-    pub(crate) ttl_ms: u64,
-}
-
 /// A change to a key other than a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyUpdate {
@@ -76,11 +69,15 @@ pub(crate) enum KeyUpdate {
     Refund(Grant),
     /// Replaces a reservation's estimate with the actual cost. Zero cancels it.
     Settle(ReservationId, u64),
+    /// Cancels a reservation, unless it has been returned to another attempt.
+    Rollback(ReservationId),
+    /// Restarts a reservation's time to live.
+    Renew(ReservationId),
     /// Clears the key's counts, reservations and quarantine.
     Reset,
 }
 
-/// Why a [`KeyUpdate`] was not applied.
+/// Why a key could not be updated or read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UpdateError {
     /// See [`CheckOutcome::NotLoaded`].
@@ -88,6 +85,9 @@ pub(crate) enum UpdateError {
     NotLoaded { evictions: u64 },
     #[error("the key's slot is not served by this node")]
     NotServed,
+    /// See [`CheckOutcome::Quarantined`].
+    #[error("the key's counts were lost")]
+    Quarantined { retry_after_ms: u64 },
     #[error(transparent)]
     UnknownReservation(#[from] UnknownReservation),
 }
@@ -196,29 +196,48 @@ impl<'a> LockedKey<'a> {
         }
     }
 
-    pub(super) fn reserve(&mut self, request: ReservationRequest) -> CheckOutcome {
+    /// Returns the reservation's id unless the request was rejected.
+    pub(super) fn reserve(
+        &mut self,
+        request: ReservationRequest,
+    ) -> (CheckOutcome, Option<ReservationId>) {
         let index = match self.find_or_insert() {
             Ok(index) => index,
-            Err(outcome) => return outcome,
+            Err(outcome) => return (outcome, None),
         };
         let (now, cost) = (self.now, self.query.cost);
+        let repeated = self
+            .stripe
+            .modify_with_reservations(index, |_, open| open.repeat(request, now));
+        if let Some(entry) = repeated {
+            return (self.repeat_grant(index, entry.grant), Some(entry.id));
+        }
         if self.stripe.reservations(self.query.id).is_full(now) {
-            return CheckOutcome::TooManyReservations;
+            return (CheckOutcome::TooManyReservations, None);
         }
         match self.count_if_allowed(index) {
             Ok(verdict) if verdict.granted => {
-                let entry = ReservationEntry {
-                    id: request.id,
-                    grant: Grant { at: now, cost },
-                    expires_at: now.plus_ms(request.ttl_ms),
-                };
+                let grant = Grant { at: now, cost };
                 self.stripe
-                    .modify_with_reservations(index, |_, open| open.insert(entry, now));
+                    .modify_with_reservations(index, |_, open| open.open(request, grant));
                 let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
-                self.decided(verdict, commit_seq)
+                (self.decided(verdict, commit_seq), Some(request.id))
             }
-            Ok(verdict) => self.decided(verdict, None),
-            Err(error) => CheckOutcome::CostAboveLimit(error),
+            Ok(verdict) => (self.decided(verdict, None), None),
+            Err(error) => (CheckOutcome::CostAboveLimit(error), None),
+        }
+    }
+
+    /// Allows a repeated reservation without counting it again. It waits for a new commit, which
+    /// cannot become durable before the original's.
+    fn repeat_grant(&mut self, index: RecordIndex, grant: Grant) -> CheckOutcome {
+        self.stripe.count_decision(true);
+        self.stripe.mark_recent(index);
+        let peeked = self.state(Some(index)).peek(self.query.limits, 0, self.now);
+        CheckOutcome::Decided {
+            verdict: peeked.expect("a cost of zero exceeds no limit"),
+            at: grant.at,
+            commit_seq: self.record_change(index, StateFlags::NEEDS_FULL_COMMIT),
         }
     }
 
@@ -232,7 +251,9 @@ impl<'a> LockedKey<'a> {
         let Some(index) = index else {
             return match update {
                 KeyUpdate::Refund(_) | KeyUpdate::Reset => Ok((0, None)),
-                KeyUpdate::Settle(..) => Err(UnknownReservation.into()),
+                KeyUpdate::Settle(..) | KeyUpdate::Rollback(_) | KeyUpdate::Renew(_) => {
+                    Err(UnknownReservation.into())
+                }
             };
         };
         let mut refunded = 0;
@@ -253,6 +274,15 @@ impl<'a> LockedKey<'a> {
                     open.settle(state, limits, id, actual, now)
                 })?;
             }
+            KeyUpdate::Rollback(id) => {
+                self.stripe.modify_with_reservations(index, |state, open| {
+                    open.roll_back(state, limits, id, now)
+                })?;
+            }
+            KeyUpdate::Renew(id) => {
+                self.stripe
+                    .modify_with_reservations(index, |_, open| open.renew(id, now))?;
+            }
             KeyUpdate::Reset => {
                 let layout = self.stripe.layouts().get(self.query.layout);
                 self.stripe
@@ -261,6 +291,15 @@ impl<'a> LockedKey<'a> {
         }
         let flags = StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK;
         Ok((refunded, self.record_change(index, flags)))
+    }
+
+    pub(super) fn usage(&mut self) -> Result<Vec<LimitUsage>, UpdateError> {
+        let retry_after_ms = self.quarantine_left_ms();
+        if retry_after_ms > 0 {
+            return Err(UpdateError::Quarantined { retry_after_ms });
+        }
+        let index = self.find()?;
+        Ok(self.state(index).usage(self.query.limits, self.now))
     }
 
     pub(super) fn inspect(&mut self) -> Result<KeyDetails, UpdateError> {

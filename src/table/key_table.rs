@@ -8,9 +8,7 @@ use super::checkpoint::{self, CheckpointCursor};
 use super::codec::Row;
 use super::commit::{CommitSequencer, TakenCommit};
 use super::commit_record::{SlotGroup, SlotGroups};
-use super::decide::{
-    CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, LockedKey, ReservationRequest, UpdateError,
-};
+use super::decide::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, LockedKey, UpdateError};
 use super::evictor::{Evictor, TableCapacity};
 use super::export::{ExportError, SlotExport};
 use super::fuzzy_snapshot::FuzzySnapshot;
@@ -23,9 +21,12 @@ use super::slot_clocks::SlotClocks;
 use super::slot_states::NotInstalled;
 use super::stripe::MAX_ROWS_PER_LOCK;
 use super::stripes::{STRIPE_COUNT, Stripes};
+use crate::algorithm::LimitUsage;
 use crate::algorithm::layout::LayoutRegistry;
+use crate::algorithm::reservation::ReservationRequest;
 use crate::types::{
-    AtomicSlotSet, Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId,
+    AtomicSlotSet, Epoch, NodeId, Position, ReservationId, Slot, SlotPosition, SlotSet, SlotTime,
+    StateId,
 };
 
 /// The table's size and activity since the start.
@@ -142,18 +143,21 @@ impl Table {
         key.map_or(CheckOutcome::NotServed, |mut key| key.peek())
     }
 
-    /// Decides a check, and opens a reservation if it is granted.
+    /// Decides a check, and opens a reservation if it is granted. A request that repeats an open
+    /// reservation is granted without being counted. Returns the reservation's id in both cases.
     pub(crate) fn reserve(
         &self,
         now: SlotTime,
         query: &KeyQuery<'_>,
         request: ReservationRequest,
-    ) -> CheckOutcome {
+    ) -> (CheckOutcome, Option<ReservationId>) {
         let key = self.lock_key(now, query);
-        key.map_or(CheckOutcome::NotServed, |mut key| key.reserve(request))
+        key.map_or((CheckOutcome::NotServed, None), |mut key| {
+            key.reserve(request)
+        })
     }
 
-    /// Applies a refund, settlement or reset. Returns the number of permits refunded, and the
+    /// Applies a change other than a check. Returns the number of permits refunded, and the
     /// commit to wait for unless nothing changed or the change is not journaled.
     pub(crate) fn update(
         &self,
@@ -163,6 +167,16 @@ impl Table {
     ) -> Result<(u64, Option<u64>), UpdateError> {
         let mut key = self.lock_key(now, query).ok_or(UpdateError::NotServed)?;
         key.update(update)
+    }
+
+    /// Returns the usage of each of the query's limits.
+    pub(crate) fn usage(
+        &self,
+        now: SlotTime,
+        query: &KeyQuery<'_>,
+    ) -> Result<Vec<LimitUsage>, UpdateError> {
+        let mut key = self.lock_key(now, query).ok_or(UpdateError::NotServed)?;
+        key.usage()
     }
 
     pub(crate) fn inspect(

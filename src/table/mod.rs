@@ -61,9 +61,7 @@ pub(crate) mod top_keys;
 pub(crate) use apply::GroupOutcome;
 pub(crate) use checkpoint::CheckpointCursor;
 pub(crate) use commit::TakenCommit;
-pub(crate) use decide::{
-    CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, ReservationRequest, UpdateError,
-};
+pub(crate) use decide::{CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, UpdateError};
 pub(crate) use evictor::TableCapacity;
 pub(crate) use export::{ExportError, SlotExport};
 pub(crate) use fuzzy_snapshot::FuzzySnapshot;
@@ -73,3 +71,5 @@ pub(crate) use prefetch::prefetch_str;
 pub(crate) use quarantine::quarantine_left_ms;
 pub(crate) use row_store::RowStore;
 pub(crate) use slot_states::NotInstalled;
+
+pub(crate) use crate::algorithm::reservation::ReservationRequest;

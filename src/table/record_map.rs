@@ -27,7 +27,7 @@ impl StateFlags {
     pub(super) const NONE: Self = Self(0);
     /// Changed since the last commit, and on the stripe's dirty list.
     pub(super) const DIRTY: Self = Self(1);
-    /// The next commit must contain the full state, because a delta cannot express the change.
+    /// The next commit must contain all buckets, because a delta cannot express the change.
     pub(super) const NEEDS_FULL_COMMIT: Self = Self(1 << 1);
     /// Changed since a checkpoint last collected it, so the stored row is stale.
     pub(super) const UNSAVED: Self = Self(1 << 2);

@@ -11,15 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::codec::{CodecError, Row, decode_row, is_live_at};
+use super::codec::{CodecError, MAX_ROW_BYTES, Row, decode_row, is_live_at};
 use crate::types::{Slot, SlotTime, StateId};
 
 /// The approximate maximum size of a chunk of rows.
 pub(crate) const MAX_CHUNK_BYTES: usize = 256 << 10;
-
-/// An upper bound on the size of a row: 64 reservations and 4 × 255 buckets, with the widest
-/// integers.
-const MAX_ROW_BYTES: usize = 32 << 10;
 
 /// An order-independent checksum of a slot's live rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

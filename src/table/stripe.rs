@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::codec::{Row, decode_row, encode_row, is_live_at};
-use super::commit_record::{CommitEntry, CommitWriter, SingleBucketUpdate};
+use super::commit_record::{CommitEntry, CommitWriter, EntryKind, SingleBucketUpdate};
 use super::memory::TableMemory;
 use super::quarantine::{QuarantineMap, quarantine_left_ms};
 use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
@@ -291,8 +291,14 @@ impl Stripe {
                 (layout_id, layout) = (Some(record.layout), self.layouts.get(record.layout));
             }
             if record.flags.intersects(StateFlags::NEEDS_FULL_COMMIT) {
-                let reservations = self.reservations.get(&id).unwrap_or(&NO_RESERVATIONS);
-                writer.write_full(id, &record.state, &layout, reservations);
+                let time = self.slots.time(slot, self.node_time);
+                match self.reservations.get_mut(&id) {
+                    None => writer.write_full(id, &record.state, &layout, &NO_RESERVATIONS),
+                    Some(open) => match open.take_patch(time) {
+                        None => writer.write_full(id, &record.state, &layout, open),
+                        Some(patch) => writer.write_patch(id, &record.state, &layout, &patch),
+                    },
+                }
             } else {
                 writer.write_delta(id, &record.state, &layout, since);
             }
@@ -301,17 +307,21 @@ impl Stripe {
         }
     }
 
-    /// Applies an entry from the WAL or from the slot's owner. For a delta, the key's previous
-    /// state must be in memory if it has one. `layout` is the id of the entry's layout.
+    /// Applies an entry from the WAL or from the slot's owner. Unless it is full, the key's
+    /// previous state must be in memory if it has one. `layout` is the id of the entry's layout.
     pub(super) fn apply_entry(&mut self, entry: &mut CommitEntry, layout: LayoutId) {
         let now = self.slot_time(entry.id.slot());
         let index = self.records.find(entry.id).unwrap_or_else(|| {
             self.insert(StateRecord::empty(entry.id, layout), Reservations::new())
         });
-        if entry.is_full {
+        if entry.kind != EntryKind::Delta {
             self.modify_with_reservations(index, |state, reservations| {
                 state.reset();
-                *reservations = std::mem::take(&mut entry.state.reservations);
+                if let EntryKind::Patch(patch) = &entry.kind {
+                    reservations.apply(patch);
+                } else {
+                    *reservations = std::mem::take(&mut entry.state.reservations);
+                }
             });
         }
         // During recovery, the state may come from a row that is newer than this commit, so the

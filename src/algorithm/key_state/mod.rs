@@ -27,6 +27,15 @@ pub struct Verdict {
     pub retry_after_ms: u64,
 }
 
+/// How much of one limit a key has used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LimitUsage {
+    pub(crate) limit: Limit,
+    pub(crate) used: u64,
+    /// Milliseconds until everything counted under the limit has expired.
+    pub(crate) reset_after_ms: u64,
+}
+
 /// The cost exceeds one of the limits, so the request can never be granted. Nothing was counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("cost {cost} exceeds the limit of {limit} and can never be granted; use a smaller cost")]
@@ -168,6 +177,16 @@ impl KeyState {
                 )
             });
         Ok(strictest.expect("there is at least one limit"))
+    }
+
+    /// Returns the usage of each limit at `now`.
+    pub(crate) fn usage(&self, limits: &Limits, now: SlotTime) -> Vec<LimitUsage> {
+        let usage = |(list, &limit)| LimitUsage {
+            limit,
+            used: self.used(list, limit, now),
+            reset_after_ms: self.reset_after_ms(list, limit, now),
+        };
+        limits.as_slice().iter().enumerate().map(usage).collect()
     }
 
     fn peek_limit(&self, list: usize, limit: Limit, cost: u64, now: SlotTime) -> Verdict {

@@ -346,7 +346,7 @@ async fn a_reservation_is_settled_or_cancelled_by_its_id() {
     };
     let script = async {
         let frame = stream.frame().await;
-        let RequestBody::Reserve { check, ttl_ms } = frame.request().body else {
+        let RequestBody::Reserve { check, ttl_ms, .. } = frame.request().body else {
             panic!("expected a reserve request")
         };
         assert_eq!((check.cost, ttl_ms), (10, 9000));

@@ -40,7 +40,7 @@ impl CommandProxy {
         hop: Hop,
     ) -> CommandResponse {
         let reject = |error| CommandResponse::Ready(ResponseBody::Failed(error), None);
-        let Some(key) = command_key(body) else {
+        let Some(target) = body.command_target() else {
             let reason = "the request is not a command".to_owned();
             return reject(WireError::Malformed { reason });
         };
@@ -50,7 +50,7 @@ impl CommandProxy {
         let command = ForwardRequest {
             encoded,
             checks: 1,
-            slot: self.local.limiter().slot_of(key),
+            slot: self.local.limiter().slot_of(target.key),
             deadline: clock::mono_now().plus(timeout),
         };
         CommandResponse::Deferred(Box::pin(Arc::clone(self).run(command, hop)))
@@ -207,16 +207,4 @@ impl CommandProxy {
 
 fn decode(encoded: &EncodedRequest) -> Option<RequestBody<'_>> {
     frame::decode(encoded.body()).ok()
-}
-
-/// The key that a command applies to, or `None` if the request is not a command.
-const fn command_key<'a>(body: &RequestBody<'a>) -> Option<&'a str> {
-    match body {
-        RequestBody::Refund { target, .. }
-        | RequestBody::Settle { target, .. }
-        | RequestBody::Cancel { target, .. }
-        | RequestBody::Reset { target } => Some(target.key),
-        RequestBody::Reserve { check, .. } => Some(check.target.key),
-        RequestBody::Check(_) | RequestBody::Peek(_) | RequestBody::ReplicaRoutes { .. } => None,
-    }
 }

@@ -11,12 +11,15 @@ use crate::protocol::snapshot::{
     WireRow,
 };
 use crate::storage::store::StoreError;
-use crate::table::codec::Row;
+use crate::table::codec::{MAX_ROW_BYTES, Row};
 use crate::table::{ExportError, FuzzySnapshot, SlotExport};
 use crate::types::{MonoTime, Position, Slot, SlotSet};
 
 /// Target size of a chunk of rows. Leaves enough margin that a chunk never exceeds the frame limit.
 const TARGET_CHUNK_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;
+
+// A row above the target size is a chunk of its own.
+const _: () = assert!(MAX_ROW_BYTES + 2 * ROW_OVERHEAD_BYTES <= MAX_SNAPSHOT_FRAME_BYTES);
 
 /// A catch-up sends this many slots at a time, so that an interrupted transfer still makes
 /// progress.

@@ -126,6 +126,8 @@ async fn an_oversized_reservation_and_an_unknown_cancel_do_not_count_as_errors()
     let reserve = RequestBody::Reserve {
         check,
         ttl_ms: 1000,
+        id: 1,
+        idempotency_key: None,
     };
     let (rejected, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
     let expected = WireError::CostAboveLimit { cost: 4, limit: 3 };
@@ -138,21 +140,4 @@ async fn an_oversized_reservation_and_an_unknown_cancel_do_not_count_as_errors()
     assert_eq!(unknown, ResponseBody::Failed(WireError::UnknownReservation));
     let status = engine.status();
     assert_eq!((status.denials, status.errors), (1, 0));
-}
-
-#[tokio::test]
-async fn a_key_has_at_most_64_open_reservations() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = open_with(dir.path(), &policies(Durability::Process));
-    let reserve = RequestBody::Reserve {
-        check: CheckRequest::named("api", "key", 0),
-        ttl_ms: 60_000,
-    };
-    let mut responses = Vec::new();
-    for _ in 0..=64 {
-        responses.push(engine.execute(&reserve, OnEvicted::Defer).unwrap().0);
-    }
-    let rejected = ResponseBody::Failed(WireError::TooManyReservations { max: 64 });
-    let first_rejected = responses.iter().position(|response| *response == rejected);
-    assert_eq!((first_rejected, engine.status().errors), (Some(64), 1));
 }

@@ -100,6 +100,8 @@ async fn a_failed_read_loses_no_counts() {
     let reserve = RequestBody::Reserve {
         check: request("key"),
         ttl_ms: 1000,
+        id: 1,
+        idempotency_key: None,
     };
     let (rejected, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
     assert_eq!(rejected, ResponseBody::Failed(WireError::StorageFailed));
@@ -188,6 +190,8 @@ async fn a_full_table_accepts_reservations_for_new_keys() {
         let reserve = RequestBody::Reserve {
             check: request(&key),
             ttl_ms: 1000,
+            id: 1,
+            idempotency_key: None,
         };
         let (reserved, _) = engine.execute(&reserve, OnEvicted::Load).unwrap();
         assert!(

@@ -229,6 +229,8 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
                 cost: numbers.0,
             },
             ttl_ms: numbers.1,
+            id: numbers.0,
+            idempotency_key: numbers.1.checked_sub(numbers.0),
         },
         4 => RequestBody::Settle {
             target,
@@ -239,6 +241,15 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
             target,
             reservation,
         },
+        6 => RequestBody::Rollback {
+            target,
+            reservation,
+        },
+        7 => RequestBody::Renew {
+            target,
+            reservation,
+        },
+        8 => RequestBody::Usage { target },
         _reset => RequestBody::Reset { target },
     }
 }
@@ -248,7 +259,7 @@ proptest! {
     fn batched_decoding_matches_the_derived_one(
         id: u64,
         deadline_ms: u32,
-        variant in 0_u8..7,
+        variant in 0_u8..10,
         numbers: (u64, u64),
         targets in vec(any_target(), 1..6),
     ) {

@@ -9,7 +9,7 @@ use crate::protocol::admin::{
 };
 use crate::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response, ResponseBody,
-    WireDecision, WireSource,
+    WireDecision, WireSource, WireUsage,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::encode;
@@ -87,8 +87,10 @@ fn request_encodings_are_stable() {
             RequestBody::Reserve {
                 check: check(NAMED, 7),
                 ttl_ms: 500,
+                id: 9,
+                idempotency_key: Some(4),
             },
-            "0f000000c80132030003617069026b3107f403",
+            "12000000c80132030003617069026b3107f403090104",
         ),
         (
             RequestBody::Settle {
@@ -108,6 +110,24 @@ fn request_encodings_are_stable() {
         (
             RequestBody::Reset { target: NAMED },
             "0c000000c80132060003617069026b31",
+        ),
+        (
+            RequestBody::Rollback {
+                target: NAMED,
+                reservation: 9,
+            },
+            "0d000000c80132080003617069026b3109",
+        ),
+        (
+            RequestBody::Renew {
+                target: NAMED,
+                reservation: 9,
+            },
+            "0d000000c80132090003617069026b3109",
+        ),
+        (
+            RequestBody::Usage { target: NAMED },
+            "0c000000c801320a0003617069026b31",
         ),
     ];
     for (body, golden) in cases {
@@ -153,6 +173,16 @@ fn response_encodings_are_stable() {
             "13000000c80102010064e0d40363e0d40300000101014d",
         ),
         (ResponseBody::Done, "03000000c80103"),
+        (
+            ResponseBody::Usage(vec![WireUsage {
+                limit: 100,
+                window_ms: 60_000,
+                used: 3,
+                remaining: 97,
+                reset_after_ms: 5,
+            }]),
+            "0b000000c801060164e0d403036105",
+        ),
         (
             ResponseBody::Failed(WireError::Unavailable),
             "04000000c8010406",

@@ -8,12 +8,14 @@
 //! body           = limit count (1), then for each limit:
 //!                    window_ms (varint) bucket_ms (varint) bucket count (varint),
 //!                    then for each bucket: start_ms / bucket_ms (varint) permits (varint)
-//! reservations   = count (varint), then for each:
-//!                    id (8) granted_at_ms (varint) cost (varint) expires_at_ms (varint)
+//! reservations   = has reset marker (1) [reset_at_ms (varint) expires_at_ms (varint)]
+//!                  count (varint), then for each:
+//!                    id (8) flags (1: shared, 2: has key) [idempotency key (8)]
+//!                    granted_at_ms (varint) cost (varint) ttl_ms (varint) expires_at_ms (varint)
+//! patch          = at_ms (varint) reservations, count (varint), then each closed id (8)
 //! ```
 //!
-//! The checksum covers the state's id (16 bytes, big-endian) and the rest of the row. The
-//! reservation with id 2^64 - 1 is the reset marker.
+//! The checksum covers the state's id (16 bytes, big-endian) and the rest of the row.
 //!
 //! A quarantine row replaces the row of a key whose counts were lost. Stored under
 //! [`StateId::first_in_slot`], it applies to every key of that slot.
@@ -22,7 +24,9 @@ use smallvec::SmallVec;
 
 use crate::algorithm::KeyState;
 use crate::algorithm::layout::{WindowLayout, WindowSpec};
-use crate::algorithm::reservation::{MAX_RESERVATIONS, ReservationEntry, Reservations};
+use crate::algorithm::reservation::{
+    MAX_RESERVATIONS, ReservationEntry, ReservationPatch, Reservations, ResetMarker,
+};
 use crate::algorithm::window::Bucket;
 use crate::policy::{MAX_LIMITS, MAX_WINDOW_MS};
 use crate::types::{
@@ -36,6 +40,14 @@ const CHECKSUM_BYTES: usize = 4;
 
 /// Maximum number of buckets per limit.
 const MAX_BUCKETS: u64 = 255;
+
+/// An upper bound on the size of a row or a commit entry: 4 × 255 buckets and the most
+/// reservations, with the widest integers.
+pub(crate) const MAX_ROW_BYTES: usize = (32 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 4 * 10);
+
+/// The flags of a reservation.
+const SHARED: u8 = 1;
+const HAS_KEY: u8 = 2;
 
 /// A state's id and its encoded row.
 pub(crate) type Row = (StateId, Vec<u8>);
@@ -205,11 +217,39 @@ pub(super) fn put_body(
 }
 
 pub(super) fn put_reservations(out: &mut Vec<u8>, reservations: &Reservations) {
-    put_varint(out, reservations.entries().len() as u64);
-    for entry in reservations.entries() {
+    put_entries(out, reservations.reset_marker(), reservations.entries());
+}
+
+pub(super) fn put_patch(out: &mut Vec<u8>, patch: &ReservationPatch) {
+    put_varint(out, patch.at.as_ms());
+    put_entries(out, patch.reset_marker, patch.open.iter());
+    put_varint(out, patch.closed.len() as u64);
+    for id in &patch.closed {
+        out.extend_from_slice(&id.0.to_le_bytes());
+    }
+}
+
+fn put_entries<'a>(
+    out: &mut Vec<u8>,
+    reset_marker: Option<ResetMarker>,
+    entries: impl ExactSizeIterator<Item = &'a ReservationEntry>,
+) {
+    out.push(reset_marker.is_some().into());
+    if let Some(marker) = reset_marker {
+        put_varint(out, marker.at.as_ms());
+        put_varint(out, marker.expires_at.as_ms());
+    }
+    put_varint(out, entries.len() as u64);
+    for entry in entries {
         out.extend_from_slice(&entry.id.0.to_le_bytes());
+        let shared = if entry.shared { SHARED } else { 0 };
+        out.push(shared | entry.idempotency_key.map_or(0, |_| HAS_KEY));
+        if let Some(key) = entry.idempotency_key {
+            out.extend_from_slice(&key.to_le_bytes());
+        }
         put_varint(out, entry.grant.at.as_ms());
         put_varint(out, entry.grant.cost);
+        put_varint(out, entry.ttl_ms);
         put_varint(out, entry.expires_at.as_ms());
     }
 }
@@ -266,21 +306,59 @@ pub(super) fn read_bucket(
 pub(super) fn read_reservations(
     reader: &mut ByteReader<'_>,
 ) -> Result<Reservations, MalformedBytes> {
+    let reset_marker = read_reset_marker(reader)?;
+    let entries = read_list(reader, read_reservation)?;
+    Ok(Reservations::from_parts(reset_marker, entries))
+}
+
+pub(super) fn read_patch(reader: &mut ByteReader<'_>) -> Result<ReservationPatch, MalformedBytes> {
+    Ok(ReservationPatch {
+        at: SlotTime::from_ms(reader.varint()?),
+        reset_marker: read_reset_marker(reader)?,
+        open: read_list(reader, read_reservation)?,
+        closed: read_list(reader, |reader| reader.u64().map(ReservationId))?,
+    })
+}
+
+fn read_reset_marker(reader: &mut ByteReader<'_>) -> Result<Option<ResetMarker>, MalformedBytes> {
+    match reader.u8()? {
+        0 => Ok(None),
+        1 => Ok(Some(ResetMarker {
+            at: SlotTime::from_ms(reader.varint()?),
+            expires_at: SlotTime::from_ms(reader.varint()?),
+        })),
+        _ => Err(MalformedBytes),
+    }
+}
+
+/// Reads a list that has at most one item per reservation.
+fn read_list<T>(
+    reader: &mut ByteReader<'_>,
+    read_item: fn(&mut ByteReader<'_>) -> Result<T, MalformedBytes>,
+) -> Result<Vec<T>, MalformedBytes> {
     let count = reader.varint()?;
     if count > MAX_RESERVATIONS as u64 {
         return Err(MalformedBytes);
     }
-    let entries = (0..count).map(|_| {
-        Ok(ReservationEntry {
-            id: ReservationId(reader.u64()?),
-            grant: Grant {
-                at: SlotTime::from_ms(reader.varint()?),
-                cost: reader.varint()?,
-            },
-            expires_at: SlotTime::from_ms(reader.varint()?),
-        })
-    });
-    entries.collect()
+    (0..count).map(|_| read_item(reader)).collect()
+}
+
+fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, MalformedBytes> {
+    let (id, flags) = (ReservationId(reader.u64()?), reader.u8()?);
+    if flags & !(SHARED | HAS_KEY) != 0 {
+        return Err(MalformedBytes);
+    }
+    Ok(ReservationEntry {
+        id,
+        idempotency_key: (flags & HAS_KEY != 0).then(|| reader.u64()).transpose()?,
+        shared: flags & SHARED != 0,
+        grant: Grant {
+            at: SlotTime::from_ms(reader.varint()?),
+            cost: reader.varint()?,
+        },
+        ttl_ms: reader.varint()?,
+        expires_at: SlotTime::from_ms(reader.varint()?),
+    })
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use super::*;
 use crate::policy::{Limit, Limits};
 use crate::table::commit_record;
 use crate::table::commit_record::{
-    CommitHeader, CommitWriter, SlotGroup, parse, split_groups, write_groups,
+    CommitHeader, CommitWriter, EntryKind, SlotGroup, parse, split_groups, write_groups,
 };
 use crate::types::{Epoch, NodeId, Position, Slot};
 
@@ -28,6 +28,9 @@ fn sample() -> (KeyState, WindowLayout, Reservations) {
     state.check(&limits, 3, SlotTime::from_ms(2000)).unwrap();
     let reservation = ReservationEntry {
         id: ReservationId(7),
+        idempotency_key: Some(8),
+        shared: true,
+        ttl_ms: 68_000,
         grant: Grant {
             at: SlotTime::from_ms(2000),
             cost: 3,
@@ -37,7 +40,7 @@ fn sample() -> (KeyState, WindowLayout, Reservations) {
     (
         state,
         WindowLayout::from_limits(&limits),
-        [reservation].into_iter().collect(),
+        Reservations::from_parts(None, [reservation]),
     )
 }
 
@@ -53,9 +56,9 @@ fn row_format_is_stable() {
     let row = encode_row(ID, &state, &layout, &reservations);
     assert_eq!(
         hex(&row),
-        "566b17e8017011010000000000\
-         02e8070102cf0f02d00f03e0d403f403020302040301\
-         0700000000000000d00f03f0a204"
+        "ea165872017011010000000000\
+         02e8070102cf0f02d00f03e0d403f4030203020403\
+         00010700000000000000030800000000000000d00f03a09304f0a204"
     );
     assert_eq!(expires_at(&row), Some(SlotTime::from_ms(70_000)));
 }
@@ -80,24 +83,37 @@ fn commit_record_format_is_stable() {
     writer.begin_slot(ID.slot(), POSITION, SlotTime::from_ms(300));
     writer.write_delta(ID, &state, &layout, SlotTime::from_ms(2000));
     writer.write_full(ID, &state, &layout, &reservations);
+    let patch = ReservationPatch {
+        at: SlotTime::from_ms(300),
+        reset_marker: Some(ResetMarker {
+            at: SlotTime::from_ms(5),
+            expires_at: SlotTime::from_ms(6),
+        }),
+        open: reservations.entries().copied().collect(),
+        closed: vec![ReservationId(9)],
+    };
+    writer.write_patch(ID, &state, &layout, &patch);
     writer.finish();
     assert_eq!(
         hex(&out),
-        "ec767b41030900000000000000d00700000000000002010000000000000000000000000000bc0a04ac02ac0256000000\
+        "8592f580030900000000000000d00700000000000002010000000000000000000000000000bc0a04ac02ac02b2000000\
          abc00102030405060708090a0b0c0d0e0002e8070101d00f03e0d403f403010403\
-         abc00102030405060708090a0b0c0d0e0102e8070102cf0f02d00f03e0d403f403020302040301\
-         0700000000000000d00f03f0a204"
+         abc00102030405060708090a0b0c0d0e0102e8070102cf0f02d00f03e0d403f4030203020403\
+         00010700000000000000030800000000000000d00f03a09304f0a204\
+         abc00102030405060708090a0b0c0d0e0202e8070102cf0f02d00f03e0d403f4030203020403\
+         ac02010506010700000000000000030800000000000000d00f03a09304f0a204010900000000000000"
     );
     let mut entries = Vec::new();
     let header = commit_record::for_each_entry(&out, |entry| entries.push(entry)).unwrap();
     assert_eq!((header.seq, header.stamp), (9, SlotTime::from_ms(2000)));
     assert_eq!(header.owner, OWNER);
     assert_eq!(
-        entries
-            .iter()
-            .map(|e| (e.id, e.is_full))
-            .collect::<Vec<_>>(),
-        [(ID, false), (ID, true)]
+        entries.iter().map(|e| (e.id, &e.kind)).collect::<Vec<_>>(),
+        [
+            (ID, &EntryKind::Delta),
+            (ID, &EntryKind::Full),
+            (ID, &EntryKind::Patch(patch.into()))
+        ]
     );
     assert_eq!(entries[1].state.reservations, reservations);
 }

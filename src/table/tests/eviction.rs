@@ -120,6 +120,7 @@ fn a_reservation_counts_as_recent_use() {
         1,
         ReservationRequest {
             id: ReservationId(1),
+            idempotency_key: None,
             ttl_ms: 300,
         },
     );

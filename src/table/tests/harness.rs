@@ -302,7 +302,7 @@ impl TestNode {
         request: ReservationRequest,
     ) -> CheckOutcome {
         self.with_retries(key, cost, |table, now, query| {
-            table.reserve(now, query, request)
+            table.reserve(now, query, request).0
         })
     }
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::harness::{Step, TestNode, any_step, capacity, one_or_two_limits, state_id};
 use crate::algorithm::layout::WindowLayout;
-use crate::algorithm::reservation::{ReservationEntry, Reservations};
+use crate::algorithm::reservation::Reservations;
 use crate::algorithm::{KeyState, Verdict};
 use crate::table::record_map::{RECORD_BYTES, StateFlags};
 use crate::table::{CheckOutcome, KeyUpdate, ReservationRequest, Table};
@@ -65,23 +65,15 @@ impl Model {
                 if reservations.open_at(now).count() > 0 {
                     return;
                 }
-                let expected = state.check(&limits, cost, now).unwrap();
-                if expected.granted {
-                    let grant = Grant { at: now, cost };
-                    let expires_at = now.plus_ms(RESERVATION_TTL_MS);
-                    reservations.insert(
-                        ReservationEntry {
-                            id,
-                            grant,
-                            expires_at,
-                        },
-                        now,
-                    );
-                }
                 let request = ReservationRequest {
                     id,
+                    idempotency_key: None,
                     ttl_ms: RESERVATION_TTL_MS,
                 };
+                let expected = state.check(&limits, cost, now).unwrap();
+                if expected.granted {
+                    reservations.open(request, Grant { at: now, cost });
+                }
                 assert_decided(node.reserve(key, cost, request), expected, now);
             }
             Step::Settle { actual, .. } => {

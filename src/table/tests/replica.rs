@@ -69,6 +69,7 @@ impl TestOwner {
                 *id += 1;
                 let request = ReservationRequest {
                     id: ReservationId(*id),
+                    idempotency_key: None,
                     ttl_ms: 700,
                 };
                 let outcome = node.reserve(key, cost, request);
@@ -146,7 +147,7 @@ fn live_state(node: &TestNode, id: StateId, now: SlotTime) -> (Vec<Bucket>, Vec<
     let decoded = decode_row(id, &row).unwrap();
     let oldest = decoded.layout.specs()[0].oldest_live_start(now);
     let buckets = decoded.buckets.list(0).iter().copied();
-    let reservations = decoded.reservations.entries().iter().copied();
+    let reservations = decoded.reservations.entries().copied();
     (
         buckets.filter(|bucket| bucket.start >= oldest).collect(),
         reservations

@@ -62,6 +62,7 @@ fn a_frozen_slot_rejects_everything_and_does_not_affect_its_neighbours() {
 
     let request = ReservationRequest {
         id: ReservationId(1),
+        idempotency_key: None,
         ttl_ms: 5,
     };
     assert_eq!(node.check(2, 1), CheckOutcome::NotServed);

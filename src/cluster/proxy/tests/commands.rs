@@ -14,6 +14,8 @@ pub(super) fn reserve(key: &str) -> RequestBody<'_> {
     RequestBody::Reserve {
         check: request("free", key),
         ttl_ms: 1000,
+        id: 1,
+        idempotency_key: None,
     }
 }
 

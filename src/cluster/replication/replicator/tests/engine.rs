@@ -135,6 +135,8 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
         let body = RequestBody::Reserve {
             check,
             ttl_ms: 1000,
+            id: 1,
+            idempotency_key: None,
         };
         match engine.execute(&body, OnEvicted::Load).unwrap().0 {
             ResponseBody::Reserved {
@@ -147,13 +149,17 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
     assert_eq!(reserve("full"), (false, WireSource::Owner));
     assert_eq!(reserve("half"), (false, WireSource::Degraded));
     let target = PolicyKey::named("api", "full");
-    let (body, barrier) = engine
-        .execute(&RequestBody::Reset { target }, OnEvicted::Load)
-        .unwrap();
-    assert_eq!(
-        (body, barrier),
-        (ResponseBody::Failed(WireError::Unavailable), None)
-    );
+    let usage = RequestBody::Usage {
+        target: target.clone(),
+    };
+    for command in [usage, RequestBody::Reset { target }] {
+        let error = WireError::CountsUnavailable {
+            cause: crate::protocol::error::Outage::NoQuorum,
+            retry_ms: 1000,
+        };
+        let executed = engine.execute(&command, OnEvicted::Load);
+        assert_eq!(executed, Some((ResponseBody::Failed(error), None)));
+    }
     for key in ["full", "half"] {
         serve(&engine, key, &[]);
     }
