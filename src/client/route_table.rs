@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::conn::Seed;
+use crate::policy::address::Ipv6Prefix;
 use crate::protocol::routes::{NO_INDEX, ReplicaRoutes};
 use crate::types::{MAX_ADVERTISED_REPLICAS, NodeId, SLOT_COUNT, Slot};
 
@@ -35,6 +36,7 @@ pub(super) enum InvalidRoutes {
 pub(super) struct RouteTable {
     /// The version tag of the last complete routes.
     tag: u64,
+    ipv6_prefix: Ipv6Prefix,
     nodes: Vec<KnownNode>,
     /// Indexed by slot.
     slots: Vec<SlotReplicas>,
@@ -46,6 +48,7 @@ impl Default for RouteTable {
     fn default() -> Self {
         Self {
             tag: 0,
+            ipv6_prefix: Ipv6Prefix::default(),
             nodes: Vec::new(),
             slots: vec![SlotReplicas::default(); usize::from(SLOT_COUNT)],
             redirect_epochs: BTreeMap::new(),
@@ -54,6 +57,10 @@ impl Default for RouteTable {
 }
 
 impl RouteTable {
+    pub(super) const fn ipv6_prefix(&self) -> Ipv6Prefix {
+        self.ipv6_prefix
+    }
+
     /// Returns all known nodes. The list is empty until the first routes arrive.
     pub(super) fn nodes(&self) -> &[KnownNode] {
         &self.nodes
@@ -86,6 +93,7 @@ impl RouteTable {
         });
         *self = Self {
             tag: routes.tag,
+            ipv6_prefix: routes.ipv6_prefix,
             nodes: nodes.collect(),
             slots: expand_runs(routes)?,
             redirect_epochs: BTreeMap::new(),
@@ -152,6 +160,7 @@ mod tests {
         ReplicaRoutes {
             tag,
             policies: 1,
+            ipv6_prefix: Ipv6Prefix::default(),
             nodes: nodes.collect(),
             sets: owners.map(|owner| [owner, NO_INDEX, NO_INDEX]).collect(),
             runs: runs.to_vec(),

@@ -257,7 +257,7 @@ impl ClientRouter {
         if self.routing == Routing::NonOwners && !node_pools.is_empty() {
             node_pools.rotate_left(1);
         }
-        let hasher = (!nodes.is_empty()).then(|| hasher.clone());
+        let hasher = (!nodes.is_empty()).then(|| (hasher.clone(), state.routes.ipv6_prefix()));
         let topology = Topology::new(hasher, pools, node_pools, state.routes.slots());
         self.topology.store(Arc::new(topology));
         // Retired last, so that a call which they hand back finds their replacements.
@@ -326,6 +326,7 @@ impl Connector for SeedConnector {
 mod tests {
     use super::*;
     use crate::client::tests::fake_node::pool_context;
+    use crate::policy::address::Ipv6Prefix;
     use crate::protocol::routes::{NO_INDEX, RouteNode};
     use crate::types::SLOT_COUNT;
 
@@ -348,6 +349,7 @@ mod tests {
         let routes = ReplicaRoutes {
             tag: rand::random(),
             policies: 1,
+            ipv6_prefix: Ipv6Prefix::default(),
             nodes: nodes.collect(),
             sets: (0..count).map(|n| [n, NO_INDEX, NO_INDEX]).collect(),
             runs: runs.chain([(SLOT_COUNT - count, 0)]).collect(),

@@ -11,6 +11,7 @@ use super::conn::{
 use super::denial_cache::DenialId;
 use super::pool::NodePool;
 use super::route_table::SlotReplicas;
+use crate::policy::address::Ipv6Prefix;
 use crate::routing::KeyHasher;
 use crate::types::Slot;
 
@@ -40,7 +41,7 @@ pub(super) struct SendParams {
 
 pub(super) struct Topology {
     /// `None` until routes are known.
-    hasher: Option<KeyHasher>,
+    hasher: Option<(KeyHasher, Ipv6Prefix)>,
     /// The seed pool, followed by the node pools.
     pools: Vec<Arc<NodePool>>,
     /// For each node of the route table, its index in `pools`.
@@ -52,7 +53,7 @@ pub(super) struct Topology {
 
 impl Topology {
     pub(super) fn new(
-        hasher: Option<KeyHasher>,
+        hasher: Option<(KeyHasher, Ipv6Prefix)>,
         pools: Vec<Arc<NodePool>>,
         node_pools: Vec<Option<usize>>,
         slots: &[SlotReplicas],
@@ -85,8 +86,10 @@ impl Topology {
 
     /// Hashes the key as the nodes do. Returns `None` until routes are known.
     pub(super) fn route(&self, policy: &str, key: &str) -> Option<KeyRoute> {
-        let hasher = self.hasher.as_ref()?;
-        let state_id = hasher.key(key).state_id(hasher.policy(policy));
+        let (hasher, ipv6_prefix) = self.hasher.as_ref()?;
+        let state_id = hasher
+            .key(&ipv6_prefix.group(key))
+            .state_id(hasher.policy(policy));
         Some(KeyRoute {
             slot: state_id.slot(),
             denial_id: state_id.0,
@@ -264,7 +267,7 @@ mod tests {
             }
             pool
         });
-        let hasher = Some(KeyHasher::new(&[9; 16]));
+        let hasher = Some((KeyHasher::new(&[9; 16]), Ipv6Prefix::default()));
         Topology::new(hasher, pools.to_vec(), vec![Some(1), Some(2)], slots)
     }
 

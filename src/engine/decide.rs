@@ -25,6 +25,13 @@ const MAX_LOAD_ATTEMPTS: usize = 6;
 /// Retry hint for a degraded denial when the slot has no quorum.
 pub(super) const NO_QUORUM_RETRY_MS: u64 = 1000;
 
+/// Retry hint for a blocked key. Only a change of the policy helps, but a client that waits should
+/// notice one.
+const BLOCKED_RETRY_MS: u64 = 60_000;
+
+/// The limit reported for an unlimited key: the largest integer that JavaScript can hold.
+const UNLIMITED_PERMITS: u64 = (1 << 53) - 1;
+
 /// Retry hint when the table is full.
 const TABLE_FULL_RETRY_MS: u32 = 100;
 
@@ -144,6 +151,7 @@ impl Decider {
         for (index, check) in checks.iter().enumerate() {
             if let Ok(check) = check
                 && use_fast_path
+                && check.query.limits.is_counted()
                 && let Some(CheckOutcome::Decided {
                     verdict,
                     at,
@@ -180,6 +188,9 @@ impl Decider {
         context: &DecisionContext,
     ) -> Option<PendingDecision> {
         let ResolvedCheck { query, policy } = check;
+        if !query.limits.is_counted() {
+            return Some(self.decide_uncounted(check, context.mode));
+        }
         let slot = query.id.slot();
         // This node's problems must not affect keys that another node owns.
         if !context.is_healthy() && !self.states.table().is_served(slot) {
@@ -200,6 +211,36 @@ impl Decider {
             return self.decide_without_quorum(check, context);
         }
         self.decide_from_counts(check, context)
+    }
+
+    /// Decides for a key that is unlimited or blocked. Any node can, whatever its health.
+    #[inline(never)]
+    fn decide_uncounted(&self, check: &ResolvedCheck<'_>, mode: CheckMode) -> PendingDecision {
+        let blocked = *check.query.limits == Limits::BLOCKED;
+        let shadow_denied = blocked && check.policy.policy.shadow;
+        let allowed = !blocked || shadow_denied;
+        if mode == CheckMode::Consume {
+            self.counters.record_uncounted(!blocked);
+        }
+        let (source, limit, reset_after_ms) = if blocked {
+            (WireSource::Blocked, 0, BLOCKED_RETRY_MS)
+        } else {
+            (WireSource::Unlimited, UNLIMITED_PERMITS, 0)
+        };
+        PendingDecision {
+            decision: Ok(WireDecision {
+                allowed,
+                shadow_denied,
+                limit,
+                window_ms: 0,
+                remaining: limit,
+                reset_after_ms,
+                retry_after_ms: if allowed { 0 } else { reset_after_ms },
+                source,
+                granted_at_ms: None,
+            }),
+            barrier: None,
+        }
     }
 
     /// Without a quorum nothing can be counted. A key that is over its limit is still denied by its

@@ -44,6 +44,8 @@ pub(crate) struct PolicyMetrics {
     pub(crate) policy: String,
     pub(crate) allowed: u64,
     pub(crate) denied: u64,
+    /// The part of `denied` whose keys are blocked.
+    pub(crate) blocked: u64,
     /// Allowed only because the policy is in shadow mode.
     pub(crate) shadow_denied: u64,
     /// Answered by `on_failure`.
@@ -69,15 +71,35 @@ pub(crate) struct CommitLatencies {
     pub(crate) syncs: HistogramSnapshot,
 }
 
-/// Node-wide counters since the process started. Grants and denials are counted by the table.
+/// Node-wide counters since the process started. Other grants and denials are counted by the table.
 #[derive(Debug, Default)]
 pub(crate) struct EngineCounters {
+    unlimited: AtomicU64,
+    blocked: AtomicU64,
     degraded: AtomicU64,
     errors: AtomicU64,
     overloaded: AtomicU64,
 }
 
 impl EngineCounters {
+    /// Counts a check of a key that is unlimited or blocked.
+    pub(super) fn record_uncounted(&self, granted: bool) {
+        let counter = if granted {
+            &self.unlimited
+        } else {
+            &self.blocked
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn unlimited(&self) -> u64 {
+        self.unlimited.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn blocked(&self) -> u64 {
+        self.blocked.load(Ordering::Relaxed)
+    }
+
     pub(super) fn record_degraded(&self) {
         self.degraded.fetch_add(1, Ordering::Relaxed);
     }
@@ -109,6 +131,7 @@ impl EngineCounters {
 pub(crate) struct PolicyCounters {
     allowed: AtomicU64,
     denied: AtomicU64,
+    blocked: AtomicU64,
     shadow_denied: AtomicU64,
     degraded: AtomicU64,
     /// `[allowed, denied]`, indexed by [`DegradedReason`].
@@ -118,11 +141,13 @@ pub(crate) struct PolicyCounters {
 impl PolicyCounters {
     pub(super) fn snapshot(&self, policy: &str) -> PolicyMetrics {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let blocked = load(&self.blocked);
         let by_reason = self.degraded_by_reason.each_ref();
         PolicyMetrics {
             policy: policy.to_owned(),
             allowed: load(&self.allowed),
-            denied: load(&self.denied),
+            denied: load(&self.denied) + blocked,
+            blocked,
             shadow_denied: load(&self.shadow_denied),
             degraded: load(&self.degraded),
             degraded_by_reason: by_reason.map(|[allowed, denied]| DegradedCounts {
@@ -151,6 +176,7 @@ pub(super) struct CounterBatch<'a> {
     target: Option<&'a PolicyCounters>,
     allowed: u64,
     denied: u64,
+    blocked: u64,
     shadow_denied: u64,
     degraded: u64,
 }
@@ -167,6 +193,7 @@ impl<'a> CounterBatch<'a> {
             Ok(decision) if decision.source == WireSource::Degraded => self.degraded += 1,
             Ok(decision) if decision.shadow_denied => self.shadow_denied += 1,
             Ok(decision) if decision.allowed => self.allowed += 1,
+            Ok(decision) if decision.source == WireSource::Blocked => self.blocked += 1,
             Ok(_) | Err(WireError::CostAboveLimit { .. }) => self.denied += 1,
             Err(_) => {}
         }
@@ -179,6 +206,7 @@ impl<'a> CounterBatch<'a> {
         for (shared, local) in [
             (&target.allowed, &mut self.allowed),
             (&target.denied, &mut self.denied),
+            (&target.blocked, &mut self.blocked),
             (&target.shadow_denied, &mut self.shadow_denied),
             (&target.degraded, &mut self.degraded),
         ] {

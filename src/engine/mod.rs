@@ -44,6 +44,7 @@ pub(crate) mod test_util;
 mod tests;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 
 pub(crate) use self::decide::OnEvicted;
 use self::decide::{Decider, NO_QUORUM_RETRY_MS, ResolvedCheck};
@@ -70,6 +71,7 @@ pub(crate) use self::startup::{ClusterHooks, EngineOptions, NodeInfo, NodeRole};
 use self::state_store::StateStore;
 use self::wal_source::WalSource;
 use crate::algorithm::{LimitUsage, slot_to_real_ms};
+use crate::policy::address::Ipv6Prefix;
 use crate::policy::{Durability, Limits, PolicySet};
 use crate::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
 use crate::protocol::client::{
@@ -105,6 +107,8 @@ const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
 pub(crate) struct Engine {
     info: NodeInfo,
     policies: PolicyRegistry,
+    /// The [`Ipv6Prefix`] of the active policies.
+    ipv6_prefix: AtomicU8,
     decider: Decider,
     slots: SlotManager,
     states: Arc<StateStore>,
@@ -176,6 +180,7 @@ impl Engine {
         let counters = Arc::new(EngineCounters::default());
         let engine = Self {
             policies: PolicyRegistry::new(KeyHasher::new(&recovered.info.key_secret)),
+            ipv6_prefix: AtomicU8::new(policies.ipv6_prefix.bits()),
             info: recovered.info,
             decider: Decider::new(&states, &quarantine, &quorum, &counters),
             slots: SlotManager::new(Arc::clone(&states), Arc::clone(&quarantine)),
@@ -282,7 +287,9 @@ impl Engine {
         policy.counters.record_degraded_check();
         let pending = self.decider.degraded(
             &policy,
-            &policy.limits_for(request.target.key).limits,
+            &policy
+                .limits_for(&self.ipv6_prefix().group(request.target.key))
+                .limits,
             DegradedReason::OwnerUnreachable,
             OWNER_UNREACHABLE_RETRY_MS,
         );
@@ -413,7 +420,7 @@ impl Engine {
         on_evicted: OnEvicted,
     ) -> Result<(PendingDecision, Option<ReservationId>), NotExecuted> {
         // Before the policy lookup, because the owner may know policies that this node does not.
-        if !self.serves(self.slot_of(request.target.key)) {
+        if !self.serves(self.slot_of(request.target.key)) && !self.is_uncounted(&request.target) {
             return Err(NotExecuted::Deferred);
         }
         let policy = &*self.find_policy(&request.target.policy)?;
@@ -431,34 +438,43 @@ impl Engine {
     }
 
     /// Applies a change other than a check. Returns the number of permits refunded and the commit
-    /// to wait for.
+    /// to wait for. Does nothing while the key is unlimited or blocked.
     pub(crate) fn update(
         &self,
         target: &PolicyKey<'_>,
         update: KeyUpdate,
         on_evicted: OnEvicted,
     ) -> Result<(u64, Option<CommitBarrier>), NotExecuted> {
-        let slot = self.healthy_slot(target.key)?;
+        self.check_available(target)?;
         let policy = self.find_policy(&target.policy)?;
         let query = self.key_query(&policy, target.key, 0)?;
+        if !query.limits.is_counted() {
+            return Ok((0, None));
+        }
         if update == KeyUpdate::Reset && !policy.policy.fails_open() {
             self.quarantine.check_reset_allowed(&query)?;
         }
         let (permits, commit_seq) = self.with_loaded_key(query, on_evicted, |now, query| {
             self.table().update(now, query, update)
         })?;
-        Ok((permits, commit_seq.map(|seq| policy.barrier(seq, slot))))
+        let barrier = commit_seq.map(|seq| policy.barrier(seq, query.id.slot()));
+        Ok((permits, barrier))
     }
 
-    /// Returns how much of each limit a key has used. Fails if its counts are unavailable.
+    /// Returns how much of each limit a key has used: no entry if it is unlimited, and one of
+    /// zeros if it is blocked. Fails if its counts are unavailable.
     pub(crate) fn usage(
         &self,
         target: &PolicyKey<'_>,
         on_evicted: OnEvicted,
     ) -> Result<Vec<WireUsage>, NotExecuted> {
-        self.healthy_slot(target.key)?;
+        self.check_available(target)?;
         let policy = self.find_policy(&target.policy)?;
         let query = self.key_query(&policy, target.key, 0)?;
+        if !query.limits.is_counted() {
+            let blocked = *query.limits == Limits::BLOCKED;
+            return Ok(Vec::from_iter(blocked.then(WireUsage::default)));
+        }
         let usage = self.with_loaded_key(query, on_evicted, |now, query| {
             let window_ms = query.limits.longest_window_ms();
             let since = self.quarantine.since(now);
@@ -477,9 +493,13 @@ impl Engine {
         Ok(usage.into_iter().map(to_wire).collect())
     }
 
-    /// Returns the key's slot if it is served here, has a quorum, and the storage works.
-    fn healthy_slot(&self, key: &str) -> Result<Slot, NotExecuted> {
-        let slot = self.slot_of(key);
+    /// Checks that the key's slot is served here, has a quorum, and that the storage works, unless
+    /// the key needs none of that.
+    fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
+        if self.is_uncounted(target) {
+            return Ok(());
+        }
+        let slot = self.slot_of(target.key);
         if !self.serves(slot) {
             return Err(NotExecuted::Deferred);
         }
@@ -490,7 +510,7 @@ impl Engine {
         if self.fail_stop().is_tripped() {
             return Err(WireError::StorageFailed.into());
         }
-        Ok(slot)
+        Ok(())
     }
 
     /// Runs a table operation, and runs it again after loading its key if that was evicted.
@@ -540,10 +560,14 @@ impl Engine {
     pub(crate) fn inspect(&self, target: &PolicyKey<'_>) -> Result<KeyInspection, WireError> {
         let policy = self.find_policy(&target.policy)?;
         let mut query = self.key_query(&policy, target.key, 0)?;
+        let key = self.ipv6_prefix().group(target.key);
+        if !query.limits.is_counted() {
+            return Ok(status::uncounted_key_inspection(&key, &query));
+        }
         let mut state = loop {
             let now = self.now();
             match self.table().inspect(now, &query) {
-                Ok(state) => break status::key_inspection(&query, state),
+                Ok(state) => break status::key_inspection(&key, &query, state),
                 Err(error) => self.prepare_retry(error, &mut query, now, OnEvicted::Load)?,
             }
         };
@@ -554,9 +578,19 @@ impl Engine {
 
     /// Replaces the configured policies. On error the old ones stay active.
     pub(crate) fn activate_policies(&self, set: &PolicySet) -> Result<(), EngineError> {
+        if let Some(policy) = set.find_unreachable_override() {
+            let message = format!(
+                "an override of policy `{policy}` can never match, because IPv6 addresses are \
+                 grouped by /{}; use a range that is no narrower",
+                set.ipv6_prefix
+            );
+            return Err(EngineError::Policies(message.into()));
+        }
         let longest_ms = policies::longest_window_ms(set);
         self.quarantine.record_window(longest_ms)?;
         self.policies.replace(set, &self.table().layouts)?;
+        self.ipv6_prefix
+            .store(set.ipv6_prefix.bits(), Ordering::Relaxed);
         let (slots, remaining_ms) = self.table().quarantined_slots(self.now(), longest_ms);
         if slots > 0 {
             tracing::warn!(
@@ -573,7 +607,23 @@ impl Engine {
     /// The limits that the named policy applies to `key`.
     pub(crate) fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError> {
         let snapshot = self.policies.current();
-        Ok(snapshot.named(policy)?.limits_for(key).limits.clone())
+        let key = self.ipv6_prefix().group(key);
+        Ok(snapshot.named(policy)?.limits_for(&key).limits.clone())
+    }
+
+    /// Whether `target` is unlimited or blocked, so that its owner is not needed.
+    fn is_uncounted(&self, target: &PolicyKey<'_>) -> bool {
+        let PolicyRef::Named(policy) = target.policy else {
+            return false;
+        };
+        let limits = self.limits(policy, target.key);
+        limits.is_ok_and(|limits| !limits.is_counted())
+    }
+
+    /// How keys that are IPv6 addresses are grouped.
+    #[inline]
+    pub(crate) fn ipv6_prefix(&self) -> Ipv6Prefix {
+        Ipv6Prefix::new(self.ipv6_prefix.load(Ordering::Relaxed)).unwrap_or_default()
     }
 
     fn find_policy(&self, policy: &PolicyRef<'_>) -> Result<Arc<ActivePolicy>, WireError> {
@@ -618,7 +668,7 @@ impl Engine {
         resolved
     }
 
-    /// Validates and hashes `key`, and builds the table query for it.
+    /// Validates, groups and hashes `key`, and builds the table query for it.
     #[inline]
     pub(crate) fn key_query<'a>(
         &self,
@@ -627,6 +677,7 @@ impl Engine {
         cost: u64,
     ) -> Result<KeyQuery<'a>, WireError> {
         validate_key(key)?;
+        let key = &*self.ipv6_prefix().group(key);
         let resolved = policy.limits_for(key);
         Ok(KeyQuery {
             id: self.policies.hasher().key(key).state_id(policy.hash),
@@ -639,7 +690,8 @@ impl Engine {
     }
 
     pub(crate) fn slot_of(&self, key: &str) -> Slot {
-        self.policies.hasher().key(key).slot()
+        let key = self.ipv6_prefix().group(key);
+        self.policies.hasher().key(&key).slot()
     }
 
     /// Whether `slot` is served here. Only a hint: the table checks again under the stripe lock.
@@ -694,7 +746,12 @@ impl Engine {
     }
 
     pub(crate) fn hot_keys(&self) -> HotKeys {
-        self.hot_keys.report(self.now())
+        let mut report = self.hot_keys.report(self.now());
+        // A sample has whichever address of its group was seen.
+        for hot in report.requested.iter_mut().chain(&mut report.denied) {
+            hot.key = self.ipv6_prefix().group(&hot.key).into_owned();
+        }
+        report
     }
 
     pub(crate) fn commit_latencies(&self) -> CommitLatencies {

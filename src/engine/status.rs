@@ -6,14 +6,27 @@ use super::policies::{ActivePolicy, PolicySnapshot};
 use super::quarantine::NodeQuarantine;
 use super::startup::NodeInfo;
 use super::state_store::StateStore;
-use crate::policy::Durability;
+use crate::policy::{Durability, Limits};
 use crate::protocol::admin::{
     KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
 };
 use crate::table::{self, KeyQuery};
 use crate::transport::error_chain;
 
-pub(super) fn key_inspection(query: &KeyQuery<'_>, state: table::KeyDetails) -> KeyInspection {
+pub(super) fn uncounted_key_inspection(key: &str, query: &KeyQuery<'_>) -> KeyInspection {
+    KeyInspection {
+        slot: query.id.slot().number(),
+        key: key.to_owned(),
+        blocked: *query.limits == Limits::BLOCKED,
+        ..KeyInspection::default()
+    }
+}
+
+pub(super) fn key_inspection(
+    key: &str,
+    query: &KeyQuery<'_>,
+    state: table::KeyDetails,
+) -> KeyInspection {
     let now = state.at;
     let limits = query.limits.as_slice().iter().zip(state.buckets);
     let limits = limits.map(|(limit, buckets)| LimitInspection {
@@ -35,16 +48,17 @@ pub(super) fn key_inspection(query: &KeyQuery<'_>, state: table::KeyDetails) -> 
             .map(|open| (open.id.0, open.grant.cost, open.expires_at.ms_since(now)))
             .collect(),
         quarantine_ms: state.quarantine_ms,
+        key: key.to_owned(),
+        blocked: false,
     }
 }
 
 pub(super) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
     let policy = &active.policy;
-    let limits = policy.limits.as_slice().iter();
-    let overrides = policy.exact.len() + policy.prefixes.len();
+    let overrides = policy.overrides().count();
     PolicySummary {
         name: active.name.clone(),
-        limits: limits.map(ToString::to_string).collect(),
+        limits: policy.limits.to_strings(),
         on_failure: policy.on_failure.as_str().to_owned(),
         durability: policy.durability.as_str().to_owned(),
         shadow: policy.shadow,
@@ -62,6 +76,8 @@ pub(super) fn node_status(
 ) -> NodeStatus {
     let (table, committer, now) = (states.table(), states.committer(), states.now());
     let table_counters = table.counters();
+    let grants = table_counters.grants + counters.unlimited();
+    let denials = table_counters.denials + counters.blocked();
     let policies_with = |durability| {
         let all = policies.all();
         all.filter(|p| p.policy.durability == durability).count() as u64
@@ -77,9 +93,9 @@ pub(super) fn node_status(
         table_bytes: table_counters.bytes,
         table_bytes_max: table.capacity().max_bytes,
         resident_bytes: resident_bytes(),
-        checks: table_counters.grants + table_counters.denials,
-        grants: table_counters.grants,
-        denials: table_counters.denials,
+        checks: grants + denials,
+        grants,
+        denials,
         degraded: counters.degraded(),
         errors: counters.errors(),
         overloaded: counters.overloaded(),

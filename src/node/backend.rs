@@ -13,6 +13,7 @@ use crate::engine::{
     CheckMode, CommitBarrier, CommitOutcome, Engine, GrantTracker, PendingDecision,
 };
 use crate::policy::Limits;
+use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::DescriptorRules;
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::client::{CheckRequest, RequestBody};
@@ -79,6 +80,10 @@ impl Backend for NodeBackend {
 
     fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError> {
         self.engine.limits(policy, key)
+    }
+
+    fn ipv6_prefix(&self) -> Ipv6Prefix {
+        self.engine.ipv6_prefix()
     }
 
     fn descriptor_rules(&self) -> Arc<DescriptorRules> {

@@ -31,5 +31,3 @@ pub use self::run::Node;
 pub use crate::engine::clock;
 #[doc(hidden)]
 pub use crate::engine::data_dir::{DataReport, DirectoryError, is_initialized, read_data_dir};
-#[doc(hidden)]
-pub use crate::server::address_key;

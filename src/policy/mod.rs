@@ -4,6 +4,7 @@
 //! per-key overrides and failure behaviour, and a [`PolicySet`] is the validated content of
 //! `limits.toml`.
 
+pub mod address;
 pub mod descriptors;
 pub(crate) mod longest_prefix;
 
@@ -13,6 +14,7 @@ use std::num::NonZeroU64;
 use std::str::FromStr;
 use std::time::Duration;
 
+use address::{AddressRange, Ipv6Prefix, longest_range};
 use descriptors::DescriptorRules;
 use longest_prefix::longest_prefix;
 
@@ -48,6 +50,7 @@ const MAX_EXACT_PERMITS: u64 = 64;
 /// use distributed_rate_limiter::policy::Limit;
 ///
 /// assert_eq!(Limit::per_minute(100), "100/min".parse::<Limit>()?);
+/// assert_eq!(Limit::per_minute(100), "100 per minute".parse::<Limit>()?);
 /// assert_eq!(Limit::new(5, Duration::from_secs(30))?, "5/30s".parse::<Limit>()?);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -59,11 +62,11 @@ pub struct Limit {
     bucket_ms: NonZeroU64,
 }
 
-/// Why a [`Limit`] could not be created or parsed.
+/// Why a [`Limit`] or [`Limits`] could not be created or parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LimitError {
-    /// The text is not of the form `PERMITS/WINDOW`.
+    /// The text is not of the form `PERMITS/WINDOW` or `PERMITS per WINDOW`.
     #[error("`{text}` is not a limit; write permits/window, such as \"100/min\" or \"5/30s\"")]
     Syntax {
         /// The whole input.
@@ -79,6 +82,24 @@ pub enum LimitError {
     #[error("`{text}` is not a unit of time; expected ms, s, min, hour or day")]
     Unit {
         /// The invalid unit.
+        text: String,
+    },
+    /// The window is in months or years, which have no fixed length.
+    #[error("`{text}` has no fixed length; write the window in days, such as 30day or 365day")]
+    CalendarUnit {
+        /// The unit.
+        text: String,
+    },
+    /// There are no limits, or more than [`MAX_LIMITS`].
+    #[error("expected 1 to {MAX_LIMITS} limits, not {count}")]
+    Count {
+        /// The number of limits.
+        count: usize,
+    },
+    /// `unlimited` or `blocked` is used where a number of permits is needed.
+    #[error("`{text}` must stand alone, as the limit of a configured policy or of an override")]
+    NotAlone {
+        /// The word.
         text: String,
     },
     /// The window is zero or longer than [`MAX_WINDOW_MS`].
@@ -217,7 +238,16 @@ impl FromStr for Limit {
         let syntax_error = || LimitError::Syntax {
             text: text.to_owned(),
         };
-        let (permits, window) = text.split_once('/').ok_or_else(syntax_error)?;
+        if let Some(limits) = Limits::from_word(text) {
+            let text = limits.to_string();
+            return Err(LimitError::NotAlone { text });
+        }
+        let split_at_per = || {
+            let at = text.to_ascii_lowercase().find("per")?;
+            Some((&text[..at], &text[at + "per".len()..]))
+        };
+        let parts = text.split_once('/').or_else(split_at_per);
+        let (permits, window) = parts.ok_or_else(syntax_error)?;
         let (permits, window) = (permits.trim(), window.trim());
         let permits: u64 = permits
             .replace('_', "")
@@ -237,16 +267,23 @@ impl FromStr for Limit {
         } else {
             count.parse().map_err(|_| window_error())?
         };
-        let unit = unit.trim();
-        let (_, unit_ms) = UNITS
-            .iter()
-            .find(|(name, _)| *name == unit)
-            .ok_or_else(|| LimitError::Unit {
-                text: unit.to_owned(),
-            })?;
-        let window_ms = count.checked_mul(*unit_ms).ok_or_else(window_error)?;
+        let window_ms = count.checked_mul(unit_ms(unit.trim())?);
+        let window_ms = window_ms.ok_or_else(window_error)?;
         Self::from_millis(permits, window_ms).ok_or_else(window_error)
     }
+}
+
+/// The length of a unit of time. Case is ignored except in abbreviations, where `M` may be a month.
+fn unit_ms(unit: &str) -> Result<u64, LimitError> {
+    let is = |name: &str| name == unit || (name.len() > 2 && name.eq_ignore_ascii_case(unit));
+    if let Some(&(_, ms)) = UNITS.iter().find(|(name, _)| is(name)) {
+        return Ok(ms);
+    }
+    let text = unit.to_owned();
+    if ["month", "months", "year", "years"].into_iter().any(is) {
+        return Err(LimitError::CalendarUnit { text });
+    }
+    Err(LimitError::Unit { text })
 }
 
 impl fmt::Display for Limit {
@@ -262,10 +299,22 @@ impl fmt::Display for Limit {
     }
 }
 
-/// One to four limits, all of which a request must pass.
+/// What a key may do: one to four limits, all of which a request must pass, or else
+/// [`Limits::UNLIMITED`] or [`Limits::BLOCKED`].
+///
+/// As text, limits are separated by `,`, `;` or `|`, as in the Python library `limits`:
+///
+/// ```
+/// use distributed_rate_limiter::Limits;
+///
+/// let limits: Limits = "10/s; 1000 per hour".parse()?;
+/// assert_eq!(limits.to_string(), "10/s, 1000/hour");
+/// assert_eq!("blocked".parse(), Ok(Limits::BLOCKED));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Limits {
-    /// Padded with copies of the first limit.
+    /// Padded with copies of the first entry.
     all: [Limit; MAX_LIMITS],
     len: usize,
     /// Cached, because every check needs it.
@@ -273,6 +322,25 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// Every request is allowed, and nothing is counted.
+    pub const UNLIMITED: Self = Self::uncounted(u64::MAX);
+
+    /// Every request is denied.
+    pub const BLOCKED: Self = Self::uncounted(0);
+
+    const fn uncounted(min_permits: u64) -> Self {
+        Self {
+            all: [Limit::per_second(1); MAX_LIMITS],
+            len: 0,
+            min_permits,
+        }
+    }
+
+    fn from_word(text: &str) -> Option<Self> {
+        let is = |word| text.trim().eq_ignore_ascii_case(word);
+        (is("unlimited").then_some(Self::UNLIMITED)).or(is("blocked").then_some(Self::BLOCKED))
+    }
+
     /// Returns `None` if `limits` is empty or has more than [`MAX_LIMITS`] entries.
     pub fn new(limits: Vec<Limit>) -> Option<Self> {
         if limits.len() > MAX_LIMITS {
@@ -287,9 +355,24 @@ impl Limits {
         Some(set)
     }
 
-    /// The limits, in their original order.
+    /// Returns `false` for [`Limits::UNLIMITED`] and [`Limits::BLOCKED`], which decide without
+    /// counting.
+    #[inline]
+    pub const fn is_counted(&self) -> bool {
+        self.len > 0
+    }
+
+    /// The limits, in their original order. Empty unless [`Limits::is_counted`].
     pub fn as_slice(&self) -> &[Limit] {
         &self.all[..self.len]
+    }
+
+    /// The text of each limit, or else the word `unlimited` or `blocked`.
+    pub fn to_strings(&self) -> Vec<String> {
+        match self.as_slice() {
+            [] => vec![self.to_string()],
+            limits => limits.iter().map(ToString::to_string).collect(),
+        }
     }
 
     /// The permits of the smallest limit. A higher cost can never be granted.
@@ -320,8 +403,28 @@ impl From<Limit> for Limits {
     }
 }
 
+impl FromStr for Limits {
+    type Err = LimitError;
+
+    fn from_str(text: &str) -> Result<Self, LimitError> {
+        if let Some(limits) = Self::from_word(text) {
+            return Ok(limits);
+        }
+        let parts = text.split([',', ';', '|']).map(str::trim);
+        let limits = parts.map(str::parse).collect::<Result<Vec<Limit>, _>>()?;
+        let count = limits.len();
+        Self::new(limits).ok_or(LimitError::Count { count })
+    }
+}
+
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Self::UNLIMITED {
+            return f.write_str("unlimited");
+        }
+        if *self == Self::BLOCKED {
+            return f.write_str("blocked");
+        }
         for (index, limit) in self.as_slice().iter().enumerate() {
             if index > 0 {
                 f.write_str(", ")?;
@@ -407,9 +510,12 @@ pub struct Policy {
     pub durability: Durability,
     /// Count and report as usual, but allow requests that are over the limit.
     pub shadow: bool,
-    /// Overrides for individual keys.
+    /// Overrides for individual keys, which must be [grouped](Ipv6Prefix::group) already.
     pub exact: BTreeMap<String, Limits>,
-    /// Overrides by key prefix. The longest matching prefix applies, unless `exact` has the key.
+    /// Overrides for keys that are IP addresses. An IPv6 range must not be narrower than
+    /// [`PolicySet::ipv6_prefix`].
+    pub ranges: BTreeMap<AddressRange, Limits>,
+    /// Overrides by key prefix.
     pub prefixes: BTreeMap<String, Limits>,
 }
 
@@ -422,6 +528,7 @@ impl Policy {
             durability: Durability::default(),
             shadow: false,
             exact: BTreeMap::new(),
+            ranges: BTreeMap::new(),
             prefixes: BTreeMap::new(),
         }
     }
@@ -432,11 +539,18 @@ impl Policy {
         self.shadow || self.on_failure == OnFailure::Allow
     }
 
-    /// Returns the limits for `key`: its exact override, else that of its longest prefix, else the
-    /// policy's own.
+    /// The limits of all overrides.
+    pub fn overrides(&self) -> impl Iterator<Item = &Limits> {
+        let by_pattern = self.ranges.values().chain(self.prefixes.values());
+        self.exact.values().chain(by_pattern)
+    }
+
+    /// Returns the limits for a [grouped](Ipv6Prefix::group) `key`: its exact override, else that
+    /// of its longest range, else that of its longest prefix, else the policy's own.
     pub fn limits_for(&self, key: &str) -> &Limits {
         self.exact
             .get(key)
+            .or_else(|| longest_range(&self.ranges, key))
             .or_else(|| longest_prefix(&self.prefixes, key))
             .unwrap_or(&self.limits)
     }
@@ -451,6 +565,8 @@ pub struct PolicySet {
     pub max_policies: usize,
     /// Whether a request may define an inline policy by specifying its own limits.
     pub allow_request_limits: bool,
+    /// How keys that are IPv6 addresses are grouped, under all policies.
+    pub ipv6_prefix: Ipv6Prefix,
     /// The rules that map Envoy's descriptors to policies.
     pub descriptors: DescriptorRules,
 }
@@ -462,6 +578,18 @@ impl PolicySet {
         let has_domains = self.descriptors.domains().len() > 0;
         self.policies.is_empty() && !has_domains && !self.allow_request_limits
     }
+
+    /// Returns the name of a policy with an override that can never match, because it is for a
+    /// part of a group of addresses or is not spelled as the group is.
+    #[cfg(feature = "server")]
+    pub(crate) fn find_unreachable_override(&self) -> Option<&str> {
+        let prefix = self.ipv6_prefix;
+        let (name, _) = self.policies.iter().find(|(_, policy)| {
+            policy.exact.keys().any(|key| prefix.group(key) != **key)
+                || (policy.ranges.keys()).any(|&range| prefix.widen(range) != range)
+        })?;
+        Some(name)
+    }
 }
 
 impl Default for PolicySet {
@@ -470,6 +598,7 @@ impl Default for PolicySet {
             policies: BTreeMap::new(),
             max_policies: DEFAULT_MAX_POLICIES,
             allow_request_limits: false,
+            ipv6_prefix: Ipv6Prefix::default(),
             descriptors: DescriptorRules::default(),
         }
     }

@@ -6,6 +6,10 @@ fn limits_parse_and_display() {
         ("100/min", 100, 60_000, "100/min"),
         ("1000/hour", 1000, 3_600_000, "1000/hour"),
         ("1_000 / h", 1000, 3_600_000, "1000/hour"),
+        ("100 per minute", 100, 60_000, "100/min"),
+        ("10 PER 5 Seconds", 10, 5000, "10/5s"),
+        ("2perday", 2, 86_400_000, "2/day"),
+        ("3/2 hours", 3, 7_200_000, "3/2hour"),
         ("5/30s", 5, 30_000, "5/30s"),
         ("5/90s", 5, 90_000, "5/90s"),
         ("1/60s", 1, 60_000, "1/min"),
@@ -41,6 +45,11 @@ fn invalid_limits_report_the_reason() {
             matches!(e, LimitError::Permits { .. })
         }),
         ("10/fortnight", |e| matches!(e, LimitError::Unit { .. })),
+        ("10/M", |e| matches!(e, LimitError::Unit { .. })),
+        ("10 per month", |e| {
+            matches!(e, LimitError::CalendarUnit { .. })
+        }),
+        ("blocked", |e| matches!(e, LimitError::NotAlone { .. })),
         ("10/0s", |e| matches!(e, LimitError::Window { .. })),
         ("10/367d", |e| matches!(e, LimitError::Window { .. })),
         ("10/99999999999999999999s", |e| {
@@ -68,6 +77,45 @@ fn exact_overrides_take_precedence_over_prefixes_and_the_default() {
     ] {
         assert_eq!(policy.limits_for(key).to_string(), expected, "{key}");
     }
+}
+
+#[test]
+fn the_longest_range_comes_between_exact_overrides_and_prefixes() {
+    let limits = |text: &str| text.parse::<Limits>().unwrap();
+    let mut policy = Policy::new(limits("blocked"));
+    policy.prefixes.insert("172.".into(), limits("1/s"));
+    policy.prefixes.insert("172.20.1.".into(), limits("2/s"));
+    for (range, text) in [("172.16.0.0/12", "3/s"), ("172.20.0.0/16", "4/s")] {
+        policy.ranges.insert(range.parse().unwrap(), limits(text));
+    }
+    policy
+        .exact
+        .insert("172.20.0.1".into(), limits("unlimited"));
+    for (key, expected) in [
+        ("173.0.0.1", "blocked"),
+        ("172.32.0.0", "1/s"),
+        ("172.31.255.255", "3/s"),
+        ("172.20.1.1", "4/s"),
+        ("172.20.0.1", "unlimited"),
+    ] {
+        assert_eq!(policy.limits_for(key).to_string(), expected, "{key}");
+    }
+}
+
+#[test]
+fn several_limits_parse_from_one_string() {
+    let parse = |text: &str| text.parse::<Limits>().map(|limits| limits.to_string());
+    for text in ["1/s;20 per hour", "1/second, 20/hour", "1/s | 20/h"] {
+        assert_eq!(parse(text).unwrap(), "1/s, 20/hour");
+    }
+    assert_eq!(
+        parse("1/s;2/s;3/s;4/s;5/s"),
+        Err(LimitError::Count { count: 5 })
+    );
+    assert!(matches!(
+        parse("1/s; unlimited"),
+        Err(LimitError::NotAlone { .. })
+    ));
 }
 
 #[test]

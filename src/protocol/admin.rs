@@ -305,20 +305,37 @@ pub struct ActivePolicies {
     pub text: String,
 }
 
+impl ActivePolicies {
+    /// Identifies the set in HTTP's `ETag` and in the output of `ratelimitctl policy show`.
+    pub fn tag(&self) -> String {
+        format!("{}-{:016x}", self.version, self.hash)
+    }
+
+    /// Returns the version and hash in a [tag](Self::tag), or `None` if it is malformed.
+    pub fn parse_tag(tag: &str) -> Option<(u64, u64)> {
+        let (version, hash) = tag.split_once('-')?;
+        Some((version.parse().ok()?, u64::from_str_radix(hash, 16).ok()?))
+    }
+}
+
 /// A key's state under one policy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KeyInspection {
     /// The key's slot.
     pub slot: u16,
     /// The current slot time, on the same clock as the bucket starts.
     pub now_ms: u64,
-    /// One entry per limit, in the policy's order.
+    /// One entry per limit, in the policy's order. Empty if the key is unlimited or blocked.
     pub limits: Vec<LimitInspection>,
     /// The open reservations: `(id, permits, milliseconds until expiry)`.
     pub reservations: Vec<(u64, u64, u64)>,
     /// The remaining quarantine time, or 0.
     pub quarantine_ms: u64,
+    /// The key under which requests are counted. For an IPv6 address, that is its network.
+    pub key: String,
+    /// Whether the policy blocks the key.
+    pub blocked: bool,
 }
 
 /// A key's counts under one limit.

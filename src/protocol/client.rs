@@ -224,7 +224,7 @@ pub(crate) enum ResponseBody {
 }
 
 /// How much of one limit a key has used.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireUsage {
     pub(crate) limit: u64,
     pub(crate) window_ms: u64,
@@ -313,6 +313,8 @@ pub(crate) enum WireSource {
     Proxied,
     Cached,
     Degraded,
+    Unlimited,
+    Blocked,
 }
 
 impl From<Source> for WireSource {
@@ -322,6 +324,8 @@ impl From<Source> for WireSource {
             Source::Proxied => Self::Proxied,
             Source::Cached => Self::Cached,
             Source::Degraded => Self::Degraded,
+            Source::Unlimited => Self::Unlimited,
+            Source::Blocked => Self::Blocked,
         }
     }
 }
@@ -333,6 +337,8 @@ impl From<WireSource> for Source {
             WireSource::Proxied => Self::Proxied,
             WireSource::Cached => Self::Cached,
             WireSource::Degraded => Self::Degraded,
+            WireSource::Unlimited => Self::Unlimited,
+            WireSource::Blocked => Self::Blocked,
         }
     }
 }

@@ -73,6 +73,8 @@ pub(crate) const fn source(source: WireSource) -> &'static str {
         WireSource::Proxied => "proxied",
         WireSource::Cached => "cached",
         WireSource::Degraded => "degraded",
+        WireSource::Unlimited => "unlimited",
+        WireSource::Blocked => "blocked",
     }
 }
 

@@ -10,6 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
+use crate::policy::address::Ipv6Prefix;
 use crate::types::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT};
 
 const MAX_NODES: usize = 1024;
@@ -25,6 +26,8 @@ pub(crate) struct ReplicaRoutes {
     /// The hash of the active policy set. A client's cached denials are valid only while it is
     /// unchanged.
     pub(crate) policies: u64,
+    /// That policy set's grouping of addresses, which a client applies before it hashes a key.
+    pub(crate) ipv6_prefix: Ipv6Prefix,
     /// The nodes that hold slots, and others that can forward requests.
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_NODES>")]
     pub(crate) nodes: Vec<RouteNode>,
@@ -67,6 +70,7 @@ mod tests {
         let routes = ReplicaRoutes {
             tag: 300,
             policies: 7,
+            ipv6_prefix: Ipv6Prefix::default(),
             nodes: vec![node(1), node(2)],
             sets: vec![[0, 1, NO_INDEX], [0, NO_INDEX, NO_INDEX], [1, 0, NO_INDEX]],
             runs: vec![(1000, 0), (2000, 1), (1096, 2)],
@@ -74,7 +78,7 @@ mod tests {
         let body = ResponseBody::ReplicaRoutes(Box::new(routes));
         assert_golden(
             &Response { id: 200, body },
-            "2f000000c80105ac02070201046e313a3102046e323a31030001ffff0300ffff03ffff030100ffff0303e80700d00f01c80802",
+            "30000000c80105ac0207400201046e313a3102046e323a31030001ffff0300ffff03ffff030100ffff0303e80700d00f01c80802",
         );
     }
 

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
 use crate::engine::{CheckMode, CommitBarrier, CommitOutcome, GrantTracker, PendingDecision};
 use crate::policy::Limits;
+use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::DescriptorRules;
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::client::{CheckRequest, RequestBody};
@@ -58,6 +59,10 @@ pub(crate) trait Backend: GrantTracker + Debug + 'static {
 
     /// Returns the rules that map Envoy descriptors to policies.
     fn descriptor_rules(&self) -> Arc<DescriptorRules>;
+
+    /// Returns how IPv6 addresses are grouped. The limiter groups every key that is an address;
+    /// a frontend needs this only for the parts of a key that it composes.
+    fn ipv6_prefix(&self) -> Ipv6Prefix;
 
     /// Updates the connection count in the node's status.
     fn set_open_connections(&self, open: usize);

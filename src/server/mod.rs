@@ -43,7 +43,6 @@ pub(crate) use self::auth::AccessToken;
 pub(crate) use self::backend::Backend;
 pub(crate) use self::dispatch::Dispatcher;
 pub(crate) use self::http::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
-pub use self::per_host::address_key;
 use self::quic::QuicFrontend;
 pub(crate) use self::resp::RespFrontend;
 pub(crate) use self::shutdown::ShutdownSignal;

@@ -19,17 +19,6 @@ fn host_of(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Returns the key that `key_from = "client-address"` uses for `address`.
-///
-/// An IPv6 address maps to its /64 network, because a client could otherwise use a new address for
-/// every request.
-pub fn address_key(address: IpAddr) -> String {
-    match host_of(address) {
-        IpAddr::V4(address) => address.to_string(),
-        IpAddr::V6(network) => format!("{network}/64"),
-    }
-}
-
 /// Limits the number of connections or handshakes.
 ///
 /// At the limit, a new connection evicts the oldest one of the host that has the most, provided

@@ -142,6 +142,12 @@ pub enum Source {
     /// A fallback, because the key's counts were unavailable: the policy's `on_failure` or the
     /// client's `OnUnavailable`.
     Degraded,
+    /// The policy exempts the key, and nothing was counted. `limit` and `remaining` are
+    /// 2<sup>53</sup> - 1, the largest integer that every JSON parser can hold.
+    Unlimited,
+    /// The policy blocks the key. `limit` is 0, and `retry_after` is a minute, although only a
+    /// change of the policy can lift the block.
+    Blocked,
 }
 
 impl Source {
@@ -152,6 +158,8 @@ impl Source {
             Self::Proxied => "proxied",
             Self::Cached => "cached",
             Self::Degraded => "degraded",
+            Self::Unlimited => "unlimited",
+            Self::Blocked => "blocked",
         }
     }
 }

@@ -125,11 +125,11 @@ impl<B> DenialResponse<B> for DefaultDenial {
 /// # }
 /// ```
 ///
-/// This example limits by client address in axum. It uses the /64 prefix of an IPv6 address,
-/// because a client usually controls that whole network:
+/// This example limits by client address in axum. The cluster groups IPv6 addresses by their
+/// prefix:
 ///
 /// ```no_run
-/// use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+/// use std::net::SocketAddr;
 ///
 /// use axum::extract::ConnectInfo;
 /// use distributed_rate_limiter::client::{Client, RateLimitLayer};
@@ -137,12 +137,7 @@ impl<B> DenialResponse<B> for DefaultDenial {
 ///
 /// fn client_address(request: &Parts) -> Option<String> {
 ///     let peer = request.extensions.get::<ConnectInfo<SocketAddr>>()?;
-///     Some(match peer.0.ip().to_canonical() {
-///         IpAddr::V4(address) => address.to_string(),
-///         IpAddr::V6(address) => {
-///             format!("{}/64", Ipv6Addr::from_bits(address.to_bits() >> 64 << 64))
-///         }
-///     })
+///     Some(peer.0.ip().to_string())
 /// }
 ///
 /// # async fn example(client: Client, app: axum::Router, listener: tokio::net::TcpListener)

@@ -11,6 +11,7 @@ use crate::client::conn::{Dialer, Health};
 use crate::client::pool::PoolContext;
 use crate::client::tasks::ClientTasks;
 use crate::client::{Client, ClientBuilder};
+use crate::policy::address::Ipv6Prefix;
 use crate::protocol::client::{
     CheckRequest, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
 };
@@ -260,6 +261,7 @@ pub(super) fn routes(tag: u64, owners: &[&FakeNode]) -> ReplicaRoutes {
     ReplicaRoutes {
         tag,
         policies: 1,
+        ipv6_prefix: Ipv6Prefix::default(),
         nodes: nodes.collect(),
         sets: indices.clone().map(|n| [n, NO_INDEX, NO_INDEX]).collect(),
         runs: indices.map(|n| (share, n)).collect(),

@@ -139,7 +139,9 @@ impl ClusterHandle {
             stepped_down: watch::Sender::new(false),
         };
         handle.update_policies(engine, |_| initial_effects);
-        handle.forwarder.set_policies(policy_hash);
+        handle
+            .forwarder
+            .set_policies(policy_hash, engine.ipv6_prefix());
         (handle, receiver)
     }
 
@@ -304,7 +306,7 @@ impl ClusterHandle {
                             "policies are too large to send to other nodes; shorten them before adding a node"
                         );
                     }
-                    self.forwarder.set_policies(set.hash);
+                    self.forwarder.set_policies(set.hash, set.set.ipv6_prefix);
                     should_broadcast = true;
                 }
                 PolicyEffect::LogFileState(state) => log_file_state(&state),

@@ -16,6 +16,7 @@ use super::retry::with_margin;
 use crate::client::peer::PeerClientConfig;
 use crate::client::{self, EncodedRequest, RetryPolicy};
 use crate::engine::clock;
+use crate::policy::address::Ipv6Prefix;
 use crate::protocol::client::{ResponseBody, WireDecision, WireSource};
 use crate::protocol::error::WireError;
 use crate::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
@@ -117,6 +118,8 @@ pub(crate) struct Forwarder {
     partitioned: AtomicBool,
     /// Local slots that have been unavailable for so long that requests no longer wait for them.
     ownerless: Mutex<SlotSet>,
+    /// Set before the policy hash in `map`, so that routes are never older than their tag.
+    ipv6_prefix: Mutex<Ipv6Prefix>,
     options: ProxyOptions,
     unreachable_log: Mutex<NodeLogThrottle>,
     proxied: AtomicU64,
@@ -141,6 +144,7 @@ impl Forwarder {
             evicted: AtomicBool::new(false),
             partitioned: AtomicBool::new(false),
             ownerless: Mutex::new(SlotSet::EMPTY),
+            ipv6_prefix: Mutex::default(),
             options,
             unreachable_log: Mutex::default(),
             proxied: AtomicU64::new(0),
@@ -192,8 +196,9 @@ impl Forwarder {
         }
     }
 
-    /// Sets the hash of the active policies, which clients receive with the routes.
-    pub(crate) fn set_policies(&self, hash: u64) {
+    /// Sets what clients learn about the active policies along with the routes.
+    pub(crate) fn set_policies(&self, hash: u64, ipv6_prefix: Ipv6Prefix) {
+        *self.ipv6_prefix.lock() = ipv6_prefix;
         if self.map.set_policy_hash(hash) {
             self.notify_changed();
         }
@@ -434,6 +439,7 @@ impl Forwarder {
         ReplicaRoutes {
             tag: snapshot.tag,
             policies: snapshot.policy_hash,
+            ipv6_prefix: *self.ipv6_prefix.lock(),
             nodes: nodes.collect(),
             sets: sets
                 .map(|set| set.map(|index| index.unwrap_or(NO_INDEX)))

@@ -1,13 +1,16 @@
 //! Converts a `limits.toml` into a [`PolicySet`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
 
 use toml::de::DeValue;
 
+use super::overrides::OverrideTarget;
 use super::pattern::{KeyPattern, PatternError};
 use super::reader::{TomlField, TomlTable};
 use crate::config::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
 use crate::config::source::{Reporter, SourceFile, Span};
+use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::{
     DescriptorRule, DescriptorRules, DomainRules, EntryMatch, KeyTemplate, MAX_ENTRIES, RuleAction,
     ValueMatch,
@@ -21,8 +24,13 @@ use crate::types::HeaderStyle;
 /// The upper bound of `max_policies`. Each policy takes memory and has its own metrics.
 const MAX_POLICIES: usize = 65_536;
 
-pub(in crate::config) const TOP_LEVEL_KEYS: &[&str] =
-    &["max_policies", "allow_request_limits", "policy", "envoy"];
+pub(in crate::config) const TOP_LEVEL_KEYS: &[&str] = &[
+    "max_policies",
+    "allow_request_limits",
+    "ipv6_prefix",
+    "policy",
+    "envoy",
+];
 const POLICY_KEYS: &[&str] = &[
     "limit",
     "limits",
@@ -40,6 +48,7 @@ pub(in crate::config) fn parse(source: &SourceFile) -> Result<Validated<PolicySe
     let mut parser = PolicyParser {
         reporter,
         policy_names: BTreeSet::new(),
+        ipv6_prefix: Ipv6Prefix::default(),
     };
     let set = parser.policy_set(&TomlTable::root(root.get_ref()));
     let mut set = parser.reporter.finish(set)?;
@@ -60,6 +69,7 @@ struct PolicyParser<'a> {
     reporter: Reporter<'a>,
     /// Includes invalid policies, so that rules which refer to them cause no further errors.
     policy_names: BTreeSet<&'a str>,
+    ipv6_prefix: Ipv6Prefix,
 }
 
 impl<'a> PolicyParser<'a> {
@@ -73,6 +83,14 @@ impl<'a> PolicyParser<'a> {
             set.max_policies = max;
         }
         set.allow_request_limits = self.flag(root, "allow_request_limits");
+        if let Some(field) = root.get("ipv6_prefix") {
+            let bounds = Ipv6Prefix::MIN.bits().into()..=Ipv6Prefix::MAX.bits().into();
+            let bits = field.integer(&mut self.reporter, bounds);
+            let prefix = bits.and_then(|bits| Ipv6Prefix::new(bits.try_into().ok()?));
+            // After an error, the prefix that causes no further ones in overrides.
+            self.ipv6_prefix = prefix.unwrap_or(Ipv6Prefix::MAX);
+        }
+        set.ipv6_prefix = self.ipv6_prefix;
         if let Some(policies) = self.subtable(root, "policy") {
             self.add_policies(&policies, &mut set);
         }
@@ -119,16 +137,17 @@ impl<'a> PolicyParser<'a> {
         });
         let shadow = self.flag(table, "shadow");
         let overrides = self.subtable(table, "override");
-        let overrides = overrides.map_or_else(Vec::new, |table| self.overrides(&table));
+        let overrides = overrides.map_or_else(BTreeMap::new, |table| self.overrides(&table));
 
         let mut policy = Policy::new(limits?);
         policy.on_failure = on_failure.unwrap_or_default();
         policy.durability = durability.unwrap_or_default();
         policy.shadow = shadow;
-        for (pattern, limits) in overrides {
-            match pattern {
-                KeyPattern::Exact(key) => policy.exact.insert(key, limits),
-                KeyPattern::Prefix(prefix) => policy.prefixes.insert(prefix, limits),
+        for (target, limits) in overrides {
+            match target {
+                OverrideTarget::Key(key) => policy.exact.insert(key, limits),
+                OverrideTarget::Range(range) => policy.ranges.insert(range, limits),
+                OverrideTarget::Prefix(prefix) => policy.prefixes.insert(prefix, limits),
             };
         }
         Some(policy)
@@ -143,14 +162,14 @@ impl<'a> PolicyParser<'a> {
                 single.wrong_type(&mut self.reporter, "a string", Some(hint));
                 return None;
             }
-            return self.limit(&single, "a string").map(Limits::from);
+            return self.limits_in_string(&single, "a string");
         };
         if let Some(single) = table.get("limit") {
             let later = std::cmp::max_by_key(&single.span, &list.span, |span| span.start);
             let message = format!("[{}] has both `limit` and `limits`", table.name);
             let hint = "move all limits into `limits`";
             self.reporter.error(later, message, Some(hint));
-            self.limit(&single, "a string");
+            self.limits_in_string(&single, "a string");
         } else if list.value.is_str() {
             let hint = "for a single limit, write `limit = \"…\"`";
             list.wrong_type(&mut self.reporter, "an array of strings", Some(hint));
@@ -159,18 +178,14 @@ impl<'a> PolicyParser<'a> {
         self.limits(&list)
     }
 
-    fn overrides(&mut self, table: &TomlTable<'a>) -> Vec<(KeyPattern, Limits)> {
-        let mut overrides = Vec::new();
+    fn overrides(&mut self, table: &TomlTable<'a>) -> BTreeMap<OverrideTarget, Limits> {
+        let mut overrides = BTreeMap::new();
         for (key, mut field) in table.entries() {
             let text = field.key;
             // Diagnostics are logged, so they must not mention the rate limit key.
             field.key = "override";
-            let pattern = KeyPattern::parse(text);
-            if let Err(error) = &pattern {
-                let message = format!("invalid override: {error}");
-                self.reporter.error(&key.span(), message, None);
-            }
-            self.warn_about_inner_asterisk(&key.span(), text);
+            let target =
+                OverrideTarget::read(text, self.ipv6_prefix, &key.span(), &mut self.reporter);
             let mistake_hint = match field.value {
                 DeValue::Integer(_) | DeValue::Boolean(_) if TOP_LEVEL_KEYS.contains(&text) => {
                     Some(format!("`{text}` belongs at the top level"))
@@ -181,22 +196,28 @@ impl<'a> PolicyParser<'a> {
             if let Some(hint) = mistake_hint {
                 let expected = "a limit or an array of limits";
                 field.wrong_type(&mut self.reporter, expected, Some(&hint));
-            } else if let (Ok(pattern), Some(limits)) = (pattern, self.limits(&field)) {
-                overrides.push((pattern, limits));
+            } else if let (Some(target), Some(limits)) = (target, self.limits(&field))
+                && overrides.insert(target, limits).is_some()
+            {
+                let message = "an earlier override is for the same addresses";
+                let hint = "remove one of the two";
+                self.reporter.error(&key.span(), message, Some(hint));
             }
         }
         overrides
     }
 
-    /// Reads one limit or an array of limits.
+    /// Reads a string of limits, or an array with one limit per element.
     fn limits(&mut self, field: &TomlField<'a>) -> Option<Limits> {
         let Some(elements) = field.elements() else {
-            let limit = self.limit(field, "a limit or an array of limits");
-            return limit.map(Limits::from);
+            return self.limits_in_string(field, "a limit or an array of limits");
         };
+        if let [only] = elements.as_slice() {
+            return self.limits_in_string(only, "an array of strings");
+        }
         let limits: Vec<Limit> = elements
             .iter()
-            .filter_map(|element| self.limit(element, "an array of strings"))
+            .filter_map(|element| self.parse_limit(element, "an array of strings"))
             .collect();
         let count = elements.len();
         if !(1..=MAX_LIMITS).contains(&count) {
@@ -207,7 +228,18 @@ impl<'a> PolicyParser<'a> {
         if limits.len() < count {
             return None;
         }
-        for (index, stricter) in redundant_limits(&limits) {
+        self.warn_about_redundant(&limits, |index| &elements[index].span);
+        Limits::new(limits)
+    }
+
+    fn limits_in_string(&mut self, field: &TomlField<'a>, expected: &str) -> Option<Limits> {
+        let limits: Limits = self.parse_limit(field, expected)?;
+        self.warn_about_redundant(limits.as_slice(), |_| &field.span);
+        Some(limits)
+    }
+
+    fn warn_about_redundant<'s>(&mut self, limits: &[Limit], span_of: impl Fn(usize) -> &'s Span) {
+        for (index, stricter) in redundant_limits(limits) {
             let (limit, stricter) = (limits[index], limits[stricter]);
             let message = if limit == stricter {
                 format!("duplicate limit `{limit}`")
@@ -215,25 +247,34 @@ impl<'a> PolicyParser<'a> {
                 format!("`{limit}` has no effect because `{stricter}` is always reached first")
             };
             let hint = "remove it, or check the numbers";
-            self.reporter
-                .warn(&elements[index].span, message, Some(hint));
+            self.reporter.warn(span_of(index), message, Some(hint));
         }
-        Limits::new(limits)
     }
 
-    fn limit(&mut self, field: &TomlField<'a>, expected: &str) -> Option<Limit> {
+    fn parse_limit<T: FromStr<Err = LimitError>>(
+        &mut self,
+        field: &TomlField<'a>,
+        expected: &str,
+    ) -> Option<T> {
         let text = field.string_expecting(&mut self.reporter, expected)?;
-        let error = match text.parse::<Limit>() {
+        let error = match text.parse() {
             Ok(limit) => return Some(limit),
             Err(error) => error,
         };
         let (part, hint) = match &error {
-            LimitError::Permits { text } | LimitError::Window { text } => (text.as_str(), None),
+            LimitError::Permits { text }
+            | LimitError::Window { text }
+            | LimitError::CalendarUnit { text }
+            | LimitError::NotAlone { text } => (text.as_str(), None),
             LimitError::Unit { text } => {
                 let units = UNITS.iter().map(|(name, _)| *name);
                 (text.as_str(), self.reporter.did_you_mean(text, units))
             }
-            LimitError::Syntax { .. } => ("", None),
+            LimitError::Syntax { .. } => (
+                "",
+                self.reporter.did_you_mean(text, ["unlimited", "blocked"]),
+            ),
+            LimitError::Count { .. } => ("", None),
         };
         let message = if part.is_empty() || part == text {
             error.to_string()

@@ -20,6 +20,7 @@ impl Display for LimitsToml<'_> {
         let Self(set) = self;
         writeln!(f, "max_policies = {}", set.max_policies)?;
         writeln!(f, "allow_request_limits = {}", set.allow_request_limits)?;
+        writeln!(f, "ipv6_prefix = {}", set.ipv6_prefix)?;
         for (name, policy) in &set.policies {
             write_policy(f, &name.to_toml_key(), policy)?;
         }
@@ -38,19 +39,22 @@ impl Display for LimitsToml<'_> {
 fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Result {
     writeln!(f, "\n[policy.{name}]")?;
     let key = match policy.limits.as_slice() {
-        [_] => "limit",
+        [] | [_] => "limit",
         _ => "limits",
     };
     writeln!(f, "{key} = {}", limits_value(&policy.limits))?;
     writeln!(f, "on_failure = {}", quote(policy.on_failure.as_str()))?;
     writeln!(f, "durability = {}", quote(policy.durability.as_str()))?;
     writeln!(f, "shadow = {}", policy.shadow)?;
-    if !policy.exact.is_empty() || !policy.prefixes.is_empty() {
+    if policy.overrides().next().is_some() {
         writeln!(f, "\n[policy.{name}.override]")?;
     }
     for (key, limits) in &policy.exact {
         let pattern = KeyPattern::Exact(key.clone());
         writeln!(f, "{} = {}", quote(pattern), limits_value(limits))?;
+    }
+    for (range, limits) in &policy.ranges {
+        writeln!(f, "{} = {}", quote(range), limits_value(limits))?;
     }
     for (prefix, limits) in &policy.prefixes {
         let pattern = KeyPattern::Prefix(prefix.clone());
@@ -88,7 +92,7 @@ fn entry_value(entry: &EntryMatch) -> String {
 
 fn limits_value(limits: &Limits) -> String {
     match limits.as_slice() {
-        [limit] => quote(limit),
+        [] | [_] => quote(limits),
         limits => {
             let quoted: Vec<_> = limits.iter().map(quote).collect();
             format!("[{}]", quoted.join(", "))

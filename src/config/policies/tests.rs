@@ -80,6 +80,7 @@ fn the_sample_has_no_warnings_and_shows_the_defaults() {
     assert_eq!(parsed.warnings, []);
     let (set, default) = (parsed.value, PolicySet::default());
     assert_eq!(set.max_policies, default.max_policies);
+    assert_eq!(set.ipv6_prefix, default.ipv6_prefix);
     assert_eq!(set.allow_request_limits, default.allow_request_limits);
 
     // The policy `api` spells out every key with its default.
@@ -164,7 +165,7 @@ fn reports_invalid_and_redundant_limits() {
     assert_diagnostics("policy.a.limit = \"100/mim\"", &["1:23: error: invalid limit `100/mim`: ... | did you mean `min`?"]);
     assert_diagnostics("policy.a.limit = \"0/min\"", &["1:19: error: invalid limit `0/min`: ..."]);
     assert_diagnostics("policy.a.limit = \"1/400d\"", &["1:21: error: invalid limit `1/400d`: ..."]);
-    assert_diagnostics("policy.a.limit = \"100 per min\"", &["1:18: error: ...\"5/30s\""]);
+    assert_diagnostics("policy.a.limit = \"100 a min\"", &["1:18: error: ...\"5/30s\""]);
     assert_diagnostics("policy.a.shadow = true", &["1:8: error: missing `limit` in [policy.a] | add `limit = \"100/min\"`"]);
     assert_diagnostics("[policy.a]\n\n[policy.a.override]\nk = \"1/s\"", &["1:1: error: missing `limit` in [policy.a]..."]);
     assert_diagnostics("[policy.a]\nlimit = \"1/s\"\nlimits = [\"2/x\"]", &[
@@ -209,6 +210,70 @@ fn reports_invalid_names_and_overrides() {
     ]);
     assert_diagnostics(&overrides(&format!("{} = \"1/s\"", "k".repeat(257))), &[
         "4:1: error: invalid override: the pattern is 257 bytes long; the maximum is 256",
+    ]);
+}
+
+#[test]
+fn overrides_of_addresses_are_canonical() {
+    let parsed = parse_text(
+        r#"
+        ipv6_prefix = 128
+        [policy.a]
+        limit = "100 per minute"
+        [policy.a.override]
+        "172.16.0.0/12" = "10 per second; 500 per hour"
+        "::ffff:192.0.2.1" = "unlimited"
+        "2001:DB8:0::1" = ["blocked"]
+        "10.0.0.1/login" = "1/s"
+        "#,
+    );
+    let parsed = parsed.unwrap();
+    assert_eq!(parsed.warnings, []);
+    let (policy, prefix) = (&parsed.value.policies["a"], parsed.value.ipv6_prefix);
+    for (key, expected) in [
+        ("172.31.0.9", "10/s, 500/hour"),
+        ("192.0.2.1", "unlimited"),
+        ("2001:db8::0001", "blocked"),
+        ("2001:db8::2", "100/min"),
+        ("10.0.0.1/login", "1/s"),
+    ] {
+        assert_eq!(
+            policy.limits_for(&prefix.group(key)).to_string(),
+            expected,
+            "{key}"
+        );
+    }
+    assert_eq!(
+        parse_text(&render_policies(&parsed.value)).unwrap().value,
+        parsed.value
+    );
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_overrides_of_addresses_that_cannot_match() {
+    let overrides = |lines: &str| format!("[policy.a]\nlimit = \"1/s\"\n[policy.a.override]\n{lines}");
+    for (key, expected) in [
+        ("172.16.0.1/12", "error: invalid override: the address has bits set beyond its first 12..."),
+        ("172.16/12", "error: invalid override: not an address range..."),
+        ("10.0.0.0/33", "error: invalid override: not an address range..."),
+        ("2001:db8::1", "error: invalid override: it can never match...or raise `ipv6_prefix`"),
+        ("2001:db8::/80", "error: invalid override: it can never match...or raise `ipv6_prefix`"),
+        ("ip:10.0.0.0/8", "warning: a range after other text..."),
+        ("2001:0db8:*", "warning: a prefix is compared with..."),
+    ] {
+        assert_diagnostics(&overrides(&format!("'{key}' = '2/s'")), &[&format!("4:1: {expected}")]);
+    }
+    assert_diagnostics(&overrides("'2001:db8::/64' = '2/s'\n'login|2001:db8::/64' = '2/s'\n'::1' = '2/s'"), &[]);
+    assert_diagnostics(&overrides("'10.0.0.1' = '2/s'\n'10.0.0.1/32' = '3/s'"), &[
+        "5:1: error: an earlier override is for the same addresses...",
+    ]);
+    assert_diagnostics(&overrides("a = 'unlimted'\nb = ['1/s', 'blocked']"), &[
+        "4:5: error: `unlimted` is not a limit... | did you mean `unlimited`?",
+        "5:14: error: `blocked` must stand alone...",
+    ]);
+    assert_diagnostics(&format!("ipv6_prefix = 16\n{}", overrides("'2001:db8::1' = '2/s'")), &[
+        "1:15: error: `ipv6_prefix` must be from 32 to 128",
     ]);
 }
 
@@ -361,7 +426,10 @@ fn reports_invalid_envoy_rules() {
 fn any_limits() -> impl Strategy<Value = Limits> {
     let limit = (1..u64::MAX, 1..=MAX_WINDOW_MS)
         .prop_map(|(permits, window_ms)| Limit::from_millis(permits, window_ms).unwrap());
-    vec(limit, 1..=MAX_LIMITS).prop_map(|limits| Limits::new(limits).unwrap())
+    prop_oneof![
+        4 => vec(limit, 1..=MAX_LIMITS).prop_map(|limits| Limits::new(limits).unwrap()),
+        1 => select(vec![Limits::UNLIMITED, Limits::BLOCKED]),
+    ]
 }
 
 prop_compose! {
@@ -369,11 +437,16 @@ prop_compose! {
         limits in any_limits(),
         exact in btree_map("[^\u{0}]{1,8}|[ab\\\\*\"]{1,5}", any_limits(), 0..3),
         prefixes in btree_map("[ab\\\\*\"\n]{1,5}", any_limits(), 0..3),
+        ranges in btree_map(
+            "[1-9]\\.0\\.0\\.0/(8|12)|2001:d[0-9]::/(32|64)".prop_map(|range| range.parse().unwrap()),
+            any_limits(),
+            0..3,
+        ),
         on_failure in select(vec![OnFailure::Deny, OnFailure::Allow]),
         durability in select(vec![Durability::None, Durability::Process, Durability::Fsync]),
         shadow: bool,
     ) -> Policy {
-        Policy { limits, on_failure, durability, shadow, exact, prefixes }
+        Policy { limits, on_failure, durability, shadow, exact, prefixes, ranges }
     }
 }
 

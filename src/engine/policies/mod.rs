@@ -12,6 +12,7 @@ use super::response::CommitBarrier;
 use crate::algorithm::layout::{
     LayoutId, LayoutPins, LayoutRegistry, TooManyLayouts, WindowLayout,
 };
+use crate::policy::address::{AddressRange, longest_range};
 use crate::policy::descriptors::DescriptorRules;
 use crate::policy::longest_prefix::longest_prefix;
 use crate::policy::{
@@ -44,6 +45,7 @@ pub(crate) struct ActivePolicy {
     pub(crate) counters: Arc<PolicyCounters>,
     default_limits: ResolvedLimits,
     exact: HashMap<String, ResolvedLimits>,
+    ranges: BTreeMap<AddressRange, ResolvedLimits>,
     prefixes: BTreeMap<String, ResolvedLimits>,
     /// Keeps the layouts registered for as long as the policy exists.
     _pins: LayoutPins,
@@ -69,6 +71,11 @@ impl ActivePolicy {
             .iter()
             .map(|(key, limits)| Ok((key.clone(), resolve(limits)?)))
             .collect::<Result<_, _>>()?;
+        let ranges = policy
+            .ranges
+            .iter()
+            .map(|(&range, limits)| Ok((range, resolve(limits)?)))
+            .collect::<Result<_, _>>()?;
         let prefixes = policy
             .prefixes
             .iter()
@@ -82,15 +89,17 @@ impl ActivePolicy {
             is_inline,
             counters: Arc::default(),
             exact,
+            ranges,
             prefixes,
             _pins: pins,
         })
     }
 
-    /// Like [`Policy::limits_for`], but with the layout.
+    /// Like [`Policy::limits_for`], but with the layout, which is empty and must not reach the
+    /// table unless the limits are [counted](Limits::is_counted).
     #[inline]
     pub(crate) fn limits_for(&self, key: &str) -> &ResolvedLimits {
-        if self.exact.is_empty() && self.prefixes.is_empty() {
+        if self.exact.is_empty() && self.ranges.is_empty() && self.prefixes.is_empty() {
             return &self.default_limits;
         }
         self.override_for(key).unwrap_or(&self.default_limits)
@@ -99,6 +108,7 @@ impl ActivePolicy {
     fn override_for(&self, key: &str) -> Option<&ResolvedLimits> {
         self.exact
             .get(key)
+            .or_else(|| longest_range(&self.ranges, key))
             .or_else(|| longest_prefix(&self.prefixes, key))
     }
 
@@ -365,10 +375,8 @@ impl PolicyRegistry {
 
 /// The longest window of any policy or override in `set`.
 pub(super) fn longest_window_ms(set: &PolicySet) -> u64 {
-    let limits = set.policies.values().flat_map(|policy| {
-        let overrides = policy.exact.values().chain(policy.prefixes.values());
-        overrides.chain([&policy.limits])
-    });
+    let policies = set.policies.values();
+    let limits = policies.flat_map(|policy| policy.overrides().chain([&policy.limits]));
     limits.map(Limits::longest_window_ms).max().unwrap_or(0)
 }
 

@@ -2,4 +2,5 @@ mod decide;
 mod eviction;
 mod follow;
 mod limiter;
+mod overrides;
 mod slots;

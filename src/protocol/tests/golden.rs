@@ -304,6 +304,8 @@ fn admin_response_encodings_are_stable() {
         }],
         reservations: vec![(1, 2, 3)],
         quarantine_ms: 4,
+        key: "k".to_owned(),
+        blocked: false,
     };
     let summary = PolicySummary {
         name: "api".to_owned(),
@@ -317,7 +319,7 @@ fn admin_response_encodings_are_stable() {
     let cases = [
         (
             AdminResponse::KeyInspection(inspected),
-            "1700000000ff1fe8070164e0d403e807020001e807020101020304",
+            "1a00000000ff1fe8070164e0d403e807020001e807020101020304016b00",
         ),
         (
             AdminResponse::Policies(vec![summary]),

@@ -1,15 +1,15 @@
 //! Derives the key of a request that does not specify one (the `key_from` setting).
 
 use std::borrow::Cow;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use http::header::FORWARDED;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::request::bad_request;
 use super::response::{ApiError, Problem};
+use crate::policy::address::parse_address;
 use crate::server::long_key::shorten;
-use crate::server::per_host::address_key;
 use crate::types::KeyFrom;
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -114,7 +114,7 @@ impl KeySource {
                 }
             };
             if let Some(address) = address {
-                return Ok(address_key(address).into());
+                return Ok(address.to_canonical().to_string().into());
             }
         }
         Err(self.missing_key())
@@ -224,18 +224,6 @@ fn parse_forwarded(element: &str) -> Option<IpAddr> {
     parse_address(node.split_once(":_").map_or(node, |(address, _)| address))
 }
 
-/// Parses an IP address and discards any port or zone (`fe80::1%eth0`).
-fn parse_address(text: &str) -> Option<IpAddr> {
-    if let Some((address, _zone)) = text.split_once('%') {
-        return address.strip_prefix('[').unwrap_or(address).parse().ok();
-    }
-    let unbracketed = text
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
-    let address = unbracketed.unwrap_or(text).parse().ok();
-    address.or_else(|| text.parse::<SocketAddr>().ok().map(|socket| socket.ip()))
-}
-
 /// Whether `text` is an address or a network, such as the `2001:db8::/64` that addresses are
 /// grouped into.
 fn resembles_address(text: &str) -> bool {
@@ -286,7 +274,7 @@ mod tests {
         for &(trusted_proxies, values, expected) in cases {
             let headers: Vec<_> = values.iter().map(|value| (name, value)).collect();
             let key = extract(std::slice::from_ref(source), trusted_proxies, &headers);
-            let expected = expected.map(|address| address_key(address.parse().unwrap()));
+            let expected = expected.map(String::from);
             assert_eq!(key, expected, "{trusted_proxies} {values:?}");
         }
     }

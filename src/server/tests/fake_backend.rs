@@ -13,6 +13,7 @@ use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredR
 use crate::engine::{
     CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, PendingDecision,
 };
+use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::DescriptorRules;
 use crate::policy::{Durability, Limits};
 use crate::protocol::admin::{
@@ -298,6 +299,10 @@ impl Backend for FakeBackend {
     fn limits(&self, policy: &str, _key: &str) -> Result<Limits, WireError> {
         let name = policy.to_owned();
         Err(WireError::UnknownPolicy { name })
+    }
+
+    fn ipv6_prefix(&self) -> Ipv6Prefix {
+        Ipv6Prefix::default()
     }
 
     fn descriptor_rules(&self) -> Arc<DescriptorRules> {

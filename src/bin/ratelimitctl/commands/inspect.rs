@@ -56,8 +56,10 @@ impl InspectArgs {
 #[derive(Debug, Serialize)]
 struct InspectOutput {
     policy: String,
+    /// For an IPv6 address, its network.
     key: String,
     slot: u16,
+    blocked: bool,
     quarantine_ms: u64,
     limits: Vec<LimitUsage>,
     reservations: Vec<OpenReservation>,
@@ -80,7 +82,8 @@ impl InspectOutput {
         };
         Self {
             policy: args.policy,
-            key: args.key,
+            key: state.key.clone(),
+            blocked: state.blocked,
             slot: state.slot,
             quarantine_ms: state.quarantine_ms,
             limits: state.limits.iter().map(usage).collect(),
@@ -99,6 +102,11 @@ impl Render for InspectOutput {
         if self.quarantine_ms > 0 {
             let remaining = duration(self.quarantine_ms);
             page.styled_line(RED, &format!("quarantined for another {remaining}"));
+        }
+        if self.blocked {
+            page.styled_line(RED, "blocked by the policy");
+        } else if self.limits.is_empty() {
+            page.line("unlimited: nothing is counted");
         }
         for limit in &self.limits {
             limit.render(page);

@@ -16,6 +16,7 @@ use crate::protocol::error::WireError;
 use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::tls::Credentials;
+use crate::types::Source;
 
 fn policies(limit: &str) -> PolicySet {
     let mut set = PolicySet::default();
@@ -151,6 +152,45 @@ async fn a_new_node_takes_slots_only_once_it_has_the_clusters_policies() {
     let active = admin.policy_file().await.unwrap();
     assert_eq!(active, operator.policy_file().await.unwrap());
     stop_nodes(vec![joined, bootstrap_node]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_nodes_and_clients_group_addresses_by_the_clusters_prefix() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (first, operator) = start(&authority, &policies("5/hour"), &[]).await;
+    let text = "ipv6_prefix = 56\npolicy.api.limit = \"2/hour\"";
+    operator.apply_policies(text).await.unwrap();
+    let (second, admin) = start(&authority, &policies("5/hour"), &[first.address()]).await;
+    let deadline = clock::mono_now().plus(Duration::from_secs(60));
+    while admin.ring().await.unwrap().load.slots < 1000 {
+        assert!(clock::mono_now() < deadline, "the new node took no slots");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let client = Client::builder()
+        .seeds([second.address()])
+        .tls(credentials(&authority, Role::Client, "someone"))
+        .timeout(Duration::from_secs(60));
+    let client = client.connect().await.unwrap();
+    for network in 0..16 {
+        let key = |subnet: u32| format!("2001:db8:{network}:{subnet:x}::1");
+        let mut allowed = Vec::new();
+        for subnet in 0..3 {
+            allowed.push(client.check("api", &key(subnet)).await.unwrap().allowed);
+        }
+        assert_eq!(allowed, [true, true, false]);
+        let slot = operator.owner(&key(0)).await.unwrap().slot;
+        assert_eq!(admin.owner(&key(0xff)).await.unwrap().slot, slot);
+    }
+    // No /64 is used twice, so only the group's denial can be in the client's cache.
+    for subnet in 3_u32.. {
+        let key = format!("2001:db8:0:{subnet:x}::1");
+        if client.check("api", &key).await.unwrap().source == Source::Cached {
+            break;
+        }
+        assert!(subnet < 255, "the denial was never cached for the /56");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    stop_nodes(vec![second, first]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,6 +6,7 @@ use super::*;
 use crate::client::{Check, Client, EncodedChecks};
 use crate::cluster::proxy::forwarder::ForwardRequest;
 use crate::cluster::proxy::peers::ForwardError;
+use crate::policy::address::Ipv6Prefix;
 use crate::protocol::routes::ReplicaRoutes;
 use crate::types::Source;
 
@@ -284,9 +285,9 @@ async fn a_routes_long_poll_returns_on_a_change_or_just_before_its_timeout() {
     let other = waiting.await.unwrap().unwrap();
     assert_ne!(other.tag, first.tag);
     assert_eq!(second(&other), (1, 1));
-    forwarder.set_policies(5);
+    forwarder.set_policies(5, Ipv6Prefix::MAX);
     let third = forwarder.watch_routes(other.tag, LONG).await.unwrap();
-    assert_eq!(third.policies, 5);
+    assert_eq!((third.policies, third.ipv6_prefix), (5, Ipv6Prefix::MAX));
     // A waiting client learns immediately that the node is partitioned.
     let waiting = tokio::spawn(forwarder.watch_routes(third.tag, LONG));
     tokio::task::yield_now().await;

@@ -15,6 +15,7 @@ use crate::cluster::proxy::{
 use crate::engine::{
     CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, OnEvicted, PendingDecision,
 };
+use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::DescriptorRules;
 use crate::policy::{Durability, Limits};
 use crate::protocol::admin::{AdminRequest, AdminResponse};
@@ -267,6 +268,10 @@ impl Backend for RouterBackend {
     fn limits(&self, policy: &str, _key: &str) -> Result<Limits, WireError> {
         let name = policy.to_owned();
         Err(WireError::UnknownPolicy { name })
+    }
+
+    fn ipv6_prefix(&self) -> Ipv6Prefix {
+        Ipv6Prefix::default()
     }
 
     fn descriptor_rules(&self) -> Arc<DescriptorRules> {

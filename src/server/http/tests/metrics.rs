@@ -206,7 +206,8 @@ async fn denial_reasons_and_commit_latencies_are_exported() {
     let families = parse_metrics(std::str::from_utf8(&reply.body).unwrap());
     let metric = |name: &str, labels: &[(&str, &str)]| value(&families, name, labels);
     for (reason, expected) in [
-        ("over_limit", 5.0),
+        ("over_limit", 4.0),
+        ("blocked", 1.0),
         ("quarantine", 8.0),
         ("no_majority", 32.0),
         ("owner_unreachable", 128.0),

@@ -68,6 +68,7 @@ impl MetricsSource for FixedMetrics {
                 policy: "free".into(),
                 allowed: 7,
                 denied: 5,
+                blocked: 1,
                 shadow_denied: 3,
                 degraded: 2,
                 degraded_by_reason: [(1, 0), (4, 8), (16, 32), (64, 128)]

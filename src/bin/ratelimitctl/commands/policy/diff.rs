@@ -74,6 +74,9 @@ fn diff_settings(old: &PolicySet, new: &PolicySet) -> Vec<String> {
         &old.allow_request_limits,
         &new.allow_request_limits,
     ));
+    if let Some(change) = diff_value("ipv6_prefix", &old.ipv6_prefix, &new.ipv6_prefix) {
+        details.push(format!("{change}: IPv6 clients start with a fresh budget"));
+    }
     details.extend(diff_domains(&old.descriptors, &new.descriptors));
     details
 }
@@ -142,7 +145,7 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
     if policy.shadow {
         details.push(format!("shadow {}", describe_shadow(policy)));
     }
-    let overrides = policy.exact.len() + policy.prefixes.len();
+    let overrides = policy.overrides().count();
     if overrides > 0 {
         details.push(plural(overrides as u64, "override"));
     }
@@ -159,7 +162,7 @@ const fn describe_shadow(policy: &Policy) -> &'static str {
 
 fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
     let mut details = Vec::from_iter(diff_value("limit", &old.limits, &new.limits));
-    if new.limits.longest_window_ms() > old.limits.longest_window_ms() {
+    if old.limits.is_counted() && new.limits.longest_window_ms() > old.limits.longest_window_ms() {
         details.push("the longer window starts with only the shorter window's counts".to_owned());
     }
     let settings = [
@@ -178,6 +181,9 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
     details.extend(settings.into_iter().flatten());
     details.extend(diff_map(&old.exact, &new.exact, |key| {
         format!("override \"{}\"", escape_truncated(key, MAX_KEY_CHARS))
+    }));
+    details.extend(diff_map(&old.ranges, &new.ranges, |range| {
+        format!("override \"{range}\"")
     }));
     details.extend(diff_map(&old.prefixes, &new.prefixes, |prefix| {
         format!("override \"{}*\"", escape_truncated(prefix, MAX_KEY_CHARS))
@@ -256,6 +262,17 @@ mod tests {
                  override \"z\" added: 6/s; override \"ip:*\" removed: was 4/s",
             ]
         );
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn lists_changes_of_ranges_blocks_and_the_ipv6_prefix() {
+        let old = "[policy.a]\nlimit = \"blocked\"\noverride.'10.0.0.0/8' = \"1/s\"";
+        let new = "ipv6_prefix = 56\n[policy.a]\nlimit = \"1/s\"\noverride.'10.0.0.0/8' = \"unlimited\"";
+        assert_eq!(changes(old, new), [
+            "Changed -: ipv6_prefix 64 → 56: IPv6 clients start with a fresh budget",
+            "Changed a: limit blocked → 1/s; override \"10.0.0.0/8\" 1/s → unlimited",
+        ]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::str::{self, FromStr};
 
 use distributed_rate_limiter::MAX_KEY_BYTES;
-use distributed_rate_limiter::node::address_key;
+use distributed_rate_limiter::policy::address::Ipv6Prefix;
 use regex::bytes::Regex;
 use time::{Date, Month, PrimitiveDateTime, Time, UtcOffset};
 
@@ -73,8 +73,8 @@ impl LogRequest {
             KeySource::Path => path(after)?,
             KeySource::Regex(regex) => first_match(regex, line)?,
         })?;
-        if let (KeySource::Ip, Ok(ip)) = (source, key.parse()) {
-            key = address_key(ip);
+        if let KeySource::Ip = source {
+            key = Ipv6Prefix::default().group(&key).into_owned();
         }
         Ok(Self { timestamp, key })
     }

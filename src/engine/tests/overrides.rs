@@ -1,0 +1,217 @@
+//! Keys that are addresses, and keys that are unlimited or blocked.
+
+use std::sync::Arc;
+
+use crate::config::PolicyFile;
+use crate::engine::test_util::{joins, open_engine, options};
+use crate::engine::{CheckMode, Engine, NodeRole, OnEvicted};
+use crate::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision, WireSource,
+};
+use crate::{Limiter, LimiterOptions, Limits, PolicySet, Source};
+
+const POLICIES: &str = r#"
+    [policy.api]
+    limit = "2/hour"
+    [policy.api.override]
+    "172.16.0.0/12" = "5/hour"
+    "2001:db8:aa::/48" = "7/hour"
+    "partner" = "unlimited"
+    "203.0.113.0/24" = "blocked"
+
+    [policy.trial]
+    limit = "blocked"
+    shadow = true
+"#;
+
+fn parse(text: &str) -> PolicySet {
+    PolicyFile::parse("f", text).unwrap().value
+}
+
+fn limiter(text: &str) -> Limiter {
+    Limiter::open(LimiterOptions::in_memory(parse(text))).unwrap()
+}
+
+async fn allowed<const N: usize>(limiter: &Limiter, keys: [&str; N]) -> [bool; N] {
+    let mut allowed = [false; N];
+    for (key, allowed) in keys.into_iter().zip(&mut allowed) {
+        *allowed = limiter.check("api", key).await.unwrap().allowed;
+    }
+    allowed
+}
+
+/// A node that has just joined a cluster, and so serves no slot.
+fn engine_without_slots() -> Arc<Engine> {
+    let policies = parse(POLICIES);
+    let owner = open_engine(&options(None, NodeRole::Standalone), &policies).unwrap();
+    open_engine(&options(None, joins(&owner)), &policies).unwrap()
+}
+
+/// Returns `None` if the check is deferred to the key's owner.
+fn decide(engine: &Engine, policy: &str, key: &str, mode: CheckMode) -> Option<WireDecision> {
+    let (checks, mut decisions) = ([CheckRequest::named(policy, key, u64::MAX)], Vec::new());
+    let deferred = engine.check_batch(&checks, mode, OnEvicted::Defer, &mut decisions);
+    let pending = decisions.pop().filter(|_| deferred.is_empty())?;
+    assert_eq!(pending.barrier, None);
+    Some(pending.decision.unwrap())
+}
+
+#[tokio::test]
+async fn the_addresses_of_one_client_share_a_budget() {
+    let limiter = limiter(POLICIES);
+    let one_network = ["2001:db8::1", "2001:db8::2", "2001:db8::3"];
+    let one_address = ["192.0.2.1", "::ffff:192.0.2.1", "64:ff9b::c000:201"];
+    for keys in [one_network, one_address] {
+        assert_eq!(allowed(&limiter, keys).await, [true, true, false]);
+    }
+    assert_eq!(allowed(&limiter, ["2001:db8:0:1::1"]).await, [true]);
+    assert_eq!(
+        allowed(&limiter, ["42::1", "42::2", "42::3"]).await,
+        [true; 3]
+    );
+
+    limiter.reset("api", "2001:DB8::ffff").await.unwrap();
+    assert_eq!(allowed(&limiter, one_network).await, [true, true, false]);
+}
+
+#[tokio::test]
+async fn the_length_of_the_prefix_follows_the_policies() {
+    let with_prefix = |bits: u8| format!("ipv6_prefix = {bits}\n{POLICIES}");
+    let limiter = limiter(&with_prefix(56));
+    let keys = ["2001:db8:0:1::1", "2001:db8:0:2::1", "2001:db8:0:2::2"];
+    assert_eq!(allowed(&limiter, keys).await, [true, true, false]);
+    limiter.set_policies(&parse(&with_prefix(128))).unwrap();
+    assert_eq!(allowed(&limiter, keys).await, [true; 3]);
+    assert_eq!(allowed(&limiter, keys).await, [true; 3]);
+    limiter.set_policies(&parse(&with_prefix(56))).unwrap();
+    assert_eq!(allowed(&limiter, keys).await, [false; 3]);
+}
+
+#[tokio::test]
+async fn a_range_overrides_the_limit_of_each_address_in_it() {
+    let limiter = limiter(POLICIES);
+    for (key, limit) in [
+        ("172.16.0.0", 5),
+        ("172.31.255.255", 5),
+        ("::ffff:172.20.0.1", 5),
+        ("172.32.0.0", 2),
+        ("2001:db8:aa:ffff::1", 7),
+        ("2001:db8:ab::1", 2),
+    ] {
+        let decision = limiter.check("api", key).await.unwrap();
+        assert_eq!(
+            (decision.limit, decision.remaining),
+            (limit, limit - 1),
+            "{key}"
+        );
+    }
+}
+
+#[test]
+fn an_override_for_part_of_a_group_is_rejected() {
+    let (mut by_key, mut by_range) = (parse(POLICIES), parse(POLICIES));
+    let policy = by_key.policies.get_mut("api").unwrap();
+    policy.exact.insert("2001:db8::1".into(), Limits::BLOCKED);
+    let policy = by_range.policies.get_mut("api").unwrap();
+    policy
+        .ranges
+        .insert("2001:db8::/80".parse().unwrap(), Limits::BLOCKED);
+    for set in [by_key, by_range] {
+        let error = limiter(POLICIES).set_policies(&set).unwrap_err();
+        let cause = std::error::Error::source(&error).unwrap().to_string();
+        assert!(cause.contains("policy `api` can never match"), "{cause}");
+    }
+}
+
+#[test]
+fn unlimited_and_blocked_keys_need_no_owner() {
+    let engine = engine_without_slots();
+    for mode in [CheckMode::Consume, CheckMode::Peek] {
+        assert_eq!(decide(&engine, "api", "anyone", mode), None);
+        for (policy, key, expected) in [
+            ("api", "partner", (WireSource::Unlimited, true, false, 0)),
+            (
+                "api",
+                "203.0.113.9",
+                (WireSource::Blocked, false, false, 60_000),
+            ),
+            ("trial", "anyone", (WireSource::Blocked, true, true, 0)),
+        ] {
+            let d = decide(&engine, policy, key, mode).unwrap();
+            assert_eq!(
+                (d.source, d.allowed, d.shadow_denied, d.retry_after_ms),
+                expected
+            );
+            assert!(d.granted_at_ms.is_none() && d.limit < 1 << 53, "{d:?}");
+        }
+    }
+    let metrics = engine.policies().metrics();
+    let counts = |n: usize| {
+        (
+            metrics[n].allowed,
+            metrics[n].blocked,
+            metrics[n].shadow_denied,
+        )
+    };
+    assert_eq!([counts(0), counts(1)], [(1, 1, 0), (0, 0, 1)]);
+    let status = engine.status();
+    assert_eq!((status.grants, status.denials, status.keys), (1, 2, 0));
+
+    for (key, expected) in [("partner", true), ("203.0.113.9", false)] {
+        let reserve = RequestBody::Reserve {
+            check: CheckRequest::named("api", key, 9),
+            ttl_ms: 1000,
+            id: 1,
+            idempotency_key: None,
+        };
+        let response = engine.execute(&reserve, OnEvicted::Defer);
+        let Some((
+            ResponseBody::Reserved {
+                decision,
+                reservation: None,
+            },
+            None,
+        )) = response
+        else {
+            panic!("{response:?}");
+        };
+        assert_eq!(decision.allowed, expected);
+
+        let target = PolicyKey::named("api", key);
+        let inspection = engine.inspect(&target).unwrap();
+        assert_eq!(
+            (inspection.blocked, inspection.limits.len()),
+            (!expected, 0)
+        );
+        let response = engine.execute(&RequestBody::Usage { target }, OnEvicted::Defer);
+        let Some((ResponseBody::Usage(usage), None)) = response else {
+            panic!("{response:?}");
+        };
+        let limits: Vec<_> = usage.iter().map(|entry| entry.limit).collect();
+        assert_eq!(limits, if expected { vec![] } else { vec![0] });
+    }
+}
+
+#[tokio::test]
+async fn counts_outlast_a_time_without_limits() {
+    let limiter = limiter(POLICIES);
+    let grant = limiter
+        .check("api", "k")
+        .cost(2)
+        .await
+        .unwrap()
+        .grant
+        .unwrap();
+    for (limit, source) in [
+        ("unlimited", Source::Unlimited),
+        ("blocked", Source::Blocked),
+    ] {
+        let set = parse(&format!("policy.api.limit = {limit:?}"));
+        limiter.set_policies(&set).unwrap();
+        assert_eq!(limiter.check("api", "k").await.unwrap().source, source);
+        assert_eq!(limiter.refund("api", "k", grant).await.unwrap(), 0);
+        limiter.reset("api", "k").await.unwrap();
+    }
+    limiter.set_policies(&parse(POLICIES)).unwrap();
+    assert_eq!(allowed(&limiter, ["k"]).await, [false]);
+}
