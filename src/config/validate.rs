@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use toml::de::DeValue;
+
 use super::diagnostic::{ConfigError, Validated};
 use super::source::SourceFile;
 use super::{node, policies};
@@ -33,8 +35,11 @@ pub fn validate(path: &Path) -> Result<Validated<ConfigFileKind>, ConfigError> {
 fn detect_kind(source: &SourceFile) -> ConfigFileKind {
     let (root, _) = source.parse();
     let count_present = |keys: &[&str]| {
-        keys.iter()
-            .filter(|key| root.get_ref().contains_key(**key))
+        let entries = root.get_ref().iter();
+        // `policies` is a path in `node.toml`. As a table, it is a misspelling of `policy`.
+        entries
+            .filter(|(key, value)| key.get_ref() != "policies" || !holds_tables(value.get_ref()))
+            .filter(|(key, _)| keys.contains(&key.get_ref().as_ref()))
             .count()
     };
     if count_present(node::TOP_LEVEL_KEYS) > count_present(policies::TOP_LEVEL_KEYS) {
@@ -42,6 +47,10 @@ fn detect_kind(source: &SourceFile) -> ConfigFileKind {
     } else {
         ConfigFileKind::Limits
     }
+}
+
+fn holds_tables(value: &DeValue<'_>) -> bool {
+    value.is_table() || value.is_array()
 }
 
 #[cfg(test)]
@@ -56,9 +65,37 @@ mod tests {
             ("[policy.a]\nlimit = \"1/s\"", Limits),
             ("listen = \"127.0.0.1:1\"\n[log]", Node),
             ("listen = \n", Node),
+            ("policies = \"limits.toml\"", Node),
             ("max_policies = 1\n[policy.a]\n[log]", Limits),
         ] {
             assert_eq!(detect_kind(&SourceFile::new("f", text)), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_policy_under_the_wrong_header_gets_the_right_one_as_a_hint() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f.toml");
+        for (text, expected) in [
+            ("[policies.a]\nlimit = \"100/min\"", "[policy.a]"),
+            (
+                "[policies.\"api.v2\"]\nlimits = [\"1/s\"]",
+                "[policy.\"api.v2\"]",
+            ),
+            (
+                "[[policies]]\nname = \"a\"\nlimit = \"1/s\"",
+                "[policy.NAME]",
+            ),
+            ("[policies]\nlogin = \"5/min\"", "[policy.login]"),
+            ("[rules.login]\nlimit = \"5/min\"", "[policy.login]"),
+            ("[login]\nlimit = \"5/min\"", "[policy.login]"),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            let error = validate(&path).unwrap_err().to_string();
+            assert!(
+                error.contains(&format!("did you mean `{expected}`?")),
+                "{error}"
+            );
         }
     }
 

@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
+use toml_writer::ToTomlKey;
 
 use crate::config::source::{Reporter, Span, TableKeys};
 use crate::config::suggest;
@@ -75,14 +76,34 @@ impl<'a> TomlTable<'a> {
             if known.contains(&field.key) {
                 continue;
             }
-            // TOML reads `[policy.api.v2]` as a table `v2` inside the policy `api`.
-            let policy = self.name.strip_prefix("policy.");
-            let dotted_name_hint = policy.filter(|_| field.value.is_table()).map(|policy| {
-                let name = format!("{policy}.{}", field.key);
-                format!("quote a name that contains dots: [policy.\"{name}\"]")
-            });
-            reporter.unknown_key(key, (&self.name, known), others, dotted_name_hint);
+            let hint = self.header_hint(&field);
+            reporter.unknown_key(key, (&self.name, known), others, hint);
         }
+    }
+
+    /// Suggests a header for an unknown `field` of this table that seems to define a policy.
+    fn header_hint(&self, field: &TomlField<'a>) -> Option<String> {
+        // TOML reads `[policy.api.v2]` as a table `v2` inside the policy `api`.
+        if let Some(policy) = self.name.strip_prefix("policy.") {
+            let name = format!("{policy}.{}", field.key);
+            let hint = format!("quote a name that contains dots: [policy.\"{name}\"]");
+            return field.value.is_table().then_some(hint);
+        }
+        if !self.name.is_empty() {
+            return None;
+        }
+        let has_limit = |value: &DeValue<'_>| value.get("limit").or(value.get("limits")).is_some();
+        let first = field.value.as_table().and_then(|table| table.iter().next());
+        let name = match (field.key, first) {
+            ("policies", None) => "NAME",
+            ("policies", Some(_)) if has_limit(field.value) => "NAME",
+            (name, _) if has_limit(field.value) => name,
+            (key, Some((name, value))) if key == "policies" || has_limit(value.get_ref()) => {
+                name.get_ref().as_ref()
+            }
+            _ => return None,
+        };
+        Some(format!("did you mean `[policy.{}]`?", name.to_toml_key()))
     }
 }
 
