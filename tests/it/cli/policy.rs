@@ -24,10 +24,48 @@ fn the_output_of_show_can_be_applied_again() {
     assert_eq!(active["text"], "policy.api.limit = \"5/min\"\n");
     let members = server.json(&["members"]);
     assert_eq!(members["members"][0]["policies"], active["policies"]);
-    let back = server.json(&["policy", "apply", "--yes", &before]);
+    let back = server.json(&["policy", "apply", "--yes", "--force", &before]);
     assert_eq!(back["changes"][1]["details"][0], "limit 5/min → 10/min");
     server.json(&["policy", "diff", &before]);
-    assert_eq!(server.ctl(&["policy", "show"]).stdout, shown.stdout);
+    let after_version = |stdout: &[u8]| text(stdout).split_once('\n').unwrap().1.to_owned();
+    assert_eq!(
+        after_version(&server.ctl(&["policy", "show"]).stdout),
+        after_version(&shown.stdout)
+    );
+}
+
+#[test]
+fn a_file_that_predates_another_operators_change_is_refused() {
+    let server = InProcessNode::start(&[("api", &["10/min"]), ("login", &["5/min"])]);
+    let dir = TempDir::new().unwrap();
+    let edited = |name, from, to| {
+        let shown = server.ctl(&["policy", "show"]);
+        file(&dir, name, &text(&shown.stdout).replace(from, to))
+    };
+    let assert_refused = |path: &str, active: &str| {
+        let output = server.ctl(&["policy", "apply", "--yes", path]);
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(4), "{stderr}");
+        assert!(
+            stderr.contains("would undo") && stderr.contains("--force"),
+            "{stderr}"
+        );
+        server.json(&["policy", "diff", active]);
+    };
+    let alice = edited("alice", "10/min", "20/min");
+    let bob = edited("bob", "5/min", "3/min");
+    server.json(&["policy", "apply", "--yes", &alice]);
+    assert_refused(&bob, &alice);
+
+    // Alice's own change does not make her file stale, but Bob's does.
+    let again = std::fs::read_to_string(&alice).unwrap();
+    file(&dir, "alice", &again.replace("20/min", "30/min"));
+    server.json(&["policy", "apply", "--yes", &alice]);
+    let bob = edited("bob", "5/min", "3/min");
+    server.json(&["policy", "apply", "--yes", &bob]);
+    assert_refused(&alice, &bob);
+    server.json(&["policy", "apply", "--yes", "--force", &alice]);
+    server.json(&["policy", "diff", &alice]);
 }
 
 #[test]
@@ -37,7 +75,7 @@ fn applying_to_a_single_node_warns_if_its_file_differs() {
     let own = file(&dir, "own", text(&server.ctl(&["policy", "show"]).stdout));
     let next = file(&dir, "next", "policy.api.limit = \"5/min\"\n");
     for (applied, differs) in [(&next, true), (&own, false)] {
-        let output = server.ctl(&["policy", "apply", "--yes", applied]);
+        let output = server.ctl(&["policy", "apply", "--yes", "--force", applied]);
         let stderr = text(&output.stderr);
         assert_eq!(output.status.code(), Some(0), "{stderr}");
         assert_eq!(

@@ -1,6 +1,7 @@
 //! `policy`: exports, compares and applies the cluster's policy set.
 
 mod diff;
+mod version_line;
 
 use std::fs::File;
 use std::io::Read as _;
@@ -25,11 +26,14 @@ use crate::prompt::confirm;
 
 const HELP: &str = "\
 Examples:
-  ratelimitctl policy show >before.toml
+  ratelimitctl policy show >limits.toml
   ratelimitctl policy diff limits.toml
   ratelimitctl policy apply limits.toml
   ratelimitctl policy apply limits.toml --yes
-  ratelimitctl policy apply before.toml
+  ratelimitctl policy apply before.toml --force
+
+The first line from `show` records the active version. `apply` refuses a file with that line if the
+policies have changed since, and updates the line after it has applied the file.
 
 In a cluster of several nodes, applied policies take precedence over each node's own policy file. On
 a single node, they last until the node restarts or its policy file changes. For a short list of
@@ -69,6 +73,9 @@ enum PolicyCommand {
         /// Do not prompt for confirmation
         #[arg(long)]
         yes: bool,
+        /// Apply a file from `policy show` even if the policies have changed since, to roll back
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -81,7 +88,8 @@ impl PolicyArgs {
                 output.print(&ShowOutput {
                     version: active.version,
                     policies: PolicyHash(active.hash),
-                    text: active.text,
+                    text: version_line::remove(&active.text),
+                    file: version_line::insert(&active, &active.text),
                 })?;
                 Ok(Exit::Success)
             }
@@ -91,9 +99,9 @@ impl PolicyArgs {
                 output.print(&diff)?;
                 Ok(Exit::success_if(diff.changes.is_empty()))
             }
-            PolicyCommand::Apply { file, yes } => {
+            PolicyCommand::Apply { file, yes, force } => {
                 let file = LocalPolicies::read(&file)?;
-                let apply = async |admin: &Admin| apply(connector, admin, &file, yes).await;
+                let apply = async |admin: &Admin| apply(connector, admin, &file, yes, force).await;
                 output.print(&connector.with_admin(apply).await?)?;
                 Ok(Exit::Success)
             }
@@ -106,18 +114,23 @@ async fn apply(
     admin: &Admin,
     file: &LocalPolicies,
     yes: bool,
+    force: bool,
 ) -> Result<DiffOutput, CliError> {
     let active = admin.policy_file().await?;
     let diff = file.diff(&active)?;
     if diff.changes.is_empty() {
         return Ok(diff);
     }
+    if !force {
+        file.check_not_stale(&active)?;
+    }
     if !yes {
         output::eprint_line(diff.to_plain_text(None).trim_end());
     }
     confirm("Apply these changes to the whole cluster?", yes).await?;
     // Compare-and-swap: someone else may have applied a set during the prompt.
-    let applied = admin.replace_policies(&active, &file.text).await?;
+    let text = version_line::remove(&file.text);
+    let applied = admin.replace_policies(&active, &text).await?;
 
     // The set is applied, so a failure to query a node no longer fails the command.
     let wait = async |cluster: &mut ClusterClient<'_>| {
@@ -127,6 +140,7 @@ async fn apply(
     if let Ok(active) = admin.policy_file().await {
         check_not_superseded(&applied, &active)?;
     }
+    file.record_version(&applied);
     if !outdated.is_empty() {
         let names = outdated.iter().map(|node| {
             let suffix = if node.reachable { "" } else { " (unreachable)" };
@@ -210,6 +224,7 @@ fn outdated_nodes(replies: &[NodeReply], hash: PolicyHash) -> Vec<OutdatedNode> 
 /// The policy file named on the command line.
 #[derive(Debug)]
 struct LocalPolicies {
+    path: PathBuf,
     text: String,
     set: PolicySet,
 }
@@ -235,7 +250,45 @@ impl LocalPolicies {
             output::eprint_line(&warning.to_string());
         }
         let set = parsed.value;
-        Ok(Self { text, set })
+        let path = path.to_owned();
+        Ok(Self { path, text, set })
+    }
+
+    /// Fails if the file was edited from other policies than the active ones. Only their content
+    /// matters: a change that has been reverted cannot be lost.
+    fn check_not_stale(&self, active: &ActivePolicies) -> Result<(), CliError> {
+        let Some(tag) = version_line::find(&self.text) else {
+            return Ok(());
+        };
+        let (name, active_version) = (self.path.display(), active.version);
+        let message = match ActivePolicies::parse_tag(tag) {
+            Some((_, hash)) if hash == active.hash => return Ok(()),
+            Some((version, _)) => format!(
+                "{name} was edited from version {version} of the policies, but version \
+                 {active_version} is active; applying it would undo the changes in between"
+            ),
+            None => format!("the `policy-version` line of {name} is malformed"),
+        };
+        Err(CliError::message(Exit::Rejected, message).hint(
+            "make your changes in the output of a new `policy show`, or review them with `policy \
+             diff` and pass --force",
+        ))
+    }
+
+    /// Updates the file's version line, if it has one, so that it can be edited and applied again.
+    fn record_version(&self, applied: &ActivePolicies) {
+        if version_line::find(&self.text).is_none() {
+            return;
+        }
+        let name = self.path.display();
+        output::eprint_line(&match version_line::update_file(&self.path, applied) {
+            Ok(()) => format!("note: updated the `policy-version` line of {name}"),
+            Err(error) => format!(
+                "note: cannot update the `policy-version` line of {name}: {error}; set it to {} \
+                 before you apply this file again",
+                applied.tag()
+            ),
+        });
     }
 
     fn diff(&self, active: &ActivePolicies) -> Result<DiffOutput, CliError> {
@@ -258,11 +311,14 @@ struct ShowOutput {
     policies: PolicyHash,
     /// A `limits.toml`.
     text: String,
+    /// `text` with its version line.
+    #[serde(skip)]
+    file: String,
 }
 
 impl Render for ShowOutput {
     fn render(&self, page: &mut Page) {
-        page.line(&self.text);
+        page.line(&self.file);
     }
 }
 
