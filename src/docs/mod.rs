@@ -18,6 +18,7 @@ pages! {
     guarantees: "concepts/guarantees.md",
     policies: "concepts/policies.md",
     getting_started: "getting-started.md",
+    addresses: "guides/addresses.md",
     choosing_limits: "guides/choosing-limits.md",
     embedded: "guides/embedded.md",
     envoy: "guides/envoy.md",
