@@ -26,12 +26,13 @@ fn replay_sums_up_as_json() {
     );
     assert_eq!(output.status.code(), Some(0));
     let expected = json!({
+        "formats": {"combined": 4},
         "requests": 4, "keys": 2, "allowed": 3, "denied": 1, "skipped_lines": 1,
         "top": [{"key": "a", "requests": 3, "allowed": 2, "denied": 1}],
     });
     assert_eq!(json_of(&output), expected);
     let stderr = text(&output.stderr);
-    assert!(stderr.contains("line 4: no time"), "{stderr}");
+    assert!(stderr.contains("line 4: unknown format"), "{stderr}");
 }
 
 #[test]
@@ -43,18 +44,44 @@ fn replay_reads_plain_and_gzip_files_by_any_key() {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     encoder.write_all(LOG.as_bytes()).unwrap();
     fs::write(&zipped, encoder.finish().unwrap()).unwrap();
-    for (by, keys) in [
-        ("ip", 2),
-        ("path", 2),
-        ("regex: ([0-9]+) 1$", 1),
-        ("user", 0),
-    ] {
+    for (by, keys) in [("ip", 2), ("path", 2), ("regex: ([0-9]+) 1$", 1)] {
         for log in [&plain, &zipped] {
             let log = log.to_str().unwrap();
             let output = ctl(&["replay", log, "--limit", "1/s", "--by", by, "-o", "json"]);
             assert_eq!(output.status.code(), Some(0), "{by}");
             assert_eq!(json_of(&output)["keys"], keys, "{by} in {log}");
         }
+    }
+}
+
+/// Each sample has three requests of one client and two of another, all within a minute.
+#[test]
+fn replay_recognizes_common_formats_and_wrappers() {
+    let samples = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/cli/logs")).unwrap();
+    let samples: Vec<_> = samples.map(|entry| entry.unwrap().path()).collect();
+    assert!(!samples.is_empty());
+    for log in samples {
+        let log = log.to_str().unwrap();
+        let output = ctl(&["replay", log, "--limit", "2/min", "-o", "json"]);
+        assert_eq!(output.status.code(), Some(0), "{log}");
+        let report = json_of(&output);
+        let counts = ["requests", "keys", "denied", "skipped_lines"].map(|name| &report[name]);
+        assert_eq!(counts, [5, 2, 1, 0], "{log}");
+        assert_eq!(report["top"][0]["key"], "192.0.2.1", "{log}");
+    }
+}
+
+#[test]
+fn replay_exits_with_2_if_no_request_could_be_read() {
+    for (log, by) in [("", "ip"), ("not a request\n", "ip"), (LOG, "user")] {
+        let output = ctl_with(
+            &["replay", "-", "--limit", "1/s", "--by", by],
+            log.as_bytes(),
+        );
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{log}");
+        assert!(stderr.contains("no requests could be read"), "{stderr}");
+        assert!(output.stdout.is_empty(), "{log}");
     }
 }
 
@@ -88,6 +115,10 @@ fn invalid_usage_exits_with_2_and_explains_on_stderr() {
             &["replay", "/nonexistent/log", "--limit", "1/s"],
             "/nonexistent/log",
         ),
+        (
+            &["replay", "-", "--limit", "1/s", "--pattern", "(?<ip>.*)"],
+            "(?<time>",
+        ),
         (&["replay", "-"], "--limit"),
         (&["replai"], "replay"),
         (&[], "Usage"),
@@ -104,7 +135,8 @@ fn invalid_usage_exits_with_2_and_explains_on_stderr() {
 fn a_closed_stdout_ends_the_command_quietly() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let output = command(&["replay", "-", "--limit", "1/s"])
+    let log = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/cli/logs/compose.log");
+    let output = command(&["replay", log, "--limit", "1/s"])
         .stdin(Stdio::null())
         .stdout(writer)
         .stderr(Stdio::piped())

@@ -3,13 +3,16 @@
 //! The requests are decided offline by the server's own algorithm, using the log's timestamps.
 
 mod access_log;
+mod formats;
 mod lines;
+mod timestamp;
 mod traffic;
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use access_log::KeySource;
+use access_log::{LineParser, LogOptions};
 use distributed_rate_limiter::algorithm::KeyState;
 use distributed_rate_limiter::{Limit, Limits, SlotTime};
 use serde::Serialize;
@@ -25,15 +28,19 @@ const HELP: &str = r#"Examples:
   ratelimitctl replay access.log.gz --limit 30/hour
   ratelimitctl replay access.log --limit 10/s --limit 1000/hour --by user
   zcat *.gz | ratelimitctl replay - --limit 5/min --by 'regex:"POST /login.* "([^"]*)"$'
-  ratelimitctl replay access.log --limit 100/min -o json | jq '.top[0].key'
+  kubectl logs deploy/caddy | ratelimitctl replay - --limit 100/min --by field:request.host
+  ratelimitctl replay app.log --limit 100/min --pattern '^(?<time>\S+) \S+ (?<ip>\S+)'
 
-As in a policy, a request must pass all limits, and a denied request counts against none. Lines
-without a timestamp or without the selected key are skipped. The log is held in memory and may have
-up to 268 million requests.
+Recognized formats: the common and combined formats of Apache and nginx; the defaults of Envoy, Istio,
+HAProxy, AWS load balancers and CloudFront; and JSON lines with the usual field names. A line may have
+a prefix (syslog, Docker Compose, Kubernetes) or be wrapped in a JSON field (Docker, journald).
 
-The result is an estimate. A real client might have backed off after its first denial. Also, log
-timestamps are whole seconds and a request exactly one window old still counts, so short windows
-appear stricter than they are: a one-second limit up to twice as strict."#;
+Other lines, and those without the selected key, are skipped and reported. If all are, the exit code
+is 2. The log is held in memory and may have up to 134 million requests.
+
+As in a policy, a request must pass all limits, and a denied request counts against none. The result
+is an estimate: a real client might have backed off after its first denial. If the timestamps are
+whole seconds, short windows appear stricter than they are: a one-second limit up to twice as strict."#;
 
 /// Longer keys are truncated in the table, but not in JSON.
 const MAX_KEY_CHARS: usize = 60;
@@ -41,15 +48,13 @@ const MAX_KEY_CHARS: usize = 60;
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct ReplayArgs {
-    /// Apache or nginx access log (common or combined format), plain or gzip; `-` reads stdin
+    /// Access log, plain or gzip; `-` reads stdin
     log: PathBuf,
     /// Limit to evaluate, such as 30/hour, 100/min or 5/30s; may be repeated
     #[arg(short, long, required = true, value_name = "LIMIT")]
     limit: Vec<Limit>,
-    /// The rate limit key: ip (for IPv6, the /64 prefix), user, path (without the query), or
-    /// regex:PATTERN (its first capture group, or else the whole match)
-    #[arg(short, long, default_value = "ip", value_name = "KEY")]
-    by: KeySource,
+    #[command(flatten)]
+    log_options: LogOptions,
     /// Number of most denied keys to list
     #[arg(long, default_value_t = 10, value_name = "N")]
     top: usize,
@@ -58,8 +63,14 @@ pub(crate) struct ReplayArgs {
 impl ReplayArgs {
     pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
         let limits = limits_from_flags(&self.limit)?;
-        let traffic = Traffic::read(&self.log, &self.by)?;
+        let traffic = Traffic::read(&self.log, &LineParser::new(self.log_options.clone()))?;
         traffic.report_skipped_lines();
+        if traffic.requests().is_empty() {
+            let message = format!("no requests could be read from {}", self.log.display());
+            let hint =
+                "check --by, or describe the format with --pattern, --time-field or --time-format";
+            return Err(CliError::message(Exit::Usage, message).hint(hint));
+        }
         let counts = replay(&limits, &traffic)?;
         output.print(&ReplayOutput::new(&self, &limits, &traffic, &counts))?;
         Ok(Exit::Success)
@@ -85,11 +96,11 @@ impl RequestCounts {
 fn replay(limits: &Limits, traffic: &Traffic) -> Result<Vec<RequestCounts>, CliError> {
     let mut states = vec![KeyState::new(); traffic.keys().len()];
     let mut counts = vec![RequestCounts::default(); traffic.keys().len()];
-    let first_second = traffic.requests().first().map_or(0, |r| r.timestamp);
+    let first_ms = traffic.requests().first().map_or(0, |r| r.unix_ms);
     // Start one window after zero, so that no bucket is clamped to the start of the clock.
     let start = SlotTime::from_ms(limits.longest_window_ms());
     for request in traffic.requests() {
-        let now = start.plus_ms(u64::from(request.timestamp - first_second) * 1000);
+        let now = start.plus_ms(request.unix_ms - first_ms);
         let key = request.key_index as usize;
         let verdict = states[key]
             .check(limits, 1, now)
@@ -106,7 +117,9 @@ struct ReplayOutput {
     description: String,
     /// The first and last timestamp of the log.
     #[serde(skip)]
-    period: Option<(u32, u32)>,
+    period: Option<(u64, u64)>,
+    /// The number of requests in each log format.
+    formats: BTreeMap<&'static str, u64>,
     requests: u64,
     keys: u64,
     allowed: u64,
@@ -137,8 +150,9 @@ impl ReplayOutput {
         let requests = traffic.requests();
         let ends = requests.first().zip(requests.last());
         Self {
-            description: format!("{limits} by {}", args.by),
-            period: ends.map(|(first, last)| (first.timestamp, last.timestamp)),
+            description: format!("{limits} by {}", args.log_options.by),
+            period: ends.map(|(first, last)| (first.unix_ms, last.unix_ms)),
+            formats: traffic.formats().clone(),
             requests: requests.len() as u64,
             keys: traffic.keys().len() as u64,
             allowed: counts.iter().map(|counts| counts.allowed).sum(),
@@ -157,7 +171,14 @@ impl ReplayOutput {
 impl Render for ReplayOutput {
     fn render(&self, page: &mut Page) {
         let share = |count| with_percent(&number(count), count, self.requests);
-        let mut fields = vec![("limit", self.description.clone())];
+        let formats = self.formats.iter();
+        let formats: Vec<_> = formats
+            .map(|(name, &count)| format!("{name} ({})", number(count)))
+            .collect();
+        let mut fields = vec![
+            ("limit", self.description.clone()),
+            ("log format", formats.join(", ")),
+        ];
         if let Some((first, last)) = self.period {
             fields.extend([("from", format_utc(first)), ("to", format_utc(last))]);
         }
@@ -192,8 +213,8 @@ impl Render for ReplayOutput {
 }
 
 /// Formats a Unix time as `2015-05-17 10:05:03 UTC`.
-fn format_utc(timestamp: u32) -> String {
-    let time = OffsetDateTime::UNIX_EPOCH + time::Duration::seconds(timestamp.into());
+fn format_utc(unix_ms: u64) -> String {
+    let time = OffsetDateTime::UNIX_EPOCH + std::time::Duration::from_millis(unix_ms);
     let (hour, minute, second) = time.to_hms();
     format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date())
 }
@@ -216,10 +237,7 @@ mod tests {
         let mut counts = vec![RequestCounts::default(); traffic.keys().len()];
         let mut grants: Vec<Vec<u64>> = vec![Vec::new(); traffic.keys().len()];
         for request in traffic.requests() {
-            let (key, now) = (
-                request.key_index as usize,
-                u64::from(request.timestamp) * 1000,
-            );
+            let (key, now) = (request.key_index as usize, request.unix_ms);
             let allowed = limits.as_slice().iter().all(|limit| {
                 let in_window = grants[key]
                     .iter()

@@ -1,17 +1,17 @@
 //! Loads all requests of an access log into memory.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::access_log::{KeySource, LogRequest};
+use super::access_log::LineParser;
 use super::lines::{self, Line, MAX_LINE_BYTES, OpenError};
 use crate::error::{CliError, Exit};
 use crate::format::{escape_truncated, plural};
 use crate::output;
 
 /// This many requests take 2 GiB.
-const MAX_REQUESTS: usize = 1 << 28;
+const MAX_REQUESTS: usize = 1 << 27;
 
 /// This many keys take about another 2 GiB.
 const MAX_KEYS: u32 = 1 << 24;
@@ -21,8 +21,7 @@ const MAX_SKIPPED_EXAMPLES: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CompactRequest {
-    /// Unix time in seconds.
-    pub(super) timestamp: u32,
+    pub(super) unix_ms: u64,
     /// An index into [`Traffic::keys`].
     pub(super) key_index: u32,
 }
@@ -32,20 +31,27 @@ pub(super) struct Traffic {
     requests: Vec<CompactRequest>,
     keys: Vec<Arc<str>>,
     key_indices: HashMap<Arc<str>, u32>,
+    /// The number of requests in each log format.
+    formats: BTreeMap<&'static str, u64>,
     skipped_lines: u64,
     skipped_examples: Vec<String>,
 }
 
 impl Traffic {
     /// Reads the log at `path`, or stdin for `-`. A read error after the first line is a warning.
-    pub(super) fn read(path: &Path, key_source: &KeySource) -> Result<Self, CliError> {
+    pub(super) fn read(path: &Path, parser: &LineParser) -> Result<Self, CliError> {
         let mut lines = lines::open(path).map_err(open_error)?;
         let mut traffic = Self::default();
         for number in 1_u64.. {
             match lines.next() {
                 Ok(None) => break,
-                Ok(Some(Line::Text(line))) => match LogRequest::parse(line, key_source) {
-                    Ok(request) => traffic.add(request.timestamp, &request.key)?,
+                // CloudFront starts each file with comments.
+                Ok(Some(Line::Text([] | [b'#', ..]))) => {}
+                Ok(Some(Line::Text(line))) => match parser.parse(line) {
+                    Ok(request) => {
+                        *traffic.formats.entry(request.format).or_default() += 1;
+                        traffic.add(request.unix_ms, &request.key)?;
+                    }
                     Err(error) => traffic.skip(|| {
                         let line = escape_truncated(&String::from_utf8_lossy(line), 60);
                         format!("line {number}: {error}: {line}")
@@ -75,14 +81,14 @@ impl Traffic {
     #[cfg(test)]
     pub(super) fn from_requests(requests: &[(u32, &str)]) -> Self {
         let mut traffic = Self::default();
-        for &(timestamp, key) in requests {
-            traffic.add(timestamp, key).unwrap();
+        for &(second, key) in requests {
+            traffic.add(u64::from(second) * 1000, key).unwrap();
         }
         traffic.sort();
         traffic
     }
 
-    /// Returns the requests sorted by time. Those of the same second keep their order in the log.
+    /// Returns the requests sorted by time. Those with the same time keep their order in the log.
     pub(super) fn requests(&self) -> &[CompactRequest] {
         &self.requests
     }
@@ -90,6 +96,10 @@ impl Traffic {
     /// Returns the distinct keys in order of first appearance.
     pub(super) fn keys(&self) -> &[Arc<str>] {
         &self.keys
+    }
+
+    pub(super) const fn formats(&self) -> &BTreeMap<&'static str, u64> {
+        &self.formats
     }
 
     pub(super) const fn skipped_lines(&self) -> u64 {
@@ -106,23 +116,15 @@ impl Traffic {
         for example in &self.skipped_examples {
             output::eprint_line(&format!("  {example}"));
         }
-        if self.requests.is_empty() {
-            output::eprint_line(
-                "hint: every line was skipped; check that this is an access log and that --by matches it",
-            );
-        }
     }
 
-    fn add(&mut self, timestamp: u32, key: &str) -> Result<(), CliError> {
+    fn add(&mut self, unix_ms: u64, key: &str) -> Result<(), CliError> {
         if self.requests.len() == MAX_REQUESTS {
             let message = format!("the log has more than {MAX_REQUESTS} requests");
             return Err(CliError::message(Exit::Usage, message).hint("replay it in parts"));
         }
         let key_index = self.intern(key)?;
-        self.requests.push(CompactRequest {
-            timestamp,
-            key_index,
-        });
+        self.requests.push(CompactRequest { unix_ms, key_index });
         Ok(())
     }
 
@@ -150,7 +152,7 @@ impl Traffic {
 
     /// Servers log a request when it ends but with its start time, so logs are not in order.
     fn sort(&mut self) {
-        self.requests.sort_by_key(|request| request.timestamp);
+        self.requests.sort_by_key(|request| request.unix_ms);
     }
 }
 
