@@ -1,7 +1,8 @@
 //! Generates a cluster's certificate authority (CA), and certificates for nodes, clients and
 //! admins.
 //!
-//! All keys are Ed25519. A certificate directory contains some of these files:
+//! All keys are ECDSA P-256, because browsers, Envoy and gRPC do not accept Ed25519 by default. A
+//! certificate directory contains some of these files:
 //!
 //! | file | content | mode |
 //! |---|---|---|
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, date_time_ymd,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use rustls::pki_types::UnixTime;
 
@@ -30,8 +31,9 @@ use super::role::{self, Role};
 /// A CA is valid for ten years, since replacing it means updating every machine.
 pub const CA_VALIDITY: Duration = Duration::from_secs(3652 * 86_400);
 
-/// A certificate is valid for 825 days, the longest period that every TLS library accepts.
-pub const CERT_VALIDITY: Duration = Duration::from_secs(825 * 86_400);
+/// A certificate is valid for 824 days. Apple's platforms refuse more than 825, and that includes
+/// the hour by which certificates are backdated.
+pub const CERT_VALIDITY: Duration = Duration::from_secs(824 * 86_400);
 
 /// The maximum length of the name in a certificate, in bytes (RFC 5280, `ub-common-name`).
 pub const MAX_NAME_BYTES: usize = role::MAX_NAME_BYTES;
@@ -48,13 +50,6 @@ const MIN_PLAUSIBLE_TIME: Duration = Duration::from_secs(1_767_225_600);
 
 /// Every certificate includes these names, so that it works on loopback.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-
-/// The bytes before the 32-byte Ed25519 key in PKCS #8 (RFC 8410). In version 2 the public key
-/// follows.
-const PKCS8_V1_PREFIX: [u8; 16] =
-    *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-const PKCS8_V2_PREFIX: [u8; 16] =
-    *b"\x30\x51\x02\x01\x01\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// What to do when a file to be saved already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -85,7 +80,7 @@ impl CertificateAuthority {
     /// # Errors
     /// [`CertError::Generate`] or [`CertError::ClockNotSet`].
     pub fn create(name: &str) -> Result<Self, CertError> {
-        let key = generate_key().map_err(generate_error)?;
+        let key = generate_key()?;
         let mut params = CertificateParams::default();
         params.distinguished_name = subject(name, "authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -179,7 +174,7 @@ impl CertificateAuthority {
         name: &str,
         hosts: &[String],
     ) -> Result<IssuedCert, CertError> {
-        let key = generate_key().map_err(generate_error)?;
+        let key = generate_key()?;
         let mut host_names: Vec<String> = LOOPBACK_NAMES.map(str::to_owned).to_vec();
         host_names.extend(hosts.iter().cloned());
         host_names.dedup();
@@ -198,6 +193,8 @@ impl CertificateAuthority {
             ],
             Role::Client | Role::Admin => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
+        // Also adds the subject key identifier, which strict verifiers expect.
+        params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         set_validity(&mut params, unix_time, CERT_VALIDITY);
         let cert = params.signed_by(&key, &self.issuer);
@@ -257,14 +254,8 @@ impl IssuedCert {
     }
 }
 
-/// Generates a key in PKCS #8 version 1. `rcgen` produces version 2, which OpenSSL 3.0 cannot read.
-fn generate_key() -> Result<KeyPair, rcgen::Error> {
-    let key = KeyPair::generate_for(&PKCS_ED25519)?;
-    let v2_body = key.serialized_der().strip_prefix(&PKCS8_V2_PREFIX);
-    match v2_body.and_then(|body| body.first_chunk::<32>()) {
-        Some(secret) => KeyPair::try_from([&PKCS8_V1_PREFIX[..], secret].concat()),
-        None => Ok(key),
-    }
+fn generate_key() -> Result<KeyPair, CertError> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generate_error)
 }
 
 fn generate_error(error: rcgen::Error) -> CertError {
@@ -384,6 +375,9 @@ fn move_into_place(temp: &Path, path: &Path, if_exists: IfExists) -> io::Result<
 mod tests {
     use std::thread;
 
+    use x509_parser::oid_registry as oid;
+    use x509_parser::pem::parse_x509_pem;
+
     use super::*;
     use crate::transport::tls::Credentials;
 
@@ -398,22 +392,44 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_saved_as_pkcs8_version_1() {
+    fn certificates_meet_the_requirements_of_common_tls_clients() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let ca = CertificateAuthority::create("test").unwrap();
         ca.save(dir, IfExists::Refuse).unwrap();
         let ca = CertificateAuthority::load(dir).unwrap();
-        let issued = ca.issue(Role::Client, "c", &[]).unwrap();
+        let issued = ca
+            .issue(Role::Node, "n", &["limits.example".into()])
+            .unwrap();
         issued.save(dir, IfExists::Refuse).unwrap();
-        Credentials::load(dir, Role::Client).unwrap();
-        for name in [CA_KEY, "client.key"] {
-            let pem = fs::read_to_string(dir.join(name)).unwrap();
-            let key = KeyPair::from_pem(&pem).unwrap();
-            let prefix = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-            let der = key.serialized_der();
-            assert!(der.starts_with(prefix), "{name}");
-            assert_eq!(der.len(), 48, "{name}");
+        Credentials::load(dir, Role::Node).unwrap();
+
+        for pem in [ca.cert_pem(), issued.cert_pem()] {
+            let (_, pem) = parse_x509_pem(pem.as_bytes()).unwrap();
+            let cert = pem.parse_x509().unwrap();
+            let has = |oid| cert.get_extension_unique(&oid).unwrap().is_some();
+            assert_eq!(
+                cert.signature_algorithm.algorithm,
+                oid::OID_SIG_ECDSA_WITH_SHA256
+            );
+            assert_eq!(cert.public_key().parsed().unwrap().key_size(), 256);
+            assert!(has(oid::OID_X509_EXT_SUBJECT_KEY_IDENTIFIER));
+            assert!(has(oid::OID_X509_EXT_KEY_USAGE));
+            assert!(cert.basic_constraints().unwrap().unwrap().critical);
+            if !cert.is_ca() {
+                assert!(has(oid::OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER));
+                assert!(has(oid::OID_X509_EXT_SUBJECT_ALT_NAME));
+                assert!(
+                    cert.extended_key_usage()
+                        .unwrap()
+                        .unwrap()
+                        .value
+                        .server_auth
+                );
+                let validity = cert.validity();
+                let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
+                assert!(seconds < 825 * 86_400, "{seconds}");
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! QUIC endpoints, TLS, and certificates with their roles.
 //!
-//! All connections use TLS 1.3. By default both ends present a certificate from the cluster's own
+//! QUIC connections use TLS 1.3. By default both ends present a certificate from the cluster's own
 //! certificate authority (CA). 0-RTT is disabled on both ends, because a replayed check would count
 //! twice and a replayed refund would over-admit.
 

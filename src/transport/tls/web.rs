@@ -1,7 +1,8 @@
 //! TLS for TCP listeners such as HTTPS. The operator supplies a certificate from any CA, since
 //! these clients do not know the cluster's own.
 //!
-//! Like QUIC, it uses only TLS 1.3 and no 0-RTT, because a replayed check would count twice.
+//! Unlike QUIC it also accepts TLS 1.2, the most that Envoy offers to an upstream by default. There
+//! is no 0-RTT, because a replayed check would count twice.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -14,7 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::version::TLS13;
+use rustls::version::{TLS12, TLS13};
 use rustls::{RootCertStore, ServerConfig};
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
@@ -122,7 +123,7 @@ fn load_config(files: &WebTlsFiles, protocols: &[Vec<u8>]) -> Result<LoadedConfi
     let key = load_certified_key(files)?;
     let not_after = key.cert.first().and_then(|cert| not_after_of(cert));
     let mut config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&TLS13])?
+        .with_protocol_versions(&[&TLS13, &TLS12])?
         .with_client_cert_verifier(verifier(files)?)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     config.alpn_protocols = protocols.to_vec();
