@@ -85,8 +85,10 @@ spec:
   selector: {app: ratelimit}
   ports:
     - {name: quic, port: 7400, protocol: UDP}
-    # This port is unauthenticated. Restrict access to it with a NetworkPolicy.
+    # This port is unauthenticated. Restrict it with a NetworkPolicy, client tokens or certificates.
     - {name: http, port: 7480, protocol: TCP}
+    # /metrics, the status page and the probes, which stay plain HTTP if you secure the port above.
+    - {name: probes, port: 7481, protocol: TCP}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -139,7 +141,7 @@ spec:
               else
                 set -- --join ratelimit:7400
               fi
-              exec ratelimitd serve "$@" --listen 0.0.0.0:7400 --http 0.0.0.0:7480 \
+              exec ratelimitd serve "$@" --listen 0.0.0.0:7400 --http 0.0.0.0:7480 --probes 0.0.0.0:7481 \
                   --advertise "$POD_NAME.ratelimit.$NAMESPACE:7400" --zone "$(printf %.64s "$NODE_NAME")" \
                   --data-dir /var/lib/ratelimit/data --certs "/etc/ratelimit/certs/$POD_NAME" \
                   --policies /etc/ratelimit/policies/limits.toml --log-format json
@@ -154,20 +156,21 @@ spec:
           ports:
             - {name: quic, containerPort: 7400, protocol: UDP}
             - {name: http, containerPort: 7480, protocol: TCP}
+            - {name: probes, containerPort: 7481, protocol: TCP}
           # Ready only once its replicas are in sync. Otherwise a rolling update would stop the next
           # pod and slots would lose their quorum. An unready pod still receives and serves requests.
           readinessProbe:
-            httpGet: {path: "/readyz?in_sync=1", port: http}
+            httpGet: {path: "/readyz?in_sync=1", port: probes}
             periodSeconds: 2
           # The port opens after recovery, which takes minutes with fifty million keys.
           startupProbe:
-            tcpSocket: {port: http}
+            tcpSocket: {port: probes}
             periodSeconds: 5
             failureThreshold: 720
           # Not /healthz: at max_connections the node accepts new connections but closes them without
           # a response. Restarting it would not help, because the same clients would reconnect.
           livenessProbe:
-            tcpSocket: {port: http}
+            tcpSocket: {port: probes}
             periodSeconds: 10
             failureThreshold: 6
           resources:

@@ -12,7 +12,9 @@ use super::listener::Listeners;
 use crate::cluster::controller::ClusterHandle;
 use crate::config::{BearerToken, HttpConfig, InvalidToken, TokenConfig, TokenRole};
 use crate::engine::{Engine, clock};
-use crate::server::{AccessToken, HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
+use crate::server::{
+    AccessToken, HttpFrontend, HttpSettings, MetricsSource, NodeMetrics, ProbeFrontend,
+};
 
 /// The rest of a longer token file is ignored.
 const MAX_TOKEN_FILE_BYTES: u64 = 4096;
@@ -20,7 +22,8 @@ const MAX_TOKEN_FILE_BYTES: u64 = 4096;
 /// The node's HTTP and gRPC frontend.
 #[derive(Debug)]
 pub(super) struct HttpHandle {
-    address: SocketAddr,
+    address: Option<SocketAddr>,
+    probe_address: Option<SocketAddr>,
     frontend: Arc<HttpFrontend>,
     config: HttpConfig,
 }
@@ -33,9 +36,9 @@ impl HttpHandle {
         metrics: NodeMetricsSource,
         listeners: &mut Listeners,
     ) -> Result<Option<Self>, StartError> {
-        let Some(listen) = config.listen else {
+        if config.listen.is_none() && config.probe_listen.is_none() {
             return Ok(None);
-        };
+        }
         let settings = HttpSettings {
             headers: config.headers,
             deny_status: config.deny_status,
@@ -44,19 +47,28 @@ impl HttpHandle {
             tokens: load_tokens(config)?,
             timeout: config.timeout,
             tls: certificates.https().cloned(),
+            has_probe_listener: config.probe_listen.is_some(),
             wall_ms: clock::wall_now_ms,
         };
         let frontend = HttpFrontend::new(&settings, Arc::new(metrics)).map_err(StartError::http)?;
         let frontend = Arc::new(frontend);
+        let probes = Arc::new(ProbeFrontend(Arc::clone(&frontend)));
+        let address = config.listen.map(|at| listeners.bind(at, &frontend));
+        let probe_address = config.probe_listen.map(|at| listeners.bind(at, &probes));
         Ok(Some(Self {
-            address: listeners.bind(listen, &frontend)?,
+            address: address.transpose()?,
+            probe_address: probe_address.transpose()?,
             frontend,
             config: config.clone(),
         }))
     }
 
-    pub(super) const fn address(&self) -> SocketAddr {
+    pub(super) const fn address(&self) -> Option<SocketAddr> {
         self.address
+    }
+
+    pub(super) const fn probe_address(&self) -> Option<SocketAddr> {
+        self.probe_address
     }
 
     pub(super) const fn frontend(&self) -> &Arc<HttpFrontend> {
@@ -72,7 +84,7 @@ impl HttpHandle {
 
 /// Returns the errors that a starting node would find in the TLS and token files of `config`.
 pub fn check_http_files(config: &HttpConfig) -> Vec<StartError> {
-    if config.listen.is_none() {
+    if config.listen.is_none() && config.probe_listen.is_none() {
         return Vec::new();
     }
     let errors = [load_https(config).err(), load_tokens(config).err()];

@@ -168,7 +168,12 @@ impl Node {
 
     /// The listen address for HTTP and gRPC, if enabled.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http.as_ref().map(HttpHandle::address)
+        self.http.as_ref().and_then(HttpHandle::address)
+    }
+
+    /// The listen address for probes and metrics, if they have one of their own.
+    pub fn probe_address(&self) -> Option<SocketAddr> {
+        self.http.as_ref().and_then(HttpHandle::probe_address)
     }
 
     /// The listen address for the Redis protocol, if enabled.

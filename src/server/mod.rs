@@ -42,7 +42,9 @@ pub(crate) use self::admission::ServerLimits;
 pub(crate) use self::auth::AccessToken;
 pub(crate) use self::backend::Backend;
 pub(crate) use self::dispatch::Dispatcher;
-pub(crate) use self::http::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
+pub(crate) use self::http::{
+    HttpFrontend, HttpSettings, MetricsSource, NodeMetrics, ProbeFrontend,
+};
 use self::quic::QuicFrontend;
 pub(crate) use self::resp::RespFrontend;
 pub(crate) use self::shutdown::ShutdownSignal;

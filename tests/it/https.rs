@@ -12,6 +12,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
+use crate::support::http::get;
 use crate::support::{Node, Sandbox, field};
 
 const POLICY: &str = "[policy.api]\nlimit = \"5/hour\"\n";
@@ -141,8 +142,12 @@ fn only_clients_with_a_certificate_from_the_configured_ca_are_accepted() {
     let file = dir.path().join("clients.pem");
     std::fs::write(&file, clients.cert_pem()).unwrap();
     let file = file.display().to_string();
-    let (mut node, address) = start(&sandbox, dir.path(), &["--http-client-ca", &file]);
-    for path in ["/v1/check/api?key=a", "/healthz", "/metrics"] {
+    let (mut node, address) = start(
+        &sandbox,
+        dir.path(),
+        &["--http-client-ca", &file, "--probes", "127.0.0.1:0"],
+    );
+    for path in ["/v1/check/api?key=a", "/healthz"] {
         for untrusted in [None, Some(&web)] {
             let refused = https_get_as(untrusted, address, &web, path);
             assert!(refused.is_err(), "{path}: {refused:?}");
@@ -150,7 +155,38 @@ fn only_clients_with_a_certificate_from_the_configured_ca_are_accepted() {
         let response = https_get_as(Some(&clients), address, &web, path).unwrap();
         assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     }
+    let line = node.log().wait_for("serving probes").unwrap();
+    let probes = field(&line, "address").parse().unwrap();
+    for path in ["/healthz", "/metrics"] {
+        assert_eq!(get(probes, path, &[]).status, 200, "without a certificate");
+    }
     node.stop();
+}
+
+#[test]
+fn failed_handshakes_are_a_throttled_warning_with_the_cause() {
+    let sandbox = Sandbox::new(POLICY);
+    let dir = TempDir::new().unwrap();
+    write_certificate(dir.path(), "web");
+    let (mut node, address) = start(&sandbox, dir.path(), &[]);
+    // A TCP health check is no failure, and must not use up the warning.
+    drop(TcpStream::connect(address).unwrap());
+    let other = CertificateAuthority::create("other").unwrap();
+    for _ in 0..20 {
+        https_get(address, &other, "/healthz").unwrap_err();
+    }
+    let line = node.log().wait_for("TLS handshake failed").unwrap();
+    assert!(
+        line.contains("WARN") && line.contains("UnknownCA"),
+        "{line}"
+    );
+    node.stop();
+    let warnings = node
+        .log()
+        .wait_for_end()
+        .matches("TLS handshake failed")
+        .count();
+    assert!(warnings < 10, "{warnings}");
 }
 
 #[test]

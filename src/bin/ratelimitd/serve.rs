@@ -53,6 +53,9 @@ pub(crate) fn run(arguments: &NodeOverrides) -> anyhow::Result<()> {
     if let Some(address) = node.http_address() {
         tracing::info!(%address, tls = config.http.tls_cert.is_some(), "serving HTTP");
     }
+    if let Some(address) = node.probe_address() {
+        tracing::info!(%address, "serving probes and metrics");
+    }
     if let Some(address) = node.resp_address() {
         tracing::info!(%address, "serving the Redis protocol");
     }

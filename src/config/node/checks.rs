@@ -222,9 +222,14 @@ pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
                     access to your proxies";
         problems.push(SettingProblem::warning("http.listen", message).hint(hint));
     }
+    if http.probe_listen.is_some_and(|at| at.port() != 0) && http.probe_listen == http.listen {
+        let message = "`probe_listen` is the same address as `listen`";
+        let hint = "choose another port, or remove it to serve everything on one";
+        problems.push(SettingProblem::error("http.probe_listen", message).hint(hint));
+    }
     for (index, token) in http.tokens.iter().enumerate() {
         if token.policies.as_ref().is_some_and(Vec::is_empty) {
-            let key = format!("http.tokens.{index}.policies");
+            let key = format!("http.tokens.{index}");
             let problem = SettingProblem::error(&key, "`policies` is empty");
             problems.push(problem.hint("remove it to permit all policies"));
         }

@@ -47,8 +47,8 @@ const TABLES: &[TableKeys<'_>] = &[
     ("server", &["max_connections", "max_in_flight", "drain_timeout"]),
     ("log", &["format", "level", "otlp"]),
     ("http", &[
-        "listen", "headers", "deny_status", "key_from", "trusted_proxies", "token_file", "tokens",
-        "timeout", "tls_cert", "tls_key", "tls_client_ca",
+        "listen", "probe_listen", "headers", "deny_status", "key_from", "trusted_proxies",
+        "token_file", "timeout", "tls_cert", "tls_key", "tls_client_ca", "tokens",
     ]),
     ("resp", &["listen", "password", "password_file"]),
 ];
@@ -210,6 +210,7 @@ impl NodeConfig {
         set!(log.format, "--log-format", flags.log_format);
         set!(log.level, "--log-level", flags.log_level);
         set!(http.listen, "--http", flags.http);
+        set!(http.probe_listen, "--probes", flags.probes);
         set!(http.tls_cert, "--http-cert", flags.http_cert);
         set!(http.tls_key, "--http-key", flags.http_key);
         set!(http.tls_client_ca, "--http-client-ca", flags.http_client_ca);

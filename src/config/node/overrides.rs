@@ -64,6 +64,10 @@ pub struct NodeOverrides {
     /// Serve HTTP, gRPC and metrics on this address; port 0 picks a free port [default: off]
     #[arg(long, value_name = "ADDR")]
     pub http: Option<SocketAddr>,
+    /// Move metrics and the status page to this address, and serve the probes there too, always
+    /// over plain HTTP [default: off]
+    #[arg(long, value_name = "ADDR")]
+    pub probes: Option<SocketAddr>,
     /// Serve HTTPS with this certificate chain (PEM); reloaded on SIGHUP
     #[arg(long, value_name = "FILE")]
     pub http_cert: Option<PathBuf>,

@@ -202,6 +202,10 @@ pub struct HttpConfig {
     /// The TCP address to listen on. Default: `None`, which disables HTTP.
     #[serde(deserialize_with = "values::socket_address")]
     pub listen: Option<SocketAddr>,
+    /// A second TCP address that serves the probes, `/metrics` and the status page over plain HTTP.
+    /// `listen` then serves neither metrics nor the status page. Default: `None`.
+    #[serde(deserialize_with = "values::socket_address")]
+    pub probe_listen: Option<SocketAddr>,
     /// The rate limit headers in responses. Default: `"ietf"`.
     #[serde(deserialize_with = "values::header_style")]
     pub headers: HeaderStyle,
@@ -245,6 +249,7 @@ impl Default for HttpConfig {
     fn default() -> Self {
         Self {
             listen: None,
+            probe_listen: None,
             headers: HeaderStyle::Ietf,
             deny_status: 429,
             key_from: Vec::new(),

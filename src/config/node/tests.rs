@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::config::diagnostic::summarize;
 use crate::telemetry::LogFormat;
-use crate::types::{HeaderStyle, KeyFrom};
+use crate::types::{HeaderStyle, KeyFrom, TokenRole};
 
 /// Writes a `node.toml` and returns overrides that point to it.
 fn write_config(text: &str) -> (TempDir, NodeOverrides) {
@@ -102,6 +102,8 @@ const EVERY_KEY: &str = r#"
     key_from = "client-address"
     trusted_proxies = 2
     token_file = "token"
+    tokens = [{ file = "search", role = "client", policies = ["search-*"] }]
+    probe_listen = "127.0.0.1:9"
     timeout = "250ms"
     tls_cert = "tls/own.pem"
     tls_key = "/run/own.key"
@@ -159,7 +161,11 @@ fn a_file_can_set_every_key() {
             key_from: vec![KeyFrom::ClientAddress],
             trusted_proxies: 2,
             token: None,
-            tokens: Vec::new(),
+            probe_listen: Some("127.0.0.1:9".parse().unwrap()),
+            tokens: vec![TokenConfig {
+                policies: Some(vec!["search-*".into()]),
+                ..TokenConfig::new(dir.path().join("search"), TokenRole::Client)
+            }],
             token_file: Some(dir.path().join("token")),
             timeout: Duration::from_millis(250),
             tls_cert: Some(dir.path().join("tls/own.pem")),
@@ -183,8 +189,8 @@ fn the_sample_shows_every_key_with_its_default() {
     assert_eq!(parse_text(sample).unwrap(), NodeConfig::default());
 
     let is_assignment = |line: &&str| {
-        line.split_once(" = ")
-            .is_some_and(|(key, _)| key.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
+        let is_key = |key: &str| key.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
+        *line == "[[http.tokens]]" || line.split_once(" = ").is_some_and(|(key, _)| is_key(key))
     };
     let uncommented: Vec<&str> = sample
         .lines()
@@ -305,7 +311,7 @@ fn all_unknown_keys_are_reported_with_hints() {
             "3:2: error: unknown key `storag` at the top level | did you mean `storage`?",
             "5:1: error: unknown key `listen` in [log] | `listen` belongs at the top level",
             "7:1: error: unknown key `wieght` in [cluster] | did you mean `weight`?",
-            "9:1: error: unknown key `token` in [http] | expected one of listen, headers,",
+            "9:1: error: unknown key `token` in [http] | expected one of listen, probe_listen,",
         ],
     );
 }
@@ -490,6 +496,29 @@ fn only_loopback_addresses_are_private() {
         assert_eq!(config.is_public(), is_public, "{listen}");
         assert_eq!(config.check().is_empty(), !is_public, "{listen}");
     }
+}
+
+#[test]
+fn mistakes_in_access_settings_are_reported_with_their_line() {
+    let client = "[[http.tokens]]\nfile = 't'\nrole = 'client'";
+    #[rustfmt::skip]
+    let cases = [
+        (format!("{client}\npolicy = ['a']"), "5:1: error: ", "unknown field `policy`"),
+        (format!("{client}\npolicies = []"), "2:1: error: ", "`policies` is empty"),
+        (client.replace("client", "clients"), "4:8: error: ", "did you mean"),
+        ("[[http.tokens]]\nfile = 't'".into(), "2:1: error: ", "missing field `role`"),
+        (format!("key_from = ['header:Authorization']\n{client}"), "2:12: error: ", "carries the client token"),
+        ("key_from = 'forwarded'".into(), "2:12: error: ", "requires `trusted_proxies`"),
+        ("key_from = 'header:forwarded'".into(), "2:12: warning: ", "choose their own key"),
+        ("listen = '[::1]:1'\nprobe_listen = '[::1]:1'".into(), "3:16: error: ", "same address"),
+    ];
+    for (text, prefix, cause) in cases {
+        let diagnostics = file_diagnostics(&format!("[http]\n{text}"));
+        assert_prefixes(&diagnostics, &[prefix]);
+        assert!(diagnostics[0].contains(cause), "{diagnostics:?}");
+    }
+    let public = format!("[http]\nlisten = '0.0.0.0:1'\n{client}");
+    assert_prefixes(&file_diagnostics(&public), &[]);
 }
 
 #[test]

@@ -19,11 +19,12 @@ use axum::Router;
 use axum::body::{Body, BodyDataStream, HttpBody as _};
 use axum::extract::Request;
 use axum::middleware::map_request;
+use axum::response::Response;
 use bytes::Bytes;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitServiceServer;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
-use http::header::ORIGIN;
-use http::{Method, StatusCode};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
+use http::{HeaderValue, Method, StatusCode};
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
@@ -36,6 +37,7 @@ use self::call::{MAX_MESSAGE_BYTES, is_ready};
 pub(super) use self::envoy::EnvoyCounters;
 use self::envoy::EnvoyService;
 use self::gubernator::{GubernatorService, gateway_error};
+use super::auth::{AccessError, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
 use super::per_host::{PerHostQuota, QuotaPermit};
 use super::tcp::RemoteAddress;
@@ -54,11 +56,21 @@ const HEALTH_SERVICES: [&str; 4] = [
     "grpc.health.v1.Health",
 ];
 
+/// The routes that need no token.
+const HEALTH_PATHS: [&str; 5] = [
+    "/grpc.health.v1.Health/Check",
+    "/grpc.health.v1.Health/Watch",
+    "/pb.gubernator.V1/HealthCheck",
+    "/v1/HealthCheck",
+    "/healthcheck",
+];
+
 /// What the gRPC services share with the HTTP frontend.
 #[derive(Debug, Clone)]
 pub(super) struct GrpcSetup {
     /// Whether the node is ready, as `/readyz` reports it. `None` until that is known.
     pub(super) ready: watch::Receiver<Option<bool>>,
+    pub(super) auth: Authenticator,
     /// Returns milliseconds since the Unix epoch, for Gubernator's `reset_time`.
     pub(super) wall_ms: fn() -> u64,
     pub(super) envoy: Arc<EnvoyCounters>,
@@ -80,8 +92,9 @@ pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
         setup.wall_ms,
     );
     let limiter = Arc::new(MessageLimiter::new(setup.message_timeout));
-    let guard = map_request(move |request: Request| {
+    let guard = map_request(move |mut request: Request| {
         let limiter = Arc::clone(&limiter);
+        let authenticated = authenticate(&setup.auth, &mut request);
         async move {
             // Prevents cross-site request forgery. These routes accept a POST of any content type,
             // which a browser sends for any web page without a preflight, but always with an
@@ -92,6 +105,7 @@ pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
                 );
                 return Err(gateway_error(StatusCode::FORBIDDEN, &status));
             }
+            authenticated.map_err(|error| unauthenticated(&request, error))?;
             Ok(limiter.limit(request))
         }
     });
@@ -102,6 +116,30 @@ pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
         .add_service(gubernator)
         .into_axum_router()
         .route_layer(guard)
+}
+
+/// Stores the request's [`Caller`](super::auth::Caller) in its extensions, unless it is a health
+/// check.
+fn authenticate(auth: &Authenticator, request: &mut Request) -> Result<(), AccessError> {
+    if !HEALTH_PATHS.contains(&request.uri().path()) {
+        let authorization = request.headers().get(AUTHORIZATION);
+        let caller = auth.authenticate(authorization.map(HeaderValue::as_bytes))?;
+        request.extensions_mut().insert(caller);
+    }
+    Ok(())
+}
+
+/// Responds in gRPC or in JSON, whichever the request uses.
+fn unauthenticated(request: &Request, error: AccessError) -> Response {
+    let status = Status::from(error);
+    let content_type = request.headers().get(CONTENT_TYPE);
+    if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+        return status.into_http();
+    }
+    let mut response = gateway_error(StatusCode::UNAUTHORIZED, &status);
+    let challenge = HeaderValue::from_static("Bearer");
+    response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+    response
 }
 
 /// Limits how long request messages take to arrive and how many bytes they occupy per host.

@@ -17,7 +17,7 @@ mod status_page;
 #[cfg(test)]
 mod tests;
 
-use std::io::Cursor;
+use std::io::{self, Cursor};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -28,10 +28,12 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get, post};
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::{Method, StatusCode};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, split};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use self::api::CheckApi;
 use self::connection::HyperServer;
@@ -49,8 +51,16 @@ use super::dispatch::{Dispatcher, Frontend};
 use super::grpc::{self, EnvoyCounters, GrpcSetup};
 use super::shutdown::ShutdownSignal;
 use super::tcp::TcpFrontend;
+use crate::telemetry::LogThrottle;
 use crate::transport::tls::web::WebTls;
 use crate::types::{HeaderStyle, KeyFrom};
+
+/// Served on both listeners, because load balancers probe the port that they send requests to.
+const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];
+
+/// These need no token and name policies and nodes, so they move to the probe listener if there is
+/// one.
+const MONITORING_PATHS: [&str; 3] = ["/metrics", "/", "/v1/events"];
 
 /// The configuration of the HTTP listener.
 #[derive(Debug, Clone)]
@@ -69,6 +79,8 @@ pub(crate) struct HttpSettings {
     pub(crate) timeout: Duration,
     /// `None` serves plain HTTP.
     pub(crate) tls: Option<Arc<WebTls>>,
+    /// Whether a [`ProbeFrontend`] serves the metrics and the status page instead.
+    pub(crate) has_probe_listener: bool,
     /// Returns milliseconds since the Unix epoch.
     pub(crate) wall_ms: fn() -> u64,
 }
@@ -90,6 +102,8 @@ pub(crate) struct HttpFrontend {
     auth: Authenticator,
     default_timeout: Duration,
     tls: Option<Arc<WebTls>>,
+    handshake_log: Mutex<LogThrottle>,
+    has_probe_listener: bool,
     wall_ms: fn() -> u64,
     metrics_source: Arc<dyn MetricsSource>,
     counters: Arc<HttpCounters>,
@@ -101,6 +115,7 @@ pub(crate) struct HttpFrontend {
 struct Services {
     fast_path: FastPath,
     hyper: HyperServer,
+    probes: HyperServer,
 }
 
 /// A path, its methods as the `Allow` header lists them, and their handlers.
@@ -133,6 +148,8 @@ impl HttpFrontend {
             auth: Authenticator::new(&settings.tokens),
             default_timeout: settings.timeout.min(MAX_TIMEOUT),
             tls: settings.tls.clone(),
+            handshake_log: Mutex::default(),
+            has_probe_listener: settings.has_probe_listener,
             wall_ms: settings.wall_ms,
             metrics_source,
             counters: Arc::default(),
@@ -156,13 +173,41 @@ impl HttpFrontend {
         self.services.get_or_init(|| {
             let api = self.check_api(dispatcher);
             let (routes, grpc_setup) = self.routes(&api, dispatcher, shutdown);
-            let router = router(routes, grpc::routes(dispatcher, grpc_setup));
+            let (main, probes) = self.split_routes(routes.into());
             let counters = || Arc::clone(&self.counters);
+            let server =
+                |router| HyperServer::new(router, self.limits, dispatcher.clone(), counters());
             Services {
                 fast_path: FastPath::new(api, counters(), self.limits.idle_timeout, self.wall_ms),
-                hyper: HyperServer::new(router, self.limits, dispatcher.clone(), counters()),
+                hyper: server(router(main, grpc::routes(dispatcher, grpc_setup))),
+                probes: server(router(probes, Router::new())),
             }
         })
+    }
+
+    /// Returns the routes of the main listener and those of the probe listener.
+    fn split_routes(&self, mut routes: Vec<Route>) -> (Vec<Route>, Vec<Route>) {
+        let mut probes = routes.clone();
+        probes.retain(|(path, ..)| PROBE_PATHS.contains(path) || MONITORING_PATHS.contains(path));
+        for (path, _, handlers) in &mut routes {
+            if self.has_probe_listener && MONITORING_PATHS.contains(path) {
+                *handlers = get(|| async {
+                    Problem::NotFound.with_detail("this has moved to the address in probe_listen")
+                });
+            }
+        }
+        (routes, probes)
+    }
+
+    /// A proxy that cannot connect may fail open, so the node must not keep quiet about it.
+    fn log_failed_handshake(&self, peer: SocketAddr, error: &io::Error, dispatcher: &Dispatcher) {
+        let now = Duration::from_nanos(dispatcher.now().as_ns());
+        let suppressed = self.handshake_log.lock().check(now);
+        if let Some(suppressed) = suppressed {
+            tracing::warn!(address = %peer, %error, suppressed, "TLS handshake failed");
+        } else {
+            tracing::debug!(address = %peer, %error, "TLS handshake failed");
+        }
     }
 
     fn check_api(&self, dispatcher: &Dispatcher) -> Arc<CheckApi> {
@@ -188,6 +233,7 @@ impl HttpFrontend {
         let envoy = Arc::<EnvoyCounters>::default();
         let grpc_setup = GrpcSetup {
             ready: readiness.clone().spawn_watcher(),
+            auth: self.auth.clone(),
             wall_ms: self.wall_ms,
             envoy: Arc::clone(&envoy),
             message_timeout: self.limits.body_timeout,
@@ -229,18 +275,50 @@ impl TcpFrontend for HttpFrontend {
         let Some(tls) = &self.tls else {
             return services.serve(stream, peer, &shutdown).await;
         };
-        let handshake = TlsAcceptor::from(tls.current()).accept(stream);
         let result = tokio::select! {
             biased;
             () = shutdown.triggered() => return,
-            result = timeout(self.limits.handshake_timeout, handshake) => result,
+            result = timeout(self.limits.handshake_timeout, accept_tls(tls, stream)) => result,
         };
         match result {
-            Ok(Ok(stream)) => return services.serve(stream, peer, &shutdown).await,
-            Ok(Err(error)) => tracing::debug!(address = %peer, %error, "TLS handshake failed"),
+            Ok(Ok(Some(stream))) => return services.serve(stream, peer, &shutdown).await,
+            Ok(Ok(None)) => return,
+            Ok(Err(error)) => self.log_failed_handshake(peer, &error, &dispatcher),
             Err(_) => tracing::debug!(address = %peer, "TLS handshake timed out"),
         }
         self.counters.record_failed_handshake();
+    }
+}
+
+/// Returns `None` if the peer disconnects without sending anything, as a TCP health check does.
+async fn accept_tls(tls: &WebTls, stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
+    if !matches!(stream.peek(&mut [0]).await, Ok(1..)) {
+        return Ok(None);
+    }
+    TlsAcceptor::from(tls.current())
+        .accept(stream)
+        .await
+        .map(Some)
+}
+
+/// Serves the probes, the metrics and the status page of an [`HttpFrontend`] over plain HTTP, for
+/// callers that have no client certificate.
+#[derive(Debug)]
+pub(crate) struct ProbeFrontend(pub(crate) Arc<HttpFrontend>);
+
+impl TcpFrontend for ProbeFrontend {
+    const NAME: &'static str = "probes";
+
+    async fn serve(
+        self: Arc<Self>,
+        stream: TcpStream,
+        peer: SocketAddr,
+        dispatcher: Dispatcher,
+        shutdown: ShutdownSignal,
+    ) {
+        let (reader, writer) = stream.into_split();
+        let server = &self.0.services(&dispatcher, &shutdown).probes;
+        server.serve(reader, writer, peer, &shutdown).await;
     }
 }
 
@@ -260,7 +338,7 @@ impl Services {
     }
 }
 
-fn router(routes: [Route; 9], grpc: Router) -> Router {
+fn router(routes: Vec<Route>, grpc: Router) -> Router {
     routes
         .into_iter()
         .fold(Router::new(), |router, (path, methods, handlers)| {

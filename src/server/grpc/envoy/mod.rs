@@ -35,6 +35,7 @@ use crate::engine::{CheckMode, CheckResult};
 use crate::policy::descriptors::{DomainRules, RuleAction, join_values};
 use crate::protocol::client::{MAX_BATCH_SIZE, Namespace, WireDecision};
 use crate::protocol::error::WireError;
+use crate::server::auth::Caller;
 use crate::server::dispatch::Dispatcher;
 use crate::telemetry::LogThrottle;
 use crate::types::{HeaderStyle, MonoTime};
@@ -96,6 +97,7 @@ impl RateLimitService for EnvoyService {
         request: Request<RateLimitRequest>,
     ) -> Result<Response<RateLimitResponse>, Status> {
         let deadline = decision_deadline(self.dispatcher.now(), call_timeout(request.metadata()));
+        let caller = Caller::of(request.extensions());
         let request = request.get_ref();
         validate(request)?;
         let rules = self.dispatcher.backend().descriptor_rules();
@@ -112,6 +114,15 @@ impl RateLimitService for EnvoyService {
                     .inspect(|action| self.record_action(action, &request.domain))
             })
             .collect::<Result<Vec<_>, _>>()?;
+        for action in &actions {
+            if let DescriptorAction::Consume(check)
+            | DescriptorAction::Report(check)
+            | DescriptorAction::Refund(check) = action
+            {
+                let (GrpcPolicy::Named(name) | GrpcPolicy::Inline { name, .. }) = check.policy();
+                caller.may_check(name)?;
+            }
+        }
         let outcomes = self.execute(&actions, deadline).await?;
         Ok(build_response(outcomes, domain.headers()).into())
     }

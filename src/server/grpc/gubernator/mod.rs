@@ -27,7 +27,7 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use http::StatusCode;
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -50,6 +50,7 @@ use crate::policy::{MAX_POLICY_NAME_BYTES, is_policy_name};
 use crate::protocol::client::Namespace;
 use crate::protocol::error::WireError;
 use crate::protocol::object::Object;
+use crate::server::auth::Caller;
 use crate::server::dispatch::Dispatcher;
 use crate::server::long_key::prefixed_sha256;
 use crate::types::MonoTime;
@@ -132,6 +133,7 @@ impl GubernatorService {
 
     async fn get_rate_limits(
         &self,
+        caller: &Caller,
         requests: &[RateLimitReq],
         timeout: Duration,
     ) -> Result<Vec<RateLimitResp>, Status> {
@@ -139,6 +141,9 @@ impl GubernatorService {
             return Err(Status::out_of_range(format!(
                 "Requests.RateLimits list too large; max size is '{MAX_ITEMS}'"
             )));
+        }
+        for request in requests {
+            caller.may_check(&request.name)?;
         }
         let now_ms = saturate_i64((self.wall_ms)());
         let items: Vec<_> = requests
@@ -420,8 +425,9 @@ impl UnaryService<GetRateLimitsReq> for GubernatorService {
         let service = self.clone();
         Box::pin(async move {
             let timeout = call_timeout(request.metadata());
+            let caller = Caller::of(request.extensions());
             let responses = service
-                .get_rate_limits(&request.get_ref().requests, timeout)
+                .get_rate_limits(&caller, &request.get_ref().requests, timeout)
                 .await?;
             Ok(Response::new(GetRateLimitsResp { responses }))
         })
@@ -441,6 +447,7 @@ impl UnaryService<HealthCheckReq> for GubernatorService {
 /// `POST /v1/GetRateLimits`.
 async fn get_rate_limits_json(
     State(service): State<GubernatorService>,
+    Extension(caller): Extension<Caller>,
     body: Result<Bytes, BytesRejection>,
 ) -> axum::response::Response {
     let body = match body {
@@ -450,7 +457,7 @@ async fn get_rate_limits_json(
     let result = match serde_json::from_slice::<Object<GetRateLimitsReq>>(&body) {
         Ok(Object(message)) => {
             service
-                .get_rate_limits(&message.requests, MAX_TIMEOUT)
+                .get_rate_limits(&caller, &message.requests, MAX_TIMEOUT)
                 .await
         }
         Err(error) => Err(Status::invalid_argument(error.to_string())),
@@ -460,6 +467,7 @@ async fn get_rate_limits_json(
         Err(status) => {
             let http_status = match status.code() {
                 Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+                Code::PermissionDenied => StatusCode::FORBIDDEN,
                 Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
                 _ => StatusCode::INTERNAL_SERVER_ERROR,
             };

@@ -18,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{EnvoyCounters, GrpcSetup, routes};
 use crate::config::PolicyFile;
+use crate::server::auth::Authenticator;
 use crate::server::dispatch::Frontend;
 use crate::testing::Server;
 
@@ -48,6 +49,7 @@ impl TestNode {
         let envoy = Arc::new(EnvoyCounters::default());
         let setup = GrpcSetup {
             ready: ready.subscribe(),
+            auth: Authenticator::default(),
             wall_ms: || WALL_MS,
             envoy: Arc::clone(&envoy),
             message_timeout: Duration::from_secs(60),
@@ -76,6 +78,7 @@ impl TestNode {
     fn router_with_timeout(&self, message_timeout: Duration) -> Router {
         let setup = GrpcSetup {
             ready: self.ready.subscribe(),
+            auth: Authenticator::default(),
             wall_ms: || WALL_MS,
             envoy: Arc::clone(&self.envoy),
             message_timeout,

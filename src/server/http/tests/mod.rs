@@ -1,5 +1,6 @@
 //! Tests of the HTTP frontend over loopback connections, against a fake backend or a real node.
 
+mod access;
 mod bad_input;
 mod checks;
 mod connections;
@@ -42,6 +43,7 @@ fn settings() -> HttpSettings {
         )],
         timeout: Duration::from_secs(30),
         tls: None,
+        has_probe_listener: false,
         wall_ms: || 0,
     }
 }

@@ -7,7 +7,8 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
@@ -105,12 +106,21 @@ fn client_config(
     alpn: &[u8],
     client_ca: Option<&CertificateAuthority>,
 ) -> ClientConfig {
+    versioned_client_config(authority, alpn, client_ca, rustls::DEFAULT_VERSIONS)
+}
+
+fn versioned_client_config(
+    authority: &CertificateAuthority,
+    alpn: &[u8],
+    client_ca: Option<&CertificateAuthority>,
+    versions: &[&'static SupportedProtocolVersion],
+) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     let root = CertificateDer::from_pem_slice(authority.cert_pem().as_bytes()).unwrap();
     roots.add(root).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(versions)
         .unwrap()
         .with_root_certificates(roots);
     let mut config = if let Some(client_ca) = client_ca {
@@ -220,12 +230,16 @@ async fn failed_handshakes_are_closed_and_counted() {
 async fn client_certificate_is_enforced_if_a_client_ca_is_set() {
     let tls_server = TlsServer::with(HttpLimits::default(), true).await;
     let other = CertificateAuthority::create("other").unwrap();
-    for (client_ca, is_accepted) in [
-        (None, false),
-        (Some(&other), false),
-        (Some(&tls_server.authority), true),
+    let authority = &tls_server.authority;
+    for (version, client_ca, is_accepted) in [
+        (&TLS13, None, false),
+        (&TLS13, Some(&other), false),
+        (&TLS13, Some(authority), true),
+        (&TLS12, None, false),
+        (&TLS12, Some(&other), false),
+        (&TLS12, Some(authority), true),
     ] {
-        let config = tls_server.client_config(b"http/1.1", client_ca);
+        let config = versioned_client_config(authority, b"http/1.1", client_ca, &[version]);
         // In TLS 1.3 the client completes its handshake before the server verifies its certificate.
         let response = match tls_server.open(config).await {
             Ok(mut stream) => {

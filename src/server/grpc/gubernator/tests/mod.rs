@@ -242,7 +242,8 @@ async fn call_fake_backend(items: &[(&str, i64)]) -> Vec<RateLimitResp> {
         ..request("k", *hits, 0)
     });
     let requests: Vec<_> = requests.collect();
-    let responses = service.get_rate_limits(&requests, Duration::from_secs(3));
+    let caller = Authenticator::default().authenticate(None).unwrap();
+    let responses = service.get_rate_limits(&caller, &requests, Duration::from_secs(3));
     responses.await.unwrap()
 }
 

@@ -1,0 +1,254 @@
+//! Tokens, `key_from` and the probe listener, on a real node.
+
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::Entry;
+use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::RateLimitServiceClient;
+use serde_json::json;
+use tempfile::TempDir;
+use tonic::Code;
+use tonic::transport::{Channel, Endpoint};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+
+use super::*;
+use crate::config::{HttpConfig, PolicyFile, TokenConfig, TokenRole};
+use crate::testing;
+
+const POLICIES: &str = r#"
+allow_request_limits = true
+
+[policy.search-eu]
+limit = "2/hour"
+
+[policy.search-eu.overrides]
+"198.51.100.0/24" = "1/hour"
+
+[policy.billing]
+limit = "2/hour"
+
+[[envoy]]
+domain = "edge"
+
+[[envoy.rule]]
+match = [{ key = "search" }]
+policy = "search-eu"
+
+[[envoy.rule]]
+match = [{ key = "billing" }]
+policy = "billing"
+"#;
+
+const SEARCH: &str = "search-0123456789";
+const SEARCH_ADMIN: &str = "search-admin-0123456789";
+const UNKNOWN: &str = "unknown-0123456789";
+
+const ANY_PORT: &str = "127.0.0.1:0";
+
+struct TestNode {
+    server: testing::Server,
+    address: SocketAddr,
+}
+
+impl TestNode {
+    fn start(configure: impl FnOnce(&mut HttpConfig)) -> Self {
+        let set = PolicyFile::parse("limits.toml", POLICIES).unwrap().value;
+        let server = testing::Server::start_with(&set, |options| {
+            options.http.listen = ANY_PORT.parse().ok();
+            options.http.timeout = Duration::from_secs(30);
+            configure(&mut options.http);
+        });
+        let server = server.unwrap();
+        let address = server.node().http_address().unwrap();
+        Self { server, address }
+    }
+
+    /// Starts a node with a client and an admin token for `search-*`, each in a file that is named
+    /// after it.
+    fn with_tokens() -> (Self, TempDir) {
+        let dir = TempDir::new().unwrap();
+        let roles = [
+            (SEARCH, TokenRole::Client),
+            (SEARCH_ADMIN, TokenRole::Admin),
+        ];
+        let tokens = roles.map(|(token, role)| {
+            std::fs::write(dir.path().join(token), token).unwrap();
+            TokenConfig {
+                policies: Some(vec!["search-*".into()]),
+                ..TokenConfig::new(dir.path().join(token), role)
+            }
+        });
+        (Self::start(|http| http.tokens = tokens.into()), dir)
+    }
+
+    async fn send(&self, start: &str, token: Option<&str>, body: Option<&Value>) -> Reply {
+        let header = token.map_or_else(
+            || "X-No-Token: 1".to_owned(),
+            |token| format!("Authorization: Bearer {token}"),
+        );
+        let request = match body {
+            Some(body) => {
+                let head = format!("Content-Type: application/json\r\n{header}");
+                with_body(start, &head, &body.to_string())
+            }
+            None => bodiless(start, &[&header]),
+        };
+        RawConnection::connect(self.address)
+            .await
+            .request(&request)
+            .await
+    }
+
+    /// Returns the statuses of successive checks, each with one header.
+    async fn check_each(&self, headers: &[&str]) -> Vec<u16> {
+        let mut statuses = Vec::new();
+        for header in headers {
+            let request = bodiless(
+                "GET /v1/check/search-eu",
+                &header.lines().collect::<Vec<_>>(),
+            );
+            let mut connection = RawConnection::connect(self.address).await;
+            statuses.push(connection.request(&request).await.status);
+        }
+        statuses
+    }
+
+    fn channel(&self) -> Channel {
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.address));
+        endpoint.unwrap().connect_lazy()
+    }
+}
+
+#[tokio::test]
+async fn envoy_needs_a_token_for_every_policy_of_its_request() {
+    let (node, _dir) = TestNode::with_tokens();
+    let call = async |token: Option<&str>, keys: &[&str]| {
+        let descriptor = |key: &&str| RateLimitDescriptor {
+            entries: vec![Entry {
+                key: (*key).to_owned(),
+                value: "k".into(),
+            }],
+            ..RateLimitDescriptor::default()
+        };
+        let mut request = tonic::Request::new(RateLimitRequest {
+            domain: "edge".into(),
+            descriptors: keys.iter().map(descriptor).collect(),
+            hits_addend: 0,
+        });
+        if let Some(token) = token {
+            let value = format!("Bearer {token}").parse().unwrap();
+            request.metadata_mut().insert("authorization", value);
+        }
+        let mut client = RateLimitServiceClient::new(node.channel());
+        let response = client.should_rate_limit(request).await;
+        let response = response.map_err(|status| status.code());
+        response.map(|response| response.get_ref().statuses[0].limit_remaining)
+    };
+    assert_eq!(call(None, &["search"]).await, Err(Code::Unauthenticated));
+    assert_eq!(
+        call(Some(UNKNOWN), &["search"]).await,
+        Err(Code::Unauthenticated)
+    );
+    let both = call(Some(SEARCH), &["search", "billing"]).await;
+    assert_eq!(both, Err(Code::PermissionDenied));
+    assert_eq!(call(Some(SEARCH), &["search"]).await, Ok(1));
+
+    let mut health = HealthClient::new(node.channel());
+    health.check(HealthCheckRequest::default()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_reload_replaces_all_tokens_or_none() {
+    let (node, dir) = TestNode::with_tokens();
+    let accepts = async |token| {
+        let nothing = json!({ "requests": [] });
+        let reply = node.send("POST /v1/GetRateLimits", Some(token), Some(&nothing));
+        reply.await.status == 200
+    };
+    let write = |file, token| std::fs::write(dir.path().join(file), token).unwrap();
+    write(SEARCH, UNKNOWN);
+    for unusable in ["short", UNKNOWN] {
+        write(SEARCH_ADMIN, unusable);
+        node.server.node().reload_tokens().unwrap_err();
+        assert_eq!(
+            [accepts(SEARCH).await, accepts(UNKNOWN).await],
+            [true, false]
+        );
+    }
+    write(SEARCH_ADMIN, SEARCH_ADMIN);
+    assert!(node.server.node().reload_tokens().unwrap());
+    assert_eq!(
+        [accepts(SEARCH).await, accepts(UNKNOWN).await],
+        [false, true]
+    );
+}
+
+#[tokio::test]
+async fn a_long_header_value_is_counted_under_its_hash() {
+    let node =
+        TestNode::start(|http| http.key_from = vec![KeyFrom::Header("authorization".into())]);
+    for bytes in [600, 6000] {
+        // The values differ only in their last byte.
+        let [one, two] = [1, 2].map(|n| format!("Authorization: Bearer {n:0bytes$}"));
+        let statuses = node.check_each(&[&one, &one, &one, &two]).await;
+        assert_eq!(statuses, [200, 200, 429, 200]);
+    }
+}
+
+#[tokio::test]
+async fn an_api_key_falls_back_to_the_forwarded_address_and_cannot_drain_it() {
+    let node = TestNode::start(|http| {
+        http.key_from = vec![KeyFrom::Header("x-api-key".into()), KeyFrom::Forwarded];
+        http.trusted_proxies = 1;
+    });
+    for (address, forwarded) in [
+        ("192.0.2.51", ["192.0.2.51"; 3]),
+        (
+            "2001:db8::/64",
+            [
+                "\"[2001:db8::1]\"",
+                "\"[2001:db8::2]:80\"",
+                "\"[2001:db8::3]\"",
+            ],
+        ),
+    ] {
+        let [a, b, c] = forwarded.map(|node| format!("Forwarded: for={node}"));
+        let forged = format!("X-Api-Key: {address}\n{a}");
+        assert_eq!(
+            node.check_each(&[forged.as_str(); 3]).await,
+            [200, 200, 429]
+        );
+        assert_eq!(node.check_each(&[&a, &b, &c]).await, [200, 200, 429]);
+    }
+    // The override for the range applies to the address, and not to an API key that looks like it.
+    assert_eq!(
+        node.check_each(&["Forwarded: for=198.51.100.7"; 2]).await,
+        [200, 429]
+    );
+    assert_eq!(
+        node.check_each(&["X-Api-Key: 198.51.100.7"; 2]).await,
+        [200, 200]
+    );
+}
+
+#[tokio::test]
+async fn the_probe_listener_takes_over_monitoring_and_decides_no_checks() {
+    let node = TestNode::start(|http| http.probe_listen = ANY_PORT.parse().ok());
+    let listeners = [node.address, node.server.node().probe_address().unwrap()];
+    for (start, expected) in [
+        ("GET /healthz", [true, true]),
+        ("GET /readyz", [true, true]),
+        ("GET /metrics", [false, true]),
+        ("GET /", [false, true]),
+        ("HEAD /v1/events", [false, true]),
+        ("GET /v1/check/billing?key=k", [true, false]),
+        ("DELETE /v1/keys/billing/k", [true, false]),
+        ("POST /v1/GetRateLimits", [true, false]),
+    ] {
+        for (address, is_served) in listeners.into_iter().zip(expected) {
+            let mut connection = RawConnection::connect(address).await;
+            let reply = connection.request(&bodiless(start, &[])).await;
+            assert_eq!(reply.status != 404, is_served, "{start} at {address}");
+        }
+    }
+}
