@@ -444,3 +444,31 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_verdict_names_the_deciding_window_among_limits_of_equal_size() {
+    const MINUTE: u64 = 60_000;
+    for order in [["100/min", "100/hour"], ["100/hour", "100/min"]] {
+        let limits = Limits::new(order.map(|text| text.parse().unwrap()).into()).unwrap();
+        let mut state = KeyState::new();
+        for (at_ms, cost, granted) in [
+            (0, 60, true),
+            (2 * MINUTE, 40, true),
+            (2 * MINUTE, 1, false),
+        ] {
+            let verdict = state
+                .check(&limits, cost, SlotTime::from_ms(at_ms))
+                .unwrap();
+            assert_eq!((verdict.granted, verdict.window_ms), (granted, 60 * MINUTE));
+            assert!(verdict.reset_after_ms > 60 * MINUTE);
+        }
+        assert_eq!(limits.smallest().window_ms(), 60 * MINUTE);
+    }
+
+    let limits = Limits::new(vec!["100/hour".parse().unwrap(), "5/min".parse().unwrap()]).unwrap();
+    let verdict = KeyState::new().check(&limits, 1, SlotTime::ZERO).unwrap();
+    assert_eq!(
+        (verdict.limit, verdict.window_ms, verdict.reset_after_ms),
+        (5, MINUTE, MINUTE + 1)
+    );
+}

@@ -3,4 +3,5 @@ mod eviction;
 mod follow;
 mod limiter;
 mod overrides;
+mod reservations;
 mod slots;

@@ -102,6 +102,9 @@ pub(super) fn any_step() -> impl Strategy<Value = Step> {
         2 => (key(), 1..9u64).prop_map(|(key, cost)| Step::Refund { key, cost }),
         1 => (key(), 1..9u64).prop_map(|(key, cost)| Step::Reserve { key, cost }),
         1 => (key(), 0..12u64).prop_map(|(key, actual)| Step::Settle { key, actual }),
+        // Two keys get enough reservations for their commits to be patches.
+        5 => (0..2u8, 0..3u64).prop_map(|(key, cost)| Step::Reserve { key, cost }),
+        2 => (0..2u8, 0..4u64).prop_map(|(key, actual)| Step::Settle { key, actual }),
         1 => key().prop_map(|key| Step::Reset { key }),
         2 => Just(Step::Commit),
         1 => Just(Step::Checkpoint),

@@ -8,4 +8,5 @@ mod layouts;
 mod model;
 mod recovery;
 mod replica;
+mod reservations;
 mod slots;

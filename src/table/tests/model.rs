@@ -24,6 +24,7 @@ struct ModelKey {
     state: KeyState,
     reservations: Reservations,
     last_grant: Option<Grant>,
+    last_id: u64,
 }
 
 impl Model {
@@ -35,11 +36,11 @@ impl Model {
     /// match.
     pub(super) fn apply(&mut self, node: &mut TestNode, key: u8, step: Step) {
         let (now, limits) = (slot_time(node, key), node.limits.clone());
-        let id = ReservationId(key.into());
         let ModelKey {
             state,
             reservations,
             last_grant,
+            last_id,
         } = self.keys.entry(key).or_default();
         match step {
             Step::Check { cost, .. } => {
@@ -62,11 +63,9 @@ impl Model {
                 assert_eq!(node.update(key, KeyUpdate::Refund(grant)), Ok(expected));
             }
             Step::Reserve { cost, .. } => {
-                if reservations.open_at(now).count() > 0 {
-                    return;
-                }
+                *last_id += 1;
                 let request = ReservationRequest {
-                    id,
+                    id: ReservationId(*last_id),
                     idempotency_key: None,
                     ttl_ms: RESERVATION_TTL_MS,
                 };
@@ -77,6 +76,7 @@ impl Model {
                 assert_decided(node.reserve(key, cost, request), expected, now);
             }
             Step::Settle { actual, .. } => {
+                let id = ReservationId(last_id.saturating_sub(actual % 3));
                 let expected = reservations.settle(state, &limits, id, actual, now);
                 let result = node.update(key, KeyUpdate::Settle(id, actual));
                 assert_eq!(result.is_ok(), expected.is_ok());

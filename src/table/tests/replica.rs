@@ -8,7 +8,7 @@ use super::harness::{
     Disk, KEY_COUNT, OWNER, SLOTS, Step, TestNode, any_step, capacity, epoch, limits, ms, slot_set,
     start_of, state_id,
 };
-use crate::algorithm::reservation::ReservationEntry;
+use crate::algorithm::reservation::{ReservationEntry, ResetMarker};
 use crate::algorithm::window::Bucket;
 use crate::table::codec::{Row, decode_row, quarantine_row};
 use crate::table::commit_record::{self, SlotGroup, split_groups};
@@ -76,7 +76,8 @@ impl TestOwner {
                 assert!(matches!(outcome, CheckOutcome::Decided { .. }));
             }
             Step::Settle { key, actual } => {
-                let id = ReservationId(self.last_reservations.get(&key).copied().unwrap_or(0));
+                let last = self.last_reservations.get(&key).copied().unwrap_or(0);
+                let id = ReservationId(last.saturating_sub(actual % 3));
                 node.update(key, KeyUpdate::Settle(id, actual)).ok();
             }
             Step::Reset { key } => {
@@ -139,20 +140,23 @@ fn follow_from(
     replica.table.follow(slot, position.epoch).unwrap();
 }
 
-/// A key's unexpired buckets and reservations, including the reset marker.
-fn live_state(node: &TestNode, id: StateId, now: SlotTime) -> (Vec<Bucket>, Vec<ReservationEntry>) {
+/// A key's unexpired buckets and reservations, and its reset marker.
+fn live_state(
+    node: &TestNode,
+    id: StateId,
+    now: SlotTime,
+) -> (Vec<Bucket>, Vec<ReservationEntry>, Option<ResetMarker>) {
     let Some(row) = node.current_rows(id.slot()).remove(&id) else {
         return Default::default();
     };
     let decoded = decode_row(id, &row).unwrap();
     let oldest = decoded.layout.specs()[0].oldest_live_start(now);
     let buckets = decoded.buckets.list(0).iter().copied();
-    let reservations = decoded.reservations.entries().copied();
+    let reset_marker = decoded.reservations.reset_marker();
     (
         buckets.filter(|bucket| bucket.start >= oldest).collect(),
-        reservations
-            .filter(|entry| entry.expires_at > now)
-            .collect(),
+        decoded.reservations.open_at(now).copied().collect(),
+        reset_marker.filter(|marker| marker.expires_at > now),
     )
 }
 
@@ -279,6 +283,24 @@ proptest! {
             prop_assert_eq!(advanced, result == Ok(GroupOutcome::Applied));
         }
     }
+}
+
+#[test]
+fn a_patch_is_applied_to_the_reservations_of_an_evicted_state() {
+    let mut owner = TestOwner::new(100);
+    let mut replica = owner.new_replica(100);
+    for _ in 0..4 {
+        owner.apply(Step::Reserve { key: 2, cost: 1 });
+        owner.apply(Step::Wait(5));
+        assert_eq!(
+            apply(&mut replica, &owner.take_groups()[0]),
+            GroupOutcome::Applied
+        );
+        replica.checkpoint();
+        assert_eq!(replica.table.evict_all(replica.now), 1);
+    }
+    assert_eq!(live_state(&replica, state_id(2), owner.node.now).1.len(), 4);
+    owner.assert_replicated(&replica);
 }
 
 #[test]

@@ -415,3 +415,22 @@ async fn one_batch_of_descriptors_is_one_latency_sample() {
     call(&node, &two, 1).await.unwrap();
     assert_eq!(node.latency_samples(), [1, 0]);
 }
+
+#[tokio::test]
+async fn the_deciding_window_is_reported_among_limits_of_equal_size() {
+    let policies = r#"
+        [policy.api]
+        limits = ["100/min", "100/hour"]
+        [[envoy]]
+        domain = "edge"
+        [[envoy.rule]]
+        match = [{ key = "user" }]
+        policy = "api"
+    "#;
+    let node = TestNode::start(policies).await;
+    let steps: [(&[&str], _, _); 2] = [
+        (&["user=a"], 60, "OK: ok 40/100 HOUR"),
+        (&["user=a"], 60, "OVER: over 40/100 HOUR"),
+    ];
+    assert_steps(&node, &steps).await;
+}
