@@ -173,7 +173,7 @@ impl<'a> LockedKey<'a> {
             addresses.into_iter().for_each(prefetch);
             return None;
         }
-        if record.layout != self.query.layout || !self.stripe.quarantine().is_empty() {
+        if record.layout != self.query.layout || self.quarantine_left_ms() > 0 {
             return None;
         }
         Some(self.check_record(index))

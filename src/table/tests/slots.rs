@@ -127,6 +127,24 @@ fn a_quarantine_is_purged_only_after_the_longest_possible_window() {
 }
 
 #[test]
+fn a_quarantine_keeps_only_its_own_keys_off_the_fast_path_and_only_while_it_lasts() {
+    let mut node = new_node();
+    let takes_fast_path = |node: &TestNode, key| {
+        let query = query(&node.table, &node.limits, state_id(key));
+        node.table.check_fast_path(node.now, &query).is_some()
+    };
+    assert!(is_granted(node.check(0, 1)));
+    node.table.quarantine(state_id(4), START);
+    node.table.quarantine_slot(SLOTS[1], START);
+    assert!(takes_fast_path(&node, 0));
+
+    node.table.quarantine_slot(SLOT, START);
+    assert!(!takes_fast_path(&node, 0));
+    node.now = START.plus_ms(1001);
+    assert!(takes_fast_path(&node, 0));
+}
+
+#[test]
 fn an_earlier_quarantine_does_not_shorten_a_later_one() {
     let mut node = new_node();
     node.table.quarantine_slot(SLOT, ms(1000));
