@@ -16,7 +16,9 @@
 //! A patch may be replayed onto a row that is newer than the log, and then rewinds its buckets.
 //! **Invariant**: an open reservation is counted in the buckets, or else cancelling it would refund
 //! other grants. So a patch also rewinds the reservations: it lists all that were made at or after
-//! its own time, and applying it drops any others from that time on.
+//! its own time, and applying it drops any others from that time on. A settlement
+//! that only the row recorded was never acknowledged; it is rewound to the estimate, which then
+//! stays counted as if the reservation had expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 

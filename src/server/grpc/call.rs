@@ -94,10 +94,6 @@ impl GrpcCheck {
         &self.policy
     }
 
-    pub(super) fn key(&self) -> &str {
-        &self.key
-    }
-
     pub(super) const fn cost(&self) -> u64 {
         self.cost
     }
