@@ -45,7 +45,7 @@ static_resources:
                       # Envoy skips a descriptor whose header is missing, so a client can avoid it. Always
                       # limit by address too.
                       # `:path` includes the query string, which a client can vary. A rule for it needs a
-                      # prefix match, as in `value = "/login*"` (which also matches `/login2`), and a key
+                      # wildcard, as in `value = "/login*"` (which also matches `/login2`), and a key
                       # without the path, as in `key = "{api_key}"`. Where a client can invent or omit its
                       # API key, such as at login, use `path` with `remote_address` instead.
                       rate_limits:

@@ -22,6 +22,7 @@ pages! {
     choosing_limits: "guides/choosing-limits.md",
     embedded: "guides/embedded.md",
     envoy: "guides/envoy.md",
+    migrating: "guides/migrating.md",
     failure_handling: "guides/failure-handling.md",
     http: "guides/http.md",
     redis: "guides/redis.md",

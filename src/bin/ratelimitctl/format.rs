@@ -146,8 +146,8 @@ pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &st
 pub(crate) fn descriptor_entries(entries: &[EntryMatch]) -> String {
     let format = |EntryMatch { key, value }: &EntryMatch| match value {
         ValueMatch::Any => key.clone(),
-        ValueMatch::Exact(value) => format!("{key}={value}"),
-        ValueMatch::Prefix(prefix) => format!("{key}={prefix}*"),
+        _ if value.needs_quoting() => format!("{key}=\"{value}\""),
+        _ => format!("{key}={value}"),
     };
     join(entries.iter().map(format), ", ")
 }

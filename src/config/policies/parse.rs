@@ -6,7 +6,6 @@ use std::str::FromStr;
 use toml::de::DeValue;
 
 use super::overrides::OverrideTarget;
-use super::pattern::{KeyPattern, PatternError};
 use super::reader::{TomlField, TomlTable};
 use crate::config::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
 use crate::config::source::{Reporter, SourceFile, Span};
@@ -40,8 +39,17 @@ const POLICY_KEYS: &[&str] = &[
     "override",
 ];
 const DOMAIN_KEYS: &[&str] = &["domain", "headers", "rule"];
-const RULE_KEYS: &[&str] = &["match", "policy", "key", "unlimited", "blocked"];
-const ENTRY_KEYS: &[&str] = &["key", "value"];
+const RULE_KEYS: &[&str] = &[
+    "match",
+    "policy",
+    "key",
+    "unlimited",
+    "blocked",
+    "name",
+    "replaces",
+    "allow_refunds",
+];
+const ENTRY_KEYS: &[&str] = &["key", "value", "exact"];
 
 pub(in crate::config) fn parse(source: &SourceFile) -> Result<Validated<PolicySet>, ConfigError> {
     let (root, reporter) = source.parse();
@@ -315,28 +323,43 @@ impl<'a> PolicyParser<'a> {
             let expected = "an array of tables ([[envoy.rule]])";
             field.tables(&mut self.reporter, domain, expected)
         });
-        let mut rules = Vec::new();
+        let names = tables.iter().filter_map(|t| t.get("name")?.value.as_str());
+        let names: BTreeSet<&str> = names.collect();
+        let (mut rules, mut spans) = (Vec::new(), Vec::new());
         let mut seen = BTreeSet::new();
-        for table in tables {
-            let Some(rule) = self.rule(&table) else {
+        for table in &tables {
+            let (Some(rule), Some(field)) = (self.rule(table, &names), table.get("match")) else {
                 continue;
             };
-            if !seen.insert(rule.entries.clone())
-                && let Some(field) = table.get("match")
-            {
+            if !seen.insert(rule.entries.clone()) {
                 let message = "an earlier rule of this domain matches the same entries";
                 let hint = "remove one of the two";
                 self.reporter.error(&field.span, message, Some(hint));
             }
             rules.push(rule);
+            spans.push(field.span);
         }
-        DomainRules::new(headers.unwrap_or(HeaderStyle::None), rules)
+        let rules = DomainRules::new(headers.unwrap_or(HeaderStyle::None), rules);
+        for (rule, span) in rules.rules().iter().zip(&spans) {
+            if let Some(earlier) = rules.hiding_wildcard(rule) {
+                let message = format!("the earlier `{}` matches first", truncate(earlier));
+                let hint = "put the more specific rule first";
+                self.reporter.warn(span, message, Some(hint));
+            }
+        }
+        rules
     }
 
-    fn rule(&mut self, table: &TomlTable<'a>) -> Option<DescriptorRule> {
+    /// `names` holds the names of all rules of the domain.
+    fn rule(&mut self, table: &TomlTable<'a>, names: &BTreeSet<&str>) -> Option<DescriptorRule> {
         let others = [("envoy", DOMAIN_KEYS), ("", TOP_LEVEL_KEYS)];
         table.deny_unknown_keys(&mut self.reporter, RULE_KEYS, &others);
         let (entries, action) = (self.rule_entries(table), self.rule_action(table));
+        let name = table.get("name");
+        let name = name.and_then(|field| field.non_empty_string(&mut self.reporter));
+        let replaces = table.get("replaces");
+        let replaces = replaces.map_or_else(Vec::new, |field| self.replaces(&field, name, names));
+        let allow_refunds = self.flag(table, "allow_refunds");
         let (entries, mut action) = (entries?, action?);
         match (&mut action, table.get("key")) {
             (_, None) => {}
@@ -348,7 +371,40 @@ impl<'a> PolicyParser<'a> {
                 self.reporter.error(&field.span, message, None);
             }
         }
-        Some(DescriptorRule { entries, action })
+        Some(DescriptorRule {
+            entries,
+            action,
+            name: name.map(str::to_owned),
+            replaces,
+            allow_refunds,
+        })
+    }
+
+    fn replaces(
+        &mut self,
+        field: &TomlField<'a>,
+        own_name: Option<&str>,
+        names: &BTreeSet<&str>,
+    ) -> Vec<String> {
+        let expected = "an array of rule names";
+        let Some(elements) = field.elements() else {
+            field.wrong_type(&mut self.reporter, expected, None);
+            return Vec::new();
+        };
+        let read = |element: &TomlField<'a>| {
+            let name = element.string_expecting(&mut self.reporter, expected)?;
+            if own_name == Some(name) {
+                let message = "a rule cannot replace itself";
+                self.reporter.error(&element.span, message, None);
+            } else if !names.contains(name) {
+                let message = format!("no rule of this domain is named `{}`", truncate(name));
+                let hint = self.reporter.did_you_mean(name, names.iter().copied());
+                let hint = hint.as_deref().unwrap_or("give the replaced rule a `name`");
+                self.reporter.error(&element.span, message, Some(hint));
+            }
+            Some(name.to_owned())
+        };
+        elements.iter().filter_map(read).collect()
     }
 
     fn rule_action(&mut self, table: &TomlTable<'a>) -> Option<RuleAction> {
@@ -421,9 +477,18 @@ impl<'a> PolicyParser<'a> {
 
     fn rule_entry(&mut self, table: &TomlTable<'a>) -> Option<EntryMatch> {
         table.deny_unknown_keys(&mut self.reporter, ENTRY_KEYS, &[]);
-        let value = match table.get("value") {
-            Some(field) => self.value_match(&field),
-            None => Some(ValueMatch::Any),
+        let value = match (table.get("value"), table.get("exact")) {
+            (None, None) => Some(ValueMatch::Any),
+            (Some(field), None) => self.value_match(&field),
+            (None, Some(field)) => {
+                let text = field.string(&mut self.reporter);
+                text.map(|text| ValueMatch::Exact(text.to_owned()))
+            }
+            (Some(_), Some(field)) => {
+                let message = "an entry must have only one of `value` and `exact`";
+                self.reporter.error(&field.span, message, None);
+                None
+            }
         };
         let key = table.require(&mut self.reporter, "key", "\"…\"")?;
         Some(EntryMatch {
@@ -434,25 +499,16 @@ impl<'a> PolicyParser<'a> {
 
     fn value_match(&mut self, field: &TomlField<'a>) -> Option<ValueMatch> {
         let text = field.string(&mut self.reporter)?;
-        self.warn_about_inner_asterisk(&field.span, text);
-        match KeyPattern::parse(text) {
-            Ok(KeyPattern::Exact(value)) => Some(ValueMatch::Exact(value)),
-            Ok(KeyPattern::Prefix(prefix)) => Some(ValueMatch::Prefix(prefix)),
-            Err(PatternError::MatchesAll) => Some(ValueMatch::Any),
-            Err(error) => {
-                let hint = "omit `value` to match any value";
-                self.reporter.error(&field.span, error, Some(hint));
-                None
-            }
+        if text.is_empty() {
+            let hint = "omit `value` to match any value";
+            self.reporter
+                .error(&field.span, "`value` is empty", Some(hint));
+            return None;
         }
-    }
-
-    fn warn_about_inner_asterisk(&mut self, span: &Span, pattern: &str) {
-        if pattern.strip_suffix('*').unwrap_or(pattern).contains('*') {
-            let message = "a `*` inside a pattern matches only a literal `*`";
-            let hint = "only a final `*` is a wildcard";
-            self.reporter.warn(span, message, Some(hint));
-        }
+        let hint = "to match this text literally, write `exact` instead of `value`";
+        ValueMatch::parse(text)
+            .inspect_err(|error| self.reporter.error(&field.span, error, Some(hint)))
+            .ok()
     }
 
     /// Reads a boolean that defaults to `false`.

@@ -1,4 +1,4 @@
-//! Patterns that select the keys of an override, or the values of an Envoy descriptor entry.
+//! Patterns that select the keys of an override.
 
 use std::fmt;
 

@@ -73,21 +73,31 @@ fn write_rule(f: &mut Formatter<'_>, rule: &DescriptorRule) -> fmt::Result {
             if let Some(key) = key {
                 writeln!(f, "key = {}", quote(key.as_str()))?;
             }
-            Ok(())
         }
-        RuleAction::Unlimited => writeln!(f, "unlimited = true"),
-        RuleAction::Blocked => writeln!(f, "blocked = true"),
+        RuleAction::Unlimited => writeln!(f, "unlimited = true")?,
+        RuleAction::Blocked => writeln!(f, "blocked = true")?,
     }
+    if let Some(name) = &rule.name {
+        writeln!(f, "name = {}", quote(name))?;
+    }
+    if !rule.replaces.is_empty() {
+        let names: Vec<_> = rule.replaces.iter().map(quote).collect();
+        writeln!(f, "replaces = [{}]", names.join(", "))?;
+    }
+    if rule.allow_refunds {
+        writeln!(f, "allow_refunds = true")?;
+    }
+    Ok(())
 }
 
 fn entry_value(entry: &EntryMatch) -> String {
     let key = quote(&entry.key);
-    let pattern = match &entry.value {
+    let field = match &entry.value {
         ValueMatch::Any => return format!("{{ key = {key} }}"),
-        ValueMatch::Exact(value) => KeyPattern::Exact(value.clone()),
-        ValueMatch::Prefix(prefix) => KeyPattern::Prefix(prefix.clone()),
+        value if value.needs_quoting() => "exact",
+        _ => "value",
     };
-    format!("{{ key = {key}, value = {} }}", quote(pattern))
+    format!("{{ key = {key}, {field} = {} }}", quote(&entry.value))
 }
 
 fn limits_value(limits: &Limits) -> String {

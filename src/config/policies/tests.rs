@@ -335,7 +335,7 @@ fn envoy_rules_map_descriptors_to_actions() {
         match = [{ key = "path", value = "*" }]
         unlimited = true
         [[envoy.rule]]
-        match = [{ key = "bot", value = 'yes\*' }]
+        match = [{ key = "bot", exact = 'yes*' }]
         blocked = true
         [[envoy]]
         domain = "empty"
@@ -415,11 +415,20 @@ fn reports_invalid_envoy_rules() {
         "8:9: error: `match` must be an array of ...",
         "10:1: error: missing `match` in [envoy.rule] | add `match...",
     ]);
-    assert_diagnostics(&rule("match = [{ key = \"a\" }]\nunlimited = true\n[[envoy.rule]]\nmatch = [{ key = \"a\", value = \"*\" }]\nunlimited = true"), &[
+    assert_diagnostics(&rule("match = [{ key = \"a\" }]\nunlimited = true\n[[envoy.rule]]\nmatch = [{ key = \"a\" }]\nunlimited = true"), &[
         "11:9: error: an earlier rule of this domain matches the same entries...",
     ]);
-    assert_diagnostics(&rule("match = [{ key = \"path\", value = \"/api/*/login\" }, { key = \"path\", value = \"/api/*\" }]\nblocked = true"), &[
-        "8:34: warning: a `*` inside a pattern...",
+    assert_diagnostics(&rule("match = [{ key = 'p', value = '/a/*' }]\nblocked = true\n[[envoy.rule]]\nmatch = [{ key = 'p', value = '/a/*/b' }]\nblocked = true"), &[
+        "11:9: warning: the earlier `/a/*` matches first | put the more specific rule first",
+    ]);
+    assert_diagnostics(&rule("match = [{ key = 'a', value = '10.0.0.0/33' }, { key = 'a', value = '' }, { key = 'a', value = 'b', exact = 'b' }]\nblocked = true"), &[
+        "8:31: error: not an address range...",
+        "8:69: error: `value` is empty...",
+        "8:109: error: an entry must have only one of `value` and `exact`",
+    ]);
+    assert_diagnostics(&rule("match = [{ key = 'a' }]\nblocked = true\nname = 'base'\nreplaces = ['base', 'bases']"), &[
+        "11:13: error: a rule cannot replace itself",
+        "11:21: error: no rule of this domain is named `bases` | did you mean `base`?",
     ]);
 }
 
@@ -453,8 +462,9 @@ prop_compose! {
 fn any_rule() -> impl Strategy<Value = DescriptorRule> {
     let value = prop_oneof![
         Just(ValueMatch::Any),
-        "[a*\\\\\"\n]{1,4}".prop_map(ValueMatch::Exact),
-        "[a*\\\\\"é]{1,4}".prop_map(ValueMatch::Prefix),
+        "[a*\\\\\"\n]{0,4}|10\\.0\\.0\\.0/(8|88)".prop_map(ValueMatch::Exact),
+        "[a*\\\\\"é]{1,4}|10\\.0\\.0\\.0/(8|32)|::/0"
+            .prop_map(|text| ValueMatch::parse(&text).unwrap()),
     ];
     let entry = ("[ab\"{\\\\]{1,3}", value).prop_map(|(key, value)| EntryMatch { key, value });
     let action = prop_oneof![
@@ -465,7 +475,12 @@ fn any_rule() -> impl Strategy<Value = DescriptorRule> {
             key: key.map(|key| KeyTemplate::parse(&key).unwrap()),
         }),
     ];
-    (vec(entry, 1..4), action).prop_map(|(entries, action)| DescriptorRule { entries, action })
+    (vec(entry, 1..4), action, any::<bool>()).prop_map(|(entries, action, allow_refunds)| {
+        DescriptorRule {
+            allow_refunds,
+            ..DescriptorRule::new(entries, action)
+        }
+    })
 }
 
 /// Generates arbitrary text, or TOML fragments in random order.
@@ -504,6 +519,10 @@ proptest! {
         for (name, mut rules) in domains {
             let mut seen = BTreeSet::new();
             rules.retain(|rule| seen.insert(rule.entries.clone()));
+            if let [first, .., last] = rules.as_mut_slice() {
+                first.name = Some(name.clone());
+                last.replaces.push(name.clone());
+            }
             set.descriptors.insert(name, DomainRules::new(headers, rules));
         }
         let text = render_policies(&set);

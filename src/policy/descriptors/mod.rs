@@ -2,8 +2,7 @@
 //! a key.
 //!
 //! [`DomainRules::find`] selects the rule for a descriptor, and [`DescriptorRule::key`] builds the
-//! key
-//! under which it is counted.
+//! key under which it is counted.
 
 mod rule;
 mod template;
@@ -11,7 +10,7 @@ mod template;
 mod tests;
 mod tree;
 
-pub use rule::{DescriptorRule, EntryMatch, RuleAction, ValueMatch};
+pub use rule::{DescriptorRule, EntryMatch, RuleAction, ValueMatch, Wildcard};
 pub use template::{KeyTemplate, TemplateError, join_values};
 pub use tree::{DescriptorRules, DomainRules, MAX_ENTRIES};
 

@@ -1,17 +1,67 @@
 //! A single descriptor rule: what it matches, and the action it takes.
 
+use std::fmt;
+
+use wildmatch::WildMatchPattern;
+
 use super::template::{KeyTemplate, join_values};
+use crate::policy::address::{AddressRange, RangeError};
 
 /// A condition on the value of a descriptor entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ValueMatch {
     /// Matches exactly this value.
     Exact(String),
-    /// Matches every value with this prefix.
-    Prefix(String),
+    /// Matches the addresses in this range, and the ranges inside it, which Envoy's
+    /// `masked_remote_address` sends.
+    Range(AddressRange),
+    /// Matches this pattern, in which each `*` stands for any text, even an empty one.
+    Wildcard(String),
     /// Matches every value.
     Any,
 }
+
+impl ValueMatch {
+    /// Interprets the `value` of a rule: a CIDR range, a pattern if it contains `*`, or else an
+    /// exact value.
+    ///
+    /// # Errors
+    /// [`RangeError`] if `text` looks like a range but is not a valid one.
+    pub fn parse(text: &str) -> Result<Self, RangeError> {
+        if AddressRange::is_range_syntax(text) {
+            text.parse().map(Self::Range)
+        } else if text.contains('*') {
+            Ok(Self::Wildcard(text.to_owned()))
+        } else {
+            Ok(Self::Exact(text.to_owned()))
+        }
+    }
+
+    /// Returns whether this is an exact value that a rule's `value` cannot express, because it is
+    /// empty or would be read as a pattern or a range.
+    pub fn needs_quoting(&self) -> bool {
+        matches!(self, Self::Exact(text) if text.is_empty() || Self::parse(text).as_ref() != Ok(self))
+    }
+}
+
+impl fmt::Display for ValueMatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exact(text) | Self::Wildcard(text) => f.write_str(text),
+            // A single address keeps its prefix length, so that it is parsed as a range again.
+            Self::Range(range) => match range.to_string() {
+                text if text.contains('/') => f.write_str(&text),
+                address => write!(f, "{address}/{}", range.prefix_len()),
+            },
+            Self::Any => f.write_str("*"),
+        }
+    }
+}
+
+/// The compiled pattern of a [`ValueMatch::Wildcard`].
+///
+/// Paths contain `?`, so the single-character wildcard is moved to a Unicode noncharacter.
+pub type Wildcard = WildMatchPattern<'*', { char::MAX }>;
 
 /// A condition on one descriptor entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -45,9 +95,27 @@ pub struct DescriptorRule {
     pub entries: Vec<EntryMatch>,
     /// What to do with a matching descriptor.
     pub action: RuleAction,
+    /// The name by which other rules replace this one. Several rules may have the same name.
+    pub name: Option<String>,
+    /// If a descriptor matches this rule, the descriptors of the same request that match a rule
+    /// with one of these names are allowed without being counted.
+    pub replaces: Vec<String>,
+    /// Whether a matching descriptor may lower its count with `is_negative_hits`.
+    pub allow_refunds: bool,
 }
 
 impl DescriptorRule {
+    /// Creates a rule that has no name, replaces no other rule and allows no refunds.
+    pub const fn new(entries: Vec<EntryMatch>, action: RuleAction) -> Self {
+        Self {
+            entries,
+            action,
+            name: None,
+            replaces: Vec::new(),
+            allow_refunds: false,
+        }
+    }
+
     /// Builds the key for a matching descriptor. Returns `None` if the action counts nothing.
     pub fn key(&self, entries: &[(&str, &str)]) -> Option<String> {
         match &self.action {

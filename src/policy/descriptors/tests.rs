@@ -3,14 +3,12 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Parses space-separated conditions of the form `key`, `key=value` or `key=prefix*`.
+/// Parses space-separated conditions of the form `key` or `key=value`.
 fn entries(text: &str) -> Vec<EntryMatch> {
     let entry = |text: &str| {
-        let (key, value) = text.split_once('=').unwrap_or((text, "*"));
-        let value = match value.strip_suffix('*') {
-            Some("") => ValueMatch::Any,
-            Some(prefix) => ValueMatch::Prefix(prefix.to_owned()),
-            None => ValueMatch::Exact(value.to_owned()),
+        let (key, value) = match text.split_once('=') {
+            Some((key, value)) => (key, ValueMatch::parse(value).unwrap()),
+            None => (text, ValueMatch::Any),
         };
         let key = key.to_owned();
         EntryMatch { key, value }
@@ -19,12 +17,9 @@ fn entries(text: &str) -> Vec<EntryMatch> {
 }
 
 fn rules(texts: &[&str]) -> DomainRules {
-    let rule = |(index, text): (usize, &&str)| DescriptorRule {
-        entries: entries(text),
-        action: RuleAction::Limit {
-            policy: index.to_string(),
-            key: None,
-        },
+    let rule = |(index, text): (usize, &&str)| {
+        let policy = index.to_string();
+        DescriptorRule::new(entries(text), RuleAction::Limit { policy, key: None })
     };
     let rules = texts.iter().enumerate().map(rule).collect();
     DomainRules::new(HeaderStyle::None, rules)
@@ -37,10 +32,19 @@ fn descriptor(text: &str) -> Vec<(&str, &str)> {
         .collect()
 }
 
+/// Asserts the index of the rule that each descriptor matches.
+fn assert_matches(domain: &DomainRules, cases: &[(&str, Option<usize>)]) {
+    for (text, expected) in cases {
+        let found = domain.find(&descriptor(text));
+        let index = domain.rules().iter().position(|rule| Some(rule) == found);
+        assert_eq!(index, *expected, "{text}");
+    }
+}
+
 #[test]
 fn the_most_specific_child_is_taken_at_each_level_without_backtracking() {
     let domain = rules(&[
-        "a", "a=1", "a=1 b", "a b=2", "p=x*", "p=xy*", "p=xyz", "c d e",
+        "a", "a=1", "a=1 b", "a b=2", "p=xy*", "p=x*", "p=xyz", "c d e",
     ]);
     let cases = [
         ("a=0", Some(0)),
@@ -50,8 +54,8 @@ fn the_most_specific_child_is_taken_at_each_level_without_backtracking() {
         // The first entry selects `a=1`, which has a wildcard `b` but no `b=2`.
         ("a=1 b=2", Some(2)),
         ("a=9 b=3", None),
-        ("p=xa", Some(4)),
-        ("p=xya", Some(5)),
+        ("p=xa", Some(5)),
+        ("p=xya", Some(4)),
         ("p=xyz", Some(6)),
         ("p=y", None),
         // Too short and too long.
@@ -61,17 +65,53 @@ fn the_most_specific_child_is_taken_at_each_level_without_backtracking() {
         ("", None),
         ("b=1 a=1", None),
     ];
-    for (text, expected) in cases {
-        let found = domain.find(&descriptor(text));
-        let found = found.map(|found| {
-            domain
-                .rules()
-                .iter()
-                .position(|rule| rule == found)
-                .unwrap()
-        });
-        assert_eq!(found, expected, "{text}");
-    }
+    assert_matches(&domain, &cases);
+}
+
+#[test]
+fn the_first_matching_wildcard_wins() {
+    let domain = rules(&["p", "p=/u/*/x", "p=/u/*", "p=/u/7/*", "p=*.é?", "h=*", "h"]);
+    let cases = [
+        ("p=/u/7/x", Some(1)),
+        ("p=/u//x", Some(1)),
+        ("p=/u/7/y", Some(2)),
+        ("p=/u/7/*", Some(3)),
+        ("p=a.é?", Some(4)),
+        ("p=a.éa", Some(0)),
+        ("h=", Some(5)),
+    ];
+    assert_matches(&domain, &cases);
+    let hidden = domain.rules().iter().map(|r| domain.hiding_wildcard(r));
+    assert_eq!(
+        hidden.collect::<Vec<_>>(),
+        [None, None, None, Some("/u/*"), None, None, None]
+    );
+}
+
+#[test]
+fn the_narrowest_range_wins_over_wildcards() {
+    let domain = rules(&[
+        "ip=10.*",
+        "ip=10.0.0.0/9",
+        "ip=10.8.0.0/13",
+        "ip=10.8.0.1",
+        "ip=2001:db8::/32",
+        "ip=2001:db8::8/125",
+    ]);
+    let cases = [
+        ("ip=10.8.0.1", Some(3)),
+        ("ip=10.15.255.255", Some(2)),
+        ("ip=::ffff:10.8.0.2", Some(2)),
+        ("ip=10.16.0.0", Some(1)),
+        ("ip=10.128.0.0", Some(0)),
+        ("ip=10.8.0.0/13", Some(2)),
+        ("ip=10.0.0.0/12", Some(1)),
+        ("ip=2001:DB8:0::7", Some(4)),
+        ("ip=2001:db8::9", Some(5)),
+        ("ip=2001:db9::", None),
+        ("ip=host", None),
+    ];
+    assert_matches(&domain, &cases);
 }
 
 #[test]
@@ -113,41 +153,5 @@ proptest! {
     ) {
         let key = |values: &[String]| join_values(values.iter().map(String::as_str));
         prop_assert_eq!(key(&one) == key(&other), one == other);
-    }
-
-    /// The model is envoyproxy/ratelimit's lookup: per level, by exact value, then prefix, then
-    /// key.
-    #[test]
-    fn lookup_matches_a_level_by_level_model(
-        texts in vec("[ab](=[12]?[*1])?( [ab](=[12]?[*1])?){0,2}", 1..12),
-        text in "[ab]=[12]{1,2}( [ab]=[12]{1,2}){0,2}",
-    ) {
-        let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
-        let domain = rules(&texts);
-        let descriptor = descriptor(&text);
-        let mut level: Vec<(usize, Vec<EntryMatch>)> =
-            texts.iter().map(|text| entries(text)).enumerate().collect();
-        for (key, value) in &descriptor {
-            let rank = |entry: &EntryMatch| match &entry.value {
-                _ if entry.key != *key => None,
-                ValueMatch::Exact(pattern) if pattern == value => Some(100),
-                ValueMatch::Prefix(pattern) if value.starts_with(pattern.as_str()) => Some(1 + pattern.len()),
-                ValueMatch::Any => Some(0),
-                ValueMatch::Exact(_) | ValueMatch::Prefix(_) => None,
-            };
-            let best = level.iter().filter_map(|(_, rest)| rest.first().and_then(rank)).max();
-            level.retain_mut(|(_, rest)| {
-                let fits = best.is_some() && rest.first().and_then(rank) == best;
-                if fits { rest.remove(0); }
-                fits
-            });
-        }
-        let ends = level.into_iter().filter(|(_, rest)| rest.is_empty());
-        let expected = ends.map(|(index, _)| index).next_back();
-        let found = domain.find(&descriptor).map(|rule| match &rule.action {
-            RuleAction::Limit { policy, .. } => policy.parse().unwrap(),
-            RuleAction::Unlimited | RuleAction::Blocked => usize::MAX,
-        });
-        prop_assert_eq!(found, expected, "{:?}", texts);
     }
 }

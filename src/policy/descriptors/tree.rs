@@ -1,16 +1,17 @@
 //! Finds the rule for a descriptor.
 //!
 //! A domain's rules form a tree with one level per entry. At each level, the lookup takes the child
-//! with the entry's exact value, else the one with the longest matching prefix, else the wildcard.
-//! It never backtracks. A descriptor matches only a rule that ends where its own entries end.
+//! with the entry's exact value, else the narrowest address range, else the first wildcard in file
+//! order, else the child for any value. It never backtracks. A descriptor matches only a rule that
+//! ends where its own entries end.
 //!
-//! This is how envoyproxy/ratelimit matches, except that it takes the first matching prefix in the
-//! file instead of the longest.
+//! Apart from the ranges, this is how envoyproxy/ratelimit matches, and `ratelimitctl import`
+//! depends on that.
 
 use std::collections::BTreeMap;
 
-use super::rule::{DescriptorRule, EntryMatch, ValueMatch};
-use crate::policy::longest_prefix::longest_prefix;
+use super::rule::{DescriptorRule, EntryMatch, ValueMatch, Wildcard};
+use crate::policy::address::{AddressRange, longest_range};
 use crate::types::HeaderStyle;
 
 /// Maximum number of entries in a rule. A longer descriptor matches nothing.
@@ -23,7 +24,7 @@ pub struct DescriptorRules {
 }
 
 /// The rules of one domain.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct DomainRules {
     headers: HeaderStyle,
     rules: Vec<DescriptorRule>,
@@ -31,7 +32,15 @@ pub struct DomainRules {
     tree: RuleNode,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+impl PartialEq for DomainRules {
+    fn eq(&self, other: &Self) -> bool {
+        self.headers == other.headers && self.rules == other.rules
+    }
+}
+
+impl Eq for DomainRules {}
+
+#[derive(Debug, Clone, Default)]
 struct RuleNode {
     /// The index of the rule that ends here.
     rule: Option<usize>,
@@ -39,10 +48,14 @@ struct RuleNode {
     next: BTreeMap<String, RuleBranches>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Default)]
 struct RuleBranches {
     exact: BTreeMap<String, RuleNode>,
-    prefixes: BTreeMap<String, RuleNode>,
+    ranges: BTreeMap<AddressRange, RuleNode>,
+    /// Keyed by the pattern's text.
+    wildcards: BTreeMap<String, RuleNode>,
+    /// The keys of `wildcards` in file order, each with its compiled pattern.
+    wildcard_order: Vec<(String, Wildcard)>,
     any: Option<Box<RuleNode>>,
 }
 
@@ -101,6 +114,26 @@ impl DomainRules {
         }
         self.rules.get(node.rule?)
     }
+
+    /// Returns a wildcard of an earlier rule that matches whatever one of `rule`'s wildcards does,
+    /// and so hides it.
+    pub fn hiding_wildcard(&self, rule: &DescriptorRule) -> Option<&str> {
+        let mut node = &self.tree;
+        for entry in &rule.entries {
+            let branches = node.next.get(&entry.key)?;
+            node = match &entry.value {
+                ValueMatch::Exact(value) => branches.exact.get(value)?,
+                ValueMatch::Range(range) => branches.ranges.get(range)?,
+                ValueMatch::Any => branches.any.as_deref()?,
+                // Only a `*` matches a `*`, so a pattern that matches this text covers it.
+                ValueMatch::Wildcard(pattern) => match branches.first_wildcard(pattern)? {
+                    first if first == pattern => branches.wildcards.get(pattern)?,
+                    earlier => return Some(earlier),
+                },
+            };
+        }
+        None
+    }
 }
 
 impl RuleNode {
@@ -110,7 +143,14 @@ impl RuleNode {
         match &entry.value {
             ValueMatch::Any => children.any.get_or_insert_default(),
             ValueMatch::Exact(value) => children.exact.entry(value.clone()).or_default(),
-            ValueMatch::Prefix(prefix) => children.prefixes.entry(prefix.clone()).or_default(),
+            ValueMatch::Range(range) => children.ranges.entry(*range).or_default(),
+            ValueMatch::Wildcard(pattern) => {
+                if !children.wildcards.contains_key(pattern) {
+                    let compiled = Wildcard::new(pattern);
+                    children.wildcard_order.push((pattern.clone(), compiled));
+                }
+                children.wildcards.entry(pattern.clone()).or_default()
+            }
         }
     }
 }
@@ -119,7 +159,16 @@ impl RuleBranches {
     fn matching(&self, value: &str) -> Option<&RuleNode> {
         self.exact
             .get(value)
-            .or_else(|| longest_prefix(&self.prefixes, value))
+            // A pattern's own text is an exact match. Envoy Gateway sends route names with a `*`.
+            .or_else(|| self.wildcards.get(value))
+            .or_else(|| longest_range(&self.ranges, value))
+            .or_else(|| self.wildcards.get(self.first_wildcard(value)?))
             .or(self.any.as_deref())
+    }
+
+    fn first_wildcard(&self, value: &str) -> Option<&str> {
+        let mut wildcards = self.wildcard_order.iter();
+        let (text, _) = wildcards.find(|(_, pattern)| pattern.matches(value))?;
+        Some(text)
     }
 }

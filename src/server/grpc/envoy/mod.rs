@@ -15,6 +15,8 @@ mod response;
 #[cfg(test)]
 pub(super) mod tests;
 
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -32,7 +34,8 @@ use tonic::{Request, Response, Status};
 use self::response::{DAY_MS, DescriptorOutcome, build_response, is_degraded, is_over_limit};
 use super::call::{GrpcCheck, GrpcPolicy, call_timeout, decision_deadline, to_status};
 use crate::engine::{CheckMode, CheckResult};
-use crate::policy::descriptors::{DomainRules, RuleAction, join_values};
+use crate::policy::address::Ipv6Prefix;
+use crate::policy::descriptors::{DescriptorRule, DomainRules, RuleAction, join_values};
 use crate::protocol::client::{MAX_BATCH_SIZE, Namespace, WireDecision};
 use crate::protocol::error::WireError;
 use crate::server::auth::Caller;
@@ -106,15 +109,10 @@ impl RateLimitService for EnvoyService {
             let outcomes = vec![DescriptorOutcome::allowed(); request.descriptors.len()];
             return Ok(build_response(outcomes, HeaderStyle::None).into());
         };
-        let actions = request
-            .descriptors
-            .iter()
-            .map(|descriptor| {
-                plan(request, descriptor, domain)
-                    .inspect(|action| self.record_action(action, &request.domain))
-            })
-            .collect::<Result<Vec<_>, _>>()?;
+        let ipv6_prefix = self.dispatcher.backend().ipv6_prefix();
+        let actions = plan_request(request, domain, ipv6_prefix)?;
         for action in &actions {
+            self.record_action(action, &request.domain);
             if let DescriptorAction::Consume(check)
             | DescriptorAction::Report(check)
             | DescriptorAction::Refund(check) = action
@@ -427,20 +425,55 @@ fn validate(request: &RateLimitRequest) -> Result<(), Status> {
     Err(Status::invalid_argument(problem))
 }
 
-/// Maps a descriptor to its action.
+/// Maps each descriptor to its action. Fails, before anything is counted, if one is not permitted.
+fn plan_request(
+    request: &RateLimitRequest,
+    rules: &DomainRules,
+    ipv6_prefix: Ipv6Prefix,
+) -> Result<Vec<DescriptorAction>, Status> {
+    let find_rule = |descriptor: &RateLimitDescriptor| {
+        let entries = descriptor.entries.iter();
+        let entries: Vec<_> = entries.map(|e| (&*e.key, &*e.value)).collect();
+        rules.find(&entries)
+    };
+    let matched: Vec<_> = (request.descriptors.iter())
+        .map(|descriptor| (descriptor, find_rule(descriptor)))
+        .collect();
+    // As in envoyproxy/ratelimit, a rule that is replaced still replaces others, and a descriptor
+    // with a limit override takes no part.
+    let replaced: BTreeSet<&String> = matched
+        .iter()
+        .filter(|(descriptor, _)| descriptor.limit.is_none())
+        .filter_map(|(_, rule)| *rule)
+        .flat_map(|rule| &rule.replaces)
+        .collect();
+    let actions = matched.iter().map(|&(descriptor, rule)| {
+        let name = rule.and_then(|rule| rule.name.as_ref());
+        if descriptor.limit.is_none() && name.is_some_and(|name| replaced.contains(name)) {
+            return Ok(DescriptorAction::Unlimited);
+        }
+        plan(request, descriptor, rule, ipv6_prefix)
+    });
+    actions.collect()
+}
+
+/// Maps a descriptor, which matches `rule`, to its action.
 ///
-/// A descriptor with a limit override bypasses the rules and uses an inline policy, keyed by the
-/// domain and all its entries. If inline policies are disabled the call fails, because ignoring the
-/// override could over-admit.
+/// A descriptor with a limit override uses an inline policy instead of its rule's, keyed by the
+/// domain and all its entries, so it cannot touch a configured policy's counts. If inline policies
+/// are disabled the call fails, because ignoring the override could over-admit.
 fn plan(
     request: &RateLimitRequest,
     descriptor: &RateLimitDescriptor,
-    rules: &DomainRules,
+    rule: Option<&DescriptorRule>,
+    ipv6_prefix: Ipv6Prefix,
 ) -> Result<DescriptorAction, Status> {
-    let entries: Vec<(&str, &str)> = descriptor
-        .entries
-        .iter()
-        .map(|entry| (entry.key.as_str(), entry.value.as_str()))
+    // The engine groups only a key that is an address as a whole.
+    let values: Vec<Cow<'_, str>> = (descriptor.entries.iter())
+        .map(|entry| ipv6_prefix.group(&entry.value))
+        .collect();
+    let entries: Vec<(&str, &str)> = (descriptor.entries.iter().zip(&values))
+        .map(|(entry, value)| (&*entry.key, &**value))
         .collect();
     let (policy, key) = if let Some(limit) = descriptor.limit {
         let Some(policy) = override_policy(limit)? else {
@@ -452,7 +485,7 @@ fn plan(
             join_values([request.domain.as_str()].into_iter().chain(fields)),
         )
     } else {
-        let Some(rule) = rules.find(&entries) else {
+        let Some(rule) = rule else {
             return Ok(DescriptorAction::Unmatched);
         };
         match (&rule.action, rule.key(&entries)) {
@@ -472,6 +505,11 @@ fn plan(
     };
     let check = GrpcCheck::new(policy, key, cost);
     Ok(if descriptor.is_negative_hits {
+        if !rule.is_some_and(|rule| rule.allow_refunds) {
+            return Err(Status::permission_denied(
+                "is_negative_hits needs a matching rule with `allow_refunds = true` in limits.toml",
+            ));
+        }
         DescriptorAction::Refund(check)
     } else if descriptor.hits_addend.is_some() {
         DescriptorAction::Report(check)

@@ -1,33 +1,24 @@
-//! Collects the policies, Envoy rules and notes of an import.
+//! Collects the policies and Envoy rules of an import.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use distributed_rate_limiter::config::HeaderStyle;
+use distributed_rate_limiter::policy::address::Ipv6Prefix;
 use distributed_rate_limiter::policy::descriptors::{
-    DescriptorRule, DomainRules, EntryMatch, KeyTemplate, MAX_ENTRIES, RuleAction, ValueMatch,
+    DescriptorRule, DomainRules, EntryMatch, KeyTemplate, RuleAction, ValueMatch, join_values,
 };
-use distributed_rate_limiter::policy::{MAX_POLICY_NAME_BYTES, Policy, PolicySet, is_policy_name};
-use serde::Serialize;
+use distributed_rate_limiter::policy::{MAX_POLICY_NAME_BYTES, Policy, PolicySet};
+use xxhash_rust::xxh3::xxh3_64;
 
+use super::report::{ImportNote, Report};
 use crate::format::join;
 
 /// The upper bound of `max_policies`.
 const MAX_POLICIES: usize = 65_536;
 
-/// The space at the end of a policy name for a suffix such as `-65536`, which makes it unique.
-const NAME_SUFFIX_BYTES: usize = 6;
-
-/// Something in the input that was skipped or has a different meaning here.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct ImportNote {
-    pub(super) file: String,
-    pub(super) line: usize,
-    pub(super) message: String,
-}
-
 /// One entry of a descriptor.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DescriptorEntry {
     pub(super) matcher: EntryMatch,
     /// All matching values share one counter, instead of having one each.
@@ -36,52 +27,40 @@ pub(super) struct DescriptorEntry {
 
 #[derive(Debug)]
 pub(super) enum ImportedAction {
-    /// Adds `policy`. Without a `name`, it is named after the descriptor.
-    Limit {
-        policy: Box<Policy>,
-        name: Option<String>,
-    },
+    Limit(Box<Policy>),
     Unlimited,
     Blocked,
 }
 
+/// A [`DescriptorRule`] without its entries, and with its policy instead of the policy's name.
+#[derive(Debug)]
+pub(super) struct ImportedRule {
+    pub(super) action: ImportedAction,
+    pub(super) name: Option<String>,
+    pub(super) replaces: Vec<String>,
+}
+
+impl From<ImportedAction> for ImportedRule {
+    fn from(action: ImportedAction) -> Self {
+        Self {
+            action,
+            name: None,
+            replaces: Vec::new(),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct PolicySetBuilder {
-    current_file: String,
+    pub(super) report: Report,
     policies: BTreeMap<String, Policy>,
     domains: BTreeMap<String, Vec<DescriptorRule>>,
-    /// The domain and entries of every rule.
-    rule_matchers: BTreeSet<(String, Vec<EntryMatch>)>,
-    /// The name of each policy, by the domain and descriptor of its rule.
-    policy_names: BTreeMap<(String, Vec<DescriptorEntry>), String>,
-    notes: Vec<ImportNote>,
+    /// The descriptor of every rule, by its domain and entries.
+    descriptors: BTreeMap<(String, Vec<EntryMatch>), Vec<DescriptorEntry>>,
 }
 
 impl PolicySetBuilder {
-    /// Sets the file that the following notes refer to.
-    pub(super) fn start_file(&mut self, name: &str) {
-        name.clone_into(&mut self.current_file);
-    }
-
-    pub(super) fn note(&mut self, line: usize, message: impl Into<String>) {
-        self.notes.push(ImportNote {
-            file: self.current_file.clone(),
-            line,
-            message: message.into(),
-        });
-    }
-
-    /// Notes that a whole descriptor, limit or document is not imported.
-    pub(super) fn skip(&mut self, line: usize, reason: &str) {
-        self.note(line, format!("skipped: {reason}"));
-    }
-
-    /// Notes that a field is not imported, while the rest of its parent is.
-    pub(super) fn ignore_field(&mut self, line: usize, name: &str, reason: &str) {
-        self.note(line, format!("ignored `{name}`: {reason}"));
-    }
-
-    /// Adds a domain, even if it gets no rules.
+    /// Adds a domain, even if it gets no rules, and returns its rules so far.
     pub(super) fn add_domain(&mut self, domain: &str) -> &mut Vec<DescriptorRule> {
         self.domains.entry(domain.to_owned()).or_default()
     }
@@ -92,41 +71,37 @@ impl PolicySetBuilder {
         line: usize,
         domain: &str,
         descriptor: &[DescriptorEntry],
-        action: ImportedAction,
+        rule: ImportedRule,
     ) -> bool {
-        if descriptor.len() > MAX_ENTRIES {
-            self.skip(line, &format!("more than {MAX_ENTRIES} entries"));
+        let entries = matchers(descriptor);
+        let id = (domain.to_owned(), entries.clone());
+        if self.descriptors.contains_key(&id) {
+            let reason = "an earlier limit has the same entries";
+            self.report.skip(line, reason);
             return false;
         }
-        let needs_template = matches!(action, ImportedAction::Limit { .. })
-            && descriptor.iter().any(|entry| entry.shared);
-        let key = needs_template.then(|| shared_key(descriptor)).flatten();
-        if needs_template && key.is_none() {
-            self.skip(line, "its entry names cannot be used in a key template");
-            return false;
-        }
-        let entries: Vec<_> = descriptor.iter().map(|e| e.matcher.clone()).collect();
-        if !self
-            .rule_matchers
-            .insert((domain.to_owned(), entries.clone()))
-        {
-            self.skip(line, "an earlier limit has the same entries");
-            return false;
-        }
-        let action = match action {
+        let action = match rule.action {
             ImportedAction::Unlimited => RuleAction::Unlimited,
             ImportedAction::Blocked => RuleAction::Blocked,
-            ImportedAction::Limit { policy, name } => {
-                let name =
-                    self.unique_name(&name.unwrap_or_else(|| default_name(domain, &entries)));
+            ImportedAction::Limit(policy) => {
+                let is_shared = descriptor.iter().any(|entry| entry.shared);
+                let key = is_shared.then(|| shared_key(descriptor)).flatten();
+                if is_shared && key.is_none() {
+                    let reason = "its entry names cannot be used in a key template";
+                    self.report.skip(line, reason);
+                    return false;
+                }
+                let name = policy_name(domain, &entries);
                 self.policies.insert(name.clone(), *policy);
-                let rule = (domain.to_owned(), descriptor.to_vec());
-                self.policy_names.insert(rule, name.clone());
                 RuleAction::Limit { policy: name, key }
             }
         };
-        self.add_domain(domain)
-            .push(DescriptorRule { entries, action });
+        self.descriptors.insert(id, descriptor.to_vec());
+        self.add_domain(domain).push(DescriptorRule {
+            name: rule.name,
+            replaces: rule.replaces,
+            ..DescriptorRule::new(entries, action)
+        });
         true
     }
 
@@ -136,12 +111,14 @@ impl PolicySetBuilder {
         domain: &str,
         descriptor: &[DescriptorEntry],
     ) -> Option<&mut Policy> {
-        let rule = (domain.to_owned(), descriptor.to_vec());
-        self.policies.get_mut(self.policy_names.get(&rule)?)
+        let id = (domain.to_owned(), matchers(descriptor));
+        if self.descriptors.get(&id)? != descriptor {
+            return None;
+        }
+        self.policies.get_mut(&policy_name(domain, &id.1))
     }
 
-    /// Returns the policy set, and the notes sorted by file and line.
-    pub(super) fn finish(mut self) -> anyhow::Result<(PolicySet, Vec<ImportNote>)> {
+    pub(super) fn finish(self) -> anyhow::Result<(PolicySet, Vec<ImportNote>)> {
         let count = self.policies.len();
         ensure!(
             count <= MAX_POLICIES,
@@ -150,41 +127,37 @@ impl PolicySetBuilder {
         let mut set = PolicySet::default();
         set.max_policies = set.max_policies.max(count);
         set.policies = self.policies;
-        for (domain, rules) in self.domains {
+        // The originals count each IPv6 address separately.
+        set.ipv6_prefix = Ipv6Prefix::MAX;
+        for (domain, mut rules) in self.domains {
+            // Replacing a name that no rule has is harmless there, but an error here.
+            let names: BTreeSet<_> = rules.iter().filter_map(|r| r.name.clone()).collect();
+            for rule in &mut rules {
+                rule.replaces.retain(|name| names.contains(name));
+            }
             let rules = DomainRules::new(HeaderStyle::None, rules);
             set.descriptors.insert(domain, rules);
         }
-        self.notes
-            .sort_by(|a, b| (&a.file, a.line).cmp(&(&b.file, b.line)));
-        Ok((set, self.notes))
-    }
-
-    fn unique_name(&self, preferred: &str) -> String {
-        let mut name = sanitize_name(preferred);
-        let stem = name[..name.len().min(MAX_POLICY_NAME_BYTES - NAME_SUFFIX_BYTES)].to_owned();
-        let mut suffix = 1;
-        while self.policies.contains_key(&name) {
-            suffix += 1;
-            name = format!("{stem}-{suffix}");
-        }
-        name
+        Ok((set, self.report.into_notes()))
     }
 }
 
-/// Builds a key template in which each shared entry contributes its prefix instead of its value.
+pub(super) fn matchers(descriptor: &[DescriptorEntry]) -> Vec<EntryMatch> {
+    descriptor.iter().map(|e| e.matcher.clone()).collect()
+}
+
+/// Builds a key template in which each shared entry contributes its pattern instead of its value.
 /// Returns `None` if an entry's name cannot be written as a placeholder.
 fn shared_key(descriptor: &[DescriptorEntry]) -> Option<KeyTemplate> {
     let names = descriptor.iter().map(|entry| entry.matcher.key.as_str());
     let segments = descriptor.iter().enumerate().map(|(index, entry)| {
-        let name = &entry.matcher.key;
-        match &entry.matcher.value {
-            ValueMatch::Prefix(prefix) if entry.shared => {
-                format!("{}*", prefix.replace('{', "{{").replace('}', "}}"))
-            }
-            _ => match names.clone().take(index).filter(|n| n == name).count() {
-                0 => format!("{{{name}}}"),
-                earlier => format!("{{{name}#{}}}", earlier + 1),
-            },
+        let EntryMatch { key, value } = &entry.matcher;
+        if entry.shared || matches!(value, ValueMatch::Exact(_)) {
+            return value.to_string().replace('{', "{{").replace('}', "}}");
+        }
+        match names.clone().take(index).filter(|n| n == key).count() {
+            0 => format!("{{{key}}}"),
+            earlier => format!("{{{key}#{}}}", earlier + 1),
         }
     });
     let template = KeyTemplate::parse(&join(segments, "|")).ok()?;
@@ -194,29 +167,36 @@ fn shared_key(descriptor: &[DescriptorEntry]) -> Option<KeyTemplate> {
         .then_some(template)
 }
 
-/// Names a policy after its descriptor: `edge.generic_key:login.remote_address`.
-fn default_name(domain: &str, entries: &[EntryMatch]) -> String {
-    let parts = entries.iter().map(|EntryMatch { key, value }| match value {
-        ValueMatch::Exact(value) | ValueMatch::Prefix(value) => format!("{key}:{value}"),
-        ValueMatch::Any => key.clone(),
-    });
-    format!("{domain}.{}", join(parts, "."))
-}
-
-/// Replaces the characters that a policy name cannot contain, and truncates it.
-fn sanitize_name(text: &str) -> String {
-    let mut name = String::new();
-    for c in text.chars() {
-        if c.is_ascii_alphanumeric() || "-_.:".contains(c) {
-            name.push(c);
-        } else if !name.ends_with('-') {
-            name.push('-');
-        }
+/// Names a policy after its descriptor: `edge.generic_key:login.remote_address`. If that would be
+/// ambiguous or too long, it is shortened and followed by `::` and a hash.
+///
+/// Counts are stored under the name. It must therefore depend on no other rule, and this function
+/// must never change.
+fn policy_name(domain: &str, entries: &[EntryMatch]) -> String {
+    let mut words = vec![domain];
+    let mut identity = vec![domain];
+    let mut name = domain.to_owned();
+    for EntryMatch { key, value } in entries {
+        let (kind, text) = match value {
+            ValueMatch::Exact(text) => ("exact", Some(text.as_str())),
+            ValueMatch::Wildcard(text) => ("wildcard", Some(text.as_str())),
+            ValueMatch::Any => ("any", None),
+            ValueMatch::Range(_) => unreachable!("neither format has address ranges"),
+        };
+        identity.extend([key.as_str(), kind, text.unwrap_or_default()]);
+        words.push(key);
+        words.extend(text);
+        name.extend([".", key.as_str()]);
+        name.extend(text.into_iter().flat_map(|text| [":", text]));
     }
-    name.truncate(MAX_POLICY_NAME_BYTES);
-    if is_policy_name(&name) {
-        name
-    } else {
-        "limit".to_owned()
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    let is_word = |word: &&str| !word.is_empty() && word.chars().all(is_word_char);
+    if words.iter().all(is_word) && name.len() <= MAX_POLICY_NAME_BYTES {
+        return name;
     }
+    let hash = xxh3_64(join_values(identity.into_iter()).as_bytes());
+    let suffix = format!("::{hash:016x}");
+    let mut name = name.replace(|c| !is_word_char(c) && !".:".contains(c), "-");
+    name.truncate(MAX_POLICY_NAME_BYTES - suffix.len());
+    name + &suffix
 }

@@ -1,241 +1,223 @@
-//! Imports envoyproxy/ratelimit files, in which each document is a domain with a descriptor tree.
+//! Imports envoyproxy/ratelimit files, each of which is a domain with a tree of descriptors.
 //!
-//! A descriptor with a limit becomes a policy and a rule. A leaf without a limit becomes an
-//! `unlimited` rule, because in envoyproxy/ratelimit it shadows more general descriptors. Fixed
-//! windows become sliding windows.
+//! Rules match as that tree does, so the conversion is one to one: a descriptor with a limit becomes
+//! a policy and a rule. A leaf without a limit becomes an `unlimited` rule, because it hides more
+//! general descriptors.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distributed_rate_limiter::policy::descriptors::{EntryMatch, MAX_ENTRIES, ValueMatch};
 use distributed_rate_limiter::{Limit, Policy};
 
-use super::builder::{DescriptorEntry, ImportedAction, PolicySetBuilder};
+use super::builder::{DescriptorEntry, ImportedAction, ImportedRule, PolicySetBuilder};
+use super::report::Report;
+use super::search::InputFormat;
 use super::yaml::{YamlField, YamlNode};
 
-const DAY_MS: u64 = 86_400_000;
+pub(super) const ENVOY: InputFormat = InputFormat {
+    command: "envoy",
+    marker: "descriptors",
+    is_file,
+    is_limit,
+    expected: "a mapping with `domain` and `descriptors`",
+    import,
+};
 
-/// The units of envoyproxy/ratelimit, in milliseconds.
+const DAY: u64 = 86_400;
+
+/// The units of envoyproxy/ratelimit, in seconds.
 const UNITS: [(&str, u64); 7] = [
-    ("second", 1000),
-    ("minute", 60_000),
-    ("hour", 3_600_000),
-    ("day", DAY_MS),
-    ("week", 7 * DAY_MS),
-    ("month", 30 * DAY_MS),
-    ("year", 365 * DAY_MS),
+    ("second", 1),
+    ("minute", 60),
+    ("hour", 3600),
+    ("day", DAY),
+    ("week", 7 * DAY),
+    ("month", 30 * DAY),
+    ("year", 365 * DAY),
 ];
 
-pub(super) fn import(document: YamlNode<'_>, builder: &mut PolicySetBuilder) {
-    if document.is_null() {
+const ROOT_FIELDS: &[&str] = &["domain", "descriptors"];
+const DESCRIPTOR_FIELDS: &[&str] = &[
+    "key",
+    "value",
+    "rate_limit",
+    "descriptors",
+    "shadow_mode",
+    "share_threshold",
+    "quota_mode",
+    "metadata",
+    "detailed_metric",
+    "value_to_metric",
+];
+const LIMIT_FIELDS: &[&str] = &[
+    "unit",
+    "unit_multiplier",
+    "requests_per_unit",
+    "unlimited",
+    "name",
+    "replaces",
+];
+
+/// Top-level fields that mark a document as Helm values, which have fields of their own.
+const HELM_FIELDS: &[&str] = &["image", "replicaCount", "replicas", "resources", "service"];
+
+fn is_file(node: YamlNode<'_>, is_root: bool) -> bool {
+    let has_one_field = || node.fields().is_some_and(|fields| fields.len() == 1);
+    node.has("domain") && (node.has("descriptors") || (is_root && has_one_field()))
+}
+
+fn is_limit(node: YamlNode<'_>) -> bool {
+    node.has("key") && (node.has("rate_limit") || node.has("rateLimit") || node.has("descriptors"))
+}
+
+fn import(file: YamlNode<'_>, is_root: bool, builder: &mut PolicySetBuilder) {
+    if is_root && !HELM_FIELDS.iter().any(|name| file.has(name)) {
+        check_fields(file, &mut builder.report);
+    }
+    let Some(domain) = builder.report.required_text(file, "domain") else {
         return;
-    }
-    let Some(fields) = document.fields() else {
-        return builder.skip(document.line(), "expected `domain` and `descriptors`");
-    };
-    let (mut domain, mut descriptors) = (None, Vec::new());
-    for YamlField { name, line, value } in fields {
-        match name.as_str() {
-            "domain" => domain = value.text().filter(|text| !text.is_empty()),
-            "descriptors" => match value.items() {
-                Some(items) => descriptors = items,
-                None => builder.ignore_field(line, &name, "expected a list"),
-            },
-            _ => builder.ignore_field(line, &name, "unknown field"),
-        }
-    }
-    let Some(domain) = domain else {
-        return builder.skip(document.line(), "the document has no `domain`");
     };
     builder.add_domain(&domain);
-    import_siblings(descriptors, &domain, &[], builder);
+    import_children(file, &domain, &[], builder);
 }
 
-/// Imports the descriptors under `parents`, and their subtrees.
-fn import_siblings(
-    nodes: Vec<YamlNode<'_>>,
+/// Reports unknown fields. Like envoyproxy/ratelimit, it ignores a known field in the wrong place.
+fn check_fields(node: YamlNode<'_>, report: &mut Report) {
+    let known = [ROOT_FIELDS, DESCRIPTOR_FIELDS, LIMIT_FIELDS].concat();
+    report.deny_unknown_fields(node, &known);
+}
+
+/// Imports the descriptors of `parent`, whose own entries are `path`, and their subtrees.
+fn import_children(
+    parent: YamlNode<'_>,
     domain: &str,
-    parents: &[DescriptorEntry],
+    path: &[DescriptorEntry],
     builder: &mut PolicySetBuilder,
 ) {
-    let mut earlier_prefixes = Vec::new();
-    for node in nodes {
+    let mut seen = BTreeSet::new();
+    for node in builder.report.list(parent, "descriptors") {
         let line = node.line();
-        let Some(descriptor) = EnvoyDescriptor::parse(node, builder) else {
+        check_fields(node, &mut builder.report);
+        let Some(entry) = read_entry(node, &mut builder.report) else {
             continue;
         };
-        let value = match descriptor.value_match(&mut earlier_prefixes) {
-            Ok(value) => value,
-            Err(reason) => {
-                builder.skip(line, &reason);
-                continue;
+        if !seen.insert(entry.matcher.clone()) {
+            builder
+                .report
+                .error(line, "an earlier descriptor has the same key and value");
+            continue;
+        }
+        if path.len() == MAX_ENTRIES {
+            builder
+                .report
+                .skip(line, &format!("more than {MAX_ENTRIES} entries"));
+            continue;
+        }
+        report_unsupported(node, &mut builder.report);
+        let path = [path, &[entry]].concat();
+        let shadow = builder.report.flag(node, "shadow_mode");
+        let children = node.get("descriptors").and_then(|f| f.value.items());
+        let rule = match node.get("rate_limit") {
+            Some(field) => read_rate_limit(&field, shadow, &mut builder.report),
+            None if children.is_none_or(|items| items.is_empty()) => {
+                Some(ImportedAction::Unlimited.into())
             }
-        };
-        let mut path = parents.to_vec();
-        path.push(DescriptorEntry {
-            matcher: EntryMatch {
-                key: descriptor.key,
-                value,
-            },
-            shared: descriptor.share_threshold,
-        });
-        let action = match &descriptor.rate_limit {
-            Some(field) => parse_rate_limit(field, descriptor.shadow_mode, builder),
-            None if descriptor.children.is_empty() => Some(ImportedAction::Unlimited),
             None => None,
         };
-        if let Some(action) = action {
-            builder.add_rule(line, domain, &path, action);
+        if let Some(rule) = rule {
+            builder.add_rule(line, domain, &path, rule);
         }
-        if path.len() < MAX_ENTRIES {
-            import_siblings(descriptor.children, domain, &path, builder);
-        } else if !descriptor.children.is_empty() {
-            let reason = format!("its nested descriptors have more than {MAX_ENTRIES} entries");
-            builder.skip(line, &reason);
-        }
+        import_children(node, domain, &path, builder);
     }
 }
 
-#[derive(Debug, Default)]
-struct EnvoyDescriptor<'y> {
-    key: String,
-    value: Option<String>,
-    rate_limit: Option<YamlField<'y>>,
-    children: Vec<YamlNode<'y>>,
-    shadow_mode: bool,
-    share_threshold: bool,
+fn read_entry(node: YamlNode<'_>, report: &mut Report) -> Option<DescriptorEntry> {
+    let key = report.required_text(node, "key")?;
+    let value = report.text(node, "value");
+    // Envoy Gateway uses a route's name as both key and value, and sends it literally.
+    if key.contains('*') && value.as_ref() != Some(&key) {
+        let message = "a `*` in a key is a wildcard in envoyproxy/ratelimit, but literal here";
+        report.difference(node.line(), message);
+    }
+    // The original has no address ranges: a value that looks like one matches only its own text.
+    let value = match value {
+        None => ValueMatch::Any,
+        Some(text) if text.contains('*') => ValueMatch::Wildcard(text),
+        Some(text) => ValueMatch::Exact(text),
+    };
+    let shared = report.flag(node, "share_threshold");
+    if shared && !matches!(value, ValueMatch::Wildcard(_)) && !key.contains('*') {
+        report.error(node.line(), "`share_threshold` needs a `*` in the value");
+    }
+    let matcher = EntryMatch { key, value };
+    Some(DescriptorEntry { matcher, shared })
 }
 
-impl<'y> EnvoyDescriptor<'y> {
-    fn parse(node: YamlNode<'y>, builder: &mut PolicySetBuilder) -> Option<Self> {
-        let Some(fields) = node.fields() else {
-            builder.skip(node.line(), "expected a descriptor with a `key`");
-            return None;
-        };
-        let mut descriptor = Self::default();
-        for field in fields {
-            let mut ignore = |reason| builder.ignore_field(field.line, &field.name, reason);
-            let value = field.value;
-            match field.name.as_str() {
-                "key" => descriptor.key = value.text().unwrap_or_default(),
-                "value" => descriptor.value = value.text(),
-                "rate_limit" if !value.is_null() => descriptor.rate_limit = Some(field),
-                "descriptors" => match value.items() {
-                    Some(items) => descriptor.children = items,
-                    None => ignore("expected a list"),
-                },
-                "shadow_mode" => descriptor.shadow_mode = value.is_true(),
-                "share_threshold" => descriptor.share_threshold = value.is_true(),
-                "detailed_metric" | "value_to_metric" => {
-                    ignore("metrics never include descriptor values");
-                }
-                "quota_mode" if value.is_true() => ignore("the limit is enforced like any other"),
-                "rate_limit" | "quota_mode" => {}
-                _ => ignore("unknown field"),
-            }
-        }
-        if descriptor.key.is_empty() {
-            builder.skip(node.line(), "the descriptor has no `key`");
-            return None;
-        }
-        if descriptor.key.ends_with('*') && descriptor.value.is_none() {
-            builder.note(
-                node.line(),
-                "a `*` at the end of a key is imported literally",
-            );
-        }
-        Some(descriptor)
+/// Reports the settings that change responses and have no equivalent here. `detailed_metric` and
+/// `value_to_metric` only name metrics.
+fn report_unsupported(node: YamlNode<'_>, report: &mut Report) {
+    if report.flag(node, "quota_mode") {
+        let message = "`quota_mode` is not supported: the limit denies a request even if another \
+                       quota has room";
+        report.difference(node.line(), message);
     }
-
-    /// Converts `value`, or returns why a rule cannot express it.
-    ///
-    /// Among matching wildcards, envoyproxy/ratelimit takes the first and we take the longest. So a
-    /// wildcard that an earlier sibling covers must be dropped. `earlier_prefixes` holds the key
-    /// and prefix of those siblings.
-    fn value_match(
-        &self,
-        earlier_prefixes: &mut Vec<(String, String)>,
-    ) -> Result<ValueMatch, String> {
-        let Some(value) = self.value.as_deref().filter(|value| !value.is_empty()) else {
-            return Ok(ValueMatch::Any);
-        };
-        let prefix = value.strip_suffix('*');
-        if prefix.unwrap_or(value).contains('*') {
-            return Err("`*` is supported only at the end of a value".to_owned());
-        }
-        let Some(prefix) = prefix else {
-            return Ok(ValueMatch::Exact(value.to_owned()));
-        };
-        let covering = earlier_prefixes
-            .iter()
-            .find(|(key, earlier)| *key == self.key && prefix.starts_with(earlier.as_str()));
-        if let Some((_, earlier)) = covering {
-            return Err(format!("the earlier `{earlier}*` always matches first"));
-        }
-        earlier_prefixes.push((self.key.clone(), prefix.to_owned()));
-        Ok(match prefix {
-            "" => ValueMatch::Any,
-            prefix => ValueMatch::Prefix(prefix.to_owned()),
-        })
+    if let Some(field) = node.get("metadata")
+        && field.value.fields().is_none_or(|fields| !fields.is_empty())
+    {
+        let message = "`metadata` is not supported: it is not returned to Envoy";
+        report.difference(field.line, message);
     }
 }
 
-fn parse_rate_limit(
+fn read_rate_limit(
     field: &YamlField<'_>,
     shadow: bool,
-    builder: &mut PolicySetBuilder,
-) -> Option<ImportedAction> {
-    let Some(fields) = field.value.fields() else {
-        builder.skip(field.line, "`rate_limit` has no fields");
-        return None;
-    };
-    let (mut unit, mut permits, mut multiplier, mut unlimited) = (None, None, None, false);
-    for YamlField { name, line, value } in fields {
-        let mut ignore = |reason| builder.ignore_field(line, &name, reason);
-        match name.as_str() {
-            "unit" => unit = value.text(),
-            "requests_per_unit" => permits = value.text(),
-            "unit_multiplier" => multiplier = value.text(),
-            "unlimited" => unlimited = value.is_true(),
-            "name" => ignore("the policy is named after the descriptor"),
-            "replaces" => ignore("if both limits match, both apply"),
-            _ => ignore("unknown field"),
-        }
+    report: &mut Report,
+) -> Option<ImportedRule> {
+    let node = field.value;
+    check_fields(node, report);
+    let name = report.text(node, "name");
+    let mut replaces = Vec::new();
+    for item in report.list(node, "replaces") {
+        check_fields(item, report);
+        replaces.extend(report.required_text(item, "name"));
     }
-    if unlimited {
-        return Some(ImportedAction::Unlimited);
+    if name.as_ref().is_some_and(|name| replaces.contains(name)) {
+        report.error(field.line, "a limit cannot replace itself");
     }
-    let permits = match permits.as_deref().unwrap_or("0").parse::<u64>() {
-        Ok(0) if shadow => {
-            builder.note(
-                field.line,
-                "a limit of 0 in shadow mode is imported as unlimited",
-            );
-            return Some(ImportedAction::Unlimited);
-        }
-        Ok(0) => return Some(ImportedAction::Blocked),
-        Ok(permits) => permits,
-        Err(_) => {
-            builder.skip(field.line, "`requests_per_unit` must be an integer");
+    let unit = report.text(node, "unit").unwrap_or_default();
+    let unit = UNITS.iter().find(|(n, _)| n.eq_ignore_ascii_case(&unit));
+    let permits = report.integer(node, "requests_per_unit").unwrap_or(0);
+    let multiplier = report.integer(node, "unit_multiplier").unwrap_or(1).max(1);
+    let action = match (report.flag(node, "unlimited"), unit) {
+        (true, None) => ImportedAction::Unlimited,
+        (true, Some(_)) => {
+            report.error(field.line, "`unlimited` cannot have a `unit`");
             return None;
         }
+        (false, None) => {
+            let message = "`rate_limit` needs `unlimited: true`, or a `unit` of second, minute, \
+                           hour, day, week, month or year";
+            report.error(field.line, message);
+            return None;
+        }
+        (false, Some(_)) if permits == 0 && shadow => ImportedAction::Unlimited,
+        (false, Some(_)) if permits == 0 => ImportedAction::Blocked,
+        (false, Some((_, seconds))) => {
+            let window = Duration::from_secs(seconds.saturating_mul(multiplier));
+            let Ok(limit) = Limit::new(permits, window) else {
+                report.skip(field.line, "the window is longer than 366 days");
+                return None;
+            };
+            let mut policy = Box::new(Policy::new(limit));
+            policy.shadow = shadow;
+            ImportedAction::Limit(policy)
+        }
     };
-    let unit = unit.unwrap_or_default();
-    let limit = window_ms(&unit, multiplier.as_deref())
-        .and_then(|window_ms| Limit::new(permits, Duration::from_millis(window_ms)).ok());
-    let Some(limit) = limit else {
-        let reason = format!("the unit `{unit}` does not give a window of 1 ms to 366 days");
-        builder.skip(field.line, &reason);
-        return None;
-    };
-    let mut policy = Box::new(Policy::new(limit));
-    policy.shadow = shadow;
-    Some(ImportedAction::Limit { policy, name: None })
-}
-
-fn window_ms(unit: &str, multiplier: Option<&str>) -> Option<u64> {
-    let (_, unit_ms) = UNITS
-        .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
-    let multiplier: u64 = multiplier.unwrap_or("1").parse().ok()?;
-    unit_ms.checked_mul(multiplier.max(1))
+    Some(ImportedRule {
+        action,
+        name,
+        replaces,
+    })
 }

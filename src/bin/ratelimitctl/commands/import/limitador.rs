@@ -2,89 +2,155 @@
 //!
 //! In Limitador, a limit applies to every request that satisfies its conditions and has its
 //! variables, whatever else the request contains. Here a rule matches only a descriptor with
-//! exactly those entries, conditions first. Each imported limit gets a note saying so.
+//! exactly those entries, conditions first. That is a difference for every limit, and whether it
+//! matters depends on Envoy's configuration, which the import cannot see.
 //!
 //! Only variables create separate counters: all values that satisfy a condition share one.
 
 use std::time::Duration;
 
 use distributed_rate_limiter::policy::MAX_LIMITS;
-use distributed_rate_limiter::policy::descriptors::{EntryMatch, ValueMatch};
+use distributed_rate_limiter::policy::descriptors::{
+    EntryMatch, MAX_ENTRIES, ValueMatch, Wildcard,
+};
 use distributed_rate_limiter::{Limit, Limits, Policy};
 
-use super::builder::{DescriptorEntry, ImportedAction, PolicySetBuilder};
-use super::yaml::{YamlField, YamlNode};
+use super::builder::{DescriptorEntry, ImportedAction, PolicySetBuilder, matchers};
+use super::report::Report;
+use super::search::InputFormat;
+use super::yaml::YamlNode;
 use crate::format::{descriptor_entries, escape_truncated};
 
-pub(super) fn import(document: YamlNode<'_>, builder: &mut PolicySetBuilder) {
-    let Some(items) = document.items() else {
-        return builder.skip(document.line(), "expected a list of limits");
-    };
-    for item in items {
-        if let Err(reason) = import_limit(item, builder) {
-            builder.skip(item.line(), &reason);
+pub(super) const LIMITADOR: InputFormat = InputFormat {
+    command: "limitador",
+    marker: "max_value",
+    is_file: |node, _| node.items().into_iter().flatten().any(is_limit),
+    is_limit,
+    expected: "a list of limits",
+    import,
+};
+
+const FIELDS: &[&str] = &[
+    "namespace",
+    "max_value",
+    "seconds",
+    "conditions",
+    "variables",
+    "name",
+    "id",
+];
+
+const MAX_QUOTED_CHARS: usize = 200;
+
+fn is_limit(node: YamlNode<'_>) -> bool {
+    node.has("namespace") && (node.has("max_value") || node.has("seconds"))
+}
+
+fn import(file: YamlNode<'_>, _is_root: bool, builder: &mut PolicySetBuilder) {
+    for node in file.items().into_iter().flatten() {
+        if let Some(limit) = read_limit(node, &mut builder.report)
+            && let Err(reason) = add_limit(node.line(), &limit, builder)
+        {
+            builder.report.skip(node.line(), &reason);
         }
     }
 }
 
+#[derive(Debug)]
+struct LimitadorLimit {
+    namespace: String,
+    permits: u64,
+    seconds: u64,
+    descriptor: Vec<DescriptorEntry>,
+}
+
+fn read_limit(node: YamlNode<'_>, report: &mut Report) -> Option<LimitadorLimit> {
+    report.deny_unknown_fields(node, FIELDS);
+    let namespace = report.required_text(node, "namespace");
+    let [permits, seconds] = ["max_value", "seconds"].map(|name| {
+        report.required_text(node, name)?;
+        report.integer(node, name)
+    });
+    let conditions = parse_list(node, "conditions", parse_condition, report);
+    let variables = parse_list(node, "variables", parse_variable, report);
+    Some(LimitadorLimit {
+        namespace: namespace?,
+        permits: permits?,
+        seconds: seconds?,
+        descriptor: build_descriptor(conditions?, variables?),
+    })
+}
+
 /// Returns the reason if the limit cannot be imported.
-fn import_limit(node: YamlNode<'_>, builder: &mut PolicySetBuilder) -> Result<(), String> {
-    let (mut namespace, mut name, mut permits, mut seconds) = (None, None, None, None);
-    let (mut conditions, mut variables) = (Some(Vec::new()), Some(Vec::new()));
-    for field in node.fields().ok_or("expected a limit with its fields")? {
-        let integer = || field.value.text()?.parse::<u64>().ok();
-        match field.name.as_str() {
-            "namespace" => namespace = field.value.text().filter(|text| !text.is_empty()),
-            "max_value" => permits = integer(),
-            "seconds" => seconds = integer(),
-            "name" | "id" => name = name.or_else(|| field.value.text()),
-            "conditions" => conditions = parse_list(&field, parse_condition, builder),
-            "variables" => variables = parse_list(&field, parse_variable, builder),
-            _ => builder.ignore_field(field.line, &field.name, "unknown field"),
-        }
-    }
-    let namespace = namespace.ok_or("the limit has no `namespace`")?;
-    let (conditions, variables) = conditions
-        .zip(variables)
-        .ok_or("without the unsupported expression, the limit would apply too broadly")?;
-    let descriptor = build_descriptor(conditions, variables);
+fn add_limit(
+    line: usize,
+    source: &LimitadorLimit,
+    builder: &mut PolicySetBuilder,
+) -> Result<(), String> {
+    let (namespace, descriptor) = (&source.namespace, &source.descriptor);
     if descriptor.is_empty() {
         let reason = "the limit applies to the whole namespace; make Envoy send a constant entry \
                       and write a rule for that";
         return Err(reason.to_owned());
     }
-    let (permits, seconds) = permits
-        .zip(seconds)
-        .ok_or("`max_value` and `seconds` must be integers")?;
-    let limit = Limit::new(permits.max(1), Duration::from_secs(seconds))
+    if descriptor.len() > MAX_ENTRIES {
+        return Err(format!("more than {MAX_ENTRIES} entries"));
+    }
+    let limit = Limit::new(source.permits.max(1), Duration::from_secs(source.seconds))
         .map_err(|_| "the window must be from 1 second to 366 days")?;
-
-    let action = if permits == 0 {
+    let action = if source.permits == 0 {
         ImportedAction::Blocked
-    } else if let Some(policy) = builder.policy_for(&namespace, &descriptor) {
+    } else if let Some(policy) = builder.policy_for(namespace, descriptor) {
         let limits = [policy.limits.as_slice(), &[limit]].concat();
         policy.limits = Limits::new(limits)
             .ok_or_else(|| format!("more than {MAX_LIMITS} limits have the same entries"))?;
         return Ok(());
     } else {
-        let policy = Box::new(Policy::new(limit));
-        ImportedAction::Limit { policy, name }
+        ImportedAction::Limit(Box::new(Policy::new(limit)))
     };
-    if builder.add_rule(node.line(), &namespace, &descriptor, action) {
-        let entries: Vec<_> = descriptor.into_iter().map(|entry| entry.matcher).collect();
+    let entries = matchers(descriptor);
+    let rules = builder.add_domain(namespace);
+    let rival = rules.iter().find(|rule| compete(&rule.entries, &entries));
+    let rival = rival.map(|rule| quote(&rule.entries));
+    if builder.add_rule(line, namespace, descriptor, action.into()) {
         let message = format!(
             "applies only to descriptors with exactly these entries, in this order: {}",
-            descriptor_entries(&entries)
+            quote(&entries)
         );
-        builder.note(node.line(), message);
+        builder.report.difference(line, &message);
+        if let Some(rival) = rival {
+            let message = format!(
+                "overlaps the limit for {rival}; a descriptor gets only the rule that takes \
+                 precedence, whereas Limitador applies every limit"
+            );
+            builder.report.difference(line, &message);
+        }
     }
     Ok(())
+}
+
+fn quote(entries: &[EntryMatch]) -> String {
+    escape_truncated(&descriptor_entries(entries), MAX_QUOTED_CHARS)
+}
+
+/// Returns whether one value can match both rules at the first entry where they differ. The lookup
+/// then follows only one of them.
+fn compete(one: &[EntryMatch], other: &[EntryMatch]) -> bool {
+    let covers = |wide: &ValueMatch, narrow: &ValueMatch| {
+        !matches!(wide, ValueMatch::Exact(_))
+            && Wildcard::new(&wide.to_string()).matches(&narrow.to_string())
+    };
+    let fork = one.iter().zip(other).find(|(a, b)| a != b);
+    fork.is_some_and(|(a, b)| {
+        a.key == b.key && (covers(&a.value, &b.value) || covers(&b.value, &a.value))
+    })
 }
 
 /// Returns the entries of the conditions, followed by the variables that have no condition.
 fn build_descriptor(conditions: Vec<EntryMatch>, variables: Vec<String>) -> Vec<DescriptorEntry> {
     let condition_entry = |matcher: EntryMatch| DescriptorEntry {
-        shared: matches!(matcher.value, ValueMatch::Prefix(_)) && !variables.contains(&matcher.key),
+        shared: matches!(matcher.value, ValueMatch::Wildcard(_))
+            && !variables.contains(&matcher.key),
         matcher,
     };
     let mut entries: Vec<_> = conditions.into_iter().map(condition_entry).collect();
@@ -102,22 +168,20 @@ fn build_descriptor(conditions: Vec<EntryMatch>, variables: Vec<String>) -> Vec<
 
 /// Parses a list of expressions. If any is unsupported, notes each such one and returns `None`.
 fn parse_list<T>(
-    field: &YamlField<'_>,
+    limit: YamlNode<'_>,
+    name: &str,
     parse: fn(&str) -> Option<T>,
-    builder: &mut PolicySetBuilder,
+    report: &mut Report,
 ) -> Option<Vec<T>> {
-    let Some(items) = field.value.items() else {
-        builder.note(field.line, format!("`{}` must be a list", field.name));
-        return None;
-    };
+    let items = report.list(limit, name);
     let mut parsed = Vec::new();
     for item in &items {
         let text = item.text().unwrap_or_default();
         if let Some(value) = parse(&text) {
             parsed.push(value);
         } else {
-            let text = escape_truncated(&text, 80);
-            builder.note(item.line(), format!("unsupported expression: {text}"));
+            let text = escape_truncated(&text, MAX_QUOTED_CHARS);
+            report.skip(item.line(), &format!("unsupported expression: {text}"));
         }
     }
     (parsed.len() == items.len()).then_some(parsed)
@@ -135,10 +199,10 @@ fn parse_condition(text: &str) -> Option<EntryMatch> {
         });
     }
     let (variable, argument) = text.trim().split_once(".startsWith(")?;
-    let prefix = unquote(argument.strip_suffix(')')?).filter(|prefix| !prefix.is_empty())?;
+    let prefix = unquote(argument.strip_suffix(')')?).filter(|prefix| !prefix.contains('*'))?;
     Some(EntryMatch {
         key: parse_variable(variable)?,
-        value: ValueMatch::Prefix(prefix.to_owned()),
+        value: ValueMatch::Wildcard(format!("{prefix}*")),
     })
 }
 

@@ -3,6 +3,8 @@
 mod builder;
 mod envoy;
 mod limitador;
+mod report;
+mod search;
 #[cfg(test)]
 mod tests;
 mod yaml;
@@ -12,25 +14,29 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use builder::{ImportNote, PolicySetBuilder};
+use builder::PolicySetBuilder;
 use clap::Subcommand;
 use distributed_rate_limiter::config::render_policies;
-use saphyr::{LoadableYamlNode, MarkedYaml};
+use envoy::ENVOY;
+use limitador::LIMITADOR;
+use report::{ImportNote, NoteKind};
+use search::InputFormat;
 use serde::Serialize;
-use yaml::YamlNode;
+use yaml::YamlText;
 
 use crate::error::{CliError, Exit};
-use crate::format::join;
+use crate::format::{join, plural};
 use crate::output::{self, Output, Page, Render};
 
 const HELP: &str = "\
 Examples:
   ratelimitctl import envoy config/*.yaml > limits.toml
-  ratelimitctl import limitador limits.yaml > limits.toml
-  ratelimitctl config validate limits.toml
+  kubectl get configmap ratelimit -o yaml | ratelimitctl import envoy /dev/stdin > limits.toml
+  ratelimitctl import limitador --allow-lossy limits.yaml > limits.toml
 
-Prints a complete limits.toml. Anything that cannot be converted exactly is reported on stderr, with
-its file and line. Review these notes before you apply the result.";
+Prints a complete limits.toml that behaves like the input, except that its windows slide and denied
+requests are not counted. If the input is invalid or cannot be converted exactly, it prints the
+reasons on stderr instead and exits with 1. Files inside ConfigMaps and Helm values are found too.";
 
 const MAX_FILE_BYTES: usize = 16 << 20;
 
@@ -39,6 +45,9 @@ const MAX_FILE_BYTES: usize = 16 << 20;
 pub(crate) struct ImportArgs {
     #[command(subcommand)]
     command: ImportCommand,
+    /// Print the result even if it behaves differently from the input
+    #[arg(long, global = true)]
+    allow_lossy: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -59,46 +68,45 @@ enum ImportCommand {
     },
 }
 
-#[derive(Debug, Clone, Copy)]
-enum InputFormat {
-    Envoy,
-    Limitador,
-}
-
 impl ImportArgs {
     pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
         let (paths, format) = match self.command {
-            ImportCommand::Envoy { files } => (files, InputFormat::Envoy),
-            ImportCommand::Limitador { files } => (files, InputFormat::Limitador),
+            ImportCommand::Envoy { files } => (files, &ENVOY),
+            ImportCommand::Limitador { files } => (files, &LIMITADOR),
         };
         let files: anyhow::Result<Vec<_>> = paths.iter().map(|p| InputFile::read(p)).collect();
         let files = files.map_err(CliError::usage)?;
         let result = convert(&files, format).map_err(CliError::usage)?;
-        if !result.is_empty {
-            output.print(&result)?;
-        }
         for note in &result.notes {
-            output::eprint_line(&format!("{}:{}: {}", note.file, note.line, note.message));
+            let kind = match note.kind {
+                NoteKind::Error => "error",
+                NoteKind::Difference => "difference",
+            };
+            let (file, line, message) = (&note.file, note.line, &note.message);
+            output::eprint_line(&format!("{file}:{line}: {kind}: {message}"));
         }
-        if result.is_empty {
-            return Err(nothing_imported(&files, format));
+        if result.is_empty && result.notes.is_empty() {
+            return Err(nothing_found(&files));
         }
+        result.accept(self.allow_lossy)?;
+        output.print(&result)?;
         Ok(Exit::Success)
     }
 }
 
-/// Builds the error for an empty result, and suggests the other format if that would work.
-fn nothing_imported(files: &[InputFile], format: InputFormat) -> CliError {
+/// Builds the error for input without limits, and suggests the other format if that finds any.
+fn nothing_found(files: &[InputFile]) -> CliError {
     let names = join(files.iter().map(|file| &file.name), " ");
     let error = CliError::message(Exit::Usage, format!("nothing in {names} could be imported"));
-    let (other, command) = match format {
-        InputFormat::Envoy => (InputFormat::Limitador, "limitador"),
-        InputFormat::Limitador => (InputFormat::Envoy, "envoy"),
+    let finds_any = |format: &&InputFormat| {
+        convert(files, format).is_ok_and(|result| !result.is_empty || !result.notes.is_empty())
     };
-    if convert(files, other).is_ok_and(|result| !result.is_empty) {
-        return error.hint(format!("try `ratelimitctl import {command} {names}`"));
+    match [&ENVOY, &LIMITADOR].into_iter().find(finds_any) {
+        Some(InputFormat { command, .. }) => {
+            error.hint(format!("try `ratelimitctl import {command} {names}`"))
+        }
+        None => error,
     }
-    error
 }
 
 #[derive(Debug)]
@@ -125,21 +133,13 @@ impl InputFile {
     }
 }
 
-/// Converts all YAML documents in `files` to one `limits.toml`.
-fn convert(files: &[InputFile], format: InputFormat) -> anyhow::Result<ImportOutput> {
+/// Converts all configuration files in `files` to one `limits.toml`.
+fn convert(files: &[InputFile], format: &InputFormat) -> anyhow::Result<ImportOutput> {
     let mut builder = PolicySetBuilder::default();
     for InputFile { name, text } in files {
-        builder.start_file(name);
-        let chars: Vec<char> = text.chars().collect();
-        let documents =
-            MarkedYaml::load_from_str(text).with_context(|| format!("cannot import {name}"))?;
-        for document in &documents {
-            let document = YamlNode::new(document, &chars);
-            match format {
-                InputFormat::Envoy => envoy::import(document, &mut builder),
-                InputFormat::Limitador => limitador::import(document, &mut builder),
-            }
-        }
+        builder.report.start_file(name);
+        let text = YamlText::parse(text).with_context(|| format!("cannot import {name}"))?;
+        format.import_all(&text, &mut builder);
     }
     let (set, notes) = builder.finish()?;
     Ok(ImportOutput {
@@ -156,6 +156,24 @@ struct ImportOutput {
     notes: Vec<ImportNote>,
     #[serde(skip)]
     is_empty: bool,
+}
+
+impl ImportOutput {
+    /// Fails unless the result may be used.
+    fn accept(&self, allow_lossy: bool) -> Result<(), CliError> {
+        let refuse = |message: String| CliError::message(Exit::Negative, message);
+        let errors = self.notes.iter().filter(|n| n.kind == NoteKind::Error);
+        match (errors.count() as u64, self.notes.len() as u64) {
+            (errors @ 1.., _) => Err(refuse(format!("the input has {}", plural(errors, "error")))),
+            _ if self.is_empty => Err(refuse("none of the limits can be imported".to_owned())),
+            (_, differences @ 1..) if !allow_lossy => {
+                let differences = plural(differences, "difference");
+                let error = refuse(format!("the result would have {differences} in behaviour"));
+                Err(error.hint("change the input, or accept the result with --allow-lossy"))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 impl Render for ImportOutput {

@@ -1,12 +1,42 @@
 //! YAML nodes with line numbers. Scalars keep their source text, so `0123` does not become `123`.
 
-use saphyr::{MarkedYaml, Scalar, YamlData};
+use saphyr::{LoadableYamlNode, MarkedYaml, Scalar, ScanError, YamlData};
+
+/// The documents of a file, or of a string inside one.
+#[derive(Debug)]
+pub(super) struct YamlText {
+    documents: Vec<MarkedYaml<'static>>,
+    /// The source text. Spans count characters, not bytes.
+    chars: Vec<char>,
+    /// The lines of the file that the text starts and ends on.
+    first_line: usize,
+    last_line: usize,
+}
+
+impl YamlText {
+    pub(super) fn parse(text: &str) -> Result<Self, ScanError> {
+        Ok(Self {
+            documents: MarkedYaml::load_from_str(text)?,
+            chars: text.chars().collect(),
+            first_line: 1,
+            last_line: usize::MAX,
+        })
+    }
+
+    pub(super) fn documents(&self) -> impl Iterator<Item = YamlNode<'_>> {
+        (self.documents.iter()).map(|yaml| YamlNode { yaml, source: self })
+    }
+
+    /// Converts a line of the text to one of the file. A quoted string has fewer lines there.
+    fn line_in_file(&self, line: usize) -> usize {
+        (self.first_line + line.saturating_sub(1)).min(self.last_line)
+    }
+}
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct YamlNode<'y> {
-    yaml: &'y MarkedYaml<'y>,
-    /// The text of the file. Spans count characters, not bytes.
-    source: &'y [char],
+    yaml: &'y MarkedYaml<'static>,
+    source: &'y YamlText,
 }
 
 /// An entry of a mapping.
@@ -19,15 +49,20 @@ pub(super) struct YamlField<'y> {
 }
 
 impl<'y> YamlNode<'y> {
-    pub(super) const fn new(yaml: &'y MarkedYaml<'y>, source: &'y [char]) -> Self {
-        Self { yaml, source }
-    }
-
     pub(super) fn line(self) -> usize {
-        self.yaml.span.start.line()
+        self.source.line_in_file(self.yaml.span.start.line())
     }
 
-    pub(super) const fn is_null(self) -> bool {
+    /// Parses the content of a string as YAML.
+    pub(super) fn parse_embedded(self) -> Result<YamlText, ScanError> {
+        Ok(YamlText {
+            first_line: self.line(),
+            last_line: self.source.line_in_file(self.yaml.span.end.line()),
+            ..YamlText::parse(&self.text().unwrap_or_default())?
+        })
+    }
+
+    const fn is_null(self) -> bool {
         matches!(self.yaml.data, YamlData::Value(Scalar::Null))
     }
 
@@ -47,9 +82,32 @@ impl<'y> YamlNode<'y> {
     }
 
     /// Also accepts the spellings of YAML 1.1.
-    pub(super) fn is_true(self) -> bool {
-        let text = self.text().unwrap_or_default().to_lowercase();
-        matches!(text.as_str(), "true" | "yes" | "on" | "y")
+    pub(super) fn boolean(self) -> Option<bool> {
+        match self.text()?.to_lowercase().as_str() {
+            "true" | "yes" | "on" | "y" => Some(true),
+            "false" | "no" | "off" | "n" => Some(false),
+            _ => None,
+        }
+    }
+
+    /// Rejects a leading zero, which means octal in YAML 1.1 but not in 1.2.
+    pub(super) fn integer(self) -> Option<u64> {
+        let digits = self.text()?.replace('_', "");
+        let is_decimal = digits == "0" || !digits.starts_with('0');
+        digits.parse().ok().filter(|_| is_decimal)
+    }
+
+    /// Returns whether this is a mapping with such a field, even a null one.
+    pub(super) fn has(self, name: &str) -> bool {
+        let mut fields = self.fields().into_iter().flatten();
+        fields.any(|field| field.name == name)
+    }
+
+    /// Returns a field of a mapping, unless it is null. Of several, the last one wins, as in
+    /// envoyproxy/ratelimit.
+    pub(super) fn get(self, name: &str) -> Option<YamlField<'y>> {
+        let field = self.fields()?.into_iter().rfind(|f| f.name == name)?;
+        (!field.value.is_null()).then_some(field)
     }
 
     /// Returns the items of a list. Null counts as an empty list.
@@ -61,8 +119,7 @@ impl<'y> YamlNode<'y> {
         }
     }
 
-    /// Returns the entries of a mapping, with merge keys (`<<`) expanded in place. If a name occurs
-    /// twice, the caller should let the last one win, as envoyproxy/ratelimit does.
+    /// Returns the entries of a mapping, with merge keys (`<<`) expanded in place.
     pub(super) fn fields(self) -> Option<Vec<YamlField<'y>>> {
         let YamlData::Mapping(mapping) = &self.yaml.data else {
             return None;
@@ -82,14 +139,17 @@ impl<'y> YamlNode<'y> {
         Some(fields)
     }
 
-    const fn child(self, yaml: &'y MarkedYaml<'y>) -> Self {
+    const fn child(self, yaml: &'y MarkedYaml<'static>) -> Self {
         Self { yaml, ..self }
     }
 
     /// Returns a number or boolean as written, without its anchor. Returns `None` for an alias.
     fn source_text(self) -> Option<String> {
         let span = &self.yaml.span;
-        let chars = self.source.get(span.start.index()..span.end.index())?;
+        let chars = self
+            .source
+            .chars
+            .get(span.start.index()..span.end.index())?;
         let text = String::from_iter(chars);
         let last_word = text.split_whitespace().next_back()?;
         (!last_word.starts_with('*')).then(|| last_word.to_owned())

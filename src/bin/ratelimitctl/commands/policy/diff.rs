@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use distributed_rate_limiter::policy::descriptors::{
-    DescriptorRules, DomainRules, EntryMatch, RuleAction,
+    DescriptorRule, DescriptorRules, DomainRules, EntryMatch, RuleAction, ValueMatch,
 };
 use distributed_rate_limiter::policy::{Durability, OnFailure, Policy, PolicySet};
 use serde::Serialize;
@@ -108,29 +108,52 @@ fn diff_rules(domain: &str, old: &DomainRules, new: &DomainRules) -> Vec<String>
         let entries = escape_truncated(&descriptor_entries(entries), MAX_ENTRIES_CHARS);
         format!("{domain} ({entries})")
     }));
-    if details.is_empty() {
+    if wildcard_order(old, new) != wildcard_order(new, old) {
+        details.push(format!(
+            "{domain} rules with wildcards reordered; the first match wins"
+        ));
+    } else if details.is_empty() {
         details.push(format!("{domain} rules reordered, which has no effect"));
     }
     details
 }
 
-/// Describes the action of each rule, by the entries that the rule matches.
+/// Lists, in order, the entries of the rules with a wildcard that `other` has too.
+fn wildcard_order<'a>(domain: &'a DomainRules, other: &DomainRules) -> Vec<&'a Vec<EntryMatch>> {
+    let common: BTreeSet<_> = other.rules().iter().map(|rule| &rule.entries).collect();
+    let is_wildcard = |entry: &EntryMatch| matches!(entry.value, ValueMatch::Wildcard(_));
+    let rules = domain.rules().iter().map(|rule| &rule.entries);
+    rules
+        .filter(|entries| entries.iter().any(is_wildcard) && common.contains(entries))
+        .collect()
+}
+
+/// Describes each rule, by the entries that it matches.
 fn actions(domain: &DomainRules) -> BTreeMap<&[EntryMatch], String> {
-    let describe = |action: &RuleAction| match action {
+    let rules = domain.rules().iter();
+    rules
+        .map(|rule| (rule.entries.as_slice(), describe_rule(rule)))
+        .collect()
+}
+
+fn describe_rule(rule: &DescriptorRule) -> String {
+    let escape = |text: &str| escape_truncated(text, MAX_KEY_CHARS);
+    let mut parts = vec![match &rule.action {
         RuleAction::Limit { policy, key } => match key {
-            Some(key) => {
-                let key = escape_truncated(key.as_str(), MAX_KEY_CHARS);
-                format!("policy {policy} by {key}")
-            }
+            Some(key) => format!("policy {policy} by {}", escape(key.as_str())),
             None => format!("policy {policy}"),
         },
         RuleAction::Unlimited => "unlimited".to_owned(),
         RuleAction::Blocked => "blocked".to_owned(),
-    };
-    let rules = domain.rules().iter();
-    rules
-        .map(|rule| (rule.entries.as_slice(), describe(&rule.action)))
-        .collect()
+    }];
+    parts.extend(rule.name.iter().map(|n| format!("named {}", escape(n))));
+    parts.extend(
+        rule.replaces
+            .iter()
+            .map(|n| format!("replaces {}", escape(n))),
+    );
+    parts.extend(rule.allow_refunds.then(|| "allows refunds".to_owned()));
+    parts.join(", ")
 }
 
 /// Lists the limits of a policy and the settings that differ from their defaults.
@@ -292,6 +315,15 @@ mod tests {
         assert_eq!(
             changes(&old, &[domain, path_rule, ip_rule].concat()),
             ["Changed -: envoy \"edge\" rules reordered, which has no effect"]
+        );
+        let other_path = path_rule.replace("/x*", "*y");
+        assert_eq!(
+            changes(
+                &[domain, ip_rule, path_rule, &other_path].concat(),
+                &[domain, ip_rule, "allow_refunds = true\n", &other_path, path_rule].concat(),
+            ),
+            ["Changed -: envoy \"edge\" (ip) policy a → policy a, allows refunds; \
+              envoy \"edge\" rules with wildcards reordered; the first match wins"]
         );
     }
 }

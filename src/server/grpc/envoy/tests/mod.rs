@@ -2,6 +2,7 @@
 //!
 //! Responses are summarized as `OK` or `OVER`, followed for each descriptor by `ok` or `over` and
 //! `remaining/limit UNIT`.
+mod rules;
 mod timeouts;
 
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
@@ -39,6 +40,7 @@ const LIMITS: &str = r#"
     [[envoy.rule]]
     match = [{ key = "remote_address" }]
     policy = "address"
+    allow_refunds = true
     [[envoy.rule]]
     match = [{ key = "remote_address", value = "10.*" }]
     unlimited = true

@@ -31,6 +31,7 @@ const LIMITS: &str = r#"
     [[envoy.rule]]
     match = [{ key = "deferred" }]
     policy = "deferred"
+    allow_refunds = true
     [[envoy.rule]]
     match = [{ key = "fsync" }]
     policy = "fsync"
@@ -40,6 +41,7 @@ const LIMITS: &str = r#"
     [[envoy.rule]]
     match = [{ key = "degraded" }]
     policy = "degraded"
+    allow_refunds = true
     [[envoy.rule]]
     match = [{ key = "bot" }]
     blocked = true
