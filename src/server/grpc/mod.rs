@@ -1,10 +1,11 @@
-//! The gRPC services: Envoy's rate limit service, Gubernator's API with its JSON gateway, and
+//! The gRPC services: Envoy's rate limit service and Gubernator's API, both also as JSON, and
 //! `grpc.health.v1`.
 //!
 //! They form an axum router that is merged into the HTTP listener's.
 
 mod call;
 mod envoy;
+mod gateway;
 mod gubernator;
 #[cfg(test)]
 mod tests;
@@ -36,7 +37,8 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use self::call::{MAX_MESSAGE_BYTES, is_ready};
 pub(super) use self::envoy::EnvoyCounters;
 use self::envoy::EnvoyService;
-use self::gubernator::{GubernatorService, gateway_error};
+use self::gateway::gateway_error;
+use self::gubernator::GubernatorService;
 use super::auth::{AccessError, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
 use super::per_host::{PerHostQuota, QuotaPermit};
@@ -81,7 +83,10 @@ pub(super) struct GrpcSetup {
 /// Builds the router. It has no fallback, so that it can be merged into one that does.
 pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
     let envoy = EnvoyService::new(dispatcher.for_frontend(Frontend::Envoy), setup.envoy);
-    let envoy = RateLimitServiceServer::new(envoy).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let envoy = Arc::new(envoy);
+    let envoy_json = envoy::json_routes(envoy.clone(), setup.ready.clone());
+    let envoy =
+        RateLimitServiceServer::from_arc(envoy).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let health = HealthService {
         ready: setup.ready.clone(),
     };
@@ -110,7 +115,7 @@ pub(super) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
         }
     });
     // `Routes::default()` would add a fallback.
-    Routes::from(gubernator.json_gateway())
+    Routes::from(gubernator.json_gateway().merge(envoy_json))
         .add_service(envoy)
         .add_service(health)
         .add_service(gubernator)

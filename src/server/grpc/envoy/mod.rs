@@ -11,6 +11,7 @@
 //!    grants. Callers should not refund hits that are older than the window, because newer grants
 //!    would be refunded instead.
 
+mod json;
 mod response;
 #[cfg(test)]
 pub(super) mod tests;
@@ -31,6 +32,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
+pub(super) use self::json::json_routes;
 use self::response::{DAY_MS, DescriptorOutcome, build_response, is_degraded, is_over_limit};
 use super::call::{GrpcCheck, GrpcPolicy, call_timeout, decision_deadline, to_status};
 use crate::engine::{CheckMode, CheckResult};

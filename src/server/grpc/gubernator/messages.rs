@@ -7,9 +7,9 @@
 use prost::Message;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
-use tonic::Status;
 
 use crate::protocol::object::objects;
+use crate::server::grpc::gateway::NumberOrString;
 
 pub(super) const GLOBAL: i32 = 2;
 pub(super) const DURATION_IS_GREGORIAN: i32 = 4;
@@ -163,31 +163,6 @@ impl From<Vec<RateLimitResp>> for GatewayResponse {
     }
 }
 
-/// The JSON form of a gRPC status.
-#[derive(Debug, Serialize)]
-pub(super) struct GatewayError<'a> {
-    code: i32,
-    message: &'a str,
-    details: [(); 0],
-}
-
-impl<'a> From<&'a Status> for GatewayError<'a> {
-    fn from(status: &'a Status) -> Self {
-        Self {
-            code: status.code() as i32,
-            message: status.message(),
-            details: [],
-        }
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum NumberOrString {
-    Number(i64),
-    String(String),
-}
-
 fn nullable_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
@@ -199,12 +174,9 @@ where
     T: From<i64> + Default,
 {
     let invalid = || D::Error::custom("expected a 64-bit integer");
-    match Option::deserialize(deserializer).map_err(|_| invalid())? {
+    match Option::<NumberOrString>::deserialize(deserializer).map_err(|_| invalid())? {
         None => Ok(T::default()),
-        Some(NumberOrString::Number(number)) => Ok(number.into()),
-        Some(NumberOrString::String(text)) => {
-            text.parse::<i64>().map(T::from).map_err(|_| invalid())
-        }
+        Some(value) => value.integer::<i64>().map(T::from).ok_or_else(invalid),
     }
 }
 

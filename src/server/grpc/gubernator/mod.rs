@@ -37,14 +37,15 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use self::messages::{
-    DRAIN_OVER_LIMIT, DURATION_IS_GREGORIAN, GLOBAL, GatewayError, GatewayResponse,
-    GetRateLimitsReq, GetRateLimitsResp, HealthCheckReq, HealthCheckResp, LEAKY_BUCKET,
-    LimitStatus, MULTI_REGION, RESET_REMAINING, RateLimitReq, RateLimitResp,
+    DRAIN_OVER_LIMIT, DURATION_IS_GREGORIAN, GLOBAL, GatewayResponse, GetRateLimitsReq,
+    GetRateLimitsResp, HealthCheckReq, HealthCheckResp, LEAKY_BUCKET, LimitStatus, MULTI_REGION,
+    RESET_REMAINING, RateLimitReq, RateLimitResp,
 };
 use super::call::{
     GrpcCheck, GrpcPolicy, MAX_MESSAGE_BYTES, MAX_TIMEOUT, call_timeout, decision_deadline,
     is_ready,
 };
+use super::gateway::{body_error, gateway_error};
 use crate::engine::{CheckMode, CheckResult};
 use crate::policy::{MAX_POLICY_NAME_BYTES, is_policy_name};
 use crate::protocol::client::Namespace;
@@ -474,24 +475,4 @@ async fn get_rate_limits_json(
             gateway_error(http_status, &status)
         }
     }
-}
-
-fn body_error(rejection: BytesRejection) -> axum::response::Response {
-    let http_status = rejection.status();
-    if http_status == StatusCode::PAYLOAD_TOO_LARGE {
-        let message = format!("the body exceeds {MAX_MESSAGE_BYTES} bytes; split the request");
-        return gateway_error(http_status, &Status::out_of_range(message));
-    }
-    let status = Status::from_error(rejection.into());
-    let http_status = match status.code() {
-        Code::DeadlineExceeded => StatusCode::REQUEST_TIMEOUT,
-        Code::ResourceExhausted => StatusCode::SERVICE_UNAVAILABLE,
-        _ => http_status,
-    };
-    gateway_error(http_status, &status)
-}
-
-/// Renders a gRPC status as the JSON gateway does.
-pub(super) fn gateway_error(http_status: StatusCode, status: &Status) -> axum::response::Response {
-    (http_status, Json(GatewayError::from(status))).into_response()
 }

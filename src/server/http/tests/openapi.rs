@@ -41,11 +41,13 @@ async fn document_lists_exactly_the_routes_and_methods() {
     let api = frontend.check_api(server.dispatcher());
     let (routes, _) = frontend.routes(&api, server.dispatcher(), &server.shutdown_signal());
     let known = routes.map(|(path, methods, _)| (path, methods));
-    let gubernator = [
+    let gateways = [
+        ("/json", "POST"),
+        ("/healthcheck", "GET, HEAD"),
         ("/v1/GetRateLimits", "POST"),
         ("/v1/HealthCheck", "GET, HEAD"),
     ];
-    let known = known.into_iter().chain(gubernator);
+    let known = known.into_iter().chain(gateways);
     let known = known.flat_map(|(path, methods)| {
         let methods = methods.split(", ");
         methods.map(|method| (method.to_owned(), path.to_owned()))

@@ -1,0 +1,220 @@
+//! `POST /json` and `GET /healthcheck`, as envoyproxy/ratelimit serves them.
+//!
+//! Messages follow protobuf's JSON mapping. A request may use snake case or camel case, and strings
+//! for integers, but no unknown fields. A response uses camel case and omits default values.
+
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use axum::extract::rejection::BytesRejection;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
+use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::{
+    Entry, RateLimitOverride,
+};
+use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService;
+use envoy_types::pb::envoy::service::ratelimit::v3::{
+    RateLimitRequest, RateLimitResponse, rate_limit_response,
+};
+use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
+use envoy_types::pb::google::protobuf::value::Kind;
+use envoy_types::pb::google::protobuf::{self, UInt64Value};
+use http::StatusCode;
+use http::request::Parts;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Status};
+
+use crate::protocol::object::Object;
+use crate::server::grpc::call::{MAX_MESSAGE_BYTES, is_ready};
+use crate::server::grpc::gateway::{NumberOrString, body_error, gateway_error};
+
+pub(in crate::server::grpc) fn json_routes(
+    service: Arc<dyn RateLimitService>,
+    ready: watch::Receiver<Option<bool>>,
+) -> Router {
+    Router::new()
+        .route("/json", post(should_rate_limit).with_state(service))
+        .route("/healthcheck", get(health_check).with_state(ready))
+        .layer(DefaultBodyLimit::max(MAX_MESSAGE_BYTES))
+}
+
+async fn health_check(State(ready): State<watch::Receiver<Option<bool>>>) -> Response {
+    if is_ready(ready).await {
+        "OK".into_response()
+    } else {
+        StatusCode::INTERNAL_SERVER_ERROR.into_response()
+    }
+}
+
+async fn should_rate_limit(
+    State(service): State<Arc<dyn RateLimitService>>,
+    head: Parts,
+    body: Result<Bytes, BytesRejection>,
+) -> Response {
+    let message = match body.map(|body| parse_request(&body)) {
+        Ok(Ok(message)) => message,
+        Ok(Err(status)) => return error_response(&status),
+        Err(rejection) => return body_error(rejection),
+    };
+    let metadata = MetadataMap::from_headers(head.headers);
+    let request = Request::from_parts(metadata, head.extensions, message);
+    let response = match service.should_rate_limit(request).await {
+        Ok(response) => response.into_inner(),
+        Err(status) => return error_response(&status),
+    };
+    let http_status = if response.overall_code() == rate_limit_response::Code::OverLimit {
+        StatusCode::TOO_MANY_REQUESTS
+    } else {
+        StatusCode::OK
+    };
+    (http_status, Json(response_json(&response))).into_response()
+}
+
+/// envoyproxy/ratelimit responds with 400 to every failure. Here that is only for a bad request.
+fn error_response(status: &Status) -> Response {
+    let http_status = match status.code() {
+        Code::InvalidArgument | Code::FailedPrecondition => StatusCode::BAD_REQUEST,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    gateway_error(http_status, status)
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JsonRequest {
+    domain: Option<String>,
+    descriptors: Option<Vec<Object<JsonDescriptor>>>,
+    #[serde(alias = "hitsAddend")]
+    hits_addend: Option<NumberOrString>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JsonDescriptor {
+    entries: Option<Vec<Object<JsonEntry>>>,
+    limit: Option<Object<JsonLimit>>,
+    #[serde(alias = "hitsAddend")]
+    hits_addend: Option<NumberOrString>,
+    #[serde(alias = "isNegativeHits")]
+    is_negative_hits: Option<bool>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JsonEntry {
+    key: Option<String>,
+    value: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JsonLimit {
+    #[serde(alias = "requestsPerUnit")]
+    requests_per_unit: Option<NumberOrString>,
+    unit: Option<NumberOrString>,
+}
+
+fn parse_request(body: &[u8]) -> Result<RateLimitRequest, Status> {
+    let Object::<JsonRequest>(request) = serde_json::from_slice(body)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let descriptors = request.descriptors.into_iter().flatten();
+    Ok(RateLimitRequest {
+        domain: request.domain.unwrap_or_default(),
+        descriptors: descriptors.map(descriptor).collect::<Result<_, _>>()?,
+        hits_addend: unsigned(request.hits_addend, "hits_addend")?.unwrap_or(0),
+    })
+}
+
+fn descriptor(Object(json): Object<JsonDescriptor>) -> Result<RateLimitDescriptor, Status> {
+    let entry = |Object(entry): Object<JsonEntry>| Entry {
+        key: entry.key.unwrap_or_default(),
+        value: entry.value.unwrap_or_default(),
+    };
+    Ok(RateLimitDescriptor {
+        entries: json.entries.into_iter().flatten().map(entry).collect(),
+        limit: json.limit.map(limit_override).transpose()?,
+        hits_addend: unsigned(json.hits_addend, "hits_addend")?.map(|value| UInt64Value { value }),
+        is_negative_hits: json.is_negative_hits.unwrap_or(false),
+    })
+}
+
+fn limit_override(Object(json): Object<JsonLimit>) -> Result<RateLimitOverride, Status> {
+    let unit = match json.unit {
+        Some(NumberOrString::String(name)) => RateLimitUnit::from_str_name(&name).map(i32::from),
+        number => number.and_then(|number| number.integer()),
+    };
+    let message = "`unit` must be SECOND, MINUTE, HOUR, DAY, MONTH or YEAR";
+    Ok(RateLimitOverride {
+        requests_per_unit: unsigned(json.requests_per_unit, "requests_per_unit")?.unwrap_or(0),
+        unit: unit.ok_or_else(|| Status::invalid_argument(message))?,
+    })
+}
+
+fn unsigned<T>(value: Option<NumberOrString>, name: &str) -> Result<Option<T>, Status>
+where
+    T: TryFrom<i64> + std::str::FromStr,
+{
+    let bits = 8 * size_of::<T>();
+    let invalid =
+        || Status::invalid_argument(format!("`{name}` must be an unsigned {bits}-bit integer"));
+    value.map(|v| v.integer().ok_or_else(invalid)).transpose()
+}
+
+fn response_json(response: &RateLimitResponse) -> Value {
+    let statuses = response.statuses.iter().map(|status| {
+        let limit = status.current_limit.as_ref().map(|limit| {
+            without_defaults(json!({
+                "name": limit.name,
+                "requestsPerUnit": limit.requests_per_unit,
+                "unit": (limit.unit != 0).then(|| limit.unit().as_str_name()),
+            }))
+        });
+        let reset = status.duration_until_reset.as_ref();
+        without_defaults(json!({
+            "code": status.code().as_str_name(),
+            "currentLimit": limit,
+            "limitRemaining": status.limit_remaining,
+            "durationUntilReset": reset.map(|reset| format!("{}s", reset.seconds)),
+        }))
+    });
+    let headers = response.response_headers_to_add.iter();
+    let headers = headers.map(|header| json!({"key": header.key, "value": header.value}));
+    without_defaults(json!({
+        "overallCode": response.overall_code().as_str_name(),
+        "statuses": Value::from_iter(statuses),
+        "responseHeadersToAdd": Value::from_iter(headers),
+        "dynamicMetadata": response.dynamic_metadata.as_ref().map(struct_json),
+    }))
+}
+
+fn without_defaults(mut message: Value) -> Value {
+    if let Some(fields) = message.as_object_mut() {
+        fields.retain(|_, value| ![Value::Null, json!(0), json!([])].contains(value));
+    }
+    message
+}
+
+fn struct_json(message: &protobuf::Struct) -> Value {
+    let fields = message.fields.iter();
+    fields
+        .map(|(name, value)| (name.as_str(), value_json(value)))
+        .collect()
+}
+
+fn value_json(value: &protobuf::Value) -> Value {
+    match &value.kind {
+        None | Some(Kind::NullValue(_)) => Value::Null,
+        Some(Kind::NumberValue(number)) => json!(number),
+        Some(Kind::StringValue(text)) => json!(text),
+        Some(Kind::BoolValue(flag)) => json!(flag),
+        Some(Kind::StructValue(message)) => struct_json(message),
+        Some(Kind::ListValue(list)) => list.values.iter().map(value_json).collect(),
+    }
+}
