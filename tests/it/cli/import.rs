@@ -1,16 +1,19 @@
-//! `import` prints a `limits.toml`, and reports on stderr what it could not convert.
+//! `import` prints a `limits.toml` that behaves like its input, or fails and says why.
 
 use std::fs;
 
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::ctl::{ctl, json_of, text};
+use crate::support::Cluster;
+use crate::support::http::send;
 
 const ENVOY: &str = "\
 domain: edge
 descriptors:
   - key: remote_address
-    detailed_metric: true
+    quota_mode: true
     rate_limit: { unit: minute, requests_per_unit: 5 }
 ";
 
@@ -25,25 +28,143 @@ const LIMITADOR: &str = "\
   variables: [remote_address]
 ";
 
+fn fixture(name: &str) -> String {
+    let root = env!("CARGO_MANIFEST_DIR");
+    format!("{root}/tests/it/cli/import_files/{name}.yaml")
+}
+
+/// Imports a fixture, which must need no notes, and applies the result.
+fn apply(cluster: &Cluster, name: &str) {
+    let imported = ctl(&["import", "envoy", &fixture(name)]);
+    assert_eq!(text(&imported.stderr), "", "{name}");
+    assert!(imported.status.success(), "{name}");
+    let file = cluster.policies().with_file_name("imported.toml");
+    fs::write(&file, imported.stdout).unwrap();
+    let (code, printed) = cluster.ctl(0, &["policy", "apply", "--yes", file.to_str().unwrap()]);
+    assert_eq!(code, Some(0), "{printed}");
+}
+
+/// Returns how many of six requests pass. A descriptor is written as `key=value key=value`.
+fn passed(cluster: &Cluster, domain: &str, descriptors: &[&str]) -> usize {
+    let entry = |text: &str| {
+        let (key, value) = text.split_once('=').unwrap();
+        json!({"key": key, "value": value})
+    };
+    let descriptors = descriptors
+        .iter()
+        .map(|text| json!({"entries": Value::from_iter(text.split(' ').map(entry))}));
+    let body = json!({"domain": domain, "descriptors": Value::from_iter(descriptors)}).to_string();
+    let passes = |_: &u32| {
+        let reply = send(cluster.http(0), "POST /json", &[], &body);
+        assert!([200, 429].contains(&reply.status), "{reply:?}");
+        reply.status == 200
+    };
+    (0..6).filter(passes).count()
+}
+
+#[tokio::test]
+async fn imported_envoy_files_behave_like_the_originals() {
+    let cluster = &Cluster::start(1, "policy.a.limit = \"1/s\"").await;
+    apply(cluster, "envoy-configmap");
+    assert_eq!(passed(cluster, "d", &["user=first"]), 2);
+
+    apply(cluster, "envoy-inner-star");
+    assert_eq!(passed(cluster, "d", &["host=a.example.test"]), 2);
+    assert_eq!(passed(cluster, "d", &["path=/users/7/export"]), 2);
+    assert_eq!(passed(cluster, "d", &["path=/users/7"]), 6);
+
+    apply(cluster, "envoy-replaces");
+    assert_eq!(passed(cluster, "d", &["user=a", "plan=gold user=a"]), 5);
+    assert_eq!(passed(cluster, "d", &["user=a"]), 2);
+
+    apply(cluster, "envoy-star-shared");
+    assert_eq!(passed(cluster, "d", &["tenant=a"]), 2);
+    assert_eq!(passed(cluster, "d", &["tenant=b"]), 0);
+
+    apply(cluster, "envoy-gateway-wildcard-host");
+    for route in [
+        "shop/rule/0/match/0/*_example_test",
+        "blog/rule/0/match/0/*",
+    ] {
+        let route = format!("httproute/default/{route}");
+        let descriptor = format!("{route}={route} rule-0-match-0=x");
+        assert_eq!(passed(cluster, "default/eg/http", &[&descriptor]), 2);
+    }
+
+    let passed_on_route = |rule: u32| {
+        let api = "httproute/payments-production/checkout-public-api";
+        let route = format!("{api}/rule/{rule}/match/0/api_example_test");
+        let domain = "gateway-system/public-gateway/https";
+        passed(cluster, domain, &[&format!("{route}={route}")])
+    };
+    apply(cluster, "envoy-long-names-before");
+    assert_eq!(passed_on_route(1), 2);
+    apply(cluster, "envoy-long-names-after");
+    assert_eq!((passed_on_route(0), passed_on_route(1)), (2, 0));
+}
+
 #[test]
-fn the_output_is_valid_and_unconverted_settings_are_reported() {
+fn a_file_that_cannot_be_converted_exactly_is_refused() {
+    for (name, is_lossy, notes) in [
+        (
+            "envoy-misspelt-field",
+            false,
+            &[
+                ":7: error: unknown field `unlimted`; did you mean `unlimited`?",
+                ":9: error: unknown field `rateLimit`; did you mean `rate_limit`?",
+            ][..],
+        ),
+        (
+            "limitador-kuadrant-two-limits",
+            true,
+            &[
+                ":3: difference: applies only to descriptors with exactly these entries",
+                ":8: difference: applies only to descriptors with exactly these entries",
+            ],
+        ),
+        (
+            "limitador-not-equal",
+            true,
+            &[
+                ":5: difference: not imported: unsupported expression: descriptors[0].path !=",
+                ":7: difference: not imported: the limit applies to the whole namespace",
+                ":12: difference: applies only to descriptors with exactly these entries",
+            ],
+        ),
+    ] {
+        let (format, file) = (name.split('-').next().unwrap(), fixture(name));
+        let refused = ctl(&["import", format, &file]);
+        let printed = text(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(1), "{printed}");
+        assert_eq!(text(&refused.stdout), "");
+        for note in notes {
+            assert!(printed.contains(note), "{note} in {printed}");
+        }
+        assert_eq!(printed.contains("--allow-lossy"), is_lossy, "{printed}");
+        let lossy = ctl(&["import", format, &file, "--allow-lossy"]);
+        assert_eq!(lossy.status.code(), Some(i32::from(!is_lossy)), "{name}");
+        assert_eq!(lossy.stdout.is_empty(), !is_lossy, "{name}");
+    }
+}
+
+#[test]
+fn a_lossy_result_is_valid_and_its_differences_are_reported() {
     let dir = TempDir::new().unwrap();
     let (yaml, limits) = (dir.path().join("f.yaml"), dir.path().join("limits.toml"));
     let (yaml, limits) = (yaml.to_str().unwrap(), limits.to_str().unwrap());
     for (from, written, notes) in [
-        ("envoy", ENVOY, &["f.yaml:4: ignored `detailed_metric`"][..]),
+        ("envoy", ENVOY, &["f.yaml:3: difference: `quota_mode`"][..]),
         (
             "limitador",
             LIMITADOR,
             &[
-                "f.yaml:1: skipped: without the unsupported expression",
-                "f.yaml:4: unsupported expression: descriptors[0].method != 'GET'",
-                "f.yaml:5: applies only to descriptors with exactly these entries, in this order: remote_address",
+                "f.yaml:4: difference: not imported: unsupported expression",
+                "f.yaml:5: difference: applies only to descriptors with exactly these entries, in this order: remote_address",
             ],
         ),
     ] {
         fs::write(yaml, written).unwrap();
-        let imported = ctl(&["import", from, yaml]);
+        let imported = ctl(&["import", from, "--allow-lossy", yaml]);
         assert!(imported.status.success(), "{}", text(&imported.stderr));
         let lines: Vec<&str> = text(&imported.stderr).lines().collect();
         assert_eq!(lines.len(), notes.len(), "{lines:#?}");
@@ -58,7 +179,7 @@ fn the_output_is_valid_and_unconverted_settings_are_reported() {
             shown.contains("match = [{ key = \"remote_address\" }]"),
             "{shown}"
         );
-        let json = json_of(&ctl(&["import", from, yaml, "-o", "json"]));
+        let json = json_of(&ctl(&["import", from, "--allow-lossy", yaml, "-o", "json"]));
         assert_eq!(json["limits"], shown);
         assert_eq!(json["notes"].as_array().unwrap().len(), notes.len());
     }
@@ -85,12 +206,12 @@ fn several_files_are_merged_and_notes_name_their_file() {
         fs::write(&file, ENVOY.replace("edge", domain)).unwrap();
         file.to_str().unwrap().to_owned()
     });
-    let imported = ctl(&["import", "envoy", &files[0], &files[1]]);
+    let imported = ctl(&["import", "envoy", "--allow-lossy", &files[0], &files[1]]);
     let (limits, notes) = (text(&imported.stdout), text(&imported.stderr));
     for domain in domains {
         let rules = format!("domain = \"{domain}\"");
         assert!(limits.contains(&rules), "{limits}");
-        let note = format!("{domain}.yaml:4: ignored `detailed_metric`");
+        let note = format!("{domain}.yaml:3: difference: `quota_mode`");
         assert!(notes.contains(&note), "{notes}");
     }
 }
