@@ -18,6 +18,7 @@ use super::GubernatorService;
 use super::messages::*;
 use crate::engine::clock::mono_now;
 use crate::protocol::error::WireError;
+use crate::server::auth::Authenticator;
 use crate::server::grpc::tests::TestNode;
 use crate::server::{FakeBackend, Server, ServerLimits};
 
