@@ -78,6 +78,7 @@ impl CommitBench {
             layout: self.layout,
             cost: 1,
             journaled: true,
+            is_inline: false,
             absent_at: None,
         };
         matches!(self.table.check(now, &query), CheckOutcome::Decided { verdict, .. } if verdict.granted)

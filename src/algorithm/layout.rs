@@ -14,9 +14,9 @@ use parking_lot::RwLock;
 use crate::policy::{Limit, Limits, MAX_LIMITS};
 use crate::types::SlotTime;
 
-/// Inline policies cannot register a new layout once this many exist. The remaining ids are
-/// reserved for configured policies and for states received from other nodes.
-const MAX_INLINE_LAYOUTS: usize = 4096;
+/// Once this many layouts exist, the windows of inline policies are rounded. The remaining ids are
+/// for the rounded layouts, for configured policies and for states received from other nodes.
+pub(crate) const MAX_EXACT_LAYOUTS: usize = 1024;
 
 /// One limit's window and bucket width.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -92,7 +92,7 @@ impl LayoutId {
     }
 }
 
-/// The registry is out of ids. Only a flood of distinct inline policies can cause this.
+/// The registry is out of ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "too many distinct combinations of windows are in use; use fewer, or retry later: a combination \
@@ -137,6 +137,10 @@ struct LayoutEntry {
     pin: Arc<()>,
     /// The mark bit of [`LayoutRegistry::release`].
     in_use: AtomicBool,
+    /// Whether a state with this layout was evicted since the last release.
+    evicted: AtomicBool,
+    /// The node time until which an evicted state with this layout may be live.
+    stored_until: SlotTime,
 }
 
 impl LayoutRegistry {
@@ -145,7 +149,7 @@ impl LayoutRegistry {
     /// The caller must hold the stripe lock of the state that receives the id, or the id may be
     /// released in between. Otherwise use [`Self::intern_pinned`].
     pub(crate) fn intern(&self, layout: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
-        self.intern_with(layout, usize::MAX, |id, _| id)
+        self.intern_with(layout, |id, _| id)
     }
 
     /// Like [`Self::intern`], but the id stays valid for as long as `pins` exists.
@@ -159,23 +163,34 @@ impl LayoutRegistry {
         {
             return Ok(id);
         }
-        self.intern_with(layout, usize::MAX, |id, pin| {
+        self.intern_with(layout, |id, pin| {
             let previous = pins.last.replace((layout, id, Arc::clone(pin)));
             pins.earlier.extend(previous.map(|(_, id, pin)| (id, pin)));
             id
         })
     }
 
-    /// Like [`Self::intern`], for inline policies, which must not be able to use up all ids.
-    pub(crate) fn intern_inline(&self, layout: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
-        self.intern_with(layout, MAX_INLINE_LAYOUTS, |id, _| id)
+    /// Whether an inline policy may use `layout` as it is. Concurrent callers can exceed
+    /// [`MAX_EXACT_LAYOUTS`] by one each.
+    pub(crate) fn has_room_for(&self, layout: &WindowLayout) -> bool {
+        let inner = self.inner.read();
+        inner.ids.len() < MAX_EXACT_LAYOUTS || inner.ids.contains_key(layout)
+    }
+
+    /// Keeps `id` until a state that is being evicted has expired. Otherwise the store could
+    /// collect more live layouts than there are ids to load them with.
+    pub(crate) fn retain_for_evicted(&self, id: LayoutId) {
+        let inner = self.inner.read();
+        inner.entries[id.index()]
+            .evicted
+            .store(true, Ordering::Relaxed);
+        inner.mark(id);
     }
 
     /// Calls `under_lock` with the id and its pin before [`Self::release`] can free it.
     fn intern_with(
         &self,
         layout: WindowLayout,
-        max_layouts: usize,
         under_lock: impl FnOnce(LayoutId, &Arc<()>) -> LayoutId,
     ) -> Result<LayoutId, TooManyLayouts> {
         let inner = self.inner.read();
@@ -186,7 +201,6 @@ impl LayoutRegistry {
         let mut inner = self.inner.write();
         let id = match inner.find_and_mark(&layout) {
             Some(id) => id,
-            None if inner.ids.len() >= max_layouts => return Err(TooManyLayouts),
             None => inner.insert(layout)?,
         };
         Ok(under_lock(id, &inner.entries[id.index()].pin))
@@ -197,13 +211,20 @@ impl LayoutRegistry {
     /// `ids_per_stripe` must lazily yield the ids of all key states, reading each stripe under its
     /// lock. A state that receives an id after its stripe was scanned is safe, because that id was
     /// either pinned or interned (and so marked) after this call began.
-    pub(crate) fn release(&self, ids_per_stripe: impl Iterator<Item = Vec<LayoutId>>) {
+    pub(crate) fn release(
+        &self,
+        now: SlotTime,
+        ids_per_stripe: impl Iterator<Item = Vec<LayoutId>>,
+    ) {
         let mut inner = self.inner.write();
-        if inner.ids.len() < MAX_INLINE_LAYOUTS / 2 {
+        if inner.ids.len() < MAX_EXACT_LAYOUTS / 2 {
             return;
         }
         for entry in &mut inner.entries {
-            *entry.in_use.get_mut() = Arc::strong_count(&entry.pin) > 1;
+            if std::mem::take(entry.evicted.get_mut()) {
+                entry.stored_until = now.plus_ms(entry.layout.longest_window_ms());
+            }
+            *entry.in_use.get_mut() = Arc::strong_count(&entry.pin) > 1 || now < entry.stored_until;
         }
         drop(inner);
 
@@ -244,6 +265,8 @@ impl RegistryInner {
             layout,
             pin: Arc::default(),
             in_use: AtomicBool::new(true),
+            evicted: AtomicBool::new(false),
+            stored_until: SlotTime::ZERO,
         };
         let id = if let Some(id) = self.free_ids.pop() {
             self.entries[id.index()] = entry;

@@ -16,6 +16,7 @@ pages! {
     clustering: "concepts/clustering.md",
     durability: "concepts/durability.md",
     guarantees: "concepts/guarantees.md",
+    inline_limits: "concepts/inline-limits.md",
     policies: "concepts/policies.md",
     getting_started: "getting-started.md",
     addresses: "guides/addresses.md",

@@ -83,9 +83,18 @@ impl DecisionContext {
         self.reserved.get()
     }
 
-    /// Whether the table alone decides.
+    /// Whether the table alone decides every key that is not quarantined.
     const fn is_healthy(&self) -> bool {
-        !self.storage_failed && self.quarantined_since.is_none() && !self.any_slot_without_quorum
+        !self.storage_failed && !self.any_slot_without_quorum
+    }
+
+    /// The time left of the node-wide quarantine for one key, or 0. The quarantine stays active for
+    /// the longest window that any caller has used, which must not slow down other keys.
+    #[inline]
+    fn quarantine_left_ms(&self, query: &KeyQuery<'_>) -> u64 {
+        self.quarantined_since.map_or(0, |since| {
+            quarantine_left_ms(since, query.limits.longest_window_ms(), self.now)
+        })
     }
 }
 
@@ -152,6 +161,7 @@ impl Decider {
             if let Ok(check) = check
                 && use_fast_path
                 && check.query.limits.is_counted()
+                && context.quarantine_left_ms(&check.query) == 0
                 && let Some(CheckOutcome::Decided {
                     verdict,
                     at,
@@ -192,20 +202,17 @@ impl Decider {
             return Some(self.decide_uncounted(check, context.mode));
         }
         let slot = query.id.slot();
+        let quarantine_ms = context.quarantine_left_ms(query);
         // This node's problems must not affect keys that another node owns.
-        if !context.is_healthy() && !self.states.table().is_served(slot) {
+        if (!context.is_healthy() || quarantine_ms > 0) && !self.states.table().is_served(slot) {
             return None;
         }
         if context.storage_failed {
             return Some(self.unavailable(check, StateUnavailable::StorageFailed));
         }
-        if let Some(since) = context.quarantined_since {
-            let window_ms = query.limits.longest_window_ms();
-            let remaining_ms = quarantine_left_ms(since, window_ms, context.now);
-            if remaining_ms > 0 {
-                let reason = DegradedReason::Quarantine;
-                return Some(self.degraded(policy, query.limits, reason, remaining_ms));
-            }
+        if quarantine_ms > 0 {
+            let reason = DegradedReason::Quarantine;
+            return Some(self.degraded(policy, query.limits, reason, quarantine_ms));
         }
         if context.any_slot_without_quorum && self.quorum.lacks_quorum(slot) {
             return self.decide_without_quorum(check, context);

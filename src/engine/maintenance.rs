@@ -71,7 +71,7 @@ fn run(engine: &Engine, config: &StorageConfig) {
         // First due right after the first sweep: WAL replay may have registered many layouts for
         // states that have expired.
         if tick % TICKS_PER_LAYOUT_RELEASE == TICKS_PER_SWEEP {
-            table.release_unused_layouts();
+            engine.release_unused_layouts();
         }
         if !states.is_persistent() || states.fail_stop().is_tripped() {
             if eviction_requested {

@@ -5,7 +5,7 @@
 //! nothing about the network; other replicas are reached only through [`CommitQuorum`].
 //!
 //! A check passes through:
-//! 1. [`policies`]: policy lookup and key hashing.
+//! 1. [`policies`] or [`inline`]: policy lookup and key hashing.
 //! 2. [`decide`]: the table lookup, and the fallbacks for quarantine, lost quorum and storage
 //!    failure.
 //! 3. [`state_store`]: loading the key from disk, if it was evicted.
@@ -23,6 +23,7 @@ mod decide;
 mod error;
 mod hot_keys;
 mod incomplete;
+mod inline;
 mod limiter;
 mod loader;
 pub(crate) mod maintenance;
@@ -52,6 +53,7 @@ pub use self::error::EngineError;
 use self::hot_keys::HotKeySampler;
 use self::incomplete::IncompleteSlots;
 pub(crate) use self::incomplete::StoredSlotState;
+use self::inline::InlinePolicies;
 pub use self::limiter::{Limiter, LimiterOptions};
 use self::metrics::CounterBatch;
 #[cfg(test)]
@@ -83,9 +85,7 @@ use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::top_keys::KeySample;
-use crate::table::{
-    KeyQuery, KeyUpdate, ReservationRequest, Table, UpdateError, quarantine_left_ms,
-};
+use crate::table::{KeyQuery, KeyUpdate, ReservationRequest, Table, UpdateError};
 use crate::types::{Grant, ReservationId, Slot, SlotTime, validate_key};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
@@ -107,6 +107,7 @@ const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
 pub(crate) struct Engine {
     info: NodeInfo,
     policies: PolicyRegistry,
+    inline: InlinePolicies,
     /// The [`Ipv6Prefix`] of the active policies.
     ipv6_prefix: AtomicU8,
     decider: Decider,
@@ -180,6 +181,7 @@ impl Engine {
         let counters = Arc::new(EngineCounters::default());
         let engine = Self {
             policies: PolicyRegistry::new(KeyHasher::new(&recovered.info.key_secret)),
+            inline: InlinePolicies::new(Arc::clone(&quarantine)),
             ipv6_prefix: AtomicU8::new(policies.ipv6_prefix.bits()),
             info: recovered.info,
             decider: Decider::new(&states, &quarantine, &quorum, &counters),
@@ -273,9 +275,7 @@ impl Engine {
         // Not `find_policy`: cloning the `Arc` would make all threads contend on its count.
         let decision = match &request.target.policy {
             PolicyRef::Named(name) => self.policies.current().named(name).and_then(|p| decide(p)),
-            PolicyRef::Inline { name, limits, .. } => {
-                self.inline_policy(name, limits).and_then(|p| decide(&p))
-            }
+            inline @ PolicyRef::Inline { .. } => self.find_policy(inline).and_then(|p| decide(&p)),
         };
         decision.unwrap_or_else(|error| self.decider.reject(error))
     }
@@ -437,8 +437,8 @@ impl Engine {
         Ok((pending, context.reserved()))
     }
 
-    /// Applies a change other than a check. Returns the number of permits refunded and the commit
-    /// to wait for. Does nothing while the key is unlimited or blocked.
+    /// Applies a change other than a check. Returns the number of permits refunded or cleared,
+    /// and the commit to wait for. Does nothing while the key is unlimited or blocked.
     pub(crate) fn update(
         &self,
         target: &PolicyKey<'_>,
@@ -476,9 +476,7 @@ impl Engine {
             return Ok(Vec::from_iter(blocked.then(WireUsage::default)));
         }
         let usage = self.with_loaded_key(query, on_evicted, |now, query| {
-            let window_ms = query.limits.longest_window_ms();
-            let since = self.quarantine.since(now);
-            match since.map_or(0, |since| quarantine_left_ms(since, window_ms, now)) {
+            match self.quarantine.key_left_ms(query, now) {
                 0 => self.table().usage(now, query),
                 retry_after_ms => Err(UpdateError::Quarantined { retry_after_ms }),
             }
@@ -571,7 +569,7 @@ impl Engine {
                 Err(error) => self.prepare_retry(error, &mut query, now, OnEvicted::Load)?,
             }
         };
-        let node_quarantine_ms = self.quarantine.remaining_ms(self.now());
+        let node_quarantine_ms = self.quarantine.key_left_ms(&query, self.now());
         state.quarantine_ms = state.quarantine_ms.max(node_quarantine_ms);
         Ok(state)
     }
@@ -629,23 +627,22 @@ impl Engine {
     fn find_policy(&self, policy: &PolicyRef<'_>) -> Result<Arc<ActivePolicy>, WireError> {
         match policy {
             PolicyRef::Named(name) => self.policies.current().named(name).cloned(),
-            PolicyRef::Inline { name, limits, .. } => self.inline_policy(name, limits),
+            PolicyRef::Inline {
+                namespace,
+                name,
+                limits,
+            } => {
+                let layouts = &self.table().layouts;
+                self.inline
+                    .resolve(*namespace, name, limits, &self.policies, layouts)
+            }
         }
     }
 
-    fn inline_policy(
-        &self,
-        name: &str,
-        limits: &[(u64, u64)],
-    ) -> Result<Arc<ActivePolicy>, WireError> {
-        let record_window = |window_ms: u64| {
-            // Rounded up, or a client could force one blocking sync after another with slowly
-            // growing windows.
-            let recorded = self.quarantine.record_window(window_ms.next_power_of_two());
-            recorded.map_err(|_| WireError::StorageFailed)
-        };
-        self.policies
-            .get_or_insert_inline(name, limits, &self.table().layouts, record_window)
+    /// Frees the layouts that no key and no configured policy uses. May scan the whole table.
+    fn release_unused_layouts(&self) {
+        self.inline.clear();
+        self.table().release_unused_layouts(self.now());
     }
 
     /// Resolves the inline policies of a batch: one entry per inline request, in order.
@@ -656,12 +653,12 @@ impl Engine {
         let mut resolved: Vec<Result<_, _>> = Vec::new();
         let mut previous = None;
         for policy in requests.iter().map(|request| &request.target.policy) {
-            let PolicyRef::Inline { name, limits, .. } = policy else {
+            if matches!(policy, PolicyRef::Named(_)) {
                 continue;
-            };
+            }
             // Most batches repeat a single policy.
             let repeated = resolved.last().filter(|_| previous == Some(policy));
-            let entry = repeated.map_or_else(|| self.inline_policy(name, limits), Clone::clone);
+            let entry = repeated.map_or_else(|| self.find_policy(policy), Clone::clone);
             resolved.push(entry);
             previous = Some(policy);
         }
@@ -685,6 +682,7 @@ impl Engine {
             layout: resolved.layout,
             cost,
             journaled: self.info.persistent && policy.policy.durability != Durability::None,
+            is_inline: policy.is_inline,
             absent_at: None,
         })
     }
@@ -739,7 +737,7 @@ impl Engine {
         )
     }
 
-    /// All active policies, sorted by name.
+    /// All configured policies, sorted by name.
     pub(crate) fn policy_summaries(&self) -> Vec<PolicySummary> {
         let snapshot = self.policies.current();
         snapshot.all().map(|p| status::policy_summary(p)).collect()

@@ -63,7 +63,6 @@ pub(super) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
         durability: policy.durability.as_str().to_owned(),
         shadow: policy.shadow,
         overrides: u32::try_from(overrides).unwrap_or(u32::MAX),
-        inline: active.is_inline,
     }
 }
 

@@ -209,6 +209,16 @@ impl Limit {
         }
     }
 
+    /// The same limit with [`BUCKETS_PER_WINDOW`] buckets, however few permits it has.
+    #[cfg(feature = "server")]
+    pub(crate) fn with_wide_buckets(self) -> Self {
+        let wide = Self::from_millis(u64::MAX, self.window_ms()).expect("the window is valid");
+        Self {
+            permits: self.permits,
+            ..wide
+        }
+    }
+
     /// The number of permits per window. At least 1.
     pub const fn permits(self) -> u64 {
         self.permits.get()
@@ -561,7 +571,7 @@ impl Policy {
 pub struct PolicySet {
     /// The policies by name; at most `max_policies`.
     pub policies: BTreeMap<String, Policy>,
-    /// Maximum number of policies at any time, including inline policies.
+    /// Maximum number of entries in `policies`.
     pub max_policies: usize,
     /// Whether a request may define an inline policy by specifying its own limits.
     pub allow_request_limits: bool,

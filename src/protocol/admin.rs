@@ -368,8 +368,6 @@ pub struct PolicySummary {
     pub shadow: bool,
     /// The number of overrides.
     pub overrides: u32,
-    /// Whether the policy was supplied by a request instead of being configured.
-    pub inline: bool,
 }
 
 /// A node's health and statistics. Counters start at zero when the process starts.
@@ -424,7 +422,7 @@ pub struct NodeStatus {
     pub data_dir: String,
     /// Open connections.
     pub connections: u64,
-    /// Known policies, including inline ones.
+    /// Configured policies.
     pub policies: u64,
     /// The limit on `policies`.
     pub policies_max: u64,

@@ -178,6 +178,17 @@ pub(crate) enum PolicyRef<'a> {
     },
 }
 
+impl<'a> PolicyRef<'a> {
+    /// An inline policy for a reset, which clears a key whatever limits it was counted under.
+    pub(crate) fn for_reset(namespace: Namespace, name: &'a str) -> Self {
+        Self::Inline {
+            namespace,
+            name,
+            limits: vec![(1, 1)],
+        }
+    }
+}
+
 /// The frontend that an inline policy belongs to. Each has its own access control, so inline
 /// policies share no counts with those of another frontend, nor with configured policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -188,6 +199,34 @@ pub(crate) enum Namespace {
     Envoy,
     Gubernator,
     Redis,
+}
+
+impl Namespace {
+    pub(crate) const ALL: [Self; 5] = [
+        Self::Native,
+        Self::Http,
+        Self::Envoy,
+        Self::Gubernator,
+        Self::Redis,
+    ];
+
+    /// Splits the full name of an inline policy, such as `redis/throttle`.
+    pub(crate) fn split(full_name: &str) -> Option<(Self, &str)> {
+        let (prefix, name) = full_name.split_once('/')?;
+        let namespace = Self::ALL.into_iter().find(|n| n.as_str() == prefix)?;
+        Some((namespace, name))
+    }
+
+    /// The name that operators see and type, as in `redis/throttle`.
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Native => "native",
+            Self::Http => "http",
+            Self::Envoy => "envoy",
+            Self::Gubernator => "gubernator",
+            Self::Redis => "redis",
+        }
+    }
 }
 
 /// The response to the request with the same id.

@@ -1,11 +1,13 @@
 //! Operations on one key: checks, peeks, reservations, refunds, resets and inspection.
 
+use std::borrow::Cow;
+
 use super::commit::CommitSequencer;
 use super::evictor::Evictor;
 use super::prefetch::prefetch;
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
-use crate::algorithm::layout::LayoutId;
+use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::{
     ReservationEntry, ReservationRequest, Reservations, UnknownReservation,
 };
@@ -28,6 +30,9 @@ pub(crate) struct KeyQuery<'a> {
     /// Whether the policy needs its changes in the WAL. Changes in replicated slots always go
     /// there.
     pub(crate) journaled: bool,
+    /// Whether the request supplied `limits`. Reads and resets then leave the key under the windows
+    /// that it was counted with, because a shorter one would expire its counts early.
+    pub(crate) is_inline: bool,
     /// The eviction generation at which the store was found to have no live row for the key.
     pub(crate) absent_at: Option<u64>,
 }
@@ -241,10 +246,19 @@ impl<'a> LockedKey<'a> {
         }
     }
 
-    /// Returns the number of permits refunded, and the commit to wait for, if any.
+    /// Returns the number of permits refunded or cleared, and the commit to wait for, if any.
     pub(super) fn update(&mut self, update: KeyUpdate) -> Result<(u64, Option<u64>), UpdateError> {
         let (limits, now) = (self.query.limits, self.now);
+        let mut refunded = 0;
         let mut index = self.find()?;
+        match index {
+            Some(index) if update == KeyUpdate::Reset => {
+                let record = &self.stripe.records()[index];
+                refunded = record.state.live_permits(&self.layout_of(index), now);
+            }
+            Some(index) => self.adopt_layout(index),
+            None => {}
+        }
         if update == KeyUpdate::Reset && self.stripe.quarantine_mut().remove(self.query.id) {
             index = index.or_else(|| Some(self.insert_placeholder()));
         }
@@ -256,7 +270,6 @@ impl<'a> LockedKey<'a> {
                 }
             };
         };
-        let mut refunded = 0;
         match update {
             KeyUpdate::Refund(grant) => {
                 let reservations = self.stripe.reservations(self.query.id);
@@ -284,7 +297,7 @@ impl<'a> LockedKey<'a> {
                     .modify_with_reservations(index, |_, open| open.renew(id, now))?;
             }
             KeyUpdate::Reset => {
-                let layout = self.stripe.layouts().get(self.query.layout);
+                let layout = self.layout_of(index);
                 self.stripe
                     .modify_with_reservations(index, |state, open| open.reset(state, &layout, now));
             }
@@ -363,17 +376,34 @@ impl<'a> LockedKey<'a> {
         }
     }
 
-    fn state(&self, index: Option<RecordIndex>) -> &KeyState {
-        index.map_or(&EMPTY_STATE, |index| &self.stripe.records()[index].state)
+    /// The key's counts under the query's layout.
+    fn state(&self, index: Option<RecordIndex>) -> Cow<'_, KeyState> {
+        let Some(index) = index else {
+            return Cow::Borrowed(&EMPTY_STATE);
+        };
+        let record = &self.stripe.records()[index];
+        let mut state = Cow::Borrowed(&record.state);
+        if record.layout != self.query.layout {
+            let to = self.stripe.layouts().get(self.query.layout);
+            state
+                .to_mut()
+                .change_layout(&self.layout_of(index), &to, self.now);
+        }
+        state
     }
 
-    /// Finds the key's record, and converts it to the query's layout if the policy has changed.
-    /// `Ok(None)` means that the key has no live counts anywhere.
+    fn layout_of(&self, index: RecordIndex) -> WindowLayout {
+        let id = self.stripe.records()[index].layout;
+        self.stripe.layouts().get(id)
+    }
+
+    /// Finds the key's record, and converts it to the query's layout if a configured policy has
+    /// changed. `Ok(None)` means that the key has no live counts anywhere.
     #[inline]
     fn find(&mut self) -> Result<Option<RecordIndex>, NotLoaded> {
         if let Some(index) = self.stripe.records().find(self.query.id) {
-            if self.stripe.records()[index].layout != self.query.layout {
-                self.change_layout(index);
+            if !self.query.is_inline {
+                self.adopt_layout(index);
             }
             return Ok(Some(index));
         }
@@ -385,11 +415,13 @@ impl<'a> LockedKey<'a> {
         Ok(None)
     }
 
-    /// Like [`Self::find`], but creates a missing record. Fails with the outcome to return instead.
+    /// Like [`Self::find`], but creates a missing record, and always converts an existing one.
+    /// Fails with the outcome to return instead.
     #[inline]
     fn find_or_insert(&mut self) -> Result<RecordIndex, CheckOutcome> {
         self.reject_if_quarantined()?;
         if let Some(index) = self.find()? {
+            self.adopt_layout(index);
             return Ok(index);
         }
         let query = self.query;
@@ -403,6 +435,14 @@ impl<'a> LockedKey<'a> {
         }
         let record = StateRecord::empty(query.id, query.layout);
         Ok(self.stripe.insert(record, Reservations::new()))
+    }
+
+    /// Converts the record to the query's layout. Must precede any change to its counts.
+    #[inline]
+    fn adopt_layout(&mut self, index: RecordIndex) {
+        if self.stripe.records()[index].layout != self.query.layout {
+            self.change_layout(index);
+        }
     }
 
     #[cold]

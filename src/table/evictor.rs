@@ -225,6 +225,7 @@ impl Evictor {
             .expect("the victim is in memory");
         let expires_at = stripe.expires_at(record);
         if expires_at > stripe.slot_time(victim.slot()) {
+            stripe.layouts().retain_for_evicted(record.layout);
             self.record_evicted(stripe, victim.slot(), expires_at);
             stripe.invalidate_pending_loads();
             self.evictions.fetch_add(1, Ordering::Relaxed);

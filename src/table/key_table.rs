@@ -681,10 +681,12 @@ impl Table {
 
     /// Frees unused layout ids if they are running out. That locks each stripe for a full scan, so
     /// call this less often than [`Self::sweep`].
-    pub(crate) fn release_unused_layouts(&self) {
+    pub(crate) fn release_unused_layouts(&self, now: SlotTime) {
         let stripes = self.stripes.lock_each();
-        self.layouts
-            .release(stripes.map(|stripe| stripe.records().iter().map(|r| r.layout).collect()));
+        self.layouts.release(
+            now,
+            stripes.map(|stripe| stripe.records().iter().map(|r| r.layout).collect()),
+        );
     }
 }
 

@@ -95,6 +95,7 @@ impl LoadedState {
 
     /// Leaves the state in the store, to be reloaded when its key is next used.
     fn leave_in_store(self, stripe: &mut Stripe, evictor: &Evictor) {
+        stripe.layouts().retain_for_evicted(self.record.layout);
         evictor.record_evicted(stripe, self.record.id.slot(), self.expires_at);
     }
 }

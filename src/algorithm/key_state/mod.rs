@@ -305,6 +305,14 @@ impl KeyState {
         self.lists.iter_since(list, first)
     }
 
+    /// The most permits that any limit still counts. `layout` must be the state's own.
+    pub(crate) fn live_permits(&self, layout: &WindowLayout, now: SlotTime) -> u64 {
+        let specs = layout.specs().iter().enumerate();
+        let sums =
+            specs.map(|(list, spec)| self.lists.sum_since(list, spec.oldest_live_start(now)));
+        sums.max().unwrap_or(0)
+    }
+
     /// Returns the time at which the last bucket expires. `layout` must be the state's own.
     pub(crate) fn expires_at(&self, layout: &WindowLayout) -> SlotTime {
         let expiries = layout

@@ -53,7 +53,6 @@ async fn each_admin_request_uses_its_own_stream() {
             durability: "process".to_owned(),
             shadow: false,
             overrides: 0,
-            inline: false,
         })
         .collect();
     let expected = summaries.clone();

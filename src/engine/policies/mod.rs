@@ -1,11 +1,9 @@
-//! The active policies, configured and inline, with everything a check needs precomputed.
+//! The configured policies, with everything a check needs precomputed.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, Guard};
-use parking_lot::Mutex;
-use rpds::RedBlackTreeMapSync;
 
 use super::metrics::{PolicyCounters, PolicyMetrics};
 use super::response::CommitBarrier;
@@ -15,9 +13,7 @@ use crate::algorithm::layout::{
 use crate::policy::address::{AddressRange, longest_range};
 use crate::policy::descriptors::DescriptorRules;
 use crate::policy::longest_prefix::longest_prefix;
-use crate::policy::{
-    Durability, Limit, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet, is_policy_name,
-};
+use crate::policy::{Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet};
 use crate::protocol::error::WireError;
 use crate::routing::KeyHasher;
 use crate::types::Slot;
@@ -125,17 +121,11 @@ impl ActivePolicy {
     }
 }
 
-/// A persistent map, because every request may add an inline policy and that must not copy the
-/// others.
-type PolicyMap = RedBlackTreeMapSync<String, Arc<ActivePolicy>>;
-
-/// An immutable snapshot of the active policies.
+/// An immutable snapshot of the configured policies.
 #[derive(Debug, Default)]
 pub(crate) struct PolicySnapshot {
-    by_name: PolicyMap,
+    by_name: BTreeMap<String, Arc<ActivePolicy>>,
     max_policies: usize,
-    /// `max_policies` minus the configured policies.
-    max_inline: usize,
     allow_request_limits: bool,
     descriptors: Arc<DescriptorRules>,
 }
@@ -149,22 +139,8 @@ impl PolicySnapshot {
             })
     }
 
-    /// Checks that a request may define an inline policy with this name.
-    fn check_inline_allowed(&self, name: &str) -> Result<(), WireError> {
-        if !self.allow_request_limits {
-            return Err(WireError::InlineLimitsDisabled);
-        }
-        match self.by_name.get(name) {
-            Some(existing) if existing.is_inline => Ok(()),
-            Some(_) => {
-                let reason = "a configured policy has this name; choose another";
-                Err(invalid_inline_limit(name, reason))
-            }
-            None if self.max_inline == 0 => Err(WireError::TooManyPolicies {
-                max: self.max_policies as u64,
-            }),
-            None => Ok(()),
-        }
+    pub(super) const fn allows_inline(&self) -> bool {
+        self.allow_request_limits
     }
 
     /// All policies, sorted by name.
@@ -211,9 +187,6 @@ impl<'a, 'name> PolicyCache<'a, 'name> {
 pub(crate) struct PolicyRegistry {
     hasher: KeyHasher,
     current: ArcSwap<PolicySnapshot>,
-    /// Names of the inline policies, oldest first. This lock also serializes all writers of
-    /// `current`; readers never take it.
-    inline_names: Mutex<VecDeque<String>>,
     /// Shared by all inline policies, because there is no bound on their names.
     inline_counters: Arc<PolicyCounters>,
 }
@@ -223,7 +196,6 @@ impl PolicyRegistry {
         Self {
             hasher,
             current: ArcSwap::default(),
-            inline_names: Mutex::default(),
             inline_counters: Arc::default(),
         }
     }
@@ -238,125 +210,40 @@ impl PolicyRegistry {
         &self.hasher
     }
 
-    /// Replaces the configured policies. The newest inline policies stay, as far as the new set
-    /// leaves capacity for them.
+    /// Replaces the configured policies.
     pub(super) fn replace(
         &self,
         set: &PolicySet,
         layouts: &LayoutRegistry,
     ) -> Result<(), TooManyLayouts> {
         let previous = self.current();
-        let mut by_name = PolicyMap::default();
+        let mut by_name = BTreeMap::new();
         for (name, policy) in &set.policies {
             let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher, layouts)?;
-            if let Some(old) = previous.by_name.get(name).filter(|old| !old.is_inline) {
+            if let Some(old) = previous.by_name.get(name) {
                 active.counters = Arc::clone(&old.counters);
             }
-            by_name.insert_mut(name.clone(), Arc::new(active));
-        }
-        let max_inline = set.max_policies.saturating_sub(by_name.size());
-        let mut inline_names = self.inline_names.lock();
-        let current = self.current();
-        inline_names.retain(|name| set.allow_request_limits && !by_name.contains_key(name));
-        let excess = inline_names.len().saturating_sub(max_inline);
-        inline_names.drain(..excess);
-        for name in inline_names.iter() {
-            if let Some(policy) = current.by_name.get(name) {
-                by_name.insert_mut(name.clone(), Arc::clone(policy));
-            }
+            by_name.insert(name.clone(), Arc::new(active));
         }
         self.current.store(Arc::new(PolicySnapshot {
             by_name,
             max_policies: set.max_policies,
-            max_inline,
             allow_request_limits: set.allow_request_limits,
             descriptors: Arc::new(set.descriptors.clone()),
         }));
         Ok(())
     }
 
-    /// Returns the inline policy with these `(permits, window_ms)` limits. If it is new, calls
-    /// `record_window` with its longest window and then activates it.
-    pub(super) fn get_or_insert_inline(
+    /// Creates an inline policy. It is not registered, so no request can find it by name.
+    pub(super) fn new_inline(
         &self,
         name: &str,
-        limits: &[(u64, u64)],
+        limits: Limits,
         layouts: &LayoutRegistry,
-        record_window: impl FnOnce(u64) -> Result<(), WireError>,
-    ) -> Result<Arc<ActivePolicy>, WireError> {
-        let invalid = |reason: &str| invalid_inline_limit(name, reason);
-        let snapshot = self.current();
-        snapshot.check_inline_allowed(name)?;
-        let limits: Option<Vec<Limit>> = limits
-            .iter()
-            .map(|&(permits, window_ms)| Limit::from_millis(permits, window_ms))
-            .collect();
-        let limits = limits.and_then(Limits::new).ok_or_else(|| {
-            invalid(
-                "send one to four limits of at least 1 permit, with windows of 1 ms to 366 days",
-            )
-        })?;
-        if let Some(existing) = snapshot.by_name.get(name)
-            && existing.policy.limits == limits
-        {
-            return Ok(Arc::clone(existing));
-        }
-        if !is_policy_name(name) {
-            return Err(invalid(
-                "a name must have 1 to 64 letters, digits, `-`, `_`, `.` or `:`",
-            ));
-        }
-        let too_many_layouts = |error: TooManyLayouts| invalid(&error.to_string());
-        if let Err(error) = layouts.intern_inline(WindowLayout::from_limits(&limits)) {
-            self.evict_oldest_inline();
-            return Err(too_many_layouts(error));
-        }
-        record_window(limits.longest_window_ms())?;
-        let policy = ActivePolicy::new(name, Policy::new(limits), true, &self.hasher, layouts);
-        self.insert_inline(policy.map_err(too_many_layouts)?)
-    }
-
-    /// Activates an inline policy, evicting the oldest one if the limit is reached. The evicted
-    /// policy's counts remain, because they are keyed by the hash of its name.
-    fn insert_inline(&self, mut policy: ActivePolicy) -> Result<Arc<ActivePolicy>, WireError> {
-        let mut inline_names = self.inline_names.lock();
-        // The configured policies may have changed since the caller checked.
-        let current = self.current();
-        current.check_inline_allowed(&policy.name)?;
-        policy.counters = Arc::clone(&self.inline_counters);
-        let mut by_name = current.by_name.clone();
-        if !by_name.contains_key(&policy.name) {
-            if inline_names.len() >= current.max_inline
-                && let Some(oldest) = inline_names.pop_front()
-            {
-                by_name.remove_mut(&oldest);
-            }
-            inline_names.push_back(policy.name.clone());
-        }
-        let policy = Arc::new(policy);
-        by_name.insert_mut(policy.name.clone(), Arc::clone(&policy));
-        self.publish(&current, by_name);
-        Ok(policy)
-    }
-
-    /// Evicts the oldest inline policy, so that its layout can be released once its counts expire.
-    /// A policy that is still in use comes back with its next request.
-    fn evict_oldest_inline(&self) {
-        let mut inline_names = self.inline_names.lock();
-        let Some(oldest) = inline_names.pop_front() else {
-            return;
-        };
-        let current = self.current();
-        self.publish(&current, current.by_name.remove(&oldest));
-    }
-
-    /// Publishes a copy of `current` with different policies. The caller must hold `inline_names`.
-    fn publish(&self, current: &PolicySnapshot, by_name: PolicyMap) {
-        self.current.store(Arc::new(PolicySnapshot {
-            by_name,
-            descriptors: Arc::clone(&current.descriptors),
-            ..*current
-        }));
+    ) -> Result<Arc<ActivePolicy>, TooManyLayouts> {
+        let mut active = ActivePolicy::new(name, Policy::new(limits), true, &self.hasher, layouts)?;
+        active.counters = Arc::clone(&self.inline_counters);
+        Ok(Arc::new(active))
     }
 
     /// The metrics of all policies, sorted by name.
@@ -367,7 +254,6 @@ impl PolicyRegistry {
             .then(|| self.inline_counters.snapshot(INLINE_POLICIES_LABEL));
         let configured = snapshot
             .all()
-            .filter(|policy| !policy.is_inline)
             .map(|policy| policy.counters.snapshot(&policy.name));
         inline.into_iter().chain(configured).collect()
     }
@@ -380,15 +266,8 @@ pub(super) fn longest_window_ms(set: &PolicySet) -> u64 {
     limits.map(Limits::longest_window_ms).max().unwrap_or(0)
 }
 
-fn invalid_inline_limit(name: &str, reason: &str) -> WireError {
-    WireError::InvalidInlineLimit {
-        name: truncate_name(name),
-        reason: reason.to_owned(),
-    }
-}
-
 /// Bounds a client-supplied name that is echoed in an error.
-fn truncate_name(name: &str) -> String {
+pub(super) fn truncate_name(name: &str) -> String {
     name.chars().take(MAX_POLICY_NAME_BYTES).collect()
 }
 

@@ -92,6 +92,14 @@ impl NodeQuarantine {
         since.map_or(0, |since| self.ends_at(since).ms_since(now))
     }
 
+    /// Slot time until the quarantine ends for the key of `query`, which depends only on its own
+    /// window; 0 if it has ended.
+    pub(super) fn key_left_ms(&self, query: &KeyQuery<'_>, now: SlotTime) -> u64 {
+        let window_ms = query.limits.longest_window_ms();
+        let since = self.since(now);
+        since.map_or(0, |since| quarantine_left_ms(since, window_ms, now))
+    }
+
     fn ends_at(&self, since: SlotTime) -> SlotTime {
         since.plus_ms(self.longest_window_ms()).plus_ms(1)
     }
@@ -138,10 +146,7 @@ impl NodeQuarantine {
     /// but not that of its slot or of the node.
     pub(super) fn check_reset_allowed(&self, query: &KeyQuery<'_>) -> Result<(), WireError> {
         let now = self.states.now();
-        let window_ms = query.limits.longest_window_ms();
-        let node_ms = self
-            .since(now)
-            .map_or(0, |since| quarantine_left_ms(since, window_ms, now));
+        let node_ms = self.key_left_ms(query, now);
         let slot_ms = self.states.table().slot_quarantine_left_ms(now, query);
         let remaining_ms = node_ms.max(slot_ms);
         if remaining_ms == 0 {

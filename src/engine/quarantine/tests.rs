@@ -88,12 +88,39 @@ async fn the_quarantine_outlasts_an_inline_window_that_is_forgotten_on_restart()
 }
 
 #[tokio::test]
+async fn a_long_inline_window_does_not_lengthen_the_quarantine_of_a_configured_policy() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut set = short_windows();
+    let short = crate::policy::Limit::from_millis(1, 1).unwrap();
+    set.policies.get_mut("short").unwrap().limits = short.into();
+    let engine = open_with(dir.path(), &set);
+    check_hourly(&engine, "one");
+    let started = engine.now();
+    engine.quarantine().begin(started);
+    while engine.now() <= started.plus_ms(1) {
+        thread::sleep(Duration::from_millis(1));
+    }
+    assert_eq!(engine.quarantine().since(engine.now()), Some(started));
+    let decision = engine.check_one("short", "key", 1).decision.unwrap();
+    assert_eq!(
+        (decision.allowed, decision.source),
+        (true, WireSource::Owner)
+    );
+    let inspected = engine.inspect(&PolicyKey::named("short", "key")).unwrap();
+    assert_eq!(inspected.quarantine_ms, 0);
+}
+
+#[tokio::test]
 async fn growing_inline_windows_cause_only_a_few_writes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
     let use_inline = |minutes: u64| {
-        let limits = [(1, minutes * 60_000)];
-        engine.inline_policy("own", &limits).unwrap();
+        let policy = PolicyRef::Inline {
+            namespace: Namespace::Native,
+            name: "own",
+            limits: vec![(1, minutes * 60_000)],
+        };
+        engine.find_policy(&policy).unwrap();
         engine.quarantine().longest_window_ms()
     };
     let mut stored: Vec<u64> = (1..=1000).map(use_inline).collect();

@@ -314,7 +314,6 @@ fn admin_response_encodings_are_stable() {
         durability: "process".to_owned(),
         shadow: false,
         overrides: 1,
-        inline: true,
     };
     let cases = [
         (
@@ -323,7 +322,7 @@ fn admin_response_encodings_are_stable() {
         ),
         (
             AdminResponse::Policies(vec![summary]),
-            "1f00000001010361706901073130302f6d696e0464656e790770726f63657373000101",
+            "1e00000001010361706901073130302f6d696e0464656e790770726f636573730001",
         ),
         (
             AdminResponse::NodeStatus(Box::new(status())),

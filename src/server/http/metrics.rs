@@ -138,7 +138,7 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
     out.gauge("ratelimit_connections", status.connections,
         "Open connections of all protocols.")?;
     out.gauge("ratelimit_policies", status.policies,
-        "Active policies, including inline policies.")?;
+        "Configured policies.")?;
     out.gauge("ratelimit_policies_max", status.policies_max,
         "Maximum number of active policies.")?;
     out.gauge("ratelimit_policies_version", node.policies_version,

@@ -28,7 +28,6 @@ fn policy_summary(name: String) -> PolicySummary {
         durability: "process".to_owned(),
         shadow: false,
         overrides: 0,
-        inline: false,
     }
 }
 

@@ -117,6 +117,7 @@ impl Harness {
             layout: self.layout,
             cost: 1,
             journaled: true,
+            is_inline: false,
             absent_at: None,
         };
         let outcome = match self.table.check_fast_path(NOW, &query) {

@@ -73,6 +73,7 @@ pub(super) fn query<'a>(table: &Table, limits: &'a Limits, id: StateId) -> KeyQu
             .unwrap(),
         cost: 1,
         journaled: true,
+        is_inline: false,
         absent_at: None,
     }
 }

@@ -14,6 +14,30 @@ fn layout(window_ms: u64) -> WindowLayout {
     WindowLayout::from_limits(&limits(&format!("5/{window_ms}ms")))
 }
 
+/// Registers layouts for as long as there is room for them, and returns how many that took.
+fn fill(registry: &LayoutRegistry, first_ms: u64) -> usize {
+    let layouts = (first_ms..first_ms + 10_000).map(layout);
+    layouts
+        .take_while(|layout| registry.has_room_for(layout) && registry.intern(*layout).is_ok())
+        .count()
+}
+
+#[test]
+fn the_id_of_an_evicted_state_is_kept_for_one_window() {
+    let mut node = TestNode::standalone(limits("5/s"), capacity(100));
+    let key = query(&node.table, &node.limits, state_id(1));
+    node.table.check(SlotTime::ZERO, &key);
+    node.commit();
+    node.checkpoint();
+    let table = &node.table;
+    assert_eq!(table.evict_all(SlotTime::ZERO), 1);
+    let available = fill(&table.layouts, 10_000);
+    for (now_ms, freed) in [(0, 0), (999, 0), (1000, 1)] {
+        table.release_unused_layouts(ms(now_ms));
+        assert_eq!(fill(&table.layouts, 10_000), available + freed, "{now_ms}");
+    }
+}
+
 #[test]
 fn ids_of_unused_layouts_are_released() {
     let TestNode { table, limits, .. } = TestNode::standalone(limits("5/s"), capacity(100));
@@ -22,19 +46,15 @@ fn ids_of_unused_layouts_are_released() {
         ..query(&table, &limits, state_id(1))
     };
     table.check(SlotTime::ZERO, &query);
-    // Registers inline layouts until that fails, and returns how many it took.
-    let fill = |first_ms: u64| {
-        let registered = |&ms: &u64| table.layouts.intern_inline(layout(ms)).is_ok();
-        (first_ms..first_ms + 10_000).take_while(registered).count()
-    };
+    let fill = |first_ms| fill(&table.layouts, first_ms);
     let available = fill(10_000);
     assert_eq!(fill(20_000), 0);
-    table.release_unused_layouts();
+    table.release_unused_layouts(SlotTime::ZERO);
     assert_eq!(fill(20_000), available);
     assert_eq!(table.layouts.get(query.layout), layout(1000));
 
     assert_eq!(table.sweep(ms(5000)), 1);
-    table.release_unused_layouts();
+    table.release_unused_layouts(SlotTime::ZERO);
     assert_eq!(fill(30_000), available + 1);
 }
 
@@ -44,10 +64,13 @@ fn a_layout_interned_during_a_release_keeps_its_id() {
     let intern = |window_ms| registry.intern(layout(window_ms)).unwrap();
     let ids: Vec<LayoutId> = (1000..5000).map(intern).collect();
     // The state that receives the id may be in a stripe that has already been scanned.
-    registry.release(std::iter::once_with(|| {
-        intern(1000);
-        Vec::new()
-    }));
+    registry.release(
+        SlotTime::ZERO,
+        std::iter::once_with(|| {
+            intern(1000);
+            Vec::new()
+        }),
+    );
     let reused: BTreeSet<LayoutId> = (10_000..13_999).map(intern).collect();
     assert!(reused.iter().eq(&ids[1..]));
     assert_eq!(intern(1000), ids[0]);

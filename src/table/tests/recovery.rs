@@ -100,7 +100,7 @@ fn refunding_a_grant_from_before_a_reset_does_nothing() {
     let mut node = node_with("1000/hour");
     assert!(check_at(&mut node, 5, 500));
     node.now = ms(6);
-    assert_eq!(node.update(0, KeyUpdate::Reset), Ok(0));
+    assert_eq!(node.update(0, KeyUpdate::Reset), Ok(500));
     assert!(check_at(&mut node, 7, 1000));
     node.commit();
     for restart in [false, true] {
@@ -117,7 +117,7 @@ fn refunding_a_grant_from_before_a_reset_does_nothing_after_the_window_grows() {
     let mut node = node_with("100/min");
     assert!(check_at(&mut node, 0, 50));
     node.now = ms(1000);
-    assert_eq!(node.update(0, KeyUpdate::Reset), Ok(0));
+    assert_eq!(node.update(0, KeyUpdate::Reset), Ok(50));
     assert!(check_at(&mut node, 2000, 100));
     node.limits = limits("100/hour");
     assert!(!check_at(&mut node, 30_000, 1));

@@ -33,7 +33,7 @@ pub(crate) struct CheckArgs {
     #[arg(long)]
     peek: bool,
     /// Define POLICY inline with this limit, such as 5/min; may be repeated. Requires
-    /// `allow_request_limits`, and POLICY must not be the name of a configured policy
+    /// `allow_request_limits`. It shares no counts with a configured policy of the same name
     #[arg(short, long, value_name = "LIMIT")]
     limit: Vec<Limit>,
 }

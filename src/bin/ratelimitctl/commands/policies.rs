@@ -5,15 +5,13 @@ use serde::Serialize;
 
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{join, number};
+use crate::format::number;
 use crate::output::{Column, Output, Page, Render};
 
 const HELP: &str = "\
 Examples:
   ratelimitctl policies
   ratelimitctl policies -o json | jq -r '.policies[].name'
-
-A policy marked \"inline\" was defined by a request instead of the policy file.
 
 Requires an admin certificate.";
 
@@ -51,17 +49,13 @@ impl Render for PoliciesOutput {
             Column::left(""),
         ];
         let rows = self.policies.iter().map(|policy| {
-            let tags = [
-                policy.shadow.then_some("shadow"),
-                policy.inline.then_some("inline"),
-            ];
             vec![
                 policy.name.clone(),
                 policy.limits.join(", "),
                 policy.durability.clone(),
                 policy.on_failure.clone(),
                 number(policy.overrides),
-                join(tags.into_iter().flatten(), ", "),
+                if policy.shadow { "shadow" } else { "" }.to_owned(),
             ]
         });
         page.table(&columns, rows);

@@ -1,0 +1,275 @@
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::algorithm::layout::MAX_EXACT_LAYOUTS;
+use crate::engine::metrics::CounterBatch;
+use crate::engine::policies::INLINE_POLICIES_LABEL;
+use crate::engine::test_util::{open_engine, options, policies};
+use crate::engine::{CheckMode, Engine, NodeRole, OnEvicted};
+use crate::policy::{Durability, MAX_LIMITS, Policy, PolicySet};
+use crate::protocol::client::{CheckRequest, PolicyKey, PolicyRef, WireDecision};
+use crate::table::KeyUpdate;
+
+/// `api` at 3 per hour, and inline limits.
+fn set() -> PolicySet {
+    PolicySet {
+        allow_request_limits: true,
+        ..policies(Durability::Process)
+    }
+}
+
+fn open(dir: &tempfile::TempDir) -> Arc<Engine> {
+    let mut options = options(Some(dir.path()), NodeRole::Standalone);
+    options.max_keys = 100_000;
+    open_engine(&options, &set()).unwrap()
+}
+
+fn target<'a>(namespace: Namespace, name: &'a str, limits: &[(u64, u64)]) -> PolicyKey<'a> {
+    let policy = PolicyRef::Inline {
+        namespace,
+        name,
+        limits: limits.to_vec(),
+    };
+    PolicyKey { policy, key: "key" }
+}
+
+fn native<'a>(name: &'a str, limits: &[(u64, u64)]) -> PolicyKey<'a> {
+    target(Namespace::Native, name, limits)
+}
+
+fn check(engine: &Engine, target: PolicyKey<'_>) -> WireDecision {
+    let (requests, mut decisions) = ([CheckRequest { target, cost: 1 }], Vec::new());
+    engine.check_batch(
+        &requests,
+        CheckMode::Consume,
+        OnEvicted::Load,
+        &mut decisions,
+    );
+    decisions.pop().unwrap().decision.unwrap()
+}
+
+fn reset(engine: &Engine, target: &PolicyKey<'_>) -> u64 {
+    let cleared = engine.update(target, KeyUpdate::Reset, OnEvicted::Load);
+    cleared.unwrap().0
+}
+
+/// Counts a key under each of 4,500 distinct layouts that last for about a year.
+fn flood(engine: &Engine, limits_per_policy: u64) {
+    for n in 0..4500 {
+        let limits: Vec<_> = (1..=limits_per_policy)
+            .map(|index| (5, 365 * DAY / index - n))
+            .collect();
+        assert!(check(engine, native(&format!("flood-{n}"), &limits)).allowed);
+    }
+}
+
+#[tokio::test]
+async fn namespaces_and_configured_policies_share_no_counts() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    assert!(engine.check_one("api", "key", 3).decision.unwrap().allowed);
+    let targets = Namespace::ALL.map(|namespace| target(namespace, "api", &[(1, HOUR)]));
+    for target in &targets {
+        assert!(check(&engine, target.clone()).allowed, "{target:?}");
+    }
+    for target in &targets {
+        assert!(!check(&engine, target.clone()).allowed, "{target:?}");
+        assert_eq!(reset(&engine, target), 1);
+    }
+    assert!(!engine.check_one("api", "key", 1).decision.unwrap().allowed);
+}
+
+#[tokio::test]
+async fn no_name_reaches_an_inline_policy_of_another_namespace() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    check(&engine, target(Namespace::Redis, "throttle", &[(1, HOUR)]));
+    for name in ["throttle", "redis/throttle"] {
+        let named = engine.check_one(name, "key", 1).decision;
+        assert!(matches!(named, Err(WireError::UnknownPolicy { .. })));
+    }
+    let qualified = engine.inspect(&native("redis/throttle", &[(1, HOUR)]));
+    assert!(matches!(
+        qualified,
+        Err(WireError::InvalidInlineLimit { .. })
+    ));
+}
+
+#[tokio::test]
+async fn changing_the_limits_keeps_the_usage() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    let steps: [(&[(u64, u64)], _); 6] = [
+        (&[(2, HOUR)], (true, 1)),
+        (&[(1, HOUR)], (false, 0)),
+        (&[(3, DAY)], (true, 1)),
+        (&[(1000, HOUR)], (true, 997)),
+        (&[(9, 10 * MINUTE), (4, DAY)], (true, 0)),
+        (&[(4, HOUR)], (false, 0)),
+    ];
+    for (limits, expected) in steps {
+        let decision = check(&engine, native("own", limits));
+        assert_eq!(
+            (decision.allowed, decision.remaining),
+            expected,
+            "{limits:?}"
+        );
+        engine.inline.clear();
+    }
+}
+
+#[tokio::test]
+async fn reading_a_key_with_a_shorter_window_does_not_expire_its_counts() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    assert!(check(&engine, native("own", &[(1, DAY)])).allowed);
+    engine.committer().flush().await.unwrap();
+    let target = native("own", &[(100, HOUR)]);
+    assert_eq!(engine.inspect(&target).unwrap().limits[0].buckets.len(), 1);
+    let peeked = engine.check_single(&CheckRequest { target, cost: 0 }, CheckMode::Peek);
+    assert_eq!(peeked.decision.unwrap().remaining, 99);
+    assert_eq!(engine.table().sweep(engine.now().plus_ms(2 * HOUR)), 0);
+    assert!(!check(&engine, native("own", &[(1, DAY)])).allowed);
+}
+
+#[tokio::test]
+async fn a_flood_of_windows_leaves_other_callers_and_configured_policies_unaffected() {
+    for limits_per_policy in [1, 4] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut engine = open(&dir);
+        flood(&engine, limits_per_policy);
+        engine.close().await.unwrap();
+        drop(engine);
+        engine = open(&dir);
+        engine.release_unused_layouts();
+
+        let cases: [(&[(u64, u64)], u64); 4] = [
+            (&[(1, 45 * MINUTE)], 45 * MINUTE),
+            (&[(1, HOUR + 1)], HOUR + MINUTE),
+            (&[(1, DAY), (100, MINUTE)], DAY),
+            (&[(100, 7 * SECOND), (1, 45 * MINUTE)], HOUR),
+        ];
+        for (n, (limits, window_ms)) in cases.into_iter().enumerate() {
+            for allowed in [true, false] {
+                let decision = check(&engine, native(&format!("own-{n}"), limits));
+                assert_eq!((decision.allowed, decision.window_ms), (allowed, window_ms));
+            }
+        }
+        let mut set = set();
+        let limit = Limit::from_millis(1, HOUR + 7).unwrap();
+        set.policies.insert("new".to_owned(), Policy::new(limit));
+        engine.activate_policies(&set).unwrap();
+        let configured = engine.check_one("new", "key", 1).decision.unwrap();
+        assert_eq!(configured.window_ms, HOUR + 7);
+    }
+}
+
+#[tokio::test]
+async fn windows_are_exact_again_once_a_flood_has_expired() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    flood(&engine, 1);
+    let window_ms = || check(&engine, native("own", &[(5, HOUR + 1)])).window_ms;
+    assert_eq!(window_ms(), HOUR + MINUTE);
+    engine.committer().flush().await.unwrap();
+    engine.table().sweep(engine.now().plus_ms(400 * DAY));
+    engine.release_unused_layouts();
+    assert_eq!(window_ms(), HOUR + 1);
+}
+
+#[test]
+fn all_rounded_layouts_together_leave_ids_to_spare() {
+    // Rounding is monotonic, so this visits every window of the grid.
+    let rounded = |window_ms| {
+        let limit = Limit::from_millis(1, window_ms)?;
+        Some(round_windows_up(&limit.into()).longest_window_ms())
+    };
+    let windows = std::iter::successors(rounded(1), |&ms| rounded(ms + 1));
+    // With narrow and with wide buckets.
+    let single = 2 * windows.count();
+    // Multisets of up to `MAX_LIMITS` windows.
+    let combined =
+        (1..=MAX_LIMITS).fold(1, |count, k| count * (COMBINABLE_WINDOWS_MS.len() + k) / k);
+    let total = MAX_EXACT_LAYOUTS + single + combined;
+    assert!(total < 36_000, "{total} of 65,536 ids");
+}
+
+fn any_limits() -> impl Strategy<Value = Vec<Limit>> {
+    let limit = (1..200_u64, 1..=MAX_WINDOW_MS, 0..35_u32).prop_map(|(permits, ms, shift)| {
+        Limit::from_millis(permits, (ms >> shift).max(1)).unwrap()
+    });
+    proptest::collection::vec(limit, 1..=MAX_LIMITS)
+}
+
+proptest! {
+    #[test]
+    fn rounding_keeps_the_permits_and_never_shortens_a_window(limits in any_limits()) {
+        let rounded = round_windows_up(&Limits::new(limits.clone()).unwrap());
+        for limit in &limits {
+            let covers = |r: &Limit| r.permits() == limit.permits() && r.window() >= limit.window();
+            prop_assert!(rounded.as_slice().iter().any(covers));
+        }
+        if let [limit] = limits[..] {
+            prop_assert!(rounded.longest_window_ms() * 50 <= limit.window_ms() * 51);
+        }
+    }
+
+    #[test]
+    fn the_layout_of_several_rounded_limits_ignores_their_order_and_permits(limits in any_limits()) {
+        let one_permit = |limit: &Limit| Limit::from_millis(1, limit.window_ms()).unwrap();
+        let reversed = limits.iter().rev().map(one_permit).collect();
+        let several = limits.len() > 1;
+        let layouts = [limits, reversed]
+            .map(|limits| WindowLayout::from_limits(&round_windows_up(&Limits::new(limits).unwrap())));
+        prop_assert!(!several || BTreeSet::from(layouts).len() == 1);
+    }
+}
+
+#[tokio::test]
+async fn all_inline_policies_share_one_metric_label() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    for n in 0..20 {
+        check(&engine, native(&format!("own-{n}"), &[(1, MINUTE)]));
+    }
+    let metrics = engine.policies().metrics();
+    let allowed: Vec<_> = metrics
+        .iter()
+        .map(|metrics| (&*metrics.policy, metrics.allowed))
+        .collect();
+    assert_eq!(allowed, [(INLINE_POLICIES_LABEL, 20), ("api", 0)]);
+    assert!(!is_policy_name(INLINE_POLICIES_LABEL));
+}
+
+#[tokio::test]
+async fn a_batch_of_different_inline_policies_updates_the_counters_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    let decision = engine.check_one("api", "key", 1).decision;
+    let resolve = |name| engine.find_policy(&native(name, &[(1, MINUTE)]).policy);
+    let inline = ["one", "two", "three"].map(|name| resolve(name).unwrap());
+    let allowed = || engine.policies().metrics()[0].allowed;
+    let mut batch = CounterBatch::default();
+    for policy in &inline {
+        batch.record(&policy.counters, &decision);
+        assert_eq!(allowed(), 0);
+    }
+    drop(batch);
+    assert_eq!(allowed(), 3);
+}
+
+#[tokio::test]
+async fn different_limits_under_one_name_are_cached_side_by_side_until_they_are_disabled() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir);
+    let resolve = |permits| engine.find_policy(&native("own", &[(permits, MINUTE)]).policy);
+    let first = [5, 7].map(|permits| (permits, resolve(permits).unwrap()));
+    for (permits, policy) in &first {
+        assert!(Arc::ptr_eq(policy, &resolve(*permits).unwrap()));
+    }
+    let disabled = policies(Durability::Process);
+    engine.activate_policies(&disabled).unwrap();
+    assert_eq!(resolve(5).unwrap_err(), WireError::InlineLimitsDisabled);
+}
