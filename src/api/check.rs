@@ -95,6 +95,24 @@ impl<'a> Check<'a> {
         })
     }
 
+    /// Like [`Self::target`], but also accepts the full name of any frontend's inline policy, such as
+    /// `redis/throttle`. Without limits, the result is only good for a reset.
+    pub(crate) fn operator_target(&self) -> Result<PolicyKey<'a>, Error> {
+        let Some((namespace, name)) = Namespace::split(self.policy) else {
+            return self.target();
+        };
+        let mut local = self.clone();
+        local.policy = name;
+        let mut target = local.target()?;
+        match &mut target.policy {
+            PolicyRef::Inline {
+                namespace: native, ..
+            } => *native = namespace,
+            PolicyRef::Named(_) => target.policy = PolicyRef::for_reset(namespace, name),
+        }
+        Ok(target)
+    }
+
     /// Validates the check and returns it in wire form.
     pub(crate) fn to_request(&self) -> Result<CheckRequest<'a>, Error> {
         Ok(CheckRequest {

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use super::conn::EstablishedSession;
 use crate::api::{Check, Error};
+use crate::policy::Limits;
 use crate::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, KeyInspection, KeyOwner, NodeCommand,
     NodeStatus, PolicySummary, RingStatus,
 };
+use crate::protocol::client::PolicyKey;
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{
     self, FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES,
@@ -62,14 +64,29 @@ impl Admin {
 
     /// Returns the counts of `key` under `policy`.
     pub async fn inspect(&self, policy: &str, key: &str) -> Result<KeyInspection, Error> {
-        let request = AdminRequest::Inspect(Check::new(policy, key).target()?);
-        match self.call(&request).await? {
+        self.inspect_target(Check::new(policy, key).target()?).await
+    }
+
+    /// Returns the counts of `key` under an inline policy, as `limits` would see them. `policy` is
+    /// its full name, such as `redis/throttle`; the default namespace is `native`.
+    pub async fn inspect_inline(
+        &self,
+        policy: &str,
+        key: &str,
+        limits: impl Into<Limits>,
+    ) -> Result<KeyInspection, Error> {
+        let check = Check::new(policy, key).limits(limits);
+        self.inspect_target(check.operator_target()?).await
+    }
+
+    async fn inspect_target(&self, target: PolicyKey<'_>) -> Result<KeyInspection, Error> {
+        match self.call(&AdminRequest::Inspect(target)).await? {
             AdminResponse::KeyInspection(inspection) => Ok(inspection),
             _ => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// Lists the node's policies by name, including inline policies.
+    /// Lists the node's configured policies by name.
     pub async fn policies(&self) -> Result<Vec<PolicySummary>, Error> {
         match self.call(&AdminRequest::Policies).await? {
             AdminResponse::Policies(policies) => Ok(policies),

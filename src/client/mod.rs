@@ -328,13 +328,16 @@ impl Client {
     /// Clears the counts of `key` under `policy`. This requires a client certificate, even on nodes
     /// that accept checks without one.
     ///
+    /// For an inline policy, pass its full name: `native/NAME` for this client's own. Those of other
+    /// frontends, such as `redis/throttle`, require an admin certificate.
+    ///
     /// # Errors
     /// Fails with [`CommandRefused`](crate::WireError::CommandRefused), and changes nothing, if the
     /// key's whole slot is quarantined. The message says for how long, as does the `retry_after` of
     /// a [`Client::peek`].
     pub async fn reset(&self, policy: &str, key: &str) -> Result<(), Error> {
         let check = Check::new(policy, key);
-        let target = check.target()?;
+        let target = check.operator_target()?;
         let (body, timeout) = (RequestBody::Reset { target }, self.options.timeout);
         match self.driver.return_permits(&check, &body, timeout).await? {
             ResponseBody::Refunded { .. } => Ok(()),

@@ -94,12 +94,15 @@ impl Connector {
     }
 
     async fn connect_admin(&self, seeds: &[String], timeout: Duration) -> Result<Admin, CliError> {
-        let credentials = Credentials::load(self.certs_dir()?, Role::Admin);
         let builder = Client::builder()
             .seeds(seeds)
-            .tls(credentials.map_err(CliError::usage)?)
+            .tls(self.admin_credentials()?)
             .timeout(timeout);
         Ok(builder.connect_admin().await?)
+    }
+
+    pub(crate) fn admin_credentials(&self) -> Result<Credentials, CliError> {
+        Credentials::load(self.certs_dir()?, Role::Admin).map_err(CliError::usage)
     }
 
     /// Loads the client certificate, or else the admin certificate, which also permits checks.

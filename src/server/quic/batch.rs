@@ -11,7 +11,7 @@ use crate::engine::{
 };
 use crate::policy::Durability;
 use crate::protocol::batch::{BatchedBody, BatchedRequest, read_request};
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use crate::protocol::client::{CheckRequest, Namespace, PolicyRef, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::FrameBuffer;
 use crate::server::dispatch::{Dispatcher, joint_barrier};
@@ -147,12 +147,45 @@ impl RequestBatch {
         let id = request.id;
         let in_flight = pending.in_flight() + checks_before + self.requests.len();
         let result = self
-            .admit(&request, in_flight)
+            .authorize_namespaces(
+                &request,
+                &batch.checks[checks_before..],
+                &batch.peeks[peeks_before..],
+            )
+            .and_then(|()| self.admit(&request, in_flight))
             .and_then(|timeout| self.enqueue(request, timeout, pending));
         if let Err(error) = result {
             batch.checks.truncate(checks_before);
             batch.peeks.truncate(peeks_before);
             encode_error(id, error, output);
+        }
+        Ok(())
+    }
+
+    /// Only nodes, which forward requests, and operators may use the inline policies of other
+    /// frontends.
+    fn authorize_namespaces(
+        &self,
+        request: &BatchedRequest<'_>,
+        checks: &[CheckRequest<'_>],
+        peeks: &[CheckRequest<'_>],
+    ) -> Result<(), WireError> {
+        let command = match &request.body {
+            BatchedBody::Command(body) => body.command_target(),
+            _ => None,
+        };
+        let targets = checks.iter().chain(peeks).map(|check| &check.target);
+        let is_foreign = targets.chain(command).any(|target| {
+            matches!(target.policy, PolicyRef::Inline { namespace, .. } if namespace != Namespace::Native)
+        });
+        if is_foreign
+            && !matches!(
+                self.remote,
+                RemoteIdentity::Authenticated(Role::Node | Role::Admin)
+            )
+        {
+            let needed = Role::Admin.to_string();
+            return Err(WireError::RoleRefused { needed });
         }
         Ok(())
     }

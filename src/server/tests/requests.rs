@@ -198,6 +198,35 @@ async fn only_grants_in_slots_without_quorum_are_withheld() {
 }
 
 #[tokio::test]
+async fn client_may_not_use_the_inline_policies_of_other_frontends() {
+    let node = TestNode::start(ServerLimits::default());
+    let mut client = node.client().await;
+    let target = PolicyKey {
+        policy: PolicyRef::for_reset(Namespace::Http, "login"),
+        key: "k",
+    };
+    let foreign = CheckRequest {
+        target: target.clone(),
+        cost: 1,
+    };
+    for body in [
+        RequestBody::Check(vec![single_check("free", "k"), foreign.clone()]),
+        RequestBody::Peek(vec![foreign]),
+        RequestBody::Refund {
+            target,
+            at_ms: u64::MAX,
+            cost: 1,
+        },
+    ] {
+        client.send_frames(&[request(1, body)]).await;
+        let needed = "admin".to_owned();
+        let refused = failed(1, WireError::RoleRefused { needed });
+        assert_eq!(client.response().await, refused);
+    }
+    assert!(node.backend.commands().is_empty());
+}
+
+#[tokio::test]
 async fn anonymous_client_may_check_but_not_reset() {
     let node = TestNode::start(ServerLimits::default());
     let anonymous = Credentials::anonymous(&node.authority).unwrap();

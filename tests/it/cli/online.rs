@@ -146,9 +146,14 @@ fn check_accepts_inline_limits() {
     ];
     assert_eq!(server.ctl(&arguments).status.code(), Some(0));
     assert_eq!(server.ctl(&arguments).status.code(), Some(1));
-    let policies = server.json(&["policies"]);
-    assert_eq!(policies["policies"][0]["name"], "login");
-    assert_eq!(policies["policies"][0]["inline"], true);
+    let shown = server.json(&["inspect", "native/login", "user-7", "--limit", "5/day"]);
+    assert_eq!(shown["limits"][0]["used"], 1, "{shown}");
+    let without_limit = server.ctl(&["inspect", "native/login", "user-7"]);
+    assert_eq!(without_limit.status.code(), Some(2));
+    for (policy, exit_code) in [("http/login", 1), ("native/login", 0)] {
+        server.json(&["reset", policy, "user-7"]);
+        assert_eq!(server.ctl(&arguments).status.code(), Some(exit_code));
+    }
 }
 
 #[test]
@@ -190,7 +195,7 @@ fn policies_and_status_describe_the_node() {
     let policies = server.json(&["policies"]);
     let expected = json!({
         "name": "api", "limits": ["10/min", "1000/hour"], "on_failure": "deny",
-        "durability": "process", "shadow": false, "overrides": 0, "inline": false,
+        "durability": "process", "shadow": false, "overrides": 0,
     });
     assert_eq!(policies["policies"][0], expected);
     assert_eq!(policies["policies"].as_array().unwrap().len(), 2);

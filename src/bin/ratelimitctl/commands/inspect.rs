@@ -6,6 +6,7 @@ use distributed_rate_limiter::Limit;
 use distributed_rate_limiter::client::{Admin, KeyInspection, LimitInspection};
 use serde::Serialize;
 
+use super::check::limits_from_flags;
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::format::{bar, duration, escape, number};
@@ -14,6 +15,7 @@ use crate::output::{Column, Output, Page, RED, Render};
 const HELP: &str = "\
 Examples:
   ratelimitctl inspect api user-7
+  ratelimitctl inspect redis/throttle user-7 --limit 16/32s
   ratelimitctl inspect api user-7 -o json | jq '.limits[0].used'
 
 For each limit, a chart shows when permits were granted, from the start of the window down to now.
@@ -27,15 +29,30 @@ const CHART_WIDTH: u16 = 40;
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct InspectArgs {
-    /// Policy name
+    /// Policy name, or NAMESPACE/NAME for an inline policy
     policy: String,
     /// Key to inspect
     key: String,
+    /// The limit that requests send for an inline policy, such as 5/min; may be repeated
+    #[arg(short, long, value_name = "LIMIT")]
+    limit: Vec<Limit>,
 }
 
 impl InspectArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let inspect = async |admin: &Admin| admin.inspect(&self.policy, &self.key).await;
+        let limits = if !self.limit.is_empty() {
+            Some(limits_from_flags(&self.limit)?)
+        } else if self.policy.contains('/') {
+            let error =
+                CliError::message(Exit::Usage, "nodes do not keep an inline policy's limits");
+            return Err(error.hint("pass the limit that its requests send, such as --limit 5/min"));
+        } else {
+            None
+        };
+        let inspect = async |admin: &Admin| match limits.clone() {
+            Some(limits) => admin.inspect_inline(&self.policy, &self.key, limits).await,
+            None => admin.inspect(&self.policy, &self.key).await,
+        };
         let state = connector
             .with_admin(async |admin| {
                 // Only the owner has the counts.

@@ -10,9 +10,13 @@ use crate::output::{Output, Page, Render};
 const HELP: &str = "\
 Examples:
   ratelimitctl reset api user-7
+  ratelimitctl reset redis/throttle user-7
 
 The key can use its full limit again at once, so it may exceed the limit in a window that spans the
 reset. Its open reservations are dropped too.
+
+An inline policy is named after its frontend: native/NAME, http/NAME, envoy/UNIT, gubernator/NAME or
+redis/throttle. All but the first require an admin certificate.
 
 A reset cannot lift the quarantine of a whole slot or node. In that case it fails and reports the
 remaining time; see `cluster end-quarantine`.";
@@ -20,7 +24,7 @@ remaining time; see `cluster end-quarantine`.";
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct ResetArgs {
-    /// Policy name
+    /// Policy name, or NAMESPACE/NAME for an inline policy
     policy: String,
     /// Key to reset
     key: String,
@@ -29,11 +33,14 @@ pub(crate) struct ResetArgs {
 impl ResetArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let Self { policy, key } = self;
-        connector
-            .with_client(REQUEST_TIMEOUT, async |client| {
-                client.reset(&policy, &key).await
-            })
-            .await?;
+        let mut builder = connector.client_builder(REQUEST_TIMEOUT)?;
+        if policy.contains('/') && !policy.starts_with("native/") {
+            builder = builder.tls(connector.admin_credentials()?);
+        }
+        let client = builder.connect().await?;
+        let result = client.reset(&policy, &key).await;
+        client.close().await.ok();
+        result?;
         output.print(&ResetOutput { policy, key })?;
         Ok(Exit::Success)
     }
