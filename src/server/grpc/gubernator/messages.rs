@@ -11,7 +11,6 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::protocol::object::objects;
 use crate::server::grpc::gateway::NumberOrString;
 
-pub(super) const GLOBAL: i32 = 2;
 pub(super) const DURATION_IS_GREGORIAN: i32 = 4;
 pub(super) const RESET_REMAINING: i32 = 8;
 pub(super) const MULTI_REGION: i32 = 16;
@@ -20,7 +19,7 @@ pub(super) const DRAIN_OVER_LIMIT: i32 = 32;
 const BEHAVIORS: [(&str, i32); 7] = [
     ("BATCHING", 0),
     ("NO_BATCHING", 1),
-    ("GLOBAL", GLOBAL),
+    ("GLOBAL", 2),
     ("DURATION_IS_GREGORIAN", DURATION_IS_GREGORIAN),
     ("RESET_REMAINING", RESET_REMAINING),
     ("MULTI_REGION", MULTI_REGION),
@@ -88,14 +87,16 @@ pub(super) struct RateLimitResp {
     /// Milliseconds since the Unix epoch.
     #[prost(int64, tag = "4")]
     pub(super) reset_time: i64,
-    /// If this is not empty, the other fields are meaningless.
+    /// If this is not empty, the status is `OVER_LIMIT` and the other fields are meaningless.
     #[prost(string, tag = "5")]
     pub(super) error: String,
 }
 
 impl RateLimitResp {
+    /// The status is `OVER_LIMIT`, because many clients look at nothing else.
     pub(super) fn failed(error: impl Into<String>) -> Self {
         Self {
+            status: LimitStatus::OverLimit as i32,
             error: error.into(),
             ..Self::default()
         }

@@ -2,7 +2,8 @@
 //!
 //! Both of Gubernator's algorithms map to the sliding window: at most `limit` hits in any
 //! `duration`. An item's `name` names an inline policy, so `allow_request_limits` must be enabled.
-//! `burst` and `metadata` are ignored.
+//! Its namespace keeps refunds and resets from reaching any other counts. `burst` and `metadata`
+//! are ignored.
 //!
 //! | item | effect |
 //! |---|---|
@@ -11,8 +12,8 @@
 //! | `hits` < 0 | refunds the oldest grants, never more than was counted |
 //! | `RESET_REMAINING` | resets the key and ignores `hits` |
 //! | `DRAIN_OVER_LIMIT` | a denial consumes the remaining permits |
-//! | `GLOBAL`, `MULTI_REGION`, `DURATION_IS_GREGORIAN` | the item fails |
-//! | `BATCHING`, `NO_BATCHING` | ignored |
+//! | `MULTI_REGION`, `DURATION_IS_GREGORIAN` | the item fails |
+//! | `GLOBAL`, `BATCHING`, `NO_BATCHING` | ignored: the key's owner decides every item |
 //! | `limit` ≤ 0 or `duration` ≤ 0 | same response as Gubernator; nothing is counted |
 
 mod messages;
@@ -37,9 +38,9 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use self::messages::{
-    DRAIN_OVER_LIMIT, DURATION_IS_GREGORIAN, GLOBAL, GatewayResponse, GetRateLimitsReq,
-    GetRateLimitsResp, HealthCheckReq, HealthCheckResp, LEAKY_BUCKET, LimitStatus, MULTI_REGION,
-    RESET_REMAINING, RateLimitReq, RateLimitResp,
+    DRAIN_OVER_LIMIT, DURATION_IS_GREGORIAN, GatewayResponse, GetRateLimitsReq, GetRateLimitsResp,
+    HealthCheckReq, HealthCheckResp, LEAKY_BUCKET, LimitStatus, MULTI_REGION, RESET_REMAINING,
+    RateLimitReq, RateLimitResp,
 };
 use super::call::{
     GrpcCheck, GrpcPolicy, MAX_MESSAGE_BYTES, MAX_TIMEOUT, call_timeout, decision_deadline,
@@ -61,12 +62,7 @@ pub(super) const SERVICE_NAME: &str = "pb.gubernator.V1";
 /// Items per request, as in Gubernator.
 const MAX_ITEMS: usize = 1000;
 
-const UNSUPPORTED_BEHAVIORS: [(i32, &str); 3] = [
-    (
-        GLOBAL,
-        "behavior GLOBAL is not supported: the key's owner decides every check, so that the \
-         limit is never exceeded; remove the flag",
-    ),
+const UNSUPPORTED_BEHAVIORS: [(i32, &str); 2] = [
     (
         MULTI_REGION,
         "behavior MULTI_REGION is not supported: each key is counted in one cluster; remove the \

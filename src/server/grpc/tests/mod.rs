@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::{EnvoyCounters, GrpcSetup, routes};
 use crate::config::PolicyFile;
 use crate::server::auth::Authenticator;
-use crate::server::dispatch::Frontend;
+use crate::server::dispatch::{Dispatcher, Frontend};
 use crate::testing::Server;
 
 /// The fixed wall clock.
@@ -86,9 +86,13 @@ impl TestNode {
         routes(self.node.node().dispatcher(), setup)
     }
 
+    pub(super) fn dispatcher(&self) -> &Dispatcher {
+        self.node.node().dispatcher()
+    }
+
     /// Returns the number of latency samples for Envoy and for Gubernator.
     pub(super) fn latency_samples(&self) -> [u64; 2] {
-        let dispatcher = self.node.node().dispatcher();
+        let dispatcher = self.dispatcher();
         [Frontend::Envoy, Frontend::Gubernator]
             .map(|frontend| dispatcher.latencies(frontend).counts.iter().sum())
     }

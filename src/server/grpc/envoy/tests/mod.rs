@@ -308,6 +308,29 @@ async fn limit_override_requires_inline_limits() {
 }
 
 #[tokio::test]
+async fn changing_a_limit_override_keeps_the_usage_of_its_unit() {
+    let node = TestNode::start(LIMITS).await;
+    assert_steps(
+        &node,
+        &[
+            (&["any=1 limit:3:3"], 3, "OK: ok 0/3 HOUR"),
+            (&["any=1 limit:2:3"], 0, "OVER: over 0/2 HOUR"),
+            (&["any=1 limit:4:3"], 0, "OK: ok 0/4 HOUR"),
+            (&["any=1 limit:4:3"], 0, "OVER: over 0/4 HOUR"),
+            // Limits of two units on one descriptor count each request once.
+            (
+                &["any=2 limit:5:2", "any=2 limit:9:3"],
+                2,
+                "OK: ok 3/5 MINUTE, ok 7/9 HOUR",
+            ),
+            (&["any=2 limit:100:2"], 0, "OK: ok 97/100 MINUTE"),
+            (&["any=2 limit:9:3"], 0, "OK: ok 6/9 HOUR"),
+        ],
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn long_keys_stay_distinct() {
     let node = TestNode::start(LIMITS).await;
     let long = format!("remote_address={}", "a".repeat(5000));

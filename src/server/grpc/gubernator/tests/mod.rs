@@ -16,14 +16,17 @@ use tonic_prost::ProstCodec;
 
 use super::GubernatorService;
 use super::messages::*;
+use crate::engine::CheckMode;
 use crate::engine::clock::mono_now;
+use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef};
 use crate::protocol::error::WireError;
 use crate::server::auth::Authenticator;
 use crate::server::grpc::tests::TestNode;
 use crate::server::{FakeBackend, Server, ServerLimits};
 
-const INLINE_LIMITS_ENABLED: &str = "allow_request_limits = true\n[policy.own]\nlimit = \"1/s\"";
+const INLINE_LIMITS_ENABLED: &str = "allow_request_limits = true\n[policy.own]\nlimit = \"1/hour\"";
 
+const GLOBAL: i32 = 2;
 const RESET: i32 = 8;
 const DRAIN: i32 = 32;
 const HOUR_MS: i64 = 3_600_000;
@@ -65,6 +68,7 @@ async fn get_rate_limits(
 /// Returns `UNDER` or `OVER` and the remaining permits, or the error.
 fn summarize(response: &RateLimitResp) -> String {
     if !response.error.is_empty() {
+        assert_eq!(response.status(), LimitStatus::OverLimit, "{response:?}");
         return response.error.clone();
     }
     let status = match response.status() {
@@ -183,16 +187,8 @@ async fn unsupported_features_are_reported_per_item() {
     let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
     let base = || request("k", 1, 0);
     for (request, expected) in [
-        (request("k", 1, 2), "GLOBAL is not supported"),
         (request("k", 1, 16), "MULTI_REGION is not supported"),
         (request("k", 1, 4), "DURATION_IS_GREGORIAN is not supported"),
-        (
-            RateLimitReq {
-                name: "own".into(),
-                ..base()
-            },
-            "a configured policy has this name",
-        ),
         (
             RateLimitReq {
                 duration: i64::MAX,
@@ -202,12 +198,88 @@ async fn unsupported_features_are_reported_per_item() {
         ),
     ] {
         let responses = get_rate_limits(&node, vec![request]).await.unwrap();
-        assert!(
-            responses[0].error.contains(expected),
-            "{}",
-            responses[0].error
-        );
+        let error = summarize(&responses[0]);
+        assert!(error.contains(expected), "{error}");
     }
+}
+
+#[tokio::test]
+async fn global_items_are_decided_exactly() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
+    for (key, behavior) in [("a", GLOBAL), ("b", GLOBAL | DRAIN)] {
+        for expected in ["UNDER 0", "OVER 0"] {
+            let item = RateLimitReq {
+                limit: 1,
+                ..request(key, 1, behavior)
+            };
+            let responses = get_rate_limits(&node, vec![item]).await.unwrap();
+            assert_eq!(summarize(&responses[0]), expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn resets_and_refunds_reach_neither_other_frontends_nor_configured_policies() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
+    let inline = |namespace, name| PolicyRef::Inline {
+        namespace,
+        name,
+        limits: vec![(1, 3_600_000)],
+    };
+    let victims = [
+        PolicyRef::Named("own"),
+        inline(Namespace::Redis, "throttle"),
+        inline(Namespace::Envoy, "hour"),
+        inline(Namespace::Native, "signup"),
+    ]
+    .map(|policy| CheckRequest {
+        target: PolicyKey { policy, key: "k" },
+        cost: 1,
+    });
+    let allowed = async || {
+        let timeout = Duration::from_secs(30);
+        let results = node
+            .dispatcher()
+            .decide(&victims, CheckMode::Consume, timeout);
+        let results = results.await.into_iter();
+        results
+            .filter(|result| result.as_ref().unwrap().allowed)
+            .count()
+    };
+    assert_eq!(allowed().await, victims.len());
+    for name in [
+        "own",
+        "throttle",
+        "throttle:0:1:3600",
+        "redis/throttle",
+        "hour",
+        "signup",
+    ] {
+        let items = [(1, RESET), (-1, 0)].map(|(hits, behavior)| RateLimitReq {
+            name: name.to_owned(),
+            ..request("k", hits, behavior)
+        });
+        let responses = get_rate_limits(&node, items.into()).await.unwrap();
+        assert!(responses.iter().all(|item| summarize(item) == "UNDER 10"));
+    }
+    assert_eq!(allowed().await, 0);
+}
+
+#[tokio::test]
+async fn thousands_of_durations_do_not_keep_others_from_using_a_new_one() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
+    let item = |key: &str, duration| RateLimitReq {
+        duration,
+        limit: 1,
+        ..request(key, 1, 0)
+    };
+    for first in (0..4500).step_by(500) {
+        let items = (first..first + 500).map(|n| item(&format!("k{n}"), 365 * 24 * HOUR_MS - n));
+        get_rate_limits(&node, items.collect()).await.unwrap();
+    }
+    let responses = get_rate_limits(&node, vec![item("other", 123_456); 2]).await;
+    let summaries: Vec<_> = responses.unwrap().iter().map(summarize).collect();
+    assert_eq!(summaries, ["UNDER 0", "OVER 0"]);
 }
 
 #[tokio::test]
