@@ -1,5 +1,5 @@
 //! The Redis protocol, RESP2 and RESP3, with the commands `RATELIMIT` and redis-cell's
-//! `CL.THROTTLE`.
+//! `CL.THROTTLE`, whose keys `DEL` resets. No command lowers a configured policy's counts.
 //!
 //! A connection reads whatever has arrived, parses it ([`codec`]), decides all checks in it as one
 //! batch ([`pipeline`]) and writes the replies in command order with a single write. Commands that
@@ -25,15 +25,16 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use self::codec::{Parser, write_error};
-use self::pipeline::{NextStep, Pipeline};
+use self::codec::{Parser, write_error, write_integer};
+use self::pipeline::{NextStep, Pipeline, write_limiter_error};
 use self::session::RespSession;
 use super::dispatch::{Dispatcher, Frontend, poll_once};
 use super::secret::Secret;
 use super::shutdown::ShutdownSignal;
 use super::tcp::{TcpFrontend, write_responses};
 use crate::engine::CheckMode;
-use crate::protocol::client::MAX_BATCH_SIZE;
+use crate::protocol::client::{MAX_BATCH_SIZE, PolicyKey, RequestBody, ResponseBody};
+use crate::protocol::error::WireError;
 
 /// The protocol has no deadlines, and clients typically give up after a few seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -205,6 +206,12 @@ impl RespConnection {
                 .decide(&pipeline.checks(), CheckMode::Consume, CHECK_TIMEOUT)
                 .await;
             pipeline.write_replies(&results, &mut self.output);
+            if let Some(targets) = pipeline.deletion() {
+                match delete(&self.dispatcher, targets).await {
+                    Ok(deleted) => write_integer(&mut self.output, deleted),
+                    Err(error) => write_limiter_error(&mut self.output, &error),
+                }
+            }
             self.input.drain(..consumed);
             if let NextStep::Invalid(error) = next {
                 write_error(
@@ -257,4 +264,17 @@ impl RespConnection {
         }
         Ok(())
     }
+}
+
+/// Resets `targets` in order, and returns how many of them had counts. Stops at the first error.
+async fn delete(dispatcher: &Dispatcher, targets: Vec<PolicyKey<'_>>) -> Result<u64, WireError> {
+    let mut deleted = 0;
+    for target in targets {
+        let reset = RequestBody::Reset { target };
+        match dispatcher.command(&reset, CHECK_TIMEOUT).await {
+            ResponseBody::Refunded { permits } => deleted += u64::from(permits > 0),
+            other => return Err(other.into_error().unwrap_or(WireError::Unavailable)),
+        }
+    }
+    Ok(deleted)
 }

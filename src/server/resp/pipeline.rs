@@ -5,21 +5,24 @@ use super::session::{RespCommand, RespError, RespSession};
 use crate::engine::CheckResult;
 use crate::protocol::client::{CheckRequest, Namespace, PolicyKey, PolicyRef, WireDecision};
 use crate::protocol::error::WireError;
-use crate::types::ceil_seconds;
+use crate::types::{ceil_seconds, validate_key};
 
 /// A pipeline ends once its immediate replies exceed this size, because a short command can have a
 /// long reply.
 const MAX_IMMEDIATE_REPLY_BYTES: usize = 64 * 1024;
 
-/// The largest `CL.THROTTLE` parameter. It keeps the derived policy name within 64 bytes.
+/// The largest `CL.THROTTLE` parameter. It keeps the window's computation from overflowing.
 const MAX_THROTTLE_PARAM: u64 = 1_000_000_000_000_000;
+
+/// The inline policy of every `CL.THROTTLE`. As in redis-cell, the key alone identifies the counts.
+const THROTTLE_POLICY: &str = "throttle";
 
 /// What the connection does after writing a pipeline's replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextStep {
     /// The input holds no further complete command.
     ReadMore,
-    /// The pipeline was full.
+    /// The pipeline was full, or ended with a `DEL`.
     ParseMore,
     Quit,
     Invalid(ParseError),
@@ -29,7 +32,8 @@ pub(super) enum NextStep {
 #[derive(Debug, Default)]
 pub(super) struct Pipeline<'a> {
     checks: Vec<PipelinedCheck<'a>>,
-    throttles: Vec<Throttle>,
+    /// The keys of a `DEL`. It ends the pipeline, because later checks must see its effect.
+    deletion: Option<Vec<&'a str>>,
     /// The concatenated replies of all commands that need no decision.
     immediate_replies: Vec<u8>,
 }
@@ -50,13 +54,12 @@ struct PipelinedCheck<'a> {
 #[derive(Debug)]
 enum CheckPolicy<'a> {
     Named(&'a str),
-    /// An index into `throttles`.
-    Throttle(usize),
+    Throttle(Throttle),
 }
 
 impl<'a> Pipeline<'a> {
-    /// Parses commands from `input` until the pipeline has `max_checks` checks, and executes all
-    /// other commands.
+    /// Parses commands from `input` until the pipeline has `max_checks` checks or a `DEL`, and
+    /// executes all other commands.
     ///
     /// Returns the number of bytes consumed, and what to do next.
     pub(super) fn fill(
@@ -69,6 +72,7 @@ impl<'a> Pipeline<'a> {
         let mut consumed = 0;
         let next = loop {
             if self.checks.len() >= max_checks
+                || self.deletion.is_some()
                 || self.immediate_replies.len() > MAX_IMMEDIATE_REPLY_BYTES
             {
                 break NextStep::ParseMore;
@@ -101,7 +105,7 @@ impl<'a> Pipeline<'a> {
         (consumed, next)
     }
 
-    /// Queues a check, or executes any other command.
+    /// Queues a check or a `DEL`, or executes any other command.
     fn push(
         &mut self,
         arguments: &Arguments<'a, '_>,
@@ -112,6 +116,13 @@ impl<'a> Pipeline<'a> {
         match command {
             RespCommand::RateLimit => self.push_rate_limit(arguments)?,
             RespCommand::Throttle => self.push_throttle(arguments)?,
+            RespCommand::Delete => {
+                // An invalid key cannot exist, so it is not an error.
+                let keys = (1..arguments.len())
+                    .filter_map(|index| parse_str(arguments.get(index)).ok())
+                    .filter(|key| validate_key(key).is_ok());
+                self.deletion = Some(keys.collect());
+            }
             _ => session.execute(command, arguments, &mut self.immediate_replies)?,
         }
         Ok(command)
@@ -147,19 +158,10 @@ impl<'a> Pipeline<'a> {
             period_s: parse_u64(arguments.get(4))?,
         };
         let key = parse_str(arguments.get(1))?;
-        // Most pipelines repeat one limit, so reuse the last throttle instead of formatting its
-        // name again.
-        if self
-            .throttles
-            .last()
-            .is_none_or(|last| last.params != params)
-        {
-            self.throttles.push(Throttle::new(params)?);
-        }
-        let index = self.throttles.len() - 1;
-        let never_allowed = quantity > self.throttles[index].permits;
+        let throttle = Throttle::new(params)?;
+        let never_allowed = quantity > throttle.permits;
         self.checks.push(PipelinedCheck {
-            policy: CheckPolicy::Throttle(index),
+            policy: CheckPolicy::Throttle(throttle),
             key,
             cost: if never_allowed { 0 } else { quantity },
             never_allowed,
@@ -175,7 +177,7 @@ impl<'a> Pipeline<'a> {
                 target: PolicyKey {
                     policy: match check.policy {
                         CheckPolicy::Named(name) => PolicyRef::Named(name),
-                        CheckPolicy::Throttle(index) => self.throttles[index].policy(),
+                        CheckPolicy::Throttle(throttle) => throttle.policy(),
                     },
                     key: check.key,
                 },
@@ -184,8 +186,17 @@ impl<'a> Pipeline<'a> {
             .collect()
     }
 
-    /// Appends all replies, given the `results` of [`Pipeline::checks`].
-    pub(super) fn write_replies(self, results: &[CheckResult], out: &mut Vec<u8>) {
+    /// The keys to reset after the checks, if the pipeline ends with a `DEL`.
+    pub(super) fn deletion(&self) -> Option<Vec<PolicyKey<'a>>> {
+        let targets = self.deletion.as_ref()?.iter().map(|&key| PolicyKey {
+            policy: PolicyRef::for_reset(Namespace::Redis, THROTTLE_POLICY),
+            key,
+        });
+        Some(targets.collect())
+    }
+
+    /// Appends all replies but that of a `DEL`, given the `results` of [`Pipeline::checks`].
+    pub(super) fn write_replies(&self, results: &[CheckResult], out: &mut Vec<u8>) {
         assert_eq!(results.len(), self.checks.len(), "one result per check");
         let mut written = 0;
         for (check, result) in self.checks.iter().zip(results) {
@@ -193,10 +204,7 @@ impl<'a> Pipeline<'a> {
             written = check.reply_offset;
             match result {
                 Ok(decision) => write_decision(out, decision, check.never_allowed),
-                Err(WireError::Overloaded { retry_ms }) => {
-                    write_error(out, format_args!("OVERLOADED retry in {retry_ms} ms"));
-                }
-                Err(error) => write_error(out, format_args!("{} {error}", error_prefix(error))),
+                Err(error) => write_limiter_error(out, error),
             }
         }
         out.extend_from_slice(&self.immediate_replies[written..]);
@@ -230,6 +238,14 @@ fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, never_allowed: boo
         write_integer(out, ceil_seconds(decision.retry_after_ms).max(1));
     }
     write_integer(out, ceil_seconds(decision.reset_after_ms));
+}
+
+pub(super) fn write_limiter_error(out: &mut Vec<u8>, error: &WireError) {
+    if let WireError::Overloaded { retry_ms } = error {
+        write_error(out, format_args!("OVERLOADED retry in {retry_ms} ms"));
+    } else {
+        write_error(out, format_args!("{} {error}", error_prefix(error)));
+    }
 }
 
 /// Returns the first word of an error reply, by which clients tell errors apart.
@@ -278,12 +294,10 @@ struct ThrottleParams {
 /// The converse does not hold. redis-cell replenishes a burst gradually, whereas here each permit
 /// returns only when it is a whole window old. Windows of a few milliseconds also reduce the
 /// long-run rate.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Throttle {
-    params: ThrottleParams,
     permits: u64,
     window_ms: u64,
-    policy_name: String,
 }
 
 impl Throttle {
@@ -305,18 +319,16 @@ impl Throttle {
         let window_ms =
             (u128::from(permits) * u128::from(period_s) * 1000).div_ceil(u128::from(count));
         Ok(Self {
-            params,
             permits,
             // The engine rejects a window that is too long.
             window_ms: u64::try_from(window_ms).unwrap_or(u64::MAX),
-            policy_name: format!("throttle:{max_burst}:{count}:{period_s}"),
         })
     }
 
-    fn policy(&self) -> PolicyRef<'_> {
+    fn policy(self) -> PolicyRef<'static> {
         PolicyRef::Inline {
             namespace: Namespace::Redis,
-            name: &self.policy_name,
+            name: THROTTLE_POLICY,
             limits: vec![(self.permits, self.window_ms)],
         }
     }
@@ -338,27 +350,19 @@ mod tests {
 
     #[test]
     fn window_is_the_time_to_replenish_a_full_burst() {
-        for ((max_burst, count, period_s), name, limit) in [
-            ((15, 30, 60), "throttle:15:30:60", (16, 32_000)),
-            ((0, 1, 1), "throttle:0:1:1", (1, 1000)),
-            ((99, 100, 60), "throttle:99:100:60", (100, 60_000)),
+        for ((max_burst, count, period_s), limit) in [
+            ((15, 30, 60), (16, 32_000)),
+            ((0, 1, 1), (1, 1000)),
+            ((99, 100, 60), (100, 60_000)),
             // 3333.3 ms, rounded up.
-            ((9, 3, 1), "throttle:9:3:1", (10, 3334)),
-            ((0, 5000, 1), "throttle:0:5000:1", (1, 1)),
+            ((9, 3, 1), (10, 3334)),
+            ((0, 5000, 1), (1, 1)),
         ] {
             let throttle = throttle(max_burst, count, period_s).unwrap();
-            let limits = vec![limit];
-            assert_eq!(
-                throttle.policy(),
-                PolicyRef::Inline {
-                    namespace: Namespace::Redis,
-                    name,
-                    limits
-                }
-            );
+            assert_eq!((throttle.permits, throttle.window_ms), limit);
         }
         let max = MAX_THROTTLE_PARAM;
-        assert!(throttle(max, max, max).unwrap().policy_name.len() <= 64);
+        assert_eq!(throttle(max, 1, max).unwrap().window_ms, u64::MAX);
         assert_eq!(throttle(max + 1, 1, 1), Err(RespError::TooLarge { max }));
         assert_eq!(throttle(1, 0, 1), Err(RespError::ZeroRate));
         assert_eq!(throttle(1, 1, 0), Err(RespError::ZeroRate));
@@ -371,7 +375,7 @@ mod tests {
             (max_burst, count, period_s) in (0_u64..6, 1_u64..9, 1_u64..5),
             gaps_ms in proptest::collection::vec(0_u64..2500, 1..80),
         ) {
-            let Throttle { permits, window_ms, .. } = throttle(max_burst, count, period_s).unwrap();
+            let Throttle { permits, window_ms } = throttle(max_burst, count, period_s).unwrap();
             let mut grants: Vec<u64> = Vec::new();
             let mut now_ms = 0;
             // GCRA's times are scaled by `count`, so that its emission interval is an integer.

@@ -22,6 +22,11 @@ const INFO: &str = concat!(
     "\r\n\r\n# Replication\r\nrole:master\r\n"
 );
 
+/// The commands with which rate limiting libraries load and run Lua.
+#[rustfmt::skip]
+const SCRIPTING_COMMANDS: [&str; 8] =
+    ["eval", "eval_ro", "evalsha", "evalsha_ro", "script", "fcall", "fcall_ro", "function"];
+
 const CLIENT_SUBCOMMANDS: [&str; 5] = ["setinfo", "setname", "getname", "id", "tracking"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +34,7 @@ pub(super) enum RespCommand {
     Auth,
     Client,
     Command,
+    Delete,
     Discard,
     Echo,
     Exec,
@@ -71,11 +77,13 @@ const fn spec(
 
 /// Searched linearly, so the most frequent commands come first.
 #[rustfmt::skip]
-const COMMANDS: [CommandSpec; 15] = [
+const COMMANDS: [CommandSpec; 17] = [
     spec(RespCommand::RateLimit, "ratelimit", -3, 2,
         "RATELIMIT policy key [cost]: checks a key against a configured policy"),
     spec(RespCommand::Throttle, "cl.throttle", -5, 1,
         "CL.THROTTLE key max_burst count period [quantity]: checks a key against an inline limit"),
+    spec(RespCommand::Delete, "del", -2, 1, "Resets keys of CL.THROTTLE"),
+    spec(RespCommand::Delete, "unlink", -2, 1, "Resets keys of CL.THROTTLE"),
     spec(RespCommand::Ping, "ping", -1, 0, "Returns PONG, or the given message"),
     spec(RespCommand::Auth, "auth", -2, 0, "Authenticates the connection"),
     spec(RespCommand::Hello, "hello", -1, 0, "Selects the protocol version"),
@@ -97,7 +105,14 @@ impl RespCommand {
         let spec = COMMANDS
             .iter()
             .find(|spec| arguments.is(0, spec.name))
-            .ok_or_else(|| RespError::UnknownCommand(quote(arguments.get(0))))?;
+            .ok_or_else(|| {
+                let name = quote(arguments.get(0));
+                if SCRIPTING_COMMANDS.iter().any(|name| arguments.is(0, name)) {
+                    RespError::Scripting(name)
+                } else {
+                    RespError::UnknownCommand(name)
+                }
+            })?;
         let required = usize::from(spec.arity.unsigned_abs());
         if arguments.len() == required || (spec.arity < 0 && arguments.len() > required) {
             Ok(spec.command)
@@ -113,6 +128,13 @@ impl RespCommand {
 pub(super) enum RespError {
     #[error("ERR unknown command '{0}'; COMMAND lists the supported commands")]
     UnknownCommand(String),
+    /// Not `NOSCRIPT`, to which clients react by loading the script and trying again.
+    #[error(
+        "ERR '{0}' is not supported: this server is a rate limiter without Lua or data commands, so \
+         limiters that run scripts cannot work with it; send RATELIMIT policy key [cost] or \
+         CL.THROTTLE key max_burst count period [quantity] instead"
+    )]
+    Scripting(String),
     #[error("ERR unknown subcommand '{0}' of 'client'")]
     UnknownSubcommand(String),
     #[error("ERR wrong number of arguments for '{0}' command")]
@@ -197,7 +219,7 @@ impl RespSession {
         }
     }
 
-    /// Executes a command other than a check, and appends its reply unless it fails.
+    /// Executes a command that does not need the limiter, and appends its reply unless it fails.
     pub(super) fn execute(
         &mut self,
         command: RespCommand,
@@ -241,8 +263,8 @@ impl RespSession {
                 write_simple(out, "RESET");
             }
             RespCommand::Quit => write_simple(out, "OK"),
-            RespCommand::RateLimit | RespCommand::Throttle => {
-                unreachable!("checks are batched by the pipeline")
+            RespCommand::RateLimit | RespCommand::Throttle | RespCommand::Delete => {
+                unreachable!("the pipeline queues the commands that need the limiter")
             }
         }
         Ok(())
@@ -391,10 +413,14 @@ impl CommandSpec {
         write_integer(out, self.arity);
         write_array(out, 1);
         write_simple(out, if has_key { "write" } else { "fast" });
-        // First key, last key and step.
-        for value in [self.key_index, self.key_index, u8::from(has_key)] {
-            write_integer(out, value);
+        // First key, last key (-1 for the last argument) and step.
+        write_integer(out, self.key_index);
+        if self.command == RespCommand::Delete {
+            write_integer(out, -1);
+        } else {
+            write_integer(out, self.key_index);
         }
+        write_integer(out, u8::from(has_key));
         // ACL categories, tips, key specifications and subcommands.
         for _ in 0..4 {
             write_empty_set(out, version);

@@ -20,7 +20,7 @@ const EXCHANGES: &[(&str, &str)] = &[
     ("CLIENT TRACKING ON OPTIN\r\nclient tracking off", "+OK\r\n+OK\r\n"),
     ("CLIENT TRACKING", "-ERR syntax error in 'client'\r\n"),
     ("CLIENT KILL x", "-ERR unknown subcommand 'KILL' of 'client'\r\n"),
-    ("COMMAND COUNT", ":15\r\n"),
+    ("COMMAND COUNT", ":17\r\n"),
     ("COMMAND INFO echo nothing",
         "*1\r\n*10\r\n$4\r\necho\r\n:2\r\n*1\r\n+fast\r\n:0\r\n:0\r\n:0\r\n*0\r\n*0\r\n*0\r\n*0\r\n"),
     ("COMMAND DOCS quit",
@@ -42,6 +42,7 @@ const EXCHANGES: &[(&str, &str)] = &[
     ("MULTI\r\nDISCARD\r\nPING", "+OK\r\n+OK\r\n+PONG\r\n"),
     ("MULTI\r\nRESET\r\nPING", "+OK\r\n+RESET\r\n+PONG\r\n"),
     ("GET a", "-ERR unknown command 'GET'; COMMAND lists the supported commands\r\n"),
+    ("DEL", "-ERR wrong number of arguments for 'del' command\r\n"),
     ("ECHO", "-ERR wrong number of arguments for 'echo' command\r\n"),
     ("RATELIMIT free", "-ERR wrong number of arguments for 'ratelimit' command\r\n"),
     ("RATELIMIT free k 1 2", "-ERR wrong number of arguments for 'ratelimit' command\r\n"),
@@ -58,7 +59,7 @@ const EXCHANGES: &[(&str, &str)] = &[
     ("CL.THROTTLE key 15 30 x", "-ERR value is not an integer or out of range\r\n"),
     ("CL.THROTTLE key 15 0 60", "-ERR count_per_period and period must be at least 1\r\n"),
     ("CL.THROTTLE key 15 30 60",
-        "-BADLIMIT the inline limit `throttle:15:30:60` is invalid: a reason that is longer than the limit itself\r\n"),
+        "-BADLIMIT the inline limit `throttle` is invalid: a reason that is longer than the limit itself\r\n"),
 ];
 
 #[tokio::test]
@@ -67,6 +68,32 @@ async fn commands_reply_as_redis_clients_expect() {
     for (input, expected) in EXCHANGES {
         let replies = server.replies(format!("{input}\r\n").as_bytes()).await;
         assert_eq!(&replies, expected, "{input}");
+    }
+}
+
+#[tokio::test]
+async fn scripting_commands_say_what_to_use_instead() {
+    let server = TestServer::start(ServerLimits::default(), None).await;
+    for command in [
+        "EVAL \"return 1\" 0",
+        "EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 k",
+        "SCRIPT LOAD \"return 1\"",
+        "eval_ro x 0",
+        "FUNCTION LOAD x",
+        "FCALL limit 1 k",
+    ] {
+        let input = format!("{command}\r\nPING\r\n");
+        let replies = server.replies(input.as_bytes()).await;
+        assert!(replies.starts_with("-ERR "), "{replies}");
+        for part in [
+            "Lua",
+            "cannot work",
+            "RATELIMIT",
+            "CL.THROTTLE",
+            "\r\n+PONG",
+        ] {
+            assert!(replies.contains(part), "{replies}");
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use super::*;
 use crate::client::Role;
 use crate::policy::{Limit, Policy, PolicySet};
+use crate::protocol::error::WireError;
 use crate::testing::Server;
 
 fn server(allow_request_limits: bool) -> Server {
@@ -73,6 +74,72 @@ async fn throttle_replies_like_redis_cell() {
         arguments.collect::<Vec<_>>(),
         ["-COSTABOVELIMIT", "-BADKEY"]
     );
+}
+
+#[tokio::test]
+async fn changing_the_arguments_of_throttle_keeps_the_usage() {
+    let server = server(true);
+    let mut stream = connect(&server).await;
+    let input = "CL.THROTTLE k 1 1 60\r\n".repeat(3) + "CL.THROTTLE k 1 2 60\r\n";
+    let replies = decisions(&mut stream, &input, 125).await;
+    assert_eq!(replies[2..], ["1 2 0 later"; 2]);
+    let input = "CL.THROTTLE k 2 3 100\r\n".repeat(2);
+    let replies = decisions(&mut stream, &input, 125).await;
+    assert_eq!(replies, ["0 3 0 -1", "1 3 0 later"]);
+}
+
+#[tokio::test]
+async fn del_resets_throttle_keys_and_counts_those_that_existed() {
+    let server = server(true);
+    let mut stream = connect(&server).await;
+    let throttle = |key| format!("CL.THROTTLE {key} 0 1 3600\r\n");
+    for (delete, expected) in [
+        ("DEL a", ":1"),
+        ("UNLINK a missing b a \"\" \"\\xff\"", ":2"),
+    ] {
+        let input = format!("{}{}{delete}\r\n{delete}\r\n", throttle("a"), throttle("b"));
+        let replies = exchange(&mut stream, (input + &throttle("a")).as_bytes()).await;
+        // After the two decisions: both deletions, and a grant.
+        let lines: Vec<_> = replies.lines().skip(12).take(4).collect();
+        assert_eq!(lines, [expected, ":0", "*5", ":0"], "{replies}");
+    }
+}
+
+#[tokio::test]
+async fn no_command_lowers_the_count_of_a_configured_policy() {
+    let server = server(true);
+    let mut stream = connect(&server).await;
+    let input =
+        "RATELIMIT api k 2\r\nRATELIMIT api k -2\r\nDEL k api api:k\r\nUNLINK k\r\nRESET\r\n";
+    exchange(&mut stream, input.as_bytes()).await;
+    let replies = decisions(&mut stream, "RATELIMIT api k\r\n", 65).await;
+    assert_eq!(replies, ["1 2 0 later"]);
+}
+
+#[tokio::test]
+async fn only_an_admin_can_inspect_and_reset_a_throttle_key_over_quic() {
+    let server = server(true);
+    let mut stream = connect(&server).await;
+    let mut throttle = async || decisions(&mut stream, "CL.THROTTLE k 0 1 3600\r\n", 3700).await;
+    assert_eq!(throttle().await, ["0 1 0 -1"]);
+    let builder = |role| {
+        let builder = server.client().timeout(Duration::from_secs(30));
+        builder.tls(server.credentials(role).unwrap())
+    };
+
+    let client = builder(Role::Client).connect().await.unwrap();
+    let refused = client.reset("redis/throttle", "k").await.unwrap_err();
+    let needed = "admin".to_owned();
+    assert_eq!(refused.refusal(), Some(&WireError::RoleRefused { needed }));
+    client.reset("native/throttle", "k").await.unwrap();
+    assert_eq!(throttle().await, ["1 1 0 later"]);
+
+    let admin = builder(Role::Admin).connect_admin().await.unwrap();
+    let inspected = admin.inspect_inline("redis/throttle", "k", Limit::per_hour(1));
+    assert_eq!(inspected.await.unwrap().limits[0].buckets.len(), 1);
+    let client = builder(Role::Admin).connect().await.unwrap();
+    client.reset("redis/throttle", "k").await.unwrap();
+    assert_eq!(throttle().await, ["0 1 0 -1"]);
 }
 
 #[tokio::test]
