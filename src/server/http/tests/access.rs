@@ -21,7 +21,7 @@ allow_request_limits = true
 [policy.search-eu]
 limit = "2/hour"
 
-[policy.search-eu.overrides]
+[policy.search-eu.override]
 "198.51.100.0/24" = "1/hour"
 
 [policy.billing]

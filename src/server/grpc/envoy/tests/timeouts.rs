@@ -12,6 +12,7 @@ use tonic::Request;
 use super::request;
 use crate::config::PolicyFile;
 use crate::engine::clock::mono_now;
+use crate::server::auth::Authenticator;
 use crate::server::grpc::envoy::{EnvoyCounters, EnvoyService};
 use crate::server::{FakeBackend, Server, ServerLimits};
 
@@ -67,6 +68,8 @@ async fn response(
 ) -> Option<RateLimitResponse> {
     let mut request = Request::new(request("edge", descriptors, 0));
     request.set_timeout(deadline);
+    let caller = Authenticator::default().authenticate(None).unwrap();
+    request.extensions_mut().insert(caller);
     let response = timeout(deadline, service.should_rate_limit(request))
         .await
         .ok()?;
