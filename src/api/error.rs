@@ -121,6 +121,16 @@ impl Error {
         }
     }
 
+    /// Returns whether the limiter responded that the key's counts could not be read or stored. For
+    /// a check this means that its policy has `on_failure = "deny"`. See [`WireError::is_outage`].
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Refused(error) => error.is_outage(),
+            Self::RollbackIncomplete { source, .. } => source.is_outage(),
+            _ => false,
+        }
+    }
+
     /// Returns the limiter's reason if this is [`Error::Refused`].
     pub const fn refusal(&self) -> Option<&WireError> {
         match self {

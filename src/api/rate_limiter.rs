@@ -8,6 +8,7 @@ use super::check::Check;
 use super::error::Error;
 use super::{BoxFuture, Stopwatch};
 use crate::policy::Limits;
+use crate::protocol::error::WireError;
 use crate::types::{Decision, Grant};
 
 /// The shortest pause of a [`WaitCall`], so that a denial without a retry time cannot make it spin.
@@ -248,10 +249,17 @@ impl<'a> IntoFuture for WaitCall<'a> {
         Box::pin(async move {
             let clock = Stopwatch::start();
             loop {
-                let decision = self.call.clone().await?;
-                let delay = decision.retry_after.max(MIN_WAIT);
-                if decision.allowed || delay > self.max_wait.saturating_sub(clock.now()) {
-                    return Ok(decision);
+                let result = self.call.clone().await;
+                let delay = match &result {
+                    Ok(decision) if !decision.allowed => decision.retry_after,
+                    Err(Error::Refused(WireError::CountsUnavailable { retry_ms, .. })) => {
+                        Duration::from_millis(*retry_ms)
+                    }
+                    _ => return result,
+                };
+                let delay = delay.max(MIN_WAIT);
+                if delay > self.max_wait.saturating_sub(clock.now()) {
+                    return result;
                 }
                 tokio::time::sleep(delay).await;
             }
@@ -326,6 +334,18 @@ mod tests {
         let clock = Stopwatch::start();
         assert_eq!(mock.wait("api", "a").await.unwrap(), ALLOWED);
         assert!(clock.now() >= 2 * BRIEFLY_DENIED.retry_after);
+    }
+
+    #[tokio::test]
+    async fn wait_sleeps_through_an_outage_that_ends_in_time() {
+        let outage = |retry_ms| {
+            let cause = crate::Outage::NoQuorum;
+            Err(WireError::CountsUnavailable { cause, retry_ms }.into())
+        };
+        let mock = Mock::new(vec![outage(1), Ok(ALLOWED), outage(3_600_000)]);
+        let wait = mock.wait("api", "a").max_wait(Duration::from_secs(60));
+        assert_eq!(wait.clone().await.unwrap(), ALLOWED);
+        assert!(wait.await.unwrap_err().is_outage());
     }
 
     #[tokio::test]

@@ -197,7 +197,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The call fails as soon as one check fails.
+    /// The call fails as soon as one check fails, except that it waits out
+    /// [`CountsUnavailable`](crate::WireError::CountsUnavailable) like a denial.
     pub fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a> {
         RateLimiter::wait(self, policy, key)
     }

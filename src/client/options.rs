@@ -9,8 +9,9 @@ use crate::types::{Decision, Source};
 /// The fallback used when no node can decide a request, that is, for every error for which
 /// [`Error::is_unavailable`] is true.
 ///
-/// It does not apply when a node is reachable but the key's counts are not, for example because
-/// their owner is down. That node decides by the policy's `on_failure`, which denies by default.
+/// When a node is reachable but the key's counts are not, for example because their owner is down,
+/// the policy's `on_failure` decides. By default it fails closed with an
+/// [outage error](Error::is_outage), which [`OnUnavailable::Allow`] does not override.
 /// **To fail open**, set both `on_failure = "allow"` and [`OnUnavailable::Allow`].
 ///
 /// Invalid requests, such as those for an unknown policy, are always errors.
@@ -29,7 +30,7 @@ impl OnUnavailable {
     /// Replaces `error` with a degraded decision, if this fallback applies to it.
     pub(super) fn apply(self, error: Error) -> Result<Decision, Error> {
         match self {
-            Self::Allow if error.is_unavailable() => {
+            Self::Allow if error.is_unavailable() && !error.is_outage() => {
                 Ok(Decision::new(true, 0, 0, Source::Degraded))
             }
             Self::Deny if error.is_unavailable() => Ok(Decision {
@@ -106,7 +107,6 @@ mod tests {
             Error::Overloaded,
             Error::ConnectionLost,
             Error::Refused(WireError::Unavailable),
-            Error::Refused(WireError::StorageFailed),
             Error::Refused(WireError::Overloaded { retry_ms: 5 }),
         ];
         for (fallback, allowed) in [
@@ -121,6 +121,24 @@ mod tests {
             }
             let invalid = Error::Refused(WireError::InlineLimitsDisabled);
             assert!(fallback.apply(invalid).is_err());
+        }
+    }
+
+    #[test]
+    fn allow_does_not_override_a_policy_that_failed_closed() {
+        let unavailable = WireError::CountsUnavailable {
+            cause: crate::Outage::NoQuorum,
+            retry_ms: 5,
+        };
+        for error in [
+            unavailable,
+            WireError::ResponseLost,
+            WireError::StorageFailed,
+        ] {
+            let error = Error::Refused(error);
+            assert!(error.is_unavailable());
+            assert!(OnUnavailable::Allow.apply(error.clone()).is_err());
+            assert!(!OnUnavailable::Deny.apply(error).unwrap().allowed);
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::ClientConfig;
 use tokio::task::JoinSet;
 
@@ -15,12 +16,29 @@ use super::conn::{
     CallFailure, Connector, Destination, Dialer, EncodedRequest, EnqueueError, Envelope,
     EstablishedSession, Handshake, Health, MAX_RECONNECT_DELAY, ManagedConnection, Payload, Reply,
 };
-use crate::api::{ConnectError, Error, Stopwatch};
+use crate::api::{ConnectError, Stopwatch};
 use crate::protocol::client::ResponseBody;
 
 /// A connection attempt older than this probably sent its first packet before the peer was
 /// listening, and QUIC retransmits that packet at growing intervals.
 const STALE_ATTEMPT_AGE: Duration = Duration::from_millis(100);
+
+/// How long a sent request still waits for its response after its slot has moved. After a hand-off
+/// the old owner responds at once, and sending the request again would count it twice.
+const OLD_OWNER_WAIT: Duration = Duration::from_millis(500);
+
+/// Why a forwarded request got no response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ForwardError {
+    /// Nothing was sent, because too many requests are pending at a peer that is up.
+    Overloaded,
+    NotSent {
+        /// For how long connection attempts have been failing, if they have.
+        down_for: Option<Duration>,
+    },
+    /// The request was sent and may have been executed.
+    InDoubt,
+}
 
 /// How a node connects to its peers.
 #[derive(Debug, Clone)]
@@ -49,7 +67,7 @@ impl PeerBacklog {
         }
     }
 
-    fn try_acquire(self: &Arc<Self>, checks: usize) -> Option<BacklogPermit> {
+    pub(crate) fn try_acquire(self: &Arc<Self>, checks: usize) -> Option<BacklogPermit> {
         let pending = self.checks.fetch_add(checks, Ordering::Relaxed);
         let permit = BacklogPermit {
             backlog: Arc::clone(self),
@@ -59,7 +77,9 @@ impl PeerBacklog {
     }
 }
 
-struct BacklogPermit {
+/// A share of a [`PeerBacklog`], released on drop.
+#[derive(Debug)]
+pub(crate) struct BacklogPermit {
     backlog: Arc<PeerBacklog>,
     checks: usize,
 }
@@ -78,6 +98,8 @@ pub(crate) struct PeerClient {
     connection: Arc<ManagedConnection>,
     backlog: Arc<PeerBacklog>,
     clock: Stopwatch,
+    /// When the first of the current series of connection attempts failed.
+    down_since: Arc<Mutex<Option<Duration>>>,
     _task: JoinSet<()>,
 }
 
@@ -86,10 +108,13 @@ impl PeerClient {
     pub(crate) fn new(address: &str, config: PeerClientConfig, backlog: Arc<PeerBacklog>) -> Self {
         let clock = Stopwatch::start();
         let connection = ManagedConnection::new(backlog.max_checks, clock);
+        let down_since = Arc::default();
         let connector = PeerConnector {
             dialer: Dialer::new(vec![address.into()], config.config)
                 .for_peer(config.handshake, config.bind_ip),
             connection: Arc::clone(&connection),
+            clock,
+            down_since: Arc::clone(&down_since),
         };
         let mut task = JoinSet::new();
         task.spawn(connection.run(connector, None));
@@ -97,6 +122,7 @@ impl PeerClient {
             connection,
             backlog,
             clock,
+            down_since,
             _task: task,
         }
     }
@@ -119,52 +145,78 @@ impl PeerClient {
         }
     }
 
-    /// Sends a request. The timeout starts at the first poll. An error response from the peer is
-    /// returned as `Ok(ResponseBody::Failed)`.
+    /// Sends a request. An error response from the peer is returned as `Ok(ResponseBody::Failed)`.
     ///
-    /// Cancel safe: a request that is dropped before it is sent is not sent.
-    ///
-    /// # Errors
-    /// Fails immediately with [`Error::Overloaded`] if the backlog is full.
-    pub(crate) fn request(
+    /// Once `moved` resolves, the request is withdrawn if it has not been sent, and otherwise gets
+    /// only a short time more. Cancel safe: a request that is dropped before it is sent is not sent.
+    pub(crate) async fn request(
         &self,
-        request: EncodedRequest,
+        request: &EncodedRequest,
         timeout: Duration,
-    ) -> Result<impl Future<Output = Result<ResponseBody, Error>> + Send + use<>, Error> {
+        moved: impl Future<Output = ()>,
+    ) -> Result<ResponseBody, ForwardError> {
         let permit = self.backlog.try_acquire(request.checks());
-        let permit = permit.ok_or(Error::Overloaded)?;
-        let (connection, clock) = (Arc::clone(&self.connection), self.clock);
-        Ok(async move {
-            let _permit = permit;
-            let now = clock.now();
-            let envelope = Envelope {
-                destination: Destination::Owner,
-                queued_at: now,
-                deadline: now.saturating_add(timeout),
-            };
-            loop {
-                let pending = connection.enqueue(Payload::Request(&request), envelope, None);
-                let pending = pending.map_err(|error| match error {
-                    EnqueueError::Full => Error::Overloaded,
-                    EnqueueError::Down(error) => Error::Unreachable(error),
-                    EnqueueError::Stale | EnqueueError::Closed => Error::Closed,
-                })?;
-                return match pending.await {
-                    // There is no other connection to try, so wait for the next one.
-                    Err(CallFailure::NotSent) if clock.now() < envelope.deadline => continue,
-                    Ok(Reply::Body(body)) => Ok(body),
-                    Ok(Reply::Decision(_)) => Err(Error::UnexpectedResponse),
-                    Err(CallFailure::Refused(error)) => Ok(ResponseBody::Failed(error)),
-                    Err(failure) => Err(failure.into_error(timeout)),
-                };
+        let _permit = permit.ok_or_else(|| self.queue_full())?;
+        let now = self.clock.now();
+        let envelope = Envelope {
+            destination: Destination::Owner,
+            queued_at: now,
+            deadline: now.saturating_add(timeout),
+        };
+        let payload = Payload::Request(request);
+        let mut pending = match self.connection.enqueue(payload, envelope, None) {
+            Ok(pending) => pending,
+            Err(EnqueueError::Full) => return Err(self.queue_full()),
+            Err(EnqueueError::Down(_) | EnqueueError::Stale | EnqueueError::Closed) => {
+                return Err(self.not_sent());
             }
-        })
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = &mut pending => outcome,
+            () = moved => {
+                let sent = pending.withdraw().ok_or_else(|| self.not_sent())?;
+                let outcome = tokio::time::timeout(OLD_OWNER_WAIT, sent).await;
+                outcome.map_err(|_elapsed| ForwardError::InDoubt)?
+            }
+        };
+        match outcome {
+            Ok(Reply::Body(body)) => Ok(body),
+            Err(CallFailure::Refused(error)) => Ok(ResponseBody::Failed(error)),
+            Err(
+                CallFailure::NotSent
+                | CallFailure::Unreachable(_)
+                | CallFailure::TimedOut { sent: false },
+            ) => Err(self.not_sent()),
+            Ok(Reply::Decision(_))
+            | Err(
+                CallFailure::ConnectionLost { .. }
+                | CallFailure::TimedOut { sent: true }
+                | CallFailure::Fatal(_),
+            ) => Err(ForwardError::InDoubt),
+        }
+    }
+
+    /// A queue that has filled up because the peer is gone means an outage, not an overload.
+    fn queue_full(&self) -> ForwardError {
+        match self.connection.health() {
+            Health::Up => ForwardError::Overloaded,
+            _ => self.not_sent(),
+        }
+    }
+
+    fn not_sent(&self) -> ForwardError {
+        let down_since = *self.down_since.lock();
+        let down_for = down_since.map(|since| self.clock.now().saturating_sub(since));
+        ForwardError::NotSent { down_for }
     }
 }
 
 struct PeerConnector {
     dialer: Dialer,
     connection: Arc<ManagedConnection>,
+    clock: Stopwatch,
+    down_since: Arc<Mutex<Option<Duration>>>,
 }
 
 impl Connector for PeerConnector {
@@ -178,11 +230,17 @@ impl Connector for PeerConnector {
             tokio::time::sleep(STALE_ATTEMPT_AGE).await;
             self.connection.reconnect_requested().await;
         };
-        tokio::select! {
+        let first = tokio::select! {
             biased;
-            result = self.dialer.connect() => return result,
-            () = should_restart => {}
-        }
-        self.dialer.connect().await
+            result = self.dialer.connect() => Some(result),
+            () = should_restart => None,
+        };
+        let result = match first {
+            Some(result) => result,
+            None => self.dialer.connect().await,
+        };
+        let mut down_since = self.down_since.lock();
+        *down_since = (result.is_err()).then(|| down_since.unwrap_or_else(|| self.clock.now()));
+        result
     }
 }

@@ -187,10 +187,15 @@ impl RetryState {
     /// Converts the last failure into an error whose `maybe_counted` covers all attempts.
     fn final_error(&self, failure: CallFailure) -> Error {
         let error = failure.into_error(self.timeout);
-        if !self.maybe_counted || error.maybe_counted() || !error.is_unavailable() {
+        if !self.maybe_counted || !error.is_unavailable() {
             return error;
         }
         match error {
+            // A node has said that the policy fails closed, which `OnUnavailable` must respect.
+            _ if error.is_outage() || self.response_lost_resends > 0 => {
+                WireError::ResponseLost.into()
+            }
+            _ if error.maybe_counted() => error,
             Error::Timeout { after, .. } => Error::Timeout {
                 after,
                 maybe_counted: true,

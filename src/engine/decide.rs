@@ -8,22 +8,19 @@ use super::metrics::{DegradedReason, EngineCounters};
 use super::policies::ActivePolicy;
 use super::quarantine::NodeQuarantine;
 use super::quorum::CommitQuorum;
-use super::response::{CheckMode, PendingDecision};
+use super::response::{CheckMode, OUTAGE_RETRY_MS, PendingDecision};
 use super::state_store::{StateStore, StateUnavailable};
 use crate::algorithm::reservation::MAX_RESERVATIONS;
 use crate::algorithm::{Verdict, slot_to_real_ms};
 use crate::policy::{Limits, OnFailure};
 use crate::protocol::client::{WireDecision, WireSource};
-use crate::protocol::error::WireError;
+use crate::protocol::error::{Outage, WireError};
 use crate::table::{CheckOutcome, KeyQuery, ReservationRequest, quarantine_left_ms};
 use crate::types::{ReservationId, SlotTime};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
 /// because of another eviction in the stripe, or because another key takes the freed space.
 const MAX_LOAD_ATTEMPTS: usize = 6;
-
-/// Retry hint for a degraded denial when the slot has no quorum.
-pub(super) const NO_QUORUM_RETRY_MS: u64 = 1000;
 
 /// Retry hint for a blocked key. Only a change of the policy helps, but a client that waits should
 /// notice one.
@@ -271,7 +268,7 @@ impl Decider {
         if would_grant && context.mode == CheckMode::Consume && check.query.cost > 0 {
             let (policy, limits) = (check.policy, check.query.limits);
             let reason = DegradedReason::NoQuorum;
-            return Some(self.degraded(policy, limits, reason, NO_QUORUM_RETRY_MS));
+            return Some(self.degraded(policy, limits, reason, OUTAGE_RETRY_MS));
         }
         Some(pending)
     }
@@ -407,8 +404,8 @@ impl Decider {
         from_verdict(check, mode, verdict, now, None)
     }
 
-    /// Answers according to the policy's `on_failure`. `limits` are those that apply to the key,
-    /// and `retry_after_ms` is in slot time.
+    /// Answers according to the policy's `on_failure`: with a degraded grant, or with an error.
+    /// `limits` are those that apply to the key, and a quarantine's `retry_after_ms` is in slot time.
     #[inline(never)]
     pub(super) fn degraded(
         &self,
@@ -421,7 +418,19 @@ impl Decider {
         let allowed = policy.fails_open();
         self.counters.record_degraded();
         active.counters.record_degraded_reason(reason, allowed);
-        let retry_after_ms = slot_to_real_ms(retry_after_ms);
+        let retry_ms = match reason {
+            DegradedReason::Quarantine => slot_to_real_ms(retry_after_ms),
+            _ => retry_after_ms,
+        };
+        if !allowed {
+            let unavailable = |cause| WireError::CountsUnavailable { cause, retry_ms };
+            return PendingDecision::failed(match reason {
+                DegradedReason::StorageFailed => WireError::StorageFailed,
+                DegradedReason::Quarantine => unavailable(Outage::Quarantine),
+                DegradedReason::NoQuorum => unavailable(Outage::NoQuorum),
+                DegradedReason::OwnerUnreachable => unavailable(Outage::OwnerUnreachable),
+            });
+        }
         PendingDecision {
             decision: Ok(WireDecision {
                 allowed,
@@ -429,8 +438,8 @@ impl Decider {
                 limit: limits.min_permits(),
                 window_ms: limits.smallest().window_ms(),
                 remaining: 0,
-                reset_after_ms: retry_after_ms,
-                retry_after_ms: if allowed { 0 } else { retry_after_ms },
+                reset_after_ms: retry_ms,
+                retry_after_ms: 0,
                 source: WireSource::Degraded,
                 granted_at_ms: None,
             }),

@@ -58,6 +58,7 @@ pub(crate) struct PolicyMetrics {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DegradedCounts {
     pub(crate) allowed: u64,
+    /// Rejected with an error, because the policy fails closed.
     pub(crate) denied: u64,
 }
 
@@ -191,6 +192,7 @@ impl<'a> CounterBatch<'a> {
         }
         match result {
             Ok(decision) if decision.source == WireSource::Degraded => self.degraded += 1,
+            Err(WireError::CountsUnavailable { .. }) => self.degraded += 1,
             Ok(decision) if decision.shadow_denied => self.shadow_denied += 1,
             Ok(decision) if decision.allowed => self.allowed += 1,
             Ok(decision) if decision.source == WireSource::Blocked => self.blocked += 1,

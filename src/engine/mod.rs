@@ -48,7 +48,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 pub(crate) use self::decide::OnEvicted;
-use self::decide::{Decider, NO_QUORUM_RETRY_MS, ResolvedCheck};
+use self::decide::{Decider, ResolvedCheck};
 pub use self::error::EngineError;
 use self::hot_keys::HotKeySampler;
 use self::incomplete::IncompleteSlots;
@@ -65,8 +65,9 @@ use self::quorum::NoReplicas;
 pub(crate) use self::quorum::{CommitQuorum, SyncWaiters};
 pub(crate) use self::response::{
     CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantFilter, GrantTracker,
-    PendingDecision, release_command_response,
+    OWNER_UNREACHABLE, PendingDecision, release_command_response,
 };
+use self::response::{NO_QUORUM, OUTAGE_RETRY_MS};
 use self::slots::SlotManager;
 use self::startup::OpenedStore;
 pub(crate) use self::startup::{ClusterHooks, EngineOptions, NodeInfo, NodeRole};
@@ -93,9 +94,6 @@ const MAX_UPDATE_ATTEMPTS: usize = 4;
 
 /// A reservation stays open for at most a day.
 const MAX_RESERVATION_TTL_MS: u64 = 24 * 3_600_000;
-
-/// Retry hint for a degraded denial when the key's owner is unreachable.
-const OWNER_UNREACHABLE_RETRY_MS: u64 = 1000;
 
 /// The hooks of an engine that is not part of a cluster.
 const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
@@ -291,7 +289,7 @@ impl Engine {
                 .limits_for(&self.ipv6_prefix().group(request.target.key))
                 .limits,
             DegradedReason::OwnerUnreachable,
-            OWNER_UNREACHABLE_RETRY_MS,
+            OUTAGE_RETRY_MS,
         );
         pending.decision
     }
@@ -502,8 +500,7 @@ impl Engine {
             return Err(NotExecuted::Deferred);
         }
         if self.quorum.lacks_quorum(slot) {
-            let (cause, retry_ms) = (Outage::NoQuorum, NO_QUORUM_RETRY_MS);
-            return Err(WireError::CountsUnavailable { cause, retry_ms }.into());
+            return Err(NO_QUORUM.into());
         }
         if self.fail_stop().is_tripped() {
             return Err(WireError::StorageFailed.into());
@@ -823,8 +820,12 @@ impl GrantTracker for Engine {
         self.quorum.is_in_doubt(barrier)
     }
 
-    fn record_late_errors(&self, count: usize) {
-        self.counters.record_errors(count as u64);
+    fn record_replaced_grant(&self, failed_open: bool) {
+        if failed_open {
+            self.counters.record_degraded();
+        } else {
+            self.counters.record_errors(1);
+        }
     }
 }
 

@@ -1,15 +1,31 @@
 //! Decisions that wait for their commit, and the rule for releasing them.
 //!
 //! A grant may be sent only once its commit is durable. If that cannot be confirmed, the grant is
-//! replaced with an error; the permits may stay counted, which is safe.
+//! replaced with an error, or with a degraded decision if its policy fails open. The permits may
+//! stay counted, which is safe.
 
 use crate::policy::Durability;
-use crate::protocol::client::{ResponseBody, WireDecision};
-use crate::protocol::error::WireError;
+use crate::protocol::client::{ResponseBody, WireDecision, WireSource};
+use crate::protocol::error::{Outage, WireError};
 use crate::types::Slot;
 
 /// The final result of a check.
 pub(crate) type CheckResult = Result<WireDecision, WireError>;
+
+/// Retry hint for an outage that a failover may end.
+pub(super) const OUTAGE_RETRY_MS: u64 = 1000;
+
+/// The error when no owner of a key has answered, and nothing was counted.
+pub(crate) const OWNER_UNREACHABLE: WireError = WireError::CountsUnavailable {
+    cause: Outage::OwnerUnreachable,
+    retry_ms: OUTAGE_RETRY_MS,
+};
+
+/// The error for a command on a slot that has no quorum.
+pub(super) const NO_QUORUM: WireError = WireError::CountsUnavailable {
+    cause: Outage::NoQuorum,
+    retry_ms: OUTAGE_RETRY_MS,
+};
 
 /// Whether a check consumes permits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +45,9 @@ pub(crate) struct CommitBarrier {
     pub(crate) durability: Durability,
     /// The slot that changed. For a joined barrier, the slot of the latest commit.
     pub(crate) slot: Slot,
+    /// Whether the policy allows a request even if its grant cannot be made durable. Meaningless for
+    /// a joined barrier.
+    pub(crate) fails_open: bool,
 }
 
 impl CommitBarrier {
@@ -74,20 +93,29 @@ impl PendingDecision {
         }
     }
 
-    /// The error to send instead of this decision, if it is a grant that did not become durable.
-    pub(crate) fn withheld_error<'a>(&self, filter: GrantFilter<'a>) -> Option<&'a WireError> {
-        let is_grant = matches!(&self.decision, Ok(decision) if decision.allowed);
-        filter.error_for(self.barrier.filter(|_| is_grant)?)
+    /// The result to send instead of this decision, if it is a grant that did not become durable.
+    #[inline]
+    pub(crate) fn replacement(&self, filter: GrantFilter<'_>) -> Option<CheckResult> {
+        let barrier = self.barrier?;
+        let error = filter.error_for(barrier)?;
+        let grant = self.decision.as_ref().ok().filter(|grant| grant.allowed)?;
+        Some(if barrier.fails_open {
+            Ok(WireDecision {
+                remaining: 0,
+                source: WireSource::Degraded,
+                granted_at_ms: None,
+                ..*grant
+            })
+        } else {
+            Err(error.clone())
+        })
     }
 
     /// The result to send after the barrier was waited for.
     pub(crate) fn release(self, filter: GrantFilter<'_>) -> CheckResult {
-        let error = self.withheld_error(filter);
-        filter.record_errors(error.into_iter());
-        match error {
-            Some(error) => Err(error.clone()),
-            None => self.decision,
-        }
+        let replacement = self.replacement(filter);
+        filter.record(replacement.iter().cloned());
+        replacement.unwrap_or(self.decision)
     }
 }
 
@@ -97,8 +125,8 @@ pub(crate) trait GrantTracker: Send + Sync {
     /// covers `barrier` has returned [`CommitOutcome::PartlyInDoubt`].
     fn is_in_doubt(&self, barrier: CommitBarrier) -> bool;
 
-    /// Counts checks that became errors after they were decided.
-    fn record_late_errors(&self, count: usize);
+    /// Counts a grant that was replaced with a degraded decision, or else with an error.
+    fn record_replaced_grant(&self, failed_open: bool);
 }
 
 /// Decides, from the result of a durability wait, which grants may be sent.
@@ -108,7 +136,7 @@ pub(crate) enum GrantFilter<'a> {
     Durable,
     /// All except those that the tracker reports as in doubt.
     PartlyInDoubt(&'a dyn GrantTracker),
-    /// None: each is replaced with this error.
+    /// None: each fails with this error.
     Failed(&'a dyn GrantTracker, &'a WireError),
 }
 
@@ -127,13 +155,10 @@ impl<'a> GrantFilter<'a> {
         }
     }
 
-    /// Counts the `errors` that replace grants. Call it once per response that is sent.
-    pub(crate) fn record_errors(self, errors: impl Iterator<Item = &'a WireError>) {
+    /// Counts the results that replace grants. Call it once per response that is sent.
+    pub(crate) fn record(self, replacements: impl Iterator<Item = CheckResult>) {
         if let Self::PartlyInDoubt(tracker) | Self::Failed(tracker, _) = self {
-            let count = errors.count();
-            if count > 0 {
-                tracker.record_late_errors(count);
-            }
+            replacements.for_each(|result| tracker.record_replaced_grant(result.is_ok()));
         }
     }
 
@@ -153,12 +178,18 @@ pub(crate) fn release_command_response(
     barrier: Option<CommitBarrier>,
     filter: GrantFilter<'_>,
 ) -> ResponseBody {
-    let error = barrier.and_then(|barrier| filter.error_for(barrier));
-    // A reservation is the only command that counts as a check in the metrics.
-    let is_check = matches!(body, ResponseBody::Reserved { .. });
-    filter.record_errors(error.filter(|_| is_check).into_iter());
-    match error {
-        Some(error) => ResponseBody::Failed(error.clone()),
-        None => body.clone(),
+    let Some(error) = barrier.and_then(|barrier| filter.error_for(barrier)) else {
+        return body.clone();
+    };
+    let ResponseBody::Reserved { decision, .. } = *body else {
+        return ResponseBody::Failed(error.clone());
+    };
+    let decision = Ok(decision);
+    match (PendingDecision { decision, barrier }).release(filter) {
+        Ok(decision) => ResponseBody::Reserved {
+            decision,
+            reservation: None,
+        },
+        Err(error) => ResponseBody::Failed(error),
     }
 }

@@ -122,9 +122,10 @@ pub(crate) fn check(engine: &Engine, keys: Range<usize>) -> Vec<Result<bool, Wir
         OnEvicted::Load,
         &mut decisions,
     );
-    let allowed = decisions.into_iter().map(|pending| {
-        let decision = pending.decision?;
-        Ok(decision.allowed && decision.source == WireSource::Owner)
+    let allowed = decisions.into_iter().map(|pending| match pending.decision {
+        Ok(decision) => Ok(decision.allowed && decision.source == WireSource::Owner),
+        Err(WireError::CountsUnavailable { .. }) => Ok(false),
+        Err(error) => Err(error),
     });
     allowed.collect()
 }

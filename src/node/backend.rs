@@ -118,7 +118,7 @@ impl GrantTracker for NodeBackend {
         self.engine.is_in_doubt(barrier)
     }
 
-    fn record_late_errors(&self, count: usize) {
-        self.engine.record_late_errors(count);
+    fn record_replaced_grant(&self, failed_open: bool) {
+        self.engine.record_replaced_grant(failed_open);
     }
 }

@@ -448,7 +448,7 @@ impl fmt::Display for Limits {
 /// How a node responds when it cannot reach a key's counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum OnFailure {
-    /// Deny the request or return an error, so that nothing passes uncounted. This is the default.
+    /// Report the outage as an error, so that nothing passes uncounted. This is the default.
     #[default]
     Deny,
     /// Allow the request without counting it, and mark the decision as degraded.

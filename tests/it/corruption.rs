@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use distributed_rate_limiter::Decision;
 use distributed_rate_limiter::client::{Check, Client};
+use distributed_rate_limiter::{Decision, Error, Outage, WireError};
 
 use crate::support::{Node, Sandbox, now_ns};
 
@@ -37,11 +37,28 @@ async fn client(sandbox: &Sandbox, node: &Node) -> Client {
     client.connect().await.unwrap()
 }
 
-async fn check_all_keys(client: &Client, policy: &str) -> Vec<Decision> {
+/// The result of a check, or how long its key stays quarantined.
+type Checked = Result<Decision, Duration>;
+
+fn checked(result: Result<Decision, Error>) -> Checked {
+    result.map_err(|error| match error {
+        Error::Refused(WireError::CountsUnavailable {
+            cause: Outage::Quarantine,
+            retry_ms,
+        }) => Duration::from_millis(retry_ms),
+        error => unreachable!("{error}"),
+    })
+}
+
+fn is_allowed(result: &Checked) -> bool {
+    result.is_ok_and(|decision| decision.allowed)
+}
+
+async fn check_all_keys(client: &Client, policy: &str) -> Vec<Checked> {
     let keys: Vec<_> = (0..KEYS).map(key).collect();
     let checks = keys.iter().map(|key| Check::new(policy, key.as_str()));
     let results = client.check_batch(checks).await;
-    results.into_iter().map(|result| result.unwrap()).collect()
+    results.into_iter().map(checked).collect()
 }
 
 /// Exhausts every key of `api`, then stops the node with `end`.
@@ -49,12 +66,7 @@ async fn exhausted(end: fn(&mut Node)) -> Sandbox {
     let sandbox = Sandbox::new(POLICIES);
     let mut node = sandbox.start();
     let client = client(&sandbox, &node).await;
-    assert!(
-        check_all_keys(&client, "api")
-            .await
-            .iter()
-            .all(|decision| decision.allowed)
-    );
+    assert!(check_all_keys(&client, "api").await.iter().all(is_allowed));
     drop(client);
     end(&mut node);
     sandbox
@@ -139,11 +151,7 @@ async fn assert_quarantined(sandbox: &Sandbox) {
     );
     let client = client(sandbox, node).await;
     for decision in check_all_keys(&client, "api").await {
-        assert!(!decision.allowed && decision.is_degraded(), "{decision:?}");
-        assert!(
-            decision.retry_after > Duration::from_secs(3000),
-            "{decision:?}"
-        );
+        assert!(decision.unwrap_err() > Duration::from_secs(3000));
     }
     let open = client.check("open", "any").await.unwrap();
     assert!(open.allowed && open.is_degraded(), "{open:?}");
@@ -158,12 +166,13 @@ async fn assert_quarantined(sandbox: &Sandbox) {
     let load = admin.ring().await.unwrap().load;
     assert_eq!(load.degraded, status.degraded, "one count for all views");
     let granted = loop {
-        let decision = client.check("soon", "any").await.unwrap();
-        if decision.allowed {
-            assert!(!decision.is_degraded(), "{decision:?}");
-            break now_ns();
+        match checked(client.check("soon", "any").await) {
+            Ok(decision) => {
+                assert!(decision.allowed && !decision.is_degraded(), "{decision:?}");
+                break now_ns();
+            }
+            Err(left) => tokio::time::sleep(left.min(Duration::from_millis(100))).await,
         }
-        tokio::time::sleep(decision.retry_after.min(Duration::from_millis(100))).await;
     };
     assert!(granted > began_ns + SOON_NS, "granted within a window");
     assert!(!client.check("soon", "any").await.unwrap().allowed);
@@ -174,7 +183,7 @@ async fn assert_quarantined(sandbox: &Sandbox) {
             "a peek counts nothing while other keys are quarantined: {peek:?}"
         );
     }
-    assert!(!client.check("api", "any").await.unwrap().allowed);
+    assert!(checked(client.check("api", "any").await).is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -189,9 +198,9 @@ async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
     let client = client(&sandbox, &node).await;
     let decisions = check_all_keys(&client, "api").await;
     for decision in &decisions {
-        assert!(!decision.allowed, "{decision:?}");
+        assert!(!is_allowed(decision), "{decision:?}");
     }
-    let degraded = decisions.iter().filter(|item| item.is_degraded()).count();
+    let degraded = decisions.iter().filter(|item| item.is_err()).count();
     assert!(0 < degraded && degraded < KEYS / 2, "{degraded}");
     assert!(
         node.log().wait_for("\"ERROR\"").is_some(),
@@ -200,7 +209,7 @@ async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
     let keys: Vec<_> = (0..KEYS).map(|n| format!("fresh-{n}")).collect();
     let fresh = keys.iter().map(|key| Check::new("soon", key.as_str()));
     let fresh = client.check_batch(fresh).await;
-    let served = fresh.iter().filter(|item| item.as_ref().unwrap().allowed);
+    let served = fresh.into_iter().map(checked).filter(is_allowed);
     assert!(served.count() > KEYS / 2, "the other slots serve");
     let status = sandbox.admin(&node).await.status().await.unwrap();
     assert!(status.degraded > 0 && status.quarantine_ms == 0 && status.quarantined_keys > 0);
@@ -248,7 +257,7 @@ async fn truncating_the_wal_at_any_point_frees_no_permit() {
         node.wait_serving();
         let client = client(&copy, &node).await;
         for decision in check_all_keys(&client, "api").await {
-            assert!(!decision.allowed, "cut at {kept}/8: {decision:?}");
+            assert!(!is_allowed(&decision), "cut at {kept}/8: {decision:?}");
         }
     }
 }
@@ -268,7 +277,7 @@ async fn a_quarantine_survives_a_kill() {
     let node = sandbox.start();
     let client = client(&sandbox, &node).await;
     for decision in check_all_keys(&client, "api").await {
-        assert!(!decision.allowed && decision.is_degraded(), "{decision:?}");
+        assert!(decision.is_err(), "{decision:?}");
     }
 }
 
@@ -370,7 +379,7 @@ async fn the_first_start_repairs_a_corrupt_block_and_frees_no_permit() {
         assert_eq!(reported, start == 0, "start {start}: {log}");
         let client = client(&sandbox, &node).await;
         for decision in check_all_keys(&client, "api").await {
-            assert!(!decision.allowed, "start {start}: {decision:?}");
+            assert!(!is_allowed(&decision), "start {start}: {decision:?}");
         }
         let key = format!("new-{start}");
         let decision = client.check("open", &key).await.unwrap();

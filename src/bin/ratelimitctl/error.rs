@@ -11,7 +11,7 @@ Exit codes:
   0  success; for a check: allowed
   1  negative result: denied, invalid or corrupt
   2  usage error, or an unreadable file
-  3  no node is reachable
+  3  no node is reachable, or the key's counts are unavailable
   4  the node rejected the request
   5  internal error";
 
@@ -105,6 +105,7 @@ impl From<Error> for CliError {
     fn from(error: Error) -> Self {
         let exit = match &error {
             Error::InvalidKey(_) => Exit::Usage,
+            _ if error.is_outage() => Exit::Unreachable,
             Error::Refused(_) => Exit::Rejected,
             Error::Timeout { .. } | Error::ConnectionLost | Error::Unreachable(_) => {
                 Exit::Unreachable

@@ -471,6 +471,19 @@ impl PendingResponse {
         }
     }
 
+    /// Cancels the request if it is still queued. Otherwise it has been sent, and is returned.
+    #[cfg(feature = "server")]
+    pub(crate) fn withdraw(self) -> Option<Self> {
+        let waiter = self.waiter?;
+        let mut state = self.multiplexer.state.lock();
+        let is_queued = state.waiters.is_queued(waiter);
+        if is_queued {
+            state.waiters.remove(waiter);
+        }
+        drop(state);
+        (!is_queued).then_some(self)
+    }
+
     /// Returns the node of the connection on which the request is queued.
     #[cfg(all(test, feature = "server"))]
     pub(crate) fn node(&self) -> NodeId {

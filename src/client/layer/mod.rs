@@ -103,7 +103,7 @@ impl<B> DenialResponse<B> for DefaultDenial {
 /// |---|---|---|
 /// | denied | 429, with the same headers and `Retry-After` | `RESOURCE_EXHAUSTED` |
 /// | the key is missing, empty or longer than 256 bytes | 400 | `INVALID_ARGUMENT` |
-/// | any other error, such as an outage or an unknown policy | 503, `Retry-After: 1` | `UNAVAILABLE` |
+/// | an outage, or any other error such as an unknown policy | 503, with `Retry-After` | `UNAVAILABLE` |
 ///
 /// **To fail open**, set both the policy's `on_failure` and the client's
 /// [`on_unavailable`](crate::ClientBuilder::on_unavailable) to allow. Degraded decisions get no
@@ -268,7 +268,7 @@ impl LayerConfig {
     fn log_rejection(&self, policy: &str, result: &Result<Decision, Error>) {
         let cause: &dyn fmt::Display = match result {
             Ok(decision) if decision.allowed || !decision.is_degraded() => return,
-            Ok(_) => &"denied by the policy's on_failure or the client's on_unavailable",
+            Ok(_) => &"denied by the client's on_unavailable",
             Err(error @ Error::InvalidKey(_)) => {
                 tracing::debug!(%error, "request rejected: missing or invalid key");
                 return;
@@ -335,11 +335,15 @@ where
             let result = config.check(policy, &head).await;
             config.log_rejection(policy, &result);
             let decision = match result {
-                Ok(decision) => decision,
+                Ok(decision) if decision.allowed || !decision.is_degraded() => decision,
                 Err(Error::InvalidKey(_)) => return Ok(Rejection::InvalidKey.respond(&head)),
-                Err(_) => {
+                unavailable => {
+                    let hint = unavailable
+                        .err()
+                        .and_then(|e| e.refusal()?.retry_after_ms());
+                    let retry_after = Duration::from_millis(hint.unwrap_or(0));
                     let mut response = Rejection::Unavailable.respond(&head);
-                    add_retry_after(response.headers_mut(), MIN_RETRY_AFTER);
+                    add_retry_after(response.headers_mut(), retry_after.max(MIN_RETRY_AFTER));
                     return Ok(response);
                 }
             };

@@ -267,7 +267,7 @@ async fn degraded_denials_also_give_one_warning() {
     let layer = RateLimitLayer::new(client, "api", GlobalKey);
     let mut service = layer.layer(CountingService::default());
     for _ in 0..3 {
-        assert_eq!(summary(&mut service, None).await[0], "429");
+        assert_eq!(summary(&mut service, None).await[0], "503");
     }
     assert_eq!(suppressed_warnings(&layer), Some(2));
 }
@@ -279,7 +279,7 @@ async fn on_unavailable_determines_the_response_during_an_outage() {
     for (fallback, expected) in [
         (OnUnavailable::Error, ["503", "", "", "1"]),
         (OnUnavailable::Allow, ["200", "", "", ""]),
-        (OnUnavailable::Deny, ["429", "", "", "_"]),
+        (OnUnavailable::Deny, ["503", "", "", "1"]),
     ] {
         let client = client.with_on_unavailable(fallback);
         let mut service = RateLimitLayer::new(client, "api", GlobalKey).layer(inner.clone());

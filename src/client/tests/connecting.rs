@@ -321,8 +321,9 @@ async fn reconnect_now_restarts_a_slow_attempt_only_once() {
     stream.reconnect_now();
     // Wait for longer than it took to abandon the first attempt.
     let soon = Duration::from_millis(500);
-    let late = stream.request(EncodedChecks::default().to_request(true), soon);
-    late.unwrap().await.unwrap_err();
+    let request = EncodedChecks::default().to_request(true);
+    let late = stream.request(&request, soon, std::future::pending());
+    late.await.unwrap_err();
     assert!(slow.await.is_ok(), "the second attempt was abandoned too");
 }
 

@@ -4,8 +4,8 @@ use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
 
-use crate::engine::{CheckMode, CheckResult, CommitBarrier, CommitOutcome};
-use crate::protocol::client::{CheckRequest, ResponseBody};
+use crate::engine::{CheckMode, CommitBarrier, CommitOutcome};
+use crate::protocol::client::{CheckRequest, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 
 /// A future that the requesting stream polls, and cancels by dropping it.
@@ -32,16 +32,15 @@ pub(crate) struct DeferredCheck<'a> {
 }
 
 /// The output of a task that decides deferred checks.
-#[derive(Default)]
-pub(crate) struct DeferredResults {
+pub(crate) struct DeferredResults<T = WireDecision> {
     /// Results by index into the list of deferred checks. Grants are already durable.
-    pub(crate) results: Vec<(usize, CheckResult)>,
+    pub(crate) results: Vec<(usize, Result<T, WireError>)>,
     /// Follow-up tasks for the checks that this task did not decide.
     pub(crate) remaining: Vec<BoxedTask<Self>>,
 }
 
-impl From<Vec<(usize, CheckResult)>> for DeferredResults {
-    fn from(results: Vec<(usize, CheckResult)>) -> Self {
+impl<T> From<Vec<(usize, Result<T, WireError>)>> for DeferredResults<T> {
+    fn from(results: Vec<(usize, Result<T, WireError>)>) -> Self {
         Self {
             results,
             remaining: Vec::new(),
@@ -91,4 +90,11 @@ pub(crate) async fn spawn_durability_wait(
     tokio::spawn(wait)
         .await
         .unwrap_or(Err(WireError::StorageFailed))
+}
+
+/// Shortens a timeout by 10 % (1 to 50 ms), so that a late result still reaches the caller before
+/// its deadline.
+pub(super) fn with_margin(timeout: Duration) -> Duration {
+    let margin = (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(50));
+    timeout.saturating_sub(margin).max(Duration::from_millis(1))
 }

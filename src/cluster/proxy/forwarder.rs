@@ -1,6 +1,6 @@
 //! This node's routing table, and the connections over which it forwards requests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,24 +8,23 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::Sleep;
 
-use super::deferred::Hop;
-use super::peers::{ForwardError, PeerPool};
-use super::retry::with_margin;
-use crate::client::peer::PeerClientConfig;
-use crate::client::{self, EncodedRequest, RetryPolicy};
+use super::deferred::with_margin;
+use super::peers::PeerPool;
+use crate::client::EncodedRequest;
+use crate::client::peer::{BacklogPermit, ForwardError, PeerBacklog, PeerClientConfig};
 use crate::engine::clock;
 use crate::policy::address::Ipv6Prefix;
-use crate::protocol::client::{ResponseBody, WireDecision, WireSource};
+use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
 use crate::routing::slot_map::{SlotMap, SlotRoute};
 use crate::telemetry::NodeLogThrottle;
 use crate::types::{Epoch, MonoTime, NodeId, Slot, SlotRecord, SlotSet};
 
-/// An owner that takes longer than this is treated as unreachable, whatever the caller's deadline.
-const MAX_RESPONSE_WAIT: Duration = Duration::from_secs(10);
+/// A slot that has not failed over this long after its owner became unreachable is not about to. A
+/// failover normally takes less than two seconds.
+const MAX_FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 /// Minimum interval between two "owner unreachable" log lines about the same node.
 const UNREACHABLE_LOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,38 +36,24 @@ const ROUTES_DEBOUNCE_PER_CLIENT: Duration = Duration::from_micros(200);
 /// Maximum delay of a route update. Until it arrives, checks for moved slots must be forwarded.
 const MAX_ROUTES_DEBOUNCE: Duration = Duration::from_millis(500);
 
-/// The error when a slot had no owner for as long as the request could wait.
-const NO_OWNER: WireError = WireError::Overloaded { retry_ms: 100 };
-
 /// The error when too many requests are queued for an owner.
 pub(super) const QUEUE_FULL: WireError = WireError::Overloaded { retry_ms: 20 };
 
 /// Timeouts and limits of the proxy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProxyOptions {
-    /// How long a request waits for its slot to get an owner. A hand-off freezes a slot for a few
-    /// milliseconds, and callers' deadlines are rarely below the default of 250 ms.
-    pub(crate) owner_wait: Duration,
-    /// How long a request waits for a route update after the presumed owner has rejected it.
-    pub(crate) route_update_wait: Duration,
     /// Minimum delay before clients are sent changed routes, since a rebalance makes many changes.
     pub(crate) routes_debounce: Duration,
-    /// Maximum number of checks in flight to one owner, over all workers. It keeps an unresponsive
-    /// owner from using up the server's in-flight limit.
+    /// Maximum number of checks in flight to one owner, over all workers, and of those that wait
+    /// for a retry. It keeps an unresponsive owner from using up the server's in-flight limit.
     pub(crate) max_checks_per_owner: usize,
-    /// Whether a check that was lost in flight is sent again, at the risk of being counted twice.
-    /// Commands are never resent.
-    pub(crate) retry_policy: RetryPolicy,
 }
 
 impl Default for ProxyOptions {
     fn default() -> Self {
         Self {
-            owner_wait: Duration::from_millis(250),
-            route_update_wait: Duration::from_millis(25),
             routes_debounce: Duration::from_millis(20),
             max_checks_per_owner: 8192,
-            retry_policy: RetryPolicy::AtLeastOnce,
         }
     }
 }
@@ -87,15 +72,13 @@ pub(crate) struct ProxyCounts {
 /// A batch of checks or a command, ready to be sent to another node.
 pub(super) struct ForwardRequest {
     pub(super) encoded: EncodedRequest,
-    /// The number of checks, or 1 for a command.
-    pub(super) checks: usize,
     /// The slot whose replicas can relay the request.
     pub(super) slot: Slot,
     pub(super) deadline: MonoTime,
 }
 
 impl ForwardRequest {
-    pub(super) fn remaining(&self) -> Duration {
+    fn remaining(&self) -> Duration {
         self.deadline.since(clock::mono_now())
     }
 }
@@ -108,6 +91,10 @@ pub(crate) struct Forwarder {
     map: SlotMap,
     /// Wakes waiting requests when the routes or the set of locally served slots change.
     changes: watch::Sender<()>,
+    /// Each client that waits for routes holds a clone.
+    route_watchers: Arc<()>,
+    /// The requests that wait for a retry, by owner. This node's entry is for unserved slots.
+    retrying: Mutex<BTreeMap<NodeId, Arc<PeerBacklog>>>,
     /// Connections to owners, which do not forward what they receive.
     peers: PeerPool,
     /// Connections to replicas that forward requests to the owner on this node's behalf.
@@ -139,6 +126,8 @@ impl Forwarder {
             local_node,
             map: SlotMap::new(local_node),
             changes: watch::Sender::new(()),
+            route_watchers: Arc::default(),
+            retrying: Mutex::default(),
             peers: PeerPool::new(peer_config, options.max_checks_per_owner),
             relays: PeerPool::new(relay_config, options.max_checks_per_owner),
             evicted: AtomicBool::new(false),
@@ -155,10 +144,6 @@ impl Forwarder {
 
     pub(crate) const fn map(&self) -> &SlotMap {
         &self.map
-    }
-
-    pub(super) const fn options(&self) -> &ProxyOptions {
-        &self.options
     }
 
     pub(crate) fn counts(&self) -> ProxyCounts {
@@ -192,6 +177,8 @@ impl Forwarder {
         if self.map.set_nodes(nodes) {
             self.peers.retain(|node| self.map.address(node).is_some());
             self.relays.retain(|node| self.map.address(node).is_some());
+            let mut retrying = self.retrying.lock();
+            retrying.retain(|&node, _| self.map.address(node).is_some());
             self.notify_changed();
         }
     }
@@ -249,23 +236,40 @@ impl Forwarder {
         self.changes.subscribe()
     }
 
-    /// Waits for the next route change, or gives up after a short time.
-    pub(super) async fn wait_for_route_update(&self, remaining: Duration) {
-        let mut changes = self.subscribe();
-        let wait = self.options.route_update_wait.min(remaining);
-        drop(tokio::time::timeout(wait, changes.changed()).await);
+    /// Lets `checks` wait for a retry at `owner`, or for an unserved slot if that is `None`. Returns
+    /// `None` if too many are waiting for it already.
+    pub(super) fn admit_retry(
+        &self,
+        owner: Option<NodeId>,
+        checks: usize,
+    ) -> Option<BacklogPermit> {
+        let mut retrying = self.retrying.lock();
+        let backlog = retrying
+            .entry(owner.unwrap_or(self.local_node))
+            .or_insert_with(|| Arc::new(PeerBacklog::new(self.options.max_checks_per_owner)));
+        backlog.try_acquire(checks)
     }
 
-    /// Fires when a request should stop waiting for its slot to get an owner.
-    pub(super) fn owner_wait_timer(&self, remaining: Duration) -> Sleep {
-        tokio::time::sleep(self.options.owner_wait.min(with_margin(remaining)))
+    /// Records that `checks` have reached their deadline while waiting for `owner`, or for an
+    /// unserved slot if that is `None`.
+    pub(super) fn record_timeout(&self, owner: Option<NodeId>, checks: usize) {
+        if let Some(owner) = owner {
+            self.log_unreachable(owner, checks);
+        } else {
+            self.owner_wait_timeouts
+                .fetch_add(checks as u64, Ordering::Relaxed);
+        }
     }
 
-    /// Counts requests that found no owner in time, and returns their error.
-    pub(super) fn owner_wait_timed_out(&self, checks: usize) -> WireError {
-        self.owner_wait_timeouts
-            .fetch_add(checks as u64, Ordering::Relaxed);
-        NO_OWNER
+    /// Whether `slot` has or may soon get an owner other than `owner`, which has been unreachable
+    /// for `down_for`. Only another replica can take over, and a partitioned node would not learn
+    /// of it.
+    pub(super) fn can_fail_over(&self, slot: Slot, owner: NodeId, down_for: Duration) -> bool {
+        self.map.owner_info(slot).is_none_or(|current| {
+            let is_replicated = current.replicas.quorum() > 1;
+            current.node != owner
+                || (is_replicated && !self.is_partitioned() && down_for < MAX_FAILOVER_TIME)
+        })
     }
 
     /// Fails with `NotOwner` if another node owns `slot`.
@@ -285,63 +289,52 @@ impl Forwarder {
                 epoch: owner.epoch.counter,
                 owner: owner.node.0,
             },
-            None => NO_OWNER,
+            None => WireError::Unavailable,
         }
     }
 
-    /// Applies a `NotOwner` redirect from another node. Returns whether it named a newer owner.
-    pub(super) fn on_not_owner(&self, slot: Slot, counter: u64, node: NodeId) -> bool {
+    /// Applies a `NotOwner` redirect from another node, if it names a newer owner.
+    pub(super) fn on_not_owner(&self, slot: u16, counter: u64, node: NodeId) {
         self.not_owner.fetch_add(1, Ordering::Relaxed);
-        let is_newer = self.map.apply_hint(slot, Epoch { counter, node });
-        if is_newer {
+        if Slot::new(slot).is_some_and(|slot| self.map.apply_hint(slot, Epoch { counter, node })) {
             self.notify_changed();
         }
-        is_newer
     }
 
-    /// Sends `request` to `owner`. If it certainly was not sent, tries to relay it through the
-    /// slot's other replicas: a single broken link does not trigger a failover.
+    /// Sends `request` to `owner`. `moved` resolves when one of its slots has another owner.
     pub(super) async fn forward(
         &self,
         owner: NodeId,
         request: &ForwardRequest,
-        hop: Hop,
+        moved: impl Future<Output = ()>,
     ) -> Result<ResponseBody, ForwardError> {
-        let initial_timeout = request.remaining();
-        let error = match self.send(&self.peers, owner, request).await {
-            Err(error @ (ForwardError::NoAddress | ForwardError::NotSent(_))) => error,
-            result => return result,
-        };
-        // Relaying another node's request could loop, and a partitioned node has no relay to reach.
-        if hop != Hop::Client || self.is_partitioned() {
-            return Err(error);
-        }
-        // If the slot has moved meanwhile, the caller retries with the new owner instead.
-        let current = self.map.owner_info(request.slot);
-        let current = current.filter(|current| current.node == owner);
-        let replicas = current.map(|current| current.replicas).unwrap_or_default();
+        self.send(&self.peers, owner, request, moved).await
+    }
+
+    /// Sends `request` through one of the slot's other replicas, because a single broken link does
+    /// not trigger a failover. Returns `None` if none of them has accepted it.
+    pub(super) async fn relay<F: Future<Output = ()>>(
+        &self,
+        owner: NodeId,
+        request: &ForwardRequest,
+        moved: impl Fn() -> F,
+    ) -> Option<Result<ResponseBody, ForwardError>> {
+        let replicas = self.map.owner_info(request.slot)?.replicas;
         for &relay in replicas.as_slice() {
+            let has_moved = self.route(request.slot) != SlotRoute::Proxy(owner);
+            if has_moved || self.is_partitioned() || request.remaining().is_zero() {
+                break;
+            }
             if relay == owner || relay == self.local_node {
                 continue;
             }
-            // Two more hops are not worth trying once half the time is gone.
-            if request.remaining() <= initial_timeout / 2 {
-                break;
-            }
-            match self.send(&self.relays, relay, request).await {
-                // Nothing was counted, so the next replica can try.
+            match self.send(&self.relays, relay, request, moved()).await {
                 Ok(ResponseBody::Failed(WireError::Overloaded { .. } | WireError::Unavailable))
-                | Err(
-                    ForwardError::Overloaded | ForwardError::NoAddress | ForwardError::NotSent(_),
-                ) => {}
-                // The relay may have forwarded it, so do not resend it, even if it is a check.
-                Err(ForwardError::Lost) => {
-                    return Err(ForwardError::InDoubt(client::Error::ConnectionLost));
-                }
-                result => return result,
+                | Err(ForwardError::Overloaded | ForwardError::NotSent { .. }) => {}
+                result => return Some(result),
             }
         }
-        Err(error)
+        None
     }
 
     async fn send(
@@ -349,22 +342,21 @@ impl Forwarder {
         pool: &PeerPool,
         node: NodeId,
         request: &ForwardRequest,
+        moved: impl Future<Output = ()>,
     ) -> Result<ResponseBody, ForwardError> {
-        let address = self.map.address(node).ok_or(ForwardError::NoAddress)?;
-        let timeout = with_margin(request.remaining().min(MAX_RESPONSE_WAIT));
-        let encoded = request.encoded.clone();
-        let result = pool.request(node, address, encoded, timeout).await;
-        if !matches!(
-            result,
-            Err(ForwardError::Overloaded | ForwardError::NotSent(_))
-        ) {
+        let down_for = Some(Duration::ZERO);
+        let address = self.map.address(node);
+        let client = pool.client(node, address.ok_or(ForwardError::NotSent { down_for })?);
+        let (encoded, timeout) = (&request.encoded, request.remaining());
+        let result = client.request(encoded, timeout, moved).await;
+        if let Ok(_) | Err(ForwardError::InDoubt) = result {
             self.proxied
-                .fetch_add(request.checks as u64, Ordering::Relaxed);
+                .fetch_add(encoded.checks() as u64, Ordering::Relaxed);
         }
         result
     }
 
-    pub(super) fn log_unreachable(&self, owner: NodeId, checks: usize, error: &ForwardError) {
+    pub(super) fn log_unreachable(&self, owner: NodeId, checks: usize) {
         let due = self.unreachable_log.lock().count(
             owner,
             checks as u64,
@@ -372,9 +364,8 @@ impl Forwarder {
             UNREACHABLE_LOG_INTERVAL,
         );
         if let Some(checks) = due {
-            let cause = std::error::Error::source(error).map(tracing::field::display);
             tracing::warn!(
-                peer = %owner, %error, cause, checks,
+                peer = %owner, checks,
                 "owner is unreachable; on_failure applies to its keys"
             );
         }
@@ -396,7 +387,9 @@ impl Forwarder {
         timeout: Duration,
     ) -> impl Future<Output = Result<ReplicaRoutes, WireError>> + Send + use<> {
         let this = Arc::clone(self);
+        let watcher = Arc::clone(&self.route_watchers);
         async move {
+            let _watcher = watcher;
             let mut changes = this.subscribe();
             let mut timeout = pin!(tokio::time::sleep(with_margin(timeout)));
             loop {
@@ -423,8 +416,8 @@ impl Forwarder {
     }
 
     pub(super) fn routes_debounce(&self) -> Duration {
-        // This also counts requests that wait for a slot, but those are few and short-lived.
-        let clients = u32::try_from(self.changes.receiver_count()).unwrap_or(u32::MAX);
+        let clients = Arc::strong_count(&self.route_watchers) - 1;
+        let clients = u32::try_from(clients).unwrap_or(u32::MAX);
         let scaled = (ROUTES_DEBOUNCE_PER_CLIENT * clients).min(MAX_ROUTES_DEBOUNCE);
         self.options.routes_debounce.max(scaled)
     }
@@ -447,12 +440,4 @@ impl Forwarder {
             runs: snapshot.runs.clone(),
         }
     }
-}
-
-/// Marks an owner's decision as having passed through this node.
-pub(super) fn mark_proxied(mut decision: WireDecision) -> WireDecision {
-    if decision.source == WireSource::Owner {
-        decision.source = WireSource::Proxied;
-    }
-    decision
 }

@@ -10,7 +10,6 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::deferred::spawn_durability_wait;
-use super::retry::with_margin;
 use crate::engine::{
     CheckMode, CheckResult, CommitBarrier, CommitOutcome, Engine, GrantTracker, OnEvicted,
     PendingDecision,
@@ -94,9 +93,8 @@ impl LocalLimiter for Engine {
     }
 }
 
-/// Puts timeouts on the local limiter's slow operations: disk reads and durability waits. Clones
-/// share one limit on concurrent reads.
-#[derive(Debug, Clone)]
+/// Puts timeouts on the local limiter's slow operations: disk reads and durability waits.
+#[derive(Debug)]
 pub(super) struct LocalExecutor {
     limiter: Arc<dyn LocalLimiter>,
     read_permits: Arc<Semaphore>,
@@ -126,7 +124,7 @@ impl LocalExecutor {
         let limiter = Arc::clone(&self.limiter);
         // The timeout is inside the task, so that tasks do not pile up while the disk stalls.
         spawn_durability_wait(async move {
-            tokio::time::timeout(with_margin(timeout), limiter.wait_durable(barrier))
+            tokio::time::timeout(timeout, limiter.wait_durable(barrier))
                 .await
                 .unwrap_or(Err(WireError::ResponseLost))
         })
@@ -143,10 +141,7 @@ impl LocalExecutor {
         timeout: Duration,
         work: impl FnOnce(&dyn LocalLimiter) -> T + Send + 'static,
     ) -> Result<T, WireError> {
-        let Self {
-            limiter,
-            read_permits,
-        } = self.clone();
+        let (limiter, read_permits) = (Arc::clone(&self.limiter), Arc::clone(&self.read_permits));
         let started = Arc::new(AtomicBool::new(false));
         let set_started = Arc::clone(&started);
         // A separate task, because the caller may not be polled for a while and must not sit on a
@@ -162,7 +157,7 @@ impl LocalExecutor {
             })
             .await
         });
-        match tokio::time::timeout(with_margin(timeout), task.join_next()).await {
+        match tokio::time::timeout(timeout, task.join_next()).await {
             Ok(Some(Ok(Ok(output)))) => Ok(output),
             Err(_elapsed) if !started.load(Ordering::Acquire) => Err(WireError::Overloaded {
                 retry_ms: READ_QUEUE_RETRY_MS,

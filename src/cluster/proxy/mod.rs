@@ -2,26 +2,23 @@
 //!
 //! [`RequestRouter`] tries the local engine first. Whatever that defers takes one of three paths:
 //!
-//! - **Another node owns the slot.** The request is forwarded to the owner ([`forwarder`]), and
-//!   retried once if the owner has changed. If the owner is unreachable, the policy's `on_failure`
-//!   applies.
-//! - **The slot has no owner right now**, usually because of a hand-off. The request waits briefly.
+//! - **Another node owns the slot.** The request is forwarded to the owner ([`forwarder`]).
+//! - **The slot has no owner right now**, usually because of a hand-off. The request waits.
 //! - **The key was evicted to disk.** It is decided on a blocking thread ([`local`]).
 //!
 //! A forwarded request is never forwarded again: the receiver decides it, waits for the slot, or
 //! names the owner. If only this node cannot reach the owner, it can relay the request through
 //! another replica, which forwards it to the owner and nowhere else. So there are no loops.
 //!
-//! Each owner and each waiting slot gets its own task, and each peer its own bounded queue, so a
-//! slow owner delays only its own keys. [`checks`] and [`commands`] hold the two retry loops.
+//! One loop ([`retry`]) moves checks and commands between these paths until their deadline, and
+//! then applies the policy's `on_failure`. Each owner gets its own tasks and its own bounded
+//! queues, so a slow or dead owner delays only its own keys.
 
-mod batch;
-mod checks;
-mod commands;
 mod deferred;
 mod forwarder;
 mod local;
 mod peers;
+mod request;
 mod retry;
 #[cfg(test)]
 mod tests;
@@ -29,8 +26,6 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::checks::CheckProxy;
-use self::commands::CommandProxy;
 pub(crate) use self::deferred::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, spawn_durability_wait,
 };
@@ -38,8 +33,10 @@ pub(crate) use self::forwarder::{Forwarder, ProxyOptions};
 use self::local::LocalExecutor;
 pub(crate) use self::local::LocalLimiter;
 pub(crate) use self::peers::{peer_setup, relay_setup};
+use self::retry::RetryLoop;
 use crate::engine::{CheckMode, OnEvicted, PendingDecision};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use crate::protocol::error::WireError;
 
 /// Answers requests from the local limiter where it can, and from other nodes otherwise. No method
 /// blocks.
@@ -47,16 +44,14 @@ use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 pub(crate) struct RequestRouter {
     limiter: Arc<dyn LocalLimiter>,
     forwarder: Arc<Forwarder>,
-    checks: Arc<CheckProxy>,
-    commands: Arc<CommandProxy>,
+    retry: Arc<RetryLoop>,
 }
 
 impl RequestRouter {
     pub(crate) fn new(limiter: Arc<dyn LocalLimiter>, forwarder: Arc<Forwarder>) -> Self {
         let local = LocalExecutor::new(Arc::clone(&limiter));
         Self {
-            checks: Arc::new(CheckProxy::new(local.clone(), Arc::clone(&forwarder))),
-            commands: Arc::new(CommandProxy::new(local, Arc::clone(&forwarder))),
+            retry: Arc::new(RetryLoop::new(local, Arc::clone(&forwarder))),
             limiter,
             forwarder,
         }
@@ -80,7 +75,7 @@ impl RequestRouter {
         checks: &[DeferredCheck<'_>],
         hop: Hop,
     ) -> Vec<BoxedTask<DeferredResults>> {
-        self.checks.start(checks, hop)
+        self.retry.start_checks(checks, hop)
     }
 
     /// Executes any request other than a check or peek.
@@ -99,9 +94,16 @@ impl RequestRouter {
                 }
             }));
         }
+        let Some(target) = body.command_target() else {
+            let reason = "the request is not a command".to_owned();
+            let error = WireError::Malformed { reason };
+            return CommandResponse::Ready(ResponseBody::Failed(error), None);
+        };
         match self.limiter.execute(body, OnEvicted::Defer) {
             Some((response, barrier)) => CommandResponse::Ready(response, barrier),
-            None => self.commands.start(body, timeout, hop),
+            None => {
+                CommandResponse::Deferred(self.retry.start_command(body, target.key, timeout, hop))
+            }
         }
     }
 

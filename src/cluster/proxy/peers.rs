@@ -4,14 +4,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::thread::ThreadId;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::client::Handshake;
 use crate::client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
-use crate::client::{self, EncodedRequest, Handshake};
 use crate::cluster::peer::{LocalPeer, decode_requests_welcome};
-use crate::protocol::client::ResponseBody;
 use crate::protocol::hello::{ALPN_CLIENT, ALPN_PEER};
 use crate::transport::CertError;
 use crate::transport::endpoint::client_config;
@@ -46,39 +44,6 @@ pub(crate) fn relay_setup(
     })
 }
 
-/// Why a forwarded request got no response.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ForwardError {
-    /// Nothing was sent.
-    #[error("too many requests are queued for the owner")]
-    Overloaded,
-    /// Nothing was sent.
-    #[error("the owner's address is unknown")]
-    NoAddress,
-    #[error("the request could not be sent")]
-    NotSent(#[source] client::Error),
-    /// The request may have been executed.
-    #[error("the connection was lost before the owner responded")]
-    Lost,
-    /// The request may have been executed.
-    #[error("the owner did not respond")]
-    InDoubt(#[source] client::Error),
-}
-
-impl From<client::Error> for ForwardError {
-    fn from(error: client::Error) -> Self {
-        match error {
-            client::Error::Overloaded => Self::Overloaded,
-            client::Error::ConnectionLost => Self::Lost,
-            // A request that was in flight when the client closed fails with `ConnectionLost`
-            // instead.
-            error @ client::Error::Closed => Self::NotSent(error),
-            error if error.maybe_counted() => Self::InDoubt(error),
-            error => Self::NotSent(error),
-        }
-    }
-}
-
 /// Lazily created connections, one per worker thread and node.
 #[derive(Debug)]
 pub(super) struct PeerPool {
@@ -104,21 +69,11 @@ impl PeerPool {
         }
     }
 
-    /// Sends a request and waits for its response. Must run on a current-thread runtime.
-    pub(super) async fn request(
-        &self,
-        node: NodeId,
-        address: Arc<str>,
-        request: EncodedRequest,
-        timeout: Duration,
-    ) -> Result<ResponseBody, ForwardError> {
-        // Holding the client keeps the connection open even if the node is removed from the pool: a
-        // departing node still answers the requests that it has received.
-        let client = self.client(node, address);
-        Ok(client.request(request, timeout)?.await?)
-    }
-
-    fn client(&self, node: NodeId, address: Arc<str>) -> Arc<PeerClient> {
+    /// Returns the calling thread's connection to `node`. Must run on a current-thread runtime.
+    ///
+    /// Holding it keeps the connection open even if the node is removed from the pool: a departing
+    /// node still answers the requests that it has received.
+    pub(super) fn client(&self, node: NodeId, address: Arc<str>) -> Arc<PeerClient> {
         let key = (std::thread::current().id(), node);
         let mut clients = self.clients.lock();
         if let Some(pooled) = clients.get(&key)

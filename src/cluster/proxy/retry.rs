@@ -1,83 +1,420 @@
-//! The retry budget and timing rules that checks and commands share.
+//! The retry loop. It follows a request's slots from owner to owner until the request's deadline.
+//!
+//! | outcome of an attempt | executed? | next |
+//! |---|---|---|
+//! | slot not served, `NotOwner`, `Unavailable`, not sent | no | retry |
+//! | connection lost, no response, `ResponseLost` | maybe | retry, except a refund or reset |
+//! | any other response | | pass it on |
+//!
+//! A retry starts as soon as a slot moves, or else after a backoff. The loop gives up early only if
+//! waiting cannot help: this node is evicted, the slot has long been [ownerless], or its owner is
+//! unreachable and [will not be replaced].
+//!
+//! [ownerless]: Forwarder::set_ownerless
+//! [will not be replaced]: Forwarder::can_fail_over
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::deferred::Hop;
-use crate::client::RetryPolicy;
+use super::deferred::{BoxedTask, DeferredCheck, DeferredResults, Hop, with_margin};
+use super::forwarder::{ForwardRequest, Forwarder, QUEUE_FULL};
+use super::local::{LocalExecutor, LocalLimiter};
+use super::request::{Checks, Command, Request, SideEffect};
+use crate::client::deadline_slack;
+use crate::client::peer::{BacklogPermit, ForwardError};
+use crate::engine::{CommitBarrier, CommitOutcome, GrantFilter, OnEvicted, clock};
+use crate::protocol::client::{RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
+use crate::routing::slot_map::SlotRoute;
+use crate::transport::Backoff;
+use crate::types::{MonoTime, NodeId, Slot};
 
-/// The retries that a request has left.
+/// Evicted keys that one blocking thread reads in sequence. Large enough to amortize the hand-over
+/// to the thread, and small enough to keep several reads in flight on a slow disk.
+const CHECKS_PER_READ: usize = 16;
+
+/// The longest pause between two attempts while no slot moves.
+const MAX_BACKOFF: Duration = Duration::from_millis(400);
+
+/// A retry with less time left than this would be counted without being answered.
+const MIN_RETRY_TIME: Duration = Duration::from_millis(2);
+
+/// Where the next attempt goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Destination {
+    Remote(NodeId),
+    /// The slot is served here, though the key may be on disk.
+    Local,
+    /// The slot is frozen, or its owner is not known yet.
+    Unserved,
+    /// No owner is to be expected.
+    Nowhere,
+}
+
+/// The part of a request that concerns one key.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ForwardRetries {
+struct Part {
+    /// Index in the server's list of deferred checks.
+    index: usize,
+    slot: Slot,
+    /// An earlier attempt may have taken effect.
+    in_doubt: bool,
+}
+
+/// What an attempt did to one part.
+#[derive(Debug)]
+enum Outcome<T> {
+    Final(Result<T, WireError>),
+    NotExecuted,
+    InDoubt,
+    /// Not executed, and a retry cannot succeed in time.
+    Hopeless,
+}
+
+/// A request on its way to an owner.
+#[derive(Debug)]
+struct Job<R> {
+    request: R,
+    parts: Vec<Part>,
     hop: Hop,
-    can_retry: bool,
-    can_wait_for_routes: bool,
-    /// An earlier attempt was lost in flight and may have been counted.
-    maybe_counted: bool,
+    /// A little before the caller's deadline, so that the result still reaches it.
+    deadline: MonoTime,
+    backoff: Backoff,
 }
 
-impl ForwardRetries {
-    pub(super) const fn new(hop: Hop) -> Self {
+impl<R: Request> Job<R> {
+    const fn new(request: R, parts: Vec<Part>, hop: Hop, deadline: MonoTime) -> Self {
         Self {
+            request,
+            parts,
             hop,
-            can_retry: true,
-            can_wait_for_routes: true,
-            maybe_counted: false,
+            deadline,
+            backoff: Backoff::up_to(MAX_BACKOFF),
         }
     }
 
-    pub(super) const fn hop(self) -> Hop {
-        self.hop
-    }
-
-    /// Uses the one immediate retry, for when the slot has a new owner.
-    pub(super) fn retry(self) -> Option<Self> {
-        self.can_retry.then_some(Self {
-            can_retry: false,
-            ..self
+    /// The job for the parts at `positions`, unless there are none.
+    fn select(&self, positions: &[usize]) -> Option<Self> {
+        (!positions.is_empty()).then(|| Self {
+            request: self.request.select(positions),
+            parts: positions.iter().map(|&n| self.parts[n]).collect(),
+            backoff: self.backoff.clone(),
+            ..*self
         })
     }
 
-    /// Uses the one delayed retry, for when the presumed owner rejects the request without naming a
-    /// newer one. It may learn that it is the owner a moment after this node did.
-    pub(super) fn retry_after_route_update(self) -> Option<Self> {
-        self.can_wait_for_routes.then_some(Self {
-            can_wait_for_routes: false,
-            ..self
-        })
+    fn remaining(&self) -> Duration {
+        self.deadline.since(clock::mono_now())
     }
 
-    /// Uses the immediate retry for a check that was lost in flight, if `policy` allows that.
-    pub(super) fn retry_after_loss(self, policy: RetryPolicy) -> Option<Self> {
-        match policy {
-            RetryPolicy::AtLeastOnce => self.retry().map(|next| Self {
-                maybe_counted: true,
-                ..next
-            }),
-            RetryPolicy::AtMostOnce => None,
-        }
-    }
-
-    /// The error to send to the caller. After a lost attempt it must not claim that nothing was
-    /// counted.
-    pub(super) fn caller_error(self, error: WireError) -> WireError {
-        match error {
-            WireError::Overloaded { .. }
-            | WireError::Unavailable
-            | WireError::DeadlineExceeded
-            | WireError::NotOwner { .. }
-                if self.maybe_counted =>
-            {
-                WireError::ResponseLost
-            }
-            error => error,
-        }
+    /// The same outcome for every part.
+    fn all<T>(&self, outcome: impl Fn() -> Outcome<T>) -> Vec<Outcome<T>> {
+        self.parts.iter().map(|_| outcome()).collect()
     }
 }
 
-/// Shortens a timeout by 10 % (1 to 50 ms), so that a late result still reaches the caller before
-/// its deadline.
-pub(super) fn with_margin(timeout: Duration) -> Duration {
-    let margin = (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(50));
-    timeout.saturating_sub(margin).max(Duration::from_millis(1))
+/// Completes deferred requests by forwarding them, reading their keys, or waiting for their slots.
+#[derive(Debug)]
+pub(super) struct RetryLoop {
+    local: LocalExecutor,
+    forwarder: Arc<Forwarder>,
+}
+
+impl RetryLoop {
+    pub(super) const fn new(local: LocalExecutor, forwarder: Arc<Forwarder>) -> Self {
+        Self { local, forwarder }
+    }
+
+    /// Returns one task per batch of checks that share a destination, a mode and roughly a deadline.
+    pub(super) fn start_checks(
+        self: &Arc<Self>,
+        checks: &[DeferredCheck<'_>],
+        hop: Hop,
+    ) -> Vec<BoxedTask<DeferredResults>> {
+        let now = clock::mono_now();
+        // Each with the timeout of its first check.
+        let mut jobs: Vec<(Destination, Duration, Job<Checks>)> = Vec::new();
+        let mut tasks: Vec<BoxedTask<DeferredResults>> = Vec::new();
+        for (index, check) in checks.iter().enumerate() {
+            let part = self.part(index, check.request.target.key);
+            let destination = self.destination(part.slot);
+            let deadline = now.plus(with_margin(check.timeout));
+            let newest = jobs
+                .iter_mut()
+                .rfind(|(other, _, job)| *other == destination && job.request.mode() == check.mode);
+            if let Some((_, timeout, job)) = newest
+                && timeout.abs_diff(check.timeout) <= deadline_slack(*timeout)
+                && (destination != Destination::Local || job.parts.len() < CHECKS_PER_READ)
+                && job.request.push(check.request)
+            {
+                job.parts.push(part);
+                job.deadline = job.deadline.min(deadline);
+                continue;
+            }
+            let mut request = Checks::new(check.mode);
+            if request.push(check.request) {
+                let job = Job::new(request, vec![part], hop, deadline);
+                jobs.push((destination, check.timeout, job));
+            } else {
+                let reason = "the check is too large to forward".to_owned();
+                let failed = vec![(index, Err(WireError::Malformed { reason }))];
+                tasks.push(Box::pin(std::future::ready(failed.into())));
+            }
+        }
+        tasks.extend(jobs.into_iter().map(|(_, _, job)| self.task(job)));
+        tasks
+    }
+
+    /// Returns the task that executes `body`, a command for `key`.
+    pub(super) fn start_command(
+        self: &Arc<Self>,
+        body: &RequestBody<'_>,
+        key: &str,
+        timeout: Duration,
+        hop: Hop,
+    ) -> BoxedTask<ResponseBody> {
+        let deadline = clock::mono_now().plus(with_margin(timeout));
+        let job = Job::new(Command::new(body), vec![self.part(0, key)], hop, deadline);
+        let task = Arc::clone(self).run(job);
+        Box::pin(async move {
+            let (_, result) = task.await.results.pop().expect("one part is never split");
+            result.unwrap_or_else(ResponseBody::Failed)
+        })
+    }
+
+    fn part(&self, index: usize, key: &str) -> Part {
+        Part {
+            index,
+            slot: self.local.limiter().slot_of(key),
+            in_doubt: false,
+        }
+    }
+
+    fn task<R: Request>(self: &Arc<Self>, job: Job<R>) -> BoxedTask<DeferredResults<R::Response>> {
+        Box::pin(Arc::clone(self).run(job))
+    }
+
+    /// Retries `job` until some of its parts are finished or have different destinations. The
+    /// unfinished parts then continue in tasks of their own.
+    async fn run<R: Request>(self: Arc<Self>, mut job: Job<R>) -> DeferredResults<R::Response> {
+        loop {
+            let destination = self.destination(job.parts[0].slot);
+            if self.has_moved(&job.parts[1..], destination) {
+                return self.split(&job, destination);
+            }
+            // Held from the first failure until the next attempt.
+            let mut permit = None;
+            let outcomes = match destination {
+                Destination::Remote(owner) => self.forward(&job, owner, &mut permit).await,
+                Destination::Local => self.execute_locally(&job).await,
+                Destination::Unserved => job.all(|| Outcome::NotExecuted),
+                Destination::Nowhere => job.all(|| Outcome::Hopeless),
+            };
+            if let Some(results) = self.conclude(&mut job, outcomes) {
+                return results;
+            }
+
+            let owner = match destination {
+                Destination::Remote(owner) => Some(owner),
+                _ => None,
+            };
+            let permit = permit.or_else(|| self.forwarder.admit_retry(owner, job.parts.len()));
+            let Some(_permit) = permit else {
+                let rejected = job.all(|| Outcome::Final(Err(QUEUE_FULL)));
+                return self.conclude(&mut job, rejected).expect("all are final");
+            };
+            let pause = job.backoff.next_delay().min(job.remaining());
+            drop(tokio::time::timeout(pause, self.moved(&job.parts, destination)).await);
+            if job.remaining() < MIN_RETRY_TIME {
+                self.forwarder.record_timeout(owner, job.parts.len());
+                return self.give_up(&job).into();
+            }
+        }
+    }
+
+    fn destination(&self, slot: Slot) -> Destination {
+        match self.forwarder.route(slot) {
+            _ if self.forwarder.is_evicted() => Destination::Nowhere,
+            SlotRoute::Proxy(owner) => Destination::Remote(owner),
+            _ if self.local.limiter().serves(slot) => Destination::Local,
+            _ if self.forwarder.is_ownerless(slot) => Destination::Nowhere,
+            SlotRoute::Local | SlotRoute::Unknown => Destination::Unserved,
+        }
+    }
+
+    fn has_moved(&self, parts: &[Part], from: Destination) -> bool {
+        parts.iter().any(|part| self.destination(part.slot) != from)
+    }
+
+    /// Resolves when any of `parts` has a destination other than `from`.
+    async fn moved(&self, parts: &[Part], from: Destination) {
+        let mut changes = self.forwarder.subscribe();
+        while !self.has_moved(parts, from) {
+            changes.changed().await.expect("the forwarder is alive");
+        }
+    }
+
+    /// Separates the parts that go to `destination` from the others.
+    fn split<R: Request>(
+        self: &Arc<Self>,
+        job: &Job<R>,
+        destination: Destination,
+    ) -> DeferredResults<R::Response> {
+        let halves: (Vec<_>, Vec<_>) =
+            (0..job.parts.len()).partition(|&n| self.destination(job.parts[n].slot) == destination);
+        let jobs = [job.select(&halves.0), job.select(&halves.1)].into_iter();
+        DeferredResults {
+            results: Vec::new(),
+            remaining: jobs.flatten().map(|job| self.task(job)).collect(),
+        }
+    }
+
+    /// Applies the outcomes of an attempt. Returns `None` if every part is to be retried.
+    fn conclude<R: Request>(
+        self: &Arc<Self>,
+        job: &mut Job<R>,
+        outcomes: Vec<Outcome<R::Response>>,
+    ) -> Option<DeferredResults<R::Response>> {
+        let mut results = Vec::with_capacity(outcomes.len());
+        let (mut retry, mut failed) = (Vec::new(), Vec::new());
+        for (position, (part, outcome)) in job.parts.iter_mut().zip(outcomes).enumerate() {
+            match outcome {
+                // After an attempt that may have taken effect, no error may claim that none did.
+                // That includes a settlement that finds its reservation closed.
+                Outcome::Final(Err(
+                    WireError::Overloaded { .. }
+                    | WireError::CountsUnavailable { .. }
+                    | WireError::UnknownReservation,
+                )) if part.in_doubt => failed.push(position),
+                Outcome::Final(result) => results.push((part.index, result)),
+                Outcome::NotExecuted => retry.push(position),
+                Outcome::Hopeless => failed.push(position),
+                Outcome::InDoubt => {
+                    let side_effect = job.request.side_effect();
+                    part.in_doubt = side_effect != SideEffect::None;
+                    match side_effect {
+                        SideEffect::None | SideEffect::Repeatable => retry.push(position),
+                        SideEffect::AtMostOnce => failed.push(position),
+                    }
+                }
+            }
+        }
+        if retry.len() == job.parts.len() {
+            return None;
+        }
+        results.extend(job.select(&failed).iter().flat_map(|job| self.give_up(job)));
+        let remaining = job.select(&retry).map(|job| self.task(job));
+        Some(DeferredResults {
+            results,
+            remaining: remaining.into_iter().collect(),
+        })
+    }
+
+    fn give_up<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {
+        let results = job.request.on_failure(self.local.limiter());
+        let results = job.parts.iter().zip(results);
+        results
+            .map(|(part, result)| match result {
+                Err(_) if part.in_doubt => (part.index, Err(WireError::ResponseLost)),
+                result => (part.index, result),
+            })
+            .collect()
+    }
+
+    /// Sends `job` to `owner`, or through another replica if this node cannot reach it.
+    async fn forward<R: Request>(
+        &self,
+        job: &Job<R>,
+        owner: NodeId,
+        permit: &mut Option<BacklogPermit>,
+    ) -> Vec<Outcome<R::Response>> {
+        let (forwarder, parts) = (&self.forwarder, &job.parts);
+        if job.hop == Hop::Forwarded {
+            let redirect = |part: &Part| Outcome::Final(Err(forwarder.not_owner(part.slot)));
+            return parts.iter().map(redirect).collect();
+        }
+        let request = ForwardRequest {
+            encoded: job.request.encode(),
+            slot: parts[0].slot,
+            deadline: job.deadline,
+        };
+        let moved = || self.moved(parts, Destination::Remote(owner));
+        let mut response = forwarder.forward(owner, &request, moved()).await;
+        if let Err(ForwardError::NotSent { .. }) = response {
+            *permit = forwarder.admit_retry(Some(owner), parts.len());
+            if permit.is_none() {
+                forwarder.log_unreachable(owner, parts.len());
+                return job.all(|| Outcome::Hopeless);
+            }
+            // Relaying another node's request could loop.
+            if job.hop == Hop::Client {
+                let relayed = forwarder.relay(owner, &request, moved).await;
+                response = relayed.unwrap_or(response);
+            }
+        }
+        let results = match response {
+            Ok(ResponseBody::Failed(error)) => parts.iter().map(|_| Err(error.clone())).collect(),
+            Ok(body) => R::decode_response(body),
+            Err(ForwardError::Overloaded) => return job.all(|| Outcome::Final(Err(QUEUE_FULL))),
+            Err(ForwardError::InDoubt) => return job.all(|| Outcome::InDoubt),
+            Err(ForwardError::NotSent { down_for: None }) => {
+                return job.all(|| Outcome::NotExecuted);
+            }
+            Err(ForwardError::NotSent {
+                down_for: Some(down_for),
+            }) => {
+                let outcome = |part: &Part| {
+                    if forwarder.can_fail_over(part.slot, owner, down_for) {
+                        Outcome::NotExecuted
+                    } else {
+                        forwarder.log_unreachable(owner, 1);
+                        Outcome::Hopeless
+                    }
+                };
+                return parts.iter().map(outcome).collect();
+            }
+        };
+        if results.len() != parts.len() {
+            return job.all(|| Outcome::InDoubt);
+        }
+        let results = results.into_iter();
+        results
+            .map(|result| match result {
+                Err(WireError::NotOwner { slot, epoch, owner }) => {
+                    forwarder.on_not_owner(slot, epoch, NodeId(owner));
+                    Outcome::NotExecuted
+                }
+                Err(WireError::Unavailable | WireError::DeadlineExceeded) => Outcome::NotExecuted,
+                Err(WireError::ResponseLost) => Outcome::InDoubt,
+                result => Outcome::Final(result),
+            })
+            .collect()
+    }
+
+    /// Executes `job` on the local limiter, and waits until its changes are durable.
+    async fn execute_locally<R: Request>(&self, job: &Job<R>) -> Vec<Outcome<R::Response>> {
+        let limiter = self.local.limiter();
+        let mut executed = job.request.execute(limiter, OnEvicted::Defer);
+        // Parts that are in memory do not wait for the others' reads.
+        if executed.iter().all(Option::is_none) {
+            let request = job.request.clone();
+            let load = move |limiter: &dyn LocalLimiter| request.execute(limiter, OnEvicted::Load);
+            executed = match self.local.run_blocking(job.remaining(), load).await {
+                Ok(executed) => executed,
+                Err(WireError::ResponseLost) => return job.all(|| Outcome::InDoubt),
+                Err(error) => return job.all(|| Outcome::Final(Err(error.clone()))),
+            };
+        }
+        let barriers = executed.iter().flatten().filter_map(R::barrier);
+        let commit = match barriers.reduce(CommitBarrier::join) {
+            Some(barrier) => self.local.wait_durable(barrier, job.remaining()).await,
+            None => Ok(CommitOutcome::Durable),
+        };
+        let filter = GrantFilter::new(&commit, limiter);
+        let release = |pending| Outcome::Final(R::release(pending, filter));
+        let executed = executed.into_iter();
+        executed
+            .map(|pending| pending.map_or(Outcome::NotExecuted, release))
+            .collect()
+    }
 }

@@ -117,6 +117,7 @@ impl ActivePolicy {
             commit: commit_seq,
             durability: self.policy.durability.max(Durability::Process),
             slot,
+            fails_open: self.policy.fails_open(),
         }
     }
 }

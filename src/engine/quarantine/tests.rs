@@ -8,11 +8,12 @@ use crate::engine::slots::ApplyRejection;
 use crate::engine::test_util::{
     ReplicaPair, apply_frames, lose_power, open, open_after, open_with, policies, replicator,
 };
-use crate::engine::{CheckMode, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted};
+use crate::engine::{
+    CheckMode, CheckResult, CommitQuorum, DegradedReason, Engine, NodeRole, OnEvicted,
+};
 use crate::policy::{Durability, OnFailure, PolicySet};
 use crate::protocol::client::{
-    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
-    WireSource,
+    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource,
 };
 use crate::storage::store::StateRow;
 use crate::table::Table;
@@ -35,7 +36,7 @@ fn short_windows() -> PolicySet {
 }
 
 /// Checks `key` under an inline limit of one per hour.
-fn check_hourly(engine: &Engine, key: &str) -> WireDecision {
+fn check_hourly(engine: &Engine, key: &str) -> CheckResult {
     let policy = PolicyRef::Inline {
         namespace: Namespace::Native,
         name: "hourly",
@@ -50,23 +51,22 @@ fn check_hourly(engine: &Engine, key: &str) -> WireDecision {
         OnEvicted::Load,
         &mut decisions,
     );
-    decisions.pop().unwrap().decision.unwrap()
+    decisions.pop().unwrap().decision
 }
 
 #[tokio::test]
 async fn the_quarantine_outlasts_an_inline_window_that_is_forgotten_on_restart() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open_with(dir.path(), &short_windows());
-    assert!(check_hourly(&engine, "one").allowed);
+    assert!(check_hourly(&engine, "one").unwrap().allowed);
     let started = engine.now();
     engine.quarantine().begin(started);
     drop(engine);
     let engine = open_with(dir.path(), &short_windows());
     let later = engine.now().plus_ms(60_000);
     assert_eq!(engine.quarantine().since(later), Some(started));
-    let denied = check_hourly(&engine, "two");
-    assert!(!denied.allowed && denied.source == WireSource::Degraded);
-    assert!(denied.retry_after_ms > 3_000_000, "{denied:?}");
+    let denied = check_hourly(&engine, "two").unwrap_err();
+    assert!(denied.retry_after_ms() > Some(3_000_000), "{denied:?}");
     let mut policies = engine.policies().metrics().into_iter();
     let hourly = policies
         .find(|metrics| metrics.policy == INLINE_POLICIES_LABEL)
@@ -94,7 +94,7 @@ async fn a_long_inline_window_does_not_lengthen_the_quarantine_of_a_configured_p
     let short = crate::policy::Limit::from_millis(1, 1).unwrap();
     set.policies.get_mut("short").unwrap().limits = short.into();
     let engine = open_with(dir.path(), &set);
-    check_hourly(&engine, "one");
+    check_hourly(&engine, "one").unwrap();
     let started = engine.now();
     engine.quarantine().begin(started);
     while engine.now() <= started.plus_ms(1) {
@@ -153,11 +153,11 @@ async fn a_longer_window_does_not_revive_an_expired_quarantine() {
     engine.quarantine().begin(SlotTime::ZERO);
     assert_eq!(engine.quarantine().since(SlotTime::from_ms(1001)), None);
     engine.quarantine().purge_expired().unwrap();
-    assert!(check_hourly(&engine, "one").allowed);
+    assert!(check_hourly(&engine, "one").unwrap().allowed);
     drop(engine);
     let engine = open_with(dir.path(), &short_windows());
     assert_eq!(engine.quarantine().since(engine.now()), None);
-    assert!(check_hourly(&engine, "two").allowed);
+    assert!(check_hourly(&engine, "two").unwrap().allowed);
 }
 
 #[tokio::test]
@@ -173,12 +173,13 @@ async fn an_operator_can_end_the_quarantine_of_a_lost_slot() {
     for (after_ms, allowed) in [(LONGEST_MS, false), (LONGEST_MS + 1, true)] {
         let now = lost_at.plus_ms(after_ms);
         engine.quarantine().end_older_than(LONGEST_MS, now).unwrap();
-        assert_eq!(check_hourly(&engine, "one").allowed, allowed, "{after_ms}");
+        let is_allowed = check_hourly(&engine, "one").is_ok_and(|decision| decision.allowed);
+        assert_eq!(is_allowed, allowed, "{after_ms}");
     }
     drop(engine);
     let engine = open_with(dir.path(), &short_windows());
     assert!(
-        check_hourly(&engine, "two").allowed,
+        check_hourly(&engine, "two").unwrap().allowed,
         "the quarantine stays ended"
     );
 }
@@ -199,8 +200,8 @@ async fn a_slot_quarantine_that_a_longer_window_revives_is_reported() {
 async fn after_power_loss_selects_between_using_the_counts_and_denying_all_keys() {
     let set = policies(Durability::Process);
     for (after, expected) in [
-        (AfterPowerLoss::Accept, (true, WireSource::Owner)),
-        (AfterPowerLoss::Quarantine, (false, WireSource::Degraded)),
+        (AfterPowerLoss::Accept, Ok((true, 1))),
+        (AfterPowerLoss::Quarantine, Err(true)),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let engine = open_with(dir.path(), &set);
@@ -209,9 +210,13 @@ async fn after_power_loss_selects_between_using_the_counts_and_denying_all_keys(
         drop(engine);
         lose_power(dir.path());
         let engine = open_after(after, dir.path(), &set);
-        let decision = engine.check_one("api", "key", 1).decision.unwrap();
-        assert_eq!((decision.allowed, decision.source), expected, "{after:?}");
-        assert_eq!(decision.remaining, u64::from(decision.allowed));
+        let decision = engine.check_one("api", "key", 1).decision;
+        let decision = decision.map(|decision| (decision.allowed, decision.remaining));
+        assert_eq!(
+            decision.map_err(|error| error.is_outage()),
+            expected,
+            "{after:?}"
+        );
     }
 }
 
@@ -246,7 +251,8 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     quarantine_slot(engine.table(), engine.slot_of("key"), engine.now());
     assert!(stays_denied(reset("api", "key")));
-    assert!(!engine.check_one("api", "key", 1).decision.unwrap().allowed);
+    let quarantined = engine.check_one("api", "key", 1).decision;
+    assert!(quarantined.unwrap_err().is_outage());
     engine.quarantine().begin(engine.now());
     assert!(stays_denied(reset("api", "of another slot")));
     assert_eq!(reset("open", "key"), ResponseBody::Refunded { permits: 0 });

@@ -101,6 +101,7 @@ async fn a_degraded_decision_reports_the_keys_override() {
     let limit = |text: &str| text.parse::<Limit>().unwrap();
     let mut policy = Policy::new(limit("5/hour"));
     let override_limits = limit("9/hour").into();
+    policy.on_failure = OnFailure::Allow;
     policy.exact.insert("own".to_owned(), override_limits);
     let mut set = PolicySet::default();
     set.policies.insert("api".to_owned(), policy);
@@ -108,12 +109,12 @@ async fn a_degraded_decision_reports_the_keys_override() {
     let now = engine.now();
     engine.quarantine().begin(now);
     for (key, expected) in [("own", 9), ("other", 5)] {
-        let denied = engine.check_one("api", key, 1).decision.unwrap();
-        assert_eq!((denied.allowed, denied.limit), (false, expected));
+        let quarantined = engine.check_one("api", key, 1).decision.unwrap();
+        assert_eq!((quarantined.allowed, quarantined.limit), (true, expected));
         let unreachable = engine
             .owner_unreachable(&CheckRequest::named("api", key, 1))
             .unwrap();
-        assert_eq!((unreachable.allowed, unreachable.limit), (false, expected));
+        assert_eq!((unreachable.allowed, unreachable.limit), (true, expected));
     }
 }
 

@@ -124,7 +124,7 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
     out.counters("ratelimit_checks", by_policy(node, "outcome", check_outcomes),
         "Checks decided by this node, by policy and outcome. Forwarded checks are counted by their owner. An allowed check is counted even if its commit then fails. Inline policies share the label `(from requests)`.")?;
     out.counters("ratelimit_denials", by_policy(node, "reason", denial_reasons),
-        "Denied requests, by policy and reason: over the limit, blocked, or counts unavailable with on_failure = deny.")?;
+        "Rejected checks, by policy and reason: over the limit, blocked, or an outage with on_failure = deny, which callers see as an error.")?;
     out.counters("ratelimit_degraded_answers", by_policy(node, "outcome", degraded_outcomes),
         "Decisions made by on_failure because the key's counts were unavailable, by policy and outcome.")?;
     out.counter("ratelimit_check_errors", status.errors,

@@ -39,18 +39,17 @@ pub(super) async fn read_frame<'a>(
     buffer.take().ok().flatten().ok_or(FrameReadError::TooLarge)
 }
 
-/// Appends the response to a check or peek request, with any grant that `filter` rejects replaced
-/// by an error.
+/// Appends the response to a check or peek request, with any grant that `filter` rejects replaced.
 pub(super) fn encode_decisions(
     id: u64,
     decisions: &[PendingDecision],
     filter: GrantFilter<'_>,
     out: &mut Vec<u8>,
 ) {
-    filter.record_errors(
+    filter.record(
         decisions
             .iter()
-            .filter_map(|decision| decision.withheld_error(filter)),
+            .filter_map(|decision| decision.replacement(filter)),
     );
     let frame = |strip_error_text| Decisions {
         id,
@@ -103,8 +102,8 @@ struct DecisionItem<'a> {
 
 impl Serialize for DecisionItem<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if let Some(error) = self.pending.withheld_error(self.list.filter) {
-            return Err::<(), _>(error).serialize(serializer);
+        if let Some(result) = self.pending.replacement(self.list.filter) {
+            return result.serialize(serializer);
         }
         match &self.pending.decision {
             Err(error) if self.list.strip_error_text => {

@@ -559,6 +559,7 @@ mod tests {
             commit: 1,
             durability: Durability::Fsync,
             slot: Slot::new(0).unwrap(),
+            fails_open: false,
         };
         let mut group = FsyncGroup::default();
         group.push_decisions(1, &[], barrier);

@@ -11,7 +11,8 @@ use tokio::time::timeout;
 
 use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
 use crate::engine::{
-    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, PendingDecision,
+    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, OWNER_UNREACHABLE,
+    PendingDecision,
 };
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::DescriptorRules;
@@ -41,10 +42,12 @@ pub(crate) struct CommitProgress {
 /// |---|---|
 /// | `free`, `deny` | allowed or denied immediately |
 /// | `process`, `fsync` | allowed once commit 1 is written or synced |
-/// | `degraded` | denied without counts |
+/// | `degraded`, `lost` | `CountsUnavailable` or `ResponseLost` |
+/// | `open` | like `fsync`, but fails open |
+/// | `failed-open` | allowed without counts |
 /// | `deferred` | allowed when the gate named after the key opens; fails after two thirds of the timeout |
 /// | any other name | `UnknownPolicy` |
-/// | inline | `InvalidInlineLimit`; deferred if named `deferred`; `CostAboveLimit` if named `above` and the cost is not 0 |
+/// | inline | `InvalidInlineLimit`; as above if named `deferred`, `degraded` or `lost`; `CostAboveLimit` if named `above` and the cost is not 0 |
 ///
 /// A decision's limit and slot are the length of its key, so that tests can tell decisions apart.
 #[derive(Debug)]
@@ -142,7 +145,11 @@ impl FakeBackend {
 
     fn decide_check(check: &CheckRequest<'_>) -> PendingDecision {
         let policy = match &check.target.policy {
-            PolicyRef::Named(name) => *name,
+            PolicyRef::Named(name)
+            | PolicyRef::Inline {
+                name: name @ ("degraded" | "lost"),
+                ..
+            } => *name,
             PolicyRef::Inline { name, .. } => {
                 let cost = check.cost;
                 let error = if *name == "above" && cost > 0 {
@@ -164,14 +171,22 @@ impl FakeBackend {
             commit: 1,
             durability,
             slot: Slot::new(u16::try_from(limit).unwrap()).unwrap(),
+            fails_open: false,
         };
         let (decision, barrier) = match policy {
             "free" | "deferred" => (Ok(decision(true, limit)), None),
             "deny" => (Ok(decision(false, limit)), None),
-            "degraded" => {
-                let mut denied = decision(false, limit);
-                denied.source = WireSource::Degraded;
-                (Ok(denied), None)
+            "degraded" => (Err(OWNER_UNREACHABLE), None),
+            "lost" => (Err(WireError::ResponseLost), None),
+            "failed-open" => {
+                let mut allowed = decision(true, limit);
+                allowed.source = WireSource::Degraded;
+                (Ok(allowed), None)
+            }
+            "open" => {
+                let mut barrier = barrier(Durability::Fsync);
+                barrier.fails_open = true;
+                (Ok(decision(true, limit)), Some(barrier))
             }
             "process" => (
                 Ok(decision(true, limit)),
@@ -260,6 +275,7 @@ impl Backend for FakeBackend {
             commit,
             durability: Durability::Fsync,
             slot: Slot::new(0).unwrap(),
+            fails_open: false,
         };
         match body {
             RequestBody::ReplicaRoutes { .. } => {
@@ -367,7 +383,7 @@ impl GrantTracker for FakeBackend {
         self.in_doubt_slots.lock().contains(&barrier.slot.number())
     }
 
-    fn record_late_errors(&self, errors: usize) {
-        *self.late_errors.lock() += errors;
+    fn record_replaced_grant(&self, failed_open: bool) {
+        *self.late_errors.lock() += usize::from(!failed_open);
     }
 }

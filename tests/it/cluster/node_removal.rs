@@ -55,8 +55,11 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     .await;
     for key in own {
         // No node with the counts is reachable, so `on_failure` applies.
-        let result = client.check("long", key).await.unwrap();
-        assert!(result.is_degraded() && !result.allowed, "{key}: {result:?}");
+        let result = client.check("long", key).await.unwrap_err();
+        assert!(
+            result.is_outage() && !result.maybe_counted(),
+            "{key}: {result:?}"
+        );
     }
     let status = cluster.admin(2).await.status().await.unwrap();
     assert!(

@@ -17,7 +17,8 @@ Examples:
   ratelimitctl check signup user-7 --limit 5/min
   if ratelimitctl check api nightly; then run-backup; fi
 
-An allowed check consumes permits unless you pass --peek. Exits with 0 if allowed and 1 if denied.";
+An allowed check consumes permits unless you pass --peek. Exits with 0 if allowed, 1 if denied,
+and 3 during an outage.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]

@@ -1,11 +1,11 @@
 //! Forwarding checks to their owners, and publishing routes to clients.
-use futures_util::future::join_all;
+use futures_util::future::{join_all, pending};
 use tokio::runtime::Builder;
 
 use super::*;
+use crate::client::peer::ForwardError;
 use crate::client::{Check, Client, EncodedChecks};
 use crate::cluster::proxy::forwarder::ForwardRequest;
-use crate::cluster::proxy::peers::ForwardError;
 use crate::policy::address::Ipv6Prefix;
 use crate::protocol::routes::ReplicaRoutes;
 use crate::types::Source;
@@ -104,7 +104,7 @@ async fn large_batches_are_split_into_several_requests() {
 }
 
 #[tokio::test]
-async fn a_not_owner_redirect_is_followed_once_and_remembered() {
+async fn a_not_owner_redirect_is_followed_and_remembered() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
     two.limiter.freeze(20);
@@ -132,21 +132,27 @@ async fn a_not_owner_redirect_is_followed_once_and_remembered() {
 }
 
 #[tokio::test]
-async fn nodes_that_redirect_to_each_other_cause_a_bounded_number_of_requests() {
-    let options = ProxyOptions {
-        route_update_wait: Duration::from_millis(1),
-        ..ProxyOptions::default()
-    };
-    let cluster = Cluster::with_owners(3, options);
+async fn nodes_that_redirect_to_each_other_are_retried_with_a_backoff() {
+    let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
     two.limiter.freeze(20);
     two.set_owner(20, 9, 3);
-    let results = one.decide(&["20:lost", "21:fine"], LONG, Hop::Client).await;
-    assert!(is_overloaded(&results[0]), "{results:?}");
-    assert_eq!(results[1], granted("21:fine", WireSource::Proxied));
-    let counters = [two, three].map(|node| node.forwarder.counts());
-    assert_eq!(counters.map(|counts| counts.not_owner), [1, 2]);
-    assert_eq!(counters.map(|counts| counts.proxied), [0, 0]);
+    let started = clock::mono_now();
+    let checks = one.decide(&["20:lost", "21:fine"], LONG, Hop::Client);
+    let learn = async {
+        while three.forwarder.counts().not_owner < 4 {
+            tokio::task::yield_now().await;
+        }
+        three.set_owner(20, 9, 3);
+        three.serve(20);
+    };
+    let (results, ()) = tokio::join!(checks, learn);
+    let expected = ["20:lost", "21:fine"].map(|key| granted(key, WireSource::Proxied));
+    assert_eq!(results, expected);
+    // Timers never fire early, so this holds on any machine.
+    assert!(clock::mono_now().since(started) >= Duration::from_millis(50));
+    let proxied = [two, three].map(|node| node.forwarder.counts().proxied);
+    assert_eq!(proxied, [0, 0]);
 }
 
 #[tokio::test]
@@ -169,6 +175,7 @@ async fn a_forwarded_check_is_never_forwarded_again() {
 async fn a_full_queue_immediately_rejects_only_that_owners_keys() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let one = cluster.node(1);
+    one.connect("20:first").await;
     let keys: Vec<String> = (0..9 * 1024).map(|n| format!("20:{n}")).collect();
     let requests: Vec<_> = keys.iter().map(|key| request("held", key)).collect();
     let all = one.decide_all(&requests, CheckMode::Consume, LONG, Hop::Client);
@@ -201,6 +208,7 @@ async fn an_unresponsive_owner_leaves_capacity_for_the_others() {
     };
     let cluster = Cluster::with_owners(3, options);
     let one = cluster.node(1);
+    one.connect("20:first").await;
     let server = Server::new(Arc::clone(&one.backend), bounds, clock::mono_now);
     let dispatcher = server.dispatcher();
     let requests = [request("held", "20:silent"), request("free", "10:own")];
@@ -233,12 +241,13 @@ async fn all_workers_share_one_queue_limit_per_owner() {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             let request = ForwardRequest {
                 encoded: EncodedChecks::default().to_request(true),
-                checks: 1,
                 slot: Slot::new(20).unwrap(),
-                deadline: clock::mono_now().plus(Duration::from_millis(500)),
+                deadline: clock::mono_now().plus(Duration::from_secs(2)),
             };
-            let answer = runtime.block_on(forwarder.forward(NodeId(2), &request, Hop::Client));
-            matches!(answer, Err(ForwardError::Overloaded))
+            let answer = runtime.block_on(forwarder.forward(NodeId(2), &request, pending()));
+            // It is rejected before its deadline, and before this worker has connected.
+            answer == Err(ForwardError::NotSent { down_for: None })
+                && clock::mono_now() < request.deadline
         };
         assert!(std::thread::spawn(send_another).join().unwrap());
         cluster.node(2).limiter.release();
@@ -252,7 +261,9 @@ async fn route_updates_are_debounced_longer_with_more_clients() {
     let cluster = Cluster::start(1, ProxyOptions::default());
     let forwarder = &cluster.node(1).forwarder;
     for (clients, pause_ms) in [(0, 20), (100, 20), (1000, 200), (10_000, 500)] {
-        let _waiting: Vec<_> = (0..clients).map(|_| forwarder.subscribe()).collect();
+        let _waiting: Vec<_> = (0..clients)
+            .map(|_| forwarder.watch_routes(0, LONG))
+            .collect();
         let pause = forwarder.routes_debounce();
         assert_eq!(pause.as_millis(), pause_ms, "{clients} clients");
     }

@@ -59,11 +59,7 @@ async fn commands_are_executed_by_the_owner() {
 
 #[tokio::test]
 async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_frozen() {
-    let options = ProxyOptions {
-        owner_wait: LONG,
-        ..ProxyOptions::default()
-    };
-    let cluster = Cluster::with_owners(3, options);
+    let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let (one, two, three) = (cluster.node(1), cluster.node(2), cluster.node(3));
     two.limiter.freeze(20);
     two.set_owner(20, 9, 3);
@@ -93,14 +89,19 @@ async fn with_an_unreachable_owner_a_reservation_uses_on_failure_and_a_refund_fa
     let one = cluster.node(1);
     // An owner with no known address.
     one.set_owner(50, 1, 77);
-    let reserved = one.execute(reserve("50:a"), LONG, Hop::Client).await;
+    for command in [reserve("50:a"), refund("50:a")] {
+        let failed = one.execute(command, LONG, Hop::Client).await;
+        assert_eq!(failed, ResponseBody::Failed(OWNER_UNREACHABLE));
+    }
+    let mut open = reserve("50:a");
+    if let RequestBody::Reserve { check, .. } = &mut open {
+        *check = request("open", "50:a");
+    }
     let expected = ResponseBody::Reserved {
-        decision: degraded("50:a").unwrap(),
+        decision: granted("50:a", WireSource::Degraded).unwrap(),
         reservation: None,
     };
-    assert_eq!(reserved, expected);
-    let failed = one.execute(refund("50:a"), LONG, Hop::Client).await;
-    assert_eq!(failed, ResponseBody::Failed(WireError::Unavailable));
+    assert_eq!(one.execute(open, LONG, Hop::Client).await, expected);
 }
 
 #[tokio::test]

@@ -68,7 +68,6 @@ async fn a_slow_read_times_out() {
         .decide(&[EVICTED], Duration::from_millis(5), Hop::Client)
         .await;
     assert_eq!(results, [Err(WireError::ResponseLost)]);
-    assert_eq!(*one.limiter.late_errors.lock(), 1);
     one.limiter.allow_read();
 }
 
@@ -84,14 +83,8 @@ async fn a_slow_commit_times_out() {
         at_ms: 1,
         cost: 3,
     };
-    let response = one
-        .backend
-        .router
-        .commands
-        .start(&refund, timeout, Hop::Client);
-    let CommandResponse::Deferred(task) = response else {
-        panic!("the command was not deferred");
-    };
+    let retry = &one.backend.router.retry;
+    let task = retry.start_command(&refund, "10:a", timeout, Hop::Client);
     assert_eq!(task.await, ResponseBody::Failed(WireError::ResponseLost));
     assert_eq!(
         *one.limiter.late_errors.lock(),

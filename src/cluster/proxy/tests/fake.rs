@@ -13,7 +13,8 @@ use crate::cluster::proxy::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, LocalLimiter, RequestRouter,
 };
 use crate::engine::{
-    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, OnEvicted, PendingDecision,
+    CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantTracker, OWNER_UNREACHABLE,
+    OnEvicted, PendingDecision,
 };
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::DescriptorRules;
@@ -28,7 +29,7 @@ use crate::server::Backend;
 use crate::types::Slot;
 
 /// Changes under the policy `free` are durable immediately; under `held`, only after
-/// [`FakeLimiter::release`].
+/// [`FakeLimiter::release`]. Only the policy `open` fails open.
 #[derive(Debug, Default)]
 pub(super) struct FakeLimiter {
     served: Mutex<BTreeSet<u16>>,
@@ -145,6 +146,7 @@ impl FakeLimiter {
             commit: 1,
             durability: Durability::Process,
             slot: self.slot_of(target.key),
+            fails_open: false,
         })
     }
 }
@@ -198,6 +200,7 @@ impl LocalLimiter for FakeLimiter {
             RequestBody::Refund { target, .. } => (target, "refund"),
             RequestBody::Reserve { check: request, .. } => (&request.target, "reserve"),
             RequestBody::Reset { target } => (target, "reset"),
+            RequestBody::Settle { target, .. } => (target, "settle"),
             other => panic!("{other:?}"),
         };
         if !self.can_decide(target.key) {
@@ -210,15 +213,18 @@ impl LocalLimiter for FakeLimiter {
                 decision: decision(true, target.key),
                 reservation: Some(7),
             },
-            _reset => ResponseBody::Done,
+            _ => ResponseBody::Done,
         };
         Some((body, self.wait(target)))
     }
 
     fn owner_unreachable(&self, request: &CheckRequest<'_>) -> CheckResult {
+        if request.target.policy != PolicyRef::Named("open") {
+            return Err(OWNER_UNREACHABLE);
+        }
         Ok(WireDecision {
             source: WireSource::Degraded,
-            ..decision(false, request.target.key)
+            ..decision(true, request.target.key)
         })
     }
 
@@ -299,8 +305,8 @@ impl GrantTracker for RouterBackend {
         self.limiter.is_in_doubt(barrier)
     }
 
-    fn record_late_errors(&self, count: usize) {
-        self.limiter.record_late_errors(count);
+    fn record_replaced_grant(&self, failed_open: bool) {
+        self.limiter.record_replaced_grant(failed_open);
     }
 }
 
@@ -309,7 +315,7 @@ impl GrantTracker for FakeLimiter {
         self.in_doubt.lock().contains(&wait.slot.number())
     }
 
-    fn record_late_errors(&self, results: usize) {
-        *self.late_errors.lock() += results;
+    fn record_replaced_grant(&self, _failed_open: bool) {
+        *self.late_errors.lock() += 1;
     }
 }

@@ -21,7 +21,7 @@ use super::deferred::{DeferredCheck, Hop};
 use super::{Forwarder, ProxyOptions, RequestRouter};
 use crate::client::Handshake;
 use crate::client::peer::PeerClientConfig;
-use crate::engine::{CheckMode, CheckResult, clock};
+use crate::engine::{CheckMode, CheckResult, OWNER_UNREACHABLE, clock};
 use crate::protocol::client::{CheckRequest, WireDecision, WireSource};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{FrameBuffer, decode, encode};
@@ -35,6 +35,11 @@ use crate::types::{Epoch, NodeId, Replicas, Slot, SlotConfig, SlotRecord};
 
 /// A timeout that no test reaches.
 const LONG: Duration = Duration::from_secs(60);
+
+/// For requests that are expected to reach their deadline.
+const SHORT: Duration = Duration::from_millis(20);
+
+const UNAVAILABLE: CheckResult = Err(OWNER_UNREACHABLE);
 
 /// A node with one port for clients and one for peers.
 struct Node {
@@ -166,6 +171,13 @@ impl Node {
         self.forwarder.notify_changed();
     }
 
+    /// Establishes the connection to the owner of `key`, without counting anything.
+    async fn connect(&self, key: &str) {
+        let peek = [request("free", key)];
+        let results = self.decide_all(&peek, CheckMode::Peek, LONG, Hop::Client);
+        assert!(results.await[0].is_ok());
+    }
+
     /// Decides checks through the deferred path.
     async fn decide(&self, keys: &[&str], timeout: Duration, hop: Hop) -> Vec<CheckResult> {
         let requests: Vec<_> = keys.iter().map(|key| request("free", key)).collect();
@@ -242,14 +254,6 @@ fn granted(key: &str, source: WireSource) -> CheckResult {
     Ok(WireDecision {
         source,
         ..fake::decision(true, key)
-    })
-}
-
-#[expect(clippy::unnecessary_wraps, reason = "compared with a `CheckResult`")]
-fn degraded(key: &str) -> CheckResult {
-    Ok(WireDecision {
-        source: WireSource::Degraded,
-        ..fake::decision(false, key)
     })
 }
 

@@ -1,8 +1,9 @@
 //! Owners that are unreachable, slow, or drop their connections.
+use futures_util::FutureExt;
+
 use super::commands::{refund, reserve};
 use super::*;
-use crate::client::RetryPolicy;
-use crate::protocol::client::{Request, RequestBody, Response, ResponseBody};
+use crate::protocol::client::{PolicyKey, Request, RequestBody, Response, ResponseBody};
 
 /// A node that closes its first connection on the first request and then behaves. It records the
 /// kind of each request.
@@ -87,12 +88,8 @@ fn answer(body: &RequestBody<'_>) -> (&'static str, ResponseBody) {
 }
 
 /// A one-node cluster whose slot 50 belongs to a [`FlakyNode`].
-fn with_flaky_owner(retry_policy: RetryPolicy, answer: Responder) -> (Cluster, FlakyNode) {
-    let options = ProxyOptions {
-        retry_policy,
-        ..ProxyOptions::default()
-    };
-    let cluster = Cluster::start(1, options);
+fn with_flaky_owner(answer: Responder) -> (Cluster, FlakyNode) {
+    let cluster = Cluster::start(1, ProxyOptions::default());
     let flaky = FlakyNode::start(&cluster.authority, answer);
     let one = cluster.node(1);
     let address = flaky.address.to_string();
@@ -102,19 +99,40 @@ fn with_flaky_owner(retry_policy: RetryPolicy, answer: Responder) -> (Cluster, F
 }
 
 #[tokio::test]
-async fn a_lost_check_is_resent_at_most_once() {
-    for (resend, expected, sent) in [
+async fn a_lost_check_is_resent() {
+    let (cluster, flaky) = with_flaky_owner(answer);
+    let results = cluster.node(1).decide(&["50:a"], LONG, Hop::Client).await;
+    assert_eq!(results, [granted("50:a", WireSource::Proxied)]);
+    assert_eq!(*flaky.seen.lock(), ["check"; 2]);
+}
+
+#[tokio::test]
+async fn a_lost_settlement_is_resent_but_never_reported_as_unknown() {
+    let closed: Responder = |_| {
         (
-            RetryPolicy::AtLeastOnce,
-            granted("50:a", WireSource::Proxied),
-            2,
+            "command",
+            ResponseBody::Failed(WireError::UnknownReservation),
+        )
+    };
+    for (responder, first, second) in [
+        (answer as Responder, None, None),
+        (
+            closed,
+            Some(WireError::ResponseLost),
+            Some(WireError::UnknownReservation),
         ),
-        (RetryPolicy::AtMostOnce, degraded("50:a"), 1),
     ] {
-        let (cluster, flaky) = with_flaky_owner(resend, answer);
-        let results = cluster.node(1).decide(&["50:a"], LONG, Hop::Client).await;
-        assert_eq!(results, [expected]);
-        assert_eq!(*flaky.seen.lock(), vec!["check"; sent]);
+        let (cluster, flaky) = with_flaky_owner(responder);
+        for expected in [first, second] {
+            let settle = RequestBody::Settle {
+                target: PolicyKey::named("free", "50:a"),
+                reservation: 7,
+                actual: 1,
+            };
+            let response = cluster.node(1).execute(settle, LONG, Hop::Client).await;
+            assert_eq!(response.into_error(), expected);
+        }
+        assert_eq!(flaky.seen.lock().len(), 3);
     }
 }
 
@@ -128,7 +146,7 @@ async fn reconnect_backoff_is_skipped_once_the_owner_is_known_to_be_alive() {
         one.forwarder.set_nodes(&[(NodeId(9), address.to_string())]);
         one.set_owner(50, 1, 9);
         let results = one.decide(&["50:a"], LONG, Hop::Client).await;
-        assert_eq!(results, [degraded("50:a")], "the owner is down");
+        assert_eq!(results, [UNAVAILABLE], "the owner is down");
         drop(away);
         let _back = FlakyNode::start_at(address, &cluster.authority, answer);
         if via_new_epoch {
@@ -143,7 +161,7 @@ async fn reconnect_backoff_is_skipped_once_the_owner_is_known_to_be_alive() {
 
 #[tokio::test]
 async fn errors_after_a_lost_attempt_say_that_it_may_have_been_counted() {
-    let (cluster, flaky) = with_flaky_owner(RetryPolicy::AtLeastOnce, overloaded);
+    let (cluster, flaky) = with_flaky_owner(overloaded);
     let one = cluster.node(1);
     let results = one.decide(&["50:a"], LONG, Hop::Client).await;
     assert_eq!(results, [Err(WireError::ResponseLost)]);
@@ -155,7 +173,7 @@ async fn errors_after_a_lost_attempt_say_that_it_may_have_been_counted() {
 
 #[tokio::test]
 async fn a_lost_command_is_reported_and_never_resent() {
-    let (cluster, flaky) = with_flaky_owner(RetryPolicy::AtLeastOnce, answer);
+    let (cluster, flaky) = with_flaky_owner(answer);
     let one = cluster.node(1);
     let lost = one.execute(refund("50:a"), LONG, Hop::Client).await;
     assert_eq!(lost, ResponseBody::Failed(WireError::ResponseLost));
@@ -175,30 +193,39 @@ async fn a_dead_owner_affects_only_its_own_keys() {
     one.forwarder
         .set_nodes(&[(NodeId(9), address), (NodeId(2), two)]);
     one.set_owner(50, 1, 9);
-    let short = Duration::from_millis(20);
-    let dead = one.decide(&["50:a", "50:bb"], short, Hop::Client);
+    let dead = one.decide(&["50:a", "50:bb"], SHORT, Hop::Client);
     let (dead, alive) = tokio::join!(dead, one.decide(&["20:c"], LONG, Hop::Client));
-    assert_eq!(dead, [degraded("50:a"), degraded("50:bb")]);
+    assert_eq!(dead, [UNAVAILABLE, UNAVAILABLE]);
     assert_eq!(alive, [granted("20:c", WireSource::Proxied)]);
 }
 
 #[tokio::test]
-async fn an_owner_that_responds_too_late_counts_as_unreachable() {
+async fn a_request_that_an_owner_answers_too_late_may_have_been_counted() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let one = cluster.node(1);
     // Establish the connection first.
     one.decide(&["20:a"], LONG, Hop::Client).await;
-    let requests = [request("held", "20:b")];
-    let short = Duration::from_millis(20);
+    let (requests, timeout) = ([request("held", "20:b")], Duration::from_millis(500));
     let deferred = one
-        .decide_all(&requests, CheckMode::Consume, short, Hop::Client)
+        .decide_all(&requests, CheckMode::Consume, timeout, Hop::Client)
         .await;
-    assert_eq!(deferred, [degraded("20:b")]);
+    assert_eq!(deferred, [Err(WireError::ResponseLost)]);
+    while cluster.node(2).limiter.counted("20:b") == 0 {
+        tokio::task::yield_now().await;
+    }
+    // The owner's stream now waits for that commit, and answers nothing else.
+    let requests = [request("open", "20:c"), request("free", "20:d")];
+    for (mode, closed) in [
+        (CheckMode::Consume, Err(WireError::ResponseLost)),
+        (CheckMode::Peek, UNAVAILABLE),
+    ] {
+        let results = one.decide_all(&requests, mode, timeout, Hop::Client).await;
+        assert_eq!(results, [granted("20:c", WireSource::Degraded), closed]);
+    }
     let command = RequestBody::Reset {
         target: request("free", "20:b").target,
     };
-    // The owner's stream is still waiting for the check's commit.
-    let answer = one.execute(command, short, Hop::Client).await;
+    let answer = one.execute(command, timeout, Hop::Client).await;
     assert_eq!(answer, ResponseBody::Failed(WireError::ResponseLost));
     cluster.node(2).limiter.release();
 }
@@ -217,6 +244,8 @@ fn with_broken_link(relay_reaches_owner: bool) -> Cluster {
         three
             .forwarder
             .set_nodes(&[(NodeId(1), one.clients.to_string())]);
+        // So that it does not wait for a failover.
+        three.forwarder.set_partitioned(true);
     }
     cluster
 }
@@ -230,7 +259,7 @@ async fn checks_for_an_unreachable_owner_are_relayed_through_one_other_replica()
         let expected = if relay_reaches_owner {
             granted("20:a", WireSource::Proxied)
         } else {
-            degraded("20:a")
+            UNAVAILABLE
         };
         assert_eq!(results, [expected]);
         assert_eq!(two.limiter.counted("20:a"), u32::from(relay_reaches_owner));
@@ -246,28 +275,25 @@ async fn commands_are_relayed_too() {
         let one = cluster.node(1);
         let refunded = one.execute(refund("20:a"), LONG, Hop::Client).await;
         let reserved = one.execute(reserve("20:a"), LONG, Hop::Client).await;
-        let (expected, decision) = if relay_reaches_owner {
-            let refunded = ResponseBody::Refunded { permits: 3 };
-            (refunded, granted("20:a", WireSource::Proxied))
+        let expected = if relay_reaches_owner {
+            let reserved = ResponseBody::Reserved {
+                decision: granted("20:a", WireSource::Proxied).unwrap(),
+                reservation: Some(7),
+            };
+            [ResponseBody::Refunded { permits: 3 }, reserved]
         } else {
-            let unavailable = ResponseBody::Failed(WireError::Unavailable);
-            (unavailable, degraded("20:a"))
+            [OWNER_UNREACHABLE; 2].map(ResponseBody::Failed)
         };
-        assert_eq!(refunded, expected);
-        let expected = ResponseBody::Reserved {
-            decision: decision.unwrap(),
-            reservation: relay_reaches_owner.then_some(7),
-        };
-        assert_eq!(reserved, expected);
+        assert_eq!([refunded, reserved], expected);
         let counted = ["refund", "reserve"].map(|name| cluster.node(2).limiter.counted(name));
         assert_eq!(counted, [u32::from(relay_reaches_owner); 2]);
     }
 }
 
 #[tokio::test]
-async fn a_request_that_a_relay_may_have_forwarded_is_never_resent() {
+async fn a_check_that_a_relay_may_have_forwarded_is_resent_but_a_refund_is_not() {
     for is_command in [true, false] {
-        let (cluster, flaky) = with_flaky_owner(RetryPolicy::AtLeastOnce, answer);
+        let (cluster, flaky) = with_flaky_owner(answer);
         let one = cluster.node(1);
         // The owner's address is unknown, and the other replica drops its first connection.
         one.set_replicas(50, 2, &[7, 9].map(NodeId));
@@ -276,9 +302,9 @@ async fn a_request_that_a_relay_may_have_forwarded_is_never_resent() {
             assert_eq!(lost, ResponseBody::Failed(WireError::ResponseLost));
         } else {
             let results = one.decide(&["50:a"], LONG, Hop::Client).await;
-            assert_eq!(results, [degraded("50:a")]);
+            assert_eq!(results, [granted("50:a", WireSource::Proxied)]);
         }
-        assert_eq!(flaky.seen.lock().len(), 1);
+        assert_eq!(flaky.seen.lock().len(), if is_command { 1 } else { 2 });
     }
 }
 
@@ -306,34 +332,84 @@ async fn a_check_follows_a_slot_that_a_stopped_owner_handed_off() {
 }
 
 #[tokio::test]
-async fn a_peek_stops_waiting_for_the_old_owner_after_a_failover() {
-    for (mode, source, counted) in [
-        (CheckMode::Peek, WireSource::Owner, 0),
-        (CheckMode::Consume, WireSource::Proxied, 1),
-    ] {
-        let cluster = Cluster::with_owners(2, ProxyOptions::default());
-        let (one, two) = (cluster.node(1), cluster.node(2));
-        // The owner blocks until the read is allowed.
-        two.limiter.evict("20:a");
-        let requests = [request("free", "20:a")];
-        let pending = one.decide_all(&requests, mode, LONG, Hop::Client);
-        let failover = async {
-            one.set_owner(20, 2, 1);
-            one.serve(20);
-            if mode == CheckMode::Consume {
-                two.limiter.allow_read();
-            }
-        };
-        let (results, ()) = tokio::join!(pending, failover);
-        assert_eq!(results, [granted("20:a", source)]);
-        let counts = [&one.limiter, &two.limiter].map(|limiter| limiter.counted("20:a"));
-        assert_eq!(
-            counts,
-            [0, counted],
-            "counted where it was sent, or nowhere"
-        );
-        if mode == CheckMode::Peek {
-            two.limiter.allow_read();
+async fn after_a_failover_a_check_leaves_a_hung_owner_and_a_refund_is_in_doubt() {
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
+    let (one, two) = (cluster.node(1), cluster.node(2));
+    // The owner blocks until the reads are allowed.
+    two.limiter.evict("20:a");
+    let check = one.decide(&["20:a"], LONG, Hop::Client);
+    let refund = one.execute(refund("20:a"), LONG, Hop::Client);
+    let failover = async {
+        while two.limiter.read_sizes.lock().len() < 2 {
+            tokio::task::yield_now().await;
         }
+        one.set_owner(20, 2, 1);
+        one.serve(20);
+    };
+    let (results, refunded, ()) = tokio::join!(check, refund, failover);
+    assert_eq!(results, [granted("20:a", WireSource::Owner)]);
+    assert_eq!(refunded, ResponseBody::Failed(WireError::ResponseLost));
+    assert_eq!(one.limiter.counted("refund"), 0);
+    two.limiter.allow_read();
+    two.limiter.allow_read();
+}
+
+#[tokio::test]
+async fn requests_that_are_queued_for_a_dead_owner_go_to_its_successor() {
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
+    let (one, two) = (cluster.node(1), cluster.node(2));
+    let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let dead = (NodeId(9), silent.local_addr().unwrap().to_string());
+    one.forwarder
+        .set_nodes(&[dead, (NodeId(2), two.peers.to_string())]);
+    one.set_replicas(20, 2, &[9, 1, 2].map(NodeId));
+    let check = one.decide(&["20:a"], LONG, Hop::Client);
+    let refund = one.execute(refund("20:a"), LONG, Hop::Client);
+    let failover = async {
+        silent.readable().await.unwrap();
+        one.set_replicas(20, 3, &[2, 1, 9].map(NodeId));
+    };
+    let (results, refunded, ()) = tokio::join!(check, refund, failover);
+    assert_eq!(results, [granted("20:a", WireSource::Proxied)]);
+    assert_eq!(refunded, ResponseBody::Refunded { permits: 3 });
+    assert_eq!(two.limiter.total_counted(), 2);
+    assert_eq!(one.forwarder.counts().proxied, 2);
+}
+
+#[tokio::test]
+async fn a_bounded_number_of_checks_wait_for_the_failover_of_an_unreachable_owner() {
+    let options = ProxyOptions {
+        max_checks_per_owner: 1,
+        ..ProxyOptions::default()
+    };
+    let cluster = Cluster::with_owners(2, options);
+    let one = cluster.node(1);
+    // The other replicas have no known address.
+    one.set_replicas(50, 1, &[7, 1, 8].map(NodeId));
+    let mut waiting = std::pin::pin!(one.decide(&["50:a"], LONG, Hop::Client));
+    assert!(waiting.as_mut().now_or_never().is_none());
+    let results = one.decide(&["50:b", "20:c"], LONG, Hop::Client).await;
+    assert_eq!(results, [UNAVAILABLE, granted("20:c", WireSource::Proxied)]);
+    one.set_replicas(50, 2, &[1, 7, 8].map(NodeId));
+    one.serve(50);
+    assert_eq!(waiting.await, [granted("50:a", WireSource::Owner)]);
+}
+
+#[tokio::test]
+async fn requests_wait_only_for_a_failover_that_can_still_happen() {
+    let cluster = Cluster::start(1, ProxyOptions::default());
+    let one = cluster.node(1);
+    one.set_replicas(50, 1, &[7, 1, 8].map(NodeId));
+    one.set_owner(51, 1, 7);
+    for (slot, down_for_s, is_partitioned, waits) in [
+        (50, 0, false, true),
+        (50, 60, false, false),
+        (50, 0, true, false),
+        (51, 0, false, false),
+    ] {
+        one.forwarder.set_partitioned(is_partitioned);
+        let (slot, down_for) = (Slot::new(slot).unwrap(), Duration::from_secs(down_for_s));
+        let can_fail_over = one.forwarder.can_fail_over(slot, NodeId(7), down_for);
+        assert_eq!(can_fail_over, waits, "{slot} {down_for:?} {is_partitioned}");
     }
 }

@@ -6,7 +6,8 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::rate_li
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{
     Code, DescriptorStatus, RateLimit,
 };
-use envoy_types::pb::google::protobuf::Duration as ProtoDuration;
+use envoy_types::pb::google::protobuf::value::Kind;
+use envoy_types::pb::google::protobuf::{Duration as ProtoDuration, Struct, Value};
 
 use crate::engine::CheckResult;
 use crate::protocol::client::{WireDecision, WireSource};
@@ -21,7 +22,7 @@ pub(super) const DAY_MS: u64 = 24 * 3_600_000;
 pub(super) struct DescriptorOutcome {
     over_limit: bool,
     remaining: u64,
-    /// `None` if no limit applies or the check failed.
+    /// `None` if no limit applies or the check failed for another reason than an outage.
     limit: Option<DecidingLimit>,
 }
 
@@ -75,11 +76,21 @@ impl DescriptorOutcome {
 
     pub(super) fn decided(check: &GrpcCheck, result: &CheckResult) -> Self {
         let (GrpcPolicy::Named(policy) | GrpcPolicy::Inline { name: policy, .. }) = check.policy();
-        let decision = result.as_ref().ok();
+        let limit = match result {
+            Ok(decision) => Some(DecidingLimit::new(policy, decision)),
+            Err(error) => error.is_outage().then(|| DecidingLimit {
+                policy: policy.clone(),
+                permits: 0,
+                window_ms: 0,
+                degraded: true,
+                reset_after_ms: 0,
+                retry_after_ms: error.retry_after_ms(),
+            }),
+        };
         Self {
             over_limit: is_over_limit(result),
-            remaining: decision.map_or(0, |decision| decision.remaining),
-            limit: decision.map(|decision| DecidingLimit::new(policy, decision)),
+            remaining: result.as_ref().map_or(0, |decision| decision.remaining),
+            limit,
         }
     }
 
@@ -128,11 +139,12 @@ impl DecidingLimit {
     }
 }
 
-/// Whether the check was denied or its cost exceeds the limit.
+/// Whether the check was denied, its cost exceeds the limit, or its policy failed closed. Reporting
+/// that as an error would make Envoy fail open.
 pub(super) const fn is_over_limit(result: &CheckResult) -> bool {
     match result {
         Ok(decision) => !decision.allowed,
-        Err(error) => matches!(error, WireError::CostAboveLimit { .. }),
+        Err(error) => error.is_outage() || matches!(error, WireError::CostAboveLimit { .. }),
     }
 }
 
@@ -151,12 +163,22 @@ pub(super) fn build_response(
     RateLimitResponse {
         overall_code: status_code(outcomes.iter().any(|outcome| outcome.over_limit)),
         response_headers_to_add: response_headers(&outcomes, style),
+        dynamic_metadata: outage_metadata(&outcomes),
         statuses: outcomes
             .into_iter()
             .map(DescriptorOutcome::into_status)
             .collect(),
         ..RateLimitResponse::default()
     }
+}
+
+/// `degraded: true` if `on_failure` decided any descriptor, for Envoy's access log and filters.
+fn outage_metadata(outcomes: &[DescriptorOutcome]) -> Option<Struct> {
+    let mut limits = outcomes.iter().filter_map(|outcome| outcome.limit.as_ref());
+    let kind = Some(Kind::BoolValue(true));
+    limits.any(|limit| limit.degraded).then(|| Struct {
+        fields: [("degraded".to_owned(), Value { kind })].into(),
+    })
 }
 
 /// Describes the descriptor that is over its limit, or else the one with the fewest permits left.

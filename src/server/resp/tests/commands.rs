@@ -51,6 +51,12 @@ const EXCHANGES: &[(&str, &str)] = &[
     ("RATELIMIT free key 2", "*5\r\n:0\r\n:3\r\n:0\r\n:-1\r\n:0\r\n"),
     ("RATELIMIT deny key", "*5\r\n:1\r\n:3\r\n:0\r\n:1\r\n:0\r\n"),
     ("RATELIMIT process key", "*5\r\n:0\r\n:3\r\n:0\r\n:-1\r\n:0\r\n"),
+    ("RATELIMIT degraded key",
+        "-UNAVAILABLE the key's counts are unavailable: no owner of the key is reachable; \
+         try again in 1000 ms\r\n"),
+    ("RATELIMIT lost key",
+        "-ANSWERLOST the response was lost; the request may have been carried out\r\n"),
+    ("RATELIMIT failed-open key", "*5\r\n:0\r\n:3\r\n:0\r\n:-1\r\n:0\r\n"),
     ("RATELIMIT gone key",
         "-NOPOLICY no policy is named `gone`; `ratelimitctl policies` lists them\r\n"),
     ("RATELIMIT \"a\\r\\nb\" key",

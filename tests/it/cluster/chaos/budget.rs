@@ -13,7 +13,7 @@ use crate::support::{Failure, History};
 const MAX_FAILOVER_PER_MILLE: u64 = 20;
 
 /// Errors allowed per thousand decisions after failover. They come from an owner that is
-/// partitioned from its peers but not from clients, which gives degraded decisions for a moment
+/// partitioned from its peers but not from clients, which reports an outage for a moment
 /// before it redirects its clients.
 const MAX_FAULTY_PER_MILLE: u64 = 1;
 

@@ -127,9 +127,14 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
         serve(&engine, key, &[A, B]);
     }
     expire_grace_periods(&replicator(&engine));
-    let (full, half) = (check("full"), check("half"));
+    let full = check("full");
     assert_eq!((full.allowed, full.source), (false, WireSource::Owner));
-    assert_eq!((half.allowed, half.source), (false, WireSource::Degraded));
+    let no_quorum = WireError::CountsUnavailable {
+        cause: crate::Outage::NoQuorum,
+        retry_ms: 1000,
+    };
+    let half = engine.check_one("api", "half", 1).decision;
+    assert_eq!(half, Err(no_quorum.clone()));
     let reserve = |key| {
         let check = CheckRequest::named("api", key, 1);
         let body = RequestBody::Reserve {
@@ -142,21 +147,19 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
             ResponseBody::Reserved {
                 decision,
                 reservation: None,
-            } => (decision.allowed, decision.source),
+            } => Ok((decision.allowed, decision.source)),
+            ResponseBody::Failed(error) => Err(error),
             reserved => panic!("{reserved:?}"),
         }
     };
-    assert_eq!(reserve("full"), (false, WireSource::Owner));
-    assert_eq!(reserve("half"), (false, WireSource::Degraded));
+    assert_eq!(reserve("full"), Ok((false, WireSource::Owner)));
+    assert_eq!(reserve("half"), Err(no_quorum.clone()));
     let target = PolicyKey::named("api", "full");
     let usage = RequestBody::Usage {
         target: target.clone(),
     };
     for command in [usage, RequestBody::Reset { target }] {
-        let error = WireError::CountsUnavailable {
-            cause: crate::protocol::error::Outage::NoQuorum,
-            retry_ms: 1000,
-        };
+        let error = no_quorum.clone();
         let executed = engine.execute(&command, OnEvicted::Load);
         assert_eq!(executed, Some((ResponseBody::Failed(error), None)));
     }

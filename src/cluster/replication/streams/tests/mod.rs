@@ -291,6 +291,7 @@ impl TestNode {
                     commit,
                     durability,
                     slot,
+                    fails_open: false,
                 })
             });
         barriers.collect()

@@ -26,6 +26,10 @@ const LIMITS: &str = r#"
     limit = "1/s"
     [policy.degraded]
     limit = "1/s"
+    [policy.lost]
+    limit = "1/s"
+    [policy.failed-open]
+    limit = "1/s"
 
     [[envoy]]
     domain = "edge"
@@ -43,6 +47,12 @@ const LIMITS: &str = r#"
     match = [{ key = "degraded" }]
     policy = "degraded"
     allow_refunds = true
+    [[envoy.rule]]
+    match = [{ key = "lost" }]
+    policy = "lost"
+    [[envoy.rule]]
+    match = [{ key = "failed-open" }]
+    policy = "failed-open"
     [[envoy.rule]]
     match = [{ key = "bot" }]
     blocked = true
@@ -153,4 +163,27 @@ async fn degraded_denial_applies_only_to_descriptors_that_consume() {
         descriptor_codes(&service, &["degraded=a refund"]).await,
         [ok]
     );
+}
+
+#[tokio::test]
+async fn an_outage_follows_on_failure_and_is_marked_in_the_metadata() {
+    let (_backend, service) = service();
+    for (descriptors, code, is_marked) in [
+        (&["degraded=a"][..], Code::OverLimit, true),
+        (&["lost=a"], Code::OverLimit, true),
+        (&["lost=a hits:1"], Code::OverLimit, true),
+        (&["failed-open=a", "lost=a"], Code::OverLimit, true),
+        (&["failed-open=a"], Code::Ok, true),
+        (&["deny=a"], Code::OverLimit, false),
+    ] {
+        let response = response(&service, descriptors, Duration::from_secs(3));
+        let response = response.await.unwrap();
+        assert_eq!(response.overall_code(), code, "{descriptors:?}");
+        let metadata = response.dynamic_metadata.unwrap_or_default().fields;
+        assert_eq!(
+            metadata.contains_key("degraded"),
+            is_marked,
+            "{descriptors:?}"
+        );
+    }
 }

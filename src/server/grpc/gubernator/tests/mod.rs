@@ -331,6 +331,15 @@ async fn refund_or_denial_is_reported_even_if_the_following_peek_fails() {
 }
 
 #[tokio::test]
+async fn an_outage_is_over_the_limit_and_marked_with_an_error() {
+    let responses = call_fake_backend(&[("degraded", 1), ("lost", 1)]).await;
+    for (response, error) in responses.iter().zip(["counts are unavailable", "was lost"]) {
+        assert_eq!(response.status, LimitStatus::OverLimit as i32);
+        assert!(response.error.contains(error), "{response:?}");
+    }
+}
+
+#[tokio::test]
 async fn unresponsive_owner_does_not_fail_other_items() {
     // Both batches wait for the owner. The other items fail with a different error.
     let responses =

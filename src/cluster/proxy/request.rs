@@ -1,0 +1,237 @@
+//! The two kinds of request that the retry loop handles: batches of checks, and single commands.
+
+use super::local::LocalLimiter;
+use crate::client::{EncodedChecks, EncodedRequest};
+use crate::engine::{
+    CheckMode, CommitBarrier, GrantFilter, OWNER_UNREACHABLE, OnEvicted, PendingDecision,
+    release_command_response,
+};
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision, WireSource};
+use crate::protocol::error::WireError;
+use crate::protocol::frame;
+
+/// What executing a request does, which determines what may follow an attempt without a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SideEffect {
+    None,
+    /// Executing it again has no further effect, or only over-counts.
+    Repeatable,
+    /// Executing it again could let the key exceed its limit.
+    AtMostOnce,
+}
+
+/// A request that has one or more parts, each for one key. Lists have one entry per part.
+pub(super) trait Request: Clone + Send + Sync + 'static {
+    /// The response to one part.
+    type Response: Send + 'static;
+    /// A local result that may have to wait for its commit.
+    type Pending: Send + 'static;
+
+    fn side_effect(&self) -> SideEffect;
+
+    /// Returns the request that consists of the parts at `positions`, which is not empty.
+    fn select(&self, positions: &[usize]) -> Self;
+
+    fn encode(&self) -> EncodedRequest;
+
+    /// Splits another node's response. The list is empty if it answers another kind of request.
+    fn decode_response(body: ResponseBody) -> Vec<Result<Self::Response, WireError>>;
+
+    /// Executes the request on the local limiter. An entry is `None` if its part was deferred.
+    fn execute(
+        &self,
+        limiter: &dyn LocalLimiter,
+        on_evicted: OnEvicted,
+    ) -> Vec<Option<Self::Pending>>;
+
+    fn barrier(pending: &Self::Pending) -> Option<CommitBarrier>;
+
+    /// The result to send after the barrier was waited for.
+    fn release(
+        pending: Self::Pending,
+        filter: GrantFilter<'_>,
+    ) -> Result<Self::Response, WireError>;
+
+    /// The results when no owner has answered. For a check, the policy's `on_failure` applies.
+    fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<Self::Response, WireError>>;
+}
+
+/// Checks or peeks that fit into one frame.
+#[derive(Debug, Clone)]
+pub(super) struct Checks {
+    mode: CheckMode,
+    encoded: EncodedChecks,
+}
+
+impl Checks {
+    pub(super) fn new(mode: CheckMode) -> Self {
+        let encoded = EncodedChecks::default();
+        Self { mode, encoded }
+    }
+
+    pub(super) const fn mode(&self) -> CheckMode {
+        self.mode
+    }
+
+    /// Appends a check, or returns `false` if it does not fit.
+    pub(super) fn push(&mut self, check: &CheckRequest<'_>) -> bool {
+        self.encoded.push(check)
+    }
+}
+
+impl Request for Checks {
+    type Response = WireDecision;
+    type Pending = PendingDecision;
+
+    fn side_effect(&self) -> SideEffect {
+        match self.mode {
+            CheckMode::Consume => SideEffect::Repeatable,
+            CheckMode::Peek => SideEffect::None,
+        }
+    }
+
+    fn select(&self, positions: &[usize]) -> Self {
+        let (checks, mut selected) = (self.encoded.decode(), Self::new(self.mode));
+        for &position in positions {
+            assert!(selected.push(&checks[position]), "a subset fits as well");
+        }
+        selected
+    }
+
+    fn encode(&self) -> EncodedRequest {
+        self.encoded.to_request(self.mode == CheckMode::Peek)
+    }
+
+    fn decode_response(body: ResponseBody) -> Vec<Result<WireDecision, WireError>> {
+        let ResponseBody::Decisions(mut results) = body else {
+            return Vec::new();
+        };
+        results.iter_mut().flatten().for_each(mark_proxied);
+        results
+    }
+
+    fn execute(
+        &self,
+        limiter: &dyn LocalLimiter,
+        on_evicted: OnEvicted,
+    ) -> Vec<Option<PendingDecision>> {
+        let (checks, mut decisions) = (self.encoded.decode(), Vec::new());
+        let deferred = limiter.check_batch(&checks, self.mode, on_evicted, &mut decisions);
+        let mut decisions: Vec<_> = decisions.into_iter().map(Some).collect();
+        for position in deferred {
+            decisions[position] = None;
+        }
+        decisions
+    }
+
+    fn barrier(pending: &PendingDecision) -> Option<CommitBarrier> {
+        pending.barrier
+    }
+
+    fn release(
+        pending: PendingDecision,
+        filter: GrantFilter<'_>,
+    ) -> Result<WireDecision, WireError> {
+        pending.release(filter)
+    }
+
+    fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<WireDecision, WireError>> {
+        let checks = self.encoded.decode().into_iter();
+        checks
+            .map(|check| limiter.owner_unreachable(&check))
+            .collect()
+    }
+}
+
+/// Any other request for a key. It has one part.
+#[derive(Debug, Clone)]
+pub(super) struct Command(EncodedRequest);
+
+impl Command {
+    pub(super) fn new(body: &RequestBody<'_>) -> Self {
+        Self(EncodedRequest::command(body).expect("a request body can be encoded"))
+    }
+
+    fn body(&self) -> RequestBody<'_> {
+        frame::decode(self.0.body()).expect("this node has encoded the command")
+    }
+}
+
+impl Request for Command {
+    type Response = ResponseBody;
+    type Pending = (ResponseBody, Option<CommitBarrier>);
+
+    fn side_effect(&self) -> SideEffect {
+        match self.body() {
+            RequestBody::Usage { .. }
+            | RequestBody::Peek(_)
+            | RequestBody::ReplicaRoutes { .. } => SideEffect::None,
+            RequestBody::Check(_)
+            | RequestBody::Reserve { .. }
+            | RequestBody::Renew { .. }
+            | RequestBody::Settle { .. }
+            | RequestBody::Cancel { .. }
+            | RequestBody::Rollback { .. } => SideEffect::Repeatable,
+            RequestBody::Refund { .. } | RequestBody::Reset { .. } => SideEffect::AtMostOnce,
+        }
+    }
+
+    fn select(&self, _positions: &[usize]) -> Self {
+        self.clone()
+    }
+
+    fn encode(&self) -> EncodedRequest {
+        self.0.clone()
+    }
+
+    fn decode_response(mut body: ResponseBody) -> Vec<Result<ResponseBody, WireError>> {
+        if let ResponseBody::Reserved { decision, .. } = &mut body {
+            mark_proxied(decision);
+        }
+        vec![into_result(body)]
+    }
+
+    fn execute(
+        &self,
+        limiter: &dyn LocalLimiter,
+        on_evicted: OnEvicted,
+    ) -> Vec<Option<Self::Pending>> {
+        vec![limiter.execute(&self.body(), on_evicted)]
+    }
+
+    fn barrier((_, barrier): &Self::Pending) -> Option<CommitBarrier> {
+        *barrier
+    }
+
+    fn release(
+        (body, barrier): Self::Pending,
+        filter: GrantFilter<'_>,
+    ) -> Result<ResponseBody, WireError> {
+        into_result(release_command_response(&body, barrier, filter))
+    }
+
+    fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<ResponseBody, WireError>> {
+        let RequestBody::Reserve { check, .. } = self.body() else {
+            return vec![Err(OWNER_UNREACHABLE)];
+        };
+        let result = limiter.owner_unreachable(&check);
+        vec![result.map(|decision| ResponseBody::Reserved {
+            decision,
+            reservation: None,
+        })]
+    }
+}
+
+fn into_result(body: ResponseBody) -> Result<ResponseBody, WireError> {
+    match body {
+        ResponseBody::Failed(error) => Err(error),
+        body => Ok(body),
+    }
+}
+
+/// Marks an owner's decision as having passed through this node.
+fn mark_proxied(decision: &mut WireDecision) {
+    if decision.source == WireSource::Owner {
+        decision.source = WireSource::Proxied;
+    }
+}
