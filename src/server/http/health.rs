@@ -267,15 +267,21 @@ fn leaving(ring: &RingStatus) -> Option<String> {
     .then(|| format!("the node is {state}"))
 }
 
-/// A node that starts without reaching any peer may not serve its replicas.
+/// A node on the minority side of a partition cannot decide most keys, and neither can one that
+/// starts without reaching any peer.
 ///
-/// A node that is partitioned while it serves slots stays ready. All nodes may be in that state,
-/// and degraded decisions are then better than none.
+/// Half of the nodes are not a minority: if one of two fails, the other must stay ready. Nodes that
+/// are down do not matter once their slots have moved, unless no replica is left to form a quorum.
 fn isolated(ring: &RingStatus) -> Option<String> {
-    let mut peers = peers(ring).peekable();
-    let all_down = peers.peek().is_some() && peers.all(|peer| peer.state == NodeState::Down);
-    (all_down && ring.load.slots == 0)
-        .then(|| "the node cannot reach any peer and serves no slots".to_owned())
+    let is_down = |node: &RingNode| node.state == NodeState::Down;
+    let peer_count = peers(ring).count();
+    let down = peers(ring).filter(|peer| is_down(peer)).count();
+    let is_alone = down > 0 && down == peer_count;
+    let is_minority = 2 * down > peer_count + 1;
+    let mut owners = (ring.runs.iter()).filter_map(|run| ring.nodes.get(usize::from(run.1)));
+    let lacks_owners_or_quorum = owners.any(is_down) || (is_alone && ring.replicas.wanted > 1);
+    ((is_minority && lacks_owners_or_quorum) || (is_alone && ring.load.slots == 0))
+        .then(|| format!("the node cannot reach {down} of its {peer_count} peers"))
 }
 
 /// While a replica is behind, losing another node may leave its slot without a quorum.
@@ -366,11 +372,34 @@ mod tests {
             (0, &[Down, Alive], true),
             (0, &[Removed], true),
             (0, &[], true),
-            (1365, &[Down, Down], true),
+            (2048, &[Down], true),
         ] {
             let mut ring = ring(Alive, peers);
             ring.load.slots = slots;
             assert_eq!(isolated(&ring).is_none(), ready, "{slots} {peers:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_minority_side_of_a_partition_is_not_ready() {
+        // The first peer owns slots unless `has_moved`.
+        for (peers, replicas, has_moved, ready) in [
+            (&[Down, Down][..], 3, false, false),
+            (&[Down, Down], 1, false, false),
+            (&[Down, Down, Down, Alive], 3, false, false),
+            (&[Down, Down], 3, true, false),
+            (&[Down, Down], 1, true, true),
+            (&[Down, Down, Down, Down, Alive, Alive], 3, true, true),
+            (&[Down, Alive], 3, false, true),
+            (&[Down, Down, Alive, Alive], 3, false, true),
+            (&[Down, Removed], 1, false, true),
+        ] {
+            let mut ring = ring(Alive, peers);
+            let owner = u16::try_from(if has_moved { peers.len() } else { 0 }).unwrap();
+            ring.runs = vec![(4096, owner, owner)];
+            (ring.load.slots, ring.replicas.wanted) = (1, replicas);
+            let is_ready = isolated(&ring).is_none();
+            assert_eq!(is_ready, ready, "{peers:?} {replicas} {has_moved}");
         }
     }
 
