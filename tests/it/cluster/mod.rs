@@ -6,6 +6,7 @@ mod disk_failures;
 mod failover;
 mod membership_changes;
 mod node_removal;
+mod outages;
 mod partitions;
 mod quorum_loss;
 mod steady_state;

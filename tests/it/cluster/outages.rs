@@ -1,0 +1,136 @@
+//! What HTTP callers see while an owner is paused, killed or partitioned.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::eventually_async;
+use crate::support::Cluster;
+use crate::support::http::{Connection, Reply, get};
+
+const POLICIES: &str = "\
+[policy.closed]
+limit = \"5/hour\"
+[policy.open]
+limit = \"5/hour\"
+on_failure = \"allow\"
+";
+
+async fn check(node: SocketAddr, policy: &str, key: &str, timeout_ms: u32) -> Reply {
+    let path = format!("/v1/check/{policy}?key={key}&timeout_ms={timeout_ms}");
+    Connection::open(node).await.get(&path).await.unwrap()
+}
+
+/// Returns keys that `node` forwards, after it has opened its connections to their owners.
+async fn remote_keys(node: SocketAddr) -> Vec<String> {
+    let mut keys = Vec::new();
+    for key in (0..60).map(|n| format!("key-{n}")) {
+        let path = format!("/v1/check/closed?key={key}&cost=0&timeout_ms=10000");
+        let reply = Connection::open(node).await.get(&path).await.unwrap();
+        if reply.json()["source"] == "proxied" {
+            keys.push(key);
+        }
+    }
+    keys
+}
+
+fn is_degraded_grant(reply: &Reply) -> bool {
+    reply.status == 200 && reply.json()["source"] == "degraded"
+}
+
+fn is_outage(reply: &Reply, code: &str) -> bool {
+    reply.status == 503 && reply.json()["code"] == code
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn checks_that_a_paused_owner_does_not_answer_are_lost_and_not_denied() {
+    let mut cluster = Cluster::start(2, POLICIES).await;
+    let node = cluster.http(0);
+    let key = &remote_keys(node).await[0];
+    cluster.node(1).signal("STOP");
+    let closed = join_all((0..5).map(|_| check(node, "closed", key, 500)));
+    let (closed, open) = tokio::join!(closed, check(node, "open", key, 500));
+    for reply in closed {
+        assert!(is_outage(&reply, "answer-lost"), "{reply:?}");
+    }
+    assert!(is_degraded_grant(&open), "{open:?}");
+
+    // No other node can take over, so checks fail once the owner is found dead.
+    cluster.kill(1);
+    let first = check(node, "closed", key, 10_000).await;
+    assert_eq!(first.status, 503, "{first:?}");
+    eventually_async("checks are no longer sent", || {
+        let reply = get(node, &format!("/v1/check/closed?key={key}"), &[]);
+        is_outage(&reply, "unavailable") && reply.number("retry-after") == 1
+    })
+    .await;
+    let ready = get(node, "/readyz", &[]);
+    assert_eq!(ready.status, 200, "half of the keys are served: {ready:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn checks_at_a_survivor_wait_for_the_failover_and_are_never_denied() {
+    let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
+    cluster.wait_in_sync().await;
+    let node = cluster.http(0);
+    remote_keys(node).await;
+    // 100 new keys a second for each kind of caller, until well after the failover.
+    let mut calls = Vec::new();
+    for n in 0..300 {
+        if n == 20 {
+            cluster.kill(1);
+        }
+        calls.push(tokio::spawn(async move {
+            let keys = ["patient", "hasty", "open"].map(|name| format!("{name}-{n}"));
+            tokio::join!(
+                check(node, "closed", &keys[0], 5000),
+                check(node, "closed", &keys[1], 100),
+                check(node, "open", &keys[2], 100),
+            )
+        }));
+        sleep(Duration::from_millis(10)).await;
+    }
+    let mut outages = 0;
+    for call in calls {
+        let (patient, hasty, open) = call.await.unwrap();
+        assert_eq!(patient.status, 200, "{patient:?}");
+        assert!(!is_degraded_grant(&patient), "{patient:?}");
+        assert_eq!(open.status, 200, "{open:?}");
+        if hasty.status != 200 {
+            let is_outage = is_outage(&hasty, "unavailable") || is_outage(&hasty, "answer-lost");
+            assert!(is_outage, "{hasty:?}");
+            outages += 1;
+        }
+    }
+    assert!(outages > 0, "no check met the dead owner");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partitioned_node_is_unavailable_and_not_ready_until_it_is_reconnected() {
+    let cluster = Cluster::start_replicated(3, 3, POLICIES).await;
+    cluster.wait_in_sync().await;
+    let node = cluster.http(2);
+    let readiness = |index| get(cluster.http(index), "/readyz", &[]).status;
+    let keys: Vec<String> = (0..30).map(|n| format!("key-{n}")).collect();
+    cluster.isolate(2);
+    eventually_async("the node is not ready", || readiness(2) == 503).await;
+    for reply in join_all(keys.iter().map(|key| check(node, "closed", key, 250))).await {
+        assert!(is_outage(&reply, "unavailable"), "{reply:?}");
+    }
+    for reply in join_all(keys.iter().map(|key| check(node, "open", key, 250))).await {
+        assert!(is_degraded_grant(&reply), "{reply:?}");
+    }
+    for index in [0, 1] {
+        cluster.node(index).log().wait_for("node is down").unwrap();
+        assert_eq!(readiness(index), 200, "the majority stays ready");
+    }
+
+    cluster.heal();
+    eventually_async("the node is ready", || readiness(2) == 200).await;
+    for key in &keys {
+        let path = format!("/v1/check/closed?key={key}");
+        eventually_async("the key is served", || get(node, &path, &[]).status == 200).await;
+    }
+}
