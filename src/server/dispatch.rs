@@ -123,7 +123,7 @@ impl Dispatcher {
         if checks.is_empty() {
             return Vec::new();
         }
-        if checks.len() > self.limits().max_in_flight || !self.admission().has_capacity() {
+        if !self.admission().has_capacity() {
             return vec![Err(self.reject_overloaded()); checks.len()];
         }
         let started = self.now();

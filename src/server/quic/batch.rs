@@ -46,6 +46,8 @@ pub(super) struct RequestBatch {
     spare: Checks<'static>,
     decisions: BatchDecisions,
     requests: Vec<AdmittedRequest>,
+    /// The checks, peeks and commands that have been admitted while reading the batch.
+    in_flight: usize,
 }
 
 /// The checks and peeks of all requests in a batch.
@@ -89,6 +91,7 @@ impl RequestBatch {
             spare: Checks::default(),
             decisions: BatchDecisions::default(),
             requests: Vec::new(),
+            in_flight: 0,
         }
     }
 
@@ -108,6 +111,7 @@ impl RequestBatch {
         output: &mut Vec<u8>,
     ) -> Result<(), BadFrame> {
         self.arrived = arrived;
+        self.in_flight = 0;
         self.queued_ms = u64::try_from(queued.as_millis()).unwrap_or(u64::MAX);
         let mut batch = std::mem::take(&mut self.spare).recycle();
         let mut frames = input.frames();
@@ -145,7 +149,7 @@ impl RequestBatch {
             }
         };
         let id = request.id;
-        let in_flight = pending.in_flight() + checks_before + self.requests.len();
+        let in_flight = pending.in_flight() + self.in_flight;
         let result = self
             .authorize_namespaces(
                 &request,
@@ -240,6 +244,10 @@ impl RequestBatch {
                     }
                 }
             }
+        };
+        self.in_flight += match &body {
+            AdmittedBody::Checks(_, range) => range.len().max(1),
+            AdmittedBody::Command(..) => 1,
         };
         self.requests.push(AdmittedRequest { id, timeout, body });
         Ok(())

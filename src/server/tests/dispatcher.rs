@@ -86,12 +86,43 @@ async fn grant_that_is_not_durable_is_never_returned() {
 }
 
 #[tokio::test]
-async fn oversized_batch_is_rejected_without_counting() {
+async fn a_grant_that_is_not_durable_is_degraded_if_its_policy_fails_open() {
+    let (backend, dispatcher) = dispatcher(ServerLimits::default());
+    let checks = [single_check("open", "k")];
+    backend.in_doubt_slots.lock().insert(1);
+    // The fsync is too slow, the disk fails, and the quorum is lost.
+    for (synced, failed) in [(0, false), (0, true), (1, false)] {
+        backend.update_progress(|progress| (progress.synced, progress.failed) = (synced, failed));
+        let results = dispatcher.decide(&checks, CheckMode::Consume, Duration::from_millis(5));
+        let decision = results.await.remove(0).unwrap().decision(1);
+        assert!(decision.allowed && decision.is_degraded() && decision.grant.is_none());
+    }
+    assert_eq!(*backend.late_errors.lock(), 0);
+}
+
+#[tokio::test]
+async fn an_idle_node_decides_a_batch_that_exceeds_its_in_flight_limit() {
+    for (max_in_flight, policy) in [(10, "free"), (1, "deferred")] {
+        let (backend, dispatcher) = dispatcher(ServerLimits {
+            max_in_flight,
+            max_total_in_flight: max_in_flight,
+            ..ServerLimits::default()
+        });
+        backend.open_gate("k");
+        let checks = vec![single_check(policy, "k"); 11];
+        let results = dispatcher.decide(&checks, CheckMode::Consume, LONG).await;
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_full_node_rejects_a_batch_without_counting() {
     let (backend, dispatcher) = dispatcher(ServerLimits {
-        max_in_flight: 1,
+        max_total_in_flight: 1,
         ..ServerLimits::default()
     });
     let dispatcher = dispatcher.for_frontend(Frontend::Http);
+    let permit = dispatcher.admission().track_in_flight(1);
     let checks = [single_check("free", "k"), single_check("free", "k")];
     let results = dispatcher.decide(&checks, CheckMode::Consume, LONG).await;
     for result in results {
@@ -99,6 +130,7 @@ async fn oversized_batch_is_rejected_without_counting() {
     }
     assert!(backend.batches.lock().is_empty());
     assert_eq!(*backend.overloads.lock(), 1);
+    drop(permit);
     let samples = || {
         dispatcher
             .latencies(Frontend::Http)

@@ -9,7 +9,7 @@ use tokio::net::UdpSocket;
 
 use super::{TestClient, TestNode, advance_ms, check, code_of};
 use crate::cluster::peer::{PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};
-use crate::protocol::client::{MAX_BATCH_SIZE, Request, ResponseBody};
+use crate::protocol::client::{MAX_BATCH_SIZE, Request, RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::protocol::frame::encode;
 use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
@@ -50,6 +50,34 @@ async fn checks_above_the_in_flight_limit_get_a_retry_delay() {
             matches!(fourth.body, ResponseBody::Decisions(_)),
             "{fourth:?}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_stream_admits_exactly_its_window_however_the_checks_are_framed() {
+    let peek = |id, count| {
+        let mut request = check(id, &["free"; 2][..count]);
+        if let RequestBody::Check(checks) = request.body {
+            request.body = RequestBody::Peek(checks);
+        }
+        request
+    };
+    let small_checks: Vec<_> = (1..=5).map(|id| check(id, &["free"])).collect();
+    for (frames, admitted) in [
+        (small_checks, 4),
+        (vec![peek(1, 2), peek(2, 2), peek(3, 1)], 2),
+    ] {
+        let node = TestNode::start(ServerLimits {
+            max_in_flight: 4,
+            ..ServerLimits::default()
+        });
+        let mut client = node.client().await;
+        client.send_frames(&frames).await;
+        for _ in &frames {
+            let response = client.response().await;
+            let is_decided = matches!(response.body, ResponseBody::Decisions(_));
+            assert_eq!(is_decided, response.id <= admitted, "{response:?}");
+        }
     }
 }
 
