@@ -17,7 +17,7 @@ use crate::protocol::peer::{
 };
 use crate::transport::endpoint::{client_endpoint_from, peer_config};
 use crate::transport::tls::{Credentials, certificate_name};
-use crate::transport::{CertError, CloseCode, TransportError};
+use crate::transport::{CertError, CloseCode, TransportError, tls_alert};
 use crate::types::NodeId;
 
 /// Timeout per socket address. Allows for three consecutive lost packets on a slow path.
@@ -77,6 +77,16 @@ pub(crate) enum PeerDialError {
     },
     #[error("`{address}` now belongs to node {found}")]
     WrongNode { address: Address, found: NodeId },
+}
+
+impl PeerDialError {
+    /// The TLS alert with which either side aborted the handshake, if any.
+    pub(super) fn tls_alert(&self) -> Option<u64> {
+        match self {
+            Self::ConnectionFailed { source, .. } => tls_alert(source),
+            _ => None,
+        }
+    }
 }
 
 /// An outbound connection that has exchanged hellos.

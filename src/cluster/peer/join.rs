@@ -10,7 +10,9 @@ use crate::cluster::gossip::identity::{Address, MemberId};
 use crate::engine::clock;
 use crate::protocol::peer::{ConnectionKind, PeerRejection};
 use crate::transport::tls::Credentials;
-use crate::transport::{Backoff, CertError, CloseCode};
+use crate::transport::{
+    ALERT_CERT_EXPIRED, Backoff, CERT_EXPIRED_HINT, CertError, CloseCode, error_chain,
+};
 use crate::types::{BootCounter, NodeId, SLOT_COUNT};
 
 /// The identity that a new node will have.
@@ -43,6 +45,13 @@ pub(crate) enum JoinError {
         #[source]
         reason: PeerRejection,
     },
+    /// One side does not accept the other's certificate. Retrying will not help.
+    #[error("the TLS handshake with a seed failed; {advice}")]
+    Certificate {
+        advice: &'static str,
+        #[source]
+        cause: PeerDialError,
+    },
     #[error("no seed responded within {} s; check that the seeds are running and reachable", timeout.as_secs())]
     Unreachable {
         timeout: Duration,
@@ -71,6 +80,7 @@ pub(crate) async fn join(
     let identity = MemberId::new(joiner.node, joiner.address.clone(), joiner.boot);
     let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
     let started_at = clock::mono_now();
+    let mut warned = false;
     loop {
         let last = match try_seeds(&handshaker, seeds, &identity).await {
             Ok(joined) => return check_slot_count(joined),
@@ -82,10 +92,25 @@ pub(crate) async fn join(
             }
             Err(Some(error)) => error,
         };
+        if let Some(alert) = last.tls_alert() {
+            let advice = if alert == ALERT_CERT_EXPIRED {
+                CERT_EXPIRED_HINT
+            } else {
+                "check that this node's ca.pem and node certificate come from the cluster's \
+                 certificate authority, and that the seed's certificate covers its host name"
+            };
+            return Err(JoinError::Certificate {
+                advice,
+                cause: last,
+            });
+        }
         if clock::mono_now().since(started_at) >= timeout {
             return Err(JoinError::Unreachable { timeout, last });
         }
-        tracing::debug!(%last, "no seed has responded yet");
+        if !std::mem::replace(&mut warned, true) {
+            let cause = error_chain(&last);
+            tracing::warn!(cause, "no seed has responded yet; still trying");
+        }
         tokio::time::sleep(backoff.next_delay()).await;
     }
 }

@@ -5,12 +5,11 @@ use std::time::Duration;
 use super::{CLUSTER, TestNode, credentials, free_address, node_name};
 use crate::cluster::gossip::identity::Address;
 use crate::cluster::gossip::roster::{MemberStatus, Roster, RosterEntry};
-use crate::cluster::peer::dial::PeerDialError;
 use crate::cluster::peer::join::JoinError;
 use crate::cluster::peer::rejections::RejectionKind;
 use crate::cluster::peer::{JoiningNode, join};
-use crate::transport::Role;
 use crate::transport::certs::CertificateAuthority;
+use crate::transport::{Role, error_chain};
 use crate::types::{BootCounter, NodeId};
 
 fn joiner(id: u128) -> JoiningNode {
@@ -78,6 +77,8 @@ async fn a_rejected_join_fails_immediately_with_the_reason() {
     // A client certificate is never accepted.
     let client = credentials(&authority, Role::Client, "c");
     let joined = join(&seeds, &client, &joiner(3), Duration::ZERO).await;
+    assert!(joined.is_err(), "{joined:?}");
+    let joined = join(&[free_address()], &node, &joiner(3), Duration::ZERO).await;
     let Err(error @ JoinError::Unreachable { .. }) = joined else {
         panic!("{joined:?}");
     };
@@ -85,19 +86,27 @@ async fn a_rejected_join_fails_immediately_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_certificate_error_is_reported_in_preference_to_a_timeout() {
+async fn a_certificate_of_another_authority_fails_at_once_with_the_cause() {
     let one = TestNode::start(&CertificateAuthority::create("test").unwrap(), 1);
-    let other = CertificateAuthority::create("test").unwrap();
-    let seeds = [one.address.clone(), free_address()];
-    let node = credentials(&other, Role::Node, &node_name(2));
-    let joined = join(&seeds, &node, &joiner(2), Duration::ZERO).await;
-    let Err(JoinError::Unreachable { last, .. }) = joined else {
-        panic!("{joined:?}");
-    };
-    assert!(
-        matches!(last, PeerDialError::ConnectionFailed { .. }),
-        "{last:?}"
-    );
-    let message = last.to_string();
-    assert!(message.ends_with("at 127.0.0.1 failed"), "{message}");
+    // The other authority may have the same name, and another seed may be down.
+    for (name, silent_seed) in [("other", None), ("test", Some(free_address()))] {
+        let other = CertificateAuthority::create(name).unwrap();
+        let seeds: Vec<_> = [one.address.clone()]
+            .into_iter()
+            .chain(silent_seed)
+            .collect();
+        let node = credentials(&other, Role::Node, &node_name(2));
+        let joined = join(&seeds, &node, &joiner(2), Duration::from_secs(60)).await;
+        let Err(error @ JoinError::Certificate { .. }) = joined else {
+            panic!("{joined:?}");
+        };
+        let message = error_chain(&error);
+        for expected in [
+            "certificate authority",
+            "127.0.0.1",
+            "invalid peer certificate",
+        ] {
+            assert!(message.contains(expected), "{message}");
+        }
+    }
 }
