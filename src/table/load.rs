@@ -38,6 +38,10 @@ pub(crate) enum ReloadOutcome {
 
 /// A decoded row.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most rows are live, and boxing would cost an allocation for each"
+)]
 pub(super) enum LoadedRow {
     Expired,
     /// The key's counts were lost at this slot time.
