@@ -21,7 +21,7 @@ use tower_service::Service;
 use crate::api::{BoxFuture, Error, RateLimiter, Stopwatch};
 use crate::telemetry::LogThrottle;
 use crate::types::{
-    Decision, HeaderStyle, KeyError, Quota, QuotaUsage, RateLimitHeaders, ceil_seconds,
+    Decision, HeaderStyle, KeyError, Quota, QuotaUsage, RateLimitHeaders, Source, ceil_seconds,
 };
 
 /// The shortest `Retry-After`, which is also used when no retry time is known.
@@ -413,7 +413,7 @@ fn add_decision_headers(headers: &mut HeaderMap, policy: &str, decision: &Decisi
     if let Some(retry_after) = retry_after {
         add_retry_after(headers, retry_after);
     }
-    if decision.is_degraded() {
+    if let Source::Degraded | Source::Unlimited | Source::Blocked = decision.source {
         return;
     }
     let rate_limit = RateLimitHeaders {

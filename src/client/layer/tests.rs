@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::*;
 use crate::client::{Client, OnUnavailable};
-use crate::policy::{Limit, Policy};
+use crate::policy::{Limits, Policy};
 use crate::testing::Server;
 
 const API_KEY: HeaderKey = HeaderKey::new(HeaderName::from_static("x-api-key"));
@@ -47,7 +47,7 @@ trait TestService: Service<Request<()>, Response = Response<String>, Error = Inf
 impl<S: Service<Request<()>, Response = Response<String>, Error = Infallible>> TestService for S {}
 
 async fn start() -> (Server, Client) {
-    let policy = |limit: &str| Policy::new(limit.parse::<Limit>().unwrap());
+    let policy = |limit: &str| Policy::new(limit.parse::<Limits>().unwrap());
     let server = Server::start([("api", policy("2/min")), ("other", policy("1/min"))]).unwrap();
     let builder = server.client().timeout(Duration::from_secs(60));
     let client = builder.connect().await.unwrap();
@@ -95,6 +95,24 @@ async fn summary(service: &mut impl TestService, key: Option<&str>) -> [String; 
         header("ratelimit-policy"),
         retry_after,
     ]
+}
+
+#[tokio::test]
+async fn unlimited_and_blocked_keys_get_no_rate_limit_headers() {
+    let mut policy = Policy::new(Limits::BLOCKED);
+    policy.exact.insert("partner".into(), Limits::UNLIMITED);
+    let server = Server::start([("api", policy)]).unwrap();
+    let builder = server.client().timeout(Duration::from_secs(60));
+    let layer = RateLimitLayer::new(builder.connect().await.unwrap(), "api", API_KEY);
+    let mut service = layer.layer(CountingService::default());
+    assert_eq!(
+        summary(&mut service, Some("partner")).await,
+        ["200", "", "", ""]
+    );
+    assert_eq!(
+        summary(&mut service, Some("other")).await,
+        ["429", "", "", "_"]
+    );
 }
 
 #[tokio::test]

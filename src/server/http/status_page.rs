@@ -167,8 +167,7 @@ impl StatusFeed {
                 // The lookup fails for the entry that aggregates inline policies, which then shows
                 // no limits.
                 let limits = self.dispatcher.backend().limits(policy.name, "");
-                let limits = limits.iter().flat_map(Limits::as_slice);
-                policy.limits = limits.map(ToString::to_string).collect();
+                policy.limits = limits.iter().flat_map(Limits::to_strings).collect();
             }
             let json = serde_json::to_string(&view).ok()?;
             Some((json, current))

@@ -77,6 +77,14 @@ impl DescriptorOutcome {
     pub(super) fn decided(check: &GrpcCheck, result: &CheckResult) -> Self {
         let (GrpcPolicy::Named(policy) | GrpcPolicy::Inline { name: policy, .. }) = check.policy();
         let limit = match result {
+            Ok(decision) if decision.source == WireSource::Unlimited => return Self::unlimited(),
+            Ok(decision) if decision.source == WireSource::Blocked => {
+                return if decision.allowed {
+                    Self::allowed()
+                } else {
+                    Self::blocked()
+                };
+            }
             Ok(decision) => Some(DecidingLimit::new(policy, decision)),
             Err(error) => error.is_outage().then(|| DecidingLimit {
                 policy: policy.clone(),

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::client::Role;
+use crate::config::PolicyFile;
 use crate::policy::{Limit, Policy, PolicySet};
 use crate::protocol::error::WireError;
 use crate::testing::Server;
@@ -73,6 +74,30 @@ async fn throttle_replies_like_redis_cell() {
     assert_eq!(
         arguments.collect::<Vec<_>>(),
         ["-COSTABOVELIMIT", "-BADKEY"]
+    );
+}
+
+#[tokio::test]
+async fn addresses_are_grouped_and_can_be_unlimited_or_blocked() {
+    let policies = r#"
+        allow_request_limits = true
+        policy.api.limit = "2/min"
+        policy.api.override = { "10.0.0.0/8" = "unlimited", "2001:db8:bad::/48" = "blocked" }
+    "#;
+    let set = PolicyFile::parse("f", policies).unwrap().value;
+    let listen = "127.0.0.1:0".parse().unwrap();
+    let server = Server::start_with(&set, |options| options.resp.listen = Some(listen)).unwrap();
+    let mut stream = connect(&server).await;
+    for command in ["RATELIMIT api @\r\n", "CL.THROTTLE @ 1 2 60\r\n"] {
+        let input = [1, 2, 3].map(|host| command.replace('@', &format!("2001:db8::{host}")));
+        let replies = decisions(&mut stream, &input.concat(), 65).await;
+        assert_eq!(replies, ["0 2 1 -1", "0 2 0 -1", "1 2 0 later"]);
+    }
+    let blocked = decisions(&mut stream, "RATELIMIT api 2001:db8:bad::1\r\n", 60).await;
+    assert_eq!(blocked, ["1 0 0 later"]);
+    assert_eq!(
+        exchange(&mut stream, b"RATELIMIT api 10.1.2.3 3\r\n").await,
+        "*5\r\n:0\r\n:9007199254740991\r\n:9007199254740991\r\n:-1\r\n:0\r\n"
     );
 }
 

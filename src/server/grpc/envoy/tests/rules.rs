@@ -170,3 +170,26 @@ async fn the_sample_rules_count_an_ipv6_network_as_one_client() {
     )
     .await;
 }
+
+#[tokio::test]
+async fn unlimited_and_blocked_overrides_are_reported_like_such_rules() {
+    let overrides = r#"
+        [policy.two.override]
+        "192.0.2.0/24" = "unlimited"
+        "2001:db8:bad::/48" = "blocked"
+        [policy.five]
+        limit = "blocked"
+        shadow = true
+    "#;
+    let rules = &RULES[RULES.find("[[envoy]]").unwrap()..];
+    let node = TestNode::start(&format!("[policy.two]\nlimit = '2/hour'{overrides}{rules}")).await;
+    assert_steps(
+        &node,
+        &[
+            (&["remote_address=192.0.2.9"], 3, "OK: ok unlimited"),
+            (&["remote_address=2001:db8:bad::1"], 1, "OVER: over 0/0 DAY"),
+            (&["login=a"], 1, "OK: ok"),
+        ],
+    )
+    .await;
+}

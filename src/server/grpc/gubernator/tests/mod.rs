@@ -118,6 +118,15 @@ async fn hits_are_consumed_peeked_refunded_reset_and_drained() {
 }
 
 #[tokio::test]
+async fn the_addresses_of_an_ipv6_network_are_one_key() {
+    let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
+    let keys = ["2001:db8::1", "2001:db8::2", "2001:db8::3", "2001:db8:1::1"];
+    let responses = get_rate_limits(&node, keys.map(|key| request(key, 4, 0)).into()).await;
+    let responses: Vec<String> = responses.unwrap().iter().map(summarize).collect();
+    assert_eq!(responses, ["UNDER 6", "UNDER 2", "OVER 2", "UNDER 6"]);
+}
+
+#[tokio::test]
 async fn invalid_items_do_not_affect_the_others() {
     let node = TestNode::start(INLINE_LIMITS_ENABLED).await;
     let base = || request("k", 1, 0);
