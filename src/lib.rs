@@ -93,8 +93,8 @@ mod types;
 
 pub use api::{
     AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, ConnectError,
-    DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error, MAX_ATOMIC_CHECKS, RateLimiter, Reservation,
-    ReserveCall, Reserved, SettleError, WaitCall,
+    DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error, KeyCall, MAX_ATOMIC_CHECKS, RateLimiter,
+    Reservation, ReserveCall, Reserved, SettleError, Usage, WaitCall,
 };
 pub use client::{Client, ClientBuilder, OnUnavailable, RetryPolicy};
 #[cfg(feature = "server")]
@@ -103,7 +103,7 @@ pub use policy::{Limit, Limits, Policy, PolicySet};
 pub use protocol::error::{Outage, WireError};
 pub use transport::Role;
 pub use transport::tls::Credentials;
-pub use types::{Allowed, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, ReservationId, Source};
+pub use types::{Allowed, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Source};
 #[doc(hidden)]
 pub use types::{MonoTime, SlotTime};
 

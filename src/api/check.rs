@@ -66,11 +66,6 @@ impl<'a> Check<'a> {
         self.limits.as_ref()
     }
 
-    /// Returns whether both checks count against the same key under the same policy.
-    pub(super) fn has_same_target(&self, other: &Self) -> bool {
-        self.policy == other.policy && self.key == other.key && self.limits == other.limits
-    }
-
     /// Validates the policy name and the key, and returns them in wire form.
     pub(crate) fn target(&self) -> Result<PolicyKey<'a>, Error> {
         validate_key(self.key)?;
@@ -154,35 +149,6 @@ impl<'a> From<(&'a str, &'a str)> for Check<'a> {
 impl<'a> From<(&'a str, &'a str, u64)> for Check<'a> {
     fn from((policy, key, cost): (&'a str, &'a str, u64)) -> Self {
         Self::new(policy, key).cost(cost)
-    }
-}
-
-/// A [`Check`] that owns its strings, for work that outlives the caller's borrow.
-#[derive(Clone)]
-pub(super) struct OwnedCheck {
-    policy: String,
-    key: String,
-    cost: u64,
-    limits: Option<Limits>,
-}
-
-impl OwnedCheck {
-    pub(super) fn new(check: &Check<'_>) -> Self {
-        Self {
-            policy: check.policy.to_owned(),
-            key: check.key.to_owned(),
-            cost: check.cost,
-            limits: check.limits.clone(),
-        }
-    }
-
-    pub(super) fn as_check(&self) -> Check<'_> {
-        Check {
-            policy: &self.policy,
-            key: &self.key,
-            cost: self.cost,
-            limits: self.limits.clone(),
-        }
     }
 }
 

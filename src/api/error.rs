@@ -21,10 +21,8 @@ pub enum Error {
     InvalidKey(#[from] KeyError),
     /// The call was rejected locally and nothing was counted. Shed load, or retry shortly.
     ///
-    /// Usually [`max_pending`](crate::ClientBuilder::max_pending) calls are already waiting. This
-    /// is also returned if a key of a [`check_atomic`](crate::Client::check_atomic) had no free
-    /// reservation until the timeout, and, rarely, if the connections changed while the call was
-    /// choosing one.
+    /// Usually [`max_pending`](crate::ClientBuilder::max_pending) calls are already waiting. It is
+    /// also returned, rarely, if the connections changed while the call was choosing one.
     #[error("too many pending calls; try again later")]
     Overloaded,
     /// No response arrived in time.
@@ -49,8 +47,9 @@ pub enum Error {
     /// The request may have been counted.
     #[error("unexpected response; check that the client and node versions are compatible")]
     UnexpectedResponse,
-    /// One check of a [`check_atomic`](crate::Client::check_atomic) failed, and some permits could
-    /// not be rolled back with certainty.
+    /// One check of a [`check_all`](crate::Client::check_all) or
+    /// [`reserve_all`](crate::Client::reserve_all) failed, and some permits could not be
+    /// rolled back with certainty.
     #[error("an atomic check failed, and up to {permits} permits could not be rolled back")]
     RollbackIncomplete {
         /// The total number of permits that may remain counted.

@@ -1,27 +1,53 @@
 //! The public API that the network [`Client`](crate::Client) and the embedded `Limiter` share:
-//! the [`RateLimiter`] trait, call builders, reservations, atomic checks and errors.
+//! the [`RateLimiter`] trait, call builders, reservations, atomic checks and errors. The server's
+//! frontends use the same all-or-nothing implementation, in `group`.
 //!
 //! Everything public here is re-exported from the crate root.
 
 mod atomic;
+mod backend;
 mod check;
 mod error;
+mod group;
+mod handle;
+mod hints;
+mod key_call;
+mod outcome;
 mod rate_limiter;
 mod reservation;
+mod target;
+#[cfg(test)]
+mod tests;
+#[cfg(feature = "server")]
+mod token;
+mod usage;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
-pub(crate) use atomic::check_atomic;
-pub use atomic::{AtomicDecision, MAX_ATOMIC_CHECKS};
+pub use atomic::AtomicDecision;
+pub(crate) use atomic::check_all;
+pub(crate) use backend::KeyBackend;
 pub use check::Check;
 pub use error::{ConnectError, Error};
+pub use group::MAX_ATOMIC_CHECKS;
+pub(crate) use hints::DenialHints;
+pub use key_call::KeyCall;
 pub use rate_limiter::{CheckCall, CheckOptions, RateLimiter, WaitCall};
-pub(crate) use reservation::ReservationBackend;
 pub use reservation::{DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved, SettleError};
 use tokio::time::Instant;
+pub use usage::Usage;
+
+#[cfg(feature = "server")]
+pub(crate) use self::{
+    group::{check_groups, reserve_group},
+    handle::ReservationHandle,
+    outcome::{GroupDecision, GroupError, GroupOutcome},
+    token::TokenKey,
+    usage::read_usage,
+};
 
 /// The default timeout of a call. It is far more than a healthy node needs, yet short enough that
 /// callers do not pile up behind an unhealthy one.
@@ -76,24 +102,4 @@ pub(crate) async fn coop_yield() {
         Poll::Pending
     })
     .await;
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::future::FutureExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn coop_yield_yields_once_even_if_the_task_never_does() {
-        let mut yields = 0;
-        for _ in 0..300 {
-            let mut future = pin!(coop_yield());
-            if future.as_mut().now_or_never().is_none() {
-                yields += 1;
-                assert_eq!(future.now_or_never(), Some(()));
-            }
-        }
-        assert!(yields > 0);
-    }
 }

@@ -4,8 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::atomic::AtomicDecision;
 use super::check::Check;
 use super::error::Error;
+use super::usage::Usage;
 use super::{BoxFuture, Stopwatch};
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
@@ -16,13 +18,13 @@ const MIN_WAIT: Duration = Duration::from_millis(1);
 
 /// A rate limiter: a [`Client`](crate::Client), an embedded `Limiter`, or your own mock.
 ///
-/// The trait is dyn-compatible, and `Arc<dyn RateLimiter>` implements it too. Reservations and
-/// atomic checks are not part of it; test code that uses them against an in-memory `Limiter`.
+/// The trait is dyn-compatible, and `Arc<dyn RateLimiter>` implements it too. Reservations are
+/// not part of it; test code that uses them against an in-memory `Limiter`.
 ///
 /// ```
 /// use std::time::Duration;
 /// use distributed_rate_limiter::{
-///     BoxFuture, Check, CheckOptions, Decision, Error, Grant, RateLimiter,
+///     AtomicDecision, BoxFuture, Check, CheckOptions, Decision, Error, Grant, RateLimiter, Usage,
 /// };
 ///
 /// async fn may_upload(limiter: &impl RateLimiter, user: &str) -> Result<bool, Error> {
@@ -34,6 +36,13 @@ const MIN_WAIT: Duration = Duration::from_millis(1);
 /// impl RateLimiter for DenyAll {
 ///     fn decide(&self, _: Check<'_>, _: CheckOptions) -> BoxFuture<'_, Result<Decision, Error>> {
 ///         Box::pin(async { Ok(Decision::deny(10, Duration::from_secs(1))) })
+///     }
+///     fn check_all(&self, checks: Vec<Check<'_>>) -> BoxFuture<'_, Result<AtomicDecision, Error>> {
+///         let decisions = vec![Decision::deny(10, Duration::from_secs(1)); checks.len()];
+///         Box::pin(async { Ok(decisions.into()) })
+///     }
+///     fn usage(&self, _: &str, _: &str) -> BoxFuture<'_, Result<Vec<Usage>, Error>> {
+///         Box::pin(async { Ok(Vec::new()) })
 ///     }
 ///     fn refund(&self, _: &str, _: &str, _: Grant) -> BoxFuture<'_, Result<u64, Error>> {
 ///         Box::pin(async { Ok(0) })
@@ -56,6 +65,19 @@ pub trait RateLimiter: Send + Sync {
         check: Check<'a>,
         options: CheckOptions,
     ) -> BoxFuture<'a, Result<Decision, Error>>;
+
+    /// Counts all of the checks or none. See [`Client::check_all`](crate::Client::check_all).
+    fn check_all<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>>;
+
+    /// Reads a key's usage of each limit. See [`Client::usage`](crate::Client::usage).
+    fn usage<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>>;
 
     /// Refunds a grant. See [`Client::refund`](crate::Client::refund).
     fn refund<'a>(
@@ -123,6 +145,21 @@ impl<L: RateLimiter + ?Sized> RateLimiter for Arc<L> {
         options: CheckOptions,
     ) -> BoxFuture<'a, Result<Decision, Error>> {
         L::decide(self, check, options)
+    }
+
+    fn check_all<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
+        L::check_all(self, checks)
+    }
+
+    fn usage<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>> {
+        L::usage(self, policy, key)
     }
 
     fn refund<'a>(
@@ -296,6 +333,14 @@ mod tests {
         ) -> BoxFuture<'_, Result<Decision, Error>> {
             self.calls.lock().push((check.permits(), options));
             Box::pin(std::future::ready(self.results.lock().next().unwrap()))
+        }
+
+        fn check_all(&self, _: Vec<Check<'_>>) -> BoxFuture<'_, Result<AtomicDecision, Error>> {
+            unreachable!()
+        }
+
+        fn usage(&self, _: &str, _: &str) -> BoxFuture<'_, Result<Vec<Usage>, Error>> {
+            unreachable!()
         }
 
         fn refund(&self, _: &str, _: &str, _: Grant) -> BoxFuture<'_, Result<u64, Error>> {

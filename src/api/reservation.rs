@@ -5,171 +5,119 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Fuse, FusedFuture, FutureExt};
-use tokio::runtime::Handle;
+use futures_util::future::FutureExt;
 use tokio::task::coop::unconstrained;
 
-use super::check::{Check, OwnedCheck};
+use super::BoxFuture;
+use super::atomic::{AtomicDecision, to_requests};
+use super::backend::{KeyBackend, SharedBackend};
+use super::check::Check;
 use super::error::Error;
-use super::{BoxFuture, DEFAULT_TIMEOUT};
+use super::group::reserve_group;
+use super::handle::ReservationHandle;
+use crate::policy::Limits;
 use crate::protocol::error::WireError;
-use crate::types::{Decision, ReservationId};
+use crate::types::Decision;
 
 /// The default of [`ReserveCall::ttl`].
 pub const DEFAULT_RESERVATION_TTL: Duration = Duration::from_secs(60);
 
-/// The operations on which reservations and atomic checks are built.
-///
-/// The provided methods suit the embedded limiter; the network client overrides them.
-pub(crate) trait ReservationBackend: Send + Sync + 'static {
-    /// Reserves the cost of `check`. Returns an id if permits were counted.
-    fn reserve<'a>(
-        &'a self,
-        check: &'a Check<'a>,
-        ttl: Duration,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<(Decision, Option<ReservationId>), Error>>;
-
-    fn settle<'a>(
-        &'a self,
-        check: &'a Check<'a>,
-        id: ReservationId,
-        actual: u64,
-    ) -> BoxFuture<'a, Result<(), Error>>;
-
-    fn cancel<'a>(
-        &'a self,
-        check: &'a Check<'a>,
-        id: ReservationId,
-    ) -> BoxFuture<'a, Result<(), Error>>;
-
-    /// Settles a reservation at its estimate without waiting for the result. No count changes, so
-    /// a failure only leaves the reservation open until it expires.
-    fn confirm(&self, check: &Check<'_>, id: ReservationId) {
-        // In process, the first poll applies the change and the rest only awaits durability.
-        drop(self.settle(check, id, check.permits()).now_or_never());
-    }
-
-    /// Returns the timeout of a call.
-    fn timeout(&self) -> Duration {
-        DEFAULT_TIMEOUT
-    }
-
-    /// Replaces an error with a degraded decision, if the limiter is configured to.
-    fn fallback(&self, error: Error) -> Result<Decision, Error> {
-        Err(error)
-    }
-
-    /// Returns a cached denial that applies to `check`.
-    fn cached_denial(&self, _check: &Check<'_>) -> Option<Decision> {
-        None
-    }
-
-    /// Runs clean-up work in the background. Dropping it instead is safe: permits stay counted.
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(task);
-        }
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(async move { tokio::time::sleep(duration).await })
-    }
-}
-
-/// A reservation request that runs when awaited. See [`Client::reserve`](crate::Client::reserve).
+/// A reservation request that runs when awaited. See [`Client::reserve`](crate::Client::reserve)
+/// and [`Client::reserve_all`](crate::Client::reserve_all).
 ///
 /// # Cancel safety
 /// If the future is dropped after its first poll, the request completes in the background and any
 /// permits that it reserved are refunded.
 #[derive(Clone)]
 #[must_use = "nothing is reserved unless this is awaited"]
-pub struct ReserveCall<'a> {
-    backend: Arc<dyn ReservationBackend>,
-    check: Check<'a>,
+pub struct ReserveCall<'a, D = Decision> {
+    backend: SharedBackend<Error>,
+    timeout: Duration,
+    checks: Vec<Check<'a>>,
     ttl: Duration,
+    id: Option<&'a str>,
+    to_decision: fn(AtomicDecision) -> D,
 }
 
 impl<'a> ReserveCall<'a> {
-    pub(crate) fn new(backend: Arc<dyn ReservationBackend>, check: Check<'a>) -> Self {
-        Self {
-            backend,
-            check,
-            ttl: DEFAULT_RESERVATION_TTL,
-        }
+    pub(crate) fn one(backend: SharedBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
+        Self::new(backend, timeout, vec![check], |all| all.decisions[0])
     }
 
-    /// Sets how long the reservation stays open. After that, the estimate stays counted in full.
-    /// The default is [`DEFAULT_RESERVATION_TTL`], and the limiter caps it at one day.
-    pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = ttl;
+    /// Uses an inline policy. See [`Check::limits`].
+    pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
+        self.checks[0] = self.checks[0].clone().limits(limits);
         self
     }
 }
 
-impl<'a> IntoFuture for ReserveCall<'a> {
-    type Output = Result<Reserved, Error>;
+impl<'a, D> ReserveCall<'a, D> {
+    pub(crate) const fn new(
+        backend: SharedBackend<Error>,
+        timeout: Duration,
+        checks: Vec<Check<'a>>,
+        to_decision: fn(AtomicDecision) -> D,
+    ) -> Self {
+        Self {
+            backend,
+            timeout,
+            checks,
+            ttl: DEFAULT_RESERVATION_TTL,
+            id: None,
+            to_decision,
+        }
+    }
+
+    /// Sets how long the reservation stays open unless it is [renewed](Reservation::renew). After
+    /// that, the estimate stays counted in full. The default is [`DEFAULT_RESERVATION_TTL`], and
+    /// the limiter caps it at one day.
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Makes the request idempotent. While a reservation with the same id and the same checks is
+    /// open, the call returns that reservation and counts nothing more. Use an id that is unique to
+    /// the work, such as that of a job.
+    ///
+    /// Such a reservation stays open when it is dropped, because a retry may hold it too.
+    pub const fn id(mut self, id: &'a str) -> Self {
+        self.id = Some(id);
+        self
+    }
+}
+
+impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
+    type Output = Result<Reserved<D>, Error>;
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let check = OwnedCheck::new(&self.check);
-            let request = reserve(Arc::clone(&self.backend), check, self.ttl);
-            let mut guard = CancelOnDrop {
-                backend: self.backend,
-                request: request.boxed().fuse(),
-            };
-            (&mut guard.request).await
+            let requests = to_requests(&self.checks)?;
+            let backend = Arc::clone(&self.backend);
+            let (outcome, handle) =
+                reserve_group(backend, &requests, self.ttl, self.id, self.timeout).await;
+            let decision = AtomicDecision::from_outcome(outcome, &self.checks)?;
+            let estimates = || Completion::Settle(self.checks.iter().map(Check::permits).collect());
+            Ok(Reserved {
+                decision: (self.to_decision)(decision),
+                reservation: handle.map(|handle| Reservation {
+                    backend: Arc::clone(&self.backend),
+                    timeout: self.timeout,
+                    handle,
+                    on_drop: self.id.is_none().then(estimates),
+                }),
+            })
         })
     }
 }
 
-impl fmt::Debug for ReserveCall<'_> {
+impl<D> fmt::Debug for ReserveCall<'_, D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ReserveCall")
-            .field("check", &self.check)
+            .field("checks", &self.checks)
             .field("ttl", &self.ttl)
             .finish_non_exhaustive()
-    }
-}
-
-async fn reserve(
-    backend: Arc<dyn ReservationBackend>,
-    check: OwnedCheck,
-    ttl: Duration,
-) -> Result<Reserved, Error> {
-    let timeout = backend.timeout();
-    let (decision, id) = match backend.reserve(&check.as_check(), ttl, timeout).await {
-        Ok(reserved) => reserved,
-        Err(error) => (backend.fallback(error)?, None),
-    };
-    let on_drop = Completion::Settle(check.as_check().permits());
-    Ok(Reserved {
-        decision,
-        reservation: id.map(|id| Reservation::new(backend, check, id, on_drop)),
-    })
-}
-
-/// Finishes an abandoned reserve request in the background and cancels what it reserved.
-struct CancelOnDrop {
-    backend: Arc<dyn ReservationBackend>,
-    request: Fuse<BoxFuture<'static, Result<Reserved, Error>>>,
-}
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        if self.request.is_terminated() {
-            return;
-        }
-        let request = std::mem::replace(&mut self.request, Fuse::terminated());
-        self.backend.spawn(Box::pin(async move {
-            if let Ok(reserved) = request.await
-                && let Some(mut reservation) = reserved.reservation
-            {
-                // Dropping the reservation sends the cancellation.
-                reservation.on_drop = Some(Completion::Cancel);
-            }
-        }));
     }
 }
 
@@ -177,68 +125,80 @@ impl Drop for CancelOnDrop {
 #[derive(Debug)]
 #[must_use = "a denial is not an error: test `decision.allowed`"]
 #[non_exhaustive]
-pub struct Reserved {
-    /// Whether the work may proceed.
-    pub decision: Decision,
-    /// The reservation to settle or cancel, or `None` if nothing was counted.
+pub struct Reserved<D = Decision> {
+    /// Whether the work may proceed: a [`Decision`], or for several checks an [`AtomicDecision`].
+    pub decision: D,
+    /// The reservation to settle or cancel, or `None` if the request was denied.
     ///
-    /// `None` does not imply a denial: a policy in shadow mode and
-    /// [`OnUnavailable::Allow`](crate::OnUnavailable::Allow) both allow work without counting it.
+    /// Work that is allowed without being counted, as in shadow mode or during an outage, gets a
+    /// reservation too. Closing that one does nothing.
     pub reservation: Option<Reservation>,
 }
 
 /// How a reservation is closed.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Completion {
-    /// Count this many permits.
-    Settle(u64),
+#[derive(Debug, Clone)]
+enum Completion {
+    /// Count these permits, one number per check.
+    Settle(Vec<u64>),
     Cancel,
 }
 
-/// An open reservation.
+impl Completion {
+    async fn send(
+        &self,
+        backend: &dyn KeyBackend<Error>,
+        handle: &ReservationHandle,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        match self {
+            Self::Settle(costs) => handle.settle(backend, costs, timeout).await,
+            Self::Cancel => handle.cancel(backend, timeout).await,
+        }
+    }
+}
+
+/// An open reservation, of one check or several.
 ///
-/// If it is dropped, or its time to live expires, the estimate stays counted in full.
+/// If it is dropped, or its time to live expires, the estimates stay counted in full.
 ///
-/// The limiter applies only the first settlement or cancellation that reaches it, so it is safe to
-/// retry after any error. If the reservation is dropped after an attempt that failed or was
-/// interrupted, that attempt is repeated once in the background.
+/// For each key, the limiter applies only the first settlement or cancellation that reaches it, so
+/// it is safe to retry after any error. If the reservation is dropped after an attempt that failed
+/// or was interrupted, that attempt is repeated once in the background.
 #[must_use = "settle or cancel the reservation, or its estimate stays counted in full"]
 pub struct Reservation {
-    backend: Arc<dyn ReservationBackend>,
-    check: OwnedCheck,
-    id: ReservationId,
-    /// What to send when dropped; `None` once the reservation is closed.
+    backend: SharedBackend<Error>,
+    timeout: Duration,
+    handle: ReservationHandle,
+    /// What to send when dropped.
     on_drop: Option<Completion>,
 }
 
 impl Reservation {
-    pub(super) fn new(
-        backend: Arc<dyn ReservationBackend>,
-        check: OwnedCheck,
-        id: ReservationId,
-        on_drop: Completion,
-    ) -> Self {
-        Self {
-            backend,
-            check,
-            id,
-            on_drop: Some(on_drop),
-        }
-    }
-
-    /// Returns the reservation's id.
-    pub const fn id(&self) -> ReservationId {
-        self.id
-    }
-
     /// Replaces the estimate with the actual cost. Unused permits are refunded, and any excess is
     /// counted even if it takes the key over its limit.
     ///
     /// # Errors
     /// The [`SettleError`] hands the reservation back for a retry, unless the cause is
-    /// [`WireError::UnknownReservation`]: it has expired, or an earlier attempt has closed it.
+    /// [`WireError::UnknownReservation`]: it has expired, or an earlier attempt has closed it. A
+    /// reservation of several checks needs [`Reservation::settle_all`].
     pub async fn settle(self, actual: u64) -> Result<(), SettleError> {
-        self.complete(Completion::Settle(actual)).await
+        self.settle_all([actual]).await
+    }
+
+    /// Like [`Reservation::settle`], with one actual cost per check, in the order of the checks.
+    ///
+    /// # Errors
+    /// The same as for [`Reservation::settle`]. After an error some keys may be settled already,
+    /// and a retry settles the others. The wrong number of costs is [`WireError::Malformed`].
+    pub async fn settle_all(self, costs: impl Into<Vec<u64>>) -> Result<(), SettleError> {
+        let costs = costs.into();
+        if let Err(error) = self.handle.validate_costs(&costs) {
+            return Err(SettleError {
+                error: error.into(),
+                reservation: Some(Box::new(self)),
+            });
+        }
+        self.complete(Completion::Settle(costs)).await
     }
 
     /// Refunds the whole estimate, because the work was not done.
@@ -249,9 +209,17 @@ impl Reservation {
         self.complete(Completion::Cancel).await
     }
 
+    /// Restarts the [time to live](ReserveCall::ttl), for work that takes longer than that.
+    ///
+    /// # Errors
+    /// [`WireError::UnknownReservation`] if the reservation of any key has expired or been closed.
+    pub async fn renew(&self) -> Result<(), Error> {
+        self.handle.renew(&*self.backend, self.timeout).await
+    }
+
     async fn complete(mut self, completion: Completion) -> Result<(), SettleError> {
-        self.on_drop = Some(completion);
-        let result = send_completion(&*self.backend, &self.check, self.id, completion).await;
+        let completion = self.on_drop.insert(completion);
+        let result = (completion.send(&*self.backend, &self.handle, self.timeout)).await;
         if let Ok(()) | Err(Error::Refused(WireError::UnknownReservation)) = result {
             self.on_drop = None;
         }
@@ -261,31 +229,41 @@ impl Reservation {
         })
     }
 
-    /// Keeps the estimate counted and closes the reservation without waiting.
-    pub(super) fn confirm(mut self) {
-        self.on_drop = None;
-        self.backend.confirm(&self.check.as_check(), self.id);
+    /// Takes over a reservation that was made elsewhere. It stays open when dropped.
+    #[cfg(feature = "server")]
+    pub(crate) const fn from_handle(
+        backend: SharedBackend<Error>,
+        timeout: Duration,
+        handle: ReservationHandle,
+    ) -> Self {
+        Self {
+            backend,
+            timeout,
+            handle,
+            on_drop: None,
+        }
     }
 
-    /// Cancels the reservation without retrying on failure. Returns whether that succeeded.
-    pub(super) async fn cancel_once(mut self) -> bool {
-        let result = self.backend.cancel(&self.check.as_check(), self.id).await;
+    /// Leaves the reservation open, for whoever gets the handle.
+    #[cfg(feature = "server")]
+    pub(crate) fn into_handle(mut self) -> ReservationHandle {
         self.on_drop = None;
-        result.is_ok()
+        self.handle.clone()
     }
 }
 
 impl Drop for Reservation {
-    /// Closes the reservation rather than letting it expire, because a key may only have a few
+    /// Closes the reservation rather than letting it expire, because a key can have only so many
     /// open at a time.
     fn drop(&mut self) {
-        let Some(completion) = self.on_drop else {
+        let Some(completion) = self.on_drop.take() else {
             return;
         };
-        let (backend, check, id) = (Arc::clone(&self.backend), self.check.clone(), self.id);
+        let (backend, handle) = (Arc::clone(&self.backend), self.handle.clone());
+        let timeout = self.timeout;
         // `unconstrained`, because the current task may have exhausted its budget.
         let mut task = Box::pin(unconstrained(async move {
-            if let Err(error) = send_completion(&*backend, &check, id, completion).await {
+            if let Err(error) = completion.send(&*backend, &handle, timeout).await {
                 tracing::debug!(%error, "cannot close a dropped reservation; it will expire");
             }
         }));
@@ -299,22 +277,8 @@ impl Drop for Reservation {
 impl fmt::Debug for Reservation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reservation")
-            .field("check", &self.check.as_check())
-            .field("id", &self.id)
+            .field("policies", &self.handle)
             .finish_non_exhaustive()
-    }
-}
-
-async fn send_completion(
-    backend: &dyn ReservationBackend,
-    check: &OwnedCheck,
-    id: ReservationId,
-    completion: Completion,
-) -> Result<(), Error> {
-    let check = check.as_check();
-    match completion {
-        Completion::Settle(actual) => backend.settle(&check, id, actual).await,
-        Completion::Cancel => backend.cancel(&check, id).await,
     }
 }
 

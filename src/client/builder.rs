@@ -136,9 +136,8 @@ impl ClientBuilder {
     /// the cache. The default is [`DEFAULT_DENIAL_CACHE_SIZE`].
     ///
     /// Until a denial's `retry_after` has passed, checks and reservations of that key with the same
-    /// or a higher cost are denied locally, with [`Source::Cached`](crate::Source::Cached). They
-    /// report the remaining time of the original denial, so a higher cost may have to wait longer
-    /// than reported. Peeks and inline policies bypass the cache.
+    /// cost are denied locally, with [`Source::Cached`](crate::Source::Cached) and the remaining
+    /// retry time. Peeks, inline policies and reservations with an id bypass the cache.
     ///
     /// A refund, settlement or reset through this client drops the key's entry, and a policy change
     /// clears the cache within a second. Refunds and resets by others take effect within ten
@@ -232,9 +231,7 @@ impl ClientBuilder {
         let denials = Arc::new(DenialCache::new(self.denial_cache_size));
         let router = ClientRouter::new(Arc::clone(&context), self.routing, Arc::clone(&denials));
         router.start(session);
-        if self.routing != Routing::Seeds {
-            context.tasks.spawn(watch_routes(Arc::clone(&router)));
-        }
+        context.tasks.spawn(watch_routes(Arc::clone(&router)));
         Client {
             driver: Arc::new(CallDriver::new(router, denials)),
             options: self.options,

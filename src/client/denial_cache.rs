@@ -1,8 +1,8 @@
 //! A cache of denials, so that a key that is over its limit does not reach the server.
 //!
-//! A denial of cost `c` holds for every cost of at least `c` until its `retry_after` has passed.
-//! That time is measured from the start of the call, which precedes the node's decision, so a
-//! cached denial never outlives the real one.
+//! A denial answers only checks of the same cost: a higher one has a later retry time, or can never
+//! be granted. It holds until its `retry_after` has passed. That time is measured from the start of
+//! the call, which precedes the node's decision, so a cached denial never outlives the real one.
 //!
 //! A denial can end early if permits are refunded or the policies change. This client's own
 //! refunds, settlements and resets invalidate the key, and a policy change clears the cache.
@@ -85,7 +85,7 @@ impl DenialCache {
             entries.remove(&id);
             return None;
         }
-        (self.active.load(Ordering::SeqCst) && cost >= denial.cost).then(|| Decision {
+        (self.active.load(Ordering::SeqCst) && cost == denial.cost).then(|| Decision {
             window: denial.window,
             reset_after: denial.reset_at.saturating_sub(now),
             retry_after: denial.retry_at.saturating_sub(now),
@@ -213,7 +213,7 @@ mod tests {
         assert_eq!(cache.get(7, 5, MS * 120), Some(expected));
         for (id, cost, now_ms, expected) in [
             (7, 4, 120, None),
-            (7, 6, 120, Some(30)),
+            (7, 6, 120, None),
             (8, 5, 120, None),
             (7, 5, 149, Some(1)),
             (7, 5, 150, None),
@@ -386,7 +386,7 @@ mod tests {
                         prop_assert!(!cached.allowed && cached.source == Source::Cached);
                         let is_justified = model.iter().any(|real| {
                             real.id == id
-                                && real.cost <= cost
+                                && real.cost == cost
                                 && real.arrival_step <= n
                                 && !real.invalidated
                                 && real.started_at + MS * real.retry_ms == now + cached.retry_after
@@ -430,7 +430,7 @@ mod tests {
             for id in 0..8 {
                 let latest = denials.iter().rev().find(|denial| denial.0 == id);
                 for cost in 1..5 {
-                    let expected = latest.filter(|denial| denial.1 <= cost);
+                    let expected = latest.filter(|denial| denial.1 == cost);
                     let expected = expected.map(|denial| u128::from(denial.2));
                     prop_assert_eq!(retry_ms(&cache, id, cost, 1), expected);
                 }

@@ -17,9 +17,12 @@ use super::options::{CallOptions, RetryPolicy};
 use super::retry::{RequestClass, RetryState};
 use super::router::ClientRouter;
 use super::topology::{KeyRoute, SendParams};
-use crate::api::{Check, Error, coop_yield};
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
-use crate::types::{Decision, ReservationId};
+use crate::api::{Check, DenialHints, Error, coop_yield};
+use crate::protocol::batch::CheckKind;
+use crate::protocol::client::{
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
+};
+use crate::types::Decision;
 
 /// The number of frames of one batch that may be outstanding at one node. It keeps the node busy
 /// while bounding the memory of a very long batch.
@@ -30,6 +33,7 @@ const MAX_BATCH_FRAMES_IN_FLIGHT: usize = 8;
 pub(super) struct CallDriver {
     router: Arc<ClientRouter>,
     denials: Arc<DenialCache>,
+    denial_hints: DenialHints,
     logged_closed: AtomicBool,
 }
 
@@ -42,10 +46,11 @@ struct BatchEntry<'a> {
 }
 
 impl CallDriver {
-    pub(super) const fn new(router: Arc<ClientRouter>, denials: Arc<DenialCache>) -> Self {
+    pub(super) fn new(router: Arc<ClientRouter>, denials: Arc<DenialCache>) -> Self {
         Self {
             router,
             denials,
+            denial_hints: DenialHints::default(),
             logged_closed: AtomicBool::new(false),
         }
     }
@@ -58,8 +63,14 @@ impl CallDriver {
         self.router.context().clock.now()
     }
 
-    fn route(&self, check: &Check<'_>) -> Option<KeyRoute> {
-        self.router.topology().route(check.policy(), check.key())
+    pub(super) const fn denial_hints(&self) -> &DenialHints {
+        &self.denial_hints
+    }
+
+    fn route(&self, target: &PolicyKey<'_>) -> Option<KeyRoute> {
+        self.router
+            .topology()
+            .route(target.policy.name(), target.key)
     }
 
     /// Decides a single check, which may share its frame with those of other callers.
@@ -68,8 +79,10 @@ impl CallDriver {
         check: &Check<'_>,
         options: CallOptions,
     ) -> Result<Decision, Error> {
-        let (route, now) = (self.route(check), self.now());
-        if let Some(denial) = self.lookup_denial(check, route, now) {
+        let route = self.router.topology().route(check.policy(), check.key());
+        let id = cacheable_id(route, check.inline_limits().is_some());
+        let (cost, now) = (check.permits(), self.now());
+        if let Some(denial) = self.lookup_denial(id, cost, now) {
             coop_yield().await;
             return Ok(denial);
         }
@@ -81,67 +94,57 @@ impl CallDriver {
             self.enqueue(Payload::Check(encoded), params)
         });
         match reply.await? {
-            Reply::Decision(decision) => Ok(self.record_decision(check, route, now, decision)),
+            Reply::Decision(decision) => Ok(self.record_decision(id, cost, now, decision)),
             Reply::Body(_) => Err(Error::UnexpectedResponse),
         }
     }
 
-    /// Reserves the cost of `check`, unless a cached denial applies.
-    pub(super) async fn reserve(
+    /// Executes a command on one key.
+    pub(super) async fn execute(
         &self,
-        check: &Check<'_>,
-        ttl: Duration,
-        timeout: Duration,
-    ) -> Result<(Decision, Option<ReservationId>), Error> {
-        let (route, now) = (self.route(check), self.now());
-        if let Some(denial) = self.lookup_denial(check, route, now) {
-            coop_yield().await;
-            return Ok((denial, None));
-        }
-        let body = RequestBody::Reserve {
-            check: check.to_request()?,
-            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
-            id: rand::random(),
-            idempotency_key: None,
-        };
-        let response = self.command(RequestClass::AtMostOnce, route, &body, timeout);
-        let ResponseBody::Reserved {
-            decision,
-            reservation,
-        } = response.await?
-        else {
-            return Err(Error::UnexpectedResponse);
-        };
-        let decision = self.record_decision(check, route, now, decision);
-        Ok((decision, reservation.map(ReservationId)))
-    }
-
-    /// Sends a request that may return permits to the key of `check`: a refund, reset, settlement
-    /// or cancellation.
-    pub(super) async fn return_permits(
-        &self,
-        check: &Check<'_>,
         body: &RequestBody<'_>,
-        timeout: Duration,
+        options: CallOptions,
     ) -> Result<ResponseBody, Error> {
-        let route = self.route(check);
-        let _invalidation = route.map(|route| DenialInvalidation::begin(self, route.denial_id));
-        self.command(RequestClass::Refund, route, body, timeout)
-            .await
-    }
-
-    /// Queues a request for the key of `check` once, without waiting for the response.
-    pub(super) fn send_detached(
-        &self,
-        check: &Check<'_>,
-        body: &RequestBody<'_>,
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        let slot = self.route(check).map(|route| route.slot);
-        let retry = RetryState::new(RequestClass::Refund, slot, self.now(), timeout);
-        let request = EncodedRequest::command(body)?;
-        self.enqueue(Payload::Request(&request), retry.params())
-            .map(PendingResponse::detach)
+        let route = body.command_target().and_then(|target| self.route(target));
+        let timeout = options.timeout;
+        match body {
+            RequestBody::Reserve {
+                check,
+                idempotency_key,
+                ..
+            } => {
+                let (id, now) = (cacheable_id(route, is_inline(check)), self.now());
+                // A repeated request is allowed even if the key is over its limit by now.
+                if idempotency_key.is_none()
+                    && let Some(denial) = self.lookup_denial(id, check.cost, now)
+                {
+                    coop_yield().await;
+                    return Ok(ResponseBody::Reserved {
+                        decision: WireDecision::from(&denial),
+                        reservation: None,
+                    });
+                }
+                let response = self
+                    .command(check_class(options), route, body, timeout)
+                    .await?;
+                if let (ResponseBody::Reserved { decision, .. }, Some(id)) = (&response, id) {
+                    let decision = decision.decision(check.cost);
+                    self.denials.insert(id, check.cost, now, &decision);
+                }
+                Ok(response)
+            }
+            RequestBody::Usage { .. } | RequestBody::Renew { .. } => {
+                self.command(RequestClass::Repeatable, route, body, timeout)
+                    .await
+            }
+            // The others may return permits.
+            _ => {
+                let _invalidation =
+                    route.map(|route| DenialInvalidation::begin(self, route.denial_id));
+                self.command(RequestClass::Refund, route, body, timeout)
+                    .await
+            }
+        }
     }
 
     async fn command(
@@ -212,46 +215,49 @@ impl CallDriver {
         retry.on_failure(failure, self.now(), jitter)
     }
 
-    /// Decides independent checks, or peeks at them, and returns the results in the same order.
+    /// Decides independent checks, or peeks at them, and returns the results in the same order. A
+    /// check that failed validation keeps its error.
     pub(super) async fn batch(
         &self,
-        checks: &[Check<'_>],
-        peek: bool,
+        checks: Vec<Result<CheckRequest<'_>, Error>>,
+        kind: CheckKind,
         options: CallOptions,
     ) -> Vec<Result<Decision, Error>> {
-        let now = self.now();
+        let (peek, now) = (kind == CheckKind::Peek, self.now());
         coop_yield().await;
-        let routes: Vec<_> = checks.iter().map(|check| self.route(check)).collect();
         let mut results = vec![None; checks.len()];
+        // The cache id and the cost of each check that is sent.
+        let mut sent = vec![(None, 0); checks.len()];
         let mut entries = Vec::with_capacity(checks.len());
-        for (index, (check, &route)) in checks.iter().zip(&routes).enumerate() {
-            if !peek && let Some(denial) = self.lookup_denial(check, route, now) {
+        for (index, check) in checks.into_iter().enumerate() {
+            let request = match check {
+                Ok(request) => request,
+                Err(error) => {
+                    results[index] = Some(Err(error));
+                    continue;
+                }
+            };
+            let route = self.route(&request.target);
+            let id = cacheable_id(route, is_inline(&request)).filter(|_| !peek);
+            if let Some(denial) = self.lookup_denial(id, request.cost, now) {
                 results[index] = Some(Ok(denial));
                 continue;
             }
+            sent[index] = (id, request.cost);
             let slot = route.map(|route| route.slot);
-            match check.to_request() {
-                Ok(request) => entries.push(BatchEntry {
-                    index,
-                    request,
-                    retry: RetryState::new(check_class(options), slot, now, options.timeout),
-                }),
-                Err(error) => results[index] = Some(Err(error)),
-            }
+            entries.push(BatchEntry {
+                index,
+                request,
+                retry: RetryState::new(check_class(options), slot, now, options.timeout),
+            });
         }
 
         // Each node's share is retried separately, so that a slow node does not delay the others.
         let shares = self.group_by_node(entries);
         let shares = join_all(shares.map(|share| self.run_batch_share(share, peek))).await;
         for (index, result) in shares.into_iter().flatten() {
-            let check = &checks[index];
-            results[index] = Some(result.map(|decision| {
-                if peek {
-                    decision.decision(check.permits())
-                } else {
-                    self.record_decision(check, routes[index], now, decision)
-                }
-            }));
+            let (id, cost) = sent[index];
+            results[index] = Some(result.map(|wire| self.record_decision(id, cost, now, wire)));
         }
         let results = results.into_iter();
         results
@@ -363,33 +369,21 @@ impl CallDriver {
         entries.into_iter().zip(outcomes)
     }
 
-    /// Returns the cached denial that applies to `check`.
-    pub(super) fn cached_denial(&self, check: &Check<'_>) -> Option<Decision> {
-        self.lookup_denial(check, self.route(check), self.now())
-    }
-
-    fn lookup_denial(
-        &self,
-        check: &Check<'_>,
-        route: Option<KeyRoute>,
-        now: Duration,
-    ) -> Option<Decision> {
-        self.denials
-            .get(cacheable_id(check, route)?, check.permits(), now)
+    fn lookup_denial(&self, id: Option<DenialId>, cost: u64, now: Duration) -> Option<Decision> {
+        self.denials.get(id?, cost, now)
     }
 
     /// Converts a node's decision, and caches it if it is a denial.
     fn record_decision(
         &self,
-        check: &Check<'_>,
-        route: Option<KeyRoute>,
+        id: Option<DenialId>,
+        cost: u64,
         started_at: Duration,
         decision: WireDecision,
     ) -> Decision {
-        let decision = decision.decision(check.permits());
-        if let Some(id) = cacheable_id(check, route) {
-            self.denials
-                .insert(id, check.permits(), started_at, &decision);
+        let decision = decision.decision(cost);
+        if let Some(id) = id {
+            self.denials.insert(id, cost, started_at, &decision);
         }
         decision
     }
@@ -421,9 +415,12 @@ const fn check_class(options: CallOptions) -> RequestClass {
 
 /// Returns the check's key in the denial cache. Checks with inline limits have none, because the
 /// limits can differ from one call to the next.
-fn cacheable_id(check: &Check<'_>, route: Option<KeyRoute>) -> Option<DenialId> {
-    let route = route.filter(|_| check.inline_limits().is_none())?;
-    Some(route.denial_id)
+fn cacheable_id(route: Option<KeyRoute>, is_inline: bool) -> Option<DenialId> {
+    Some(route.filter(|_| !is_inline)?.denial_id)
+}
+
+const fn is_inline(check: &CheckRequest<'_>) -> bool {
+    matches!(check.target.policy, PolicyRef::Inline { .. })
 }
 
 /// Invalidates a key's cached denial when a refund starts, and again when it ends or is cancelled,

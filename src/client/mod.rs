@@ -53,24 +53,27 @@ pub use options::{OnUnavailable, RetryPolicy, Routing};
 use self::driver::CallDriver;
 use self::options::CallOptions;
 use crate::api::{
-    self, AtomicDecision, BoxFuture, CheckCall, CheckOptions, RateLimiter, ReservationBackend,
-    ReserveCall, WaitCall,
+    self, AtomicDecision, BoxFuture, CheckCall, CheckOptions, DenialHints, KeyBackend, KeyCall,
+    RateLimiter, ReserveCall, Usage, WaitCall,
 };
 #[doc(no_inline)]
 pub use crate::api::{Check, ConnectError, Error};
+#[cfg(feature = "server")]
+use crate::api::{Reservation, TokenKey};
 pub use crate::policy::{Limit, LimitError, Limits};
 pub use crate::protocol::admin::{
     ActivePolicies, HandOff, HotKey, HotKeys, KeyInspection, KeyOwner, LimitInspection,
     NodeCommand, NodeLoad, NodeState, NodeStatus, PolicySummary, RingNode, RingStatus,
     StorageHealth,
 };
-use crate::protocol::client::{RequestBody, ResponseBody};
+use crate::protocol::batch::CheckKind;
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 pub use crate::protocol::replicas::{
     ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
 };
 pub use crate::transport::tls::Credentials;
 pub use crate::transport::{CertError, Role};
-use crate::types::{Decision, Grant, ReservationId};
+use crate::types::{Decision, Grant};
 
 /// A client of a rate limiter node or cluster.
 ///
@@ -206,7 +209,7 @@ impl Client {
     /// Decides many independent checks, and returns their results in the same order.
     ///
     /// Each check is allowed or denied on its own; for all or nothing, see
-    /// [`Client::check_atomic`]. The owners are contacted concurrently, under one timeout. The
+    /// [`Client::check_all`]. The owners are contacted concurrently, under one timeout. The
     /// method is cancel safe in the same way as a [`CheckCall`].
     ///
     /// ```no_run
@@ -224,9 +227,13 @@ impl Client {
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
     ) -> Vec<Result<Decision, Error>> {
-        let checks: Vec<Check<'a>> = checks.into_iter().map(Into::into).collect();
-        let results = self.driver.batch(&checks, false, self.options).await;
-        let with_fallback = |result: Result<_, _>| result.or_else(|error| self.fallback(error));
+        let requests = checks.into_iter().map(|check| check.into().to_request());
+        let requests = requests.collect();
+        let results = self
+            .driver
+            .batch(requests, CheckKind::Check, self.options)
+            .await;
+        let with_fallback = |result: Result<_, _>| result.or_else(|error| self.degrade(error));
         results.into_iter().map(with_fallback).collect()
     }
 
@@ -236,63 +243,133 @@ impl Client {
     /// different owners. An empty list is allowed. Checks of the same policy and key are merged by
     /// adding their costs. One timeout covers the whole call.
     ///
-    /// The checks are counted first and rolled back if one is denied or fails. Until then they
-    /// count against other callers, so two concurrent calls may both be denied although either
-    /// would have passed alone. Permits whose rollback cannot be confirmed are reported in
-    /// [`AtomicDecision::unrefunded`] or [`Error::RollbackIncomplete`].
+    /// The checks are counted first, in one round trip, and rolled back if one is denied or fails.
+    /// Until then they count against other callers, who may be denied because of them. A key that
+    /// was denied recently is tried before the others, so that repeated denials count nothing at
+    /// all. Permits whose rollback cannot be confirmed are reported in
+    /// [`AtomicDecision::unrefunded`] or [`Error::RollbackIncomplete`]. Like any check, one that is
+    /// resent under the [`RetryPolicy`] may also leave its first attempt counted.
     ///
     /// ```no_run
     /// # use distributed_rate_limiter::{Client, Error};
     /// # async fn example(client: Client) -> Result<(), Error> {
     /// let checks = [("requests", "user-7", 1), ("requests", "team-3", 1), ("bytes", "user-7", 500)];
-    /// let decision = client.check_atomic(checks).await?;
+    /// let decision = client.check_all(checks).await?;
     /// if !decision.allowed {
-    ///     println!("denied by {:?}; retry in {:?}", decision.denied, decision.retry_after);
+    ///     println!("retry in {:?}", decision.retry_after);
     /// }
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
-    /// If no check was denied, returns the error of the first one that failed. [`OnUnavailable`]
-    /// applies to each check separately.
+    /// An invalid check is always an error. An outage is one only if no other check was denied.
+    /// [`OnUnavailable`] applies to each check separately.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the checks known to be counted are rolled back. Those still in
-    /// flight may stay counted.
-    pub async fn check_atomic<'a>(
+    /// If the future is dropped after its first poll, the call completes in the background, so that
+    /// still all of the checks are counted or none.
+    pub async fn check_all<'a>(
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
     ) -> Result<AtomicDecision, Error> {
         let checks = checks.into_iter().map(Into::into).collect();
-        api::check_atomic(Arc::new(self.clone()), checks).await
+        api::check_all(Arc::new(self.clone()), checks, self.options.timeout).await
     }
 
     /// Counts an estimate now, to be corrected when the actual cost is known.
     ///
-    /// The request is sent at most once. If its response is lost, the reservation stays open until
-    /// its [time to live](ReserveCall::ttl) expires.
+    /// Resending the request counts nothing more. If the call fails, the reservation is rolled back
+    /// where possible, and otherwise expires with its estimate counted.
     ///
     /// ```no_run
     /// # use distributed_rate_limiter::{Client, Error};
     /// # async fn generate() -> u64 { 1_234 }
     /// # async fn example(client: Client) -> Result<(), Error> {
-    /// let reserved = client.reserve("tokens", "user-7", 4_000).await?;
-    /// if reserved.decision.allowed {
+    /// if let Some(reservation) = client.reserve("tokens", "user-7", 4_000).await?.reservation {
     ///     let tokens_used = generate().await;
-    ///     if let Some(reservation) = reserved.reservation {
-    ///         reservation.settle(tokens_used).await?;
-    ///     }
+    ///     reservation.settle(tokens_used).await?;
     /// }
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     /// The same as for [`Client::check`]. In addition, a key can have at most 16,384 open
-    /// reservations; one more fails with [`TooManyReservations`](crate::WireError::TooManyReservations),
-    /// regardless of [`OnUnavailable`].
+    /// reservations; one more fails with
+    /// [`TooManyReservations`](crate::WireError::TooManyReservations), regardless of
+    /// [`OnUnavailable`].
     pub fn reserve<'a>(&'a self, policy: &'a str, key: &'a str, estimate: u64) -> ReserveCall<'a> {
         let check = Check::new(policy, key).cost(estimate);
-        ReserveCall::new(Arc::new(self.clone()), check)
+        ReserveCall::one(Arc::new(self.clone()), self.options.timeout, check)
+    }
+
+    /// Reserves the costs of all `checks` or of none, as [`Client::check_all`] counts them.
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Error};
+    /// # async fn generate() -> u64 { 1_234 }
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let checks = [("requests", "user-7", 1), ("tokens", "team-3", 4_000)];
+    /// if let Some(reservation) = client.reserve_all(checks).await?.reservation {
+    ///     let tokens_used = generate().await;
+    ///     reservation.settle_all([1, tokens_used]).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Client::check_all`] and [`Client::reserve`].
+    pub fn reserve_all<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> ReserveCall<'a, AtomicDecision> {
+        let checks = checks.into_iter().map(Into::into).collect();
+        ReserveCall::new(
+            Arc::new(self.clone()),
+            self.options.timeout,
+            checks,
+            |all| all,
+        )
+    }
+
+    /// Leaves a reservation open and returns its token, for `ratelimitctl`. Returns `None` if the
+    /// client has never been connected.
+    #[cfg(feature = "server")]
+    #[doc(hidden)]
+    pub fn reservation_token(&self, reservation: Reservation) -> Option<String> {
+        let key = TokenKey::new(&self.driver.router().key_secret()?);
+        Some(key.seal(&reservation.into_handle()))
+    }
+
+    /// Returns the reservation of a token from this cluster, for `ratelimitctl`.
+    #[cfg(feature = "server")]
+    #[doc(hidden)]
+    pub fn reservation_from_token(&self, token: &str) -> Option<Reservation> {
+        let handle = TokenKey::new(&self.driver.router().key_secret()?).open(token)?;
+        let backend = Arc::new(self.clone());
+        Some(Reservation::from_handle(
+            backend,
+            self.options.timeout,
+            handle,
+        ))
+    }
+
+    /// Returns the key's usage of each of the policy's limits, in the policy's order. Counts
+    /// nothing.
+    ///
+    /// ```no_run
+    /// # use distributed_rate_limiter::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// for usage in client.usage("api", "user-7").await? {
+    ///     println!("{} of {} per {:?}", usage.used, usage.limit, usage.window);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The call fails if the request is invalid or the key's counts are unavailable. Neither
+    /// [`OnUnavailable`] nor the policy's `on_failure` applies.
+    pub fn usage<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, Vec<Usage>> {
+        KeyCall::usage(self, self.options.timeout, Check::new(policy, key))
     }
 
     /// Refunds the permits of a [`Decision::grant`]. Returns how many were refunded, which is 0 if
@@ -313,14 +390,12 @@ impl Client {
     /// A refund is not idempotent, so it is sent at most once. If [`Error::maybe_counted`] is true,
     /// it may have been applied and must not be repeated.
     pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, Error> {
-        let check = Check::new(policy, key);
         let body = RequestBody::Refund {
-            target: check.target()?,
+            target: Check::new(policy, key).target()?,
             at_ms: grant.at.as_ms(),
             cost: grant.cost,
         };
-        let timeout = self.options.timeout;
-        match self.driver.return_permits(&check, &body, timeout).await? {
+        match self.driver.execute(&body, self.options).await? {
             ResponseBody::Refunded { permits } => Ok(permits),
             _ => Err(Error::UnexpectedResponse),
         }
@@ -336,14 +411,8 @@ impl Client {
     /// Fails with [`CommandRefused`](crate::WireError::CommandRefused), and changes nothing, if the
     /// key's whole slot is quarantined. The message says for how long, as does the `retry_after` of
     /// a [`Client::peek`].
-    pub async fn reset(&self, policy: &str, key: &str) -> Result<(), Error> {
-        let check = Check::new(policy, key);
-        let target = check.operator_target()?;
-        let (body, timeout) = (RequestBody::Reset { target }, self.options.timeout);
-        match self.driver.return_permits(&check, &body, timeout).await? {
-            ResponseBody::Refunded { .. } => Ok(()),
-            _ => Err(Error::UnexpectedResponse),
-        }
+    pub fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, ()> {
+        KeyCall::reset(self, self.options.timeout, Check::new(policy, key))
     }
 
     /// Closes the client and all of its clones.
@@ -360,12 +429,15 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a request that may return permits and has no result.
-    async fn expect_done(&self, check: &Check<'_>, body: RequestBody<'_>) -> Result<(), Error> {
-        let timeout = self.options.timeout;
-        match self.driver.return_permits(check, &body, timeout).await? {
-            ResponseBody::Done => Ok(()),
-            _ => Err(Error::UnexpectedResponse),
+    /// Replaces an error with a degraded decision, if [`OnUnavailable`] says so.
+    fn degrade(&self, error: Error) -> Result<Decision, Error> {
+        self.options.on_unavailable.apply(error)
+    }
+
+    const fn options_with(&self, timeout: Duration) -> CallOptions {
+        CallOptions {
+            timeout,
+            ..self.options
         }
     }
 }
@@ -376,21 +448,34 @@ impl RateLimiter for Client {
         check: Check<'a>,
         overrides: CheckOptions,
     ) -> BoxFuture<'a, Result<Decision, Error>> {
-        let options = CallOptions {
-            timeout: overrides.timeout.unwrap_or(self.options.timeout),
-            ..self.options
-        };
+        let options = self.options_with(overrides.timeout.unwrap_or(self.options.timeout));
         // Separate futures keep that of a check small.
         if overrides.peek {
             return Box::pin(async move {
-                let mut results = self.driver.batch(&[check], true, options).await;
-                results.remove(0).or_else(|error| self.fallback(error))
+                let requests = vec![check.to_request()];
+                let mut results = self.driver.batch(requests, CheckKind::Peek, options).await;
+                results.remove(0).or_else(|error| self.degrade(error))
             });
         }
         Box::pin(async move {
             let result = self.driver.check(&check, options).await;
-            result.or_else(|error| self.fallback(error))
+            result.or_else(|error| self.degrade(error))
         })
+    }
+
+    fn check_all<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
+        Box::pin(Self::check_all(self, checks))
+    }
+
+    fn usage<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>> {
+        Self::usage(self, policy, key).into_future()
     }
 
     fn refund<'a>(
@@ -403,7 +488,7 @@ impl RateLimiter for Client {
     }
 
     fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(Self::reset(self, policy, key))
+        Self::reset(self, policy, key).into_future()
     }
 
     fn check_batch<'a>(
@@ -414,60 +499,38 @@ impl RateLimiter for Client {
     }
 }
 
-impl ReservationBackend for Client {
-    fn reserve<'a>(
+impl KeyBackend<Error> for Client {
+    fn decide_batch<'a>(
         &'a self,
-        check: &'a Check<'a>,
-        ttl: Duration,
+        checks: &'a [CheckRequest<'a>],
+        kind: CheckKind,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<(Decision, Option<ReservationId>), Error>> {
-        Box::pin(self.driver.reserve(check, ttl, timeout))
-    }
-
-    fn settle<'a>(
-        &'a self,
-        check: &'a Check<'a>,
-        id: ReservationId,
-        actual: u64,
-    ) -> BoxFuture<'a, Result<(), Error>> {
+    ) -> BoxFuture<'a, Vec<Result<WireDecision, Error>>> {
+        let requests = checks.iter().cloned().map(Ok).collect();
         Box::pin(async move {
-            let body = settle_request(check, id, actual)?;
-            self.expect_done(check, body).await
+            let results = self
+                .driver
+                .batch(requests, kind, self.options_with(timeout))
+                .await;
+            let to_wire = |result: Result<Decision, Error>| Ok(WireDecision::from(&result?));
+            results.into_iter().map(to_wire).collect()
         })
     }
 
-    fn cancel<'a>(
+    fn execute<'a>(
         &'a self,
-        check: &'a Check<'a>,
-        id: ReservationId,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(async move {
-            let body = RequestBody::Cancel {
-                target: check.target()?,
-                reservation: id.0,
-            };
-            self.expect_done(check, body).await
-        })
+        command: &'a RequestBody<'a>,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseBody, Error>> {
+        Box::pin(self.driver.execute(command, self.options_with(timeout)))
     }
 
-    fn confirm(&self, check: &Check<'_>, id: ReservationId) {
-        let queued = settle_request(check, id, check.permits())
-            .and_then(|body| self.driver.send_detached(check, &body, self.timeout()));
-        if let Err(error) = queued {
-            tracing::debug!(%error, "cannot close a reservation; it will expire");
-        }
+    fn denial_hints(&self) -> &DenialHints {
+        self.driver.denial_hints()
     }
 
-    fn timeout(&self) -> Duration {
-        self.options.timeout
-    }
-
-    fn fallback(&self, error: Error) -> Result<Decision, Error> {
-        self.options.on_unavailable.apply(error)
-    }
-
-    fn cached_denial(&self, check: &Check<'_>) -> Option<Decision> {
-        self.driver.cached_denial(check)
+    fn fallback(&self, error: Error) -> Result<WireDecision, Error> {
+        Ok(WireDecision::from(&self.degrade(error)?))
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -477,16 +540,4 @@ impl ReservationBackend for Client {
     fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
         Box::pin(self.driver.router().context().tasks.sleep(duration))
     }
-}
-
-fn settle_request<'a>(
-    check: &Check<'a>,
-    id: ReservationId,
-    actual: u64,
-) -> Result<RequestBody<'a>, Error> {
-    Ok(RequestBody::Settle {
-        target: check.target()?,
-        reservation: id.0,
-        actual,
-    })
 }

@@ -45,8 +45,8 @@ impl OnUnavailable {
 
 /// Whether a check or peek is resent when it may already have been counted.
 ///
-/// Resending can charge a key more than once, but never lets it exceed its limit. Refunds, resets
-/// and reservation requests are always sent at most once.
+/// Resending can charge a key more than once, but never lets it exceed its limit. A reservation
+/// request is resent too, but counted only once. Refunds and resets are always sent at most once.
 ///
 /// Under either policy, a request that certainly had no effect is retried within its timeout: one
 /// that was never sent, was redirected to another owner, or was rejected by an overloaded node.
@@ -70,8 +70,7 @@ pub enum Routing {
     /// The key's owner. This is the default.
     #[default]
     Owners,
-    /// A seed, which forwards the request to the owner. This also disables the denial cache,
-    /// because the client learns of policy changes together with the routes.
+    /// A seed, which forwards the request to the owner.
     Seeds,
     /// A node other than the owner. Used by tests and the load generator to exercise forwarding.
     #[doc(hidden)]

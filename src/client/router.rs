@@ -41,8 +41,8 @@ pub(super) struct ClientRouter {
 
 #[derive(Default)]
 struct RouterState {
-    /// The id and key hasher of the cluster, once a seed has responded.
-    cluster: Option<(u128, KeyHasher)>,
+    /// The id and key secret of the cluster, once a seed has responded.
+    cluster: Option<(u128, [u8; 16])>,
     routes: RouteTable,
     pools: BTreeMap<NodeId, Arc<NodePool>>,
     /// The node at the other end of each established seed connection, by connection index.
@@ -62,7 +62,7 @@ impl ClientRouter {
         Arc::new(Self {
             context,
             routing,
-            topology: ArcSwap::from_pointee(Topology::seeds_only(Arc::clone(&seeds))),
+            topology: ArcSwap::from_pointee(Topology::seeds_only(None, Arc::clone(&seeds))),
             seeds,
             state: Mutex::default(),
             denials,
@@ -149,8 +149,16 @@ impl ClientRouter {
         self.state.lock().cluster_id()
     }
 
+    #[cfg(feature = "server")]
+    pub(super) fn key_secret(&self) -> Option<[u8; 16]> {
+        self.state.lock().cluster.map(|(_, key_secret)| key_secret)
+    }
+
     /// Returns the addresses of all known nodes, which serve as additional seeds.
     pub(super) fn known_addresses(&self) -> Vec<Seed> {
+        if self.routing == Routing::Seeds {
+            return Vec::new();
+        }
         let state = self.state.lock();
         let nodes = state.routes.nodes().iter();
         nodes.filter_map(|node| node.address.clone()).collect()
@@ -206,7 +214,7 @@ impl ClientRouter {
                 .filter_map(|connection| connection.current())
                 .filter(|connection| connection.cluster != cluster)
                 .for_each(|connection| connection.close());
-            state.cluster = Some((cluster, KeyHasher::new(&session.welcome.key_secret)));
+            state.cluster = Some((cluster, session.welcome.key_secret));
             state.routes = RouteTable::default();
             self.denials.reset(self.context.clock.now());
         }
@@ -226,9 +234,16 @@ impl ClientRouter {
 
     /// Brings the pools in line with the routes, and publishes a new snapshot.
     fn publish(&self, state: &mut RouterState) {
-        let (Some((cluster, hasher)), false) = (&state.cluster, self.is_closed()) else {
+        let (Some((cluster, key_secret)), false) = (&state.cluster, self.is_closed()) else {
             return;
         };
+        let has_routes = !state.routes.nodes().is_empty();
+        let hasher = has_routes.then(|| (KeyHasher::new(key_secret), state.routes.ipv6_prefix()));
+        if self.routing == Routing::Seeds {
+            // Keys are hashed only for the denial cache.
+            let topology = Topology::seeds_only(hasher, Arc::clone(&self.seeds));
+            return self.topology.store(Arc::new(topology));
+        }
         let mut obsolete = std::mem::take(&mut state.pools);
         let mut pools = vec![Arc::clone(&self.seeds)];
         let mut pool_indices: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -257,7 +272,6 @@ impl ClientRouter {
         if self.routing == Routing::NonOwners && !node_pools.is_empty() {
             node_pools.rotate_left(1);
         }
-        let hasher = (!nodes.is_empty()).then(|| (hasher.clone(), state.routes.ipv6_prefix()));
         let topology = Topology::new(hasher, pools, node_pools, state.routes.slots());
         self.topology.store(Arc::new(topology));
         // Retired last, so that a call which they hand back finds their replacements.
@@ -334,7 +348,7 @@ mod tests {
     fn router() -> Arc<ClientRouter> {
         let denials = Arc::new(DenialCache::new(0));
         let router = ClientRouter::new(pool_context(2, 1), Routing::Owners, denials);
-        router.state.lock().cluster = Some((1, KeyHasher::new(&[0; 16])));
+        router.state.lock().cluster = Some((1, [0; 16]));
         router
     }
 

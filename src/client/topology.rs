@@ -68,8 +68,11 @@ impl Topology {
     }
 
     /// Creates a topology that sends everything to the seeds.
-    pub(super) fn seeds_only(seeds: Arc<NodePool>) -> Self {
-        Self::new(None, vec![seeds], Vec::new(), &[SlotReplicas::default()])
+    pub(super) fn seeds_only(
+        hasher: Option<(KeyHasher, Ipv6Prefix)>,
+        seeds: Arc<NodePool>,
+    ) -> Self {
+        Self::new(hasher, vec![seeds], Vec::new(), &[SlotReplicas::default()])
     }
 
     pub(super) fn pools(&self) -> &[Arc<NodePool>] {
@@ -276,6 +279,7 @@ mod tests {
         // Slot 1 has no known owner.
         let topology = topology(&[[Some(0), Some(1), None], [None; 3]]);
         topology.pools[1].connections()[1].simulate_disconnected();
+        let mut queued = Vec::new();
         for (slot, is_refund, expected) in [
             (0, false, Some(OWNER)),
             // Queued on the connection that is being re-established.
@@ -297,9 +301,7 @@ mod tests {
             };
             let pending = topology.enqueue(Payload::Check(&[]), &params, 0).ok();
             assert_eq!(pending.as_ref().map(PendingResponse::node), expected);
-            if let Some(pending) = pending {
-                pending.detach();
-            }
+            queued.extend(pending);
         }
     }
 

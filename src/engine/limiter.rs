@@ -10,14 +10,19 @@ use tokio::sync::OnceCell;
 use super::maintenance::MaintenanceThread;
 use super::{CheckMode, CommitBarrier, Engine, EngineError, EngineOptions, NodeRole, OnEvicted};
 use crate::api::{
-    self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Error, RateLimiter,
-    ReservationBackend, ReserveCall, WaitCall,
+    self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error,
+    KeyBackend, KeyCall, RateLimiter, ReserveCall, Usage, WaitCall,
 };
 use crate::config::{AfterPowerLoss, StorageConfig};
 use crate::policy::PolicySet;
+use crate::protocol::batch::CheckKind;
+use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
-use crate::table::{KeyUpdate, ReservationRequest, prefetch_str};
-use crate::types::{Decision, Grant, ReservationId};
+use crate::table::{KeyUpdate, prefetch_str};
+use crate::types::{Decision, Grant};
+
+/// The embedded limiter waits only for its own disk.
+const NO_TIMEOUT: Duration = Duration::MAX;
 
 /// Options for [`Limiter::open`].
 #[derive(Debug, Clone)]
@@ -93,6 +98,7 @@ impl LimiterOptions {
 pub struct Limiter {
     engine: Arc<Engine>,
     maintenance: Arc<Mutex<MaintenanceThread>>,
+    denial_hints: Arc<DenialHints>,
     /// The result of the first call to `close`.
     closed: Arc<OnceCell<Result<(), WireError>>>,
 }
@@ -120,6 +126,7 @@ impl Limiter {
         Ok(Self {
             engine,
             maintenance: Arc::new(Mutex::new(maintenance)),
+            denial_hints: Arc::default(),
             closed: Arc::default(),
         })
     }
@@ -163,25 +170,9 @@ impl Limiter {
             }
         }
 
-        let mut decisions = Vec::new();
-        self.engine.check_batch(
-            &requests,
-            CheckMode::Consume,
-            OnEvicted::Load,
-            &mut decisions,
-        );
-        let barriers = decisions.iter().filter_map(|pending| pending.barrier);
-        let durable = self
-            .wait_durable(barriers.reduce(CommitBarrier::join))
-            .await;
-
-        let mut results: Vec<_> = decisions
-            .into_iter()
-            .zip(&requests)
-            .map(|(pending, request)| match &durable {
-                Err(error) if pending.barrier.is_some() => Err(error.clone()),
-                _ => Ok(pending.decision?.decision(request.cost)),
-            })
+        let decisions = self.decide_requests(&requests, CheckMode::Consume).await;
+        let mut results: Vec<_> = (decisions.zip(&requests))
+            .map(|(result, request)| Ok(result?.decision(request.cost)))
             .collect();
         for (index, error) in invalid {
             results.insert(index, Err(error));
@@ -190,23 +181,39 @@ impl Limiter {
     }
 
     /// Counts all of `checks` or none of them. See
-    /// [`Client::check_atomic`](crate::Client::check_atomic).
+    /// [`Client::check_all`](crate::Client::check_all).
     ///
     /// # Errors
     /// If a check fails, or there are too many.
-    pub async fn check_atomic<'a>(
+    pub async fn check_all<'a>(
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
     ) -> Result<AtomicDecision, Error> {
         let checks = checks.into_iter().map(Into::into).collect();
-        api::check_atomic(Arc::new(self.clone()), checks).await
+        api::check_all(Arc::new(self.clone()), checks, NO_TIMEOUT).await
     }
 
     /// Counts `estimate` now, for work whose cost is known only afterwards. See
     /// [`Client::reserve`](crate::Client::reserve).
     pub fn reserve<'a>(&'a self, policy: &'a str, key: &'a str, estimate: u64) -> ReserveCall<'a> {
         let check = Check::new(policy, key).cost(estimate);
-        ReserveCall::new(Arc::new(self.clone()), check)
+        ReserveCall::one(Arc::new(self.clone()), NO_TIMEOUT, check)
+    }
+
+    /// Reserves the costs of all `checks` or of none. See
+    /// [`Client::reserve_all`](crate::Client::reserve_all).
+    pub fn reserve_all<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> ReserveCall<'a, AtomicDecision> {
+        let checks = checks.into_iter().map(Into::into).collect();
+        ReserveCall::new(Arc::new(self.clone()), NO_TIMEOUT, checks, |all| all)
+    }
+
+    /// Returns the key's usage of each of the policy's limits, and counts nothing. See
+    /// [`Client::usage`](crate::Client::usage).
+    pub fn usage<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, Vec<Usage>> {
+        KeyCall::usage(self, NO_TIMEOUT, Check::new(policy, key))
     }
 
     /// Refunds a [`Decision::grant`] that is still inside its window, and returns the number of
@@ -216,8 +223,11 @@ impl Limiter {
     /// If [`Error::maybe_counted`] is true, the refund may have been applied and must not be
     /// repeated.
     pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, Error> {
-        self.update(&Check::new(policy, key), KeyUpdate::Refund(grant))
-            .await
+        let (target, refund) = (Check::new(policy, key).target()?, KeyUpdate::Refund(grant));
+        let updated = self.engine.update(&target, refund, OnEvicted::Load);
+        let (permits, barrier) = updated.map_err(WireError::from)?;
+        self.wait_durable(barrier).await?;
+        Ok(permits)
     }
 
     /// Clears all counts of `key` under `policy`.
@@ -225,10 +235,8 @@ impl Limiter {
     /// # Errors
     /// [`WireError::CommandRefused`] if the limiter is quarantined, so that the key would stay
     /// denied.
-    pub async fn reset(&self, policy: &str, key: &str) -> Result<(), Error> {
-        self.update(&Check::new(policy, key), KeyUpdate::Reset)
-            .await
-            .map(drop)
+    pub fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, ()> {
+        KeyCall::reset(self, NO_TIMEOUT, Check::new(policy, key))
     }
 
     /// Replaces the policies. Counts belong to policy names, so they carry over.
@@ -254,13 +262,33 @@ impl Limiter {
         Ok(self.closed.get_or_init(close).await.clone()?)
     }
 
-    async fn update(&self, check: &Check<'_>, update: KeyUpdate) -> Result<u64, Error> {
-        let updated = self
-            .engine
-            .update(&check.target()?, update, OnEvicted::Load);
-        let (permits, barrier) = updated.map_err(WireError::from)?;
-        self.wait_durable(barrier).await?;
-        Ok(permits)
+    /// Decides `requests` as one batch, and waits until the grants are durable.
+    async fn decide_requests(
+        &self,
+        requests: &[CheckRequest<'_>],
+        mode: CheckMode,
+    ) -> impl Iterator<Item = Result<WireDecision, Error>> + use<> {
+        let mut decisions = Vec::new();
+        self.engine
+            .check_batch(requests, mode, OnEvicted::Load, &mut decisions);
+        let barriers = decisions.iter().filter_map(|pending| pending.barrier);
+        let durable = self
+            .wait_durable(barriers.reduce(CommitBarrier::join))
+            .await;
+        decisions.into_iter().map(move |pending| match &durable {
+            Err(error) if pending.barrier.is_some() => Err(error.clone()),
+            _ => Ok(pending.decision?),
+        })
+    }
+
+    /// Applies a command. Returns its response, and the commit that makes it durable.
+    fn apply(
+        &self,
+        command: &RequestBody<'_>,
+    ) -> Result<(ResponseBody, Option<CommitBarrier>), Error> {
+        let executed = self.engine.execute(command, OnEvicted::Load);
+        let (response, barrier) = executed.ok_or(WireError::Unavailable)?;
+        Ok((response.into_result()?, barrier))
     }
 
     async fn wait_durable(&self, barrier: Option<CommitBarrier>) -> Result<(), Error> {
@@ -297,6 +325,21 @@ impl RateLimiter for Limiter {
         Box::pin(Self::check_batch(self, checks))
     }
 
+    fn check_all<'a>(
+        &'a self,
+        checks: Vec<Check<'a>>,
+    ) -> BoxFuture<'a, Result<AtomicDecision, Error>> {
+        Box::pin(Self::check_all(self, checks))
+    }
+
+    fn usage<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>> {
+        Self::usage(self, policy, key).into_future()
+    }
+
     fn refund<'a>(
         &'a self,
         policy: &'a str,
@@ -307,47 +350,41 @@ impl RateLimiter for Limiter {
     }
 
     fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(Self::reset(self, policy, key))
+        Self::reset(self, policy, key).into_future()
     }
 }
 
-impl ReservationBackend for Limiter {
-    fn reserve<'a>(
+impl KeyBackend<Error> for Limiter {
+    fn decide_batch<'a>(
         &'a self,
-        check: &'a Check<'a>,
-        ttl: Duration,
+        checks: &'a [CheckRequest<'a>],
+        kind: CheckKind,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<(Decision, Option<ReservationId>), Error>> {
+    ) -> BoxFuture<'a, Vec<Result<WireDecision, Error>>> {
+        Box::pin(async move { self.decide_requests(checks, kind.into()).await.collect() })
+    }
+
+    fn execute<'a>(
+        &'a self,
+        command: &'a RequestBody<'a>,
+        _timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseBody, Error>> {
         Box::pin(async move {
-            let request = ReservationRequest {
-                id: ReservationId(rand::random()),
-                idempotency_key: None,
-                ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
-            };
-            let (pending, reservation) = self
-                .engine
-                .reserve(&check.to_request()?, request, OnEvicted::Load)
-                .map_err(WireError::from)?;
-            self.wait_durable(pending.barrier).await?;
-            Ok((pending.decision?.decision(check.permits()), reservation))
+            let (response, barrier) = self.apply(command)?;
+            self.wait_durable(barrier).await?;
+            Ok(response)
         })
     }
 
-    fn settle<'a>(
+    fn roll_back<'a>(
         &'a self,
-        check: &'a Check<'a>,
-        id: ReservationId,
-        actual: u64,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        let update = KeyUpdate::Settle(id, actual);
-        Box::pin(async move { self.update(check, update).await.map(drop) })
+        command: &'a RequestBody<'a>,
+        _timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseBody, Error>> {
+        Box::pin(async move { Ok(self.apply(command)?.0) })
     }
 
-    fn cancel<'a>(
-        &'a self,
-        check: &'a Check<'a>,
-        id: ReservationId,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        self.settle(check, id, 0)
+    fn denial_hints(&self) -> &DenialHints {
+        &self.denial_hints
     }
 }

@@ -5,6 +5,7 @@
 //! stay counted, which is safe.
 
 use crate::policy::Durability;
+use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{ResponseBody, WireDecision, WireSource};
 use crate::protocol::error::{Outage, WireError};
 use crate::types::Slot;
@@ -34,6 +35,15 @@ pub(crate) enum CheckMode {
     Consume,
     /// Nothing is counted.
     Peek,
+}
+
+impl From<CheckKind> for CheckMode {
+    fn from(kind: CheckKind) -> Self {
+        match kind {
+            CheckKind::Check => Self::Consume,
+            CheckKind::Peek => Self::Peek,
+        }
+    }
 }
 
 /// The commit that must be durable, locally and on a quorum of the slot's replicas, before a

@@ -109,7 +109,6 @@ pub(crate) enum RequestBody<'a> {
     },
 }
 
-#[cfg(feature = "server")]
 impl<'a> RequestBody<'a> {
     /// The key that a command applies to, or `None` if the request is not a command.
     pub(crate) const fn command_target(&self) -> Option<&PolicyKey<'a>> {
@@ -185,6 +184,12 @@ impl<'a> PolicyRef<'a> {
             namespace,
             name,
             limits: vec![(1, 1)],
+        }
+    }
+
+    pub(crate) const fn name(&self) -> &'a str {
+        match self {
+            Self::Named(name) | Self::Inline { name, .. } => name,
         }
     }
 }
@@ -276,6 +281,14 @@ pub(crate) struct WireUsage {
 
 #[cfg(feature = "server")]
 impl ResponseBody {
+    /// Turns [`Self::Failed`] into an error.
+    pub(crate) fn into_result(self) -> Result<Self, WireError> {
+        match self {
+            Self::Failed(error) => Err(error),
+            other => Ok(other),
+        }
+    }
+
     /// Returns the error if this is [`Self::Failed`].
     pub(crate) fn into_error(self) -> Option<WireError> {
         if let Self::Failed(error) = self {

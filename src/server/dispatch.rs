@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -14,13 +14,18 @@ use tokio::task::yield_now;
 use super::admission::{Admission, OVERLOADED, ServerLimits};
 use super::backend::Backend;
 use super::per_host::ConnectionPermit;
+use crate::api::{
+    self, BoxFuture, DenialHints, GroupOutcome, KeyBackend, ReservationHandle, TokenKey,
+};
 use crate::cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
 use crate::engine::{
     CheckMode, CheckResult, CommitBarrier, CommitOutcome, GrantFilter, PendingDecision,
     release_command_response,
 };
-use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use crate::protocol::batch::CheckKind;
+use crate::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody, WireUsage};
 use crate::protocol::error::WireError;
+use crate::protocol::hello::VERSIONS;
 use crate::telemetry::{HistogramSnapshot, StripedHistogram};
 use crate::types::MonoTime;
 
@@ -60,6 +65,8 @@ struct DispatcherInner {
     /// Serializes updates of the connection count, so that a stale count cannot overwrite a newer
     /// one.
     connection_count_lock: Mutex<()>,
+    denial_hints: DenialHints,
+    token_key: OnceLock<TokenKey>,
 }
 
 impl Dispatcher {
@@ -74,6 +81,8 @@ impl Dispatcher {
             clock,
             latencies: Default::default(),
             connection_count_lock: Mutex::default(),
+            denial_hints: DenialHints::default(),
+            token_key: OnceLock::new(),
         });
         Self {
             inner,
@@ -243,30 +252,79 @@ impl Dispatcher {
         }
     }
 
-    /// Executes a refund without waiting for it to become durable, which is safe: losing it only
-    /// over-counts.
-    ///
-    /// A forwarded refund continues in the background if this future is dropped.
-    pub(super) async fn roll_back(
+    /// Counts all of `checks` or none. If the future is dropped, the call finishes in the
+    /// background.
+    pub(super) async fn check_all(
         &self,
-        refund: &RequestBody<'_>,
+        checks: &[CheckRequest<'_>],
         timeout: Duration,
-    ) -> ResponseBody {
-        let task = match self.backend().command(refund, timeout, Hop::Client) {
-            CommandResponse::Ready(body, _) => return body,
-            CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => task,
-        };
-        if !self.admission().can_defer() {
-            return ResponseBody::Failed(self.reject_overloaded());
-        }
-        let permit = self.admission().track_deferred(1);
-        let detached = tokio::spawn(async move {
-            let _permit = permit;
-            task.await
-        });
-        detached
-            .await
-            .unwrap_or(ResponseBody::Failed(WireError::ResponseLost))
+    ) -> GroupOutcome<WireError> {
+        let mut outcomes = api::check_groups(Arc::new(self.clone()), &[checks], timeout).await;
+        outcomes.swap_remove(0)
+    }
+
+    /// Decides independent groups in one batch, each as [`check_all`](Self::check_all) does.
+    pub(super) async fn check_groups(
+        &self,
+        groups: &[Vec<CheckRequest<'_>>],
+        timeout: Duration,
+    ) -> Vec<GroupOutcome<WireError>> {
+        let groups: Vec<_> = groups.iter().map(Vec::as_slice).collect();
+        api::check_groups(Arc::new(self.clone()), &groups, timeout).await
+    }
+
+    /// Reserves all of `checks` or none. See [`api::reserve_group`].
+    pub(super) async fn reserve_all(
+        &self,
+        checks: &[CheckRequest<'_>],
+        ttl: Duration,
+        id: Option<&str>,
+        timeout: Duration,
+    ) -> (GroupOutcome<WireError>, Option<ReservationHandle>) {
+        api::reserve_group(Arc::new(self.clone()), checks, ttl, id, timeout).await
+    }
+
+    /// Replaces a reservation's estimates with `costs`, one per check. Safe to retry.
+    pub(super) async fn settle(
+        &self,
+        reservation: &ReservationHandle,
+        costs: &[u64],
+        timeout: Duration,
+    ) -> Result<(), WireError> {
+        reservation.settle(self, costs, timeout).await
+    }
+
+    /// Restarts a reservation's time to live. Safe to retry.
+    pub(super) async fn renew(
+        &self,
+        reservation: &ReservationHandle,
+        timeout: Duration,
+    ) -> Result<(), WireError> {
+        reservation.renew(self, timeout).await
+    }
+
+    /// Refunds a reservation's estimates. Safe to retry.
+    pub(super) async fn cancel(
+        &self,
+        reservation: &ReservationHandle,
+        timeout: Duration,
+    ) -> Result<(), WireError> {
+        reservation.cancel(self, timeout).await
+    }
+
+    /// Returns a key's usage of each limit, in the policy's order.
+    pub(super) async fn usage(
+        &self,
+        target: PolicyKey<'_>,
+        timeout: Duration,
+    ) -> Result<Vec<WireUsage>, WireError> {
+        api::read_usage(self, target, timeout).await
+    }
+
+    /// Returns the key of the cluster's reservation tokens.
+    pub(super) fn token_key(&self) -> &TokenKey {
+        let derive = || TokenKey::new(&self.backend().welcome(VERSIONS.1).key_secret);
+        self.inner.token_key.get_or_init(derive)
     }
 
     /// Waits for `barrier`, counting `checks` as in flight meanwhile.
@@ -341,6 +399,47 @@ impl Dispatcher {
         let _lock = self.inner.connection_count_lock.lock();
         let open = self.admission().open_connections();
         self.backend().set_open_connections(open);
+    }
+}
+
+impl KeyBackend<WireError> for Dispatcher {
+    fn decide_batch<'a>(
+        &'a self,
+        checks: &'a [CheckRequest<'a>],
+        kind: CheckKind,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Vec<CheckResult>> {
+        Box::pin(self.decide(checks, kind.into(), timeout))
+    }
+
+    fn execute<'a>(
+        &'a self,
+        command: &'a RequestBody<'a>,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseBody, WireError>> {
+        Box::pin(async move { self.command(command, timeout).await.into_result() })
+    }
+
+    /// Bypasses admission control, since a rollback that is shed stays counted. Rollbacks are still
+    /// bounded: there is at most one for each check that was admitted.
+    fn roll_back<'a>(
+        &'a self,
+        command: &'a RequestBody<'a>,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<ResponseBody, WireError>> {
+        Box::pin(async move {
+            match self.backend().command(command, timeout, Hop::Client) {
+                CommandResponse::Ready(body, _) => body.into_result(),
+                CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => {
+                    let _permit = self.admission().track_deferred(1);
+                    task.await.into_result()
+                }
+            }
+        })
+    }
+
+    fn denial_hints(&self) -> &DenialHints {
+        &self.inner.denial_hints
     }
 }
 

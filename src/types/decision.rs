@@ -189,8 +189,9 @@ impl Grant {
 }
 
 /// Identifies an open reservation among those of one key.
+#[cfg(feature = "server")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ReservationId(pub u64);
+pub(crate) struct ReservationId(pub(crate) u64);
 
 #[cfg(test)]
 mod tests {

@@ -40,7 +40,9 @@ pub(crate) use address::parse_host_port;
 pub(crate) use atomic_slot_set::AtomicSlotSet;
 #[cfg(feature = "server")]
 pub(crate) use byte_reader::{ByteReader, MalformedBytes, put_varint};
-pub use decision::{Allowed, Decision, Denied, Grant, ReservationId, Source};
+#[cfg(feature = "server")]
+pub(crate) use decision::ReservationId;
+pub use decision::{Allowed, Decision, Denied, Grant, Source};
 #[cfg(feature = "server")]
 pub(crate) use durability::DurabilityLevel;
 pub(crate) use hash::KeyHash;

@@ -207,7 +207,6 @@ async fn a_reservation_outlives_a_kill_and_can_be_settled_once() {
         kill_and_restart(&sandbox, &mut node, &api_client).await;
         let full = check_user(&api_client, durability).await;
         assert!(!full.allowed, "{durability}: the estimates count: {full:?}");
-        let id = reserved.reservation.as_ref().unwrap().id();
         reserved.reservation.unwrap().settle(1).await.unwrap();
         kill_and_restart(&sandbox, &mut node, &api_client).await;
         let remaining = api_client.peek(durability, "user-7").await.unwrap();
@@ -221,10 +220,7 @@ async fn a_reservation_outlives_a_kill_and_can_be_settled_once() {
             .await
             .unwrap()
             .reservations;
-        assert!(
-            open.len() == 1 && open[0].0 != id.0,
-            "{durability}: {open:?}"
-        );
+        assert!(open.len() == 1 && open[0].1 == 1, "{durability}: {open:?}");
         kept.reservation.unwrap().cancel().await.unwrap();
         assert_eq!(
             api_client

@@ -459,18 +459,11 @@ fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
 #[derive(Debug)]
 pub(crate) struct PendingResponse {
     multiplexer: Arc<Multiplexer>,
-    /// `None` once resolved or detached.
+    /// `None` once resolved.
     waiter: Option<WaiterId>,
 }
 
 impl PendingResponse {
-    /// Lets the request be sent even though nobody waits for the response.
-    pub(crate) fn detach(mut self) {
-        if let Some(waiter) = self.waiter.take() {
-            self.multiplexer.state.lock().waiters.detach(waiter);
-        }
-    }
-
     /// Cancels the request if it is still queued. Otherwise it has been sent, and is returned.
     #[cfg(feature = "server")]
     pub(crate) fn withdraw(self) -> Option<Self> {
@@ -595,7 +588,12 @@ mod tests {
     fn checks_for_a_busy_node_accumulate_until_a_frame_is_full() {
         let mux = multiplexer(1000);
         mux.set_connected(NodeId(1), 1000);
-        let add_checks = |count| (0..count).for_each(|_| enqueue(&mux, CHECK).detach());
+        let callers = Mutex::new(Vec::new());
+        let add_checks = |count| {
+            callers
+                .lock()
+                .extend((0..count).map(|_| enqueue(&mux, CHECK)))
+        };
         let mut id = 0;
         let mut round_trip = |latency_us| {
             add_checks(2);

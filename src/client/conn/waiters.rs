@@ -78,8 +78,6 @@ struct Waiter {
     deadline: Duration,
     stage: WaiterStage,
     waker: Option<Waker>,
-    /// The request is sent, but nobody will collect its outcome.
-    detached: bool,
 }
 
 impl Waiter {
@@ -124,7 +122,6 @@ impl WaiterSlab {
                 deadline,
                 stage: WaiterStage::Queued,
                 waker: None,
-                detached: false,
             })
         })
     }
@@ -132,14 +129,6 @@ impl WaiterSlab {
     /// Removes a waiter whose caller has gone away.
     pub(super) fn remove(&mut self, id: WaiterId) {
         self.slab.remove(id);
-    }
-
-    /// Keeps the request alive without a caller. The slot is freed when the request completes.
-    pub(super) fn detach(&mut self, id: WaiterId) {
-        match self.slab.get_mut(id) {
-            Some(waiter) if waiter.is_waiting() => waiter.detached = true,
-            _ => self.remove(id),
-        }
     }
 
     /// Marks the request as sent. Returns `false` if it must not be sent, because the caller has
@@ -157,10 +146,6 @@ impl WaiterSlab {
     /// Stores the outcome, unless the waiter is gone or already has one.
     pub(super) fn complete(&mut self, id: WaiterId, outcome: Outcome) -> Option<Waker> {
         let waiter = self.slab.get_mut(id).filter(|waiter| waiter.is_waiting())?;
-        if waiter.detached {
-            self.remove(id);
-            return None;
-        }
         waiter.stage = WaiterStage::Completed(outcome);
         waiter.waker.take()
     }
@@ -213,16 +198,14 @@ impl WaiterSlab {
         wakers: &mut Vec<Waker>,
         failure_of: impl Fn(&Waiter) -> Option<CallFailure>,
     ) {
-        self.slab.retain(|_, waiter| {
+        for waiter in self.slab.values_mut() {
             if waiter.is_waiting()
                 && let Some(failure) = failure_of(waiter)
             {
                 waiter.stage = WaiterStage::Completed(Err(failure));
                 wakers.extend(waiter.waker.take());
-                return !waiter.detached;
             }
-            true
-        });
+        }
     }
 }
 
@@ -327,35 +310,6 @@ mod tests {
         waiters.fail_queued(&CallFailure::NotSent, &mut Vec::new());
         let unsent = failure(&mut waiters, queued);
         assert!(matches!(unsent, CallFailure::NotSent));
-    }
-
-    #[test]
-    fn a_detached_waiter_is_freed_however_it_completes() {
-        type Complete = fn(&mut WaiterSlab, WaiterId);
-        let cases: [(bool, Complete); 4] = [
-            (true, |waiters, id| drop(waiters.complete(id, DONE))),
-            (true, |waiters, _| {
-                assert_eq!(waiters.expire(SOON, &mut Vec::new()), None);
-            }),
-            (true, |waiters, _| waiters.fail_sent(&LOST, &mut Vec::new())),
-            (false, |waiters, _| {
-                waiters.fail_queued(&CallFailure::NotSent, &mut Vec::new());
-            }),
-        ];
-        for (send, complete) in cases {
-            let mut waiters = WaiterSlab::new(1);
-            let id = waiters.insert(SOON).unwrap();
-            waiters.detach(id);
-            assert!(!send || waiters.mark_sent(id), "it must still be sent");
-            assert_eq!(waiters.len(), 1);
-            complete(&mut waiters, id);
-            assert_eq!(waiters.len(), 0);
-        }
-        let mut waiters = WaiterSlab::new(1);
-        let id = waiters.insert(SOON).unwrap();
-        waiters.complete(id, DONE);
-        waiters.detach(id);
-        assert_eq!(waiters.len(), 0, "it completed before it was detached");
     }
 
     #[derive(Debug, Clone)]

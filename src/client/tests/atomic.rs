@@ -1,16 +1,18 @@
-//! Atomic checks: what is reserved, confirmed and rolled back, including when responses are lost.
+//! Atomic checks: what is sent and rolled back, including when responses are lost.
 
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, join_all};
+use futures_util::future::join_all;
 
 use super::clusters::TwoNodes;
-use super::fake_node::{FakeNode, NodeStream, denied, describe, expect_request, granted, reserved};
+use super::fake_node::{FakeNode, NodeStream, decided, denied, describe, expect_request, granted};
 use crate::policy::Policy;
-use crate::protocol::client::{ResponseBody, WireDecision};
+use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::testing::Server;
-use crate::{AtomicDecision, Client, Error, Limit, MAX_ATOMIC_CHECKS, OnUnavailable};
+use crate::{Client, Error, Limit, MAX_ATOMIC_CHECKS, OnUnavailable, RetryPolicy};
+
+const REFUNDED: ResponseBody = ResponseBody::Refunded { permits: 2 };
 
 /// A client that is connected to two nodes, and a key owned by each.
 struct ConnectedPair {
@@ -41,29 +43,27 @@ async fn an_allowed_call_takes_one_round_trip() {
         ..
     } = ConnectedPair::start().await;
     let call = async {
-        // The duplicate key is reserved once, for the sum of its costs.
+        // The duplicate key is counted once, for the sum of its costs.
         let parts = [("api", a.as_str(), 2), ("api", &b, 3), ("api", &a, 5)];
-        let decision = client.check_atomic(parts).await.unwrap();
-        assert!(decision.allowed && !decision.degraded);
-        assert_eq!((decision.denied.len(), decision.unrefunded), (0, 0));
+        let decision = client.check_all(parts).await.unwrap();
+        assert_eq!((decision.allowed, decision.unrefunded), (true, 0));
+        let grants = decision.decisions.iter().map(|one| one.grant.unwrap());
+        assert!(grants.map(|grant| grant.permits()).eq([2, 3, 5]));
     };
     let script = async {
         // Both requests arrive before either gets a response.
         let frames = (first.frame().await, second.frame().await);
-        assert_eq!(describe(&frames.0), ("reserve", a.clone(), 7));
-        assert_eq!(describe(&frames.1), ("reserve", b.clone(), 3));
+        assert_eq!(describe(&frames.0), ("check", a.clone(), 7));
+        assert_eq!(describe(&frames.1), ("check", b.clone(), 3));
         let (first_id, second_id) = (frames.0.request().id, frames.1.request().id);
-        first.respond(first_id, reserved(granted(1), 21)).await;
-        second.respond(second_id, reserved(granted(1), 22)).await;
+        first.respond(first_id, decided(granted(1))).await;
+        second.respond(second_id, decided(granted(1))).await;
     };
     tokio::join!(call, script);
-    // The reservations are closed after the call has returned.
-    expect_request(&mut first, ("settle", &a, 7), ResponseBody::Done).await;
-    expect_request(&mut second, ("settle", &b, 3), ResponseBody::Done).await;
 }
 
 #[tokio::test]
-async fn a_denial_cancels_the_other_reservations() {
+async fn a_denial_refunds_the_other_grants() {
     let ConnectedPair {
         client,
         streams: [mut first, mut second],
@@ -71,30 +71,20 @@ async fn a_denial_cancels_the_other_reservations() {
         ..
     } = ConnectedPair::start().await;
     let call = async {
-        let parts = [("api", a.as_str(), 2), ("api", &b, 3), ("login", &b, 4)];
-        client.check_atomic(parts).await.unwrap()
+        let parts = [("api", a.as_str(), 2), ("api", &b, 3)];
+        client.check_all(parts).await.unwrap()
     };
     let script = async {
-        let short_denial = WireDecision {
-            retry_after_ms: 7,
-            ..denied()
-        };
-        expect_request(&mut second, ("reserve", &b, 3), reserved(denied(), 0)).await;
-        expect_request(&mut second, ("reserve", &b, 4), reserved(short_denial, 0)).await;
-        expect_request(&mut first, ("reserve", &a, 2), reserved(granted(1), 21)).await;
-        expect_request(&mut first, ("cancel", &a, 21), ResponseBody::Done).await;
+        expect_request(&mut second, ("check", &b, 3), decided(denied())).await;
+        expect_request(&mut first, ("check", &a, 2), decided(granted(1))).await;
+        expect_request(&mut first, ("refund", &a, 2), REFUNDED).await;
     };
     let (decision, ()) = tokio::join!(call, script);
-    assert_eq!(
-        decision,
-        AtomicDecision {
-            allowed: false,
-            denied: vec![1, 2],
-            retry_after: Duration::from_secs(60),
-            degraded: false,
-            unrefunded: 0,
-        }
-    );
+    assert_eq!((decision.allowed, decision.unrefunded), (false, 0));
+    assert_eq!(decision.retry_after, Duration::from_secs(60));
+    let decisions = decision.decisions.iter();
+    let parts = decisions.map(|one| (one.allowed, one.remaining, one.grant));
+    assert!(parts.eq([(true, 3, None), (false, 0, None)]));
 }
 
 #[tokio::test]
@@ -107,13 +97,14 @@ async fn a_lost_response_rolls_back_the_others_and_reports_the_permits_in_doubt(
     } = ConnectedPair::start().await;
     let call = async {
         let parts = [("api", a.as_str(), 2), ("api", &b, 3)];
-        client.check_atomic(parts).await.unwrap_err()
+        let client = client.with_retry_policy(RetryPolicy::AtMostOnce);
+        client.check_all(parts).await.unwrap_err()
     };
     let script = async {
-        assert_eq!(describe(&second.frame().await), ("reserve", b.clone(), 3));
+        assert_eq!(describe(&second.frame().await), ("check", b.clone(), 3));
         second.close();
-        expect_request(&mut first, ("reserve", &a, 2), reserved(granted(1), 21)).await;
-        expect_request(&mut first, ("cancel", &a, 21), ResponseBody::Done).await;
+        expect_request(&mut first, ("check", &a, 2), decided(granted(1))).await;
+        expect_request(&mut first, ("refund", &a, 2), REFUNDED).await;
     };
     let (error, ()) = tokio::join!(call, script);
     assert!(error.maybe_counted() && error.is_unavailable());
@@ -125,7 +116,7 @@ async fn a_lost_response_rolls_back_the_others_and_reports_the_permits_in_doubt(
 }
 
 #[tokio::test]
-async fn a_cancellation_is_not_resent_after_a_lost_response() {
+async fn a_refund_is_not_resent_after_a_lost_response() {
     let ConnectedPair {
         client,
         streams: [mut first, mut second],
@@ -134,17 +125,17 @@ async fn a_cancellation_is_not_resent_after_a_lost_response() {
     } = ConnectedPair::start().await;
     let call = async {
         let parts = [("api", a.as_str(), 2), ("api", &b, 3)];
-        client.check_atomic(parts).await.unwrap()
+        client.check_all(parts).await.unwrap()
     };
     let script = async {
-        expect_request(&mut second, ("reserve", &b, 3), reserved(denied(), 0)).await;
-        expect_request(&mut first, ("reserve", &a, 2), reserved(granted(1), 21)).await;
-        assert_eq!(describe(&first.frame().await).0, "cancel");
+        expect_request(&mut second, ("check", &b, 3), decided(denied())).await;
+        expect_request(&mut first, ("check", &a, 2), decided(granted(1))).await;
+        assert_eq!(describe(&first.frame().await).0, "refund");
         first.close();
     };
     let (decision, ()) = tokio::join!(call, script);
     assert_eq!((decision.allowed, decision.unrefunded), (false, 2));
-    // The first request on the new connection is the new check, not the cancellation.
+    // The first request on the new connection is the new check, not the refund.
     let mut first = node.accept_client().await;
     let next = async {
         loop {
@@ -179,34 +170,38 @@ async fn a_failed_check_rolls_back_the_others_unless_the_fallback_allows_it() {
         ..
     } = ConnectedPair::start().await;
     let parts = [("api", a.as_str(), 2), ("api", &b, 3)];
-    for (on_unavailable, closing) in [
-        (OnUnavailable::Error, "cancel"),
-        (OnUnavailable::Deny, "cancel"),
-        (OnUnavailable::Allow, "settle"),
+    for on_unavailable in [
+        OnUnavailable::Error,
+        OnUnavailable::Allow,
+        OnUnavailable::Deny,
     ] {
         let client = client
             .with_on_unavailable(on_unavailable)
             .with_timeout(Duration::from_millis(500));
-        let call = async { client.check_atomic(parts).await };
+        let call = async { client.check_all(parts).await };
         let script = async {
             let frame = second.frame().await;
             let failed = ResponseBody::Failed(WireError::Unavailable);
             second.respond(frame.request().id, failed).await;
-            expect_request(&mut first, ("reserve", &a, 2), reserved(granted(1), 2)).await;
-            expect_request(&mut first, (closing, &a, 2), ResponseBody::Done).await;
+            expect_request(&mut first, ("check", &a, 2), decided(granted(1))).await;
+            if on_unavailable != OnUnavailable::Allow {
+                expect_request(&mut first, ("refund", &a, 2), REFUNDED).await;
+            }
         };
         let (result, ()) = tokio::join!(call, script);
         match (on_unavailable, result) {
             (OnUnavailable::Error, Err(Error::Refused(WireError::Unavailable))) => {}
-            (OnUnavailable::Deny, Ok(all)) => assert_eq!(all.denied, [1]),
-            (OnUnavailable::Allow, Ok(all)) => assert!(all.allowed && all.degraded),
+            (OnUnavailable::Deny, Ok(all)) => assert!(all.into_result().unwrap_err().degraded),
+            (OnUnavailable::Allow, Ok(all)) => {
+                assert!(all.allowed && all.decisions[1].is_degraded())
+            }
             (_, other) => panic!("{on_unavailable:?}: {other:?}"),
         }
     }
 }
 
 #[tokio::test]
-async fn dropping_the_call_rolls_back_the_granted_reservations() {
+async fn a_dropped_call_is_rolled_back_when_its_denial_arrives() {
     let ConnectedPair {
         client,
         streams: [mut first, mut second],
@@ -215,56 +210,14 @@ async fn dropping_the_call_rolls_back_the_granted_reservations() {
     } = ConnectedPair::start().await;
     let call = tokio::spawn({
         let (client, a, b) = (client.clone(), a.clone(), b.clone());
-        async move {
-            client
-                .check_atomic([("api", a.as_str()), ("api", &b)])
-                .await
-        }
+        async move { client.check_all([("api", a.as_str()), ("api", &b)]).await }
     });
     let request = second.frame().await;
-    expect_request(&mut first, ("reserve", &a, 1), reserved(granted(1), 21)).await;
-    // Responses on a stream are ordered, so after this one the reservation's has arrived.
-    let (decision, ()) = tokio::join!(async { client.check("api", &a).await }, async {
-        let frame = first.frame().await;
-        first.decide(&frame, |_| Ok(granted(1))).await;
-    });
-    assert!(decision.unwrap().allowed);
-    tokio::task::yield_now().await;
     call.abort();
     assert!(call.await.unwrap_err().is_cancelled());
-    assert_eq!(describe(&first.frame().await), ("cancel", a, 21));
-    drop(request);
-}
-
-#[tokio::test]
-async fn dropping_the_call_during_rollback_completes_the_rollback() {
-    let ConnectedPair {
-        client,
-        streams: [mut first, mut second],
-        keys: [a, b],
-        ..
-    } = ConnectedPair::start().await;
-    let mut call = Box::pin(client.check_atomic([("api", a.as_str()), ("api", &b)]));
-    assert!((&mut call).now_or_never().is_none());
-    expect_request(&mut first, ("reserve", &a, 1), reserved(granted(1), 21)).await;
-    expect_request(&mut second, ("reserve", &b, 1), reserved(denied(), 0)).await;
-    // Responses on a stream are ordered, so after these the reservations' have arrived.
-    for (stream, key) in [(&mut first, &a), (&mut second, &b)] {
-        let (decision, ()) = tokio::join!(async { client.check("login", key).await }, async {
-            let frame = stream.frame().await;
-            stream.decide(&frame, |_| Ok(granted(1))).await;
-        });
-        assert!(decision.unwrap().allowed);
-    }
-    // This poll queues the cancellation, which is not written before the call is dropped.
-    assert!((&mut call).now_or_never().is_none());
-    drop(call);
-    let (decision, ()) = tokio::join!(async { client.check("login", &a).await }, async {
-        assert_eq!(describe(&first.frame().await), ("cancel", a.clone(), 21));
-        let frame = first.frame().await;
-        first.decide(&frame, |_| Ok(granted(1))).await;
-    });
-    assert!(decision.unwrap().allowed);
+    expect_request(&mut first, ("check", &a, 1), decided(granted(1))).await;
+    second.decide(&request, |_| Ok(denied())).await;
+    assert_eq!(describe(&first.frame().await), ("refund", a, 1));
 }
 
 #[tokio::test]
@@ -273,13 +226,13 @@ async fn too_many_or_invalid_checks_are_rejected_locally() {
     let (client, _stream) = node.connected(node.client()).await;
     let keys: Vec<String> = (0..=MAX_ATOMIC_CHECKS).map(|n| n.to_string()).collect();
     let parts = keys.iter().map(|key| ("api", key.as_str()));
-    let error = client.check_atomic(parts).await.unwrap_err();
+    let error = client.check_all(parts).await.unwrap_err();
     let refused = WireError::BatchTooLarge { items: 17, max: 16 };
     assert!(matches!(error, Error::Refused(error) if error == refused));
-    let error = client.check_atomic([("api", "a"), ("api", "")]).await;
+    let error = client.check_all([("api", "a"), ("api", "")]).await;
     assert!(matches!(error, Err(Error::InvalidKey(_))));
     let none: [(&str, &str); 0] = [];
-    assert!(client.check_atomic(none).await.unwrap().allowed);
+    assert!(client.check_all(none).await.unwrap().allowed);
 }
 
 #[tokio::test]
@@ -290,7 +243,7 @@ async fn hundreds_of_concurrent_calls_can_share_keys() {
     let client = client.connect().await.unwrap();
     let calls = (0..500).map(|n| {
         let keys = if n % 2 == 0 { ["a", "b"] } else { ["b", "a"] };
-        client.check_atomic(keys.map(|key| ("api", key, 1)))
+        client.check_all(keys.map(|key| ("api", key, 1)))
     });
     for decision in join_all(calls).await {
         assert!(decision.unwrap().allowed);
@@ -302,31 +255,27 @@ async fn hundreds_of_concurrent_calls_can_share_keys() {
 }
 
 #[tokio::test]
-async fn a_key_without_a_free_reservation_is_reported_as_unavailable() {
-    let limit: Limit = "1000/min".parse().unwrap();
-    let server = Server::start([("api", Policy::new(limit))]).unwrap();
-    let client = server.client().timeout(Duration::from_secs(60));
-    let client = client.connect().await.unwrap();
-    let mut open = Vec::new();
-    for _ in 0..64 {
-        let ttl = Duration::from_secs(3600);
-        let reserved = client.reserve("api", "busy", 1).ttl(ttl).await.unwrap();
-        open.push(reserved.reservation.unwrap());
+async fn a_user_over_the_limit_does_not_drain_the_shared_address() {
+    for (user_limit, callers, requests) in [(100, 1, 1000), (7, 64, 16)] {
+        let policy = |limit: &str| Policy::new(limit.parse::<Limit>().unwrap());
+        let user = policy(&format!("{user_limit}/hour"));
+        let server = Server::start([("user", user), ("address", policy("1000/hour"))]).unwrap();
+        let client = server.client().timeout(Duration::from_secs(60));
+        let client = client.connect().await.unwrap();
+        let is_allowed = async |user| {
+            let checks = [("user", user), ("address", "192.0.2.1")];
+            client.check_all(checks).await.unwrap().allowed
+        };
+        let flood = (0..callers).map(|_| async {
+            let mut granted = 0;
+            for _ in 0..requests {
+                granted += u64::from(is_allowed("flooder").await);
+            }
+            granted
+        });
+        assert_eq!(join_all(flood).await.iter().sum::<u64>(), user_limit);
+        assert!(is_allowed("neighbour").await);
+        let usage = client.usage("address", "192.0.2.1").await.unwrap();
+        assert_eq!(usage[0].used, user_limit + 1);
     }
-    let client = client.with_timeout(Duration::from_secs(2));
-    let check = async |on_unavailable| {
-        let client = client.with_on_unavailable(on_unavailable);
-        client
-            .check_atomic([("api", "busy"), ("api", "free")])
-            .await
-    };
-    let (error, denied, allowed) = tokio::join!(
-        check(OnUnavailable::Error),
-        check(OnUnavailable::Deny),
-        check(OnUnavailable::Allow),
-    );
-    assert!(error.unwrap_err().is_unavailable());
-    let (denied, allowed) = (denied.unwrap(), allowed.unwrap());
-    assert!(!denied.allowed && denied.degraded);
-    assert!(allowed.allowed && allowed.degraded);
 }

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use futures_util::future::FutureExt;
-
 use super::fake_node::{
-    FakeNode, NodeStream, RouteWatch, denied, describe, expect_request, granted, reserved, routes,
+    FakeNode, NodeStream, RouteWatch, decided, denied, describe, expect_request, granted, reserved,
+    routes,
 };
-use crate::client::{Check, Client};
-use crate::protocol::client::{RequestBody, ResponseBody};
+use crate::client::{Client, ClientBuilder, Routing};
+use crate::protocol::client::{RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 use crate::protocol::routes::ReplicaRoutes;
 use crate::types::{Grant, SlotTime, Source};
@@ -23,8 +22,12 @@ struct DeniedClient {
 impl DeniedClient {
     /// Returns a client that has been denied a cost of 5 for a minute.
     async fn start(denials: usize) -> Self {
+        Self::start_with(|builder| builder.denial_cache(denials)).await
+    }
+
+    async fn start_with(configure: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Self {
         let node = FakeNode::start();
-        let builder = node.client().denial_cache(denials);
+        let builder = configure(node.client());
         let (client, stream) = node.connected(builder).await;
         let mut watch = stream.watch().await;
         watch.send_routes(1, &routes(1, &[&node])).await;
@@ -74,24 +77,31 @@ impl DeniedClient {
 }
 
 #[tokio::test]
-async fn a_cached_denial_applies_to_the_same_or_a_higher_cost_but_not_to_peeks() {
+async fn a_cached_denial_applies_to_the_same_cost_but_not_to_peeks() {
     let mut fixture = DeniedClient::start(100).await;
     fixture.assert_cached(5).await;
-    fixture.assert_cached(6).await;
-    let batch = [("api", "user", 5), ("api", "user", 9)];
+    let batch = [("api", "user", 5), ("api", "user", 5)];
     for response in fixture.client.check_batch(batch).await {
         assert_eq!(response.unwrap().source, Source::Cached);
     }
     let reserved = fixture.client.reserve("api", "user", 5).await.unwrap();
     assert_eq!(reserved.decision.source, Source::Cached);
     assert!(reserved.reservation.is_none());
-    let all = fixture.client.check_atomic([("api", "a"), ("api", "b")]);
-    drop(all);
-    let all = fixture
-        .client
-        .check_atomic([("api", "other", 1), ("api", "user", 7)]);
-    let all = all.await.unwrap();
-    assert_eq!((all.allowed, all.denied), (false, vec![1]));
+    // The first denial is rolled back. After that, the other key is only peeked at.
+    let (client, stream) = (&fixture.client, &mut fixture.stream);
+    let calls = async {
+        for _ in 0..2 {
+            let all = client.check_all([("api", "other", 1), ("api", "user", 5)]);
+            assert_eq!(all.await.unwrap().decisions[1].source, Source::Cached);
+        }
+    };
+    let script = async {
+        let refunded = ResponseBody::Refunded { permits: 1 };
+        expect_request(stream, ("check", "other", 1), decided(granted(1))).await;
+        expect_request(stream, ("refund", "other", 1), refunded).await;
+        expect_request(stream, ("peek", "other", 1), decided(granted(2))).await;
+    };
+    tokio::join!(calls, script);
 
     let (peeked, ()) = tokio::join!(async { fixture.client.peek("api", "user").await }, async {
         let frame = fixture.stream.frame().await;
@@ -101,6 +111,44 @@ async fn a_cached_denial_applies_to_the_same_or_a_higher_cost_but_not_to_peeks()
     assert_eq!(peeked.unwrap().source, Source::Owner);
     fixture.assert_sent(4).await;
     fixture.assert_cached(4).await;
+}
+
+#[tokio::test]
+async fn another_cost_gets_its_own_retry_time_or_error_from_the_node() {
+    let limit = 10;
+    for (denied_cost, higher_cost) in [(1, 5), (9, 10)] {
+        let mut fixture = DeniedClient::start(100).await;
+        fixture.assert_sent(denied_cost).await;
+        fixture.assert_cached(denied_cost).await;
+        let mut check = async |cost, response: Result<WireDecision, WireError>| {
+            let response = ResponseBody::Decisions(vec![response]);
+            let script = expect_request(&mut fixture.stream, ("check", "user", cost), response);
+            tokio::join!(fixture.client.check("api", "user").cost(cost), script).0
+        };
+        let never = WireError::CostAboveLimit { cost: 11, limit };
+        let error = check(11, Err(never.clone())).await.unwrap_err();
+        assert_eq!(error.refusal(), Some(&never));
+        let later = WireDecision {
+            retry_after_ms: 90_000,
+            ..denied()
+        };
+        let decision = check(higher_cost, Ok(later)).await.unwrap();
+        assert_eq!(decision.retry_after, Duration::from_secs(90));
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_routes_through_seeds_caches_denials_until_the_policies_change() {
+    let mut fixture = DeniedClient::start_with(|builder| builder.routing(Routing::Seeds)).await;
+    fixture.assert_cached(5).await;
+    let owner = fixture.node.sibling();
+    let changed = ReplicaRoutes {
+        policies: 2,
+        ..routes(2, &[&owner])
+    };
+    fixture.watch.send_routes(2, &changed).await;
+    fixture.assert_sent(5).await;
+    assert_eq!(fixture.client.driver.router().topology().pools().len(), 1);
 }
 
 #[tokio::test]
@@ -116,7 +164,7 @@ async fn a_loop_of_calls_that_complete_immediately_does_not_starve_other_tasks()
                 0 => fixture.assert_cached(5).await,
                 1 => drop(client.check("api", "other").await.unwrap_err()),
                 2 => drop(client.check_batch([("api", "user", 5)]).await),
-                3 => drop(client.check_atomic([("api", "user", 5)]).await.unwrap()),
+                3 => drop(client.check_all([("api", "user", 5)]).await.unwrap()),
                 4 => drop(client.reserve("api", "user", 5).await.unwrap()),
                 _ => drop(client.reset("api", "user").await.unwrap_err()),
             }
@@ -192,34 +240,18 @@ async fn a_settlement_repeated_on_drop_invalidates_the_denial() {
 async fn a_denial_cached_during_a_refund_is_invalidated_when_the_refund_completes() {
     let mut fixture = DeniedClient::start(100).await;
     let client = fixture.client.clone();
-    for closing in ["settle", "cancel"] {
-        let response = reserved(granted(1), 21);
-        // Drop an open reservation: a plain one, or one that belongs to an atomic check.
-        if closing == "settle" {
-            let script = expect_request(&mut fixture.stream, ("reserve", "user", 4), response);
-            let call = async { client.reserve("api", "user", 4).await.unwrap() };
-            drop(tokio::join!(call, script));
-        } else {
-            let mut all = Box::pin(client.check_atomic([("api", "user", 4), ("api", "other", 1)]));
-            assert!((&mut all).now_or_never().is_none());
-            expect_request(&mut fixture.stream, ("reserve", "user", 4), response).await;
-            assert_eq!(describe(&fixture.stream.frame().await).1, "other");
-            fixture.round_trip().await;
-            assert!((&mut all).now_or_never().is_none());
-        }
-        let frame = fixture.stream.frame().await;
-        assert_eq!(describe(&frame).0, closing);
-        fixture.assert_sent(5).await;
-        fixture.assert_cached(5).await;
-        fixture
-            .stream
-            .respond(frame.request().id, ResponseBody::Done)
-            .await;
-        fixture.round_trip().await;
-        let check = Check::new("api", "user").cost(5);
-        let denial = client.driver.cached_denial(&check);
-        assert_eq!(denial, None, "after {closing}");
-    }
+    let response = reserved(granted(1), 21);
+    let script = expect_request(&mut fixture.stream, ("reserve", "user", 4), response);
+    // Dropping the reservation settles it.
+    drop(tokio::join!(client.reserve("api", "user", 4), script));
+    let frame = fixture.stream.frame().await;
+    assert_eq!(describe(&frame).0, "settle");
+    fixture.assert_sent(5).await;
+    fixture.assert_cached(5).await;
+    let id = frame.request().id;
+    fixture.stream.respond(id, ResponseBody::Done).await;
+    fixture.round_trip().await;
+    fixture.assert_sent(5).await;
 }
 
 #[tokio::test]

@@ -149,12 +149,11 @@ async fn at_most_once_requests_are_never_resent() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
     let at_most_once = client.with_retry_policy(RetryPolicy::AtMostOnce);
-    for n in 0..4 {
+    for n in 0..3 {
         let call = async {
             match n {
                 0 => at_most_once.check("api", "user").await.map(drop),
                 1 => client.refund("api", "user", GRANT).await.map(drop),
-                2 => client.reserve("api", "user", 1).await.map(drop),
                 _ => client.reset("api", "user").await,
             }
         };
@@ -268,7 +267,8 @@ async fn calls_fail_at_once_while_no_node_is_reachable() {
     assert!(decision.allowed && decision.is_degraded());
     let reserved = allowing.reserve("api", "user", 5).await.unwrap();
     assert!(reserved.decision.allowed && reserved.decision.is_degraded());
-    assert!(reserved.reservation.is_none());
+    // Nothing was counted, so there is nothing to send.
+    reserved.reservation.unwrap().settle(3).await.unwrap();
 
     let mut stream = node.accept_client().await;
     let used = async {

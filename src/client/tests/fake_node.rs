@@ -347,6 +347,14 @@ pub(super) fn describe(frame: &Frame) -> (&'static str, String, u64) {
             target,
             reservation,
         } => ("cancel", target.key.to_owned(), reservation),
+        RequestBody::Rollback { target, .. } => ("rollback", target.key.to_owned(), 0),
+        RequestBody::Refund { target, cost, .. } => ("refund", target.key.to_owned(), cost),
+        RequestBody::Check(checks) if checks.len() == 1 => {
+            ("check", checks[0].target.key.to_owned(), checks[0].cost)
+        }
+        RequestBody::Peek(checks) if checks.len() == 1 => {
+            ("peek", checks[0].target.key.to_owned(), checks[0].cost)
+        }
         RequestBody::Settle { target, actual, .. } => ("settle", target.key.to_owned(), actual),
         other => panic!("{other:?}"),
     }
@@ -362,6 +370,18 @@ pub(super) async fn expect_request(
     let (operation, key, number) = describe(&frame);
     assert_eq!((operation, key.as_str(), number), expected);
     stream.respond(frame.request().id, response).await;
+}
+
+pub(super) fn decided(decision: WireDecision) -> ResponseBody {
+    ResponseBody::Decisions(vec![Ok(decision)])
+}
+
+/// Returns the id that a reserve request proposes.
+pub(super) fn proposed_id(frame: &Frame) -> u64 {
+    match frame.request().body {
+        RequestBody::Reserve { id, .. } => id,
+        other => panic!("{other:?}"),
+    }
 }
 
 pub(super) fn reserved(decision: WireDecision, reservation: u64) -> ResponseBody {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use futures_util::future::FutureExt;
 
-use super::fake_node::{FakeNode, NodeStream, expect_request, granted, reserved};
+use super::fake_node::{FakeNode, NodeStream, expect_request, granted, proposed_id, reserved};
 use crate::policy::Policy;
 use crate::protocol::client::ResponseBody;
 use crate::protocol::error::WireError;
 use crate::testing::Server;
-use crate::{Client, Limit, Reservation};
+use crate::{Client, Limit, Reservation, Source};
 
 /// Reserves 10 permits, and has the node assign `id`.
 async fn reserve(client: &Client, stream: &mut NodeStream, id: u64) -> Reservation {
@@ -71,9 +71,9 @@ async fn an_abandoned_reserve_call_is_cancelled_when_its_response_arrives() {
     let request = stream.frame().await;
     call.abort();
     assert!(call.await.unwrap_err().is_cancelled());
-    let response = reserved(granted(1), 21);
+    let response = reserved(granted(1), proposed_id(&request));
     stream.respond(request.request().id, response).await;
-    expect_request(&mut stream, ("cancel", "user", 21), ResponseBody::Done).await;
+    expect_request(&mut stream, ("rollback", "user", 0), ResponseBody::Done).await;
 }
 
 #[tokio::test]
@@ -88,7 +88,56 @@ async fn a_reserve_call_abandoned_outside_a_runtime_is_cancelled_too() {
         }
     });
     caller.join().unwrap();
-    let response = reserved(granted(1), 21);
-    expect_request(&mut stream, ("reserve", "user", 10), response).await;
-    expect_request(&mut stream, ("cancel", "user", 21), ResponseBody::Done).await;
+    let request = stream.frame().await;
+    let response = reserved(granted(1), proposed_id(&request));
+    stream.respond(request.request().id, response).await;
+    expect_request(&mut stream, ("rollback", "user", 0), ResponseBody::Done).await;
+}
+
+#[tokio::test]
+async fn a_reserve_request_is_resent_under_the_same_id() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let script = async {
+        let id = proposed_id(&stream.frame().await);
+        stream.close();
+        let mut stream = node.accept_client().await;
+        let resent = stream.frame().await;
+        assert_eq!(proposed_id(&resent), id);
+        stream
+            .respond(resent.request().id, reserved(granted(1), id))
+            .await;
+        stream
+    };
+    let (reserved, _stream) = tokio::join!(client.reserve("api", "user", 10), script);
+    assert!(reserved.unwrap().decision.allowed);
+}
+
+#[tokio::test]
+async fn a_repeated_id_gets_its_reservation_even_after_a_cached_denial() {
+    let limit: Limit = "10/hour".parse().unwrap();
+    let server = Server::start([("api", Policy::new(limit))]).unwrap();
+    let client = server.client().timeout(Duration::from_secs(60));
+    let client = client.connect().await.unwrap();
+    let reserve = async || {
+        let reserved = client.reserve("api", "user", 8).id("job-1").await.unwrap();
+        client
+            .reservation_token(reserved.reservation.unwrap())
+            .unwrap()
+    };
+    let token = reserve().await;
+    while client.check("api", "user").cost(8).await.unwrap().source != Source::Cached {}
+    assert_eq!(reserve().await, token);
+
+    let other = server.client().timeout(Duration::from_secs(60));
+    let other = other.connect().await.unwrap();
+    let reservation = other.reservation_from_token(&token).unwrap();
+    reservation.settle(3).await.unwrap();
+    let replayed = other.reservation_from_token(&token).unwrap();
+    let error = replayed.cancel().await.unwrap_err();
+    assert_eq!(
+        error.error().refusal(),
+        Some(&WireError::UnknownReservation)
+    );
+    assert_eq!(other.usage("api", "user").await.unwrap()[0].used, 3);
 }

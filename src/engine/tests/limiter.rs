@@ -95,8 +95,8 @@ async fn a_batch_returns_decisions_and_errors_in_order() {
 async fn an_atomic_check_counts_all_of_its_parts_or_none() {
     let limiter = in_memory("3/hour");
     let checks = || [Check::new("api", "a"), Check::new("api", "b").cost(2)];
-    assert!(limiter.check_atomic(checks()).await.unwrap().allowed);
-    assert!(!limiter.check_atomic(checks()).await.unwrap().allowed);
+    assert!(limiter.check_all(checks()).await.unwrap().allowed);
+    assert!(!limiter.check_all(checks()).await.unwrap().allowed);
     assert_eq!(remaining(&limiter, "a").await, 2);
     assert_eq!(remaining(&limiter, "b").await, 1);
 }
@@ -114,6 +114,91 @@ async fn a_reservation_can_be_settled_or_cancelled() {
     assert_eq!(remaining(&limiter, "user").await, 7);
     reserve(7).await.unwrap().cancel().await.unwrap();
     assert_eq!(remaining(&limiter, "user").await, 7);
+}
+
+#[tokio::test]
+async fn a_shadow_policy_counts_what_enforcement_would_count() {
+    let mut set = policies("3/hour", Durability::None);
+    let shadow = |limit: &str| Policy {
+        shadow: true,
+        ..Policy::new(limit.parse::<Limit>().unwrap())
+    };
+    set.policies.insert("tight".to_owned(), shadow("1/hour"));
+    set.policies.insert("loose".to_owned(), shadow("9/hour"));
+    let limiter = Limiter::open(LimiterOptions::in_memory(set)).unwrap();
+    let checks = ["api", "tight", "loose"].map(|policy| (policy, "user"));
+    for n in 0..6 {
+        let all = limiter.check_all(checks).await.unwrap();
+        assert_eq!(
+            (all.allowed, all.decisions[1].shadow_denied),
+            (n < 3, n > 0)
+        );
+    }
+    for ((policy, key), used) in checks.into_iter().zip([3, 1, 3]) {
+        assert_eq!(limiter.usage(policy, key).await.unwrap()[0].used, used);
+    }
+}
+
+#[tokio::test]
+async fn a_reservation_of_several_keys_is_idempotent_and_settled_per_check() {
+    let limiter = in_memory("10/hour");
+    let reserve = async |costs: [u64; 2], id| {
+        let checks = [("api", "a", costs[0]), ("api", "b", costs[1])];
+        limiter
+            .reserve_all(checks)
+            .id(id)
+            .await
+            .unwrap()
+            .reservation
+    };
+    let left = async || {
+        [
+            remaining(&limiter, "a").await,
+            remaining(&limiter, "b").await,
+        ]
+    };
+    drop(reserve([2, 8], "job-1").await.unwrap());
+    let repeat = reserve([2, 8], "job-1").await.unwrap();
+    assert!(reserve([2, 8], "job-2").await.is_none());
+    assert!(reserve([2, 9], "job-1").await.is_none(), "not a repeat");
+    assert_eq!(left().await, [8, 2]);
+
+    repeat.renew().await.unwrap();
+    let repeat = repeat.settle(1).await.unwrap_err().into_reservation();
+    repeat.unwrap().settle_all([5, 1]).await.unwrap();
+    assert_eq!(left().await, [5, 9]);
+}
+
+#[tokio::test]
+async fn an_inline_policy_can_be_reserved_read_and_reset() {
+    let set = PolicySet {
+        allow_request_limits: true,
+        ..PolicySet::default()
+    };
+    let limiter = Limiter::open(LimiterOptions::in_memory(set)).unwrap();
+    let limits = ["5/hour", "8/day"].map(|limit| limit.parse().unwrap());
+    let limits = crate::Limits::new(limits.to_vec()).unwrap();
+    let reserved = limiter.reserve("jobs", "user", 2).limits(limits.clone());
+    reserved
+        .await
+        .unwrap()
+        .reservation
+        .unwrap()
+        .settle(6)
+        .await
+        .unwrap();
+    let usage = async || {
+        let usage = limiter.usage("jobs", "user").limits(limits.clone()).await;
+        let summary = |one: &crate::Usage| (one.window.as_secs(), one.used, one.remaining);
+        usage.unwrap().iter().map(summary).collect::<Vec<_>>()
+    };
+    assert_eq!(usage().await, [(3600, 6, 0), (86_400, 6, 2)]);
+    limiter
+        .reset("jobs", "user")
+        .limits(limits.clone())
+        .await
+        .unwrap();
+    assert_eq!(usage().await, [(3600, 0, 5), (86_400, 0, 8)]);
 }
 
 #[tokio::test]

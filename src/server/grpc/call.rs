@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::engine::{CheckMode, CheckResult};
 use crate::protocol::client::{
-    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
+    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody,
 };
 use crate::protocol::error::WireError;
 use crate::server::dispatch::Dispatcher;
@@ -168,37 +168,13 @@ impl GrpcCheck {
         dispatcher: &Dispatcher,
         deadline: MonoTime,
     ) -> Result<u64, WireError> {
-        let refund = self.refund_request(SlotTime::MAX.as_ms());
-        refunded_permits(
-            dispatcher
-                .command(&refund, dispatcher.time_until(deadline))
-                .await,
-        )
-    }
-
-    /// Undoes the grant in `decision` with [`Dispatcher::roll_back`], and returns the number of
-    /// permits refunded.
-    pub(super) async fn roll_back(
-        &self,
-        decision: &WireDecision,
-        dispatcher: &Dispatcher,
-        timeout: Duration,
-    ) -> Result<u64, WireError> {
-        match decision.granted_at_ms {
-            Some(granted_at_ms) if self.cost > 0 => {
-                let refund = self.refund_request(granted_at_ms);
-                refunded_permits(dispatcher.roll_back(&refund, timeout).await)
-            }
-            _ => Ok(0),
-        }
-    }
-
-    fn refund_request(&self, at_ms: u64) -> RequestBody<'_> {
-        RequestBody::Refund {
+        let refund = RequestBody::Refund {
             target: self.target(),
-            at_ms,
+            at_ms: SlotTime::MAX.as_ms(),
             cost: self.cost,
-        }
+        };
+        let timeout = dispatcher.time_until(deadline);
+        refunded_permits(dispatcher.command(&refund, timeout).await)
     }
 
     /// Clears all counts of the key.

@@ -6,7 +6,7 @@
 //! 1. Descriptors with their own `hits_addend` are counted independently and never rolled back.
 //!    Envoy uses them to report usage after a response, when nobody reads the result and only later
 //!    requests can be denied.
-//! 2. All other descriptors are counted together or not at all ([`consume_all`]).
+//! 2. All other descriptors are counted together or not at all ([`Dispatcher::check_all`]).
 //! 3. If nothing was over its limit and nothing failed, negative hits are refunded from the oldest
 //!    grants. Callers should not refund hits that are older than the window, because newer grants
 //!    would be refunded instead.
@@ -29,7 +29,6 @@ use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimit
 use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 pub(super) use self::json::json_routes;
@@ -47,9 +46,6 @@ use crate::types::{HeaderStyle, MonoTime};
 
 /// Longest prefix of a domain name that is logged.
 const MAX_LOGGED_DOMAIN_CHARS: usize = 64;
-
-/// A rollback gets at least this long, even if the caller has stopped waiting.
-const MIN_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Counts the requests and descriptors that no policy decides.
 #[derive(Debug, Default)]
@@ -165,7 +161,7 @@ impl EnvoyService {
             self.peek_all(&checks, GrpcCheck::cost, deadline).await
         } else {
             fail_on_error(&reported)?;
-            self.consume(&checks, deadline).await?
+            self.consume_all(&checks, deadline).await
         };
         let denied_now = !denied_early && decided.iter().any(is_over_limit);
         if denied_now {
@@ -241,26 +237,10 @@ impl EnvoyService {
         })
     }
 
-    /// Runs [`consume_all`], in its own task if cancelling the call could interrupt a rollback.
-    async fn consume(
-        &self,
-        checks: &[&GrpcCheck],
-        deadline: MonoTime,
-    ) -> Result<Vec<CheckResult>, Status> {
-        match checks {
-            [] => Ok(Vec::new()),
-            [check] => Ok(vec![
-                check
-                    .consume(check.cost(), &self.dispatcher, deadline)
-                    .await,
-            ]),
-            _ => {
-                let checks = checks.iter().copied().cloned().collect();
-                tokio::spawn(consume_all(self.dispatcher.clone(), checks, deadline))
-                    .await
-                    .map_err(|_| Status::internal("the check was aborted"))
-            }
-        }
+    async fn consume_all(&self, checks: &[&GrpcCheck], deadline: MonoTime) -> Vec<CheckResult> {
+        let requests: Vec<_> = checks.iter().map(|check| check.request()).collect();
+        let timeout = self.dispatcher.time_until(deadline);
+        self.dispatcher.check_all(&requests, timeout).await.results
     }
 
     async fn peek_all(
@@ -346,52 +326,6 @@ impl EnvoyService {
         log.lock()
             .check(Duration::from_nanos(self.dispatcher.now().as_ns()))
     }
-}
-
-/// Consumes all `checks` as one batch, and rolls the grants back unless every check is allowed.
-///
-/// This never over-admits, but it can over-count. Until a rollback arrives, a concurrent request
-/// may be denied that would otherwise have been allowed, and a grant whose rollback is lost stays
-/// counted until it leaves the window. Reservations would not work here: a key can hold only a few,
-/// and every request of a busy service may carry the same descriptor. If the key was reset
-/// meanwhile, its owner does not apply the rollback to newer grants.
-async fn consume_all(
-    dispatcher: Dispatcher,
-    checks: Vec<GrpcCheck>,
-    deadline: MonoTime,
-) -> Vec<CheckResult> {
-    let dispatcher = &dispatcher;
-    let requests: Vec<_> = checks.iter().map(GrpcCheck::request).collect();
-    let mut results = dispatcher
-        .decide(
-            &requests,
-            CheckMode::Consume,
-            dispatcher.time_until(deadline),
-        )
-        .await;
-    let is_allowed = |result: &CheckResult| result.as_ref().is_ok_and(|decision| decision.allowed);
-    if results.iter().all(is_allowed) {
-        return results;
-    }
-    let remaining = dispatcher.time_until(deadline);
-    let rollback_timeout = remaining.max(MIN_ROLLBACK_TIMEOUT);
-    let rollbacks = checks
-        .iter()
-        .zip(&mut results)
-        .filter_map(|(check, result)| {
-            let grant = result.as_mut().ok().filter(|decision| decision.allowed)?;
-            Some(async move {
-                match check.roll_back(grant, dispatcher, rollback_timeout).await {
-                    Ok(permits) => grant.remaining = grant.remaining.saturating_add(permits),
-                    Err(error) => {
-                        tracing::debug!(%error, "rollback failed; the descriptor stays counted");
-                    }
-                }
-            })
-        });
-    // Slower rollbacks continue in the background, and are not reflected in `remaining`.
-    drop(timeout(timeout_after_denial(remaining), join_all(rollbacks)).await);
-    results
 }
 
 /// Once a request is denied, further work only refines the response. It gets half of the remaining

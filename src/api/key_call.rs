@@ -1,0 +1,95 @@
+//! Requests that read or clear the counts of one key.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::BoxFuture;
+use super::backend::KeyBackend;
+use super::check::Check;
+use super::error::Error;
+use super::usage::{Usage, read_usage};
+use crate::policy::Limits;
+use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+
+type Operation<'a, T> =
+    fn(&'a dyn KeyBackend<Error>, PolicyKey<'a>, Duration) -> BoxFuture<'a, Result<T, Error>>;
+
+/// A [`usage`](crate::Client::usage) or [`reset`](crate::Client::reset) request that runs when
+/// awaited.
+#[must_use = "the request does nothing unless awaited"]
+pub struct KeyCall<'a, T> {
+    backend: &'a dyn KeyBackend<Error>,
+    timeout: Duration,
+    check: Check<'a>,
+    operation: Operation<'a, T>,
+}
+
+impl<'a> KeyCall<'a, Vec<Usage>> {
+    pub(crate) fn usage(
+        backend: &'a dyn KeyBackend<Error>,
+        timeout: Duration,
+        check: Check<'a>,
+    ) -> Self {
+        Self {
+            backend,
+            timeout,
+            check,
+            operation: |backend, target, timeout| {
+                Box::pin(async move {
+                    let limits = read_usage(backend, target, timeout).await?;
+                    Ok(limits.iter().map(Usage::from_wire).collect())
+                })
+            },
+        }
+    }
+}
+
+impl<'a> KeyCall<'a, ()> {
+    pub(crate) fn reset(
+        backend: &'a dyn KeyBackend<Error>,
+        timeout: Duration,
+        check: Check<'a>,
+    ) -> Self {
+        Self {
+            backend,
+            timeout,
+            check,
+            operation: |backend, target, timeout| {
+                Box::pin(async move {
+                    let request = RequestBody::Reset { target };
+                    match backend.execute(&request, timeout).await? {
+                        ResponseBody::Refunded { .. } => Ok(()),
+                        _ => Err(Error::UnexpectedResponse),
+                    }
+                })
+            },
+        }
+    }
+}
+
+impl<T> KeyCall<'_, T> {
+    /// Addresses the key under an inline policy. See [`Check::limits`].
+    pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
+        self.check = self.check.limits(limits);
+        self
+    }
+}
+
+impl<'a, T: 'a> IntoFuture for KeyCall<'a, T> {
+    type Output = Result<T, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(
+            async move { (self.operation)(self.backend, self.check.target()?, self.timeout).await },
+        )
+    }
+}
+
+impl<T> fmt::Debug for KeyCall<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeyCall")
+            .field("check", &self.check)
+            .finish_non_exhaustive()
+    }
+}
