@@ -9,10 +9,10 @@ use super::check::Check;
 use super::error::Error;
 use super::usage::{Usage, read_usage};
 use crate::policy::Limits;
-use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+use crate::protocol::client::{RequestBody, ResponseBody};
 
 type Operation<'a, T> =
-    fn(&'a dyn KeyBackend<Error>, PolicyKey<'a>, Duration) -> BoxFuture<'a, Result<T, Error>>;
+    fn(&'a dyn KeyBackend<Error>, Check<'a>, Duration) -> BoxFuture<'a, Result<T, Error>>;
 
 /// A [`usage`](crate::Client::usage) or [`reset`](crate::Client::reset) request that runs when
 /// awaited.
@@ -34,9 +34,9 @@ impl<'a> KeyCall<'a, Vec<Usage>> {
             backend,
             timeout,
             check,
-            operation: |backend, target, timeout| {
+            operation: |backend, check, timeout| {
                 Box::pin(async move {
-                    let limits = read_usage(backend, target, timeout).await?;
+                    let limits = read_usage(backend, check.target()?, timeout).await?;
                     Ok(limits.iter().map(Usage::from_wire).collect())
                 })
             },
@@ -54,8 +54,9 @@ impl<'a> KeyCall<'a, ()> {
             backend,
             timeout,
             check,
-            operation: |backend, target, timeout| {
+            operation: |backend, check, timeout| {
                 Box::pin(async move {
+                    let target = check.operator_target()?;
                     let request = RequestBody::Reset { target };
                     match backend.execute(&request, timeout).await? {
                         ResponseBody::Refunded { .. } => Ok(()),
@@ -80,9 +81,7 @@ impl<'a, T: 'a> IntoFuture for KeyCall<'a, T> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(
-            async move { (self.operation)(self.backend, self.check.target()?, self.timeout).await },
-        )
+        (self.operation)(self.backend, self.check, self.timeout)
     }
 }
 

@@ -103,6 +103,9 @@ impl From<StdoutError> for CliError {
 
 impl From<Error> for CliError {
     fn from(error: Error) -> Self {
+        if let Error::RollbackIncomplete { source, .. } = &error {
+            return Self::from(Error::clone(source)).hint(error.to_string());
+        }
         let exit = match &error {
             Error::InvalidKey(_) => Exit::Usage,
             _ if error.is_outage() => Exit::Unreachable,

@@ -53,9 +53,19 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Check a key against a policy and print the decision
+    /// Check a key against a policy, or several keys all or nothing
     Check(commands::check::CheckArgs),
-    /// Show a key's usage over its current window
+    /// Show how much of each limit a key has used
+    Usage(commands::usage::UsageArgs),
+    /// Count an estimated cost and print a reservation token
+    Reserve(commands::reservation::ReserveArgs),
+    /// Replace a reservation's estimate with the actual cost
+    Settle(commands::reservation::SettleArgs),
+    /// Restart a reservation's time to live
+    Renew(commands::reservation::TokenArgs),
+    /// Refund a reservation
+    Cancel(commands::reservation::TokenArgs),
+    /// Show a key's buckets over its current window
     Inspect(commands::inspect::InspectArgs),
     /// List the active policies
     Policies(commands::policies::PoliciesArgs),
@@ -109,6 +119,11 @@ fn main() -> ExitCode {
 fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, CliError> {
     match command {
         Command::Check(args) => block_on(args.run(connector, output)),
+        Command::Usage(args) => block_on(args.run(connector, output)),
+        Command::Reserve(args) => block_on(args.run(connector, output)),
+        Command::Settle(args) => block_on(args.run(connector, output)),
+        Command::Renew(args) => block_on(args.renew(connector, output)),
+        Command::Cancel(args) => block_on(args.cancel(connector, output)),
         Command::Inspect(args) => block_on(args.run(connector, output)),
         Command::Policies(args) => block_on(args.run(connector, output)),
         Command::Policy(args) => block_on(args.run(connector, output)),

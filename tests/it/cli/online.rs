@@ -117,7 +117,7 @@ fn check_prints_the_decision_and_exits_accordingly() {
         );
         let expected = json!({
             "allowed": exit == 0, "limit": 2, "remaining": remaining, "source": "owner",
-            "shadow_denied": false,
+            "shadow_denied": false, "window_ms": 3_600_000,
         });
         assert_eq!(shown, expected, "{arguments:?}");
     }
@@ -337,4 +337,57 @@ fn slot_shows_the_consensus_state() {
         server.json(&["slot", &number])["nodes"][0]["complete"],
         true
     );
+}
+
+#[test]
+fn check_counts_several_keys_together_or_not_at_all() {
+    let server = InProcessNode::start(&[("user", &["1/hour"]), ("address", &["9/hour", "20/day"])]);
+    let check = ["check", "user", "u", "address", "a", "--cost", "1,4"];
+    assert_eq!(server.json(&check)["decisions"][1]["remaining"], 5);
+    let denied = server.ctl(&check);
+    assert_eq!(denied.status.code(), Some(1));
+    assert!(text(&denied.stdout).contains("retry after"));
+    for invalid in [
+        &["check", "address", "a", "user"][..],
+        &["check", "address", "a", "--cost", "1,1"],
+        &["check", "address", "a", "address", "b", "--peek"],
+        &["check", "address", "a", "address", "b", "--limit", "1/s"],
+    ] {
+        assert_eq!(server.ctl(invalid).status.code(), Some(2), "{invalid:?}");
+    }
+    let usage = server.json(&["usage", "address", "a"]);
+    let remaining = [0, 1].map(|index| &usage["limits"][index]["remaining"]);
+    assert_eq!(remaining, [5, 16]);
+}
+
+#[test]
+fn a_reservation_token_can_be_renewed_and_closed_once() {
+    let server = InProcessNode::start(&[("tokens", &["100/hour"])]);
+    let reserve = |id| {
+        let keys = ["reserve", "tokens", "a", "tokens", "b"];
+        let output =
+            server.ctl(&[&keys[..], &["--cost", "10,60", "--ttl", "1h", "--id", id]].concat());
+        let token = text(&output.stdout).trim().to_owned();
+        output.status.success().then_some(token)
+    };
+    let used = || {
+        ["a", "b"].map(|key| server.json(&["usage", "tokens", key])["limits"][0]["used"].clone())
+    };
+    let exit = |arguments: &[&str]| server.ctl(arguments).status.code();
+    let token = reserve("job-1").unwrap();
+    assert_eq!(reserve("job-1").as_ref(), Some(&token));
+    assert_eq!(reserve("job-2"), None);
+    assert_eq!(exit(&["cancel", &token[..token.len() - 4]]), Some(2));
+    assert_eq!(exit(&["cancel", &format!("-{token}")]), Some(2));
+    assert_eq!(exit(&["settle", &token, "1"]), Some(4));
+    assert_eq!(server.json(&["renew", &token])["status"], "renewed");
+    assert_eq!(used(), [10, 60]);
+
+    assert_eq!(
+        server.json(&["settle", &token, "15", "5"])["status"],
+        "settled"
+    );
+    assert_eq!(exit(&["cancel", &token]), Some(4));
+    assert_eq!(exit(&["cancel", &reserve("job-2").unwrap()]), Some(0));
+    assert_eq!(used(), [15, 5]);
 }
