@@ -17,6 +17,7 @@ pages! {
     durability: "concepts/durability.md",
     guarantees: "concepts/guarantees.md",
     inline_limits: "concepts/inline-limits.md",
+    all_or_nothing: "concepts/all-or-nothing.md",
     policies: "concepts/policies.md",
     getting_started: "getting-started.md",
     addresses: "guides/addresses.md",
