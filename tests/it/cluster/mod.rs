@@ -1,5 +1,6 @@
 //! Clusters of real nodes under load, verified from the history that their clients observed.
 
+mod atomic;
 mod chaos;
 mod convergence;
 mod disk_failures;
