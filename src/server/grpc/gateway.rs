@@ -6,8 +6,7 @@ use axum::Json;
 use axum::extract::rejection::BytesRejection;
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
-use serde::Deserialize;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
 use super::call::MAX_MESSAGE_BYTES;
@@ -47,6 +46,16 @@ pub(super) fn body_error(rejection: BytesRejection) -> Response {
 
 /// Renders a gRPC status as grpc-gateway does.
 pub(super) fn gateway_error(http_status: StatusCode, status: &Status) -> Response {
-    let body = json!({"code": status.code() as i32, "message": status.message(), "details": []});
+    #[derive(Serialize)]
+    struct GatewayError<'a> {
+        code: i32,
+        message: &'a str,
+        details: [(); 0],
+    }
+    let body = GatewayError {
+        code: status.code() as i32,
+        message: status.message(),
+        details: [],
+    };
     (http_status, Json(body)).into_response()
 }
