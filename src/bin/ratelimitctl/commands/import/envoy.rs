@@ -17,7 +17,7 @@ use super::yaml::{YamlField, YamlNode};
 
 pub(super) const ENVOY: InputFormat = InputFormat {
     command: "envoy",
-    marker: "descriptors",
+    marker: "descriptors:",
     is_file,
     is_limit,
     expected: "a mapping with `domain` and `descriptors`",

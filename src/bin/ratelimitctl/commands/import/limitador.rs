@@ -23,7 +23,7 @@ use crate::format::{descriptor_entries, escape_truncated};
 
 pub(super) const LIMITADOR: InputFormat = InputFormat {
     command: "limitador",
-    marker: "max_value",
+    marker: "max_value:",
     is_file: |node, _| node.items().into_iter().flatten().any(is_limit),
     is_limit,
     expected: "a list of limits",

@@ -9,7 +9,7 @@ use super::yaml::{YamlNode, YamlText};
 pub(super) struct InputFormat {
     /// The name of its subcommand.
     pub(super) command: &'static str,
-    /// Text that every file with a limit contains. Other strings are not searched.
+    /// A string that contains this text but is not YAML is reported, because it may have limits.
     pub(super) marker: &'static str,
     /// Whether a node is a file. The flag is set for the root of a document.
     pub(super) is_file: fn(YamlNode<'_>, bool) -> bool,
@@ -39,13 +39,14 @@ impl InputFormat {
                 .report
                 .skip(node.line(), &format!("it is not in {}", self.expected));
         } else if let Some(text) = node.text() {
-            if text.contains(self.marker) && text.trim().contains(['\n', '{']) {
+            if text.contains(['\n', '{']) {
                 match node.parse_embedded() {
                     Ok(embedded) => self.import_all(&embedded, builder),
-                    Err(error) => {
+                    Err(error) if text.contains(self.marker) => {
                         let reason = format!("the embedded file is not YAML: {}", error.info());
                         builder.report.skip(node.line(), &reason);
                     }
+                    Err(_) => {}
                 }
             }
         } else {

@@ -177,6 +177,7 @@ fn what_has_no_equivalent_needs_consent() {
         ("{key: a*}", "`*` in a key"),
         ("{key: a, rate_limit: {unit: year, unit_multiplier: 2, requests_per_unit: 1}}", "366 days"),
         ("{key: a}\n---\ndomian: e\ndescriptors: [{key: b, rate_limit: {unit: day}}]", "it is not in"),
+        ("{key: a}\n---\nf: |\n  domain: e\n  descriptor: [{key: b, rate_limit: {}}]", "it is not in"),
         ("{key: a}\n---\ndata:\n  f: |\n    descriptors:\n    - [", "not YAML"),
     ] {
         assert_refused(descriptors, message, true);
@@ -208,7 +209,7 @@ fn a_policy_name_depends_only_on_its_own_descriptor() {
     // Changing how names are made would reset the counts of everybody who imports again.
     assert_eq!(
         alone[..4],
-        ["d.a", "d.a:b", "d.a:b::HASH1", "d.a:b-::HASH2"]
+        ["d.a", "d.a:b", "d.a:b::ab42c5aab78002b8", "d.a:b-::caf9eefdfa21abfe"]
     );
     alone.sort();
     assert_eq!(names(&descriptors), alone);
@@ -234,6 +235,7 @@ items:
       b.yaml: "domain: quoted\ndescriptors:\n- {key: k, rate_limit: {unit: hour, requests_per_unit: 2}}"
       limits.yaml: |
         - { namespace: block, max_value: 5, seconds: 3600, variables: [k] }
+      run.sh: "# Raise the number of file descriptors\necho: a: b"
       other.yaml: "domain: example.com\nport: 80"
 ---
 ingress: { domain: example.com }
@@ -264,7 +266,7 @@ fn finds_files_in_manifests_and_helm_values() {
     let (set, notes) = import(MANIFESTS, &LIMITADOR);
     assert_eq!(resolve(&set, "block", "k=v"), "5/hour by v");
     assert_eq!(resolve(&set, "resource", "k=v"), "6/hour by v");
-    assert_eq!(lines(&notes), [20, 34], "{notes:#?}");
+    assert_eq!(lines(&notes), [20, 35], "{notes:#?}");
 }
 
 fn lines(notes: &[(usize, String)]) -> Vec<usize> {
