@@ -209,7 +209,12 @@ fn a_policy_name_depends_only_on_its_own_descriptor() {
     // Changing how names are made would reset the counts of everybody who imports again.
     assert_eq!(
         alone[..4],
-        ["d.a", "d.a:b", "d.a:b::ab42c5aab78002b8", "d.a:b-::caf9eefdfa21abfe"]
+        [
+            "d.a",
+            "d.a:b",
+            "d.a:b::ab42c5aab78002b8",
+            "d.a:b-::caf9eefdfa21abfe"
+        ]
     );
     alone.sort();
     assert_eq!(names(&descriptors), alone);
@@ -235,7 +240,7 @@ items:
       b.yaml: "domain: quoted\ndescriptors:\n- {key: k, rate_limit: {unit: hour, requests_per_unit: 2}}"
       limits.yaml: |
         - { namespace: block, max_value: 5, seconds: 3600, variables: [k] }
-      run.sh: "# Raise the number of file descriptors\necho: a: b"
+      run.sh: "Raise the number of file descriptors\necho: a: b"
       other.yaml: "domain: example.com\nport: 80"
 ---
 ingress: { domain: example.com }
