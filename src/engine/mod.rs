@@ -621,6 +621,28 @@ impl Engine {
         Ipv6Prefix::new(self.ipv6_prefix.load(Ordering::Relaxed)).unwrap_or_default()
     }
 
+    /// Returns the limits that apply to `check`, or the error that deciding it would give whatever
+    /// the counts are.
+    pub(crate) fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+        let (snapshot, inline);
+        // Unlike `find_policy`, this touches no shared reference count for a configured policy.
+        let policy = if let PolicyRef::Named(name) = check.target.policy {
+            snapshot = self.policies.current();
+            snapshot.named(name)?
+        } else {
+            inline = self.find_policy(&check.target.policy)?;
+            &inline
+        };
+        validate_key(check.target.key)?;
+        let key = self.ipv6_prefix().group(check.target.key);
+        let limits = &policy.limits_for(&key).limits;
+        let (cost, limit) = (check.cost, limits.min_permits());
+        if cost > limit && limits.is_counted() && !policy.policy.shadow {
+            return Err(WireError::CostAboveLimit { cost, limit });
+        }
+        Ok(limits.clone())
+    }
+
     fn find_policy(&self, policy: &PolicyRef<'_>) -> Result<Arc<ActivePolicy>, WireError> {
         match policy {
             PolicyRef::Named(name) => self.policies.current().named(name).cloned(),

@@ -82,6 +82,10 @@ impl Backend for NodeBackend {
         self.engine.limits(policy, key)
     }
 
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+        self.engine.validate(check)
+    }
+
     fn ipv6_prefix(&self) -> Ipv6Prefix {
         self.engine.ipv6_prefix()
     }

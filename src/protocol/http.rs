@@ -4,123 +4,205 @@
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
-use super::client::{WireDecision, WireSource};
+use super::client::{WireDecision, WireUsage};
 use super::object::objects;
+use crate::types::Source;
 
-/// The body of a single check. Missing fields may be given in the query string instead.
+/// A key. Unlike a bare `Cow`, it borrows from the body even inside an `Option`.
+#[derive(Debug, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct KeyField<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
+
+/// Inline limits.
+#[derive(Debug, Deserialize)]
+#[serde(
+    untagged,
+    expecting = "`limit` must be a string such as \"100/min\", or a list of them"
+)]
+pub(crate) enum LimitField {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl LimitField {
+    pub(crate) fn as_slice(&self) -> &[String] {
+        match self {
+            Self::One(limit) => std::slice::from_ref(limit),
+            Self::Several(limits) => limits,
+        }
+    }
+}
+
+/// The body of `POST /v1/check/{policy}`. Missing fields may be given in the query string instead.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SingleCheckBody<'a> {
-    #[serde(borrow, default)]
-    pub(crate) key: Option<Cow<'a, str>>,
-    #[serde(default)]
+    #[serde(borrow)]
+    pub(crate) key: Option<KeyField<'a>>,
     pub(crate) cost: Option<u64>,
+    pub(crate) limit: Option<LimitField>,
 }
 
-/// The body of a batch of checks, which are decided independently.
+/// One element of `checks`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CheckBody<'a> {
+    #[serde(borrow)]
+    pub(crate) policy: Cow<'a, str>,
+    #[serde(borrow)]
+    pub(crate) key: Option<KeyField<'a>>,
+    pub(crate) cost: Option<u64>,
+    pub(crate) limit: Option<LimitField>,
+}
+
+/// The body of `POST /v1/check`: checks that are counted all or not at all.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ChecksBody<'a> {
+    #[serde(borrow, deserialize_with = "objects")]
+    pub(crate) checks: Vec<CheckBody<'a>>,
+}
+
+/// The body of `POST /v1/batch`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BatchBody<'a> {
-    #[serde(borrow, deserialize_with = "objects")]
-    pub(crate) checks: Vec<BatchItem<'a>>,
+    /// Each is parsed as a [`ChecksBody`] by itself, so that an invalid one fails alone.
+    #[serde(borrow)]
+    pub(crate) requests: Vec<&'a RawValue>,
 }
 
+/// The body of `POST /v1/reservations`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct BatchItem<'a> {
-    #[serde(borrow)]
-    pub(crate) policy: Cow<'a, str>,
-    #[serde(borrow, default)]
-    pub(crate) key: Option<Cow<'a, str>>,
-    /// Defaults to 1.
-    #[serde(default)]
-    pub(crate) cost: Option<u64>,
+pub(crate) struct ReserveBody<'a> {
+    #[serde(borrow, deserialize_with = "objects")]
+    pub(crate) checks: Vec<CheckBody<'a>>,
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) id: Option<String>,
 }
 
-/// The response body for a decided check.
+/// The body of `POST /v1/reservations/{token}/settle`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SettleBody {
+    pub(crate) costs: Vec<u64>,
+}
+
+/// The decision of one check.
 #[derive(Debug, Serialize)]
 pub(crate) struct DecisionBody<'a> {
     policy: &'a str,
     allowed: bool,
     limit: u64,
+    window_ms: u64,
     remaining: u64,
     reset_after_ms: u64,
     retry_after_ms: u64,
-    source: &'static str,
+    source: Source,
     shadow_denied: bool,
+    /// The key's limits if it has several, so that the body holds all that the headers do.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    limits: Vec<NamedLimit>,
 }
 
 impl<'a> DecisionBody<'a> {
-    pub(crate) const fn new(policy: &'a str, decision: &WireDecision) -> Self {
+    pub(crate) fn new(policy: &'a str, decision: &WireDecision, limits: Vec<NamedLimit>) -> Self {
         Self {
             policy,
             allowed: decision.allowed,
             limit: decision.limit,
+            window_ms: decision.window_ms,
             remaining: decision.remaining,
             reset_after_ms: decision.reset_after_ms,
             retry_after_ms: decision.retry_after_ms,
-            source: source(decision.source),
+            source: decision.source.into(),
             shadow_denied: decision.shadow_denied,
+            limits,
         }
     }
 }
 
-/// The name of a decision's source in responses.
-pub(crate) const fn source(source: WireSource) -> &'static str {
-    match source {
-        WireSource::Owner => "owner",
-        WireSource::Proxied => "proxied",
-        WireSource::Cached => "cached",
-        WireSource::Degraded => "degraded",
-        WireSource::Unlimited => "unlimited",
-        WireSource::Blocked => "blocked",
-    }
-}
-
-/// The result of one check in a batch.
+/// One of a key's several limits.
 #[derive(Debug, Serialize)]
-#[serde(untagged)]
-pub(crate) enum BatchItemResult<'a> {
-    Decided(DecisionBody<'a>),
-    Failed { policy: &'a str, error: ErrorBody },
+pub(crate) struct NamedLimit {
+    /// Its name in the `RateLimit` headers.
+    pub(crate) name: String,
+    pub(crate) limit: u64,
+    pub(crate) window_ms: u64,
 }
 
-/// Why one check in a batch failed.
+/// The decisions of checks that were counted all or not at all.
 #[derive(Debug, Serialize)]
-pub(crate) struct ErrorBody {
-    /// The machine-readable name of the problem.
-    pub(crate) code: &'static str,
-    /// The HTTP status that the check would have had on its own.
-    pub(crate) status: u16,
-    pub(crate) detail: String,
+pub(crate) struct DecisionsBody<'a> {
+    /// The token, if a reservation was made.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reservation: Option<&'a str>,
+    pub(crate) allowed: bool,
+    pub(crate) retry_after_ms: u64,
+    pub(crate) decisions: Vec<DecisionBody<'a>>,
 }
 
-/// The results of a batch, in request order.
+/// The response to a [`BatchBody`], in request order.
 #[derive(Debug, Serialize)]
 pub(crate) struct BatchResults<'a> {
-    pub(crate) answers: Vec<BatchItemResult<'a>>,
+    pub(crate) results: Vec<BatchResult<'a>>,
 }
 
-/// An RFC 9457 problem details object.
 #[derive(Debug, Serialize)]
-pub(crate) struct ProblemBody<'a> {
+#[serde(untagged)]
+pub(crate) enum BatchResult<'a> {
+    Decided(DecisionsBody<'a>),
+    Failed(ProblemBody<()>),
+}
+
+/// The response to `GET /v1/keys/{policy}/{key}`.
+#[derive(Debug, Serialize)]
+pub(crate) struct UsageBody {
+    pub(crate) limits: Vec<WireUsage>,
+}
+
+/// An RFC 9457 problem details object, with the members of `T` as extensions.
+#[derive(Debug, Serialize)]
+pub(crate) struct ProblemBody<T> {
     /// A URI that identifies the problem type.
     #[serde(rename = "type")]
-    pub(crate) kind: &'a str,
-    pub(crate) title: &'a str,
+    pub(crate) kind: Cow<'static, str>,
+    pub(crate) title: &'static str,
     pub(crate) status: u16,
     /// What happened in this instance, and what to do about it.
-    pub(crate) detail: &'a str,
+    pub(crate) detail: String,
     /// The machine-readable name of the problem.
-    pub(crate) code: &'a str,
-    /// For a denial: the policies that denied it.
-    #[serde(rename = "violated-policies", skip_serializing_if = "<[_]>::is_empty")]
-    pub(crate) violated_policies: &'a [&'a str],
-    /// For a denied single check: the decision.
-    #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    pub(crate) decision: Option<DecisionBody<'a>>,
-    /// For a batch: all results.
-    #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    pub(crate) answers: Option<BatchResults<'a>>,
+    pub(crate) code: &'static str,
+    /// Whether the request may have changed any counts in spite of the problem.
+    pub(crate) may_have_counted: bool,
+    #[serde(flatten)]
+    pub(crate) extensions: T,
+}
+
+/// Extends the problem of a denial.
+#[derive(Debug, Serialize)]
+pub(crate) struct DenialBody<T> {
+    /// The limits that denied the request, named as in the `RateLimit` header.
+    #[serde(rename = "violated-policies")]
+    pub(crate) violated_policies: Vec<String>,
+    /// The body that an allowed request would have had.
+    #[serde(flatten)]
+    pub(crate) decided: T,
+}
+
+/// Extends the problem of an invalid policy file.
+#[derive(Debug, Serialize)]
+pub(crate) struct PolicyErrorsBody<'a> {
+    pub(crate) errors: Vec<PolicyErrorBody<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct PolicyErrorBody<'a> {
+    pub(crate) line: Option<usize>,
+    pub(crate) column: Option<usize>,
+    pub(crate) message: &'a str,
+    pub(crate) hint: Option<&'a str>,
 }

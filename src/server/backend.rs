@@ -57,6 +57,10 @@ pub(crate) trait Backend: GrantTracker + Debug + 'static {
     /// Returns the limits that `policy` applies to `key`.
     fn limits(&self, policy: &str, key: &str) -> Result<Limits, WireError>;
 
+    /// Returns the limits that apply to `check`, or the error that deciding it would give whatever
+    /// the counts are. Works for the keys of any node, and counts nothing.
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError>;
+
     /// Returns the rules that map Envoy descriptors to policies.
     fn descriptor_rules(&self) -> Arc<DescriptorRules>;
 

@@ -65,7 +65,7 @@ pub(crate) use random::SplitMix64;
 #[cfg(all(feature = "server", any(test, feature = "internals")))]
 pub(crate) use random::mix;
 #[cfg(feature = "tower")]
-pub(crate) use rate_limit_headers::{Quota, QuotaUsage, RateLimitHeaders, ceil_seconds};
+pub(crate) use rate_limit_headers::{Quota, QuotaUsage, ceil_seconds, render_quotas};
 #[cfg(feature = "server")]
 pub(crate) use slot::{
     Epoch, MAX_REPLICAS, Position, Replicas, SlotConfig, SlotPosition, SlotRecord, SlotSet,

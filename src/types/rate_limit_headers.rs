@@ -1,8 +1,9 @@
-//! Renders the response headers that describe a rate limit.
+//! Renders the response headers that describe rate limits.
 //!
 //! The HTTP API, the Envoy service and the tower layer all use this renderer. The IETF headers
 //! follow `draft-ietf-httpapi-ratelimit-headers-10`.
 
+use std::cmp::Reverse;
 use std::fmt::{self, Display, Write as _};
 
 use super::HeaderStyle;
@@ -13,14 +14,17 @@ const MAX_INTEGER: u64 = 999_999_999_999_999;
 /// Initial capacity of a header value, which is enough for most policies.
 const VALUE_CAPACITY: usize = 64;
 
-/// One limit of a policy: an item of `RateLimit-Policy`.
+/// One limit that applies to a request: an item of `RateLimit-Policy` and, if its usage is known,
+/// of `RateLimit`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Quota<N> {
     /// Must not need escaping. Policy names are ASCII without quotes or backslashes.
     pub(crate) name: N,
     pub(crate) permits: u64,
-    /// Rendered only if it is known and a whole number of seconds.
-    pub(crate) window_ms: Option<u64>,
+    /// Rendered only if it is a positive whole number of seconds.
+    pub(crate) window_ms: u64,
+    /// `None` if another limit of the policy decided, or if the key's counts were unavailable.
+    pub(crate) usage: Option<QuotaUsage>,
 }
 
 /// How much of a quota a key has left.
@@ -32,76 +36,76 @@ pub(crate) struct QuotaUsage {
     pub(crate) retry_after_ms: Option<u64>,
 }
 
-/// The rate limit headers of one response.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct RateLimitHeaders<N> {
-    /// The limit that decided the request.
-    pub(crate) quota: Quota<N>,
-    /// `None` for a degraded decision, which was made without the key's counts.
-    pub(crate) usage: Option<QuotaUsage>,
+impl<N> Quota<N> {
+    /// Sorts the quota that constrains the client most first: the denial with the longest wait, or
+    /// else the one with the fewest permits remaining.
+    fn slack(&self) -> impl Ord {
+        let usage = self
+            .usage
+            .map(|usage| (Reverse(usage.retry_after_ms), usage.remaining));
+        (usage.is_none(), usage, self.permits)
+    }
 }
 
-impl<N: Display + Copy> RateLimitHeaders<N> {
-    /// Calls `emit` with the lowercase name and the value of each header of `style`.
-    pub(crate) fn render(&self, style: HeaderStyle, emit: impl FnMut(&'static str, String)) {
-        self.render_with_quotas(style, [self.quota], emit);
-    }
-
-    /// Like [`Self::render`], but lists `quotas` in `RateLimit-Policy`, or omits that header if
-    /// there are none.
-    pub(crate) fn render_with_quotas(
-        &self,
-        style: HeaderStyle,
-        quotas: impl IntoIterator<Item = Quota<N>>,
-        mut emit: impl FnMut(&'static str, String),
-    ) {
-        if style.has_ietf() {
-            if let Ok(policy) = policy_value(quotas)
-                && !policy.is_empty()
-            {
-                emit("ratelimit-policy", policy);
-            }
-            if let Some(Ok(usage)) = self.usage.map(|usage| usage_value(self.quota.name, usage)) {
-                emit("ratelimit", usage);
+/// Calls `emit` with the lowercase name and the value of each header of `style`.
+///
+/// The IETF headers list all `quotas`, but only the tightest of those that share a name. The
+/// `X-RateLimit` headers describe the tightest of all.
+pub(crate) fn render_quotas<N: Display + PartialEq>(
+    quotas: &[Quota<N>],
+    style: HeaderStyle,
+    mut emit: impl FnMut(&'static str, String),
+) {
+    if style.has_ietf()
+        && let Ok((policies, usages)) = ietf_values(quotas)
+    {
+        for (name, value) in [("ratelimit-policy", policies), ("ratelimit", usages)] {
+            if !value.is_empty() {
+                emit(name, value);
             }
         }
-        if style.has_x_ratelimit() {
-            emit("x-ratelimit-limit", self.quota.permits.to_string());
-            if let Some(usage) = self.usage {
-                let reset = ceil_seconds(usage.reset_after_ms);
-                emit("x-ratelimit-remaining", usage.remaining.to_string());
-                emit("x-ratelimit-reset", reset.to_string());
-            }
+    }
+    if style.has_x_ratelimit()
+        && let Some(tightest) = quotas.iter().min_by_key(|quota| quota.slack())
+    {
+        emit("x-ratelimit-limit", tightest.permits.to_string());
+        if let Some(usage) = tightest.usage {
+            let reset = ceil_seconds(usage.reset_after_ms);
+            emit("x-ratelimit-remaining", usage.remaining.to_string());
+            emit("x-ratelimit-reset", reset.to_string());
         }
     }
 }
 
-/// Formats `"name";q=100;w=60` for each quota.
-fn policy_value<N: Display>(
-    quotas: impl IntoIterator<Item = Quota<N>>,
-) -> Result<String, fmt::Error> {
-    let mut value = String::with_capacity(VALUE_CAPACITY);
-    for quota in quotas {
-        if !value.is_empty() {
-            value.push_str(", ");
+/// Formats the lists of `"name";q=100;w=60` and of `"name";r=50;t=30`.
+fn ietf_values<N: Display + PartialEq>(
+    quotas: &[Quota<N>],
+) -> Result<(String, String), fmt::Error> {
+    let mut policies = String::with_capacity(VALUE_CAPACITY);
+    let mut usages = String::with_capacity(VALUE_CAPACITY);
+    let separator = |list: &str| if list.is_empty() { "" } else { ", " };
+    for (index, quota) in quotas.iter().enumerate() {
+        let is_superseded = quotas.iter().enumerate().any(|(other_index, other)| {
+            other.name == quota.name && (other.slack(), other_index) < (quota.slack(), index)
+        });
+        if is_superseded {
+            continue;
         }
-        let permits = quota.permits.min(MAX_INTEGER);
-        write!(value, "\"{}\";q={permits}", quota.name)?;
-        if let Some(window_ms) = quota.window_ms.filter(|ms| ms.is_multiple_of(1000)) {
-            write!(value, ";w={}", window_ms / 1000)?;
+        let (name, permits) = (&quota.name, quota.permits.min(MAX_INTEGER));
+        policies.push_str(separator(&policies));
+        write!(policies, "\"{name}\";q={permits}")?;
+        if quota.window_ms > 0 && quota.window_ms.is_multiple_of(1000) {
+            write!(policies, ";w={}", quota.window_ms / 1000)?;
+        }
+        if let Some(usage) = quota.usage {
+            let remaining = usage.remaining.min(MAX_INTEGER);
+            // The draft says that `Retry-After` should not be earlier than `t`.
+            let seconds = ceil_seconds(usage.retry_after_ms.unwrap_or(usage.reset_after_ms));
+            usages.push_str(separator(&usages));
+            write!(usages, "\"{name}\";r={remaining};t={seconds}")?;
         }
     }
-    Ok(value)
-}
-
-/// Formats `"name";r=50;t=30`.
-fn usage_value(name: impl Display, usage: QuotaUsage) -> Result<String, fmt::Error> {
-    let remaining = usage.remaining.min(MAX_INTEGER);
-    // The draft says that `Retry-After` should not be earlier than `t`.
-    let seconds = ceil_seconds(usage.retry_after_ms.unwrap_or(usage.reset_after_ms));
-    let mut value = String::with_capacity(VALUE_CAPACITY);
-    write!(value, "\"{name}\";r={remaining};t={seconds}")?;
-    Ok(value)
+    Ok((policies, usages))
 }
 
 /// Converts milliseconds to seconds, rounding up so that a client that waits this long is not
@@ -114,43 +118,49 @@ pub(crate) const fn ceil_seconds(ms: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn render(
-        style: HeaderStyle,
-        window_ms: Option<u64>,
-        usage: Option<QuotaUsage>,
-    ) -> Vec<String> {
-        let quota = Quota {
-            name: "login",
+    fn quota(name: &str, remaining: u64, retry_after_ms: Option<u64>) -> Quota<&str> {
+        Quota {
+            name,
             permits: 5,
-            window_ms,
-        };
+            window_ms: 60_000,
+            usage: Some(QuotaUsage {
+                remaining,
+                reset_after_ms: 59_001,
+                retry_after_ms,
+            }),
+        }
+    }
+
+    fn render(style: HeaderStyle, quotas: &[Quota<&str>]) -> Vec<String> {
         let mut lines = Vec::new();
-        RateLimitHeaders { quota, usage }
-            .render(style, |name, value| lines.push(format!("{name}: {value}")));
+        render_quotas(quotas, style, |name, value| {
+            lines.push(format!("{name}: {value}"));
+        });
         lines
     }
 
     #[test]
     fn window_is_omitted_unless_it_is_whole_seconds() {
         for (window_ms, expected) in [
-            (Some(60_000), "ratelimit-policy: \"login\";q=5;w=60"),
-            (Some(500), "ratelimit-policy: \"login\";q=5"),
-            (Some(1500), "ratelimit-policy: \"login\";q=5"),
-            (None, "ratelimit-policy: \"login\";q=5"),
+            (60_000, "ratelimit-policy: \"login\";q=5;w=60"),
+            (500, "ratelimit-policy: \"login\";q=5"),
+            (1500, "ratelimit-policy: \"login\";q=5"),
+            (0, "ratelimit-policy: \"login\";q=5"),
         ] {
-            assert_eq!(render(HeaderStyle::Ietf, window_ms, None), [expected]);
+            let quota = Quota {
+                window_ms,
+                usage: None,
+                ..quota("login", 0, None)
+            };
+            assert_eq!(render(HeaderStyle::Ietf, &[quota]), [expected]);
         }
     }
 
     #[test]
     fn denial_reports_the_retry_time_rounded_up() {
-        let usage = QuotaUsage {
-            remaining: 0,
-            reset_after_ms: 59_001,
-            retry_after_ms: Some(8001),
-        };
+        let denied = [quota("login", 0, Some(8001))];
         assert_eq!(
-            render(HeaderStyle::Both, Some(60_000), Some(usage)),
+            render(HeaderStyle::Both, &denied),
             [
                 "ratelimit-policy: \"login\";q=5;w=60",
                 "ratelimit: \"login\";r=0;t=9",
@@ -159,6 +169,28 @@ mod tests {
                 "x-ratelimit-reset: 60",
             ]
         );
-        assert!(render(HeaderStyle::None, Some(60_000), Some(usage)).is_empty());
+        assert!(render(HeaderStyle::None, &denied).is_empty());
+        assert!(render(HeaderStyle::Both, &[]).is_empty());
+    }
+
+    #[test]
+    fn each_name_is_listed_once_with_its_tightest_quota() {
+        let quotas = [
+            quota("user", 4, None),
+            quota("user", 1, None),
+            quota("user", 1, None),
+            quota("team", 0, Some(1000)),
+            quota("team", 2, Some(7000)),
+        ];
+        assert_eq!(
+            render(HeaderStyle::Both, &quotas),
+            [
+                "ratelimit-policy: \"user\";q=5;w=60, \"team\";q=5;w=60",
+                "ratelimit: \"user\";r=1;t=60, \"team\";r=2;t=7",
+                "x-ratelimit-limit: 5",
+                "x-ratelimit-remaining: 2",
+                "x-ratelimit-reset: 60",
+            ]
+        );
     }
 }

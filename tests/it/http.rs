@@ -148,7 +148,7 @@ fn sighup_reloads_the_token_and_keeps_the_old_one_if_the_file_is_invalid() {
     let address = field(&line, "address").parse().unwrap();
     let status = |token: &str| {
         let header = format!("Authorization: Bearer {token}");
-        get(address, "/v1/keys/api/user-1", &[&header]).status
+        get(address, "/v1/policies", &[&header]).status
     };
     let log_after_sighup = |words: &str| {
         let before = node.log().len();

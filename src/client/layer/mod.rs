@@ -21,7 +21,7 @@ use tower_service::Service;
 use crate::api::{BoxFuture, Error, RateLimiter, Stopwatch};
 use crate::telemetry::LogThrottle;
 use crate::types::{
-    Decision, HeaderStyle, KeyError, Quota, QuotaUsage, RateLimitHeaders, Source, ceil_seconds,
+    Decision, HeaderStyle, KeyError, Quota, QuotaUsage, Source, ceil_seconds, render_quotas,
 };
 
 /// The shortest `Retry-After`, which is also used when no retry time is known.
@@ -416,19 +416,17 @@ fn add_decision_headers(headers: &mut HeaderMap, policy: &str, decision: &Decisi
     if let Source::Degraded | Source::Unlimited | Source::Blocked = decision.source {
         return;
     }
-    let rate_limit = RateLimitHeaders {
-        quota: Quota {
-            name: policy,
-            permits: decision.limit,
-            window_ms: Some(ceil_millis(decision.window)).filter(|&ms| ms > 0),
-        },
+    let quota = Quota {
+        name: policy,
+        permits: decision.limit,
+        window_ms: ceil_millis(decision.window),
         usage: Some(QuotaUsage {
             remaining: decision.remaining,
             reset_after_ms: ceil_millis(decision.reset_after),
             retry_after_ms: retry_after.map(ceil_millis),
         }),
     };
-    rate_limit.render(HeaderStyle::Ietf, |name, value| {
+    render_quotas(&[quota], HeaderStyle::Ietf, |name, value| {
         // Both headers are lists, to which an inner layer may already have added its own limit.
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.append(name, value);

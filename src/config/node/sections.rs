@@ -209,8 +209,8 @@ pub struct HttpConfig {
     /// The rate limit headers in responses. Default: `"ietf"`.
     #[serde(deserialize_with = "values::header_style")]
     pub headers: HeaderStyle,
-    /// The status code of a denial, 400 to 599. nginx's `auth_request` understands only 401 and
-    /// 403. Default: 429.
+    /// The status code with which `/v1/check/{policy}` denies, 400 to 599. nginx's `auth_request`
+    /// understands only 401 and 403. Default: 429.
     #[serde(deserialize_with = "values::integer::<_, _, 400, 599>")]
     pub deny_status: u16,
     /// Where the key comes from if the request does not specify one. The first source that the

@@ -31,19 +31,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join};
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::sleep;
 
-use super::request::HttpLimits;
-use super::response::HttpCounters;
+use super::problem::HttpCounters;
+use super::request::{HttpLimits, MAX_HEAD_BYTES, MAX_HEADERS};
 use crate::server::admission::Admission;
 use crate::server::dispatch::Dispatcher;
 use crate::server::per_host::{PerHostQuota, QuotaPermit};
 use crate::server::shutdown::{ShutdownSignal, log_panic};
 use crate::server::tcp::RemoteAddress;
-
-/// Size of hyper's read buffer, and therefore the longest request head.
-const MAX_HEAD_BYTES: u16 = 16 * 1024;
-
-/// Browsers send about twenty headers, and proxies add about ten.
-const MAX_HEADERS: usize = 64;
 
 /// Concurrent streams per HTTP/2 connection. Each waits for one commit, which allows about 100,000
 /// grants per second.
@@ -185,12 +179,12 @@ impl HyperServer {
             // response.
             .half_close(true)
             .header_read_timeout(self.limits.idle_timeout)
-            .max_buf_size(MAX_HEAD_BYTES.into())
+            .max_buf_size(MAX_HEAD_BYTES)
             .max_headers(MAX_HEADERS);
         builder
             .http2()
             .timer(TokioTimer::new())
-            .max_header_list_size(MAX_HEAD_BYTES.into())
+            .max_header_list_size(u32::try_from(MAX_HEAD_BYTES).expect("a small constant"))
             .max_concurrent_streams(MAX_STREAMS)
             .max_pending_accept_reset_streams(self.limits.max_cancelled)
             .keep_alive_interval(KEEP_ALIVE_INTERVAL)

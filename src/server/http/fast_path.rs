@@ -1,51 +1,66 @@
-//! Serves `GET /v1/check/{policy}?key=…` over HTTP/1.1 without hyper and axum, which cost more than
-//! the check.
+//! Serves `GET /v1/check/{policy}` over HTTP/1 without hyper and axum, which cost more than the
+//! check.
 //!
-//! A connection stays here as long as it sends only such requests. Anything else, including an
-//! incomplete request, is handed to hyper together with the rest of the connection. The fast path
-//! therefore never rejects a request, and both paths produce their responses with
-//! [`CheckApi::decide`].
+//! A connection stays here as long as it sends only such requests. Anything else, including a
+//! malformed request, is handed to hyper together with the rest of the connection. Both paths
+//! produce their responses with [`SingleCheck`].
+//!
+//! Pipelined checks are decided concurrently, so that their timeouts do not add up, and each
+//! response is sent as soon as those before it have been.
 
-use std::borrow::Cow;
-use std::net::SocketAddr;
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::mem::MaybeUninit;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use httparse::{EMPTY_HEADER, Header, Status};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+use futures_util::future::BoxFuture;
+use httparse::{Header, Status};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::sleep;
 
-use super::api::CheckApi;
-use super::request::{Param, QueryParams, decode_path};
-use super::response::{ApiError, BufferedResponse, HttpCounters};
-use crate::engine::CheckMode;
+use super::api::RestApi;
+use super::api::checks::SingleCheck;
+use super::problem::{ApiError, BufferedResponse, HttpCounters};
+use super::request::{MAX_HEAD_BYTES, MAX_HEADERS, QueryParams};
+use crate::server::dispatch::poll_once;
 use crate::server::shutdown::ShutdownSignal;
 use crate::server::tcp::write_responses;
 
-/// Size of the read buffer. A longer request head goes to hyper.
+/// Initial size of the read buffer, which grows for a longer request head.
 const READ_BUFFER_BYTES: usize = 4096;
 
-/// A request with more headers goes to hyper.
-const MAX_HEADERS: usize = 32;
+/// Pending requests per connection. Further ones are not read until there is room.
+const MAX_PIPELINED: usize = 128;
 
 /// Idleness is sampled this many times per idle timeout, so that requests need not reset a timer.
 const TICKS_PER_IDLE_TIMEOUT: u32 = 4;
 
-/// Headers that affect framing or the protocol.
-const FRAMING_HEADERS: [&str; 4] = ["content-length", "expect", "transfer-encoding", "upgrade"];
+/// The start of every request that the fast path serves.
+const REQUEST_PREFIX: &[u8] = b"GET /v1/check/";
 
 #[derive(Debug)]
 pub(super) struct FastPath {
-    api: Arc<CheckApi>,
+    api: Arc<RestApi>,
     counters: Arc<HttpCounters>,
     idle_timeout: Duration,
     wall_ms: fn() -> u64,
 }
 
+/// What a connection does besides answering its pending requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Read,
+    Close,
+    HandOver,
+}
+
 impl FastPath {
     pub(super) const fn new(
-        api: Arc<CheckApi>,
+        api: Arc<RestApi>,
         counters: Arc<HttpCounters>,
         idle_timeout: Duration,
         wall_ms: fn() -> u64,
@@ -69,21 +84,40 @@ impl FastPath {
     ) -> Option<Vec<u8>> {
         let mut input = Vec::with_capacity(READ_BUFFER_BYTES);
         let mut output = Vec::new();
+        let mut pipeline = Pipeline::default();
+        let mut next = Next::Read;
         let mut date = CachedDate::default();
         let tick_interval = self.idle_timeout / TICKS_PER_IDLE_TIMEOUT;
         let mut tick = pin!(sleep(tick_interval));
         let mut idle_ticks = 0;
         let mut shutting_down = pin!(shutdown.triggered());
-        // Reads have priority below, so a busy client could starve the shutdown branch.
-        while input.is_empty() && !shutdown.is_triggered() {
+        while next == Next::Read || !pipeline.is_empty() {
+            let may_read = next == Next::Read && !pipeline.is_full();
             // All branches are cancel safe.
             tokio::select! {
                 biased;
-                read = stream.read_buf(&mut input) => if !matches!(read, Ok(1..)) {
-                    return None;
+                () = poll_fn(|cx| pipeline.poll(cx)), if !pipeline.is_empty() => {
+                    idle_ticks = 0;
+                    // Reads have priority, so a busy client could starve the shutdown branch.
+                    if next == Next::Read && shutdown.is_triggered() {
+                        next = if input.is_empty() { Next::Close } else { Next::HandOver };
+                    }
+                    let date = date.format((self.wall_ms)());
+                    while let Some(response) = pipeline.pop() {
+                        self.counters.record_response(&response);
+                        let close = next == Next::Close && pipeline.is_empty();
+                        encode_response(&response, date, close, &mut output);
+                    }
+                    let admission = self.api.dispatcher().admission();
+                    let write = write_responses(stream, peer.ip(), &output, admission);
+                    pipeline.run_during(write).await.ok()?;
+                    output.clear();
+                }
+                read = stream.read_buf(&mut input), if may_read => if !matches!(read, Ok(1..)) {
+                    next = Next::Close;
                 },
-                () = &mut shutting_down => break,
-                () = &mut tick => {
+                () = &mut shutting_down, if pipeline.is_empty() => next = Next::HandOver,
+                () = &mut tick, if pipeline.is_empty() => {
                     if idle_ticks == TICKS_PER_IDLE_TIMEOUT {
                         return None;
                     }
@@ -91,84 +125,181 @@ impl FastPath {
                     tick.set(sleep(tick_interval));
                 }
             }
-            while let Some(check) = SimpleCheck::parse(&input) {
-                idle_ticks = 0;
-                let response = self.respond(&check).await;
-                let length = check.length;
-                input.drain(..length);
-                let date = date.format((self.wall_ms)());
-                encode_response(&response, date, shutdown.is_triggered(), &mut output);
+            if next == Next::Read && !input.is_empty() {
+                next = self.start_checks(&mut input, peer.ip(), &mut pipeline);
             }
-            let admission = self.api.dispatcher().admission();
-            write_responses(stream, peer.ip(), &output, admission)
-                .await
-                .ok()?;
-            output.clear();
         }
-        Some(input)
+        if next == Next::HandOver {
+            return Some(input);
+        }
+        // Sends TLS's `close_notify`, unless that would mean waiting for the client.
+        poll_once(stream.shutdown()).await;
+        None
     }
 
-    async fn respond(&self, check: &SimpleCheck<'_>) -> BufferedResponse {
-        let response = self
-            .api
-            .decide(
-                &check.policy,
-                &check.key,
-                check.cost,
-                CheckMode::Consume,
-                None,
-            )
-            .await
-            .unwrap_or_else(ApiError::into_http);
-        self.counters.record_response(&response);
-        response
+    /// Moves complete requests from `input` to `pipeline` while it has room.
+    fn start_checks<'a>(
+        &'a self,
+        input: &mut Vec<u8>,
+        remote: IpAddr,
+        pipeline: &mut Pipeline<'a>,
+    ) -> Next {
+        let (mut consumed, mut next) = (0, Next::Read);
+        while next == Next::Read && consumed < input.len() && !pipeline.is_full() {
+            let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+            match SimpleRequest::parse(&input[consumed..], &mut headers) {
+                Some(Status::Complete(request)) => {
+                    consumed += request.length;
+                    if request.close {
+                        next = Next::Close;
+                    }
+                    pipeline.push(match self.authorize(&request, remote) {
+                        Ok(check) => Pipelined::Pending(Box::pin(check.decide(&self.api))),
+                        Err(error) => Pipelined::Ready(error.into_http()),
+                    });
+                }
+                Some(Status::Partial) => break,
+                None => next = Next::HandOver,
+            }
+        }
+        input.drain(..consumed);
+        next
+    }
+
+    fn authorize(
+        &self,
+        request: &SimpleRequest<'_>,
+        remote: IpAddr,
+    ) -> Result<SingleCheck, ApiError> {
+        let (api, headers) = (&self.api, request.headers);
+        let caller = api.authenticate(headers)?;
+        let params = QueryParams::parse(Some(request.query), SingleCheck::PARAMS)?;
+        SingleCheck::new(api, &caller, request.policy, params, headers, remote)
+    }
+}
+
+/// The requests of a connection whose responses have not been sent, oldest first.
+#[derive(Default)]
+struct Pipeline<'a>(VecDeque<Pipelined<'a>>);
+
+enum Pipelined<'a> {
+    Pending(BoxFuture<'a, BufferedResponse>),
+    Ready(BufferedResponse),
+}
+
+impl<'a> Pipeline<'a> {
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn is_full(&self) -> bool {
+        self.0.len() >= MAX_PIPELINED
+    }
+
+    fn push(&mut self, request: Pipelined<'a>) {
+        self.0.push_back(request);
+    }
+
+    /// Polls all pending checks in order, so that they are counted in order. Ready if the oldest
+    /// request has its response.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        for request in &mut self.0 {
+            if let Pipelined::Pending(check) = request
+                && let Poll::Ready(response) = check.as_mut().poll(cx)
+            {
+                *request = Pipelined::Ready(response);
+            }
+        }
+        match self.0.front() {
+            Some(Pipelined::Ready(_)) => Poll::Ready(()),
+            _ => Poll::Pending,
+        }
+    }
+
+    /// Removes the oldest request if it has its response.
+    fn pop(&mut self) -> Option<BufferedResponse> {
+        match self.0.pop_front()? {
+            Pipelined::Ready(response) => Some(response),
+            pending @ Pipelined::Pending(_) => {
+                self.0.push_front(pending);
+                None
+            }
+        }
+    }
+
+    /// Awaits `future` without suspending the pending checks. They drive group commit, so a slow
+    /// reader would otherwise stall other connections.
+    async fn run_during<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        poll_fn(|cx| {
+            _ = self.poll(cx);
+            future.as_mut().poll(cx)
+        })
+        .await
     }
 }
 
 /// A request that the fast path can serve.
 #[derive(Debug, PartialEq, Eq)]
-struct SimpleCheck<'a> {
-    policy: Cow<'a, str>,
-    key: Cow<'a, str>,
-    cost: Option<u64>,
+struct SimpleRequest<'a> {
+    /// Percent-encoded, like `query`.
+    policy: &'a str,
+    query: &'a str,
+    headers: &'a [Header<'a>],
+    /// Whether this is the last request of the connection.
+    close: bool,
     /// The length of the request in bytes.
     length: usize,
 }
 
-impl<'a> SimpleCheck<'a> {
-    /// Parses the request at the start of `bytes`, if it is complete and unambiguously a simple
-    /// check.
-    fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let mut headers = [EMPTY_HEADER; MAX_HEADERS];
-        let mut request = httparse::Request::new(&mut headers);
-        let Ok(Status::Complete(length)) = request.parse(bytes) else {
+impl<'a> SimpleRequest<'a> {
+    /// Parses the request at the start of `bytes`. Returns `None` unless it is unambiguously a
+    /// simple check, or may still become one.
+    fn parse(bytes: &'a [u8], headers: &'a mut [MaybeUninit<Header<'a>>]) -> Option<Status<Self>> {
+        let bytes = &bytes[..bytes.len().min(MAX_HEAD_BYTES)];
+        if !REQUEST_PREFIX.starts_with(&bytes[..bytes.len().min(REQUEST_PREFIX.len())]) {
             return None;
+        }
+        let mut request = httparse::Request::new(&mut []);
+        let Status::Complete(length) = request.parse_with_uninit_headers(bytes, headers).ok()?
+        else {
+            return (bytes.len() < MAX_HEAD_BYTES).then_some(Status::Partial);
         };
-        if (request.method, request.version) != (Some("GET"), Some(1))
-            || request.headers.iter().any(needs_hyper)
+        let target = request.path?.strip_prefix(SingleCheck::PATH)?;
+        let (policy, query) = target.split_once('?').unwrap_or((target, ""));
+        let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%+:,@=&".contains(&byte);
+        if policy.is_empty()
+            || !policy.bytes().all(is_safe)
+            || !query.bytes().all(|byte| is_safe(byte) || byte == b'/')
         {
             return None;
         }
-        let (policy, query) = request.path?.strip_prefix("/v1/check/")?.split_once('?')?;
-        let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%+:,@=&".contains(&byte);
-        if policy.is_empty() || !policy.bytes().chain(query.bytes()).all(is_safe) {
-            return None;
+        // nginx sends HTTP/1.0 with `Connection: close` by default.
+        let is_persistent = request.version == Some(1);
+        let mut close = !is_persistent;
+        for header in &*request.headers {
+            let is_named = |name: &str| header.name.eq_ignore_ascii_case(name);
+            let has_value = |value: &[u8]| header.value.eq_ignore_ascii_case(value);
+            if is_named("connection") && has_value(b"close") {
+                close = true;
+            } else if is_named("connection") && !(is_persistent && has_value(b"keep-alive"))
+                || is_named("content-length") && !has_value(b"0")
+                || ["expect", "transfer-encoding", "upgrade"]
+                    .into_iter()
+                    .any(is_named)
+                || cfg!(feature = "otlp") && is_named("traceparent")
+            {
+                return None;
+            }
         }
-        let query = QueryParams::parse(Some(query), &[Param::Key, Param::Cost]).ok()?;
-        Some(Self {
-            policy: decode_path(policy).ok()?,
-            key: query.key?,
-            cost: query.cost,
+        Some(Status::Complete(Self {
+            policy,
+            query,
+            headers: request.headers,
+            close,
             length,
-        })
+        }))
     }
-}
-
-fn needs_hyper(header: &Header<'_>) -> bool {
-    let is_named = |name: &str| header.name.eq_ignore_ascii_case(name);
-    FRAMING_HEADERS.into_iter().any(is_named)
-        || is_named("connection") && !header.value.eq_ignore_ascii_case(b"keep-alive")
-        || cfg!(feature = "otlp") && is_named("traceparent")
 }
 
 /// Appends `response` in HTTP/1.1 format, with `Connection: close` if `close` is set.
@@ -221,52 +352,86 @@ impl CachedDate {
 mod tests {
     use super::*;
 
-    /// Builds a request that is followed by the beginning of another.
-    fn pipelined(request_line: &str, headers: &str) -> Vec<u8> {
-        format!("{request_line} HTTP/1.1\r\n{headers}\r\nGET / HTTP/1.1").into_bytes()
+    /// Says what the fast path does with a connection that starts with `bytes`.
+    fn classify(bytes: &str) -> &'static str {
+        let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+        match SimpleRequest::parse(bytes.as_bytes(), &mut headers) {
+            Some(Status::Complete(request)) if request.close => "serve and close",
+            Some(Status::Complete(_)) => "serve",
+            Some(Status::Partial) => "wait",
+            None => "hyper",
+        }
     }
 
     #[test]
-    fn only_unambiguous_checks_take_the_fast_path() {
-        let request_line = "GET /v1/check/a%20b?key=c+d&cost=2";
-        let headers = "Host: h\r\nconnection: Keep-Alive\r\nUser-Agent: \"x\"\r\n";
-        let expected = SimpleCheck {
-            policy: "a b".into(),
-            key: "c d".into(),
-            cost: Some(2),
-            length: request_line.len() + headers.len() + " HTTP/1.1\r\n\r\n".len(),
+    fn request_is_split_into_its_parts() {
+        let first = "GET /v1/check/a%20b?key=c+d&cost=2 HTTP/1.1\r\nHost: h\r\n\r\n";
+        let bytes = format!("{first}GET / HTTP/1.1");
+        let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+        let request = SimpleRequest::parse(bytes.as_bytes(), &mut headers);
+        let (name, value) = ("Host", &b"h"[..]);
+        let expected = SimpleRequest {
+            policy: "a%20b",
+            query: "key=c+d&cost=2",
+            headers: &[Header { name, value }],
+            close: false,
+            length: first.len(),
         };
-        let request = pipelined(request_line, headers);
-        assert_eq!(SimpleCheck::parse(&request), Some(expected));
+        assert_eq!(request, Some(Status::Complete(expected)));
+    }
+
+    #[test]
+    fn checks_as_proxies_send_them_take_the_fast_path() {
+        let cookie = format!("Cookie: {}\r\n", "c".repeat(20_000));
+        let (open, closed) = ("serve", "serve and close");
+        for (line, headers, expected) in [
+            ("api HTTP/1.0", "Connection: close\r\n", closed),
+            ("api HTTP/1.0", "", closed),
+            ("api HTTP/1.1", "Connection: Close\r\n", closed),
+            ("api HTTP/1.1", "connection: Keep-Alive\r\n", open),
+            ("api? HTTP/1.1", "Content-Length: 0\r\n", open),
+            ("api? HTTP/1.1", &cookie, open),
+            (
+                "api?timeout_ms=5 HTTP/1.1",
+                "Authorization: Bearer t\r\n",
+                open,
+            ),
+            ("api?key=b&limit=5/min HTTP/1.1", "", open),
+        ] {
+            let request = format!("GET /v1/check/{line}\r\nX-Api-Key: k\r\n{headers}\r\n");
+            assert_eq!(classify(&request), expected, "{line} {headers:.40}");
+            for length in [1, 20, request.len() - 1] {
+                assert_eq!(classify(&request[..length]), "wait", "{line} {length}");
+            }
+        }
+    }
+
+    #[test]
+    fn anything_ambiguous_goes_to_hyper() {
         for headers in [
-            "Connection: close\r\n",
             "Connection: Upgrade\r\n",
-            "Content-Length: 0\r\n",
+            "Connection: close, TE\r\n",
+            "Content-Length: 1\r\n",
+            "Content-Length: 0\r\nContent-Length: 5\r\n",
             "Transfer-Encoding: chunked\r\n",
             "Bad Name: 1\r\n",
             &"A: b\r\n".repeat(MAX_HEADERS + 1),
+            &format!("A: {}\r\n", "b".repeat(MAX_HEAD_BYTES)),
         ] {
-            let request = pipelined(request_line, headers);
-            assert_eq!(SimpleCheck::parse(&request), None, "{headers}");
+            let request = format!("GET /v1/check/a?key=b HTTP/1.1\r\n{headers}\r\n");
+            assert_eq!(classify(&request), "hyper", "{headers:.40}");
         }
-        for request_line in [
-            "POST /v1/check/a?key=b",
-            "GET /v1/check/a",
-            "GET /v1/check/a?cost=1",
-            "GET /v1/check/a/b?key=c",
-            "GET /v1/check/?key=c",
-            "GET /v1/check/a?key=b&key=c",
-            "GET /v1/check/a?key=b#c",
-            "GET /v1/check/a?key=b&timeout_ms=5",
-            "GET /v1/check/a?key=%ff",
-            "GET /v1/keys/a?key=b",
-            "GET http://h/v1/check/a?key=b",
+        for start in [
+            "POST /v1/check/a?key=b HTTP/1.1",
+            "GET /v1/check/a/b?key=c HTTP/1.1",
+            "GET /v1/check/?key=c HTTP/1.1",
+            "GET /v1/check/a?key=b#c HTTP/1.1",
+            "GET /v1/check/a?key=b HTTP/1.0\r\nConnection: keep-alive",
+            "GET /v1/keys/a?key=b HTTP/1.1",
+            "GET http://h/v1/check/a?key=b HTTP/1.1",
         ] {
-            let request = pipelined(request_line, "");
-            assert_eq!(SimpleCheck::parse(&request), None, "{request_line}");
+            assert_eq!(classify(&format!("{start}\r\n\r\n")), "hyper", "{start}");
         }
-        let complete = b"GET /v1/check/a?key=b HTTP/1.1\r\n\r\n";
-        assert!(SimpleCheck::parse(complete).is_some());
-        assert_eq!(SimpleCheck::parse(&complete[..complete.len() - 1]), None);
+        assert_eq!(classify("PRI * HTTP/2.0"), "hyper");
     }
 }

@@ -14,8 +14,8 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
+use super::problem::{ApiError, Problem};
 use super::request::{Param, QueryParams};
-use super::response::{ApiError, Problem};
 use crate::engine::{CommitLatencies, PolicyMetrics};
 use crate::protocol::admin::{
     AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,

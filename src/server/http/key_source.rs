@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use http::header::FORWARDED;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
+use super::problem::{ApiError, Problem};
 use super::request::bad_request;
-use super::response::{ApiError, Problem};
 use crate::policy::address::parse_address;
 use crate::server::long_key::shorten;
 use crate::types::KeyFrom;

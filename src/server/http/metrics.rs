@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::health::{NodeMetrics, StatusProbe, StatusSnapshot, under_replicated_slots};
-use super::response::{ApiError, HttpCounters, Problem};
+use super::problem::{ApiError, HttpCounters, Problem};
 use crate::engine::{DegradedReason, PolicyMetrics};
 use crate::protocol::admin::{NodeState, NodeStatus, RingStatus};
 use crate::server::dispatch::{Dispatcher, Frontend};

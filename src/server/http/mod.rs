@@ -11,6 +11,7 @@ mod health;
 mod key_source;
 mod metrics;
 mod openapi;
+mod problem;
 mod request;
 mod response;
 mod status_page;
@@ -25,7 +26,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{MethodRouter, get, post};
+use axum::routing::{MethodRouter, delete, get, post};
 use http::header::{ALLOW, CONTENT_TYPE};
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
@@ -35,7 +36,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use self::api::CheckApi;
+use self::api::{RestApi, checks, keys, policies, reservations};
 use self::connection::HyperServer;
 use self::fast_path::FastPath;
 pub(crate) use self::health::{MetricsSource, NodeMetrics};
@@ -43,8 +44,9 @@ use self::health::{Readiness, StatusProbe};
 use self::key_source::KeySource;
 use self::metrics::MetricsEndpoint;
 use self::openapi::OpenApiDocument;
+use self::problem::{ApiError, HttpCounters, Problem};
 use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
-use self::response::{ApiError, HttpCounters, Problem, ResponseRenderer};
+use self::response::ResponseRenderer;
 use self::status_page::StatusFeed;
 use super::auth::{AccessToken, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
@@ -67,7 +69,7 @@ const MONITORING_PATHS: [&str; 3] = ["/metrics", "/", "/v1/events"];
 pub(crate) struct HttpSettings {
     /// Which rate limit headers to send.
     pub(crate) headers: HeaderStyle,
-    /// The status code of a denial.
+    /// The status code of a denied single check.
     pub(crate) deny_status: u16,
     /// Where to find the key if the request has no `key` parameter.
     pub(crate) key_from: Vec<KeyFrom>,
@@ -171,9 +173,9 @@ impl HttpFrontend {
 
     fn services(&self, dispatcher: &Dispatcher, shutdown: &ShutdownSignal) -> &Services {
         self.services.get_or_init(|| {
-            let api = self.check_api(dispatcher);
+            let api = self.rest_api(dispatcher);
             let (routes, grpc_setup) = self.routes(&api, dispatcher, shutdown);
-            let (main, probes) = self.split_routes(routes.into());
+            let (main, probes) = self.split_routes(routes);
             let counters = || Arc::clone(&self.counters);
             let server =
                 |router| HyperServer::new(router, self.limits, dispatcher.clone(), counters());
@@ -210,8 +212,8 @@ impl HttpFrontend {
         }
     }
 
-    fn check_api(&self, dispatcher: &Dispatcher) -> Arc<CheckApi> {
-        Arc::new(CheckApi::new(
+    fn rest_api(&self, dispatcher: &Dispatcher) -> Arc<RestApi> {
+        Arc::new(RestApi::new(
             dispatcher.for_frontend(Frontend::Http),
             self.renderer,
             self.key_source.clone(),
@@ -224,10 +226,10 @@ impl HttpFrontend {
     /// Builds the HTTP routes, and the state that the gRPC services share with them.
     fn routes(
         &self,
-        api: &Arc<CheckApi>,
+        api: &Arc<RestApi>,
         dispatcher: &Dispatcher,
         shutdown: &ShutdownSignal,
-    ) -> ([Route; 9], GrpcSetup) {
+    ) -> (Vec<Route>, GrpcSetup) {
         let probe = StatusProbe::new(dispatcher.clone(), Arc::clone(&self.metrics_source));
         let readiness = Readiness::new(probe.clone(), shutdown.clone());
         let envoy = Arc::<EnvoyCounters>::default();
@@ -244,12 +246,19 @@ impl HttpFrontend {
         let key_required = self.key_source.is_empty();
         let document = OpenApiDocument::new(self.renderer.deny_status(), key_required);
 
-        let with_api = |methods: MethodRouter<Arc<CheckApi>>| methods.with_state(Arc::clone(api));
+        let with_api = |methods: MethodRouter<Arc<RestApi>>| methods.with_state(Arc::clone(api));
         #[rustfmt::skip]
-        let routes = [
-            ("/v1/check/{policy}", "GET, HEAD, POST", with_api(get(api::check).post(api::check))),
-            ("/v1/check", "POST", with_api(post(api::check_batch))),
-            ("/v1/keys/{policy}/{key}", "GET, DELETE", with_api(get(api::peek).delete(api::reset))),
+        let routes = vec![
+            ("/v1/check/{policy}", "GET, HEAD, POST", with_api(get(checks::check).post(checks::check))),
+            ("/v1/check", "POST", with_api(post(checks::check_all))),
+            ("/v1/batch", "POST", with_api(post(checks::batch))),
+            ("/v1/reservations", "POST", with_api(post(reservations::reserve))),
+            ("/v1/reservations/{token}", "DELETE", with_api(delete(reservations::cancel))),
+            ("/v1/reservations/{token}/settle", "POST", with_api(post(reservations::settle))),
+            ("/v1/reservations/{token}/renew", "POST", with_api(post(reservations::renew))),
+            ("/v1/keys/{policy}", "GET, DELETE", with_api(get(keys::usage).delete(keys::reset))),
+            ("/v1/keys/{policy}/{*key}", "GET, DELETE", with_api(get(keys::usage).delete(keys::reset))),
+            ("/v1/policies", "GET, PUT", with_api(get(policies::get).put(policies::put))),
             ("/healthz", "GET, HEAD", get(health::healthz)),
             ("/readyz", "GET, HEAD", get(health::readyz).with_state(readiness)),
             ("/metrics", "GET, HEAD", get(metrics::scrape).with_state(metrics)),

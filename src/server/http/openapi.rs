@@ -9,7 +9,7 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
-use super::response::{PROBLEM_JSON, Problem};
+use super::problem::{PROBLEM_JSON, Problem};
 
 /// The parts of the document that depend neither on the settings nor on the list of problems.
 const TEMPLATE: &str = include_str!("openapi.json");
@@ -41,13 +41,12 @@ impl OpenApiDocument {
     }
 
     pub(super) fn build(&self) -> Value {
-        let template = TEMPLATE.replace("\"429\":", &format!("\"{}\":", self.deny_status.as_u16()));
         let mut document: Value =
-            serde_json::from_str(&template).expect("the template is valid JSON");
+            serde_json::from_str(TEMPLATE).expect("the template is valid JSON");
         document["info"]["version"] = json!(env!("CARGO_PKG_VERSION"));
         document["x-problems"] = Problem::ALL
             .into_iter()
-            .map(|problem| (problem.info().code, self.describe(problem)))
+            .map(|problem| (problem.info().code, describe(problem)))
             .collect();
         if self.key_required {
             // `POST /v1/check/{policy}` is left alone: OpenAPI cannot express "in the query or in
@@ -60,19 +59,27 @@ impl OpenApiDocument {
         expand_error_responses(&mut document["components"]);
         members(&mut document["paths"])
             .flat_map(members)
+            .filter(|operation| operation.is_object())
             .for_each(expand_error_responses);
+        for operation in members(&mut document["paths"]["/v1/check/{policy}"]) {
+            self.apply_deny_status(&mut operation["responses"]);
+        }
         document
     }
 
-    fn describe(&self, problem: Problem) -> Value {
-        let info = problem.info();
-        let status = if problem == Problem::Denied {
-            self.deny_status
-        } else {
-            info.status
-        };
-        json!({"title": info.title, "status": status.as_u16(), "type": problem.type_uri()})
+    fn apply_deny_status(&self, responses: &mut Value) {
+        let responses = responses.as_object_mut().expect("an operation has them");
+        let denied = responses.remove("429").expect("a check can be denied");
+        responses
+            .entry(self.deny_status.as_str())
+            .and_modify(|error| error["description"] = json!("Denied, or an error"))
+            .or_insert(denied);
     }
+}
+
+fn describe(problem: Problem) -> Value {
+    let info = problem.info();
+    json!({"title": info.title, "status": info.status.as_u16(), "type": problem.type_uri()})
 }
 
 /// Expands each of `parent`'s responses that the template abbreviates to a list of problem codes.

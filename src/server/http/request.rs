@@ -1,6 +1,6 @@
 //! Parses query strings and bodies, within [`HttpLimits`].
 
-use std::borrow::Cow;
+use std::borrow::{Borrow, Cow};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -10,9 +10,17 @@ use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use tokio::time::timeout;
 
-use super::response::{ApiError, Problem};
+use super::problem::{ApiError, Problem};
+use crate::policy::Limits;
 use crate::protocol::object::Object;
 use crate::server::per_host::{PerHostQuota, QuotaPermit};
+
+/// The longest request head. Proxies forward their clients' cookies, and nginx accepts 32 KiB of
+/// headers, Envoy 60 KiB.
+pub(super) const MAX_HEAD_BYTES: usize = 64 * 1024;
+
+/// Headers per HTTP/1 request, as in Envoy. Browsers send about twenty, and proxies add about ten.
+pub(super) const MAX_HEADERS: usize = 100;
 
 /// The longest timeout that a request may specify.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,8 +34,11 @@ const MAX_QUOTED_CHARS: usize = 64;
 /// HTTP-specific limits, in addition to the server's. Only tests change them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct HttpLimits {
-    /// Enough for 1,024 checks with short keys, or 200 with the longest keys.
+    /// For the checks of one request.
     pub(super) max_body_bytes: usize,
+    /// For a batch or a policy file: enough for 1,024 checks with the longest keys, and for the
+    /// longest file that a cluster accepts.
+    pub(super) max_bulk_body_bytes: usize,
     /// Buffered body bytes of all connections. One host may use at most half.
     pub(super) max_total_body_bytes: usize,
     /// Time from the first to the last byte of a body.
@@ -52,6 +63,7 @@ impl Default for HttpLimits {
     fn default() -> Self {
         Self {
             max_body_bytes: 64 * 1024,
+            max_bulk_body_bytes: 1024 * 1024,
             max_total_body_bytes: 64 * 1024 * 1024,
             body_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(120),
@@ -66,6 +78,7 @@ impl Default for HttpLimits {
 pub(super) enum Param {
     Key,
     Cost,
+    Limit,
     TimeoutMs,
     InSync,
 }
@@ -75,6 +88,7 @@ impl Param {
         match self {
             Self::Key => "key",
             Self::Cost => "cost",
+            Self::Limit => "limit",
             Self::TimeoutMs => "timeout_ms",
             Self::InSync => "in_sync",
         }
@@ -86,13 +100,14 @@ impl Param {
 pub(super) struct QueryParams<'a> {
     pub(super) key: Option<Cow<'a, str>>,
     pub(super) cost: Option<u64>,
+    pub(super) limit: Option<Vec<Cow<'a, str>>>,
     pub(super) timeout: Option<Duration>,
     pub(super) in_sync: bool,
 }
 
 impl<'a> QueryParams<'a> {
-    /// Rejects repeated parameters and any that are not `allowed`: ignoring a misspelt `cost` would
-    /// under-count.
+    /// Rejects parameters that are not `allowed`, because ignoring a misspelt `cost` would
+    /// under-count. Only `limit` may be repeated.
     pub(super) fn parse(query: Option<&'a str>, allowed: &[Param]) -> Result<Self, ApiError> {
         let mut params = Self::default();
         let pairs = query.unwrap_or_default().split('&');
@@ -105,6 +120,10 @@ impl<'a> QueryParams<'a> {
             let is_duplicate = match param {
                 Param::Key => params.key.replace(value).is_some(),
                 Param::Cost => params.cost.replace(parse_u64(&name, &value)?).is_some(),
+                Param::Limit => {
+                    params.limit.get_or_insert_default().push(value);
+                    false
+                }
                 Param::TimeoutMs => params.timeout.replace(parse_timeout(&value)?).is_some(),
                 Param::InSync if value == "1" => std::mem::replace(&mut params.in_sync, true),
                 Param::InSync => return Err(bad_request("`in_sync` must be 1")),
@@ -115,6 +134,24 @@ impl<'a> QueryParams<'a> {
         }
         Ok(params)
     }
+
+    pub(super) fn inline_limits(&self) -> Result<Option<Vec<(u64, u64)>>, ApiError> {
+        self.limit.as_deref().map(parse_limits).transpose()
+    }
+}
+
+/// Parses inline limits into `(permits, window_ms)` pairs.
+pub(super) fn parse_limits(texts: &[impl Borrow<str>]) -> Result<Vec<(u64, u64)>, ApiError> {
+    let limits = texts.join(";").parse::<Limits>().map_err(|error| {
+        // The error quotes the input.
+        let error = error.to_string();
+        let error = truncate(&error, 4 * MAX_QUOTED_CHARS);
+        Problem::InvalidLimit.with_detail(format!("invalid `limit`: {error}"))
+    })?;
+    let limits = limits.as_slice().iter();
+    Ok(limits
+        .map(|limit| (limit.permits(), limit.window_ms()))
+        .collect())
 }
 
 fn unknown_param(name: &str, allowed: &[Param]) -> ApiError {
@@ -189,7 +226,6 @@ fn percent_decode(text: &str, plus_is_space: bool) -> Result<Cow<'_, str>, ApiEr
 #[derive(Debug)]
 pub(super) struct BodyReader {
     quota: PerHostQuota,
-    max_bytes: usize,
     timeout: Duration,
 }
 
@@ -210,19 +246,23 @@ impl BodyReader {
     pub(super) fn new(limits: &HttpLimits) -> Self {
         Self {
             quota: PerHostQuota::new(limits.max_total_body_bytes),
-            max_bytes: limits.max_body_bytes,
             timeout: limits.body_timeout,
         }
     }
 
-    pub(super) async fn read(&self, body: Body, from: IpAddr) -> Result<BufferedBody, ApiError> {
+    pub(super) async fn read(
+        &self,
+        body: Body,
+        max_bytes: usize,
+        from: IpAddr,
+    ) -> Result<BufferedBody, ApiError> {
         if body.is_end_stream() {
             return Ok(BufferedBody::default());
         }
-        if body.size_hint().lower() > self.max_bytes as u64 {
-            return Err(self.too_large());
+        if body.size_hint().lower() > max_bytes as u64 {
+            return Err(too_large(max_bytes));
         }
-        timeout(self.timeout, self.collect(body, from))
+        timeout(self.timeout, self.collect(body, max_bytes, from))
             .await
             .map_err(|_| {
                 let detail = format!("the body was not received within {:?}", self.timeout);
@@ -230,15 +270,20 @@ impl BodyReader {
             })?
     }
 
-    async fn collect(&self, body: Body, from: IpAddr) -> Result<BufferedBody, ApiError> {
+    async fn collect(
+        &self,
+        body: Body,
+        max_bytes: usize,
+        from: IpAddr,
+    ) -> Result<BufferedBody, ApiError> {
         let mut bytes = Vec::new();
         let mut permit = self.quota.permit(from);
         let mut chunks = body.into_data_stream();
         while let Some(chunk) = chunks.next().await {
             let chunk =
                 chunk.map_err(|error| bad_request(format!("cannot read the body: {error}")))?;
-            if bytes.len() + chunk.len() > self.max_bytes {
-                return Err(self.too_large());
+            if bytes.len() + chunk.len() > max_bytes {
+                return Err(too_large(max_bytes));
             }
             if !permit.try_grow(chunk.len()) {
                 return Err(Problem::Overloaded
@@ -252,12 +297,10 @@ impl BodyReader {
             _permit: Some(permit),
         })
     }
+}
 
-    fn too_large(&self) -> ApiError {
-        let max = self.max_bytes;
-        Problem::BodyTooLarge
-            .with_detail(format!("the body exceeds {max} bytes; split the request"))
-    }
+fn too_large(max_bytes: usize) -> ApiError {
+    Problem::BodyTooLarge.with_detail(format!("the body exceeds the maximum of {max_bytes} bytes"))
 }
 
 /// Fails unless the content type is JSON.
@@ -310,6 +353,7 @@ mod tests {
         let expected = QueryParams {
             key: Some("a b c+".into()),
             cost: Some(3),
+            limit: None,
             timeout: Some(Duration::from_millis(50)),
             in_sync: true,
         };
@@ -355,14 +399,13 @@ mod tests {
     #[tokio::test]
     async fn bodies_are_limited_individually_and_per_host() {
         let reader = BodyReader::new(&HttpLimits {
-            max_body_bytes: 10,
             max_total_body_bytes: 30,
             ..HttpLimits::default()
         });
         let read = async |host: u8, bytes: usize| {
             let body = Body::from(vec![b'a'; bytes]);
             reader
-                .read(body, Ipv4Addr::new(10, 0, 0, host).into())
+                .read(body, 10, Ipv4Addr::new(10, 0, 0, host).into())
                 .await
         };
         let first = read(1, 10).await.unwrap();

@@ -18,8 +18,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::health::{StatusProbe, under_replicated_slots};
+use super::problem::{ApiError, Problem};
 use super::request::{Param, QueryParams};
-use super::response::{ApiError, Problem};
 use crate::engine::PolicyMetrics;
 use crate::policy::Limits;
 use crate::protocol::admin::{NodeState, NodeStatus, RingStatus, StorageHealth};

@@ -16,7 +16,7 @@ use crate::engine::{
 };
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::descriptors::DescriptorRules;
-use crate::policy::{Durability, Limits};
+use crate::policy::{Durability, Limit, Limits};
 use crate::protocol::admin::{
     AdminRequest, AdminResponse, NodeStatus, PolicySummary, StorageHealth,
 };
@@ -315,6 +315,13 @@ impl Backend for FakeBackend {
     fn limits(&self, policy: &str, _key: &str) -> Result<Limits, WireError> {
         let name = policy.to_owned();
         Err(WireError::UnknownPolicy { name })
+    }
+
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+        match Self::decide_check(check).decision {
+            Err(error) if !error.is_outage() => Err(error),
+            _ => Ok(Limit::per_minute(1).into()),
+        }
     }
 
     fn ipv6_prefix(&self) -> Ipv6Prefix {

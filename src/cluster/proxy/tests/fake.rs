@@ -276,6 +276,10 @@ impl Backend for RouterBackend {
         Err(WireError::UnknownPolicy { name })
     }
 
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+        self.limits(check.target.policy.name(), check.target.key)
+    }
+
     fn ipv6_prefix(&self) -> Ipv6Prefix {
         Ipv6Prefix::default()
     }

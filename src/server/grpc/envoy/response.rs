@@ -13,7 +13,7 @@ use crate::engine::CheckResult;
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
 use crate::server::grpc::call::{GrpcCheck, GrpcPolicy};
-use crate::types::{HeaderStyle, Quota, QuotaUsage, RateLimitHeaders, ceil_seconds};
+use crate::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
 
 pub(super) const DAY_MS: u64 = 24 * 3_600_000;
 
@@ -189,33 +189,36 @@ fn outage_metadata(outcomes: &[DescriptorOutcome]) -> Option<Struct> {
     })
 }
 
-/// Describes the descriptor that is over its limit, or else the one with the fewest permits left.
+/// Describes every limit whose usage is known, and says when all denials will have ended.
 fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<HeaderValue> {
-    let tightest = outcomes
-        .iter()
-        .filter_map(|outcome| Some((outcome, outcome.limit.as_ref()?)))
-        .filter(|(outcome, limit)| outcome.over_limit || !limit.degraded)
-        .min_by_key(|(outcome, _)| (!outcome.over_limit, outcome.remaining));
-    let Some((outcome, limit)) = tightest.filter(|_| style != HeaderStyle::None) else {
-        return Vec::new();
-    };
     let mut headers = Vec::new();
-    if !limit.degraded {
-        let rate_limit = RateLimitHeaders {
-            quota: Quota {
-                name: limit.policy.as_str(),
-                permits: limit.permits,
-                window_ms: Some(limit.window_ms),
-            },
+    if style == HeaderStyle::None {
+        return headers;
+    }
+    let limits = outcomes
+        .iter()
+        .filter_map(|outcome| Some((outcome, outcome.limit.as_ref()?)));
+    let quotas: Vec<_> = (limits.clone())
+        .filter(|(_, limit)| !limit.degraded)
+        .map(|(outcome, limit)| Quota {
+            name: limit.policy.as_str(),
+            permits: limit.permits,
+            window_ms: limit.window_ms,
             usage: Some(QuotaUsage {
                 remaining: outcome.remaining,
                 reset_after_ms: limit.reset_after_ms,
-                retry_after_ms: limit.retry_after_ms,
+                retry_after_ms: (outcome.over_limit)
+                    .then(|| limit.retry_after_ms.unwrap_or(limit.reset_after_ms)),
             }),
-        };
-        rate_limit.render(style, |name, value| headers.push(header(name, value)));
-    }
-    if let Some(ms) = limit.retry_after_ms.filter(|_| outcome.over_limit) {
+        })
+        .collect();
+    render_quotas(&quotas, style, |name, value| {
+        headers.push(header(name, value))
+    });
+    let retry_after_ms = limits
+        .filter(|(outcome, _)| outcome.over_limit)
+        .filter_map(|(_, limit)| limit.retry_after_ms);
+    if let Some(ms) = retry_after_ms.max() {
         headers.push(header("retry-after", ceil_seconds(ms).to_string()));
     }
     headers

@@ -59,7 +59,7 @@ async fn oversized_or_malformed_head_is_rejected() {
         received.is_empty() || received.starts_with(b"HTTP/1.1 431 "),
         "{received:?}"
     );
-    let many: Vec<_> = (0..65).map(|n| format!("X-{n}: a")).collect();
+    let many: Vec<_> = (0..101).map(|n| format!("X-{n}: a")).collect();
     let many: Vec<_> = many.iter().map(String::as_str).collect();
     assert_eq!(
         server
@@ -117,7 +117,8 @@ async fn unknown_content_types_methods_and_paths_are_rejected() {
         ("HEAD /v1/keys/free/a", 405, Some("GET, DELETE")),
         ("POST /healthz", 405, Some("GET, HEAD")),
         ("HEAD /healthz", 200, None),
-        ("GET /v1/keys/free/a/b", 404, None),
+        ("GET /v1/keys/free/", 404, None),
+        ("GET /v1/reservations/t", 405, Some("DELETE")),
         ("GET /v1/check/", 404, None),
         ("POST /", 405, Some("GET, HEAD")),
         ("PUT /v1/GetRateLimits", 405, Some("POST")),
@@ -188,12 +189,11 @@ async fn keys_must_be_valid_utf8() {
             Some(bytes) => assert_eq!(reply.json()["limit"], bytes, "{key}"),
             None => assert_eq!(reply.code(), "bad-request", "{key}"),
         }
-        let start = format!("GET /v1/keys/free/{key}");
-        let authorization = format!("Authorization: Bearer {TOKEN}");
-        let reply = server.request(&bodiless(&start, &[&authorization])).await;
+        let start = format!("DELETE /v1/keys/free/{key}");
+        let reply = server.request(&bodiless(&start, &[ADMIN])).await;
         assert_eq!(
             reply.status,
-            if expected.is_some() { 200 } else { 400 },
+            if expected.is_some() { 204 } else { 400 },
             "{key}"
         );
     }

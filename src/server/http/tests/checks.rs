@@ -1,12 +1,15 @@
-//! Responses to checks, peeks and resets.
+//! Responses to single checks and resets.
 
 use serde_json::json;
 
 use super::*;
-use crate::policy::{Limit, Limits};
+use crate::api::GroupError;
+use crate::policy::Limit;
 use crate::protocol::client::{WireDecision, WireSource};
 use crate::protocol::error::WireError;
-use crate::server::http::response::{ApiError, DecisionView, Problem, ResponseRenderer};
+use crate::server::http::problem::{ApiError, Problem};
+use crate::server::http::response::{DecisionView, ResponseRenderer};
+use crate::types::TokenRole;
 
 #[tokio::test]
 async fn check_response_has_the_decision_and_headers() {
@@ -16,8 +19,8 @@ async fn check_response_has_the_decision_and_headers() {
         .await;
     assert_eq!(reply.status, 200);
     let expected = json!({
-        "policy": "free", "allowed": true, "limit": 4, "remaining": 0, "reset_after_ms": 0,
-        "retry_after_ms": 0, "source": "owner", "shadow_denied": false,
+        "policy": "free", "allowed": true, "limit": 4, "window_ms": 60_000, "remaining": 0,
+        "reset_after_ms": 0, "retry_after_ms": 0, "source": "owner", "shadow_denied": false,
     });
     assert_eq!(reply.json(), expected);
     assert_eq!(reply.header("content-type"), Some("application/json"));
@@ -38,24 +41,25 @@ async fn check_response_has_the_decision_and_headers() {
 }
 
 #[test]
-fn denial_has_the_same_limit_name_and_retry_time_in_headers_and_body() {
-    let limits = ["100/min", "5/10s"].map(|limit| limit.parse::<Limit>().unwrap());
-    let limits = Limits::new(limits.to_vec()).unwrap();
+fn headers_and_body_name_the_limit_that_decided() {
+    let limits = ["100/min", "100/hour"].map(|limit| limit.parse::<Limit>().unwrap());
     let renderer = ResponseRenderer::new(HeaderStyle::Ietf, http::StatusCode::TOO_MANY_REQUESTS);
-    for (retry_after_ms, usage, retry, violated) in [
-        (0, "\"two:100/min\";r=0;t=60", None, Value::Null),
+    for (window_ms, retry_after_ms, usage, retry, violated) in [
+        (60_000, 0, "\"two:100/min\";r=0;t=60", None, None),
+        (3_600_000, 0, "\"two:100/hour\";r=0;t=60", None, None),
         (
+            60_000,
             13_500,
             "\"two:100/min\";r=0;t=14",
             Some("14"),
-            json!(["two:100/min"]),
+            Some(["two:100/min"]),
         ),
     ] {
         let decision = WireDecision {
-            window_ms: 60_000,
             allowed: retry_after_ms == 0,
             shadow_denied: false,
             limit: 100,
+            window_ms,
             remaining: 0,
             reset_after_ms: 60_000,
             retry_after_ms,
@@ -64,8 +68,8 @@ fn denial_has_the_same_limit_name_and_retry_time_in_headers_and_body() {
         };
         let response = renderer.check(DecisionView {
             policy: "two",
-            decision: &decision,
-            limits: Some(&limits),
+            decision,
+            limits: &limits,
         });
         let header = |name: &str| {
             response
@@ -76,7 +80,13 @@ fn denial_has_the_same_limit_name_and_retry_time_in_headers_and_body() {
         assert_eq!(header("ratelimit"), Some(usage));
         assert_eq!(header("retry-after"), retry);
         let body: Value = serde_json::from_slice(response.body()).unwrap();
-        assert_eq!(body["violated-policies"], violated);
+        assert_eq!(body["violated-policies"], json!(violated));
+        assert_eq!(body["window_ms"], window_ms);
+        let listed = json!([
+            {"name": "two:100/min", "limit": 100, "window_ms": 60_000},
+            {"name": "two:100/hour", "limit": 100, "window_ms": 3_600_000},
+        ]);
+        assert_eq!(body["limits"], listed);
     }
 }
 
@@ -121,7 +131,6 @@ async fn key_and_cost_come_from_the_query_or_the_body() {
 
 #[tokio::test]
 async fn invalid_key_header_is_rejected_with_a_custom_deny_status() {
-    let long = format!("X-Api-Key: {}", "k".repeat(257));
     for (deny_status, rejected) in [(429, 400), (403, 403), (401, 401)] {
         let from_header = HttpSettings {
             deny_status,
@@ -133,7 +142,6 @@ async fn invalid_key_header_is_rejected_with_a_custom_deny_status() {
             (&[][..], "key-empty"),
             (&["X-Api-Key: "], "key-empty"),
             (&["X-Api-Key: a", "X-Api-Key: b"], "bad-request"),
-            (&[long.as_str()], "key-too-long"),
         ] {
             let reply = server
                 .request(&bodiless("GET /v1/check/free", headers))
@@ -170,70 +178,24 @@ async fn headers_cannot_set_the_timeout() {
 }
 
 #[tokio::test]
-async fn batch_has_a_result_for_each_check() {
+async fn admin_endpoints_require_the_token() {
     let server = TestServer::start().await;
-    let post = async |body: &str| server.post("/v1/check", body).await;
-    let allowed =
-        post(r#"{"checks":[{"policy":"free","key":"a"},{"policy":"free","key":"bb","cost":2}]}"#)
-            .await;
-    assert_eq!(allowed.status, 200);
-    assert_eq!(allowed.json()["answers"][1]["limit"], 2);
-    let denied =
-        post(r#"{"checks":[{"policy":"free","key":"a"},{"policy":"deny","key":"b"}]}"#).await;
-    assert_eq!((denied.status, denied.code().as_str()), (429, "denied"));
-    assert_eq!(denied.json()["answers"][0]["allowed"], true);
-    assert_eq!(denied.json()["violated-policies"], json!(["deny"]));
-    let failed =
-        post(r#"{"checks":[{"policy":"deny","key":"a"},{"policy":"none","key":"b"}]}"#).await;
-    assert_eq!(
-        (failed.status, failed.code().as_str()),
-        (404, "unknown-policy")
-    );
-    let answers = &failed.json()["answers"];
-    assert_eq!(answers[0]["allowed"], false);
-    assert_eq!(answers[1]["error"]["code"], "unknown-policy");
-    let check = r#"{"policy":"a","key":"b"}"#;
-    let many = format!("{{\"checks\":[{}]}}", vec![check; 1025].join(","));
-    for (body, code) in [
-        (r#"{"checks":[]}"#, "bad-request"),
-        (r#"{"checks":[{"policy":"free"}]}"#, "key-empty"),
-        (r#"{"checks":[{"key":"free"}]}"#, "bad-request"),
-        (r"[]", "bad-request"),
-        ("", "bad-request"),
-        (&many, "batch-too-large"),
+    let authorization = &[ADMIN];
+    for start in [
+        "DELETE /v1/keys/free/a%2Fb",
+        "GET /v1/policies",
+        "PUT /v1/policies",
     ] {
-        assert_eq!(post(body).await.code(), code, "{body:.80}");
-    }
-}
-
-#[tokio::test]
-async fn key_endpoints_require_the_token() {
-    let server = TestServer::start().await;
-    let authorization = format!("Authorization: Bearer {TOKEN}");
-    let authorization: &[&str] = &[&authorization];
-    for method in ["GET", "DELETE"] {
-        let path = format!("{method} /v1/keys/free/a%2Fb");
-        let without = server.request(&bodiless(&path, &[])).await;
+        let without = server.request(&bodiless(start, &[])).await;
         assert_eq!(
             (without.status, without.code().as_str()),
             (401, "unauthorized")
         );
         assert_eq!(without.header("www-authenticate"), Some("Bearer"));
-        let wrong_token = format!("Authorization: Bearer {}", TOKEN.replace('f', "g"));
-        assert_eq!(
-            server
-                .request(&bodiless(&path, &[&wrong_token]))
-                .await
-                .status,
-            401
-        );
+        let wrong_token = bodiless(start, &[&ADMIN.replace('f', "g")]);
+        assert_eq!(server.request(&wrong_token).await.status, 401);
         assert!(server.backend.commands().is_empty());
     }
-    let peek = server
-        .request(&bodiless("GET /v1/keys/deny/a%2Fb?cost=2", authorization))
-        .await;
-    assert_eq!((peek.status, &peek.json()["limit"]), (200, &json!(3)));
-    assert_eq!(peek.json()["allowed"], false);
     let reset = server
         .request(&bodiless("DELETE /v1/keys/free/a%2Fb", authorization))
         .await;
@@ -258,29 +220,6 @@ async fn key_endpoints_require_the_token() {
     );
     let detail = rejected.json()["detail"].to_string();
     assert!(detail.contains("token_file"), "{detail}");
-}
-
-#[tokio::test]
-async fn fast_path_and_hyper_produce_the_same_response() {
-    let server = TestServer::start().await;
-    for path in [
-        "free?key=ab",
-        "free?key=a%20b&cost=1",
-        "deny?key=abc",
-        "unknown?key=a",
-    ] {
-        let start = format!("GET /v1/check/{path}");
-        let mut fast = server.request(&bodiless(&start, &[])).await;
-        let start = format!("{start}&timeout_ms=1000");
-        let mut general = server.request(&bodiless(&start, &[])).await;
-        for reply in [&mut fast, &mut general] {
-            let date = reply.headers.remove("date").unwrap();
-            assert!(date.ends_with(" GMT"), "{date}");
-        }
-        assert_eq!(fast.status, general.status, "{path}");
-        assert_eq!(fast.headers, general.headers, "{path}");
-        assert_eq!(fast.body, general.body, "{path}");
-    }
 }
 
 #[tokio::test]
@@ -318,6 +257,8 @@ async fn settings_select_headers_status_and_key_source() {
         "{denied:?}"
     );
     assert_eq!(denied.header("retry-after"), Some("0"));
+    let group = r#"{"checks": [{"policy": "deny", "key": "a"}]}"#;
+    assert_eq!(server.post("/v1/check", group).await.status, 429);
     let named = server
         .request(&bodiless("GET /v1/check/free?key=ab", &["X-Api-Key: abc"]))
         .await;
@@ -357,7 +298,7 @@ async fn settings_select_headers_status_and_key_source() {
 
 #[test]
 fn wire_errors_map_to_statuses_and_retry_delays() {
-    let status = |error: &WireError| ApiError::from(error).into_http();
+    let status = |error: &WireError| ApiError::from(error.clone()).into_http();
     for (error, expected, retry) in [
         (WireError::UnknownPolicy { name: "a".into() }, 404, None),
         (WireError::KeyEmpty, 400, None),
@@ -372,6 +313,9 @@ fn wire_errors_map_to_statuses_and_retry_delays() {
     ] {
         let response = status(&error);
         assert_eq!(response.status(), expected, "{error}");
+        let body: Value = serde_json::from_slice(response.body()).unwrap();
+        let in_doubt = matches!(error, WireError::StorageFailed | WireError::ResponseLost);
+        assert_eq!(body["may_have_counted"], in_doubt, "{error}");
         let retry_after = response.headers().get("retry-after");
         assert_eq!(
             retry_after.map(|value| value.to_str().unwrap()),
@@ -383,4 +327,80 @@ fn wire_errors_map_to_statuses_and_retry_delays() {
     codes.sort_unstable();
     codes.dedup();
     assert_eq!(codes.len(), Problem::ALL.len(), "codes are unique");
+}
+
+#[test]
+fn outage_after_a_failed_rollback_may_have_counted() {
+    for (unrefunded, code) in [(0, "unavailable"), (3, "answer-lost")] {
+        let failure = GroupError {
+            index: 1,
+            error: WireError::Unavailable,
+            unrefunded,
+        };
+        let body = ApiError::from(failure).into_body(());
+        assert_eq!((body.code, body.may_have_counted), (code, unrefunded > 0));
+        assert!(body.detail.starts_with("checks[1]: "), "{}", body.detail);
+    }
+}
+
+#[tokio::test]
+async fn token_must_cover_every_policy_of_a_request() {
+    let client = AccessToken {
+        role: TokenRole::Client,
+        policies: Some(vec!["free".into()]),
+        ..AccessToken::admin("client", BearerToken::parse("client-0123456789").unwrap())
+    };
+    let mut settings = settings();
+    settings.tokens.push(client);
+    let server = TestServer::with(&settings, HttpLimits::default()).await;
+    let send = async |start: &str, authorization: &str, body: &Value| {
+        let head = format!("{JSON}\r\n{authorization}");
+        server
+            .request(&with_body(start, &head, &body.to_string()))
+            .await
+    };
+    let own = json!({"policy": "free", "key": "k"});
+    let both = json!({"checks": [own, {"policy": "process", "key": "k"}]});
+    let reserved = send("POST /v1/reservations", ADMIN, &both).await.json();
+    let path = format!(
+        "/v1/reservations/{}",
+        reserved["reservation"].as_str().unwrap()
+    );
+    let commands = server.backend.commands();
+
+    let client = "Authorization: Bearer client-0123456789";
+    for (start, body) in [
+        ("POST /v1/check/process", &json!({"key": "k"})),
+        ("POST /v1/check", &both),
+        ("POST /v1/reservations", &both),
+        (&format!("POST {path}/settle"), &json!({"costs": [0, 0]})),
+        (&format!("POST {path}/renew"), &json!({})),
+        (&format!("DELETE {path}"), &json!({})),
+        ("GET /v1/keys/process/k", &json!({})),
+        ("DELETE /v1/keys/free/k", &json!({})),
+        ("GET /v1/policies", &json!({})),
+    ] {
+        assert_eq!(
+            send(start, client, body).await.code(),
+            "forbidden",
+            "{start}"
+        );
+        assert_eq!(
+            send(start, "A: b", body).await.code(),
+            "unauthorized",
+            "{start}"
+        );
+    }
+    for (headers, code) in [(&[client][..], "forbidden"), (&[], "unauthorized")] {
+        let fast = bodiless("GET /v1/check/process?key=k", headers);
+        assert_eq!(server.request(&fast).await.code(), code);
+    }
+    assert!(server.backend.batches().is_empty());
+    assert_eq!(server.backend.commands(), commands);
+
+    let batch = json!({"requests": [both, {"checks": [own]}]});
+    let results = send("POST /v1/batch", client, &batch).await.json();
+    assert_eq!(results["results"][0]["code"], "forbidden");
+    assert_eq!(results["results"][1]["allowed"], true);
+    assert_eq!(send("POST /v1/batch", "A: b", &batch).await.status, 401);
 }

@@ -4,9 +4,13 @@ mod access;
 mod bad_input;
 mod checks;
 mod connections;
+mod groups;
 mod metrics;
 mod node;
 mod openapi;
+mod pipelining;
+mod policies;
+mod reservations;
 mod status_page;
 mod tls;
 
@@ -22,13 +26,17 @@ use tokio::task::JoinHandle;
 
 use super::request::HttpLimits;
 use super::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
+use crate::config::PolicyFile;
 use crate::engine::{CommitLatencies, DegradedCounts, PolicyMetrics};
 use crate::server::tests::serve_on_loopback;
 use crate::server::{AccessToken, FakeBackend, Server, ServerLimits};
 use crate::telemetry::HistogramSnapshot;
+use crate::testing;
 use crate::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime};
 
 const TOKEN: &str = "0123456789abcdef";
+const ADMIN: &str = "Authorization: Bearer 0123456789abcdef";
+const JSON: &str = "Content-Type: application/json";
 const LONG: Duration = Duration::from_secs(3600);
 
 fn settings() -> HttpSettings {
@@ -147,9 +155,56 @@ impl TestServer {
 
     /// Sends one request with a JSON body.
     async fn post(&self, path: &str, body: &str) -> Reply {
-        let head = "Content-Type: application/json";
-        self.request(&with_body(&format!("POST {path}"), head, body))
+        self.request(&with_body(&format!("POST {path}"), JSON, body))
             .await
+    }
+}
+
+/// A real node whose admin token is [`TOKEN`].
+struct TestNode {
+    _server: testing::Server,
+    address: SocketAddr,
+}
+
+impl TestNode {
+    /// `policies` is the text of `limits.toml`.
+    fn start(policies: &str) -> Self {
+        let policies = PolicyFile::parse("limits.toml", policies).unwrap().value;
+        let server = testing::Server::start_with(&policies, |options| {
+            options.http.listen = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
+            options.http.token = Some(BearerToken::parse(TOKEN).unwrap());
+            options.http.timeout = Duration::from_secs(60);
+        });
+        let server = server.unwrap();
+        Self {
+            address: server.node().http_address().unwrap(),
+            _server: server,
+        }
+    }
+
+    /// Sends one request on a new connection.
+    async fn request(&self, request: &str) -> Reply {
+        let mut connection = RawConnection::connect(self.address).await;
+        connection.request(request).await
+    }
+
+    async fn send(&self, start: &str, headers: &[&str]) -> Reply {
+        self.request(&bodiless(start, headers)).await
+    }
+
+    async fn post(&self, path: &str, body: &Value) -> Reply {
+        self.request(&with_body(&format!("POST {path}"), JSON, &body.to_string()))
+            .await
+    }
+
+    /// Returns the permits used under each limit. `key` is what follows `/v1/keys/`.
+    async fn used(&self, key: &str) -> Vec<u64> {
+        let usage = self.send(&format!("GET /v1/keys/{key}"), &[]).await.json();
+        let limits = usage["limits"].as_array();
+        let limits = limits.unwrap_or_else(|| panic!("{usage}")).iter();
+        limits
+            .map(|limit| limit["used"].as_u64().unwrap())
+            .collect()
     }
 }
 

@@ -98,11 +98,8 @@ async fn counts_are_shared_with_quic_and_can_be_reset() {
             .status,
         429
     );
-    let peek = send_request(address, "GET /v1/keys/api/k", authorization).await;
-    assert_eq!(
-        (peek.status, &peek.json()["allowed"]),
-        (200, &Value::Bool(false))
-    );
+    let usage = send_request(address, "GET /v1/keys/api/k", &[]).await;
+    assert_eq!(usage.json()["limits"][0]["used"], 3);
     assert_eq!(
         send_request(address, "DELETE /v1/keys/api/k", authorization)
             .await
@@ -112,7 +109,7 @@ async fn counts_are_shared_with_quic_and_can_be_reset() {
     assert_eq!(
         send_request(address, "GET /v1/keys/api/k", authorization)
             .await
-            .json()["remaining"],
+            .json()["limits"][0]["remaining"],
         3
     );
     assert_eq!(

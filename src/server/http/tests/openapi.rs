@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::json;
+
 use super::*;
 use crate::server::http::openapi::OpenApiDocument;
-use crate::server::http::response::Problem;
+use crate::server::http::problem::Problem;
 
 fn build(deny_status: u16, key_required: bool) -> Value {
     let deny_status = http::StatusCode::from_u16(deny_status).unwrap();
@@ -24,6 +26,7 @@ fn operations(document: &Value) -> BTreeSet<(String, String)> {
     let paths = document["paths"].as_object().unwrap().iter();
     let operations = paths.flat_map(|(path, methods)| {
         let methods = methods.as_object().unwrap().keys();
+        let methods = methods.filter(|method| *method != "parameters");
         methods.map(move |method| (method.to_uppercase(), path.clone()))
     });
     operations.collect()
@@ -38,19 +41,19 @@ async fn document_lists_exactly_the_routes_and_methods() {
         || MonoTime::from_ns(0),
     );
     let frontend = HttpFrontend::new(&settings(), Arc::new(FixedMetrics)).unwrap();
-    let api = frontend.check_api(server.dispatcher());
+    let api = frontend.rest_api(server.dispatcher());
     let (routes, _) = frontend.routes(&api, server.dispatcher(), &server.shutdown_signal());
-    let known = routes.map(|(path, methods, _)| (path, methods));
+    let known = routes.iter().map(|(path, methods, _)| (*path, *methods));
     let gateways = [
         ("/json", "POST"),
         ("/healthcheck", "GET, HEAD"),
         ("/v1/GetRateLimits", "POST"),
         ("/v1/HealthCheck", "GET, HEAD"),
     ];
-    let known = known.into_iter().chain(gateways);
+    let known = known.chain(gateways);
     let known = known.flat_map(|(path, methods)| {
         let methods = methods.split(", ");
-        methods.map(|method| (method.to_owned(), path.to_owned()))
+        methods.map(|method| (method.to_owned(), path.replace('*', "")))
     });
     assert_eq!(operations(&document), known.collect());
     assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
@@ -61,7 +64,8 @@ fn every_problem_is_described_with_its_status() {
     let document = build(403, true);
     let mut listed = BTreeSet::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
-        for (method, operation) in methods.as_object().unwrap() {
+        let methods = methods.as_object().unwrap().iter();
+        for (method, operation) in methods.filter(|(method, _)| *method != "parameters") {
             for (status, response) in operation["responses"].as_object().unwrap() {
                 let response = resolve(&document, response);
                 assert!(
@@ -98,7 +102,9 @@ fn every_problem_is_described_with_its_status() {
             "no operation lists {code}"
         );
     }
-    assert!(document["paths"]["/v1/check/{policy}"]["get"]["responses"]["403"].is_object());
+    let forbidden = &document["paths"]["/v1/check/{policy}"]["get"]["responses"]["403"];
+    assert_eq!(forbidden["description"], "Denied, or an error");
+    assert!(document["paths"]["/v1/check"]["post"]["responses"]["429"].is_object());
     assert!(
         document["paths"]["/v1/check/{policy}"]["get"]["responses"]
             .get("429")
@@ -184,9 +190,6 @@ async fn real_responses_are_documented() {
         (one, "HEAD /v1/check/deny?key=a", &[]),
         (one, "POST /v1/check/free?key=a", &[]),
         ("/v1/check", "POST /v1/check", &[]),
-        (key, "GET /v1/keys/free/a", &[]),
-        (key, "GET /v1/keys/free/a", authorization),
-        (key, "GET /v1/keys/none/a", authorization),
         (key, "GET /v1/keys/free/a?cost=a", authorization),
         (key, "DELETE /v1/keys/free/a", &[]),
         (key, "DELETE /v1/keys/free/a", authorization),
@@ -208,5 +211,96 @@ async fn real_responses_are_documented() {
         let method = start.split(' ').next().unwrap();
         let reply = server.request(&bodiless(start, headers)).await;
         assert_documented(&document, method, path, &reply);
+    }
+}
+
+/// Adds the names of the members that `schema` describes to `described`, and asserts that `value`
+/// has the required ones.
+fn describe_members<'a>(
+    document: &'a Value,
+    schema: &'a Value,
+    value: &Value,
+    described: &mut BTreeMap<&'a str, &'a Value>,
+) {
+    let schema = resolve(document, schema);
+    let list = |schema: &'a Value, name: &str| schema[name].as_array().into_iter().flatten();
+    let fits = |schema| {
+        let mut required = list(resolve(document, schema), "required");
+        required.all(|name| value.get(name.as_str().unwrap()).is_some())
+    };
+    assert!(fits(schema), "{value} lacks a member of {schema}");
+    let chosen = list(schema, "oneOf").filter(|option| fits(option));
+    for part in list(schema, "allOf").chain(chosen) {
+        describe_members(document, part, value, described);
+    }
+    let properties = schema["properties"].as_object().into_iter().flatten();
+    described.extend(properties.map(|(name, schema)| (name.as_str(), schema)));
+}
+
+/// Asserts that `value` has all required members and no undocumented ones, at any depth.
+fn assert_members_documented(document: &Value, schema: &Value, value: &Value) {
+    for item in value.as_array().into_iter().flatten() {
+        assert_members_documented(document, &schema["items"], item);
+    }
+    if let Some(members) = value.as_object() {
+        let mut described = BTreeMap::new();
+        describe_members(document, schema, value, &mut described);
+        for (name, member) in members {
+            let schema = described.get(name.as_str());
+            let schema = schema.unwrap_or_else(|| panic!("`{name}` of {value} is undocumented"));
+            assert_members_documented(document, schema, member);
+        }
+    }
+}
+
+#[tokio::test]
+async fn bodies_of_a_real_node_have_exactly_the_documented_members() {
+    let node = TestNode::start("policy.api.limit = [\"4/hour\", \"9/day\"]");
+    let document = node.send("GET /openapi.json", &[]).await.json();
+    let send = async |path: &str, start: &str, body: Value, status: u16| {
+        let head = format!("{JSON}\r\n{ADMIN}\r\nIf-Match: *");
+        let reply = node
+            .request(&with_body(start, &head, &body.to_string()))
+            .await;
+        assert_eq!(reply.status, status, "{start}");
+        let method = start.split(' ').next().unwrap();
+        assert_documented(&document, method, path, &reply);
+        if let Some(media_type) = reply.header("content-type").filter(|t| t.ends_with("json")) {
+            let responses = &document["paths"][path][method.to_lowercase()]["responses"];
+            let response = resolve(&document, &responses[status.to_string()]);
+            let schema = &response["content"][media_type]["schema"];
+            assert_members_documented(&document, schema, &reply.json());
+        }
+        reply
+    };
+    let post =
+        async |path: &str, body, status| send(path, &format!("POST {path}"), body, status).await;
+    let checks = |cost: u64| json!({"checks": [{"policy": "api", "key": "k", "cost": cost}]});
+    let token = post("/v1/reservations", checks(1), 201).await.json();
+    let token = token["reservation"].as_str().unwrap();
+    post("/v1/reservations", checks(4), 429).await;
+    for (cost, status) in [(1, 200), (4, 429), (5, 400)] {
+        post("/v1/check", checks(cost), status).await;
+        let body = json!({"key": "k", "cost": cost});
+        send("/v1/check/{policy}", "POST /v1/check/api", body, status).await;
+    }
+    let batch = json!({"requests": [checks(0), checks(4), checks(5)]});
+    post("/v1/batch", batch, 200).await;
+    for (method, path, status) in [
+        ("POST", "/v1/reservations/{token}/renew", 204),
+        ("POST", "/v1/reservations/{token}/settle", 204),
+        ("DELETE", "/v1/reservations/{token}", 404),
+    ] {
+        let start = format!("{method} {}", path.replace("{token}", token));
+        send(path, &start, json!({"costs": [1]}), status).await;
+    }
+    for (path, start, status) in [
+        ("/v1/keys/{policy}/{key}", "GET /v1/keys/api/k", 200),
+        ("/v1/keys/{policy}/{key}", "GET /v1/keys/none/k", 404),
+        ("/v1/keys/{policy}", "DELETE /v1/keys/api?key=k", 204),
+        ("/v1/policies", "GET /v1/policies", 200),
+        ("/v1/policies", "PUT /v1/policies", 422),
+    ] {
+        send(path, start, json!({}), status).await;
     }
 }

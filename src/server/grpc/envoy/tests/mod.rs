@@ -348,7 +348,7 @@ async fn long_keys_stay_distinct() {
 }
 
 #[tokio::test]
-async fn headers_describe_the_tightest_limit() {
+async fn headers_list_every_policy_and_describe_the_tightest_limit() {
     let node = TestNode::start(LIMITS).await;
     let headers_of = |response: &RateLimitResponse| -> Vec<(String, String)> {
         let headers = response.response_headers_to_add.iter();
@@ -359,11 +359,11 @@ async fn headers_describe_the_tightest_limit() {
     let descriptors = ["remote_address=1", "generic_key=login remote_address=1"];
     let response = call(&node, &descriptors, 3).await.unwrap();
     let headers = headers_of(&response);
-    assert_eq!(
-        headers[0],
-        ("ratelimit-policy".into(), "\"login\";q=3;w=3600".into())
-    );
-    assert!(headers[1].1.starts_with("\"login\";r=0;t=3"), "{headers:?}");
+    let policies = "\"address\";q=10;w=86400, \"login\";q=3;w=3600";
+    assert_eq!(headers[0], ("ratelimit-policy".into(), policies.into()));
+    let (address, login) = headers[1].1.split_once(", ").unwrap();
+    assert!(address.starts_with("\"address\";r=7;t=8"), "{headers:?}");
+    assert!(login.starts_with("\"login\";r=0;t=3"), "{headers:?}");
     assert_eq!(headers[2], ("x-ratelimit-limit".into(), "3".into()));
     assert_eq!(headers[3], ("x-ratelimit-remaining".into(), "0".into()));
     assert_eq!(headers.len(), 5);
@@ -377,14 +377,15 @@ async fn headers_describe_the_tightest_limit() {
     let above = headers_of(&call(&node, &["remote_address=3"], 11).await.unwrap());
     assert_eq!(above[3], ("x-ratelimit-remaining".into(), "10".into()));
     assert_eq!(above[4], ("x-ratelimit-reset".into(), "86400".into()));
-    // A blocked request does not report the other descriptor's remaining permits.
+    // A block is tighter than the other descriptor's remaining permits.
     let blocked = headers_of(
         &call(&node, &["remote_address=2", "bot=1"], 0)
             .await
             .unwrap(),
     );
-    assert_eq!(blocked[0].1, "\"blocked\";q=0;w=86400");
-    assert_eq!(blocked[1].1, "\"blocked\";r=0;t=86400");
+    assert!(blocked[0].1.ends_with(", \"blocked\";q=0;w=86400"));
+    assert!(blocked[1].1.ends_with(", \"blocked\";r=0;t=86400"));
+    assert_eq!(blocked[3], ("x-ratelimit-remaining".into(), "0".into()));
     let none = call(&node, &["generic_key=other"], 0).await.unwrap();
     assert_eq!(headers_of(&none), []);
 }

@@ -1,0 +1,239 @@
+//! Single checks, all-or-nothing checks and batches.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use axum::body::Body;
+use http::{Method, StatusCode};
+
+use super::{ApiRequest, ApiResult, RestApi, policy_ref};
+use crate::api::MAX_ATOMIC_CHECKS;
+use crate::engine::CheckMode;
+use crate::policy::Limits;
+use crate::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
+use crate::protocol::http::{
+    BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, KeyField, SingleCheckBody,
+};
+use crate::server::auth::Caller;
+use crate::server::http::key_source::HeaderLookup;
+use crate::server::http::problem::{ApiError, BufferedResponse, Problem};
+use crate::server::http::request::{
+    BufferedBody, Param, QueryParams, bad_request, decode_path, parse_json, parse_limits,
+    require_json,
+};
+use crate::server::http::response::{DecisionView, GroupView, json};
+
+const DEFAULT_COST: u64 = 1;
+
+/// An authorized request to `/v1/check/{policy}`. It owns its data, so that the fast path can reuse
+/// its buffer while the check is pending.
+#[derive(Debug)]
+pub(in crate::server::http) struct SingleCheck {
+    policy: String,
+    key: String,
+    cost: u64,
+    inline: Option<Vec<(u64, u64)>>,
+    timeout: Duration,
+}
+
+impl SingleCheck {
+    /// The path up to the policy.
+    pub(in crate::server::http) const PATH: &str = "/v1/check/";
+
+    pub(in crate::server::http) const PARAMS: &[Param] =
+        &[Param::Key, Param::Cost, Param::Limit, Param::TimeoutMs];
+
+    /// `policy` is percent-encoded. If `params` has no key, it comes from `headers` or `remote`.
+    pub(in crate::server::http) fn new(
+        api: &RestApi,
+        caller: &Caller,
+        policy: &str,
+        params: QueryParams<'_>,
+        headers: &(impl HeaderLookup + ?Sized),
+        remote: IpAddr,
+    ) -> Result<Self, ApiError> {
+        let policy = decode_path(policy)?;
+        caller.may_check(&policy)?;
+        let (timeout, inline) = (api.timeout(&params), params.inline_limits()?);
+        let key = match params.key {
+            Some(key) => key.into_owned(),
+            None => api.key_source.extract(headers, remote)?.into_owned(),
+        };
+        Ok(Self {
+            policy: policy.into_owned(),
+            key,
+            cost: params.cost.unwrap_or(DEFAULT_COST),
+            inline,
+            timeout,
+        })
+    }
+
+    pub(in crate::server::http) async fn decide(self, api: &RestApi) -> BufferedResponse {
+        let target = PolicyKey {
+            policy: policy_ref(&self.policy, self.inline),
+            key: &self.key,
+        };
+        let cost = self.cost;
+        let check = CheckRequest { target, cost };
+        // An invalid check goes to the engine too, which rejects it and records it in the metrics.
+        let limits = api.dispatcher.backend().validate(&check).ok();
+        let decided = api
+            .dispatcher
+            .decide_one(check, CheckMode::Consume, self.timeout);
+        match decided.await {
+            Ok(decision) => api.renderer.check(DecisionView {
+                policy: &self.policy,
+                decision,
+                limits: limits.as_ref().map_or(&[], Limits::as_slice),
+            }),
+            Err(error) => ApiError::from(error).into_http(),
+        }
+    }
+}
+
+/// `GET`, `HEAD` and `POST /v1/check/{policy}`.
+pub(in crate::server::http) async fn check(
+    request: ApiRequest,
+    method: Method,
+    body: Body,
+) -> ApiResult {
+    let api = &request.api;
+    // Do not wait for the body of a `GET`: a proxy may forward `Content-Length` without the body.
+    let body = if method == Method::POST {
+        request.read(body, api.limits.max_body_bytes).await?
+    } else {
+        BufferedBody::default()
+    };
+    let mut params = request.query(SingleCheck::PARAMS)?;
+    if !body.bytes().is_empty() {
+        require_json(&request.headers)?;
+        let SingleCheckBody { key, cost, limit } = parse_json(body.bytes())?;
+        let limit = limit.map(|limit| limit.as_slice().iter().cloned().map(Cow::Owned).collect());
+        params.key = query_or_body("key", params.key, key.map(|key| key.0))?;
+        params.cost = query_or_body("cost", params.cost, cost)?;
+        params.limit = query_or_body("limit", params.limit, limit)?;
+    }
+    let policy = request.path_after(SingleCheck::PATH);
+    let (caller, headers) = (&request.caller, &request.headers);
+    let check = SingleCheck::new(api, caller, policy, params, headers, request.remote)?;
+    Ok(check.decide(api).await.map(Body::from))
+}
+
+fn query_or_body<T>(name: &str, query: Option<T>, body: Option<T>) -> Result<Option<T>, ApiError> {
+    if query.is_some() && body.is_some() {
+        return Err(bad_request(format!(
+            "`{name}` is in both the query and the body"
+        )));
+    }
+    Ok(query.or(body))
+}
+
+/// `POST /v1/check`.
+pub(in crate::server::http) async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
+    let (api, timeout) = (&request.api, request.timeout()?);
+    let body = request.read_json(body).await?;
+    let ChecksBody { mut checks } = parse_json(body.bytes())?;
+    let (checks, limits) = validate_group(&request, &mut checks)?;
+    let outcome = api.dispatcher.check_all(&checks, timeout).await;
+    let (view, outcome) = (GroupView::new(&checks, &limits), outcome.into_result()?);
+    Ok(api.renderer.group(view, &outcome, None).map(Body::from))
+}
+
+/// `POST /v1/batch`.
+pub(in crate::server::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult {
+    let (api, timeout) = (&request.api, request.timeout()?);
+    require_json(&request.headers)?;
+    let body = request.read(body, api.limits.max_bulk_body_bytes).await?;
+    let BatchBody { requests } = parse_json(body.bytes())?;
+    check_count("requests", requests.len(), MAX_BATCH_SIZE)?;
+
+    // Each stage passes on the requests that are still valid, and records why the others are not.
+    let mut errors: Vec<Option<ApiError>> = requests.iter().map(|_| None).collect();
+    let mut parsed = Vec::with_capacity(requests.len());
+    for (index, text) in requests.iter().enumerate() {
+        match parse_json(text.get().as_bytes()) {
+            Ok(ChecksBody { checks }) => parsed.push((index, checks)),
+            Err(error) => errors[index] = Some(error),
+        }
+    }
+    let mut groups = Vec::with_capacity(parsed.len());
+    let mut limits = Vec::with_capacity(parsed.len());
+    for (index, checks) in &mut parsed {
+        match validate_group(&request, checks) {
+            Ok((group, group_limits)) => {
+                groups.push(group);
+                limits.push(group_limits);
+            }
+            Err(error) => errors[*index] = Some(error),
+        }
+    }
+    let total: usize = groups.iter().map(Vec::len).sum();
+    if total > MAX_BATCH_SIZE {
+        return Err(too_many("checks", total, MAX_BATCH_SIZE));
+    }
+
+    let outcomes = api.dispatcher.check_groups(&groups, timeout).await;
+    let mut decided = groups.iter().zip(&limits).zip(outcomes);
+    let results = errors.into_iter().map(|error| {
+        if let Some(error) = error {
+            return BatchResult::Failed(error.into_body(()));
+        }
+        let ((checks, limits), outcome) = decided.next().expect("one outcome per valid request");
+        match outcome.into_result() {
+            Ok(outcome) => BatchResult::Decided(GroupView::new(checks, limits).body(&outcome)),
+            Err(error) => BatchResult::Failed(ApiError::from(error).into_body(())),
+        }
+    });
+    let results = results.collect();
+    Ok(json(StatusCode::OK, &BatchResults { results }).map(Body::from))
+}
+
+/// Authorizes and validates the checks of one request, before any of them is counted. Returns them
+/// together with the limits that apply to each.
+pub(super) fn validate_group<'a, 'body>(
+    request: &'body ApiRequest,
+    checks: &'a mut [CheckBody<'body>],
+) -> Result<(Vec<CheckRequest<'a>>, Vec<Limits>), ApiError> {
+    check_count("checks", checks.len(), MAX_ATOMIC_CHECKS)?;
+    let mut group = Vec::with_capacity(checks.len());
+    let mut all_limits = Vec::with_capacity(checks.len());
+    for (index, check) in checks.iter_mut().enumerate() {
+        let (check, limits) = validate(request, check).map_err(|error| error.in_check(index))?;
+        group.push(check);
+        all_limits.push(limits);
+    }
+    Ok((group, all_limits))
+}
+
+fn validate<'a, 'body>(
+    request: &'body ApiRequest,
+    check: &'a mut CheckBody<'body>,
+) -> Result<(CheckRequest<'a>, Limits), ApiError> {
+    request.caller.may_check(&check.policy)?;
+    let KeyField(key) = match &mut check.key {
+        Some(key) => key,
+        missing => missing.insert(KeyField(request.default_key()?)),
+    };
+    let inline = check.limit.as_ref();
+    let inline = inline.map(|limit| parse_limits(limit.as_slice()));
+    let policy = policy_ref(&check.policy, inline.transpose()?);
+    let check = CheckRequest {
+        target: PolicyKey { policy, key },
+        cost: check.cost.unwrap_or(DEFAULT_COST),
+    };
+    let limits = request.api.dispatcher.backend().validate(&check)?;
+    Ok((check, limits))
+}
+
+fn check_count(name: &str, count: usize, max: usize) -> Result<(), ApiError> {
+    match count {
+        0 => Err(bad_request(format!("`{name}` must not be empty"))),
+        _ if count > max => Err(too_many(name, count, max)),
+        _ => Ok(()),
+    }
+}
+
+fn too_many(name: &str, count: usize, max: usize) -> ApiError {
+    Problem::BatchTooLarge.with_detail(format!("{count} {name} exceed the maximum of {max}"))
+}

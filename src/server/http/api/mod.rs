@@ -1,0 +1,148 @@
+//! The REST API, with one module per resource. This one has what their handlers share.
+
+pub(super) mod checks;
+pub(super) mod keys;
+pub(super) mod policies;
+pub(super) mod reservations;
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::FromRequestParts;
+use axum::response::Response;
+use http::header::AUTHORIZATION;
+use http::request::Parts;
+use http::{HeaderMap, Uri};
+
+use super::key_source::{HeaderLookup, KeySource};
+use super::problem::ApiError;
+use super::request::{BodyReader, BufferedBody, HttpLimits, Param, QueryParams, require_json};
+use super::response::ResponseRenderer;
+use crate::protocol::client::{Namespace, PolicyRef};
+use crate::server::auth::{Authenticator, Caller};
+use crate::server::dispatch::Dispatcher;
+use crate::server::tcp::RemoteAddress;
+
+type ApiResult = Result<Response, ApiError>;
+
+/// The state of the handlers.
+#[derive(Debug)]
+pub(super) struct RestApi {
+    dispatcher: Dispatcher,
+    renderer: ResponseRenderer,
+    key_source: KeySource,
+    auth: Authenticator,
+    default_timeout: Duration,
+    limits: HttpLimits,
+    bodies: BodyReader,
+}
+
+impl RestApi {
+    pub(super) fn new(
+        dispatcher: Dispatcher,
+        renderer: ResponseRenderer,
+        key_source: KeySource,
+        auth: Authenticator,
+        default_timeout: Duration,
+        limits: &HttpLimits,
+    ) -> Self {
+        Self {
+            dispatcher,
+            renderer,
+            key_source,
+            auth,
+            default_timeout,
+            limits: *limits,
+            bodies: BodyReader::new(limits),
+        }
+    }
+
+    pub(super) const fn dispatcher(&self) -> &Dispatcher {
+        &self.dispatcher
+    }
+
+    pub(super) fn authenticate(
+        &self,
+        headers: &(impl HeaderLookup + ?Sized),
+    ) -> Result<Caller, ApiError> {
+        Ok(self.auth.authenticate(headers.first(&AUTHORIZATION))?)
+    }
+
+    /// Only the query string can set the timeout. A header must not, because proxies forward their
+    /// clients' headers, and a client could use a tiny timeout to make the node give up on the
+    /// key's owner.
+    fn timeout(&self, query: &QueryParams<'_>) -> Duration {
+        query.timeout.unwrap_or(self.default_timeout)
+    }
+}
+
+/// The head of an authenticated request.
+#[derive(Debug)]
+pub(super) struct ApiRequest {
+    api: Arc<RestApi>,
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+    remote: IpAddr,
+}
+
+impl FromRequestParts<Arc<RestApi>> for ApiRequest {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(head: &mut Parts, api: &Arc<RestApi>) -> Result<Self, ApiError> {
+        let remote = head.extensions.get::<RemoteAddress>();
+        Ok(Self {
+            api: Arc::clone(api),
+            caller: api.authenticate(&head.headers)?,
+            uri: std::mem::take(&mut head.uri),
+            headers: std::mem::take(&mut head.headers),
+            remote: remote.expect("the connection adds its address").0,
+        })
+    }
+}
+
+impl ApiRequest {
+    /// Returns the part of the path that follows the route's `prefix`, still percent-encoded.
+    fn path_after(&self, prefix: &str) -> &str {
+        self.uri.path().strip_prefix(prefix).unwrap_or_default()
+    }
+
+    fn query(&self, allowed: &[Param]) -> Result<QueryParams<'_>, ApiError> {
+        QueryParams::parse(self.uri.query(), allowed)
+    }
+
+    /// Returns the timeout of a request that has no other query parameters.
+    fn timeout(&self) -> Result<Duration, ApiError> {
+        Ok(self.api.timeout(&self.query(&[Param::TimeoutMs])?))
+    }
+
+    /// Returns the key for a check that does not name one.
+    fn default_key(&self) -> Result<Cow<'_, str>, ApiError> {
+        self.api.key_source.extract(&self.headers, self.remote)
+    }
+
+    async fn read(&self, body: Body, max_bytes: usize) -> Result<BufferedBody, ApiError> {
+        self.api.bodies.read(body, max_bytes, self.remote).await
+    }
+
+    /// Reads a JSON body of ordinary size.
+    async fn read_json(&self, body: Body) -> Result<BufferedBody, ApiError> {
+        require_json(&self.headers)?;
+        self.read(body, self.api.limits.max_body_bytes).await
+    }
+}
+
+/// Refers to the configured policy `name`, or with `limits` to the inline policy of that name.
+fn policy_ref(name: &str, limits: Option<Vec<(u64, u64)>>) -> PolicyRef<'_> {
+    match limits {
+        None => PolicyRef::Named(name),
+        Some(limits) => PolicyRef::Inline {
+            namespace: Namespace::Http,
+            name,
+            limits,
+        },
+    }
+}

@@ -1,0 +1,129 @@
+//! Reads and replaces the cluster's policy file, with an entity tag against lost updates.
+
+use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
+use http::HeaderMap;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
+use tokio::task::spawn_blocking;
+
+use super::{ApiRequest, ApiResult};
+use crate::config::{ConfigError, PolicyFile, Severity};
+use crate::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
+use crate::protocol::error::WireError;
+use crate::protocol::http::{PolicyErrorBody, PolicyErrorsBody};
+use crate::server::http::problem::{ApiError, Problem};
+
+/// `GET /v1/policies`.
+pub(in crate::server::http) async fn get(request: ApiRequest) -> ApiResult {
+    request.caller.is_admin()?;
+    let active = execute(&request, &AdminRequest::ActivePolicies).await?;
+    Ok(policy_file(active))
+}
+
+/// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
+pub(in crate::server::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
+    request.caller.is_admin()?;
+    let max_bytes = request.api.limits.max_bulk_body_bytes;
+    let body = request.read(body, max_bytes).await?;
+    let active = execute(&request, &AdminRequest::ActivePolicies).await?;
+    check_precondition(&request.headers, &active)?;
+    let text = match std::str::from_utf8(body.bytes()) {
+        Ok(text) => text,
+        Err(error) => return Ok(rejection(&format!("the file is not UTF-8: {error}"))),
+    };
+    // The admin request would report errors as text for a terminal, so look for them first.
+    let owned = text.to_owned();
+    match spawn_blocking(move || PolicyFile::parse("the body", &owned)).await {
+        Ok(Ok(parsed)) if !parsed.value.is_empty() => {}
+        Ok(Ok(_)) => {
+            return Ok(rejection(
+                "the file has no policies, so all checks would fail",
+            ));
+        }
+        Ok(Err(error)) => return Ok(syntax_errors(&error)),
+        Err(_) => return Err(WireError::Unavailable.into()),
+    }
+    let replace = AdminRequest::PolicyReplace((active.version, active.hash), text);
+    match execute(&request, &replace).await {
+        Ok(applied) => Ok(policy_file(applied)),
+        Err(WireError::Malformed { reason }) => Ok(rejection(&reason)),
+        Err(error @ WireError::CommandRefused { .. }) => {
+            // Somebody else may have been faster.
+            let active = execute(&request, &AdminRequest::ActivePolicies).await?;
+            check_precondition(&request.headers, &active)?;
+            Err(error.into())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn execute(
+    request: &ApiRequest,
+    command: &AdminRequest<'_>,
+) -> Result<ActivePolicies, WireError> {
+    match request.api.dispatcher.backend().admin(command).await {
+        AdminResponse::ActivePolicies(active) | AdminResponse::Applied(active) => Ok(active),
+        AdminResponse::Failed(error) => Err(error),
+        other => unreachable!("{other:?} does not answer a request about the policy file"),
+    }
+}
+
+fn entity_tag(active: &ActivePolicies) -> String {
+    format!("\"{}\"", active.tag())
+}
+
+/// Evaluates `If-Match` (RFC 9110, section 13.1.1).
+fn check_precondition(headers: &HeaderMap, active: &ActivePolicies) -> Result<(), ApiError> {
+    if !headers.contains_key(IF_MATCH) {
+        return Err(Problem::IfMatchRequired.with_detail(
+            "send If-Match with the ETag of GET /v1/policies, or `*` to replace any version",
+        ));
+    }
+    let current = entity_tag(active);
+    let values = headers.get_all(IF_MATCH).into_iter();
+    let mut tags = values.flat_map(|value| value.as_bytes().split(|&byte| byte == b','));
+    if tags.any(|tag| [b"*", current.as_bytes()].contains(&tag.trim_ascii())) {
+        return Ok(());
+    }
+    Err(Problem::PoliciesChanged.with_detail(format!(
+        "the active policies have the ETag {current}; get them again and repeat your change"
+    )))
+}
+
+fn policy_file(active: ActivePolicies) -> Response {
+    let headers = [
+        (CONTENT_TYPE, "application/toml"),
+        (CACHE_CONTROL, "no-store"),
+    ];
+    (headers, [(ETAG, entity_tag(&active))], active.text).into_response()
+}
+
+fn syntax_errors(error: &ConfigError) -> Response {
+    let diagnostics = error.diagnostics().iter();
+    let errors = diagnostics
+        .filter(|diagnostic| diagnostic.severity == Severity::Error)
+        .map(|error| PolicyErrorBody {
+            line: error.location.as_ref().map(|location| location.line),
+            column: error.location.as_ref().map(|location| location.column),
+            message: &error.message,
+            hint: error.hint.as_deref(),
+        });
+    invalid_file(errors.collect())
+}
+
+/// Rejects the file as a whole.
+fn rejection(message: &str) -> Response {
+    invalid_file(vec![PolicyErrorBody {
+        line: None,
+        column: None,
+        message,
+        hint: None,
+    }])
+}
+
+fn invalid_file(errors: Vec<PolicyErrorBody<'_>>) -> Response {
+    Problem::InvalidPolicies
+        .with_detail("nothing was applied; `errors` lists what is wrong with the file")
+        .into_http_with(PolicyErrorsBody { errors })
+        .map(Body::from)
+}

@@ -1,0 +1,97 @@
+//! Reservations: estimates that are counted at once, and settled or cancelled later.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use http::StatusCode;
+
+use super::checks::validate_group;
+use super::{ApiRequest, ApiResult};
+use crate::api::{DEFAULT_RESERVATION_TTL, ReservationHandle};
+use crate::protocol::error::WireError;
+use crate::protocol::http::{ReserveBody, SettleBody};
+use crate::server::http::problem::ApiError;
+use crate::server::http::request::{bad_request, parse_json};
+use crate::server::http::response::GroupView;
+
+/// The owner would silently shorten a longer time to live.
+const MAX_TTL_MS: u64 = 24 * 3_600_000;
+
+const MAX_ID_BYTES: usize = 256;
+
+/// `POST /v1/reservations`.
+pub(in crate::server::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
+    let (api, timeout) = (&request.api, request.timeout()?);
+    let body = request.read_json(body).await?;
+    let ReserveBody {
+        mut checks,
+        ttl_ms,
+        id,
+    } = parse_json(body.bytes())?;
+    let ttl = match ttl_ms {
+        None => DEFAULT_RESERVATION_TTL,
+        Some(ms @ 1..=MAX_TTL_MS) => Duration::from_millis(ms),
+        Some(_) => {
+            let detail = format!("`ttl_ms` must be from 1 to {MAX_TTL_MS} (one day)");
+            return Err(bad_request(detail));
+        }
+    };
+    // An empty id is probably an unset variable, which would merge all of a client's reservations.
+    let id = id.as_deref();
+    if id.is_some_and(|id| id.is_empty() || id.len() > MAX_ID_BYTES) {
+        let detail = format!("`id` must have 1 to {MAX_ID_BYTES} bytes");
+        return Err(bad_request(detail));
+    }
+    let (checks, limits) = validate_group(&request, &mut checks)?;
+    let (outcome, reservation) = api.dispatcher.reserve_all(&checks, ttl, id, timeout).await;
+    let token = reservation.map(|reservation| api.dispatcher.token_key().seal(&reservation));
+    let (view, outcome) = (GroupView::new(&checks, &limits), outcome.into_result()?);
+    let response = api.renderer.group(view, &outcome, token.as_deref());
+    Ok(response.map(Body::from))
+}
+
+/// `POST /v1/reservations/{token}/settle`.
+pub(in crate::server::http) async fn settle(
+    request: ApiRequest,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let (dispatcher, timeout) = (&request.api.dispatcher, request.timeout()?);
+    let SettleBody { costs } = parse_json(request.read_json(body).await?.bytes())?;
+    let reservation = open_token(&request)?;
+    let expected = reservation.check_count();
+    if costs.len() != expected {
+        return Err(bad_request(format!(
+            "`costs` must have one entry for each of the reservation's checks: {expected}, not {}",
+            costs.len()
+        )));
+    }
+    dispatcher.settle(&reservation, &costs, timeout).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `POST /v1/reservations/{token}/renew`.
+pub(in crate::server::http) async fn renew(request: ApiRequest) -> Result<StatusCode, ApiError> {
+    let (dispatcher, timeout) = (&request.api.dispatcher, request.timeout()?);
+    dispatcher.renew(&open_token(&request)?, timeout).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `DELETE /v1/reservations/{token}`.
+pub(in crate::server::http) async fn cancel(request: ApiRequest) -> Result<StatusCode, ApiError> {
+    let (dispatcher, timeout) = (&request.api.dispatcher, request.timeout()?);
+    dispatcher.cancel(&open_token(&request)?, timeout).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Verifies the token in the path, and that the caller may use all of its policies. A forged token
+/// gets the same error as one that is no longer open.
+fn open_token(request: &ApiRequest) -> Result<ReservationHandle, ApiError> {
+    let path = request.path_after("/v1/reservations/");
+    let token = path.split_once('/').map_or(path, |(token, _)| token);
+    let reservation = request.api.dispatcher.token_key().open(token);
+    let reservation = reservation.ok_or(WireError::UnknownReservation)?;
+    for target in reservation.targets() {
+        request.caller.may_check(target.policy.name())?;
+    }
+    Ok(reservation)
+}

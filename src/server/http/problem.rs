@@ -1,0 +1,347 @@
+//! Errors as `application/problem+json` responses (RFC 9457), and the counters of all responses.
+
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use http::header::{
+    CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
+};
+use serde::Serialize;
+
+use crate::api::GroupError;
+use crate::protocol::error::WireError;
+use crate::protocol::http::ProblemBody;
+use crate::server::auth::AccessError;
+use crate::types::ceil_seconds;
+
+pub(super) const PROBLEM_JSON: &str = "application/problem+json";
+
+/// The problem type that the IETF rate limit headers draft registers for a denial.
+const QUOTA_EXCEEDED: &str = "https://iana.org/assignments/http-problem-types#quota-exceeded";
+
+/// The retry delay sent with [`Problem::Unavailable`] if the error has none.
+const UNAVAILABLE_RETRY_MS: u64 = 1000;
+
+/// Enough for a decision.
+const BODY_CAPACITY: usize = 256;
+
+/// A response with a buffered body, which the fast path can write without hyper.
+pub(super) type BufferedResponse = Response<Vec<u8>>;
+
+/// Builds a response with a JSON body. It is valid for one request only and must never be cached.
+pub(super) fn json_response(
+    status: StatusCode,
+    content_type: &'static str,
+    body: &impl Serialize,
+) -> BufferedResponse {
+    let mut bytes = Vec::with_capacity(BODY_CAPACITY);
+    serde_json::to_writer(&mut bytes, body).expect("all keys of response bodies are strings");
+    let mut response = Response::new(bytes);
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ProblemInfo {
+    /// A stable identifier for programs and metrics.
+    pub(super) code: &'static str,
+    pub(super) status: StatusCode,
+    pub(super) title: &'static str,
+}
+
+macro_rules! problems {
+    ($($name:ident => ($code:literal, $status:ident, $title:literal),)*) => {
+        /// A problem type. `/openapi.json` lists them.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub(super) enum Problem {
+            $($name,)*
+        }
+
+        impl Problem {
+            /// All variants, in declaration order.
+            pub(super) const ALL: [Self; [$($code,)*].len()] = [$(Self::$name,)*];
+
+            pub(super) const fn info(self) -> ProblemInfo {
+                let (code, status, title) = match self {
+                    $(Self::$name => ($code, StatusCode::$status, $title),)*
+                };
+                ProblemInfo { code, status, title }
+            }
+        }
+    };
+}
+
+problems! {
+    Denied => ("denied", TOO_MANY_REQUESTS, "Too many requests"),
+    UnknownPolicy => ("unknown-policy", NOT_FOUND, "Unknown policy"),
+    KeyEmpty => ("key-empty", BAD_REQUEST, "Missing key"),
+    KeyTooLong => ("key-too-long", BAD_REQUEST, "Key too long"),
+    CostAboveLimit => ("cost-above-limit", BAD_REQUEST, "Cost exceeds the limit"),
+    InlineLimitsDisabled => ("inline-limits-disabled", BAD_REQUEST, "Inline limits are disabled"),
+    InvalidLimit => ("invalid-limit", BAD_REQUEST, "Invalid inline limit"),
+    BatchTooLarge => ("batch-too-large", BAD_REQUEST, "Too many checks"),
+    BadRequest => ("bad-request", BAD_REQUEST, "Invalid request"),
+    UnknownReservation => ("unknown-reservation", NOT_FOUND, "Unknown reservation"),
+    TooManyReservations => ("too-many-reservations", CONFLICT, "Too many open reservations"),
+    InvalidPolicies => ("invalid-policies", UNPROCESSABLE_ENTITY, "Invalid policy file"),
+    PoliciesChanged => ("policies-changed", PRECONDITION_FAILED, "The policies have changed"),
+    IfMatchRequired => ("if-match-required", PRECONDITION_REQUIRED, "If-Match required"),
+    Unauthorized => ("unauthorized", UNAUTHORIZED, "Bearer token required"),
+    Forbidden => ("forbidden", FORBIDDEN, "The token does not permit this request"),
+    NoToken => ("no-token", FORBIDDEN, "Admin API disabled: no token configured"),
+    NotFound => ("not-found", NOT_FOUND, "Not found"),
+    MethodNotAllowed => ("method-not-allowed", METHOD_NOT_ALLOWED, "Method not allowed"),
+    BodyTimeout => ("body-timeout", REQUEST_TIMEOUT, "Timed out reading the body"),
+    BodyTooLarge => ("body-too-large", PAYLOAD_TOO_LARGE, "Body too large"),
+    UnsupportedMediaType => ("unsupported-media-type", UNSUPPORTED_MEDIA_TYPE, "Body must be JSON"),
+    DeadlineExceeded => ("deadline-exceeded", GATEWAY_TIMEOUT, "Deadline exceeded"),
+    Overloaded => ("overloaded", SERVICE_UNAVAILABLE, "Node overloaded"),
+    Unavailable => ("unavailable", SERVICE_UNAVAILABLE, "Rate limiter unavailable"),
+    StorageFailed => ("storage-failed", SERVICE_UNAVAILABLE, "Storage failed"),
+    ResponseLost => ("answer-lost", SERVICE_UNAVAILABLE, "Outcome unknown: the request may have been counted"),
+    CommandRefused => ("command-refused", CONFLICT, "Command refused"),
+    NotReady => ("not-ready", SERVICE_UNAVAILABLE, "Node not ready"),
+    Internal => ("internal", INTERNAL_SERVER_ERROR, "Internal error"),
+}
+
+impl Problem {
+    /// Returns the `type` member, which points to a description of the problem.
+    pub(super) fn type_uri(self) -> Cow<'static, str> {
+        if self == Self::Denied {
+            return QUOTA_EXCEEDED.into();
+        }
+        format!("/openapi.json#/x-problems/{}", self.info().code).into()
+    }
+
+    /// Creates an error of this type. `detail` says what happened and how to fix it.
+    pub(super) fn with_detail(self, detail: impl Into<String>) -> ApiError {
+        ApiError {
+            problem: self,
+            detail: detail.into(),
+            status: self.info().status,
+            may_have_counted: matches!(
+                self,
+                Self::ResponseLost | Self::StorageFailed | Self::Internal
+            ),
+            retry_after_ms: (self == Self::Unavailable).then_some(UNAVAILABLE_RETRY_MS),
+            header: None,
+        }
+    }
+}
+
+impl From<&WireError> for Problem {
+    fn from(error: &WireError) -> Self {
+        match error {
+            WireError::UnknownPolicy { .. } => Self::UnknownPolicy,
+            WireError::KeyEmpty => Self::KeyEmpty,
+            WireError::KeyTooLong { .. } => Self::KeyTooLong,
+            WireError::CostAboveLimit { .. } => Self::CostAboveLimit,
+            WireError::InlineLimitsDisabled => Self::InlineLimitsDisabled,
+            WireError::InvalidInlineLimit { .. } | WireError::TooManyPolicies { .. } => {
+                Self::InvalidLimit
+            }
+            WireError::BatchTooLarge { .. } => Self::BatchTooLarge,
+            WireError::UnknownReservation => Self::UnknownReservation,
+            WireError::TooManyReservations { .. } => Self::TooManyReservations,
+            WireError::Overloaded { .. } => Self::Overloaded,
+            WireError::DeadlineExceeded => Self::DeadlineExceeded,
+            WireError::StorageFailed => Self::StorageFailed,
+            WireError::ResponseLost => Self::ResponseLost,
+            WireError::CommandRefused { .. } => Self::CommandRefused,
+            WireError::Unavailable
+            | WireError::CountsUnavailable { .. }
+            | WireError::NotOwner { .. }
+            | WireError::VersionMismatch { .. } => Self::Unavailable,
+            WireError::Malformed { .. } | WireError::RoleRefused { .. } => Self::BadRequest,
+        }
+    }
+}
+
+/// An occurrence of a [`Problem`].
+#[derive(Debug)]
+pub(super) struct ApiError {
+    problem: Problem,
+    detail: String,
+    status: StatusCode,
+    may_have_counted: bool,
+    retry_after_ms: Option<u64>,
+    header: Option<(HeaderName, &'static str)>,
+}
+
+impl ApiError {
+    pub(super) const fn with_status(mut self, status: StatusCode) -> Self {
+        self.status = status;
+        self
+    }
+
+    pub(super) const fn with_retry_after(mut self, ms: u64) -> Self {
+        self.retry_after_ms = Some(ms);
+        self
+    }
+
+    /// Sets the one extra header that an error can have.
+    pub(super) fn with_header(mut self, name: HeaderName, value: &'static str) -> Self {
+        self.header = Some((name, value));
+        self
+    }
+
+    /// Notes that rolling back the request's other checks may have left `permits` counted.
+    pub(super) const fn with_unrefunded(mut self, permits: u64) -> Self {
+        self.may_have_counted |= permits > 0;
+        self
+    }
+
+    /// Names the check that caused the error.
+    pub(super) fn in_check(mut self, index: usize) -> Self {
+        self.detail = format!("checks[{index}]: {}", self.detail);
+        self
+    }
+
+    #[cfg(test)]
+    pub(super) const fn problem(&self) -> Problem {
+        self.problem
+    }
+
+    #[cfg(test)]
+    pub(super) fn detail(&self) -> &str {
+        &self.detail
+    }
+
+    /// Builds the problem details, with the members of `extensions` added.
+    pub(super) fn into_body<T>(self, extensions: T) -> ProblemBody<T> {
+        let info = self.problem.info();
+        ProblemBody {
+            kind: self.problem.type_uri(),
+            title: info.title,
+            status: self.status.as_u16(),
+            detail: self.detail,
+            code: info.code,
+            may_have_counted: self.may_have_counted,
+            extensions,
+        }
+    }
+
+    pub(super) fn into_http(self) -> BufferedResponse {
+        self.into_http_with(())
+    }
+
+    /// Builds the response, with the members of `extensions` added to its body.
+    pub(super) fn into_http_with(mut self, extensions: impl Serialize) -> BufferedResponse {
+        let (problem, retry_after_ms) = (self.problem, self.retry_after_ms);
+        let header = self.header.take();
+        let mut response = json_response(self.status, PROBLEM_JSON, &self.into_body(extensions));
+        let headers = response.headers_mut();
+        if let Some((name, value)) = header {
+            headers.insert(name, HeaderValue::from_static(value));
+        }
+        if let Some(ms) = retry_after_ms {
+            headers.insert(RETRY_AFTER, ceil_seconds(ms).into());
+        }
+        // For `HttpCounters`, which does not count a denial as an error.
+        if problem != Problem::Denied {
+            response.extensions_mut().insert(problem);
+        }
+        response
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        self.into_http().map(Body::from)
+    }
+}
+
+impl From<WireError> for ApiError {
+    fn from(error: WireError) -> Self {
+        let api_error = Problem::from(&error).with_detail(error.to_string());
+        match error.retry_after_ms() {
+            Some(ms) => api_error.with_retry_after(ms),
+            None => api_error,
+        }
+    }
+}
+
+impl From<GroupError<WireError>> for ApiError {
+    fn from(failure: GroupError<WireError>) -> Self {
+        let mut error = Self::from(failure.error).in_check(failure.index);
+        // `unavailable` promises that nothing was counted.
+        if error.problem == Problem::Unavailable && failure.unrefunded > 0 {
+            error.problem = Problem::ResponseLost;
+        }
+        error.with_unrefunded(failure.unrefunded)
+    }
+}
+
+impl From<AccessError> for ApiError {
+    fn from(error: AccessError) -> Self {
+        let detail = error.to_string();
+        match error {
+            AccessError::NoAdminToken => Problem::NoToken.with_detail(detail),
+            _ if error.is_unauthenticated() => Problem::Unauthorized
+                .with_detail(detail)
+                .with_header(WWW_AUTHENTICATE, "Bearer"),
+            _ => Problem::Forbidden.with_detail(detail),
+        }
+    }
+}
+
+const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+
+/// Counts responses and errors for `/metrics`.
+#[derive(Debug, Default)]
+pub(super) struct HttpCounters {
+    responses: [AtomicU64; STATUS_CLASSES.len()],
+    errors: [AtomicU64; Problem::ALL.len()],
+    failed_handshakes: AtomicU64,
+}
+
+impl HttpCounters {
+    pub(super) fn record_response<B>(&self, response: &Response<B>) {
+        let class = usize::from(response.status().as_u16() / 100) - 1;
+        if let Some(counter) = self.responses.get(class) {
+            counter.fetch_add(1, Ordering::Relaxed);
+        }
+        if let Some(&problem) = response.extensions().get::<Problem>() {
+            self.errors[problem as usize].fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Counts a request that hyper could not parse and has rejected by itself.
+    pub(super) fn record_parse_error(&self) {
+        self.record_response(&Problem::BadRequest.with_detail("").into_http());
+    }
+
+    pub(super) fn record_failed_handshake(&self) {
+        self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of responses per status class.
+    pub(super) fn responses(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let counts = self
+            .responses
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed));
+        STATUS_CLASSES.into_iter().zip(counts)
+    }
+
+    /// Returns the number of errors per problem code.
+    pub(super) fn errors(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        Problem::ALL
+            .into_iter()
+            .filter(|&problem| problem != Problem::Denied)
+            .map(|problem| {
+                let count = self.errors[problem as usize].load(Ordering::Relaxed);
+                (problem.info().code, count)
+            })
+    }
+
+    pub(super) fn failed_handshakes(&self) -> u64 {
+        self.failed_handshakes.load(Ordering::Relaxed)
+    }
+}

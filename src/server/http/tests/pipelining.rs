@@ -1,0 +1,139 @@
+//! Which requests take the fast path, and pipelining on both paths.
+
+use super::*;
+
+/// Only the fast path takes its `Date` from the settings' clock.
+fn took_fast_path(reply: &Reply) -> bool {
+    reply.header("date") == Some("Thu, 01 Jan 1970 00:00:00 GMT")
+}
+
+/// Returns checks whose owner hangs until the gate named after the key is opened, and their keys.
+fn hung_checks() -> (String, Vec<String>) {
+    let keys: Vec<_> = (1..=6).map(|length| "k".repeat(length)).collect();
+    let check = |key| bodiless(&format!("GET /v1/check/deferred?key={key}"), &[]);
+    (keys.iter().map(check).collect(), keys)
+}
+
+/// Opens the gates, and asserts that the responses are in order and that none has timed out.
+async fn release(server: &TestServer, connection: &mut RawConnection, keys: &[String]) {
+    for key in keys.iter().rev() {
+        server.backend.open_gate(key);
+    }
+    for key in keys {
+        let reply = connection.reply(false).await.unwrap();
+        assert_eq!(reply.json()["limit"], key.len());
+    }
+}
+
+async fn wait_for_checks(server: &TestServer, checks: usize) {
+    while server.backend.batches().len() < checks {
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn response_does_not_wait_for_later_requests() {
+    for (first, is_fast) in [
+        ("GET /v1/check/process?key=a", true),
+        ("GET /healthz", false),
+    ] {
+        let server = TestServer::start().await;
+        let mut connection = server.connect().await;
+        let (hung, keys) = hung_checks();
+        let requests = bodiless(first, &[]) + &hung;
+        connection.send(requests.as_bytes()).await;
+        let reply = connection.reply(false).await.unwrap();
+        assert_eq!((reply.status, took_fast_path(&reply)), (200, is_fast));
+        release(&server, &mut connection, &keys).await;
+    }
+}
+
+#[tokio::test]
+async fn pipelined_checks_wait_concurrently_even_if_they_arrive_later() {
+    let server = TestServer::start().await;
+    let mut connection = server.connect().await;
+    let (hung, keys) = hung_checks();
+    for sent in [6, 12] {
+        connection.send(hung.as_bytes()).await;
+        wait_for_checks(&server, sent).await;
+    }
+    // Neither a request for hyper nor the end of the input overtakes them.
+    let other = bodiless("GET /healthz", &[]);
+    connection.send(other.as_bytes()).await;
+    connection.stream.shutdown().await.unwrap();
+    release(&server, &mut connection, &[keys.clone(), keys].concat()).await;
+    let reply = connection.reply(false).await.unwrap();
+    assert_eq!(reply.json()["status"], "alive");
+}
+
+#[tokio::test]
+async fn long_pipeline_is_counted_and_answered_in_order() {
+    let node = TestNode::start("policy.api.limit = \"300/day\"");
+    let mut connection = RawConnection::connect(node.address).await;
+    let requests = bodiless("GET /v1/check/api?key=k", &[]).repeat(301);
+    connection.send(requests.as_bytes()).await;
+    connection.stream.shutdown().await.unwrap();
+    for remaining in (0..300).rev() {
+        let reply = connection.reply(false).await.unwrap();
+        assert_eq!(reply.json()["remaining"], remaining);
+    }
+    assert_eq!(connection.reply(false).await.unwrap().status, 429);
+    assert!(connection.closed().await.is_empty());
+}
+
+#[tokio::test]
+async fn checks_with_the_key_in_a_header_stay_on_the_fast_path() {
+    let settings = HttpSettings {
+        key_from: vec![KeyFrom::Header("x-api-key".into())],
+        ..settings()
+    };
+    let server = TestServer::with(&settings, HttpLimits::default()).await;
+    let mut connection = server.connect().await;
+    let (key, cookie) = ("X-Api-Key: four", format!("Cookie: {}", "c".repeat(20_000)));
+    for (start, headers, status) in [
+        ("GET /v1/check/free", &[key][..], 200),
+        ("GET /v1/check/free?", &[&cookie, key], 200),
+        ("GET /v1/check/free", &[], 400),
+        ("GET /v1/check/deny?timeout_ms=5000", &[key, ADMIN], 429),
+    ] {
+        let reply = connection.request(&bodiless(start, headers)).await;
+        assert_eq!((reply.status, took_fast_path(&reply)), (status, true));
+    }
+    // As nginx sends it by default. Whatever follows is ignored.
+    let last = format!("GET /v1/check/free HTTP/1.0\r\nConnection: close\r\n{key}\r\n\r\n");
+    let reply = connection.request(&last.repeat(2)).await;
+    assert!(took_fast_path(&reply));
+    assert_eq!(reply.json()["limit"], 4);
+    assert_eq!(reply.header("connection"), Some("close"));
+    assert!(connection.closed().await.is_empty());
+    assert_eq!(server.backend.batches().len(), 4);
+}
+
+#[tokio::test]
+async fn fast_path_and_hyper_produce_the_same_response() {
+    let server = TestServer::start().await;
+    let mut hyper = server.connect().await;
+    hyper.request(&bodiless("GET /healthz", &[])).await;
+    let cookie = format!("Cookie: {}", "c".repeat(50_000));
+    for path in [
+        "free?key=ab",
+        "free?key=a%20b&cost=1&timeout_ms=1000",
+        "deny?key=abc",
+        "unknown?key=a",
+        "free",
+        "free?key=a&key=b",
+        "free?key=%ff",
+        "free?key=a&limit=1/never",
+    ] {
+        let request = bodiless(&format!("GET /v1/check/{path}"), &[&cookie]);
+        let mut fast = server.request(&request).await;
+        let mut general = hyper.request(&request).await;
+        assert!(took_fast_path(&fast) && !took_fast_path(&general), "{path}");
+        for reply in [&mut fast, &mut general] {
+            reply.headers.remove("date").unwrap();
+        }
+        assert_eq!(fast.status, general.status, "{path}");
+        assert_eq!(fast.headers, general.headers, "{path}");
+        assert_eq!(fast.body, general.body, "{path}");
+    }
+}

@@ -1,0 +1,147 @@
+//! Reservations, against a real node.
+
+use serde_json::json;
+
+use super::*;
+
+const POLICIES: &str = r#"
+allow_request_limits = true
+policy.calls.limit = "10/day"
+policy.tokens.limit = "100/day"
+"#;
+
+fn request(tokens: u64) -> Value {
+    json!({"checks": [
+        {"policy": "calls", "key": "k"},
+        {"policy": "tokens", "key": "k", "cost": tokens},
+    ]})
+}
+
+/// Makes a reservation and returns its path.
+async fn reserve(node: &TestNode, request: &Value) -> String {
+    let reply = node.post("/v1/reservations", request).await;
+    assert_eq!(reply.status, 201, "{}", reply.json());
+    assert!(reply.header("ratelimit").is_some());
+    let body = reply.json();
+    format!("/v1/reservations/{}", body["reservation"].as_str().unwrap())
+}
+
+async fn settle(node: &TestNode, path: &str, costs: &[u64]) -> Reply {
+    let body = json!({"costs": costs});
+    node.post(&format!("{path}/settle"), &body).await
+}
+
+async fn used(node: &TestNode) -> Vec<u64> {
+    [node.used("calls/k").await, node.used("tokens/k").await].concat()
+}
+
+async fn assert_unknown(node: &TestNode, path: &str) {
+    for reply in [
+        node.send(&format!("POST {path}/renew"), &[]).await,
+        settle(node, path, &[0, 0]).await,
+        node.send(&format!("DELETE {path}"), &[]).await,
+    ] {
+        let expected = (404, "unknown-reservation");
+        assert_eq!((reply.status, reply.code().as_str()), expected, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn reservation_is_settled_or_cancelled_once() {
+    let node = TestNode::start(POLICIES);
+    let lower = reserve(&node, &request(60)).await;
+    let denied = node.post("/v1/reservations", &request(60)).await;
+    assert_eq!((denied.status, denied.code().as_str()), (429, "denied"));
+    assert!(denied.header("retry-after").is_some());
+    assert_eq!(denied.json().get("reservation"), None);
+    assert_eq!(used(&node).await, [1, 60]);
+    let renewed = node.send(&format!("POST {lower}/renew"), &[]).await;
+    assert_eq!(renewed.status, 204);
+    assert_eq!(settle(&node, &lower, &[1]).await.code(), "bad-request");
+    assert_eq!(settle(&node, &lower, &[1, 25]).await.status, 204);
+
+    let cancelled = reserve(&node, &request(70)).await;
+    let reply = node.send(&format!("DELETE {cancelled}"), &[]).await;
+    assert_eq!(reply.status, 204);
+    assert_eq!(used(&node).await, [1, 25]);
+
+    let higher = reserve(&node, &request(5)).await;
+    assert_eq!(settle(&node, &higher, &[1, 90]).await.status, 204);
+    for path in [lower, cancelled, higher] {
+        assert_unknown(&node, &path).await;
+    }
+    assert_eq!(used(&node).await, [2, 115]);
+}
+
+#[tokio::test]
+async fn id_repeats_only_the_same_request_and_only_while_it_is_open() {
+    let node = TestNode::start(POLICIES);
+    let with_id = |tokens| {
+        let mut request = request(tokens);
+        request["id"] = json!("call-1");
+        request
+    };
+    let first = reserve(&node, &with_id(60)).await;
+    assert_eq!(reserve(&node, &with_id(60)).await, first);
+    assert_eq!(used(&node).await, [1, 60]);
+    assert_ne!(reserve(&node, &with_id(7)).await, first);
+    assert_eq!(used(&node).await, [2, 67]);
+
+    assert_eq!(settle(&node, &first, &[1, 10]).await.status, 204);
+    reserve(&node, &with_id(60)).await;
+    // The old token does not refer to the new reservation.
+    assert_unknown(&node, &first).await;
+    assert_eq!(used(&node).await, [3, 77]);
+}
+
+#[tokio::test]
+async fn expired_reservation_stays_counted() {
+    let node = TestNode::start(POLICIES);
+    let mut request = request(60);
+    request["ttl_ms"] = json!(1);
+    let path = reserve(&node, &request).await;
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    assert_unknown(&node, &path).await;
+    assert_eq!(used(&node).await, [1, 60]);
+}
+
+#[tokio::test]
+async fn token_of_another_cluster_is_unknown() {
+    let (node, other) = (TestNode::start(POLICIES), TestNode::start(POLICIES));
+    reserve(&node, &request(60)).await;
+    let foreign = reserve(&other, &request(60)).await;
+    for path in [&foreign, "/v1/reservations/x", "/v1/reservations/%ff"] {
+        assert_unknown(&node, path).await;
+    }
+    assert_eq!(used(&node).await, [1, 60]);
+}
+
+#[tokio::test]
+async fn largest_reservation_has_a_token_that_fits_in_a_request() {
+    let node = TestNode::start(POLICIES);
+    let limit = ["9/hour", "9/2hour", "9/3hour", "9/day"];
+    let (policy, key) = ("p".repeat(64), |n: usize| format!("{n:0256}"));
+    let check = |n| json!({"policy": policy, "key": key(n), "limit": limit});
+    let checks: Vec<_> = (0..16).map(check).collect();
+    let path = reserve(&node, &json!({"checks": checks})).await;
+    assert_eq!(settle(&node, &path, &[3; 16]).await.status, 204);
+    let usage = format!("{policy}/{}?limit={}", key(15), limit.join("&limit="));
+    assert_eq!(node.used(&usage).await, [3; 4]);
+}
+
+#[tokio::test]
+async fn invalid_ttl_or_id_counts_nothing() {
+    let node = TestNode::start(POLICIES);
+    for (field, value) in [
+        ("ttl_ms", json!(0)),
+        ("ttl_ms", json!(86_400_001)),
+        ("id", json!("")),
+        ("id", json!("i".repeat(257))),
+    ] {
+        let mut request = request(1);
+        request[field] = value;
+        let reply = node.post("/v1/reservations", &request).await;
+        assert_eq!(reply.code(), "bad-request", "{request}");
+    }
+    assert_eq!(used(&node).await, [0, 0]);
+}
