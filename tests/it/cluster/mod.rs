@@ -10,6 +10,7 @@ mod node_removal;
 mod outages;
 mod partitions;
 mod quorum_loss;
+mod reservations;
 mod steady_state;
 
 use std::time::Duration;
