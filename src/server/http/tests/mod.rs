@@ -5,6 +5,7 @@ mod bad_input;
 mod checks;
 mod connections;
 mod groups;
+mod guides;
 mod metrics;
 mod node;
 mod openapi;
