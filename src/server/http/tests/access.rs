@@ -158,6 +158,21 @@ async fn envoy_needs_a_token_for_every_policy_of_its_request() {
 }
 
 #[tokio::test]
+async fn envoys_json_endpoint_needs_the_same_token_as_grpc() {
+    let (node, _dir) = TestNode::with_tokens();
+    for (token, key, expected) in [
+        (None, "search", 401),
+        (Some(SEARCH), "billing", 403),
+        (Some(SEARCH), "search", 200),
+    ] {
+        let body = json!({"domain": "edge", "descriptors": [{"entries": [{"key": key}]}]});
+        let reply = node.send("POST /json", token, Some(&body)).await;
+        assert_eq!(reply.status, expected, "{key}");
+    }
+    assert_eq!(node.send("GET /healthcheck", None, None).await.status, 200);
+}
+
+#[tokio::test]
 async fn a_reload_replaces_all_tokens_or_none() {
     let (node, dir) = TestNode::with_tokens();
     let accepts = async |token| {
