@@ -11,7 +11,7 @@ use super::usage::Usage;
 use super::{BoxFuture, Stopwatch};
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
-use crate::types::{Decision, Grant};
+use crate::types::{Decision, Grant, Source};
 
 /// The shortest pause of a [`WaitCall`], so that a denial without a retry time cannot make it spin.
 const MIN_WAIT: Duration = Duration::from_millis(1);
@@ -246,7 +246,8 @@ impl fmt::Debug for CheckCall<'_> {
     }
 }
 
-/// A check that, when awaited, is repeated after each denial until it is allowed.
+/// A check that, when awaited, is repeated after each denial until it is allowed. The denial of a
+/// [blocked](Source::Blocked) key is returned at once, because waiting cannot help.
 ///
 /// It must be awaited in a tokio runtime with the time driver enabled. It is cancel safe in the
 /// same way as a [`CheckCall`].
@@ -288,6 +289,7 @@ impl<'a> IntoFuture for WaitCall<'a> {
             loop {
                 let result = self.call.clone().await;
                 let delay = match &result {
+                    Ok(decision) if decision.source == Source::Blocked => return result,
                     Ok(decision) if !decision.allowed => decision.retry_after,
                     Err(Error::Refused(WireError::CountsUnavailable { retry_ms, .. })) => {
                         Duration::from_millis(*retry_ms)

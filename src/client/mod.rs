@@ -188,7 +188,8 @@ impl Client {
     /// Repeats a [`Client::check`] until it is allowed, sleeping for each denial's `retry_after`.
     ///
     /// Waiting callers are not queued, so they are not served in order. The result is a denial only
-    /// if [`WaitCall::max_wait`] is set. The timeout applies to each check separately.
+    /// if the key is blocked or [`WaitCall::max_wait`] is set. The timeout applies to each check
+    /// separately.
     ///
     /// ```no_run
     /// # use std::time::Duration;

@@ -22,7 +22,7 @@ use crate::types::{ReservationId, SlotTime};
 /// because of another eviction in the stripe, or because another key takes the freed space.
 const MAX_LOAD_ATTEMPTS: usize = 6;
 
-/// Retry hint for a blocked key. Only a change of the policy helps, but a client that waits should
+/// Retry hint for a blocked key. Only a change of the policy helps, but a client that retries should
 /// notice one.
 const BLOCKED_RETRY_MS: u64 = 60_000;
 

@@ -1,6 +1,7 @@
 //! Keys that are addresses, and keys that are unlimited or blocked.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::config::PolicyFile;
 use crate::engine::test_util::{joins, open_engine, options};
@@ -214,4 +215,12 @@ async fn counts_outlast_a_time_without_limits() {
     }
     limiter.set_policies(&parse(POLICIES)).unwrap();
     assert_eq!(allowed(&limiter, ["k"]).await, [false]);
+}
+
+#[tokio::test]
+async fn waiting_for_a_blocked_key_returns_its_denial() {
+    let limiter = limiter(POLICIES);
+    let wait = limiter.wait("api", "203.0.113.9").into_future();
+    let result = tokio::time::timeout(Duration::from_secs(30), wait).await;
+    assert!(!result.unwrap().unwrap().allowed);
 }
