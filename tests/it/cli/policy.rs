@@ -99,3 +99,32 @@ fn an_empty_file_is_not_applied() {
     assert!(stderr.contains("nothing was applied"), "{stderr}");
     server.json(&["policy", "diff", &some]);
 }
+
+#[test]
+fn commands_name_unlimited_and_blocked_keys_and_grouped_addresses() {
+    let server = InProcessNode::start(&[]);
+    let dir = TempDir::new().unwrap();
+    let policies = r#"
+        allow_request_limits = true
+        policy.api.limit = "blocked"
+        policy.api.override = { partner = "unlimited", "2001:db8::/32" = "5/min" }
+    "#;
+    server.json(&["policy", "apply", "--yes", &file(&dir, "next", policies)]);
+    for command in ["check", "usage", "inspect"] {
+        for (key, expected) in [("partner", "unlimited"), ("other", "blocked")] {
+            let output = server.ctl(&[command, "api", key]);
+            let stdout = text(&output.stdout);
+            assert!(stdout.contains(expected), "{command}: {stdout}");
+            assert!(!stdout.contains("991"), "{command}: {stdout}");
+        }
+    }
+    server.json(&["check", "api", "2001:db8::1"]);
+    let inspected = server.json(&["inspect", "api", "2001:db8::2"]);
+    assert_eq!(inspected["key"], "2001:db8::/64");
+    assert_eq!(inspected["limits"][0]["used"], 1);
+
+    let inline = server.json(&["check", "own", "k", "--limit", "9 per hour; 3 per minute"]);
+    assert_eq!(inline["limit"], 3);
+    let refused = server.ctl(&["check", "own", "k", "--limit", "unlimited"]);
+    assert_eq!(refused.status.code(), Some(2));
+}

@@ -2,7 +2,7 @@
 
 use distributed_rate_limiter::policy::MAX_LIMITS;
 use distributed_rate_limiter::{
-    AtomicDecision, Check, CheckOptions, Decision, Limit, Limits, RateLimiter,
+    AtomicDecision, Check, CheckOptions, Decision, Limits, RateLimiter, Source,
 };
 use serde::Serialize;
 
@@ -113,7 +113,7 @@ pub(super) struct InlineLimits {
     /// Define POLICY inline with this limit, such as 5/min; may be repeated. Requires
     /// `allow_request_limits`. It shares no counts with a configured policy of the same name
     #[arg(short, long, value_name = "LIMIT")]
-    limit: Vec<Limit>,
+    limit: Vec<Limits>,
 }
 
 impl InlineLimits {
@@ -126,9 +126,14 @@ impl InlineLimits {
 }
 
 /// Combines the values of a repeated `--limit` flag.
-pub(super) fn limits_from_flags(limits: &[Limit]) -> Result<Limits, CliError> {
-    Limits::new(limits.to_vec()).ok_or_else(|| {
-        let message = format!("--limit can be given at most {MAX_LIMITS} times");
+pub(super) fn limits_from_flags(flags: &[Limits]) -> Result<Limits, CliError> {
+    if let Some(word) = flags.iter().find(|limits| !limits.is_counted()) {
+        let message = format!("--limit needs a number of permits, such as 5/min, not `{word}`");
+        return Err(CliError::message(Exit::Usage, message));
+    }
+    let limits = flags.iter().flat_map(Limits::as_slice).copied();
+    Limits::new(limits.collect()).ok_or_else(|| {
+        let message = format!("--limit takes at most {MAX_LIMITS} limits");
         CliError::message(Exit::Usage, message)
     })
 }
@@ -143,6 +148,17 @@ struct CheckOutput {
     retry_after_ms: u64,
     source: &'static str,
     shadow_denied: bool,
+}
+
+impl CheckOutput {
+    /// Formats one of this decision's numbers of permits.
+    fn permits(&self, count: u64) -> String {
+        if self.source == Source::Unlimited.as_str() {
+            self.source.to_owned()
+        } else {
+            number(count)
+        }
+    }
 }
 
 impl From<Decision> for CheckOutput {
@@ -164,8 +180,8 @@ impl Render for CheckOutput {
     fn render(&self, page: &mut Page) {
         let mut fields = vec![
             ("allowed", yes_or_no(page, self.allowed)),
-            ("limit", number(self.limit)),
-            ("remaining", number(self.remaining)),
+            ("limit", self.permits(self.limit)),
+            ("remaining", self.permits(self.remaining)),
             ("reset after", duration(self.reset_after_ms)),
         ];
         if self.retry_after_ms > 0 {
@@ -229,8 +245,8 @@ impl Render for GroupOutput {
                 row.policy.clone(),
                 escape(&row.key),
                 if row.decision.allowed { "yes" } else { "no" }.to_owned(),
-                number(row.decision.limit),
-                number(row.decision.remaining),
+                row.decision.permits(row.decision.limit),
+                row.decision.permits(row.decision.remaining),
                 row.decision.source.to_owned(),
             ]
         });

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use distributed_rate_limiter::Limit;
 use distributed_rate_limiter::client::{Admin, KeyInspection, LimitInspection};
+use distributed_rate_limiter::{Limit, Limits};
 use serde::Serialize;
 
 use super::check::limits_from_flags;
@@ -35,7 +35,7 @@ pub(crate) struct InspectArgs {
     key: String,
     /// The limit that requests send for an inline policy, such as 5/min; may be repeated
     #[arg(short, long, value_name = "LIMIT")]
-    limit: Vec<Limit>,
+    limit: Vec<Limits>,
 }
 
 impl InspectArgs {

@@ -73,6 +73,11 @@ impl From<Usage> for LimitUsage {
 
 impl Render for UsageOutput {
     fn render(&self, page: &mut Page) {
+        match self.limits.first() {
+            None => return page.line("unlimited: nothing is counted"),
+            Some(usage) if usage.limit == 0 => return page.line("blocked by the policy"),
+            Some(_) => {}
+        }
         let columns = ["LIMIT", "WINDOW", "USED", "REMAINING", "RESET AFTER"].map(Column::right);
         let rows = self.limits.iter().map(|usage| {
             vec![

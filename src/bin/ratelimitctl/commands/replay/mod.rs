@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use access_log::{LineParser, LogOptions};
 use distributed_rate_limiter::algorithm::KeyState;
-use distributed_rate_limiter::{Limit, Limits, SlotTime};
+use distributed_rate_limiter::{Limits, SlotTime};
 use serde::Serialize;
 use time::OffsetDateTime;
 use traffic::Traffic;
@@ -52,7 +52,7 @@ pub(crate) struct ReplayArgs {
     log: PathBuf,
     /// Limit to evaluate, such as 30/hour, 100/min or 5/30s; may be repeated
     #[arg(short, long, required = true, value_name = "LIMIT")]
-    limit: Vec<Limit>,
+    limit: Vec<Limits>,
     #[command(flatten)]
     log_options: LogOptions,
     /// Number of most denied keys to list
@@ -221,6 +221,7 @@ fn format_utc(unix_ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use distributed_rate_limiter::Limit;
     use proptest::prelude::*;
 
     use super::*;
