@@ -1,6 +1,7 @@
 //! Tests of the HTTP frontend over loopback connections, against a fake backend or a real node.
 
 mod access;
+mod addresses;
 mod bad_input;
 mod checks;
 mod connections;
