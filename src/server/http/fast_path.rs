@@ -1,5 +1,5 @@
-//! Serves `GET /v1/check/{policy}` over HTTP/1 without hyper and axum, which cost more than the
-//! check.
+//! Serves `GET` and `HEAD /v1/check/{policy}` over HTTP/1 without hyper and axum, which cost more
+//! than the check.
 //!
 //! A connection stays here as long as it sends only such requests. Anything else, including a
 //! malformed request, is handed to hyper together with the rest of the connection. Both paths
@@ -39,8 +39,18 @@ const MAX_PIPELINED: usize = 128;
 /// Idleness is sampled this many times per idle timeout, so that requests need not reset a timer.
 const TICKS_PER_IDLE_TIMEOUT: u32 = 4;
 
-/// The start of every request that the fast path serves.
-const REQUEST_PREFIX: &[u8] = b"GET /v1/check/";
+/// How the requests that the fast path serves start.
+const REQUEST_PREFIXES: [(&[u8], CheckMethod); 2] = [
+    (b"GET /v1/check/", CheckMethod::Get),
+    (b"HEAD /v1/check/", CheckMethod::Head),
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CheckMethod {
+    Get,
+    /// nginx and Caddy reuse a connection only after a response without a body.
+    Head,
+}
 
 #[derive(Debug)]
 pub(super) struct FastPath {
@@ -103,10 +113,13 @@ impl FastPath {
                         next = if input.is_empty() { Next::Close } else { Next::HandOver };
                     }
                     let date = date.format((self.wall_ms)());
-                    while let Some(response) = pipeline.pop() {
+                    while let Some((response, method)) = pipeline.pop() {
                         self.counters.record_response(&response);
                         let close = next == Next::Close && pipeline.is_empty();
-                        encode_response(&response, date, close, &mut output);
+                        encode_head(&response, date, close, &mut output);
+                        if method == CheckMethod::Get {
+                            output.extend_from_slice(response.body());
+                        }
                     }
                     let admission = self.api.dispatcher().admission();
                     let write = write_responses(stream, peer.ip(), &output, admission);
@@ -153,10 +166,11 @@ impl FastPath {
                     if request.close {
                         next = Next::Close;
                     }
-                    pipeline.push(match self.authorize(&request, remote) {
+                    let response = match self.authorize(&request, remote) {
                         Ok(check) => Pipelined::Pending(Box::pin(check.decide(&self.api))),
                         Err(error) => Pipelined::Ready(error.into_http()),
-                    });
+                    };
+                    pipeline.push(response, request.method);
                 }
                 Some(Status::Partial) => break,
                 None => next = Next::HandOver,
@@ -180,7 +194,7 @@ impl FastPath {
 
 /// The requests of a connection whose responses have not been sent, oldest first.
 #[derive(Default)]
-struct Pipeline<'a>(VecDeque<Pipelined<'a>>);
+struct Pipeline<'a>(VecDeque<(Pipelined<'a>, CheckMethod)>);
 
 enum Pipelined<'a> {
     Pending(BoxFuture<'a, BufferedResponse>),
@@ -196,14 +210,14 @@ impl<'a> Pipeline<'a> {
         self.0.len() >= MAX_PIPELINED
     }
 
-    fn push(&mut self, request: Pipelined<'a>) {
-        self.0.push_back(request);
+    fn push(&mut self, request: Pipelined<'a>, method: CheckMethod) {
+        self.0.push_back((request, method));
     }
 
     /// Polls all pending checks in order, so that they are counted in order. Ready if the oldest
     /// request has its response.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        for request in &mut self.0 {
+        for (request, _) in &mut self.0 {
             if let Pipelined::Pending(check) = request
                 && let Poll::Ready(response) = check.as_mut().poll(cx)
             {
@@ -211,16 +225,16 @@ impl<'a> Pipeline<'a> {
             }
         }
         match self.0.front() {
-            Some(Pipelined::Ready(_)) => Poll::Ready(()),
+            Some((Pipelined::Ready(_), _)) => Poll::Ready(()),
             _ => Poll::Pending,
         }
     }
 
     /// Removes the oldest request if it has its response.
-    fn pop(&mut self) -> Option<BufferedResponse> {
+    fn pop(&mut self) -> Option<(BufferedResponse, CheckMethod)> {
         match self.0.pop_front()? {
-            Pipelined::Ready(response) => Some(response),
-            pending @ Pipelined::Pending(_) => {
+            (Pipelined::Ready(response), method) => Some((response, method)),
+            pending @ (Pipelined::Pending(_), _) => {
                 self.0.push_front(pending);
                 None
             }
@@ -242,6 +256,7 @@ impl<'a> Pipeline<'a> {
 /// A request that the fast path can serve.
 #[derive(Debug, PartialEq, Eq)]
 struct SimpleRequest<'a> {
+    method: CheckMethod,
     /// Percent-encoded, like `query`.
     policy: &'a str,
     query: &'a str,
@@ -257,9 +272,9 @@ impl<'a> SimpleRequest<'a> {
     /// simple check, or may still become one.
     fn parse(bytes: &'a [u8], headers: &'a mut [MaybeUninit<Header<'a>>]) -> Option<Status<Self>> {
         let bytes = &bytes[..bytes.len().min(MAX_HEAD_BYTES)];
-        if !REQUEST_PREFIX.starts_with(&bytes[..bytes.len().min(REQUEST_PREFIX.len())]) {
-            return None;
-        }
+        let (_, method) = REQUEST_PREFIXES
+            .into_iter()
+            .find(|(prefix, _)| prefix.starts_with(&bytes[..bytes.len().min(prefix.len())]))?;
         let mut request = httparse::Request::new(&mut []);
         let Status::Complete(length) = request.parse_with_uninit_headers(bytes, headers).ok()?
         else {
@@ -293,6 +308,7 @@ impl<'a> SimpleRequest<'a> {
             }
         }
         Some(Status::Complete(Self {
+            method,
             policy,
             query,
             headers: request.headers,
@@ -302,8 +318,8 @@ impl<'a> SimpleRequest<'a> {
     }
 }
 
-/// Appends `response` in HTTP/1.1 format, with `Connection: close` if `close` is set.
-fn encode_response(response: &BufferedResponse, date: &str, close: bool, output: &mut Vec<u8>) {
+/// Appends the head of `response` in HTTP/1.1 format, with `Connection: close` if `close` is set.
+fn encode_head(response: &BufferedResponse, date: &str, close: bool, output: &mut Vec<u8>) {
     let (status, body) = (response.status(), response.body());
     let reason = status.canonical_reason().unwrap_or("-");
     for part in ["HTTP/1.1 ", status.as_str(), " ", reason] {
@@ -326,7 +342,6 @@ fn encode_response(response: &BufferedResponse, date: &str, close: bool, output:
         header("connection", b"close");
     }
     output.extend_from_slice(b"\r\n\r\n");
-    output.extend_from_slice(body);
 }
 
 /// The value of the `Date` header, formatted at most once per second.
@@ -371,6 +386,7 @@ mod tests {
         let request = SimpleRequest::parse(bytes.as_bytes(), &mut headers);
         let (name, value) = ("Host", &b"h"[..]);
         let expected = SimpleRequest {
+            method: CheckMethod::Get,
             policy: "a%20b",
             query: "key=c+d&cost=2",
             headers: &[Header { name, value }],
@@ -400,6 +416,7 @@ mod tests {
         ] {
             let request = format!("GET /v1/check/{line}\r\nX-Api-Key: k\r\n{headers}\r\n");
             assert_eq!(classify(&request), expected, "{line} {headers:.40}");
+            assert_eq!(classify(&request.replacen("GET", "HEAD", 1)), expected);
             for length in [1, 20, request.len() - 1] {
                 assert_eq!(classify(&request[..length]), "wait", "{line} {length}");
             }

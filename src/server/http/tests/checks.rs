@@ -404,3 +404,18 @@ async fn token_must_cover_every_policy_of_a_request() {
     assert_eq!(results["results"][1]["allowed"], true);
     assert_eq!(send("POST /v1/batch", "A: b", &batch).await.status, 401);
 }
+
+#[tokio::test]
+async fn pipelined_head_checks_get_no_body() {
+    let server = TestServer::start().await;
+    let mut connection = server.connect().await;
+    let methods = ["HEAD", "GET", "HEAD", "GET"];
+    let requests = methods.map(|method| bodiless(&format!("{method} /v1/check/free?key=a"), &[]));
+    connection.send(requests.concat().as_bytes()).await;
+    for method in methods {
+        let reply = connection.reply(method == "HEAD").await.unwrap();
+        assert_eq!(reply.status, 200);
+        assert_eq!(reply.body.is_empty(), method == "HEAD");
+    }
+    assert!(connection.buffer.is_empty());
+}
