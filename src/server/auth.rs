@@ -184,11 +184,6 @@ impl Caller {
         }
     }
 
-    /// Whether the caller has presented a valid token of any role.
-    pub(super) const fn has_credential(&self) -> bool {
-        matches!(self.0, Identity::Token(_))
-    }
-
     fn admin_token(&self) -> Result<&KnownToken, AccessError> {
         match &self.0 {
             Identity::Anonymous(error) => Err(error.clone()),
@@ -285,7 +280,6 @@ mod tests {
         ] {
             let caller = auth.authenticate(Some(value.as_bytes())).unwrap();
             assert_eq!(caller.is_admin().is_ok(), accepted, "{value:?}");
-            assert_eq!(caller.has_credential(), accepted, "{value:?}");
         }
     }
 

@@ -311,7 +311,7 @@ fn all_unknown_keys_are_reported_with_hints() {
             "3:2: error: unknown key `storag` at the top level | did you mean `storage`?",
             "5:1: error: unknown key `listen` in [log] | `listen` belongs at the top level",
             "7:1: error: unknown key `wieght` in [cluster] | did you mean `weight`?",
-            "9:1: error: unknown key `token` in [http] | expected one of listen, probe_listen,",
+            "9:1: error: unknown key `token` in [http] | did you mean `tokens`?",
         ],
     );
 }

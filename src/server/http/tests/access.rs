@@ -120,6 +120,81 @@ impl TestNode {
 }
 
 #[tokio::test]
+async fn a_client_token_is_required_and_limited_on_every_http_route() {
+    let (node, _dir) = TestNode::with_tokens();
+    let checks = json!({ "checks": [
+        { "policy": "search-eu", "key": "k" },
+        { "policy": "billing", "key": "k" },
+    ]});
+    let inline = json!({ "checks": [{ "policy": "other", "key": "k", "limit": "1/min" }] });
+    let gubernator = json!({ "requests": [
+        { "name": "search-x", "unique_key": "k", "hits": 1, "limit": 2, "duration": 3_600_000 },
+        { "name": "other", "unique_key": "k", "hits": 1, "limit": 2, "duration": 3_600_000 },
+    ]});
+    let envoy = json!({ "domain": "edge", "descriptors": [
+        { "entries": [{ "key": "billing", "value": "k" }] },
+    ]});
+    for (start, body) in [
+        ("GET /v1/check/billing?key=k", None),
+        ("GET /v1/check/missing?key=k", None),
+        ("POST /v1/check/billing", Some(&json!({ "key": "k" }))),
+        ("POST /v1/check", Some(&checks)),
+        ("POST /v1/check", Some(&inline)),
+        ("POST /v1/reservations", Some(&checks)),
+        ("GET /v1/keys/billing/k", None),
+        ("DELETE /v1/keys/search-eu/k", None),
+        ("GET /v1/policies", None),
+        ("POST /v1/GetRateLimits", Some(&gubernator)),
+        ("POST /json", Some(&envoy)),
+    ] {
+        for token in [None, Some(UNKNOWN)] {
+            let reply = node.send(start, token, body).await;
+            assert_eq!(reply.status, 401, "{start} {token:?}");
+            assert_eq!(reply.header("www-authenticate"), Some("Bearer"), "{start}");
+        }
+        assert_eq!(
+            node.send(start, Some(SEARCH), body).await.status,
+            403,
+            "{start}"
+        );
+    }
+    let batch = json!({ "requests": [checks] });
+    assert_eq!(
+        node.send("POST /v1/batch", None, Some(&batch)).await.status,
+        401
+    );
+    let reply = node
+        .send("POST /v1/batch", Some(SEARCH), Some(&batch))
+        .await;
+    assert_eq!(reply.json()["results"][0]["code"], "forbidden");
+
+    // The permitted parts of the refused requests were not counted.
+    let reply = node
+        .send("GET /v1/check/search-eu?key=k", Some(SEARCH), None)
+        .await;
+    assert_eq!(reply.json()["remaining"], 1);
+    let permitted = json!({ "requests": [gubernator["requests"][0]] });
+    let reply = node
+        .send("POST /v1/GetRateLimits", Some(SEARCH), Some(&permitted))
+        .await;
+    assert_eq!(reply.json()["responses"][0]["remaining"], "1");
+
+    for (start, status) in [
+        ("DELETE /v1/keys/search-eu/k", 204),
+        ("DELETE /v1/keys/billing/k", 403),
+        ("GET /v1/policies", 403),
+        ("PUT /v1/policies", 403),
+    ] {
+        let reply = node.send(start, Some(SEARCH_ADMIN), None).await;
+        assert_eq!(reply.status, status, "{start}");
+    }
+    for path in ["/healthz", "/healthcheck", "/v1/HealthCheck", "/metrics"] {
+        let reply = node.send(&format!("GET {path}"), None, None).await;
+        assert_ne!(reply.status, 401, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn envoy_needs_a_token_for_every_policy_of_its_request() {
     let (node, _dir) = TestNode::with_tokens();
     let call = async |token: Option<&str>, keys: &[&str]| {
