@@ -19,10 +19,10 @@
 //! | [`engine`] | one node's limiter: checks, quarantine and recovery |
 //! | [`storage`] | write-ahead log (WAL), group commit and checkpoints on RocksDB |
 //! | [`table`] | lock-striped hash table of key states |
-//! | [`config`], [`api`] | configuration files; the types that `Client` and `Limiter` share |
+//! | [`config`], [`api`] | configuration files; atomic checks, reservations and errors |
 //! | [`transport`], [`protocol`] | QUIC endpoints and TLS; wire messages |
 //! | [`algorithm`] | the sliding window and the slot clock |
-//! | [`policy`], [`routing`] | limits and rules; key hash, ring and slot map |
+//! | [`policy`], [`routing`] | limits, rules and address ranges; key hash, ring and slot map |
 //! | [`telemetry`], [`types`] | logging; shared value types |
 //!
 //! ## A check, from the socket to the WAL and back
@@ -31,15 +31,21 @@
 //!    frontend, it reaches the node's `Backend` (implemented in `src/node/backend.rs`) through the
 //!    [`Dispatcher`](server::Dispatcher).
 //! 2. [`RequestRouter::decide`](cluster::proxy::RequestRouter::decide) tries the local engine. It
-//!    defers checks that must wait for another node, a hand-off or a disk read.
-//! 3. [`Engine::check_batch`](engine::Engine::check_batch) finds each policy and hashes each key.
+//!    defers checks that must wait for another node, a hand-off or a disk read, and
+//!    `src/cluster/proxy/retry.rs` retries those until their deadline.
+//! 3. [`Engine::check_batch`](engine::Engine::check_batch) finds each policy, groups IPv6
+//!    addresses and hashes each key.
 //! 4. `src/table/decide.rs` locks the key's stripe and applies [`algorithm::window`]. A grant marks
 //!    the key dirty and gets the sequence number of the commit that will contain it.
 //! 5. [`Engine::wait_durable`](engine::Engine::wait_durable) waits for that commit. In
 //!    [`storage::committer`], the first waiter appends all dirty keys to the WAL as one record.
 //!    [`cluster::replication`] ships the same record to the replicas and waits for a quorum.
 //! 6. The frontend writes the response. If the commit failed or missed its quorum,
-//!    [`GrantFilter`](engine::GrantFilter) first replaces the affected grants with errors.
+//!    [`GrantFilter`](engine::GrantFilter) first replaces the affected grants with errors, or
+//!    with degraded decisions if their policy fails open.
+//!
+//! An atomic check sends all of its keys down this path as one batch, and refunds the grants if any
+//! key is denied. HTTP, Envoy, `Client` and `Limiter` all use `src/api/group.rs` for that.
 //!
 //! ## How a slot gets its owner
 //!
