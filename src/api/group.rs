@@ -260,7 +260,7 @@ impl<E: BackendError> GroupCall<E> {
 
     fn record(&self, part: &mut Part<E>, result: Result<WireDecision, E>) {
         let result = result.or_else(|error| self.backend.fallback(error));
-        // A key that has just been used up is as good as denied.
+        // Also hint at keys that are used up and checks that are invalid: both will fail next time.
         let retry_after_ms = match &result {
             Ok(decision) if !decision.allowed => Some(decision.retry_after_ms),
             Ok(grant) if grant.granted_at_ms.is_some() && grant.remaining < part.cost => Some(0),
@@ -352,9 +352,9 @@ impl<E: BackendError> Group<E> {
 
     /// Makes the group reserve its permits.
     ///
-    /// An owner counts nothing for a repeated id or idempotency key. So the key covers the costs as
-    /// well as `id`, and each part has its own: different keys can share their counts, as the
-    /// addresses of one prefix do.
+    /// An owner counts nothing for a repeated idempotency key, so it is derived from the checks and
+    /// their costs as well as from `id`. Each part gets a different one, because two parts can
+    /// share their counts, as two addresses of one IPv6 prefix do.
     fn into_reservation(mut self, ttl: Duration, id: Option<&str>) -> Self {
         let idempotency_key = id.map(|id| {
             let checks: Vec<_> = self.parts.iter().map(Part::request).collect();
@@ -503,7 +503,7 @@ enum Counted {
     At(u64),
     /// Under the part's own reservation id.
     Reserved,
-    /// No, because an earlier call with the same idempotency key has, under this reservation id.
+    /// An earlier call with the same idempotency key has counted it, under this reservation id.
     Earlier(u64),
     /// The response was lost.
     Maybe,

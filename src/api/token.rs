@@ -1,5 +1,5 @@
-//! Reservation tokens: a [`ReservationHandle`] that is handed to a caller, who can neither read nor
-//! alter it.
+//! Reservation tokens: a [`ReservationHandle`] in a form that an HTTP caller can neither read nor
+//! alter. QUIC clients know the key secret, so `ratelimitctl` seals and opens tokens itself.
 //!
 //! A token is `base64url(nonce || ciphertext || tag)` under ChaCha20-Poly1305 (RFC 8439). The nonce
 //! is an HMAC of the plaintext, as in SIV (RFC 5297), so the same reservation always has the same

@@ -60,6 +60,9 @@ pub enum RetryPolicy {
     #[default]
     AtLeastOnce,
     /// Never resend. The call fails, for example with [`Error::ConnectionLost`].
+    ///
+    /// This binds only the client. A node that forwards a check resends it if the owner's response
+    /// is lost.
     AtMostOnce,
 }
 

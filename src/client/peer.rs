@@ -148,7 +148,7 @@ impl PeerClient {
     /// Sends a request. An error response from the peer is returned as `Ok(ResponseBody::Failed)`.
     ///
     /// Once `moved` resolves, the request is withdrawn if it has not been sent, and otherwise gets
-    /// only a short time more. Cancel safe: a request that is dropped before it is sent is not sent.
+    /// only a short time more. Cancel safe: dropping the future withdraws an unsent request.
     pub(crate) async fn request(
         &self,
         request: &EncodedRequest,

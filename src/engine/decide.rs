@@ -405,7 +405,7 @@ impl Decider {
     }
 
     /// Answers according to the policy's `on_failure`: with a degraded grant, or with an error.
-    /// `limits` are those that apply to the key, and a quarantine's `retry_after_ms` is in slot time.
+    /// `limits` are those that apply to the key. A quarantine's `retry_after_ms` is in slot time.
     #[inline(never)]
     pub(super) fn degraded(
         &self,

@@ -55,8 +55,8 @@ pub(crate) struct CommitBarrier {
     pub(crate) durability: Durability,
     /// The slot that changed. For a joined barrier, the slot of the latest commit.
     pub(crate) slot: Slot,
-    /// Whether the policy allows a request even if its grant cannot be made durable. Meaningless for
-    /// a joined barrier.
+    /// Whether the policy allows a request even if its grant cannot be made durable. Meaningless
+    /// for a joined barrier.
     pub(crate) fails_open: bool,
 }
 

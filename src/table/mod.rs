@@ -9,7 +9,7 @@
 //! | [`commit`] | commit sequence numbers; collects changed keys into a commit record |
 //! | [`stripes`], [`stripe`], [`record_map`] | the locks, one stripe's data, and its hash table |
 //! | [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
-//! | [`quarantine`] | keys and slots that are denied because their counts were lost |
+//! | [`quarantine`] | keys and slots that get no grants because their counts were lost |
 //! | [`evictor`], [`memory`] | expiry, eviction to the store, and memory accounting |
 //! | [`checkpoint`], [`load`] | rows written to and read from the store |
 //! | [`apply`] | commit records replayed from the WAL or received from a slot's owner |

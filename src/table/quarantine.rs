@@ -1,8 +1,8 @@
 //! Keys and slots whose counts were lost.
 //!
-//! Such a key may already have used its whole limit, so it is denied until one window has passed
-//! since the loss. Only the time of the loss is stored; the window comes from the key's current
-//! policy.
+//! Such a key may already have used its whole limit, so it gets no grants until one window has
+//! passed since the loss. Only the time of the loss is stored; the window comes from the key's
+//! current policy.
 
 use std::collections::BTreeMap;
 

@@ -236,8 +236,8 @@ impl Forwarder {
         self.changes.subscribe()
     }
 
-    /// Lets `checks` wait for a retry at `owner`, or for an unserved slot if that is `None`. Returns
-    /// `None` if too many are waiting for it already.
+    /// Lets `checks` wait for a retry at `owner`, or for an unserved slot if that is `None`.
+    /// Returns `None` if too many are waiting for it already.
     pub(super) fn admit_retry(
         &self,
         owner: Option<NodeId>,

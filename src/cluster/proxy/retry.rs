@@ -36,7 +36,7 @@ const CHECKS_PER_READ: usize = 16;
 /// The longest pause between two attempts while no slot moves.
 const MAX_BACKOFF: Duration = Duration::from_millis(400);
 
-/// A retry with less time left than this would be counted without being answered.
+/// With less time left, a retry could be counted but its response would come too late.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(2);
 
 /// Where the next attempt goes.
@@ -47,7 +47,7 @@ enum Destination {
     Local,
     /// The slot is frozen, or its owner is not known yet.
     Unserved,
-    /// No owner is to be expected.
+    /// This node is evicted or the slot has long had no owner, so waiting cannot help.
     Nowhere,
 }
 
@@ -125,7 +125,7 @@ impl RetryLoop {
         Self { local, forwarder }
     }
 
-    /// Returns one task per batch of checks that share a destination, a mode and roughly a deadline.
+    /// Returns one task per batch of checks with the same destination, mode and similar deadlines.
     pub(super) fn start_checks(
         self: &Arc<Self>,
         checks: &[DeferredCheck<'_>],

@@ -1,4 +1,4 @@
-//! The node-wide quarantine: after a possible loss of counts, every key is denied for one window.
+//! The node-wide quarantine: after a possible loss of counts, no key is granted for one window.
 //!
 //! The quarantine lasts as long as the longest window that was ever active on this node. That
 //! includes inline policies, which are forgotten on restart, so the longest window is persisted
@@ -142,8 +142,8 @@ impl NodeQuarantine {
         }
     }
 
-    /// Rejects the reset of a key that would stay denied: a reset ends the key's own quarantine,
-    /// but not that of its slot or of the node.
+    /// Rejects the reset of a key that would stay quarantined: a reset ends the key's own
+    /// quarantine, but not that of its slot or of the node.
     pub(super) fn check_reset_allowed(&self, query: &KeyQuery<'_>) -> Result<(), WireError> {
         let now = self.states.now();
         let node_ms = self.key_left_ms(query, now);

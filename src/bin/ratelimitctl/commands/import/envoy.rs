@@ -1,8 +1,8 @@
 //! Imports envoyproxy/ratelimit files, each of which is a domain with a tree of descriptors.
 //!
-//! Rules match as that tree does, so the conversion is one to one: a descriptor with a limit becomes
-//! a policy and a rule. A leaf without a limit becomes an `unlimited` rule, because it hides more
-//! general descriptors.
+//! Rules match as that tree does, so the conversion is one to one: a descriptor with a limit
+//! becomes a policy and a rule. A leaf without a limit becomes an `unlimited` rule, because it
+//! hides more general descriptors.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -21,8 +21,8 @@ const ISO_8601: &[BorrowedFormatItem<'_>] = format_description!(
      [optional [[first [Z][[offset_hour sign:mandatory][optional [:]][offset_minute]]]]]"
 );
 
-/// The years 2001 to 2286. Within this range, the magnitude of a Unix time identifies its unit, and a
-/// duration cannot be mistaken for one.
+/// The years 2001 to 2286. Within this range, the magnitude of a Unix time identifies its unit,
+/// and a duration cannot be mistaken for one.
 const UNIX_MS: std::ops::Range<u64> = 1_000_000_000_000..10_000_000_000_000;
 
 /// How timestamps are written. A timestamp without an offset is taken as UTC.
