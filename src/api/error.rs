@@ -110,7 +110,6 @@ impl Error {
                 | WireError::Malformed { .. }
                 | WireError::InlineLimitsDisabled
                 | WireError::InvalidInlineLimit { .. }
-                | WireError::TooManyPolicies { .. }
                 | WireError::TooManyReservations { .. }
                 | WireError::UnknownReservation
                 | WireError::BatchTooLarge { .. }

@@ -64,21 +64,13 @@ pub enum WireError {
     /// The request has inline limits, which the node's configuration does not allow.
     #[error("inline limits are disabled; set allow_request_limits in limits.toml")]
     InlineLimitsDisabled,
-    /// The request's inline limits are invalid, or use the name of a configured policy.
+    /// The request's inline limits, or their name, are invalid.
     #[error("the inline limit `{name}` is invalid: {reason}")]
     InvalidInlineLimit {
         /// The requested name.
         name: String,
         /// A short description of the problem.
         reason: String,
-    },
-    /// The configured policies alone reach `max_policies`, so no inline policy can be added.
-    #[error(
-        "{max} policies are configured, as many as max_policies allows; raise it in limits.toml"
-    )]
-    TooManyPolicies {
-        /// The value of `max_policies`.
-        max: u64,
     },
     /// The key already has the maximum number of open reservations.
     #[error("the key has {max} open reservations already; settle or cancel some")]

@@ -230,19 +230,18 @@ fn error_encodings_are_stable() {
             },
             "060000000b027879017a",
         ),
-        (WireError::TooManyPolicies { max: 1024 }, "030000000c8008"),
-        (WireError::TooManyReservations { max: 64 }, "020000000d40"),
-        (WireError::UnknownReservation, "010000000e"),
+        (WireError::TooManyReservations { max: 64 }, "020000000c40"),
+        (WireError::UnknownReservation, "010000000d"),
         (
             WireError::BatchTooLarge {
                 items: 2000,
                 max: 1024,
             },
-            "050000000fd00f8008",
+            "050000000ed00f8008",
         ),
         (
             WireError::RoleRefused { needed: text() },
-            "0400000010027879",
+            "040000000f027879",
         ),
         (
             WireError::NotOwner {
@@ -250,19 +249,19 @@ fn error_encodings_are_stable() {
                 epoch: 3,
                 owner: 1,
             },
-            "0500000011ff1f0301",
+            "0500000010ff1f0301",
         ),
-        (WireError::ResponseLost, "0100000012"),
+        (WireError::ResponseLost, "0100000011"),
         (
             WireError::CommandRefused { reason: text() },
-            "0400000013027879",
+            "0400000012027879",
         ),
         (
             WireError::CountsUnavailable {
                 cause: crate::Outage::Quarantine,
                 retry_ms: 5,
             },
-            "03000000140205",
+            "03000000130205",
         ),
     ];
     for (error, golden) in cases {

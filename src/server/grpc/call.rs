@@ -212,9 +212,9 @@ pub(super) fn to_status(error: &WireError) -> Status {
         WireError::InlineLimitsDisabled
         | WireError::VersionMismatch { .. }
         | WireError::CommandRefused { .. } => Code::FailedPrecondition,
-        WireError::Overloaded { .. }
-        | WireError::TooManyPolicies { .. }
-        | WireError::TooManyReservations { .. } => Code::ResourceExhausted,
+        WireError::Overloaded { .. } | WireError::TooManyReservations { .. } => {
+            Code::ResourceExhausted
+        }
         WireError::Unavailable
         | WireError::NotOwner { .. }
         | WireError::CountsUnavailable { .. } => Code::Unavailable,

@@ -143,9 +143,7 @@ impl From<&WireError> for Problem {
             WireError::KeyTooLong { .. } => Self::KeyTooLong,
             WireError::CostAboveLimit { .. } => Self::CostAboveLimit,
             WireError::InlineLimitsDisabled => Self::InlineLimitsDisabled,
-            WireError::InvalidInlineLimit { .. } | WireError::TooManyPolicies { .. } => {
-                Self::InvalidLimit
-            }
+            WireError::InvalidInlineLimit { .. } => Self::InvalidLimit,
             WireError::BatchTooLarge { .. } => Self::BatchTooLarge,
             WireError::UnknownReservation => Self::UnknownReservation,
             WireError::TooManyReservations { .. } => Self::TooManyReservations,

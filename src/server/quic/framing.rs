@@ -135,7 +135,6 @@ fn without_text(error: &WireError) -> WireError {
         | WireError::StorageFailed
         | WireError::VersionMismatch { .. }
         | WireError::InlineLimitsDisabled
-        | WireError::TooManyPolicies { .. }
         | WireError::TooManyReservations { .. }
         | WireError::UnknownReservation
         | WireError::BatchTooLarge { .. }

@@ -263,7 +263,6 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::StorageFailed => "STORAGEFAILED",
         WireError::InlineLimitsDisabled => "NOREQUESTLIMITS",
         WireError::InvalidInlineLimit { .. } => "BADLIMIT",
-        WireError::TooManyPolicies { .. } => "TOOMANYPOLICIES",
         WireError::RoleRefused { .. } => "NOPERM",
         WireError::ResponseLost => "ANSWERLOST",
         WireError::VersionMismatch { .. }
