@@ -1,4 +1,4 @@
-//! Requests that read or clear the counts of one key.
+//! Requests that read or lower the counts of one key.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,16 +10,15 @@ use super::error::Error;
 use super::usage::{Usage, read_usage};
 use crate::policy::Limits;
 use crate::protocol::client::{RequestBody, ResponseBody};
+use crate::types::Grant;
 
 type Operation<'a, T> =
-    fn(&'a dyn KeyBackend<Error>, Check<'a>, Duration) -> BoxFuture<'a, Result<T, Error>>;
+    Box<dyn FnOnce(Check<'a>) -> BoxFuture<'a, Result<T, Error>> + Send + Sync + 'a>;
 
-/// A [`usage`](crate::Client::usage) or [`reset`](crate::Client::reset) request that runs when
-/// awaited.
+/// A [`usage`](crate::Client::usage), [`refund`](crate::Client::refund) or
+/// [`reset`](crate::Client::reset) request that runs when awaited.
 #[must_use = "the request does nothing unless awaited"]
 pub struct KeyCall<'a, T> {
-    backend: &'a dyn KeyBackend<Error>,
-    timeout: Duration,
     check: Check<'a>,
     operation: Operation<'a, T>,
 }
@@ -31,15 +30,39 @@ impl<'a> KeyCall<'a, Vec<Usage>> {
         check: Check<'a>,
     ) -> Self {
         Self {
-            backend,
-            timeout,
             check,
-            operation: |backend, check, timeout| {
+            operation: Box::new(move |check| {
                 Box::pin(async move {
                     let limits = read_usage(backend, check.target()?, timeout).await?;
                     Ok(limits.iter().map(Usage::from_wire).collect())
                 })
-            },
+            }),
+        }
+    }
+}
+
+impl<'a> KeyCall<'a, u64> {
+    pub(crate) fn refund(
+        backend: &'a dyn KeyBackend<Error>,
+        timeout: Duration,
+        check: Check<'a>,
+        grant: Grant,
+    ) -> Self {
+        Self {
+            check,
+            operation: Box::new(move |check| {
+                Box::pin(async move {
+                    let request = RequestBody::Refund {
+                        target: check.target()?,
+                        at_ms: grant.at.as_ms(),
+                        cost: grant.cost,
+                    };
+                    match backend.execute(&request, timeout).await? {
+                        ResponseBody::Refunded { permits } => Ok(permits),
+                        _ => Err(Error::UnexpectedResponse),
+                    }
+                })
+            }),
         }
     }
 }
@@ -51,10 +74,8 @@ impl<'a> KeyCall<'a, ()> {
         check: Check<'a>,
     ) -> Self {
         Self {
-            backend,
-            timeout,
             check,
-            operation: |backend, check, timeout| {
+            operation: Box::new(move |check| {
                 Box::pin(async move {
                     let target = check.operator_target()?;
                     let request = RequestBody::Reset { target };
@@ -63,7 +84,7 @@ impl<'a> KeyCall<'a, ()> {
                         _ => Err(Error::UnexpectedResponse),
                     }
                 })
-            },
+            }),
         }
     }
 }
@@ -81,7 +102,7 @@ impl<'a, T: 'a> IntoFuture for KeyCall<'a, T> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        (self.operation)(self.backend, self.check, self.timeout)
+        (self.operation)(self.check)
     }
 }
 

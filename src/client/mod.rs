@@ -374,7 +374,8 @@ impl Client {
     }
 
     /// Refunds the permits of a [`Decision::grant`]. Returns how many were refunded, which is 0 if
-    /// they have already left the window.
+    /// they have already left the window. For an inline policy, add its
+    /// [`limits`](KeyCall::limits).
     ///
     /// ```no_run
     /// # use distributed_rate_limiter::{Client, Error};
@@ -390,23 +391,15 @@ impl Client {
     /// # Errors
     /// A refund is not idempotent, so it is sent at most once. If [`Error::maybe_counted`] is true,
     /// it may have been applied and must not be repeated.
-    pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, Error> {
-        let body = RequestBody::Refund {
-            target: Check::new(policy, key).target()?,
-            at_ms: grant.at.as_ms(),
-            cost: grant.cost,
-        };
-        match self.driver.execute(&body, self.options).await? {
-            ResponseBody::Refunded { permits } => Ok(permits),
-            _ => Err(Error::UnexpectedResponse),
-        }
+    pub fn refund<'a>(&'a self, policy: &'a str, key: &'a str, grant: Grant) -> KeyCall<'a, u64> {
+        KeyCall::refund(self, self.options.timeout, Check::new(policy, key), grant)
     }
 
     /// Clears the counts of `key` under `policy`. This requires a client certificate, even on nodes
     /// that accept checks without one.
     ///
-    /// For an inline policy, pass its full name: `native/NAME` for this client's own. Those of other
-    /// frontends, such as `redis/throttle`, require an admin certificate.
+    /// For an inline policy, pass its full name: `native/NAME` for this client's own. Those of
+    /// other frontends, such as `redis/throttle`, require an admin certificate.
     ///
     /// # Errors
     /// Fails with [`CommandRefused`](crate::WireError::CommandRefused), and changes nothing, if the
@@ -485,7 +478,7 @@ impl RateLimiter for Client {
         key: &'a str,
         grant: Grant,
     ) -> BoxFuture<'a, Result<u64, Error>> {
-        Box::pin(Self::refund(self, policy, key, grant))
+        Self::refund(self, policy, key, grant).into_future()
     }
 
     fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {

@@ -18,7 +18,7 @@ use crate::policy::PolicySet;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
-use crate::table::{KeyUpdate, prefetch_str};
+use crate::table::prefetch_str;
 use crate::types::{Decision, Grant};
 
 /// The embedded limiter waits only for its own disk.
@@ -222,12 +222,8 @@ impl Limiter {
     /// # Errors
     /// If [`Error::maybe_counted`] is true, the refund may have been applied and must not be
     /// repeated.
-    pub async fn refund(&self, policy: &str, key: &str, grant: Grant) -> Result<u64, Error> {
-        let (target, refund) = (Check::new(policy, key).target()?, KeyUpdate::Refund(grant));
-        let updated = self.engine.update(&target, refund, OnEvicted::Load);
-        let (permits, barrier) = updated.map_err(WireError::from)?;
-        self.wait_durable(barrier).await?;
-        Ok(permits)
+    pub fn refund<'a>(&'a self, policy: &'a str, key: &'a str, grant: Grant) -> KeyCall<'a, u64> {
+        KeyCall::refund(self, NO_TIMEOUT, Check::new(policy, key), grant)
     }
 
     /// Clears all counts of `key` under `policy`.
@@ -346,7 +342,7 @@ impl RateLimiter for Limiter {
         key: &'a str,
         grant: Grant,
     ) -> BoxFuture<'a, Result<u64, Error>> {
-        Box::pin(Self::refund(self, policy, key, grant))
+        Self::refund(self, policy, key, grant).into_future()
     }
 
     fn reset<'a>(&'a self, policy: &'a str, key: &'a str) -> BoxFuture<'a, Result<(), Error>> {

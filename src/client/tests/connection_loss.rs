@@ -338,7 +338,7 @@ fn calls_fail_with_closed_after_the_runtime_shuts_down() {
     let client: Client = node_runtime.block_on(connecting).unwrap().unwrap();
     drop(client_runtime);
     let has_logged = || client.driver.has_logged_closed();
-    let refund = node_runtime.block_on(client.refund("api", "user", GRANT));
+    let refund = node_runtime.block_on(client.refund("api", "user", GRANT).into_future());
     assert!(matches!(refund, Err(Error::Closed)), "{refund:?}");
     assert!(
         !has_logged(),

@@ -58,7 +58,7 @@ async fn errors_are_the_same_as_the_clients() {
 }
 
 #[tokio::test]
-async fn inline_limits_require_allow_request_limits() {
+async fn inline_limits_must_be_enabled_and_can_be_refunded_and_reset() {
     let limiter = in_memory("5/hour");
     let limit: Limit = "1/hour".parse().unwrap();
     let check = || limiter.check("login", "user").limits(limit);
@@ -66,8 +66,14 @@ async fn inline_limits_require_allow_request_limits() {
     let mut set = policies("5/hour", Durability::None);
     set.allow_request_limits = true;
     limiter.set_policies(&set).unwrap();
-    assert!(check().await.unwrap().allowed);
+    let grant = check().await.unwrap().grant.unwrap();
     assert!(!check().await.unwrap().allowed);
+
+    let refund = limiter.refund("login", "user", grant).limits(limit);
+    assert_eq!(refund.await.unwrap(), 1);
+    assert!(check().await.unwrap().allowed);
+    limiter.reset("native/login", "user").await.unwrap();
+    assert!(check().await.unwrap().allowed);
 }
 
 #[tokio::test]
