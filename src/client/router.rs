@@ -73,6 +73,10 @@ impl ClientRouter {
 
     /// Starts the seed connections. The first one takes over `session`, if there is one.
     pub(super) fn start(self: &Arc<Self>, mut session: Option<EstablishedSession>) {
+        // Known as soon as `connect` returns, although the connections' tasks have yet to run.
+        self.state.lock().cluster = session
+            .as_ref()
+            .map(|session| (session.connection.cluster, session.welcome.key_secret));
         for (index, connection) in self.seeds.connections().iter().enumerate() {
             let router = Arc::clone(self);
             let task = connection.run(SeedConnector { router, index }, session.take());
