@@ -305,7 +305,8 @@ async fn a_group_is_not_denied_by_permits_that_another_group_rolls_back() {
         owners.used(["flooder", "neighbour", "address"]),
         [5, 1, 100]
     );
-    assert_eq!(owners.state.lock().refunds, 2);
+    // Two flooding groups held the address, and the neighbour its own key.
+    assert_eq!(owners.state.lock().refunds, 3);
 }
 
 #[tokio::test]

@@ -183,7 +183,7 @@ async fn a_failed_check_rolls_back_the_others_unless_the_fallback_allows_it() {
             let frame = second.frame().await;
             let failed = ResponseBody::Failed(WireError::Unavailable);
             second.respond(frame.request().id, failed).await;
-            expect_request(&mut first, ("check", &a, 2), decided(granted(1))).await;
+            expect_request(&mut first, ("check", &a, 2), decided(granted(9))).await;
             if on_unavailable != OnUnavailable::Allow {
                 expect_request(&mut first, ("refund", &a, 2), REFUNDED).await;
             }

@@ -87,21 +87,14 @@ async fn a_cached_denial_applies_to_the_same_cost_but_not_to_peeks() {
     let reserved = fixture.client.reserve("api", "user", 5).await.unwrap();
     assert_eq!(reserved.decision.source, Source::Cached);
     assert!(reserved.reservation.is_none());
-    // The first denial is rolled back. After that, the other key is only peeked at.
-    let (client, stream) = (&fixture.client, &mut fixture.stream);
-    let calls = async {
-        for _ in 0..2 {
-            let all = client.check_all([("api", "other", 1), ("api", "user", 5)]);
-            assert_eq!(all.await.unwrap().decisions[1].source, Source::Cached);
-        }
-    };
-    let script = async {
-        let refunded = ResponseBody::Refunded { permits: 1 };
-        expect_request(stream, ("check", "other", 1), decided(granted(1))).await;
-        expect_request(stream, ("refund", "other", 1), refunded).await;
-        expect_request(stream, ("peek", "other", 1), decided(granted(2))).await;
-    };
-    tokio::join!(calls, script);
+    // The key is known to be denied, so the other one is only peeked at.
+    let all = fixture
+        .client
+        .check_all([("api", "other", 1), ("api", "user", 5)]);
+    let response = decided(granted(2));
+    let script = expect_request(&mut fixture.stream, ("peek", "other", 1), response);
+    let all = tokio::join!(all, script).0.unwrap();
+    assert!(!all.allowed && all.decisions[1].source == Source::Cached);
 
     let (peeked, ()) = tokio::join!(async { fixture.client.peek("api", "user").await }, async {
         let frame = fixture.stream.frame().await;

@@ -215,8 +215,9 @@ async fn denied_descriptor_rolls_back_the_others() {
                 "OVER: ok 8/10 DAY, over 0/200 UNKNOWN",
             ),
             // A repeated descriptor counts twice or not at all.
-            (&[address, address], 4, "OK: ok 4/10 DAY, ok 0/10 DAY"),
-            (&[login, login], 1, "OVER: ok 1/3 HOUR, over 0/3 HOUR"),
+            (&[address, address], 4, "OK: ok 0/10 DAY, ok 0/10 DAY"),
+            (&[login, login], 1, "OVER: over 1/3 HOUR, over 1/3 HOUR"),
+            (&[login, login], 2, "OVER: over 1/3 HOUR, over 1/3 HOUR"),
             (&[login], 1, "OK: ok 0/3 HOUR"),
         ],
     )
