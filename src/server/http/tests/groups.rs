@@ -8,7 +8,7 @@ const POLICIES: &str = r#"
 allow_request_limits = true
 policy.user.limit = "100/day"
 policy.address.limit = "1000/day"
-policy.tiers.limit = ["5/hour", "8/day"]
+policy.tiers.limits = ["5/hour", "8/day"]
 policy.trial = { limit = "1/day", shadow = true }
 "#;
 

@@ -255,7 +255,7 @@ fn assert_members_documented(document: &Value, schema: &Value, value: &Value) {
 
 #[tokio::test]
 async fn bodies_of_a_real_node_have_exactly_the_documented_members() {
-    let node = TestNode::start("policy.api.limit = [\"4/hour\", \"9/day\"]");
+    let node = TestNode::start("policy.api.limits = [\"4/hour\", \"9/day\"]");
     let document = node.send("GET /openapi.json", &[]).await.json();
     let send = async |path: &str, start: &str, body: Value, status: u16| {
         let head = format!("{JSON}\r\n{ADMIN}\r\nIf-Match: *");
