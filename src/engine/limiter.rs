@@ -8,7 +8,10 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::maintenance::MaintenanceThread;
-use super::{CheckMode, CommitBarrier, Engine, EngineError, EngineOptions, NodeRole, OnEvicted};
+use super::{
+    CheckMode, CommitBarrier, CommitOutcome, Engine, EngineError, EngineOptions, GrantFilter,
+    NodeRole, OnEvicted, release_command_response,
+};
 use crate::api::{
     self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, DenialHints, Error,
     KeyBackend, KeyCall, RateLimiter, ReserveCall, Usage, WaitCall,
@@ -271,10 +274,10 @@ impl Limiter {
         let durable = self
             .wait_durable(barriers.reduce(CommitBarrier::join))
             .await;
-        decisions.into_iter().map(move |pending| match &durable {
-            Err(error) if pending.barrier.is_some() => Err(error.clone()),
-            _ => Ok(pending.decision?),
-        })
+        let engine = Arc::clone(&self.engine);
+        decisions
+            .into_iter()
+            .map(move |pending| Ok(pending.release(GrantFilter::new(&durable, &*engine))?))
     }
 
     /// Applies a command. Returns its response, and the commit that makes it durable.
@@ -287,12 +290,14 @@ impl Limiter {
         Ok((response.into_result()?, barrier))
     }
 
-    async fn wait_durable(&self, barrier: Option<CommitBarrier>) -> Result<(), Error> {
-        if let Some(barrier) = barrier {
-            // There are no replicas, so the outcome is never in doubt.
-            self.engine.wait_durable(barrier).await?;
+    async fn wait_durable(
+        &self,
+        barrier: Option<CommitBarrier>,
+    ) -> Result<CommitOutcome, WireError> {
+        match barrier {
+            Some(barrier) => self.engine.wait_durable(barrier).await,
+            None => Ok(CommitOutcome::Durable),
         }
-        Ok(())
     }
 }
 
@@ -309,8 +314,9 @@ impl RateLimiter for Limiter {
         };
         Box::pin(async move {
             let pending = self.engine.check_single(&check.to_request()?, mode);
-            self.wait_durable(pending.barrier).await?;
-            Ok(pending.decision?.decision(check.permits()))
+            let durable = self.wait_durable(pending.barrier).await;
+            let decision = pending.release(GrantFilter::new(&durable, &*self.engine))?;
+            Ok(decision.decision(check.permits()))
         })
     }
 
@@ -367,8 +373,9 @@ impl KeyBackend<Error> for Limiter {
     ) -> BoxFuture<'a, Result<ResponseBody, Error>> {
         Box::pin(async move {
             let (response, barrier) = self.apply(command)?;
-            self.wait_durable(barrier).await?;
-            Ok(response)
+            let durable = self.wait_durable(barrier).await;
+            let filter = GrantFilter::new(&durable, &*self.engine);
+            Ok(release_command_response(&response, barrier, filter).into_result()?)
         })
     }
 

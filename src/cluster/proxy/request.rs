@@ -188,7 +188,7 @@ impl Request for Command {
         if let ResponseBody::Reserved { decision, .. } = &mut body {
             mark_proxied(decision);
         }
-        vec![into_result(body)]
+        vec![body.into_result()]
     }
 
     fn execute(
@@ -207,7 +207,7 @@ impl Request for Command {
         (body, barrier): Self::Pending,
         filter: GrantFilter<'_>,
     ) -> Result<ResponseBody, WireError> {
-        into_result(release_command_response(&body, barrier, filter))
+        release_command_response(&body, barrier, filter).into_result()
     }
 
     fn on_failure(&self, limiter: &dyn LocalLimiter) -> Vec<Result<ResponseBody, WireError>> {
@@ -219,13 +219,6 @@ impl Request for Command {
             decision,
             reservation: None,
         })]
-    }
-}
-
-fn into_result(body: ResponseBody) -> Result<ResponseBody, WireError> {
-    match body {
-        ResponseBody::Failed(error) => Err(error),
-        body => Ok(body),
     }
 }
 

@@ -319,6 +319,18 @@ async fn in_memory_keys_keep_working_after_a_clone_is_closed() {
 }
 
 #[tokio::test]
+async fn a_policy_that_fails_open_allows_a_check_whose_commit_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut set = policies("3/hour", Durability::Process);
+    set.policies.get_mut("api").unwrap().on_failure = crate::policy::OnFailure::Allow;
+    let limiter = Limiter::open(LimiterOptions::at(dir.path(), set)).unwrap();
+    assert!(allowed(&limiter, "user").await);
+    limiter.clone().close().await.unwrap();
+    let decision = limiter.check("api", "user").await.unwrap();
+    assert!(decision.allowed && decision.is_degraded(), "{decision:?}");
+}
+
+#[tokio::test]
 async fn close_fails_if_the_data_directory_was_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
