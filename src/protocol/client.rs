@@ -135,7 +135,7 @@ pub(crate) struct CheckRequest<'a> {
     pub(crate) cost: u64,
 }
 
-#[cfg(any(test, feature = "server"))]
+#[cfg(test)]
 impl<'a> CheckRequest<'a> {
     /// A check under a configured policy.
     pub(crate) const fn named(policy: &'a str, key: &'a str, cost: u64) -> Self {
@@ -152,7 +152,7 @@ pub(crate) struct PolicyKey<'a> {
     pub(crate) key: &'a str,
 }
 
-#[cfg(any(test, feature = "server"))]
+#[cfg(test)]
 impl<'a> PolicyKey<'a> {
     /// A key under a configured policy.
     pub(crate) const fn named(policy: &'a str, key: &'a str) -> Self {

@@ -295,6 +295,13 @@ impl Backend for FakeBackend {
                 // In the commit after that of the grant.
                 CommandResponse::Ready(done, Some(barrier(2)))
             }
+            RequestBody::Reserve { id, .. } => {
+                let reserved = ResponseBody::Reserved {
+                    decision: decision(true, 1),
+                    reservation: Some(*id),
+                };
+                CommandResponse::Ready(reserved, Some(barrier(1)))
+            }
             RequestBody::Reset { .. } => {
                 CommandResponse::Ready(ResponseBody::Refunded { permits: 0 }, Some(barrier(1)))
             }
