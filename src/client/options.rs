@@ -52,7 +52,7 @@ impl OnUnavailable {
 /// that was never sent, was redirected to another owner, or was rejected by an overloaded node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum RetryPolicy {
-    /// Resend, so that in the worst case a check is counted five times. This is the default.
+    /// Resend, so that a check may be counted several times. This is the default.
     ///
     /// A check is resent once after a lost connection, once more if the second connection turns
     /// out to have been dead already (as after a cluster restart), and up to twice if a node

@@ -591,7 +591,7 @@ impl Engine {
             tracing::warn!(
                 slots,
                 remaining_s = slot_to_real_ms(remaining_ms).div_ceil(1000),
-                "slots that lost their counts are quarantined: each key is denied for one window \
+                "slots lost their counts: each of their keys is quarantined for one window \
                  after the loss; if all windows were shorter at the time, \
                  `ratelimitctl cluster end-quarantine` ends this sooner"
             );

@@ -71,7 +71,7 @@ impl<'a> Repair<'a> {
         if slots.len() == usize::from(SLOT_COUNT) {
             tracing::error!(
                 reason,
-                "counts may have been lost; every key is denied for one window"
+                "counts may have been lost; every key is quarantined for one window"
             );
             quarantine::persist_start(self.store, self.now)?;
         } else {
@@ -79,7 +79,7 @@ impl<'a> Repair<'a> {
             self.store.sync()?;
             tracing::error!(
                 reason,
-                "counts may have been lost; every key in an unreplicated slot is denied for one window"
+                "counts may have been lost; every key in an unreplicated slot is quarantined for one window"
             );
         }
         Ok(())
@@ -100,7 +100,7 @@ impl<'a> Repair<'a> {
     fn repair_rows(&self, report: &RecoveryReport) -> Result<(), EngineError> {
         let mut rows: Vec<StateRow> = Vec::new();
         for &id in &report.bad_rows {
-            tracing::error!(state = %id, "stored key state is corrupt; the key is denied for one window");
+            tracing::error!(state = %id, "stored key state is corrupt; the key is quarantined for one window");
             let since = self.table().quarantine(id, self.now);
             rows.push((id, quarantine_row(id, since)));
         }
@@ -134,7 +134,7 @@ impl<'a> Repair<'a> {
             first = slots.iter().next().map(|slot| slot.to_string()),
             last = slots.iter().last().map(|slot| slot.to_string()),
             slots = slots.len(),
-            "some stored key states are unreadable; all keys in these slots are denied for one window"
+            "some stored key states are unreadable; all keys in these slots are quarantined for one window"
         );
         self.quarantine_slots(&slots)
     }

@@ -41,7 +41,7 @@ pub(crate) enum SlotSource {
     /// A complete snapshot that [`SlotManager::store_ahead`] has written, except for the listed
     /// states, which changed afterwards.
     Prestored(Vec<Row>, BTreeSet<StateId>),
-    /// No node has the state. The slot starts empty and its keys are denied for one window.
+    /// No node has the state. The slot starts empty and its keys are quarantined for one window.
     Lost,
 }
 

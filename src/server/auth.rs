@@ -9,10 +9,10 @@ use std::time::Duration;
 use http::Extensions;
 use parking_lot::{Mutex, RwLock};
 use tonic::Status;
-use wildmatch::WildMatch;
 
 use super::secret::SecretHash;
 use crate::engine::clock::mono_now;
+use crate::policy::descriptors::Wildcard;
 use crate::telemetry::LogThrottle;
 use crate::types::{BearerToken, TokenRole};
 
@@ -55,7 +55,9 @@ pub(super) enum AccessError {
     NotAdmin,
     #[error("this token may not use policy `{0}`; see its `policies` in node.toml")]
     Policy(String),
-    #[error("this token is limited to some policies; the request needs an unlimited admin token")]
+    #[error(
+        "this token is limited to some policies; the request needs an admin token without `policies`"
+    )]
     Limited,
 }
 
@@ -176,7 +178,7 @@ impl Caller {
     }
 
     /// Permits requests that concern all policies, such as reading or replacing the policy file.
-    pub(super) fn is_admin(&self) -> Result<(), AccessError> {
+    pub(super) fn may_administer_all(&self) -> Result<(), AccessError> {
         let token = self.admin_token()?;
         match token.policies {
             Some(_) => token.refuse(AccessError::Limited),
@@ -198,13 +200,13 @@ struct KnownToken {
     name: String,
     hash: SecretHash,
     role: TokenRole,
-    policies: Option<Vec<WildMatch>>,
+    policies: Option<Vec<Wildcard>>,
     log: RefusalLog,
 }
 
 impl KnownToken {
     fn new(token: &AccessToken) -> Self {
-        let compile = |patterns: &[String]| patterns.iter().map(|p| WildMatch::new(p)).collect();
+        let compile = |patterns: &[String]| patterns.iter().map(|p| Wildcard::new(p)).collect();
         Self {
             name: token.name.clone(),
             hash: SecretHash::of(token.secret.as_bytes()),
@@ -279,7 +281,7 @@ mod tests {
             ("", false),
         ] {
             let caller = auth.authenticate(Some(value.as_bytes())).unwrap();
-            assert_eq!(caller.is_admin().is_ok(), accepted, "{value:?}");
+            assert_eq!(caller.may_administer_all().is_ok(), accepted, "{value:?}");
         }
     }
 
@@ -293,7 +295,7 @@ mod tests {
             let stranger = caller(&Authenticator::new(&tokens), "x").unwrap();
             assert_eq!(stranger.may_check("api"), Ok(()));
             assert_eq!(stranger.may_administer("api"), Err(error.clone()));
-            assert_eq!(stranger.is_admin(), Err(error));
+            assert_eq!(stranger.may_administer_all(), Err(error));
         }
         let auth = Authenticator::new(&[admin, token("c", TokenRole::Client, None)]);
         assert_eq!(caller(&auth, "x").unwrap_err(), AccessError::InvalidToken);
@@ -323,7 +325,7 @@ mod tests {
             let permitted = [
                 caller.may_check(policy),
                 caller.may_administer(policy),
-                caller.is_admin(),
+                caller.may_administer_all(),
             ];
             assert_eq!(permitted.map(|r| r.is_ok()), expected, "{secret} {policy}");
         }

@@ -44,13 +44,13 @@ impl HeaderLookup for [httparse::Header<'_>] {
 /// Takes the key from the first source that a request has.
 #[derive(Debug, Clone)]
 pub(super) struct KeySource {
-    sources: Vec<Source>,
+    sources: Vec<KeyOrigin>,
     trusted_proxies: usize,
     deny_status: StatusCode,
 }
 
 #[derive(Debug, Clone)]
-enum Source {
+enum KeyOrigin {
     Header(HeaderName),
     AddressHeader(HeaderName),
     Peer,
@@ -68,11 +68,13 @@ impl KeySource {
     ) -> Result<Self, String> {
         let header = |name: &String| HeaderName::try_from(name).map_err(|_| name.clone());
         let sources = key_from.iter().map(|source| match source {
-            KeyFrom::Header(name) => header(name).map(Source::Header),
-            KeyFrom::AddressHeader(name) => header(name).map(Source::AddressHeader),
-            KeyFrom::ClientAddress | KeyFrom::Forwarded if trusted_proxies == 0 => Ok(Source::Peer),
-            KeyFrom::ClientAddress => Ok(Source::XForwardedFor),
-            KeyFrom::Forwarded => Ok(Source::Forwarded),
+            KeyFrom::Header(name) => header(name).map(KeyOrigin::Header),
+            KeyFrom::AddressHeader(name) => header(name).map(KeyOrigin::AddressHeader),
+            KeyFrom::ClientAddress | KeyFrom::Forwarded if trusted_proxies == 0 => {
+                Ok(KeyOrigin::Peer)
+            }
+            KeyFrom::ClientAddress => Ok(KeyOrigin::XForwardedFor),
+            KeyFrom::Forwarded => Ok(KeyOrigin::Forwarded),
         });
         Ok(Self {
             sources: sources.collect::<Result<_, _>>()?,
@@ -95,21 +97,21 @@ impl KeySource {
     ) -> Result<Cow<'a, str>, ApiError> {
         for (index, source) in self.sources.iter().enumerate() {
             let address = match source {
-                Source::Header(name) => {
+                KeyOrigin::Header(name) => {
                     match single_value(headers, name).map_err(|e| self.blame_client(e))? {
                         Some(value) => return Ok(shorten(self.qualify(index, name, value))),
                         None => continue,
                     }
                 }
-                Source::AddressHeader(name) => last_entry(headers, name, 1, parse_address)?,
-                Source::Peer => Some(remote),
-                Source::XForwardedFor => last_entry(
+                KeyOrigin::AddressHeader(name) => last_entry(headers, name, 1, parse_address)?,
+                KeyOrigin::Peer => Some(remote),
+                KeyOrigin::XForwardedFor => last_entry(
                     headers,
                     &X_FORWARDED_FOR,
                     self.trusted_proxies,
                     parse_address,
                 )?,
-                Source::Forwarded => {
+                KeyOrigin::Forwarded => {
                     last_entry(headers, &FORWARDED, self.trusted_proxies, parse_forwarded)?
                 }
             };
@@ -140,15 +142,15 @@ impl KeySource {
 
     fn missing_key(&self) -> ApiError {
         let names = self.sources.iter().filter_map(|source| match source {
-            Source::Header(name) | Source::AddressHeader(name) => Some(name.as_str()),
-            Source::XForwardedFor => Some("x-forwarded-for"),
-            Source::Forwarded => Some("forwarded"),
-            Source::Peer => None,
+            KeyOrigin::Header(name) | KeyOrigin::AddressHeader(name) => Some(name.as_str()),
+            KeyOrigin::XForwardedFor => Some("x-forwarded-for"),
+            KeyOrigin::Forwarded => Some("forwarded"),
+            KeyOrigin::Peer => None,
         });
         let names = names.collect::<Vec<_>>().join(" or ");
         let error = Problem::KeyEmpty.with_detail(format!("missing key header {names}"));
         match self.sources.last() {
-            Some(Source::Header(_)) => self.blame_client(error),
+            Some(KeyOrigin::Header(_)) => self.blame_client(error),
             Some(_) => error,
             None => Problem::KeyEmpty.with_detail(
                 "missing key; pass `key` in the query or the body, or set key_from in [http] of \

@@ -15,14 +15,14 @@ use crate::server::http::problem::{ApiError, Problem};
 
 /// `GET /v1/policies`.
 pub(in crate::server::http) async fn get(request: ApiRequest) -> ApiResult {
-    request.caller.is_admin()?;
+    request.caller.may_administer_all()?;
     let active = execute(&request, &AdminRequest::ActivePolicies).await?;
     Ok(policy_file(active))
 }
 
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
 pub(in crate::server::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
-    request.caller.is_admin()?;
+    request.caller.may_administer_all()?;
     let max_bytes = request.api.limits.max_bulk_body_bytes;
     let body = request.read(body, max_bytes).await?;
     let active = execute(&request, &AdminRequest::ActivePolicies).await?;
