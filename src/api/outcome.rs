@@ -31,10 +31,6 @@ pub(crate) struct GroupDecision {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GroupError<E> {
     /// The position of the check that failed.
-    #[cfg_attr(
-        not(feature = "server"),
-        expect(dead_code, reason = "for the frontends")
-    )]
     pub(crate) index: usize,
     pub(crate) error: E,
     /// See [`GroupOutcome::unrefunded`].
