@@ -9,6 +9,7 @@ use http::StatusCode;
 use super::{ApiRequest, ApiResult, policy_ref};
 use crate::protocol::client::{PolicyKey, RequestBody};
 use crate::protocol::http::UsageBody;
+use crate::server::auth::{AccessError, Caller};
 use crate::server::http::problem::{ApiError, Problem};
 use crate::server::http::request::{Param, decode_path};
 use crate::server::http::response::json;
@@ -25,20 +26,26 @@ struct KeyRequest<'a> {
 }
 
 impl<'a> KeyRequest<'a> {
-    fn parse(request: &'a ApiRequest) -> Result<Self, ApiError> {
-        let path = request.path_after("/v1/keys/");
-        let (policy, key, query) = if let Some((policy, key)) = path.split_once('/') {
+    /// Applies `authorize` to the policy before it looks at the rest of the request.
+    fn parse(
+        request: &'a ApiRequest,
+        authorize: fn(&Caller, &str) -> Result<(), AccessError>,
+    ) -> Result<Self, ApiError> {
+        let mut segments = request.path_after("/v1/keys/").splitn(2, '/');
+        let policy = decode_path(segments.next().unwrap_or_default())?;
+        authorize(&request.caller, &policy)?;
+        let (key, query) = if let Some(key) = segments.next() {
             let query = request.query(&[Param::Limit, Param::TimeoutMs])?;
-            (policy, decode_path(key)?, query)
+            (decode_path(key)?, query)
         } else {
             let mut query = request.query(&[Param::Key, Param::Limit, Param::TimeoutMs])?;
             let key = query.key.take().ok_or_else(|| {
                 Problem::KeyEmpty.with_detail("missing key; append it to the path, or pass `key`")
             })?;
-            (path, key, query)
+            (key, query)
         };
         Ok(Self {
-            policy: decode_path(policy)?,
+            policy,
             key,
             inline: query.inline_limits()?,
             timeout: request.api.timeout(&query),
@@ -55,8 +62,7 @@ impl<'a> KeyRequest<'a> {
 
 /// `GET /v1/keys/{policy}/{key}`.
 pub(in crate::server::http) async fn usage(request: ApiRequest) -> ApiResult {
-    let key = KeyRequest::parse(&request)?;
-    request.caller.may_check(&key.policy)?;
+    let key = KeyRequest::parse(&request, Caller::may_check)?;
     let dispatcher = &request.api.dispatcher;
     let limits = dispatcher.usage(key.target(), key.timeout).await?;
     Ok(json(StatusCode::OK, &UsageBody { limits }).map(Body::from))
@@ -64,8 +70,7 @@ pub(in crate::server::http) async fn usage(request: ApiRequest) -> ApiResult {
 
 /// `DELETE /v1/keys/{policy}/{key}`.
 pub(in crate::server::http) async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
-    let key = KeyRequest::parse(&request)?;
-    request.caller.may_administer(&key.policy)?;
+    let key = KeyRequest::parse(&request, Caller::may_administer)?;
     let reset = RequestBody::Reset {
         target: key.target(),
     };
