@@ -94,7 +94,7 @@ impl FastPath {
     ) -> Option<Vec<u8>> {
         let mut input = Vec::with_capacity(READ_BUFFER_BYTES);
         let mut output = Vec::new();
-        let mut pipeline = Pipeline::default();
+        let mut pipeline = RequestQueue::default();
         let mut next = Next::Read;
         let mut date = CachedDate::default();
         let tick_interval = self.idle_timeout / TICKS_PER_IDLE_TIMEOUT;
@@ -155,7 +155,7 @@ impl FastPath {
         &'a self,
         input: &mut Vec<u8>,
         remote: IpAddr,
-        pipeline: &mut Pipeline<'a>,
+        pipeline: &mut RequestQueue<'a>,
     ) -> Next {
         let (mut consumed, mut next) = (0, Next::Read);
         while next == Next::Read && consumed < input.len() && !pipeline.is_full() {
@@ -194,14 +194,14 @@ impl FastPath {
 
 /// The requests of a connection whose responses have not been sent, oldest first.
 #[derive(Default)]
-struct Pipeline<'a>(VecDeque<(Pipelined<'a>, CheckMethod)>);
+struct RequestQueue<'a>(VecDeque<(Pipelined<'a>, CheckMethod)>);
 
 enum Pipelined<'a> {
     Pending(BoxFuture<'a, BufferedResponse>),
     Ready(BufferedResponse),
 }
 
-impl<'a> Pipeline<'a> {
+impl<'a> RequestQueue<'a> {
     fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
