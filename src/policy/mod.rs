@@ -347,8 +347,11 @@ impl Limits {
     }
 
     fn from_word(text: &str) -> Option<Self> {
-        let is = |word| text.trim().eq_ignore_ascii_case(word);
-        (is("unlimited").then_some(Self::UNLIMITED)).or(is("blocked").then_some(Self::BLOCKED))
+        match text.trim().to_ascii_lowercase().as_str() {
+            "unlimited" => Some(Self::UNLIMITED),
+            "blocked" => Some(Self::BLOCKED),
+            _ => None,
+        }
     }
 
     /// Returns `None` if `limits` is empty or has more than [`MAX_LIMITS`] entries.

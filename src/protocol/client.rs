@@ -283,9 +283,10 @@ pub(crate) struct WireUsage {
 impl ResponseBody {
     /// Turns [`Self::Failed`] into an error.
     pub(crate) fn into_result(self) -> Result<Self, WireError> {
-        match self {
-            Self::Failed(error) => Err(error),
-            other => Ok(other),
+        if let Self::Failed(error) = self {
+            Err(error)
+        } else {
+            Ok(self)
         }
     }
 

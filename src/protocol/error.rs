@@ -157,10 +157,12 @@ impl WireError {
 
     /// Returns how long the node asks the caller to wait before retrying, if it says.
     pub const fn retry_after_ms(&self) -> Option<u64> {
-        match self {
-            Self::CountsUnavailable { retry_ms, .. } => Some(*retry_ms),
-            Self::Overloaded { retry_ms } => Some(*retry_ms as u64),
-            _ => None,
+        if let Self::CountsUnavailable { retry_ms, .. } = self {
+            Some(*retry_ms)
+        } else if let Self::Overloaded { retry_ms } = self {
+            Some(*retry_ms as u64)
+        } else {
+            None
         }
     }
 }

@@ -592,7 +592,7 @@ mod tests {
         let add_checks = |count| {
             callers
                 .lock()
-                .extend((0..count).map(|_| enqueue(&mux, CHECK)))
+                .extend((0..count).map(|_| enqueue(&mux, CHECK)));
         };
         let mut id = 0;
         let mut round_trip = |latency_us| {

@@ -193,7 +193,7 @@ async fn a_failed_check_rolls_back_the_others_unless_the_fallback_allows_it() {
             (OnUnavailable::Error, Err(Error::Refused(WireError::Unavailable))) => {}
             (OnUnavailable::Deny, Ok(all)) => assert!(all.into_result().unwrap_err().degraded),
             (OnUnavailable::Allow, Ok(all)) => {
-                assert!(all.allowed && all.decisions[1].is_degraded())
+                assert!(all.allowed && all.decisions[1].is_degraded());
             }
             (_, other) => panic!("{on_unavailable:?}: {other:?}"),
         }

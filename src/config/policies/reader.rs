@@ -92,7 +92,8 @@ impl<'a> TomlTable<'a> {
         if !self.name.is_empty() {
             return None;
         }
-        let has_limit = |value: &DeValue<'_>| value.get("limit").or(value.get("limits")).is_some();
+        let has_limit =
+            |value: &DeValue<'_>| value.get("limit").is_some() || value.get("limits").is_some();
         let first = field.value.as_table().and_then(|table| table.iter().next());
         let name = match (field.key, first) {
             ("policies", None) => "NAME",

@@ -181,7 +181,7 @@ async fn the_usage_of_a_quarantined_key_is_an_error_even_if_its_policy_fails_ope
         |engine| {
             engine
                 .table()
-                .quarantine_slot(engine.slot_of("key"), engine.now())
+                .quarantine_slot(engine.slot_of("key"), engine.now());
         },
     ];
     for quarantine in quarantines {

@@ -52,8 +52,8 @@ fn passed(cluster: &Cluster, domain: &str, descriptors: &[&str]) -> usize {
     };
     let descriptors = descriptors
         .iter()
-        .map(|text| json!({"entries": Value::from_iter(text.split(' ').map(entry))}));
-    let body = json!({"domain": domain, "descriptors": Value::from_iter(descriptors)}).to_string();
+        .map(|text| json!({"entries": text.split(' ').map(entry).collect::<Value>()}));
+    let body = json!({"domain": domain, "descriptors": descriptors.collect::<Value>()}).to_string();
     let passes = |_: &u32| {
         let reply = send(cluster.http(0), "POST /json", &[], &body);
         assert!([200, 429].contains(&reply.status), "{reply:?}");

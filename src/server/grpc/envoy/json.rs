@@ -188,8 +188,8 @@ fn response_json(response: &RateLimitResponse) -> Value {
     let headers = headers.map(|header| json!({"key": header.key, "value": header.value}));
     without_defaults(json!({
         "overallCode": response.overall_code().as_str_name(),
-        "statuses": Value::from_iter(statuses),
-        "responseHeadersToAdd": Value::from_iter(headers),
+        "statuses": statuses.collect::<Value>(),
+        "responseHeadersToAdd": headers.collect::<Value>(),
         "dynamicMetadata": response.dynamic_metadata.as_ref().map(struct_json),
     }))
 }

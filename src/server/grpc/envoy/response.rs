@@ -213,7 +213,7 @@ fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<H
         })
         .collect();
     render_quotas(&quotas, style, |name, value| {
-        headers.push(header(name, value))
+        headers.push(header(name, value));
     });
     let retry_after_ms = limits
         .filter(|(outcome, _)| outcome.over_limit)

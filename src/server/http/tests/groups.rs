@@ -147,7 +147,12 @@ async fn requests_of_a_batch_succeed_or_fail_by_themselves() {
     assert_eq!(reply.status, 200);
     let body = reply.json();
     let results = body["results"].as_array().unwrap().iter();
-    let outcomes = results.map(|result| result.get("code").unwrap_or(&result["allowed"]).clone());
+    let outcomes = results.map(|result| {
+        result
+            .get("code")
+            .unwrap_or_else(|| &result["allowed"])
+            .clone()
+    });
     assert_eq!(outcomes.collect::<Vec<_>>(), expected);
     assert_eq!(body["results"][0]["status"], 404);
     assert_eq!(node.used("user/never").await, [0]);

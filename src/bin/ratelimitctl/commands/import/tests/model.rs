@@ -16,7 +16,7 @@ struct Descriptor {
     value: String,
     shared: bool,
     permits: Option<u32>,
-    children: Vec<Descriptor>,
+    children: Vec<Self>,
 }
 
 fn any_descriptors(depth: u32) -> BoxedStrategy<Vec<Descriptor>> {
