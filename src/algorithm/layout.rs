@@ -71,6 +71,16 @@ impl WindowLayout {
         layout
     }
 
+    /// Returns limits that have this layout, if there are any. Their permits are arbitrary.
+    pub(crate) fn to_limits(self) -> Option<Limits> {
+        let limits = self.specs().iter().map(|spec| {
+            let permits = if spec.bucket_ms == 1 { 1 } else { u64::MAX };
+            Limit::from_millis(permits, spec.window_ms)
+        });
+        let limits = Limits::new(limits.collect::<Option<_>>()?)?;
+        (Self::from_limits(&limits) == self).then_some(limits)
+    }
+
     pub(crate) fn longest_window_ms(&self) -> u64 {
         let windows = self.specs.iter().map(|spec| spec.window_ms);
         windows.max().unwrap_or(0)

@@ -158,6 +158,10 @@ impl<'a> LockedKey<'a> {
     }
 
     pub(super) fn check(&mut self) -> CheckOutcome {
+        if self.query.is_inline && self.query.cost == 0 {
+            // It counts nothing, so it must not change the key's windows either.
+            return self.peek();
+        }
         match self.find_or_insert() {
             Ok(index) => self.check_record(index),
             Err(outcome) => outcome,
@@ -248,16 +252,22 @@ impl<'a> LockedKey<'a> {
 
     /// Returns the number of permits refunded or cleared, and the commit to wait for, if any.
     pub(super) fn update(&mut self, update: KeyUpdate) -> Result<(u64, Option<u64>), UpdateError> {
-        let (limits, now) = (self.query.limits, self.now);
+        let now = self.now;
         let mut refunded = 0;
         let mut index = self.find()?;
+        // An update names the inline limits of its grant, which later checks may have replaced.
+        // Going back to them could shorten the window and so erase counts.
+        let stored_limits = index
+            .filter(|_| self.query.is_inline)
+            .and_then(|index| self.layout_of(index).to_limits());
+        let limits = stored_limits.as_ref().unwrap_or(self.query.limits);
         match index {
             Some(index) if update == KeyUpdate::Reset => {
                 let record = &self.stripe.records()[index];
                 refunded = record.state.live_permits(&self.layout_of(index), now);
             }
-            Some(index) => self.adopt_layout(index),
-            None => {}
+            Some(index) if stored_limits.is_none() => self.adopt_layout(index),
+            _ => {}
         }
         if update == KeyUpdate::Reset && self.stripe.quarantine_mut().remove(self.query.id) {
             index = index.or_else(|| Some(self.insert_placeholder()));
@@ -420,15 +430,16 @@ impl<'a> LockedKey<'a> {
     #[inline]
     fn find_or_insert(&mut self) -> Result<RecordIndex, CheckOutcome> {
         self.reject_if_quarantined()?;
-        if let Some(index) = self.find()? {
+        let (query, existing) = (self.query, self.find()?);
+        // A request that can never be granted must neither allocate a record nor convert one.
+        let (cost, limit) = (query.cost, query.limits.min_permits());
+        if cost > limit {
+            self.stripe.count_decision(false);
+            return Err(CheckOutcome::CostAboveLimit(CostAboveLimit { cost, limit }));
+        }
+        if let Some(index) = existing {
             self.adopt_layout(index);
             return Ok(index);
-        }
-        let query = self.query;
-        // Do not allocate a record for a request that can never be granted.
-        if let Err(error) = EMPTY_STATE.peek(query.limits, query.cost, self.now) {
-            self.stripe.count_decision(false);
-            return Err(CheckOutcome::CostAboveLimit(error));
         }
         if !self.evictor.ensure_capacity(&mut self.stripe, query.id) {
             return Err(CheckOutcome::Full);

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::harness::{TestNode, capacity, is_granted, limits, state_id};
+use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
 use crate::algorithm::reservation::{MAX_RESERVATIONS, ReservationEntry};
+use crate::policy::Limits;
 use crate::protocol::replication::MAX_GROUPS_BYTES;
 use crate::table::codec::{MAX_ROW_BYTES, decode_row};
 use crate::table::staging::StagedSnapshot;
-use crate::table::{CheckOutcome, KeyUpdate, ReservationRequest};
+use crate::table::{CheckOutcome, KeyQuery, KeyUpdate, ReservationRequest, Table};
 use crate::types::{Grant, ReservationId, SlotTime};
 
 const KEY: u8 = 0;
@@ -291,4 +292,48 @@ fn a_key_with_the_most_reservations_has_small_commits_and_a_row_that_fits_a_fram
         is_granted(node.reserve(KEY, 1, request(0, None))),
         "expiry frees the capacity"
     );
+}
+
+#[test]
+fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
+    fn inline<'a>(table: &Table, limits: &'a Limits, cost: u64) -> KeyQuery<'a> {
+        KeyQuery {
+            is_inline: true,
+            cost,
+            ..query(table, limits, state_id(KEY))
+        }
+    }
+    let requests: [fn(&Table, &Limits); 5] = [
+        |table, short| {
+            let replay = KeyUpdate::Settle(ReservationId(7), 0);
+            assert!(
+                table
+                    .update(ms(1), &inline(table, short, 0), replay)
+                    .is_err()
+            );
+        },
+        |table, short| {
+            let renew = KeyUpdate::Renew(ReservationId(1));
+            assert!(table.update(ms(1), &inline(table, short, 0), renew).is_ok());
+        },
+        |table, short| assert!(is_granted(table.check(ms(1), &inline(table, short, 0)))),
+        |table, short| assert!(!is_granted(table.check(ms(1), &inline(table, short, 6)))),
+        |table, short| {
+            let (outcome, _) = table.reserve(ms(1), &inline(table, short, 6), request(2, None));
+            assert!(!is_granted(outcome));
+        },
+    ];
+    for (index, send) in requests.into_iter().enumerate() {
+        let (table, long) = (new_node().table, limits("3/hour"));
+        let (outcome, _) = table.reserve(ms(0), &inline(&table, &long, 3), request(1, None));
+        assert!(is_granted(outcome));
+        send(&table, &limits("5/100ms"));
+        table.take_commit(ms(1), &mut Vec::new());
+        table.sweep(ms(60_000));
+        let later = table.check(ms(60_000), &inline(&table, &long, 1));
+        assert!(
+            matches!(later, CheckOutcome::Decided { .. }) && !is_granted(later),
+            "request {index}"
+        );
+    }
 }

@@ -74,6 +74,20 @@ async fn reservation_is_settled_or_cancelled_once() {
 }
 
 #[tokio::test]
+async fn cancelling_refunds_an_inline_limit_that_has_changed_since() {
+    let node = TestNode::start(POLICIES);
+    let check = |limit, cost| json!({"checks": [{"policy": "x", "key": "k", "limit": limit, "cost": cost}]});
+    let reservation = reserve(&node, &check("60/hour", 60)).await;
+    assert_eq!(
+        node.post("/v1/check", &check("100/hour", 40)).await.status,
+        200
+    );
+    let reply = node.send(&format!("DELETE {reservation}"), &[]).await;
+    assert_eq!(reply.status, 204);
+    assert_eq!(node.used("x/k?limit=100/hour").await, [40]);
+}
+
+#[tokio::test]
 async fn id_repeats_only_the_same_request_and_only_while_it_is_open() {
     let node = TestNode::start(POLICIES);
     let with_id = |tokens| {
