@@ -36,9 +36,6 @@ const ROUTES_DEBOUNCE_PER_CLIENT: Duration = Duration::from_micros(200);
 /// Maximum delay of a route update. Until it arrives, checks for moved slots must be forwarded.
 const MAX_ROUTES_DEBOUNCE: Duration = Duration::from_millis(500);
 
-/// The error when too many requests are queued for an owner.
-pub(super) const QUEUE_FULL: WireError = WireError::Overloaded { retry_ms: 20 };
-
 /// Timeouts and limits of the proxy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProxyOptions {

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | slot not served, `NotOwner`, `Unavailable`, not sent | no | retry |
 //! | connection lost, no response, `ResponseLost` | maybe | retry, except a refund or reset |
+//! | no quorum, unless it is the first attempt | no | retry |
 //! | any other response | | pass it on |
 //!
 //! A retry starts as soon as a slot moves, or else after a backoff. The loop gives up early only if
@@ -17,14 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::deferred::{BoxedTask, DeferredCheck, DeferredResults, Hop, with_margin};
-use super::forwarder::{ForwardRequest, Forwarder, QUEUE_FULL};
+use super::forwarder::{ForwardRequest, Forwarder};
 use super::local::{LocalExecutor, LocalLimiter};
 use super::request::{Checks, Command, Request, SideEffect};
 use crate::client::deadline_slack;
 use crate::client::peer::{BacklogPermit, ForwardError};
 use crate::engine::{CommitBarrier, CommitOutcome, GrantFilter, OnEvicted, clock};
 use crate::protocol::client::{RequestBody, ResponseBody};
-use crate::protocol::error::WireError;
+use crate::protocol::error::{Outage, WireError};
 use crate::routing::slot_map::SlotRoute;
 use crate::transport::Backoff;
 use crate::types::{MonoTime, NodeId, Slot};
@@ -59,6 +60,8 @@ struct Part {
     slot: Slot,
     /// An earlier attempt may have taken effect.
     in_doubt: bool,
+    /// An earlier attempt has failed.
+    is_retry: bool,
 }
 
 /// What an attempt did to one part.
@@ -187,6 +190,7 @@ impl RetryLoop {
             index,
             slot: self.local.limiter().slot_of(key),
             in_doubt: false,
+            is_retry: false,
         }
     }
 
@@ -220,8 +224,7 @@ impl RetryLoop {
             };
             let permit = permit.or_else(|| self.forwarder.admit_retry(owner, job.parts.len()));
             let Some(_permit) = permit else {
-                let rejected = job.all(|| Outcome::Final(Err(QUEUE_FULL)));
-                return self.conclude(&mut job, rejected).expect("all are final");
+                return self.give_up(&job).into();
             };
             let pause = job.backoff.next_delay().min(job.remaining());
             drop(tokio::time::timeout(pause, self.moved(&job.parts, destination)).await);
@@ -278,7 +281,13 @@ impl RetryLoop {
         let mut results = Vec::with_capacity(outcomes.len());
         let (mut retry, mut failed) = (Vec::new(), Vec::new());
         for (position, (part, outcome)) in job.parts.iter_mut().zip(outcomes).enumerate() {
+            let is_retry = std::mem::replace(&mut part.is_retry, true);
             match outcome {
+                // A slot that has just failed over may need a moment to regain its quorum.
+                Outcome::Final(Err(WireError::CountsUnavailable {
+                    cause: Outage::NoQuorum,
+                    ..
+                })) if is_retry => retry.push(position),
                 // After an attempt that may have taken effect, no error may claim that none did.
                 // That includes a settlement that finds its reservation closed.
                 Outcome::Final(Err(
@@ -355,7 +364,7 @@ impl RetryLoop {
         let results = match response {
             Ok(ResponseBody::Failed(error)) => parts.iter().map(|_| Err(error.clone())).collect(),
             Ok(body) => R::decode_response(body),
-            Err(ForwardError::Overloaded) => return job.all(|| Outcome::Final(Err(QUEUE_FULL))),
+            Err(ForwardError::Overloaded) => return job.all(|| Outcome::Hopeless),
             Err(ForwardError::InDoubt) => return job.all(|| Outcome::InDoubt),
             Err(ForwardError::NotSent { down_for: None }) => {
                 return job.all(|| Outcome::NotExecuted);
@@ -411,7 +420,10 @@ impl RetryLoop {
             None => Ok(CommitOutcome::Durable),
         };
         let filter = GrantFilter::new(&commit, limiter);
-        let release = |pending| Outcome::Final(R::release(pending, filter));
+        let release = |pending| match R::release(pending, filter) {
+            Err(WireError::ResponseLost) => Outcome::InDoubt,
+            result => Outcome::Final(result),
+        };
         let executed = executed.into_iter();
         executed
             .map(|pending| pending.map_or(Outcome::NotExecuted, release))

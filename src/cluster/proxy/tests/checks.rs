@@ -172,7 +172,7 @@ async fn a_forwarded_check_is_never_forwarded_again() {
 }
 
 #[tokio::test]
-async fn a_full_queue_immediately_rejects_only_that_owners_keys() {
+async fn a_full_queue_is_an_outage_of_only_that_owners_keys() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let one = cluster.node(1);
     one.connect("20:first").await;
@@ -190,7 +190,7 @@ async fn a_full_queue_immediately_rejects_only_that_owners_keys() {
     let (results, ()) = tokio::join!(all, release);
     let rejected = results
         .iter()
-        .filter(|answer| is_overloaded(answer))
+        .filter(|answer| **answer == UNAVAILABLE)
         .count();
     assert_eq!(rejected, 1024);
     assert_eq!(cluster.node(2).limiter.total_counted(), 8 * 1024);

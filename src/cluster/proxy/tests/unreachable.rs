@@ -1,9 +1,12 @@
 //! Owners that are unreachable, slow, or drop their connections.
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use futures_util::FutureExt;
 
 use super::commands::{refund, reserve};
 use super::*;
 use crate::protocol::client::{PolicyKey, Request, RequestBody, Response, ResponseBody};
+use crate::protocol::error::Outage;
 
 /// A node that closes its first connection on the first request and then behaves. It records the
 /// kind of each request.
@@ -169,6 +172,26 @@ async fn errors_after_a_lost_attempt_say_that_it_may_have_been_counted() {
     // Without a lost attempt, the owner's error is passed through.
     let results = one.decide(&["50:a"], LONG, Hop::Client).await;
     assert!(is_overloaded(&results[0]), "{results:?}");
+}
+
+#[tokio::test]
+async fn only_a_request_that_has_failed_over_waits_for_a_quorum() {
+    const NO_QUORUM: WireError = WireError::CountsUnavailable {
+        cause: Outage::NoQuorum,
+        retry_ms: 1000,
+    };
+    static REQUESTS: AtomicUsize = AtomicUsize::new(0);
+    // The response to the first request is lost.
+    let (cluster, _flaky) =
+        with_flaky_owner(|body| match REQUESTS.fetch_add(1, Ordering::Relaxed) {
+            3 => answer(body),
+            _ => ("check", ResponseBody::Failed(NO_QUORUM)),
+        });
+    let one = cluster.node(1);
+    let results = one.decide(&["50:a"], LONG, Hop::Client).await;
+    assert_eq!(results, [granted("50:a", WireSource::Proxied)]);
+    let results = one.decide(&["50:a"], LONG, Hop::Client).await;
+    assert_eq!(results, [Err(NO_QUORUM)]);
 }
 
 #[tokio::test]
