@@ -43,6 +43,10 @@ const MIN_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// out and leave permits in doubt.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(5);
 
+/// The most times that the groups of one call are tried. Without a bound, groups that keep
+/// displacing each other would take quadratic work.
+const MAX_ROUNDS: usize = 6;
+
 /// Decides independent groups, each all or nothing, and returns one outcome for each.
 ///
 /// If the future is dropped, the call finishes in the background.
@@ -136,7 +140,7 @@ impl<E: BackendError> GroupCall<E> {
 
     async fn run(&self, mut pending: Vec<&mut Group<E>>) {
         let mut waiting = Vec::new();
-        while !pending.is_empty() {
+        for _ in 0..MAX_ROUNDS {
             self.attempt(&mut pending).await;
             let attempted = pending.len();
             let refunded: HashSet<_> = (pending.iter().flat_map(|group| &group.parts))
@@ -150,7 +154,7 @@ impl<E: BackendError> GroupCall<E> {
             } else {
                 pending.append(&mut waiting);
             }
-            if self.remaining() < MIN_RETRY_TIME {
+            if pending.is_empty() || self.remaining() < MIN_RETRY_TIME {
                 break;
             }
         }

@@ -324,6 +324,18 @@ async fn groups_that_displace_each_other_are_decided_one_at_a_time() {
 }
 
 #[tokio::test]
+async fn groups_that_keep_displacing_each_other_take_linear_work() {
+    let owners = Owners::with_usage(&[]);
+    // The fake counts by key alone, so each group is denied by its own second check. The first
+    // group holds `shared` meanwhile, and displaces all others.
+    let groups = vec![group(&[("1", "shared", 1), ("2", "own", 2), ("3", "own", 2)]); 200];
+    let results = owners.batch(&groups).await;
+    assert!(results.into_iter().all(|result| !result.unwrap().allowed));
+    let checks: usize = owners.state.lock().batches.iter().sum();
+    assert!(checks <= 6 * 3 * groups.len(), "{checks} checks");
+}
+
+#[tokio::test]
 async fn duplicates_are_counted_together() {
     let owners = Owners::with_usage(&[]);
     let checks = [("10", "a", 2), ("10", "b", 1), ("10", "a", 5)];
