@@ -43,10 +43,10 @@ pub(super) const TEXT_FORMATS: &[(&str, &str)] = &[
 pub(super) const PLACEHOLDERS: &[(&str, &str)] = &[
     // What syslog, a container runtime or a virtual host adds. It has no quotes, so a format cannot
     // match within the text that a client sent.
-    ("PREFIX", r#"(?:[^"]*?[\s|])??"#),
+    ("PREFIX", r#"(?:[^"]*?(?:[\s|]|\x1b\[0m))??"#),
     (
         "COMBINED",
-        r#"(?<user>[^\["]+) \x20 \[(?<time>TIME)\] (?:\x20 REQUEST)?"#,
+        r#"(?<user>-|[^-\["][^\["]*) \x20 \[(?<time>TIME)\] (?:\x20 REQUEST)?"#,
     ),
     (
         "REQUEST",
