@@ -324,16 +324,16 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
         },
     ];
     for (index, send) in requests.into_iter().enumerate() {
-        let (table, long) = (new_node().table, limits("3/hour"));
-        let (outcome, _) = table.reserve(ms(0), &inline(&table, &long, 3), request(1, None));
+        let (mut node, long) = (new_node(), limits("3/hour"));
+        let table = &node.table;
+        let (outcome, _) = table.reserve(ms(0), &inline(table, &long, 3), request(1, None));
         assert!(is_granted(outcome));
-        send(&table, &limits("5/100ms"));
-        table.take_commit(ms(1), &mut Vec::new());
-        table.sweep(ms(60_000));
-        let later = table.check(ms(60_000), &inline(&table, &long, 1));
-        assert!(
-            matches!(later, CheckOutcome::Decided { .. }) && !is_granted(later),
-            "request {index}"
-        );
+        send(table, &limits("5/100ms"));
+        node.now = ms(1);
+        node.commit();
+        node.checkpoint();
+        assert_eq!(node.table.sweep(ms(60_000)), 0, "request {index}");
+        let usage = node.table.usage(ms(60_000), &inline(&node.table, &long, 0));
+        assert_eq!(usage.unwrap()[0].used, 3, "request {index}");
     }
 }
