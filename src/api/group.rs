@@ -141,6 +141,9 @@ impl<E: BackendError> GroupCall<E> {
     async fn run(&self, mut pending: Vec<&mut Group<E>>) {
         let mut waiting = Vec::new();
         for _ in 0..MAX_ROUNDS {
+            if pending.is_empty() {
+                break;
+            }
             self.attempt(&mut pending).await;
             let attempted = pending.len();
             let refunded: HashSet<_> = (pending.iter().flat_map(|group| &group.parts))
@@ -154,7 +157,7 @@ impl<E: BackendError> GroupCall<E> {
             } else {
                 pending.append(&mut waiting);
             }
-            if pending.is_empty() || self.remaining() < MIN_RETRY_TIME {
+            if self.remaining() < MIN_RETRY_TIME {
                 break;
             }
         }

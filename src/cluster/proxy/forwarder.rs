@@ -384,8 +384,13 @@ impl Forwarder {
         timeout: Duration,
     ) -> impl Future<Output = Result<ReplicaRoutes, WireError>> + Send + use<> {
         let this = Arc::clone(self);
+        let watcher = Arc::clone(&self.route_watchers);
         async move {
-            let _watcher = Arc::clone(&this.route_watchers);
+            #[expect(
+                clippy::no_effect_underscore_binding,
+                reason = "held until the poll ends"
+            )]
+            let _watcher = watcher;
             let mut changes = this.subscribe();
             let mut timeout = pin!(tokio::time::sleep(with_margin(timeout)));
             loop {
