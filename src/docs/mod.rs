@@ -62,4 +62,6 @@ pages! {
     grpc: "reference/grpc.md",
     http_api: "reference/http-api.md",
     http_errors: "reference/http-errors.md",
+    quic: "reference/quic.md",
+    quic_messages: "reference/quic-messages.md",
 }
