@@ -1,0 +1,190 @@
+"""A QUIC client that routes checks to their owners, following src/docs/reference/quic.md.
+
+It exists to test that page, and so does not retry, reconnect or keep idle connections alive.
+"""
+
+import asyncio
+import contextlib
+import io
+import ipaddress
+import itertools
+import re
+
+from aioquic.asyncio import connect
+from aioquic.quic.configuration import QuicConfiguration
+from cryptography.x509 import NameOID
+
+CHECK, REPLICA_ROUTES = 0, 7
+FAILED = 4
+NO_INDEX = 65535
+SOURCES = ["Owner", "Proxied", "Cached", "Degraded", "Unlimited", "Blocked"]
+IPV4_IN_IPV6 = [ipaddress.ip_network(n) for n in ("::ffff:0:0/96", "64:ff9b::/96")]
+GROUPED = [ipaddress.ip_network(n) for n in ("2000::/3", "fc00::/7", "fe80::/10")]
+IPV6_KEY = re.compile(r"(\[)?([\da-fA-F:.]+)(?:%[\w.-]*)?(?(1)\])(/\d+)?", re.ASCII)
+
+
+class NodeError(Exception):
+    """An `Error` from a node. The arguments are its number and its encoded fields."""
+
+
+def varint(n):
+    return bytes([n]) if n < 0x80 else bytes([n & 0x7F | 0x80]) + varint(n >> 7)
+
+
+def string(text):
+    return varint(len(text.encode())) + text.encode()
+
+
+def frame(body):
+    return len(body).to_bytes(4, "little") + body
+
+
+class Reader(io.BytesIO):
+    def varint(self):
+        [byte] = self.read(1)
+        return byte if byte < 0x80 else byte & 0x7F | self.varint() << 7
+
+    def string(self):
+        return self.read(self.varint()).decode()
+
+    def list(self, read_item):
+        return [read_item() for _ in range(self.varint())]
+
+    def raise_if(self, failed):
+        if failed:
+            raise NodeError(self.varint(), self.read())
+
+
+def siphash13(secret, data):
+    """SipHash-1-3 with 128-bit output, as a little-endian integer."""
+    mask = 2**64 - 1
+    k0, k1 = (int.from_bytes(half, "little") for half in (secret[:8], secret[8:]))
+    v = [k0 ^ 0x736F6D6570736575, k1 ^ 0x646F72616E646F6D ^ 0xEE]
+    v += [k0 ^ 0x6C7967656E657261, k1 ^ 0x7465646279746573]
+
+    def rounds(count):
+        steps = [(0, 1, 13, 32), (2, 3, 16, 0), (0, 3, 21, 0), (2, 1, 17, 32)]
+        for a, b, b_bits, a_bits in steps * count:
+            v[a] = (v[a] + v[b]) & mask
+            v[b] = (v[b] << b_bits | v[b] >> 64 - b_bits) & mask ^ v[a]
+            v[a] = (v[a] << a_bits | v[a] >> 64 - a_bits) & mask
+        return v[0] ^ v[1] ^ v[2] ^ v[3]
+
+    padded = data + bytes(7 - len(data) % 8) + bytes([len(data) % 256])
+    for start in range(0, len(padded), 8):
+        word = int.from_bytes(padded[start : start + 8], "little")
+        v[3] ^= word
+        rounds(1)
+        v[0] ^= word
+    v[2] ^= 0xEE
+    low = rounds(3)
+    v[1] ^= 0xDD
+    return rounds(3) << 64 | low
+
+
+def group(key, ipv6_prefix):
+    match = IPV6_KEY.fullmatch(key)
+    try:
+        network = ipaddress.IPv6Network(match[2] + (match[3] or "") if match else "", strict=False)
+    except ValueError:
+        return key
+    if any(map(network.subnet_of, IPV4_IN_IPV6)):
+        address = network.network_address.packed[12:]
+        network = ipaddress.IPv4Network((address, network.prefixlen - 96))
+    elif any(map(network.subnet_of, GROUPED)):
+        network = network.supernet(new_prefix=min(network.prefixlen, ipv6_prefix))
+    else:
+        return key
+    return str(network.network_address if network.num_addresses == 1 else network)
+
+
+class Connection:
+    """One stream to one node, with one request in flight at a time."""
+
+    def __init__(self, reader, writer):
+        self.reader, self.writer = reader, writer
+        self.ids, self.lock = itertools.count(), asyncio.Lock()
+
+    async def exchange(self, body):
+        async with self.lock, asyncio.timeout(60):
+            self.writer.write(frame(body))
+            length = int.from_bytes(await self.reader.readexactly(4), "little")
+            return Reader(await self.reader.readexactly(length))
+
+    async def hello(self, oldest, newest):
+        reply = await self.exchange(varint(oldest) + varint(newest) + string("test-client"))
+        reply.raise_if(reply.varint() == 1)
+        self.version, self.node, self.cluster, self.slot_count = (reply.varint() for _ in range(4))
+        self.key_secret = reply.read(16)
+
+    async def request(self, body, deadline_ms=20_000):
+        request_id = next(self.ids)
+        reply = await self.exchange(varint(request_id) + varint(deadline_ms) + body)
+        assert reply.varint() == request_id
+        reply.raise_if(reply.varint() == FAILED)
+        return reply
+
+    async def check(self, policy, key, cost=1):
+        check = varint(0) + string(policy) + string(key) + varint(cost)
+        reply = await self.request(varint(CHECK) + varint(1) + check)
+        assert reply.varint() == 1
+        reply.raise_if(reply.varint() == 1)
+        fields = "allowed shadow_denied limit window_ms remaining reset_after_ms retry_after_ms"
+        decision = {field: reply.varint() for field in fields.split()}
+        return decision | {"source": SOURCES[reply.varint()]}
+
+
+class Client(contextlib.AsyncExitStack):
+    """Call `poll_routes` before the first check. Leaving the context closes all connections."""
+
+    def __init__(self, seed, certs):
+        super().__init__()
+        self.seed, self.certs, self.tag = seed, certs, 0
+        self.connections, self.lock = {}, asyncio.Lock()
+
+    async def dial(self, address, versions=(1, 1)):
+        host, port = address.rsplit(":", 1)
+        config = QuicConfiguration(alpn_protocols=["drl-client/1"], server_name=host.strip("[]"))
+        config.load_verify_locations(f"{self.certs}/ca.pem")
+        config.load_cert_chain(f"{self.certs}/client.pem", f"{self.certs}/client.key")
+        connecting = connect(config.server_name, int(port), configuration=config)
+        quic = await self.enter_async_context(connecting)
+        # aioquic has no public accessor for the certificate that it verified.
+        subject = quic._quic.tls._peer_certificate.subject
+        units = subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+        if [unit.value for unit in units] != ["node"]:
+            raise ConnectionError(f"the certificate of {address} does not have the role node")
+        connection = Connection(*await quic.create_stream())
+        self.callback(connection.writer.close)
+        await connection.hello(*versions)
+        return connection
+
+    async def connection(self, address):
+        async with self.lock:
+            if address not in self.connections:
+                connection = await self.dial(address)
+                if connection.cluster != self.connections.get(self.seed, connection).cluster:
+                    raise ConnectionError(f"{address} belongs to another cluster")
+                self.connections[address] = connection
+            return self.connections[address]
+
+    async def poll_routes(self, deadline_ms=20_000):
+        """Waits until the routes change or the deadline is near. Returns whether they changed."""
+        seed, known = await self.connection(self.seed), self.tag
+        reply = await seed.request(varint(REPLICA_ROUTES) + varint(known), deadline_ms)
+        self.tag, _policies, [self.ipv6_prefix] = reply.varint(), reply.varint(), reply.read(1)
+        nodes = reply.list(lambda: (reply.varint(), reply.string()))
+        sets = reply.list(lambda: [reply.varint() for _ in range(3)])
+        runs = reply.list(lambda: (reply.varint(), reply.varint()))
+        owners = [self.seed if owner == NO_INDEX else nodes[owner][1] for owner, _, _ in sets]
+        self.owners = [owners[index] for length, index in runs for _ in range(length)]
+        assert len(self.owners) == seed.slot_count
+        return self.tag != known
+
+    def slot(self, key):
+        secret = self.connections[self.seed].key_secret
+        return siphash13(secret, group(key, self.ipv6_prefix).encode()) >> 116
+
+    async def check(self, policy, key, cost=1):
+        owner = await self.connection(self.owners[self.slot(key)])
+        return await owner.check(policy, key, cost)

@@ -1,0 +1,101 @@
+"""Reads the types, examples and test vectors out of the manual's QUIC pages."""
+
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+from client import Reader, frame
+
+SRC = Path(__file__).resolve().parents[3] / "src"
+TEXT = "".join((SRC / f"docs/reference/{p}.md").read_text() for p in ("quic", "quic-messages"))
+
+
+def table(heading):
+    """The rows of the first table after a heading, as dictionaries by column."""
+    lines = re.search(r"(^\|.*\n)+", TEXT.split(f"# {heading}\n")[1], re.MULTILINE)[0].splitlines()
+    header, _, *rows = ([c.strip(" `") for c in line.split("|")[1:-1]] for line in lines)
+    return [dict(zip(header, row, strict=True)) for row in rows]
+
+
+def read_type(name):
+    """A record as [(field, type)], or an enum as {number: (variant, [(field, type)])}."""
+    rows = table(f"`{name}`")
+    if "field" in rows[0]:
+        return [(row["field"], row["type"]) for row in rows]
+    return {
+        int(row["number"]): (row["name"], re.findall(r"(\w+): ([^`]+)", row.get("fields", "")))
+        for row in rows
+    }
+
+
+TYPES = {name: read_type(name) for name in re.findall(r"^### `(\w+)`$", TEXT, re.MULTILINE)}
+HELLO_RESPONSE = re.search(r"`HelloResponse`, is a `(.*?)`", TEXT)[1]
+
+
+def split(text):
+    """Splits at the commas that are outside of all brackets."""
+    parts, depth = [""], 0
+    for char in text:
+        depth += (char in "([{<") - (char in ")]}>")
+        if char == "," and depth == 0:
+            parts.append("")
+        else:
+            parts[-1] += char
+    return [part.strip() for part in parts if part.strip()]
+
+
+def decode(kind, reader):
+    """Decodes a value by the manual's tables, into the notation of its examples without spaces."""
+
+    def each(kinds):
+        return ",".join(decode(kind, reader) for kind in kinds)
+
+    name, _, arguments = kind.partition("(")
+    match [name, *split(arguments[:-1])]:
+        case ["u8"]:
+            return str(reader.read(1)[0])
+        case ["u16" | "u32" | "u64" | "u128"]:
+            return str(reader.varint())
+        case ["bool"]:
+            return ["false", "true"][reader.varint()]
+        case ["string"]:
+            return f'"{reader.string()}"'
+        case ["list", item]:
+            return f"[{each([item] * reader.varint())}]"
+        case ["array", item, count]:
+            return f"[{each([item] * int(count))}]"
+        case ["pair", *items]:
+            return f"({each(items)})"
+        case ["option", item]:
+            return decode(item, reader) if reader.varint() else "None"
+        case ["result", ok, error]:
+            return f"Err({each([error])})" if reader.varint() else f"Ok({each([ok])})"
+        case ["HelloResponse"]:
+            return decode(HELLO_RESPONSE, reader)
+    definition = TYPES[name]
+    variant, fields = ("", definition) if type(definition) is list else definition[reader.varint()]
+    return f"{variant}({each(kind for _, kind in fields)})" if fields else variant
+
+
+def decode_all(kind, body):
+    reader = Reader(body)
+    value = decode(kind, reader)
+    assert not reader.read(), f"bytes are left over after {value}"
+    return value
+
+
+class Example(NamedTuple):
+    kind: str
+    value: str
+    frame: bytes
+
+
+def read_examples():
+    for block in re.findall(r"^```text\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL):
+        for example in re.split(r"\n(?=\S)", re.sub("#.*", "", block)):
+            kind, value, digits = re.fullmatch(r"(\w+) (.*) =(.*)", example, re.DOTALL).groups()
+            data = bytes.fromhex(digits)
+            yield Example(kind, "".join(value.split()), frame(data) if kind == "Error" else data)
+
+
+EXAMPLES = list(read_examples())

@@ -1,0 +1,123 @@
+"""The client that follows the manual works against three real nodes."""
+
+import asyncio
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from client import Client, NodeError, varint
+from manual import EXAMPLES, SRC, decode_all, table
+
+BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", SRC.parent / "target/debug"))
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(scope="module")
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    command = [sys.executable, Path(__file__).parents[1] / "cluster.py"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        yield json.loads(process.stdout.readline())
+
+
+@pytest.fixture
+async def client(cluster):
+    async with Client(cluster["quic"][0], cluster["certs"]) as client:
+        await client.poll_routes()
+        yield client
+
+
+async def with_stable_routes(client, run):
+    """Returns `run(attempt)` of an attempt during which no slot moved, as they do after a start."""
+    async with asyncio.timeout(120):
+        for attempt in range(100):
+            while await client.poll_routes(1000) or len(set(client.owners)) < 3:
+                pass
+            result = await run(attempt)
+            if not await client.poll_routes(1000):
+                return result
+    pytest.fail("the routes did not become stable")
+
+
+async def test_checks_go_to_their_owners_and_exactly_the_limit_passes(client, cluster):
+    async def run(attempt):
+        # Each list holds eight spellings of one key. The lengths cover every padding of the hash.
+        keys = [[f"ü{attempt}-{'x' * n}"] * 8 for n in range(40)]
+        keys += [[f"2001:DB8:{attempt}:{n}::{host}" for host in range(8)] for n in range(20)]
+        keys += [[f"10.0.{attempt}.{n}", f"::ffff:10.0.{attempt}.{n}"] * 4 for n in range(20)]
+        assert {client.owners[client.slot(same[0])] for same in keys} == set(cluster["quic"])
+        checks = (asyncio.gather(*(client.check("five", key) for key in same)) for same in keys)
+        return await asyncio.gather(*checks)
+
+    for decisions in await with_stable_routes(client, run):
+        assert {decision["source"] for decision in decisions} == {"Owner"}
+        assert sorted(d["remaining"] for d in decisions if d["allowed"]) == [0, 1, 2, 3, 4]
+        assert all(d["retry_after_ms"] > 0 for d in decisions if not d["allowed"])
+
+
+async def test_other_nodes_forward_a_check_to_the_owner(client, cluster):
+    async def run(attempt):
+        key = f"forwarded-{attempt}"
+        owner = client.owners[client.slot(key)]
+        addresses = sorted(cluster["quic"], key=lambda address: address == owner)
+        return [await (await client.connection(a)).check("five", key) for a in addresses]
+
+    decisions = [(d["source"], d["remaining"]) for d in await with_stable_routes(client, run)]
+    assert decisions == [("Proxied", 4), ("Proxied", 3), ("Owner", 2)]
+
+
+async def test_nodes_group_and_hash_the_keys_in_the_manual_as_it_says(client, cluster):
+    vectors = [(row["key"], row["grouped"]) for row in table("IPv6 keys")]
+    for key, grouped in vectors + [(row["key"], row["key"]) for row in table("Routing")]:
+        command = [BIN_DIR / "ratelimitctl", "inspect", "api", key, "-o", "json"]
+        command += ["--endpoint", client.seed, "--certs", cluster["certs"]]
+        inspected = json.loads(await asyncio.to_thread(subprocess.check_output, command))
+        assert (inspected["key"], inspected["slot"]) == (grouped, client.slot(key))
+
+
+async def test_each_example_request_gets_the_documented_response(client):
+    connection = await client.connection(client.seed)
+    responses = {row["name"]: row["response"] for row in table("`RequestBody`")}
+    requests = {re.search(r"[A-Z]\w+", e.value)[0]: e for e in EXAMPLES if e.kind == "Request"}
+
+    async def send(name):
+        # The examples' deadline and time to live are too short for a busy machine.
+        body = (
+            requests[name].frame[4:].replace(varint(200) + varint(50), varint(200) + varint(9999))
+        )
+        reply = await connection.exchange(body.replace(varint(500), varint(60_000)))
+        return decode_all("Response", reply.read())
+
+    assert await send("Check") == '(200,Failed(RoleRefused("admin")))'
+    assert await send("Settle") == "(200,Failed(UnknownReservation))"
+    for name in [
+        *("Peek", "Usage", "ReplicaRoutes", "Refund", "Reset"),
+        *("Reserve", "Renew", "Settle", "Reserve", "Cancel", "Reserve", "Rollback"),
+    ]:
+        assert re.match(rf"\(200,{responses[name]}\b", await send(name)), name
+
+
+async def test_a_stream_survives_malformed_and_expired_requests(client):
+    connection = await client.connection(client.seed)
+    for body, expected in [("07 64 7f", "(7,Failed(Malformed("), ("08 00 00 00", "(8,Failed(Dead")]:
+        reply = await connection.exchange(bytes.fromhex(body))
+        assert decode_all("Response", reply.read()).startswith(expected)
+    assert (await connection.check("api", "survivor"))["allowed"]
+
+
+async def test_the_newest_common_version_is_chosen(client):
+    assert (await client.dial(client.seed, versions=(1, 300))).version == 1
+    with pytest.raises(NodeError) as raised:
+        await client.dial(client.seed, versions=(2, 300))
+    number, fields = raised.value.args
+    assert decode_all("Error", varint(number) + fields) == "VersionMismatch(1,1)"

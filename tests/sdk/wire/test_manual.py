@@ -1,0 +1,102 @@
+"""The manual's QUIC pages agree with the Rust source."""
+
+import re
+
+import pytest
+
+from client import frame, group, siphash13
+from manual import EXAMPLES, HELLO_RESPONSE, SRC, TYPES, decode_all, split, table
+
+# Rust has no vector for this whole frame, so test_cluster.py sends it to a node.
+WITHOUT_RUST_VECTOR = "(200,20000,ReplicaRoutes(300))"
+
+
+def rust(*paths):
+    """Rust source without comments, attributes, lifetimes, visibility and the prefix `Wire`."""
+    text = "".join((SRC / path).read_text() for path in paths)
+    return re.sub(r"//.*|#\[.*?\)\]|<'a>|&'a |pub(\(crate\))? |\bWire", "", text)
+
+
+def manual_type(rust_type):
+    """Translates a Rust type into the manual's notation."""
+    replicas = re.search(r"MAX_ADVERTISED_REPLICAS: usize = (\d+)", rust("types/slot.rs"))[1]
+    for pattern, replacement in {
+        r"\(": "pair(",
+        r"Box<(.*)>": r"\1",
+        r"\[(\w+); (\w+)\]": r"array(\1, \2)",
+        "MAX_ADVERTISED_REPLICAS": replicas,
+        "Vec<": "list(",
+        "Option<": "option(",
+        "Result<": "result(",
+        ">": ")",
+        r"\b(String|str)\b": "string",
+        "Ipv6Prefix": "u8",
+    }.items():
+        rust_type = re.sub(pattern, replacement, rust_type)
+    return rust_type
+
+
+def rust_fields(text):
+    fields = (field.rpartition(": ") for field in split(text))
+    return [(name, manual_type(kind)) for name, _, kind in fields]
+
+
+SOURCE = rust(
+    *(f"protocol/{name}.rs" for name in ("client", "error", "hello", "routes")),
+    "transport/close.rs",
+)
+RUST_TYPES = {
+    name: (keyword, body)
+    for keyword, name, body in re.findall(r"^(struct|enum) (\w+) \{(.*?)^\}", SOURCE, re.M | re.S)
+}
+
+
+def test_the_manual_has_every_type():
+    assert TYPES.keys() == RUST_TYPES.keys()
+    assert manual_type(re.search("type HelloResponse = (.*);", SOURCE)[1]) == HELLO_RESPONSE
+
+
+@pytest.mark.parametrize("name", RUST_TYPES)
+def test_variants_and_fields_have_the_numbers_order_and_types_of_the_source(name):
+    keyword, body = RUST_TYPES[name]
+    if keyword == "struct":
+        assert TYPES[name] == rust_fields(body)
+        return
+    assert list(TYPES[name]) == list(range(len(split(body))))
+    for position, text in enumerate(split(body)):
+        pattern = r"(\w+)(?: = (\d+)| ?[({](.*)[)}])?"
+        variant, number, fields = re.fullmatch(pattern, text, re.S).groups("")
+        documented = TYPES[name][int(number or position)]
+        # The manual names the field of a tuple variant, which Rust does not.
+        fields = [(field or documented[1][0][0], kind) for field, kind in rust_fields(fields)]
+        assert documented == (variant, fields)
+
+
+@pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.value[:40])
+def test_an_example_is_a_golden_vector_and_decodes_to_its_stated_value(example):
+    body = example.frame[4:]
+    assert frame(body) == example.frame
+    assert decode_all(example.kind, body) == example.value
+    if example.value != WITHOUT_RUST_VECTOR:
+        assert f'"{example.frame.hex()}"' in rust("protocol/tests/golden.rs", "protocol/routes.rs")
+
+
+@pytest.mark.parametrize(
+    ("kind", "enum"), [("Request", "RequestBody"), ("Response", "ResponseBody"), ("Error", "Error")]
+)
+def test_every_request_response_and_error_has_an_example(kind, enum):
+    shown = {re.search(r"[A-Z]\w+", e.value)[0] for e in EXAMPLES if e.kind == kind}
+    assert shown == {variant for variant, _ in TYPES[enum].values()}
+
+
+def test_the_hash_vectors_are_right_and_include_one_from_the_source():
+    rows = table("Routing")
+    for row in rows:
+        digest = siphash13(bytes(range(16)), row["key"].encode())
+        assert (row["hash, as an integer"], row["slot"]) == (f"{digest:032x}", str(digest >> 116))
+    assert f"KeyHash({rows[0]['hash, as an integer']})" in rust("routing/key_hash.rs")
+
+
+def test_the_client_groups_addresses_as_in_the_table():
+    for row in table("IPv6 keys"):
+        assert group(row["key"], 64) == row["grouped"]
