@@ -1,0 +1,81 @@
+package ratelimit
+
+import (
+	"slices"
+	"time"
+)
+
+// A Check asks for permits from one key of one policy. Create it with [NewCheck].
+type Check struct {
+	policy, key string
+	cost        uint64
+	limits      []string
+}
+
+// A CheckOption changes a [Check].
+type CheckOption func(*Check)
+
+// Cost sets the number of permits, which is 1 by default. A cost of 0 counts nothing.
+func Cost(cost uint64) CheckOption { return func(c *Check) { c.cost = cost } }
+
+// Limits sets inline limits such as "100/min". The cluster must have allow_request_limits.
+func Limits(limits ...string) CheckOption { return func(c *Check) { c.limits = limits } }
+
+// NewCheck returns a check of key, which must be 1 to 256 bytes of UTF-8.
+func NewCheck(policy, key string, options ...CheckOption) Check {
+	check := Check{policy: policy, key: key, cost: 1}
+	for _, option := range options {
+		option(&check)
+	}
+	return check
+}
+
+// A Source says who made a decision.
+type Source string
+
+const (
+	SourceOwner     Source = "owner"     // the node that owns the key
+	SourceProxied   Source = "proxied"   // the owner, reached through another node
+	SourceCached    Source = "cached"    // this client's cache of denials
+	SourceDegraded  Source = "degraded"  // a fallback, because the counts were unavailable
+	SourceUnlimited Source = "unlimited" // the policy, which exempts the key
+	SourceBlocked   Source = "blocked"   // the policy, which blocks the key
+)
+
+// A Decision answers one check. If the policy has several limits, it describes the one that decided.
+type Decision struct {
+	Policy       string
+	Allowed      bool
+	Limit        uint64 // permits per Window
+	Window       time.Duration
+	Remaining    uint64
+	ResetAfter   time.Duration // until the window is empty
+	RetryAfter   time.Duration // until a denied check can succeed
+	Source       Source
+	ShadowDenied bool // allowed only because the policy is in shadow mode
+
+	limits []namedLimit // all of the policy's limits, if it has several
+}
+
+// A Result answers checks that were counted all or not at all.
+type Result struct {
+	Allowed    bool
+	RetryAfter time.Duration // until all of the checks can succeed
+	Decisions  []Decision    // in the order of the checks
+}
+
+// DeniedByOutage reports whether the denial is that of the [Deny] fallback, and not of a limit.
+func (r Result) DeniedByOutage() bool {
+	return slices.ContainsFunc(r.Decisions, func(d Decision) bool {
+		return !d.Allowed && d.Source == SourceDegraded
+	})
+}
+
+// Usage is how much of one limit a key has used.
+type Usage struct {
+	Limit      uint64 // permits per Window
+	Window     time.Duration
+	Used       uint64
+	Remaining  uint64
+	ResetAfter time.Duration // until the window is empty
+}

@@ -1,0 +1,223 @@
+package ratelimit_test
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"distributed-rate-limiter/ratelimit"
+	"distributed-rate-limiter/ratelimit/internal/testcluster"
+)
+
+func TestConcurrentChecksAreBatchedAndEachGetsItsOwnAnswer(t *testing.T) {
+	relay := newRelay(t)
+	client, key := newClient(t, relay.endpoints), newKey()
+	var allowed atomic.Int64
+	var wg sync.WaitGroup
+	for i := range uint64(1000) { // with three calls each, more than fit in a batch
+		wg.Go(func() {
+			d, err := client.Check(t.Context(), "tokens", fmt.Sprint(key, i), ratelimit.Cost(i))
+			if err != nil || d.Remaining != 1000-i {
+				t.Errorf("cost %d: got %+v, %v", i, d, err)
+			}
+		})
+		wg.Go(func() {
+			if d, err := client.Check(t.Context(), "five", key); err != nil {
+				t.Error(err)
+			} else if d.Allowed {
+				allowed.Add(1)
+			}
+		})
+		wg.Go(func() {
+			if _, err := client.Check(t.Context(), "missing", key); !strings.Contains(fmt.Sprint(err), "unknown-policy") {
+				t.Errorf("got error %v, want unknown-policy", err)
+			}
+		})
+	}
+	wg.Wait()
+	equal(t, "allowed", allowed.Load(), 5)
+	if requests := relay.count("POST /v1/"); requests > 1500 {
+		t.Errorf("3000 concurrent calls took %d requests", requests)
+	}
+}
+
+func TestStalledRequestDoesNotBlockLaterCalls(t *testing.T) {
+	relay := newRelay(t)
+	client := newClient(t, relay.endpoints, ratelimit.WithTimeout(time.Hour))
+	relay.holdNext.Store(true)
+	go client.Check(t.Context(), "load", "stalled")
+	eventually(t, "the response is held", func() bool { return !relay.holdNext.Load() })
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	_, err := client.Check(ctx, "load", "later")
+	check(t, err)
+}
+
+func TestDenialCache(t *testing.T) {
+	deny := func(client *ratelimit.Client, key string) ratelimit.Decision {
+		d, err := client.Check(t.Context(), "three", key, ratelimit.Cost(2))
+		if d.Allowed {
+			d, err = client.Check(t.Context(), "three", key, ratelimit.Cost(2))
+		}
+		check(t, err)
+		equal(t, "allowed", d.Allowed, false)
+		return d
+	}
+	client, key := newClient(t, cluster.Endpoints, ratelimit.WithDenialCacheSize(2)), newKey()
+	eventually(t, "a denial is cached", func() bool { return deny(client, key).Source == ratelimit.SourceCached })
+
+	check(t, newAdmin(t, cluster.Endpoints).Reset(t.Context(), "three", key))
+	eventually(t, "another client's reset takes effect", func() bool {
+		d, _ := client.Check(t.Context(), "three", key, ratelimit.Cost(2))
+		return d.Allowed
+	})
+
+	disabled := newClient(t, cluster.Endpoints, ratelimit.WithDenialCacheSize(0))
+	for range 4 {
+		deny(client, newKey())
+		deny(disabled, key)
+		equal(t, "source", deny(client, "abuser").Source, ratelimit.SourceBlocked)
+	}
+	equal(t, "entries", client.CachedDenials(), 2)
+	equal(t, "entries when disabled", disabled.CachedDenials(), 0)
+}
+
+func TestWait(t *testing.T) {
+	relay := newRelay(t)
+	client, key := newClient(t, relay.endpoints, ratelimit.WithDenialCacheSize(0)), newKey()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	for range 2 {
+		d, err := client.Wait(ctx, "one-per-second", key)
+		check(t, err)
+		equal(t, "allowed", d.Allowed, true)
+	}
+	if requests := relay.count("POST"); requests > 5 {
+		t.Errorf("waiting took %d requests", requests)
+	}
+
+	for _, want := range []bool{true, false} {
+		d, err := client.Wait(ctx, "three", key, ratelimit.Cost(3))
+		check(t, err)
+		equal(t, "allowed before the deadline", d.Allowed, want)
+	}
+
+	d, err := client.Wait(t.Context(), "three", "abuser")
+	check(t, err)
+	equal(t, "source", d.Source, ratelimit.SourceBlocked)
+
+	ctx, cancel = context.WithCancel(t.Context())
+	time.AfterFunc(100*time.Millisecond, cancel)
+	_, err = client.Wait(ctx, "three", key)
+	wantError(t, err, context.Canceled, "cancelled")
+}
+
+func TestInvalidRequestsNeverFallBack(t *testing.T) {
+	client := newClient(t, cluster.Endpoints, ratelimit.OnUnavailable(ratelimit.Allow))
+	for text, c := range map[string]ratelimit.Check{
+		"missing":          ratelimit.NewCheck("missing", "k"),
+		"at most 256":      ratelimit.NewCheck("api", strings.Repeat("k", 2<<20)),
+		"not UTF-8":        ratelimit.NewCheck("api", "\xff"),
+		"body-too-large":   ratelimit.NewCheck(strings.Repeat("p", 2<<20), "k"),
+		"cost-above-limit": ratelimit.NewCheck("api", "k", ratelimit.Cost(101)),
+	} {
+		_, err := client.CheckAll(t.Context(), c)
+		equal(t, "MayHaveCounted", wantError(t, err, ratelimit.ErrInvalidRequest, text).MayHaveCounted, false)
+	}
+}
+
+func TestNewRejectsBadEndpoints(t *testing.T) {
+	for _, endpoints := range [][]string{nil, {"localhost:7480"}, {"http://"}} {
+		if _, err := ratelimit.New(endpoints); err == nil {
+			t.Errorf("New(%q) succeeded", endpoints)
+		}
+	}
+}
+
+func TestTLSAndTokens(t *testing.T) {
+	t.Parallel()
+	secure := startCluster(t, "--nodes", "1", "--secure")
+	ca, err := os.ReadFile(filepath.Join(secure.Certs, "ca.pem"))
+	check(t, err)
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(ca)
+	try := func(config *tls.Config, token string) (ratelimit.Decision, error) {
+		client := newClient(t, secure.Endpoints,
+			ratelimit.WithTLS(config), ratelimit.WithToken(token), ratelimit.OnUnavailable(ratelimit.Allow))
+		return client.Check(t.Context(), "api", "k")
+	}
+
+	d, err := try(&tls.Config{RootCAs: roots}, secure.ClientToken+"\n")
+	check(t, err)
+	equal(t, "remaining", d.Remaining, 99)
+	_, err = try(&tls.Config{RootCAs: roots}, "wrong")
+	wantError(t, err, ratelimit.ErrUnauthorized, "token")
+	_, err = try(nil, secure.ClientToken)
+	wantError(t, err, ratelimit.ErrUnauthorized, "certificate")
+}
+
+func TestPolicies(t *testing.T) {
+	admin := newAdmin(t, cluster.Endpoints[:1])
+	toml, etag, err := admin.Policies(t.Context())
+	check(t, err)
+	_, err = admin.SetPolicies(t.Context(), "x=", etag)
+	wantError(t, err, ratelimit.ErrInvalidRequest, "line 1, column 3")
+
+	newETag, err := admin.SetPolicies(t.Context(), toml+"[policy.added]\nlimit = \"7/min\"\n", etag)
+	check(t, err)
+	eventually(t, "the policy has reached the key's owner", func() bool {
+		d, _ := admin.Check(t.Context(), "added", "k")
+		return d.Limit == 7
+	})
+
+	_, err = admin.SetPolicies(t.Context(), toml, etag)
+	wantError(t, err, ratelimit.ErrPoliciesChanged, "policies-changed")
+	_, etag, err = admin.Policies(t.Context())
+	check(t, err)
+	equal(t, "ETag", etag, newETag)
+}
+
+// The example is installed the way that this module's README says.
+func TestExampleInRootReadme(t *testing.T) {
+	t.Parallel()
+	readme, err := os.ReadFile(testcluster.RepoPath("README.md"))
+	check(t, err)
+	block := regexp.MustCompile("(?s)```go\n(import [^\n]*)\n(.*?)```").FindStringSubmatch(string(readme))
+	if block == nil {
+		t.Fatal("README.md has no Go example")
+	}
+	dir := t.TempDir()
+	program := fmt.Sprintf("package main\nimport (\"context\"; \"fmt\"; \"log\")\n%s\nfunc main() {\nctx := context.Background()\n%s}\n",
+		block[1], strings.ReplaceAll(block[2], "http://127.0.0.1:7480", cluster.Endpoints[0]))
+	check(t, os.WriteFile(filepath.Join(dir, "main.go"), []byte(program), 0o600))
+	run := func(name string, args ...string) string {
+		command := exec.Command(name, args...)
+		command.Dir = dir
+		output, err := command.CombinedOutput()
+		if err != nil {
+			t.Fatalf("%s: %v\n%s", command, err, output)
+		}
+		return string(output)
+	}
+	const module = "distributed-rate-limiter/ratelimit"
+	run("go", "mod", "init", "app")
+	run("go", "mod", "edit", "-require="+module+"@v0.0.0", "-replace="+module+"="+testcluster.RepoPath("src/sdk/go"))
+	run("go", "build")
+
+	equal(t, "output when allowed", run("./app"), "")
+	_, err = newClient(t, cluster.Endpoints).Check(t.Context(), "api", "user-42", ratelimit.Cost(99))
+	check(t, err)
+	if output := run("./app"); !strings.HasPrefix(output, "retry after") {
+		t.Errorf("output when denied = %q", output)
+	}
+}

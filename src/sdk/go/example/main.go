@@ -1,0 +1,35 @@
+// Command example serves HTTP with a limit per user and a limit per address. It needs a node
+// with the policies "user" and "ip".
+//
+//	go run ./example -endpoints http://127.0.0.1:7480
+//	curl -i 'http://127.0.0.1:8080/?user=alice'
+package main
+
+import (
+	"flag"
+	"fmt"
+	"log"
+	"net/http"
+	"strings"
+
+	"distributed-rate-limiter/ratelimit"
+)
+
+func main() {
+	endpoints := flag.String("endpoints", "http://127.0.0.1:7480", "comma-separated URLs of the nodes")
+	listen := flag.String("listen", "127.0.0.1:8080", "address to serve on")
+	flag.Parse()
+
+	limiter, err := ratelimit.New(strings.Split(*endpoints, ","))
+	if err != nil {
+		log.Fatal(err)
+	}
+	limit := ratelimit.Middleware{Client: limiter, Checks: func(r *http.Request) []ratelimit.Check {
+		return []ratelimit.Check{
+			ratelimit.NewCheck("user", r.URL.Query().Get("user")),
+			ratelimit.NewCheck("ip", ratelimit.RemoteIP(r)),
+		}
+	}}
+	hello := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "hello") })
+	log.Fatal(http.ListenAndServe(*listen, limit.Wrap(hello)))
+}

@@ -1,0 +1,3 @@
+module distributed-rate-limiter/ratelimit
+
+go 1.26

@@ -1,0 +1,97 @@
+package ratelimit
+
+import (
+	"cmp"
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// maxHeaderInteger is the largest integer of a structured field (RFC 9651).
+const maxHeaderInteger = 999_999_999_999_999
+
+// quota is one item of RateLimit-Policy and, if it decided, of RateLimit.
+type quota struct {
+	namedLimit
+	decision *Decision // nil if another limit of the policy decided
+}
+
+// compare orders the quota that constrains most first: the denial with the longest wait, or else
+// the one with the fewest permits remaining.
+func (q quota) compare(other quota) int {
+	a, b := q.decision, other.decision
+	order := 0
+	switch {
+	case a != nil && b != nil:
+		order = cmp.Or(cmp.Compare(b.RetryAfter, a.RetryAfter), cmp.Compare(a.Remaining, b.Remaining))
+	case a != nil:
+		order = -1
+	case b != nil:
+		order = 1
+	}
+	return cmp.Or(order, cmp.Compare(q.Limit, other.Limit))
+}
+
+// quotas lists the limits involved, but only the tightest of those that share a name.
+func (r Result) quotas() []quota {
+	var quotas []quota
+	for _, d := range r.Decisions {
+		if d.Source == SourceUnlimited || d.Source == SourceBlocked || d.Source == SourceDegraded {
+			continue
+		}
+		limits := d.limits
+		if len(limits) == 0 {
+			limits = []namedLimit{{d.Policy, d.Limit, milliseconds(d.Window.Milliseconds())}}
+		}
+		for _, limit := range limits {
+			q := quota{namedLimit: limit}
+			if limit.Limit == d.Limit && limit.Window.duration() == d.Window {
+				q.decision = &d
+			}
+			if i := slices.IndexFunc(quotas, func(other quota) bool { return other.Name == q.Name }); i >= 0 {
+				if quotas[i].compare(q) <= 0 {
+					continue
+				}
+				quotas = slices.Delete(quotas, i, i+1)
+			}
+			quotas = append(quotas, q)
+		}
+	}
+	return quotas
+}
+
+// SetHeaders sets RateLimit-Policy, RateLimit and, for a denial, Retry-After, as a node does
+// (draft-ietf-httpapi-ratelimit-headers-10). Unlimited, blocked and degraded decisions are not listed.
+func (r Result) SetHeaders(header http.Header) {
+	var policies, usages []string
+	for _, q := range r.quotas() {
+		policy := fmt.Sprintf("%q;q=%d", q.Name, min(q.Limit, maxHeaderInteger))
+		if q.Window > 0 && q.Window%1000 == 0 {
+			policy += fmt.Sprintf(";w=%d", q.Window/1000)
+		}
+		policies = append(policies, policy)
+		if d := q.decision; d != nil {
+			wait := d.ResetAfter
+			if !d.Allowed {
+				wait = d.RetryAfter
+			}
+			usages = append(usages, fmt.Sprintf("%q;r=%d;t=%s", q.Name, min(d.Remaining, maxHeaderInteger), ceilSeconds(wait)))
+		}
+	}
+	if policies != nil {
+		header.Set("RateLimit-Policy", strings.Join(policies, ", "))
+	}
+	if usages != nil {
+		header.Set("RateLimit", strings.Join(usages, ", "))
+	}
+	if !r.Allowed {
+		header.Set("Retry-After", ceilSeconds(r.RetryAfter))
+	}
+}
+
+func ceilSeconds(d time.Duration) string {
+	return strconv.FormatInt(int64((d+time.Second-1)/time.Second), 10)
+}

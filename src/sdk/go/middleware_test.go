@@ -1,0 +1,128 @@
+package ratelimit_test
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"testing"
+
+	"distributed-rate-limiter/ratelimit"
+)
+
+func serve(t *testing.T, m ratelimit.Middleware) *httptest.Server {
+	app := httptest.NewServer(m.Wrap(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusNoContent)
+	})))
+	t.Cleanup(app.Close)
+	return app
+}
+
+func get(t *testing.T, app *httptest.Server, user string) *http.Response {
+	resp, err := app.Client().Get(app.URL + "?user=" + user)
+	if err != nil {
+		t.Error(err)
+		return &http.Response{}
+	}
+	resp.Body.Close()
+	return resp
+}
+
+func perUser(r *http.Request) []ratelimit.Check {
+	return []ratelimit.Check{ratelimit.NewCheck("five", r.URL.Query().Get("user"))}
+}
+
+func TestTwoApplicationsPassExactlyTheLimit(t *testing.T) {
+	checks := func(r *http.Request) []ratelimit.Check {
+		return append(perUser(r), ratelimit.NewCheck("ip", ratelimit.RemoteIP(r), ratelimit.Cost(2)))
+	}
+	apps := make([]*httptest.Server, 2)
+	for i := range apps {
+		apps[i] = serve(t, ratelimit.Middleware{Client: newClient(t, cluster.Endpoints), Checks: checks})
+	}
+	user := newKey()
+	responses := make([]*http.Response, 40)
+	var wg sync.WaitGroup
+	for i := range responses {
+		wg.Go(func() { responses[i] = get(t, apps[i%2], user) })
+	}
+	wg.Wait()
+
+	statuses := map[int]int{}
+	for _, resp := range responses {
+		statuses[resp.StatusCode]++
+		equal(t, "RateLimit-Policy", resp.Header.Get("RateLimit-Policy"), `"five";q=5;w=3600, "ip";q=1000;w=3600`)
+		if resp.StatusCode == http.StatusTooManyRequests {
+			want := fmt.Sprintf(`"five";r=0;t=%s, "ip";r=`, resp.Header.Get("Retry-After"))
+			if got := resp.Header.Get("RateLimit"); !strings.HasPrefix(got, want) {
+				t.Errorf("RateLimit = %s, want the prefix %s", got, want)
+			}
+		}
+	}
+	equal(t, "statuses", fmt.Sprint(statuses), "map[204:5 429:35]")
+	equal(t, "used by the address", used(t, "ip", "127.0.0.1"), 10)
+}
+
+// Nothing is counted in these requests, so the headers do not depend on the time.
+func TestHeadersEqualTheNodes(t *testing.T) {
+	client, key := newClient(t, cluster.Endpoints), newKey()
+	for _, pairs := range [][][2]string{
+		{{"api", key}},
+		{{"two-limits", key}, {"ip", key}},
+		{{"five", key}, {"three", key}, {"five", key + "2"}},
+		{{"three", "vip"}},
+		{{"two-limits", key}, {"three", "abuser"}},
+	} {
+		var checks []ratelimit.Check
+		var items []string
+		for _, pair := range pairs {
+			checks = append(checks, ratelimit.NewCheck(pair[0], pair[1], ratelimit.Cost(0)))
+			items = append(items, fmt.Sprintf(`{"policy":%q,"key":%q,"cost":0}`, pair[0], pair[1]))
+		}
+		body := strings.NewReader(`{"checks":[` + strings.Join(items, ",") + `]}`)
+		node, err := http.Post(cluster.Endpoints[0]+"/v1/check?timeout_ms=30000", "application/json", body)
+		check(t, err)
+		node.Body.Close()
+		result, err := client.CheckAll(t.Context(), checks...)
+		check(t, err)
+		header := http.Header{}
+		result.SetHeaders(header)
+		for _, name := range []string{"RateLimit", "RateLimit-Policy", "Retry-After"} {
+			equal(t, fmt.Sprint(name, pairs), header.Get(name), node.Header.Get(name))
+		}
+	}
+	http.DefaultClient.CloseIdleConnections()
+}
+
+func TestMiddlewareDuringAnOutage(t *testing.T) {
+	for fallback, want := range map[ratelimit.Fallback]int{ratelimit.Fail: 503, ratelimit.Deny: 503, ratelimit.Allow: 204} {
+		app := serve(t, ratelimit.Middleware{Client: newClient(t, refusing, ratelimit.OnUnavailable(fallback)), Checks: perUser})
+		resp := get(t, app, "alice")
+		equal(t, "status", resp.StatusCode, want)
+		equal(t, "RateLimit-Policy", resp.Header.Get("RateLimit-Policy"), "")
+		equal(t, "status for an oversized key", get(t, app, strings.Repeat("k", 300)).StatusCode, 400)
+	}
+}
+
+func TestApplicationShapesTheResponse(t *testing.T) {
+	app := serve(t, ratelimit.Middleware{
+		Client: newClient(t, cluster.Endpoints),
+		Checks: func(r *http.Request) []ratelimit.Check {
+			if user := r.URL.Query().Get("user"); user != "exempt" {
+				return []ratelimit.Check{ratelimit.NewCheck("three", user)}
+			}
+			return nil
+		},
+		OnDenied: func(w http.ResponseWriter, _ *http.Request, _ ratelimit.Result) { w.WriteHeader(http.StatusForbidden) },
+		OnError: func(w http.ResponseWriter, _ *http.Request, err error) {
+			if errors.Is(err, ratelimit.ErrInvalidRequest) {
+				w.WriteHeader(http.StatusUnauthorized)
+			}
+		},
+	})
+	for user, want := range map[string]int{"abuser": 403, "": 401, "exempt": 204} {
+		equal(t, "status for "+user, get(t, app, user).StatusCode, want)
+	}
+}

@@ -1,0 +1,139 @@
+package ratelimit
+
+import (
+	"encoding/json"
+	"time"
+	"unicode/utf8"
+)
+
+// The HTTP API's limits.
+const (
+	maxKeyBytes    = 256
+	maxBodyBytes   = 64 << 10
+	maxBatchBytes  = 1 << 20
+	maxBatchChecks = 1024
+)
+
+type milliseconds int64
+
+func (ms milliseconds) duration() time.Duration { return time.Duration(ms) * time.Millisecond }
+
+// encodeChecks returns the body of a check or, given ttl and id, of a reservation.
+//
+// It checks sizes itself because a node may close the connection on an oversized request. That
+// would look like an outage, and a huge key could then pass under the Allow fallback.
+func encodeChecks(checks []Check, ttl time.Duration, id string) ([]byte, error) {
+	type wireCheck struct {
+		Policy string   `json:"policy"`
+		Key    string   `json:"key"`
+		Cost   uint64   `json:"cost"`
+		Limit  []string `json:"limit,omitempty"`
+	}
+	wire := make([]wireCheck, len(checks))
+	for i, c := range checks {
+		switch {
+		case c.key == "":
+			return nil, invalid("key-empty", "the key for policy %q is empty", c.policy)
+		case len(c.key) > maxKeyBytes:
+			return nil, invalid("key-too-long", "the key for policy %q has %d bytes, but at most %d are allowed; hash it",
+				c.policy, len(c.key), maxKeyBytes)
+		case !utf8.ValidString(c.key):
+			// JSON would replace the invalid bytes, and so merge different keys.
+			return nil, invalid("key-not-utf8", "the key for policy %q is not UTF-8; encode it as hex", c.policy)
+		}
+		wire[i] = wireCheck{c.policy, c.key, c.cost, c.limits}
+	}
+	body, _ := json.Marshal(struct { // strings and integers always encode
+		Checks []wireCheck `json:"checks"`
+		TTL    int64       `json:"ttl_ms,omitempty"`
+		ID     string      `json:"id,omitempty"`
+	}{wire, ttl.Milliseconds(), id})
+	if len(body) > maxBodyBytes {
+		return nil, invalid("body-too-large", "the request has %d bytes, but at most %d are allowed", len(body), maxBodyBytes)
+	}
+	return body, nil
+}
+
+type namedLimit struct {
+	Name   string       `json:"name"`
+	Limit  uint64       `json:"limit"`
+	Window milliseconds `json:"window_ms"`
+}
+
+// answer is the response to a check or a reservation, or one result of a batch.
+type answer struct {
+	problem
+	Reservation string       `json:"reservation"`
+	Allowed     *bool        `json:"allowed"`
+	RetryAfter  milliseconds `json:"retry_after_ms"`
+	Decisions   []struct {
+		Policy       string       `json:"policy"`
+		Allowed      bool         `json:"allowed"`
+		Limit        uint64       `json:"limit"`
+		Window       milliseconds `json:"window_ms"`
+		Remaining    uint64       `json:"remaining"`
+		ResetAfter   milliseconds `json:"reset_after_ms"`
+		RetryAfter   milliseconds `json:"retry_after_ms"`
+		Source       Source       `json:"source"`
+		ShadowDenied bool         `json:"shadow_denied"`
+		Limits       []namedLimit `json:"limits"`
+	} `json:"decisions"`
+}
+
+// result converts the answer to a request of so many checks, which arrived in r.
+func (a *answer) result(r *response, checks int) (Result, *Error) {
+	if a.Allowed == nil && a.Code != "" {
+		return Result{}, a.toError()
+	}
+	if a.Allowed == nil || len(a.Decisions) != checks {
+		return Result{}, r.garbage()
+	}
+	result := Result{*a.Allowed, a.RetryAfter.duration(), make([]Decision, checks)}
+	for i, d := range a.Decisions {
+		if d.Source == "" || d.RetryAfter.duration() < 0 {
+			return Result{}, r.garbage()
+		}
+		result.Decisions[i] = Decision{
+			Policy:       d.Policy,
+			Allowed:      d.Allowed,
+			Limit:        d.Limit,
+			Window:       d.Window.duration(),
+			Remaining:    d.Remaining,
+			ResetAfter:   d.ResetAfter.duration(),
+			RetryAfter:   d.RetryAfter.duration(),
+			Source:       d.Source,
+			ShadowDenied: d.ShadowDenied,
+			limits:       d.Limits,
+		}
+	}
+	return result, nil
+}
+
+func decodeResult(r *response, checks int) (result Result, reservation string, failure *Error) {
+	var a answer
+	if json.Unmarshal(r.body, &a) != nil {
+		return Result{}, "", r.garbage()
+	}
+	result, failure = a.result(r, checks)
+	return result, a.Reservation, failure
+}
+
+func decodeUsage(r *response) ([]Usage, error) {
+	var body struct {
+		Limits []struct {
+			Limit      uint64       `json:"limit"`
+			Window     milliseconds `json:"window_ms"`
+			Used       uint64       `json:"used"`
+			Remaining  uint64       `json:"remaining"`
+			ResetAfter milliseconds `json:"reset_after_ms"`
+		} `json:"limits"`
+	}
+	if json.Unmarshal(r.body, &body) != nil || body.Limits == nil {
+		return nil, r.garbage()
+	}
+	usage := make([]Usage, len(body.Limits))
+	for i, l := range body.Limits {
+		usage[i] = Usage{l.Limit, l.Window.duration(), l.Used, l.Remaining, l.ResetAfter.duration()}
+	}
+	return usage, nil
+}
