@@ -1,0 +1,127 @@
+// Package grpclimit provides gRPC server interceptors for the distributed rate limiter.
+package grpclimit
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"net/http"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"distributed-rate-limiter/ratelimit"
+)
+
+// An Interceptor limits calls, and sends the RateLimit headers as header metadata.
+type Interceptor struct {
+	Client *ratelimit.Client
+
+	// Checks returns the policies, keys and costs of a call, which are counted all or not at all.
+	// A call without checks is not limited. request is nil for a stream.
+	Checks func(ctx context.Context, fullMethod string, request any) []ratelimit.Check
+
+	// OnDenied returns the error of a denied call, or nil to let it proceed. The default is
+	// ResourceExhausted, or Unavailable if the result is DeniedByOutage, with a RetryInfo detail.
+	OnDenied func(context.Context, ratelimit.Result) error
+
+	// OnError returns the error of a call that could not be checked, or nil to let it proceed. The
+	// default is Unavailable for an outage and InvalidArgument if [ratelimit.IsCallerError]; any
+	// other error is logged and becomes Internal.
+	OnError func(context.Context, error) error
+}
+
+// Unary is a [grpc.UnaryServerInterceptor].
+func (i Interceptor) Unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	if err := i.admit(ctx, info.FullMethod, request); err != nil {
+		return nil, err
+	}
+	return handler(ctx, request)
+}
+
+// Stream is a [grpc.StreamServerInterceptor]. It counts the start of a stream, not its messages.
+func (i Interceptor) Stream(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	if err := i.admit(stream.Context(), info.FullMethod, nil); err != nil {
+		return err
+	}
+	return handler(server, stream)
+}
+
+func (i Interceptor) admit(ctx context.Context, method string, request any) error {
+	checks := i.Checks(ctx, method, request)
+	if len(checks) == 0 {
+		return nil
+	}
+	// The check ends with the call, but does not see its deadline: otherwise a caller could choose
+	// one so short that the check times out and falls back to allowing.
+	checkCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(ctx, cancel)()
+	result, err := i.Client.CheckAll(checkCtx, checks...)
+	if ctx.Err() != nil {
+		return status.FromContextError(ctx.Err()).Err()
+	}
+	if err != nil {
+		if i.OnError != nil {
+			return i.OnError(ctx, err)
+		}
+		return errorStatus(ctx, err)
+	}
+
+	header, md := http.Header{}, metadata.MD{}
+	result.SetHeaders(header)
+	for name, values := range header {
+		md.Set(name, values...)
+	}
+	_ = grpc.SetHeader(ctx, md) // fails only if the headers have been sent already
+	switch {
+	case result.Allowed:
+		return nil
+	case i.OnDenied != nil:
+		return i.OnDenied(ctx, result)
+	default:
+		return denialStatus(result)
+	}
+}
+
+func denialStatus(result ratelimit.Result) error {
+	s := status.New(codes.ResourceExhausted, "rate limit exceeded")
+	if result.DeniedByOutage() {
+		s = status.New(codes.Unavailable, "rate limiter unavailable")
+	}
+	if detailed, err := s.WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(result.RetryAfter)}); err == nil {
+		s = detailed
+	}
+	return s.Err()
+}
+
+func errorStatus(ctx context.Context, err error) error {
+	switch {
+	case errors.Is(err, ratelimit.ErrUnavailable):
+		return status.Error(codes.Unavailable, "rate limiter unavailable")
+	case ratelimit.IsCallerError(err):
+		return status.Error(codes.InvalidArgument, "invalid rate limit key or cost")
+	default:
+		slog.ErrorContext(ctx, "rate limit check failed", "error", err)
+		return status.Error(codes.Internal, "rate limit check failed")
+	}
+}
+
+// PeerIP returns the address of the call's peer, for use as a key. Behind a proxy, that is the
+// proxy's address.
+func PeerIP(ctx context.Context) string {
+	p, ok := peer.FromContext(ctx)
+	if !ok {
+		return ""
+	}
+	if host, _, err := net.SplitHostPort(p.Addr.String()); err == nil {
+		return host
+	}
+	return p.Addr.String()
+}

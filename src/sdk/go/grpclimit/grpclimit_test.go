@@ -1,0 +1,163 @@
+package grpclimit_test
+
+import (
+	"context"
+	"log"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"distributed-rate-limiter/ratelimit"
+	"distributed-rate-limiter/ratelimit/grpclimit"
+	"distributed-rate-limiter/ratelimit/internal/testcluster"
+)
+
+var cluster *testcluster.Cluster
+
+func TestMain(m *testing.M) {
+	var err error
+	if cluster, err = testcluster.Start(); err != nil {
+		log.Fatal(err)
+	}
+	defer cluster.Stop()
+	m.Run()
+}
+
+// perUser limits by the metadata "user", and by address.
+func perUser(t *testing.T, policy string, endpoints []string, fallback ratelimit.Fallback) grpclimit.Interceptor {
+	client, err := ratelimit.New(endpoints, ratelimit.WithTimeout(30*time.Second), ratelimit.OnUnavailable(fallback))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(client.Close)
+	return grpclimit.Interceptor{Client: client, Checks: func(ctx context.Context, _ string, _ any) []ratelimit.Check {
+		return []ratelimit.Check{
+			ratelimit.NewCheck(policy, metadata.ValueFromIncomingContext(ctx, "user")[0]),
+			ratelimit.NewCheck("ip", grpclimit.PeerIP(ctx)),
+		}
+	}}
+}
+
+func serve(t *testing.T, limit grpclimit.Interceptor) healthpb.HealthClient {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := grpc.NewServer(grpc.ChainUnaryInterceptor(limit.Unary), grpc.ChainStreamInterceptor(limit.Stream))
+	healthpb.RegisterHealthServer(server, health.NewServer())
+	go server.Serve(listener)
+	t.Cleanup(server.Stop)
+	conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	return healthpb.NewHealthClient(conn)
+}
+
+func unary(t *testing.T, app healthpb.HealthClient, user string) (header metadata.MD, err error) {
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "user", user)
+	_, err = app.Check(ctx, &healthpb.HealthCheckRequest{}, grpc.Header(&header))
+	return header, err
+}
+
+func stream(t *testing.T, app healthpb.HealthClient, user string) (metadata.MD, error) {
+	watch, err := app.Watch(metadata.AppendToOutgoingContext(t.Context(), "user", user), &healthpb.HealthCheckRequest{})
+	if err != nil {
+		return nil, err
+	}
+	header, _ := watch.Header()
+	_, err = watch.Recv()
+	return header, err
+}
+
+var kinds = map[string]func(*testing.T, healthpb.HealthClient, string) (metadata.MD, error){"unary": unary, "stream": stream}
+
+func TestTwoServersPassExactlyTheLimit(t *testing.T) {
+	apps := make([]healthpb.HealthClient, 2)
+	for i := range apps {
+		apps[i] = serve(t, perUser(t, "five", cluster.Endpoints, ratelimit.Fail))
+	}
+	for kind, call := range kinds {
+		headers, errs := make([]metadata.MD, 30), make([]error, 30)
+		var wg sync.WaitGroup
+		for i := range errs {
+			wg.Go(func() { headers[i], errs[i] = call(t, apps[i%2], kind) })
+		}
+		wg.Wait()
+
+		got := map[codes.Code]int{}
+		for i, err := range errs {
+			got[status.Code(err)]++
+			if want := []string{`"five";q=5;w=3600, "ip";q=1000;w=3600`}; !slices.Equal(headers[i]["ratelimit-policy"], want) {
+				t.Errorf("%s: header = %v, want the policies %v", kind, headers[i], want)
+			}
+			if err == nil {
+				continue
+			}
+			details := status.Convert(err).Details()
+			if len(details) != 1 || details[0].(*errdetails.RetryInfo).GetRetryDelay().AsDuration() <= 0 || headers[i]["retry-after"] == nil {
+				t.Errorf("%s: %v has no retry time: details %v, header %v", kind, err, details, headers[i])
+			}
+		}
+		if want := (map[codes.Code]int{codes.OK: 5, codes.ResourceExhausted: 25}); !maps.Equal(got, want) {
+			t.Errorf("%s: got %v, want %v", kind, got, want)
+		}
+	}
+}
+
+func TestStatusCodes(t *testing.T) {
+	down := []string{"http://127.0.0.1:1"}
+	custom := perUser(t, "three", cluster.Endpoints, ratelimit.Fail)
+	custom.OnDenied = func(context.Context, ratelimit.Result) error { return status.Error(codes.PermissionDenied, "") }
+	custom.OnError = func(context.Context, error) error { return status.Error(codes.Unauthenticated, "") }
+	for _, c := range []struct {
+		name  string
+		limit grpclimit.Interceptor
+		user  string
+		want  codes.Code
+	}{
+		{"outage", perUser(t, "api", down, ratelimit.Fail), "u", codes.Unavailable},
+		{"outage with Deny", perUser(t, "api", down, ratelimit.Deny), "u", codes.Unavailable},
+		{"outage with Allow", perUser(t, "api", down, ratelimit.Allow), "u", codes.OK},
+		{"oversized key", perUser(t, "api", down, ratelimit.Allow), strings.Repeat("u", 300), codes.InvalidArgument},
+		{"unknown policy", perUser(t, "missing", cluster.Endpoints, ratelimit.Allow), "u", codes.Internal},
+		{"OnDenied", custom, "abuser", codes.PermissionDenied},
+		{"OnError", custom, "", codes.Unauthenticated},
+	} {
+		app := serve(t, c.limit)
+		for kind, call := range kinds {
+			if _, err := call(t, app, c.user); status.Code(err) != c.want {
+				t.Errorf("%s, %s: got %v, want %v", c.name, kind, err, c.want)
+			}
+		}
+	}
+}
+
+func TestShortDeadlineDoesNotBypassTheLimit(t *testing.T) {
+	limit := perUser(t, "three", cluster.Endpoints, ratelimit.Allow)
+	for timeout := time.Microsecond; timeout < 10*time.Millisecond; timeout *= 2 {
+		ctx, cancel := context.WithTimeout(t.Context(), timeout)
+		limit.Checks = func(context.Context, string, any) []ratelimit.Check {
+			return []ratelimit.Check{ratelimit.NewCheck("three", "abuser")}
+		}
+		_, err := limit.Unary(ctx, nil, &grpc.UnaryServerInfo{}, func(context.Context, any) (any, error) { return nil, nil })
+		cancel()
+		if err == nil {
+			t.Errorf("a blocked key passed with a timeout of %v", timeout)
+		}
+	}
+}
