@@ -1,0 +1,150 @@
+import type { Endpoints } from "./endpoints.js";
+import { UnavailableError } from "./errors.js";
+import { decodeBody, decodeGroup, decodeProblem, objects } from "./protocol.js";
+import type { HttpRequest, HttpResponse } from "./transport.js";
+import type { GroupDecision } from "./types.js";
+
+const MAX_BATCH_CHECKS = 1024;
+/** In UTF-16 code units. Each takes at most three bytes, so the body stays below 1 MiB. */
+const MAX_BATCH_LENGTH = 340_000;
+/** How long calls wait behind a slow request before they are sent on another connection. */
+const MAX_QUEUE_MS = 20;
+
+interface Call {
+  /** The JSON body of `POST /v1/check`. */
+  readonly body: string;
+  readonly checkCount: number;
+  readonly deadline: number;
+  readonly signal: AbortSignal | undefined;
+  /** The queue or batch that holds the call until it is settled. */
+  group: Set<Call>;
+  /** Aborts the request of the call's batch. */
+  controller?: AbortController;
+  resolve(decision: GroupDecision): void;
+  reject(error: unknown): void;
+}
+
+/** Sends a lone call at once, and the calls that arrive in the meantime as one batch. */
+export class Batcher {
+  readonly #endpoints: Endpoints;
+  readonly #timeoutMs: number;
+  readonly #queue = new Set<Call>();
+  #queueTimer: ReturnType<typeof setTimeout> | undefined;
+  /** The latest batch, while it is in flight. */
+  #latest: Set<Call> | undefined;
+
+  constructor(endpoints: Endpoints, timeoutMs: number) {
+    this.#endpoints = endpoints;
+    this.#timeoutMs = timeoutMs;
+  }
+
+  submit(body: string, checkCount: number, signal?: AbortSignal): Promise<GroupDecision> {
+    return new Promise((resolve, reject) => {
+      const leave = () => {
+        call.group.delete(call);
+        signal?.removeEventListener("abort", abort);
+      };
+      const abort = () => {
+        call.reject(signal?.reason);
+        if (call.group.size === 0) call.controller?.abort();
+      };
+      const call: Call = {
+        body,
+        checkCount,
+        deadline: performance.now() + this.#timeoutMs,
+        signal,
+        group: this.#queue,
+        resolve(decision) {
+          leave();
+          resolve(decision);
+        },
+        reject(error) {
+          leave();
+          reject(error);
+        },
+      };
+      signal?.addEventListener("abort", abort);
+      this.#queue.add(call);
+      if (this.#latest) {
+        const delayMs = Math.min(MAX_QUEUE_MS, this.#timeoutMs / 4);
+        this.#queueTimer ??= setTimeout(() => this.#flush(), delayMs);
+      } else {
+        this.#flush();
+      }
+    });
+  }
+
+  #flush(): void {
+    clearTimeout(this.#queueTimer);
+    this.#queueTimer = undefined;
+    while (this.#queue.size > 0) void this.#send(this.#takeBatch());
+  }
+
+  /** Takes at least one call, so that an oversized one is sent alone and fails alone. */
+  #takeBatch(): Set<Call> {
+    const batch = new Set<Call>();
+    let checks = 0;
+    let length = 0;
+    let deadline: number | undefined;
+    for (const call of this.#queue) {
+      checks += Math.max(call.checkCount, 1);
+      length += call.body.length + 1;
+      deadline ??= call.deadline;
+      const isFull = checks > MAX_BATCH_CHECKS || length > MAX_BATCH_LENGTH;
+      // A batch has the deadline of its oldest call, which must not cut a later call short.
+      if (batch.size > 0 && (isFull || call.deadline > deadline + MAX_QUEUE_MS)) break;
+      this.#queue.delete(call);
+      call.group = batch.add(call);
+    }
+    return batch;
+  }
+
+  async #send(batch: Set<Call>): Promise<void> {
+    this.#latest = batch;
+    let sent = [...batch];
+    const controller = sent.every((call) => call.signal) ? new AbortController() : undefined;
+    for (const call of sent) call.controller = controller;
+    const operation = {
+      request() {
+        sent = [...batch];
+        return encodeCalls(sent);
+      },
+      decode: (response: HttpResponse) => settleCalls(sent, response),
+      signal: controller?.signal,
+    };
+    try {
+      await this.#endpoints.run(operation, (sent[0] as Call).deadline);
+    } catch (error) {
+      for (const call of batch) call.reject(error);
+    }
+    if (this.#latest === batch) {
+      this.#latest = undefined;
+      this.#flush();
+    }
+  }
+}
+
+function encodeCalls(calls: Call[]): HttpRequest {
+  const bodies = calls.map((call) => call.body).join();
+  return calls.length === 1
+    ? { method: "POST", path: "/v1/check", body: bodies }
+    : { method: "POST", path: "/v1/batch", body: `{"requests":[${bodies}]}` };
+}
+
+/** Settles the calls that have an outcome. Throws if any must be sent again. */
+function settleCalls(calls: Call[], response: HttpResponse): void {
+  const body = decodeBody(response, 200);
+  const results = calls.length === 1 ? [body] : objects(body, "results", calls.length);
+  let outage: UnavailableError | undefined;
+  for (const [index, result] of results.entries()) {
+    const call = calls[index] as Call;
+    if ("decisions" in result || !("code" in result)) {
+      call.resolve(decodeGroup(result, call.checkCount));
+      continue;
+    }
+    const error = decodeProblem(result);
+    if (!(error instanceof UnavailableError)) call.reject(error);
+    else if (call.group.has(call) && !outage?.mayHaveCounted) outage = error;
+  }
+  if (outage) throw outage;
+}

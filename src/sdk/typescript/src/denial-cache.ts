@@ -1,0 +1,56 @@
+import type { Decision, GroupDecision } from "./types.js";
+
+/** Bounds how long a reset or refund by another client goes unnoticed. */
+const MAX_AGE_MS = 1000;
+
+/** Remembers denials by request body, so that a client over its limit costs no round trips. */
+export class DenialCache {
+  readonly #capacity: number;
+  readonly #entries = new Map<string, { denial: GroupDecision; at: number; expiry: number }>();
+  #clearedAt = Number.NEGATIVE_INFINITY;
+
+  constructor(capacity: number) {
+    this.#capacity = capacity;
+  }
+
+  get(request: string, now: number): GroupDecision | undefined {
+    const entry = this.#entries.get(request);
+    if (!entry) return undefined;
+    if (now >= entry.expiry) {
+      this.#entries.delete(request);
+      return undefined;
+    }
+    const age = (ms: number) => Math.max(0, ms - Math.floor(now - entry.at));
+    const decisions = entry.denial.decisions.map((decision) => ({
+      ...decision,
+      resetAfterMs: age(decision.resetAfterMs),
+      retryAfterMs: age(decision.retryAfterMs),
+      source: isCounted(decision) ? "cached" : decision.source,
+    }));
+    return { allowed: false, retryAfterMs: age(entry.denial.retryAfterMs), decisions };
+  }
+
+  /** Stores `group` if it is a denial by a limit, and was requested since the last `clear`. */
+  add(request: string, group: GroupDecision, requestedAt: number): void {
+    if (group.allowed || this.#capacity <= 0 || requestedAt <= this.#clearedAt) return;
+    if (!group.decisions.every((decision) => decision.allowed || isCounted(decision))) return;
+    this.#entries.delete(request);
+    for (const oldest of this.#entries.keys()) {
+      if (this.#entries.size < this.#capacity) break;
+      this.#entries.delete(oldest);
+    }
+    const expiry = requestedAt + Math.min(group.retryAfterMs, MAX_AGE_MS);
+    this.#entries.set(request, { denial: group, at: performance.now(), expiry });
+  }
+
+  /** Forgets all keys, since different ones can share a count, as the addresses of a network do. */
+  clear(): void {
+    this.#entries.clear();
+    this.#clearedAt = performance.now();
+  }
+}
+
+/** Whether a decision is based on the key's counts. */
+export function isCounted({ source }: Decision): boolean {
+  return source !== "degraded" && source !== "unlimited" && source !== "blocked";
+}

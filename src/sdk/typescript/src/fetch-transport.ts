@@ -1,0 +1,37 @@
+import { ProtocolError } from "./errors.js";
+import { connectionError, type TlsOptions, type Transport, timeoutError } from "./transport.js";
+
+// `fetch` has no standard way to say that a request was never sent. These are the error codes of
+// Node and Bun. Any other failure is assumed to have reached the node.
+const NOT_SENT = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|ConnectionRefused)$/;
+
+export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Transport {
+  if (tls) {
+    throw new TypeError("the tls option does not apply to fetch; configure TLS in fetch itself");
+  }
+  return {
+    async send(url, { method, path, headers, body }, timeoutMs, signal) {
+      const controller = new AbortController();
+      const abort = () => controller.abort();
+      const timer = setTimeout(abort, timeoutMs);
+      signal?.addEventListener("abort", abort);
+      try {
+        const init = { method, headers, body, signal: controller.signal };
+        const response = await fetch(url.origin + path, { ...init, redirect: "manual" });
+        const etag = response.headers.get("etag") ?? undefined;
+        return { status: response.status, etag, body: await response.text() };
+      } catch (error) {
+        if (controller.signal.aborted) throw timeoutError(timeoutMs, true);
+        const cause = ((error as Error).cause ?? error) as Error & { code?: string };
+        if (cause.name === "HTTPParserError") {
+          throw new ProtocolError(`${url.origin} does not speak HTTP`, { cause });
+        }
+        throw connectionError(cause, !NOT_SENT.test(cause.code ?? ""));
+      } finally {
+        clearTimeout(timer);
+        signal?.removeEventListener("abort", abort);
+      }
+    },
+    close() {},
+  };
+}

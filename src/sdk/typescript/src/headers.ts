@@ -1,0 +1,58 @@
+import { isCounted } from "./denial-cache.js";
+import type { Decision, GroupDecision, NamedLimit } from "./types.js";
+
+/** The largest integer allowed in a structured field (RFC 9651). */
+const MAX_INTEGER = 999_999_999_999_999;
+
+interface Quota extends NamedLimit {
+  /** Set if this limit decided. */
+  decision: Decision | undefined;
+}
+
+/** Returns the `RateLimit`, `RateLimit-Policy` and `Retry-After` headers, as a node sends them. */
+export function rateLimitHeaders(result: Decision | GroupDecision): Record<string, string> {
+  const decisions = "decisions" in result ? result.decisions : [result];
+  const tightest = new Map<string, Quota>();
+  for (const quota of decisions.filter(isCounted).flatMap(quotasOf)) {
+    const other = tightest.get(quota.name);
+    if (other && compareSlack(other, quota) <= 0) continue;
+    tightest.delete(quota.name);
+    tightest.set(quota.name, quota);
+  }
+  const policies: string[] = [];
+  const usages: string[] = [];
+  for (const { name, limit, windowMs, decision } of tightest.values()) {
+    const window = windowMs > 0 && windowMs % 1000 === 0 ? `;w=${windowMs / 1000}` : "";
+    policies.push(`"${name}";q=${Math.min(limit, MAX_INTEGER)}${window}`);
+    if (decision) {
+      const time = seconds(decision.allowed ? decision.resetAfterMs : decision.retryAfterMs);
+      usages.push(`"${name}";r=${Math.min(decision.remaining, MAX_INTEGER)};t=${time}`);
+    }
+  }
+  const headers: Record<string, string> = {};
+  if (policies.length > 0) headers["RateLimit-Policy"] = policies.join(", ");
+  if (usages.length > 0) headers.RateLimit = usages.join(", ");
+  if (!result.allowed) headers["Retry-After"] = String(seconds(result.retryAfterMs));
+  return headers;
+}
+
+function quotasOf(decision: Decision): Quota[] {
+  const { policy, limit, windowMs, limits } = decision;
+  return (limits.length > 0 ? limits : [{ name: policy, limit, windowMs }]).map((named) => ({
+    ...named,
+    decision: named.limit === limit && named.windowMs === windowMs ? decision : undefined,
+  }));
+}
+
+/** Sorts the denial with the longest wait first, and then the fewest remaining permits. */
+function compareSlack(a: Quota, b: Quota): number {
+  const wait = ({ decision }: Quota) =>
+    !decision ? -2 : decision.allowed ? -1 : decision.retryAfterMs;
+  const remaining = ({ decision }: Quota) => decision?.remaining ?? 0;
+  return wait(b) - wait(a) || remaining(a) - remaining(b) || a.limit - b.limit;
+}
+
+/** Rounds up, so that a client that waits this long is not early. */
+function seconds(ms: number): number {
+  return Math.ceil(ms / 1000);
+}

@@ -1,0 +1,67 @@
+// On Node, `node:http` takes much less CPU than `fetch`, and can be given certificates.
+
+import http from "node:http";
+import https from "node:https";
+import { ProtocolError } from "./errors.js";
+import { connectionError, type TlsOptions, type Transport, timeoutError } from "./transport.js";
+
+// Nodes close connections that have been idle for two minutes. Closing them first avoids a race.
+const POOL = { keepAlive: true, maxFreeSockets: 16, timeout: 60_000 };
+
+export function createTransport(tls: TlsOptions = {}): Transport {
+  const [ca, cert, key] = [tls.ca, tls.cert, tls.key].map((pem) => pem && Buffer.from(pem));
+  const plainAgent = new http.Agent(POOL);
+  const secureAgent = new https.Agent({ ...POOL, ca, cert, key });
+  return {
+    send: (url, { method, path, headers, body }, timeoutMs, signal) =>
+      new Promise((resolve, reject) => {
+        const isSecure = url.protocol === "https:";
+        const request = (isSecure ? https : http).request({
+          agent: isSecure ? secureAgent : plainAgent,
+          host: url.hostname.replace(/^\[|\]$/g, ""),
+          port: url.port,
+          method,
+          path,
+          headers,
+          signal,
+        });
+        let wasSent = request.reusedSocket;
+        if (!wasSent) {
+          request.once("socket", (socket) => {
+            if (!socket.connecting) wasSent = true;
+            socket.once(isSecure ? "secureConnect" : "connect", () => {
+              wasSent = true;
+            });
+          });
+        }
+        const timer = setTimeout(() => {
+          reject(timeoutError(timeoutMs, wasSent));
+          request.destroy();
+        }, timeoutMs);
+        const fail = (cause: NodeJS.ErrnoException) => {
+          clearTimeout(timer);
+          reject(
+            cause.code?.startsWith("HPE_")
+              ? new ProtocolError(`${url.origin} does not speak HTTP`, { cause })
+              : connectionError(cause, wasSent),
+          );
+        };
+        request.on("error", fail).on("response", (response) => {
+          let text = "";
+          response.setEncoding("utf8").on("error", fail);
+          response.on("data", (chunk: string) => {
+            text += chunk;
+          });
+          response.on("end", () => {
+            clearTimeout(timer);
+            resolve({ status: response.statusCode ?? 0, etag: response.headers.etag, body: text });
+          });
+        });
+        request.end(body);
+      }),
+    close() {
+      plainAgent.destroy();
+      secureAgent.destroy();
+    },
+  };
+}

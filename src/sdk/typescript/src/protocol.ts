@@ -1,0 +1,145 @@
+// Converts between the JSON bodies of the HTTP API and this package's types. Every field is
+// validated, so that a malformed response is never mistaken for a decision.
+
+import {
+  InvalidRequestError,
+  PoliciesChangedError,
+  ProtocolError,
+  type RateLimiterError,
+  UnauthorizedError,
+  UnavailableError,
+  UnknownReservationError,
+} from "./errors.js";
+import type { HttpResponse } from "./transport.js";
+import type { Check, Decision, GroupDecision, Source, Usage } from "./types.js";
+
+type Json = Record<string, unknown>;
+
+interface Primitives {
+  boolean: boolean;
+  number: number;
+  string: string;
+}
+
+function isObject(value: unknown): value is Json {
+  return typeof value === "object" && value !== null;
+}
+
+export function field<T extends keyof Primitives>(
+  body: Json,
+  name: string,
+  type: T,
+): Primitives[T] {
+  if (typeof body[name] !== type) {
+    throw new ProtocolError(`the response lacks the ${type} "${name}"`);
+  }
+  return body[name] as Primitives[T];
+}
+
+export function objects(body: Json, name: string, length?: number): Json[] {
+  const list = body[name];
+  if (!Array.isArray(list) || !list.every(isObject) || list.length !== (length ?? list.length)) {
+    throw new ProtocolError(`the response has a missing or malformed list "${name}"`);
+  }
+  return list;
+}
+
+function parseObject(text: string): Json | undefined {
+  try {
+    const value: unknown = JSON.parse(text);
+    return isObject(value) ? value : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+function unexpected({ status, body }: HttpResponse): ProtocolError {
+  return new ProtocolError(`unexpected response ${status} ${JSON.stringify(body.slice(0, 80))}`);
+}
+
+/** Throws the error that `response` describes, unless it has the expected status. */
+export function expectStatus(response: HttpResponse, expected: number): void {
+  const { status } = response;
+  if (status === expected) return;
+  const problem = parseObject(response.body);
+  if (problem && "code" in problem) throw decodeProblem(problem);
+  if (status >= 502 && status <= 504) {
+    const details = { code: "unavailable", mayHaveCounted: true };
+    throw new UnavailableError(`a proxy responded with ${status}`, details);
+  }
+  throw unexpected(response);
+}
+
+/** Returns the body of a response that has the expected status, or is a denial. */
+export function decodeBody(response: HttpResponse, expected: number): Json {
+  if (response.status !== 429) expectStatus(response, expected);
+  const body = parseObject(response.body);
+  if (!body) throw unexpected(response);
+  return body;
+}
+
+export function decodeProblem(problem: Json): RateLimiterError {
+  const status = field(problem, "status", "number");
+  const code = field(problem, "code", "string");
+  const details = { code, mayHaveCounted: field(problem, "may_have_counted", "boolean") };
+  let message = field(problem, "detail", "string");
+  for (const error of problem.errors ? objects(problem, "errors") : []) {
+    const place = error.line ? `line ${error.line}, column ${error.column}: ` : "";
+    message += `\n${place}${error.message}${error.hint ? ` (${error.hint})` : ""}`;
+  }
+  if (status >= 500) return new UnavailableError(message, details);
+  if (status === 401 || status === 403) return new UnauthorizedError(message, details);
+  if (code === "unknown-reservation") return new UnknownReservationError(message, details);
+  if (code === "policies-changed") return new PoliciesChangedError(message, details);
+  return new InvalidRequestError(message, details);
+}
+
+/** Returns checks in a canonical form, without any other properties that the objects have. */
+export function normalizeChecks(checks: readonly Check[]): (Check & { cost: number })[] {
+  // JSON has no NaN or infinity, and the node would take the resulting `null` for a cost of 1.
+  return checks.map(({ policy, key, cost = 1, limit }) => {
+    if (!Number.isSafeInteger(cost) || cost < 0) {
+      const message = `the cost for policy "${policy}" must be a whole number, but is ${cost}`;
+      throw new InvalidRequestError(message, { code: "bad-request" });
+    }
+    // Without a key, the node would derive one from this client's request.
+    return { policy, key: key ?? "", cost, limit };
+  });
+}
+
+export function decodeGroup(body: Json, checkCount: number): GroupDecision {
+  return {
+    allowed: field(body, "allowed", "boolean"),
+    retryAfterMs: field(body, "retry_after_ms", "number"),
+    decisions: objects(body, "decisions", checkCount).map(decodeDecision),
+  };
+}
+
+function decodeDecision(body: Json): Decision {
+  return {
+    policy: field(body, "policy", "string"),
+    allowed: field(body, "allowed", "boolean"),
+    limit: field(body, "limit", "number"),
+    windowMs: field(body, "window_ms", "number"),
+    remaining: field(body, "remaining", "number"),
+    resetAfterMs: field(body, "reset_after_ms", "number"),
+    retryAfterMs: field(body, "retry_after_ms", "number"),
+    source: field(body, "source", "string") as Source,
+    shadowDenied: field(body, "shadow_denied", "boolean"),
+    limits: (body.limits ? objects(body, "limits") : []).map((limit) => ({
+      name: field(limit, "name", "string"),
+      limit: field(limit, "limit", "number"),
+      windowMs: field(limit, "window_ms", "number"),
+    })),
+  };
+}
+
+export function decodeUsage(body: Json): Usage[] {
+  return objects(body, "limits").map((usage) => ({
+    limit: field(usage, "limit", "number"),
+    windowMs: field(usage, "window_ms", "number"),
+    used: field(usage, "used", "number"),
+    remaining: field(usage, "remaining", "number"),
+    resetAfterMs: field(usage, "reset_after_ms", "number"),
+  }));
+}

@@ -1,0 +1,70 @@
+/** One limit to apply to a request. */
+export interface Check {
+  policy: string;
+  /** 1 to 256 bytes of UTF-8. */
+  key: string;
+  /** The permits to count. Defaults to 1. */
+  cost?: number;
+  /** Inline limits such as `"100/min"`. The cluster must set `allow_request_limits`. */
+  limit?: string | readonly string[];
+}
+
+/**
+ * What made a decision:
+ *
+ * - `owner`, `proxied`: the node that counts the key.
+ * - `cached`: a recent denial of the same request.
+ * - `degraded`: a fallback during an outage, either `onUnavailable` or the policy's `on_failure`.
+ * - `unlimited`, `blocked`: the policy, without counting.
+ */
+export type Source = "owner" | "proxied" | "cached" | "degraded" | "unlimited" | "blocked";
+
+/** The outcome of one check. The numbers describe the limit that decided. */
+export interface Decision {
+  readonly policy: string;
+  readonly allowed: boolean;
+  readonly limit: number;
+  readonly windowMs: number;
+  readonly remaining: number;
+  /** The time until the window is empty. */
+  readonly resetAfterMs: number;
+  /** The time until a retry can succeed, or 0 if the check was allowed. */
+  readonly retryAfterMs: number;
+  readonly source: Source;
+  /** Whether the check was allowed only because its policy is in shadow mode. */
+  readonly shadowDenied: boolean;
+  /** All limits of the key if it has several, and otherwise empty. */
+  readonly limits: readonly NamedLimit[];
+}
+
+export interface NamedLimit {
+  /** The limit's name in the `RateLimit` headers. */
+  readonly name: string;
+  readonly limit: number;
+  readonly windowMs: number;
+}
+
+/** The outcome of checks that were counted all or not at all. */
+export interface GroupDecision {
+  readonly allowed: boolean;
+  readonly retryAfterMs: number;
+  /** One for each check, in order. */
+  readonly decisions: readonly Decision[];
+}
+
+/** How much of one limit a key has used. */
+export interface Usage {
+  readonly limit: number;
+  readonly windowMs: number;
+  readonly used: number;
+  readonly remaining: number;
+  readonly resetAfterMs: number;
+}
+
+export interface CallOptions {
+  /**
+   * Cancels the call, which then rejects with the signal's reason. A request that was already sent
+   * may still be counted. Use `AbortSignal.timeout()` to give one call a shorter deadline.
+   */
+  signal?: AbortSignal;
+}
