@@ -1,0 +1,305 @@
+import assert from "node:assert/strict";
+import { getEventListeners, once } from "node:events";
+import { readFileSync } from "node:fs";
+import net from "node:net";
+import { after, describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import {
+  type Check,
+  Client,
+  type ClientOptions,
+  InvalidRequestError,
+  PoliciesChangedError,
+  ProtocolError,
+  rateLimitHeaders,
+  UnauthorizedError,
+  UnavailableError,
+  UnknownReservationError,
+} from "distributed-rate-limiter";
+import {
+  listen,
+  PATIENT,
+  REFUSING,
+  relay,
+  silentServer,
+  startCluster,
+  times,
+  until,
+} from "./support.js";
+
+const cluster = await startCluster("--nodes", "1");
+after(() => cluster.stop());
+const [node] = cluster.endpoints;
+
+function connect(endpoint = node, options: Partial<ClientOptions> = {}): Client {
+  return new Client({ endpoints: [endpoint], token: cluster.admin_token, ...PATIENT, ...options });
+}
+
+const client = connect();
+const used = async (policy: string, key: string) => (await client.usage(policy, key))[0]?.used;
+
+describe("batching", () => {
+  test("the first call goes alone, and the others in batches within the node's limits", async (t) => {
+    const tap = await relay(t, node);
+    const batching = connect(tap.url);
+    const decisions = await times(3000, () => batching.check("tokens", "batched"));
+    assert.equal(decisions.filter((decision) => decision.allowed).length, 1000);
+    assert.equal(tap.requests[0], "POST /v1/check");
+    assert.ok(tap.requests.length < 100, `${tap.requests.length} requests`);
+  });
+
+  test("an invalid call fails alone", async () => {
+    const keys = ["first", "k".repeat(257), "\ud800", "second", "k".repeat(2 ** 16), "third"];
+    const results = await Promise.allSettled(keys.map((key) => client.check("api", key)));
+    const outcomes = results.map((r) =>
+      r.status === "fulfilled" ? r.value.allowed : r.reason.name,
+    );
+    const invalid = InvalidRequestError.name;
+    assert.deepEqual(outcomes, [true, invalid, invalid, true, invalid, true]);
+  });
+
+  test("a request that hangs does not block later calls", async (t) => {
+    const tap = await relay(t, node);
+    const batching = connect(tap.url);
+    const controller = new AbortController();
+    tap.nextResponse = "hang";
+    const stuck = batching.check("api", "stuck", controller);
+    await until(() => tap.nextResponse === "pass");
+    assert.ok((await batching.check("api", "later")).allowed);
+    controller.abort();
+    await assert.rejects(stuck, { name: "AbortError" });
+  });
+
+  test("cancelling a call leaves the others of its batch alone", async () => {
+    const [cancelled, kept] = [new AbortController(), new AbortController()];
+    const first = client.check("api", "siblings");
+    const doomed = assert.rejects(client.check("api", "siblings", cancelled), {
+      name: "AbortError",
+    });
+    const sibling = client.check("api", "siblings", kept);
+    await first;
+    cancelled.abort();
+    await doomed;
+    assert.ok((await sibling).allowed);
+    assert.equal(getEventListeners(kept.signal, "abort").length, 0);
+  });
+});
+
+for (const [transport, options] of [
+  ["node:http", {}],
+  ["fetch", { fetch }],
+] as const) {
+  describe(`over ${transport}`, () => {
+    test("cancelled calls leave no request, timer or listener", async (t) => {
+      const busy = new Set<net.Socket>();
+      const server = net.createServer((socket) => {
+        socket.on("data", () => busy.add(socket)).on("close", () => busy.delete(socket));
+      });
+      const hanging = connect((await listen(t, server)).url, {
+        ...options,
+        onUnavailable: "allow",
+      });
+      const timers = () => process.getActiveResourcesInfo().filter((r) => r === "Timeout").length;
+      const timersBefore = timers();
+      const controller = new AbortController();
+      const { signal } = controller;
+      const calls = Promise.allSettled([
+        ...["a", "b", "c"].map((key) => hanging.check("api", key, { signal })),
+        hanging.reserve("api", "d", { signal }),
+        hanging.usage("api", "e", { signal }),
+      ]);
+      await until(() => busy.size >= 4);
+      const reason = new Error("the caller left");
+      controller.abort(reason);
+      for (const result of await calls) assert.deepEqual(result, { status: "rejected", reason });
+      await until(() => busy.size === 0 && timers() <= timersBefore);
+      assert.equal(getEventListeners(signal, "abort").length, 0);
+    });
+
+    test("garbage is a protocol error, even if outages are allowed", async (t) => {
+      const http = (body: string) =>
+        `HTTP/1.1 200 OK\r\ncontent-length: ${body.length}\r\n\r\n${body}`;
+      const bodies = ["<html>", "null", "{}", '{"allowed":true,"retry_after_ms":0,"decisions":[]}'];
+      for (const garbage of ["SSH-2.0\r\n", ...bodies.map(http)]) {
+        const server = net.createServer((socket) => socket.on("data", () => socket.end(garbage)));
+        const confused = connect((await listen(t, server)).url, {
+          ...options,
+          onUnavailable: "allow",
+        });
+        await assert.rejects(confused.check("api", "a"), ProtocolError);
+      }
+    });
+
+    test("a call fails before its deadline once every endpoint has refused", async () => {
+      const refused = connect(REFUSING, { ...options, timeoutMs: 3_600_000 });
+      await assert.rejects(refused.check("api", "a"), {
+        code: "unreachable",
+        mayHaveCounted: false,
+      });
+    });
+
+    test("a silent node is an outage in which the check may have been counted", async (t) => {
+      const hanging = connect((await silentServer(t)).url, { ...options, timeoutMs: 1000 });
+      await assert.rejects(hanging.check("api", "a"), {
+        name: "UnavailableError",
+        mayHaveCounted: true,
+        message: /may have been counted/,
+      });
+    });
+  });
+}
+
+describe("a lost response", () => {
+  test("does not repeat a reservation, or fail its settlement", async (t) => {
+    const tap = await relay(t, node);
+    tap.nextResponse = "reset";
+    const reservation = await connect(tap.url).reserve("tokens", "lost", { cost: 100 });
+    assert.equal(await used("tokens", "lost"), 100);
+    tap.nextResponse = "reset";
+    await reservation.settle(7);
+    assert.equal(await used("tokens", "lost"), 7);
+    assert.equal(tap.requests.length, 4);
+  });
+
+  test("does not repeat a reset", async (t) => {
+    const tap = await relay(t, node);
+    tap.nextResponse = "reset";
+    await assert.rejects(connect(tap.url).reset("api", "lost"), { mayHaveCounted: true });
+    assert.equal(tap.requests.length, 1);
+  });
+});
+
+describe("the denial cache", () => {
+  async function sources(caching: Client, ...keys: string[]): Promise<string[]> {
+    const decisions = [];
+    for (const key of keys) decisions.push(await caching.check("three", key));
+    return decisions.map((decision) => decision.source);
+  }
+
+  test("is bounded, expires, and holds only denials by a limit", async (t) => {
+    let now = performance.now();
+    t.mock.method(performance, "now", () => now);
+    for (const key of ["x", "y"]) await client.check("three", key, { cost: 3 });
+    const small = connect(node, { denialCacheSize: 1 });
+    assert.deepEqual(await sources(small, "x", "x", "y", "x"), [
+      "owner",
+      "cached",
+      "owner",
+      "owner",
+    ]);
+    now += 1001;
+    assert.deepEqual(await sources(small, "x", "abuser", "abuser"), [
+      "owner",
+      "blocked",
+      "blocked",
+    ]);
+    assert.deepEqual(await sources(connect(node, { denialCacheSize: 0 }), "x", "x"), [
+      "owner",
+      "owner",
+    ]);
+  });
+
+  test("is invalidated by a refund", async () => {
+    const reservation = await client.reserve("three", "refund", { cost: 3 });
+    assert.ok(!(await client.check("three", "refund")).allowed);
+    await reservation.cancel();
+    assert.ok((await client.check("three", "refund")).allowed);
+  });
+});
+
+describe("a reservation", () => {
+  test("outlives its time to live while it is open", async () => {
+    await using reservation = await client.reserve("tokens", "renewed", { cost: 50, ttlMs: 3000 });
+    await sleep(4500);
+    await reservation.settle(5);
+    assert.equal(await used("tokens", "renewed"), 5);
+  });
+
+  test("is settled at its estimate when its scope ends, and reports a failed renewal", async () => {
+    const options = { cost: 50, ttlMs: 3000, id: "shared" };
+    await using twin = await client.reserve("tokens", "scoped", options);
+    {
+      await using reservation = await client.reserve("tokens", "scoped", options);
+      assert.ok(reservation.allowed);
+    }
+    if (!twin.signal.aborted) await once(twin.signal, "abort");
+    assert.ok(twin.signal.reason instanceof UnknownReservationError);
+    assert.equal(await used("tokens", "scoped"), 50);
+  });
+});
+
+test("wait returns once allowed, blocked, out of time or cancelled", async () => {
+  await client.check("one-per-second", "waiter");
+  assert.ok((await client.wait("one-per-second", "waiter")).allowed);
+  assert.equal((await client.wait("three", "abuser")).source, "blocked");
+  await client.check("three", "waiter", { cost: 3 });
+  assert.ok(!(await client.wait("three", "waiter", { maxWaitMs: 600_000 })).allowed);
+  const signal = AbortSignal.timeout(200);
+  await assert.rejects(client.wait("three", "waiter", { signal }), { name: "TimeoutError" });
+});
+
+test("invalid requests are errors, even if outages are allowed", async () => {
+  const lenient = connect(node, { onUnavailable: "allow" });
+  const name = InvalidRequestError.name;
+  await assert.rejects(lenient.check("missing", "a"), { name, message: /missing/ });
+  await assert.rejects(lenient.check("api", "k".repeat(257)), { name, message: /256/ });
+  await assert.rejects(lenient.check("api", "a", { cost: Number.NaN }), { name, message: /NaN/ });
+});
+
+test("the headers equal those of the node", async (t) => {
+  const check = (policy: string, key: string, cost = 1): Check => ({ policy, key, cost });
+  // Observing the real exchange gives both renderers the same decision.
+  const spy = t.mock.fn(fetch);
+  const observed = connect(node, { fetch: spy, denialCacheSize: 0 });
+  for (const checks of [
+    [check("two-limits", "h1", 3), check("api", "h1")],
+    [check("two-limits", "h1"), check("api", "h1")],
+    [check("five", "h2"), check("api", "h2"), check("five", "h3", 4)],
+    [check("five", "h3", 4), check("five", "h2")],
+    [check("three", "vip"), { ...check("inline", "h4"), limit: "5/1500ms" }],
+    [check("three", "abuser")],
+  ]) {
+    const ours = new Headers(rateLimitHeaders(await observed.checkAll(checks)));
+    const response = await spy.mock.calls.at(-1)?.result;
+    for (const name of ["ratelimit", "ratelimit-policy", "retry-after"]) {
+      assert.equal(ours.get(name), response?.headers.get(name));
+    }
+  }
+});
+
+test("policies are replaced only if they are valid and unchanged", async () => {
+  const old = await client.getPolicies();
+  const toml = `${old.toml}\n[policy.added]\nlimit = "7/min"\n`;
+  await assert.rejects(client.putPolicies({ ...old, toml: toml.replace("7/min", "7/moon") }), {
+    code: "invalid-policies",
+    message: /line \d+/,
+  });
+  assert.notEqual((await client.putPolicies({ ...old, toml })).etag, old.etag);
+  assert.equal((await client.check("added", "a")).limit, 7);
+  await assert.rejects(client.putPolicies(old), PoliciesChangedError);
+});
+
+test("closing the client ends its calls", async (t) => {
+  const silent = await silentServer(t);
+  const closing = connect(silent.url);
+  const call = closing.check("api", "a");
+  await until(() => silent.sockets.size === 1);
+  closing.close();
+  await assert.rejects(call, { code: "closed" });
+  await until(() => silent.sockets.size === 0);
+});
+
+test("a secure node needs a trusted certificate and the right token", async (t) => {
+  const secure = await startCluster("--nodes", "1", "--secure");
+  t.after(() => secure.stop());
+  const [endpoint] = secure.endpoints;
+  const [tls, token] = [{ ca: readFileSync(`${secure.certs}/ca.pem`) }, secure.client_token];
+  assert.ok((await connect(endpoint, { tls, token }).check("api", "a")).allowed);
+  await assert.rejects(connect(endpoint, { tls, token }).reset("api", "a"), UnauthorizedError);
+  const wrong = connect(endpoint, { tls, token: "wrong", onUnavailable: "allow" });
+  await assert.rejects(wrong.check("api", "a"), { name: "UnauthorizedError", message: /token/ });
+  await assert.rejects(
+    connect(endpoint, { token }).check("api", "a"),
+    (error) => error instanceof UnavailableError && /certificate/.test(error.message),
+  );
+});

@@ -1,0 +1,56 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Client } from "distributed-rate-limiter";
+import { PATIENT, silentServer, startCluster, times, until } from "./support.js";
+
+test("failover", async (t) => {
+  const cluster = await startCluster();
+  t.after(() => cluster.stop());
+  const { endpoints, pids } = cluster;
+  // Every client starts with its first endpoint.
+  t.mock.method(Math, "random", () => 0);
+
+  await t.test("a call survives a hung endpoint, which is not tried first again", async (t) => {
+    const silent = await silentServer(t);
+    const client = new Client({ endpoints: [silent.url, endpoints[0]], timeoutMs: 6000 });
+    assert.ok((await client.check("api", "hung")).allowed);
+    await until(() => silent.sockets.size === 0);
+    const next = client.check("api", "hung");
+    let wasTriedAgain = false;
+    silent.server.on("connection", () => {
+      wasTriedAgain = true;
+    });
+    assert.ok((await next).allowed);
+    assert.ok(!wasTriedAgain);
+  });
+
+  await t.test(
+    "calls succeed, and counts are kept, when the connected node is killed",
+    async () => {
+      const client = new Client({ endpoints, ...PATIENT });
+      await times(30, (index) => client.check("three", `full-${index}`, { cost: 3 }));
+      process.kill(pids[0] as number, "SIGKILL");
+      const [fresh, full] = await Promise.all([
+        times(30, (index) => client.check("api", `fresh-${index}`)),
+        times(30, (index) => client.check("three", `full-${index}`)),
+      ]);
+      assert.ok(fresh.every(({ allowed, source }) => allowed && source !== "degraded"));
+      assert.ok(full.every(({ allowed, source }) => !allowed && source !== "degraded"));
+    },
+  );
+
+  await t.test("onUnavailable applies when all nodes are down", async () => {
+    for (const pid of pids.slice(1)) process.kill(pid, "SIGKILL");
+    const strict = new Client({ endpoints });
+    await assert.rejects(strict.check("api", "a"), { name: "UnavailableError" });
+    for (const onUnavailable of ["allow", "deny"] as const) {
+      const client = new Client({ endpoints, onUnavailable });
+      const { allowed, source } = await client.check("api", "a");
+      assert.deepEqual([allowed, source], [onUnavailable === "allow", "degraded"]);
+      await using reservation = await client.reserve("tokens", "a");
+      assert.equal(reservation.allowed, allowed);
+      await reservation.settle(1);
+      await assert.rejects(client.usage("api", "a"), { name: "UnavailableError" });
+    }
+  });
+});

@@ -1,0 +1,92 @@
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import net from "node:net";
+import { createInterface } from "node:readline";
+import type { TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
+
+export const REPOSITORY = fileURLToPath(new URL("../../../../", import.meta.url));
+/** Long enough that a busy machine causes no retries, which could count twice. */
+export const PATIENT = { timeoutMs: 60_000 };
+
+export interface Cluster {
+  endpoints: [string, ...string[]];
+  pids: number[];
+  certs: string;
+  admin_token: string;
+  client_token?: string;
+  stop(): Promise<void>;
+}
+
+export async function startCluster(...options: string[]): Promise<Cluster> {
+  const child = spawn("python3", [`${REPOSITORY}tests/sdk/cluster.py`, ...options], {
+    stdio: ["pipe", "pipe", "inherit"],
+  });
+  const exited = once(child, "exit");
+  const stop = async () => {
+    child.stdin.end();
+    await exited;
+  };
+  for await (const line of createInterface(child.stdout)) return { ...JSON.parse(line), stop };
+  throw new Error("the cluster did not start");
+}
+
+/** Listens on a free port until the test ends. */
+export async function listen(t: TestContext, server: net.Server) {
+  const sockets = new Set<net.Socket>();
+  server.on("connection", (socket) => {
+    sockets.add(socket);
+    socket.on("error", () => {}).on("close", () => sockets.delete(socket));
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => {
+    server.close();
+    for (const socket of sockets) socket.destroy();
+  });
+  return { url: `http://127.0.0.1:${(server.address() as net.AddressInfo).port}`, server, sockets };
+}
+
+/** Accepts connections and never responds. */
+export function silentServer(t: TestContext) {
+  return listen(
+    t,
+    net.createServer((socket) => socket.resume()),
+  );
+}
+
+/** Relays connections to a node, recording the requests and optionally losing a response. */
+export async function relay(t: TestContext, endpoint: string) {
+  const state = { requests: [] as string[], nextResponse: "pass" as "pass" | "reset" | "hang" };
+  const server = net.createServer((client) => {
+    const node = net.connect(Number(new URL(endpoint).port), "127.0.0.1");
+    client
+      .on("close", () => node.destroy())
+      .pipe(node)
+      .on("error", () => client.destroy());
+    client.on("data", (data) =>
+      state.requests.push(...(`${data}`.match(/[A-Z]+ \/v1\/[^?]*/g) ?? [])),
+    );
+    node.on("data", (data) => {
+      if (state.nextResponse === "pass") client.write(data);
+      if (state.nextResponse === "reset") client.destroy();
+      state.nextResponse = "pass";
+    });
+  });
+  return Object.assign(state, await listen(t, server));
+}
+
+/** Nothing listens here: binding the port needs privileges. */
+export const REFUSING = "http://127.0.0.1:2";
+
+export async function until(condition: () => boolean | Promise<boolean>): Promise<void> {
+  const deadline = performance.now() + 30_000;
+  while (!(await condition())) {
+    if (performance.now() > deadline) throw new Error(`timed out waiting for ${condition}`);
+    await sleep(10);
+  }
+}
+
+export function times<T>(count: number, call: (index: number) => Promise<T>): Promise<T[]> {
+  return Promise.all(Array.from({ length: count }, (_, index) => call(index)));
+}
