@@ -1,0 +1,81 @@
+"""Decides which concurrent checks share a request, without I/O."""
+
+from dataclasses import dataclass
+from time import monotonic
+from typing import Generic, TypeVar
+
+from ._http import JSON, Endpoint, Request, Response
+
+MAX_BATCH_CHECKS = 1024
+MAX_BATCH_BYTES = 1_000_000
+MAX_QUEUE_TIME = 0.025
+"""How long a request in flight holds back later checks. After that, they overtake it."""
+
+W = TypeVar("W")
+
+
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """One try to get a response from one endpoint."""
+
+    endpoint: Endpoint
+    request: Request
+    deadline: float
+
+
+class Batcher(Generic[W]):
+    """Queues attempts, each with a waiter `W`, while a request is in flight. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self.queue: dict[Attempt, W] = {}
+        self._latest: Attempt | None = None
+        self._busy_until = 0.0
+
+    def queue_time(self, attempt: Attempt) -> float:
+        """Returns how long `attempt` may wait for the request in flight, or 0 to send it now."""
+        now = monotonic()
+        return max(0, min(self._busy_until - now, (attempt.deadline - now) / 2))
+
+    def start(self, leader: Attempt) -> dict[Attempt, W]:
+        """Marks `leader` as in flight, and dequeues the attempts that can travel with it."""
+        now = monotonic()
+        self._latest, self._busy_until = leader, now + MAX_QUEUE_TIME
+        self.queue.pop(leader, None)
+        # The batch has the leader's deadline, which must suit the followers.
+        earliest, latest = leader.deadline - MAX_QUEUE_TIME, 2 * leader.deadline - now
+        checks, size = leader.request.batch_size, len(leader.request.body)
+        followers = []
+        for attempt in self.queue:
+            if attempt.endpoint is leader.endpoint and earliest <= attempt.deadline <= latest:
+                checks += attempt.request.batch_size
+                size += len(attempt.request.body) + 1
+                if checks > MAX_BATCH_CHECKS or size > MAX_BATCH_BYTES:
+                    break
+                followers.append(attempt)
+        return {attempt: self.queue.pop(attempt) for attempt in followers}
+
+    def finish(self, leader: Attempt) -> bool:
+        """Returns whether the queued attempts were waiting for `leader`."""
+        if self._latest is not leader:
+            return False
+        self._latest, self._busy_until = None, 0
+        return True
+
+
+def merge(attempts: list[Attempt]) -> Attempt:
+    leader = attempts[0]
+    if len(attempts) == 1:
+        return leader
+    body = b'{"requests":[%b]}' % b",".join(attempt.request.body for attempt in attempts)
+    return Attempt(leader.endpoint, Request("POST", "/v1/batch", body, JSON), leader.deadline)
+
+
+def split(attempts: list[Attempt], response: Response) -> list[Response]:
+    """Returns the response that each of the merged attempts would have had alone."""
+    if len(attempts) == 1 or response.status != 200:
+        return [response] * len(attempts)
+    try:
+        results = zip(attempts, response.json["results"], strict=True)
+        return [Response(int(result.get("status", 200)), result) for _, result in results]
+    except (AttributeError, KeyError, TypeError, ValueError):
+        raise attempts[0].endpoint.protocol_error("expected one result per request") from None

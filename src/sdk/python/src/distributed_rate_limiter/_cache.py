@@ -1,0 +1,53 @@
+from collections import OrderedDict
+from contextlib import suppress
+from dataclasses import replace
+from time import monotonic
+
+from ._types import Result
+
+MAX_AGE = 1.0
+"""Bounds how long a reset or a refund by another client goes unnoticed."""
+
+
+class DenialCache:
+    """Remembers denials by request body, and so by policies, keys, limits and costs.
+
+    It uses only atomic dictionary operations: a lock could be held during a fork.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._entries: OrderedDict[bytes, tuple[float, Result]] = OrderedDict()
+        self._cleared_at = 0.0
+
+    def get(self, request: bytes) -> Result | None:
+        entry = self._entries.get(request)
+        if entry is None:
+            return None
+        sent_at, result = entry
+        age = monotonic() - sent_at
+        if sent_at <= self._cleared_at or age >= min(result.retry_after, MAX_AGE):
+            self._entries.pop(request, None)
+            return None
+        decisions = tuple(
+            replace(
+                decision,
+                source="cached" if decision.has_counts else decision.source,
+                retry_after=max(0, decision.retry_after - age),
+                reset_after=max(0, decision.reset_after - age),
+            )
+            for decision in result.decisions
+        )
+        return Result(False, result.retry_after - age, decisions)
+
+    def put(self, request: bytes, result: Result, sent_at: float) -> None:
+        if result.allowed or not all(d.allowed or d.has_counts for d in result.decisions):
+            return
+        self._entries[request] = (sent_at, result)
+        if len(self._entries) > self._size:
+            with suppress(KeyError):
+                self._entries.popitem(last=False)
+
+    def clear(self) -> None:
+        """Invalidates all denials, including those of requests that are still in flight."""
+        self._cleared_at = monotonic()

@@ -1,0 +1,368 @@
+"""The logic that both clients share, without I/O.
+
+An operation is a generator. It yields an `Attempt` and is resumed with the response or the
+failure, or it yields a number of seconds to sleep.
+"""
+
+import json
+import logging
+import random
+import secrets
+import ssl
+from collections.abc import Callable, Generator, Iterable, Sequence
+from math import ceil
+from time import monotonic
+from typing import Any, Literal, TypeAlias, TypedDict, TypeVar
+from urllib.parse import quote, urlencode
+
+from ._batch import Attempt
+from ._cache import DenialCache
+from ._errors import (
+    InvalidRequestError,
+    PoliciesChangedError,
+    ProtocolError,
+    RateLimiterError,
+    RateLimitExceededError,
+    UnauthorizedError,
+    UnavailableError,
+    UnknownReservationError,
+)
+from ._http import JSON, AttemptFailed, Endpoint, Request, Response
+from ._types import Check, CheckLike, Decision, InlineLimit, NamedLimit, Policies, Result, Usage
+
+T = TypeVar("T")
+Outcome: TypeAlias = Response | AttemptFailed | ProtocolError
+Operation: TypeAlias = Generator[Attempt | float, Outcome | None, T]
+OnUnavailable: TypeAlias = Literal["raise", "allow", "deny"]
+RenewalErrorHandler: TypeAlias = Callable[[RateLimiterError], object]
+
+DEFAULT_TTL = 60.0
+DEGRADED_RETRY_AFTER = 1.0
+RETRY_PAUSE = 0.1
+
+logger = logging.getLogger("distributed_rate_limiter")
+_encode_json = json.JSONEncoder(separators=(",", ":")).encode
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of `Client` and `AsyncClient`."""
+
+    token: str | None
+    """The bearer token."""
+    tls: ssl.SSLContext | None
+    """The CA and client certificate for https endpoints. The default trusts the system's CAs."""
+    timeout: float
+    """The seconds that a call may take, including failover. The default is 3."""
+    on_unavailable: OnUnavailable
+    """What checks and reservations do in an outage: "raise" (the default), "allow" or "deny"."""
+    denial_cache_size: int
+    """How many denials to remember, each for a second at most. The default is 10,000."""
+
+
+class Core:
+    def __init__(
+        self,
+        endpoints: str | Iterable[str],
+        *,
+        token: str | None = None,
+        tls: ssl.SSLContext | None = None,
+        timeout: float = 3.0,
+        on_unavailable: OnUnavailable = "raise",
+        denial_cache_size: int = 10_000,
+    ) -> None:
+        urls = [endpoints] if isinstance(endpoints, str) else endpoints
+        self._endpoints = [Endpoint(url, token, tls) for url in urls]
+        if not self._endpoints:
+            raise ValueError("at least one endpoint is required")
+        if timeout <= 0:
+            raise ValueError(f"timeout must be a positive number of seconds, not {timeout}")
+        if on_unavailable not in ("raise", "allow", "deny"):
+            raise ValueError(f"on_unavailable must be raise, allow or deny, not {on_unavailable!r}")
+        self._timeout = timeout
+        self._on_unavailable = on_unavailable
+        self._preferred = random.randrange(len(self._endpoints))
+        self.denials = DenialCache(denial_cache_size)
+
+    def check(self, checks: Sequence[Check]) -> Operation[Result]:
+        body = _encode_json({"checks": _encode_checks(checks)}).encode()
+        if (cached := self.denials.get(body)) is not None:
+            return cached
+        sent_at = monotonic()
+        request = Request("POST", "/v1/check", body, JSON, batch_size=len(checks))
+        try:
+            result = yield from self.call(request, lambda r: _parse_result(r, len(checks)))
+        except UnavailableError as error:
+            return self._degrade(checks, error)
+        self.denials.put(body, result, sent_at)
+        return result
+
+    def wait(self, check: Check, timeout: float) -> Operation[Decision]:
+        deadline = monotonic() + timeout
+        while True:
+            decision = (yield from self.check([check])).decisions[0]
+            spare = deadline - monotonic() - decision.retry_after
+            if decision.allowed or decision.source == "blocked" or spare <= 0:
+                return decision
+            jitter = random.uniform(0, 0.01 + min(decision.retry_after / 10, 1))
+            yield decision.retry_after + min(jitter, spare)
+
+    def reserve(
+        self, checks: Iterable[CheckLike], ttl: float, id: str | None
+    ) -> Operation["ReservationState"]:
+        estimates = [Check(*check) for check in checks]
+        fields = {
+            "checks": _encode_checks(estimates),
+            "ttl_ms": ceil(ttl * 1000),
+            "id": secrets.token_hex(16) if id is None else id,  # Makes resending safe.
+        }
+        request = Request("POST", "/v1/reservations", _encode_json(fields).encode(), JSON)
+        try:
+            result, token = yield from self.call(
+                request, lambda r: (_parse_result(r, len(estimates)), r.json.get("reservation"))
+            )
+        except UnavailableError as error:
+            result, token = self._degrade(estimates, error), None
+        if not result.allowed:
+            raise RateLimitExceededError(result)
+        return ReservationState(self, token, result, [check.cost for check in estimates], ttl)
+
+    def usage(self, policy: str, key: str, limit: InlineLimit) -> Operation[list[Usage]]:
+        return self.call(Request("GET", _key_target(policy, key, limit)), _parse_usage)
+
+    def reset(self, policy: str, key: str, limit: InlineLimit) -> Operation[None]:
+        request = Request("DELETE", _key_target(policy, key, limit), resendable=False)
+        try:
+            yield from self.call(request, _expect_no_content)
+        finally:
+            self.denials.clear()
+
+    def get_policies(self) -> Operation[Policies]:
+        request = Request("GET", "/v1/policies")
+        return self.call(request, lambda r: Policies(r.body.decode(), r.headers["etag"]))
+
+    def put_policies(self, text: str, etag: str) -> Operation[str]:
+        if not etag.isprintable():
+            raise ValueError(f"invalid etag {etag!r}: pass the one from get_policies()")
+        headers = f"Content-Type: application/toml\r\nIf-Match: {etag}\r\n"
+        request = Request("PUT", "/v1/policies", text.encode(), headers, resendable=False)
+        try:
+            return (yield from self.call(request, lambda r: r.headers["etag"]))
+        finally:
+            self.denials.clear()
+
+    def call(self, request: Request, parse: Callable[[Response], T]) -> Operation[T]:
+        """Sends `request` to one endpoint after another, until one answers or time runs out."""
+        count = len(self._endpoints)
+        now = monotonic()
+        deadline = now + self._timeout
+        # A silent endpoint must leave time to try another.
+        patience = self._timeout / 2 if count > 1 and request.resendable else self._timeout
+        index = self._preferred
+        refused: set[int] = set()
+        failures = 0
+        may_have_counted = False
+        while True:
+            endpoint = self._endpoints[index]
+            outcome = yield Attempt(endpoint, request, min(deadline, now + patience))
+            assert outcome is not None
+            try:
+                return _interpret(endpoint, outcome, parse)
+            except RateLimiterError as error:
+                may_have_counted |= error.may_have_counted and request.method != "GET"
+                error.may_have_counted = may_have_counted
+                if not isinstance(error, UnavailableError | ProtocolError):
+                    raise
+                if isinstance(outcome, AttemptFailed) and not (outcome.sent or outcome.timed_out):
+                    refused.add(index)
+                following = (index + 1) % count
+                if self._preferred == index:
+                    self._preferred = following
+                index = following
+                failures += 1
+                # The first round has no pause after it: its connections may just have been stale.
+                pause = RETRY_PAUSE if failures > count and failures % count == 0 else 0
+                if (
+                    isinstance(error, ProtocolError)
+                    or len(refused) == count
+                    or (may_have_counted and not request.resendable)
+                    or deadline - monotonic() <= pause + self._timeout / 20
+                ):
+                    raise
+            if pause:
+                yield pause
+            now = monotonic()
+
+    def _degrade(self, checks: Sequence[Check], error: UnavailableError) -> Result:
+        if self._on_unavailable == "raise":
+            raise error
+        logger.debug("falling back to %s: %s", self._on_unavailable, error)
+        allowed = self._on_unavailable == "allow"
+        retry = 0 if allowed else DEGRADED_RETRY_AFTER
+        decisions = (Decision(c.policy, allowed, "degraded", retry_after=retry) for c in checks)
+        return Result(allowed, retry, tuple(decisions))
+
+
+class ReservationState:
+    """An allowed reservation. It has no token if a fallback allowed it."""
+
+    def __init__(
+        self, core: Core, token: str | None, result: Result, estimates: list[int], ttl: float
+    ) -> None:
+        self.result = result
+        self.renewal_interval = ttl / 3
+        self.renewal_error: RateLimiterError | None = None
+        self._core = core
+        self._path = token and f"/v1/reservations/{quote(str(token), safe='')}"
+        self._estimates = estimates
+        self._closed = False
+
+    def settle(self, costs: Sequence[int]) -> Operation[None]:
+        if len(costs) != len(self._estimates):
+            raise ValueError(f"expected {len(self._estimates)} costs, one for each check")
+        body = _encode_json({"costs": costs}).encode()
+        return self._close(Request("POST", f"{self._path}/settle", body, JSON))
+
+    def cancel(self) -> Operation[None]:
+        return self._close(Request("DELETE", f"{self._path}"))
+
+    def renew(self) -> Operation[None]:
+        if self._path:
+            yield from self._core.call(Request("POST", f"{self._path}/renew"), _expect_no_content)
+
+    def keep_alive(self, on_error: RenewalErrorHandler | None) -> Operation[bool]:
+        """Renews once, reports any failure, and returns whether to go on renewing."""
+        try:
+            if not self._closed:
+                yield from self.renew()
+            self.renewal_error = None
+        except RateLimiterError as error:
+            if not self._closed:
+                self.renewal_error = error
+                logger.warning("could not renew a reservation: %s", error)
+                if on_error:
+                    on_error(error)
+            return not isinstance(error, UnknownReservationError)
+        return not self._closed
+
+    def leave_scope(self) -> Operation[None]:
+        if self._closed:
+            return
+        try:
+            yield from self.settle(self._estimates)
+        except RateLimiterError as error:
+            # Raising would discard the result, or hide the exception, of the scope's body.
+            logger.warning("could not settle a reservation at its estimate: %s", error)
+
+    def _close(self, request: Request) -> Operation[None]:
+        self._closed = True
+        try:
+            if self._path:
+                yield from self._core.call(request, _expect_no_content)
+        except UnknownReservationError as error:
+            if not error.may_have_counted:  # Otherwise an attempt whose answer was lost closed it.
+                raise
+        finally:
+            self._core.denials.clear()
+
+
+def _encode_checks(checks: Sequence[Check]) -> list[dict[str, object]]:
+    encoded: list[dict[str, object]] = []
+    for policy, key, cost, limit in checks:
+        # A null key would make the node fall back on the address of this client.
+        if not isinstance(key, str):
+            raise TypeError(f"the key for {policy!r} must be a str, not {type(key).__name__}")
+        encoded.append({"policy": policy, "key": key, "cost": cost})
+        if limit is not None:
+            encoded[-1]["limit"] = limit
+    return encoded
+
+
+def _key_target(policy: str, key: str, limit: InlineLimit) -> str:
+    query = urlencode({"key": key, "limit": limit or ()}, doseq=True)
+    return f"/v1/keys/{quote(policy, safe='')}?{query}"
+
+
+def _interpret(endpoint: Endpoint, outcome: Outcome, parse: Callable[[Response], T]) -> T:
+    # Errors are created anew, because the calls of a batch share the outcome.
+    if isinstance(outcome, ProtocolError):
+        raise ProtocolError(outcome.args[0], outcome.code, outcome.may_have_counted)
+    if isinstance(outcome, AttemptFailed):
+        code = "deadline-exceeded" if outcome.timed_out else "unavailable"
+        message = f"no node answered; the last one tried was {endpoint.url}: {outcome}"
+        raise UnavailableError(message, code, outcome.sent)
+    status = outcome.status
+    try:
+        if 200 <= status < 300 or (status == 429 and outcome.json["code"] == "denied"):
+            return parse(outcome)
+        if status in (502, 503, 504) and "code" not in _as_dict(outcome.json):  # From a proxy.
+            raise UnavailableError(f"{endpoint.url} answered {status}", "unavailable", True)
+        raise _parse_problem(status, outcome.json)
+    except (AttributeError, KeyError, TypeError, ValueError):
+        body = outcome.body or outcome.json
+        raise endpoint.protocol_error(f"status {status} with {body!r:.80}") from None
+
+
+def _as_dict(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def _parse_problem(status: int, problem: Any) -> RateLimiterError:
+    code, message = problem["code"], problem["detail"]
+    for error in problem.get("errors", ()):
+        message += f"\nline {error['line']}: {error['message']}"
+    kind: type[RateLimiterError] = InvalidRequestError
+    if status >= 500 or status == 408:
+        kind = UnavailableError
+    elif status in (401, 403):
+        kind = UnauthorizedError
+    elif code == "unknown-reservation":
+        kind = UnknownReservationError
+    elif code == "policies-changed":
+        kind = PoliciesChangedError
+    return kind(message, code, bool(problem["may_have_counted"]))
+
+
+def _parse_result(response: Response, count: int) -> Result:
+    body = response.json
+    decisions = tuple(map(_parse_decision, body["decisions"]))
+    if len(decisions) != count or not isinstance(body["allowed"], bool):
+        raise ValueError
+    return Result(body["allowed"], body["retry_after_ms"] / 1000, decisions)
+
+
+def _parse_decision(body: Any) -> Decision:
+    decision = Decision(
+        body["policy"],
+        body["allowed"] is True,
+        body["source"],
+        body["limit"],
+        body["window_ms"] / 1000,
+        body["remaining"],
+        body["reset_after_ms"] / 1000,
+        body["retry_after_ms"] / 1000,
+        body["shadow_denied"],
+    )
+    if "limits" in body:
+        decision.limits = tuple(
+            NamedLimit(item["name"], item["limit"], item["window_ms"] / 1000)
+            for item in body["limits"]
+        )
+    return decision
+
+
+def _parse_usage(response: Response) -> list[Usage]:
+    return [
+        Usage(
+            item["limit"],
+            item["window_ms"] / 1000,
+            item["used"],
+            item["remaining"],
+            item["reset_after_ms"] / 1000,
+        )
+        for item in response.json["limits"]
+    ]
+
+
+def _expect_no_content(response: Response) -> None:
+    if response.status != 204:
+        raise ValueError

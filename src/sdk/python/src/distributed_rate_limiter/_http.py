@@ -1,0 +1,159 @@
+"""The part of HTTP/1.1 that the API needs, without I/O.
+
+A general HTTP library costs several times as much CPU as the rest of a check, and the standard
+library has none for asyncio.
+"""
+
+import json
+import ssl
+from contextlib import suppress
+from dataclasses import dataclass, field
+from time import monotonic
+from typing import Any
+from urllib.parse import urlsplit
+
+from ._errors import ProtocolError
+
+MAX_HEAD_SIZE = 64 * 1024
+MAX_RESPONSE_SIZE = 16 * 1024 * 1024
+READ_SIZE = 64 * 1024
+MAX_IDLE_CONNECTIONS = 8
+MAX_IDLE_TIME = 60.0  # Nodes close idle connections after two minutes.
+MAX_NODE_TIMEOUT_MS = 60_000
+JSON = "Content-Type: application/json\r\n"
+
+
+class AttemptFailed(Exception):
+    """A request got no response. If it was `sent`, the node may have executed it."""
+
+    def __init__(self, cause: BaseException, *, sent: bool) -> None:
+        super().__init__(str(cause) or type(cause).__name__)
+        self.sent = sent
+        self.timed_out = isinstance(cause, TimeoutError)
+
+
+@dataclass(slots=True)
+class Request:
+    method: str
+    target: str
+    body: bytes = b""
+    headers: str = ""
+    resendable: bool = True
+    batch_size: int = 0
+    """The number of checks, if the request may be coalesced into a batch."""
+
+
+@dataclass(slots=True)
+class Response:
+    status: int
+    json: Any
+    """None unless the body is JSON."""
+    body: bytes = b""
+    headers: dict[str, str] = field(default_factory=dict)
+    keep_alive: bool = False
+
+
+class Endpoint:
+    def __init__(self, url: str, token: str | None, tls: ssl.SSLContext | None) -> None:
+        parts = urlsplit(url)
+        if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
+            raise ValueError(f"invalid endpoint {url!r}: expected http[s]://host:port")
+        if token and not (token.isascii() and token.isprintable()):
+            raise ValueError("the token must be printable ASCII; strip any trailing newline")
+        secure = parts.scheme == "https"
+        self.url = url
+        self.host = parts.hostname
+        self.port = parts.port or (443 if secure else 80)
+        self.tls = (tls or ssl.create_default_context()) if secure else None
+        self._prefix = parts.path.rstrip("/")
+        self._headers = f"Host: {parts.netloc}\r\n"
+        if token:
+            self._headers += f"Authorization: Bearer {token}\r\n"
+
+    def encode(self, request: Request, deadline: float) -> bytes:
+        # The node gives up a little earlier than we do, so that its answer arrives.
+        timeout_ms = min(max(int((deadline - monotonic()) * 900), 1), MAX_NODE_TIMEOUT_MS)
+        separator = "&" if "?" in request.target else "?"
+        return (
+            f"{request.method} {self._prefix}{request.target}{separator}timeout_ms={timeout_ms}"
+            f" HTTP/1.1\r\n{self._headers}{request.headers}"
+            f"Content-Length: {len(request.body)}\r\n\r\n"
+        ).encode() + request.body
+
+    def protocol_error(self, problem: object) -> ProtocolError:
+        message = f"invalid response from {self.url}: {problem}; is it a node's HTTP address?"
+        return ProtocolError(message, "protocol-error", may_have_counted=True)
+
+
+class ResponseParser:
+    """Parses one response. Nodes send a Content-Length, but a proxy may use chunks or EOF."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self._endpoint = endpoint
+        self._buffer = b""
+        self._received = 0
+        self._response: Response | None = None
+
+    def feed(self, data: bytes) -> Response | None:
+        """Returns the response once it is complete. Empty `data` means the end of the stream."""
+        self._buffer += data
+        self._received += len(data)
+        try:
+            if self._received > MAX_RESPONSE_SIZE:
+                raise ValueError("it is too large")
+            response = self._response = self._response or self._parse_head()
+            if response and self._parse_body(response, at_eof=not data):
+                with suppress(ValueError, RecursionError):
+                    response.json = json.loads(response.body.decode())
+                response.keep_alive &= not self._buffer
+                return response
+        except ValueError as error:
+            raise self._endpoint.protocol_error(error) from None
+        if not data:
+            raise ConnectionResetError("the connection closed before the response was complete")
+        return None
+
+    def _parse_head(self) -> Response | None:
+        head, complete, rest = self._buffer.partition(b"\r\n\r\n")
+        if not b"HTTP/1.".startswith(head[:7]) or len(head) > MAX_HEAD_SIZE:
+            raise ValueError(f"expected HTTP, got {head[:40]!r}")
+        if not complete:
+            return None
+        self._buffer = rest
+        status_line, *lines = head.decode("latin-1").split("\r\n")
+        headers = {}
+        for line in lines:
+            name, _, value = line.partition(":")
+            headers[name.lower()] = value.strip()
+        closes = status_line.startswith("HTTP/1.0") or "close" in headers.get("connection", "")
+        return Response(int(status_line[9:12]), None, b"", headers, not closes)
+
+    def _parse_body(self, response: Response, at_eof: bool) -> bool:
+        if response.status == 204:
+            return True
+        if "transfer-encoding" in response.headers:
+            return self._parse_chunks(response)
+        if "content-length" not in response.headers:
+            response.body, response.keep_alive = self._buffer, False
+            return at_eof
+        length = int(response.headers["content-length"])
+        if len(self._buffer) < length:
+            return False
+        response.body, self._buffer = self._buffer[:length], self._buffer[length:]
+        return True
+
+    def _parse_chunks(self, response: Response) -> bool:
+        while True:
+            line, complete, rest = self._buffer.partition(b"\r\n")
+            if not complete:
+                return False
+            size = int(line.partition(b";")[0], 16)
+            if size < 0:
+                raise ValueError("a chunk has a negative size")
+            if len(rest) < size + 2:
+                return False
+            response.body += rest[:size]
+            self._buffer = rest[size + 2 :]
+            if size == 0:
+                response.keep_alive &= rest == b"\r\n"  # Trailers are left unread.
+                return True

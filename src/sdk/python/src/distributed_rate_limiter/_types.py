@@ -1,0 +1,132 @@
+"""Requests and results. All durations are in seconds."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import ceil
+from typing import Literal, NamedTuple, TypeAlias
+
+Source: TypeAlias = Literal["owner", "proxied", "cached", "degraded", "unlimited", "blocked"]
+InlineLimit: TypeAlias = str | Sequence[str] | None
+
+# The largest integer in a structured header field (RFC 9651).
+_MAX_INTEGER = 999_999_999_999_999
+
+
+class Check(NamedTuple):
+    """Asks for `cost` permits for a key. `limit` is inline, such as "100/min", or a list."""
+
+    policy: str
+    key: str
+    cost: int = 1
+    limit: InlineLimit = None
+
+
+CheckLike: TypeAlias = Check | tuple[str, str] | tuple[str, str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class NamedLimit:
+    """One of a policy's several limits, with its name in the RateLimit headers."""
+
+    name: str
+    limit: int
+    window: float
+
+
+@dataclass(slots=True)
+class Decision:
+    """The answer to one check, for the limit that decided. It is true if allowed."""
+
+    policy: str
+    allowed: bool
+    source: Source
+    """"degraded" means that the counts were unavailable and a fallback decided."""
+    limit: int = 0
+    window: float = 0
+    remaining: int = 0
+    reset_after: float = 0
+    """The time until the window is empty."""
+    retry_after: float = 0
+    """After a denial, the time until the same check can succeed."""
+    shadow_denied: bool = False
+    """Whether a policy in shadow mode would have denied."""
+    limits: tuple[NamedLimit, ...] = ()
+    """The key's limits, if it has several."""
+
+    def __bool__(self) -> bool:
+        return self.allowed
+
+    @property
+    def has_counts(self) -> bool:
+        """Whether `limit`, `window`, `remaining` and `reset_after` describe a real limit."""
+        return self.source not in ("degraded", "unlimited", "blocked")
+
+
+@dataclass(slots=True)
+class Result:
+    """The answer to checks that are counted all or not at all. It is true if allowed."""
+
+    allowed: bool
+    retry_after: float
+    decisions: tuple[Decision, ...]
+
+    def __bool__(self) -> bool:
+        return self.allowed
+
+    def headers(self) -> dict[str, str]:
+        """Returns `RateLimit-Policy`, `RateLimit` and `Retry-After` as a node would send them."""
+        quotas = [quota for d in self.decisions if d.has_counts for quota in _quotas(d)]
+        tightest: dict[str, _Quota] = {}
+        for quota in quotas:
+            if quota.name not in tightest or quota.slack < tightest[quota.name].slack:
+                tightest.pop(quota.name, None)
+                tightest[quota.name] = quota
+        headers = {
+            "RateLimit-Policy": ", ".join(q.policy for q in tightest.values()),
+            "RateLimit": ", ".join(q.usage for q in tightest.values() if q.usage),
+            "Retry-After": "" if self.allowed else str(ceil(self.retry_after)),
+        }
+        return {name: value for name, value in headers.items() if value}
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """How much of one limit a key has used."""
+
+    limit: int
+    window: float
+    used: int
+    remaining: int
+    reset_after: float
+
+
+@dataclass(frozen=True, slots=True)
+class Policies:
+    """The cluster's policy file as TOML, and the version that `put_policies` needs."""
+
+    text: str
+    etag: str
+
+
+class _Quota(NamedTuple):
+    name: str
+    policy: str
+    usage: str
+    slack: tuple[float, ...]
+    """Lowest for the denial with the longest wait, or else for the fewest remaining permits."""
+
+
+def _quotas(decision: Decision) -> list[_Quota]:
+    quotas = []
+    for item in decision.limits or [NamedLimit(decision.policy, decision.limit, decision.window)]:
+        policy = f'"{item.name}";q={min(item.limit, _MAX_INTEGER)}'
+        if item.window > 0 and item.window % 1 == 0:
+            policy += f";w={int(item.window)}"
+        if (item.limit, item.window) != (decision.limit, decision.window):
+            quotas.append(_Quota(item.name, policy, "", (1, item.limit)))
+            continue
+        seconds = decision.reset_after if decision.allowed else decision.retry_after
+        usage = f'"{item.name}";r={min(decision.remaining, _MAX_INTEGER)};t={ceil(seconds)}'
+        slack = (0, 1 if decision.allowed else -seconds, decision.remaining, item.limit)
+        quotas.append(_Quota(item.name, policy, usage, slack))
+    return quotas

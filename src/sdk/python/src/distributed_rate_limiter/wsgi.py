@@ -1,0 +1,51 @@
+"""Middleware for any WSGI application."""
+
+from collections.abc import Callable, Iterable
+from typing import Any
+from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+from ._middleware import Rule, Verdict, judge
+from ._sync import Client
+
+__all__ = ["RateLimitMiddleware"]
+
+
+def _problem(_environ: WSGIEnvironment, verdict: Verdict) -> WSGIApplication:
+    def respond(_environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:
+        body = verdict.problem()
+        headers = [("Content-Type", "application/problem+json"), ("Content-Length", str(len(body)))]
+        start_response(f"{verdict.status.value} {verdict.status.phrase}", headers)
+        return [body]
+
+    return respond
+
+
+class RateLimitMiddleware:
+    """Counts each request against all `rules` or none. Their functions receive the environ.
+
+    `on_reject` returns the application that answers a rejected request, such as a Flask response.
+    The rate limit headers are added to every response.
+    """
+
+    def __init__(
+        self,
+        app: WSGIApplication,
+        client: Client,
+        rules: Iterable[Rule],
+        on_reject: Callable[[WSGIEnvironment, Verdict], WSGIApplication] = _problem,
+    ) -> None:
+        self.app = app
+        self._client = client
+        self._rules = tuple(rules)
+        self._on_reject = on_reject
+
+    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        verdict = judge(self._client, self._rules, environ, environ.get("REMOTE_ADDR"))
+
+        def start_with_headers(
+            status: str, headers: list[tuple[str, str]], exc_info: Any = None
+        ) -> Callable[[bytes], object]:
+            return start_response(status, [*headers, *verdict.headers.items()], exc_info)
+
+        app = self.app if verdict.allowed else self._on_reject(environ, verdict)
+        return app(environ, start_with_headers)

@@ -1,0 +1,118 @@
+import asyncio
+import inspect
+import json
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[4]
+PATIENCE = 30.0
+
+
+@dataclass
+class Cluster:
+    endpoints: list[str]
+    quic: list[str]
+    pids: list[int]
+    certs: str
+    admin_token: str
+    client_token: str | None = None
+
+
+@contextmanager
+def start_cluster(*arguments: str) -> Iterator[Cluster]:
+    command = [sys.executable, str(ROOT / "tests/sdk/cluster.py"), *arguments]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout
+        yield Cluster(**json.loads(process.stdout.readline()))
+
+
+class Blocking:
+    """Makes an asyncio object look like its blocking twin, so that one test covers both."""
+
+    def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self._target = target
+        self._loop = loop
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._target, "aclose" if name == "close" else name)
+        if not inspect.ismethod(attribute):
+            return attribute
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            async def run() -> Any:
+                return await attribute(*args, **kwargs)
+
+            result = asyncio.run_coroutine_threadsafe(run(), self._loop).result()
+            return Blocking(result, self._loop) if hasattr(result, "__aenter__") else result
+
+        return call
+
+    def __enter__(self) -> Any:
+        return self.__getattr__("__aenter__")()
+
+    def __exit__(self, *_: object) -> None:
+        self.__getattr__("__aexit__")()
+
+
+@contextmanager
+def listen(handle: Callable[[socket.socket], object]) -> Iterator[str]:
+    """Runs `handle` in a thread for each connection to the URL that this yields."""
+
+    def serve(connection: socket.socket) -> None:
+        with connection, suppress(OSError):
+            handle(connection)
+
+    def accept() -> None:
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=serve, args=[server.accept()[0]], daemon=True).start()
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        thread = threading.Thread(target=accept)
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{server.getsockname()[1]}"
+        finally:
+            server.shutdown(socket.SHUT_RDWR)
+            thread.join()
+
+
+def relay(endpoint: str, deliver: Callable[[bytes], bool]) -> Callable[[socket.socket], None]:
+    """Forwards to a real node, but hangs up instead of answering if `deliver(request)` is false."""
+
+    def handle(client: socket.socket) -> None:
+        with socket.create_connection(("127.0.0.1", int(endpoint.rsplit(":")[-1]))) as node:
+            while request := read_message(client):
+                node.sendall(request)
+                response = read_message(node)
+                if not deliver(request):
+                    return
+                client.sendall(response)
+
+    return handle
+
+
+def read_message(connection: socket.socket) -> bytes:
+    message = b""
+    while data := connection.recv(65536):
+        message += data
+        head, complete, body = message.partition(b"\r\n\r\n")
+        length = head.lower().partition(b"content-length: ")[2].partition(b"\r")[0]
+        if complete and len(body) >= int(length or 0):
+            break
+    return message
+
+
+def eventually(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        assert time.monotonic() < deadline, "the condition never held"
+        time.sleep(0.02)

@@ -1,0 +1,310 @@
+import asyncio
+import json
+import re
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+from typing import TypeAlias
+
+import pytest
+from support import PATIENCE, ROOT, Cluster, eventually, listen, read_message, relay, start_cluster
+
+import distributed_rate_limiter as drl
+from distributed_rate_limiter import AsyncClient, Check, Client
+
+Connect: TypeAlias = Callable[..., Client]
+REFUSING = "http://127.0.0.1:1"
+
+
+def stay_silent(connection: socket.socket) -> None:
+    while connection.recv(65536):
+        pass
+
+
+def test_the_example_in_the_front_page_runs(cluster: Cluster) -> None:
+    example = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[0]
+    with Client(cluster.endpoints, timeout=PATIENCE) as client:
+        assert client.check("api", "user-42", cost=100)
+    code = example.replace("http://127.0.0.1:7480", cluster.endpoints[0])
+    assert subprocess.check_output([sys.executable, "-c", code]).startswith(b"retry after")
+
+
+def test_checks_start_no_thread(cluster: Cluster) -> None:
+    code = f"""
+import threading, distributed_rate_limiter as drl
+drl.Client({cluster.endpoints}, timeout={PATIENCE}).check("load", "threads")
+assert threading.active_count() == 1
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_concurrent_checks_share_requests_and_fail_alone(
+    connect: Connect, cluster: Cluster, key: str
+) -> None:
+    requests: list[bytes] = []
+
+    def record(request: bytes) -> bool:
+        requests.append(request)
+        time.sleep(0.02)
+        return True
+
+    def check(index: int) -> object:
+        try:
+            return client.check("user" if index % 10 else "missing", key).allowed
+        except drl.InvalidRequestError as error:
+            return error.code
+
+    with listen(relay(cluster.endpoints[0], record)) as url, ThreadPoolExecutor(50) as pool:
+        client = connect([url], denial_cache_size=0)
+        outcomes = list(pool.map(check, range(200)))
+    assert outcomes[::10] == ["unknown-policy"] * 20
+    assert (outcomes.count(True), outcomes.count(False)) == (100, 80)
+    assert requests[0].startswith(b"POST /v1/check?")
+    assert len(requests) < 100
+
+
+def test_batches_stay_within_the_nodes_limits(cluster: Cluster, key: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(cluster.endpoints, timeout=PATIENCE) as client:
+            await asyncio.gather(*(client.check("load", key) for _ in range(2500)))
+            assert (await client.usage("load", key))[0].used == 2500
+
+    asyncio.run(main())
+
+
+def test_a_slow_request_does_not_block_later_checks(connect: Connect, cluster: Cluster) -> None:
+    held, release = threading.Event(), threading.Event()
+
+    def hold(request: bytes) -> bool:
+        if b"slow" in request:
+            held.set()
+            release.wait(PATIENCE)
+        return True
+
+    with listen(relay(cluster.endpoints[0], hold)) as url, ThreadPoolExecutor() as pool:
+        client = connect([url])
+        slow = pool.submit(client.check, "load", "slow")
+        assert held.wait(PATIENCE)
+        assert client.check("load", "fast")
+        assert not slow.done()
+        release.set()
+        assert slow.result()
+
+
+def test_cancelled_calls_leak_no_task_or_connection() -> None:
+    connections: list[socket.socket] = []
+
+    def handle(connection: socket.socket) -> None:
+        connections.append(connection)
+        stay_silent(connection)
+
+    async def main(url: str) -> None:
+        client = AsyncClient(url, timeout=600)
+        calls = [asyncio.create_task(client.check("load", "k")) for _ in range(20)]
+        await asyncio.to_thread(eventually, lambda: len(connections) == 2)
+        for call in calls:
+            call.cancel()
+        await asyncio.to_thread(eventually, lambda: all(c.fileno() < 0 for c in connections))
+        assert all(call.cancelled() for call in calls)
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    with listen(handle) as url:
+        asyncio.run(main(url))
+
+
+def test_cancelling_a_call_spares_the_rest_of_its_batch(cluster: Cluster, key: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(cluster.endpoints, timeout=PATIENCE) as client:
+            lone, leader = (asyncio.create_task(client.check("load", "other")) for _ in range(2))
+            rest = asyncio.gather(*(client.check("five", key) for _ in range(5)))
+            await lone
+            leader.cancel()
+            assert all(await rest)
+
+    asyncio.run(main())
+
+
+def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: str) -> None:
+    def checks(key: str) -> list[Check]:
+        inline = Check("inline", key, 1, "9/1500ms")
+        shared = [Check("five", key), Check("three", "vip"), Check("five", key + "b", 2)]
+        return [Check("two-limits", key, 2), *shared, inline]
+
+    def without_times(value: str | None) -> str:
+        return re.sub(r"t=\d+", "t=", value or "")
+
+    body = json.dumps({"checks": [check._asdict() for check in checks(key + "-node")]})
+    with closing(HTTPConnection(cluster.quic[0])) as node:
+        for status in (200, 429):
+            node.request(
+                "POST", "/v1/check?timeout_ms=30000", body, {"content-type": "application/json"}
+            )
+            response = node.getresponse()
+            response.read()
+            headers = client.check_all(checks(key)).headers()
+            assert response.status == status
+            assert headers["RateLimit-Policy"] == response.headers["RateLimit-Policy"]
+            # The short window may have emptied in between.
+            ours, theirs = (
+                without_times(h["RateLimit"]).partition('"inline"')[0]
+                for h in (headers, response.headers)
+            )
+            assert ours == theirs
+            assert ("Retry-After" in headers) == (status == 429)
+
+
+def test_a_cached_denial_expires(
+    client: Client, connect: Connect, cluster: Cluster, key: str
+) -> None:
+    assert client.check("three", key, cost=3)
+    eventually(lambda: client.check("three", key).source == "cached")
+    other = connect(cluster.endpoints, token=cluster.admin_token, denial_cache_size=0)
+    assert "cached" not in {other.check("three", key).source for _ in range(3)}
+    other.reset("three", key)
+    eventually(lambda: client.check("three", key))
+
+
+def test_wait_sleeps_only_if_that_can_help(client: Client, key: str) -> None:
+    assert client.check("inline", key, limit="1/300ms")
+    assert client.wait("inline", key, limit="1/300ms", timeout=PATIENCE)
+    assert client.wait("three", "abuser", timeout=3600).source == "blocked"
+    assert client.check("three", key, cost=3)
+    assert not client.wait("three", key, timeout=600)
+
+
+def test_a_scope_renews_and_keeps_the_estimate(
+    connect: Connect, cluster: Cluster, key: str
+) -> None:
+    requests: list[bytes] = []
+
+    def record(request: bytes) -> bool:
+        requests.append(request)
+        return True
+
+    with listen(relay(cluster.endpoints[0], record)) as url:
+        client = connect([url])
+        with pytest.raises(KeyError), client.reserve("tokens", key, cost=600, ttl=3) as scope:
+            eventually(lambda: any(b"/renew" in request for request in requests))
+            raise KeyError
+        assert requests[-1].endswith(b'{"costs":[600]}')
+        with pytest.raises(drl.UnknownReservationError):
+            scope.cancel()
+        with pytest.raises(drl.RateLimitExceededError, match="denied by tokens"):
+            client.reserve("tokens", key, cost=600)
+
+
+def test_a_failed_renewal_is_reported(client: Client, key: str) -> None:
+    errors: list[drl.RateLimiterError] = []
+    with client.reserve("tokens", key, ttl=3, id=key, on_renewal_error=errors.append) as scope:
+        client.reserve("tokens", key, ttl=3, id=key).cancel()
+        eventually(lambda: errors)
+        assert isinstance(scope.renewal_error, drl.UnknownReservationError)
+
+
+def test_only_safe_requests_are_resent(connect: Connect, cluster: Cluster, key: str) -> None:
+    requests: list[bytes] = []
+
+    def lose_every_other_answer(request: bytes) -> bool:
+        requests.append(request)
+        return len(requests) % 2 == 0
+
+    with listen(relay(cluster.endpoints[0], lose_every_other_answer)) as url:
+        client = connect([url], token=cluster.admin_token)
+        client.reserve("tokens", key, cost=600).settle(50)
+        assert client.usage("tokens", key)[0].used == 50
+        with pytest.raises(drl.UnavailableError, match="may have been counted"):
+            client.reset("tokens", key)
+    assert len(requests) == 7
+
+
+def test_policies_are_replaced_only_if_unchanged(
+    connect: Connect, cluster: Cluster, key: str
+) -> None:
+    client = connect(cluster.endpoints[:1], token=cluster.admin_token)
+    old = client.get_policies()
+    with pytest.raises(drl.InvalidRequestError, match="line 1"):
+        client.put_policies("nonsense", etag=old.etag)
+    text = f'{old.text}\n[policy.p{key}]\nlimit = "7/min"\n'
+    assert client.put_policies(text, etag=old.etag) != old.etag
+    assert f"p{key}" in client.get_policies().text
+    with pytest.raises(drl.PoliciesChangedError):
+        client.put_policies(old.text, etag=old.etag)
+
+
+def test_tls_and_tokens(connect: Connect) -> None:
+    with start_cluster("--nodes", "1", "--secure") as node:
+        tls = ssl.create_default_context(cafile=f"{node.certs}/ca.pem")
+        assert connect(node.endpoints, tls=tls, token=node.client_token).check("api", "k")
+        with pytest.raises(drl.UnauthorizedError, match="token"):
+            connect(node.endpoints, tls=tls, token="no", on_unavailable="allow").check("api", "k")
+        with pytest.raises(drl.UnavailableError, match="CERTIFICATE_VERIFY_FAILED"):
+            connect(node.endpoints).check("api", "k")
+
+
+def test_invalid_requests_are_not_outages(connect: Connect, cluster: Cluster) -> None:
+    client = connect(cluster.endpoints, on_unavailable="allow")
+    with pytest.raises(drl.InvalidRequestError, match="missing"):
+        client.check("missing", "k")
+    with pytest.raises(drl.InvalidRequestError, match="256"):
+        client.check("api", "k" * 257)
+
+
+@pytest.mark.parametrize(
+    ("garbage", "quoted"),
+    [
+        (b"-ERR unknown command\r\n", "ERR unknown"),
+        (b"HTTP/1.1 200 OK\r\n\r\n<html>", "<html>"),
+        (b'HTTP/1.1 200 OK\r\nContent-Length: 16\r\n\r\n{"allowed":true}', "allowed"),
+        (
+            b"HTTP/1.1 404 No\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n1\r\nb\r\n0\r\n\r\n",
+            "'ab'",
+        ),
+    ],
+)
+def test_garbage_is_a_protocol_error(connect: Connect, garbage: bytes, quoted: str) -> None:
+    def answer(connection: socket.socket) -> None:
+        read_message(connection)
+        connection.sendall(garbage)
+
+    with listen(answer) as url, pytest.raises(drl.ProtocolError, match=f"{url}.*{quoted}"):
+        connect([url], on_unavailable="allow").check("api", "k")
+
+
+@pytest.mark.parametrize("silent", [False, True])
+def test_on_unavailable(connect: Connect, silent: bool) -> None:
+    with listen(stay_silent) as url:
+        # With the long timeout, the test ends only if refusals end the call early.
+        endpoints, timeout = ([url], 0.2) if silent else ([REFUSING] * 3, 3600)
+        with pytest.raises(drl.UnavailableError) as raised:
+            connect(endpoints, timeout=timeout).check("api", "k")
+        assert silent or not raised.value.may_have_counted
+        for mode in ("deny", "allow"):
+            client = connect(endpoints, timeout=timeout, on_unavailable=mode)
+            decision = client.check("api", "k")
+            assert (decision.allowed, decision.source) == (mode == "allow", "degraded")
+        with client.reserve("api", "k") as reservation:
+            reservation.settle(5)
+
+
+def test_a_silent_endpoint_is_abandoned(
+    connect: Connect, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("random.randrange", lambda _: 0)
+    requests: list[bytes] = []
+
+    def handle(connection: socket.socket) -> None:
+        requests.append(read_message(connection))
+        stay_silent(connection)
+
+    with listen(handle) as url:
+        client = connect([url, *cluster.endpoints], timeout=6)
+        assert client.check("load", "k")
+        assert client.check("load", "k")
+    assert len(requests) == 1

@@ -1,0 +1,149 @@
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection, HTTPResponse
+from pathlib import Path
+from typing import TypeAlias
+
+import limits
+import pytest
+from support import PATIENCE, Cluster, listen, relay
+
+from distributed_rate_limiter.limits import RateLimiterStorage
+
+HERE = Path(__file__).parent
+UVICORN = "uvicorn --log-level error --fd {fd} "
+GUNICORN = "gunicorn --log-level error --bind fd://{fd} --preload --workers 2 --threads 4 "
+NATIVE = ["fastapi", "asgi", "wsgi", "drf"]
+Ports: TypeAlias = dict[str, list[int]]
+
+
+@contextmanager
+def serve(command: str, directory: Path, cluster: Cluster) -> Iterator[int]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port, fd = listener.getsockname()[1], listener.fileno()
+        server = subprocess.Popen(
+            [sys.executable, "-m", *command.format(fd=fd).split()],
+            cwd=directory,
+            env={**os.environ, "ENDPOINTS": ",".join(cluster.endpoints)},
+            pass_fds=[fd],
+        )
+    with server:
+        try:
+            yield port
+        finally:
+            server.send_signal(signal.SIGINT)
+
+
+@pytest.fixture(scope="module")
+def ports(cluster: Cluster) -> Iterator[Ports]:
+    """Runs two instances of each application."""
+    with ExitStack() as stack:
+        asgi, wsgi = (
+            [stack.enter_context(serve(command, HERE, cluster)) for _ in range(2)]
+            for command in (UVICORN + "--factory apps:asgi_apps", GUNICORN + "apps:wsgi_apps()")
+        )
+        yield {
+            **dict.fromkeys(["fastapi", "asgi", "slowapi"], asgi),
+            **dict.fromkeys(["wsgi", "drf", "flask-limiter"], wsgi),
+        }
+
+
+def get(port: int, path: str, user: str) -> HTTPResponse:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=2 * PATIENCE)) as connection:
+        connection.request("GET", path, headers={"x-user": user})
+        response = connection.getresponse()
+        response.read()
+        return response
+
+
+def flood(ports: Ports, name: str, user: str) -> tuple[list[HTTPResponse], list[HTTPResponse]]:
+    with ThreadPoolExecutor(8) as pool:
+        responses = list(pool.map(lambda port: get(port, f"/{name}/", user), ports[name] * 12))
+    responses.sort(key=lambda response: response.status)
+    assert [response.status for response in responses] == [200] * 5 + [429] * 19
+    for response in responses[5:]:
+        assert 3000 < int(response.headers["Retry-After"]) < 4000
+    return responses[:5], responses[5:]
+
+
+@pytest.mark.parametrize("name", NATIVE)
+def test_exactly_the_limit_passes(ports: Ports, name: str, key: str) -> None:
+    allowed, denied = flood(ports, name, key)
+    remaining = []
+    for response in allowed + denied:
+        assert response.headers["RateLimit-Policy"] == '"five";q=5;w=3600, "load";q=1000000000;w=60'
+        remaining += re.findall(r'^"five";r=(\d);t=\d{4}, "load";r=', response.headers["RateLimit"])
+    assert sorted(remaining) == ["0"] * 20 + ["1", "2", "3", "4"]
+
+
+@pytest.mark.parametrize("name", ["slowapi", "flask-limiter"])
+def test_exactly_the_limit_passes_the_storage(ports: Ports, name: str, key: str) -> None:
+    flood(ports, name, key)
+    headers = get(ports[name][0], f"/{name}/", key * 20).headers  # Too long for a node.
+    assert (headers["X-RateLimit-Limit"], headers["X-RateLimit-Remaining"]) == ("5", "4")
+
+
+@pytest.mark.parametrize("name", NATIVE)
+def test_failures_are_not_denials(ports: Ports, name: str, key: str) -> None:
+    outage = get(ports[name][0], f"/down/{name}/", key)
+    assert (outage.status, outage.headers["Retry-After"]) == (503, "1")
+    assert "RateLimit" not in outage.headers
+    assert get(ports[name][0], f"/{name}/", "k" * 257).status == 400
+
+
+@pytest.mark.parametrize("name", ["asgi", "wsgi"])
+def test_the_application_sets_the_cost_and_the_response(ports: Ports, name: str, key: str) -> None:
+    first, second = (get(port, f"/custom/{name}/", key) for port in ports[name])
+    assert (first.status, second.status) == (200, 418)
+    assert "Retry-After" in second.headers
+
+
+def test_forked_workers_do_not_share_a_connection(ports: Ports, key: str) -> None:
+    # On a shared connection, a worker would read the answer to another worker's check.
+    def remaining(user: int) -> list[str]:
+        responses = (get(ports["wsgi"][0], "/wsgi/", f"{key}-{user}") for _ in range(5))
+        return [response.headers["RateLimit"].split(";")[1] for response in responses]
+
+    with ThreadPoolExecutor(12) as pool:
+        assert list(pool.map(remaining, range(24))) == [["r=4", "r=3", "r=2", "r=1", "r=0"]] * 24
+
+
+def test_the_example_limits_users_and_addresses(cluster: Cluster, tmp_path: Path, key: str) -> None:
+    source = (HERE.parent / "examples/fastapi_app.py").read_text()
+    (tmp_path / "app.py").write_text(source.replace("http://127.0.0.1:7480", cluster.endpoints[0]))
+    with serve(UVICORN + "app:app", tmp_path, cluster) as port:
+        policy = get(port, "/", key).headers["RateLimit-Policy"]
+    assert policy == '"user";q=100;w=60, "ip";q=1000;w=3600'
+
+
+@pytest.mark.parametrize("strategy", ["fixed-window", "moving-window"])
+def test_the_storage_reads_from_the_last_decision(
+    cluster: Cluster, strategy: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("distributed_rate_limiter.limits._MAX_RECENT_AGE", PATIENCE)
+    requests: list[bytes] = []
+
+    def record(request: bytes) -> bool:
+        requests.append(request)
+        return True
+
+    with listen(relay(cluster.endpoints[0], record)) as url:
+        uri = url.replace("http://", f"drl://:{cluster.admin_token}@")
+        storage = RateLimiterStorage(uri, timeout=PATIENCE)
+        limiter, item = limits.strategies.STRATEGIES[strategy](storage), limits.parse("3/2 hours")
+        with storage.client:
+            assert limiter.hit(item, key, cost=2)
+            assert limiter.get_window_stats(item, key).remaining == 1
+            assert len(requests) == 1
+            assert not limiter.hit(item, key, cost=2)
+            assert not limiter.hit(item, key, cost=4)
+            limiter.clear(item, key)
+            assert limiter.test(item, key, cost=3)
+            assert storage.check()
