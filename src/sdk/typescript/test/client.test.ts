@@ -16,6 +16,7 @@ import {
   UnavailableError,
   UnknownReservationError,
 } from "distributed-rate-limiter";
+import { describeConformance } from "./conformance.js";
 import {
   listen,
   PATIENT,
@@ -37,6 +38,8 @@ function connect(endpoint = node, options: Partial<ClientOptions> = {}): Client 
 
 const client = connect();
 const used = async (policy: string, key: string) => (await client.usage(policy, key))[0]?.used;
+
+describeConformance("fetch", connect(node, { fetch }));
 
 describe("batching", () => {
   test("the first call goes alone, and the others in batches within the node's limits", async (t) => {

@@ -1,8 +1,8 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
-import { after, before, describe, test } from "node:test";
-import { type Check, Client, type Reservation } from "distributed-rate-limiter";
-import { type Cluster, PATIENT, REPOSITORY, startCluster } from "./support.js";
+import { describe, test } from "node:test";
+import type { Check, Client, Reservation } from "distributed-rate-limiter";
+import { REPOSITORY } from "./support.js";
 
 interface Step extends Check {
   op: keyof ReturnType<typeof operations>;
@@ -46,20 +46,9 @@ function assertSubset(actual: unknown, expected: unknown, path: string): void {
   }
 }
 
-for (const [transport, nodes, options] of [
-  ["node:http", "3", {}],
-  ["fetch", "1", { fetch }],
-] as const) {
+/** Declares a test for each case. Callers share their clusters, since starting one is slow. */
+export function describeConformance(transport: string, client: Client): void {
   describe(`conformance over ${transport}`, () => {
-    let cluster: Cluster;
-    let client: Client;
-    before(async () => {
-      cluster = await startCluster("--nodes", nodes);
-      const { endpoints, admin_token: token } = cluster;
-      client = new Client({ endpoints, token, ...PATIENT, ...options });
-    });
-    after(() => cluster.stop());
-
     for (const { name, steps } of cases) {
       test(name, async () => {
         const reservations = new Map<string, Reservation>();
