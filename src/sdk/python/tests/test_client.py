@@ -45,6 +45,27 @@ assert threading.active_count() == 1
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+def test_a_forked_child_opens_its_own_connection(cluster: Cluster) -> None:
+    connections: list[threading.Thread] = []  # The relay has a thread for each.
+
+    def record(request: bytes) -> bool:
+        connections.append(threading.current_thread())
+        return True
+
+    with listen(relay(cluster.endpoints[0], record)) as url:
+        code = f"""
+import os, distributed_rate_limiter as drl
+client = drl.Client("{url}", timeout={PATIENCE})
+client.check("load", "fork")
+if os.fork():
+    os.wait()
+client.check("load", "fork")
+"""
+        subprocess.run([sys.executable, "-c", code], check=True)
+    parent_before, child, parent_after = connections
+    assert parent_before is parent_after is not child
+
+
 def test_concurrent_checks_share_requests_and_fail_alone(
     connect: Connect, cluster: Cluster, key: str
 ) -> None:

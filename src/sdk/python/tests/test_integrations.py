@@ -105,16 +105,6 @@ def test_the_application_sets_the_cost_and_the_response(ports: Ports, name: str,
     assert "Retry-After" in second.headers
 
 
-def test_forked_workers_do_not_share_a_connection(ports: Ports, key: str) -> None:
-    # On a shared connection, a worker would read the answer to another worker's check.
-    def remaining(user: int) -> list[str]:
-        responses = (get(ports["wsgi"][0], "/wsgi/", f"{key}-{user}") for _ in range(5))
-        return [response.headers["RateLimit"].split(";")[1] for response in responses]
-
-    with ThreadPoolExecutor(12) as pool:
-        assert list(pool.map(remaining, range(24))) == [["r=4", "r=3", "r=2", "r=1", "r=0"]] * 24
-
-
 def test_the_example_limits_users_and_addresses(cluster: Cluster, tmp_path: Path, key: str) -> None:
     source = (HERE.parent / "examples/fastapi_app.py").read_text()
     (tmp_path / "app.py").write_text(source.replace("http://127.0.0.1:7480", cluster.endpoints[0]))
