@@ -16,6 +16,9 @@ use crate::types::{Decision, Grant, Source};
 /// The shortest pause of a [`WaitCall`], so that a denial without a retry time cannot make it spin.
 const MIN_WAIT: Duration = Duration::from_millis(1);
 
+/// The most that a [`WaitCall`] adds to a retry time.
+const MAX_JITTER: Duration = Duration::from_secs(1);
+
 /// A rate limiter: a [`Client`](crate::Client), an embedded `Limiter`, or your own mock.
 ///
 /// The trait is dyn-compatible, and `Arc<dyn RateLimiter>` implements it too. Reservations are
@@ -249,6 +252,9 @@ impl fmt::Debug for CheckCall<'_> {
 /// A check that, when awaited, is repeated after each denial until it is allowed. The denial of a
 /// [blocked](Source::Blocked) key is returned at once, because waiting cannot help.
 ///
+/// Each pause is the retry time plus a random jitter of up to a tenth of it, and at most a second,
+/// so that the callers that wait for one key do not all retry at once.
+///
 /// It must be awaited in a tokio runtime with the time driver enabled. It is cancel safe in the
 /// same way as a [`CheckCall`].
 #[derive(Debug, Clone)]
@@ -297,13 +303,19 @@ impl<'a> IntoFuture for WaitCall<'a> {
                     _ => return result,
                 };
                 let delay = delay.max(MIN_WAIT);
-                if delay > self.max_wait.saturating_sub(clock.now()) {
+                let time_left = self.max_wait.saturating_sub(clock.now());
+                if delay > time_left {
                     return result;
                 }
-                tokio::time::sleep(delay).await;
+                tokio::time::sleep(with_jitter(delay, rand::random()).min(time_left)).await;
             }
         })
     }
+}
+
+/// Lengthens a retry time. `random` is from 0 to 1.
+fn with_jitter(delay: Duration, random: f64) -> Duration {
+    delay.saturating_add((delay / 10).min(MAX_JITTER).mul_f64(random))
 }
 
 #[cfg(test)]
@@ -381,6 +393,16 @@ mod tests {
         let clock = Stopwatch::start();
         assert_eq!(mock.wait("api", "a").await.unwrap(), ALLOWED);
         assert!(clock.now() >= 2 * BRIEFLY_DENIED.retry_after);
+    }
+
+    #[test]
+    fn jitter_adds_at_most_a_tenth_and_at_most_a_second() {
+        for (delay_ms, random, expected_ms) in
+            [(5000, 0.0, 5000), (5000, 1.0, 5500), (60_000, 1.0, 61_000)]
+        {
+            let pause = with_jitter(Duration::from_millis(delay_ms), random);
+            assert_eq!(pause.as_millis(), expected_ms);
+        }
     }
 
     #[tokio::test]
