@@ -14,6 +14,7 @@ mod hints;
 mod key_call;
 mod outcome;
 mod rate_limiter;
+mod renewal;
 mod reservation;
 mod target;
 #[cfg(test)]

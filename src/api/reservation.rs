@@ -15,6 +15,7 @@ use super::check::Check;
 use super::error::Error;
 use super::group::reserve_group;
 use super::handle::ReservationHandle;
+use super::renewal::Renewal;
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
 use crate::types::Decision;
@@ -68,9 +69,9 @@ impl<'a, D> ReserveCall<'a, D> {
         }
     }
 
-    /// Sets how long the reservation stays open unless it is [renewed](Reservation::renew). After
-    /// that, the estimate stays counted in full. The default is [`DEFAULT_RESERVATION_TTL`], and
-    /// the limiter caps it at one day.
+    /// Sets how long the reservation stays open once the [`Reservation`] stops renewing it, as when
+    /// the process dies. After that, the estimate stays counted in full. The default is
+    /// [`DEFAULT_RESERVATION_TTL`], and the limiter caps it at one day.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
@@ -80,7 +81,8 @@ impl<'a, D> ReserveCall<'a, D> {
     /// open, the call returns that reservation and counts nothing more. Use an id that is unique to
     /// the work, such as that of a job.
     ///
-    /// Such a reservation stays open when it is dropped, because a retry may hold it too.
+    /// Such a reservation stays open for its time to live when it is dropped, because a retry may
+    /// hold it too.
     pub const fn id(mut self, id: &'a str) -> Self {
         self.id = Some(id);
         self
@@ -104,6 +106,12 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
                 reservation: handle.map(|handle| Reservation {
                     backend: Arc::clone(&self.backend),
                     timeout: self.timeout,
+                    renewal: Some(Renewal::start(
+                        &self.backend,
+                        handle.clone(),
+                        self.ttl,
+                        self.timeout,
+                    )),
                     handle,
                     on_drop: self.id.is_none().then(estimates),
                 }),
@@ -159,7 +167,9 @@ impl Completion {
 
 /// An open reservation, of one check or several.
 ///
-/// If it is dropped, or its time to live expires, the estimates stay counted in full.
+/// While it exists, a background task renews it every third of its
+/// [time to live](ReserveCall::ttl); see [`Reservation::renewal_failed`]. If it is dropped or
+/// expires, the estimates stay counted in full.
 ///
 /// For each key, the limiter applies only the first settlement or cancellation that reaches it, so
 /// it is safe to retry after any error. If the reservation is dropped after an attempt that failed
@@ -169,6 +179,8 @@ pub struct Reservation {
     backend: SharedBackend<Error>,
     timeout: Duration,
     handle: ReservationHandle,
+    /// `None` if the reservation was made elsewhere.
+    renewal: Option<Renewal>,
     /// What to send when dropped.
     on_drop: Option<Completion>,
 }
@@ -209,12 +221,26 @@ impl Reservation {
         self.complete(Completion::Cancel).await
     }
 
-    /// Restarts the [time to live](ReserveCall::ttl), for work that takes longer than that.
+    /// Restarts the [time to live](ReserveCall::ttl) now, ahead of the next automatic renewal.
     ///
     /// # Errors
     /// [`WireError::UnknownReservation`] if the reservation of any key has expired or been closed.
     pub async fn renew(&self) -> Result<(), Error> {
         self.handle.renew(&*self.backend, self.timeout).await
+    }
+
+    /// Resolves, with the last error, when the automatic renewal has failed for good. Select on it
+    /// to stop work whose cost can no longer be settled. It is cancel safe.
+    ///
+    /// Renewals are retried during an outage until the time to live has passed. The error is
+    /// [`WireError::UnknownReservation`] if the reservation has expired or was closed elsewhere. It
+    /// is [`Error::Closed`] if the task cannot run: the client is closed, or an embedded `Limiter`
+    /// made the reservation outside a tokio runtime. That runtime needs its time driver enabled.
+    pub async fn renewal_failed(&self) -> Error {
+        match &self.renewal {
+            Some(renewal) => renewal.failed().await,
+            None => std::future::pending().await,
+        }
     }
 
     async fn complete(mut self, completion: Completion) -> Result<(), SettleError> {
@@ -229,7 +255,8 @@ impl Reservation {
         })
     }
 
-    /// Takes over a reservation that was made elsewhere. It stays open when dropped.
+    /// Takes over a reservation that was made elsewhere. It is not renewed automatically, and stays
+    /// open when dropped.
     #[cfg(feature = "server")]
     pub(crate) const fn from_handle(
         backend: SharedBackend<Error>,
@@ -240,6 +267,7 @@ impl Reservation {
             backend,
             timeout,
             handle,
+            renewal: None,
             on_drop: None,
         }
     }

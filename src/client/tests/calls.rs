@@ -323,7 +323,7 @@ async fn a_reservation_is_settled_or_cancelled_by_its_id() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
     let calls = async {
-        let ttl = Duration::from_secs(9);
+        let ttl = Duration::from_secs(900);
         let settled = client.reserve("api", "user", 10).ttl(ttl).await.unwrap();
         assert!(settled.decision.allowed);
         settled.reservation.unwrap().settle(3).await.unwrap();
@@ -349,7 +349,7 @@ async fn a_reservation_is_settled_or_cancelled_by_its_id() {
         let RequestBody::Reserve { check, ttl_ms, .. } = frame.request().body else {
             panic!("expected a reserve request")
         };
-        assert_eq!((check.cost, ttl_ms), (10, 9000));
+        assert_eq!((check.cost, ttl_ms), (10, 900_000));
         stream
             .respond(frame.request().id, reserved(Some(21), true))
             .await;

@@ -6,10 +6,10 @@ use futures_util::future::FutureExt;
 
 use super::fake_node::{FakeNode, NodeStream, expect_request, granted, proposed_id, reserved};
 use crate::policy::Policy;
-use crate::protocol::client::ResponseBody;
+use crate::protocol::client::{RequestBody, ResponseBody};
 use crate::protocol::error::WireError;
 use crate::testing::Server;
-use crate::{Client, Limit, Reservation, Source};
+use crate::{Client, Error, Limit, Reservation, Source};
 
 /// Reserves 10 permits, and has the node assign `id`.
 async fn reserve(client: &Client, stream: &mut NodeStream, id: u64) -> Reservation {
@@ -140,4 +140,43 @@ async fn a_repeated_id_gets_its_reservation_even_after_a_cached_denial() {
         Some(&WireError::UnknownReservation)
     );
     assert_eq!(other.usage("api", "user").await.unwrap()[0].used, 3);
+}
+
+#[tokio::test]
+async fn a_reservation_is_renewed_until_the_node_no_longer_knows_it() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let call = client
+        .reserve("api", "user", 10)
+        .ttl(Duration::from_millis(30));
+    let script = expect_request(
+        &mut stream,
+        ("reserve", "user", 10),
+        reserved(granted(1), 21),
+    );
+    let reservation = tokio::join!(call, script).0.unwrap().reservation.unwrap();
+    let unknown = ResponseBody::Failed(WireError::UnknownReservation);
+    for response in [ResponseBody::Done, ResponseBody::Done, unknown] {
+        let frame = stream.frame().await;
+        assert!(matches!(
+            frame.request().body,
+            RequestBody::Renew {
+                reservation: 21,
+                ..
+            }
+        ));
+        assert!(reservation.renewal_failed().now_or_never().is_none());
+        stream.respond(frame.request().id, response).await;
+    }
+    let error = reservation.renewal_failed().await;
+    assert_eq!(error.refusal(), Some(&WireError::UnknownReservation));
+}
+
+#[tokio::test]
+async fn closing_the_client_fails_the_renewal() {
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let reservation = reserve(&client, &mut stream, 21).await;
+    client.close().await.unwrap();
+    assert!(matches!(reservation.renewal_failed().await, Error::Closed));
 }

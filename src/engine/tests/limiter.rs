@@ -123,6 +123,37 @@ async fn a_reservation_can_be_settled_or_cancelled() {
 }
 
 #[tokio::test]
+async fn renewal_notices_a_reservation_that_was_closed_elsewhere() {
+    let limiter = in_memory("10/hour");
+    let reserve = async |ttl| {
+        let call = limiter.reserve("api", "user", 1).id("job").ttl(ttl);
+        call.await.unwrap().reservation.unwrap()
+    };
+    // The first request sets the real time to live; the repeat only renews more often.
+    let first = reserve(Duration::from_secs(3600)).await;
+    let renewed = reserve(Duration::from_millis(30)).await;
+    first.cancel().await.unwrap();
+    let error = renewed.renewal_failed().await;
+    assert_eq!(error.refusal(), Some(&WireError::UnknownReservation));
+}
+
+#[tokio::test]
+async fn the_renewal_task_ends_with_its_reservation() {
+    let limiter = in_memory("10/hour");
+    let metrics = tokio::runtime::Handle::current().metrics();
+    let reserve = async || limiter.reserve("api", "user", 1).await.unwrap().reservation;
+    let (settled, dropped) = (reserve().await.unwrap(), reserve().await.unwrap());
+    tokio::task::yield_now().await;
+    assert_eq!(metrics.num_alive_tasks(), 2);
+    settled.settle(1).await.unwrap();
+    drop(dropped);
+    for _ in 0..10 {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(metrics.num_alive_tasks(), 0);
+}
+
+#[tokio::test]
 async fn a_shadow_policy_counts_what_enforcement_would_count() {
     let mut set = policies("3/hour", Durability::None);
     let shadow = |limit: &str| Policy {
