@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use crate::api::{BoxFuture, Error, RateLimiter, Stopwatch};
+use crate::api::{BoxFuture, Check, Error, RateLimiter, Stopwatch};
 use crate::telemetry::LogThrottle;
 use crate::types::{
     Decision, HeaderStyle, KeyError, Quota, QuotaUsage, Source, ceil_seconds, render_quotas,
@@ -162,6 +162,8 @@ struct LayerConfig {
     key: Arc<dyn KeyExtractor>,
     default_policy: String,
     policy: RequestFn<Option<&'static str>>,
+    /// The policy and key of each further check.
+    also: Vec<(String, Arc<dyn KeyExtractor>)>,
     cost: RequestFn<u64>,
     skip: RequestFn<bool>,
     /// During an outage, every request is rejected.
@@ -182,6 +184,7 @@ impl RateLimitLayer {
                 key: Arc::new(key),
                 default_policy: policy.into(),
                 policy: Arc::new(|_| None),
+                also: Vec::new(),
                 cost: Arc::new(|_| 1),
                 skip: Arc::new(|_| false),
                 log_throttle: Arc::default(),
@@ -193,7 +196,17 @@ impl RateLimitLayer {
 }
 
 impl<D> RateLimitLayer<D> {
-    /// Computes the cost of each request.
+    /// Also checks each request's `key` under `policy`. A request is counted under all of the
+    /// layer's policies or none, as by [`Client::check_all`](crate::Client::check_all), and needs
+    /// all of their keys.
+    #[must_use]
+    pub fn also(mut self, policy: impl Into<String>, key: impl KeyExtractor) -> Self {
+        let config = Arc::make_mut(&mut self.config);
+        config.also.push((policy.into(), Arc::new(key)));
+        self
+    }
+
+    /// Computes the cost of each request, which is the same under all of the layer's policies.
     #[must_use]
     pub fn cost(mut self, cost: impl Fn(&Parts) -> u64 + Send + Sync + 'static) -> Self {
         Arc::make_mut(&mut self.config).cost = Arc::new(cost);
@@ -201,6 +214,7 @@ impl<D> RateLimitLayer<D> {
     }
 
     /// Chooses the policy of each request. `None` selects the one given to [`RateLimitLayer::new`].
+    /// Policies added with [`RateLimitLayer::also`] are not affected.
     #[must_use]
     pub fn policy(
         mut self,
@@ -218,7 +232,8 @@ impl<D> RateLimitLayer<D> {
     }
 
     /// Builds the response to a denied request, including its status. The layer adds the
-    /// `RateLimit` headers, and `Retry-After` unless the response has one.
+    /// `RateLimit` headers, and `Retry-After` unless the response has one. If several policies
+    /// deny the request, `respond` gets the decision with the longest retry time.
     #[must_use]
     pub fn on_denied<B, F>(self, respond: F) -> RateLimitLayer<F>
     where
@@ -258,10 +273,21 @@ impl<S, D> Layer<S> for RateLimitLayer<D> {
 }
 
 impl LayerConfig {
-    async fn check(&self, policy: &str, request: &Parts) -> Result<Decision, Error> {
+    /// Returns the decision of `policy`, followed by those of the further checks.
+    async fn check(&self, policy: &str, request: &Parts) -> Result<Vec<Decision>, Error> {
         let key = self.key.extract(request).ok_or(KeyError::Empty)?;
         let cost = (self.cost)(request);
-        self.limiter.check(policy, &key).cost(cost).await
+        if self.also.is_empty() {
+            return Ok(vec![self.limiter.check(policy, &key).cost(cost).await?]);
+        }
+        let mut targets = vec![(policy, key)];
+        for (policy, key) in &self.also {
+            targets.push((policy, key.extract(request).ok_or(KeyError::Empty)?));
+        }
+        let checks = (targets.iter())
+            .map(|(policy, key)| Check::new(policy, key).cost(cost))
+            .collect();
+        Ok(self.limiter.check_all(checks).await?.decisions)
     }
 
     /// Logs a rejection that was not caused by the key's counts.
@@ -332,7 +358,13 @@ where
                 return inner.call(Request::from_parts(head, body)).await;
             }
             let policy = (config.policy)(&head).unwrap_or(&config.default_policy);
-            let result = config.check(policy, &head).await;
+            let (result, decisions) = match config.check(policy, &head).await {
+                Ok(decisions) => (
+                    strictest(&decisions).ok_or(Error::UnexpectedResponse),
+                    decisions,
+                ),
+                Err(error) => (Err(error), Vec::new()),
+            };
             config.log_rejection(policy, &result);
             let decision = match result {
                 Ok(decision) if decision.allowed || !decision.is_degraded() => decision,
@@ -353,7 +385,9 @@ where
                 let custom = on_denied.respond(&decision);
                 custom.unwrap_or_else(|| Rejection::Denied.respond(&head))
             };
-            add_decision_headers(response.headers_mut(), policy, &decision);
+            let also = config.also.iter().map(|(policy, _)| policy.as_str());
+            let policies = std::iter::once(policy).chain(also);
+            add_decision_headers(response.headers_mut(), policies, &decisions);
             Ok(response)
         }))
     }
@@ -407,26 +441,42 @@ impl Rejection {
     }
 }
 
-/// Adds `Retry-After` for a denial, and the `RateLimit` headers unless the decision is degraded.
-fn add_decision_headers(headers: &mut HeaderMap, policy: &str, decision: &Decision) {
-    let retry_after = (!decision.allowed).then(|| decision.retry_after.max(MIN_RETRY_AFTER));
-    if let Some(retry_after) = retry_after {
-        add_retry_after(headers, retry_after);
+/// Returns the decision that determines the response: a denial if there is one, preferably one that
+/// was not caused by an outage, and of those the one with the longest retry time.
+fn strictest(decisions: &[Decision]) -> Option<Decision> {
+    let rank = |d: &Decision| (!d.allowed, !d.is_degraded(), d.retry_after);
+    decisions.iter().copied().max_by_key(rank)
+}
+
+/// Adds `Retry-After` for a denial, and the `RateLimit` headers of the decisions that have counts.
+fn add_decision_headers<'a>(
+    headers: &mut HeaderMap,
+    policies: impl IntoIterator<Item = &'a str>,
+    decisions: &[Decision],
+) {
+    let retry_after = |d: &Decision| (!d.allowed).then(|| d.retry_after.max(MIN_RETRY_AFTER));
+    if let Some(longest) = decisions.iter().filter_map(retry_after).max() {
+        add_retry_after(headers, longest);
     }
-    if let Source::Degraded | Source::Unlimited | Source::Blocked = decision.source {
-        return;
-    }
-    let quota = Quota {
-        name: policy,
-        permits: decision.limit,
-        window_ms: ceil_millis(decision.window),
-        usage: Some(QuotaUsage {
-            remaining: decision.remaining,
-            reset_after_ms: ceil_millis(decision.reset_after),
-            retry_after_ms: retry_after.map(ceil_millis),
-        }),
-    };
-    render_quotas(&[quota], HeaderStyle::Ietf, |name, value| {
+    let quotas: Vec<_> = (policies.into_iter().zip(decisions))
+        .filter(|(_, d)| {
+            !matches!(
+                d.source,
+                Source::Degraded | Source::Unlimited | Source::Blocked
+            )
+        })
+        .map(|(name, decision)| Quota {
+            name,
+            permits: decision.limit,
+            window_ms: ceil_millis(decision.window),
+            usage: Some(QuotaUsage {
+                remaining: decision.remaining,
+                reset_after_ms: ceil_millis(decision.reset_after),
+                retry_after_ms: retry_after(decision).map(ceil_millis),
+            }),
+        })
+        .collect();
+    render_quotas(&quotas, HeaderStyle::Ietf, |name, value| {
         // Both headers are lists, to which an inner layer may already have added its own limit.
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.append(name, value);

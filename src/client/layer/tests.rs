@@ -237,13 +237,40 @@ async fn nested_layers_each_report_their_own_limit() {
     }
 }
 
+#[tokio::test]
+async fn several_policies_are_counted_all_or_not_at_all() {
+    let (_server, client) = start().await;
+    let layer = RateLimitLayer::new(client.clone(), "api", GlobalKey).also("other", API_KEY);
+    let mut service = layer.layer(CountingService::default());
+    assert_eq!(send(&mut service, &[]).await.status(), 400);
+    for (key, status) in [("a", 200), ("a", 429), ("b", 200), ("c", 429)] {
+        let response = send(&mut service, &[("x-api-key", key)]).await;
+        assert_eq!(response.status(), status, "{key}");
+        let headers = response.headers();
+        let policies = "\"api\";q=2;w=60, \"other\";q=1;w=60";
+        assert_eq!(headers["ratelimit-policy"], policies);
+        assert_eq!(headers.contains_key("retry-after"), status == 429);
+    }
+    assert_eq!(client.usage("other", "c").await.unwrap()[0].used, 0);
+}
+
+#[test]
+fn a_real_denial_takes_precedence_over_an_outage() {
+    let denied = |seconds| Decision::deny(1, Duration::from_secs(seconds));
+    let mut outage = denied(60);
+    outage.source = Source::Degraded;
+    let decisions = [denied(1), denied(9), outage, Decision::allow(1, 0)];
+    assert_eq!(strictest(&decisions), Some(denied(9)));
+    assert_eq!(strictest(&decisions[2..]), Some(outage));
+}
+
 #[test]
 fn both_headers_of_a_denial_give_the_same_retry_time_rounded_up() {
     for (retry_after_ms, expected) in [(0, "1"), (1000, "1"), (1001, "2"), (13_500, "14")] {
         let mut decision = Decision::deny(100, Duration::from_millis(retry_after_ms));
         decision.reset_after = Duration::from_secs(60);
         let mut headers = HeaderMap::new();
-        add_decision_headers(&mut headers, "api", &decision);
+        add_decision_headers(&mut headers, ["api"], &[decision]);
         assert_eq!(headers["ratelimit"], format!("\"api\";r=0;t={expected}"));
         assert_eq!(headers["retry-after"], expected);
     }
