@@ -2,6 +2,7 @@
 
 mod atomic;
 mod chaos;
+mod conformance;
 mod convergence;
 mod disk_failures;
 mod failover;
