@@ -277,6 +277,24 @@ def test_invalid_requests_are_not_outages(connect: Connect, cluster: Cluster) ->
         client.check("api", "k" * 257)
 
 
+def test_oversized_requests_are_not_sent(connect: Connect, client: Client) -> None:
+    lenient = connect([REFUSING], on_unavailable="allow")
+    huge = "x" * (8 << 20)
+    for check, code in [
+        (Check("api", huge), "key-too-long"),
+        (Check("api", "€" * 86), "key-too-long"),
+        (Check(huge, "k"), "body-too-large"),
+        (Check("api", "k", limit=huge), "body-too-large"),
+    ]:
+        for call in (lenient.check_all, lenient.reserve_all):
+            with pytest.raises(drl.InvalidRequestError) as raised:
+                call([check])
+            assert raised.value.code == code
+    with pytest.raises(drl.InvalidRequestError, match="bytes"):
+        lenient.reserve("api", "k", id=huge)
+    assert client.check("api", "é" * 128)
+
+
 @pytest.mark.parametrize(
     ("garbage", "quoted"),
     [

@@ -80,7 +80,7 @@ export class Batcher {
     while (this.#queue.size > 0) void this.#send(this.#takeBatch());
   }
 
-  /** Takes at least one call, so that an oversized one is sent alone and fails alone. */
+  /** Takes at least one call, so that one with too many checks is sent alone and fails alone. */
   #takeBatch(): Set<Call> {
     const batch = new Set<Call>();
     let checks = 0;

@@ -8,6 +8,7 @@ import {
   decodeBody,
   decodeGroup,
   decodeUsage,
+  encodeBody,
   expectStatus,
   field,
   normalizeChecks,
@@ -99,7 +100,7 @@ export class Client implements Disposable {
   /** Counts all of up to 16 checks, or none if any is denied. */
   async checkAll(checks: readonly Check[], { signal }: CallOptions = {}): Promise<GroupDecision> {
     signal?.throwIfAborted();
-    const body = JSON.stringify({ checks: normalizeChecks(checks) });
+    const body = encodeBody({ checks: normalizeChecks(checks) });
     const now = performance.now();
     const cached = this.#denials.get(body, now);
     if (cached) return cached;
@@ -141,7 +142,7 @@ export class Client implements Disposable {
   async reserveAll(checks: readonly Check[], options: ReserveOptions = {}): Promise<Reservation> {
     const { ttlMs = DEFAULT_TTL_MS, id = crypto.randomUUID(), autoRenew = true, signal } = options;
     const estimated = normalizeChecks(checks);
-    const body = JSON.stringify({ checks: estimated, ttl_ms: ttlMs, id });
+    const body = encodeBody({ checks: estimated, ttl_ms: ttlMs, id });
     const decode = (response: HttpResponse) => {
       const result = decodeBody(response, 201);
       const group = decodeGroup(result, checks.length);

@@ -13,6 +13,9 @@ import {
 import type { HttpResponse } from "./transport.js";
 import type { Check, Decision, GroupDecision, Source, Usage } from "./types.js";
 
+export const MAX_KEY_BYTES = 256;
+const MAX_BODY_BYTES = 64 * 1024;
+
 type Json = Record<string, unknown>;
 
 interface Primitives {
@@ -94,6 +97,25 @@ export function decodeProblem(problem: Json): RateLimiterError {
   return new InvalidRequestError(message, details);
 }
 
+/** Whether `text` has more than `maxBytes` in UTF-8, where a code unit takes one to three. */
+export function isLongerThan(text: string, maxBytes: number): boolean {
+  if (text.length > maxBytes) return true;
+  return text.length * 3 > maxBytes && new TextEncoder().encode(text).length > maxBytes;
+}
+
+/**
+ * Returns the body of a check or a reservation. A node may close the connection on an oversized
+ * request, which would look like an outage and pass under `onUnavailable: "allow"`.
+ */
+export function encodeBody(fields: Json): string {
+  const body = JSON.stringify(fields);
+  if (isLongerThan(body, MAX_BODY_BYTES)) {
+    const message = `the request has more than ${MAX_BODY_BYTES} bytes; shorten its policy names, limits or id`;
+    throw new InvalidRequestError(message, { code: "body-too-large" });
+  }
+  return body;
+}
+
 /** Returns checks in a canonical form, without any other properties that the objects have. */
 export function normalizeChecks(checks: readonly Check[]): (Check & { cost: number })[] {
   // JSON has no NaN or infinity, and the node would take the resulting `null` for a cost of 1.
@@ -101,6 +123,10 @@ export function normalizeChecks(checks: readonly Check[]): (Check & { cost: numb
     if (!Number.isSafeInteger(cost) || cost < 0) {
       const message = `the cost for policy "${policy}" must be a whole number, but is ${cost}`;
       throw new InvalidRequestError(message, { code: "bad-request" });
+    }
+    if (isLongerThan(key ?? "", MAX_KEY_BYTES)) {
+      const message = `the key for policy "${policy}" has more than ${MAX_KEY_BYTES} bytes; hash it`;
+      throw new InvalidRequestError(message, { code: "key-too-long" });
     }
     // Without a key, the node would derive one from this client's request.
     return { policy, key: key ?? "", cost, limit };

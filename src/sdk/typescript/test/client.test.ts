@@ -249,6 +249,20 @@ test("invalid requests are errors, even if outages are allowed", async () => {
   await assert.rejects(lenient.check("api", "a", { cost: Number.NaN }), { name, message: /NaN/ });
 });
 
+test("oversized requests are rejected without being sent", async () => {
+  const lenient = connect(REFUSING, { onUnavailable: "allow" });
+  const huge = "x".repeat(8 << 20);
+  for (const key of [huge, "€".repeat(86)]) {
+    await assert.rejects(lenient.check("api", key), { code: "key-too-long" });
+    await assert.rejects(lenient.reserve("api", key), { code: "key-too-long" });
+  }
+  const tooLarge = { name: InvalidRequestError.name, code: "body-too-large" };
+  await assert.rejects(lenient.check(huge, "a"), tooLarge);
+  await assert.rejects(lenient.check("api", "a", { limit: huge }), tooLarge);
+  await assert.rejects(lenient.reserve("api", "a", { id: huge }), tooLarge);
+  assert.ok((await client.check("api", "é".repeat(128))).allowed);
+});
+
 test("the headers equal those of the node", async (t) => {
   const check = (policy: string, key: string, cost = 1): Check => ({ policy, key, cost });
   // Observing the real exchange gives both renderers the same decision.

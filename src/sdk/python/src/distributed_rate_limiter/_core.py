@@ -39,6 +39,8 @@ RenewalErrorHandler: TypeAlias = Callable[[RateLimiterError], object]
 DEFAULT_TTL = 60.0
 DEGRADED_RETRY_AFTER = 1.0
 RETRY_PAUSE = 0.1
+MAX_KEY_SIZE = 256
+MAX_BODY_SIZE = 64 * 1024
 
 logger = logging.getLogger("distributed_rate_limiter")
 _encode_json = json.JSONEncoder(separators=(",", ":")).encode
@@ -84,7 +86,7 @@ class Core:
         self.denials = DenialCache(denial_cache_size)
 
     def check(self, checks: Sequence[Check]) -> Operation[Result]:
-        body = _encode_json({"checks": _encode_checks(checks)}).encode()
+        body = _encode_body({"checks": _encode_checks(checks)})
         if (cached := self.denials.get(body)) is not None:
             return cached
         sent_at = monotonic()
@@ -115,7 +117,7 @@ class Core:
             "ttl_ms": ceil(ttl * 1000),
             "id": secrets.token_hex(16) if id is None else id,  # Makes resending safe.
         }
-        request = Request("POST", "/v1/reservations", _encode_json(fields).encode(), JSON)
+        request = Request("POST", "/v1/reservations", _encode_body(fields), JSON)
         try:
             result, token = yield from self.call(
                 request, lambda r: (_parse_result(r, len(estimates)), r.json.get("reservation"))
@@ -265,12 +267,25 @@ class ReservationState:
             self._core.denials.clear()
 
 
+def _encode_body(fields: object) -> bytes:
+    body = _encode_json(fields).encode()
+    # A node may close the connection on an oversized request, which would look like an outage and
+    # pass under on_unavailable="allow".
+    if len(body) > MAX_BODY_SIZE:
+        message = f"the request has {len(body)} bytes, but at most {MAX_BODY_SIZE} are allowed"
+        raise InvalidRequestError(message, "body-too-large")
+    return body
+
+
 def _encode_checks(checks: Sequence[Check]) -> list[dict[str, object]]:
     encoded: list[dict[str, object]] = []
     for policy, key, cost, limit in checks:
         # A null key would make the node fall back on the address of this client.
         if not isinstance(key, str):
             raise TypeError(f"the key for {policy!r} must be a str, not {type(key).__name__}")
+        if len(key.encode(errors="surrogatepass")) > MAX_KEY_SIZE:
+            message = f"the key for {policy!r} has more than {MAX_KEY_SIZE} bytes; hash it"
+            raise InvalidRequestError(message, "key-too-long")
         encoded.append({"policy": policy, "key": key, "cost": cost})
         if limit is not None:
             encoded[-1]["limit"] = limit

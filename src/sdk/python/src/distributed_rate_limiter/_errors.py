@@ -23,7 +23,7 @@ class UnavailableError(RateLimiterError):
 
 
 class InvalidRequestError(RateLimiterError):
-    """The node refused the request: an unknown policy, an oversized key, too high a cost."""
+    """The request cannot succeed: an unknown policy, an oversized key, too high a cost."""
 
 
 class UnauthorizedError(RateLimiterError):

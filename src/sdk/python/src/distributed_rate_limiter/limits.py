@@ -14,14 +14,13 @@ from urllib.parse import unquote, urlsplit
 from limits.limits import TIME_TYPES
 from limits.storage import MovingWindowSupport, Storage
 
-from ._core import Options
+from ._core import MAX_KEY_SIZE, Options
 from ._errors import RateLimiterError
 from ._sync import Client
 
 __all__ = ["RateLimiterStorage"]
 
 _POLICY = "limits"
-_MAX_KEY_SIZE = 256
 _MAX_RECENT_KEYS = 10_000
 _MAX_RECENT_AGE = 1.0
 
@@ -119,4 +118,4 @@ def _parse_limit(key: str) -> tuple[int, int]:
 
 def _shorten(key: str) -> str:
     encoded = key.encode()
-    return key if len(encoded) <= _MAX_KEY_SIZE else hashlib.sha256(encoded).hexdigest()
+    return key if len(encoded) <= MAX_KEY_SIZE else hashlib.sha256(encoded).hexdigest()
