@@ -8,6 +8,8 @@ import { connectionError, type TlsOptions, type Transport, timeoutError } from "
 // Nodes close connections that have been idle for two minutes. Closing them first avoids a race.
 const POOL = { keepAlive: true, maxFreeSockets: 16, timeout: 60_000 };
 
+function ignore(): void {}
+
 export function createTransport(tls: TlsOptions = {}): Transport {
   const [ca, cert, key] = [tls.ca, tls.cert, tls.key].map((pem) => pem && Buffer.from(pem));
   const plainAgent = new http.Agent(POOL);
@@ -28,6 +30,9 @@ export function createTransport(tls: TlsOptions = {}): Transport {
         let wasSent = request.reusedSocket;
         if (!wasSent) {
           request.once("socket", (socket) => {
+            // If a node responds before it has read the whole request, the write can fail after
+            // Node has removed its own listener. An unhandled error would end the process.
+            if (!socket.listeners("error").includes(ignore)) socket.on("error", ignore);
             if (!socket.connecting) wasSent = true;
             socket.once(isSecure ? "secureConnect" : "connect", () => {
               wasSent = true;

@@ -11,6 +11,7 @@ import {
   InvalidRequestError,
   PoliciesChangedError,
   ProtocolError,
+  RateLimiterError,
   rateLimitHeaders,
   UnauthorizedError,
   UnavailableError,
@@ -294,6 +295,11 @@ test("policies are replaced only if they are valid and unchanged", async () => {
   assert.notEqual((await client.putPolicies({ ...old, toml })).etag, old.etag);
   assert.equal((await client.check("added", "a")).limit, 7);
   await assert.rejects(client.putPolicies(old), PoliciesChangedError);
+});
+
+test("a connection that breaks during an upload does not end the process", async () => {
+  const file = { toml: "#".repeat(8 << 20), etag: (await client.getPolicies()).etag };
+  for (let i = 0; i < 20; i++) await assert.rejects(connect().putPolicies(file), RateLimiterError);
 });
 
 test("closing the client ends its calls", async (t) => {
