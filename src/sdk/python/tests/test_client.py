@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import pytest
 from support import PATIENCE, ROOT, Cluster, eventually, listen, read_message, relay, start_cluster
@@ -89,6 +89,18 @@ def test_concurrent_checks_share_requests_and_fail_alone(
     assert (outcomes.count(True), outcomes.count(False)) == (100, 80)
     assert requests[0].startswith(b"POST /v1/check?")
     assert len(requests) < 100
+
+
+@pytest.mark.parametrize("cost", [float("nan"), float("inf"), 1.5, -1, None, True])
+def test_an_invalid_cost_fails_alone(cluster: Cluster, key: str, cost: Any) -> None:
+    async def main() -> None:
+        async with AsyncClient(cluster.endpoints, timeout=PATIENCE) as client:
+            calls = (client.check("load", key, cost=each) for each in (1, 1, 1, cost))
+            *valid, invalid = await asyncio.gather(*calls, return_exceptions=True)
+            assert [type(outcome) for outcome in valid] == [drl.Decision] * 3
+            assert isinstance(invalid, drl.InvalidRequestError)
+
+    asyncio.run(main())
 
 
 def test_batches_stay_within_the_nodes_limits(cluster: Cluster, key: str) -> None:

@@ -43,7 +43,7 @@ MAX_KEY_SIZE = 256
 MAX_BODY_SIZE = 64 * 1024
 
 logger = logging.getLogger("distributed_rate_limiter")
-_encode_json = json.JSONEncoder(separators=(",", ":")).encode
+_encode_json = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 
 
 class Options(TypedDict, total=False):
@@ -286,6 +286,9 @@ def _encode_checks(checks: Sequence[Check]) -> list[dict[str, object]]:
         if len(key.encode(errors="surrogatepass")) > MAX_KEY_SIZE:
             message = f"the key for {policy!r} has more than {MAX_KEY_SIZE} bytes; hash it"
             raise InvalidRequestError(message, "key-too-long")
+        if isinstance(cost, bool) or not isinstance(cost, int) or cost < 0:
+            message = f"the cost for {policy!r} must be a non-negative int, not {cost!r}"
+            raise InvalidRequestError(message, "bad-request")
         encoded.append({"policy": policy, "key": key, "cost": cost})
         if limit is not None:
             encoded[-1]["limit"] = limit
