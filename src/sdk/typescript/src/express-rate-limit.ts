@@ -3,7 +3,7 @@ import type { ClientRateLimitInfo, Options, Store } from "express-rate-limit";
 import type { Client } from "./client.js";
 import { InvalidRequestError } from "./errors.js";
 import type { Reservation } from "./reservation.js";
-import { type Counter, counterOfDecision, counterOfUsage, inlineLimit } from "./store.js";
+import { type Counter, counterOfDecision, counterOfUsage, inlineLimit, storeKey } from "./store.js";
 import type { Decision } from "./types.js";
 
 /** A request that takes longer than this stays counted, even if it should be skipped. */
@@ -43,8 +43,7 @@ export class RateLimitStore implements Store {
 
   init(options: Options): void {
     this.#middleware = options;
-    const { policy, key } = this.#target("");
-    this.prefix = `${policy}:${key}`;
+    this.prefix = `${this.#target("").policy}:${this.#options.prefix ?? ""}`;
   }
 
   async increment(clientKey: string): Promise<ClientRateLimitInfo> {
@@ -102,7 +101,7 @@ export class RateLimitStore implements Store {
     const { policy, prefix = "" } = this.#options;
     return {
       policy: policy ?? `express-${max}-${windowMs}`,
-      key: prefix + clientKey,
+      key: storeKey(prefix + clientKey),
       limit: policy ? undefined : inlineLimit(max, windowMs),
       max,
       windowMs,

@@ -1,6 +1,6 @@
 import type { FastifyRateLimitStore, FastifyRateLimitStoreCtor } from "@fastify/rate-limit";
 import type { Client } from "./client.js";
-import { type Counter, counterOfDecision, counterOfUsage, inlineLimit } from "./store.js";
+import { type Counter, counterOfDecision, counterOfUsage, inlineLimit, storeKey } from "./store.js";
 
 type Callback = (error: Error | null, result?: { current: number; ttl: number }) => void;
 
@@ -27,7 +27,7 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
       respond(callback, async () => {
         if (max === 0) return { hits: 1, resetAfterMs: windowMs };
         const limit = inlineLimit(max, windowMs);
-        const decision = await client.check(policyName(windowMs), this.#prefix + key, { limit });
+        const decision = await client.check(policyName(windowMs), this.#key(key), { limit });
         return counterOfDecision(decision, max);
       });
     }
@@ -36,7 +36,7 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
       respond(callback, async () => {
         if (max === 0) return { hits: 0, resetAfterMs: windowMs };
         const limit = inlineLimit(max, windowMs);
-        const usages = await client.usage(policyName(windowMs), this.#prefix + key, { limit });
+        const usages = await client.usage(policyName(windowMs), this.#key(key), { limit });
         return counterOfUsage(usages, max);
       });
     }
@@ -49,6 +49,10 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
       const child = new Store();
       child.#prefix = `${this.#prefix}${scope} `;
       return child;
+    }
+
+    #key(clientKey: string): string {
+      return storeKey(this.#prefix + clientKey);
     }
   };
 }

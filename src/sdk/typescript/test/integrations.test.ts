@@ -188,6 +188,18 @@ test("the @fastify/rate-limit store passes exactly the limit of each route", asy
   }
 });
 
+test("the stores limit keys that a node would reject", async (t) => {
+  const long = "k".repeat(300);
+  for (const application of [withStore({ passOnStoreError: true }), withFastify]) {
+    const get = await deploy(t, application);
+    for (const user of [`${long}a`, `${long}b`, ""]) {
+      assert.deepEqual(tally(await times(8, () => get(user))), { 200: 5, 429: 3 });
+    }
+  }
+  const get = await deploy(t, withFastify);
+  assert.equal(JSON.parse((await get(`${long}a`, "/peek")).body).remaining, 0);
+});
+
 test("an outage is a 503 unless it is allowed", async (t) => {
   for (const application of [withExpress, withHono, withStore(), withFastify]) {
     for (const [onUnavailable, status] of [
